@@ -5,6 +5,7 @@
 
 use std::{future::ready, pin::Pin};
 
+use futures::TryFutureExt as _;
 use hodei_proto::MAX_MESSAGE;
 use hodei_proto::{
     DESCRIPTOR_SET,
@@ -127,7 +128,8 @@ fn by<T>(request: &Request<T>) -> Result<Instant, Status> {
 /// What tonic expects of an RPC.
 type Answer<'a, T> = Pin<Box<dyn Future<Output = Result<Response<T>, Status>> + Send + 'a>>;
 
-/// Implements a service: each RPC calls the handler of the same name.
+/// Implements a service: each RPC calls the handler of the same name. An `async` block around the handler's future would hold
+/// the request and that future twice.
 ///
 /// Before the `;` stand the functions above that get the handler's first arguments from the request. An RPC that
 /// answers with a stream has the name of tonic's type for it in front. These RPCs stand last. If the handler makes a
@@ -144,10 +146,11 @@ macro_rules! serve {
                 's: 'a,
             {
                 fn answer(handlers: &$handlers, request: Request<$message>) -> Answer<'_, $answer> {
-                    Box::pin(async move {
-                        let answer = $handlers::$rpc(handlers, $($about(&request)?),+, request.into_inner());
-                        answer.await.map(Response::new)
-                    })
+                    let begin = || Ok($handlers::$rpc(handlers, $($about(&request)?),+, request.into_inner()));
+                    match begin() {
+                        Ok(answer) => Box::pin(answer.map_ok(Response::new)),
+                        Err(status) => Box::pin(ready(Err(status))),
+                    }
                 }
                 answer(self, request)
             })*
@@ -158,10 +161,11 @@ macro_rules! serve {
                 's: 'a,
             {
                 fn answer(handlers: &$handlers, request: Request<$request>) -> Answer<'_, ReceiverStream<Result<$item, Status>>> {
-                    Box::pin(async move {
-                        let answers = $handlers::$streaming(handlers, $($known(&request)?),+, request.into_inner());
-                        answers.await.map(|answers| Response::new(ReceiverStream::new(answers)))
-                    })
+                    let begin = || Ok($handlers::$streaming(handlers, $($known(&request)?),+, request.into_inner()));
+                    match begin() {
+                        Ok(answers) => Box::pin(answers.map_ok(|answers| Response::new(ReceiverStream::new(answers)))),
+                        Err(status) => Box::pin(ready(Err(status))),
+                    }
                 }
                 answer(self, request)
             })*

@@ -135,9 +135,19 @@ impl Handle {
     ///
     /// Retries until `deadline`, even if an earlier attempt may have taken effect: commands are idempotent by id, nonce
     /// or fence. The error says whether the command is certainly not done or of unknown outcome.
-    pub async fn propose(&self, envelope: Envelope, deadline: Instant) -> Result<Reply, ProposeError> {
-        self.check_level_of_cluster(&envelope.command, deadline).await?;
-        let command = codec::encode_command(&envelope);
+    pub fn propose(
+        &self,
+        envelope: Envelope,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<Reply, ProposeError>> + Send {
+        // The future has only what it needs: thousands of them may wait at once.
+        let (needed, command) = (envelope.command.feature_level(), codec::encode_command(&envelope));
+        self.propose_encoded(needed, command, deadline)
+    }
+
+    /// The same for an encoded command that needs a feature level.
+    async fn propose_encoded(&self, needed: u32, command: Bytes, deadline: Instant) -> Result<Reply, ProposeError> {
+        self.check_level_of_cluster(needed, deadline).await?;
         if command.len() > MAX_COMMAND {
             return Err(NotDone::TooLarge { bytes: command.len(), limit: MAX_COMMAND }.into());
         }
@@ -381,18 +391,22 @@ impl Handle {
 
     /// Whether every member can read the command, by this node's state, which may be behind.
     pub(crate) fn check_level(&self, command: &Command) -> Result<(), NotDone> {
-        let (needed, level) = (command.feature_level(), self.feature_level().max(FIRST_LEVEL));
+        self.check_needed(command.feature_level())
+    }
+
+    fn check_needed(&self, needed: u32) -> Result<(), NotDone> {
+        let level = self.feature_level().max(FIRST_LEVEL);
         if needed > level { Err(NotDone::FeatureLevel { needed, level }) } else { Ok(()) }
     }
 
     /// Like `check_level`, but as of now: a node that is behind reads first. So no node refuses a command once any node
     /// has said that the level is raised.
-    async fn check_level_of_cluster(&self, command: &Command, deadline: Instant) -> Result<(), NotDone> {
-        if self.check_level(command).is_ok() {
+    async fn check_level_of_cluster(&self, needed: u32, deadline: Instant) -> Result<(), NotDone> {
+        if self.check_needed(needed).is_ok() {
             return Ok(());
         }
         match self.read(deadline).await {
-            Ok(_) => self.check_level(command),
+            Ok(_) => self.check_needed(needed),
             Err(ReadError::NoQuorum(why)) => Err(NotDone::NoQuorum(why)),
             Err(ReadError::Stopped) => Err(NotDone::Stopped),
         }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use hodei_proto::v1::Position;
 use hodei_raft::{Handle, View};
 use hodei_state::{
@@ -53,12 +54,18 @@ impl Call {
     ///
     /// # Errors
     /// The command was not committed, or it is not known whether it was.
-    pub async fn propose(self, handle: &Handle, command: Command) -> Result<(Outcome, Position), Status> {
+    pub fn propose(
+        self,
+        handle: &Handle,
+        command: Command,
+    ) -> impl Future<Output = Result<(Outcome, Position), Status>> + Send {
         audit::asks(handle, &command);
         let envelope = Envelope { caller: self.caller, command };
-        let reply = handle.propose(envelope, self.by).await.map_err(error::propose)?;
-        audit::made(&reply.outcome);
-        Ok((reply.outcome, crate::api::position(reply.position)))
+        handle.propose(envelope, self.by).map(|reply| {
+            let reply = reply.map_err(error::propose)?;
+            audit::made(&reply.outcome);
+            Ok((reply.outcome, crate::api::position(reply.position)))
+        })
     }
 
     /// As [`Call::propose`], but a refusal is an error.

@@ -6,6 +6,9 @@ mod submissions;
 mod tasks;
 mod watch;
 
+use std::future::ready;
+
+use futures::FutureExt as _;
 use hodei_objects::convert::{self, from_proto, to_proto};
 use hodei_proto::v1::{
     self, AddEntriesRequest, AddEntriesResponse, CancelJobRequest, CancelJobResponse, EventPosition, ExecutionEvent,
@@ -51,9 +54,17 @@ impl Jobs {
     ///
     /// # Errors
     /// Bad input, a refusal of the state, no quorum.
-    pub async fn queue_job(&self, call: Call, request: QueueJobRequest) -> Result<QueueJobResponse, Status> {
+    pub fn queue_job(
+        &self,
+        call: Call,
+        request: QueueJobRequest,
+    ) -> impl Future<Output = Result<QueueJobResponse, Status>> + Send {
+        // The future has only what it needs: thousands of them may wait at once.
         let request = SubmitJobRequest { job: Some(request), ..SubmitJobRequest::default() };
-        submit(&self.handle, call, convert::submissions::submission(request, None)?).await
+        match convert::submissions::submission(request, None) {
+            Ok(submission) => submit(&self.handle, call, submission).left_future(),
+            Err(bad) => ready(Err(bad.into())).right_future(),
+        }
     }
 
     /// Submits a job that uses what earlier releases would ignore.

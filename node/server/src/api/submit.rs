@@ -30,10 +30,11 @@ pub async fn submit(handle: &Handle, call: Call, submission: Submission) -> Resu
     hodei_state::failpoint!("submit::before-answer");
     match outcome {
         Outcome::Submitted { job, existing } => {
+            // Boxed, because few submissions have entries, and all others would carry the room for this.
             if !entries.is_empty()
-                && let Err(status) = add_entries(handle, call, job, 0, &entries).await
+                && let Err(status) = Box::pin(add_entries(handle, call, job, 0, &entries)).await
             {
-                return Err(incomplete(handle, call, job, status).await);
+                return Err(Box::pin(incomplete(handle, call, job, status)).await);
             }
             Ok(QueueJobResponse { id: job.to_string(), existing, position: Some(position) })
         }
