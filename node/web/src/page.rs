@@ -60,5 +60,7 @@ mod tests {
         assert!(has("/") && has("/index.html"));
         assert!(!has("/tests/server.js") && !has("/package.json") && !has("/api/v1/jobs"));
         assert!(FILES.iter().all(|(name, _)| !name.contains("node_modules")));
+        let looks_like_rpc = |name: &str| name.split_once('/').is_some_and(|(directory, _)| directory.contains('.'));
+        assert!(!FILES.iter().any(|(name, _)| looks_like_rpc(name)));
     }
 }

@@ -116,7 +116,7 @@ pub const TABLE: &[Route] = &[
 #[must_use]
 pub fn is_rpc(path: &str) -> bool {
     let service = path.strip_prefix('/').and_then(|path| path.split_once('/'));
-    service.is_some_and(|(service, _)| service.contains('.')) && !page::has(path)
+    service.is_some_and(|(service, _)| service.contains('.'))
 }
 
 /// What a caller needs for a request. `None`: the files of the page are for everybody.
