@@ -81,14 +81,17 @@ async fn a_limit_holds_while_leaders_change() {
     let mut cluster = Cluster::start(3).await;
     cluster.agent(&[0, 1, 2], &["--capacity", "8"]).await;
     let log = cluster.dir().join("log");
-    let script = format!("echo + >> {0}; sleep 0.3; echo - >> {0}", log.display());
+    // Between two tasks the limit has room. So the first two stay until a waiting job has been explained.
+    let script = format!("echo + >> {0}; until sleep 0.3; [ -e {0}.go ]; do :; done; echo - >> {0}", log.display());
     cluster.cli().ok(&["limit", "put", "licences", "--running", "2"]).await;
     let submit = ["--limit", "licences", "--array", "1-20"];
     let array = cluster.submit(&submit, &["sh", "-c", &script]).await;
-    wait::until_true("some have run", SOON, async || lines(&log) > 8).await;
+    wait::until_true("two run", SOON, async || lines(&log) == 2).await;
     let waits = cluster.submit(&["--limit", "licences", "--priority", "-1"], &["true"]).await;
     let explained = cluster.cli().json(&["job", "explain", &waits]).await;
     assert_eq!((&explained["blocker"], &explained["limit"]["running"]), (&"limit".into(), &2.into()), "{explained}");
+    fs::write(log.with_extension("go"), "").unwrap();
+    wait::until_true("some have run", SOON, async || lines(&log) > 8).await;
     depose(&mut cluster).await;
     cluster.wait_state(&array, "Succeeded").await;
     cluster.wait_state(&waits, "Succeeded").await;
