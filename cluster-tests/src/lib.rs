@@ -39,6 +39,7 @@ pub mod release;
 pub mod report;
 pub mod run;
 pub mod schedule;
+pub mod terminal;
 pub mod wait;
 pub mod witness;
 pub mod workload;

@@ -47,7 +47,7 @@ use tokio_util::{
     sync::CancellationToken,
 };
 
-use super::{enter::become_program, output::Output, pty::Terminal};
+use super::{enter::become_program, output::Output, pty::Terminal, session};
 
 /// The command that starts this binary as such a process: `attend-job SETTINGS PROGRAM NAME ARGUMENT…`.
 pub const COMMAND: &str = "attend-job";
@@ -152,11 +152,12 @@ async fn attend(settings: &Settings, command: Vec<OsString>) -> io::Result<ExitS
         (Some(terminal), _) if settings.input => Some(Box::new(terminal.file()?)),
         (_, input) => input.map(|input| Box::new(input) as Box<dyn AsyncWrite + Unpin>),
     };
-    let (exited, mut is_told, mut has_all, mut is_lost) = (CancellationToken::new(), false, false, false);
+    let (exited, mut is_told, mut has_all) = (CancellationToken::new(), false, false);
     let showing = show(terminal.as_ref(), &exited);
     tokio::pin!(showing);
-    let mut status = {
-        let serving = Door { terminal: terminal.as_ref(), input, pending: Vec::new(), taken: 0 }.serve(listener);
+    let status = {
+        let mut door = Door { terminal: terminal.as_ref(), input, pending: Vec::new(), taken: 0 };
+        let serving = door.serve(listener);
         tokio::pin!(serving);
         loop {
             tokio::select! {
@@ -169,10 +170,12 @@ async fn attend(settings: &Settings, command: Vec<OsString>) -> io::Result<ExitS
                     }
                 }
                 shown = &mut showing, if !has_all => { shown?; has_all = true }
-                () = &mut serving, if !is_lost => {
-                    is_lost = true;
+                () = &mut serving => {
                     eprintln!("hodei: the client was away for {} s, and the rest of the input is lost", AWAY.as_secs());
-                    child.start_kill()?;
+                    // This process leads the job's session. The input is still open, so no other process sees its end.
+                    session::end(Pid::this().as_raw());
+                    child.kill().await?;
+                    break ExitStatus::from_raw(i32::from(NOT_RUN) << 8);
                 }
             }
         }
@@ -180,9 +183,6 @@ async fn attend(settings: &Settings, command: Vec<OsString>) -> io::Result<ExitS
     exited.cancel();
     if !has_all {
         showing.await?;
-    }
-    if is_lost {
-        status = ExitStatus::from_raw(i32::from(NOT_RUN) << 8);
     }
     if !status.success() && !is_told && !settings.keep.is_zero() {
         let left = settings.timeout.map(|timeout| timeout.saturating_sub(begun.elapsed() + BEFORE_TIMEOUT));
@@ -253,7 +253,7 @@ struct Door<'a> {
 
 impl Door<'_> {
     /// Serves the newest client. Returns if the rest of the input will not come.
-    async fn serve(mut self, listener: Option<UnixListener>) {
+    async fn serve(&mut self, listener: Option<UnixListener>) {
         let Some(listener) = listener else { return std::future::pending().await };
         let (mut client, mut gone_at) = (None::<Client>, Instant::now());
         loop {

@@ -112,8 +112,9 @@ async fn run(
     let signal = |signal: Signal| {
         let _ = killpg(Pid::from_raw(leader), signal);
     };
-    let Streams { input, output, errors, terminal } = streams;
-    let feeding = feed(inputs, input, terminal);
+    // The input stays open if the client is gone: half an input must not look whole.
+    let Streams { mut input, output, errors, terminal } = streams;
+    let feeding = feed(inputs, &mut input, terminal);
     tokio::pin!(feeding);
     let exited = CancellationToken::new();
     let reading = async {
@@ -168,22 +169,22 @@ async fn run(
 /// Passes on what the client sends, until it is gone.
 async fn feed(
     inputs: &mut Streaming<TerminalInput>,
-    mut input: Option<Box<dyn AsyncWrite + Send + Unpin>>,
+    input: &mut Option<Box<dyn AsyncWrite + Send + Unpin>>,
     terminal: Option<Terminal>,
 ) {
     while let Ok(Some(TerminalInput { kind })) = inputs.message().await {
         match kind {
             Some(terminal_input::Kind::Data(data)) => {
-                let Some(to) = &mut input else { continue };
+                let Some(to) = input else { continue };
                 if to.write_all(&data).await.is_err() || to.flush().await.is_err() {
                     // It reads nothing more.
-                    input = None;
+                    *input = None;
                 }
             }
             Some(terminal_input::Kind::Size(size)) => {
                 terminal.iter().for_each(|terminal| terminal.resize(size.rows, size.columns));
             }
-            Some(terminal_input::Kind::EndOfInput(_)) => input = None,
+            Some(terminal_input::Kind::EndOfInput(_)) => *input = None,
             _ => {}
         }
     }

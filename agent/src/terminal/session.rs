@@ -10,15 +10,18 @@ use nix::{
 /// A process may fork while the list is read.
 const ROUNDS: usize = 10;
 
-/// Kills all processes of the session that `leader` has begun. Blocking.
+/// Kills all processes of the session that `leader` has begun, except this one. Blocking.
 pub fn end(leader: i32) {
     for _ in 0..ROUNDS {
-        let members: Vec<i32> = members(leader).collect();
+        let members: Vec<i32> = members(leader).filter(|pid| *pid != Pid::this().as_raw()).collect();
         if members.is_empty() {
             return;
         }
-        for pid in members {
-            let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+        // All stop first, so that none takes the death of another one for the end of its input.
+        for signal in [Signal::SIGSTOP, Signal::SIGKILL] {
+            for pid in &members {
+                let _ = kill(Pid::from_raw(*pid), signal);
+            }
         }
     }
 }

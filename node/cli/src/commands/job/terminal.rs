@@ -54,15 +54,24 @@ pub fn typed(tty: bool) -> mpsc::Receiver<Typed> {
     // Nothing can interrupt a read from a terminal, so this thread ends with the process.
     thread::spawn(move || {
         let (mut buffer, mut escape) = ([0; 32 << 10], Escape::default());
-        while let Ok(len @ 1..) = io::stdin().read(&mut buffer) {
-            let data = &buffer[..len];
+        let last = loop {
+            let data = match io::stdin().read(&mut buffer) {
+                Ok(0) => break if tty { Typed::Stop } else { Typed::End },
+                Ok(len) => &buffer[..len],
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                Err(error) => {
+                    // Half an input must not look whole.
+                    crate::output::note(format_args!("cannot read standard input: {error}"));
+                    break Typed::Stop;
+                }
+            };
             let meant = tty.then(|| escape.find(data)).flatten();
             let (typed, is_last) = meant.map_or_else(|| (Typed::Data(data.to_vec()), false), |typed| (typed, true));
             if sender.blocking_send(typed).is_err() || is_last {
                 return;
             }
-        }
-        let _ = sender.blocking_send(if tty { Typed::Stop } else { Typed::End });
+        };
+        let _ = sender.blocking_send(last);
     });
     receiver
 }

@@ -1,0 +1,75 @@
+//! A terminal at which a test types, and the commands that run in it.
+
+use std::{
+    fs::File,
+    os::fd::OwnedFd,
+    process::{Command, Stdio},
+    time::Duration,
+};
+
+use rustix::{
+    fs::{Mode, OFlags, open},
+    pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt},
+};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    process::Child,
+    time::timeout,
+};
+
+use crate::proc::die_with_parent;
+
+/// How long a text may take to be shown.
+const SOON: Duration = Duration::from_secs(30);
+
+/// Both sides of a pseudo-terminal. Its functions panic if it fails.
+pub struct Terminal {
+    outside: tokio::fs::File,
+    inside: OwnedFd,
+}
+
+impl Terminal {
+    /// Opens a new one.
+    #[must_use]
+    pub fn open() -> Self {
+        let outside = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).expect("a terminal");
+        grantpt(&outside).and_then(|()| unlockpt(&outside)).expect("a new terminal can be unlocked");
+        let name = ptsname(&outside, Vec::new()).expect("a terminal has a name");
+        let inside = open(&name, OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC, Mode::empty());
+        Self { outside: File::from(outside).into(), inside: inside.expect("an unlocked terminal opens") }
+    }
+
+    /// Starts a command that reads from this terminal and writes to it.
+    #[must_use]
+    pub fn run(&self, command: Command) -> Child {
+        let inside = || Stdio::from(self.inside.try_clone().expect("a free descriptor"));
+        start(command, inside(), inside())
+    }
+
+    /// Types keys.
+    pub async fn press(&mut self, keys: &str) {
+        self.outside.write_all(keys.as_bytes()).await.expect("an open terminal takes keys");
+    }
+
+    /// Reads until the terminal has shown this text.
+    pub async fn until(&mut self, text: &str) {
+        let (mut shown, mut buffer) = (String::new(), [0; 4096]);
+        while !shown.contains(text) {
+            let len = timeout(SOON, self.outside.read(&mut buffer)).await;
+            let len = len.unwrap_or_else(|_| panic!("{text:?} does not come after {shown:?}"));
+            shown.push_str(&String::from_utf8_lossy(&buffer[..len.expect("an open terminal can be read")]));
+        }
+    }
+}
+
+/// Starts a command with pipes as its input and output.
+#[must_use]
+pub fn piped(command: Command) -> Child {
+    start(command, Stdio::piped(), Stdio::piped())
+}
+
+fn start(mut command: Command, stdin: Stdio, stdout: Stdio) -> Child {
+    die_with_parent(&mut command);
+    command.stdin(stdin).stdout(stdout).stderr(Stdio::null());
+    tokio::process::Command::from(command).kill_on_drop(true).spawn().expect("the program exists")
+}
