@@ -165,6 +165,29 @@ async fn output_survives_a_node_and_is_reported_as_missing_without_its_second_co
     cluster.cli_at(0).run(&["job", "logs", &job]).await.expect(0);
 }
 
+/// The gateway is lost with its disk while jobs begin, print and end. It is removed while they go on.
+#[tokio::test]
+async fn a_busy_cluster_loses_a_node_for_good_and_no_line() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.agent(&[0, 1, 2], &["--capacity", "2"]).await;
+    let array = cluster.submit(&["--array", "1-1000"], &["sh", "-c", "seq 50; sleep 0.3; seq 51 100"]).await;
+    cluster.wait_job(&array, "some tasks have ended", |job| job["array"]["succeeded"].as_u64() >= Some(8)).await;
+    let worker = cluster.wait_worker(&cluster.agents[0].worker, |worker| !worker["gateway"].is_null()).await;
+    let lost = cluster.index_of(&cluster.wait_status(0).await, &worker["gateway"]).unwrap();
+    cluster.keep_admin(&cluster.dir().join("kept-admin"));
+    cluster.nodes[lost].kill();
+    fs::remove_dir_all(&cluster.nodes[lost].data).unwrap();
+
+    let (cli, id) = (cluster.cli_at((lost + 2) % 3), worker["gateway"].to_string());
+    let is_removed = async || cli.run(&["cluster", "remove", &id]).await.code == 0;
+    wait::until_true("the others know that they have all of its logs", SOON, is_removed).await;
+    assert_eq!(cluster.job(&array).await["state"], "Running");
+    let whole = (1..=100).map(|line| line.to_string()).collect::<Vec<_>>().join("\n");
+    for task in 1..=cluster.job(&array).await["array"]["succeeded"].as_u64().unwrap() {
+        assert_eq!(cli.ok(&["job", "logs", "-f", &array, "--task", &task.to_string()]).await, whole, "task {task}");
+    }
+}
+
 /// The partner of the gateway stands still. Agents wait for it at first, and then no more.
 #[tokio::test]
 async fn nobody_waits_long_for_the_second_copy() {

@@ -50,11 +50,12 @@ impl State {
         self.log_parts.range((job, attempt, 0)..=(job, attempt, u32::MAX)).map(|(_, part)| part)
     }
 
-    /// The attempts that have ended with output, and the sequence of its last entry.
-    pub fn ended_logs(&self) -> impl Iterator<Item = (&Attempt, u64)> {
+    /// The attempts that have ended with output, and the sequence of its last entry. Nobody knows that of a lost attempt.
+    pub fn ended_logs(&self) -> impl Iterator<Item = (&Attempt, Option<u64>)> {
         self.attempts.iter().filter_map(|(_, attempt)| {
-            let last = attempt.end.as_ref()?.log.as_ref()?.last_sequence;
-            (last > 0).then_some((attempt, last))
+            let last = attempt.end.as_ref()?.log.as_ref().map(|log| log.last_sequence);
+            let is_placed = || self.log_parts(attempt.id.job, attempt.id.attempt).next().is_some();
+            last.map_or_else(is_placed, |last| last > 0).then_some((attempt, last))
         })
     }
 

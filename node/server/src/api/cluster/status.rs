@@ -1,6 +1,6 @@
 //! The cluster as this node sees it, the removal of members, and the transfer of leadership.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use hodei_objects::convert::to_proto;
 use hodei_proto::v1::{
@@ -139,22 +139,22 @@ impl Cluster {
             return Ok(());
         }
         self.nobody_copies_from_removed_nodes(state)?;
-        let (count, some) = state.only_holder_of(node, usize::MAX);
-        if count == 0 {
-            return Ok(());
+        // Nodes count the logs that they lack by last holder.
+        let mut by_holder: BTreeMap<NodeId, Vec<(JobId, u32)>> = BTreeMap::new();
+        for (job, attempt) in state.only_holder_of(node, usize::MAX).1 {
+            by_holder.entry(state.log_location(job, attempt).last.unwrap_or(node)).or_default().push((job, attempt));
         }
-        // Nobody knows how long the output of a lost attempt is, so nobody can say that another node has all of it.
-        let is_lost = |(job, attempt): &&(JobId, u32)| {
-            state.attempt(*job, *attempt).and_then(|attempt| attempt.end.as_ref()).is_some_and(|end| end.log.is_none())
-        };
-        let lost: Vec<_> = some.iter().filter(is_lost).copied().collect();
-        if !lost.is_empty() {
-            return Err(keeps_logs_alone(node, lost.len(), &lost[..lost.len().min(LOGS_NAMED)]));
-        }
-        let partner = copies::partner(state, node, |other| self.peers.silent_since(other).elapsed() > copies::GONE);
-        let ends = state.ended_logs().filter_map(|(attempt, _)| Some(attempt.end.as_ref()?.at));
-        let (me, newest) = (self.myself.node, ends.max().unwrap_or_default());
-        let told = |partner| Some((partner, self.peers.warnings.logs_to_copy(me, partner, node, newest)?));
+        by_holder.iter().try_for_each(|(last, logs)| self.another_has(state, node, *last, logs))
+    }
+
+    /// Refuses unless a member other than `node` has said that it has these logs, whose last holder is `last`.
+    fn another_has(&self, state: &State, node: NodeId, last: NodeId, logs: &[(JobId, u32)]) -> Result<(), Status> {
+        let me = self.myself.node;
+        let is_gone = |other| self.peers.silent_since(other).elapsed() > copies::GONE;
+        let partner = copies::homes(state, last, is_gone).into_iter().find(|home| *home != node);
+        let ends = logs.iter().filter_map(|(job, attempt)| Some(state.attempt(*job, *attempt)?.end.as_ref()?.at));
+        let newest = ends.max().unwrap_or_default();
+        let told = |partner| Some((partner, self.peers.warnings.logs_to_copy(me, partner, last, newest)?));
         match partner.and_then(told) {
             Some((_, 0)) => Ok(()),
             Some((partner, missing)) if self.peers.heard_within(node, self.healthy) => {
@@ -164,7 +164,7 @@ impl Cluster {
                     if missing == 1 { "" } else { "s" }
                 )))
             }
-            _ => Err(keeps_logs_alone(node, count, &some[..some.len().min(LOGS_NAMED)])),
+            _ => Err(keeps_logs_alone(node, logs.len(), &logs[..logs.len().min(LOGS_NAMED)])),
         }
     }
 
@@ -259,7 +259,7 @@ fn keeps_logs_alone(node: NodeId, count: usize, some: &[(JobId, u32)]) -> Status
     let more = if count > named.len() { ", …" } else { "" };
     error::failed_precondition(format!(
         "node {node} holds the only copy of the output of {what}, which would be lost with it (the newest: {}{more}); \
-         --lose-logs removes it all the same",
+         if jobs have just ended there, stop the node and try again in a minute; --lose-logs removes it all the same",
         named.join(", ")
     ))
 }

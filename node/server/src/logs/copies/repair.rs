@@ -1,5 +1,6 @@
 //! Fetches logs that this node should have and lacks: the logs of ended attempts belong on their last holder and on its partner.
 //!
+//! The state says how long a log is, unless its attempt was lost. Such a log is whole when every holder has given what it has.
 //! Nothing is ever deleted here.
 
 use std::{
@@ -17,12 +18,17 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{GONE, homes, receive::LOOK_AFTER};
 use crate::logs::{
+    file::Progress,
     frame::LogKey,
-    hub::{Hub, Open},
+    hub::{Hub, Open, blocking},
 };
 
-/// How often logs are looked for.
+/// The pause between two looks for missing logs is so many times as long as a look, which reads every attempt …
+const REST: u32 = 200;
+/// … but at least this long …
 const EVERY: Duration = Duration::from_secs(5);
+/// … and at most this long.
+const SELDOM: Duration = Duration::from_secs(60);
 /// How long a log is left to its gateway, which sends it by itself.
 const FRESH: Duration = Duration::from_secs(10);
 /// How long a holder may be silent.
@@ -32,7 +38,9 @@ const RATE: u64 = 50_000_000;
 /// How many logs are fetched before looking again.
 const AT_ONCE: usize = 1_000;
 /// How long a log that nobody gave is left alone, because others may be there to fetch.
-const LATER: Duration = Duration::from_secs(600);
+const LATER: Duration = Duration::from_secs(60);
+/// The same if its last holder was removed. The log is probably lost.
+const MUCH_LATER: Duration = Duration::from_secs(600);
 
 /// How many logs this node lacks, by their last holder.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -50,53 +58,85 @@ pub type Told = Arc<Mutex<Lacking>>;
 struct Wanted {
     key: LogKey,
     last_holder: NodeId,
-    last_sequence: u64,
+    /// `None`: the attempt was lost.
+    last_sequence: Option<u64>,
 }
 
 /// Looks for missing logs and fetches them, until the node stops.
 pub async fn run(hub: Hub, told: Told) {
-    let mut whole: HashSet<LogKey> = HashSet::new();
-    let mut missed: HashMap<LogKey, Instant> = HashMap::new();
-    let mut failed: HashMap<LogKey, Instant> = HashMap::new();
+    let mut repair = Repair { hub, whole: HashSet::new(), missed: HashMap::new(), failed: HashMap::new() };
     loop {
+        let pause = repair.round(&told).await;
+        sleep(pause.unwrap_or(EVERY)).await;
+    }
+}
+
+struct Repair {
+    hub: Hub,
+    /// Logs that are known to be whole here.
+    whole: HashSet<LogKey>,
+    /// Since when logs are missed.
+    missed: HashMap<LogKey, Instant>,
+    /// Logs that nobody gave, and when to ask again.
+    failed: HashMap<LogKey, Instant>,
+}
+
+impl Repair {
+    /// Looks once, and fetches some logs. If none is missing, returns how long to rest.
+    async fn round(&mut self, told: &Told) -> Option<Duration> {
         // A replica that lags does not know the newest logs, and would say that it has all.
-        if !hub.ledger().reaches_majority(Instant::now() + SILENCE).await {
-            sleep(EVERY).await;
-            continue;
+        if !self.hub.ledger().reaches_majority(Instant::now() + SILENCE).await {
+            return None;
         }
-        let state = hub.ledger().state();
-        whole.retain(|key| state.job(key.job).is_some());
-        hub.received().lock().retain(|key, _| state.job(key.job).is_some() && !whole.contains(key));
+        let (state, begun) = (self.hub.ledger().state(), Instant::now());
+        let lacking = self.lacking(&state).await?;
+        // What was on removed nodes and nobody has any more is lost.
+        let is_lost = |of: &Wanted| self.failed.contains_key(&of.key) && !state.is_member(of.last_holder);
+        tell(told, &state, lacking.iter().filter(|wanted| !is_lost(wanted)));
+        let rest = lacking.iter().all(is_lost).then(|| (begun.elapsed() * REST).clamp(EVERY, SELDOM));
+        for next in self.due(lacking).iter().rev().take(AT_ONCE) {
+            if self.hub.has_little_room().await {
+                break;
+            }
+            if fetch(&self.hub, next).await {
+                self.whole.insert(next.key);
+            } else {
+                let later = if state.is_member(next.last_holder) { LATER } else { MUCH_LATER };
+                self.failed.insert(next.key, Instant::now() + later);
+            }
+        }
+        rest
+    }
+
+    /// The logs that belong here and are not whole, newest last.
+    async fn lacking(&mut self, state: &State) -> Option<Vec<Wanted>> {
+        let (hub, state, mut whole) = (self.hub.clone(), state.clone(), std::mem::take(&mut self.whole));
+        let looking = blocking(move || {
+            whole.retain(|key| state.job(key.job).is_some());
+            hub.received().lock().retain(|key, _| !whole.contains(key) && state.job(key.job).is_some());
+            Ok((wanted(&hub, &state, &whole), whole))
+        });
+        let (unsure, whole) = looking.await.ok()?;
+        self.whole = whole;
         let mut lacking = Vec::new();
-        for wanted in wanted(&hub, &state, &whole) {
-            if is_whole(&hub, &wanted).await {
-                whole.insert(wanted.key);
+        for wanted in unsure {
+            if is_whole(&self.hub, &wanted).await {
+                self.whole.insert(wanted.key);
             } else {
                 lacking.push(wanted);
             }
         }
-        // What was on removed nodes and nobody has any more is lost.
-        let is_lost = |of: &Wanted| failed.contains_key(&of.key) && !state.is_member(of.last_holder);
-        tell(&told, &state, lacking.iter().filter(|wanted| !is_lost(wanted)));
-        let keys: HashSet<LogKey> = lacking.iter().map(|wanted| wanted.key).collect();
-        missed.retain(|key, _| keys.contains(key));
-        lacking.retain(|wanted| missed.entry(wanted.key).or_insert_with(Instant::now).elapsed() >= FRESH);
-        failed.retain(|key, at| keys.contains(key) && at.elapsed() < LATER);
-        lacking.retain(|wanted| !failed.contains_key(&wanted.key));
-        while let Some(next) = lacking.pop() {
-            if hub.has_little_room().await {
-                break;
-            }
-            if fetch(&hub, &next).await {
-                whole.insert(next.key);
-            } else {
-                failed.insert(next.key, Instant::now());
-            }
-            if lacking.len() % AT_ONCE == 0 {
-                break;
-            }
-        }
-        sleep(EVERY).await;
+        Some(lacking)
+    }
+
+    /// Those of the missing logs that are to be fetched now.
+    fn due(&mut self, mut lacking: Vec<Wanted>) -> Vec<Wanted> {
+        let (keys, now) = (lacking.iter().map(|wanted| wanted.key).collect::<HashSet<_>>(), Instant::now());
+        self.missed.retain(|key, _| keys.contains(key));
+        self.failed.retain(|key, _| keys.contains(key));
+        lacking.retain(|wanted| *self.missed.entry(wanted.key).or_insert(now) + FRESH <= now);
+        lacking.retain(|wanted| self.failed.get(&wanted.key).is_none_or(|again| *again <= now));
+        lacking
     }
 }
 
@@ -116,8 +156,11 @@ fn wanted(hub: &Hub, state: &State, whole: &HashSet<LogKey>) -> Vec<Wanted> {
         if whole.contains(&key) {
             continue;
         }
-        let Some(last_holder) = state.log_location(key.job, key.attempt).last else { continue };
-        if last_holder != me && homes(state, last_holder, is_gone).contains(&me) {
+        let location = state.log_location(key.job, key.attempt);
+        let Some(last_holder) = location.last else { continue };
+        // An agent that was lost may have given more to an earlier holder than to the last one.
+        let may_lack = last_holder != me || (last_sequence.is_none() && location.holders.len() > 1);
+        if may_lack && homes(state, last_holder, is_gone).contains(&me) {
             wanted.push(Wanted { key, last_holder, last_sequence });
         }
     }
@@ -126,6 +169,7 @@ fn wanted(hub: &Hub, state: &State, whole: &HashSet<LogKey>) -> Vec<Wanted> {
 }
 
 async fn is_whole(hub: &Hub, Wanted { key, last_sequence, .. }: &Wanted) -> bool {
+    let Some(last_sequence) = last_sequence else { return false };
     if hub.received().lock().get(key).is_some_and(|received| received >= last_sequence) {
         return true;
     }
@@ -136,18 +180,25 @@ async fn is_whole(hub: &Hub, Wanted { key, last_sequence, .. }: &Wanted) -> bool
 /// Fetches a log from whoever has it. Returns whether it is whole now.
 async fn fetch(hub: &Hub, wanted: &Wanted) -> bool {
     let state = hub.ledger().state();
-    let others = state.members().filter(|member| member.removed_at.is_none()).map(|member| member.id);
-    let others = others.filter(|id| *id != hub.node() && *id != wanted.last_holder);
-    for holder in std::iter::once(wanted.last_holder).chain(others) {
-        if state.is_member(holder) && fetch_from(hub, holder, wanted).await.is_some() && is_whole(hub, wanted).await {
+    let holders = state.log_location(wanted.key.job, wanted.key.attempt).holders;
+    let members = state.members().filter(|member| member.removed_at.is_none()).map(|member| member.id);
+    let mut others: Vec<_> = members.filter(|id| *id != hub.node()).collect();
+    others.sort_by_key(|id| *id != wanted.last_holder);
+    let mut is_any_silent = false;
+    for other in others {
+        let has_answered = fetch_from(hub, other, wanted.key).await.is_some();
+        if has_answered && is_whole(hub, wanted).await {
             return true;
         }
+        // Any member may have the second copy that a removed holder has left.
+        is_any_silent |= !has_answered && (holders.contains(&other) || !state.is_member(wanted.last_holder));
     }
-    false
+    wanted.last_sequence.is_none() && !is_any_silent
 }
 
-async fn fetch_from(hub: &Hub, holder: NodeId, Wanted { key, last_sequence, .. }: &Wanted) -> Option<()> {
-    let copy = hub.copy(*key, Open::Existing).await.ok()?;
+/// Fetches what a node has of a log, which may be nothing. `None`: not all of that is durable here.
+async fn fetch_from(hub: &Hub, holder: NodeId, key: LogKey) -> Option<()> {
+    let copy = hub.copy(key, Open::Existing).await.ok()?;
     let request = PullLogRequest {
         job_id: key.job.to_string(),
         attempt: key.attempt,
@@ -157,12 +208,12 @@ async fn fetch_from(hub: &Hub, holder: NodeId, Wanted { key, last_sequence, .. }
     let mut pulled = timeout(SILENCE, hub.upstream().pull(holder, request)).await.ok()?.ok()?;
     let mut file = None;
     let (begun, mut bytes, mut unlooked) = (Instant::now(), 0, 0);
-    while let Ok(Some(Ok(answer))) = timeout(SILENCE, pulled.next()).await {
-        match answer.kind {
+    let last_sequence = loop {
+        match timeout(SILENCE, pulled.next()).await.ok()??.ok()?.kind {
             Some(Kind::Batch(batch)) if log_entries::check(&batch).is_ok() => {
                 let to = match &file {
                     Some(file) => file,
-                    None => file.insert(hub.copy(*key, Open::OrCreate).await.ok()??),
+                    None => file.insert(hub.copy(key, Open::OrCreate).await.ok()??),
                 };
                 to.is_second();
                 bytes += batch.data.len() as u64;
@@ -177,10 +228,12 @@ async fn fetch_from(hub: &Hub, holder: NodeId, Wanted { key, last_sequence, .. }
                 let due = begun + Duration::from_millis(bytes * 1_000 / RATE);
                 sleep(due.saturating_duration_since(Instant::now())).await;
             }
-            Some(Kind::Mark(mark)) if !mark.unknown => break,
+            Some(Kind::Mark(mark)) => break mark.last_sequence,
             _ => return None,
         }
-    }
-    let is_written = |progress: &crate::logs::file::Progress| progress.failed || progress.durable >= *last_sequence;
-    timeout(SILENCE, file?.watch().wait_for(is_written)).await.ok()?.ok().map(drop)
+    };
+    let Some(file) = file else { return Some(()) };
+    let is_over = |progress: &Progress| progress.failed || progress.durable >= last_sequence;
+    let has_failed = timeout(SILENCE, file.watch().wait_for(is_over)).await.ok()?.ok()?.failed;
+    (!has_failed).then_some(())
 }

@@ -97,16 +97,76 @@ async fn a_node_fetches_the_logs_that_it_should_have() {
     write(&first, attempt, lines(1, &["a\n", "b\n"])).await;
     nodes.place(attempt, 1);
     nodes.replica.result(attempt, figures(&[lines(1, &["a\n", "b\n"])]));
+    repairs_one_log(&second, 1).await;
+    assert_eq!(file(&second, attempt).await.progress().tally, file(&first, attempt).await.progress().tally);
+}
+
+/// Lets a node look until it has missed one log of this last holder, and misses it no more.
+async fn repairs_one_log(hub: &Hub, last_holder: NodeId) {
     let told = repair::Told::default();
-    let looking = tokio::spawn(repair::run(second.clone(), told.clone()));
+    let looking = tokio::spawn(repair::run(hub.clone(), told.clone()));
     let look = async |wanted: &[(NodeId, u64)]| {
         let wanted = wanted.iter().copied().collect();
         while told.lock().looked_at_ms == 0 || told.lock().of != wanted {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    timeout(Duration::from_secs(20), look(&[(1, 1)])).await.expect("it knows what it lacks");
+    timeout(Duration::from_secs(20), look(&[(last_holder, 1)])).await.expect("it knows what it lacks");
     timeout(Duration::from_secs(20), look(&[])).await.expect("it has fetched the log");
-    assert_eq!(file(&second, attempt).await.progress().tally, file(&first, attempt).await.progress().tally);
     looking.abort();
+}
+
+#[tokio::test]
+async fn two_nodes_get_the_longest_copy_of_a_lost_attempt() {
+    let nodes = Nodes::new();
+    let [earlier, last, partner] = [1, 2, 3].map(|node| nodes.start(node));
+    let attempt = nodes.replica.assigned();
+    write(&earlier, attempt, lines(1, &["a\n", "b\n"])).await;
+    write(&last, attempt, lines(1, &["a\n"])).await;
+    nodes.hand_on(attempt, &[1, 2]);
+    nodes.replica.done(Caller::Node(1), Command::AttemptLost { attempt });
+    tokio::join!(repairs_one_log(&last, 2), repairs_one_log(&partner, 2));
+    for hub in [&last, &partner] {
+        assert_eq!(file(hub, attempt).await.progress().tally, file(&earlier, attempt).await.progress().tally);
+    }
+}
+
+#[tokio::test]
+async fn the_next_member_stands_in_for_a_full_partner() {
+    let nodes = Nodes::new();
+    let [hub, full, next] = [1, 2, 3].map(|node| nodes.start(node));
+    full.set_full(true);
+    let attempt = nodes.replica.assigned();
+    let own = file(&hub, attempt).await;
+    Copies::start(&hub).follow(&own);
+    append(&hub, &own, lines(1, &["a\n", "b\n"])).await;
+    timeout(Duration::from_secs(10), copied(&own, 2)).await.expect("the agent does not wait long");
+    assert_eq!(file(&next, attempt).await.progress().tally, own.progress().tally);
+    assert!(full.copy(key(attempt), Open::Existing).await.unwrap().is_none());
+}
+
+/// Asks a node to replace its copy by another one. Returns whether it has kept its own.
+async fn keeps_its_copy(hub: &Hub, attempt: AttemptRef) -> bool {
+    let before = file(hub, attempt).await.progress().tally;
+    let (job_id, batch) = (attempt.job.to_string(), Some(lines(1, &["other\n"])));
+    let request = v1::CopyLogsRequest { job_id, attempt: attempt.attempt, batch, anew: true };
+    let requests = futures::stream::iter([Ok(request)]).chain(futures::stream::pending());
+    let answer = receive::serve(hub, requests).recv().await.unwrap().unwrap();
+    answer.own && file(hub, attempt).await.progress().tally == before
+}
+
+#[tokio::test]
+async fn an_old_gateway_replaces_neither_the_original_nor_a_whole_copy() {
+    let nodes = Nodes::new();
+    let [other, gateway, partner] = [1, 2, 3].map(|node| nodes.start(node));
+    let attempt = nodes.replica.assigned();
+    for hub in [&gateway, &partner] {
+        write(hub, attempt, lines(1, &["a\n", "b\n"])).await;
+    }
+    write(&other, attempt, lines(1, &["a\n"])).await;
+    nodes.hand_on(attempt, &[2]);
+    assert!(keeps_its_copy(&gateway, attempt).await);
+    nodes.replica.result(attempt, figures(&[lines(1, &["a\n", "b\n"])]));
+    assert!(keeps_its_copy(&partner, attempt).await);
+    assert!(!keeps_its_copy(&other, attempt).await);
 }
