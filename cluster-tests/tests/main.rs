@@ -12,6 +12,7 @@ mod cut_off;
 mod deployment;
 mod docker;
 mod docker_failures;
+mod doctor;
 mod durable_files;
 mod enroll;
 mod events;

@@ -58,7 +58,7 @@ impl TermClock {
 }
 
 /// Time limit for one peer's answer with its clock.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Pause before the peers are asked again, if too few have answered.
 const PROBE_PAUSE: Duration = Duration::from_millis(20);
 
@@ -162,7 +162,7 @@ async fn prepare(replica: &Replica, peers: &Peers, clock: &dyn Clock, voters: &[
 }
 
 /// Returns the lower median of the first majority of clocks to answer, or `None` if no majority answers.
-pub(crate) async fn majority_clock(peers: &Peers, clock: &dyn Clock, voters: &[NodeId]) -> Option<Millis> {
+async fn majority_clock(peers: &Peers, clock: &dyn Clock, voters: &[NodeId]) -> Option<Millis> {
     let needed = voters.len() / 2 + 1;
     let mut clocks = Vec::with_capacity(needed);
     if voters.contains(&peers.me) || voters.is_empty() {

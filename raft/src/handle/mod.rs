@@ -12,6 +12,7 @@
 //! ([`Handle::fatal`], `HODEI-STATE-001`). It deletes nothing, so that operators can find out why the states differ. To
 //! bring the replica back, remove its `db/` and `snapshots/` if the log reaches far enough, or join it as a new member.
 
+mod clocks;
 mod compare;
 mod failover;
 mod forward;

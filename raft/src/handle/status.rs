@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use hodei_state::ids::{Millis, NodeId};
+use hodei_state::ids::NodeId;
 use openraft::{Instant as _, async_runtime::watch::WatchReceiver};
 
-use super::{Handle, leadership::majority_clock};
+use super::Handle;
 use crate::types::Position;
 
 /// The status of a node, see [`Handle::status`].
@@ -67,13 +67,6 @@ pub struct PeerStatus {
 }
 
 impl Handle {
-    /// The lower median of a majority's clocks. Unlike the stamps of the log, it goes back with the clocks. `None`: no
-    /// majority answers.
-    pub async fn majority_clock(&self) -> Option<Millis> {
-        let voters: Vec<_> = self.inner.raft.metrics().borrow_watched().membership_config.voter_ids().collect();
-        majority_clock(&self.inner.peers, &*self.inner.config.clock, &voters).await
-    }
-
     /// Returns this node's [`Status`].
     #[must_use]
     pub fn status(&self) -> Status {

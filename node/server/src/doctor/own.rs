@@ -10,18 +10,20 @@ use hodei_objects::clock;
 use hodei_proto::v1::Finding;
 use hodei_raft::Handle;
 use hodei_state::ids::Millis;
-use nix::sys::statvfs::statvfs;
 use tokio::task::spawn_blocking;
 
 use super::{
     Severity::{Critical, Notice, Warning},
     finding,
 };
-use crate::backup::{Backups, Known};
+use crate::{
+    backup::{Backups, Known},
+    logs::space::Disk,
+};
 
 /// A node's clock may differ by so much from the members' median.
 const CLOCK: u64 = 5_000;
-/// How often the clocks are compared, and the directories measured.
+/// How often the directories are measured.
 const SELDOM: Duration = Duration::from_secs(300);
 /// A new leader first looks for backups.
 const SETTLED: Duration = Duration::from_secs(150);
@@ -32,7 +34,6 @@ const MOST_FILES: usize = 200_000;
 #[derive(Default)]
 pub struct Own {
     looked: Option<Instant>,
-    clock: Option<Finding>,
     largest: String,
 }
 
@@ -43,11 +44,11 @@ impl Own {
         let seldom = self.looked.is_none_or(|looked| looked.elapsed() >= SELDOM);
         if seldom {
             self.looked = Some(Instant::now());
-            self.clock = handle.majority_clock().await.and_then(|median| clock_is_wrong(&about, now(), median));
         }
-        let mut found: Vec<_> = self.clock.clone().into_iter().collect();
+        let median = handle.majority_clock().await;
+        let mut found: Vec<_> = median.and_then(|median| clock_is_wrong(&about, now(), median)).into_iter().collect();
         let path = dir.to_owned();
-        if let Ok(Some((free, size))) = spawn_blocking(move || space(&path)).await
+        if let Ok(Ok(Disk { free, size })) = spawn_blocking(move || Disk::of(&path)).await
             && free < size / 10
         {
             if seldom || self.largest.is_empty() {
@@ -65,7 +66,7 @@ impl Own {
         }
         if let Some(backups) = backups {
             let every = backups.config().map(|config| config.every);
-            found.extend(backup(&about, every, &backups.known(), now()));
+            found.extend(backup(&about, every, &backups.known(), median.unwrap_or_else(now)));
         }
         found
     }
@@ -98,6 +99,7 @@ fn backup(about: &str, every: Option<Duration>, known: &Known, now: Millis) -> O
     }
     let why = known.trouble.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
     let message = match age {
+        Some(age) if age.as_secs() < 7_200 => format!("the newest backup is {} minutes old{why}", age.as_secs() / 60),
         Some(age) => format!("the newest backup is {} hours old{why}", age.as_secs() / 3_600),
         None => format!("there is no backup{why}"),
     };
@@ -106,13 +108,6 @@ fn backup(about: &str, every: Option<Duration>, known: &Known, now: Millis) -> O
 
 fn now() -> Millis {
     Millis(u64::try_from(clock::unix_seconds()).unwrap_or_default().saturating_mul(1_000))
-}
-
-/// The free space for unprivileged processes, and the size of the file system, in bytes.
-fn space(dir: &Path) -> Option<(u64, u64)> {
-    let stat = statvfs(dir).ok()?;
-    let unit = stat.fragment_size();
-    Some((stat.blocks_available().saturating_mul(unit), stat.blocks().saturating_mul(unit)))
 }
 
 /// The largest directories of the data directory, with their sizes.

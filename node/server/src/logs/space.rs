@@ -38,7 +38,7 @@ pub struct Disk {
 
 impl Disk {
     /// Looks at the disk of a directory.
-    fn of(dir: &Path) -> io::Result<Self> {
+    pub(crate) fn of(dir: &Path) -> io::Result<Self> {
         let found = statvfs(dir)?;
         let (free, used) = (found.blocks_available(), found.blocks() - found.blocks_free());
         let unit = found.fragment_size();

@@ -1,0 +1,34 @@
+//! The time by the voters' clocks together, which one wrong clock does not change.
+
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use hodei_state::ids::Millis;
+use openraft::async_runtime::WatchReceiver as _;
+
+use super::{
+    Handle,
+    leadership::{PROBE_TIMEOUT, probe},
+};
+
+/// Clocks agree if they differ by at most so many milliseconds.
+const AGREE: u64 = 1_000;
+
+impl Handle {
+    /// The lower median of the voters' wall clocks. Unlike the stamps of the log, it goes back with the clocks. `None`: no
+    /// majority answers.
+    pub async fn majority_clock(&self) -> Option<Millis> {
+        let (peers, clock) = (&self.inner.peers, &self.inner.config.clock);
+        let voters: Vec<_> = self.inner.raft.metrics().borrow_watched().membership_config.voter_ids().collect();
+        let needed = voters.len() / 2 + 1;
+        // How far each clock is ahead of this one, in order. Unlike a time, that stays true while others are awaited.
+        let mut ahead: Vec<i64> = if voters.contains(&peers.me) || voters.is_empty() { vec![0] } else { Vec::new() };
+        let others = voters.iter().copied().filter(|id| *id != peers.me);
+        let mut asked: FuturesUnordered<_> = others.map(|id| probe(peers, id, u64::MAX, PROBE_TIMEOUT)).collect();
+        // Once a majority agrees, the median is one of its clocks.
+        while !ahead.windows(needed).any(|most| most[0].abs_diff(most[needed - 1]) <= AGREE) {
+            let Some(answer) = asked.next().await else { break };
+            ahead.extend(answer.and_then(|answer| answer.wall_clock.checked_signed_diff(clock.wall().0)));
+            ahead.sort_unstable();
+        }
+        (ahead.len() >= needed).then(|| Millis(clock.wall().0.saturating_add_signed(ahead[(ahead.len() - 1) / 2])))
+    }
+}
