@@ -118,7 +118,7 @@ impl Sealing {
 /// The key is not the right one, or the file is damaged.
 pub fn open(path: &Path, key: &Path, into: &Path) -> io::Result<()> {
     let wrong = |why: String| io::Error::new(io::ErrorKind::InvalidInput, why);
-    let keys = IdentityFile::from_buffer(BufReader::new(File::open(key)?));
+    let keys = File::open(key).and_then(|key| IdentityFile::from_buffer(BufReader::new(key)));
     let keys = keys.and_then(|keys| keys.into_identities().map_err(io::Error::other));
     let keys = keys.map_err(|error| wrong(format!("{}: {error}", key.display())))?;
     if keys.is_empty() {

@@ -33,7 +33,7 @@ impl Changes {
         let parties = parties(state);
         // A new leader does not know what the newest backup has.
         if self.last.replace(parties) != Some(parties) {
-            self.since = Some(now);
+            self.since.get_or_insert(now);
         }
     }
 
@@ -113,5 +113,9 @@ mod tests {
         replica.done(Caller::Admin(ADMIN), Command::RevokeToken { token: TokenId(7) });
         changes.look(&replica.state(), Millis(4));
         assert_eq!(changes.since(), Some(Millis(4)));
+        let create = CreateToken { token: TokenId(8), role: Role::User, secret: [8; 32], ttl_ms: 9_000, uses: 1 };
+        replica.done(Caller::Admin(ADMIN), Command::CreateToken(create));
+        changes.look(&replica.state(), Millis(5));
+        assert_eq!(changes.since(), Some(Millis(4)), "further changes do not put the backup off");
     }
 }

@@ -14,7 +14,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{Backups, about::About, names::Name, not_set_up, now};
+use super::{Backups, about::About, names::Name, not_set_up};
 use crate::{
     pki::credentials::SECRETS_KEY,
     startup::{
@@ -79,8 +79,7 @@ impl Backups {
         let (copy, sealed) = (work.join("state.snap"), work.join("sealed"));
         super::tidy(&self.dir);
         fs::create_dir(work).map_err(failed)?;
-        // The members' clocks together are wrong more rarely than this one.
-        let taken_at = self.handle.majority_clock().await.unwrap_or_else(now);
+        let taken_at = self.now().await;
         let copied = self.handle.copy_to(copy.clone()).await.map_err(failed)?;
         let about = About::of(&copied.state, taken_at).ok_or("the cluster is not founded yet")?;
         let (cluster, recovered_at) = (self.cluster.to_string(), Millis(about.recovered_at_ms));
@@ -111,7 +110,7 @@ impl Backups {
     async fn remove_old(&self, config: &Backup, store: &Store, own: Millis) -> Result<(), String> {
         let keep = u64::try_from(config.keep.as_millis()).unwrap_or(u64::MAX);
         for (name, _) in self.names(store).await? {
-            if name.taken_at < own && name.taken_at.plus(keep) < now() {
+            if name.taken_at.plus(keep) < own {
                 store.delete(&name.to_string()).await.map_err(|error| error.to_string())?;
             }
         }

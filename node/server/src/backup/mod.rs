@@ -148,19 +148,38 @@ impl Backups {
         if !self.say_alive(&store, recovered_at).await? {
             return Ok(());
         }
-        let newest = self.known.lock().newest;
-        let newest = match newest {
-            Some(newest) => Some(newest),
-            None => self.names(&store).await?.last().map(|(name, _)| name.taken_at),
-        };
-        self.known.lock().newest = newest;
-        let now = now();
+        let now = self.now().await;
         changes.look(&state, now);
-        if due::is_due(now, newest, config.every, changes.since()) {
-            self.make(config).await?;
+        let is_due = |newest| due::is_due(now, newest, config.every, changes.since());
+        if !is_due(self.known().newest) {
+            return Ok(());
+        }
+        // Another node may have made one, as the leader before or for `backup now`.
+        let newest = self.names(&store).await?.last().map(|(name, _)| name.taken_at);
+        self.known.lock().newest = newest;
+        if is_due(newest) {
+            tokio::select! {
+                made = self.make(config) => drop(made?),
+                () = self.stay_alive(&store, recovered_at) => {}
+            }
             changes.done();
         }
         Ok(())
+    }
+
+    /// The present time. The members' clocks together are wrong more rarely than this node's.
+    async fn now(&self) -> Millis {
+        self.handle.majority_clock().await.unwrap_or_else(now)
+    }
+
+    /// Keeps saying that the cluster lives, so that nobody restores it during a slow upload. Returns if somebody has.
+    async fn stay_alive(&self, store: &Store, recovered_at: Millis) {
+        loop {
+            sleep(EVERY).await;
+            if self.say_alive(store, recovered_at).await == Ok(false) {
+                return;
+            }
+        }
     }
 
     /// Writes that the cluster lives. Returns false if it was restored elsewhere: then that one writes.
@@ -173,7 +192,7 @@ impl Backups {
         if newer.is_some() {
             return Ok(false);
         }
-        let text = Alive { recovered_at_ms: recovered_at.0, at_ms: now().0 }.text();
+        let text = Alive { recovered_at_ms: recovered_at.0, at_ms: self.now().await.0 }.text();
         let written = timeout(SMALL, store.put(&name, text.into())).await.map_err(late)?;
         written.map_err(|error| error.to_string()).map(|()| true)
     }
