@@ -56,6 +56,8 @@ async fn a_job_outlives_its_node_and_the_end_of_its_engine_is_noticed() {
     let job = shop.submit(BUSYBOX, gate);
     shop.runs(&job).await;
     shop.restart(0).await;
+    let inside = async || shop.run(&["job", "exec", &job, "--", "busybox"]).stdout.starts_with(b"BusyBox");
+    wait::until_true("the agent is back, and runs commands inside the image", SOON, inside).await;
     let container = shop.engine.docker(&["ps", "--quiet"]);
     shop.engine.docker(&["exec", &container, "touch", "/gate"]);
     assert_eq!(shop.run(&["job", "wait", &job]).status.code(), Some(0));

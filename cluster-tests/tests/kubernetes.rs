@@ -43,6 +43,8 @@ async fn a_job_runs_in_a_pod_whoever_leads_and_nothing_is_left() {
     assert_eq!(pods().len(), 1);
     let leader = shop.leader().await;
     shop.restart(leader).await;
+    let inside = async || shop.run(&["job", "exec", &job, "--", "busybox"]).stdout.starts_with(b"BusyBox");
+    wait::until_true("the agent is back, and runs commands inside the image", SOON, inside).await;
     let container = shop.engine.docker(&["ps", "--quiet"]);
     shop.engine.docker(&["exec", &container, "touch", "/gate"]);
     assert_eq!(shop.run(&["job", "wait", &job]).status.code(), Some(0));
