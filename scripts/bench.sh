@@ -2,21 +2,22 @@
 # Sets Hodei beside etcd on this machine and prints tables: durable writes per second at several numbers of clients,
 # submission to process start on the idle cluster, no-op jobs per second beside HyperQueue and beside what the machine can
 # start at all, kill -9 of the leader to the next accepted write, and what machine this was and how busy. Last, jobs in
-# images beside `docker run`, and the HTTP API beside gRPC. All systems keep their data on the disk of this repository.
+# images beside `docker run`, the HTTP API beside gRPC, output beside a pipe, and backups.
+# All systems keep their data on the disk of this repository.
 #
-# usage: scripts/bench.sh [all|submit|started|noop|array|failover|images|http] [--rounds N] [--seconds N] [--clients 1,16,…] [--jobs N] [--help]
+# usage: scripts/bench.sh [all|submit|started|noop|array|failover|images|http|logs|backup] [--rounds N] [--seconds N] [--clients 1,16,…] [--jobs N] [--help]
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib.sh
 
 need_rust
 case " $* " in
-  *" --without-etcd "* | *" started "* | *" noop "* | *" array "* | *" failover "* | *" images "* | *" http "* | *" --help "*) ;;
+  *" --without-etcd "* | *" started "* | *" noop "* | *" array "* | *" failover "* | *" images "* | *" http "* | *" logs "* | *" backup "* | *" --help "*) ;;
   *) need etcd etcd-server ;;
 esac
 
 case " $* " in
-  *" submit "* | *" started "* | *" noop "* | *" array "* | *" failover "* | *" http "* | *" --help "*) ;;
+  *" submit "* | *" started "* | *" noop "* | *" array "* | *" failover "* | *" http "* | *" logs "* | *" backup "* | *" --help "*) ;;
   *)
     need_idle dockerd docker.io
     need docker docker-cli
@@ -35,7 +36,7 @@ export TMPDIR=$target/bench
 mkdir -p "$TMPDIR"
 
 case " $* " in
-  *" submit "* | *" started "* | *" failover "* | *" images "* | *" http "* | *" --help "*) ;;
+  *" submit "* | *" started "* | *" failover "* | *" images "* | *" http "* | *" logs "* | *" backup "* | *" --help "*) ;;
   *)
     readonly python=$target/hyperqueue
     if [[ ! -e $python/installed ]]; then

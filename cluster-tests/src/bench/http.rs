@@ -9,7 +9,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use hdrhistogram::Histogram;
 use tonic::{
     Status,
     body::Body,
@@ -20,7 +19,7 @@ use tonic::{
 
 use super::{
     cpu::Meter,
-    load::{self, Figures, Put, micros, millis, to_f64},
+    load::{self, Figures, Put, both, histogram, micros, to_f64},
     started::now,
 };
 use crate::{Client, Cluster, client::shell};
@@ -29,12 +28,10 @@ use crate::{Client, Cluster, client::shell};
 const MEMBERS: usize = 3;
 /// Clients that submit at the same time.
 const CLIENTS: usize = 64;
-/// The number of clients that fill the list of jobs.
-const FILLING: usize = 512;
 /// A request that takes longer counts as an error.
 const DEADLINE: Duration = Duration::from_secs(10);
-/// The pause between two lines whose latency is measured.
-const PAUSE: Duration = Duration::from_millis(5);
+/// Milliseconds between two lines whose latency is measured.
+const PAUSE_MS: &str = "5";
 /// The first lines are not counted, because connections are made and caches are filled.
 const WARM_UP: usize = 50;
 
@@ -98,16 +95,7 @@ async fn submissions(plan: Plan, figures: &mut Http) {
 async fn pages(plan: Plan) -> [f64; 2] {
     let cluster = Cluster::start(1).await;
     let client = cluster.client(0);
-    let tasks = (0..FILLING as u64).map(|task| {
-        let client = client.clone();
-        let jobs = plan.jobs / FILLING as u64 + u64::from(task < plan.jobs % FILLING as u64);
-        tokio::spawn(async move {
-            for _ in 0..jobs {
-                client.submit(shell("true", &[]), DEADLINE).await.expect("a job is taken");
-            }
-        })
-    });
-    futures::future::try_join_all(tasks).await.expect("no client panics");
+    load::fill(&client, plan.jobs).await;
     let mut api = Api::new(&client);
     let mut took = histogram();
     for _ in 0..plan.samples {
@@ -125,7 +113,7 @@ async fn logs(plan: Plan, figures: &mut Http) {
     let [near, mut api] = [0, 1].map(|node| Api::new(&cluster.client(node)));
     let program = env::current_exe().expect("a running process has an executable");
     let lines = plan.samples + WARM_UP;
-    let job = cluster.submit(&[], &[&program.to_string_lossy(), "ticker", &lines.to_string()]).await;
+    let job = cluster.submit(&[], &[&program.to_string_lossy(), "ticker", &lines.to_string(), PAUSE_MS]).await;
     let (near, far) = tokio::join!(tokio::spawn(arrivals(near, job.clone())), arrivals(api.clone(), job));
     let near = near.expect("a reader does not panic");
     assert_eq!([near.len(), far.len()], [lines; 2], "each line arrives once");
@@ -162,13 +150,13 @@ async fn arrivals(mut api: Api, job: String) -> Vec<Instant> {
 ///
 /// # Errors
 /// If standard output is closed.
-pub fn ticker(lines: u64) -> std::io::Result<()> {
+pub fn ticker(lines: u64, pause: Duration) -> std::io::Result<()> {
     for _ in 0..lines {
         let mut out = std::io::stdout().lock();
         writeln!(out, "{}", now().as_micros())?;
         out.flush()?;
         drop(out);
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(pause);
     }
     Ok(())
 }
@@ -261,12 +249,4 @@ impl Events {
             self.rest.extend_from_slice(&data);
         }
     }
-}
-
-fn histogram() -> Histogram<u64> {
-    Histogram::new_with_max(60_000_000, 3).expect("the bounds are valid")
-}
-
-fn both(took: &Histogram<u64>) -> [f64; 2] {
-    [0.5, 0.99].map(|quantile| millis(took.value_at_quantile(quantile)))
 }

@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 use super::{
     cpu,
-    noop::{Round, SLOTS, per_job},
+    noop::{Plan, Round, SLOTS, per_job},
 };
 use crate::{proc::Proc, wait};
 
@@ -48,15 +48,15 @@ impl HyperQueue {
     ///
     /// # Panics
     /// If a task fails.
-    pub async fn run(self, program: &str, jobs: u32) -> Round {
+    pub async fn run(self, plan: &Plan) -> Round {
         match self {
-            Self::Command => by_command(program, jobs).await,
-            Self::Package => by_package(program, jobs),
+            Self::Command => by_command(plan).await,
+            Self::Package => by_package(&plan.program, plan.jobs),
         }
     }
 }
 
-async fn by_command(program: &str, jobs: u32) -> Round {
+async fn by_command(&Plan { jobs, is_array, ref program, .. }: &Plan) -> Round {
     let dir = tempfile::Builder::new().prefix("hq-bench-").tempdir().expect("a temporary directory");
     let of = |args: &[&str]| {
         let mut command = Command::new(HQ);
@@ -68,12 +68,16 @@ async fn by_command(program: &str, jobs: u32) -> Round {
     let worker = Proc::spawn("worker", &mut of(&["worker", "start", "--cpus", &SLOTS.to_string()]), dir.path());
     let connected = async || ok(&mut of(&["worker", "list"])).is_ok_and(|list| list.contains("RUNNING"));
     wait::until_true("the worker is there", DEADLINE, connected).await;
-    let file = definition(&dir, program, jobs);
+    let mut submit = if is_array {
+        of(&["submit", "--array", &format!("1-{jobs}"), "--stdout", "none", "--stderr", "none", program])
+    } else {
+        of(&["job", "submit-file", &definition(&dir, program, jobs).to_string_lossy()])
+    };
     let (server, worker) = (server.pid().to_string(), worker.pid().to_string());
     let cpu = || [cpu::own(&server), cpu::own(&worker), cpu::of_descendants(&worker)];
     let before = cpu();
     let begun = Instant::now();
-    ok(of(&["job", "submit-file"]).arg(&file)).expect("the server takes the job");
+    ok(&mut submit).expect("the server takes the job");
     ok(&mut of(&["job", "wait", "all"])).expect("every task succeeds");
     let took = begun.elapsed();
     let after = cpu();

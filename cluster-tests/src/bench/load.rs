@@ -10,6 +10,12 @@ use hdrhistogram::Histogram;
 use tonic::Status;
 
 use super::cpu::{Meter, Spent};
+use crate::{Client, client::shell};
+
+/// The number of clients that fill a queue.
+const FILLING: u64 = 512;
+/// How long each of their submissions may take.
+const DEADLINE: Duration = Duration::from_secs(10);
 
 /// One client with a connection of its own.
 pub trait Put: Send + 'static {
@@ -110,9 +116,7 @@ async fn one<P: Put>(mut client: P, begin: Instant, end: Instant) -> Tally {
 
 impl Tally {
     fn new() -> Self {
-        // Microseconds up to a minute.
-        let latencies = Histogram::new_with_max(60_000_000, 3).expect("the bounds are valid");
-        Self { latencies, errors: 0, first_error: None }
+        Self { latencies: histogram(), errors: 0, first_error: None }
     }
 
     fn add(&mut self, other: &Self) {
@@ -122,6 +126,34 @@ impl Tally {
             self.first_error.clone_from(&other.first_error);
         }
     }
+}
+
+/// Submits so many jobs as fast as possible.
+///
+/// # Panics
+/// If one is refused.
+pub async fn fill(client: &Client, jobs: u64) {
+    let tasks = (0..FILLING).map(|task| {
+        let client = client.clone();
+        tokio::spawn(async move {
+            for _ in 0..jobs / FILLING + u64::from(task < jobs % FILLING) {
+                client.submit(shell("true", &[]), DEADLINE).await.expect("a job is taken");
+            }
+        })
+    });
+    futures::future::try_join_all(tasks).await.expect("no client panics");
+}
+
+/// An empty histogram of microseconds, up to a minute.
+#[must_use]
+pub fn histogram() -> Histogram<u64> {
+    Histogram::new_with_max(60_000_000, 3).expect("the bounds are valid")
+}
+
+/// The median and the 99th percentile, in milliseconds.
+#[must_use]
+pub fn both(took: &Histogram<u64>) -> [f64; 2] {
+    [0.5, 0.99].map(|quantile| millis(took.value_at_quantile(quantile)))
 }
 
 /// A duration in microseconds.

@@ -14,10 +14,13 @@
 //! - [`failover`]: the time from `kill -9` of the leader to the first answer to a later write.
 //! - [`images`]: jobs in images compared with `docker run` on the same engine.
 //! - [`http`]: the HTTP API compared with gRPC, a page of a long list, and logs as event streams.
+//! - [`logs`]: lines per second compared with a pipe, and the delay of a line and of a key's echo.
+//! - [`backup`]: a backup of many jobs, submissions meanwhile, and the restore.
 //! - [`cpu`]: the processor time of servers and clients. Other load on the machine changes it far less than it changes
 //!   rates.
 //! - [`machine`]: the hardware, and how busy the machine was.
 
+pub mod backup;
 pub mod cpu;
 pub mod etcd;
 pub mod failover;
@@ -25,6 +28,7 @@ pub mod http;
 pub mod hyperqueue;
 pub mod images;
 pub mod load;
+pub mod logs;
 pub mod machine;
 pub mod noop;
 pub mod started;

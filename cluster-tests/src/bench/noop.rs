@@ -8,7 +8,7 @@
 //!   command, they also come from a file.
 //!
 //! For both systems, the time counts from the start of the command that submits the file to the end of the last job.
-//! HyperQueue stores nothing durably here and replicates nothing. Instead of a file, Hodei can get one array of tasks.
+//! HyperQueue stores nothing durably here and replicates nothing. Instead of a file, both can get one array of tasks.
 
 use std::{
     process::{Command, Stdio},
@@ -33,7 +33,8 @@ const NODES: usize = 3;
 const PATIENCE: Duration = Duration::from_secs(1800);
 /// The pause between two looks at the queue.
 const LOOK: Duration = Duration::from_millis(100);
-const PROGRAM: &str = "/bin/true";
+/// The program that does nothing.
+pub const PROGRAM: &str = "/bin/true";
 
 /// What to measure.
 #[derive(Clone, Debug)]
@@ -42,7 +43,9 @@ pub struct Plan {
     pub jobs: u32,
     /// The number of rounds.
     pub rounds: usize,
-    /// Whether Hodei gets one array instead of many jobs.
+    /// The program of each job.
+    pub program: String,
+    /// Whether both systems get one array instead of many jobs.
     pub is_array: bool,
 }
 
@@ -93,7 +96,7 @@ pub async fn run(plan: &Plan) -> Figures {
         figures.spawn.push(note("spawn", spawn_rate(plan.jobs)));
         figures.hodei.push(note("hodei", through_hodei(plan).await));
         if let (Some(hyperqueue), Some(rounds)) = (hyperqueue, &mut figures.hyperqueue) {
-            rounds.push(note("hyperqueue", hyperqueue.run(PROGRAM, plan.jobs).await));
+            rounds.push(note("hyperqueue", hyperqueue.run(plan).await));
         }
     }
     figures
@@ -121,7 +124,7 @@ pub fn spawn_rate(jobs: u32) -> Round {
     Round { cpu_us: per_job([0.0, own, children], jobs), ..Round::of(jobs, took) }
 }
 
-async fn through_hodei(&Plan { jobs, is_array, .. }: &Plan) -> Round {
+async fn through_hodei(&Plan { jobs, is_array, ref program, .. }: &Plan) -> Round {
     let mut cluster = Cluster::start(NODES).await;
     let agent = cluster.agent(&[0, 1, 2], &["--capacity", &SLOTS.to_string()]).await;
     let servers = Meter::new(cluster.nodes.iter_mut().map(|node| node.process().pid()).collect());
@@ -130,14 +133,14 @@ async fn through_hodei(&Plan { jobs, is_array, .. }: &Plan) -> Round {
     let file = cluster.dir().join("jobs");
     std::fs::write(
         &file,
-        format!("{{\"command\": {{\"shell\": {{\"cmd\": \"{PROGRAM}\"}}}}}}\n").repeat(jobs as usize),
+        format!("{{\"command\": {{\"shell\": {{\"cmd\": \"{program}\"}}}}}}\n").repeat(jobs as usize),
     )
     .expect("a file can be written");
     let before = cpu();
     let begun = Instant::now();
     let (ids, file) = (format!("1-{jobs}"), file.to_str().expect("a path in UTF-8"));
     let submit = ["job", "submit", "--output", "quiet"];
-    let what: &[&str] = if is_array { &["--array", &ids, "--", PROGRAM] } else { &["--each", file] };
+    let what: &[&str] = if is_array { &["--array", &ids, "--", program] } else { &["--each", file] };
     let array = cluster.cli().ok(&[&submit, what].concat()).await;
     let submitted = begun.elapsed();
     until_idle(&cluster.client(0)).await;

@@ -7,12 +7,11 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use hdrhistogram::Histogram;
 use hodei_proto::v1::{JobSelector, JobState, WatchJobsRequest};
 use rand::Rng as _;
 use tokio::process::Command;
 
-use super::load::{micros, millis};
+use super::load::{histogram, micros, millis};
 use crate::{Client, Cluster, client::shell};
 
 const DEADLINE: Duration = Duration::from_secs(10);
@@ -42,8 +41,7 @@ pub async fn run(samples: usize) -> Started {
     let mut cluster = Cluster::start(3).await;
     cluster.agent(&[0, 1, 2], &[]).await;
     let clients: Vec<_> = (0..3).map(|node| cluster.client(node)).collect();
-    let new = || Histogram::<u64>::new_with_max(60_000_000, 3).expect("the bounds are valid");
-    let (mut latencies, mut alone) = (new(), new());
+    let (mut latencies, mut alone) = (histogram(), histogram());
     for i in 0..samples + WARM_UP {
         let path = cluster.dir().join(format!("witness-{i}"));
         let took = one(&clients[i % 3], &path).await;

@@ -3,9 +3,10 @@
 use std::{fmt::Write as _, time::Duration};
 
 use super::{
+    backup,
     http::Http,
     images::Images,
-    load::Figures,
+    load::{Figures, both, millis},
     median,
     noop::{self, Round},
     started::Started,
@@ -122,6 +123,39 @@ pub fn http(figures: &Http) -> String {
         ["`GET /jobs`", &both(figures.page_ms)],
         ["a line at another node's client, after that of the agent's node", &both(figures.line_ms)],
         ["a whole log from another node, `batch=true`", &format!("{:.0} lines/s", figures.lines_per_second)],
+    ];
+    render(&["", ""], &rows.map(|row| row.map(str::to_owned).to_vec()))
+}
+
+/// Lines per second, compared with the first row.
+#[must_use]
+pub fn rates(rates: &[(&str, f64)]) -> String {
+    let row =
+        |&(name, rate): &(&str, f64)| vec![name.to_owned(), format!("{rate:.0}"), format!("{:.2}", rate / rates[0].1)];
+    render(&["way", "lines/s", "ratio"], &rates.iter().map(row).collect::<Vec<_>>())
+}
+
+/// Medians and 99th percentiles.
+#[must_use]
+pub fn delays(delays: &[(&str, [f64; 2])]) -> String {
+    let rows = delays
+        .iter()
+        .map(|&(name, [median, late])| vec![name.to_owned(), format!("{median:.1}"), format!("{late:.1}")]);
+    render(&["delay", "median ms", "p99 ms"], &rows.collect::<Vec<_>>())
+}
+
+/// Backup and restore.
+#[must_use]
+pub fn backup(figures: &backup::Figures) -> String {
+    let submission = |took| {
+        let [median, late] = both(took);
+        format!("{median:.1} ms, p99 {late:.1} ms, at most {:.1} ms", millis(took.max()))
+    };
+    let rows = [
+        ["backup now", &format!("{:.1} s", median(&figures.backups))],
+        ["a submission meanwhile", &submission(&figures.during)],
+        ["a submission afterwards", &submission(&figures.after)],
+        ["restore, to the first accepted job", &format!("{:.1} s", figures.restore.as_secs_f64())],
     ];
     render(&["", ""], &rows.map(|row| row.map(str::to_owned).to_vec()))
 }

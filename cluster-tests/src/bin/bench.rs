@@ -3,7 +3,7 @@
 use std::{env, path::PathBuf, time::Duration};
 
 use clap::{Args, Parser, Subcommand};
-use cluster_tests::bench::{failover, http, images, machine, noop, started, submit, table};
+use cluster_tests::bench::{backup, failover, http, images, logs, machine, noop, started, submit, table};
 
 /// The allocator that nodes use, so that the clients cost no more than they do.
 #[global_allocator]
@@ -34,11 +34,17 @@ enum Command {
     Images(Options),
     /// The HTTP API: submissions compared with gRPC, a page of a long list of jobs, and logs
     Http(Options),
-    /// Prints the time repeatedly. The jobs of `http` run this
+    /// The output of jobs and their terminals: lines per second, and delays
+    Logs(Options),
+    /// A backup of many jobs, and its restore
+    Backup(Options),
+    /// Prints the time repeatedly. The jobs of `http` and `logs` run this
     #[command(hide = true)]
     Ticker {
         /// How many times
         lines: u64,
+        /// Milliseconds between two lines
+        pause: u64,
     },
     /// Writes its own start time to a file. The jobs of `started` run this
     #[command(hide = true)]
@@ -59,22 +65,25 @@ struct Options {
     /// Seconds of each measurement, after one second of warm-up
     #[arg(long, default_value_t = 5)]
     seconds: u64,
-    /// The number of jobs whose start is measured
+    /// The number of starts, pages, lines and keys that are timed
     #[arg(long, default_value_t = 300)]
     samples: usize,
     /// The number of jobs in each round of `noop`
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(2..))]
     jobs: u32,
+    /// Their program. /bin/echo makes jobs of one line
+    #[arg(long, default_value = noop::PROGRAM)]
+    program: String,
     /// How often `failover` kills the leader
     #[arg(long, default_value_t = 10)]
     kills: usize,
     /// How many workers `images` creates
     #[arg(long, default_value_t = 100)]
     workers: usize,
-    /// The number of jobs in the list that `http` reads
+    /// The number of jobs in the list that `http` reads, and in the backup
     #[arg(long, default_value_t = 1_000_000)]
     listed: u64,
-    /// The number of lines in the log that `http` reads
+    /// The number of lines in the log that `http` and `logs` read
     #[arg(long, default_value_t = 2_000_000)]
     lines: u64,
     /// Measures Hodei without etcd
@@ -96,6 +105,8 @@ fn main() -> std::io::Result<()> {
             outages(&options).await;
             workers(&options).await;
             api(&options).await;
+            output(&options).await;
+            backups(&options).await;
             println!("\nload average afterwards: {}", machine::load());
         }),
         Command::Submit(options) => run(|| submissions(&options)),
@@ -105,7 +116,9 @@ fn main() -> std::io::Result<()> {
         Command::Failover(options) => run(|| outages(&options)),
         Command::Images(options) => run(|| workers(&options)),
         Command::Http(options) => run(|| api(&options)),
-        Command::Ticker { lines } => return http::ticker(lines),
+        Command::Logs(options) => run(|| output(&options)),
+        Command::Backup(options) => run(|| backups(&options)),
+        Command::Ticker { lines, pause } => return http::ticker(lines, Duration::from_millis(pause)),
     }
     Ok(())
 }
@@ -148,10 +161,10 @@ async fn starts(options: &Options) {
 }
 
 async fn noops(options: &Options, is_array: bool) {
-    let plan = noop::Plan { jobs: options.jobs, rounds: options.rounds, is_array };
+    let plan = noop::Plan { jobs: options.jobs, rounds: options.rounds, program: options.program.clone(), is_array };
     let figures = noop::run(&plan).await;
-    let what = if is_array { "tasks of /bin/true in one array" } else { "jobs of /bin/true from a file" };
-    println!("\n## {} {what}, three nodes, one agent of {} slots\n", plan.jobs, noop::SLOTS);
+    let what = if is_array { "tasks in one array" } else { "jobs from a file" };
+    println!("\n## {} {what}, each {}, three nodes, one agent of {} slots\n", plan.jobs, plan.program, noop::SLOTS);
     print!("{}", table::noop(&figures));
     println!(
         "\nMedians of {} rounds, in turns. Overhead: time of a slot per job, less that of starting the process alone. Start: \
@@ -187,4 +200,17 @@ async fn api(options: &Options) {
     let figures = http::run(plan).await;
     println!("\n## HTTP API, {} jobs in the list, a log of {} lines\n", plan.jobs, plan.lines);
     print!("{}", table::http(&figures));
+}
+
+async fn output(options: &Options) {
+    let rates = logs::rates(options.lines, options.rounds).await;
+    println!("\n## {} lines of {} bytes, from one job to one reader\n", options.lines, logs::LINE);
+    println!("{}", table::rates(&rates));
+    print!("{}", table::delays(&logs::delays(options.samples).await));
+}
+
+async fn backups(options: &Options) {
+    let figures = backup::run(options.listed, options.rounds).await;
+    println!("\n## Backup of {} waiting jobs, one node, to a directory\n", options.listed);
+    print!("{}", table::backup(&figures));
 }

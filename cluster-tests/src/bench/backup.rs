@@ -1,0 +1,91 @@
+//! Measures a backup of many waiting jobs to a directory, what it costs others, and the way back from it.
+
+use std::{
+    fs,
+    path::Path,
+    time::{Duration, Instant},
+};
+
+use futures::FutureExt as _;
+use hdrhistogram::Histogram;
+use tokio::time::sleep;
+
+use super::load::{self, histogram, micros};
+use crate::{Cli, Client, Cluster, client::shell, wait};
+
+/// How long a step may take.
+const PATIENCE: Duration = Duration::from_secs(300);
+/// The pause between two timed submissions.
+const PAUSE: Duration = Duration::from_millis(2);
+/// How long the node gets to store what has filled it, before anything is timed.
+const SETTLE: Duration = Duration::from_secs(20);
+
+/// What was measured.
+pub struct Figures {
+    /// The seconds of each `backup now`.
+    pub backups: Vec<f64>,
+    /// Microseconds of submissions during these.
+    pub during: Histogram<u64>,
+    /// The same during an equal time after each.
+    pub after: Histogram<u64>,
+    /// From the start of `restore` until the new node has accepted a job.
+    pub restore: Duration,
+}
+
+/// Fills one node, backs it up several times, and restores it.
+///
+/// # Panics
+/// If a step fails.
+pub async fn run(jobs: u64, rounds: usize) -> Figures {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let key = dir.path().join("operator.key").display().to_string();
+    let mut cluster = start(dir.path(), &key).await;
+    let (client, cli) = (cluster.client(0), cluster.cli().request_timeout(PATIENCE));
+    load::fill(&client, jobs).await;
+    sleep(SETTLE).await;
+    let (mut backups, mut during, mut after) = (Vec::new(), histogram(), histogram());
+    for _ in 0..rounds {
+        let took = submit_during(cli.run(&["backup", "now"]), &client, &mut during).await.expect(0).took;
+        submit_during(sleep(took), &client, &mut after).await;
+        backups.push(took.as_secs_f64());
+    }
+    Figures { backups, during, after, restore: restore(&mut cluster, &key).await }
+}
+
+async fn start(dir: &Path, key: &str) -> Cluster {
+    let recipient = Cli::nobody(dir).ok(&["backup", "keygen", key]).await;
+    let config = dir.join("node.toml").display().to_string();
+    let text = format!("[backup]\nrecipients = [\"{recipient}\"]\nto = \"file://{}\"\n", dir.display());
+    fs::write(&config, text).expect("a file can be written");
+    let mut cluster =
+        Cluster::start_with([config], |node, config| node.env.push(("HODEI_CONFIG".into(), config))).await;
+    cluster.keep_admin(&dir.join("admin"));
+    cluster
+}
+
+/// Times one submission after the other until the work is done. The last one counts, too, however long it takes.
+async fn submit_during<T>(work: impl Future<Output = T>, client: &Client, took: &mut Histogram<u64>) -> T {
+    tokio::pin!(work);
+    loop {
+        if let Some(done) = work.as_mut().now_or_never() {
+            return done;
+        }
+        let sent = Instant::now();
+        client.submit(shell("true", &[]), PATIENCE).await.expect("a job is taken");
+        took.saturating_record(micros(sent.elapsed()));
+        sleep(PAUSE).await;
+    }
+}
+
+async fn restore(cluster: &mut Cluster, key: &str) -> Duration {
+    let node = &mut cluster.nodes[0];
+    node.kill();
+    fs::remove_dir_all(&node.data).expect("the node's directory can be removed");
+    let begun = Instant::now();
+    let restored = node.command(&["restore", "--key", key, "--force", "--accept-data-loss"]).output();
+    assert!(restored.as_ref().is_ok_and(|output| output.status.success()), "{restored:?}");
+    node.launch(&["run"]);
+    let is_taken = async || cluster.client(0).submit(shell("true", &[]), PATIENCE).await.is_ok();
+    wait::until_true("the new node takes a job", PATIENCE, is_taken).await;
+    begun.elapsed()
+}
