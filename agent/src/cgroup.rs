@@ -21,6 +21,7 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::{AccessFlags, Pid, access},
 };
+use rustix::fs::{XattrFlags, getxattr, setxattr};
 
 use crate::kernel_file::KernelFile;
 
@@ -35,6 +36,8 @@ const GROUP: &str = "hodei-";
 /// The group that the agent's own processes move to if the agent's group must not have any. The groups of attempts lie
 /// beside it.
 pub const LEAF: &str = "hodei-agent";
+/// The extended attribute of a group that [`Cgroup::excuse_oom_kills`] writes.
+const EXCUSED: &str = "user.hodei.excused";
 
 /// The directory below which attempts get their groups.
 #[derive(Clone, Debug)]
@@ -313,10 +316,25 @@ impl Cgroup {
         }
     }
 
-    /// How many processes in the group the kernel has killed because memory had run out; `None` if the group does not
-    /// count them.
+    /// How many processes in the group the kernel has killed because memory had run out, without those that are excused;
+    /// `None` if the group does not count them.
     #[must_use]
     pub fn oom_kills(&self) -> Option<u64> {
+        self.all_oom_kills().map(|kills| if kills == 0 { 0 } else { kills.saturating_sub(self.excused()) })
+    }
+
+    /// Notes that so many of these kills have not hit a job. The group itself keeps the note, for all processes that look.
+    pub fn excuse_oom_kills(&self, kills: u64) -> io::Result<()> {
+        let excused = self.excused().saturating_add(kills);
+        Ok(setxattr(&self.dir, EXCUSED, &excused.to_le_bytes(), XattrFlags::empty())?)
+    }
+
+    fn excused(&self) -> u64 {
+        let mut value = [0; 8];
+        getxattr(&self.dir, EXCUSED, &mut value).map_or(0, |_| u64::from_le_bytes(value))
+    }
+
+    fn all_oom_kills(&self) -> Option<u64> {
         let files = ["memory.events", "memory.oom_control"];
         self.shared.oom_kills.iter().zip(files).find_map(|(counter, file)| {
             let events = counter.text(self.dir.join(file))?;

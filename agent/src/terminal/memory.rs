@@ -7,10 +7,40 @@ use std::{collections::BTreeMap, fs, path::PathBuf};
 
 use parking_lot::Mutex;
 
-use crate::cgroup::Mounts;
+use crate::cgroup::{Cgroup, Mounts};
 
 /// The switches that are off, with the number of commands that need it so.
 static OFF: Mutex<BTreeMap<PathBuf, usize>> = Mutex::new(BTreeMap::new());
+
+/// The groups of a job that count kills for memory, with their counts before a command.
+pub struct KillsBefore(Vec<(Cgroup, u64)>);
+
+impl KillsBefore {
+    /// Reads the counts of the job of this process.
+    #[must_use]
+    pub fn job_of(pid: u32) -> Self {
+        let groups = groups_of(pid).map(Cgroup::at);
+        Self(groups.filter_map(|group| group.oom_kills().map(|kills| (group, kills))).collect())
+    }
+
+    /// The command has ended, and its kills are not the job's. If it was killed itself, further kills may have hit the job.
+    pub fn excuse(self, was_killed: bool) {
+        for (group, before) in self.0 {
+            let since = group.oom_kills().unwrap_or(before).saturating_sub(before);
+            if since > 0
+                && let Err(error) = group.excuse_oom_kills(if was_killed { 1 } else { since })
+            {
+                tracing::debug!(%error, "a command's lack of memory counts for its job");
+            }
+        }
+    }
+}
+
+/// The directories of the control groups of a process.
+fn groups_of(pid: u32) -> impl Iterator<Item = PathBuf> {
+    let entrances = Mounts::of(&pid.to_string()).map(|mounts| mounts.entrances()).unwrap_or_default();
+    entrances.into_iter().filter_map(|entrance| Some(entrance.parent()?.to_owned()))
+}
 
 /// Switched on again with the last command.
 pub struct Spared(Vec<PathBuf>);
@@ -19,8 +49,7 @@ impl Spared {
     /// Spares the job of this process.
     #[must_use]
     pub fn job_of(pid: u32) -> Self {
-        let groups = Mounts::of(&pid.to_string()).map(|mounts| mounts.entrances()).unwrap_or_default();
-        Self::switch(groups.into_iter().map(|entrance| entrance.with_file_name("memory.oom.group")))
+        Self::switch(groups_of(pid).map(|group| group.join("memory.oom.group")))
     }
 
     fn switch(switches: impl Iterator<Item = PathBuf>) -> Self {

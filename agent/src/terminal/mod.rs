@@ -41,7 +41,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 
-use self::{memory::Spared, output::Output, pty::Terminal};
+use self::{
+    memory::{KillsBefore, Spared},
+    output::Output,
+    pty::Terminal,
+};
 use crate::{attempt::Phase, key::AttemptKey, roster::Roster, session::link::Dial, users};
 
 /// The exit code if the command could not be run inside the job.
@@ -106,7 +110,7 @@ async fn run(
     let pid = attempt.pid().filter(|_| is_running()).ok_or_else(over)?;
     let private = attempt.private().ok_or_else(over)?.to_owned();
     let user = spawn_blocking(move || user(&private)).await.map_err(io::Error::other)??;
-    let _spared = Spared::job_of(pid);
+    let (_spared, kills) = (Spared::job_of(pid), KillsBefore::job_of(pid));
     let (mut child, streams) = spawn(order, pid, &user)?;
     let leader = child.id().and_then(|pid| i32::try_from(pid).ok()).ok_or_else(over)?;
     let signal = |signal: Signal| {
@@ -152,7 +156,8 @@ async fn run(
         // A reader who pauses gets everything all the same.
         reading.await;
     }
-    if status.signal() == Some(Signal::SIGKILL as i32) {
+    let was_killed = status.signal() == Some(Signal::SIGKILL as i32);
+    if was_killed {
         // The end of the job may have killed the command, and is noted a little later.
         let _ = timeout(LOOK, async {
             while is_running() {
@@ -160,6 +165,9 @@ async fn run(
             }
         })
         .await;
+    }
+    if is_running() {
+        kills.excuse(was_killed);
     }
     let exit_code = status.code().or_else(|| status.signal().map(|signal| 128 + signal)).unwrap_or(NOT_RUN);
     let message = if is_running() { String::new() } else { "the job has ended".to_owned() };
