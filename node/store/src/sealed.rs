@@ -118,7 +118,10 @@ impl Sealing {
 /// The key is not the right one, or the file is damaged.
 pub fn open(path: &Path, key: &Path, into: &Path) -> io::Result<()> {
     let wrong = |why: String| io::Error::new(io::ErrorKind::InvalidInput, why);
-    let keys = File::open(key).and_then(|key| IdentityFile::from_buffer(BufReader::new(key)));
+    // Keys are pasted from wherever they were kept, with blanks around them.
+    let trimmed =
+        |text: String| text.trim_start_matches('\u{feff}').lines().map(str::trim).collect::<Vec<_>>().join("\n");
+    let keys = fs::read_to_string(key).map(trimmed).and_then(|text| IdentityFile::from_buffer(text.as_bytes()));
     let keys = keys.and_then(|keys| keys.into_identities().map_err(io::Error::other));
     let keys = keys.map_err(|error| wrong(format!("{}: {error}", key.display())))?;
     if keys.is_empty() {
@@ -179,7 +182,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
         let ((key, recipient), (other, _)) = (new_key(), new_key());
-        fs::write(at("key"), key).unwrap();
+        fs::write(at("key"), format!(" \r\n{}", key.replace('\n', " \r\n"))).unwrap();
         fs::write(at("other"), other).unwrap();
         fs::write(at("large"), vec![7; 300_000]).unwrap();
         let mut sealing = Sealing::begin(&at("sealed"), &Recipients::read(&[recipient]).unwrap()).unwrap();
