@@ -88,7 +88,11 @@ async fn a_cluster_that_lost_all_nodes_comes_back_while_its_agents_go_on() {
     let to = format!("to = \"s3://acme-backup/hodei\"\nsettings = {{endpoint = \"{endpoint}\", allow_http = true}}\n");
     let mut kept = Kept::start(3, |_| to.clone()).await;
     let cluster = &mut kept.cluster;
-    cluster.agent(&[0, 1, 2], &["--capacity", "1"]).await;
+    cluster.agent(&[0], &["--capacity", "1"]).await;
+    cluster.cli().ok(&["job", "run", "--name", "ended", "--", "echo", "lost"]).await;
+    let attempts = cluster.agents[0].data.join("attempts");
+    let forgotten = async || fs::read_dir(&attempts).is_ok_and(|mut left| left.next().is_none());
+    wait::until_true("only nodes have the output", SOON, forgotten).await;
     cluster.cli().run_with_input(&["secret", "put", "db/password", "-f", "-"], Some("wonder")).await.expect(0);
     let running = cluster.submit(&["--lost-after", "10m"], &["sleep", "600"]).await;
     cluster.wait_state(&running, "Running").await;
@@ -122,6 +126,10 @@ async fn a_cluster_that_lost_all_nodes_comes_back_while_its_agents_go_on() {
     assert_eq!(cluster.job(&running).await["state"], "Running", "its agent went on with it");
     assert!(cluster.job(&waiting).await["hold"]["by"].as_str().unwrap().starts_with("node/"));
     assert_eq!(cluster.cli().run(&["job", "get", &later]).await.code, 1, "it was submitted after the backup");
+    let restorer = cluster.cli_at(0).with_identity(cluster.nodes[0].data.join("admin"));
+    assert_eq!(restorer.ok(&["job", "list"]).await.matches("held since the restore").count(), 1);
+    let lost = restorer.run(&["job", "logs", "ended"]).await.stderr;
+    assert!(lost.contains("attempt 1") && !lost.contains(&id.to_string()), "the new node never had it: {lost}");
 
     // The old cluster comes back. It gets no agent, and says that it was replaced.
     for node in [1, 2] {
@@ -141,7 +149,7 @@ async fn a_cluster_that_lost_all_nodes_comes_back_while_its_agents_go_on() {
 
     let cluster = &kept.cluster;
     cluster.cli_at(0).ok(&["job", "cancel", &running]).await;
-    cluster.cli_at(0).ok(&["job", "release", "--restored"]).await;
+    restorer.ok(&["job", "release", "--restored"]).await;
     cluster.wait_state(&waiting, "Succeeded").await;
 
     // The same backup once more, on another machine: no id is given out twice.

@@ -53,7 +53,7 @@ async fn found(node: &Node) -> Result<Identity, Failure> {
 
 /// Makes the first administrator this user's default if there is none. If the file cannot be written, prints what commands
 /// need instead. This is normal for the user of a service, who has no home directory.
-async fn make_default(node: &Node) {
+pub async fn make_default(node: &Node) {
     let admin = node.dir.join("admin");
     let identity = fs::canonicalize(&admin).unwrap_or(admin);
     let Ok(address) = node.reachable(&[], Duration::ZERO).await else { return };

@@ -12,7 +12,7 @@ use hodei_server::{
     startup::recovery::RECOVERING,
 };
 
-use super::{recover::count_jobs, serve::Listen};
+use super::{init::make_default, recover::count_jobs, serve::Listen};
 use crate::args::NodeArgs;
 
 /// Make a new first node of a backup, after all nodes were lost
@@ -91,9 +91,12 @@ impl Args {
             Ok((identity, address)) => {
                 output::note(format_args!(
                     "node {} at {address} is the only member now. Start it with `hodei-node run`, and let the other machines join \
-                     again with empty data directories.\nJobs that waited are held: `hodei-node job release --restored` starts them.",
-                    identity.node_id
+                     again with empty data directories.\nJobs that waited are held: `hodei-node job release --restored` starts them.\n\
+                     {} is the identity of a new administrator.",
+                    identity.node_id,
+                    node.dir.join("admin").display()
                 ));
+                make_default(&node).await;
                 Ok(0)
             }
             Err(failure) => node.give_up(failure),

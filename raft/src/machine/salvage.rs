@@ -11,7 +11,7 @@ use bytes::Bytes;
 use hodei_state::{
     State,
     command::{Command, Envelope, ReplaceNode},
-    ids::{Caller, Millis, NodeId},
+    ids::{Caller, Millis, NodeId, UserId},
     outcome::Outcome,
 };
 use openraft::{EntryPayload, Membership, alias::StoredMembershipOf};
@@ -54,6 +54,8 @@ pub struct Backup {
     pub taken_at: Millis,
     /// The member in whose place the new node goes on, and the new node.
     pub replace: ReplaceNode,
+    /// The administrator who restores it, and the hash of that person's key.
+    pub admin: (UserId, [u8; 32]),
 }
 
 impl std::fmt::Debug for SalvagedReplica {
@@ -152,7 +154,7 @@ impl SalvagedReplica {
         let seconds = wall.0.saturating_sub(backup.taken_at.0) / 1_000;
         let index = self.position().index + SKIPPED + seconds.saturating_mul(SKIPPED_PER_SECOND);
         let id = EntryId { term: self.term + 1, index };
-        match self.replicated.state.restore(id.index, wall, backup.taken_at, &backup.replace) {
+        match self.replicated.state.restore(id.index, wall, backup.taken_at, &backup.replace, backup.admin) {
             Outcome::Enrolled { issued: Caller::Node(node), .. } => {
                 self.write_alone(into, node, id)?;
                 Ok(node)

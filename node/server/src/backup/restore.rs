@@ -32,6 +32,7 @@ use crate::{
     pki::credentials::{self, SECRETS_KEY},
     startup::{
         data_dir::{DataDir, Identity},
+        prepare,
         recovery::{self, COMPLETE, RECOVERING},
     },
 };
@@ -283,8 +284,9 @@ impl Opened {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             feature_level: level,
         };
-        let backup = Backup { taken_at: Millis(self.about.taken_at_ms), replace };
         let cluster_id = self.cluster();
+        let admin = prepare::new_admin(dir, &self.authority, cluster_id)?;
+        let backup = Backup { taken_at: Millis(self.about.taken_at_ms), replace, admin };
         let (remains, into, opened) = (self.remains, dir.join(RECOVERING), self.directory);
         let restoring = into.clone();
         let written = spawn_blocking(move || remains.write_restored(&restoring, &backup, now())).await;

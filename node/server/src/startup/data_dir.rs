@@ -9,7 +9,7 @@
 //! peers.toml       the last known addresses of the other members
 //! log-owner.toml   says that wal/owner.toml exists and names this node
 //! pki/             ca.pem ca.key node.pem node.key secrets.key http.pem; enrolment.toml while joining
-//! admin/           the first administrator: ca.pem cert.pem key.pem (on the founder)
+//! admin/           the first administrator: ca.pem cert.pem key.pem (after `init` or `restore`)
 //! wal/ db/ snapshots/ payloads/ logs/ audit/
 //! recovering/      a new replica, while a node is recovered or restored
 //! backup/          a backup, while it is made

@@ -78,13 +78,19 @@ pub fn found_with(
 /// # Errors
 /// Bad input: the directory is not writable.
 pub fn write_admin(dir: &Files, authority: &Authority, cluster: ClusterId) -> Result<Founder, Failure> {
+    let (admin, key) = new_admin(dir, authority, cluster)?;
+    Ok(Founder { admin, admin_key: base32::encode(&key), tokens: Vec::new() })
+}
+
+/// Writes a new identity to `admin/`, and returns its id and the hash of its key.
+pub(crate) fn new_admin(dir: &Files, authority: &Authority, cluster: ClusterId) -> Result<(UserId, [u8; 32]), Failure> {
     let admin = UserId(Uuid::now_v7().as_u128());
     let key = KeyPair::generate().map_err(broken)?;
     let certificate = authority.issue(Subject { cluster, caller: Caller::Admin(admin) }, &key).map_err(broken)?;
     dir.write("admin/key.pem", key.serialize_pem().as_bytes(), durable::SECRET)?;
     dir.write("admin/cert.pem", certificate.as_bytes(), durable::PUBLIC)?;
     dir.write("admin/ca.pem", authority.pem().as_bytes(), durable::PUBLIC)?;
-    Ok(Founder { admin, admin_key: base32::encode(&request::key_hash(&key)), tokens: Vec::new() })
+    Ok((admin, request::key_hash(&key)))
 }
 
 /// Where a joining node keeps its attempt.

@@ -5,11 +5,11 @@
 
 use crate::{
     command::{Command, Envelope, ReplaceNode},
-    ids::{Caller, JobId, Millis},
+    ids::{Caller, JobId, Millis, NodeId, UserId},
     job::Job,
     outcome::{Outcome, Refusal},
     pipeline::Hold,
-    registry::Cluster,
+    registry::{Cluster, Identity, Member},
     state::State,
 };
 
@@ -18,11 +18,19 @@ const HOLD_LEVEL: u32 = 2;
 
 impl State {
     /// Makes `replace.node` the only member, under a new id and with the key of the machine that goes on. `index` is that of a
-    /// log entry that no lost node can have written, and `at` the present time. The state is that of `taken_at`.
+    /// log entry that no lost node can have written, and `at` the present time. The state is that of `taken_at`. `admin` is
+    /// a new administrator with the hash of a key, because the keys of the others may be lost with the nodes.
     ///
     /// All jobs that have not ended are held, because they may have run since. Those that still run go on, and are held if they
     /// are to run again.
-    pub fn restore(&mut self, index: u64, at: Millis, taken_at: Millis, replace: &ReplaceNode) -> Outcome {
+    pub fn restore(
+        &mut self,
+        index: u64,
+        at: Millis,
+        taken_at: Millis,
+        replace: &ReplaceNode,
+        (admin, key): (UserId, [u8; 32]),
+    ) -> Outcome {
         let Some(cluster) = self.cluster().cloned() else { return Outcome::Refused(Refusal::WrongClusterState) };
         // One id for each second, so that a backup that is restored twice gives out none twice.
         let skipped = at.0.saturating_sub(taken_at.0) / 1_000;
@@ -40,9 +48,20 @@ impl State {
         let command = Command::ReplaceNode(replace.clone());
         let replaced = self.apply(index, 1, at, &Envelope { caller, command });
         if let Outcome::Enrolled { issued, .. } = replaced {
+            self.leave_no_heir(replace.node);
+            self.put_identity(Identity { who: Caller::Admin(admin), key, issued_at: self.stamp(), revoked_at: None });
             self.hold_all(issued);
         }
         replaced
+    }
+
+    /// The new node has neither the logs nor the engines of the lost one, so nobody must look for them there.
+    fn leave_no_heir(&mut self, lost: NodeId) {
+        let Some(lost) = self.member(lost).cloned() else { return };
+        if let Some(new) = lost.replaced_by.and_then(|id| self.member(id)).cloned() {
+            self.put_member(Member { replaces: None, ..new });
+        }
+        self.put_member(Member { replaced_by: None, ..lost });
     }
 
     fn hold_all(&mut self, by: Caller) {

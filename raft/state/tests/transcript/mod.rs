@@ -15,7 +15,7 @@ use hodei_state::{
     backlog::backlog,
     command::{Command, Envelope},
     explain::{Subject, explain},
-    ids::{Caller, Millis, Mono},
+    ids::{Caller, Millis, Mono, UserId},
     invariants,
     outcome::Outcome,
     plan, provision, retention,
@@ -287,7 +287,8 @@ impl Runner {
         let Command::ReplaceNode(replace) = arguments.replace_node()? else { return Err("another command".into()) };
         let taken_at = Millis(self.now - arguments.number("age", 0)?);
         (self.index, self.offset) = (self.index + 1, 0);
-        let outcome = self.state.restore(self.index, Millis(self.now), taken_at, &replace);
+        let admin = (UserId(self.index.into()), replace.key.map(|byte| !byte));
+        let outcome = self.state.restore(self.index, Millis(self.now), taken_at, &replace, admin);
         let violations = invariants::check(&self.state);
         assert!(violations.is_empty(), "{violations:?}");
         self.liveness = Some(Liveness::elected(1, &self.state, Mono(self.now)));

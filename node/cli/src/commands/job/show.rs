@@ -74,7 +74,11 @@ impl Output for Many {
                 output::short(&job.id),
                 job.name.clone(),
                 state(job.state()).to_owned(),
-                job.reason.as_ref().map(reason_text).unwrap_or_default(),
+                if job.hold.as_ref().is_some_and(story::is_of_restore) {
+                    "held since the restore".to_owned()
+                } else {
+                    job.reason.as_ref().map(reason_text).unwrap_or_default()
+                },
                 job.attempt.to_string(),
                 output::short(&job.worker_id),
                 time(job.submitted_at_ms),

@@ -59,10 +59,15 @@ pub fn cancel_text(cancel: &CancelRequest) -> String {
     format!("requested by {}{because}", cancel.by)
 }
 
+/// Whether a job is held because the cluster was restored. Nodes hold jobs for no other reason.
+pub fn is_of_restore(hold: &JobHold) -> bool {
+    hold.by.as_ref().is_some_and(|by| output::party(by).starts_with("node/"))
+}
+
 /// Who held a job, since when, and how it starts.
 pub fn hold_text(hold: &JobHold) -> String {
     let by = hold.by.as_ref().map(output::party).unwrap_or_default();
-    if by.starts_with("node/") {
+    if is_of_restore(hold) {
         return format!(
             "since the cluster was restored on {}: it may have run since the backup; `hodei-node job release` starts it",
             time(hold.since_ms)
