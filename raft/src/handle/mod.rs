@@ -143,6 +143,7 @@ impl Handle {
     ) -> impl Future<Output = Result<Reply, ProposeError>> + Send {
         // The future has only what it needs: thousands of them may wait at once.
         let (needed, command) = (envelope.command.feature_level(), codec::encode_command(&envelope));
+        drop(envelope);
         self.propose_encoded(needed, command, deadline)
     }
 

@@ -164,7 +164,7 @@ pub(super) fn write(path: &Path, replicated: &ReplicatedState, digests: Vec<Payl
     write_to(Steady::new(File::create(path)?), replicated, digests)?.sync_all()
 }
 
-/// Like [`write`], but syncs nothing.
+/// Like [`write()`], but syncs nothing.
 pub(super) fn write_to<W: Write>(
     file: W,
     replicated: &ReplicatedState,
