@@ -87,6 +87,7 @@ impl CgroupRoot {
     ///   that no record names.
     /// - Old groups of any agent. Their watchdog and their agent have died for good.
     pub fn sweep(&self, unbegun: &[String]) {
+        let now = self.now();
         let Ok(entries) = fs::read_dir(&self.dir) else { return };
         for entry in entries.flatten() {
             let name = entry.file_name();
@@ -96,13 +97,21 @@ impl CgroupRoot {
             // The fence of the attempt follows, or the number of the slot's group.
             let is_unbegun =
                 unbegun.iter().any(|of| attempt.strip_prefix(of).is_some_and(|rest| rest.starts_with('-')));
-            let made = entry.metadata().and_then(|meta| meta.modified()).unwrap_or(SystemTime::now());
-            let is_old = made.elapsed().is_ok_and(|age| age > ABANDONED_AFTER);
+            let made = entry.metadata().and_then(|meta| meta.modified()).ok();
+            let is_old = made.zip(now).is_some_and(|(made, now)| made + ABANDONED_AFTER < now);
             let group = Cgroup::at(entry.path());
             if (is_unbegun || is_old) && group.is_empty() == Some(true) {
                 group.remove();
             }
         }
+    }
+
+    /// The time by the clock that dates groups. If this process' clock is ahead, the groups of living agents look old by it.
+    fn now(&self) -> Option<SystemTime> {
+        let new = self.create(&format!("now-{}", uuid::Uuid::now_v7().simple())).ok()?;
+        let now = fs::metadata(new.dir()).and_then(|meta| meta.modified());
+        new.remove();
+        now.ok()
     }
 
     /// The version of the control groups: `cgroup2` or `cgroup1`.
