@@ -32,7 +32,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let out = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out.join("hodei_descriptor.bin"), set.encode_to_vec())?;
     tonic_prost_build::configure()
-        .bytes(".hodei.v1.LogBatch.data")
+        .extern_path(".hodei.v1.LogBatch", "crate::v1::LogBatch")
         .bytes(".hodei.v1.LogEntry.data")
         .bytes(".hodei.v1.RaftMessage.payload")
         .btree_map(".")

@@ -1,9 +1,13 @@
 //! The messages and services between clients, agents and nodes, generated from `proto/hodei/v1/*.proto`. Conversion to
 //! and from the core's types is in `node/objects/src/convert`, so that the core does not depend on this crate.
 
+mod log_batch;
+
 /// Messages, clients and servers of package `hodei.v1`.
 #[allow(missing_docs, unused_qualifications, clippy::all, reason = "generated code")]
 pub mod v1 {
+    pub use crate::log_batch::LogBatch;
+
     tonic::include_proto!("hodei.v1");
 
     // Messages with secrets have their own `Debug`, which leaves the secrets out.
