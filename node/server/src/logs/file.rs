@@ -5,8 +5,10 @@
 //! how far the file is written, and its totals so far.
 
 use std::{
+    collections::HashSet,
     fs::{File, OpenOptions},
-    io,
+    io::{self, IoSliceMut},
+    num::NonZeroU64,
     os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
     sync::{
@@ -15,10 +17,14 @@ use std::{
     },
 };
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use hodei_objects::log_entries;
 use hodei_proto::v1::LogBatch;
 use parking_lot::Mutex;
+use rustix::{
+    fs::{Advice, fadvise},
+    io::{ReadWriteFlags, preadv2},
+};
 use tokio::sync::{Notify, watch};
 
 use super::{
@@ -29,6 +35,9 @@ use super::{
     tally::{Continues, Tally},
 };
 use crate::metrics::instruments::instruments;
+
+/// So many bytes at the end of a second copy stay in the kernel's cache. The rest is read only if a node is lost.
+const CACHED_END: u64 = 8 << 20;
 
 /// How far a log has come on this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -209,8 +218,9 @@ impl LogFile {
         self.kind == Kind::Copy
     }
 
-    /// Makes durable what is written. Blocking; only the sync thread calls this.
-    pub(super) fn sync(&self) {
+    /// Makes durable what is written. Blocking; only the sync thread calls this. `directories` are those that were synced
+    /// after this file was made.
+    pub(super) fn sync(&self, directories: &mut HashSet<PathBuf>) {
         if self.is_cut.load(Ordering::Relaxed) {
             // An append may have been under way when the file was cut. The entries before it are gone, so do not make
             // it durable.
@@ -218,7 +228,7 @@ impl LogFile {
         }
         let Progress { len, tally, failed, .. } = self.progress();
         hodei_state::failpoint!("output::before-fsync");
-        let synced = self.file.sync_data().and_then(|()| self.sync_name());
+        let synced = self.file.sync_data().and_then(|()| self.sync_name(directories));
         hodei_state::failpoint!("output::after-fsync");
         match synced {
             Ok(()) => {
@@ -226,6 +236,7 @@ impl LogFile {
                     (progress.durable, progress.durable_len) = (tally.last_sequence.max(progress.durable), len);
                 });
                 self.index.save(len);
+                self.leave_cache(len);
             }
             Err(error) => {
                 tracing::error!(path = %self.path.display(), %error, "cannot sync the copy of a log");
@@ -249,14 +260,26 @@ impl LogFile {
         self.update(|progress| progress.failed = true);
     }
 
-    fn sync_name(&self) -> io::Result<()> {
+    fn sync_name(&self, synced: &mut HashSet<PathBuf>) -> io::Result<()> {
         if self.named.get().is_none() {
             for directory in self.path.ancestors().skip(1).take(2) {
-                File::open(directory)?.sync_all()?;
+                if !synced.contains(directory) {
+                    File::open(directory)?.sync_all()?;
+                    synced.insert(directory.to_owned());
+                }
             }
             self.named.get_or_init(|| ());
         }
         Ok(())
+    }
+
+    /// Lets the kernel use the memory of a long second copy for something else.
+    fn leave_cache(&self, synced: u64) {
+        let old = NonZeroU64::new(synced.saturating_sub(CACHED_END));
+        if old.is_some() && self.is_second.load(Ordering::Relaxed) {
+            // Only advice.
+            let _ = fadvise(&self.file, 0, old, Advice::DontNeed);
+        }
     }
 
     /// Says that another node serves the agent, and counts the lines.
@@ -377,6 +400,24 @@ impl LogFile {
         Ok((batches, offset))
     }
 
+    /// Reads all frames from `offset` on, if they have at most `max` bytes and are in the kernel's cache. Never waits for
+    /// the disk. `None`: use [`LogFile::read`], which also deals with damage.
+    #[must_use]
+    pub fn read_end(&self, offset: u64, max: usize) -> Option<(Vec<LogBatch>, u64)> {
+        let (offset, end) = (offset.max(FILE_HEADER), self.progress().len);
+        let len = usize::try_from(end.checked_sub(offset)?).ok().filter(|len| *len <= max)?;
+        let mut bytes = vec![0; len];
+        let read = preadv2(&self.file, &mut [IoSliceMut::new(&mut bytes)], offset, ReadWriteFlags::NOWAIT);
+        read.ok().filter(|read| *read == len)?;
+        let (mut bytes, mut batches) = (Bytes::from(bytes), Vec::new());
+        while !bytes.is_empty() {
+            let (header, batch) = frame::read(&bytes)?;
+            batches.push(batch);
+            bytes.advance(FRAME_HEADER + header.len);
+        }
+        Some((batches, end))
+    }
+
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
         self.file.read_exact_at(bytes, offset).map_err(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof => self.damaged(offset),
@@ -409,15 +450,12 @@ impl Drop for LogFile {
 
 /// Counts the lines of a batch for the metrics. A gap of unknown length counts as one lost line.
 fn count(batch: &LogBatch) {
-    let (mut lines, mut lost) = (0, 0);
-    for entry in log_entries::entries(batch) {
-        match entry.kind {
-            log_entries::GAP => lost += entry.lost().max(1),
-            _ => lines += 1,
-        }
+    let lines = batch.kinds.iter().filter(|kind| **kind != log_entries::GAP).count();
+    instruments().log_lines.inc_by(lines as u64);
+    if lines < batch.kinds.len() {
+        let gaps = log_entries::entries(batch).filter(|entry| entry.kind == log_entries::GAP);
+        instruments().log_lost_lines.inc_by(gaps.map(|gap| gap.lost().max(1)).sum());
     }
-    instruments().log_lines.inc_by(lines);
-    instruments().log_lost_lines.inc_by(lost);
 }
 
 /// The format has 32 bits for a batch's length. `log_entries::check` enforces the limit when batches come in.

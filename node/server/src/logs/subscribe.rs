@@ -23,7 +23,7 @@ use super::{
     contact::{ALONE_AT_GATEWAY, Contact, SILENT_GATEWAY},
     file::{LogFile, Progress},
     filter::Filter,
-    frame::LogKey,
+    frame::{FILE_HEADER, LogKey},
     hub::{Hub, blocking},
     part::Part,
     source::{Feed, holders::live_gateway},
@@ -93,14 +93,18 @@ impl Cursor {
     pub async fn read(&mut self, file: &Arc<LogFile>, next: u64) -> io::Result<Vec<LogBatch>> {
         if !self.file.as_ref().is_some_and(|current| Arc::ptr_eq(current, file)) {
             let seeking = file.clone();
-            self.offset = blocking(move || seeking.seek(next)).await?;
+            self.offset = if next <= 1 { FILE_HEADER } else { blocking(move || seeking.seek(next)).await? };
             self.file = Some(file.clone());
         }
         if self.offset >= file.progress().len {
             return Ok(Vec::new());
         }
         let (reading, offset) = (file.clone(), self.offset);
-        let (batches, offset) = blocking(move || reading.read(offset, CHUNK)).await?;
+        // A reader that keeps up finds what was just written in memory. Another thread would take longer than the read.
+        let (batches, offset) = match file.read_end(offset, CHUNK) {
+            Some(read) => read,
+            None => blocking(move || reading.read(offset, CHUNK)).await?,
+        };
         self.offset = offset;
         Ok(batches)
     }

@@ -3,7 +3,13 @@
 //! The writer appends batches to files as they come, and readers see them at once. The syncer makes them durable. It
 //! runs at most once every [`SYNC_INTERVAL`], so that many lines share one sync.
 
-use std::{collections::HashMap, io, sync::Arc, thread, time::Duration};
+use std::{
+    collections::{HashMap, HashSet},
+    io,
+    sync::Arc,
+    thread,
+    time::Duration,
+};
 
 use hodei_proto::v1::LogBatch;
 use parking_lot::{Condvar, Mutex};
@@ -96,8 +102,10 @@ fn sync(dirty: &Dirty) {
             }
             (std::mem::take(&mut state.files), state.ended)
         };
+        // All logs share the directory above their own.
+        let mut directories = HashSet::new();
         for file in files.values() {
-            file.sync();
+            file.sync(&mut directories);
         }
         if ended {
             return;

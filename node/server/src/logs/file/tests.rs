@@ -34,7 +34,7 @@ fn what_is_written_is_read_and_survives() {
         assert!(append(&file, batch.clone()));
     }
     assert_eq!(file.progress().durable, 0);
-    file.sync();
+    file.sync(&mut HashSet::new());
     assert_eq!(file.progress().durable, 9);
     assert_eq!(all(&file), batches);
     let before = file.progress();
@@ -45,16 +45,34 @@ fn what_is_written_is_read_and_survives() {
 }
 
 #[test]
+fn the_end_is_read_at_once_only_if_it_is_short_and_whole() {
+    // A file system in memory may refuse reads that must not wait.
+    let dir = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
+    let path = dir.path().join("log");
+    let (file, batches) = (open(&path), vec![lines(1, &["a\n", "b\n"]), lines(3, &["c\n"])]);
+    batches.iter().for_each(|batch| assert!(append(&file, batch.clone())));
+    let end = file.progress().len;
+    let Some(read) = file.read_end(0, 1_000) else {
+        return println!("skipped: the file system of {} has no reads that must not wait", path.display());
+    };
+    assert_eq!(read, (batches, end));
+    assert_eq!(file.read_end(0, 50), None);
+    file.file.write_all_at(b"x", end - 1).unwrap();
+    assert_eq!(file.read_end(0, 1_000), None, "damaged");
+    assert!(file.read(0, 1_000).is_err() && file.is_cut());
+}
+
+#[test]
 fn what_could_not_be_synced_is_not_there_any_more() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("log");
     let file = open(&path);
     append(&file, lines(1, &["a\n"]));
-    file.sync();
+    file.sync(&mut HashSet::new());
     append(&file, lines(2, &["b\n"]));
     file.give_up();
     assert!(file.progress().failed && !append(&file, lines(3, &["c\n"])), "nothing more comes to it");
-    file.sync();
+    file.sync(&mut HashSet::new());
     assert_eq!(file.progress().durable, 1, "what was cut off is not promised by a later sync");
     assert_eq!(all(&open(&path)), [lines(1, &["a\n"])]);
 
@@ -131,7 +149,7 @@ fn long(path: &Path) -> Vec<LogBatch> {
     for batch in &batches {
         append(&file, batch.clone());
     }
-    file.sync();
+    file.sync(&mut HashSet::new());
     assert!(file.index.before(u64::MAX).is_some_and(|last| last.offset > 3 * index::APART), "it has checkpoints");
     batches
 }
@@ -179,7 +197,7 @@ fn a_short_log_has_no_second_file() {
     let path = dir.path().join("1.1.log");
     let file = open(&path);
     append(&file, lines(1, &["a\n"]));
-    file.sync();
+    file.sync(&mut HashSet::new());
     drop(file);
     assert_eq!(open(&path).progress().durable, 1);
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
@@ -194,7 +212,7 @@ fn an_index_says_nothing_of_what_is_not_synced() {
         append(&file, lines(at, &["a line of some length\n"]));
     }
     assert!(!dir.path().join("1.1.index").exists());
-    file.sync();
+    file.sync(&mut HashSet::new());
     assert!(dir.path().join("1.1.index").exists());
 }
 
@@ -222,7 +240,7 @@ proptest! {
         for batch in &batches {
             append(&file, batch.clone());
         }
-        file.sync();
+        file.sync(&mut HashSet::new());
         let whole = file.progress();
         drop(file);
         let (file, found) = read_again(&path);
