@@ -21,8 +21,9 @@ use std::{
 
 use hodei_proto::v1::LogBatch;
 use prost::Message as _;
+use rustix::fs::{Advice, fadvise};
 
-use super::last_of;
+use super::{SPOOL_BOUND, last_of};
 use crate::disk;
 
 const HEAD: usize = 8;
@@ -32,6 +33,8 @@ const MAX_FRAME: u32 = 1 << 20;
 const CHUNK_BYTES: u64 = 32 << 20;
 /// If a spool is larger than this, its oldest file is given up.
 const KEEP_BYTES: u64 = 1 << 30;
+/// So many full files stay in the kernel's cache. The nodes have all before them, which are read only after a failover.
+const CACHED_FILES: usize = (SPOOL_BOUND / CHUNK_BYTES) as usize;
 /// The index has a point at least this many bytes after the one before.
 const POINT_EVERY: u64 = 256 << 10;
 
@@ -127,6 +130,8 @@ fn chunk_path(dir: &Path, first: u64) -> PathBuf {
 pub struct Writer {
     dir: PathBuf,
     file: Option<File>,
+    /// The newest full files; see [`CACHED_FILES`].
+    cached: VecDeque<File>,
     chunk: u64,
     len: u64,
     buffer: Vec<u8>,
@@ -136,7 +141,8 @@ impl Writer {
     /// A new spool in `dir`. The directory and the first file are created with the first entry.
     #[must_use]
     pub fn new(dir: &Path) -> (Self, Index) {
-        let writer = Self { dir: dir.to_owned(), file: None, chunk: 0, len: 0, buffer: Vec::new() };
+        let writer =
+            Self { dir: dir.to_owned(), file: None, cached: VecDeque::new(), chunk: 0, len: 0, buffer: Vec::new() };
         (writer, Index { dir: dir.to_owned(), chunks: VecDeque::new() })
     }
 
@@ -180,6 +186,13 @@ impl Writer {
     fn begin(&mut self, first: u64) -> io::Result<()> {
         if let Some(file) = self.file.take() {
             file.sync_all()?;
+            self.cached.push_back(file);
+        }
+        if self.cached.len() > CACHED_FILES
+            && let Some(old) = self.cached.pop_front()
+        {
+            // Only advice: without it, the output pushes the job's own files out of the cache.
+            let _ = fadvise(old, 0, None, Advice::DontNeed);
         }
         disk::make_dir(&self.dir, 0o700)?;
         let path = chunk_path(&self.dir, first);

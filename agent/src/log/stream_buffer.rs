@@ -55,7 +55,7 @@ impl StreamBuffer {
     pub fn open(pipe: OwnedFd, file: File, taken: u64) -> io::Result<Self> {
         let moved = file.metadata()?.len();
         let pipe = Some(socket::readable(pipe)?);
-        Ok(Self { pipe, file, moved, read: taken.min(moved), given_up: 0, buffer: vec![0; CHUNK], is_large: false })
+        Ok(Self { pipe, file, moved, read: taken.min(moved), given_up: 0, buffer: Vec::new(), is_large: false })
     }
 
     /// Whether more bytes may come.
@@ -89,6 +89,8 @@ impl StreamBuffer {
             }
         }
         let wanted = usize::try_from(self.moved - self.read).unwrap_or(CHUNK).min(CHUNK);
+        // The buffer grows with the need, because most jobs print little.
+        self.buffer.resize(wanted.max(self.buffer.len()), 0);
         let chunk = &mut self.buffer[..wanted];
         if let Err(error) = self.file.read_exact_at(chunk, self.read) {
             tracing::error!(%error, "a job's output cannot be read back");
