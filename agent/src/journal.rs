@@ -3,7 +3,8 @@
 //!
 //! An attempt has up to four records: the attempt waits for free capacity; its [`Intent`], which is durable before the
 //! attempt has a process; its result, which is durable before a node gets it; the attempt is forgotten. If only the
-//! first one exists, the attempt never had a process, and the next agent can report this.
+//! first one exists, the attempt never had a process, and the next agent can report this. The result of a short job may
+//! have its whole output with it.
 //!
 //! A thread makes the records durable. While many records come, it waits two milliseconds between two syncs, so that
 //! the records of many short jobs share a sync. A caller that may block can sync at once.
@@ -36,7 +37,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use hodei_proto::v1::{AttemptRef, JobResult};
+use hodei_proto::v1::{AttemptRef, JobResult, LogBatch};
 use parking_lot::{Condvar, Mutex};
 use prost::Message as _;
 use tokio::sync::oneshot;
@@ -60,6 +61,13 @@ const RESULT: u8 = 2;
 const FORGOTTEN: u8 = 3;
 const WAITS: u8 = 4;
 const SESSION: u8 = 5;
+
+/// A further field behind those of a `JobResult`. An earlier release skips it, and reports the lines as lost.
+#[derive(prost::Message)]
+struct Output {
+    #[prost(message, optional, tag = "1000")]
+    short: Option<LogBatch>,
+}
 
 /// The records of all attempts that are not forgotten.
 pub struct Journal {
@@ -144,6 +152,13 @@ impl Journal {
         self.shared.state.lock().live.iter().map(read).collect()
     }
 
+    /// The output that was written with the result of an attempt.
+    #[must_use]
+    pub fn output(&self, key: AttemptKey) -> Option<LogBatch> {
+        let state = self.shared.state.lock();
+        Output::decode(&state.live.get(&key)?.result.as_ref()?[1..]).ok()?.short
+    }
+
     /// The session of this process.
     #[must_use]
     pub fn session(&self) -> Uuid {
@@ -198,13 +213,14 @@ impl Journal {
         self.append(intent.key(), payload)
     }
 
-    /// Writes the result of an attempt.
+    /// Writes the result of an attempt, and its whole output if that has no spool.
     ///
     /// # Errors
     /// It was not written.
-    pub fn conclude(&self, key: AttemptKey, result: &JobResult) -> io::Result<Written> {
+    pub fn conclude(&self, key: AttemptKey, result: &JobResult, short: Option<LogBatch>) -> io::Result<Written> {
         let mut payload = vec![RESULT];
         result.encode(&mut payload).map_err(io::Error::other)?;
+        Output { short }.encode(&mut payload).map_err(io::Error::other)?;
         self.append(key, payload)
     }
 

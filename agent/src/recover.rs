@@ -99,7 +99,13 @@ pub fn recover(dir: &DataDir) -> io::Result<Recovered> {
         let record = dir.of(key).record;
         known.insert(record.clone());
         match (intent, result) {
-            (_, Some(result)) => found.add(delivers(&record, key, result)?),
+            (_, Some(result)) => {
+                let delivered = delivers(&record, key, result)?;
+                if let (Some(short), [attempt]) = (dir.journal().output(key), &delivered.ended[..]) {
+                    attempt.log.keep(short);
+                }
+                found.add(delivered);
+            }
             (Some(intent), None) => records.push((record, intent)),
             (None, None) => {}
         }
@@ -369,7 +375,7 @@ fn inherit(dir: &DataDir, left: &Unfinished, final_report: FinalReport) -> io::R
     private.set_file_name(left.intent.private());
     let values = notes::values(&private);
     let result = JobResult { attempt: Some(key.to_wire()), reason: Some(reason), log: Some(log), values };
-    dir.journal().sync(dir.journal().conclude(key, &result)?)?;
+    dir.journal().sync(dir.journal().conclude(key, &result, None)?)?;
     Ok(result)
 }
 

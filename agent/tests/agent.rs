@@ -370,6 +370,28 @@ async fn a_result_is_delivered_again_after_a_restart() {
 }
 
 #[tokio::test]
+async fn the_output_of_short_jobs_needs_no_spool_and_survives_a_restart() {
+    let (cluster, dir) = (Cluster::new(Behaviour { ends: false, ..COOPERATIVE }), Dir::new());
+    let node = Node::start(&cluster);
+    let agent = Agent::start(dir.path(), vec![node.address.clone()]);
+    let mut keys = Vec::new();
+    for number in 0..20 {
+        keys.push(cluster.run(script(&format!("echo {number}; echo wrong >&2"))).await);
+        cluster.complete_log(0, keys[number]).await;
+    }
+    // On a busy machine, a job may take so long to end that its lines are written before.
+    let has_spool = |key: &AttemptKey| dir.path().join("attempts").join(key.dir_name()).exists();
+    assert!(!keys.iter().all(has_spool));
+    drop(agent);
+    cluster.seen.lock().logs.clear();
+    let _agent = Agent::start(dir.path(), vec![node.address.clone()]);
+    for (number, key) in keys.into_iter().enumerate() {
+        let log = cluster.complete_log(0, key).await;
+        assert_eq!((text(&log.out), text(&log.err)), (format!("{number}\n"), "wrong\n".to_owned()));
+    }
+}
+
+#[tokio::test]
 async fn two_hundred_thousand_lines_arrive_in_few_batches() {
     let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
     let node = Node::start(&cluster);

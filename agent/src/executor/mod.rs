@@ -16,6 +16,7 @@ mod lookup;
 pub mod notes;
 pub mod orphans;
 pub mod outcome;
+mod reader;
 mod script;
 pub mod secrets;
 pub mod slots;
@@ -24,17 +25,17 @@ pub mod turn;
 
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
-use hodei_proto::v1::{JobResult, LogEnd};
+use hodei_proto::v1::{JobResult, LogBatch, LogEnd};
 use tokio::{
-    task::{JoinHandle, spawn_blocking},
-    time::{Instant, sleep_until, timeout},
+    task::spawn_blocking,
+    time::{Instant, sleep_until},
 };
-use tokio_util::sync::CancellationToken;
 
 use self::{
     account::Accounts,
     limits::Limiter,
     orphans::{kill_orphans, never_began},
+    reader::Reader,
     slots::{Slot, Slots, Workspace},
     turn::SteppedBack,
 };
@@ -47,7 +48,7 @@ use crate::{
     disk::make_dir,
     intent::{Intent, ProcessMark},
     lease_keeper::{Leases, Tree},
-    log::{capture::Capture, output::Output, spool::Writer},
+    log::{capture::Captured, output::Output},
     roster::Roster,
     shortage::Shortage,
     watchdog::{
@@ -66,8 +67,6 @@ const DISK_PATIENCE: Duration = Duration::from_secs(30);
 /// How long a queued attempt waits for its start before it looks for another place. The job before it then takes
 /// longer than expected.
 const LONGEST_IN_QUEUE: Duration = Duration::from_millis(50);
-/// How long the pipes are read after the process tree has ended, if a process outside the tree still holds them.
-const DRAIN_PIPES: Duration = Duration::from_secs(2);
 
 /// Runs the attempts of one session.
 pub struct Executor {
@@ -118,13 +117,6 @@ enum Supervisor {
     Inherited(WatchdogHandle),
 }
 
-/// The task that reads a job's output.
-struct Reader {
-    task: JoinHandle<io::Result<LogEnd>>,
-    ended: CancellationToken,
-    give_up: CancellationToken,
-}
-
 impl Executor {
     /// Continues an attempt that an earlier process has started and whose watchdog lives.
     pub async fn adopt(&self, attempt: Arc<Attempt>, live_job: LiveJob, intent: Intent) {
@@ -162,34 +154,27 @@ impl Executor {
         {
             return self.step_back(attempt, job, why.obstacle == Obstacle::NoWatchdog).await;
         }
-        if let Some(reader) = &reader {
-            reader.ended.cancel();
-        }
+        reader.iter().for_each(Reader::job_ended);
         let gone = outcome.is_some() || self.end_orphans(attempt, &job).await;
         if outcome.is_none() && reader.is_none() && self.never_began(&job).await {
             return self.step_back(attempt, job, true).await;
         }
         let lease_lost = self.leases.ended(attempt.key);
         let mut values = BTreeMap::new();
-        // Nothing needs to be read of a job that had no process.
-        if gone && (reader.is_some() || matches!(outcome, Some(AttemptOutcome::Ended(_)))) {
-            // Do this before the rest of the log and the result are written: the job's files may fill the disk.
-            (job, values) = blocking(move || {
-                let values = notes::values(&job.dirs.private);
-                job.clear();
-                (job, values)
-            })
-            .await;
+        if gone && reader.is_some() {
+            // Do this before the rest of the log is written: the job's files may fill the disk.
+            (values, job) = blocking(move || (job.finish(), job)).await;
         }
         if gone {
             attempt.processes_gone();
             self.roster.place_freed();
         }
-        let log = match reader {
+        let Captured { end: log, short } = match reader {
             Some(reader) => reader.drain().await,
-            None => LogEnd::default(),
+            None => Captured::default(),
         };
         if !gone {
+            short.into_iter().for_each(|short| attempt.log.keep(short));
             blocking(move || job.abandon()).await;
             self.give_up(attempt);
             return Ok(());
@@ -208,7 +193,7 @@ impl Executor {
             None => outcome::lost("its watchdog died, and its remaining processes were killed"),
         };
         let result = JobResult { attempt: Some(attempt.wire.clone()), reason: Some(reason), log: Some(log), values };
-        self.conclude(attempt, result, Some(job)).await;
+        self.conclude(attempt, result, short, Some(job)).await;
         Ok(())
     }
 
@@ -281,27 +266,6 @@ impl Executor {
         }
     }
 
-    /// Starts to read a job's output into its spool. `new`: the spool is empty.
-    fn read(&self, attempt: &Arc<Attempt>, job: &Running, output: Output, new: bool) -> Reader {
-        let (writer, index) = Writer::new(&job.dirs.record);
-        if new {
-            attempt.log.begin(index);
-        }
-        let (ended, give_up) = (CancellationToken::new(), CancellationToken::new());
-        let (roster, ready) = (Arc::clone(&self.roster), Arc::clone(attempt));
-        let capture = Capture {
-            log: Arc::clone(&attempt.log),
-            writer,
-            when_full: job.intent.terms.when_full,
-            has_terminal: job.intent.terms.has_terminal,
-            published: move || roster.ready(&ready),
-            ended: ended.clone(),
-            give_up: give_up.clone(),
-            reserve: self.dir.reserve(),
-        };
-        Reader { task: tokio::spawn(capture.run(output)), ended, give_up }
-    }
-
     /// The watchdog has died. The kernel has killed the main process, and the guardian kills the rest. If the guardian
     /// has died too, the agent kills the rest. Returns whether it is proven that nothing is left.
     async fn end_orphans(&self, attempt: &Attempt, job: &Running) -> bool {
@@ -330,7 +294,7 @@ impl Executor {
         let reason = Some(outcome::could_not_start(why));
         let (log, values) = (Some(LogEnd::default()), BTreeMap::new());
         let result = JobResult { attempt: Some(attempt.wire.clone()), reason, log, values };
-        self.conclude(attempt, result, job).await;
+        self.conclude(attempt, result, None, job).await;
     }
 
     /// Processes of the attempt may be left, so the agent does not report an end. The lease expires.
@@ -348,10 +312,16 @@ impl Executor {
     ///
     /// If the result cannot be written to disk, the agent reports it anyway, because the job would never end otherwise.
     /// If the agent then dies before the cluster has the result, the lease expires.
-    async fn conclude(&self, attempt: &Arc<Attempt>, result: JobResult, mut job: Option<Running>) {
+    async fn conclude(
+        &self,
+        attempt: &Arc<Attempt>,
+        mut result: JobResult,
+        short: Option<LogBatch>,
+        mut job: Option<Running>,
+    ) {
         crate::failpoint!("agent::before-result");
         let patience = Instant::now() + DISK_PATIENCE;
-        while let Err(error) = self.record(attempt, &result, &mut job).await {
+        while let Err(error) = self.record(attempt, &mut result, short.clone(), &mut job).await {
             if Instant::now() >= patience {
                 tracing::error!(attempt = %attempt.key, %error, "cannot write a result to disk; reporting it all the same");
                 break;
@@ -359,6 +329,7 @@ impl Executor {
             tracing::error!(attempt = %attempt.key, %error, "cannot write a result to disk; trying again");
             tokio::time::sleep(DISK_RETRY).await;
         }
+        short.into_iter().for_each(|short| attempt.log.keep(short));
         if attempt.ended(result) {
             self.roster.place_freed();
         }
@@ -368,18 +339,24 @@ impl Executor {
         }
     }
 
-    /// Writes a result to disk. Then gives the slot back.
-    async fn record(&self, attempt: &Attempt, result: &JobResult, job: &mut Option<Running>) -> io::Result<()> {
-        let (key, dir, result, mut own) = (attempt.key, Arc::clone(&self.dir), result.clone(), job.take());
+    /// Adds the job's values to its result, and writes that to disk. Then gives the slot back.
+    async fn record(
+        &self,
+        attempt: &Attempt,
+        result: &mut JobResult,
+        short: Option<LogBatch>,
+        job: &mut Option<Running>,
+    ) -> io::Result<()> {
+        let (key, dir, mut whole, mut own) = (attempt.key, Arc::clone(&self.dir), std::mem::take(result), job.take());
+        // A job that ran for longer may have left many files.
+        let may_take_long = attempt.has_record() && own.as_ref().is_some_and(|job| !job.cleared);
         let write = move || {
             // Clear the job's directory first, because its files may fill the disk.
-            own.iter_mut().for_each(Running::clear);
-            (dir.reserve().retry_when_full(|| dir.journal().conclude(key, &result)), own)
+            whole.values.extend(own.iter_mut().flat_map(Running::finish));
+            (dir.reserve().retry_when_full(|| dir.journal().conclude(key, &whole, short.clone())), whole, own)
         };
-        // A job that ran for longer may have left many files.
-        let (written, own) =
-            if attempt.has_record() { blocking(write).await } else { self.disk_queue.run(write).await };
-        *job = own;
+        let written;
+        (written, *result, *job) = if may_take_long { blocking(write).await } else { self.disk_queue.run(write).await };
         self.dir.journal().synced(written?).await?;
         crate::failpoint!("agent::after-result");
         match job.take() {
@@ -415,6 +392,13 @@ impl Running {
             Supervisor::Own(slot, _) => &slot.watchdog,
             Supervisor::Inherited(watchdog) => watchdog,
         }
+    }
+
+    /// Takes the values that the job has written, and clears its private directory. Blocking.
+    fn finish(&mut self) -> BTreeMap<String, String> {
+        let values = if self.cleared { BTreeMap::new() } else { notes::values(&self.dirs.private) };
+        self.clear();
+        values
     }
 
     /// Removes what the job has left in its private directory. Blocking.
@@ -462,30 +446,6 @@ impl Running {
 /// Ends a slot in the background, because its guardian may be stopped.
 fn end(slot: Arc<Slot>) {
     drop(spawn_blocking(move || slot.end()));
-}
-
-impl Reader {
-    /// Waits for the rest of the output, for a limited time.
-    async fn drain(mut self) -> LogEnd {
-        let figures = match timeout(DRAIN_PIPES, &mut self.task).await {
-            Ok(figures) => figures,
-            Err(_) => {
-                self.give_up.cancel();
-                self.task.await
-            }
-        };
-        match figures {
-            Ok(Ok(figures)) => figures,
-            Ok(Err(error)) => {
-                tracing::error!(%error, "cannot write the output of a job");
-                LogEnd::default()
-            }
-            Err(error) => {
-                tracing::error!(%error, "the capture of a job's output has failed");
-                LogEnd::default()
-            }
-        }
-    }
 }
 
 async fn blocking<T: Send + 'static>(act: impl FnOnce() -> T + Send + 'static) -> T {

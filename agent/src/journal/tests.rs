@@ -15,7 +15,7 @@ fn intend(journal: &Journal, attempt: u32) {
 
 fn conclude(journal: &Journal, attempt: u32) {
     let result = JobResult { attempt: Some(key(attempt).to_wire()), ..JobResult::default() };
-    journal.sync(journal.conclude(key(attempt), &result).unwrap()).unwrap();
+    journal.sync(journal.conclude(key(attempt), &result, None).unwrap()).unwrap();
 }
 
 /// Which attempts there are, and whether they have an intent and a result.
@@ -46,6 +46,20 @@ fn the_next_process_finds_all_attempts_that_are_not_forgotten() {
         conclude(&next, 2_000);
     }
     assert_eq!(fs::metadata(dir.path().join(NAME)).unwrap().len(), LEN as u64);
+}
+
+#[test]
+fn output_is_kept_with_its_result_and_changes_nothing_of_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let journal = Journal::open(dir.path()).unwrap();
+    let result = JobResult { attempt: Some(key(1).to_wire()), ..JobResult::default() };
+    let line = LogBatch { first_sequence: 1, lens: vec![2], kinds: vec![1], data: "a\n".into(), ..LogBatch::default() };
+    journal.sync(journal.conclude(key(1), &result, Some(line.clone())).unwrap()).unwrap();
+    conclude(&journal, 2);
+    drop(journal);
+    let next = Journal::open(dir.path()).unwrap();
+    assert_eq!((next.output(key(1)), next.output(key(2))), (Some(line), None));
+    assert_eq!(next.attempts()[0].2, Some(result));
 }
 
 #[test]

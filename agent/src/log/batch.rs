@@ -84,6 +84,12 @@ impl Batcher {
         std::mem::take(&mut self.full)
     }
 
+    /// The closed batch, if it has all entries of the log.
+    pub fn take_whole(&mut self) -> Option<LogBatch> {
+        let is_whole = !self.is_open() && matches!(&self.full[..], [only] if only.first_sequence == 1);
+        self.full.pop_if(|_| is_whole)
+    }
+
     /// The figures over everything numbered so far.
     #[must_use]
     pub fn figures(&self) -> LogEnd {
@@ -113,7 +119,7 @@ impl Batcher {
 
     fn number(&mut self, kind: u32, entry: &[u8], now_ms: i64) {
         if self.open.lens.len() >= MAX_ENTRIES || self.data.len() + entry.len() > MAX_BYTES {
-            self.close();
+            self.close_full();
         }
         let sequence = self.figures.end.last_sequence + 1;
         self.figures.add(sequence, kind, entry);
@@ -131,8 +137,18 @@ impl Batcher {
 
     fn close_if_full(&mut self) {
         if self.open.lens.len() >= MAX_ENTRIES || self.data.len() >= MAX_BYTES {
-            self.close();
+            self.close_full();
         }
+    }
+
+    /// Closes a batch that is full. The next one probably gets as large, so it has its memory from the start.
+    fn close_full(&mut self) {
+        let entries = self.open.lens.len();
+        self.close();
+        self.data.reserve(self.full.last().map_or(0, |batch| batch.data.len().next_power_of_two()));
+        self.open.lens.reserve(entries);
+        self.open.kinds.reserve(entries);
+        self.open.times_ms.reserve(entries);
     }
 
     fn close(&mut self) {

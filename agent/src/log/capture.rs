@@ -1,4 +1,7 @@
 //! Reads the output of a job into its spool.
+//!
+//! If a job has ended before anything was written, and has printed little, it gets no spool: making and syncing the file
+//! would cost more than the job. Its output goes into the [journal](crate::journal) with its result.
 
 use std::{
     fs::{self, File},
@@ -7,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use hodei_proto::v1::LogEnd;
+use hodei_proto::v1::{LogBatch, LogEnd};
 use serde::{Deserialize, Serialize};
 use tokio::{task::spawn_blocking, time::Instant};
 use tokio_util::sync::CancellationToken;
@@ -17,6 +20,7 @@ use super::{
     batch::{Batcher, STDERR, STDOUT},
     mask::{Mask, Masker},
     output::Output,
+    pace::Pace,
     progress::Progress,
     split::Splitter,
     spool::Writer,
@@ -24,10 +28,6 @@ use super::{
 };
 use crate::{clock::wall_ms, reserve::Reserve};
 
-/// A line waits at most this long for others to share its batch.
-const BATCH_DELAY: Duration = Duration::from_millis(100);
-/// The same for the first line after a pause of [`BATCH_DELAY`], and for a terminal. The end of a short job comes sooner.
-const QUICK: Duration = Duration::from_millis(2);
 /// An unfinished line, such as a prompt, is sent after this.
 const UNFINISHED: Duration = Duration::from_millis(500);
 /// The same for a terminal, where somebody types.
@@ -36,6 +36,19 @@ const ECHO: Duration = Duration::from_millis(2);
 const DISK_RETRY: Duration = Duration::from_secs(1);
 /// How long the disk may refuse output after the job's end. Then the rest of the output is lost.
 const DISK_PATIENCE: Duration = Duration::from_secs(10);
+
+/// The most bytes of a log that needs no spool.
+const SHORT: u64 = 4 << 10;
+
+/// A log whose capture has ended.
+#[derive(Debug, Default)]
+pub struct Captured {
+    /// Its figures.
+    pub end: LogEnd,
+    /// The whole log, if it has no spool. It is not published yet: until it is durable, the next agent process would
+    /// read the output again, and might give the same sequences to other lines.
+    pub short: Option<LogBatch>,
+}
 
 /// What happens to output when the spool is full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -126,9 +139,9 @@ impl Cutter {
 }
 
 impl<F: Fn() + Send> Capture<F> {
-    /// Runs until both streams have ended or are given up. Then makes the spool durable and returns the figures of the
-    /// log. Continues where an earlier agent process has stopped.
-    pub async fn run(mut self, output: Output) -> io::Result<LogEnd> {
+    /// Runs until both streams have ended or are given up. Then makes the spool durable. Continues where an earlier agent
+    /// process has stopped.
+    pub async fn run(mut self, output: Output) -> io::Result<Captured> {
         let Output { pipes: [out, err], buffers: [kept_out, kept_err], progress: file, mask } = output;
         let mask = Mask::read(&mask)?;
         let begun = Progress::read(&file)?;
@@ -145,7 +158,7 @@ impl<F: Fn() + Send> Capture<F> {
         };
         let mut out = stream(STDOUT, StreamBuffer::open(out, kept_out, begun.taken[0]))?;
         let mut err = stream(STDERR, StreamBuffer::open(err, kept_err, begun.taken[1]))?;
-        let (mut due, mut written) = (None::<Instant>, None::<Instant>);
+        let mut pace = Pace::new(self.has_terminal);
         while out.store.is_open() || err.store.is_open() {
             self.wait_for_space().await;
             let release = out.cutter.due().into_iter().chain(err.cutter.due()).min();
@@ -159,7 +172,7 @@ impl<F: Fn() + Send> Capture<F> {
                         }
                     }
                 }
-                () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
+                () = tokio::time::sleep_until(pace.due().unwrap_or_else(Instant::now)), if pace.due().is_some() => {
                     batcher.flush(wall_ms());
                 }
                 () = self.give_up.cancelled() => break,
@@ -167,41 +180,50 @@ impl<F: Fn() + Send> Capture<F> {
             match self.write(&mut batcher, &file).await? {
                 Written::Nothing => {}
                 Written::Kept => {
-                    written = Some(Instant::now());
+                    pace.sent(Instant::now());
                     out.store.taken(batcher.progress().taken[0]);
                     err.store.taken(batcher.progress().taken[1]);
                 }
                 Written::Lost => return Ok(self.lose_rest(batcher)),
             }
-            due = batcher.is_open().then(|| {
-                due.unwrap_or_else(|| {
-                    let paused = self.has_terminal || written.is_none_or(|written| written.elapsed() >= BATCH_DELAY);
-                    Instant::now() + if paused { QUICK } else { BATCH_DELAY }
-                })
-            });
+            if batcher.is_open() {
+                pace.gathered(Instant::now(), self.ended.is_cancelled());
+            }
         }
         for stream in [&mut out, &mut err] {
             let kind = stream.kind;
             stream.cutter.finish(|entry| batcher.push(kind, entry, wall_ms()));
         }
+        self.close(batcher, &file).await
+    }
+
+    /// Writes the last entries and makes the spool durable, unless the log needs none.
+    async fn close(mut self, mut batcher: Batcher, progress: &File) -> io::Result<Captured> {
         batcher.flush(wall_ms());
-        if self.write(&mut batcher, &file).await? == Written::Lost {
+        let end = batcher.figures();
+        if self.ended.is_cancelled()
+            && end.bytes <= SHORT
+            && let Some(whole) = batcher.take_whole()
+        {
+            return Ok(Captured { end, short: Some(whole) });
+        }
+        if self.write(&mut batcher, progress).await? == Written::Lost {
             return Ok(self.lose_rest(batcher));
         }
         crate::failpoint!("spool::before-fsync");
         let mut writer = self.writer;
         blocking(move || writer.sync()).await?;
-        Ok(batcher.figures())
+        Ok(Captured { end, short: None })
     }
 
     /// The figures of a log whose end is not in the spool. They name one entry more than there is, so that the gateway
     /// records a gap.
-    fn lose_rest(&self, mut batcher: Batcher) -> LogEnd {
+    fn lose_rest(&self, mut batcher: Batcher) -> Captured {
         batcher.lose(wall_ms());
-        let figures = batcher.figures();
-        self.log.promise(figures.last_sequence);
+        let end = batcher.figures();
+        self.log.promise(end.last_sequence);
         (self.published)();
-        figures
+        Captured { end, short: None }
     }
 
     async fn wait_for_space(&self) {

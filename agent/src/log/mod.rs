@@ -10,6 +10,8 @@
 //! 5. [`Log::publish`] offers the batch to the session, which takes the next one with [`Log::take`]. New batches are in
 //!    memory; older ones are read back from the spool.
 //!
+//! The short log of a job that has ended skips steps 4 and 5: the journal has it, and [`Log::keep`] offers it.
+//!
 //! There are two bounds:
 //!
 //! - [`SPOOL_BOUND`] is for bytes that are not durable on the nodes yet. When the spool is full, the job waits or lines
@@ -21,6 +23,7 @@ pub mod capture;
 mod entries;
 pub mod mask;
 pub mod output;
+mod pace;
 pub mod pending_bytes;
 pub mod progress;
 pub mod rest;
@@ -62,6 +65,8 @@ struct Inner {
     /// The newest batches, without a gap up to `last`.
     recent: VecDeque<LogBatch>,
     recent_bytes: u64,
+    /// The whole log, if it has no spool.
+    short: Option<LogBatch>,
     /// Batches that were read back from the spool, from the cursor on.
     replay: VecDeque<LogBatch>,
     reading: bool,
@@ -125,6 +130,7 @@ impl Log {
             index,
             recent: VecDeque::new(),
             recent_bytes: 0,
+            short: None,
             replay: VecDeque::new(),
             reading: false,
             cursor,
@@ -194,6 +200,13 @@ impl Log {
         }
         inner.trim_recent();
         inner.index.over_bound()
+    }
+
+    /// Takes a whole log that has no spool. It stays in memory, because the next gateway may ask for it again.
+    pub fn keep(&self, whole: LogBatch) {
+        let mut inner = self.inner.lock();
+        inner.last = last_of(&whole);
+        inner.short = Some(whole);
     }
 
     /// A new stream has opened. Nothing is sent until the gateway has named the first sequence that it needs.
@@ -318,7 +331,7 @@ impl Inner {
 
     fn take_from_recent(&self, cursor: u64) -> Option<LogBatch> {
         let at = self.recent.partition_point(|batch| last_of(batch) < cursor);
-        starting_at(self.recent.get(at)?.clone(), cursor)
+        starting_at(self.recent.get(at).or(self.short.as_ref())?.clone(), cursor)
     }
 
     fn take_from_disk(&mut self, cursor: u64) -> Taken {
@@ -439,6 +452,23 @@ mod tests {
         assert!(!fixture.log.has_space(), "received is not durable");
         fixture.log.acknowledged(500, 500);
         assert!(fixture.log.has_space());
+    }
+
+    #[test]
+    fn a_log_without_a_spool_is_sent_to_each_gateway_that_asks() {
+        let mut fixture = Fixture::new();
+        (0..3).for_each(|_| fixture.batcher.push(STDOUT, b"line\n", 1));
+        assert_eq!(fixture.batcher.take_whole(), None, "the batch is still open");
+        fixture.batcher.flush(1);
+        fixture.log.keep(fixture.batcher.take_whole().unwrap());
+        assert_eq!((fixture.sent(), fixture.log.all_durable()), (vec![(1, 3)], false));
+        fixture.log.acknowledged(3, 3);
+        assert_eq!((fixture.sent(), fixture.log.all_durable()), (vec![], true));
+        fixture.log.wanted(2);
+        assert_eq!(fixture.sent(), [(2, 3)]);
+        fixture.batcher.push(STDOUT, b"more\n", 1);
+        fixture.batcher.flush(1);
+        assert_eq!(fixture.batcher.take_whole(), None, "the beginning is elsewhere");
     }
 
     #[test]

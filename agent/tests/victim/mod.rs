@@ -114,7 +114,7 @@ pub fn foreign_journal() -> Vec<u8> {
     let dir = tempfile::tempdir().unwrap();
     let journal = Journal::open(dir.path()).unwrap();
     _ = journal.intend(&Intent::new(key(FOREIGN_ATTEMPT), "session", TERMS, None, &[])).unwrap();
-    _ = journal.conclude(key(FOREIGN_ATTEMPT), &result(FOREIGN_ATTEMPT, LogEnd::default())).unwrap();
+    _ = journal.conclude(key(FOREIGN_ATTEMPT), &result(FOREIGN_ATTEMPT, LogEnd::default()), None).unwrap();
     journal_without_zeros(dir.path())
 }
 
@@ -168,7 +168,7 @@ impl Victim {
         older.insert("journal".into(), vec![journal_without_zeros(root.path())]);
         fs::create_dir(record(root.path(), IN_JOURNAL)).unwrap();
         let log = spool(&record(root.path(), IN_JOURNAL), IN_JOURNAL).figures();
-        _ = dir.journal().conclude(key(IN_JOURNAL), &result(IN_JOURNAL, log)).unwrap();
+        _ = dir.journal().conclude(key(IN_JOURNAL), &result(IN_JOURNAL, log), None).unwrap();
         fs::write(root.path().join("journal"), journal_without_zeros(root.path())).unwrap();
         for job in [WITH_NOTE, WITHOUT_NOTE, WITHOUT_AGENT, ONLY_PROCESS] {
             let record = record(root.path(), job);

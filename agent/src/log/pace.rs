@@ -1,0 +1,77 @@
+//! Decides when a batch that is not full is sent. Lines that follow each other closely share a batch. A line after a pause
+//! is sent at once, because somebody may be waiting for it.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// A line waits at most this long for others to share its batch.
+const GATHER: Duration = Duration::from_millis(100);
+/// The same after a pause of [`GATHER`], and for a terminal.
+const QUICK: Duration = Duration::from_millis(2);
+
+/// The times of one log.
+pub struct Pace {
+    has_terminal: bool,
+    /// When a batch was last sent.
+    sent: Option<Instant>,
+    /// When the newest line of an open batch came.
+    heard: Option<Instant>,
+    due: Option<Instant>,
+}
+
+impl Pace {
+    /// For a log without lines.
+    pub fn new(has_terminal: bool) -> Self {
+        Self { has_terminal, sent: None, heard: None, due: None }
+    }
+
+    /// When to send the open batch, if there is one.
+    pub fn due(&self) -> Option<Instant> {
+        self.due
+    }
+
+    /// All closed batches were sent.
+    pub fn sent(&mut self, now: Instant) {
+        (self.sent, self.due) = (Some(now), None);
+    }
+
+    /// Lines have come, and wait in the open batch. If the job has ended, the end of its output is about to close it.
+    pub fn gathered(&mut self, now: Instant, has_ended: bool) {
+        let is_long_ago = |at: Option<Instant>| at.is_none_or(|at| now >= at + GATHER);
+        // The time of the last batch alone does not show a pause: that batch may have waited for most of it.
+        let is_urgent = self.has_terminal || is_long_ago(self.heard) || is_long_ago(self.sent);
+        self.heard = Some(now);
+        self.due.get_or_insert(now + if is_urgent && !has_ended { QUICK } else { GATHER });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// How many milliseconds each line waits, if they come at these times.
+    fn waits(has_terminal: bool, lines: &[u64]) -> Vec<u128> {
+        let (mut pace, begun) = (Pace::new(has_terminal), Instant::now());
+        let wait = |ms: &u64| {
+            let now = begun + Duration::from_millis(*ms);
+            if let Some(due) = pace.due().filter(|due| *due <= now) {
+                pace.sent(due);
+            }
+            pace.gathered(now, false);
+            (pace.due().unwrap() - now).as_millis()
+        };
+        lines.iter().map(wait).collect()
+    }
+
+    #[test]
+    fn close_lines_share_a_batch_unless_they_are_of_a_terminal() {
+        assert_eq!(waits(false, &[0, 1, 10, 50, 109, 115]), [2, 1, 100, 60, 1, 100]);
+        assert_eq!(waits(true, &[0, 1, 10, 50]), [2, 1, 2, 2]);
+    }
+
+    #[test]
+    fn a_line_after_a_pause_is_sent_at_once_although_the_one_before_has_waited() {
+        assert_eq!(waits(false, &[0, 50, 170, 290]), [2, 100, 2, 2]);
+    }
+}
