@@ -374,12 +374,16 @@ pub fn check_numbers(numbers: &[TaskNumbers]) -> Result<(), Invalid> {
 }
 
 /// The id of a task's job. It follows from the array and the number, and begins like the id of the array.
+///
+/// The twelve bits after the version are equal for 256 numbers in a row. So tasks that run at about the same time are
+/// neighbours in all tables, and share the pages that are written to disk. 62 bits are a hash.
 #[must_use]
 pub fn task_id(array: JobId, number: u32) -> JobId {
+    const NEIGHBOURS: u128 = 0xfff << 64;
     let mut seed = [0; 20];
     seed[..16].copy_from_slice(&array.0.to_be_bytes());
     seed[16..].copy_from_slice(&number.to_be_bytes());
-    needs::derived(array.0, &seed)
+    JobId((needs::derived(array.0, &seed).0 & !NEIGHBOURS) | ((u128::from(number / 256) << 64) & NEIGHBOURS))
 }
 
 #[cfg(test)]
@@ -439,5 +443,14 @@ mod tests {
         assert_eq!(task.0 >> 76, array.0 >> 76);
         assert_eq!((task.0 >> 62) & 3, 2);
         assert!(task != task_id(array, 8) && task == task_id(array, 7));
+    }
+
+    #[test]
+    fn tasks_with_close_numbers_have_close_ids() {
+        let array = JobId(0x0199_a1b2_0001_7abc_8000_0000_0000_0001);
+        let mut numbers: Vec<u32> = (0..1_024).collect();
+        numbers.sort_by_key(|number| task_id(array, *number));
+        assert!(numbers.iter().map(|number| number / 256).is_sorted());
+        assert_eq!(task_id(array, u32::MAX).0 >> 76, array.0 >> 76, "large numbers leave time and version alone");
     }
 }
