@@ -35,8 +35,8 @@ pub(crate) async fn copy(replica: Arc<Replica>, stage: Stage, token: u64, path: 
         // The copy is only for this process. Left to the page cache, it holds up no sync of the log.
         snapshot::write_to(File::create(&path)?, &replicated, digests)?;
         let (_, written) = SnapshotFile::open(&path)?;
-        // This compares the hash of the rows.
-        written.load()?;
+        // A second state would double the node's memory, and other threads would wait while it is freed.
+        written.check_rows()?;
         let payloads = written.digests.iter().map(|digest| replica.payloads.path(digest)).collect();
         let position = replicated.applied.map_or_else(Position::default, Position::from);
         Ok(Copied { position, state: replicated.state, payloads, _kept: kept })

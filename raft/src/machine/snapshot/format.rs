@@ -7,7 +7,7 @@
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
 
-use hodei_state::{RowKey, State, ids::ClusterId};
+use hodei_state::{CorruptRow, RowKey, State, ids::ClusterId};
 use openraft::alias::SnapshotMetaOf;
 use serde::{Deserialize, Serialize};
 
@@ -134,20 +134,34 @@ impl<R: Read> Reader<R> {
     }
 
     /// Reads all rows, checks their count and hash, and returns the state. Call this after [`Reader::digests`].
-    pub(crate) fn state(mut self, header: &HeaderV1) -> io::Result<State> {
+    pub(crate) fn state(self, header: &HeaderV1) -> io::Result<State> {
+        self.all_rows(header, |rows| State::from_rows(rows), State::hash)
+    }
+
+    /// Like [`Reader::state`], but needs no memory for the state.
+    pub(crate) fn check_rows(self, header: &HeaderV1) -> io::Result<()> {
+        self.all_rows(header, |rows| State::hash_of_rows(rows), |hash| *hash).map(drop)
+    }
+
+    fn all_rows<T>(
+        mut self,
+        header: &HeaderV1,
+        read: impl FnOnce(&mut Rows<'_, R>) -> Result<T, CorruptRow>,
+        hash: impl FnOnce(&T) -> u128,
+    ) -> io::Result<T> {
         let mut rows = Rows { reader: &mut self, block: Vec::new(), at: 0, count: 0, end: None, failed: None };
-        let state = State::from_rows(&mut rows);
+        let read = read(&mut rows);
         if let Some(error) = rows.failed {
             return Err(error);
         }
         if rows.end != Some(rows.count) {
             return Err(damaged("rows are missing"));
         }
-        let state = state.map_err(|error| damaged(&error.to_string()))?;
-        if state.hash() != header.hash {
+        let read = read.map_err(|error| damaged(&error.to_string()))?;
+        if hash(&read) != header.hash {
             return Err(damaged("the rows do not add up to their hash"));
         }
-        Ok(state)
+        Ok(read)
     }
 
     /// Checks every block up to the end and returns the cluster of the state. Call this after [`Reader::digests`].
@@ -254,8 +268,10 @@ mod tests {
     use std::io::{Cursor, Seek};
 
     use hodei_state::{
-        command::{Command, Envelope, Init},
-        ids::{Caller, ClusterId, Millis, UserId},
+        command::{Command, CreateKey, Envelope, Init},
+        ids::{Caller, ClusterId, KeyId, Millis, UserId},
+        key::Scope,
+        more::More,
     };
 
     use super::*;
@@ -267,7 +283,7 @@ mod tests {
             address: "a:1".to_owned(),
             key: [1; 32],
             version: "0".to_owned(),
-            feature_level: 1,
+            feature_level: 2,
             admin: (UserId(1), [2; 32]),
         };
         let mut state = State::new();
@@ -296,6 +312,29 @@ mod tests {
         Ok((header, digests, state))
     }
 
+    fn check(bytes: &[u8]) -> io::Result<()> {
+        let (mut reader, header) = Reader::open(Cursor::new(bytes))?;
+        reader.digests(&header)?;
+        reader.check_rows(&header)
+    }
+
+    #[test]
+    fn rows_are_checked_against_their_hash_without_a_state() {
+        let mut state = state();
+        for number in 1..=300_u32 {
+            let secret = std::array::from_fn(|at| number.to_le_bytes()[at % 4]);
+            let (key, name) = (KeyId(number.into()), number.to_string());
+            let create = CreateKey { key, secret, name, scope: Scope::Read, ttl_ms: 1_000, more: More::default() };
+            let create = Envelope { caller: Caller::Admin(UserId(1)), command: Command::CreateKey(Box::new(create)) };
+            state.apply(1 + u64::from(number), 0, Millis(6), &create);
+        }
+        assert!(state.rows().count() > 300, "more than are kept at a time");
+        check(&bytes(&state, &[])).unwrap();
+        let other = HeaderV1 { last: None, membership: StoredMembershipV1::default(), hash: 7, payloads: 0 };
+        let refused = check(&write(Vec::new(), &other, &[], &state).unwrap()).unwrap_err();
+        assert!(refused.to_string().contains("do not add up"), "{refused}");
+    }
+
     #[test]
     fn golden_header() {
         let bytes = bytes(&State::new(), &[]);
@@ -319,8 +358,8 @@ mod tests {
         for at in 0..bytes.len() {
             let mut damaged = bytes.clone();
             damaged[at] ^= 0x10;
-            assert!(read(&damaged).is_err(), "byte {at}");
-            assert!(read(&bytes[..at]).is_err(), "cut at {at}");
+            assert!(read(&damaged).is_err() && check(&damaged).is_err(), "byte {at}");
+            assert!(read(&bytes[..at]).is_err() && check(&bytes[..at]).is_err(), "cut at {at}");
         }
     }
 }

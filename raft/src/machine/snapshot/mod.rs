@@ -60,6 +60,13 @@ impl SnapshotFile {
         Ok(ReplicatedState { state, applied: meta.last_log_id, membership: Arc::new(meta.last_membership) })
     }
 
+    /// Checks the file as [`SnapshotFile::load`] does, row by row, but builds no state. Blocks.
+    pub(crate) fn check_rows(&self) -> io::Result<()> {
+        let (mut reader, header) = Reader::open(File::open(&self.path)?)?;
+        reader.digests(&header)?;
+        reader.check_rows(&header)
+    }
+
     /// Reads the whole file and checks each block, but builds no state. Returns the snapshot's cluster. Blocks.
     pub(crate) fn verify(&self) -> io::Result<Option<ClusterId>> {
         let (mut reader, header) = Reader::open(File::open(&self.path)?)?;

@@ -24,6 +24,23 @@ impl State {
         Ok(state)
     }
 
+    /// The hash of the state that [`State::from_rows`] would build. Decodes each row, but keeps only a few at a time.
+    ///
+    /// # Errors
+    /// A row cannot be decoded.
+    pub fn hash_of_rows(rows: impl IntoIterator<Item = (RowKey, Vec<u8>)>) -> Result<u128, CorruptRow> {
+        const AT_A_TIME: usize = 256;
+        let (mut rows, mut hash) = (rows.into_iter().peekable(), 0_u128);
+        while rows.peek().is_some() {
+            let mut some = Self::default();
+            for (key, bytes) in rows.by_ref().take(AT_A_TIME) {
+                some.load(key, &bytes)?;
+            }
+            hash = hash.wrapping_add(some.hash());
+        }
+        Ok(hash)
+    }
+
     fn rebuild(&mut self) -> Result<(), CorruptRow> {
         let stamp = self.stamp();
         let indexes = &mut self.indexes;
