@@ -3,10 +3,14 @@
 //! A [`Place`] is what the configuration says. [`Store`] reads, writes, lists and deletes objects there. [`sealed`] makes one
 //! encrypted file of several, which opens with `age`, `zstd` and `tar`.
 
+mod directory;
 mod place;
 pub mod sealed;
 
-use std::{path::Path as FilePath, sync::Arc};
+use std::{
+    path::{Path as FilePath, PathBuf},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
@@ -15,6 +19,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::{
     fs::File,
     io::{AsyncReadExt as _, AsyncWriteExt as _},
+    task::{spawn_blocking, yield_now},
 };
 
 pub use self::place::{Credentials, Place, Setting};
@@ -23,6 +28,8 @@ pub use self::place::{Credentials, Place, Setting};
 const PART: u64 = 10 << 20;
 /// The most parts of one object, for S3.
 const MOST_PARTS: u64 = 10_000;
+/// How many bytes of a file are read and hashed at a time.
+const PIECE: usize = 1 << 20;
 /// How many parts are sent at once.
 const AT_ONCE: usize = 4;
 
@@ -85,6 +92,11 @@ impl Store {
     /// # Errors
     /// The store cannot be reached, or refuses, or the file cannot be read.
     pub async fn put_file(&self, name: &str, file: &FilePath) -> Result<Sum, StoreError> {
+        if let Some(root) = self.place.strip_prefix("file://").map(PathBuf::from) {
+            let (from, to) = (file.to_owned(), root.join(self.path(name).as_ref()));
+            let copied = spawn_blocking(move || directory::copy(&from, &root, &to)).await;
+            return copied.unwrap_or_else(|error| Err(error.into())).map_err(|error| self.error(error.to_string()));
+        }
         let unread = |error: std::io::Error| self.error(format!("{}: {error}", file.display()));
         let mut input = File::open(file).await.map_err(unread)?;
         let len = input.metadata().await.map_err(unread)?.len();
@@ -93,14 +105,18 @@ impl Store {
         if len <= PART {
             let mut content = Vec::new();
             input.read_to_end(&mut content).await.map_err(unread)?;
-            sum.add(&content);
+            for piece in content.chunks(PIECE) {
+                sum.add(piece);
+                // Hashing all at once would keep this thread from other tasks for milliseconds.
+                yield_now().await;
+            }
             self.objects.put(&path, Bytes::from(content).into()).await.map_err(|error| self.failed(&error))?;
             return Ok(sum.end());
         }
         let part = usize::try_from(PART.max(len.div_ceil(MOST_PARTS))).unwrap_or(usize::MAX);
         let upload = self.objects.put_multipart(&path).await.map_err(|error| self.failed(&error))?;
         let mut upload = WriteMultipart::new_with_chunk_size(upload, part);
-        let mut buffer = vec![0; 1 << 20];
+        let mut buffer = vec![0; PIECE];
         loop {
             let read = match input.read(&mut buffer).await {
                 Ok(0) => break,

@@ -10,7 +10,6 @@ use hodei_store::{
 };
 use tokio::{
     sync::oneshot,
-    task::spawn_blocking,
     time::{Instant, timeout},
 };
 
@@ -59,7 +58,7 @@ impl Backups {
         let work = self.dir.join(WORK);
         let made = self.make_in(&work, config, &store).await;
         // What stays is removed before the next backup, or at the next start.
-        let _ = spawn_blocking(move || fs::remove_dir_all(work)).await;
+        let _ = hodei_raft::os::at_leisure(move || remove_gently(&work)).await;
         let (name, bytes) = made?;
         tracing::info!(%name, bytes, "made a backup");
         self.is_made(name.taken_at);
@@ -116,6 +115,17 @@ impl Backups {
         }
         Ok(())
     }
+}
+
+/// Removes a directory with large files. Each is shortened step by step, because the log's syncs would wait while the file
+/// system frees all of it at once.
+fn remove_gently(work: &Path) -> std::io::Result<()> {
+    const STEP: u64 = 2 << 20;
+    for entry in fs::read_dir(work)? {
+        let file = fs::File::options().write(true).open(entry?.path())?;
+        (1..file.metadata()?.len().div_ceil(STEP)).rev().try_for_each(|steps| file.set_len(steps * STEP))?;
+    }
+    fs::remove_dir_all(work)
 }
 
 fn seal(

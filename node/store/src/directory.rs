@@ -1,0 +1,90 @@
+//! Writes large files into a store that is a directory.
+//!
+//! `object_store` syncs a file once, at its end. If the directory is on a disk that the node uses, too, the syncs of the
+//! write-ahead log would wait for all of it. Here each piece is synced before the next one is written.
+
+use std::{
+    fs::{self, File},
+    io::{self, Read as _, Write as _},
+    path::{Path, PathBuf},
+};
+
+use crate::{Sum, Summing};
+
+/// The bytes between two syncs.
+const PIECE: u64 = 512 << 10;
+
+/// Copies a file to `to`, which is below `root`. It is durable on return, and nobody sees it before it is whole. Blocks.
+pub fn copy(from: &Path, root: &Path, to: &Path) -> io::Result<Sum> {
+    // Not the root itself: a file system that is not mounted would go unnoticed.
+    let directories: Vec<_> = to.ancestors().skip(1).take_while(|directory| directory.starts_with(root)).collect();
+    for directory in directories.iter().rev().skip(1) {
+        match fs::create_dir(directory) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+            _ => {}
+        }
+    }
+    let (unfinished, file) = begin(to)?;
+    let copied = fill(from, file).and_then(|sum| fs::rename(&unfinished, to).map(|()| sum));
+    if copied.is_err() {
+        // The first error says more.
+        let _ = fs::remove_file(unfinished);
+    }
+    let sum = copied?;
+    directories.iter().try_for_each(|directory| File::open(directory)?.sync_all())?;
+    Ok(sum)
+}
+
+/// A new file beside `to`. Its name ends with `#` and a number, as the unfinished files of `object_store` do: no list has it.
+fn begin(to: &Path) -> io::Result<(PathBuf, File)> {
+    let mut number = 0_u64;
+    loop {
+        number += 1;
+        let mut name = to.as_os_str().to_owned();
+        name.push(format!("#{number}"));
+        match File::create_new(&name) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+            file => return Ok((name.into(), file?)),
+        }
+    }
+}
+
+fn fill(from: &Path, mut file: File) -> io::Result<Sum> {
+    let (from, mut piece, mut sum) = (File::open(from)?, Vec::new(), Summing::default());
+    let len = from.metadata()?.len();
+    while (&from).take(PIECE).read_to_end(&mut piece)? > 0 {
+        sum.add(&piece);
+        file.write_all(&piece)?;
+        file.sync_data()?;
+        piece.clear();
+    }
+    // A caller that has given up may be removing the file.
+    if sum.bytes != len {
+        return Err(io::Error::other("the file has changed while it was copied"));
+    }
+    file.sync_all()?;
+    Ok(sum.end())
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{Place, Store};
+
+    #[tokio::test]
+    async fn nothing_unfinished_is_listed_and_a_missing_directory_is_not_made() {
+        let dir = tempfile::tempdir().unwrap();
+        let (root, file) = (dir.path().join("store"), dir.path().join("file"));
+        std::fs::create_dir_all(root.join("a")).unwrap();
+        std::fs::write(&file, "whole").unwrap();
+        let store = Store::open(&Place { to: format!("file://{}/", root.display()), ..Place::default() }).unwrap();
+        // A node that was killed has left this.
+        std::fs::write(root.join("a/one#1"), "ha").unwrap();
+        store.put_file("a/one", &file).await.unwrap();
+        store.put_file("a/two", dir.path()).await.unwrap_err();
+        let listed: Vec<_> = store.list("a").await.unwrap().into_iter().map(|object| object.name).collect();
+        assert_eq!((listed, store.get("a/one").await.unwrap().unwrap()), (vec!["a/one".to_owned()], "whole".into()));
+        assert_eq!(std::fs::read_dir(root.join("a")).unwrap().count(), 2, "a copy that fails leaves nothing");
+        std::fs::remove_dir_all(&root).unwrap();
+        assert!(store.put_file("a/one", &file).await.is_err() && !root.exists());
+    }
+}
