@@ -62,7 +62,8 @@ impl Own {
                 self.largest
             );
             let severity = if free < size / 20 { Critical } else { Warning };
-            found.push(finding("disk", severity, about.clone(), message, ""));
+            let command = format!("df -h {} (make room there, or lower log_space in the node's file)", dir.display());
+            found.push(finding("disk", severity, about.clone(), message, &command));
         }
         if let Some(backups) = backups {
             let every = backups.config().map(|config| config.every);
