@@ -2,7 +2,8 @@
 //!
 //! An attempt runs from the time at which it is scheduled to its reported end. Its log is safe some time later: until
 //! then, the agent may still have to deliver lines that the gateway could not keep. Lines can be lost by a fault of the
-//! worker in this time, or with a node that leaves the cluster and had received them. Nothing else loses lines.
+//! worker in this time, or with a node that leaves the cluster and had received them. One such node alone takes nothing,
+//! because another node has a second copy. Nothing else loses lines.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -99,7 +100,19 @@ impl<'a> Attempts<'a> {
             let of_worker = period.fault.workers.iter().any(|worker| worker == lifetime.worker);
             of_worker && overlaps(period, lifetime.from_ns, safe_ns)
         };
-        self.faults.iter().any(harms) || self.gone.values().any(|gone| gone.may_have(Some(lifetime), by_ns))
+        self.faults.iter().any(harms) || self.may_lose_both_copies(attempt, by_ns)
+    }
+
+    /// Whether a node that has left may have taken lines with it that no other node gives. This takes a second node
+    /// that has left, or another fault, which may have kept the second copy from being made or read.
+    pub(super) fn may_lose_both_copies(&self, attempt: AttemptId<'_>, by_ns: u64) -> bool {
+        let lifetime = self.lifetimes.get(&attempt);
+        let from_ns = lifetime.map_or(0, |lifetime| lifetime.from_ns.saturating_sub(RECOVERED_NS));
+        let mut gone = self.gone.iter().filter(|(_, gone)| gone.may_have(lifetime, by_ns));
+        let Some((node, first)) = gone.next() else { return false };
+        let made_it_leave = |period: &FaultPeriod<'_>| period.from_ns == first.from_ns && period.fault.nodes == [*node];
+        let is_another = |period: &FaultPeriod<'_>| !made_it_leave(period) && overlaps(period, from_ns, by_ns);
+        gone.next().is_some() || self.faults.iter().any(is_another)
     }
 
     /// Whether a node (`missing`) may have been unable to give its part of a log to the node that was asked, at any

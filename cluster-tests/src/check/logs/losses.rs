@@ -2,13 +2,13 @@
 //!
 //! - Witnessed jobs wait when their output cannot be stored, and drop nothing. So lines are lost only with the machine
 //!   that had them. A gap, or fewer lines than the witness printed, needs a fault of the attempt's worker before the
-//!   log was safe, or a node that has left for good ([`Attempts`]). If the number of lost lines is unknown, agent and
-//!   watchdog must have been killed.
+//!   log was safe, or a node that has left for good and a second fault ([`Attempts`]). If the number of lost lines is
+//!   unknown, agent and watchdog must have been killed.
 //! - The end of a log has no figures only if the attempt was lost or declined, and events say so. The job did not
 //!   succeed in such an attempt, and a declined attempt never began.
 //! - A node may be reported as missing only if a fault affected that node or the node that was asked, at that time.
 //!   When all faults are over and nodes had time to recover, only nodes that have left the cluster may be missing. Only
-//!   these may be reported as gone for good.
+//!   these may be reported as gone for good. If nothing happened but the loss of one node, a log with figures is whole.
 //! - A reader gets everything that earlier readers got, or is told which node is missing.
 //! - Only attempts that were scheduled have a log.
 //! - A reader of a job that has ended gets to the end of each attempt that it began to read, and of the last attempt.
@@ -203,16 +203,22 @@ impl<'a> Losses<'a> {
         }
         let asked = self.asked.get(&record.proc);
         let (asked_ns, slow) = asked.map_or((record.t_ns, false), |asked| (asked.t_ns, asked.slow));
-        if self.settled.is_some_and(|settled| asked_ns > settled)
-            && let Some(node) = end.missing.iter().find(|node| !self.attempts.has_left(**node))
-        {
+        let is_healed = self.settled.is_some_and(|settled| asked_ns > settled);
+        if is_healed && let Some(node) = end.missing.iter().find(|node| !self.attempts.has_left(**node)) {
             return problem(at, format!("node {node} is missing, although all is healed and it is a member"));
         }
         // A reader that pauses receives the end long after the node decided on it.
         let when = (if slow { asked_ns } else { record.t_ns }, record.t_ns);
         let mut missing = end.missing.iter();
-        let node = missing.find(|node| !self.attempts.may_be_unreachable(attempt, **node, record.node, when))?;
-        problem(at, format!("node {node} is missing, and nothing was done to it or to who was asked"))
+        if let Some(node) = missing.find(|node| !self.attempts.may_be_unreachable(attempt, **node, record.node, when)) {
+            return problem(at, format!("node {node} is missing, and nothing was done to it or to who was asked"));
+        }
+        // Of a lost attempt, nobody knows whether the node that has left had more.
+        let node = end.missing.first().filter(|_| (is_healed || end.gone) && !end.complete && !end.lost)?;
+        if self.attempts.may_lose_both_copies(attempt, record.t_ns) {
+            return None;
+        }
+        problem(at, format!("lines are gone with node {node}, although nothing was done to their second copy"))
     }
 
     /// The reader must not get less than others had got before it asked.
