@@ -5,7 +5,7 @@
 # images beside `docker run`, the HTTP API beside gRPC, output beside a pipe, and backups.
 # All systems keep their data on the disk of this repository.
 #
-# usage: scripts/bench.sh [all|submit|started|noop|array|failover|images|http|logs|backup] [--rounds N] [--seconds N] [--clients 1,16,…] [--jobs N] [--help]
+# usage: scripts/bench.sh [all|submit|started|noop|array|failover|images|http|logs|backup] [--rounds N] [--seconds N] [--clients 1,16,…] [--jobs N] [--beside DIR] [--help]
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib.sh
@@ -36,7 +36,7 @@ export TMPDIR=$target/bench
 mkdir -p "$TMPDIR"
 
 case " $* " in
-  *" submit "* | *" started "* | *" failover "* | *" images "* | *" http "* | *" logs "* | *" backup "* | *" --help "*) ;;
+  *" submit "* | *" started "* | *" failover "* | *" images "* | *" http "* | *" logs "* | *" backup "* | *" --beside "* | *" --help "*) ;;
   *)
     readonly python=$target/hyperqueue
     if [[ ! -e $python/installed ]]; then

@@ -51,7 +51,15 @@ pub struct Cluster {
 impl Cluster {
     /// Starts `nodes` nodes, all of them voters, and no agent.
     pub async fn start(nodes: usize) -> Self {
-        let mut cluster = Self::one().await;
+        Self::start_of(nodes, None).await
+    }
+
+    /// Like [`Cluster::start`], with the binaries in this directory. `None`: this build's.
+    pub async fn start_of(nodes: usize, binaries: Option<&Path>) -> Self {
+        let mut cluster = Self::empty();
+        cluster.binaries = binaries.map(Path::to_owned);
+        let first = cluster.prepare();
+        cluster.nodes[first].start(&["init"]).await;
         for _ in 1..nodes {
             cluster.join().await;
         }

@@ -24,10 +24,10 @@ const SETTLE: Duration = Duration::from_secs(20);
 pub struct Figures {
     /// The seconds of each `backup now`.
     pub backups: Vec<f64>,
-    /// Microseconds of submissions during these.
-    pub during: Histogram<u64>,
+    /// Microseconds of submissions during each of these.
+    pub during: Vec<Histogram<u64>>,
     /// The same during an equal time after each.
-    pub after: Histogram<u64>,
+    pub after: Vec<Histogram<u64>>,
     /// From the start of `restore` until the new node has accepted a job.
     pub restore: Duration,
 }
@@ -43,10 +43,12 @@ pub async fn run(jobs: u64, rounds: usize) -> Figures {
     let (client, cli) = (cluster.client(0), cluster.cli().request_timeout(PATIENCE));
     load::fill(&client, jobs).await;
     sleep(SETTLE).await;
-    let (mut backups, mut during, mut after) = (Vec::new(), histogram(), histogram());
+    let (mut backups, mut during, mut after) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..rounds {
-        let took = submit_during(cli.run(&["backup", "now"]), &client, &mut during).await.expect(0).took;
-        submit_during(sleep(took), &client, &mut after).await;
+        let (output, meanwhile) = submit_during(cli.run(&["backup", "now"]), &client).await;
+        let took = output.expect(0).took;
+        during.push(meanwhile);
+        after.push(submit_during(sleep(took), &client).await.1);
         backups.push(took.as_secs_f64());
     }
     Figures { backups, during, after, restore: restore(&mut cluster, &key).await }
@@ -64,11 +66,12 @@ async fn start(dir: &Path, key: &str) -> Cluster {
 }
 
 /// Times one submission after the other until the work is done. The last one counts, too, however long it takes.
-async fn submit_during<T>(work: impl Future<Output = T>, client: &Client, took: &mut Histogram<u64>) -> T {
+async fn submit_during<T>(work: impl Future<Output = T>, client: &Client) -> (T, Histogram<u64>) {
     tokio::pin!(work);
+    let mut took = histogram();
     loop {
         if let Some(done) = work.as_mut().now_or_never() {
-            return done;
+            return (done, took);
         }
         let sent = Instant::now();
         client.submit(shell("true", &[]), PATIENCE).await.expect("a job is taken");

@@ -1,9 +1,10 @@
 //! Runs jobs that do nothing through one agent with two slots, and compares that with what the machine can do.
 //!
-//! Three measurements take turns:
+//! These measurements take turns:
 //!
 //! - [`spawn_rate`]: two threads start `/bin/true` and wait for it, again and again.
 //! - The same number of jobs `/bin/true` through Hodei, submitted from a file with one job a line.
+//! - The same with another build of Hodei, if one is named.
 //! - As many single tasks of one HyperQueue job, through a worker with two cores, if HyperQueue is installed. With its
 //!   command, they also come from a file.
 //!
@@ -11,6 +12,7 @@
 //! HyperQueue stores nothing durably here and replicates nothing. Instead of a file, both can get one array of tasks.
 
 use std::{
+    path::{Path, PathBuf},
     process::{Command, Stdio},
     thread,
     time::{Duration, Instant},
@@ -47,6 +49,8 @@ pub struct Plan {
     pub program: String,
     /// Whether both systems get one array instead of many jobs.
     pub is_array: bool,
+    /// The directory with the binaries of another build. It is measured in place of HyperQueue.
+    pub beside: Option<PathBuf>,
 }
 
 /// One round of one system.
@@ -72,6 +76,8 @@ pub struct Figures {
     pub spawn: Vec<Round>,
     /// Hodei.
     pub hodei: Vec<Round>,
+    /// The other build; empty if there is none.
+    pub beside: Vec<Round>,
     /// HyperQueue; `None` if it is not installed.
     pub hyperqueue: Option<Vec<Round>>,
 }
@@ -81,7 +87,7 @@ pub struct Figures {
 /// # Panics
 /// If a job does not succeed, or a system does not work.
 pub async fn run(plan: &Plan) -> Figures {
-    let hyperqueue = HyperQueue::find();
+    let hyperqueue = if plan.beside.is_some() { None } else { HyperQueue::find() };
     let mut figures = Figures { hyperqueue: hyperqueue.is_some().then(Vec::new), ..Figures::default() };
     for round in 0..plan.rounds {
         let note = |system: &str, figures: Round| {
@@ -94,7 +100,10 @@ pub async fn run(plan: &Plan) -> Figures {
             figures
         };
         figures.spawn.push(note("spawn", spawn_rate(plan.jobs)));
-        figures.hodei.push(note("hodei", through_hodei(plan).await));
+        figures.hodei.push(note("hodei", through_hodei(plan, None).await));
+        if let Some(binaries) = &plan.beside {
+            figures.beside.push(note("other", through_hodei(plan, Some(binaries)).await));
+        }
         if let (Some(hyperqueue), Some(rounds)) = (hyperqueue, &mut figures.hyperqueue) {
             rounds.push(note("hyperqueue", hyperqueue.run(plan).await));
         }
@@ -124,8 +133,9 @@ pub fn spawn_rate(jobs: u32) -> Round {
     Round { cpu_us: per_job([0.0, own, children], jobs), ..Round::of(jobs, took) }
 }
 
-async fn through_hodei(&Plan { jobs, is_array, ref program, .. }: &Plan) -> Round {
-    let mut cluster = Cluster::start(NODES).await;
+async fn through_hodei(&Plan { jobs, is_array, ref program, .. }: &Plan, binaries: Option<&Path>) -> Round {
+    let mut cluster = Cluster::start_of(NODES, binaries).await;
+    let cli = binaries.map_or_else(|| cluster.cli(), |binaries| cluster.cli().of(binaries));
     let agent = cluster.agent(&[0, 1, 2], &["--capacity", &SLOTS.to_string()]).await;
     let servers = Meter::new(cluster.nodes.iter_mut().map(|node| node.process().pid()).collect());
     let agent = cluster.agents[agent].process().pid().to_string();
@@ -141,7 +151,7 @@ async fn through_hodei(&Plan { jobs, is_array, ref program, .. }: &Plan) -> Roun
     let (ids, file) = (format!("1-{jobs}"), file.to_str().expect("a path in UTF-8"));
     let submit = ["job", "submit", "--output", "quiet"];
     let what: &[&str] = if is_array { &["--array", &ids, "--", program] } else { &["--each", file] };
-    let array = cluster.cli().ok(&[&submit, what].concat()).await;
+    let array = cli.ok(&[&submit, what].concat()).await;
     let submitted = begun.elapsed();
     until_idle(&cluster.client(0)).await;
     let took = begun.elapsed();

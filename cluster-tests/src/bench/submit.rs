@@ -2,7 +2,11 @@
 //!
 //! Each [`System`] gets a fresh cluster in each round. A client is a connection with one request in flight.
 
-use std::{fmt, time::Duration};
+use std::{
+    fmt,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use hodei_proto::v1::{
     JobSpec, QueueJobRequest, QueueJobsRequest, QueueJobsResponse, queue_jobs_response::Result as Answer,
@@ -40,6 +44,8 @@ pub struct Plan {
     pub measured: Duration,
     /// Leave etcd out.
     pub without_etcd: bool,
+    /// The directory with the binaries of another build, which is measured too.
+    pub beside: Option<PathBuf>,
 }
 
 /// A system to measure.
@@ -51,6 +57,10 @@ pub enum System {
     Calls,
     /// `QueueJobs`: a stream for each client, all of them at the leader.
     Streams,
+    /// The calls, with the other build.
+    OtherCalls,
+    /// The streams, with the other build.
+    OtherStreams,
 }
 
 impl fmt::Display for System {
@@ -59,6 +69,8 @@ impl fmt::Display for System {
             Self::Etcd => "etcd",
             Self::Calls => "hodei, calls",
             Self::Streams => "hodei, streams",
+            Self::OtherCalls => "other, calls",
+            Self::OtherStreams => "other, streams",
         })
     }
 }
@@ -76,8 +88,12 @@ pub struct Row {
 
 /// Runs the plan. Prints progress to standard error.
 pub async fn run(plan: &Plan) -> Vec<Row> {
-    let mut systems = vec![System::Etcd, System::Calls, System::Streams];
-    systems.retain(|system| *system != System::Etcd || !plan.without_etcd);
+    let mut systems = vec![System::Etcd, System::Calls, System::OtherCalls, System::Streams, System::OtherStreams];
+    systems.retain(|system| match system {
+        System::Etcd => !plan.without_etcd,
+        System::Calls | System::Streams => true,
+        System::OtherCalls | System::OtherStreams => plan.beside.is_some(),
+    });
     let row = |clients, system| Row { clients, system, rounds: Vec::new() };
     let mut rows: Vec<_> =
         plan.clients.iter().flat_map(|&clients| systems.iter().map(move |&system| row(clients, system))).collect();
@@ -86,7 +102,8 @@ pub async fn run(plan: &Plan) -> Vec<Row> {
             let rows = rows.iter_mut().filter(|row| row.system == system);
             match system {
                 System::Etcd => etcd_round(plan, rows).await,
-                System::Calls | System::Streams => hodei_round(plan, rows).await,
+                System::Calls | System::Streams => hodei_round(plan, None, rows).await,
+                System::OtherCalls | System::OtherStreams => hodei_round(plan, plan.beside.as_deref(), rows).await,
             }
         }
         // The first system finds the machine in another state than the others, so the systems take turns.
@@ -95,12 +112,12 @@ pub async fn run(plan: &Plan) -> Vec<Row> {
     rows
 }
 
-async fn hodei_round(plan: &Plan, rows: impl Iterator<Item = &mut Row>) {
-    let mut cluster = Cluster::start(MEMBERS).await;
+async fn hodei_round(plan: &Plan, binaries: Option<&Path>, rows: impl Iterator<Item = &mut Row>) {
+    let mut cluster = Cluster::start_of(MEMBERS, binaries).await;
     let meter = Meter::new(cluster.nodes.iter_mut().map(|node| node.process().pid()).collect());
     let leader = cluster.leader().await;
     for row in rows {
-        let figures = if row.system == System::Streams {
+        let figures = if matches!(row.system, System::Streams | System::OtherStreams) {
             let mut clients = Vec::new();
             for _ in 0..row.clients {
                 clients.push(Streamer::open(&cluster.client(leader)).await);

@@ -2,6 +2,8 @@
 
 use std::{fmt::Write as _, time::Duration};
 
+use hdrhistogram::Histogram;
+
 use super::{
     backup,
     http::Http,
@@ -87,6 +89,7 @@ pub fn noop(figures: &noop::Figures) -> String {
         ]
     };
     let mut rows = vec![row("spawn and wait", &figures.spawn), row("hodei", &figures.hodei)];
+    rows.extend((!figures.beside.is_empty()).then(|| row("other build", &figures.beside)));
     rows.extend(figures.hyperqueue.iter().map(|rounds| row("hyperqueue", rounds)));
     render(&["", "jobs/s", "ms of a slot", "overhead ms", "start + end + rest ms", "submitted/s", "CPU us"], &rows)
 }
@@ -147,9 +150,11 @@ pub fn delays(delays: &[(&str, [f64; 2])]) -> String {
 /// Backup and restore.
 #[must_use]
 pub fn backup(figures: &backup::Figures) -> String {
-    let submission = |took| {
-        let [median, late] = both(took);
-        format!("{median:.1} ms, p99 {late:.1} ms, at most {:.1} ms", millis(took.max()))
+    let submission = |rounds: &[Histogram<u64>]| {
+        let [usual, late] = [0, 1].map(|at| median(&rounds.iter().map(|took| both(took)[at]).collect::<Vec<_>>()));
+        let slowest: Vec<_> = rounds.iter().map(|took| millis(took.max())).collect();
+        let each = slowest.iter().map(|ms| format!("{ms:.1}")).collect::<Vec<_>>().join(" ");
+        format!("{usual:.1} ms, p99 {late:.1} ms, slowest {:.1} ms (in each round: {each})", median(&slowest))
     };
     let rows = [
         ["backup now", &format!("{:.1} s", median(&figures.backups))],

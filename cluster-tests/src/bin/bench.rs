@@ -89,6 +89,9 @@ struct Options {
     /// Measures Hodei without etcd
     #[arg(long)]
     without_etcd: bool,
+    /// A directory with another build of hodei-node and hodei-agent, which `submit`, `noop` and `array` measure in turns
+    #[arg(long, value_name = "DIR", value_parser = |dir: &str| std::fs::canonicalize(dir))]
+    beside: Option<PathBuf>,
 }
 
 fn main() -> std::io::Result<()> {
@@ -144,6 +147,7 @@ async fn submissions(options: &Options) {
         warm_up: Duration::from_secs(1),
         measured: Duration::from_secs(options.seconds),
         without_etcd: options.without_etcd,
+        beside: options.beside.clone(),
     };
     let rows = submit::run(&plan).await;
     println!("\n## Durable writes of {} bytes, three members, one request in flight per client\n", submit::SIZE);
@@ -161,7 +165,13 @@ async fn starts(options: &Options) {
 }
 
 async fn noops(options: &Options, is_array: bool) {
-    let plan = noop::Plan { jobs: options.jobs, rounds: options.rounds, program: options.program.clone(), is_array };
+    let plan = noop::Plan {
+        jobs: options.jobs,
+        rounds: options.rounds,
+        program: options.program.clone(),
+        is_array,
+        beside: options.beside.clone(),
+    };
     let figures = noop::run(&plan).await;
     let what = if is_array { "tasks in one array" } else { "jobs from a file" };
     println!("\n## {} {what}, each {}, three nodes, one agent of {} slots\n", plan.jobs, plan.program, noop::SLOTS);
@@ -172,7 +182,7 @@ async fn noops(options: &Options, is_array: bool) {
          assignment. CPU: processor time per job, of the nodes + the agent + its children, the job itself among them.",
         plan.rounds
     );
-    if figures.hyperqueue.is_none() {
+    if figures.hyperqueue.is_none() && plan.beside.is_none() {
         println!("HyperQueue was not measured: there is neither `hq` on the PATH nor the Python package `hyperqueue`.");
     }
 }
