@@ -21,7 +21,7 @@ use hodei_state::{
 use super::{History, NODE};
 
 /// The rolling hash after the whole history.
-pub const HASH: &str = "af1612fdb3fdc692fdca91582a8ffd3d";
+pub const HASH: &str = "6d8d0d804ed9ef9559d3ed2cc95543a0";
 
 /// See [`super::history`].
 pub fn history() -> Vec<(u64, Envelope)> {
