@@ -324,9 +324,9 @@ mod tests {
         for number in 1..=300_u32 {
             let secret = std::array::from_fn(|at| number.to_le_bytes()[at % 4]);
             let (key, name) = (KeyId(number.into()), number.to_string());
-            let create = CreateKey { key, secret, name, scope: Scope::Read, ttl_ms: 1_000, more: More::default() };
+            let create = CreateKey { key, secret, name, scope: Scope::Read, ttl_ms: 1, more: More::default() };
             let create = Envelope { caller: Caller::Admin(UserId(1)), command: Command::CreateKey(Box::new(create)) };
-            state.apply(1 + u64::from(number), 0, Millis(6), &create);
+            state.apply(1 + u64::from(number), 0, Millis(10 * u64::from(number)), &create);
         }
         assert!(state.rows().count() > 300, "more than are kept at a time");
         check(&bytes(&state, &[])).unwrap();
