@@ -7,7 +7,8 @@ use tokio::time::Instant;
 
 /// A line waits at most this long for others to share its batch.
 const GATHER: Duration = Duration::from_millis(100);
-/// The same after a pause of [`GATHER`], and for a terminal.
+/// The same for a terminal, and for the rest of what is printed right after a pause. Also for the first line of all: a
+/// short job ends meanwhile, and needs no spool then.
 const QUICK: Duration = Duration::from_millis(2);
 
 /// The times of one log.
@@ -18,12 +19,14 @@ pub struct Pace {
     /// When the newest line of an open batch came.
     heard: Option<Instant>,
     due: Option<Instant>,
+    /// Whether the last batch was sent at once.
+    was_hasty: bool,
 }
 
 impl Pace {
     /// For a log without lines.
     pub fn new(has_terminal: bool) -> Self {
-        Self { has_terminal, sent: None, heard: None, due: None }
+        Self { has_terminal, sent: None, heard: None, due: None, was_hasty: false }
     }
 
     /// When to send the open batch, if there is one.
@@ -40,9 +43,20 @@ impl Pace {
     pub fn gathered(&mut self, now: Instant, has_ended: bool) {
         let is_long_ago = |at: Option<Instant>| at.is_none_or(|at| now >= at + GATHER);
         // The time of the last batch alone does not show a pause: that batch may have waited for most of it.
-        let is_urgent = self.has_terminal || is_long_ago(self.heard) || is_long_ago(self.sent);
-        self.heard = Some(now);
-        self.due.get_or_insert(now + if is_urgent && !has_ended { QUICK } else { GATHER });
+        let is_after_pause = is_long_ago(self.heard.replace(now)) || is_long_ago(self.sent);
+        if self.due.is_some() {
+            return;
+        }
+        let wait = if has_ended {
+            GATHER
+        } else if is_after_pause && self.sent.is_some() {
+            Duration::ZERO
+        } else if is_after_pause || self.was_hasty || self.has_terminal {
+            QUICK
+        } else {
+            GATHER
+        };
+        (self.due, self.was_hasty) = (Some(now + wait), wait.is_zero());
     }
 }
 
@@ -72,6 +86,11 @@ mod tests {
 
     #[test]
     fn a_line_after_a_pause_is_sent_at_once_although_the_one_before_has_waited() {
-        assert_eq!(waits(false, &[0, 50, 170, 290]), [2, 100, 2, 2]);
+        assert_eq!(waits(false, &[0, 50, 170, 290]), [2, 100, 0, 0]);
+    }
+
+    #[test]
+    fn what_is_printed_right_after_that_line_follows_it_closely() {
+        assert_eq!(waits(false, &[0, 200, 201, 202, 210]), [2, 0, 2, 1, 100]);
     }
 }
