@@ -10,7 +10,6 @@
 //! Keys are staged and taken under the lock that protects the state, so that the keys always match the copy.
 
 use std::{
-    collections::HashSet,
     io,
     sync::{
         Arc,
@@ -44,8 +43,8 @@ const LOG_TIMEOUT: Duration = Duration::from_secs(1);
 /// Changes that are not yet on disk.
 #[derive(Default)]
 struct Staged {
-    /// Keys of written or removed rows.
-    keys: HashSet<RowKey>,
+    /// Keys of written or removed rows, as often as they were changed. `apply` only appends; this thread sorts.
+    keys: Vec<RowKey>,
     /// Approximate number of bytes to write.
     bytes: u64,
     /// Bytes of log applied since the last snapshot, as of the last change.
@@ -155,7 +154,7 @@ impl Stage {
     /// change.
     pub(super) fn replaced(&self) {
         let mut staged = self.0.staged.lock();
-        staged.keys = HashSet::new();
+        staged.keys = Vec::new();
         (staged.bytes, staged.log_bytes) = (0, 0);
         (staged.dirty, staged.replace, staged.collect) = (true, true, true);
         drop(staged);
@@ -284,9 +283,7 @@ impl Writer {
         let written = if staged.replace {
             store.replace(&replicated.state, &meta)
         } else {
-            let mut keys: Vec<RowKey> = staged.keys.into_iter().collect();
-            keys.sort_unstable();
-            store.write(replicated.state, &keys, &meta)
+            store.write(replicated.state, &each_once(staged.keys), &meta)
         };
         hodei_state::failpoint!("sled::after-write");
         match written {
@@ -312,6 +309,8 @@ impl Writer {
 
     /// Merges changes that could not be written with those that were staged meanwhile.
     fn put_back(&self, older: Staged) {
+        // However long the disk refuses, there are no more keys than rows.
+        let keys = each_once(older.keys);
         let mut staged = self.shared.staged.lock();
         staged.collect |= older.collect;
         if staged.replace {
@@ -323,7 +322,7 @@ impl Writer {
         staged.dirty |= older.dirty;
         staged.replace = older.replace;
         staged.bytes += older.bytes;
-        staged.keys.extend(older.keys);
+        staged.keys.extend(keys);
     }
 
     fn collect(&self) {
@@ -333,4 +332,11 @@ impl Writer {
             Err(error) => tracing::warn!(%error, "payload files cannot be collected"),
         }
     }
+}
+
+/// The keys in their order, without repetitions.
+fn each_once(mut keys: Vec<RowKey>) -> Vec<RowKey> {
+    keys.sort_unstable();
+    keys.dedup();
+    keys
 }
