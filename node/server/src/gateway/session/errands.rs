@@ -3,6 +3,7 @@
 use futures::FutureExt as _;
 use hodei_objects::convert::from_proto;
 use hodei_state::{
+    State,
     command::{Command, Envelope, JobFinished, PlacePart},
     ids::{AttemptRef, Caller},
     more::More,
@@ -54,7 +55,7 @@ impl Session {
                 (_, true) => Some(Command::JobTurnedAway { attempt: id, by, more }),
                 _ => None,
             };
-            let level = self.gateway.handle.view().state.feature_level();
+            let level = self.gateway.handle.inspect(State::feature_level);
             let command = free_of_charge.filter(|command| level >= command.feature_level());
             let declined = || Command::JobDeclined { attempt: id, by, reason: attempt.decline_reason.clone() };
             let command = command.unwrap_or_else(declined);
@@ -68,7 +69,7 @@ impl Session {
                         attempt.place = Errand::Running;
                     }
                     let part = places.then_some(here);
-                    let level = self.gateway.handle.view().state.feature_level();
+                    let level = self.gateway.handle.inspect(State::feature_level);
                     let reason = reason.at_level(level);
                     let values = attempt.report.as_ref().map(|report| report.values.clone()).unwrap_or_default();
                     let command = if values.is_empty() || level < VALUES_LEVEL {

@@ -7,7 +7,7 @@ use hodei_objects::{
     log_entries,
 };
 use hodei_proto::v1::{self, worker_message::Kind};
-use hodei_state::ids::AttemptRef;
+use hodei_state::{State, ids::AttemptRef};
 use tokio::time::{Instant, timeout};
 
 use super::{Attempt, Ended, Said, Session, Truth};
@@ -56,14 +56,15 @@ impl Session {
     /// When to propose a result that has just come: at once, unless further attempts wait in the agent. Then it has time,
     /// and the results of many short jobs share few log entries.
     fn next_results(&mut self) -> Instant {
-        let (now, state) = (Instant::now(), self.gateway.handle.view().state);
-        let Some(worker) = state.worker(self.on.worker) else { return now };
+        let now = Instant::now();
+        let slots = |state: &State| state.worker(self.on.worker).map(|it| (it.used.slots, it.capacity.slots));
+        let Some((used, capacity)) = self.gateway.handle.inspect(slots) else { return now };
         if self.results_at <= now {
-            let busy = worker.used.slots > worker.capacity.slots;
+            let busy = used > capacity;
             self.results_at = now.max(self.results_at + if busy { RESULTS_APART } else { Duration::ZERO });
         }
         let waiting: Vec<_> = self.attempts.values_mut().filter_map(|attempt| attempt.result.due_mut()).collect();
-        if 2 * (waiting.len() + 1) >= worker.used.slots as usize {
+        if 2 * (waiting.len() + 1) >= used as usize {
             waiting.into_iter().for_each(|due| *due = now);
             self.results_at = now;
         }
@@ -153,8 +154,8 @@ impl Session {
         if batch.first_sequence > attempt.next && !stands {
             return self.ask_again(attempt, now).await;
         }
-        let state = self.gateway.handle.view().state;
-        let flags = if Truth::of(&state, self.on, attempt.id) == Truth::Freed { FLAG_LATE } else { 0 };
+        let truth = self.gateway.handle.inspect(|state| Truth::of(state, self.on, attempt.id));
+        let flags = if truth == Truth::Freed { FLAG_LATE } else { 0 };
         if let Ok(Ok(())) = timeout(APPEND_TIMEOUT, self.gateway.hub.append(&file, batch, flags)).await {
             attempt.next = last + 1;
             attempt.log_activity = now;
