@@ -100,9 +100,14 @@ pub async fn run(plan: &Plan) -> Figures {
             figures
         };
         figures.spawn.push(note("spawn", spawn_rate(plan.jobs)));
-        figures.hodei.push(note("hodei", through_hodei(plan, None).await));
-        if let Some(binaries) = &plan.beside {
-            figures.beside.push(note("other", through_hodei(plan, Some(binaries)).await));
+        let mut builds = vec![("hodei", None, &mut figures.hodei)];
+        builds.extend(plan.beside.as_deref().map(|binaries| ("other", Some(binaries), &mut figures.beside)));
+        // The first build finds the machine in another state than the second.
+        if round % 2 == 1 {
+            builds.reverse();
+        }
+        for (name, binaries, rounds) in builds {
+            rounds.push(note(name, through_hodei(plan, binaries).await));
         }
         if let (Some(hyperqueue), Some(rounds)) = (hyperqueue, &mut figures.hyperqueue) {
             rounds.push(note("hyperqueue", hyperqueue.run(plan).await));
