@@ -2,7 +2,7 @@
 # Upgrades a cluster of the released binaries to this build while jobs run, node by node and agent by agent, with one return to
 # the release. Prints a line per step, and the number of steps at last.
 #
-# usage: scripts/upgrade-test.sh [COMMIT]      the release; default: 87f9863
+# usage: scripts/upgrade-test.sh [COMMIT]      the release; default: dec065a
 #
 # The binaries of the release are built once and kept in target/released-COMMIT.
 set -euo pipefail
@@ -10,7 +10,7 @@ cd "$(dirname "$0")/.."
 . scripts/lib.sh
 
 [[ $# -le 1 ]] || die "usage: scripts/upgrade-test.sh [COMMIT]"
-commit=$(git rev-parse --verify --quiet --short=7 "${1:-87f9863}^{commit}") || die "$1 is not a commit of this repository"
+commit=$(git rev-parse --verify --quiet --short=7 "${1:-dec065a}^{commit}") || die "$1 is not a commit of this repository"
 released=${CARGO_TARGET_DIR:-$PWD/target}/released-$commit
 need_rust
 

@@ -15,6 +15,7 @@
 mod answers;
 mod fill;
 mod groups;
+mod queueing;
 
 use std::{
     fs,

@@ -41,6 +41,9 @@ pub async fn ask(cluster: &Cluster) -> Vec<(String, Value)> {
         "queue",
         "cluster status",
         "cluster members",
+        "limit list",
+        "template list",
+        "schedule list",
     ];
     let mut answers = answer_all(cluster, lists.map(str::to_owned).to_vec()).await;
     let all = |list: usize, key: &'static str| {

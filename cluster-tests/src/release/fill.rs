@@ -4,7 +4,7 @@ use std::{fs, time::Duration};
 
 use serde_json::{Value, json};
 
-use super::{PASSWORD, Record, groups};
+use super::{PASSWORD, Record, groups, queueing};
 use crate::{Cli, Cluster, wait};
 
 pub(super) const SOON: Duration = Duration::from_secs(30);
@@ -30,6 +30,7 @@ pub(super) async fn fill(cluster: &mut Cluster) -> Record {
 
     let once = end_jobs(cluster, &user).await;
     let held = Some(groups::add(cluster, &user).await);
+    queueing::add(cluster).await;
     cli.ok(&["secret", "remove", "old"]).await;
     let waiting = cluster.submit(&["--name", "waiting", "--constraint", "label.zone=new"], &["echo", "placed"]).await;
     let script = "echo attempt $HODEI_ATTEMPT; [ $HODEI_ATTEMPT = 2 ] || sleep 600";
