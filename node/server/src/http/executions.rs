@@ -58,6 +58,8 @@ pub struct Streamed {
 pub struct Window {
     /// The number of the first line; 1 by default.
     from: Option<u64>,
+    /// In place of `from`: the `next_cursor` of the previous page.
+    cursor: Option<String>,
     /// In place of `from`: only the last lines of what there is now.
     tail: Option<u64>,
     /// The most lines: 100 by default, at most 1,000.
@@ -77,6 +79,8 @@ pub struct Search {
     regex: bool,
     /// The number of the line at which to begin; 1 by default.
     from: Option<u64>,
+    /// In place of `from`: the `next_cursor` of the previous page.
+    cursor: Option<String>,
     /// The most lines: 100 by default, at most 1,000.
     #[param(minimum = 1, maximum = 1000)]
     limit: Option<u32>,
@@ -269,9 +273,12 @@ pub async fn lines(
     State(api): State<Api>,
     call: Call,
     Path(id): Path<String>,
-    Params(Window { from, tail, limit }): Params<Window>,
+    Params(Window { from, cursor, tail, limit }): Params<Window>,
 ) -> Result<Json<Page<Line>>, Failed> {
     let limit = page_size(limit)?;
+    // A client repeats its first request with the cursor.
+    let tail = tail.filter(|_| cursor.is_none());
+    let from = first_line(from, cursor)?;
     if from.is_some() && tail.is_some() {
         return Err(Failed::invalid("tail", "either `from` or `tail`"));
     }
@@ -286,8 +293,9 @@ pub async fn search(
     State(api): State<Api>,
     call: Call,
     Path(id): Path<String>,
-    Params(Search { q, regex, from, limit }): Params<Search>,
+    Params(Search { q, regex, from, cursor, limit }): Params<Search>,
 ) -> Result<Json<Page<Line>>, Failed> {
+    let from = first_line(from, cursor)?;
     let pattern = pattern(q, regex)?;
     let limit = page_size(limit)?;
     let found = Found::new(&api, call, &id).await?;
@@ -325,6 +333,12 @@ pub async fn numbers(
             items.push(entry.sequence);
         }
     }
+}
+
+/// The line at which a page begins. The cursor overrides `from`.
+fn first_line(from: Option<u64>, cursor: Option<String>) -> Result<Option<u64>, Failed> {
+    let parse = |cursor: String| cursor.parse().map_err(|_| Failed::invalid("cursor", "the `next_cursor` of a page"));
+    Ok(cursor.map(parse).transpose()?.or(from))
 }
 
 fn pattern(text: String, is_regex: bool) -> Result<Regex, Failed> {
