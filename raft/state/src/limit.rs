@@ -62,6 +62,17 @@ impl Group {
     }
 }
 
+/// From this feature level on, a group has one row, under its [`canonical_name`].
+pub(crate) const CANONICAL_NAMES_LEVEL: u32 = 4;
+
+/// The one spelling of a limit's name. Only user ids have several, because hex digits have two cases.
+pub(crate) fn canonical_name(name: &str) -> String {
+    match Group::of_limit(name) {
+        Ok(Group::User(id)) => format!("user:{id}"),
+        _ => name.to_owned(),
+    }
+}
+
 /// Whether a text can be the name of a limit or a queue.
 #[must_use]
 pub fn is_name(name: &str) -> bool {

@@ -1,10 +1,10 @@
-//! Finds the job or the worker that a request names.
+//! Finds the job, the worker or the user that a request names.
 
 use hodei_proto::v1::JobSelector;
 use hodei_state::{
     SelectError, SelectWorkerError, State,
     array::TaskState,
-    ids::{Caller, JobId},
+    ids::{Caller, JobId, UserId},
     registry::Worker,
 };
 use tonic::Status;
@@ -13,6 +13,7 @@ use crate::error;
 
 const EXPECTED_JOB: &str = "a job's id, its name, at least four of its last hex digits, or `last`";
 const EXPECTED_WORKER: &str = "a worker's id, at least four of its last hex digits, or its host's name";
+const EXPECTED_USER: &str = "user:ID with an id from `user list`, or at least four of its last hex digits";
 
 /// The job that a selector names.
 ///
@@ -52,4 +53,27 @@ pub fn worker<'a>(state: &'a State, text: &str) -> Result<&'a Worker, Status> {
         }
     })?;
     state.worker(found).ok_or_else(|| error::internal("a worker was found and is not there"))
+}
+
+/// The user or administrator that a text names: an id or its last digits, with or without the role in front.
+///
+/// # Errors
+/// The text names no user or several.
+pub fn user(state: &State, text: &str) -> Result<UserId, Status> {
+    let digits = text.strip_prefix("user/").or_else(|| text.strip_prefix("admin/")).unwrap_or(text);
+    let digits = digits.replace('-', "").to_ascii_lowercase();
+    let fitting = state.people().filter_map(|person| match person.who {
+        Caller::User(id) | Caller::Admin(id) => Some(id),
+        Caller::Node(_) | Caller::Agent(_) => None,
+    });
+    let fitting: Vec<_> =
+        fitting.filter(|id| digits.len() >= 4 && format!("{:032x}", id.0).ends_with(&digits)).collect();
+    match fitting[..] {
+        [only] => Ok(only),
+        [] => Err(error::invalid("name", EXPECTED_USER)),
+        _ => Err(error::ambiguous(
+            format!("{text:?} fits several users"),
+            fitting.iter().map(ToString::to_string).collect(),
+        )),
+    }
 }

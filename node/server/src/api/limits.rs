@@ -7,11 +7,12 @@ use hodei_proto::v1::{
 use hodei_raft::Handle;
 use hodei_state::{
     command::{Command, Named},
+    ids::Caller,
     more::More,
 };
 use tonic::Status;
 
-use super::Call;
+use super::{Call, find};
 use crate::error;
 
 /// Manages limits.
@@ -32,8 +33,8 @@ impl Limits {
     /// # Errors
     /// Bad input, the caller may not limit queues and users, no quorum.
     pub async fn put_limit(&self, call: Call, request: PutLimitRequest) -> Result<PutLimitResponse, Status> {
-        let put = queueing::put_limit(request);
-        let name = put.name.clone();
+        let name = self.row_names(call, &request.name).await?.pop().unwrap_or_default();
+        let put = queueing::put_limit(PutLimitRequest { name: name.clone(), ..request });
         let (_, position) = call.commit(&self.handle, Command::PutLimit(Box::new(put))).await?;
         self.handle.wait_applied(position.index, call.by).await.map_err(error::read)?;
         let limit = self.handle.inspect(|state| state.limit(&name).map(|limit| queueing::limit(state, limit)));
@@ -56,8 +57,27 @@ impl Limits {
     /// # Errors
     /// No such limit, the caller may not change it, no quorum.
     pub async fn remove_limit(&self, call: Call, request: RemoveLimitRequest) -> Result<RemoveLimitResponse, Status> {
-        let command = Command::RemoveLimit(Named { name: request.name, more: More::default() });
-        let (_, position) = call.commit(&self.handle, command).await?;
-        Ok(RemoveLimitResponse { position: Some(position) })
+        let mut position = None;
+        for name in self.row_names(call, &request.name).await? {
+            let command = Command::RemoveLimit(Named { name, more: More::default() });
+            position = Some(call.commit(&self.handle, command).await?.1);
+        }
+        Ok(RemoveLimitResponse { position })
+    }
+
+    /// The names of the rows that a request means: at least one, and the last one counts. An existing row keeps its
+    /// spelling, because replicas below feature level 4 diverge over a second row for one user.
+    async fn row_names(&self, call: Call, name: &str) -> Result<Vec<String>, Status> {
+        // `apply` refuses users, whatever the id.
+        let Some(typed) = name.strip_prefix("user:").filter(|_| !matches!(call.caller, Caller::User(_))) else {
+            return Ok(vec![name.to_owned()]);
+        };
+        let state = call.view(&self.handle, false).await?.state;
+        let user = match typed.parse() {
+            Ok(user) if !state.limits_of_user(user).is_empty() => user,
+            _ => find::user(&state, typed)?,
+        };
+        let names = state.limits_of_user(user);
+        Ok(if names.is_empty() { vec![format!("user:{user}")] } else { names })
     }
 }

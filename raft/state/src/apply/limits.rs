@@ -6,7 +6,7 @@ use crate::{
     events::Event,
     ids::Caller,
     invalid::check,
-    limit::{Group, Limit, MAX_LIMITS, MAX_WEIGHT},
+    limit::{CANONICAL_NAMES_LEVEL, Group, Limit, MAX_LIMITS, MAX_WEIGHT, canonical_name},
     more::More,
     outcome::{Outcome, Refusal},
     pipeline::Terms,
@@ -17,7 +17,8 @@ impl State {
     /// Sets a limit, or changes it. Jobs that run go on.
     pub(super) fn put_limit(&mut self, context: Context, put: &PutLimit) -> Result {
         let group = limited_by(context, &put.name)?;
-        let known = self.limit(&put.name);
+        let name = self.row_name(&put.name);
+        let known = self.limit(&name);
         check(known.is_some() || self.limits.len() < MAX_LIMITS, "name", "at most 10,000 limits")?;
         check(put.running.is_some() || put.weight.is_some(), "running", "a number of jobs, or a weight")?;
         check(put.weight.is_none_or(|weight| (1..=MAX_WEIGHT).contains(&weight)), "weight", "1 to 1,000")?;
@@ -26,7 +27,7 @@ impl State {
         // Without a row, a limit that jobs name allows one of them.
         let before = known.map_or(is_named.then_some(1), |known| known.running);
         let limit = Limit {
-            name: put.name.clone(),
+            name: name.clone(),
             running: put.running.unwrap_or(before),
             weight: put.weight.or(known.and_then(|known| known.weight)),
             more: More::default(),
@@ -35,19 +36,38 @@ impl State {
             return Ok(Outcome::Unchanged);
         }
         self.put_limit_row(group, limit);
-        self.emit(&Event::LimitPut { name: put.name.clone(), by: context.caller });
+        self.emit(&Event::LimitPut { name, by: context.caller });
         Ok(Outcome::Done)
     }
 
     /// Removes what was set. A limit that jobs name then allows one of them.
     pub(super) fn remove_limit(&mut self, context: Context, Named { name, more: _ }: &Named) -> Result {
         let group = limited_by(context, name)?;
-        if self.limit(name).is_none() {
+        let name = self.row_name(name);
+        if self.limit(&name).is_none() {
             return Err(Refusal::Unknown { what: format!("limit {name}") });
         }
-        self.delete_limit(group, name);
-        self.emit(&Event::LimitRemoved { name: name.clone(), by: context.caller });
+        self.delete_limit(group, &name);
+        self.emit(&Event::LimitRemoved { name, by: context.caller });
         Ok(Outcome::Done)
+    }
+
+    /// The name under which a command's limit is stored.
+    fn row_name(&self, name: &str) -> String {
+        if self.feature_level() >= CANONICAL_NAMES_LEVEL { canonical_name(name) } else { name.to_owned() }
+    }
+
+    /// Leaves each group one row, under its canonical name. Of several rows, the last in key order stays: that one
+    /// counts on a node that has restarted.
+    pub(super) fn canonicalize_limits(&mut self) {
+        let rows = self.limits().filter_map(|limit| Some((Group::of_limit(&limit.name).ok()?, limit.clone())));
+        let rows: Vec<_> = rows.filter(|(group, _)| matches!(group, Group::User(_))).collect();
+        for (group, limit) in &rows {
+            self.delete_limit(*group, &limit.name);
+        }
+        for (group, limit) in rows {
+            self.put_limit_row(group, Limit { name: canonical_name(&limit.name), ..limit });
+        }
     }
 
     /// Changes the priority of a job that has not ended. One that runs keeps its worker.

@@ -218,8 +218,12 @@ impl State {
         match lowest {
             Some(offered) if offered < level => Err(Refusal::FeatureLevel { offered, required: level }),
             _ => {
+                let renames_limits = (cluster.feature_level + 1..=level).contains(&crate::limit::CANONICAL_NAMES_LEVEL);
                 let cluster = Cluster { feature_level: level, ..cluster.clone() };
                 self.put_cluster(cluster);
+                if renames_limits {
+                    self.canonicalize_limits();
+                }
                 self.emit(&Event::FeatureLevelRaised { level, by: context.caller });
                 Ok(Outcome::Done)
             }

@@ -2,7 +2,7 @@
 
 use super::State;
 use crate::{
-    ids::{Caller, JobId},
+    ids::{Caller, JobId, UserId},
     job::Job,
     limit::{FullLimit, Group, Limit},
     provider::name_key,
@@ -18,7 +18,15 @@ impl State {
         self.limits.get(&name_key(name))
     }
 
-    /// The limits that were set, in no particular order.
+    /// The names of the rows that limit a user, in key order: the last one counts. Before feature level 4, a user can
+    /// have a row for each spelling of the id.
+    #[must_use]
+    pub fn limits_of_user(&self, user: UserId) -> Vec<String> {
+        let own = self.limits().filter(|limit| Group::of_limit(&limit.name) == Ok(Group::User(user)));
+        own.map(|limit| limit.name.clone()).collect()
+    }
+
+    /// The limits that were set, in key order.
     pub fn limits(&self) -> impl Iterator<Item = &Limit> {
         self.limits.iter().map(|(_, limit)| limit)
     }
