@@ -12,6 +12,19 @@ use crate::{
     os::{Clock, SystemClock},
 };
 
+/// Tells apart clusters that were founded from the same bootstrap files. They share the cluster id and the CA, and their
+/// logs have different entries at the same index and term, which Raft cannot detect. 0: not known.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Founding(pub u64);
+
+impl Founding {
+    /// Whether both are known and differ. Releases before 0.4.0 do not send theirs.
+    #[must_use]
+    pub fn differs_from(self, other: Self) -> bool {
+        self.0 != 0 && other.0 != 0 && self != other
+    }
+}
+
 /// A replica's identity, directory and timing.
 #[derive(Clone)]
 pub struct Config {
@@ -19,6 +32,8 @@ pub struct Config {
     pub node_id: NodeId,
     /// This node refuses peers that name another cluster.
     pub cluster_id: ClusterId,
+    /// This node refuses peers of another founding.
+    pub founding: Founding,
     /// `wal/`, `db/`, `snapshots/` and `payloads/` lie below it.
     pub dir: PathBuf,
     /// Heartbeats and elections.
@@ -36,6 +51,7 @@ impl Config {
         Self {
             node_id,
             cluster_id,
+            founding: Founding::default(),
             dir,
             timing: Timing::default(),
             storage: Storage::for_process(),

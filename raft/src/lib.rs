@@ -63,7 +63,7 @@ pub mod os;
 pub mod types;
 pub mod wal;
 
-pub use config::{Config, Dialer, Storage, Timing};
+pub use config::{Config, Dialer, Founding, Storage, Timing};
 pub use error::{Fatal, MembershipError, NotDone, ProposeError, ReadError, StartError};
 pub use handle::{Handle, Leadership, Led, PeerStatus, Reply, Status, Upcoming, View, start, start_simulated};
 pub use machine::{

@@ -365,6 +365,7 @@ async fn a_snapshot_whose_payload_is_gone_is_refused_and_sent_again() {
     let file = SnapshotPartV1::File { offset: 0, crc: crc32c::crc32c(&bytes), bytes: bytes.into() };
     let parts = [begin, file].map(|part| RaftMessage {
         cluster_id: CLUSTER.to_string(),
+        founding: 0,
         from: leader,
         to: behind,
         payload: codec::encode(&part).into(),

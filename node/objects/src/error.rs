@@ -69,6 +69,8 @@ pub mod code {
     pub const UNKNOWN_USER: &str = "unknown_user";
     /// The caller's feature level is below that of the cluster.
     pub const FEATURE_LEVEL: &str = "feature_level";
+    /// The calling node belongs to another cluster that was founded from the same bootstrap files.
+    pub const OTHER_FOUNDING: &str = "other_founding";
     /// No such gRPC service.
     pub const UNKNOWN_SERVICE: &str = "unknown_service";
     /// No such node.

@@ -76,6 +76,13 @@ impl Vault {
         self.id
     }
 
+    /// Identifies the founding of the cluster. The founder draws the key at random and every member gets it, so
+    /// clusters of all releases have this id.
+    #[must_use]
+    pub fn founding(&self) -> hodei_raft::Founding {
+        hodei_raft::Founding(u64::from_be_bytes(self.id))
+    }
+
     /// Whether all of these secrets were sealed with this key. A cluster has one key.
     #[must_use]
     pub fn has_sealed<'a>(&self, mut secrets: impl Iterator<Item = &'a Secret>) -> bool {

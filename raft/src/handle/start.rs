@@ -59,7 +59,7 @@ async fn start_on<F: Fs>(
         recover::open(&config.dir, &mut log, durable, options).await?;
 
     let timing = config.timing;
-    let peers = Peers::new(config.node_id, config.cluster_id, dialer);
+    let peers = Peers::new(&config, dialer);
     let factory = Factory::new(peers.clone(), timing.election_max);
     let raft = Raft::new(config.node_id, settings, factory, log.clone(), machine)
         .await

@@ -7,12 +7,16 @@ use hodei_proto::{
     MAX_MESSAGE,
     v1::{RaftMessage, raft_service_client::RaftServiceClient},
 };
-use hodei_state::ids::{ClusterId, NodeId};
+use hodei_state::ids::NodeId;
 use openraft::errors::{NetworkError, RPCError, Unreachable};
 use serde::{Serialize, de::DeserializeOwned};
 use tonic::{Code, Request, Response, Status, transport::Channel};
 
-use crate::{codec, config::Dialer, types::TypeConfig};
+use crate::{
+    codec,
+    config::{Config, Dialer, Founding},
+    types::TypeConfig,
+};
 
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
@@ -44,12 +48,13 @@ pub(super) fn rpc_error(error: CallError) -> RPCError<TypeConfig> {
 pub(crate) struct Peers {
     pub(crate) me: NodeId,
     cluster: Arc<str>,
+    founding: Founding,
     dialer: Arc<dyn Dialer>,
 }
 
 impl Peers {
-    pub(crate) fn new(me: NodeId, cluster: ClusterId, dialer: Arc<dyn Dialer>) -> Self {
-        Self { me, cluster: cluster.to_string().into(), dialer }
+    pub(crate) fn new(config: &Config, dialer: Arc<dyn Dialer>) -> Self {
+        Self { me: config.node_id, cluster: config.cluster_id.to_string().into(), founding: config.founding, dialer }
     }
 
     /// Creates a client for the peer's channel. Does not connect yet.
@@ -62,7 +67,7 @@ impl Peers {
 
     /// Creates the envelope of a single call, or of the first message in a stream.
     pub(crate) fn envelope(&self, to: NodeId, payload: Bytes) -> RaftMessage {
-        RaftMessage { cluster_id: self.cluster.to_string(), from: self.me, to, payload }
+        RaftMessage { cluster_id: self.cluster.to_string(), founding: self.founding.0, from: self.me, to, payload }
     }
 
     /// Sends one request and returns the answer. Fails after `timeout`.
@@ -96,6 +101,9 @@ impl Peers {
                 self.cluster, message.cluster_id
             ))));
         }
+        if self.founding.differs_from(Founding(message.founding)) {
+            return Err(Box::new(Status::failed_precondition("this node belongs to another founding of the cluster")));
+        }
         if message.to != self.me {
             return Err(Box::new(Status::failed_precondition(format!(
                 "this is node {}, the message is for node {}",
@@ -108,5 +116,5 @@ impl Peers {
 
 /// Creates a message within a stream, after the first one.
 pub(crate) fn bare(payload: Bytes) -> RaftMessage {
-    RaftMessage { cluster_id: String::new(), from: 0, to: 0, payload }
+    RaftMessage { payload, ..RaftMessage::default() }
 }

@@ -31,6 +31,9 @@ use crate::{
     provisioning::Inspector,
 };
 
+const OTHER_FOUNDING: &str = "two clusters were founded from the same bootstrap files, and these nodes belong to different \
+    ones. Keep the cluster with the data that you need, and let the other nodes join it with empty data directories";
+
 /// Answers other nodes.
 #[derive(Clone)]
 pub struct Peer {
@@ -185,6 +188,9 @@ impl Peer {
         let Call { caller, .. } = call;
         if hello.cluster_id != self.myself.cluster.to_string() {
             return Err(error::failed_precondition(format!("this node belongs to cluster {}", self.myself.cluster)));
+        }
+        if self.myself.founding.differs_from(hodei_raft::Founding(hello.founding)) {
+            return Err(error::refused(tonic::Code::FailedPrecondition, error::code::OTHER_FOUNDING, OTHER_FOUNDING));
         }
         if caller != Caller::Node(hello.node_id) {
             return Err(error::not_allowed(format!("{caller} speaks for node {}", hello.node_id)));

@@ -97,7 +97,8 @@ impl Node {
         let work =
             work::start(handle.clone(), peers.clone(), &root.path().join("logs"), vault, Arc::default(), stop).unwrap();
         let own = Arc::new(Own::start(&dir, &identity, "127.0.0.1:1", 0, FinalizeAfter::Never).unwrap());
-        let myself = Arc::new(Myself { cluster: identity.cluster_id, node: 1, own });
+        let myself =
+            Arc::new(Myself { cluster: identity.cluster_id, founding: credentials.vault.founding(), node: 1, own });
         let finalizer =
             Finalizer { myself, handle: handle.clone(), peers: peers.clone(), dir, just_now: Duration::from_secs(1) };
         let (authority, background) = (credentials.authority.clone(), work.peer.background.clone());

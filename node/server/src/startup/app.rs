@@ -158,7 +158,9 @@ impl App {
         let http_port = HttpPort::new(dir.clone(), credentials.authority.clone(), subject, &advertise, &config.web);
         let serving_http = watch::Sender::new(Arc::new(http_port.load()?));
         let own = Arc::new(Own::start(&dir, &identity, &advertise, before, config.finalize_after)?);
-        let myself = Arc::new(Myself { cluster: identity.cluster_id, node: identity.node_id, own: own.clone() });
+        let founding = credentials.vault.founding();
+        let myself =
+            Arc::new(Myself { cluster: identity.cluster_id, founding, node: identity.node_id, own: own.clone() });
         // A directory of an earlier release does not say where the node ran.
         let ran_at = ran_at.or_else(|| handle.inspect(|state| Some(state.member(myself.node)?.address.clone())));
         let suspect = twin::suspect(ran_at.as_deref(), &advertise);
@@ -300,6 +302,7 @@ impl App {
             inbox,
             removed: self.removed.clone(),
             deaf: HashSet::new(),
+            met_other_founding: false,
         };
         tasks.run("Hello", greeter.run(self.stop.clone()));
         let (own, peers, dir) = (self.myself.own.clone(), self.peers.clone(), self.dir.clone());

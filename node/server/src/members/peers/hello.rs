@@ -13,7 +13,7 @@ use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use hodei_client::net::{connector, tls};
 use hodei_proto::v1::{HelloRequest, HelloResponse, peer_service_client::PeerServiceClient};
-use hodei_raft::Handle;
+use hodei_raft::{Founding, Handle};
 use hodei_state::{
     State,
     command::{Command, Envelope, NodeHello},
@@ -50,6 +50,8 @@ const INBOX: usize = 64;
 pub struct Myself {
     /// The cluster.
     pub cluster: ClusterId,
+    /// The founding of the cluster that this node belongs to.
+    pub founding: Founding,
     /// Its id.
     pub node: NodeId,
     /// What this node tells about its feature level and its address, and its start counter.
@@ -87,6 +89,7 @@ impl Myself {
         let (hello, Upgraded { speaks, agrees_in_ms }) = (self.command(), self.own.upgraded());
         HelloRequest {
             cluster_id: self.cluster.to_string(),
+            founding: self.founding.0,
             node_id: hello.node,
             address: hello.address,
             start_counter: hello.start_counter,
@@ -157,6 +160,8 @@ pub struct Greeter {
     pub removed: CancellationToken,
     /// The members that cannot reach this node, so that each is logged once.
     pub deaf: HashSet<NodeId>,
+    /// Whether a peer of another founding has answered, so that this is logged once.
+    pub met_other_founding: bool,
 }
 
 /// The receiver of a Hello, and what came of it.
@@ -235,8 +240,13 @@ impl Greeter {
                 if let To::Member(node) = to {
                     self.peers.missed(*node, &status);
                 }
-                if error::detail(&status).is_some_and(|detail| detail.code == error::code::REMOVED) {
-                    self.removed.cancel();
+                match error::detail(&status).as_ref().map(|detail| detail.code.as_str()) {
+                    Some(error::code::REMOVED) => self.removed.cancel(),
+                    Some(error::code::OTHER_FOUNDING) if !self.met_other_founding => {
+                        self.met_other_founding = true;
+                        tracing::error!(peer = ?to, "{}", status.message());
+                    }
+                    _ => {}
                 }
             }
         }

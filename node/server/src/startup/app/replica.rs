@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use hodei_client::{failure::Failure, pki::book::Book};
-use hodei_raft::Handle;
+use hodei_raft::{Founding, Handle};
 use tokio::sync::watch;
 
 use crate::{
@@ -42,7 +42,8 @@ pub(super) async fn open_or_replace(
         let tls = credentials.client_config();
         let tls = Arc::new(tls.map_err(|error| Failure::other(format!("{}: {error}", dir.path().display())))?);
         let dialing = watch::Sender::new(tls.clone());
-        let why = match open(&config.raft, dir, &mut identity, dialing.subscribe()).await {
+        let why = match open(&config.raft, dir, &mut identity, credentials.vault.founding(), dialing.subscribe()).await
+        {
             Ok((_, handle)) if !handle.inspect(|state| credentials.vault.has_sealed(state.secrets())) => {
                 let path = dir.join(SECRETS_KEY);
                 return Err(Failure::other(format!("{} is not the key of this cluster's secrets", path.display())));
@@ -79,6 +80,7 @@ pub(crate) async fn open(
     timing: &config::Raft,
     dir: &DataDir,
     identity: &mut Identity,
+    founding: Founding,
     tls: watch::Receiver<Arc<rustls::ClientConfig>>,
 ) -> Result<(Arc<Peers>, Handle), NotOpened> {
     log_owner::check(dir, identity).map_err(NotOpened::Lost)?;
@@ -87,6 +89,7 @@ pub(crate) async fn open(
     // Until it is known that no other process has this node's identity.
     peers.hold_back();
     let mut raft = hodei_raft::Config::new(identity.node_id, identity.cluster_id, dir.path().to_owned());
+    raft.founding = founding;
     // A node that has served must not begin a new log: it would vote without knowing its earlier votes.
     raft.storage.log.wal.must_exist = identity.log_begun;
     raft.timing.heartbeat = Duration::from_millis(timing.heartbeat_ms);
