@@ -1,4 +1,4 @@
-//! The time by the voters' clocks together, which one wrong clock does not change.
+//! The cluster's two clocks: the stamps of the log, and the voters' wall clocks, which one wrong clock does not change.
 
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use hodei_state::ids::Millis;
@@ -13,6 +13,12 @@ use super::{
 const AGREE: u64 = 1_000;
 
 impl Handle {
+    /// The stamp that a log entry proposed now would get. `None`: this node does not lead.
+    #[must_use]
+    pub fn next_stamp(&self) -> Option<Millis> {
+        self.inner.term_clock.borrow().map(|term_clock| term_clock.now(&*self.inner.config.clock))
+    }
+
     /// The lower median of the voters' wall clocks. Unlike the stamps of the log, it goes back with the clocks. `None`: no
     /// majority answers.
     pub async fn majority_clock(&self) -> Option<Millis> {

@@ -107,6 +107,7 @@ pub(crate) struct Inner {
     pub(crate) peers: Peers,
     pub(crate) quorum: Quorum,
     leadership: watch::Sender<Leadership>,
+    term_clock: watch::Receiver<Option<leadership::TermClock>>,
     /// Notified when a stream of entries from the leader breaks off.
     pub(crate) leader_stream_broken: Arc<Notify>,
     proposer: Proposer,

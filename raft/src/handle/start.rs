@@ -72,7 +72,7 @@ async fn start_on<F: Fs>(
     let (proposer, coalescer) = propose::coalescer(
         raft.clone(),
         replica.clone(),
-        term_clocks,
+        term_clocks.clone(),
         quorum.clone(),
         config.clock.clone(),
         upcoming.clone(),
@@ -96,6 +96,7 @@ async fn start_on<F: Fs>(
         peers,
         quorum,
         leadership,
+        term_clock: term_clocks,
         leader_stream_broken: Arc::default(),
         proposer,
         upcoming,

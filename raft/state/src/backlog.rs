@@ -42,7 +42,7 @@ pub struct Backlog {
     /// Number of queued jobs by priority, highest first, for at most a hundred priorities. Jobs in backoff and held
     /// jobs are not queued.
     pub priorities: Vec<(i32, u64)>,
-    /// When the oldest pending job that is not held was submitted.
+    /// When the oldest pending job was submitted that is neither held nor waits for its start time.
     pub oldest: Option<Millis>,
     /// Number of pending jobs by blocker. `None`: nothing blocks them, and they are being assigned. Each kind of
     /// blocker is listed once, with the earliest of its times.
@@ -122,7 +122,9 @@ pub fn backlog(state: &State, memory: Option<&LeaderMemory>, now: Now) -> Backlo
     }
     let held = state.indexes.held.len() as u64;
     add(&mut blocked, Some(Blocker::Held), held);
-    let waiting = backlog.counts.pending - state.indexes.pending.len() as u64 - held;
+    let deferred = state.indexes.deferred.len() as u64;
+    add(&mut blocked, state.next_start_time().map(|at| Blocker::StartAt { at }), deferred);
+    let waiting = backlog.counts.pending - state.indexes.pending.len() as u64 - held - deferred;
     count_waiting(state, &mut blocked, waiting);
     let reserved = Reserved::new(state, memory, now.mono);
     let (mut seen, mut looked_at) = (BTreeMap::<_, usize>::new(), 0);
@@ -149,7 +151,7 @@ pub fn backlog(state: &State, memory: Option<&LeaderMemory>, now: Now) -> Backlo
         add(&mut blocked, Some(Blocker::Behind), class.behind);
         add(&mut blocked, class.others, others.saturating_sub(class.behind));
     }
-    let queued = backlog.counts.pending - state.indexes.backoff.len() as u64 - held - waiting;
+    let queued = backlog.counts.pending - state.indexes.backoff.len() as u64 - held - deferred - waiting;
     let told: u64 = backlog.classes.iter().map(|class| class.jobs).sum();
     let classes = queue.heads().len().saturating_sub(looked_at);
     backlog.left_off = (classes as u64, queued.saturating_sub(told));

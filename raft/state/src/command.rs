@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     flapping::SetAsideChange,
-    ids::{AttemptRef, Caller, JobId, KeyId, NodeId, PipelineId, SecretId, TokenId, UserId, WorkerId},
+    ids::{AttemptRef, Caller, JobId, KeyId, NodeId, PipelineId, SecretId, TokenId, UserId, WallTime, WorkerId},
     job::{LogEnd, Reason},
     more::More,
     provider::{Failure, Phase, ProviderState},
@@ -459,6 +459,14 @@ pub enum Command {
     PutTemplate(Box<PutTemplate>),
     /// Removes a template with all versions.
     RemoveTemplate(Named),
+
+    /// The leader reports the time on the majority's wall clock, because jobs wait for it ([`crate::start_time`]). Level 4.
+    ReachTime {
+        /// The time.
+        now: WallTime,
+        /// For later fields.
+        more: More,
+    },
 }
 
 /// The caller that a worker's certificate names.

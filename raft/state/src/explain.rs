@@ -23,6 +23,7 @@ use crate::{
     score::Choice,
     shares::yields,
     spec::JobSpec,
+    start_time::DEFERRED,
     state::State,
     verdict::{Blocker, PoolVerdict, WorkerVerdict},
 };
@@ -176,8 +177,10 @@ fn pending(state: &State, memory: Option<&LeaderMemory>, now: Now, job: Option<&
     let blocker = match backoff {
         _ if held => Some(Blocker::Held),
         _ if needs.is_some() => needs,
-        Some(at) if start_at == backoff => Some(Blocker::StartAt { at }),
-        Some(until) => Some(Blocker::Backoff { until }),
+        Some(until) => match start_at {
+            Some(at) if until == DEFERRED || until.0 == at.0 => Some(Blocker::StartAt { at }),
+            _ => Some(Blocker::Backoff { until }),
+        },
         None if limit.is_some() => Some(Blocker::Limit),
         None => match judge.blocker(&workers) {
             Some(Blocker::NoRoom) if job.is_some_and(|job| yields(state, job)) => Some(Blocker::Share),
@@ -186,9 +189,8 @@ fn pending(state: &State, memory: Option<&LeaderMemory>, now: Now, job: Option<&
     };
     let limit = limit.filter(|_| blocker == Some(Blocker::Limit));
     let start = match blocker {
-        Some(Blocker::Backoff { until } | Blocker::StartAt { at: until }) if judge.blocker(&workers).is_none() => {
-            Start::AfterBackoff(until)
-        }
+        Some(Blocker::Backoff { until }) if judge.blocker(&workers).is_none() => Start::AfterBackoff(until),
+        Some(Blocker::StartAt { at }) if judge.blocker(&workers).is_none() => Start::AfterBackoff(Millis(at.0)),
         _ => start_of(blocker, ahead, &workers),
     };
     Explanation {

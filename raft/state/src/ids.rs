@@ -21,6 +21,11 @@ impl Millis {
     }
 }
 
+/// Milliseconds since the Unix epoch on a wall clock, such as a time that a user names. Unlike the stamps of the log, wall
+/// clocks can go back or jump, so the two are never compared.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct WallTime(pub u64);
+
 /// Milliseconds on the leader's monotonic clock, from an arbitrary origin. Never stored, and never compared between
 /// nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -9,13 +9,14 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::{
     array::Array,
     groups::Groups,
-    ids::{Caller, JobId, KeyId, Millis, PipelineId, SecretId, TokenId, WorkerId},
+    ids::{Caller, JobId, KeyId, Millis, PipelineId, SecretId, TokenId, WallTime, WorkerId},
     job::{Attempt, Job, JobState, TakenBack},
     key::ApiKey,
     pipeline::{Pipeline, Terms},
     queue::{Class, Order, Position, Queue, class_of},
     registry::{Token, Worker},
     spec::{Body, JobSpec},
+    start_time::deferred_until,
 };
 
 /// Numbers of jobs and attempts, updated with each change.
@@ -103,6 +104,8 @@ enum JobIndex {
     Queue(Class, Order),
     /// Pending jobs in backoff.
     Backoff(Millis, Position),
+    /// Jobs that wait only for their start time.
+    Deferred(Position),
     /// Held jobs.
     Held(Position),
     /// Jobs that ended at this time, without those of pipelines.
@@ -190,6 +193,10 @@ pub(crate) struct Indexes {
     pub(crate) groups: Groups,
     /// Jobs that have not started, by the time until which they have to.
     pub(crate) start_by: OrdSet<(Millis, JobId)>,
+    /// Deferred jobs by their start time, also those that are held or have open dependencies.
+    pub(crate) start_times: OrdSet<(WallTime, JobId)>,
+    /// Jobs that wait only for their start time.
+    pub(crate) deferred: OrdSet<Position>,
 }
 
 impl Indexes {
@@ -271,11 +278,15 @@ impl Indexes {
         if let Some(by) = start_by(job, terms) {
             self.start_by.insert((by, job.id));
         }
+        if let Some(at) = deferred_until(job, terms) {
+            self.start_times.insert((at, job.id));
+        }
         let index = index_of(job, spec, terms, stamp);
         if matches!(index, Some(JobIndex::Queue(..) | JobIndex::Backoff(..))) {
             self.pending.insert(position(job));
         }
         match index {
+            Some(JobIndex::Deferred(position)) => drop(self.deferred.insert(position)),
             Some(JobIndex::Held(position)) => drop(self.held.insert(position)),
             Some(JobIndex::Queue(class, order)) => self.queue.insert(class, order),
             Some(JobIndex::Backoff(until, position)) => drop(self.backoff.insert((until, position))),
@@ -296,7 +307,11 @@ impl Indexes {
         if let Some(by) = start_by(job, terms) {
             self.start_by.remove(&(by, job.id));
         }
+        if let Some(at) = deferred_until(job, terms) {
+            self.start_times.remove(&(at, job.id));
+        }
         match index_of(job, spec, terms, stamp) {
+            Some(JobIndex::Deferred(position)) => drop(self.deferred.remove(&position)),
             Some(JobIndex::Held(position)) => drop(self.held.remove(&position)),
             Some(JobIndex::Queue(class, order)) => self.queue.remove(class, order),
             Some(JobIndex::Backoff(until, position)) => drop(self.backoff.remove(&(until, position))),
@@ -442,7 +457,7 @@ fn drain_due(worker: &Worker) -> Option<Millis> {
 /// Until when a job has to start; `None` if it need not, or has started.
 fn start_by(job: &Job, terms: Option<&Terms>) -> Option<Millis> {
     let waits = job.state == JobState::Pending && job.attempt == 0 && job.started_at.is_none();
-    terms?.start_by.filter(|_| waits)
+    terms?.start_by.filter(|_| waits && deferred_until(job, terms).is_none())
 }
 
 /// The place of an ended task among those that are removed first.
@@ -475,6 +490,7 @@ fn index_of(job: &Job, spec: &JobSpec, terms: Option<&Terms>, stamp: Millis) -> 
             Some(JobIndex::Held(position(job)))
         }
         (JobState::Pending, _) if terms.is_some_and(|terms| terms.open_needs > 0) => None,
+        (JobState::Pending, _) if deferred_until(job, terms).is_some() => Some(JobIndex::Deferred(position(job))),
         (JobState::Pending, Some(until)) if until > stamp => Some(JobIndex::Backoff(until, position(job))),
         (JobState::Pending, _) => Some(JobIndex::Queue(class_of(spec, job.owner, terms), order(job, spec, terms))),
         (JobState::Scheduled | JobState::Running, _) => None,

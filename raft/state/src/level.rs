@@ -118,6 +118,7 @@ impl Command {
             | Self::Fired(_)
             | Self::PutTemplate(_)
             | Self::RemoveTemplate(_) => 3,
+            Self::ReachTime { .. } => 4,
         }
     }
 }

@@ -126,6 +126,7 @@ mod scheduler;
 mod shares;
 mod short_jobs;
 mod specs;
+pub mod start_time;
 mod state;
 mod table;
 mod upcoming;

@@ -14,7 +14,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    ids::{Caller, Millis, UserId},
+    ids::{Caller, Millis, UserId, WallTime},
     invalid::{Invalid, check},
     more::More,
     pipeline::Terms,
@@ -127,7 +127,7 @@ pub struct Queuing {
     /// The limits that count the job, each once.
     pub limits: Vec<String>,
     /// The job does not start before this time.
-    pub start_at: Option<Millis>,
+    pub start_at: Option<WallTime>,
     /// The job ends if it has not started so long after its submission, or after `start_at`.
     pub start_within_ms: Option<u64>,
 }
@@ -148,9 +148,9 @@ impl Queuing {
         check(self.start_within_ms.is_none_or(|ms| ms <= LONGEST_WAIT_MS), "start_within", "at most 366 days")
     }
 
-    /// Until when the job has to start.
+    /// Until when the job has to start, if the stamp agrees with the wall clock. [`crate::start_time`] corrects it otherwise.
     pub(crate) fn start_by(&self, now: Millis) -> Option<Millis> {
-        let from = self.start_at.map_or(now, |at| at.max(now));
+        let from = self.start_at.map_or(now, |at| Millis(at.0).max(now));
         self.start_within_ms.map(|ms| from.plus(ms.max(LEAST_PATIENCE_MS)))
     }
 }

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     attended::Attended,
-    ids::{Caller, JobId, Millis, PipelineId},
+    ids::{Caller, JobId, Millis, PipelineId, WallTime},
     job::JobState,
     more::More,
     needs::{Dependent, Planned},
@@ -48,7 +48,7 @@ pub struct Terms {
     /// How many jobs still have to end before this one may start. An array also waits for the end of a task.
     pub open_needs: u32,
     /// The job is not started before this time.
-    pub start_at: Option<Millis>,
+    pub start_at: Option<WallTime>,
     /// The job ends if it has not started by this time.
     pub start_by: Option<Millis>,
     /// The priority, if it was changed after the submission.

@@ -217,7 +217,7 @@ impl State {
     }
 
     /// Pending jobs in the order of the queue: by priority, then by age. Jobs in backoff follow, ordered by the end of
-    /// their backoff. Held jobs are not in the queue.
+    /// their backoff, and then jobs that wait for their start time. Held jobs are not in the queue.
     pub fn pending(&self) -> impl Iterator<Item = &Job> {
         let mut walk = self.indexes.queue.walk();
         let queued = iter::from_fn(move || {
@@ -225,7 +225,8 @@ impl State {
             walk.go_on(item);
             Some(item.0)
         });
-        let waiting = self.indexes.backoff.iter().filter_map(|&(_, position)| self.submitted_at_position(position));
+        let waiting = self.indexes.backoff.iter().map(|(_, position)| position).chain(&self.indexes.deferred);
+        let waiting = waiting.filter_map(|position| self.submitted_at_position(*position));
         queued.filter_map(|order| self.queued_job(order)).chain(waiting)
     }
 

@@ -3,7 +3,7 @@
 
 use crate::{
     flapping::SetAside,
-    ids::{JobId, Millis},
+    ids::{JobId, Millis, WallTime},
     provider::{Failure, Trouble},
     registry::{Capacity, WorkerState},
     score::Score,
@@ -73,7 +73,7 @@ pub enum Blocker {
     /// The job is not to start before a time.
     StartAt {
         /// The time.
-        at: Millis,
+        at: WallTime,
     },
 }
 

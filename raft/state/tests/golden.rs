@@ -182,6 +182,7 @@ fn kind(command: &Command) -> &'static str {
         Command::StartPipeline(_) => "StartPipeline",
         Command::SettleNeeds { .. } => "SettleNeeds",
         Command::JobFinished(_) => "JobFinished",
+        Command::ReachTime { .. } => "ReachTime",
         Command::PutLimit(_) => "PutLimit",
         Command::RemoveLimit(_) => "RemoveLimit",
         Command::SetPriority(_) => "SetPriority",

@@ -4,11 +4,12 @@ use hodei_proto::v1;
 use hodei_state::{
     State,
     command::PutLimit,
-    ids::Millis,
+    ids::{Millis, WallTime},
     limit::{Group, Limit, Queuing},
     more::More,
     pipeline::Terms,
     schedule::{MissedRuns, Overlap, Run, RunResult, Schedule, run_id},
+    start_time::DEFERRED,
     template::TemplateVersion,
 };
 
@@ -39,7 +40,7 @@ pub fn queuing(spec: &v1::JobSpec) -> Result<Option<Queuing>, Bad> {
     let queuing = Queuing {
         queue: optional(spec.queue.clone()),
         limits: spec.limits.clone(),
-        start_at: (start_at > 0).then_some(Millis(start_at)),
+        start_at: (start_at > 0).then_some(WallTime(start_at)),
         start_within_ms: spec.start_within_ms,
     };
     queuing.check()?;
@@ -49,11 +50,15 @@ pub fn queuing(spec: &v1::JobSpec) -> Result<Option<Queuing>, Bad> {
 /// Adds to a converted job what it was submitted with.
 pub fn add_queuing(wire: &mut v1::Job, terms: &Terms, submitted_at: Millis) {
     wire.start_by_ms = optional_ms(terms.start_by);
+    let start_at = terms.start_at.map(|at| Millis(at.0));
+    if wire.not_before_ms == ms(DEFERRED) {
+        wire.not_before_ms = optional_ms(start_at);
+    }
     let Some(spec) = &mut wire.spec else { return };
     spec.queue = terms.queue.clone().unwrap_or_default();
     spec.limits.clone_from(&terms.limits);
-    spec.start_at_ms = optional_ms(terms.start_at);
-    let from = terms.start_at.map_or(submitted_at, |at| at.max(submitted_at));
+    spec.start_at_ms = optional_ms(start_at);
+    let from = start_at.map_or(submitted_at, |at| at.max(submitted_at));
     spec.start_within_ms = terms.start_by.map(|by| by.0.saturating_sub(from.0));
     spec.attended = terms.attended().as_ref().map(attended::to_wire);
 }

@@ -7,6 +7,7 @@
 pub mod client;
 mod retention;
 mod schedules;
+mod start_times;
 mod term;
 
 use std::sync::Arc;
@@ -52,6 +53,7 @@ async fn lead(
     let inbox = leader.open();
     tokio::join!(
         term::Term::new(handle.clone(), vault.clone(), term).run(inbox),
+        start_times::run(handle.clone(), term),
         retention::run(handle.clone(), warnings, term),
         schedules::run(handle.clone(), schedules.clone(), term),
     );

@@ -17,7 +17,7 @@ use hodei_raft::{Handle, ProposeError, ReadError, Topic, Upcoming, View};
 use hodei_state::{
     Grants, Liveness, Now, State, Want,
     command::{Command, WantWorker},
-    ids::{AttemptRef, JobId, Millis, Mono, NodeId, WorkerId},
+    ids::{AttemptRef, JobId, Mono, NodeId, WorkerId},
     more::More,
     outcome::Outcome,
     plan, provision,
@@ -87,10 +87,9 @@ pub struct Term {
 /// An operation of which at most one is under way at a time.
 type UnderWay<T> = Option<BoxFuture<'static, T>>;
 
-/// The leader's two clocks: its own monotonic clock, and the time stamps of the log, continued by the monotonic clock.
+/// The leader's monotonic clock.
 struct Clock {
     origin: Instant,
-    stamp: (Millis, Instant),
 }
 
 impl Clock {
@@ -101,16 +100,6 @@ impl Clock {
     fn instant(&self, mono: Mono) -> Instant {
         self.origin + Duration::from_millis(mono.0)
     }
-
-    /// The time stamp that an entry proposed now would get, or a little less.
-    fn stamp(&mut self, state: &State, now: Instant) -> Millis {
-        let (known, since) = self.stamp;
-        if state.stamp() > known {
-            self.stamp = (state.stamp(), now);
-            return state.stamp();
-        }
-        known.plus(u64::try_from((now - since).as_millis()).unwrap_or(0))
-    }
 }
 
 impl Term {
@@ -120,7 +109,7 @@ impl Term {
         let state = handle.view().state;
         let now = Instant::now();
         // The origin lies a little in the past, so that no time is 0.
-        let clock = Clock { origin: now - Duration::from_millis(1), stamp: (state.stamp(), now) };
+        let clock = Clock { origin: now - Duration::from_millis(1) };
         let liveness = Liveness::elected(term, &state, clock.mono(now));
         Self {
             handle,
@@ -172,6 +161,10 @@ impl Term {
         }
     }
 
+    fn now(&self, state: &State, at: Instant) -> Now {
+        Now { mono: self.clock.mono(at), stamp: self.handle.next_stamp().unwrap_or_default().max(state.stamp()) }
+    }
+
     /// Starts a read index and a plan, if they are needed and none is under way.
     fn begin(&mut self) {
         if self.reading.is_none() && !self.waiting.is_empty() {
@@ -205,10 +198,9 @@ impl Term {
                 self.plan_due = true;
             }
             Message::Heard { answer } => {
-                let at = Instant::now();
-                let stamp = self.clock.stamp(&self.handle.view().state, at);
+                let now = self.now(&self.handle.view().state, Instant::now());
                 // Fails if the asker has given up.
-                let _ = answer.send((self.liveness.memory().clone(), Now { mono: self.clock.mono(at), stamp }));
+                let _ = answer.send((self.liveness.memory().clone(), now));
             }
             Message::Heartbeats { connection, request, received } => {
                 let received = self.clock.mono(received);
@@ -289,7 +281,7 @@ impl Term {
     fn decide(&mut self) {
         let state = self.handle.view().state;
         let at = Instant::now();
-        let now = Now { mono: self.clock.mono(at), stamp: self.clock.stamp(&state, at) };
+        let now = self.now(&state, at);
         let mut commands: Vec<Command> = self.liveness.expire(&state, now.mono);
         if self.look_at <= at {
             commands.extend(self.streams.silent(&state, self.liveness.memory(), now.mono));
@@ -320,7 +312,7 @@ impl Term {
             return upcoming.add_nothing();
         }
         let (at, next) = (Instant::now(), upcoming.next());
-        let now = Now { mono: self.clock.mono(at), stamp: self.clock.stamp(next, at) };
+        let now = self.now(next, at);
         let commands = plan(next, &self.liveness, now).commands;
         if commands.is_empty() {
             return upcoming.add_nothing();

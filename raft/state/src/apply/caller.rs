@@ -55,6 +55,7 @@ fn right(command: &Command) -> Right {
         | Command::ReleaseWorker { .. }
         | Command::WorkerGone { .. }
         | Command::FailJobs { .. }
+        | Command::ReachTime { .. }
         | Command::StartTask { .. }
         | Command::CancelTasks { .. }
         | Command::SettleNeeds { .. }

@@ -42,7 +42,7 @@ impl State {
         self.check_secrets(&submitted.spec)?;
         self.check_queued_bytes(&submitted.spec)?;
         let idempotency_key = submitted.idempotency_key.clone();
-        let not_before = queuing.start_at.filter(|at| *at > self.stamp());
+        let not_before = self.not_before_for(queuing.start_at);
         let job = Job { idempotency_key, not_before, ..self.pending_job(context, id, submitted.digest) };
         let (by, since) = (context.caller, self.stamp());
         let mut terms = Terms {

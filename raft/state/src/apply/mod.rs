@@ -162,6 +162,7 @@ impl State {
             Command::CreateKey(create) => self.create_key(context, create),
             Command::RevokeKey { key, more: _ } => self.revoke_key(context, *key),
 
+            Command::ReachTime { now, more: _ } => Ok(self.reach_time(*now)),
             Command::PutLimit(put) => self.put_limit(context, put),
             Command::RemoveLimit(limit) => self.remove_limit(context, limit),
             Command::SetPriority(set) => self.set_priority(context, set),

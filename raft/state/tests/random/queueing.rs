@@ -2,7 +2,7 @@
 
 use hodei_state::{
     command::{Command, Fire, Fired, Named, PauseSchedule, PutLimit, PutSchedule, SetPriority, SubmitOnTerms},
-    ids::{Caller, JobId, Millis},
+    ids::{Caller, JobId, Millis, WallTime},
     limit::Queuing,
     more::More,
     schedule::{Due, MissedRuns, Overlap, RunResult},
@@ -24,7 +24,7 @@ impl Dice {
                 let queuing = Queuing {
                     queue: self.a.is_multiple_of(2).then(|| "q".to_string()),
                     limits: ["a", "b"][..usize::from(self.c % 3)].iter().map(ToString::to_string).collect(),
-                    start_at: self.a.is_multiple_of(5).then(|| Millis(1_000_000).plus(self.number(9_000))),
+                    start_at: self.a.is_multiple_of(5).then(|| WallTime(self.number(9_000).saturating_add(1_000_000))),
                     start_within_ms: self.a.is_multiple_of(3).then(|| self.number(5_000)),
                 };
                 (ADMIN, on_terms(*submitted, None, More::default().with(SubmitOnTerms::QUEUING, &queuing)))

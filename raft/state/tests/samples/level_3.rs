@@ -8,7 +8,7 @@ use hodei_state::{
         AddEntries, Command, CreatePipeline, Envelope, Fire, Fired, JobFinished, Named, PauseSchedule, PutLimit,
         PutSchedule, PutTemplate, RetireNode, SetPriority, StartPipeline, SubmitJob, SubmitOnTerms, UseToken,
     },
-    ids::{AttemptRef, JobId, Millis, PipelineId, Role},
+    ids::{AttemptRef, JobId, Millis, PipelineId, Role, WallTime},
     job::{LogEnd, Reason},
     limit::Queuing,
     more::More,
@@ -121,7 +121,7 @@ fn queueing(history: &mut History) {
     let queuing = Queuing {
         queue: Some("ci".to_string()),
         limits: vec!["deploy".to_string()],
-        start_at: Some(Millis(5)),
+        start_at: Some(WallTime(5)),
         start_within_ms: Some(6),
     };
     submit(history, 70, None, More::default().with(SubmitOnTerms::QUEUING, &queuing));

@@ -8,7 +8,7 @@ use hodei_state::{
         Command, Envelope, Fire, Fired, Named, PauseSchedule, PutLimit, PutSchedule, PutTemplate, SetPriority,
         SubmitOnTerms,
     },
-    ids::Millis,
+    ids::{Millis, WallTime},
     limit::{Group, Queuing},
     more::More,
     schedule::{Due, MissedRuns, Overlap, RunResult},
@@ -34,6 +34,9 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
             ("a1", Command::PutLimit(Box::new(put)))
         }
         "remove-limit" => ("a1", Command::RemoveLimit(named()?)),
+        "reach-time" => {
+            ("n1", Command::ReachTime { now: WallTime(arguments.word(0)?.parse()?), more: More::default() })
+        }
         "priority" => {
             let (job, priority) = (names::job(arguments.word(0)?)?, arguments.word(1)?.parse()?);
             ("u1", Command::SetPriority(SetPriority { job, priority, more: More::default() }))
@@ -115,7 +118,7 @@ pub(super) fn queuing(arguments: &Arguments<'_>, more: More<4>) -> Parsed<More<4
     let queuing = Queuing {
         queue: arguments.text("queue").map(str::to_string),
         limits: arguments.all("limit").map(str::to_string).collect(),
-        start_at: time(arguments, "start-at")?,
+        start_at: time(arguments, "start-at")?.map(|at| WallTime(at.0)),
         start_within_ms: arguments.text("start-within").map(str::parse).transpose()?,
     };
     Ok(if queuing == Queuing::default() { more } else { more.with(SubmitOnTerms::QUEUING, &queuing) })

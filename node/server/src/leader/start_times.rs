@@ -1,0 +1,41 @@
+//! Puts jobs into the queue when the majority's wall clock reaches their start time ([`hodei_state::start_time`]).
+
+use std::time::Duration;
+
+use hodei_raft::Handle;
+use hodei_state::{State, command::Command, ids::WallTime, more::More};
+use tokio::time::{Instant, sleep};
+
+/// How often to look at the state for an earlier start time.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The longest time between two readings of the wall clocks while a job waits, because they can jump.
+const CLOCK_INTERVAL: Duration = Duration::from_secs(5);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Runs for as long as the leadership of `term` lasts.
+pub async fn run(handle: Handle, term: u64) {
+    loop {
+        let next = handle.inspect(State::next_start_time);
+        let wait = match next {
+            Some(next) => reach(&handle, term, next).await,
+            None => POLL_INTERVAL,
+        };
+        let until = Instant::now() + wait;
+        while Instant::now() < until && handle.inspect(State::next_start_time) == next {
+            sleep(POLL_INTERVAL.min(until - Instant::now())).await;
+        }
+    }
+}
+
+/// Proposes the time if it has reached `next`. Returns how long to wait before the next reading.
+async fn reach(handle: &Handle, term: u64, next: WallTime) -> Duration {
+    let Some(now) = handle.majority_clock().await.map(|now| WallTime(now.0)) else { return POLL_INTERVAL };
+    if now < next {
+        return Duration::from_millis(next.0 - now.0).min(CLOCK_INTERVAL);
+    }
+    let command = Command::ReachTime { now, more: More::default() };
+    if let Err(error) = handle.propose_in_term(term, vec![command], Instant::now() + PROPOSE_TIMEOUT).await {
+        tracing::debug!(%error, "jobs whose start time has come are not queued yet");
+    }
+    POLL_INTERVAL
+}
