@@ -5,6 +5,7 @@
 mod pipelines;
 mod providers;
 mod queueing;
+mod rare;
 
 use hodei_state::{
     State,

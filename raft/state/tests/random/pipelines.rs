@@ -20,7 +20,7 @@ pub(super) fn on_terms(job: SubmitJob, pipeline: Option<PipelineId>, more: More<
 
 impl Dice {
     /// A command about arrays.
-    fn tasks(&self, state: &State, job: JobId) -> (Caller, Command) {
+    pub(super) fn tasks(&self, state: &State, job: JobId) -> (Caller, Command) {
         let node = Caller::Node(1);
         let array = state.arrays().nth(usize::from(self.a % 3)).map_or(job, |array| array.job);
         match self.c % 8 {
@@ -49,7 +49,7 @@ impl Dice {
     }
 
     /// A command about jobs that need others.
-    fn waiting(&self, job: JobId, pipeline: PipelineId) -> (Caller, Command) {
+    pub(super) fn waiting(&self, job: JobId, pipeline: PipelineId) -> (Caller, Command) {
         let other = |at: u8| JobId(1 + u128::from(at % 12));
         match self.b % 8 {
             0 => {

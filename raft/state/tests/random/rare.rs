@@ -1,0 +1,101 @@
+//! Random commands that [`Dice::envelope`] never makes, or makes too rarely in a state that accepts them.
+
+use hodei_state::{
+    State,
+    command::{Command, Envelope, JobFinished, Named, PutLimit, PutTemplate, ReplaceNode, UseToken},
+    ids::{Caller, JobId, PipelineId, Role, UserId, WallTime},
+    job::LogEnd,
+    more::More,
+    spec::Body,
+};
+
+use super::{ADMIN, Dice, use_token};
+
+/// Three spellings of one user's id.
+const USER_LIMITS: [&str; 3] = [
+    "user:00000000-0000-0000-0000-0000000000ab",
+    "user:00000000-0000-0000-0000-0000000000AB",
+    "user:00000000-0000-0000-0000-0000000000aB",
+];
+
+impl Dice {
+    /// Sets or removes the limit of one user, in any spelling.
+    pub fn respelled_limit(&self) -> Envelope {
+        let (name, more) = (USER_LIMITS[usize::from(self.a % 3)].to_string(), More::default());
+        let command = match self.c % 4 {
+            0 => Command::RemoveLimit(Named { name, more }),
+            most => {
+                Command::PutLimit(Box::new(PutLimit { name, running: Some(Some(most.into())), weight: None, more }))
+            }
+        };
+        Envelope { caller: ADMIN, command }
+    }
+
+    pub fn rare(&self, state: &State) -> Envelope {
+        let (node, job) = (Caller::Node(1), JobId(1 + u128::from(self.a % 12)));
+        let name = ["s0", "S0", "s1"][usize::from(self.a % 3)].to_string();
+        let (caller, command) = match self.kind % 16 {
+            0 => {
+                let put =
+                    PutTemplate { name, digest: [self.c % 3; 32], file: Body::Inline(vec![1]), more: More::default() };
+                (ADMIN, Command::PutTemplate(Box::new(put)))
+            }
+            1 if self.c.is_multiple_of(2) => (ADMIN, Command::RemoveTemplate(Named { name, more: More::default() })),
+            1 => (ADMIN, Command::RemoveSchedule(Named { name, more: More::default() })),
+            2 => {
+                let now = WallTime(self.number(9_000).saturating_add(1_000_000));
+                (node, Command::ReachTime { now, more: More::default() })
+            }
+            3 => {
+                let attempt = self.attempt(state, job);
+                let finished = JobFinished {
+                    attempt,
+                    by: self.owner(state, attempt),
+                    reason: self.reason(),
+                    log: LogEnd::default(),
+                    part: self.part(),
+                    values: [("v".to_string(), self.c.to_string())].into(),
+                    more: More::default(),
+                };
+                (node, Command::JobFinished(Box::new(finished)))
+            }
+            4 if self.c.is_multiple_of(16) => (node, Command::Recover { survivor: 1 }),
+            4 => self.parties(state),
+            5 => self.administration(),
+            6 => {
+                let pipeline = PipelineId(1 + u128::from(self.c % 5));
+                (ADMIN, Command::CancelPipeline { pipeline, reason: String::new(), more: More::default() })
+            }
+            7..=9 => self.providing(state),
+            10 | 11 => self.tasks(state, job),
+            12 => self.waiting(job, PipelineId(4 + u128::from(self.c % 2))),
+            13 | 14 => self.queueing(job),
+            _ => return self.respelled_limit(),
+        };
+        Envelope { caller, command }
+    }
+
+    /// Enrolls a node or a user with the tokens of the setup, or takes one out.
+    fn parties(&self, state: &State) -> (Caller, Command) {
+        let (node, user) = (state.members().map(|member| member.id).max().unwrap_or(1).max(2), 2 + self.a % 3);
+        let feature_level = state.feature_level();
+        match self.c % 6 {
+            0 | 1 => {
+                let used = use_token(2, Role::Node, self.a, 0);
+                let address = format!("n{}:1", self.a);
+                (Caller::Node(1), Command::UseToken(UseToken { feature_level, address, ..used }))
+            }
+            2 => {
+                let used = use_token(3, Role::User, user, user.into());
+                (Caller::Node(1), Command::UseToken(UseToken { feature_level, ..used }))
+            }
+            3 => (ADMIN, Command::RemoveNode { node }),
+            4 => {
+                let (nonce, key, address) = ([self.b; 16], [self.b; 32], "r:1".to_string());
+                let replace = ReplaceNode { node, nonce, key, address, version: String::new(), feature_level };
+                (Caller::Node(node), Command::ReplaceNode(replace))
+            }
+            _ => (ADMIN, Command::RevokePerson { person: UserId(user.into()), more: More::default() }),
+        }
+    }
+}
