@@ -1,6 +1,6 @@
 //! The model of replicas: a replica that restarts after any command is the same as one that never does.
 //!
-//! Seeded histories have every kind of command, and names that differ only in spelling. After each accepted command, the
+//! Seeded histories have every kind of command, and names that differ only in spelling. After each command, the
 //! state that is rebuilt from the rows must have the same hash, the same indexes and the same plan.
 
 use std::collections::BTreeSet;
@@ -18,8 +18,10 @@ use serde::{Deserialize as _, de::value};
 
 use crate::random::{self, Dice};
 
-const HISTORIES: u64 = 32;
-const STEPS: usize = 210;
+const HISTORIES: u64 = 16;
+const STEPS: usize = 120;
+/// How many random commands each step chooses from.
+const CANDIDATES: usize = 96;
 
 struct Replica {
     state: State,
@@ -54,10 +56,30 @@ impl Replica {
         let at = self.state.stamp().max(Millis(1_000_000)).plus(after_ms);
         let is_accepted = !matches!(self.state.apply(self.index, 0, at, envelope), Outcome::Refused(_));
         if is_accepted {
-            let command = format!("{:?}", envelope.command);
-            self.accepted.extend(command.split([' ', '(']).next().map(str::to_owned));
+            self.accepted.insert(kind(envelope));
         }
+        // Otherwise each clone of the state copies them.
+        self.state.take_changes();
         is_accepted
+    }
+
+    /// The next command. With `guided`, one that changes the state, and if possible of a kind that is not `covered` yet.
+    fn choose(&mut self, guided: bool, covered: &BTreeSet<String>) -> Envelope {
+        let mut candidates: Vec<_> = (0..CANDIDATES)
+            .map(|_| {
+                let dice = self.dice();
+                if self.random.is_multiple_of(3) { dice.rare(&self.state) } else { dice.envelope(&self.state) }
+            })
+            .collect();
+        if guided {
+            candidates.sort_by_cached_key(|envelope| covered.contains(&kind(envelope)));
+        }
+        let has_effect = |envelope: &&Envelope| {
+            let outcome = self.state.clone().apply(self.index + 1, 0, self.state.stamp(), envelope);
+            let is_repeated = outcome == Outcome::Unchanged && covered.contains(&kind(envelope));
+            !guided || !(is_repeated || matches!(outcome, Outcome::Refused(_)))
+        };
+        candidates.iter().find(has_effect).unwrap_or(&candidates[0]).clone()
     }
 
     fn finalize(&mut self) {
@@ -76,6 +98,10 @@ impl Replica {
         }
         found
     }
+}
+
+fn kind(envelope: &Envelope) -> String {
+    format!("{:?}", envelope.command).split([' ', '(']).next().unwrap_or_default().to_owned()
 }
 
 fn planned(state: &State) -> Vec<Command> {
@@ -111,19 +137,13 @@ fn a_restart_changes_nothing_after_any_command() {
         replica.finalize();
         assert_eq!(replica.divergence(), [""; 0], "seed {seed}, after the upgrade");
         for step in 0..STEPS {
+            let envelope = replica.choose(step % 4 != 0, &accepted);
             let dice = replica.dice();
-            let envelope = match step % 3 {
-                0 => dice.envelope(&replica.state),
-                1 => dice.rare(&replica.state),
-                // Each history dwells on one family of commands, to reach states that take many of them.
-                _ => Dice { kind: (seed >> 32) as u8, ..dice }.rare(&replica.state),
-            };
-            let after_ms = if dice.x.is_multiple_of(499) { 7 * 24 * 3_600_000 } else { u64::from(dice.c) * 4 };
-            if replica.apply(&envelope, after_ms) {
-                assert_eq!(replica.divergence(), [""; 0], "seed {seed}, step {step}: {envelope:?}");
-            }
+            let after_ms = if dice.x.is_multiple_of(199) { 7 * 24 * 3_600_000 } else { u64::from(dice.c) * 4 };
+            replica.apply(&envelope, after_ms);
+            assert_eq!(replica.divergence(), [""; 0], "seed {seed}, step {step}: {envelope:?}");
+            accepted.append(&mut replica.accepted);
         }
-        accepted.append(&mut replica.accepted);
     }
     let kinds = all_kinds();
     assert!(kinds.contains("Init") && kinds.contains("ReachTime"), "{kinds:?}");
