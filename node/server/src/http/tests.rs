@@ -1,5 +1,6 @@
 //! The document, and requests to a node in this process.
 
+mod limits;
 mod metrics;
 mod output;
 mod pipelines;

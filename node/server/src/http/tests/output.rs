@@ -140,6 +140,9 @@ async fn output_is_followed_and_resumed_without_a_gap_or_a_repetition() {
     let (_, window) = node.get(&format!("{execution}/logs/lines?from=2&limit=1")).await;
     assert_eq!((lines_of(&window), &window["next_cursor"]), (vec!["<b>two</b>".to_owned()], &json!("3")));
     assert_eq!(lines_of(&node.get(&format!("{execution}/logs/lines?tail=1")).await.1), ["three"]);
+    for next in ["lines?from=2&limit=1&cursor=3", "search?q=t&cursor=3"] {
+        assert_eq!(lines_of(&node.get(&format!("{execution}/logs/{next}")).await.1), ["three"], "{next}");
+    }
     let (_, found) = node.get(&format!("{execution}/logs/search?q=^t&regex=true")).await;
     assert_eq!(lines_of(&found), ["three"]);
     let (status, bad) = node.get(&format!("{execution}/logs/search?q=(&regex=true")).await;
