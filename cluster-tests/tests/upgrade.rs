@@ -34,7 +34,7 @@ async fn an_upgrade_is_finalized_once_every_node_is_there() {
     cluster.wait_healthy(3).await;
     assert!(cluster.nodes.iter().all(|node| !is_finalized(&node.data)), "new nodes take the cluster's level");
     let status = cluster.wait_status(0).await;
-    assert_eq!((&status["feature_level"], &status["upgrade"]["feature_level"]), (&1.into(), &3.into()), "{status}");
+    assert_eq!((&status["feature_level"], &status["upgrade"]["feature_level"]), (&1.into(), &4.into()), "{status}");
     assert!(status["upgrade"]["due_in_ms"].as_u64().unwrap() > 6 * 24 * 60 * 60 * 1000, "{status}");
 
     // The upgrade waits for a node that is off, and names it.
@@ -53,7 +53,7 @@ async fn an_upgrade_is_finalized_once_every_node_is_there() {
     assert_eq!(cluster.cli_at(1).ok(&["cluster", "upgrade", "finalize", "--output", "quiet"]).await, "3");
     assert!(cluster.nodes.iter().all(|node| is_finalized(&node.data)));
     let status = cluster.wait_status(1).await;
-    assert_eq!((&status["feature_level"], &status["upgrade"]), (&3.into(), &serde_json::Value::Null), "{status}");
+    assert_eq!((&status["feature_level"], &status["upgrade"]), (&4.into(), &serde_json::Value::Null), "{status}");
 
     // Restarted nodes and new nodes have the new level.
     cluster.nodes[0].stop().await;
