@@ -12,12 +12,12 @@ fn make_level_1(data: &Path) {
     let path = data.join("identity.toml");
     let sealed = fs::read_to_string(&path).unwrap();
     let (content, _) = sealed.split_once("\n# crc32c ").unwrap();
-    let content = content.replace("level = 3\n", "");
+    let content = content.replace("level = 4\n", "");
     fs::write(&path, format!("{content}\n# crc32c {:08x}\n", crc32c::crc32c(content.as_bytes()))).unwrap();
 }
 
 fn is_finalized(data: &Path) -> bool {
-    fs::read_to_string(data.join("identity.toml")).unwrap().contains("level = 3\n")
+    fs::read_to_string(data.join("identity.toml")).unwrap().contains("level = 4\n")
 }
 
 #[tokio::test]
@@ -50,7 +50,7 @@ async fn an_upgrade_is_finalized_once_every_node_is_there() {
 
     cluster.nodes[2].restart().await;
     cluster.wait_healthy(3).await;
-    assert_eq!(cluster.cli_at(1).ok(&["cluster", "upgrade", "finalize", "--output", "quiet"]).await, "3");
+    assert_eq!(cluster.cli_at(1).ok(&["cluster", "upgrade", "finalize", "--output", "quiet"]).await, "4");
     assert!(cluster.nodes.iter().all(|node| is_finalized(&node.data)));
     let status = cluster.wait_status(1).await;
     assert_eq!((&status["feature_level"], &status["upgrade"]), (&4.into(), &serde_json::Value::Null), "{status}");
