@@ -126,11 +126,11 @@ pub fn backlog(state: &State, memory: Option<&LeaderMemory>, now: Now) -> Backlo
     add(&mut blocked, state.next_start_time().map(|at| Blocker::StartAt { at }), deferred);
     let waiting = backlog.counts.pending - state.indexes.pending.len() as u64 - held - deferred;
     count_waiting(state, &mut blocked, waiting);
-    let reserved = Reserved::new(state, memory, now.mono);
+    let reserved = Reserved::new(state, memory);
     let (mut seen, mut looked_at) = (BTreeMap::<_, usize>::new(), 0);
     for head @ (order, class) in queue.heads().take(MAX_HEADS) {
         // To people, jobs that need the same are one class, whoever has submitted them.
-        let is_limited = state.queued_job(order).is_some_and(|job| state.full_limit(job).is_some());
+        let is_limited = state.queued_job(order).is_some_and(|job| reserved.full_limit(state, job, order).is_some());
         match seen.get(&(fit_of(class), is_limited)) {
             Some(at) => backlog.classes[*at].add(queue.size(class)),
             None if backlog.classes.len() >= judged => break,

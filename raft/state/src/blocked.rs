@@ -1,19 +1,25 @@
-//! What the leader remembers, from one plan to the next, of the classes (`queue`) that found no room.
+//! What the leader remembers, from one plan to the next, of the classes (`queue`) whose first job cannot start.
 //!
 //! # Large jobs
 //!
-//! Small jobs take each part of a worker as soon as it is free. A job that needs more could wait for ever. So a worker
-//! is kept free for the first job of a class once this job has found no room for a while: jobs after it in the queue
-//! get only what it leaves there.
+//! Small jobs take each part of a worker as soon as it is free. A job that needs more could wait for ever. So the first
+//! job of a class gets a reservation ([`crate::reserved`]) once it has waited for a while: later jobs get only what it
+//! leaves.
 //!
 //! ```text
 //! at once       others may pass the job
-//! after 2 s     only those with the same priority
-//! after 1 min   none, on the worker that is kept
+//! after 2 s     only those with the same priority; with weights, they must also be of the same queue and user
+//! after 1 min   none, on the worker that is reserved
 //! ```
 //!
 //! [`crate::keep_free`] chooses the worker. If it has no room after a minute, the choice is made again, and holds for
 //! twice as long. So the job gets a worker even if all other jobs are long.
+//!
+//! # Several limits
+//!
+//! A job collects its limits one after the other. While it waits for its first limit `a`, it reserves nothing.
+//! If `b` is full when `a` has a place, it keeps that place and waits for `b`. When all limits have a
+//! place, it keeps them and waits for a worker. If a job ahead takes a limit from it, it begins again with that limit.
 //!
 //! # Long queues
 //!
@@ -26,18 +32,16 @@ use imbl::{OrdMap, OrdSet};
 
 use crate::{
     ids::{Mono, WorkerId},
+    limit::Group,
     queue::{Class, Order, Queue},
-    registry::Capacity,
 };
 
-/// How long jobs of lower priority may pass a job that finds no room.
+/// How long jobs of lower priority may pass a job that cannot start.
 const LOWER_MS: u64 = 2_000;
 /// How long jobs of the same priority may.
 const SAME_MS: u64 = 60_000;
 /// How long a worker is kept before the choice is made again. This doubles each time.
 const KEPT_MS: u64 = 60_000;
-/// Maximum number of classes that are remembered because their first job waits.
-const MAX_WAITING: usize = 1_000;
 
 /// See the module.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -47,36 +51,77 @@ pub(crate) struct Blocked {
     passed_over: OrdSet<Class>,
 }
 
-/// The first job of a class, which finds no room.
+/// Why a job cannot start.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Obstacle {
+    /// Its limits allow it, but no worker has room.
+    Capacity,
+    /// These limits have no place for it.
+    Limits(Vec<Group>),
+    /// A job ahead has just taken the last place of this limit.
+    Overtaken(Group),
+}
+
+/// Where a waiting job is expected to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Waiting {
+pub(crate) enum Target {
+    Worker(WorkerId),
+    /// On a worker that a pool creates.
+    Pool,
+}
+
+/// The first job of a class, which cannot start.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Waiting {
     order: Order,
-    needed: Capacity,
     since: Mono,
-    /// The worker that is kept free for it.
-    kept: Option<WorkerId>,
-    /// When to choose a worker, and for how long the choice holds.
-    choose_at: Mono,
+    /// The limits that it has collected. It waits for the last one, unless it `needs_capacity`.
+    pub(crate) limits: Vec<Group>,
+    pub(crate) needs_capacity: bool,
+    /// `None`: not chosen yet, or no worker can run the job. Nothing is reserved then.
+    pub(crate) target: Option<Target>,
+    /// When to choose the target, and for how long the choice holds.
+    pub(crate) choose_at: Mono,
     holds_ms: u64,
 }
 
-/// A worker that is kept free for a job.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Kept {
-    pub(crate) worker: WorkerId,
-    /// Jobs after this place in the queue may not use what the job needs.
-    pub(crate) before: Order,
-    pub(crate) needed: Capacity,
-}
-
 impl Waiting {
-    fn kept(&self, now: Mono) -> Option<Kept> {
-        let worker = self.kept?;
-        Some(Kept { worker, before: self.before(now), needed: self.needed })
+    fn new(order: Order, now: Mono) -> Self {
+        let (limits, choose_at) = (Vec::new(), now.plus(LOWER_MS));
+        Self { order, since: now, limits, needs_capacity: false, target: None, choose_at, holds_ms: KEPT_MS }
     }
 
-    /// Jobs after this place in the queue may not use the worker that is kept.
-    fn before(&self, now: Mono) -> Order {
+    fn meet(&mut self, obstacle: &Obstacle) {
+        match obstacle {
+            // A worker that was chosen while the job waited for a limit may no longer be the best.
+            Obstacle::Capacity if !self.needs_capacity => self.choose_at = self.since.plus(LOWER_MS),
+            Obstacle::Capacity => {}
+            Obstacle::Limits(full) => match self.limits.iter().position(|limit| full.contains(limit)) {
+                Some(at) => self.limits.truncate(at + 1),
+                None => self.limits.extend(full.first()),
+            },
+            Obstacle::Overtaken(limit) => self.limits = vec![*limit],
+        }
+        self.needs_capacity = *obstacle == Obstacle::Capacity;
+    }
+
+    /// Records the choice of a target.
+    pub(crate) fn choose(&mut self, target: Option<Target>, now: Mono) {
+        self.target = target;
+        self.choose_at = now.plus(match target {
+            // The pool may fail at any time.
+            Some(Target::Pool) => LOWER_MS,
+            Some(Target::Worker(_)) if self.needs_capacity => {
+                let holds_ms = self.holds_ms;
+                self.holds_ms = holds_ms.saturating_mul(2);
+                holds_ms
+            }
+            _ => KEPT_MS,
+        });
+    }
+
+    /// Jobs after this place in the queue may not use what is reserved.
+    pub(crate) fn before(&self, now: Mono) -> Order {
         if now >= self.since.plus(SAME_MS) { self.order } else { (self.order.0, u64::MAX, u32::MAX) }
     }
 }
@@ -87,44 +132,35 @@ impl Blocked {
         self.passed_over.contains(&class)
     }
 
-    /// Notes that the first job of a class finds no room. Returns whether a worker should be chosen for it now.
-    pub(crate) fn note(&mut self, class: Class, order: Order, needed: Capacity, now: Mono) -> bool {
-        match self.waiting.get(&class) {
-            Some(waiting) if waiting.order == order => return now >= waiting.choose_at,
-            None if self.waiting.len() >= MAX_WAITING => return false,
-            _ => {}
+    /// What is known of the first job of a class, which meets an obstacle now. Pass it to [`Blocked::put`].
+    pub(crate) fn waiting(&self, (order, class): (Order, Class), obstacle: &Obstacle, now: Mono) -> Waiting {
+        let known = self.waiting.get(&class).filter(|waiting| waiting.order == order);
+        let mut waiting = known.cloned().unwrap_or_else(|| Waiting::new(order, now));
+        waiting.meet(obstacle);
+        waiting
+    }
+
+    pub(crate) fn put(&mut self, class: Class, waiting: Waiting) {
+        // A write copies nodes that the map shares with the leader's memory.
+        if self.waiting.get(&class) != Some(&waiting) {
+            self.waiting.insert(class, waiting);
         }
-        let choose_at = now.plus(LOWER_MS);
-        self.waiting.insert(class, Waiting { order, needed, since: now, kept: None, choose_at, holds_ms: KEPT_MS });
-        false
     }
 
-    /// The workers that are kept for the first jobs of other classes.
-    pub(crate) fn kept_for_others(&self, class: Class) -> BTreeSet<WorkerId> {
-        self.waiting.iter().filter(|(other, _)| **other != class).filter_map(|(_, waiting)| waiting.kept).collect()
-    }
-
-    /// Keeps a worker free for the first job of a class; `None`: there is no worker to keep.
-    pub(crate) fn keep(&mut self, class: Class, worker: Option<WorkerId>, now: Mono) -> Option<Kept> {
-        let waiting = self.waiting.get_mut(&class)?;
-        waiting.kept = worker;
-        waiting.choose_at = now.plus(waiting.holds_ms);
-        let kept = waiting.kept(now)?;
-        waiting.holds_ms = waiting.holds_ms.saturating_mul(2);
-        Some(kept)
-    }
-
-    /// The workers that are kept, each with the first job of the class for which it is kept.
-    pub(crate) fn kept(&self, now: Mono) -> impl Iterator<Item = (Class, Order, Kept)> + '_ {
-        self.waiting.iter().filter_map(move |(class, waiting)| Some((*class, waiting.order, waiting.kept(now)?)))
+    /// Forgets a job that starts. An array keeps its place in the queue, but its next task begins to wait anew.
+    pub(crate) fn started(&mut self, (order, class): (Order, Class)) {
+        if self.waiting.get(&class).is_some_and(|waiting| waiting.order == order) {
+            self.waiting.remove(&class);
+        }
     }
 
     /// What the next plan has to know. `misfits`: the classes that found no room. `early`: the plan did not reach the
     /// end of the queue.
     pub(crate) fn after(mut self, queue: &Queue, misfits: BTreeSet<Class>, early: bool) -> Self {
-        let gone = self.waiting.iter().filter(|(class, waiting)| queue.head(**class) != Some(waiting.order));
-        for class in gone.map(|(class, _)| *class).collect::<Vec<_>>() {
-            self.waiting.remove(&class);
+        // Entries of jobs that have left the queue do no harm. Removing them in bulk costs O(log n) for each.
+        if self.waiting.len() > 2 * queue.heads().len() {
+            let waits = |(class, waiting): &(Class, Waiting)| queue.head(*class) == Some(waiting.order);
+            self.waiting = self.waiting.into_iter().filter(waits).collect();
         }
         if early {
             self.passed_over.extend(misfits);

@@ -164,7 +164,7 @@ fn standing(state: &State, job: &Job) -> JobStanding {
 }
 
 fn pending(state: &State, memory: Option<&LeaderMemory>, now: Now, job: Option<&Job>, spec: &JobSpec) -> Explanation {
-    let reserved = Reserved::new(state, memory, now.mono);
+    let reserved = Reserved::new(state, memory);
     let judge = Judge::new(state, memory, &reserved, now, job, spec, true);
     let workers: Vec<_> = state.known_workers().map(|worker| (worker.id, judge.verdict(worker))).collect();
     let backoff = job.and_then(|job| job.not_before).filter(|until| *until > now.stamp);
@@ -172,7 +172,7 @@ fn pending(state: &State, memory: Option<&LeaderMemory>, now: Now, job: Option<&
     let held = job.is_some_and(|job| state.hold(job).is_some());
     let needs = job.and_then(|job| unmet(state, job.id));
     let ahead = (backoff.is_none() && !held && needs.is_none()).then(|| ahead(state, order));
-    let limit = job.and_then(|job| state.full_limit(job));
+    let limit = job.and_then(|job| reserved.full_limit(state, job, order));
     let start_at = job.filter(|job| job.attempt == 0).and_then(|job| state.terms(job.id)?.start_at);
     let blocker = match backoff {
         _ if held => Some(Blocker::Held),
@@ -183,7 +183,9 @@ fn pending(state: &State, memory: Option<&LeaderMemory>, now: Now, job: Option<&
         },
         None if limit.is_some() => Some(Blocker::Limit),
         None => match judge.blocker(&workers) {
-            Some(Blocker::NoRoom) if job.is_some_and(|job| yields(state, job)) => Some(Blocker::Share),
+            Some(Blocker::NoRoom) if job.is_some_and(|job| yields(state, memory, now.mono, job)) => {
+                Some(Blocker::Share)
+            }
             blocker => blocker,
         },
     };

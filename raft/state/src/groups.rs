@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
 
 use crate::{
     job::Job,
@@ -15,6 +15,8 @@ use crate::{
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Groups {
     limits: OrdMap<Group, Bounds>,
+    /// The groups that have a weight.
+    weighted: OrdSet<Group>,
     running: OrdMap<Group, Running>,
 }
 
@@ -38,6 +40,10 @@ impl Groups {
             Some(limit) => drop(self.limits.insert(group, Bounds { most: limit.running, weight: limit.weight })),
             None => drop(self.limits.remove(&group)),
         }
+        match limit.and_then(|limit| limit.weight) {
+            Some(_) => self.weighted.insert(group),
+            None => self.weighted.remove(&group),
+        };
     }
 
     /// Counts an attempt that begins or has ended.
@@ -76,6 +82,11 @@ impl Groups {
         self.running.get(&group).map_or_else(Capacity::default, |running| running.used)
     }
 
+    /// The groups that have live attempts.
+    pub(crate) fn with_attempts(&self) -> impl Iterator<Item = Group> + '_ {
+        self.running.keys().copied()
+    }
+
     /// How much a group gets compared to others.
     pub(crate) fn weight(&self, group: Group) -> u32 {
         self.limits.get(&group).and_then(|bounds| bounds.weight).unwrap_or(1).max(1)
@@ -83,7 +94,7 @@ impl Groups {
 
     /// Whether any group has a weight.
     pub(crate) fn has_weights(&self) -> bool {
-        self.limits.values().any(|bounds| bounds.weight.is_some())
+        !self.weighted.is_empty()
     }
 }
 
@@ -100,7 +111,13 @@ impl State {
 
     /// The first limit that keeps a job from starting.
     pub(crate) fn full_limit(&self, job: &Job) -> Option<FullLimit> {
-        let full = |(group, most): &(Group, u32)| self.indexes.groups.running(*group) >= *most;
+        self.first_limit(job, |_, free| free == 0)
+    }
+
+    /// The first limit on a job that `is_full`, given its number of free places.
+    pub(crate) fn first_limit(&self, job: &Job, is_full: impl Fn(Group, u32) -> bool) -> Option<FullLimit> {
+        let full =
+            |&(group, most): &(Group, u32)| is_full(group, most.saturating_sub(self.indexes.groups.running(group)));
         let (group, most) = self.limits_on(job).find(full)?;
         let terms = self.terms(job.id);
         let name = match group {
@@ -132,11 +149,20 @@ pub(crate) struct Planned(BTreeMap<Group, u32>);
 impl Planned {
     /// How many more jobs like this one may start.
     pub(crate) fn room(&self, state: &State, job: &Job) -> u32 {
-        let planned = |group| self.0.get(&group).copied().unwrap_or_default();
-        let left = |(group, most): (Group, u32)| {
-            most.saturating_sub(state.indexes.groups.running(group)).saturating_sub(planned(group))
-        };
-        state.limits_on(job).map(left).min().unwrap_or(u32::MAX)
+        self.free_places(state, job).map(|(_, free)| free).min().unwrap_or(u32::MAX)
+    }
+
+    /// The limits on a job, each with the number of places that are still free.
+    pub(crate) fn free_places<'a>(&'a self, state: &'a State, job: &'a Job) -> impl Iterator<Item = (Group, u32)> + 'a {
+        state.limits_on(job).map(|(group, most)| {
+            let planned = self.0.get(&group).copied().unwrap_or_default();
+            (group, most.saturating_sub(state.indexes.groups.running(group)).saturating_sub(planned))
+        })
+    }
+
+    /// Whether the plan starts a job that this limit counts.
+    pub(crate) fn counts(&self, group: Group) -> bool {
+        self.0.contains_key(&group)
     }
 
     pub(crate) fn add(&mut self, state: &State, job: &Job, jobs: u32) {

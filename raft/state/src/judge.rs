@@ -11,9 +11,8 @@ use crate::{
     leader_memory::LeaderMemory,
     pools,
     preemption::preempts_for,
-    queue::Order,
     registry::{Capacity, Worker, WorkerState},
-    reserved::Reserved,
+    reserved::{Rank, Reserved},
     spec::{Constraint, JobSpec},
     state::State,
     verdict::{Blocker, Shortage, WorkerVerdict},
@@ -31,7 +30,7 @@ pub(crate) struct Judge<'a> {
     spec: &'a JobSpec,
     needed: Capacity,
     reserved: &'a Reserved,
-    order: Order,
+    rank: Rank,
     /// Whether verdicts say which jobs hold the missing capacity, and until when. This needs a look at every live
     /// attempt of a worker.
     holders: bool,
@@ -47,9 +46,12 @@ impl<'a> Judge<'a> {
         spec: &'a JobSpec,
         holders: bool,
     ) -> Self {
-        let order = job.map_or((Reverse(spec.priority), u64::MAX, u32::MAX), |job| state.order(job, spec));
+        let rank = match job {
+            Some(job) => Rank::of(state, job, state.order(job, spec)),
+            None => Rank { job: None, order: (Reverse(spec.priority), u64::MAX, u32::MAX), party: None },
+        };
         let needed = Capacity::needed(&spec.resources);
-        Self { state, memory, now, job, spec, needed, reserved, order, holders }
+        Self { state, memory, now, job, spec, needed, reserved, rank, holders }
     }
 
     /// Judges one worker. Reasons that can never change are checked first.
@@ -91,9 +93,9 @@ impl<'a> Judge<'a> {
                 free_by: self.holders.then(|| self.free_by(worker)).flatten(),
             };
         }
-        let left = self.reserved.left(worker.id, worker.free(), self.order);
+        let left = self.reserved.left(worker.id, worker.free(), self.rank);
         if !left.holds(&self.needed) {
-            let held_by = self.reserved.for_jobs(worker.id, self.order).take(MAX_HOLDERS).collect();
+            let held_by = self.reserved.for_jobs(worker.id, self.rank).take(MAX_HOLDERS).collect();
             return WorkerVerdict::NoRoom { lacks: shortages(&left, &self.needed), held_by, free_by: None };
         }
         let candidate = Candidate::new(self.state, worker, &self.state.weights(), self.memory, self.now.mono);

@@ -3,8 +3,6 @@
 //! Nobody knows which worker will have room first. The choice falls on the one whose attempts have run for the shortest
 //! time: where jobs are short, they end soon.
 
-use std::collections::BTreeSet;
-
 use crate::{
     fit::{suits, suits_image},
     ids::{Now, WorkerId},
@@ -18,29 +16,31 @@ use crate::{
 /// Maximum number of workers whose attempts are looked at for one choice.
 const MAX_LOOKED_AT: usize = 64;
 
-/// The worker that will probably have room for the job first, without those that are kept for `others`.
+/// The worker that will probably have room for the job first. One that `is_taken` by a job ahead is chosen only if
+/// all are.
 pub(crate) fn choose_worker(
     state: &State,
     memory: &LeaderMemory,
     now: Now,
     job: &Job,
     spec: &JobSpec,
-    others: &BTreeSet<WorkerId>,
+    is_taken: impl Fn(&Worker) -> bool,
 ) -> Option<WorkerId> {
     let needed = Capacity::needed(&spec.resources);
     let able = state.known_workers().filter(|worker| {
         worker.capacity.holds(&needed)
-            && !others.contains(&worker.id)
             && memory.may_take_jobs(state, worker)
             && memory.may_answer(worker, spec, now.mono)
             && suits(spec, worker)
             && suits_image(spec, state.made_worker(worker.id))
     });
     let mut able: Vec<&Worker> = able.collect();
-    able.sort_by_key(|worker| worker.used.slots);
+    able.sort_by_cached_key(|worker| (is_taken(worker), worker.used.slots));
     able.truncate(MAX_LOOKED_AT);
     let avoided = |worker: &Worker| job.avoid == Some(worker.id);
-    able.into_iter().min_by_key(|worker| (avoided(worker), busy_ms(state, worker, &needed, now))).map(|one| one.id)
+    able.into_iter()
+        .min_by_key(|worker| (is_taken(worker), avoided(worker), busy_ms(state, worker, &needed, now)))
+        .map(|one| one.id)
 }
 
 /// How long the attempts have run that must end before the worker has room. The youngest are expected to end first.

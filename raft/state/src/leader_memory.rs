@@ -11,10 +11,12 @@ use crate::{
     provider::MadeWorker,
     queue::{Class, Order},
     registry::{SessionRef, Worker},
+    reserved::Reservation,
     score::Usage,
     short_jobs::ShortJobs,
     spec::JobSpec,
     state::State,
+    usage::RecentUsage,
 };
 
 /// A job that could run elsewhere waits this long for a worker to answer a request for a heartbeat, and this long in
@@ -58,6 +60,10 @@ pub struct LeaderMemory {
     pub(crate) nodes: OrdMap<NodeId, Mono>,
     /// The classes that found no room.
     pub(crate) blocked: Blocked,
+    /// The reservations of the last plan, in the order in which they were made.
+    pub(crate) reservations: Arc<[Reservation]>,
+    /// What queues and users have used, for fair share.
+    pub(crate) recent_usage: RecentUsage,
     /// Where [`crate::provision()`] goes on.
     pub(crate) go_on: Option<(Order, Class)>,
 }
@@ -73,6 +79,8 @@ impl LeaderMemory {
             short_jobs: OrdMap::new(),
             nodes: OrdMap::new(),
             blocked: Blocked::default(),
+            reservations: Arc::default(),
+            recent_usage: RecentUsage::default(),
             go_on: None,
         }
     }

@@ -130,6 +130,7 @@ pub mod start_time;
 mod state;
 mod table;
 mod upcoming;
+mod usage;
 
 pub use hodei_common::{armed, failpoint};
 pub use ids::Now;

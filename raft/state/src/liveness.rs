@@ -181,9 +181,11 @@ impl Liveness {
     }
 
     /// Records what the next plan has to know of this one: which workers are asked for a heartbeat, which jobs wait for
-    /// the answers, and which found no room.
+    /// the answers, which found no room, what is reserved, and what queues and users have.
     pub fn planned(&mut self, state: &State, plan: &Plan, now: Mono) {
         self.memory.blocked = plan.blocked.clone();
+        self.memory.reservations = Arc::clone(&plan.reservations);
+        self.memory.recent_usage = plan.recent_usage.clone();
         for worker in plan.ask_heartbeat.iter().filter_map(|worker| state.worker(*worker)) {
             let since = self.memory.asked.get(&worker.id).filter(|(session, _)| *session == worker.session);
             if since.is_none() {

@@ -1,9 +1,13 @@
 //! The decisions of the scheduler ([`crate::plan()`]).
 
+use std::sync::Arc;
+
 use crate::{
     blocked::Blocked,
     command::Command,
     ids::{JobId, Millis, WorkerId},
+    reserved::Reservation,
+    usage::RecentUsage,
 };
 
 /// The decisions of the scheduler.
@@ -19,8 +23,13 @@ pub struct Plan {
     pub awaiting_better: Vec<JobId>,
     /// Classes that found no room.
     pub(crate) blocked: Blocked,
+    /// What is reserved for waiting jobs.
+    pub(crate) reservations: Arc<[Reservation]>,
+    /// The usage of queues and users, with what this plan assigns.
+    pub(crate) recent_usage: RecentUsage,
     /// When to plan again, unless something else triggers a plan earlier: at the next end of a backoff, deadline of a
-    /// drain or end of a set-aside period, soon if jobs wait for a heartbeat, or at once if this plan ended early.
+    /// drain or end of a set-aside period, soon if jobs wait for a heartbeat, or at once if this plan ended early or
+    /// released a reservation.
     pub wake_at: Option<Millis>,
 }
 

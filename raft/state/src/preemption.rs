@@ -9,14 +9,17 @@
 //! A preempted attempt is stopped as for a cancel and may use its grace period. Meanwhile, the capacity that it frees
 //! is reserved for the waiting job ([`crate::reserved`]). Only this job and jobs before it in the queue can use this
 //! capacity.
+//!
+//! With weights, an attempt is spared if its queue or user would then have a smaller share than the waiting job's.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use crate::{
     fit::{suits, suits_image},
-    ids::{AttemptRef, Caller, JobId, Millis, WorkerId},
+    ids::{AttemptRef, JobId, Millis, WorkerId},
     job::Job,
     registry::{Capacity, Worker},
+    shares::Party,
     spec::JobSpec,
     state::State,
 };
@@ -31,6 +34,7 @@ struct Victim {
     assigned_at: Millis,
     attempt: AttemptRef,
     holds: Capacity,
+    party: Party,
     taken: bool,
 }
 
@@ -50,7 +54,8 @@ impl Victims {
             };
             if state.may_be_preempted(row, &spec) {
                 let (assigned_at, holds) = (attempt.assigned_at, Capacity::needed(&spec.resources));
-                let victim = Victim { priority, assigned_at, attempt: attempt.id, holds, taken: false };
+                let party = state.queue_and_user(row);
+                let victim = Victim { priority, assigned_at, attempt: attempt.id, holds, party, taken: false };
                 victims.by_worker.entry(worker).or_default().push(victim);
             }
         }
@@ -60,63 +65,72 @@ impl Victims {
         victims
     }
 
+    /// The number of attempts that [`Victims::take`] looks at.
+    pub(crate) fn len(&self) -> usize {
+        self.by_worker.values().map(Vec::len).sum()
+    }
+
     /// Chooses the attempts that must end so that the job fits on one of the workers, and marks them as taken. Returns
-    /// none if that is not possible. `free` returns the capacity of a worker that the job could use now, or `None` if
-    /// the worker takes no jobs.
+    /// the worker, the attempts and what they hold. `room` returns what is free on a worker and what is reserved there
+    /// for others, or `None` if the job may not have the worker.
     pub(crate) fn take(
         &mut self,
         state: &State,
         job: &Job,
         spec: &JobSpec,
-        free: impl Fn(&Worker) -> Option<Capacity>,
-    ) -> Vec<AttemptRef> {
+        room: impl Fn(&Worker) -> Option<(Capacity, Capacity)>,
+        is_spared: impl Fn(Party, &Capacity) -> bool,
+    ) -> Option<(WorkerId, Vec<AttemptRef>, Capacity)> {
         let needed = Capacity::needed(&spec.resources);
         let workers = self.by_worker.iter().filter_map(|(id, victims)| Some((state.worker(*id)?, victims)));
         let able = workers.filter(|(worker, _)| {
-            worker.takes_jobs()
-                && !state.is_revoked(Caller::Agent(worker.id))
-                && job.avoid != Some(worker.id)
+            job.avoid != Some(worker.id)
                 && worker.capacity.holds(&needed)
                 && suits(spec, worker)
                 && suits_image(spec, state.made_worker(worker.id))
         });
         let choices = able.filter_map(|(worker, victims)| {
-            let chosen = enough(victims, spec.priority, free(worker)?, &needed)?;
+            let (free, reserved) = room(worker)?;
+            let may_end = |victim: &Victim| {
+                victim.priority < spec.priority && !victim.taken && !is_spared(victim.party, &victim.holds)
+            };
+            let chosen = enough(victims, may_end, free, |free| free.minus(&reserved).holds(&needed))?;
             let dearest = chosen.iter().map(|at| victims[*at].priority).max()?;
             Some(((dearest, chosen.len(), worker.id), chosen))
         });
-        let Some(((.., worker), chosen)) = choices.min_by_key(|(loss, _)| *loss) else {
-            return Vec::new();
-        };
-        let victims = self.by_worker.get_mut(&worker).map(Vec::as_mut_slice).unwrap_or_default();
-        let mut attempts = Vec::with_capacity(chosen.len());
+        let ((.., worker), chosen) = choices.min_by_key(|(loss, _)| *loss)?;
+        let victims = self.by_worker.get_mut(&worker)?;
+        let (mut attempts, mut holds) = (Vec::with_capacity(chosen.len()), Capacity::default());
         for at in chosen {
             victims[at].taken = true;
             attempts.push(victims[at].attempt);
+            holds = holds.plus(&victims[at].holds);
         }
-        attempts
+        Some((worker, attempts, holds))
     }
 }
 
 /// Chooses victims in order until enough capacity is free, then drops those that turn out to be unnecessary.
-fn enough(victims: &[Victim], below: i32, free: Capacity, needed: &Capacity) -> Option<Vec<usize>> {
-    let mut free = free;
+fn enough(
+    victims: &[Victim],
+    may_end: impl Fn(&Victim) -> bool,
+    mut free: Capacity,
+    is_enough: impl Fn(Capacity) -> bool,
+) -> Option<Vec<usize>> {
     let mut chosen = Vec::new();
-    for (at, victim) in victims.iter().enumerate() {
-        if free.holds(needed) || victim.priority >= below {
+    for (at, victim) in victims.iter().enumerate().filter(|(_, victim)| may_end(victim)) {
+        if is_enough(free) {
             break;
         }
-        if !victim.taken {
-            free = free.plus(&victim.holds);
-            chosen.push(at);
-        }
+        free = free.plus(&victim.holds);
+        chosen.push(at);
     }
-    if !free.holds(needed) || chosen.is_empty() {
+    if !is_enough(free) || chosen.is_empty() {
         return None;
     }
     for at in chosen.clone().into_iter().rev() {
         let without = free.minus(&victims[at].holds);
-        if without.holds(needed) {
+        if is_enough(without) {
             free = without;
             chosen.retain(|one| *one != at);
         }

@@ -35,7 +35,7 @@ use crate::{
     provider::{Failure, MadeWorker, Phase, Pool, ProviderState},
     queue::{Class, Order},
     registry::{Capacity, Worker, WorkerState},
-    reserved::Reserved,
+    reserved::{Rank, Reserved},
     spec::JobSpec,
     state::State,
     verdict::PoolVerdict,
@@ -153,7 +153,7 @@ impl<'a> Provisioner<'a> {
             needed,
             released,
             pools,
-            reserved: Reserved::new(state, Some(memory), now.mono),
+            reserved: Reserved::new(state, Some(memory)),
             planned: plan.jobs().collect(),
             goes_on: memory.go_on.is_some(),
             saw_all: false,
@@ -212,6 +212,9 @@ impl<'a> Provisioner<'a> {
             let (order, class) = item;
             let jobs = if queue.head(class) == Some(order) { queue.size(class).0 } else { 1 };
             let Some(job) = self.state.queued_job(order) else { continue };
+            if self.reserved.full_limit(self.state, job, order).is_some() {
+                continue;
+            }
             let tasks = self.state.array(job.id);
             let jobs = jobs + tasks.map_or(0, |array| u64::from(array.startable().saturating_sub(1)));
             // What a limit holds back needs no worker.
@@ -233,12 +236,13 @@ impl<'a> Provisioner<'a> {
         let Some(job) = self.state.queued_job(order) else { return };
         let Some(spec) = self.state.spec(job.id) else { return };
         let needed = Capacity::needed(&spec.resources);
+        let rank = Rank::of(self.state, job, order);
         self.probes += self.available.len();
         for available in &mut self.available {
             if left == 0 {
                 return;
             }
-            let free = self.reserved.left(available.worker.id, available.free, order);
+            let free = self.reserved.left(available.worker.id, available.free, rank);
             if !fit::suits_image(&spec, available.made) || !free.holds(&needed) || !fit::suits(&spec, &available.worker)
             {
                 continue;

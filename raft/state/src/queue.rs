@@ -83,6 +83,10 @@ impl Queue {
         self.heads.is_empty()
     }
 
+    pub(crate) fn contains(&self, class: Class, order: Order) -> bool {
+        self.by_class.contains(&(class, order))
+    }
+
     /// The first job of each class, in the order of the queue.
     pub(crate) fn heads(&self) -> impl ExactSizeIterator<Item = (Order, Class)> + '_ {
         self.heads.iter().copied()

@@ -1,6 +1,6 @@
-//! Ranks the workers on which the jobs of one class fit, best first, and updates the ranking as the plan assigns jobs.
+//! Ranks the workers on which jobs with equal requirements fit, best first, and updates the ranking as the plan assigns jobs.
 //!
-//! A class is ranked once per plan, which costs O(workers). After that, each job of the class takes the best worker.
+//! They are ranked once per plan, which costs O(workers). After that, each such job takes the best worker.
 //! When a ranking is used again, each assignment since then costs O(log workers) to take into account.
 
 use std::{cmp::Reverse, collections::BTreeSet};
@@ -27,7 +27,7 @@ pub(crate) struct Ranking {
 }
 
 impl Ranking {
-    /// Ranks all candidates for the class of this spec. `assigned` is the number of assignments that the plan has
+    /// Ranks all candidates for the requirements of this spec. `assigned` is the number of assignments that the plan has
     /// already made.
     pub(crate) fn new(candidates: &[Candidate<'_>], weights: &Weights, spec: &JobSpec, assigned: usize) -> Self {
         let mut ranking = Self { scores: vec![None; candidates.len()], followed: assigned, ..Self::default() };

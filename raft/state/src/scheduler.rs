@@ -13,18 +13,18 @@
 //! waits at most half a second after the request, and half a second in total (`LeaderMemory`). If the worker has not
 //! answered by then, no job waits for it until it sends a heartbeat again.
 //!
-//! A worker is kept free for a job that small ones would pass for ever (`keep_free`).
+//! A job that others would pass for ever gets a reservation of a worker and of its limits (`blocked`, `reserved`).
 //!
 //! A worker that lacks something, such as disk space, gets no jobs until its heartbeats report that it lacks nothing.
 //!
 //! A job whose limits are reached is passed over, with its class ([`crate::limit`]). With weights, jobs are not taken by
-//! priority, but in fair turns ([`crate::shares`]).
+//! priority, but by fair share ([`crate::shares`]).
 //!
 //! # Cost
 //!
-//! Jobs with equal requirements form a class. Each class is ranked once per plan (`ranking`), which costs O(workers
-//! with a free slot). After that, each job of the class costs O(log workers). Once a job does not fit, the rest of its
-//! class is skipped (see `queue`), so the number of pending jobs does not matter.
+//! For jobs with equal requirements, the workers are ranked once per plan (`ranking`), which costs O(workers with a
+//! free slot). After that, each such job costs O(log workers), and with weights O(log classes) more. Once a job does
+//! not fit, the rest of its class is skipped (see `queue`), so the number of pending jobs does not matter.
 //!
 //! The worst case is very many classes that fit nowhere. The work for them is bounded per call, and the next call goes
 //! on with the others. Classes that need more than any worker has left cost O(1) each. If preemptible attempts run and
@@ -32,9 +32,11 @@
 
 mod due;
 mod fair;
+mod waiting;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use self::waiting::Rival;
 use crate::{
     ahead,
     blocked::Blocked,
@@ -43,18 +45,17 @@ use crate::{
     groups::Planned,
     ids::{JobId, Mono, Now, WorkerId},
     job::Job,
-    keep_free::choose_worker,
     leader_memory::LeaderMemory,
     liveness::Liveness,
     more::More,
     plan::{Plan, subject},
-    pools,
     preemption::{self, Victims},
     queue::{Class, Fit, Order, fit_of},
     ranking::Ranking,
     registry::Capacity,
-    reserved::Reserved,
+    reserved::{Rank, Reserved, Resource},
     score::{Choice, Weights},
+    shares::Shares,
     spec::JobSpec,
     state::State,
 };
@@ -67,15 +68,13 @@ const MAX_PROBES: usize = 200_000;
 const MAX_PREEMPTIONS: u32 = 64;
 /// Maximum number of jobs per call that are considered without success.
 const MAX_MISSES: u32 = 10_000;
-/// Maximum number of jobs per call for which a worker is chosen that is then kept free.
-const MAX_CHOICES: u32 = 4;
 
 /// Makes a plan. Pass it to [`Liveness::planned`]. Call this again when its commands are applied, or when jobs or
 /// workers have changed.
 #[must_use]
 pub fn plan(state: &State, liveness: &Liveness, now: Now) -> Plan {
     let mut planner = Planner::new(state, liveness, now);
-    if state.indexes.groups.has_weights() {
+    if planner.shares.is_some() {
         planner.place_fairly();
     } else {
         planner.place_all();
@@ -94,7 +93,8 @@ enum Placement {
     /// its class may fit.
     Later,
     /// Neither this job nor any other of its class fits. `hopeful`: there is room if a worker sends a heartbeat again.
-    Nowhere { hopeful: bool },
+    /// `reserved`: there is room, but it is reserved for others.
+    Nowhere { hopeful: bool, reserved: bool },
 }
 
 /// Where a walk through the queue goes on after a job.
@@ -119,7 +119,7 @@ struct Planner<'a> {
     /// The largest amount of each resource that any candidate had free when the plan began. A job that needs more fits
     /// nowhere.
     largest: Capacity,
-    rankings: BTreeMap<Class, Ranking>,
+    rankings: BTreeMap<Fit, Ranking>,
     /// The candidate of each assignment so far.
     assigned: Vec<usize>,
     misfits: BTreeSet<Class>,
@@ -130,7 +130,14 @@ struct Planner<'a> {
     /// How many tasks of each array this plan starts.
     tasks: BTreeMap<JobId, u32>,
     blocked: Blocked,
-    choices: u32,
+    choice_probes: usize,
+    rivals: Vec<Rival>,
+    /// `None` without weights.
+    shares: Option<Shares<'a>>,
+    /// Whether there are more classes than fair share compares at once.
+    has_more_classes: bool,
+    /// Whether a firm reservation has ended after it may have kept jobs from starting.
+    has_released: bool,
     reserved: Reserved,
     victims: Option<Victims>,
     preemptions: u32,
@@ -168,8 +175,12 @@ impl<'a> Planner<'a> {
             planned: Planned::default(),
             tasks: BTreeMap::new(),
             blocked: memory.blocked.clone(),
-            choices: 0,
-            reserved: Reserved::new(state, Some(memory), now.mono),
+            choice_probes: 0,
+            rivals: Vec::new(),
+            shares: Shares::new(state, Some(memory), now.mono),
+            has_more_classes: false,
+            has_released: false,
+            reserved: Reserved::for_plan(state, memory),
             victims: None,
             preemptions: 0,
             asked: BTreeSet::new(),
@@ -213,11 +224,7 @@ impl<'a> Planner<'a> {
 
     /// Whether so much was looked at in vain that the next plan should go on.
     fn is_tired(&self) -> bool {
-        self.probes >= MAX_PROBES || self.misses >= MAX_MISSES
-    }
-
-    fn may_preempt(&self) -> bool {
-        self.preemptions < MAX_PREEMPTIONS && !self.state.indexes.victims.is_empty()
+        self.probes >= MAX_PROBES || self.misses >= MAX_MISSES || self.has_more_classes
     }
 
     /// Tries to place a job, or at most so many tasks of an array.
@@ -226,8 +233,12 @@ impl<'a> Planner<'a> {
             return Next::OtherClass;
         }
         let Some(job) = self.state.queued_job(order) else { return Next::OtherClass };
-        let room = self.planned.room(self.state, job);
-        if room == 0 || self.unfit.contains(&fit_of(class)) {
+        let rank = Rank::of(self.state, job, order);
+        let room = self.places(job, rank);
+        if room == 0 {
+            self.await_limits(job, class, rank);
+        }
+        if room == 0 || (self.unfit.contains(&fit_of(class)) && self.reserved.of(job.id).is_none()) {
             self.misses += 1;
             self.misfits.insert(class);
             return Next::OtherClass;
@@ -243,80 +254,43 @@ impl<'a> Planner<'a> {
             if !self.may_go_on() {
                 break;
             }
-            let Placement::On(at, heartbeat, choice) = self.choose(job, &spec, (order, class)) else { break };
-            self.assign(job, &spec, at, heartbeat, choice);
+            let Placement::On(at, heartbeat, choice) = self.choose(job, &spec, class, rank) else { break };
+            self.assign(job, &spec, (order, class), (at, heartbeat), choice);
         }
-        match self.choose(job, &spec, (order, class)) {
-            Placement::On(at, heartbeat, choice) => self.assign(job, &spec, at, heartbeat, choice),
+        match self.choose(job, &spec, class, rank) {
+            Placement::On(at, heartbeat, choice) => self.assign(job, &spec, (order, class), (at, heartbeat), choice),
             Placement::AwaitBetter(better, fallback) => self.await_better(job, &spec, better, fallback),
             Placement::Later => self.misses += 1,
-            Placement::Nowhere { hopeful } => {
+            Placement::Nowhere { hopeful, reserved } => {
                 self.misses += 1;
                 if preemption::preempts_for(self.state, job.id) {
                     return Next::InClass;
                 }
-                // Do not preempt while jobs wait for a better worker: each of them reserves room on two workers and
-                // will free one of them.
-                if !hopeful && self.awaiting_better.is_empty() && !self.preempt(job, &spec, order) {
-                    self.keep_free(job, &spec, (order, class));
-                }
+                self.await_capacity(job, spec, class, rank, hopeful);
                 self.misfits.insert(class);
-                self.unfit.insert(fit_of(class));
+                // With weights, a reservation that binds this job need not bind the later ones.
+                if !reserved || self.shares.is_none() {
+                    self.unfit.insert(fit_of(class));
+                }
                 return Next::OtherClass;
             }
         }
         if tasks > at_once { Next::Same } else { Next::InClass }
     }
 
-    /// Keeps a worker free for a job that has found no room for a while.
-    fn keep_free(&mut self, job: &Job, spec: &JobSpec, (order, class): (Order, Class)) {
-        let (state, now) = (self.state, self.now);
-        let due = self.blocked.note(class, order, Capacity::needed(&spec.resources), now.mono);
-        if due && self.choices < MAX_CHOICES && !pools::may_serve(state, spec, now.stamp) {
-            self.choices += 1;
-            let worker = choose_worker(state, self.memory, now, job, spec, &self.blocked.kept_for_others(class));
-            if let Some(kept) = self.blocked.keep(class, worker, now.mono) {
-                self.reserved.add(kept, job.id);
-            }
-        }
-    }
-
-    /// Preempts attempts of lower priority, if the job fits afterwards. Returns whether it does.
-    fn preempt(&mut self, job: &Job, spec: &JobSpec, order: Order) -> bool {
-        let cheapest = self.state.indexes.victims.get_min().map(|(priority, _)| *priority);
-        if !self.may_preempt() || cheapest.is_none_or(|priority| priority >= spec.priority) {
-            return false;
-        }
-        // Jobs are preempted only if no pool can make a worker.
-        if pools::may_serve(self.state, spec, self.now.stamp) {
-            return false;
-        }
-        let (state, memory, candidates, reserved) = (self.state, self.memory, &self.candidates, &self.reserved);
-        let victims = self.victims.get_or_insert_with(|| Victims::new(state));
-        let attempts = victims.take(state, job, spec, |worker| {
-            let at = candidates.binary_search_by_key(&worker.id, |candidate| candidate.worker.id);
-            let free = at.map_or_else(|_| worker.free(), |at| candidates[at].free);
-            memory.lacks(worker.session_ref()).is_none().then(|| reserved.left(worker.id, free, order))
-        });
-        let fits = !attempts.is_empty();
-        self.preemptions += u32::from(fits);
-        self.commands.extend(attempts.into_iter().map(|attempt| Command::Preempt { attempt, for_job: job.id }));
-        fits
-    }
-
-    fn choose(&mut self, job: &Job, spec: &JobSpec, (order, class): (Order, Class)) -> Placement {
+    fn choose(&mut self, job: &Job, spec: &JobSpec, class: Class, rank: Rank) -> Placement {
         if self.open == 0 || !self.largest.holds(&Capacity::needed(&spec.resources)) {
-            return Placement::Nowhere { hopeful: false };
+            return Placement::Nowhere { hopeful: false, reserved: false };
         }
-        let ranking = self.ranked(spec, class);
-        let placement = self.best_of(&ranking, job, spec, order);
-        self.rankings.insert(class, ranking);
+        let ranking = self.ranked(spec, fit_of(class));
+        let placement = self.best_of(&ranking, job, spec, rank);
+        self.rankings.insert(fit_of(class), ranking);
         placement
     }
 
-    /// The ranking of a class, updated by the assignments since it was last used.
-    fn ranked(&mut self, spec: &JobSpec, class: Class) -> Ranking {
-        match self.rankings.remove(&class) {
+    /// The ranking for a job's requirements, updated by the assignments since it was last used.
+    fn ranked(&mut self, spec: &JobSpec, fit: Fit) -> Ranking {
+        match self.rankings.remove(&fit) {
             Some(mut ranking) => {
                 ranking.follow(&self.assigned, &self.candidates, &self.weights, spec);
                 ranking
@@ -328,16 +302,17 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn best_of(&mut self, ranking: &Ranking, job: &Job, spec: &JobSpec, order: Order) -> Placement {
+    fn best_of(&mut self, ranking: &Ranking, job: &Job, spec: &JobSpec, rank: Rank) -> Placement {
         let mut on_avoided = None;
         for at in ranking.best() {
             let candidate = &self.candidates[at];
-            let Some(heartbeat) = candidate.fresh(spec).filter(|_| self.takes(at, spec, order)) else {
+            let Some(heartbeat) = candidate.fresh(spec).filter(|_| self.takes(at, spec, rank)) else {
+                self.probes += 1;
                 continue;
             };
             let place = Placement::On(at, heartbeat, ranking.choice(candidate, &self.weights, spec));
             if job.avoid != Some(candidate.worker.id) {
-                let better = self.better(ranking, job, spec, order, at);
+                let better = self.better(ranking, job, spec, rank, at);
                 return better.map_or(place, |better| Placement::AwaitBetter(better, at));
             }
             on_avoided = Some(place);
@@ -350,24 +325,30 @@ impl<'a> Planner<'a> {
         match on_avoided {
             Some(place) if !hopeful => place,
             Some(_) => Placement::Later,
-            None => Placement::Nowhere { hopeful },
+            None => {
+                // Each ranked worker has room, so only reservations keep the job from it.
+                for at in ranking.best().filter(|_| self.shares.is_some()) {
+                    self.reserved.make_firm(Resource::Worker(self.candidates[at].worker.id), rank);
+                }
+                Placement::Nowhere { hopeful, reserved: ranking.best().next().is_some() }
+            }
         }
     }
 
     /// Whether the candidate fits this job, without the capacity that is reserved there for jobs before it.
-    fn takes(&self, at: usize, spec: &JobSpec, order: Order) -> bool {
+    fn takes(&self, at: usize, spec: &JobSpec, rank: Rank) -> bool {
         let candidate = &self.candidates[at];
         let Candidate { worker, free, .. } = candidate;
-        // Two classes may have the same hash, and then share a ranking. What fits one may not fit the other.
+        // Different requirements may have the same hash, and then share a ranking. What fits one may not fit the other.
         candidate.suits(spec)
             && (self.reserved.is_empty()
-                || self.reserved.left(worker.id, *free, order).holds(&Capacity::needed(&spec.resources)))
+                || self.reserved.left(worker.id, *free, rank).holds(&Capacity::needed(&spec.resources)))
     }
 
     /// A worker that scores better for the job than the candidate `than`, but must send a heartbeat first.
-    fn better(&mut self, ranking: &Ranking, job: &Job, spec: &JobSpec, order: Order, than: usize) -> Option<usize> {
+    fn better(&mut self, ranking: &Ranking, job: &Job, spec: &JobSpec, rank: Rank, than: usize) -> Option<usize> {
         self.memory.may_await_better_until(job.id, self.now.mono)?;
-        let serves = |at: &usize| job.avoid != Some(self.candidates[*at].worker.id) && self.takes(*at, spec, order);
+        let serves = |at: &usize| job.avoid != Some(self.candidates[*at].worker.id) && self.takes(*at, spec, rank);
         let better = ranking.better(than).find(serves)?;
         // If this worker does not answer, the next one may. Ask all better workers at once.
         if self.asked.insert(self.candidates[better].worker.id) {
@@ -382,6 +363,7 @@ impl<'a> Planner<'a> {
         self.awaiting_better.push(job.id);
         let until = [self.candidates[better].awaited_until, self.memory.may_await_better_until(job.id, self.now.mono)];
         self.await_until = self.await_until.into_iter().chain(until.into_iter().flatten()).min();
+        self.count(job, spec);
         self.take(better, spec);
         self.take(fallback, spec);
     }
@@ -395,11 +377,28 @@ impl<'a> Planner<'a> {
         self.assigned.push(at);
     }
 
-    fn assign(&mut self, job: &Job, spec: &JobSpec, at: usize, heartbeat: u64, choice: Choice) {
+    /// Counts a job that is about to start for its limits and its share. It needs no reservation any more.
+    fn count(&mut self, job: &Job, spec: &JobSpec) {
+        self.planned.add(self.state, job, 1);
+        self.reserved.release(job.id);
+        if let Some(shares) = &mut self.shares {
+            shares.add(self.state.queue_and_user(job), &Capacity::needed(&spec.resources));
+        }
+    }
+
+    fn assign(
+        &mut self,
+        job: &Job,
+        spec: &JobSpec,
+        item: (Order, Class),
+        (at, heartbeat): (usize, u64),
+        choice: Choice,
+    ) {
         self.take(at, spec);
+        self.count(job, spec);
+        self.blocked.started(item);
         let on = self.candidates[at].worker.session_ref();
         let attempt = job.attempt.saturating_add(1);
-        self.planned.add(self.state, job, 1);
         self.commands.push(match self.state.array(job.id) {
             Some(_) => {
                 *self.tasks.entry(job.id).or_default() += 1;
@@ -412,7 +411,7 @@ impl<'a> Planner<'a> {
 
     /// Assigns further jobs ahead, to workers that end many. With weights, the next turn is known only when a job has ended.
     fn place_ahead(&mut self) {
-        if self.commands.len() < MAX_COMMANDS && !self.state.indexes.groups.has_weights() {
+        if self.commands.len() < MAX_COMMANDS && self.shares.is_none() {
             let placed = self.commands.iter().filter_map(subject).chain(self.awaiting_better.iter().copied()).collect();
             self.commands.extend(ahead::plan(self.state, self.memory, self.now, &placed));
         }

@@ -66,7 +66,7 @@ pub enum Blocker {
         /// How many.
         missing: u32,
     },
-    /// As many jobs run as a limit allows.
+    /// As many jobs run as a limit allows, or its other places are reserved for jobs ahead.
     Limit,
     /// Other queues or users have a smaller share of the workers, so their jobs go first.
     Share,

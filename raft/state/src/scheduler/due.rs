@@ -8,6 +8,7 @@ use crate::{
     ids::{JobId, Millis, WorkerId},
     more::More,
     plan::{Plan, subject},
+    shares::Shares,
 };
 
 /// Maximum number of arrays per call whose tasks are cancelled.
@@ -64,6 +65,8 @@ impl Planner<'_> {
             ask_heartbeat: self.asked.into_iter().collect(),
             awaiting_better: self.awaiting_better,
             blocked: self.blocked.after(&self.state.indexes.queue, self.misfits, early),
+            reservations: self.reserved.into_list(),
+            recent_usage: self.shares.map(Shares::into_usage).unwrap_or_default(),
         }
     }
 
@@ -77,7 +80,7 @@ impl Planner<'_> {
         let late = indexes.start_by.range((soon, JobId(0))..).next().map(|&(by, _)| by);
         let ask_again = (!self.asked.is_empty()).then(|| now.stamp.plus(ASK_AGAIN_MS));
         let awaiting = self.await_until.map(|until| now.stamp.plus(until.0.saturating_sub(now.mono.0)));
-        let go_on = early.then_some(now.stamp);
+        let go_on = (early || self.has_released).then_some(now.stamp);
         [next, late, ask_again, awaiting, drained, set_aside, go_on].into_iter().flatten().min()
     }
 }

@@ -140,6 +140,7 @@ fn because(answer: &GetSchedulingDecisionResponse) -> String {
 pub fn waits_for(answer: &GetSchedulingDecisionResponse) -> String {
     let why = blocker_text(&answer.blocker);
     if let Some(limit) = &answer.limit {
+        let why = if limit.now < limit.running() { "a limit is reserved for jobs ahead" } else { why };
         return format!("{why}: {} of {} jobs of {} run", limit.now, limit.running(), limit.name);
     }
     let Some(made) = &answer.making else { return why.to_owned() };
