@@ -20,15 +20,15 @@ use hodei_state::{
 };
 use proptest::prelude::*;
 
-const NODE: Caller = Caller::Node(1);
-const ADMIN: Caller = Caller::Admin(UserId(1));
+pub(crate) const NODE: Caller = Caller::Node(1);
+pub(crate) const ADMIN: Caller = Caller::Admin(UserId(1));
 
 /// A cluster and its leader.
-struct World {
-    state: State,
-    liveness: Liveness,
+pub(crate) struct World {
+    pub(crate) state: State,
+    pub(crate) liveness: Liveness,
     index: u64,
-    now: u64,
+    pub(crate) now: u64,
     jobs: u128,
     wanted: u128,
 }
@@ -36,6 +36,10 @@ struct World {
 impl World {
     /// Starts a cluster whose workers have four slots and four cores each.
     fn new(workers: u128) -> Self {
+        Self::with_workers((0..workers).map(|_| Capacity { slots: 4, cpu_millis: 4_000, ..Capacity::default() }))
+    }
+
+    pub(crate) fn with_workers(capacities: impl IntoIterator<Item = Capacity>) -> Self {
         let state = State::new();
         let liveness = Liveness::elected(1, &state, Mono(0));
         let mut world = Self { state, liveness, index: 0, now: 1_000_000, jobs: 0, wanted: 0 };
@@ -54,13 +58,12 @@ impl World {
         let (secret, ttl_ms, uses) = ([3; 32], 3_600_000, 10_000);
         let token = CreateToken { token: TokenId(1), role: Role::Agent, secret, ttl_ms, uses };
         world.apply(ADMIN, Command::CreateToken(token));
-        for id in 1..=workers {
+        for (id, capacity) in (1_u128..).zip(capacities) {
             let (nonce, mut key) = (id.to_be_bytes(), [9; 32]);
             key[..16].copy_from_slice(&nonce);
             let (role, address, version) = (Role::Agent, String::new(), String::new());
             let used = UseToken { secret, role, nonce, key, id, address, version, feature_level: 1 };
             world.apply(NODE, Command::UseToken(used));
-            let capacity = Capacity { slots: 4, cpu_millis: 4_000, ..Capacity::default() };
             let info = AgentInfo { capacity, ..AgentInfo::default() };
             let on = SessionRef { worker: WorkerId(id), session: SessionId(1) };
             let open = OpenSession { on, previous: None, info, adopted: Vec::new(), dead: Vec::new() };
@@ -71,7 +74,7 @@ impl World {
         world
     }
 
-    fn apply(&mut self, caller: Caller, command: Command) -> Outcome {
+    pub(crate) fn apply(&mut self, caller: Caller, command: Command) -> Outcome {
         self.index += 1;
         let outcome = self.state.apply(self.index, 0, Millis(self.now), &Envelope { caller, command });
         assert!(!matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
@@ -79,7 +82,7 @@ impl World {
     }
 
     /// Confirms a heartbeat of each worker.
-    fn hear(&mut self) {
+    pub(crate) fn hear(&mut self) {
         let now = Mono(self.now);
         for worker in self.state.workers().map(|worker| worker.id).collect::<Vec<_>>() {
             let on = SessionRef { worker, session: SessionId(1) };
@@ -150,11 +153,11 @@ impl World {
         self.submit(0, priority, Extras { image: Some(image.to_string()), ..Extras::default() })
     }
 
-    fn now(&self) -> Now {
+    pub(crate) fn now(&self) -> Now {
         Now { mono: Mono(self.now), stamp: Millis(self.now) }
     }
 
-    fn plan(&mut self) -> Plan {
+    pub(crate) fn plan(&mut self) -> Plan {
         let planned = plan(&self.state, &self.liveness, self.now());
         self.liveness.planned(&self.state, &planned, Mono(self.now));
         planned

@@ -1,0 +1,318 @@
+//! A model of the scheduler's promises. Random workers, sizes, limits, weights and priorities run to the end:
+//!
+//! - capacity stays idle only for a waiting job that could start on it,
+//! - every job that fits a worker starts, although small jobs keep coming,
+//! - a job for which attempts were preempted starts as soon as they have ended,
+//! - usage approaches the weights,
+//! - `explain` never says that a job starts now if the plan leaves it waiting.
+//!
+//! The checks know nothing of reservations. They see only what was submitted and what runs.
+
+use std::collections::BTreeMap;
+
+use hodei_state::{
+    array::{TaskNumbers, TaskSet},
+    command::{Command, PutLimit, SubmitJob, SubmitOnTerms},
+    explain::{Subject, explain},
+    ids::{AttemptRef, JobId, SessionId},
+    job::{LogEnd, Reason},
+    limit::Queuing,
+    more::More,
+    outcome::Outcome,
+    registry::{Capacity, SessionRef},
+    spec::{Body, JobSpec, Resources, Retry, defaults},
+};
+
+use crate::crowds::{ADMIN, NODE, World};
+
+const TICK_MS: u64 = 3_000;
+const QUEUES: [&str; 3] = ["ci", "research", "batch"];
+const LIMITS: [&str; 2] = ["a", "b"];
+
+/// A submitted job or array.
+#[derive(Clone, Debug, Default)]
+struct Work {
+    queue: String,
+    limits: Vec<&'static str>,
+    gpu: u32,
+    priority: i32,
+    preemptible: bool,
+    /// The number of tasks that have not started; 1 for a job.
+    waiting: u32,
+}
+
+impl Work {
+    fn fits(&self, capacity: &Capacity) -> bool {
+        capacity.slots > 0 && capacity.gpu >= self.gpu
+    }
+}
+
+struct Model {
+    world: World,
+    seed: u64,
+    random: u64,
+    has_weights: bool,
+    limits: BTreeMap<&'static str, u32>,
+    work: BTreeMap<JobId, Work>,
+    /// Live attempts, with their job or array and the time of their end.
+    running: BTreeMap<AttemptRef, (JobId, u64)>,
+    /// Attempts that are being preempted, with the job that waits for them.
+    preempted: BTreeMap<AttemptRef, JobId>,
+}
+
+impl Model {
+    fn new(seed: u64, gpus: &[u32]) -> Self {
+        let world = World::with_workers(gpus.iter().map(|&gpu| Capacity { slots: 6, gpu, ..Capacity::default() }));
+        let (limits, work, running, preempted) = Default::default();
+        Self { world, seed, random: seed, has_weights: false, limits, work, running, preempted }
+    }
+
+    /// A random number from 1 to `sides`.
+    fn roll(&mut self, sides: u32) -> u32 {
+        self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        u32::try_from(self.random >> 33).unwrap() % sides + 1
+    }
+
+    fn put_limit(&mut self, name: String, running: Option<u32>, weight: Option<u32>) {
+        self.has_weights |= weight.is_some();
+        let put = PutLimit { name, running: running.map(Some), weight, more: More::default() };
+        self.world.apply(ADMIN, Command::PutLimit(Box::new(put)));
+    }
+
+    fn submit(&mut self, work: Work) -> JobId {
+        let job = JobId((self.work.len() as u128 + 1) << 64);
+        let spec = JobSpec {
+            priority: work.priority,
+            resources: Resources { gpu: work.gpu, ..Resources::default() },
+            preemptible: work.preemptible,
+            retry: Retry { preemption: 3, backoff_initial_ms: 0, ..Retry::default() },
+            lost_after_ms: defaults::LOST_AFTER_MS,
+            body: Body::Inline(vec![1]),
+            ..JobSpec::default()
+        };
+        let limits = work.limits.iter().map(ToString::to_string).collect();
+        let queuing = Queuing { queue: Some(work.queue.clone()), limits, ..Queuing::default() };
+        let mut more = More::default().with(SubmitOnTerms::QUEUING, &queuing);
+        if work.waiting > 1 {
+            let numbers = vec![TaskNumbers { first: 1, step: 1, count: work.waiting }];
+            let tasks = TaskSet { numbers, max_parallel: 0, max_fails: 0, has_entries: false };
+            more = more.with(SubmitOnTerms::TASKS, &tasks);
+        }
+        let submission = SubmitJob { job, digest: [0; 32], idempotency_key: None, spec };
+        let submit = SubmitOnTerms { job: submission, pipeline: None, description: None, hold: false, more };
+        self.world.apply(ADMIN, Command::SubmitOnTerms(Box::new(submit)));
+        self.work.insert(job, work);
+        job
+    }
+
+    /// A job or an array of any size. Some fit no worker.
+    fn random_work(&mut self) -> Work {
+        let waiting = if self.roll(4) == 1 { 1 + self.roll(4) } else { 1 };
+        Work {
+            queue: QUEUES[self.roll(3) as usize - 1].to_string(),
+            limits: LIMITS.into_iter().filter(|_| self.roll(5) <= 2).collect(),
+            gpu: self.roll(5) - 1,
+            priority: i32::try_from(self.roll(3)).unwrap() - 1,
+            preemptible: waiting == 1 && self.roll(2) == 1,
+            waiting,
+        }
+    }
+
+    fn waiting(&self) -> impl Iterator<Item = (JobId, &Work)> {
+        self.work.iter().filter(|(_, work)| work.waiting > 0).map(|(id, work)| (*id, work))
+    }
+
+    fn fits_a_worker(&self, work: &Work) -> bool {
+        self.world.state.workers().any(|worker| work.fits(&worker.capacity))
+    }
+
+    fn is_within_limits(&self, work: &Work) -> bool {
+        let running = |limit| self.running.values().filter(|(id, _)| self.work[id].limits.contains(limit)).count();
+        work.limits.iter().all(|limit| running(limit) < self.limits[limit] as usize)
+    }
+
+    /// Lets time pass, ends attempts, and plans until nothing is left to decide.
+    fn tick(&mut self) {
+        self.world.now += TICK_MS;
+        self.world.hear();
+        let served = std::mem::take(&mut self.preempted);
+        for (attempt, (id, until)) in self.running.clone() {
+            if served.contains_key(&attempt) {
+                let (exit_code, signal) = (None, Some(15));
+                self.end(attempt, Reason::Cancelled { by: NODE, reason: String::new(), exit_code, signal });
+                self.work.get_mut(&id).unwrap().waiting += 1;
+            } else if until <= self.world.now {
+                self.end(attempt, Reason::Exited { code: 0 });
+            }
+        }
+        let started = self.schedule();
+        for id in served.values() {
+            // Only a job ahead of it may take what was freed. With weights, priorities count within a queue.
+            let is_ahead = |other: &JobId| {
+                let (work, its) = (&self.work[id], &self.work[other]);
+                (its.priority, id) >= (work.priority, other) && (!self.has_weights || its.queue == work.queue)
+            };
+            let has_started = started.iter().any(is_ahead);
+            assert!(has_started, "seed {}: preempted in vain for {:?}", self.seed, self.work[id]);
+        }
+        self.check_idle_capacity();
+    }
+
+    fn end(&mut self, attempt: AttemptRef, reason: Reason) {
+        self.running.remove(&attempt);
+        let worker = self.world.state.attempt(attempt.job, attempt.attempt).unwrap().worker;
+        let by = SessionRef { worker, session: SessionId(1) };
+        self.world.apply(NODE, Command::JobResult { attempt, by, reason, log: LogEnd::default(), part: None });
+    }
+
+    /// Returns the jobs and arrays that have started.
+    fn schedule(&mut self) -> Vec<JobId> {
+        let mut started = Vec::new();
+        loop {
+            let plan = self.world.plan();
+            if plan.commands.is_empty() && plan.wake_at != Some(self.world.now().stamp) {
+                return started;
+            }
+            for (id, command) in plan.jobs().zip(plan.commands.clone()) {
+                if let Command::Preempt { attempt, .. } = command {
+                    self.preempted.insert(attempt, id);
+                }
+                if let Outcome::Assigned { attempt } = self.world.apply(NODE, command) {
+                    let until = self.world.now + TICK_MS * u64::from(self.roll(5));
+                    self.running.insert(attempt, (id, until));
+                    self.work.get_mut(&id).unwrap().waiting -= 1;
+                    started.push(id);
+                }
+            }
+        }
+    }
+
+    /// A job that could start now waits only for another job that needs the same worker or one of the same limits.
+    fn check_idle_capacity(&self) {
+        let World { state, liveness, .. } = &self.world;
+        for (id, work) in self.waiting().filter(|(_, work)| self.is_within_limits(work)) {
+            for worker in state.workers().filter(|worker| work.fits(&worker.free())) {
+                let mut others = self.waiting().filter(|(other, _)| *other != id);
+                let is_reserved = others.any(|(other, its)| {
+                    let is_served = self.preempted.values().any(|job| *job == other);
+                    let needs_worker = its.fits(&worker.capacity) && (is_served || !its.fits(&worker.free()));
+                    let needs_limit = its.limits.iter().any(|limit| work.limits.contains(limit));
+                    (needs_worker && self.is_within_limits(its)) || (needs_limit && self.fits_a_worker(its))
+                });
+                assert!(is_reserved, "seed {}: {:?} is idle, and {work:?} waits", self.seed, worker.free());
+                let explained = explain(state, Some(liveness.memory()), self.world.now(), Subject::Job(id)).unwrap();
+                assert!(explained.blocker.is_some(), "seed {}: no reason why {work:?} waits", self.seed);
+            }
+        }
+    }
+
+    /// Keeps two small jobs of the lowest priority waiting for each limit, and two without a limit.
+    fn add_small_jobs(&mut self, queue: &str) {
+        for limits in [vec![], vec!["a"], vec!["b"]] {
+            let is_alike =
+                |work: &Work| (&work.queue[..], &work.limits, work.gpu, work.priority) == (queue, &limits, 1, 0);
+            for _ in self.waiting().filter(|(_, work)| is_alike(work)).count()..2 {
+                self.submit(Work {
+                    queue: queue.to_string(),
+                    limits: limits.clone(),
+                    gpu: 1,
+                    waiting: 1,
+                    ..Work::default()
+                });
+            }
+        }
+    }
+}
+
+/// Runs twelve random submissions to their start.
+fn run_random_jobs(seed: u64, has_weights: bool, has_small_jobs: bool) {
+    const SUBMISSIONS: usize = 12;
+    let mut model = Model::new(seed, [&[2][..], &[4], &[1, 3], &[2, 4, 4]][seed as usize % 4]);
+    for limit in LIMITS {
+        let most = model.roll(2);
+        model.limits.insert(limit, most);
+        model.put_limit(limit.to_string(), Some(most), None);
+    }
+    for queue in QUEUES.into_iter().filter(|_| has_weights) {
+        let weight = model.roll(3);
+        model.put_limit(format!("queue:{queue}"), None, Some(weight));
+    }
+    let mut jobs = Vec::new();
+    for tick in 0.. {
+        if has_small_jobs {
+            model.add_small_jobs(QUEUES[0]);
+        }
+        if jobs.len() < SUBMISSIONS && model.roll(2) == 1 {
+            let work = model.random_work();
+            jobs.push(model.submit(work));
+        }
+        model.tick();
+        let mut works = jobs.iter().map(|id| &model.work[id]);
+        match works.find(|work| work.waiting > 0 && model.fits_a_worker(work)) {
+            Some(work) => assert!(tick < 800, "seed {seed}: {work:?} starves"),
+            None if jobs.len() == SUBMISSIONS => break,
+            None => {}
+        }
+    }
+}
+
+#[test]
+fn nothing_is_wasted_by_priority() {
+    (0..60).for_each(|seed| run_random_jobs(seed, false, false));
+}
+
+#[test]
+fn nothing_is_wasted_by_fair_share() {
+    (0..60).for_each(|seed| run_random_jobs(seed, true, false));
+}
+
+#[test]
+fn no_job_starves_by_priority() {
+    (0..8).for_each(|seed| run_random_jobs(seed, false, true));
+}
+
+#[test]
+fn no_job_starves_by_fair_share() {
+    (0..8).for_each(|seed| run_random_jobs(seed, true, true));
+}
+
+/// Each queue has an endless array. Its tasks need one GPU or a whole worker.
+#[test]
+fn usage_approaches_the_weights() {
+    for seed in 0..8 {
+        let gpus = [&[1][..], &[2], &[4], &[2, 2]][seed as usize % 4];
+        let mut model = Model::new(seed, gpus);
+        let mut queues = BTreeMap::new();
+        for queue in QUEUES {
+            let (weight, gpu) = (model.roll(5), if model.roll(3) == 1 { gpus[0] } else { 1 });
+            model.put_limit(format!("queue:{queue}"), None, Some(weight));
+            queues.insert(
+                model.submit(Work { queue: queue.to_string(), gpu, waiting: 10_000, ..Work::default() }),
+                (weight, 0),
+            );
+        }
+        for _ in 0..300 {
+            model.tick();
+            model.running.values().for_each(|(id, _)| queues.get_mut(id).unwrap().1 += model.work[id].gpu);
+        }
+        let (weights, usage) = queues.values().fold((0, 0), |sum, (weight, used)| (sum.0 + weight, sum.1 + used));
+        for (weight, used) in queues.values() {
+            let (due, got) = (100 * weight / weights, 100 * used / usage);
+            assert!(due.abs_diff(got) <= 4, "seed {seed}: a queue got {got}% of the GPUs, and its weight is {due}%");
+        }
+    }
+}
+
+/// There are more queues than one plan compares. A plan that compared each with all others would take minutes.
+#[test]
+fn a_job_starts_behind_many_queues_that_fit_nowhere() {
+    let mut model = Model::new(0, &[0]);
+    model.put_limit("queue:0".to_string(), None, Some(2));
+    for queue in 0..10_100 {
+        model.submit(Work { queue: queue.to_string(), gpu: 1, waiting: 1, ..Work::default() });
+    }
+    let job = model.submit(Work { queue: "last".to_string(), waiting: 1, ..Work::default() });
+    let first = model.world.plan();
+    assert_eq!((first.commands.len(), first.wake_at), (0, Some(model.world.now().stamp)), "it continues at once");
+    assert_eq!(model.schedule(), [job]);
+}
