@@ -52,9 +52,16 @@ groups:
         annotations:
           summary: "One in a hundred syncs of the Raft log on {{ $labels.instance }} takes {{ $value | humanizeDuration }}."
 
+      - alert: HodeiScheduleFails
+        expr: max by (health) (hodei_schedules{health!~"ok|paused"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Schedules with the health {{ $labels.health }}: {{ $value }}. `hodei-node doctor` names them."
+
       # What `hodei-node doctor` lists. Each node has the whole list.
       - alert: HodeiNeedsAttention
-        expr: max by (code, severity) (hodei_findings{severity!="notice"}) > 0
+        expr: max by (code, severity) (hodei_findings{severity!="notice", code!~"schedule_(failed|refused|overdue|owner_revoked)"}) > 0
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -124,3 +124,19 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: n1, kind: node}
             exp_annotations: {summary: The certificate of kind node on n1 ends in 10d 0h 0m 0s.}
+
+  - name: schedules
+    interval: 1m
+    input_series:
+      - {series: 'hodei_schedules{instance="n1", health="ok"}', values: '5x60'}
+      - {series: 'hodei_schedules{instance="n1", health="paused"}', values: '1x60'}
+      - {series: 'hodei_schedules{instance="n1", health="failed"}', values: '0x20 2x40'}
+      - {series: 'hodei_findings{instance="n1", code="schedule_failed", severity="warning"}', values: '0x20 2x40'}
+    alert_rule_test:
+      - {eval_time: 10m, alertname: HodeiScheduleFails, exp_alerts: []}
+      - {eval_time: 50m, alertname: HodeiNeedsAttention, exp_alerts: []}
+      - eval_time: 50m
+        alertname: HodeiScheduleFails
+        exp_alerts:
+          - exp_labels: {severity: warning, health: failed}
+            exp_annotations: {summary: "Schedules with the health failed: 2. `hodei-node doctor` names them."}

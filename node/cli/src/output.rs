@@ -97,6 +97,11 @@ pub fn note(text: impl std::fmt::Display) {
     let _ = writeln!(io::stderr().lock(), "{text}");
 }
 
+/// Prints the warnings of an answer on standard error.
+pub fn warn(warnings: &[String]) {
+    warnings.iter().for_each(|warning| note(format_args!("warning: {warning}")));
+}
+
 /// Says that a list is longer than what was printed.
 pub fn note_more(shown: usize, what: &str) {
     note(format_args!("hodei: there are more {what} than these {shown}; `--limit` sets how many are shown"));

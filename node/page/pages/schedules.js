@@ -12,12 +12,14 @@ run = "./backup.sh"
 `;
 const OVERLAP = { skip: "leave the next one out", replace: "cancel the last one", allow: "let both run" };
 const MISSED = { latest: "make up for the last one", none: "leave it out" };
+const TROUBLES = { failed: "Last run failed", refused: "Refused", overdue: "Overdue", owner_revoked: "Owner revoked" };
+const HOUR = 3_600_000;
 const RESULTS = { missed: "nobody could start it in time", overlapped: "left out, because the last run had not ended", refused: "refused" };
 
 /** @param {Schema<"Schedule">} schedule */
-function state({ paused, problem }) {
-  if (paused) return status("HELD", "Paused");
-  return problem ? status("TROUBLE", "Refused") : status("WORKING", "Active");
+function state({ paused, health }) {
+  if (TROUBLES[health]) return status("TROUBLE", TROUBLES[health]);
+  return paused ? status("HELD", "Paused") : status("WORKING", "Active");
 }
 
 /** @param {Schema<"ScheduleRun"> | undefined} run */
@@ -27,16 +29,21 @@ function result(run) {
   return RESULTS[run.result] ?? words(run.result);
 }
 
+/** @param {Schema<"ScheduleRun">} run */
+function outcome({ outcome, missed_since }) {
+  return [outcome ? words(outcome) : "–", missed_since && el("small", `missed since ${exact(missed_since)}`)];
+}
+
 /** @param {View} view */
 export function schedules(view) {
   const add = may("user") && form(view, null);
   view.keep(async () => {
     const { items } = await view.get("schedules");
     view.show(head("Schedules"),
-      items.length ? table("Schedules", [["Status", "state"], ["Schedule", "main"], ["Next run", "num"], ["Last run", "num wide"], ["Started", "wide"]], items.map((one) => ({
+      items.length ? table("Schedules", [["Status", "state"], ["Schedule", "main"], ["Next run", "num"], ["Last run", "num wide"], ["Started", "wide"], ["Last success", "num wide"]], items.map((one) => ({
         key: one.name, cells: [
           state(one), [link("schedules", one.name, one.name, "name"), el("small", `${one.cron} ${one.timezone}`)],
-          ago(one.next_at), ago(one.runs[0]?.at), result(one.runs[0]),
+          ago(one.next_at), ago(one.runs[0]?.at), result(one.runs[0]), ago(one.last_success?.at),
         ],
       }))) : empty("There are no schedules yet.", "A schedule starts a job or a pipeline again and again, for example each night."),
       add && el("details.panel.run", el("summary", "Add a schedule"), el("div", { mount: add })));
@@ -50,6 +57,7 @@ export function schedule(view) {
   view.keep(async () => {
     const found = await view.get(`schedules/${name}`);
     const { work } = found;
+    const runs = [...found.runs, ...found.live_runs.filter((live) => found.runs.every((run) => run.id !== live.id))];
     change ??= may("user") && form(view, found);
     const then = (word, sent) => button(word, () => attempt(async () => {
       await sent();
@@ -62,14 +70,19 @@ export function schedule(view) {
       route.open(route.to("schedules"));
     });
     view.show(
-      heading("Schedules", name, state(found), may("user") && [runNow, pause, button("Remove", remove)]),
+      heading("Schedules", name, state(found), may("user") && [runNow, found.health !== "owner_revoked" && pause, button("Remove", remove)]),
       found.problem && el("p", { role: "alert" }, `Its newest run was refused: ${found.problem}`),
+      found.failure && el("p", { role: "alert" }, `Its last run failed: ${found.failure}`),
+      ...found.warnings.map((warning) => el("p", { role: "alert" }, warning)),
       facts([
         ["Times", [code(found.cron), " ", found.timezone]], ["Next run", found.next_at ? [ago(found.next_at), ` (${exact(found.next_at)})`] : found.paused ? "paused" : "never"],
+        ["Last success", ago(found.last_success?.at)],
         ["Starts", work?.template ? link("templates", work.template, work.template) : "a file"],
         ["If the last run has not ended", OVERLAP[found.overlap]], ["If nobody could start it", MISSED[found.missed]], ["For", who(found.owner)],
       ]),
-      found.runs.length ? table("Runs", [["Due", "num"], ["Started", "main"]], found.runs.map((run) => ({ key: run.at, cells: [exact(run.at), result(run)] })))
+      runs.length ? table("Runs", [["Due", "num"], ["Started", "main"], ["Outcome", ""]], runs.map((run) => ({
+        key: run.at, cells: [exact(run.at), result(run), outcome(run)],
+      })))
         : empty("It has not been due yet."),
       change && section("Change it", el("div.panel.run", { mount: change })));
   }, "schedule");
@@ -92,9 +105,10 @@ function form(view, known) {
   const template = select([["", "a file"]], "", { name: "template", onchange: () => attempt(() => choose(template.value)) });
   const element = /** @type {HTMLFormElement} */ (el("form", { onsubmit: async (event) => {
     event.preventDefault();
-    const { name = known?.name, cron, timezone, missed, overlap, template } = /** @type {any} */ (Object.fromEntries(new FormData(element)));
+    const { name = known?.name, cron, timezone, missed, overlap, template, hours } = /** @type {any} */ (Object.fromEntries(new FormData(element)));
     const what = template ? { template, params: paramValues(element) } : { file: file.value };
-    await send("PUT", `schedules/${name}`, { cron, timezone, missed, overlap, ...what }).then(() => {
+    const expect_success_within_ms = Math.round(Number(hours) * HOUR) || null;
+    await send("PUT", `schedules/${name}`, { cron, timezone, missed, overlap, expect_success_within_ms, ...what }).then(() => {
       show(said);
       if (known) view.reload();
       else route.open(route.to(`schedules/${name}`));
@@ -109,7 +123,10 @@ function form(view, known) {
     field("time zone", el("input", { name: "timezone", value: known?.timezone ?? "UTC" })),
     field("starts", template),
     field("if the last run has not ended", select(options(OVERLAP), known?.overlap ?? "skip", { name: "overlap" })),
-    field("if nobody could start it", select(options(MISSED), known?.missed ?? "latest", { name: "missed" }))),
+    field("if nobody could start it", select(options(MISSED), known?.missed ?? "latest", { name: "missed" })),
+    field("expect a success within (hours)", el("input", {
+      name: "hours", type: "number", min: "0", step: "any", value: String(known?.expect_success_within_ms / HOUR || ""),
+    }))),
   times, started, el("div.actions", el("button.primary", known ? "Save" : "Add")), said));
 
   const test = async () => {

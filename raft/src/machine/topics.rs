@@ -144,7 +144,7 @@ fn topics_of(key: &RowKey) -> Touched {
         | RowKey::Template(_)
         | RowKey::TemplateVersion(..) => Touched::Nothing,
         RowKey::Limit(_) => Touched::Queue,
-        RowKey::Schedule(_) | RowKey::ScheduledWork(_) => Touched::Schedules,
+        RowKey::Schedule(_) | RowKey::ScheduledWork(_) | RowKey::OpenRun(..) => Touched::Schedules,
         RowKey::Events(..) => Touched::Events,
         RowKey::MadeWorker(worker) => Touched::MadeWorker(*worker),
         RowKey::Provider(_) | RowKey::Pool(_) => Touched::Providers,

@@ -27,7 +27,7 @@ pub use jobs::SubmitJob;
 pub use members::{CreateToken, Init, NodeHello, ReplaceNode, RetireNode, UseToken};
 pub use pipelines::{AddEntries, CreateKey, CreatePipeline, StartJob, StartPipeline, SubmitOnTerms};
 pub use providers::{PutPool, PutProvider, WantWorker};
-pub use queueing::{Fire, Fired, Named, PauseSchedule, PutLimit, PutSchedule, PutTemplate, SetPriority};
+pub use queueing::{Fire, Fired, Named, PauseSchedule, PutLimit, PutSchedule, PutTemplate, SetPriority, SettleRuns};
 pub use secrets::PutSecret;
 pub use workers::{DrainWorker, JobFinished, OpenSession, PlacePart};
 
@@ -467,6 +467,8 @@ pub enum Command {
         /// For later fields.
         more: More,
     },
+    /// Records the ends of a schedule's runs. Level 4.
+    SettleRuns(SettleRuns),
 }
 
 /// The caller that a worker's certificate names.

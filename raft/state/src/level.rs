@@ -25,6 +25,7 @@ use crate::{
     command::{Command, CreatePipeline, SubmitOnTerms},
     ids::Role,
     job::{Deadline, Reason, StartFailure, TakenBack},
+    more::More,
     spec::{Body, Extras, JobSpec, OutputPolicy},
 };
 
@@ -111,14 +112,15 @@ impl Command {
             | Self::PutLimit(_)
             | Self::RemoveLimit(_)
             | Self::SetPriority(_)
-            | Self::PutSchedule(_)
             | Self::RemoveSchedule(_)
-            | Self::PauseSchedule(_)
             | Self::Fire(_)
             | Self::Fired(_)
             | Self::PutTemplate(_)
             | Self::RemoveTemplate(_) => 3,
             Self::ReachTime { .. } => 4,
+            Self::PutSchedule(put) => if put.more == More::default() { 3 } else { 4 },
+            Self::PauseSchedule(pause) => if pause.more == More::default() { 3 } else { 4 },
+            Self::SettleRuns(_) => 4,
         }
     }
 }
@@ -178,7 +180,6 @@ fn reason(reason: &Reason) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::more::More;
     use crate::{
         command::{StartJob, SubmitJob},
         ids::JobId,

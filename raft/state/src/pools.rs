@@ -54,12 +54,16 @@ pub fn verdict(state: &State, pool: &Pool, spec: &JobSpec, now: Millis) -> PoolV
     }
 }
 
+/// The pools that a spec names and that do not exist.
+pub fn missing<'a>(state: &'a State, spec: &'a JobSpec) -> impl Iterator<Item = &'a str> {
+    fit::pools(spec).filter(|name| state.pool(name).is_none())
+}
+
 /// What each pool could do for a job with this spec, ordered by name. Those that the job wants in vain are among them.
 pub(crate) fn verdicts(state: &State, spec: &JobSpec, now: Millis) -> Vec<(String, PoolVerdict)> {
     let mut verdicts: Vec<_> =
         state.pools().map(|pool| (pool.name.clone(), verdict_at_size(state, pool, spec, now))).collect();
-    let missing = fit::pools(spec).filter(|name| state.pool(name).is_none());
-    verdicts.extend(missing.map(|name| (name.to_string(), PoolVerdict::Missing)));
+    verdicts.extend(missing(state, spec).map(|name| (name.to_string(), PoolVerdict::Missing)));
     verdicts.sort_by(|a, b| a.0.cmp(&b.0));
     verdicts
 }

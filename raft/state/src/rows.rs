@@ -12,7 +12,7 @@ use crate::{
     provider::{MadeWorker, Pool, Provider, name_key},
     registry::{Cluster, Identity, Member, Token, TokenUse, Tombstone, Worker},
     row_key::RowKey,
-    schedule::{Schedule, ScheduledWork},
+    schedule::{OpenRun, Schedule, ScheduledWork},
     secret::{Secret, SecretPart, SecretUse},
     table::RowValue,
     template::{Template, TemplateVersion},
@@ -82,4 +82,5 @@ rows! {
     ScheduledWork, u128, name => ScheduledWork(name), _ => true;
     Template, u128, name => Template(name), row => name_key(&row.name) == name;
     TemplateVersion, (u128, u32), (name, n) => TemplateVersion(name, n), row => row.version == n;
+    OpenRun, (u128, Millis), (name, at) => OpenRun(name, at), row => row.run.at == at;
 }

@@ -6,9 +6,18 @@
 //!
 //! The id of a run follows from the schedule and the time ([`run_id`]). So there is one run for each time, whoever leads: a
 //! leader that finds a time due submits the run again, and that changes nothing if it exists.
+//!
+//! [`step()`] decides what the leader does next. `schedule/runs.rs` follows each run to its end.
+
+mod runs;
+mod step;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::{
+    runs::{Health, OpenRun, Outcomes, RunEnd},
+    step::{Calendar, Step, step},
+};
 use crate::{
     ids::{Caller, Millis},
     invalid::{Invalid, check},
@@ -23,6 +32,9 @@ use crate::{
 pub const MAX_SCHEDULES: usize = 10_000;
 /// How many of its newest runs a schedule remembers.
 pub const MAX_RUNS: usize = 50;
+/// The feature level from which on schedules record how their runs end, a put keeps a pause and a due run, and templates
+/// never use a version twice.
+pub const TRACKING_LEVEL: u32 = 4;
 /// The size limit of a problem's text, in bytes.
 pub(crate) const LONGEST_PROBLEM: usize = 256;
 
@@ -42,7 +54,7 @@ pub enum Overlap {
     /// The next one is left out.
     #[default]
     Skip,
-    /// The last one is cancelled.
+    /// The last one is cancelled, and the next one starts when it has ended.
     Replace,
     /// Both run.
     Allow,
@@ -78,7 +90,24 @@ pub struct Schedule {
     /// Why the newest run could not be submitted.
     pub problem: Option<String>,
     /// For later fields.
-    pub more: More,
+    pub more: More<3>,
+}
+
+/// How often a schedule is expected to succeed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Expectation {
+    /// The longest time without a success.
+    pub within_ms: u64,
+    /// The wall-clock time of the last success, of the last resume, or of the put that first had an expectation.
+    pub since: Millis,
+}
+
+impl Run {
+    /// Whether a job or a pipeline was submitted.
+    #[must_use]
+    pub fn is_started(self) -> bool {
+        matches!(self.result, RunResult::Job | RunResult::Pipeline)
+    }
 }
 
 /// What became of a time at which a schedule was due.
@@ -126,26 +155,59 @@ pub enum Due {
 }
 
 impl Schedule {
+    /// The field with the [`Outcomes`] of the settled runs.
+    const SETTLED: u16 = 1;
+    /// The field that says whether `schedule pause` made the pause.
+    const PAUSED_ON_REQUEST: u16 = 2;
+    /// The field with an optional [`Expectation`]. Every put from [`TRACKING_LEVEL`] on writes it.
+    const EXPECTATION: u16 = 3;
+
     /// What became of a time, if it is remembered.
     #[must_use]
     pub fn run(&self, at: Millis) -> Option<RunResult> {
         self.runs.iter().find(|run| run.at == at).map(|run| run.result)
     }
 
-    /// The newest run that was submitted.
+    /// How often it is expected to succeed.
     #[must_use]
-    pub fn last_started(&self) -> Option<Run> {
-        let mut newest_first = self.runs.iter().rev();
-        newest_first.find(|run| matches!(run.result, RunResult::Job | RunResult::Pipeline)).copied()
+    pub fn expectation(&self) -> Option<Expectation> {
+        self.more.get(Self::EXPECTATION).ok().flatten().flatten()
     }
 
-    pub(crate) fn remember(&mut self, run: Run) {
-        if self.run(run.at).is_none() {
-            self.runs.push(run);
+    pub(crate) fn set_expectation(&mut self, expectation: Option<Expectation>) {
+        self.set(Self::EXPECTATION, &expectation);
+    }
+
+    /// Counts the time without a success from `since` on.
+    pub(crate) fn restart_expectation(&mut self, since: Millis) {
+        if let Some(expected) = self.expectation() {
+            self.set_expectation(Some(Expectation { since, ..expected }));
         }
-        if self.runs.len() > MAX_RUNS {
-            self.runs.remove(0);
-        }
+    }
+
+    /// Whether it was last put below [`TRACKING_LEVEL`].
+    pub(crate) fn is_legacy(&self) -> bool {
+        !self.more.has(Self::EXPECTATION)
+    }
+
+    pub(crate) fn settled(&self) -> Outcomes {
+        self.more.get(Self::SETTLED).ok().flatten().unwrap_or_default()
+    }
+
+    pub(crate) fn set_settled(&mut self, outcomes: &Outcomes) {
+        self.set(Self::SETTLED, outcomes);
+    }
+
+    pub(crate) fn is_paused_on_request(&self) -> bool {
+        self.more.get(Self::PAUSED_ON_REQUEST).ok().flatten().unwrap_or(false)
+    }
+
+    pub(crate) fn set_paused_on_request(&mut self, on_request: bool) {
+        self.set(Self::PAUSED_ON_REQUEST, &on_request);
+    }
+
+    fn set(&mut self, field: u16, value: &impl Serialize) {
+        self.more = std::mem::take(&mut self.more).with(field, value);
     }
 }
 

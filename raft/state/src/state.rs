@@ -27,7 +27,7 @@ use crate::{
     registry::{Cluster, Identity, Member, Token, TokenUse, Tombstone, Worker, WorkerState},
     row_key::RowKey,
     rows::Meta,
-    schedule::{Schedule, ScheduledWork},
+    schedule::{OpenRun, Schedule, ScheduledWork},
     score::Weights,
     secret::{Secret, SecretPart, SecretUse},
     spec::{Body, JobSpec},
@@ -122,6 +122,7 @@ tables! {
     scheduled_work: Table<ScheduledWork>,
     templates: Table<Template>,
     template_versions: Table<TemplateVersion>,
+    open_runs: Table<OpenRun>,
 }
 
 /// The result of [`State::take_changes`].

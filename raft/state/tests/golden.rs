@@ -26,12 +26,14 @@ type History = Vec<(u64, Envelope)>;
 #[test]
 fn commands() {
     let (released, level_2, level_3) = (samples::history(), samples::level_2::history(), samples::level_3::history());
-    let all = released.iter().chain(&level_2).chain(&level_3);
+    let level_4 = samples::level_4::history();
+    let all = released.iter().chain(&level_2).chain(&level_3).chain(&level_4);
     let kinds: BTreeSet<_> = all.map(|(_, envelope)| kind(&envelope.command)).collect();
-    assert_eq!(kinds.len(), 74, "each kind of command has a sample: {kinds:?}");
+    assert_eq!(kinds.len(), 76, "each kind of command has a sample: {kinds:?}");
     check_commands("commands.hex", &released);
     check_commands("commands_2.hex", &level_2);
     check_commands("commands_3.hex", &level_3);
+    check_commands("commands_4.hex", &level_4);
 }
 
 fn check_commands(file: &str, samples: &History) {
@@ -54,7 +56,8 @@ fn rows() {
     let mut kinds = check_rows("rows.hex", samples::history(), samples::HASH);
     kinds.extend(check_rows("rows_2.hex", samples::level_2::history(), samples::level_2::HASH));
     kinds.extend(check_rows("rows_3.hex", samples::level_3::history(), samples::level_3::HASH));
-    assert_eq!(kinds, (0..33).collect(), "each kind of row has a sample");
+    kinds.extend(check_rows("rows_4.hex", samples::level_4::history(), samples::level_4::HASH));
+    assert_eq!(kinds, (0..34).collect(), "each kind of row has a sample");
 }
 
 /// Returns the kinds of rows.
@@ -193,5 +196,6 @@ fn kind(command: &Command) -> &'static str {
         Command::Fired(_) => "Fired",
         Command::PutTemplate(_) => "PutTemplate",
         Command::RemoveTemplate(_) => "RemoveTemplate",
+        Command::SettleRuns(_) => "SettleRuns",
     }
 }

@@ -10,5 +10,6 @@ mod properties;
 mod random;
 mod replicas;
 mod samples;
+mod schedules;
 mod transcript;
 mod transcripts;

@@ -292,7 +292,9 @@ fn fill(wire: &mut v1::ExecutionEvent, event: &Event) {
         }
         Event::ScheduleRan { name, at, result } => {
             wire.name.clone_from(name);
-            wire.run = Some(queueing::run(name, Run { at: *at, result: *result }));
+            let run = queueing::run(name, Run { at: *at, result: *result }, None);
+            // The event is about the submission, and may be read long after the run has ended.
+            wire.run = Some(v1::ScheduleRun { outcome: String::new(), ..run });
         }
         Event::TemplatePut { name, version, .. } => {
             wire.name.clone_from(name);

@@ -8,7 +8,7 @@ use hodei_state::{
     limit::{Group, Limit, Queuing},
     more::More,
     pipeline::Terms,
-    schedule::{MissedRuns, Overlap, Run, RunResult, Schedule, run_id},
+    schedule::{MissedRuns, Overlap, Run, RunEnd, RunResult, Schedule, run_id},
     start_time::DEFERRED,
     template::TemplateVersion,
 };
@@ -16,8 +16,11 @@ use hodei_state::{
 use super::{
     attended,
     from_proto::{Bad, optional},
-    to_proto::{identity, ms, optional_ms},
+    to_proto::{identity, ms, optional_ms, reason},
 };
+
+/// The most live runs that a schedule shows.
+const MAX_LIVE_RUNS: usize = 1_000;
 
 /// What a spec may use that earlier releases would ignore.
 pub const FEATURES: [&str; 4] = ["queue", "limits", "start_time", "attended"];
@@ -131,7 +134,12 @@ pub fn overlap(text: &str) -> Result<Overlap, Bad> {
 
 /// Converts a schedule, without what it starts.
 #[must_use]
-pub fn schedule(schedule: &Schedule) -> v1::Schedule {
+pub fn schedule(state: &State, schedule: &Schedule, now: Millis) -> v1::Schedule {
+    let (name, outcomes) = (&schedule.name, state.outcomes(schedule));
+    let shown = |run: Run, end: Option<RunEnd>| v1::ScheduleRun {
+        missed_since_ms: optional_ms(outcomes.missed_since.get(&run.at).copied()),
+        ..self::run(name, run, end)
+    };
     v1::Schedule {
         name: schedule.name.clone(),
         cron: schedule.cron.clone(),
@@ -147,15 +155,37 @@ pub fn schedule(schedule: &Schedule) -> v1::Schedule {
         put_at_ms: ms(schedule.put_at),
         next_at_ms: optional_ms(schedule.next.filter(|_| schedule.paused.is_none())),
         paused: schedule.paused.is_some(),
-        runs: schedule.runs.iter().rev().map(|run| self::run(&schedule.name, *run)).collect(),
+        runs: schedule.runs.iter().rev().map(|run| shown(*run, outcomes.ends.get(&run.at).copied())).collect(),
         problem: schedule.problem.clone().unwrap_or_default(),
         work: None,
+        health: state.schedule_health(schedule, now).name().to_owned(),
+        failure: outcomes.failure.map(|run| failure(state, name, run)).unwrap_or_default(),
+        last_success: outcomes.last_success.map(|run| shown(run, Some(RunEnd::Succeeded))),
+        live_runs: state
+            .live_runs(schedule)
+            .into_iter()
+            .rev()
+            .take(MAX_LIVE_RUNS)
+            .map(|run| shown(run, None))
+            .collect(),
+        expect_success_within_ms: schedule.expectation().map_or(0, |expected| expected.within_ms),
+        warnings: Vec::new(),
     }
 }
 
-/// Converts what became of a time at which a schedule was due.
+/// Why a run failed, in one line.
 #[must_use]
-pub fn run(schedule: &str, Run { at, result }: Run) -> v1::ScheduleRun {
+pub fn failure(state: &State, schedule: &str, run: Run) -> String {
+    let due = crate::json::time(ms(run.at)).unwrap_or_default();
+    let Some(job) = state.failed_job(schedule, run) else { return format!("the jobs of the run of {due} are removed") };
+    let name = state.spec(job.id).and_then(|spec| spec.name).unwrap_or_else(|| job.id.to_string());
+    let why = job.reason.as_deref().and_then(|why| crate::json::in_short(&reason(why))).unwrap_or_default();
+    format!("job {name} in the run of {due}: {why}")
+}
+
+/// Converts what became of a time at which a schedule was due. `end` is `None` unless its run has ended.
+#[must_use]
+pub fn run(schedule: &str, Run { at, result }: Run, end: Option<RunEnd>) -> v1::ScheduleRun {
     let (name, has_id) = match result {
         RunResult::Job => ("job", true),
         RunResult::Pipeline => ("pipeline", true),
@@ -164,7 +194,15 @@ pub fn run(schedule: &str, Run { at, result }: Run) -> v1::ScheduleRun {
         RunResult::Refused => ("refused", false),
     };
     let id = hodei_state::ids::JobId(run_id(schedule, at));
-    v1::ScheduleRun { at_ms: ms(at), result: name.to_owned(), id: if has_id { id.to_string() } else { String::new() } }
+    let outcome = match end {
+        None => "live",
+        Some(RunEnd::Succeeded) => "succeeded",
+        Some(RunEnd::Failed) => "failed",
+        Some(RunEnd::Cancelled) => "cancelled",
+        Some(RunEnd::Unknown) => "unknown",
+    };
+    let (id, outcome) = if has_id { (id.to_string(), outcome.to_owned()) } else { Default::default() };
+    v1::ScheduleRun { at_ms: ms(at), result: name.to_owned(), id, outcome, missed_since_ms: 0 }
 }
 
 /// Converts a version of a template.

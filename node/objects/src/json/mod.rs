@@ -37,6 +37,7 @@ mod worker;
 use serde::Serialize;
 use serde_json::Value;
 
+pub(crate) use self::pipeline::in_short;
 pub use self::{
     attempt::{Choice, Reason},
     backup::{Backup, Finding},
@@ -52,7 +53,7 @@ pub use self::{
     pipeline::{CreatedPipeline, Pipeline, PipelineAndJobs, StartedPipeline},
     provider::{Check, CheckStep, MadeWorker, Named, Provider, ProviderAndWorkers},
     queue::Queue,
-    queueing::{DueTime, Limit, PutTemplate, Run, Schedule, Template, TemplateFile},
+    queueing::{DueTime, Limit, PutTemplate, Removed, Run, Schedule, Template, TemplateFile},
     scheduler::Scheduler,
     secret::{PutSecret, RemovedSecret, Secret, SecretUse},
     spec::Spec,

@@ -151,7 +151,7 @@ impl From<&v1::CreatePipelineResponse> for CreatedPipeline {
     }
 }
 /// How a job ended, in a few words; `None` if it exited with code 0.
-fn in_short(reason: &v1::Reason) -> Option<String> {
+pub(crate) fn in_short(reason: &v1::Reason) -> Option<String> {
     match (reason.kind.as_str(), reason.exit_code) {
         ("exited", Some(0)) => None,
         ("exited", Some(code)) => Some(format!("exit code {code}")),

@@ -6,7 +6,7 @@ use hodei_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::text::{party, text, time};
+use super::text::{number, party, text, time};
 
 /// How many jobs of a group run at once.
 #[derive(Debug, Serialize, ToSchema)]
@@ -48,6 +48,19 @@ pub struct Schedule {
     pub problem: Option<String>,
     /// What it starts; null in lists.
     pub work: Option<Work>,
+    /// `ok`, `failed` (the last run), `refused` (the last run), `overdue` (no success within the expected time), `paused` or
+    /// `owner_revoked`.
+    pub health: Option<String>,
+    /// Why the last run failed; null: none has since the last success.
+    pub failure: Option<String>,
+    /// The run that succeeded last.
+    pub last_success: Option<Run>,
+    /// Its newest 1,000 runs that have not ended, newest first, also those beyond `runs`.
+    pub live_runs: Vec<Run>,
+    /// After this time without a success, it is overdue.
+    pub expect_success_within_ms: Option<u64>,
+    /// What keeps its definition from running as it was put; empty in lists.
+    pub warnings: Vec<String>,
 }
 
 /// What became of a time at which a schedule was due.
@@ -60,6 +73,10 @@ pub struct Run {
     pub result: String,
     /// The job or the pipeline.
     pub id: Option<String>,
+    /// How the job or the pipeline ended: `succeeded`, `failed`, `cancelled` or `unknown` (it was removed); `live` if it has not.
+    pub outcome: Option<String>,
+    /// The run also stands for the times from this one on, which were missed.
+    pub missed_since: Option<String>,
 }
 
 /// What a schedule starts: either a file or a template.
@@ -138,6 +155,21 @@ pub struct PutTemplate {
     pub version: u32,
     /// Whether the newest version had this text already.
     pub existing: bool,
+    /// What may keep the template from running, and what the version means for schedules.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub warnings: Vec<String>,
+}
+
+/// A template or a pool that was removed.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Removed {
+    /// Its name.
+    pub name: String,
+    /// The schedules and templates that depended on it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub warnings: Vec<String>,
 }
 
 impl From<&v1::Limit> for Limit {
@@ -161,13 +193,25 @@ impl From<&v1::Schedule> for Schedule {
             runs: schedule.runs.iter().map(Run::from).collect(),
             problem: text(&schedule.problem),
             work: schedule.work.as_ref().map(Work::from),
+            health: text(&schedule.health),
+            failure: text(&schedule.failure),
+            last_success: schedule.last_success.as_ref().map(Run::from),
+            live_runs: schedule.live_runs.iter().map(Run::from).collect(),
+            expect_success_within_ms: number(schedule.expect_success_within_ms),
+            warnings: schedule.warnings.clone(),
         }
     }
 }
 
 impl From<&v1::ScheduleRun> for Run {
     fn from(run: &v1::ScheduleRun) -> Self {
-        Self { at: time(run.at_ms), result: run.result.clone(), id: text(&run.id) }
+        Self {
+            at: time(run.at_ms),
+            result: run.result.clone(),
+            id: text(&run.id),
+            outcome: text(&run.outcome),
+            missed_since: time(run.missed_since_ms),
+        }
     }
 }
 

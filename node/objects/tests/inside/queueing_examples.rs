@@ -9,7 +9,13 @@ pub fn limit() -> Limit {
 }
 
 pub fn run() -> ScheduleRun {
-    ScheduleRun { at_ms: NOON, result: "job".into(), id: JOB.into() }
+    ScheduleRun {
+        at_ms: NOON,
+        result: "job".into(),
+        id: JOB.into(),
+        outcome: "succeeded".into(),
+        missed_since_ms: NOON - 86_400_000,
+    }
 }
 
 pub fn schedule() -> Schedule {
@@ -30,6 +36,12 @@ pub fn schedule() -> Schedule {
             template: "release@4".into(),
             params: [("version".to_owned(), "1.4".to_owned())].into(),
         }),
+        health: "refused".into(),
+        failure: "job dump in the run of 2023-11-13T22:13:20Z: exit code 1".into(),
+        last_success: Some(run()),
+        live_runs: vec![ScheduleRun { outcome: "live".into(), ..run() }],
+        expect_success_within_ms: 93_600_000,
+        warnings: vec!["schedule nightly needs the secret db, which does not exist".into()],
     }
 }
 

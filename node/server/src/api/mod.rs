@@ -4,11 +4,12 @@
 //! of messages. Handlers know nothing of HTTP or gRPC: [`crate::grpc`] calls them, after [`crate::ports`] has checked
 //! that the caller may make the request.
 //!
-//! The services do not use each other. What several of them need is in [`call`], [`find`], [`describe`],
+//! The services do not use each other. What several of them need is in [`call`], [`find`], [`definitions`], [`describe`],
 //! [`submit`] and [`explain`].
 
 pub mod call;
 pub mod cluster;
+pub mod definitions;
 pub mod describe;
 pub mod explain;
 pub mod find;

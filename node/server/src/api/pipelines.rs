@@ -3,7 +3,7 @@
 mod restored;
 mod run;
 
-pub use run::bad_file;
+pub use run::{bad_file, checked_jobs};
 
 use std::collections::BTreeMap;
 

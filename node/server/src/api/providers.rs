@@ -12,7 +12,7 @@ use hodei_raft::Handle;
 use hodei_state::{command::Command, more::More};
 use tonic::Status;
 
-use super::{Call, image};
+use super::{Call, definitions, image};
 use crate::{error, provisioning::Inspector};
 
 /// Manages providers and pools.
@@ -163,7 +163,9 @@ impl Providers {
     /// No such pool, no quorum.
     pub async fn remove_pool(&self, call: Call, request: RemovePoolRequest) -> Result<RemovePoolResponse, Status> {
         let command = Command::RemovePool { pool: request.name, more: More::default() };
+        let before = self.handle.view().state;
         let (_, position) = call.commit(&self.handle, command).await?;
-        Ok(RemovePoolResponse { position: Some(position) })
+        let warnings = definitions::warnings(&self.handle, &before, &position).await;
+        Ok(RemovePoolResponse { position: Some(position), warnings })
     }
 }

@@ -3,12 +3,11 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use hodei_objects::{convert::queueing, cron::Times, jobfile, pipelinefile};
+use hodei_objects::{convert::queueing, cron::Times, jobfile, json};
 use hodei_proto::v1::{
     self, CancelPipelineRequest, GetScheduleRequest, GetScheduleResponse, ListSchedulesRequest, ListSchedulesResponse,
-    PauseScheduleRequest, PutScheduleRequest, QueueJobRequest, RemoveScheduleRequest, RemoveScheduleResponse,
-    RunPipelineRequest, RunScheduleRequest, RunScheduleResponse, ScheduledWork, SubmitJobRequest, TestScheduleRequest,
-    TestScheduleResponse,
+    PauseScheduleRequest, PutScheduleRequest, RemoveScheduleRequest, RemoveScheduleResponse, RunPipelineRequest,
+    RunScheduleRequest, RunScheduleResponse, TestScheduleRequest, TestScheduleResponse,
 };
 use hodei_raft::{Handle, View};
 use hodei_state::{
@@ -16,7 +15,7 @@ use hodei_state::{
     command::{Command, Envelope, Fired, Named, PauseSchedule, PutSchedule},
     ids::{Caller, JobId, Millis, PipelineId},
     more::More,
-    schedule::{Run, RunResult, Schedule, run_id},
+    schedule::{Run, RunResult, Schedule, TRACKING_LEVEL, run_id},
     spec::Body,
 };
 use prost::Message as _;
@@ -24,9 +23,9 @@ use tonic::Status;
 
 use super::{
     Call,
-    pipelines::{Pipelines, bad_file},
+    definitions::{self, Source, Values},
+    pipelines::Pipelines,
     submit::submit,
-    templates,
 };
 use crate::{audit, error};
 
@@ -40,7 +39,7 @@ pub struct Schedules {
     pipelines: Pipelines,
 }
 
-/// What the clock of this node says. The leader's loop asks a majority instead.
+/// What the clock of this node says.
 fn now() -> Millis {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Millis(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
@@ -63,42 +62,41 @@ impl Schedules {
     /// # Errors
     /// Bad input, a refusal of the state, no quorum.
     pub async fn put_schedule(&self, call: Call, request: PutScheduleRequest) -> Result<GetScheduleResponse, Status> {
-        let PutScheduleRequest { name, cron, timezone, missed, overlap, work } = request;
+        let PutScheduleRequest { name, cron, timezone, missed, overlap, work, expect_success_within_ms } = request;
         let times = Times::new(&cron, &timezone)?;
         let work = work.ok_or_else(|| error::invalid("work", "a file or a template"))?;
-        let next = times.after(now()).ok_or_else(|| error::invalid("cron", "a time that comes"))?;
-        self.check(call, &work).await?;
+        let View { state, .. } = call.view(&self.handle, false).await?;
+        check(&state, Source::new(&self.handle, &state, call.caller, work.clone()).await?).await?;
+        let (now, mut more) = self.wall_clock(&state, PutSchedule::NOW).await;
+        let next = Some(times.after(now).ok_or_else(|| error::invalid("cron", "a time that comes"))?);
+        if expect_success_within_ms > 0 {
+            more = more.with(PutSchedule::EXPECT_SUCCESS_WITHIN, &expect_success_within_ms);
+        }
         let put = PutSchedule {
             name: name.clone(),
             cron,
             timezone: if timezone.is_empty() { "UTC".to_owned() } else { timezone },
             missed: queueing::missed(&missed)?,
             overlap: queueing::overlap(&overlap)?,
-            next: Some(next),
+            next,
             work: Body::Inline(work.encode_to_vec()),
-            more: More::default(),
+            more,
         };
-        self.change(call, &name, Command::PutSchedule(Box::new(put))).await
+        let mut command = Command::PutSchedule(Box::new(put));
+        // Below this level, the put lifts every pause.
+        if state.feature_level() < TRACKING_LEVEL && state.schedule(&name).is_some_and(|old| state.keeps_pause(old)) {
+            call.commit(&self.handle, command).await?;
+            command =
+                Command::PauseSchedule(PauseSchedule { name: name.clone(), paused: true, next, more: More::default() });
+        }
+        self.change(call, &name, command).await
     }
 
-    async fn check(&self, call: Call, work: &ScheduledWork) -> Result<(), Status> {
-        let ScheduledWork { file, template, params } = work;
-        let file = match (file.as_str(), template.as_str()) {
-            ("", "") => return Err(error::invalid("work", "a file or a template")),
-            ("", template) => {
-                let View { state, .. } = call.view(&self.handle, false).await?;
-                &templates::file(&self.handle, &state, template).await?
-            }
-            (_, "") => file,
-            _ => return Err(error::invalid("work", "either a file or a template")),
-        };
-        if !template.is_empty() || pipelinefile::is_pipeline(file) {
-            return pipelinefile::parse(file, params).map(drop).map_err(bad_file);
-        }
-        if !params.is_empty() {
-            return Err(error::invalid("params", "none for a job file; pipeline files have parameters"));
-        }
-        job(JobId(1), "", file).map(drop)
+    /// The wall clock of a majority, and the field that carries it in a command if the cluster's level has that field.
+    async fn wall_clock<const KNOWN: u16>(&self, state: &State, field: u16) -> (Millis, More<KNOWN>) {
+        let now = self.handle.majority_clock().await.unwrap_or_else(now);
+        let more = More::default();
+        (now, if state.feature_level() >= TRACKING_LEVEL { more.with(field, &now) } else { more })
     }
 
     async fn change(&self, call: Call, name: &str, command: Command) -> Result<GetScheduleResponse, Status> {
@@ -108,15 +106,11 @@ impl Schedules {
     }
 
     async fn shown(&self, View { state, position }: View, name: &str) -> Result<GetScheduleResponse, Status> {
-        let mut shown = queueing::schedule(find(&state, name)?);
-        shown.work = Some(self.work(&state, name).await?);
+        let schedule = find(&state, name)?;
+        let mut shown = queueing::schedule(&state, schedule, now());
+        shown.work = Some(definitions::work(&self.handle, &state, name).await?);
+        shown.warnings = definitions::schedule_warnings(&self.handle, &state, schedule).await;
         Ok(GetScheduleResponse { schedule: Some(shown), position: Some(crate::api::position(position)) })
-    }
-
-    async fn work(&self, state: &State, name: &str) -> Result<ScheduledWork, Status> {
-        let body = state.scheduled_work(name).ok_or_else(|| error::internal("a schedule without work"))?;
-        let bytes = self.handle.body(body).await.map_err(error::internal)?;
-        ScheduledWork::decode(bytes).map_err(error::internal)
     }
 
     /// Lists the schedules.
@@ -125,7 +119,8 @@ impl Schedules {
     /// No quorum.
     pub async fn list_schedules(&self, call: Call, _: ListSchedulesRequest) -> Result<ListSchedulesResponse, Status> {
         let View { state, position } = call.view(&self.handle, false).await?;
-        let mut schedules: Vec<_> = state.schedules().map(queueing::schedule).collect();
+        let mut schedules: Vec<_> =
+            state.schedules().map(|schedule| queueing::schedule(&state, schedule, now())).collect();
         schedules.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(ListSchedulesResponse { schedules, position: Some(crate::api::position(position)) })
     }
@@ -149,7 +144,7 @@ impl Schedules {
         let at = u64::try_from(request.at_ms).ok().filter(|at| *at > 0).map_or_else(now, Millis);
         let result = self.start(call, &state, &name, at).await?;
         let position = self.note(call, &name, Run { at, result }, None).await?;
-        Ok(RunScheduleResponse { run: Some(queueing::run(&name, Run { at, result })), position: Some(position) })
+        Ok(RunScheduleResponse { run: Some(queueing::run(&name, Run { at, result }, None)), position: Some(position) })
     }
 
     /// Notes what became of a run.
@@ -173,23 +168,30 @@ impl Schedules {
         }
     }
 
-    /// Submits the run of a schedule for a time. If it was submitted before, this changes nothing.
+    /// Submits the run of a schedule for a time. If it was submitted before, this only adds what is missing.
     ///
     /// # Errors
     /// As for the submission of a job or a pipeline.
     pub async fn start(&self, call: Call, state: &State, name: &str, at: Millis) -> Result<RunResult, Status> {
         let id = run_id(name, at);
-        if state.job(JobId(id)).is_some() {
+        let lacks_entries = state.array(JobId(id)).is_some_and(|array| array.missing_entries() > 0);
+        if state.job(JobId(id)).is_some_and(|job| !lacks_entries || job.state.is_terminal()) {
             return Ok(RunResult::Job);
         }
-        let ScheduledWork { file, template, params } = self.work(state, name).await?;
-        if template.is_empty() && !pipelinefile::is_pipeline(&file) {
-            let request = job(JobId(id), name, &file)?;
+        if state.planned(Some(PipelineId(id))).is_some_and(|planned| planned.started) {
+            return Ok(RunResult::Pipeline);
+        }
+        let source = Source::stored(&self.handle, state, find(state, name)?).await?;
+        let due = i64::try_from(at.0).ok().and_then(json::time).unwrap_or_default();
+        let env = Values::from([("HODEI_SCHEDULE".to_owned(), name.to_owned()), ("HODEI_DUE_TIME".to_owned(), due)]);
+        if !source.is_pipeline() {
+            let request = definitions::job(JobId(id), name, &source.file, &env)?;
             return submit(&self.handle, call, request).await.map(|_| RunResult::Job);
         }
-        let id = PipelineId(id).to_string();
-        let request = RunPipelineRequest { id, file, template, params, ..RunPipelineRequest::default() };
-        self.pipelines.run_pipeline(call, request).await.map(|_| RunResult::Pipeline)
+        let Source { file, params, .. } = source;
+        let request =
+            RunPipelineRequest { id: PipelineId(id).to_string(), file, params, ..RunPipelineRequest::default() };
+        self.pipelines.run_with_env(call, request, env).await.map(|_| RunResult::Pipeline)
     }
 
     /// Cancels a run.
@@ -217,8 +219,13 @@ impl Schedules {
         let PauseScheduleRequest { name, paused } = request;
         let View { state, .. } = call.view(&self.handle, false).await?;
         let schedule = find(&state, &name)?;
-        let next = Times::new(&schedule.cron, &schedule.timezone)?.after(now());
-        let pause = PauseSchedule { name: name.clone(), paused, next, more: More::default() };
+        if !paused && state.is_revoked(schedule.owner) {
+            let why = format!("the owner of schedule {name} is revoked; put the schedule again to take it over");
+            return Err(error::failed_precondition(why));
+        }
+        let (now, more) = self.wall_clock(&state, PauseSchedule::NOW).await;
+        let next = Times::new(&schedule.cron, &schedule.timezone)?.after(now);
+        let pause = PauseSchedule { name: name.clone(), paused, next, more };
         self.change(call, &name, Command::PauseSchedule(pause)).await
     }
 
@@ -253,15 +260,13 @@ impl Schedules {
     }
 }
 
-/// The submission of a job file. A job without a name gets that of its schedule.
-fn job(id: JobId, schedule: &str, file: &str) -> Result<hodei_objects::convert::submissions::Submission, Status> {
-    let mut file = jobfile::parse(file).map_err(bad_file)?;
-    let idempotency_key = file.idempotency_key.take().unwrap_or_default();
-    let mut spec = file.into_spec();
-    if spec.name.is_empty() {
-        schedule.clone_into(&mut spec.name);
+/// Refuses what a schedule could not run.
+async fn check(state: &State, source: Source) -> Result<(), Status> {
+    if !source.is_pipeline() && jobfile::parse(&source.file).is_ok_and(|file| file.idempotency_key.is_some()) {
+        return Err(error::invalid("idempotency_key", "none in a schedule, because each run is a new job"));
     }
-    let job = QueueJobRequest { id: id.to_string(), spec: Some(spec), idempotency_key };
-    let request = SubmitJobRequest { job: Some(job), ..SubmitJobRequest::default() };
-    Ok(hodei_objects::convert::submissions::submission(request, None)?)
+    match definitions::check(state, source).await?.secrets.first() {
+        Some(name) => Err(error::invalid("secrets", format!("the name of a secret, and there is none named {name:?}"))),
+        None => Ok(()),
+    }
 }

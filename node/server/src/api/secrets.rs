@@ -90,7 +90,8 @@ impl Secrets {
             return Err(error::not_found(error::code::UNKNOWN_SECRET, format!("no secret {wanted}")));
         };
         let (_, position) = call.commit(&self.handle, Command::RemoveSecret { secret: secret.id }).await?;
-        Ok(RemoveSecretResponse { position: Some(position) })
+        let warnings = super::definitions::warnings(&self.handle, &view.state, &position).await;
+        Ok(RemoveSecretResponse { position: Some(position), warnings })
     }
 
     /// Lists which attempts were given which secrets, newest first, in pages.

@@ -1,6 +1,6 @@
 //! `TemplateService`: pipeline files with a name and versions.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use hodei_objects::{convert::queueing, pipelinefile};
 use hodei_proto::v1::{
@@ -19,7 +19,7 @@ use hodei_state::{
 use sha2::{Digest as _, Sha256};
 use tonic::Status;
 
-use super::{Call, pipelines::bad_file};
+use super::{Call, definitions, pipelines::bad_file};
 use crate::error;
 
 /// Manages templates.
@@ -44,7 +44,15 @@ pub fn find<'a>(state: &'a State, text: &str) -> Result<&'a TemplateVersion, Sta
 /// # Errors
 /// There is no such template or version.
 pub async fn file(handle: &Handle, state: &State, text: &str) -> Result<String, Status> {
-    let bytes = handle.body(&find(state, text)?.file).await.map_err(error::internal)?;
+    self::text(handle, find(state, text)?).await
+}
+
+/// The file of a version.
+///
+/// # Errors
+/// It cannot be read.
+pub async fn text(handle: &Handle, version: &TemplateVersion) -> Result<String, Status> {
+    let bytes = handle.body(&version.file).await.map_err(error::internal)?;
     String::from_utf8(bytes.to_vec()).map_err(error::internal)
 }
 
@@ -61,13 +69,9 @@ impl Templates {
     /// Bad input, a refusal of the state, no quorum.
     pub async fn put_template(&self, call: Call, request: PutTemplateRequest) -> Result<PutTemplateResponse, Status> {
         let PutTemplateRequest { name, file } = request;
-        let params = pipelinefile::params(&file).map_err(bad_file)?;
-        let known = |param: &hodei_proto::v1::TemplateParam| {
-            Some((param.name.clone(), param.default.clone().or_else(|| param.one_of.first().cloned())?))
-        };
-        if let Some(values) = params.iter().map(known).collect::<Option<BTreeMap<_, _>>>() {
-            pipelinefile::parse(&file, &values).map_err(bad_file)?;
-        }
+        let View { state, .. } = call.view(&self.handle, false).await?;
+        let own = definitions::check_template(&state, &file).await?;
+        let own: Vec<_> = own.iter().map(|phrase| format!("template {name} {phrase}")).collect();
         let put = PutTemplate {
             name,
             digest: Sha256::digest(&file).into(),
@@ -76,7 +80,9 @@ impl Templates {
         };
         match call.commit(&self.handle, Command::PutTemplate(Box::new(put))).await? {
             (Outcome::TemplatePut { version, existing }, position) => {
-                Ok(PutTemplateResponse { version, existing, position: Some(position) })
+                let changes = definitions::warnings(&self.handle, &state, &position).await;
+                let warnings = changes.into_iter().chain(own).collect::<BTreeSet<_>>().into_iter().collect();
+                Ok(PutTemplateResponse { version, existing, position: Some(position), warnings })
             }
             (other, _) => Err(error::internal(format!("a template came to {other:?}"))),
         }
@@ -122,7 +128,9 @@ impl Templates {
         request: RemoveTemplateRequest,
     ) -> Result<RemoveTemplateResponse, Status> {
         let command = Command::RemoveTemplate(Named { name: request.name, more: More::default() });
+        let View { state, .. } = call.view(&self.handle, false).await?;
         let (_, position) = call.commit(&self.handle, command).await?;
-        Ok(RemoveTemplateResponse { position: Some(position) })
+        let warnings = definitions::warnings(&self.handle, &state, &position).await;
+        Ok(RemoveTemplateResponse { position: Some(position), warnings })
     }
 }

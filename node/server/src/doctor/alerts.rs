@@ -33,12 +33,15 @@ pub struct Alerts {
 }
 
 impl Alerts {
-    /// Runs the command. Returns whether it has succeeded.
-    pub async fn tell(&self, News { event, finding }: &News) -> bool {
+    /// Runs the command. `output` has the last lines of a failed run. Returns whether it has succeeded.
+    pub async fn tell(&self, News { event, finding }: &News, output: Option<String>) -> bool {
         let Finding { code, severity, about, message, command } = finding;
-        let text = json!({
+        let mut text = json!({
             "event": event, "code": code, "severity": severity, "about": about, "message": message, "command": command,
         });
+        if let Some(output) = output {
+            text["output"] = output.into();
+        }
         let told = async {
             let mut child = Command::new(&self.command)
                 .stdin(Stdio::piped())
@@ -206,9 +209,10 @@ mod tests {
         std::fs::set_permissions(&command, std::fs::Permissions::from_mode(0o700)).unwrap();
         let news = News { event: "begun", finding: found(Severity::Warning).remove(0) };
         // While another test starts a process, the script may still count as being written.
-        while !(Alerts { command: command.clone() }).tell(&news).await {}
+        while !(Alerts { command: command.clone() }).tell(&news, Some("disk full\n".to_owned())).await {}
         let got: serde_json::Value = serde_json::from_slice(&std::fs::read(got).unwrap()).unwrap();
         assert_eq!((got["event"].as_str(), got["code"].as_str()), (Some("begun"), Some("disk")));
-        assert!(!Alerts { command: dir.path().join("none") }.tell(&news).await);
+        assert_eq!(got["output"], "disk full\n");
+        assert!(!Alerts { command: dir.path().join("none") }.tell(&news, None).await);
     }
 }

@@ -8,6 +8,7 @@
 pub mod alerts;
 mod own;
 mod rules;
+mod schedules;
 
 use std::{
     sync::Arc,
@@ -19,18 +20,22 @@ use hodei_proto::v1::Finding;
 use hodei_raft::{Handle, Leadership};
 use hodei_state::ids::Millis;
 use parking_lot::Mutex;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use self::{
     alerts::{Alerts, Told},
     own::Own,
     rules::Facts,
+    schedules::Definitions,
 };
-use crate::{backup::Backups, members::upgrade::Finalizer};
+use crate::{api::logs::Logs, backup::Backups, members::upgrade::Finalizer};
 
 /// How often a node looks at itself, and whether there is something to tell.
 const LOOK: Duration = Duration::from_secs(10);
+
+/// How long a request for the findings waits for the validation of schedules and templates.
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How much a finding matters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -80,14 +85,37 @@ pub struct Doctor {
     /// Since when this node knows of no leader.
     leaderless: Mutex<Option<Instant>>,
     alerts: Option<Alerts>,
+    /// Reads the output of failed runs for alerts.
+    logs: Logs,
+    definitions: Definitions,
 }
 
 impl Doctor {
     /// The doctor of the node to which `finalizer` belongs.
     #[must_use]
-    pub fn new(finalizer: Finalizer, backups: Arc<Backups>, authority_ends: i64, alerts: Option<Alerts>) -> Self {
+    pub fn new(
+        finalizer: Finalizer,
+        backups: Arc<Backups>,
+        authority_ends: i64,
+        alerts: Option<Alerts>,
+        logs: Logs,
+    ) -> Self {
         let handle = finalizer.handle.clone();
-        Self { handle, finalizer, backups, authority_ends, leaderless: Mutex::new(Some(Instant::now())), alerts }
+        Self {
+            handle,
+            finalizer,
+            backups,
+            authority_ends,
+            leaderless: Mutex::new(Some(Instant::now())),
+            alerts,
+            logs,
+            definitions: Definitions::default(),
+        }
+    }
+
+    /// Validates stored schedules and templates if they have changed. Until that is done, the earlier findings stand.
+    pub async fn inspect_definitions(&self) {
+        let _ = timeout(INSPECT_TIMEOUT, self.definitions.refresh(&self.handle)).await;
     }
 
     /// All findings, the most important first.
@@ -109,6 +137,7 @@ impl Doctor {
         };
         let mut findings = rules::examine(&facts);
         findings.extend(peers.warnings.findings(me));
+        findings.extend(self.definitions.findings());
         findings.sort_by(|one, other| {
             let by = |finding: &Finding| {
                 (std::cmp::Reverse(Severity::of(finding)), finding.code.clone(), finding.about.clone())
@@ -120,7 +149,13 @@ impl Doctor {
 
     /// Looks at this node, and runs the command for alerts, until `stop`.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) {
-        stop.run_until_cancelled(self.look()).await;
+        let inspect = async {
+            loop {
+                self.definitions.refresh(&self.handle).await;
+                sleep(LOOK).await;
+            }
+        };
+        stop.run_until_cancelled(async { tokio::join!(self.look(), inspect) }).await;
     }
 
     async fn look(&self) {
@@ -141,7 +176,8 @@ impl Doctor {
             let is_responsible =
                 leads || self.leaderless.lock().is_some_and(|since| since.elapsed() > rules::LEADERLESS);
             for news in told.news(&self.findings(), is_responsible, Instant::now()) {
-                if alerts.tell(&news).await {
+                let output = schedules::last_lines(&self.handle, &self.logs, &news.finding).await;
+                if alerts.tell(&news, output.filter(|_| news.event != "ended")).await {
                     told.is_told(&news);
                 }
             }

@@ -70,6 +70,7 @@ pub fn examine(facts: &Facts<'_>) -> Vec<Finding> {
         found.push(finding("upgrade_waits", Warning, String::new(), message, "hodei-node cluster upgrade finalize"));
     }
     found.extend(agents(facts));
+    found.extend(facts.state.schedules().filter_map(|schedule| super::schedules::examine(facts.state, schedule, now)));
     found
 }
 

@@ -172,10 +172,10 @@ pub async fn put_pool(
 /// Remove a pool. Its workers are released when they are idle.
 #[utoipa::path(
     delete, path = "/pools/{name}", tag = "providers", params(("name" = String, Path)),
-    responses((status = 200, description = "As `hodei-node pool remove -o json`", body = json::Named))
+    responses((status = 200, description = "As `hodei-node pool remove -o json`", body = json::Removed))
 )]
 pub async fn remove_pool(State(api): State<Api>, call: Call, Path(name): Path<String>) -> Result<Json<Value>, Failed> {
     let request = RemovePoolRequest { name: name.clone() };
-    api.providers.remove_pool(call, request).await.map_err(about("pool", &name))?;
-    Ok(Json(json::value(json::Named { name })))
+    let warnings = api.providers.remove_pool(call, request).await.map_err(about("pool", &name))?.warnings;
+    Ok(Json(json::value(json::Removed { name, warnings })))
 }

@@ -46,6 +46,9 @@ pub struct NewSchedule {
     /// Values of parameters.
     #[serde(default)]
     params: BTreeMap<String, String>,
+    /// After this time without a success, the schedule is overdue and `doctor` warns.
+    #[serde(default)]
+    expect_success_within_ms: Option<u64>,
 }
 
 /// Times to try before anybody uses them.
@@ -75,7 +78,7 @@ fn shown(answer: &GetScheduleResponse, name: &str) -> Result<Json<Value>, Failed
 
 fn schedule_value(schedule: &v1::Schedule) -> Value {
     let mut schedule = json::Schedule::from(schedule);
-    schedule.runs.iter_mut().for_each(add_prefix);
+    schedule.runs.iter_mut().chain(&mut schedule.live_runs).chain(&mut schedule.last_success).for_each(add_prefix);
     json::value(schedule)
 }
 
@@ -117,9 +120,11 @@ pub async fn put(
     Path(name): Path<String>,
     Body(new): Body<NewSchedule>,
 ) -> Result<Json<Value>, Failed> {
-    let NewSchedule { cron, timezone, missed, overlap, file, template, params } = new;
+    let NewSchedule { cron, timezone, missed, overlap, file, template, params, expect_success_within_ms } = new;
+    let expect_success_within_ms = expect_success_within_ms.unwrap_or_default();
     let work = Some(ScheduledWork { file, template, params });
-    let request = PutScheduleRequest { name: name.clone(), cron, timezone, missed, overlap, work };
+    let request =
+        PutScheduleRequest { name: name.clone(), cron, timezone, missed, overlap, work, expect_success_within_ms };
     shown(&api.schedules.put_schedule(call, request).await?, &name)
 }
 

@@ -56,17 +56,22 @@ pub async fn put(
     Body(NewTemplate { file }): Body<NewTemplate>,
 ) -> Result<Json<Value>, Failed> {
     let answer = api.templates.put_template(call, PutTemplateRequest { name: name.clone(), file }).await?;
-    Ok(Json(json::value(json::PutTemplate { name, version: answer.version, existing: answer.existing })))
+    Ok(Json(json::value(json::PutTemplate {
+        name,
+        version: answer.version,
+        existing: answer.existing,
+        warnings: answer.warnings,
+    })))
 }
 
 /// Remove a template with all of its versions.
 #[utoipa::path(
     delete, path = "/templates/{name}", tag = "templates", params(("name" = String, Path)),
-    responses((status = 200, description = "As `hodei-node template remove -o json`", body = json::Named))
+    responses((status = 200, description = "As `hodei-node template remove -o json`", body = json::Removed))
 )]
 pub async fn remove(State(api): State<Api>, call: Call, Path(name): Path<String>) -> Result<Json<Value>, Failed> {
     let request = RemoveTemplateRequest { name: name.clone() };
     let removed = api.templates.remove_template(call, request).await;
-    removed.map_err(|status| Failed::from(status).of("template", &name))?;
-    Ok(Json(json::value(json::Named { name })))
+    let warnings = removed.map_err(|status| Failed::from(status).of("template", &name))?.warnings;
+    Ok(Json(json::value(json::Removed { name, warnings })))
 }

@@ -5,6 +5,7 @@ mod metrics;
 mod output;
 mod pipelines;
 mod providers;
+mod schedules;
 
 use std::{fs, path::Path, sync::Arc, time::Duration};
 
@@ -107,7 +108,7 @@ impl Node {
             Backups::new(handle.clone(), identity.cluster_id, finalizer.dir.clone(), authority, None, background);
         let backups = Arc::new(backups);
         let authority_ends = credentials.authority.not_after();
-        let doctor = Arc::new(Doctor::new(finalizer.clone(), backups.clone(), authority_ends, None));
+        let doctor = Arc::new(Doctor::new(finalizer.clone(), backups.clone(), authority_ends, None, work.logs.clone()));
         let sources = Sources {
             handle: handle.clone(),
             warnings: peers.warnings.clone(),

@@ -4,7 +4,7 @@
 //! next ≤ now ─ Fire, in this term ─ due ─ submit for the owner ─ Fired
 //! ```
 //!
-//! [`step`] decides; the loop carries it out. If the leader dies in between, the next one finds the time still due and submits
+//! [`step()`] in the core decides; the loop carries it out. If the leader dies in between, the next one finds the time still due and submits
 //! the same run again, which changes nothing if it exists.
 //!
 //! The time is that of a majority's clocks. The log's own time never goes back, so a clock that was wrong for a moment could
@@ -16,11 +16,8 @@ use hodei_objects::cron::Times;
 use hodei_raft::{Handle, Topic};
 use hodei_state::{
     State,
-    command::{Command, Fire},
-    ids::{JobId, Millis, PipelineId},
-    job::JobState,
-    more::More,
-    schedule::{Due, MissedRuns, Overlap, Run, RunResult, Schedule, run_id},
+    ids::Millis,
+    schedule::{Calendar, Run, RunResult, Schedule, Step, step},
 };
 use parking_lot::Mutex;
 use tokio::{
@@ -33,8 +30,8 @@ use crate::{
     error,
 };
 
-/// A run that starts later than this was missed.
-const LATE_MS: u64 = 60_000;
+/// How often live runs are checked for their end.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How often the clocks are read.
 const READ_CLOCKS: Duration = Duration::from_secs(60);
 /// How long to wait if no majority tells its time, or a run could not be submitted.
@@ -45,42 +42,17 @@ const SUBMIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// The most runs that are submitted at once.
 const AT_ONCE: usize = 16;
 
-/// What to do about a schedule.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Step {
-    /// Submit the run for this time.
-    Submit(Millis),
-    /// Say that it is due, or that its next time is another one.
-    Fire(Box<Fire>),
-    /// Look again at this time; `None`: when it changes.
-    Wait(Option<Millis>),
-}
+/// The times of a stored schedule. Every put has parsed them, so `None` does not occur.
+struct Cron(Option<Times>);
 
-/// Decides what to do about a schedule.
-fn step(schedule: &Schedule, now: Millis) -> Step {
-    if let Some(due) = schedule.due {
-        return Step::Submit(due);
+impl Calendar for Cron {
+    fn after(&self, at: Millis) -> Option<Millis> {
+        self.0.as_ref()?.after(at)
     }
-    let Some(next) = schedule.next.filter(|_| schedule.paused.is_none()) else { return Step::Wait(None) };
-    // What was put was also read.
-    let Ok(times) = Times::new(&schedule.cron, &schedule.timezone) else { return Step::Wait(None) };
-    let following = times.after(now);
-    let due = if next > now {
-        if following == Some(next) || following.is_none() {
-            return Step::Wait(Some(next));
-        }
-        // It was computed by a clock that was ahead.
-        Due::Moved
-    } else if now.0 - next.0 <= LATE_MS && next > schedule.since {
-        Due::Run(next)
-    } else {
-        match times.last(schedule.since, now).filter(|_| schedule.missed == MissedRuns::Latest) {
-            Some(last) if schedule.run(last).is_none() => Due::Run(last),
-            _ => Due::Missed,
-        }
-    };
-    let (name, more) = (schedule.name.clone(), More::default());
-    Step::Fire(Box::new(Fire { name, at: next, due, next: following, more }))
+
+    fn last(&self, since: Millis, until: Millis) -> Option<Millis> {
+        self.0.as_ref()?.last(since, until)
+    }
 }
 
 /// The time of a majority's clocks.
@@ -103,96 +75,106 @@ impl Clock {
 pub async fn run(handle: Handle, schedules: Schedules, term: u64) {
     let mut changes = handle.subscribe(Topic::Schedules);
     let mut clock = Clock { read: None };
-    // The schedules whose run is being submitted.
-    let (mut submitting, under_way) = (JoinSet::new(), Arc::new(Mutex::new(BTreeSet::new())));
+    let mut tasks = Tasks { schedules, running: JoinSet::new(), under_way: Arc::default() };
     loop {
         changes.borrow_and_update();
-        while submitting.try_join_next().is_some() {}
-        let wait = match clock.now(&handle).await {
-            None => AGAIN,
-            Some(now) => {
-                let state = handle.view().state;
-                let mut next: Option<Millis> = None;
-                let mut fires = Vec::new();
-                for schedule in state.schedules() {
-                    match step(schedule, now) {
-                        Step::Wait(at) => next = next.into_iter().chain(at).min(),
-                        Step::Fire(fire) => fires.push(Command::Fire(fire)),
-                        Step::Submit(at) if submitting.len() < AT_ONCE => {
-                            let name = schedule.name.clone();
-                            if under_way.lock().insert(name.clone()) {
-                                let (schedules, state, under_way) =
-                                    (schedules.clone(), state.clone(), under_way.clone());
-                                submitting.spawn(async move {
-                                    submit(&schedules, &state, &name, at).await;
-                                    under_way.lock().remove(&name);
-                                });
-                            }
-                        }
-                        Step::Submit(_) => {}
-                    }
-                }
-                let fired = !fires.is_empty();
-                if fired && let Err(error) = handle.propose_in_term(term, fires, Instant::now() + PROPOSE_TIMEOUT).await
-                {
-                    tracing::debug!(%error, "schedules are not due yet");
-                }
-                let until = next.map_or(READ_CLOCKS, |next| Duration::from_millis(next.0.saturating_sub(now.0)));
-                if fired || !submitting.is_empty() { AGAIN } else { until.min(READ_CLOCKS) }
-            }
+        while tasks.running.try_join_next().is_some() {}
+        let (wait, live) = match clock.now(&handle).await {
+            None => (AGAIN, Vec::new()),
+            Some(now) => tasks.pass(&handle, term, now).await,
         };
-        // A change of a schedule ends the wait early.
-        let _ = timeout_at(Instant::now() + wait, changes.changed()).await;
+        // A change of a schedule, or the end of a run, ends the wait early.
+        let until = Instant::now() + wait;
+        let has_ended = |state: &State| live.iter().any(|(name, run)| state.run_end(name, *run).is_some());
+        loop {
+            let by = if live.is_empty() { until } else { until.min(Instant::now() + POLL_INTERVAL) };
+            if timeout_at(by, changes.changed()).await.is_ok() || by == until || has_ended(&handle.view().state) {
+                break;
+            }
+        }
+    }
+}
+
+/// The submissions and cancellations that are under way, at most one for each schedule.
+struct Tasks {
+    schedules: Schedules,
+    running: JoinSet<()>,
+    under_way: Arc<Mutex<BTreeSet<String>>>,
+}
+
+impl Tasks {
+    /// Takes one step for each schedule. Returns how long to wait, and the live runs with their schedules.
+    async fn pass(&mut self, handle: &Handle, term: u64, now: Millis) -> (Duration, Vec<(String, Run)>) {
+        let state = handle.view().state;
+        let (mut next, mut commands, mut live) = (None, Vec::new(), Vec::new());
+        for schedule in state.schedules() {
+            live.extend(state.live_runs(schedule).into_iter().map(|run| (schedule.name.clone(), run)));
+            let cron = Cron(Times::new(&schedule.cron, &schedule.timezone).ok());
+            let (schedules, name) = (self.schedules.clone(), schedule.name.clone());
+            let call = Call { caller: schedule.owner, by: Instant::now() + SUBMIT_TIMEOUT, limited: false };
+            match step(&state, schedule, &cron, now) {
+                Step::Wait(at) => next = next.into_iter().chain(at).min(),
+                Step::Propose(command) => commands.push(command),
+                Step::Submit(at) => self.spawn(schedule, submit(schedules, call, state.clone(), name, at)),
+                Step::Cancel(runs) => self.spawn(schedule, cancel(schedules, call, name, runs)),
+            }
+        }
+        let is_busy = !commands.is_empty() || !self.running.is_empty();
+        if !commands.is_empty()
+            && let Err(error) = handle.propose_in_term(term, commands, Instant::now() + PROPOSE_TIMEOUT).await
+        {
+            tracing::debug!(%error, "schedules are not advanced yet");
+        }
+        let until = next.map_or(READ_CLOCKS, |next: Millis| Duration::from_millis(next.0.saturating_sub(now.0)));
+        (until.min(if is_busy { AGAIN } else { READ_CLOCKS }), live)
+    }
+
+    fn spawn(&mut self, schedule: &Schedule, task: impl Future<Output = ()> + Send + 'static) {
+        let (name, under_way) = (schedule.name.clone(), self.under_way.clone());
+        if self.running.len() < AT_ONCE && under_way.lock().insert(name.clone()) {
+            self.running.spawn(async move {
+                task.await;
+                under_way.lock().remove(&name);
+            });
+        }
     }
 }
 
 /// Submits a run for the owner of its schedule, and notes what became of it. If nobody knows that yet, the schedule stays due.
-async fn submit(schedules: &Schedules, state: &State, name: &str, at: Millis) {
-    let Some(schedule) = state.schedule(name) else { return };
-    let by = Instant::now() + SUBMIT_TIMEOUT;
-    let call = Call { caller: schedule.owner, by, limited: false };
-    let last = schedule.last_started().filter(|run| run.at != at && !has_ended(state, name, run.at));
-    let is_there = is_there(state, name, at);
-    let (result, problem) = match last {
-        Some(_) if schedule.overlap == Overlap::Skip && !is_there => (RunResult::Overlapped, None),
-        last => {
-            if let Some(run) = last.filter(|_| schedule.overlap == Overlap::Replace)
-                && let Err(error) = schedules.cancel(call, name, run).await
-            {
-                tracing::warn!(schedule = name, %error, "the last run is not cancelled");
-            }
-            hodei_state::failpoint!("schedule::before-submit");
-            match schedules.start(call, state, name, at).await {
-                Ok(result) => (result, None),
-                Err(status) if error::is_lasting(&status) => (RunResult::Refused, Some(status.message().to_owned())),
-                Err(status) => {
-                    tracing::warn!(schedule = name, %status, "a run is not submitted yet");
-                    return sleep(AGAIN).await;
-                }
-            }
+async fn submit(schedules: Schedules, call: Call, state: State, name: String, at: Millis) {
+    hodei_state::failpoint!("schedule::before-submit");
+    let (result, problem) = match schedules.start(call, &state, &name, at).await {
+        Ok(result) => (result, None),
+        Err(status) if error::is_lasting(&status) => (RunResult::Refused, Some(status.message().to_owned())),
+        Err(status) => {
+            tracing::warn!(schedule = name, %status, "a run is not submitted yet");
+            return sleep(AGAIN).await;
         }
     };
-    if let Err(error) = schedules.note(call, name, Run { at, result }, problem).await {
+    if let Err(error) = schedules.note(call, &name, Run { at, result }, problem).await {
         tracing::warn!(schedule = name, %error, "what became of a run is not noted yet");
         sleep(AGAIN).await;
     }
 }
 
-fn is_there(state: &State, name: &str, at: Millis) -> bool {
-    let id = run_id(name, at);
-    state.job(JobId(id)).is_some() || state.pipeline(PipelineId(id)).is_some()
-}
-
-/// Whether a run has ended, or was removed.
-fn has_ended(state: &State, name: &str, at: Millis) -> bool {
-    let id = run_id(name, at);
-    let job = state.job(JobId(id)).is_none_or(|job| JobState::is_terminal(job.state));
-    job && state.pipeline(PipelineId(id)).is_none_or(hodei_state::pipeline::Pipeline::is_at_rest)
+/// Cancels the runs that a due run replaces.
+async fn cancel(schedules: Schedules, call: Call, name: String, runs: Vec<Run>) {
+    for run in runs {
+        if let Err(error) = schedules.cancel(call, &name, run).await {
+            tracing::warn!(schedule = name, %error, "an earlier run is not cancelled yet");
+            return sleep(AGAIN).await;
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use hodei_state::ids::Caller;
+    use hodei_state::{
+        command::Command,
+        ids::Caller,
+        more::More,
+        schedule::{Due, MissedRuns, Overlap},
+    };
 
     use super::*;
 
@@ -218,9 +200,13 @@ mod tests {
         }
     }
 
+    fn step(schedule: &Schedule, now: Millis) -> Step {
+        super::step(&State::new(), schedule, &Cron(Times::new(&schedule.cron, &schedule.timezone).ok()), now)
+    }
+
     fn fire(schedule: &Schedule, now: u64) -> (Due, Option<u64>) {
         match step(schedule, Millis(now * MINUTE)) {
-            Step::Fire(fire) => {
+            Step::Propose(Command::Fire(fire)) => {
                 assert_eq!(Some(fire.at), schedule.next);
                 (fire.due, fire.next.map(|next| next.0 / MINUTE))
             }
@@ -253,6 +239,8 @@ mod tests {
     #[test]
     fn a_clock_that_was_a_year_ahead_holds_nothing_up() {
         let year = 366 * 24 * 60;
+        let stamped = Schedule { since: Millis(year * MINUTE), ..hourly(60) };
+        assert_eq!(fire(&stamped, 60), (Due::Run(Millis(60 * MINUTE)), Some(120)));
         assert_eq!(fire(&hourly(year), 61), (Due::Moved, Some(120)));
     }
 }

@@ -38,6 +38,8 @@ const LOOK: Duration = Duration::from_millis(200);
 const RELEASED: usize = 10_000;
 /// The blocker of jobs that nothing blocks.
 const NOTHING: &str = "none";
+/// The healths of schedules. Those that no schedule has are exported, too.
+const HEALTHS: [&str; 6] = ["ok", "failed", "refused", "overdue", "paused", "owner_revoked"];
 /// How jobs can end: the state and the reason.
 const ENDS: &[(&str, &str)] = &[
     ("completed", "exited"),
@@ -62,6 +64,7 @@ type Two = [(&'static str, &'static str); 2];
 pub struct OfLeader {
     jobs: Family<One, Gauge>,
     workers: Family<One, Gauge>,
+    schedules: Family<One, Gauge>,
     jobs_ended: Family<Two, Counter>,
     job_wait: Histogram,
     job_run: Histogram,
@@ -86,6 +89,7 @@ impl OfLeader {
         let this = Self {
             jobs: Family::default(),
             workers: Family::default(),
+            schedules: Family::default(),
             jobs_ended: Family::default(),
             job_wait: seconds(),
             job_run: seconds(),
@@ -105,6 +109,7 @@ impl OfLeader {
         let mut to = Registration { registry: of_leader, table: table::OF_LEADER };
         to.add("jobs", this.jobs.clone());
         to.add("workers", this.workers.clone());
+        to.add("schedules", this.schedules.clone());
         to.add("queue_blocked", this.blocked.clone());
         to.add("queue_oldest_seconds", this.oldest.clone());
         to.add("capacity", this.capacity.clone());
@@ -118,8 +123,14 @@ impl OfLeader {
             return false;
         }
         let Some((memory, now)) = leader.heard().await else { return false };
-        let found = backlog(&handle.view().state, Some(&memory), now);
-        self.set(&found, now.stamp);
+        let state = handle.view().state;
+        self.set(&backlog(&state, Some(&memory), now), now.stamp);
+        let mut schedules = BTreeMap::from(HEALTHS.map(|health| (health, 0)));
+        let wall = Millis(u64::try_from(super::unix_ms()).unwrap_or_default());
+        for schedule in state.schedules() {
+            *schedules.entry(state.schedule_health(schedule, wall).name()).or_default() += 1;
+        }
+        set(&self.schedules, "health", &Vec::from_iter(schedules));
         true
     }
 

@@ -49,6 +49,7 @@ pub const OF_LEADER: &[Metric] = &[
     histogram("job_run_seconds", &[], "Time from a job's first process to the job's end"),
     gauge("queue_blocked", &["blocker"], "Pending jobs by what keeps them waiting"),
     gauge("queue_oldest_seconds", &[], "Age of the oldest pending job that is not held"),
+    gauge("schedules", &["health"], "Schedules by whether they need attention"),
     gauge("capacity", &["resource"], "What the workers that take jobs have together"),
     gauge("capacity_used", &["resource"], "The part of the capacity that jobs hold"),
 ];

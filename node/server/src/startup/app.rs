@@ -192,7 +192,8 @@ impl App {
             just_now: Duration::from_millis(config.raft.election_max_ms) * 2,
         };
         let authority_ends = credentials.authority.not_after();
-        let doctor = Doctor::new(finalizer.clone(), backups.clone(), authority_ends, config.alerts.clone());
+        let doctor =
+            Doctor::new(finalizer.clone(), backups.clone(), authority_ends, config.alerts.clone(), work.logs.clone());
         let doctor = Arc::new(doctor);
         let sources = Sources {
             handle: handle.clone(),

@@ -61,6 +61,7 @@ fn right(command: &Command) -> Right {
         | Command::SettleNeeds { .. }
         | Command::Fire(_)
         | Command::Fired(_)
+        | Command::SettleRuns(_)
         | Command::RetireNode(_) => Right::Node,
         Command::RemoveNode { .. }
         | Command::CreateToken(_)

@@ -171,6 +171,7 @@ impl State {
             Command::PauseSchedule(pause) => self.pause_schedule(context, pause),
             Command::Fire(fire) => self.fire(fire),
             Command::Fired(fired) => self.fired(fired),
+            Command::SettleRuns(settle) => self.settle_runs(settle),
             Command::PutTemplate(put) => self.put_template(context, put),
             Command::RemoveTemplate(template) => self.remove_template(context, template),
         }

@@ -60,7 +60,14 @@ pub struct PutSchedule {
     /// What it starts ([`crate::schedule::ScheduledWork`]).
     pub work: Body,
     /// For later fields.
-    pub more: More,
+    pub more: More<2>,
+}
+
+impl PutSchedule {
+    /// The field with the wall clock of a majority, from which `next` was computed. Level 4.
+    pub const NOW: u16 = 1;
+    /// The field with the longest expected time without a success, in milliseconds. Level 4.
+    pub const EXPECT_SUCCESS_WITHIN: u16 = 2;
 }
 
 /// See [`super::Command::PauseSchedule`].
@@ -72,6 +79,22 @@ pub struct PauseSchedule {
     pub paused: bool,
     /// If it goes on: when it is due next.
     pub next: Option<Millis>,
+    /// For later fields.
+    pub more: More<1>,
+}
+
+impl PauseSchedule {
+    /// As [`PutSchedule::NOW`].
+    pub const NOW: u16 = 1;
+}
+
+/// See [`super::Command::SettleRuns`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SettleRuns {
+    /// The schedule.
+    pub name: String,
+    /// The wall clock of a majority.
+    pub now: Millis,
     /// For later fields.
     pub more: More,
 }

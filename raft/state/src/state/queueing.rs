@@ -6,7 +6,7 @@ use crate::{
     job::Job,
     limit::{FullLimit, Group, Limit},
     provider::name_key,
-    schedule::{Schedule, ScheduledWork},
+    schedule::{Schedule, ScheduledWork, TRACKING_LEVEL},
     spec::{Body, JobSpec},
     template::{Template, TemplateVersion},
 };
@@ -85,15 +85,24 @@ impl State {
     }
 
     pub(crate) fn delete_schedule(&mut self, name: &str) {
+        for run in self.older_open_runs(name).collect::<Vec<_>>() {
+            self.delete_open_run(name, run.at);
+        }
         self.schedules.remove(&name_key(name), &mut self.dirty);
         self.scheduled_work.remove(&name_key(name), &mut self.dirty);
     }
 
     /// Pauses the schedules of a person, whose runs would be refused.
     pub(crate) fn pause_schedules_of(&mut self, owner: Caller, by: Caller) {
-        let own = self.schedules().filter(|schedule| schedule.owner == owner && schedule.paused.is_none());
-        for schedule in own.cloned().collect::<Vec<_>>() {
-            self.write_schedule(Schedule { paused: Some(by), ..schedule });
+        let own = self.schedules().filter(|schedule| schedule.owner == owner);
+        for mut schedule in own.cloned().collect::<Vec<_>>() {
+            if schedule.paused.is_none() {
+                self.write_schedule(Schedule { paused: Some(by), ..schedule });
+            } else if self.feature_level() >= TRACKING_LEVEL {
+                // A pause from before that level has no mark yet.
+                schedule.set_paused_on_request(true);
+                self.write_schedule(schedule);
+            }
         }
     }
 
@@ -108,18 +117,30 @@ impl State {
     /// A template.
     #[must_use]
     pub fn template(&self, name: &str) -> Option<&Template> {
-        self.templates.get(&name_key(name))
+        self.templates.get(&name_key(name)).filter(|_| self.template_versions(name).next().is_some())
     }
 
     /// All templates, in no particular order.
     pub fn templates(&self) -> impl Iterator<Item = &Template> {
-        self.templates.iter().map(|(_, template)| template)
+        self.templates.iter().filter_map(|(_, template)| self.template(&template.name))
     }
 
     /// The versions of a template that are kept, oldest first.
     pub fn template_versions(&self, name: &str) -> impl DoubleEndedIterator<Item = &TemplateVersion> {
         let key = name_key(name);
         self.template_versions.range((key, 0)..=(key, u32::MAX)).map(|(_, version)| version)
+    }
+
+    /// Changes whenever the result of validating the stored schedules and templates may change.
+    #[must_use]
+    pub fn definitions_hash(&self) -> u128 {
+        let admins = self.schedules().filter(|schedule| matches!(schedule.owner, Caller::Admin(_)));
+        let schedules = admins.map(|schedule| name_key(&schedule.name));
+        let pools = self.pools().map(|pool| name_key(&pool.name).rotate_left(1));
+        let providers = self.providers().map(|provider| name_key(&provider.kind).rotate_left(2));
+        let times = self.schedules().map(|schedule| u128::from(schedule.put_at.0));
+        let tables = [self.scheduled_work.hash(), self.template_versions.hash(), self.secrets.hash()];
+        schedules.chain(pools).chain(providers).chain(times).chain(tables).fold(0, u128::wrapping_add)
     }
 
     pub(crate) fn write_template(&mut self, template: Template, version: TemplateVersion) {
@@ -131,7 +152,10 @@ impl State {
     pub(crate) fn delete_template(&mut self, name: &str) {
         let versions: Vec<_> = self.template_versions(name).map(|version| version.version).collect();
         versions.into_iter().for_each(|version| self.delete_version(name, version));
-        self.templates.remove(&name_key(name), &mut self.dirty);
+        // The row remembers the last version, so that no number is used twice.
+        if self.feature_level() < TRACKING_LEVEL {
+            self.templates.remove(&name_key(name), &mut self.dirty);
+        }
     }
 
     pub(crate) fn delete_version(&mut self, name: &str, version: u32) {

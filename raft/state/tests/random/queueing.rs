@@ -1,7 +1,10 @@
 //! Random commands about limits, priorities and schedules.
 
 use hodei_state::{
-    command::{Command, Fire, Fired, Named, PauseSchedule, PutLimit, PutSchedule, SetPriority, SubmitOnTerms},
+    command::{
+        Command, Fire, Fired, Named, PauseSchedule, PutLimit, PutSchedule, PutTemplate, SetPriority, SettleRuns,
+        SubmitOnTerms,
+    },
     ids::{Caller, JobId, Millis, WallTime},
     limit::Queuing,
     more::More,
@@ -18,7 +21,7 @@ impl Dice {
         let (node, more) = (Caller::Node(1), More::default);
         let (name, at) = (format!("s{}", self.a % 2), Millis(self.number(5)));
         let next = self.c.is_multiple_of(2).then(|| Millis(self.number(5)));
-        match self.b % 16 {
+        match self.b % 20 {
             0..=4 => {
                 let Command::SubmitJob(submitted) = self.submit(job) else { unreachable!("it is a submission") };
                 let queuing = Queuing {
@@ -41,6 +44,8 @@ impl Dice {
             8 | 9 => (ADMIN, Command::SetPriority(SetPriority { job, priority: i32::from(self.c % 5), more: more() })),
             10 => (node, Command::FailJobs { jobs: vec![job], message: String::new(), more: late() }),
             11 | 12 => {
+                let expectation =
+                    More::default().with(PutSchedule::NOW, &at).with(PutSchedule::EXPECT_SUCCESS_WITHIN, &9_u64);
                 let put = PutSchedule {
                     name,
                     cron: "* * * * *".to_string(),
@@ -49,7 +54,7 @@ impl Dice {
                     overlap: Overlap::Skip,
                     next,
                     work: Body::Inline(vec![1]),
-                    more: more(),
+                    more: if self.b % 20 == 11 { More::default() } else { expectation },
                 };
                 (ADMIN, Command::PutSchedule(Box::new(put)))
             }
@@ -61,9 +66,16 @@ impl Dice {
                 let fired = Fired { name, at, result: RunResult::Job, problem: None, more: more() };
                 (node, Command::Fired(Box::new(fired)))
             }
+            15 => (node, Command::SettleRuns(SettleRuns { name, now: at, more: more() })),
+            16 => (ADMIN, Command::RemoveSchedule(Named { name, more: more() })),
+            17 => {
+                let put = PutTemplate { name, digest: [self.c % 2; 32], file: Body::Inline(vec![1]), more: more() };
+                (ADMIN, Command::PutTemplate(Box::new(put)))
+            }
+            18 => (ADMIN, Command::RemoveTemplate(Named { name, more: more() })),
             _ => {
-                let paused = self.a.is_multiple_of(2);
-                (ADMIN, Command::PauseSchedule(PauseSchedule { name, paused, next, more: more() }))
+                let paused = self.c.is_multiple_of(3);
+                (ADMIN, Command::PauseSchedule(PauseSchedule { name, paused, next, more: More::default() }))
             }
         }
     }

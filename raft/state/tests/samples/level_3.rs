@@ -146,7 +146,7 @@ fn queueing(history: &mut History) {
             overlap,
             next: Some(Millis(10)),
             work: Body::Inline(b"work".to_vec()),
-            more: more(),
+            more: More::default(),
         };
         history.push(super::ADMIN, Command::PutSchedule(Box::new(put)));
     }
@@ -163,7 +163,7 @@ fn queueing(history: &mut History) {
         history.push(NODE, Command::Fired(Box::new(fired)));
     }
     history.push(NODE, fire(40, Due::Run(Millis(40))));
-    let pause = PauseSchedule { name: "backup".to_string(), paused: true, next: None, more: more() };
+    let pause = PauseSchedule { name: "backup".to_string(), paused: true, next: None, more: More::default() };
     history.push(super::ADMIN, Command::PauseSchedule(pause));
     history.push(super::ADMIN, Command::RemoveSchedule(named("report")));
     for name in ["release", "old"] {

@@ -3,6 +3,7 @@
 
 pub mod level_2;
 pub mod level_3;
+pub mod level_4;
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
 //! `schedule get`.
 
-use hodei_objects::json::Schedule;
+use hodei_objects::{jobfile::units::DurationText, json::Schedule};
 use hodei_proto::v1::{GetScheduleRequest, schedule_service_client::ScheduleServiceClient};
 use serde::Serialize;
 
@@ -21,6 +21,9 @@ pub struct Args {
 impl Output for Schedule {
     fn table(&self) -> String {
         let next = match &self.next_at {
+            _ if self.health.as_deref() == Some("owner_revoked") => {
+                "paused, because its owner is revoked: `hodei-node schedule put` takes it over".to_owned()
+            }
             _ if self.paused => "paused: `hodei-node schedule resume` lets it go on".to_owned(),
             Some(next) => next.clone(),
             None => "never".to_owned(),
@@ -38,12 +41,20 @@ impl Output for Schedule {
             lines.extend(work.params.iter().map(|(name, value)| ("param", format!("{name}={value}"))));
         }
         lines.extend(self.problem.as_ref().map(|problem| ("problem", problem.clone())));
+        lines.extend(self.health.as_ref().map(|health| ("health", health.clone())));
+        lines.extend(self.failure.as_ref().map(|failure| ("failure", failure.clone())));
+        lines.extend(self.last_success.as_ref().and_then(|run| run.at.clone()).map(|at| ("succeeded", at)));
+        let expected = |ms| ("expects", format!("a success within {}", DurationText(ms)));
+        lines.extend(self.expect_success_within_ms.map(expected));
         let mut text = lines.iter().map(|(name, value)| format!("{name:<11}{value}")).collect::<Vec<_>>().join("\n");
         if !self.runs.is_empty() {
-            let rows = self.runs.iter().map(|run| {
-                [run.at.clone().unwrap_or_default(), run.result.clone(), run.id.clone().unwrap_or_default()]
+            let older = self.live_runs.iter().filter(|live| self.runs.iter().all(|run| run.id != live.id));
+            let rows = self.runs.iter().chain(older).map(|run| {
+                let missed = run.missed_since.as_ref().map(|since| format!("(missed since {since})"));
+                let outcome = run.outcome.iter().cloned().chain(missed).collect::<Vec<_>>().join(" ");
+                [run.at.clone().unwrap_or_default(), run.result.clone(), run.id.clone().unwrap_or_default(), outcome]
             });
-            text += &format!("\n\n{}", output::table(["DUE", "RESULT", "ID"], rows));
+            text += &format!("\n\n{}", output::table(["DUE", "RESULT", "ID", "OUTCOME"], rows));
         }
         text
     }
@@ -66,7 +77,9 @@ impl Args {
                 async move { ScheduleServiceClient::new(conn.channel).get_schedule(request).await }
             })
             .await?;
-        output::print(global.output, &Schedule::from(&answer.schedule.unwrap_or_default()))?;
+        let schedule = Schedule::from(&answer.schedule.unwrap_or_default());
+        output::print(global.output, &schedule)?;
+        output::warn(&schedule.warnings);
         Ok(0)
     }
 }

@@ -29,9 +29,11 @@ impl Output for Listed {
                 last.map(|run| run.result.clone()).unwrap_or_default(),
                 schedule.cron.clone(),
                 schedule.timezone.clone(),
+                schedule.health.clone().unwrap_or_default(),
+                schedule.last_success.as_ref().and_then(|run| run.at.clone()).unwrap_or_default(),
             ]
         });
-        output::table(["NAME", "NEXT", "LAST", "RESULT", "CRON", "TIMEZONE"], rows)
+        output::table(["NAME", "NEXT", "LAST", "RESULT", "CRON", "TIMEZONE", "HEALTH", "LAST SUCCESS"], rows)
     }
 
     fn json(&self) -> impl Serialize {

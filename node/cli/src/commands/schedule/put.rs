@@ -2,7 +2,12 @@
 
 use std::path::PathBuf;
 
-use hodei_objects::{cron::Times, jobfile, json::Schedule, pipelinefile};
+use hodei_objects::{
+    cron::Times,
+    jobfile::{self, units},
+    json::Schedule,
+    pipelinefile,
+};
 use hodei_proto::v1::{PutScheduleRequest, ScheduledWork, schedule_service_client::ScheduleServiceClient};
 
 use crate::{
@@ -12,16 +17,16 @@ use crate::{
     output,
 };
 
-/// Add a schedule, or replace it. Its runs belong to you.
+/// Add a schedule, or replace its definition. Its runs belong to you. A paused schedule stays paused.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "`schedule test` shows the times without storing anything.\n\nExample:\n  hodei-node schedule put backup -f backup.toml --cron '30 2 * * *' --timezone Europe/Madrid\n  hodei-node schedule put release --template release@3 --param channel=beta --cron '0 6 * * MON'"
+    after_help = "`schedule test` shows the times without storing anything.\n\nExample:\n  hodei-node schedule put backup -f backup.toml --cron '30 2 * * *' --timezone Europe/Madrid\n  hodei-node schedule put release --template release@3 --param channel=beta --cron '0 6 * * MON'\n  hodei-node schedule put purge --cron @daily --expect-success-within 26h -- /usr/local/bin/purge --days 30"
 )]
 pub struct Args {
     /// Its name
     name: String,
     /// A job file or a pipeline file; `-` reads standard input
-    #[arg(short, long, value_name = "FILE", required_unless_present = "template")]
+    #[arg(short, long, value_name = "FILE", required_unless_present_any = ["template", "command"])]
     file: Option<PathBuf>,
     /// In place of a file, a template: NAME, or NAME@VERSION
     #[arg(long, value_name = "NAME", conflicts_with = "file")]
@@ -41,6 +46,12 @@ pub struct Args {
     /// If the last run has not ended: leave the next one out, cancel the last one, or let both run
     #[arg(long, value_name = "HOW", default_value = "skip", value_parser = ["skip", "replace", "allow"])]
     overlap: String,
+    /// Warn in `doctor` and alerts if no run has succeeded for this long, such as 26h
+    #[arg(long, value_name = "TIME", value_parser = units::duration_ms)]
+    expect_success_within: Option<u64>,
+    /// In place of a file, a command with its arguments; it runs without a shell
+    #[arg(last = true, value_name = "COMMAND", conflicts_with_all = ["file", "template", "param"])]
+    command: Vec<String>,
 }
 
 impl Args {
@@ -58,7 +69,13 @@ impl Args {
                 checked.map_err(|bad| bad_file(&bad, format!("{name}: {bad}")))?;
                 text
             }
-            None => String::new(),
+            None => self.command.split_first().map_or_else(String::new, |(cmd, args)| {
+                format!("{:#}\n", serde_json::json!({"command": {"shell": {"cmd": cmd, "args": args}}}))
+            }),
+        };
+        let expect_success_within_ms = match self.expect_success_within {
+            Some(0) => return Err(Failure::bad_input("--expect-success-within: expected more than 0s")),
+            within => within.unwrap_or_default(),
         };
         let message = PutScheduleRequest {
             name: self.name,
@@ -67,6 +84,7 @@ impl Args {
             missed: self.missed,
             overlap: self.overlap,
             work: Some(ScheduledWork { file, template: self.template.unwrap_or_default(), params }),
+            expect_success_within_ms,
         };
         let answer = global
             .client()?
@@ -75,7 +93,18 @@ impl Args {
                 async move { ScheduleServiceClient::new(conn.channel).put_schedule(request).await }
             })
             .await?;
-        output::print(global.output, &Schedule::from(&answer.schedule.unwrap_or_default()))?;
+        let schedule = answer.schedule.unwrap_or_default();
+        if schedule.expect_success_within_ms != expect_success_within_ms {
+            return Err(Failure::other("the schedule was put without --expect-success-within: upgrade the nodes"));
+        }
+        output::warn(&schedule.warnings);
+        if schedule.paused {
+            output::note(format_args!(
+                "schedule {0} stays paused until `hodei-node schedule resume {0}`",
+                schedule.name
+            ));
+        }
+        output::print(global.output, &Schedule::from(&schedule))?;
         Ok(0)
     }
 }

@@ -35,12 +35,13 @@ impl Output for RemovedSecret {
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = global.client()?;
-        client
+        let answer = client
             .write(|conn| {
                 let request = conn.request(RemoveSecretRequest { name: self.name.clone() });
                 async move { SecretServiceClient::new(conn.channel).remove_secret(request).await }
             })
             .await?;
+        output::warn(&answer.warnings);
         output::print(global.output, &RemovedSecret::new(self.name))?;
         Ok(0)
     }

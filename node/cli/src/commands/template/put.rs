@@ -51,7 +51,13 @@ impl Args {
                 async move { TemplateServiceClient::new(conn.channel).put_template(request).await }
             })
             .await?;
-        let put = PutTemplate { name: self.name, version: answer.version, existing: answer.existing };
+        let put = PutTemplate {
+            name: self.name,
+            version: answer.version,
+            existing: answer.existing,
+            warnings: answer.warnings,
+        };
+        output::warn(&put.warnings);
         output::print(global.output, &put)?;
         Ok(0)
     }

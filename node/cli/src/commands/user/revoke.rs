@@ -25,12 +25,13 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = global.client()?;
         let (of, id) = find(&client, &self.id).await?;
-        client
+        let answer = client
             .write(|conn| {
                 let request = conn.request(RevokeUserRequest { id: id.clone() });
                 async move { ClusterServiceClient::new(conn.channel).revoke_user(request).await }
             })
             .await?;
+        output::warn(&answer.warnings);
         if global.output != Format::Quiet {
             output::note(format_args!("{of} {id} is revoked"));
         }

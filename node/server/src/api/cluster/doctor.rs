@@ -12,7 +12,7 @@ impl Cluster {
     /// # Errors
     /// Never.
     pub async fn list_findings(&self, _: Call, _: ListFindingsRequest) -> Result<ListFindingsResponse, Status> {
-        self.ask_again().await;
+        tokio::join!(self.ask_again(), self.this.doctor.inspect_definitions());
         Ok(ListFindingsResponse { findings: self.this.doctor.findings(), answered_by: self.myself.node })
     }
 

@@ -6,7 +6,10 @@ use hodei_state::{command::Command, ids::Caller, more::More, registry::Identity}
 use tonic::Status;
 
 use super::Cluster;
-use crate::{api::Call, error, size};
+use crate::{
+    api::{Call, definitions},
+    error, size,
+};
 
 impl Cluster {
     /// Lists users and administrators, in pages.
@@ -32,8 +35,10 @@ impl Cluster {
     pub async fn revoke_user(&self, call: Call, request: RevokeUserRequest) -> Result<RevokeUserResponse, Status> {
         let person = request.id.parse().map_err(|_| error::invalid("id", "a user's UUID"))?;
         let command = Command::RevokePerson { person, more: More::default() };
+        let before = self.handle.view().state;
         let (_, position) = self.commit(call, command).await?;
-        Ok(RevokeUserResponse { position: Some(position) })
+        let warnings = definitions::warnings(&self.handle, &before, &position).await;
+        Ok(RevokeUserResponse { position: Some(position), warnings })
     }
 }
 

@@ -38,7 +38,7 @@ use tonic::Status;
 
 use super::{Pipelines, find_pipeline};
 use crate::{
-    api::{Call, image, submit::submit, templates},
+    api::{Call, definitions, image, submit::submit, templates},
     error,
 };
 
@@ -56,6 +56,19 @@ impl Pipelines {
     /// Bad input, a refusal of the state, no quorum. If only some of the jobs are submitted, the outcome counts as unknown:
     /// the same request goes on.
     pub async fn run_pipeline(&self, call: Call, request: RunPipelineRequest) -> Result<RunPipelineResponse, Status> {
+        self.run_with_env(call, request, BTreeMap::new()).await
+    }
+
+    /// As [`Pipelines::run_pipeline`], with variables for all jobs. A retry has them, too.
+    ///
+    /// # Errors
+    /// As [`Pipelines::run_pipeline`].
+    pub async fn run_with_env(
+        &self,
+        call: Call,
+        request: RunPipelineRequest,
+        env: BTreeMap<String, String>,
+    ) -> Result<RunPipelineResponse, Status> {
         let RunPipelineRequest { id, mut file, params, idempotency_key, check_only, template } = request;
         if !template.is_empty() {
             if !file.is_empty() {
@@ -69,11 +82,11 @@ impl Pipelines {
         }
         let plan = pipelinefile::parse(&file, &params).map_err(bad_file)?;
         if check_only {
-            let jobs = prepared(PipelineId(1), &plan)?.len();
+            let jobs = checked_jobs(&plan)?.len();
             return Ok(RunPipelineResponse { jobs: count(jobs), ..RunPipelineResponse::default() });
         }
         let id = from_proto::id(&id, "id")?;
-        let source = PipelineSource { file, params, ..PipelineSource::default() };
+        let source = PipelineSource { file, params, env, ..PipelineSource::default() };
         let key = Some(idempotency_key).filter(|key| !key.is_empty());
         self.start(call, Run { id, key, plan, source, retry_of: None }).await
     }
@@ -119,7 +132,8 @@ impl Pipelines {
     }
 
     async fn start(&self, call: Call, run: Run) -> Result<RunPipelineResponse, Status> {
-        let Run { id, key, plan, source, retry_of } = run;
+        let Run { id, key, mut plan, source, retry_of } = run;
+        plan.jobs.iter_mut().for_each(|job| definitions::add_env(&mut job.spec, &source.env));
         // Check everything before anything is written.
         let (state, jobs) = (self.handle.view().state, prepared(id, &plan)?);
         jobs.iter().try_for_each(|job| job.spec().map_or(Ok(()), |spec| image::check_job(&state, spec)))?;
@@ -236,6 +250,14 @@ pub(super) async fn graph(
         all.into_iter().collect()
     };
     Ok(plan.jobs.iter().map(|job| (planned_job(pipeline.id, &job.name), names(job))).collect())
+}
+
+/// The submissions of a plan's jobs, for a check.
+///
+/// # Errors
+/// The first job that is wrong.
+pub fn checked_jobs(plan: &Plan) -> Result<Vec<submissions::Submission>, Status> {
+    prepared(PipelineId(1), plan)
 }
 
 /// The submissions of a plan's jobs.

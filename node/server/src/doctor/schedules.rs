@@ -1,0 +1,121 @@
+//! Findings about schedules and templates, and the output that an alert about a failed run carries.
+
+use std::time::Duration;
+
+use hodei_objects::{convert::queueing, jobfile::units::DurationText, log_entries};
+use hodei_proto::v1::{Finding, JobSelector, SubscribeLogsRequest};
+use hodei_raft::Handle;
+use hodei_state::{
+    State,
+    ids::{Caller, Millis},
+    schedule::{Health, Schedule},
+};
+use tokio::time::{Instant, timeout_at};
+
+use super::{
+    Severity::{Notice, Warning},
+    finding,
+};
+use crate::{
+    api::{
+        Call,
+        definitions::{self, Remark, RemarkKind},
+        logs::Logs,
+    },
+    logs::filter::Filter,
+};
+
+/// The code of a schedule whose last run failed.
+const FAILED: &str = "schedule_failed";
+/// How many lines of a failed run an alert carries.
+const TAIL_LINES: u64 = 20;
+/// The size limit of these lines, in bytes.
+const TAIL_BYTES: usize = 4_096;
+/// How long an alert waits for them.
+const TAIL_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The finding about the runs of a schedule, if it has one.
+pub fn examine(state: &State, schedule: &Schedule, now: Millis) -> Option<Finding> {
+    let name = &schedule.name;
+    let health = state.schedule_health(schedule, now);
+    let get = format!("hodei-node schedule get {name}");
+    let (code, what, command) = match health {
+        Health::Ok | Health::Paused => return None,
+        Health::OwnerRevoked => {
+            let what =
+                format!("does not run, because its owner {} is revoked; put it again to take it over", schedule.owner);
+            ("schedule_owner_revoked", what, get)
+        }
+        Health::Refused => {
+            ("schedule_refused", format!("could not start its last run: {}", schedule.problem.as_deref()?), get)
+        }
+        Health::Failed(run) => {
+            let logs = state.failed_job(name, run).map(|job| format!("hodei-node job logs {}", job.id));
+            (FAILED, format!("failed: {}", queueing::failure(state, name, run)), logs.unwrap_or(get))
+        }
+        Health::Overdue => {
+            let within = DurationText(schedule.expectation()?.within_ms);
+            ("schedule_overdue", format!("has had no success within {within}"), get)
+        }
+    };
+    Some(finding(code, Warning, format!("schedule/{name}"), format!("schedule {name} {what}"), &command))
+}
+
+/// The findings about stored definitions. They are kept until the state changes in a way that matters to them.
+#[derive(Default)]
+pub struct Definitions {
+    /// The `definitions_hash` of the inspected state. The lock lets one inspection run at a time.
+    inspected: tokio::sync::Mutex<Option<u128>>,
+    findings: parking_lot::Mutex<Vec<Finding>>,
+}
+
+impl Definitions {
+    /// The findings as of the last [`Definitions::refresh`].
+    pub fn findings(&self) -> Vec<Finding> {
+        self.findings.lock().clone()
+    }
+
+    /// Validates the definitions again if necessary.
+    pub async fn refresh(&self, handle: &Handle) {
+        let mut inspected = self.inspected.lock().await;
+        let state = handle.view().state;
+        let hash = Some(state.definitions_hash());
+        if *inspected == hash {
+            return;
+        }
+        let mut findings: Vec<_> =
+            definitions::inspect(handle, &state).await.into_iter().filter_map(of_remark).collect();
+        // Alerts tell findings apart by their code and object.
+        findings.dedup_by(|next, first| (&next.code, &next.about) == (&first.code, &first.about));
+        (*inspected, *self.findings.lock()) = (hash, findings);
+    }
+}
+
+fn of_remark(Remark { noun, name, kind, message }: Remark) -> Option<Finding> {
+    let (code, severity) = match (kind, noun) {
+        (RemarkKind::Fact, _) => return None,
+        (RemarkKind::HeldBack, _) => ("schedule_held_back", Notice),
+        (RemarkKind::Invalid, "schedule") => ("schedule_invalid", Warning),
+        // If a schedule needs the template, that schedule has a warning.
+        (RemarkKind::Invalid, _) => ("template_invalid", Notice),
+    };
+    Some(finding(code, severity, format!("{noun}/{name}"), message, &format!("hodei-node {noun} get {name}")))
+}
+
+/// The last lines of the failed run that a finding is about; `None` for other findings, or if the job is gone.
+pub async fn last_lines(handle: &Handle, logs: &Logs, finding: &Finding) -> Option<String> {
+    let name = finding.about.strip_prefix("schedule/").filter(|_| finding.code == FAILED)?;
+    let job =
+        handle.inspect(|state| Some(state.failed_job(name, state.outcomes(state.schedule(name)?).failure?)?.id))?;
+    let call = Call { caller: Caller::Node(handle.node_id()), by: Instant::now() + TAIL_TIMEOUT, limited: false };
+    let job = Some(JobSelector { text: job.to_string() });
+    let request = SubscribeLogsRequest { job, tail: TAIL_LINES, ..SubscribeLogsRequest::default() };
+    let mut output = logs.read(call, request, Filter::default()).await.ok()?;
+    let mut bytes = Vec::new();
+    while let Ok(Ok(Some(batch))) = timeout_at(call.by, output.next()).await {
+        let lines = log_entries::entries(&batch).filter(|entry| entry.kind != log_entries::GAP);
+        bytes.extend(lines.flat_map(|entry| entry.data));
+        bytes.drain(..bytes.len().saturating_sub(TAIL_BYTES));
+    }
+    Some(String::from_utf8_lossy(&bytes).into_owned())
+}

@@ -1,0 +1,72 @@
+//! Schedules and templates: validation, dependents, and what a run knows.
+
+use super::*;
+
+impl Node {
+    async fn put(&self, path: &str, body: &Value) -> (StatusCode, Value) {
+        let request = Request::put(format!("/api/v1/{path}")).header(header::CONTENT_TYPE, "application/json");
+        self.send(request.body(Body::from(body.to_string())).unwrap()).await
+    }
+
+    /// The codes of the findings about a schedule.
+    async fn findings(&self, schedule: &str) -> Vec<String> {
+        let call = api::Call { caller: Caller::Node(1), by: Instant::now() + Duration::from_secs(20), limited: false };
+        let answer = self.api.cluster.list_findings(call, hodei_proto::v1::ListFindingsRequest {}).await.unwrap();
+        let own = answer.findings.into_iter().filter(|finding| finding.about == format!("schedule/{schedule}"));
+        own.map(|finding| finding.code).collect()
+    }
+}
+
+const REPORT: &str = "name = 'report'\njobs.a.run = 'true'\n";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_schedule_that_could_not_run_is_refused() {
+    let node = Node::start().await;
+    for (file, field) in [
+        ("run = 'true'\nsecrets = [{name = 'none', env = 'P'}]", "secrets"),
+        ("run = 'true'\nimage = 'Debian:12'", "image"),
+        ("run = 'true'\nidempotency_key = 'k'", "idempotency_key"),
+        ("name = 'p'\njobs.a = {run = 'true', limits = ['db prod']}", "jobs.a."),
+    ] {
+        let (status, error) = node.put("schedules/s", &json!({"cron": "@yearly", "file": file})).await;
+        assert_eq!(status, 400, "{file}: {error}");
+        assert!(error["details"]["field"].as_str().unwrap().starts_with(field), "{file}: {error}");
+    }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_change_of_a_template_names_the_schedules_that_it_affects() {
+    let node = Node::start().await;
+    assert_eq!(node.put("templates/report", &json!({"file": REPORT})).await.1["warnings"], Value::Null);
+    for (name, template) in [("follows", "report"), ("pinned", "report@1")] {
+        let schedule = json!({"cron": "@yearly", "template": template});
+        assert_eq!(node.put(&format!("schedules/{name}"), &schedule).await.0, 200);
+    }
+    let file = format!("params.limit = {{}}\n{REPORT}jobs.a.timeout = '${{params.limit}}'");
+    let warnings = node.put("templates/report", &json!({"file": file})).await.1["warnings"].to_string();
+    assert!(warnings.contains("schedule follows would be refused"), "{warnings}");
+    assert!(!warnings.contains("pinned") && !warnings.contains("template report"), "{warnings}");
+    assert_eq!(node.findings("follows").await, ["schedule_invalid"]);
+    assert_eq!(node.findings("pinned").await, [""; 0]);
+
+    let (_, removed) = node.send(Request::delete("/api/v1/templates/report").body(Body::empty()).unwrap()).await;
+    assert!(removed["warnings"].to_string().contains("schedule pinned would be refused"), "{removed}");
+    assert_eq!(node.put("templates/report", &json!({"file": REPORT})).await.1["version"], 3);
+    assert_eq!(node.findings("follows").await, [""; 0]);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_job_of_a_run_knows_its_schedule_and_due_time() {
+    let node = Node::start().await;
+    for (name, file) in [("job", "run = 'true'"), ("pipeline", REPORT)] {
+        node.put(&format!("schedules/{name}"), &json!({"cron": "@yearly", "file": file})).await;
+        let (_, run) = node.post(&format!("/api/v1/schedules/{name}/run"), "", &json!({})).await;
+        let id = node.jobs("").await[0]["id"].as_str().unwrap().to_owned();
+        let (_, job) = node.get(&format!("/api/v1/jobs/{id}")).await;
+        assert_eq!(job["spec"]["env"], json!({"HODEI_SCHEDULE": name, "HODEI_DUE_TIME": run["at"]}), "{job}");
+        assert_eq!(node.get(&format!("/api/v1/schedules/{name}")).await.1["live_runs"], json!([run]));
+    }
+    node.stop().await;
+}

@@ -1,0 +1,224 @@
+//! Follows the runs of a schedule to their end.
+//!
+//! A run is **open** from its submission until [`crate::command::SettleRuns`] copies its end into the schedule's
+//! [`Outcomes`], where it outlives the job. An open run that drops out of the bounded history gets a row of its own
+//! ([`OpenRun`]). Readers do not wait for that command: [`State::outcomes`] includes the open runs that have ended.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::{MAX_RUNS, Run, RunResult, Schedule, TRACKING_LEVEL, run_id};
+use crate::{
+    ids::{JobId, Millis, PipelineId},
+    job::{Job, JobState},
+    more::More,
+    pipeline::PipelineState,
+    provider::name_key,
+    state::State,
+};
+
+/// Among how many tasks of an array a failed one is looked for.
+const MAX_TASKS_SEARCHED: u32 = 10_000;
+
+/// How a run ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RunEnd {
+    /// Its job or pipeline succeeded.
+    Succeeded,
+    /// It failed or timed out.
+    Failed,
+    /// It was cancelled.
+    Cancelled,
+    /// It was removed before its end was recorded.
+    Unknown,
+}
+
+/// What a schedule knows about the ends of its runs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Outcomes {
+    /// The ends of the runs in the history, by due time.
+    pub ends: BTreeMap<Millis, RunEnd>,
+    /// For each run in the history that stands for several times: the first of them.
+    pub missed_since: BTreeMap<Millis, Millis>,
+    /// The run that succeeded last.
+    pub last_success: Option<Run>,
+    /// The run that failed last, unless another one has succeeded since.
+    pub failure: Option<Run>,
+    /// For later fields.
+    pub more: More,
+}
+
+/// The row of an open run that is no longer in its schedule's history.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OpenRun {
+    /// The run.
+    pub run: Run,
+    /// For later fields.
+    pub more: More,
+}
+
+/// Whether a schedule needs attention. If several variants apply, the first one counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Health {
+    /// Its owner is revoked, so it cannot run.
+    OwnerRevoked,
+    /// It was paused on request.
+    Paused,
+    /// Its newest run could not be submitted ([`Schedule::problem`]).
+    Refused,
+    /// This run failed, and none has succeeded since.
+    Failed(Run),
+    /// No run has succeeded within the expected time.
+    Overdue,
+    /// Nothing is wrong.
+    Ok,
+}
+
+impl Health {
+    /// Its name in the API and in metrics.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::OwnerRevoked => "owner_revoked",
+            Self::Paused => "paused",
+            Self::Refused => "refused",
+            Self::Failed(_) => "failed",
+            Self::Overdue => "overdue",
+            Self::Ok => "ok",
+        }
+    }
+}
+
+impl State {
+    /// The open runs of a schedule, oldest first.
+    fn open_runs(&self, schedule: &Schedule) -> Vec<Run> {
+        let ends = schedule.settled().ends;
+        let recent = schedule.runs.iter().filter(|run| run.is_started() && !ends.contains_key(&run.at));
+        self.older_open_runs(&schedule.name).chain(recent.copied()).collect()
+    }
+
+    /// The open runs of a schedule that are no longer in its history, oldest first.
+    pub fn older_open_runs(&self, schedule: &str) -> impl DoubleEndedIterator<Item = Run> {
+        let key = name_key(schedule);
+        self.open_runs.range((key, Millis(0))..=(key, Millis(u64::MAX))).map(|(_, open)| open.run)
+    }
+
+    /// The runs of a schedule that have not ended, oldest first.
+    #[must_use]
+    pub fn live_runs(&self, schedule: &Schedule) -> Vec<Run> {
+        let mut runs = self.open_runs(schedule);
+        runs.retain(|run| self.run_end(&schedule.name, *run).is_none());
+        runs
+    }
+
+    /// The open runs of a schedule that have ended, oldest first.
+    pub(crate) fn unsettled_runs(&self, schedule: &Schedule) -> Vec<(Run, RunEnd)> {
+        let ended = |run: Run| Some((run, self.run_end(&schedule.name, run)?));
+        self.open_runs(schedule).into_iter().filter_map(ended).collect()
+    }
+
+    /// How the job or pipeline of a run ended; `None` while it is live.
+    #[must_use]
+    pub fn run_end(&self, schedule: &str, run: Run) -> Option<RunEnd> {
+        let id = run_id(schedule, run.at);
+        if run.result == RunResult::Pipeline {
+            let Some(pipeline) = self.pipeline(PipelineId(id)) else { return Some(RunEnd::Unknown) };
+            return pipeline.is_at_rest().then(|| match self.pipeline_state(pipeline) {
+                PipelineState::Succeeded => RunEnd::Succeeded,
+                PipelineState::Failed => RunEnd::Failed,
+                PipelineState::Cancelled => RunEnd::Cancelled,
+                PipelineState::Created | PipelineState::Active => RunEnd::Unknown,
+            });
+        }
+        match self.job(JobId(id)).map(|job| job.state) {
+            None => Some(RunEnd::Unknown),
+            Some(JobState::Pending | JobState::Scheduled | JobState::Running) => None,
+            Some(JobState::Succeeded) => Some(RunEnd::Succeeded),
+            Some(JobState::Failed | JobState::Timeout) => Some(RunEnd::Failed),
+            Some(JobState::Cancelled) => Some(RunEnd::Cancelled),
+        }
+    }
+
+    /// The job or task that made a run fail, as long as it is kept.
+    #[must_use]
+    pub fn failed_job(&self, schedule: &str, run: Run) -> Option<&Job> {
+        let id = run_id(schedule, run.at);
+        let has_failed = |job: &&Job| matches!(job.state, JobState::Failed | JobState::Timeout);
+        let job = if run.result == RunResult::Pipeline {
+            let named = self.planned(Some(PipelineId(id)))?.failed.and_then(|job| self.job(job));
+            named.filter(has_failed).or_else(|| self.pipeline_jobs(PipelineId(id), None).find(has_failed))?
+        } else {
+            self.job(JobId(id))?
+        };
+        let task = self.array(job.id).and_then(|array| {
+            let mut positions = 0..array.tasks.all.min(MAX_TASKS_SEARCHED);
+            positions.find_map(|position| self.task_job(job.id, array.number(position)?).filter(has_failed))
+        });
+        Some(task.unwrap_or(job))
+    }
+
+    /// The ends of a schedule's runs, including those that are not settled yet.
+    #[must_use]
+    pub fn outcomes(&self, schedule: &Schedule) -> Outcomes {
+        let mut outcomes = schedule.settled();
+        for (run, end) in self.unsettled_runs(schedule) {
+            if schedule.run(run.at).is_some() {
+                outcomes.ends.insert(run.at, end);
+            }
+            match end {
+                RunEnd::Succeeded => (outcomes.last_success, outcomes.failure) = (Some(run), None),
+                RunEnd::Failed => outcomes.failure = Some(run),
+                RunEnd::Cancelled | RunEnd::Unknown => {}
+            }
+        }
+        outcomes
+    }
+
+    /// Whether a schedule needs attention at this wall-clock time.
+    #[must_use]
+    pub fn schedule_health(&self, schedule: &Schedule, now: Millis) -> Health {
+        if self.keeps_pause(schedule) {
+            Health::Paused
+        } else if self.is_revoked(schedule.owner) {
+            Health::OwnerRevoked
+        } else if schedule.problem.is_some() {
+            Health::Refused
+        } else if let Some(run) = self.outcomes(schedule).failure {
+            Health::Failed(run)
+        } else if schedule.expectation().is_some_and(|expected| expected.since.plus(expected.within_ms) < now) {
+            Health::Overdue
+        } else {
+            Health::Ok
+        }
+    }
+
+    /// Whether a put leaves a schedule paused: it does unless only the revocation of the owner paused it.
+    #[must_use]
+    pub fn keeps_pause(&self, schedule: &Schedule) -> bool {
+        schedule.paused.is_some() && (schedule.is_paused_on_request() || !self.is_revoked(schedule.owner))
+    }
+
+    /// Adds a run to the history, and drops the oldest one if the history is full.
+    pub(crate) fn remember_run(&mut self, schedule: &mut Schedule, run: Run) {
+        let key = name_key(&schedule.name);
+        if schedule.run(run.at).is_none() && !self.open_runs.contains(&(key, run.at)) {
+            schedule.runs.push(run);
+        }
+        let dropped = (schedule.runs.len() > MAX_RUNS).then(|| schedule.runs.remove(0));
+        let Some(run) = dropped.filter(|_| self.feature_level() >= TRACKING_LEVEL) else { return };
+        let mut outcomes = schedule.settled();
+        outcomes.missed_since.remove(&run.at);
+        if outcomes.ends.remove(&run.at).is_none() && run.is_started() {
+            self.open_runs.put((key, run.at), OpenRun { run, more: More::default() }, &mut self.dirty);
+        }
+        schedule.set_settled(&outcomes);
+    }
+
+    pub(crate) fn delete_open_run(&mut self, schedule: &str, at: Millis) {
+        let key = (name_key(schedule), at);
+        if self.open_runs.contains(&key) {
+            self.open_runs.remove(&key, &mut self.dirty);
+        }
+    }
+}

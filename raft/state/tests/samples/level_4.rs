@@ -1,0 +1,83 @@
+//! A sample of each command and row that level 4 adds. Once a release writes level 4, this history is frozen, and the
+//! next level gets its own.
+
+use hodei_state::{
+    command::{Command, Envelope, Fire, Fired, Named, NodeHello, PauseSchedule, PutSchedule, PutTemplate, SettleRuns},
+    ids::{Caller, Millis, WallTime},
+    more::More,
+    schedule::{Due, MAX_RUNS, MissedRuns, Overlap, RunResult},
+    spec::Body,
+};
+
+use super::{ADMIN, History, NODE};
+
+/// The rolling hash after the whole history.
+pub const HASH: &str = "314f9483e60b0e657ae3a76f80fbb7c9";
+
+/// See [`super::history`].
+pub fn history() -> Vec<(u64, Envelope)> {
+    let mut history = History { entries: Vec::new() };
+    history.members();
+    history.raise_to_4();
+    schedules(&mut history);
+    let (name, file) = ("old".to_string(), Body::Inline(b"file".to_vec()));
+    let put = PutTemplate { name: name.clone(), digest: [6; 32], file, more: More::default() };
+    history.push(ADMIN, Command::PutTemplate(Box::new(put)));
+    history.push(ADMIN, Command::RemoveTemplate(Named { name, more: More::default() }));
+    history.push(NODE, Command::ReachTime { now: WallTime(5), more: More::default() });
+    history.entries
+}
+
+impl History {
+    fn raise_to_4(&mut self) {
+        for node in 1..=2 {
+            let hello = NodeHello {
+                node,
+                address: format!("10.0.4.{node}:50051"),
+                start_counter: 9,
+                version: "0.4.0".to_string(),
+                feature_level: 4,
+            };
+            self.push(Caller::Node(node), Command::NodeHello(hello));
+        }
+        self.push(ADMIN, Command::SetFeatureLevel { level: 4 });
+    }
+}
+
+/// A paused schedule with an expectation, a run that made up for others, and an open run beyond its history.
+fn schedules(history: &mut History) {
+    let name = || "backup".to_string();
+    let put = PutSchedule {
+        name: name(),
+        cron: "30 2 * * *".to_string(),
+        timezone: "UTC".to_string(),
+        missed: MissedRuns::Latest,
+        overlap: Overlap::Allow,
+        next: Some(Millis(100)),
+        work: Body::Inline(b"work".to_vec()),
+        more: More::default().with(PutSchedule::NOW, &Millis(5)).with(PutSchedule::EXPECT_SUCCESS_WITHIN, &7_u64),
+    };
+    history.push(ADMIN, Command::PutSchedule(Box::new(put.clone())));
+    let fired = |at: u64| {
+        let (at, result) = (Millis(at), RunResult::Job);
+        Command::Fired(Box::new(Fired { name: name(), at, result, problem: None, more: More::default() }))
+    };
+    // The first run drops out of the history while it is open.
+    history.push(NODE, fired(1));
+    let (due, next) = (Due::Run(Millis(200)), Some(Millis(300)));
+    for at in 2..=MAX_RUNS as u64 {
+        history.push(NODE, fired(at));
+    }
+    history
+        .push(NODE, Command::Fire(Box::new(Fire { name: name(), at: Millis(100), due, next, more: More::default() })));
+    history.push(NODE, fired(200));
+    // Another schedule has a settled run.
+    let report = || "report".to_string();
+    history.push(ADMIN, Command::PutSchedule(Box::new(PutSchedule { name: report(), ..put })));
+    let run =
+        Fired { name: report(), at: Millis(1), result: RunResult::Pipeline, problem: None, more: More::default() };
+    history.push(NODE, Command::Fired(Box::new(run)));
+    history.push(NODE, Command::SettleRuns(SettleRuns { name: report(), now: Millis(201), more: More::default() }));
+    let more = More::default().with(PauseSchedule::NOW, &Millis(500));
+    history.push(ADMIN, Command::PauseSchedule(PauseSchedule { name: name(), paused: true, next: None, more }));
+}
