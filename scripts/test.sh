@@ -57,7 +57,7 @@ run_tests() {
 
 run_doctests() { cargo test --workspace --doc --no-fail-fast; }
 
-run_monitoring() { scripts/monitoring-test.sh; }
+run_monitoring() { scripts/monitoring-test.sh && scripts/webhook-test.sh; }
 
 run_api() { HODEI_BIN_DIR=$bin scripts/api-test.sh; }
 
