@@ -17,7 +17,7 @@ use crate::{
     capacity::Needs,
     executor::notes,
     key::AttemptKey,
-    log::{Log, SpoolRange, Taken, addressed},
+    log::{Log, SpoolRange, Taken, addressed, mask::Mask},
 };
 
 /// How long a released attempt is kept if no node takes its remaining log lines.
@@ -89,6 +89,8 @@ pub struct Attempt {
     gpus: OnceLock<Vec<String>>,
     /// The private directory of the job.
     private: OnceLock<PathBuf>,
+    /// The secrets of the job, once its output is read.
+    mask: OnceLock<Mask>,
     state: Mutex<State>,
     stop: watch::Sender<Stop>,
     /// Signalled when the attempt no longer waits.
@@ -147,6 +149,7 @@ impl Attempt {
             needs: Needs::default(),
             gpus: OnceLock::new(),
             private: OnceLock::new(),
+            mask: OnceLock::new(),
             state: Mutex::new(state),
             stop: watch::Sender::new(Stop::No),
             turn: Notify::new(),
@@ -164,11 +167,22 @@ impl Attempt {
         self.private.get().map(PathBuf::as_path)
     }
 
+    /// Notes the secrets of the job.
+    pub fn set_mask(&self, mask: Mask) {
+        self.mask.get_or_init(|| mask);
+    }
+
+    /// The secrets of the job, if they are known.
+    #[must_use]
+    pub fn mask(&self) -> Option<&Mask> {
+        self.mask.get()
+    }
+
     /// What the job last said of its progress. Reads a small file.
     #[must_use]
     pub fn progress(&self) -> Option<Progress> {
         let private = self.private.get().filter(|_| self.phase() == Phase::Running)?;
-        Some(Progress { attempt: Some(self.wire.clone()), text: notes::progress(private)? })
+        Some(Progress { attempt: Some(self.wire.clone()), text: notes::progress(private, self.mask()?)? })
     }
 
     /// The GPUs of the attempt. No other attempt gets them while this one lives.

@@ -66,6 +66,9 @@ pub struct Terms {
     /// Whether the job runs in a terminal.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_terminal: bool,
+    /// Whether the job gets secrets.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_secrets: bool,
 }
 
 impl Intent {

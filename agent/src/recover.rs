@@ -38,7 +38,7 @@ use crate::{
     },
     intent::{INTENT, Intent, PROCESS},
     key::AttemptKey,
-    log::{Log, progress::Progress, rest, spool},
+    log::{Log, mask::Mask, progress::Progress, rest, spool},
     watchdog::{
         final_report::{AttemptOutcome, FinalReport, Note},
         handle::{self, LiveJob, WatchdogAddress},
@@ -373,8 +373,11 @@ fn inherit(dir: &DataDir, left: &Unfinished, final_report: FinalReport) -> io::R
     };
     let mut private = dir.of(key).private;
     private.set_file_name(left.intent.private());
-    let values = notes::values(&private);
-    let result = JobResult { attempt: Some(key.to_wire()), reason: Some(reason), log: Some(log), values };
+    let is_free_of_secrets = !left.intent.terms.has_secrets || final_report.values_checked;
+    let values = notes::Values::read(&private, is_free_of_secrets.then(Mask::default).as_ref());
+    let mut result =
+        JobResult { attempt: Some(key.to_wire()), reason: Some(reason), log: Some(log), ..JobResult::default() };
+    values.add_to(&mut result);
     dir.journal().sync(dir.journal().conclude(key, &result, None)?)?;
     Ok(result)
 }

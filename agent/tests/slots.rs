@@ -272,7 +272,12 @@ async fn attempts_queued_in_a_dead_watchdog_are_declined() {
     let slot = slots(&root).into_iter().next().unwrap();
     let intents = |dir: &DataDir| {
         let queued = AttemptKey { job: uuid::Uuid::from_u128(7), attempt: 1, fence: 9 };
-        let terms = Terms { lost_after: Duration::from_secs(60), when_full: WhenFull::Block, has_terminal: false };
+        let terms = Terms {
+            lost_after: Duration::from_secs(60),
+            when_full: WhenFull::Block,
+            has_terminal: false,
+            has_secrets: false,
+        };
         let written = dir.journal().intend(&Intent::new(queued, "s", terms, None, &[]).in_slot(&slot)).unwrap();
         dir.journal().sync(written).unwrap();
         queued

@@ -34,6 +34,7 @@ use tokio::{
 use self::{
     account::Accounts,
     limits::Limiter,
+    notes::Values,
     orphans::{kill_orphans, never_began},
     reader::Reader,
     slots::{Slot, Slots, Workspace},
@@ -48,7 +49,7 @@ use crate::{
     disk::make_dir,
     intent::{Intent, ProcessMark},
     lease_keeper::{Leases, Tree},
-    log::{capture::Captured, output::Output},
+    log::{capture::Captured, mask::Mask, output::Output},
     roster::Roster,
     shortage::Shortage,
     watchdog::{
@@ -160,10 +161,11 @@ impl Executor {
             return self.step_back(attempt, job, true).await;
         }
         let lease_lost = self.leases.ended(attempt.key);
-        let mut values = BTreeMap::new();
+        let mut values = Values::default();
         if gone && reader.is_some() {
             // Do this before the rest of the log is written: the job's files may fill the disk.
-            (values, job) = blocking(move || (job.finish(), job)).await;
+            let mask = attempt.mask().cloned();
+            (values, job) = blocking(move || (job.finish(mask.as_ref()), job)).await;
         }
         if gone {
             attempt.processes_gone();
@@ -192,7 +194,9 @@ impl Executor {
             }
             None => outcome::lost("its watchdog died, and its remaining processes were killed"),
         };
-        let result = JobResult { attempt: Some(attempt.wire.clone()), reason: Some(reason), log: Some(log), values };
+        let (wire, reason) = (Some(attempt.wire.clone()), Some(reason));
+        let mut result = JobResult { attempt: wire, reason, log: Some(log), values: BTreeMap::new() };
+        values.add_to(&mut result);
         self.conclude(attempt, result, short, Some(job)).await;
         Ok(())
     }
@@ -350,9 +354,10 @@ impl Executor {
         let (key, dir, mut whole, mut own) = (attempt.key, Arc::clone(&self.dir), std::mem::take(result), job.take());
         // A job that ran for longer may have left many files.
         let may_take_long = attempt.has_record() && own.as_ref().is_some_and(|job| !job.cleared);
+        let mask = attempt.mask().cloned();
         let write = move || {
             // Clear the job's directory first, because its files may fill the disk.
-            whole.values.extend(own.iter_mut().flat_map(Running::finish));
+            own.iter_mut().for_each(|job| job.finish(mask.as_ref()).add_to(&mut whole));
             (dir.reserve().retry_when_full(|| dir.journal().conclude(key, &whole, short.clone())), whole, own)
         };
         let written;
@@ -395,8 +400,10 @@ impl Running {
     }
 
     /// Takes the values that the job has written, and clears its private directory. Blocking.
-    fn finish(&mut self) -> BTreeMap<String, String> {
-        let values = if self.cleared { BTreeMap::new() } else { notes::values(&self.dirs.private) };
+    fn finish(&mut self, mask: Option<&Mask>) -> Values {
+        let no_secrets = (!self.intent.terms.has_secrets).then(Mask::default);
+        let mask = mask.or(no_secrets.as_ref());
+        let values = if self.cleared { Values::default() } else { Values::read(&self.dirs.private, mask) };
         self.clear();
         values
     }

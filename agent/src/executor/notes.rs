@@ -1,18 +1,27 @@
 //! Reads what a job writes for the cluster: values for later jobs, and how far it is. Both are files in the job's
 //! private directory, which only the job creates. So a job that writes nothing costs nothing.
 //!
+//! A value is delivered as it was written, or it is refused and the job fails. No secret leaves either file.
+//!
 //! The agent may be root, and the job must not make it read files of others. So links are not followed, and a file with
 //! a second name is not read.
 
 use std::{
     collections::BTreeMap,
-    fs::{File, OpenOptions},
+    fs::OpenOptions,
     io::{self, Read as _},
     os::unix::fs::{MetadataExt as _, OpenOptionsExt as _},
     path::Path,
 };
 
+use hodei_proto::v1::JobResult;
 use nix::libc;
+
+use super::outcome;
+use crate::{
+    log::mask::Mask,
+    watchdog::wire::{NotStarted, Obstacle},
+};
 
 /// The file with values for later jobs: a line `name=value` for each. Its path is in `HODEI_VALUES`.
 pub const VALUES: &str = ".hodei-values";
@@ -21,89 +30,160 @@ pub const PROGRESS: &str = ".hodei-progress";
 
 /// The most bytes of values that count. The cluster refuses more.
 const MOST_VALUES: usize = 2_000;
-/// The most bytes of such a file that are read, from its end.
-const LONGEST_FILE: u64 = 64 << 10;
+/// The size limit of the file with values, in bytes. A job may write the same name many times.
+const LONGEST_FILE: u64 = 1 << 20;
+/// The most bytes of a name in a message.
+const LONGEST_NAME: usize = 64;
 /// The longest text about the progress, in bytes.
 const LONGEST_PROGRESS: usize = 128;
 
-/// The values that a job has written. A later line replaces an earlier one with the same name. Values that do not fit are
-/// left out.
-#[must_use]
-pub fn values(private: &Path) -> BTreeMap<String, String> {
-    let mut values = BTreeMap::new();
-    let Some(text) = read(&private.join(VALUES), LONGEST_FILE) else { return values };
-    for (name, value) in text.lines().filter_map(|line| line.split_once('=')) {
-        values.insert(name.trim().to_owned(), value.to_owned());
-    }
-    let mut bytes = 0;
-    values.retain(|name, value| {
-        let len = name.len() + value.len() + 2;
-        let fits = bytes + len <= MOST_VALUES;
-        if fits {
-            bytes += len;
-        } else {
-            tracing::warn!(name, "a job wrote more than 2 KB of values; this one is left out");
-        }
-        fits
-    });
-    values
+/// What a job has written for later jobs.
+#[derive(Debug, Default)]
+pub struct Values {
+    accepted: BTreeMap<String, String>,
+    /// The first reason why something was refused.
+    refusal: Option<String>,
 }
 
-/// The last line that a job wrote about its progress.
+impl Values {
+    /// Reads the values. A later line replaces an earlier one with the same name. `mask` has the job's secrets; it is `None`
+    /// if the job had secrets that are no longer known.
+    #[must_use]
+    pub fn read(private: &Path, mask: Option<&Mask>) -> Self {
+        let mut values = Self::default();
+        let text = read(&private.join(VALUES), LONGEST_FILE).and_then(|(bytes, is_whole)| {
+            let bytes = is_whole.then_some(bytes).ok_or_else(|| io::Error::other("it is larger than 1 MiB"))?;
+            String::from_utf8(bytes).map_err(|_| io::Error::other("it is not UTF-8"))
+        });
+        match (text, mask) {
+            (Ok(text), Some(mask)) => values.parse(&text, mask),
+            (Ok(text), None) if text.trim().is_empty() => {}
+            (Ok(_), None) => values.refuse("it could not be checked for secrets after a restart of the agent".into()),
+            (Err(error), _) if error.kind() == io::ErrorKind::NotFound => {}
+            (Err(error), _) => values.refuse(error.to_string()),
+        }
+        values
+    }
+
+    fn parse(&mut self, text: &str, mask: &Mask) {
+        let mut last = BTreeMap::new();
+        for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty()) {
+            match line.split_once('=') {
+                // The name may be a part of the secret, so the message has only the number.
+                _ if mask.matches(line.as_bytes()) => self.refuse(format!("line {number} contains a secret")),
+                Some((name, value)) => drop(last.insert(name.trim(), value)),
+                None => self.refuse(format!("line {number} is not name=value")),
+            }
+        }
+        let mut bytes = 0;
+        for (name, value) in last {
+            let len = name.len() + value.len() + 2;
+            if bytes + len <= MOST_VALUES {
+                bytes += len;
+                self.accepted.insert(name.to_owned(), value.to_owned());
+            } else {
+                let name = &name[..name.floor_char_boundary(LONGEST_NAME)];
+                self.refuse(format!("the value {name:?} exceeds the limit of 2,000 bytes for all values"));
+            }
+        }
+    }
+
+    fn refuse(&mut self, why: String) {
+        self.refusal.get_or_insert(why);
+    }
+
+    /// Whether nothing was refused.
+    #[must_use]
+    pub fn are_accepted(&self) -> bool {
+        self.refusal.is_none()
+    }
+
+    /// Adds the accepted values to a result. After a refusal, a job that would have succeeded fails.
+    pub fn add_to(self, result: &mut JobResult) {
+        result.values.extend(self.accepted);
+        let success = result.reason.as_mut().filter(|reason| reason.kind == "exited" && reason.exit_code == Some(0));
+        if let Some((reason, why)) = success.zip(self.refusal) {
+            // Of the failures that nodes of all releases know, only this one has a message.
+            let message = format!("the job ran, but its $HODEI_VALUES was refused: {why}");
+            *reason = outcome::could_not_start(NotStarted { obstacle: Obstacle::Other, message });
+        }
+    }
+}
+
+/// The last line that a job wrote about its progress, with its secrets masked.
 #[must_use]
-pub fn progress(private: &Path) -> Option<String> {
-    let text = read(&private.join(PROGRESS), 4 << 10)?;
-    let line = text.lines().rev().find(|line| !line.trim().is_empty())?;
+pub fn progress(private: &Path, mask: &Mask) -> Option<String> {
+    let (mut bytes, is_whole) = read(&private.join(PROGRESS), 4 << 10).ok()?;
+    mask.apply(&mut bytes);
+    let text = String::from_utf8_lossy(&bytes);
+    // A line that is cut may begin with the end of a secret.
+    let line = text.lines().skip(usize::from(!is_whole)).filter(|line| !line.trim().is_empty()).last()?;
     let line: String = line.trim().chars().filter(|char| !char.is_control()).collect();
     Some(line[..line.floor_char_boundary(LONGEST_PROGRESS)].to_owned())
 }
 
-/// The text of a file. If it is longer than `most` bytes, only the whole lines at its end.
-fn read(path: &Path, most: u64) -> Option<String> {
+/// The last bytes of a file, at most `most`, and whether that is all of it.
+fn read(path: &Path, most: u64) -> io::Result<(Vec<u8>, bool)> {
     let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK | libc::O_CLOEXEC;
-    let text = |file: File| -> io::Result<String> {
-        let about = file.metadata()?;
-        if !about.is_file() || about.nlink() != 1 {
-            return Err(io::Error::other("not a plain file"));
-        }
-        let mut bytes = Vec::new();
-        let from = about.len().saturating_sub(most);
-        io::Seek::seek(&mut &file, io::SeekFrom::Start(from))?;
-        file.take(most).read_to_end(&mut bytes)?;
-        let first = if from > 0 { bytes.iter().position(|byte| *byte == b'\n').map_or(0, |end| end + 1) } else { 0 };
-        Ok(String::from_utf8_lossy(&bytes[first..]).into_owned())
-    };
-    match OpenOptions::new().read(true).custom_flags(flags).open(path).and_then(text) {
-        Ok(text) => Some(text),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-        Err(error) => {
-            tracing::warn!(path = %path.display(), %error, "what a job wrote for the cluster is not read");
-            None
-        }
+    let file = OpenOptions::new().read(true).custom_flags(flags).open(path)?;
+    let about = file.metadata()?;
+    if !about.is_file() || about.nlink() != 1 {
+        return Err(io::Error::other("it is not a plain file"));
     }
+    let mut bytes = Vec::new();
+    let from = about.len().saturating_sub(most);
+    io::Seek::seek(&mut &file, io::SeekFrom::Start(from))?;
+    file.take(most).read_to_end(&mut bytes)?;
+    Ok((bytes, from == 0))
 }
 
 #[cfg(test)]
 mod tests {
     use std::{fs, os::unix::fs::symlink};
 
+    use hodei_proto::v1::Reason;
+
     use super::*;
+    use crate::log::mask;
+
+    fn mask() -> Mask {
+        Mask::read(&mask::write(mask::texts(["hunter2"])).unwrap()).unwrap()
+    }
+
+    /// The values and the end of a job that wrote this text and exited with this code.
+    fn result(text: &str, mask: Option<&Mask>, code: i32) -> String {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join(VALUES), text).unwrap();
+        let reason = Reason { kind: "exited".to_owned(), exit_code: Some(code), ..Reason::default() };
+        let mut result = JobResult { reason: Some(reason), ..JobResult::default() };
+        Values::read(dir.path(), mask).add_to(&mut result);
+        let Reason { kind, message, .. } = result.reason.unwrap();
+        format!("{:?} {}", result.values, message.split_once("refused: ").map_or(&*kind, |(_, why)| why))
+    }
 
     #[test]
-    fn the_last_value_counts_and_what_is_too_long_is_left_out() {
-        let dir = tempfile::tempdir().unwrap();
-        assert!(values(dir.path()).is_empty() && progress(dir.path()).is_none());
-        let long = "x".repeat(MOST_VALUES);
-        fs::write(dir.path().join(VALUES), format!("version=1\nno value\nversion=a=b\nlong={long}\nlast=1\n")).unwrap();
-        let of =
-            |pairs: &[(&str, &str)]| pairs.iter().map(|(name, value)| (name.to_string(), value.to_string())).collect();
-        assert_eq!(values(dir.path()), of(&[("version", "a=b"), ("last", "1")]));
-        // Only what is left in the end counts, and no part of a line.
+    fn a_value_is_delivered_or_the_job_fails() {
         let many: String = (0..10_000).map(|at| format!("at={at}\n")).collect();
-        fs::write(dir.path().join(VALUES), many).unwrap();
-        assert_eq!(values(dir.path()), of(&[("at", "9999")]));
-        fs::write(dir.path().join(PROGRESS), "1/9 reading\n2/9 \x07writing\n\n").unwrap();
-        assert_eq!(progress(dir.path()).unwrap(), "2/9 writing");
+        let long = format!("a=1\nlong={}\n", "x".repeat(MOST_VALUES));
+        for (text, expected) in [
+            ("v=1\n\nv=a=b\n", r#"{"v": "a=b"} exited"#),
+            (&format!("first=1\n{many}"), r#"{"at": "9999", "first": "1"} exited"#),
+            (&long, r#"{"a": "1"} the value "long" exceeds the limit of 2,000 bytes for all values"#),
+            ("files=a\nb\n", r#"{"files": "a"} line 2 is not name=value"#),
+            ("a=1\nurl=app:hunter2@db\nhunter2=1\n", r#"{"a": "1"} line 2 contains a secret"#),
+        ] {
+            assert_eq!(result(text, Some(&mask()), 0), expected);
+        }
+        assert_eq!(result("a=hunter2", Some(&mask()), 3), "{} exited", "its own failure says more");
+        assert!(result("a=1", None, 0).starts_with("{} it could not be checked"));
+    }
+
+    #[test]
+    fn the_progress_is_the_last_line_without_secrets() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(progress(dir.path(), &mask()), None);
+        fs::write(dir.path().join(PROGRESS), "1/9 reading\n2/9 \x07writing hunter2\n\n").unwrap();
+        assert_eq!(progress(dir.path(), &mask()).unwrap(), "2/9 writing *******");
     }
 
     #[test]
@@ -112,9 +192,9 @@ mod tests {
         let secret = dir.path().join("secret");
         fs::write(&secret, "key=secret\n").unwrap();
         symlink(&secret, dir.path().join(VALUES)).unwrap();
-        assert!(values(dir.path()).is_empty());
+        assert!(Values::read(dir.path(), Some(&mask())).accepted.is_empty());
         fs::remove_file(dir.path().join(VALUES)).unwrap();
         fs::hard_link(&secret, dir.path().join(VALUES)).unwrap();
-        assert!(values(dir.path()).is_empty());
+        assert!(Values::read(dir.path(), Some(&mask())).accepted.is_empty());
     }
 }

@@ -82,7 +82,12 @@ mod tests {
     use super::*;
     use crate::{intent::Terms, log::capture::WhenFull};
 
-    const TERMS: Terms = Terms { lost_after: Duration::from_secs(5), when_full: WhenFull::Block, has_terminal: false };
+    const TERMS: Terms = Terms {
+        lost_after: Duration::from_secs(5),
+        when_full: WhenFull::Block,
+        has_terminal: false,
+        has_secrets: false,
+    };
 
     #[test]
     fn a_left_over_group_is_killed_and_a_reused_pid_is_not() {

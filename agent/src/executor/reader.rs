@@ -10,6 +10,7 @@ use crate::{
     attempt::Attempt,
     log::{
         capture::{Capture, Captured},
+        mask::Mask,
         output::Output,
         spool::Writer,
     },
@@ -29,6 +30,9 @@ impl Executor {
     /// Starts to read a job's output into its spool. `new`: the spool is empty.
     pub(super) fn read(&self, attempt: &Arc<Attempt>, job: &Running, output: Output, new: bool) -> Reader {
         let (writer, index) = Writer::new(&job.dirs.record);
+        // The intent of an earlier release does not say whether the job has secrets.
+        let mask = if job.intent.terms.has_secrets || !new { Mask::read(&output.mask) } else { Ok(Mask::default()) };
+        mask.into_iter().for_each(|mask| attempt.set_mask(mask));
         if new {
             attempt.log.begin(index);
         }

@@ -234,6 +234,7 @@ impl Plan {
             lost_after: self.job.lost_after,
             when_full: if drop { WhenFull::Drop } else { WhenFull::Block },
             has_terminal: self.job.spec.attended.as_ref().is_some_and(|attended| attended.tty),
+            has_secrets: !self.job.spec.secrets.is_empty(),
         }
     }
 

@@ -3,7 +3,8 @@ use std::{thread, time::Duration};
 use super::*;
 use crate::{intent::Terms, log::capture::WhenFull};
 
-const TERMS: Terms = Terms { lost_after: Duration::from_secs(60), when_full: WhenFull::Block, has_terminal: false };
+const TERMS: Terms =
+    Terms { lost_after: Duration::from_secs(60), when_full: WhenFull::Block, has_terminal: false, has_secrets: false };
 
 fn key(attempt: u32) -> AttemptKey {
     AttemptKey { job: Uuid::from_u128(7), attempt, fence: 9 }

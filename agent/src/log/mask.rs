@@ -70,6 +70,12 @@ impl Mask {
         Ok(Self(Some(Arc::new(Needles { automaton, longest, texts }))))
     }
 
+    /// Whether the bytes contain a secret.
+    #[must_use]
+    pub fn matches(&self, bytes: &[u8]) -> bool {
+        self.0.as_ref().is_some_and(|needles| needles.automaton.is_match(bytes))
+    }
+
     /// Masks secrets in bytes that are complete: no secret continues before or after them.
     pub fn apply(&self, bytes: &mut [u8]) {
         if let Some(needles) = &self.0 {

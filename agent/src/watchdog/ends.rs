@@ -140,9 +140,10 @@ impl EndedAttempt {
         let reserve = Reserve::of(Path::new(DATA_DIR));
         // The fence is not part of the name.
         let record: PathBuf = Path::new(ATTEMPTS).join(self.attempt.rsplit_once('-').map_or("", |(name, _)| name));
+        let values_checked = self.job.as_deref().is_some_and(Job::check_values);
         while let Err(error) = reserve.retry_when_full(|| {
             disk::make_dir(&record, 0o700)?;
-            FinalReport::leave(&record, &self.outcome, self.job.as_ref().map(|job| &job.output))?;
+            FinalReport::leave(&record, &self.outcome, self.job.as_ref().map(|job| &job.output), values_checked)?;
             disk::sync_dir(Path::new(ATTEMPTS))
         }) {
             if error.kind() == io::ErrorKind::NotFound || Boot::now() >= patience {

@@ -54,14 +54,28 @@ pub struct FinalReport {
     /// belongs to another attempt.
     #[serde(default)]
     rest: Option<[u32; 2]>,
+    /// Whether the watchdog has found no secret in the job's values. The next agent does not know the secrets.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub values_checked: bool,
 }
 
 impl FinalReport {
     /// Writes the final report durably, with the output that no agent has taken.
-    pub fn leave(dir: &Path, outcome: &AttemptOutcome, output: Option<&Output>) -> io::Result<()> {
+    pub fn leave(
+        dir: &Path,
+        outcome: &AttemptOutcome,
+        output: Option<&Output>,
+        values_checked: bool,
+    ) -> io::Result<()> {
         let progress = output.map(|output| output.leave(dir)).transpose()?.unwrap_or_default();
         let rest = Some(checksums(&output::left(dir)?));
-        let left = Self { outcome: outcome.clone(), progress: Some(progress), attempt: Some(name_of(dir)?), rest };
+        let left = Self {
+            outcome: outcome.clone(),
+            progress: Some(progress),
+            attempt: Some(name_of(dir)?),
+            rest,
+            values_checked,
+        };
         let text = serde_json::to_vec(&left);
         disk::write_durably(&dir.join(NAME), &text.map_err(io::Error::other)?)
     }
@@ -113,7 +127,8 @@ impl Note {
     /// Notes how an attempt has ended, in the watchdog's directory. The attempt is given by its full name.
     pub fn write(&mut self, dir: &Path, attempt: &str, outcome: &AttemptOutcome) -> io::Result<()> {
         let (outcome, attempt) = (outcome.clone(), Some(attempt.to_owned()));
-        let mut text = serde_json::to_vec(&FinalReport { outcome, progress: None, attempt, rest: None })?;
+        let mut text =
+            serde_json::to_vec(&FinalReport { outcome, progress: None, attempt, rest: None, values_checked: false })?;
         let fits = text.len() <= NOTE_LEN;
         text.resize(text.len().max(NOTE_LEN), b' ');
         if let Some(file) = self.file.as_ref().filter(|_| fits) {

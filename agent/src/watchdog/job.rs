@@ -1,6 +1,9 @@
 //! A running job, from the watchdog's point of view.
 
-use std::time::Duration;
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use nix::poll::PollTimeout;
 
@@ -13,7 +16,11 @@ use super::{
 use crate::{
     cgroup::Cgroup,
     clock::Boot,
-    log::output::{Memory, Output},
+    executor::notes::Values,
+    log::{
+        mask::Mask,
+        output::{Memory, Output},
+    },
 };
 
 /// After this time, the start of a job is reported if the job still runs. Most short jobs have only their end reported.
@@ -32,6 +39,8 @@ pub struct Job {
     /// When to report to the agent that the job runs. `None` after the report.
     pub report_at: Option<Boot>,
     has_secrets: bool,
+    /// The directory with the values of a job that has secrets.
+    private: Option<PathBuf>,
 }
 
 impl Job {
@@ -48,7 +57,17 @@ impl Job {
         crate::failpoint!("watchdog::before-spawn");
         let made = image.spawn(&options)?;
         let (tree, output) = (Tree::new(made.pid, options.cgroup), memory.of(made.stdout, made.stderr));
-        Ok(Self { tree, output, limits, oom_kills, report_at: Some(now.plus(REPORT_AFTER)), has_secrets })
+        let values = || image.environment.iter().find_map(|entry| entry.to_str().ok()?.strip_prefix("HODEI_VALUES="));
+        let private = has_secrets.then(values).flatten().and_then(|path| Some(Path::new(path).parent()?.to_owned()));
+        Ok(Self { tree, output, limits, oom_kills, report_at: Some(now.plus(REPORT_AFTER)), has_secrets, private })
+    }
+
+    /// Whether the job had secrets, and an agent would accept its values.
+    #[must_use]
+    pub fn check_values(&self) -> bool {
+        let accepted =
+            |private| Mask::read(&self.output.mask).is_ok_and(|mask| Values::read(private, Some(&mask)).are_accepted());
+        self.private.as_deref().is_some_and(accepted)
     }
 
     /// The report that the job runs, unless it was sent already.

@@ -37,7 +37,8 @@ use hodei_proto::v1::{JobResult, LogEnd};
 use prost::Message as _;
 use rcgen::{CertificateParams, DnType, KeyPair, SanType};
 
-pub const TERMS: Terms = Terms { lost_after: Duration::from_secs(60), when_full: WhenFull::Block, has_terminal: false };
+pub const TERMS: Terms =
+    Terms { lost_after: Duration::from_secs(60), when_full: WhenFull::Block, has_terminal: false, has_secrets: false };
 
 pub fn key(job: u128) -> AttemptKey {
     AttemptKey { job: uuid::Uuid::from_u128(job), attempt: 1, fence: 40 + u64::try_from(job).unwrap() }
@@ -192,7 +193,7 @@ impl Victim {
                 write_old_note(&record, job);
                 let note = record.join("ended");
                 older.insert(relative(root.path(), &note), vec![fs::read(note).unwrap()]);
-                FinalReport::leave(&record, &end(), Some(&output)).unwrap();
+                FinalReport::leave(&record, &end(), Some(&output), false).unwrap();
                 continue;
             }
             disk::write_durably(&record.join("result"), &result(job, batcher.figures()).encode_to_vec()).unwrap();
