@@ -85,9 +85,18 @@ impl<C: Subcommand> Cli<C> {
     #[must_use]
     pub fn read() -> Self {
         let command = without_empty_variables(Self::command(), is_empty);
-        let read = command
-            .try_get_matches_from(with_negative_values(std::env::args_os()))
-            .and_then(|matches| Self::from_arg_matches(&matches));
+        let read = command.try_get_matches_from(with_negative_values(std::env::args_os())).and_then(|matches| {
+            let cli = Self::from_arg_matches(&matches)?;
+            let has_csv =
+                matches.subcommand_matches("job").and_then(clap::ArgMatches::subcommand_name) == Some("tasks");
+            if cli.global.output == Format::Csv && !has_csv {
+                let failure =
+                    exit::Failure::bad_input("output: expected table, json or quiet; only `job tasks` has csv");
+                exit::tell(&failure, Format::Table);
+                std::process::exit(failure.exit.into());
+            }
+            Ok(cli)
+        });
         read.unwrap_or_else(|error| match usage::failure(&error, &Self::command()) {
             Some(failure) => {
                 let words = std::env::args_os().map(|arg| arg.to_string_lossy().into_owned());

@@ -32,6 +32,8 @@ pub enum Format {
     Json,
     /// The bare value: an id, a token.
     Quiet,
+    /// For spreadsheets; only `job tasks` has it.
+    Csv,
 }
 
 /// A result that can be printed in each [`Format`].
@@ -50,7 +52,7 @@ pub trait Output {
 /// When standard output cannot be written. A reader that went away (`| head`) is no error.
 pub fn print(format: Format, output: &impl Output) -> Result<(), Failure> {
     let text = match format {
-        Format::Table => output.table(),
+        Format::Table | Format::Csv => output.table(),
         Format::Json => format!("{:#}", json::value(output.json())),
         Format::Quiet => output.quiet(),
     };
@@ -100,6 +102,24 @@ pub fn note(text: impl std::fmt::Display) {
 /// Says that a list is longer than what was printed.
 pub fn note_more(shown: usize, what: &str) {
     note(format_args!("hodei: there are more {what} than these {shown}; `--limit` sets how many are shown"));
+}
+
+/// A record of CSV (RFC 4180), without its line end. A cell that a spreadsheet would run as a formula gets a `'` before it.
+#[must_use]
+pub fn csv_record<T: AsRef<str>>(cells: impl IntoIterator<Item = T>) -> String {
+    let cell = |cell: T| {
+        let cell = cell.as_ref();
+        let is_number = cell.parse::<f64>().is_ok_and(f64::is_finite);
+        let is_formula = cell.starts_with(['\t', '\r']) || cell.trim_start().starts_with(['=', '+', '-', '@']);
+        let text = if is_formula && !is_number { format!("'{cell}") } else { cell.to_owned() };
+        // Spreadsheets of many locales also split at `;` and at tabs.
+        if text.contains([',', ';', '\t', '"', '\r', '\n']) {
+            format!("\"{}\"", text.replace('"', "\"\""))
+        } else {
+            text
+        }
+    };
+    cells.into_iter().map(cell).collect::<Vec<_>>().join(",")
 }
 
 /// A table without lines: a header and rows.

@@ -328,6 +328,11 @@ pub fn join_entries<'a>(entries: impl IntoIterator<Item = &'a str>) -> Vec<u8> {
     entries.into_iter().flat_map(|entry| entry.bytes().chain([END_OF_ENTRY])).collect()
 }
 
+/// The entries in a body.
+pub fn split_entries(body: &[u8]) -> impl Iterator<Item = String> {
+    body.split(|byte| *byte == END_OF_ENTRY).map(|entry| String::from_utf8_lossy(entry).into_owned())
+}
+
 /// One of the entries in a body, from 0.
 #[must_use]
 pub fn entry_at(body: &[u8], at: usize) -> Option<&str> {

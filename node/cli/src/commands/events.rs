@@ -176,7 +176,7 @@ async fn read(
 
 fn line(event: &ExecutionEvent, format: Format) -> String {
     match format {
-        Format::Table => {
+        Format::Table | Format::Csv => {
             let at = output::time_text(event.at_ms).unwrap_or_default();
             format!("{:<10} {at:<24} {:<20} {}", position(event), event.kind, text(event)).trim_end().to_owned()
         }

@@ -120,6 +120,10 @@ pub struct Task {
     pub started_at: Option<String>,
     /// When it ended.
     pub finished_at: Option<String>,
+    /// Its entry; null if the array has none.
+    pub entry: Option<String>,
+    /// What it wrote to `$HODEI_VALUES`.
+    pub values: BTreeMap<String, String>,
 }
 
 /// A job is held: it is `Pending`, but not in the queue.
@@ -284,6 +288,8 @@ impl From<&v1::Task> for Task {
             worker_id: text(&task.worker_id),
             started_at: time(task.started_at_ms),
             finished_at: time(task.finished_at_ms),
+            entry: task.entry.clone(),
+            values: task.values.clone(),
         }
     }
 }

@@ -159,7 +159,7 @@ impl Jobs {
     pub async fn list_tasks(&self, call: Call, request: ListTasksRequest) -> Result<ListTasksResponse, Status> {
         let view = call.view(&self.handle, false).await?;
         let array = find::job(&view.state, request.array.as_ref(), call.caller)?;
-        tasks::page(view, array, &request)
+        tasks::page(&self.handle, view, array, &request).await
     }
 
     /// Brings entries of an array.

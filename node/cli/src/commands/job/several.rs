@@ -146,7 +146,7 @@ impl Report {
                 match self.format {
                     Format::Json => self.values.push(json::value(answer.json())),
                     Format::Quiet => output::line(&answer.quiet())?,
-                    Format::Table => {
+                    Format::Table | Format::Csv => {
                         let table = answer.table();
                         // Longer answers are easier to read with a line between them.
                         let gap = if self.done > 1 && table.contains('\n') { "\n" } else { "" };

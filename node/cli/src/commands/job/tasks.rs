@@ -1,7 +1,10 @@
 //! `job tasks`.
 
+use std::collections::BTreeSet;
+
 use hodei_objects::json::{self, state};
 use hodei_proto::v1::{JobState, ListTasksRequest, Task, job_execution_service_client::JobExecutionServiceClient};
+use hodei_state::array::MAX_TASKS;
 use serde::Serialize;
 
 use super::{ending::is_end, job_help, selector, show};
@@ -9,7 +12,7 @@ use crate::{
     Global,
     client::Client,
     exit::{CommandResult, Failure},
-    output::{self, Output},
+    output::{self, Format, Output},
 };
 
 /// The most tasks on a page.
@@ -17,7 +20,9 @@ const PAGE: u32 = 1_000;
 
 /// Show the tasks of an array.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  hodei-node job tasks scan --failed\n  hodei-node job logs scan --task 7")]
+#[command(
+    after_help = "Example:\n  hodei-node job tasks scan --failed\n  hodei-node job tasks scan --output csv > results.csv\n  hodei-node job logs scan --task 7"
+)]
 pub struct Args {
     #[arg(value_name = "ID", help = job_help!())]
     job: String,
@@ -27,9 +32,9 @@ pub struct Args {
     /// Only tasks that failed or timed out
     #[arg(long, conflicts_with = "state")]
     failed: bool,
-    /// Show at most this many tasks
-    #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
-    limit: u32,
+    /// Show at most this many tasks [default: 1000; all for CSV]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    limit: Option<u32>,
 }
 
 struct Tasks(Vec<Task>);
@@ -46,7 +51,14 @@ impl Output for Tasks {
                 output::short(&task.job_id),
             ]
         });
-        output::table(["TASK", "STATE", "REASON", "TOOK", "WORKER", "JOB"], rows)
+        if self.0.iter().all(|task| task.entry.is_none()) {
+            return output::table(["TASK", "STATE", "REASON", "TOOK", "WORKER", "JOB"], rows);
+        }
+        let rows = rows.zip(&self.0).map(|([number, state, reason, took, worker, job], task)| {
+            let entry = task.entry.as_deref().unwrap_or_default().replace(char::is_control, " ");
+            [number, state, reason, took, worker, job, entry]
+        });
+        output::table(["TASK", "STATE", "REASON", "TOOK", "WORKER", "JOB", "ENTRY"], rows)
     }
 
     fn json(&self) -> impl Serialize {
@@ -56,6 +68,30 @@ impl Output for Tasks {
     fn quiet(&self) -> String {
         self.0.iter().map(|task| task.number.to_string()).collect::<Vec<_>>().join("\n")
     }
+}
+
+/// A header, and a record for each task. Each name of a value is a column `values.NAME`.
+fn csv(tasks: &[Task]) -> impl Iterator<Item = String> {
+    let names: BTreeSet<_> = tasks.iter().flat_map(|task| task.values.keys()).collect();
+    let own = ["task", "entry", "state", "exit_code", "reason", "started_at", "finished_at", "worker_id", "job_id"];
+    let header = own.map(str::to_owned).into_iter().chain(names.iter().map(|name| format!("values.{name}")));
+    let header = output::csv_record(header);
+    let record = move |task: &Task| {
+        let own = [
+            task.number.to_string(),
+            task.entry.clone().unwrap_or_default(),
+            state(task.state()).to_owned(),
+            task.exit_code.map(|code| code.to_string()).unwrap_or_default(),
+            task.reason.as_ref().map(show::reason_text).unwrap_or_default(),
+            json::time(task.started_at_ms).unwrap_or_default(),
+            json::time(task.finished_at_ms).unwrap_or_default(),
+            task.worker_id.clone(),
+            task.job_id.clone(),
+        ];
+        let values = names.iter().map(|name| task.values.get(*name).cloned().unwrap_or_default());
+        output::csv_record(own.into_iter().chain(values))
+    };
+    std::iter::once(header).chain(tasks.iter().map(record))
 }
 
 /// How long an ended task ran.
@@ -68,12 +104,17 @@ fn duration(task: &Task) -> String {
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = global.client()?;
-        let limit = self.limit as usize;
+        let is_csv = global.output == Format::Csv;
+        let limit = self.limit.unwrap_or(if is_csv { MAX_TASKS } else { PAGE }) as usize;
         let states = if self.failed { vec![JobState::Failed, JobState::Timeout] } else { self.state };
         let mut tasks = list(&client, &self.job, &states, limit.saturating_add(1)).await?;
         let are_more = tasks.len() > limit;
         tasks.truncate(limit);
-        output::print(global.output, &Tasks(tasks))?;
+        if is_csv {
+            csv(&tasks).try_for_each(|record| output::line(&record))?;
+        } else {
+            output::print(global.output, &Tasks(tasks))?;
+        }
         if are_more {
             output::note_more(limit, "tasks");
         }
@@ -98,5 +139,30 @@ async fn list(client: &Client, array: &str, states: &[JobState], most: usize) ->
             return Ok(tasks);
         }
         message.page_token = page.next_page_token;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn csv_has_entries_and_values_and_no_formulas() {
+        let task = |number, entry: &str, name: &str, value: &str| Task {
+            number,
+            state: JobState::Succeeded.into(),
+            entry: Some(entry.to_owned()),
+            values: [(name.to_owned(), value.to_owned())].into(),
+            ..Task::default()
+        };
+        let tasks = [task(1, "a,\"b\"", "loss", "-0.5"), task(3, "=1+1", "note", "-2+3")];
+        assert_eq!(
+            csv(&tasks).collect::<Vec<_>>(),
+            [
+                "task,entry,state,exit_code,reason,started_at,finished_at,worker_id,job_id,values.loss,values.note",
+                r#"1,"a,""b""",Succeeded,,,,,,,-0.5,"#,
+                "3,'=1+1,Succeeded,,,,,,,,'-2+3",
+            ]
+        );
     }
 }

@@ -2,13 +2,14 @@
 
 use hodei_objects::convert::{from_proto, to_proto};
 use hodei_proto::v1::{self, ListTasksRequest, ListTasksResponse};
-use hodei_raft::View;
+use hodei_raft::{Handle, View};
 use hodei_state::{
     State,
-    array::{Array, TaskState},
+    array::{Array, TaskState, split_entries},
     ids::JobId,
     job::{Job, JobState, Reason},
 };
+use prost::Message as _;
 use tonic::Status;
 
 use crate::error;
@@ -17,12 +18,19 @@ const DEFAULT_LIMIT: usize = 100;
 const MAX_LIMIT: u32 = 1_000;
 /// The most tasks to look at for one page.
 const LOOKS: u32 = 100_000;
+/// A page ends once it has this many bytes, because entries can be long.
+const MAX_PAGE_BYTES: usize = 1 << 20;
 
 /// One page of an array's tasks.
 ///
 /// # Errors
 /// Bad input, or the job is no array.
-pub fn page(view: View, array: JobId, request: &ListTasksRequest) -> Result<ListTasksResponse, Status> {
+pub async fn page(
+    handle: &Handle,
+    view: View,
+    array: JobId,
+    request: &ListTasksRequest,
+) -> Result<ListTasksResponse, Status> {
     let View { state, position } = view;
     let states = from_proto::states(&request.states)?;
     let limit = match request.limit {
@@ -37,15 +45,43 @@ pub fn page(view: View, array: JobId, request: &ListTasksRequest) -> Result<List
     let tasks = state.array(array).ok_or_else(|| error::invalid("array", "a job with tasks"))?;
     let until = tasks.tasks.all.min(from.saturating_add(LOOKS));
     let (mut page, mut next) = (Vec::new(), from);
-    while next < until && page.len() < limit {
-        let task = task(&state, tasks, next);
+    let (mut entries, mut bytes) = (EntryReader::default(), 0);
+    while next < until && page.len() < limit && bytes < MAX_PAGE_BYTES {
+        let mut task = task(&state, tasks, next);
         if states.is_empty() || states.iter().any(|wanted| to_proto::state(*wanted) == task.state()) {
+            task.entry = entries.get(handle, &state, array, next).await?;
+            task.values = task.job_id.parse().ok().and_then(|job| state.values(job)).cloned().unwrap_or_default();
+            bytes += task.encoded_len();
             page.push(task);
         }
         next += 1;
     }
     let next_page_token = if next < tasks.tasks.all { next.to_string() } else { String::new() };
     Ok(ListTasksResponse { tasks: page, position: Some(crate::api::position(position)), next_page_token })
+}
+
+/// Reads the entries of an array. It keeps the last stored part, which also has the neighbours of an entry.
+#[derive(Default)]
+struct EntryReader {
+    first: Option<u32>,
+    entries: Vec<String>,
+}
+
+impl EntryReader {
+    async fn get(
+        &mut self,
+        handle: &Handle,
+        state: &State,
+        array: JobId,
+        position: u32,
+    ) -> Result<Option<String>, Status> {
+        let Some((part, at)) = state.entries_at(array, position) else { return Ok(None) };
+        if self.first != Some(part.first) {
+            let body = handle.body(&part.body).await.map_err(error::internal)?;
+            *self = Self { first: Some(part.first), entries: split_entries(&body).collect() };
+        }
+        Ok(self.entries.get(at).cloned())
+    }
 }
 
 /// The task at a position. If its job is gone, only its state is known.
@@ -75,5 +111,6 @@ fn task(state: &State, array: &Array, position: u32) -> v1::Task {
         worker_id: newest.map(|attempt| attempt.worker.to_string()).unwrap_or_default(),
         started_at_ms: to_proto::optional_ms(started_at),
         finished_at_ms: to_proto::optional_ms(finished_at),
+        ..v1::Task::default()
     }
 }

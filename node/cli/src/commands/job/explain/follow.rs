@@ -71,7 +71,7 @@ fn text(answer: GetSchedulingDecisionResponse, format: Format, is_first: bool) -
     let explained = Explained(answer);
     match format {
         Format::Table if is_first => explained.table(),
-        Format::Table => format!("\n{}", explained.table()),
+        Format::Table | Format::Csv => format!("\n{}", explained.table()),
         Format::Json => json::value(explained.json()).to_string(),
         Format::Quiet => explained.quiet(),
     }

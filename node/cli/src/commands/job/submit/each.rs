@@ -105,7 +105,7 @@ fn checked(jobs: Vec<Line>, options: &Options, format: Format) -> Result<Vec<Req
 fn refuse(format: Format, line: u64, Failure { code, message, field, .. }: Failure) {
     match format {
         Format::Json => output::note(json::value(RefusedLine { line, code, message, field })),
-        Format::Table | Format::Quiet => output::note(format_args!("error: line {line}: {message}")),
+        Format::Table | Format::Quiet | Format::Csv => output::note(format_args!("error: line {line}: {message}")),
     }
 }
 
@@ -146,7 +146,7 @@ impl Report {
                 self.submitted += 1;
                 let job = SubmittedJob::from(&answer);
                 output::line(&match self.format {
-                    Format::Table => job.table(),
+                    Format::Table | Format::Csv => job.table(),
                     Format::Quiet => job.quiet(),
                     Format::Json => json::value(SubmittedLine { line, job }).to_string(),
                 })
