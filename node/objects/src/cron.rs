@@ -22,6 +22,9 @@ const PARTS: [&str; 5] = [
     "a weekday from 0 to 7, or SUN to SAT",
 ];
 
+/// The lowest and the highest value of each part.
+const RANGES: [(u32, u32); 5] = [(0, 59), (0, 23), (1, 31), (1, 12), (0, 6)];
+
 /// The times of a schedule.
 #[derive(Clone, Debug)]
 pub struct Times {
@@ -30,7 +33,16 @@ pub struct Times {
 }
 
 impl Times {
-    /// Reads an expression and the name of a time zone; an empty one is UTC.
+    /// Reads a new expression. Unlike [`Times::new`], refuses steps that would not mean what their author expects.
+    ///
+    /// # Errors
+    /// What is wrong, with the right spelling.
+    pub fn checked(cron: &str, timezone: &str) -> Result<Self, Bad> {
+        check_steps(cron).map_err(|expected| Bad::new("cron", expected))?;
+        Self::new(cron, timezone)
+    }
+
+    /// Reads a stored expression and the name of a time zone; an empty one is UTC.
     ///
     /// # Errors
     /// What is wrong with either.
@@ -80,6 +92,39 @@ impl Times {
         let times = std::iter::successors(self.after(from), |last| self.after(*last));
         times.take(count).map(|at| self.shown(at)).collect()
     }
+}
+
+/// Refuses steps that other implementations read differently, or that look like an interval and are none.
+fn check_steps(text: &str) -> Result<(), String> {
+    let parts: Vec<_> = text.split_whitespace().collect();
+    let [_, _, day, _, weekday] = parts[..] else { return Ok(()) };
+    for (part, (lowest, highest)) in parts.iter().zip(RANGES) {
+        for (range, step) in part.split(',').filter_map(|item| item.split_once('/')) {
+            if range != "*" && !range.contains('-') {
+                let range = if range.is_empty() { "*".to_owned() } else { format!("{range}-{highest}") };
+                return Err(format!("a range before a step: write {range}/{step}"));
+            }
+            let count = highest - lowest + 1;
+            if step.parse::<u32>().is_ok_and(|step| step > count) {
+                return Err(format!(
+                    "a step of at most {count} in {part}: a step restarts in each hour, day, month or year. For every 90 \
+                     minutes, use the two schedules 0 0-21/3 * * * and 30 1-22/3 * * *"
+                ));
+            }
+        }
+    }
+    // Vixie cron requires both days to match if one of them begins with `*`. Others require either.
+    let is_restricted = |part: &str| part != "*" && part != "?";
+    if is_restricted(day)
+        && is_restricted(weekday)
+        && !weekday.starts_with('+')
+        && [day, weekday].iter().any(|part| part.starts_with('*'))
+    {
+        return Err("no */step in the day or the weekday if both are given, because crons disagree on its meaning: \
+                    write SUN#1 for the first Sunday, +SUN for both to match, or a range such as 1-31/2 for either"
+            .to_owned());
+    }
+    Ok(())
 }
 
 /// Reads an expression. An error says what was expected.
@@ -163,6 +208,25 @@ mod tests {
         assert_eq!(times.last(since, until), Some(ms("2027-03-28T01:00:00Z")));
         assert_eq!(times.last(since, ms("2027-03-28T00:59:59Z")), Some(ms("2027-03-27T01:30:00Z")));
         assert_eq!(times.last(until, ms("2027-03-28T06:00:00Z")), None);
+    }
+
+    #[test]
+    fn a_misleading_step_is_refused_with_a_spelling_that_works() {
+        for (cron, advice) in
+            [("0 3 1-7 * */7", "SUN#1"), ("*/90 * * * *", "30 1-22/3 * * *"), ("5/15 * * * *", "write 5-59/15")]
+        {
+            assert!(Times::checked(cron, "").unwrap_err().to_string().contains(advice), "{cron}");
+        }
+        for cron in
+            ["5-59/15 * * * *", "*/60 */24 */2 * *", "30 1-22/3 * * *", "0 0 1-31/2 * MON", "0 0 */2 * +MON", "@daily"]
+        {
+            Times::checked(cron, "").unwrap();
+        }
+        for cron in ["0 3 * * SUN#1", "0 3 1-7 * +SUN"] {
+            let firsts = ["2027-01-03T03:00:00+00:00", "2027-02-07T03:00:00+00:00"];
+            assert_eq!(due(cron, "", "2027-01-01T00:00:00Z", 2), firsts);
+        }
+        assert!(Times::new("*/90 * * * *", "").is_ok(), "a stored schedule keeps running");
     }
 
     #[test]

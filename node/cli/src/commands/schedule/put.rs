@@ -45,7 +45,7 @@ pub struct Args {
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        Times::new(&self.cron, &self.timezone).map_err(|bad| Failure::bad_input(bad.to_string()).of(bad.field))?;
+        Times::checked(&self.cron, &self.timezone).map_err(|bad| Failure::bad_input(bad.to_string()).of(bad.field))?;
         let params = Pair::map(self.param);
         let file = match &self.file {
             Some(path) => {

@@ -51,7 +51,7 @@ impl Output for Due {
 
 impl Args {
     pub fn run(self, global: &Global) -> CommandResult {
-        let times = Times::new(&self.cron, &self.timezone);
+        let times = Times::checked(&self.cron, &self.timezone);
         let times = times.map_err(|bad| Failure::bad_input(bad.to_string()).of(bad.field))?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         let from =
