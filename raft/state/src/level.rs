@@ -22,6 +22,7 @@
 //! [`Command::feature_level`] has no wildcard: a new variant does not compile before somebody has chosen its level.
 
 use crate::{
+    array::TaskNumbers,
     command::{Command, CreatePipeline, SubmitOnTerms},
     ids::Role,
     job::{Deadline, Reason, StartFailure, TakenBack},
@@ -43,6 +44,8 @@ impl Command {
             Self::CreateToken(create) => role(create.role),
             Self::UseToken(used) => role(used.role),
             Self::SubmitJob(submission) => spec(&submission.spec),
+            Self::SubmitOnTerms(submission) if submission.more.has(SubmitOnTerms::CONDITION) => 4,
+            Self::SubmitOnTerms(submission) if has_entries_with_gaps(submission) => 4,
             Self::SubmitOnTerms(submission) => {
                 let is_new = (1..=SubmitOnTerms::ATTENDED).any(|field| submission.more.has(field));
                 spec(&submission.job.spec).max(if is_new { 3 } else { 2 })
@@ -134,6 +137,12 @@ fn spec(spec: &JobSpec) -> u32 {
     let Some(extras) = &spec.extras else { return 1 };
     let Extras { constraints: _, preferences: _, depends_on, array, image, secrets: _, user: _ } = &**extras;
     if image.is_some() || array.is_some() || !depends_on.is_empty() { 2 } else { 1 }
+}
+
+/// Below level 4, the tasks of an array with entries are numbered from 1 without gaps.
+fn has_entries_with_gaps(submission: &SubmitOnTerms) -> bool {
+    let tasks = submission.tasks().ok().flatten().filter(|tasks| tasks.has_entries);
+    tasks.is_some_and(|tasks| !matches!(tasks.numbers[..], [TaskNumbers { first: 1, step: 1, .. }]))
 }
 
 fn role(role: Role) -> u32 {

@@ -73,6 +73,7 @@ pub mod attended;
 pub mod backlog;
 pub mod codec;
 pub mod command;
+pub mod condition;
 pub mod events;
 pub mod explain;
 pub mod flapping;

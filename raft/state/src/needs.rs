@@ -30,7 +30,7 @@ pub const MAX_NEEDS: usize = 1_000;
 /// Maximum size of the values that a job writes for later jobs, in bytes.
 pub const MAX_VALUES: usize = 2_048;
 /// Maximum size of a job's comparisons, in bytes. They share a row with its other terms.
-const MAX_COMPARISONS: usize = 1_000;
+pub(crate) const MAX_COMPARISONS: usize = 1_000;
 
 /// Whether a job runs once all that it needs has ended. Otherwise it is skipped.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -169,7 +169,10 @@ pub(crate) fn pipeline_of(stands_for: JobId) -> [(PipelineId, bool); 2] {
 }
 
 /// Checks what a submission says of its needs.
-pub(crate) fn check_needs(needs: &Needs, job: JobId) -> Result<(), Invalid> {
+///
+/// # Errors
+/// There are too many dependencies or comparisons.
+pub fn check_needs(needs: &Needs, job: JobId) -> Result<(), Invalid> {
     check(needs.jobs.len() <= MAX_NEEDS, "depends_on", "at most 1,000 jobs")?;
     let is_once = needs.jobs.is_sorted_by(|a, b| a < b) && needs.jobs.binary_search(&job).is_err();
     check(is_once, "depends_on", "other jobs, each once")?;

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     attended::Attended,
+    condition::Condition,
     ids::{Caller, JobId, Millis, PipelineId, WallTime},
     job::JobState,
     more::More,
@@ -54,7 +55,7 @@ pub struct Terms {
     /// The priority, if it was changed after the submission.
     pub priority: Option<i32>,
     /// For later fields.
-    pub more: More<3>,
+    pub more: More<5>,
 }
 
 impl Terms {
@@ -64,6 +65,8 @@ impl Terms {
     const DEPENDENT: u16 = 2;
     /// How a person takes part.
     const ATTENDED: u16 = 3;
+    /// What must hold of the values of upstream jobs.
+    const CONDITION: u16 = 4;
 
     /// The terms of a task's job.
     pub(crate) fn of_task(job: JobId, array: JobId, position: u32) -> Self {
@@ -88,6 +91,17 @@ impl Terms {
 
     pub(crate) fn with_dependent(self, dependent: &Dependent) -> Self {
         Self { more: self.more.with(Self::DEPENDENT, dependent), ..self }
+    }
+
+    pub(crate) fn condition(&self) -> Option<Condition> {
+        self.more.get(Self::CONDITION).ok().flatten()
+    }
+
+    pub(crate) fn with_condition(self, condition: Option<&Condition>) -> Self {
+        match condition {
+            Some(condition) => Self { more: self.more.with(Self::CONDITION, condition), ..self },
+            None => self,
+        }
     }
 
     /// How a person takes part in the job, if one does.

@@ -103,12 +103,12 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
 /// The first field that is wrong.
 pub fn tasks(array: &v1::Array) -> Result<(TaskSet, Vec<String>), Bad> {
     let v1::Array { count, max_parallel, ids, max_fails, entries, entries_to_come } = array;
-    let given = [*count > 0, !ids.is_empty(), !entries.is_empty(), entries_to_come.is_some()];
+    let has_entries = !entries.is_empty() || entries_to_come.is_some();
+    let given = [*count > 0, !ids.is_empty() && !has_entries, !entries.is_empty(), entries_to_come.is_some()];
     if given.into_iter().filter(|given| *given).count() > 1 {
         return Err(Bad::new("array", "one of count, ids and entries"));
     }
     check_entries(entries, 0)?;
-    let has_entries = !entries.is_empty() || entries_to_come.is_some();
     let come = u32::try_from(entries.len()).unwrap_or(u32::MAX);
     let count = if has_entries { entries_to_come.as_ref().map_or(come, |to_come| to_come.count) } else { *count };
     let numbers = match &ids[..] {
@@ -117,6 +117,9 @@ pub fn tasks(array: &v1::Array) -> Result<(TaskSet, Vec<String>), Bad> {
         ids => ids.iter().map(|ids| TaskNumbers { first: ids.first, step: ids.step, count: ids.count }).collect(),
     };
     array::check_numbers(&numbers)?;
+    if has_entries && numbers.iter().map(|range| range.count).sum::<u32>() != count {
+        return Err(Bad::new("array.ids", "one number for each entry"));
+    }
     let tasks = TaskSet { numbers, max_parallel: *max_parallel, max_fails: *max_fails, has_entries };
     Ok((tasks, entries.clone()))
 }
@@ -186,6 +189,12 @@ mod tests {
         let tasks = command.tasks().unwrap().unwrap();
         assert_eq!((tasks.has_entries, tasks.numbers), (true, vec![TaskNumbers { first: 1, step: 1, count: 2 }]));
         let error = |array| with(array).unwrap_err();
+        let numbered = |step, count| {
+            let ids = vec![v1::TaskNumbers { first: 1, step, count }];
+            v1::Array { ids, entries: entries.clone(), ..v1::Array::default() }
+        };
+        assert_eq!([1, 2].map(|step| with(numbered(step, 2)).unwrap().command.feature_level()), [3, 4]);
+        assert_eq!(error(numbered(1, 3)), "array.ids: expected one number for each entry");
         assert_eq!(error(v1::Array::default()), "array.count: expected at least 1");
         let both = v1::Array { count: 2, entries, ..v1::Array::default() };
         assert_eq!(error(both), "array: expected one of count, ids and entries");

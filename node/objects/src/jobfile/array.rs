@@ -23,7 +23,8 @@ impl From<BadIds> for BadJobFile {
     }
 }
 
-/// Many tasks with the same spec. Exactly one of `count`, `ids` and `entries` says which tasks there are.
+/// Many tasks with the same spec. One of `count`, `ids` and `entries` says which tasks there are. Beside `entries`,
+/// `ids` numbers them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, expecting = "a table with count, ids or entries")]
 pub struct Array {
@@ -68,10 +69,13 @@ impl Array {
             (Some(count), None, None) if count > MAX_TASKS => bad("array.count", TASKS),
             (None, None, Some(entries)) if entries.is_empty() => bad("array.entries", "expected at least one text"),
             (None, None, Some(entries)) if entries.len() > MAX_TASKS as usize => bad("array.entries", TASKS),
-            (None, Some(ids), None) if ids.max_parallel.is_some() && self.max_parallel > 0 => {
+            (None, Some(ids), Some(entries)) if ids.count() != entries.len() => {
+                bad("array.ids", "expected one number for each entry")
+            }
+            (None, Some(ids), _) if ids.max_parallel.is_some() && self.max_parallel > 0 => {
                 bad("array.max_parallel", "expected either max_parallel or % in ids")
             }
-            (Some(_), None, None) | (None, Some(_), None) | (None, None, Some(_)) => Ok(()),
+            (Some(_), None, None) | (None, Some(_), _) | (None, None, Some(_)) => Ok(()),
             _ => bad("array", "expected one of count, ids and entries"),
         }
     }
@@ -86,6 +90,26 @@ impl Array {
             entries: self.entries.unwrap_or_default(),
             entries_to_come: None,
         }
+    }
+}
+
+impl Ids {
+    /// The ids of these numbers, which must grow.
+    ///
+    /// # Errors
+    /// They make too many ranges.
+    pub fn of(numbers: &[u32]) -> Result<Self, BadIds> {
+        let numbers = in_ranges(numbers);
+        if numbers.len() > MAX_RANGES {
+            return Err(BadIds(format!("expected at most {MAX_RANGES} ranges")));
+        }
+        Ok(Self { numbers, max_parallel: None })
+    }
+
+    /// How many numbers there are.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.numbers.iter().map(|range| range.count as usize).sum()
     }
 }
 
@@ -154,11 +178,7 @@ pub fn parse_ids(text: &str) -> Result<(Vec<v1::TaskNumbers>, Option<u32>), BadI
     if let Some(twice) = numbers.windows(2).find(|pair| pair[0] == pair[1]) {
         return Err(BadIds(format!("expected each number once, but {} comes twice", twice[0])));
     }
-    let ranges = in_ranges(&numbers);
-    if ranges.len() > MAX_RANGES {
-        return Err(BadIds(format!("expected at most {MAX_RANGES} ranges")));
-    }
-    Ok((ranges, max_parallel))
+    Ok((Ids::of(&numbers)?.numbers, max_parallel))
 }
 
 /// The first and the last number, and the step: `7`, `1-100` or `0-90:10`.
@@ -274,6 +294,7 @@ mod tests {
         for (text, expected) in [
             ("{}", "array: expected one of count, ids and entries"),
             (r#"{"count": 1, "ids": 1}"#, "array: expected one of count, ids and entries"),
+            (r#"{"ids": "1,3", "entries": ["a"]}"#, "array.ids: expected one number for each entry"),
             (r#"{"count": 0}"#, "array.count: expected more than zero"),
             (r#"{"count": 1000001}"#, "array.count: expected at most 1,000,000 tasks"),
             (r#"{"entries": []}"#, "array.entries: expected at least one text"),

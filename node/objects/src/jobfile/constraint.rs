@@ -7,6 +7,7 @@ use super::{Constraint, Preference};
 
 /// Longer symbols come first, because `<=` begins with `<`.
 const SYMBOLS: [&str; 6] = ["<=", ">=", "!=", "=", "<", ">"];
+const OPERATOR_CHARACTERS: [char; 4] = ['=', '~', '<', '>'];
 const WORDS: [&str; 4] = ["in", "not_in", "exists", "not_exists"];
 
 /// The text is not a constraint or preference.
@@ -28,6 +29,11 @@ impl FromStr for Constraint {
         let (attribute, rest) = text.split_at(end);
         let rest = rest.trim();
         let symbol = SYMBOLS.iter().find_map(|symbol| Some((*symbol, rest.strip_prefix(symbol)?)));
+        let symbol = rest.strip_prefix("==").map(|value| ("=", value)).or(symbol);
+        // Operators of other tools, such as `=~` and `<>`. A value that begins like this needs a space before it.
+        if symbol.is_some_and(|(_, value)| value.starts_with(OPERATOR_CHARACTERS)) {
+            return Err(bad);
+        }
         let word = || {
             let (word, value) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
             WORDS.contains(&word).then_some((word, value))
@@ -57,7 +63,8 @@ impl fmt::Display for Constraint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { attribute, operator, value } = self;
         if SYMBOLS.contains(&operator.as_str()) {
-            return write!(f, "{attribute}{operator}{value}");
+            let gap = if value.starts_with(OPERATOR_CHARACTERS) { " " } else { "" };
+            return write!(f, "{attribute}{operator}{gap}{value}");
         }
         let gap = if value.is_empty() { "" } else { " " };
         write!(f, "{attribute} {operator}{gap}{value}")
@@ -74,6 +81,7 @@ mod tests {
             ("label.zone=a", "label.zone", "=", "a"),
             ("label.zone!=a=b", "label.zone", "!=", "a=b"),
             ("kernel>=5.10", "kernel", ">=", "5.10"),
+            ("label.a= =b", "label.a", "=", "=b"),
             ("kernel<6", "kernel", "<", "6"),
             ("label.zone in a,b", "label.zone", "in", "a,b"),
             ("label.zone not_in a b", "label.zone", "not_in", "a b"),
@@ -85,8 +93,9 @@ mod tests {
             assert_eq!(constraint.to_string(), text);
         }
         assert_eq!(" kernel".trim().parse::<Constraint>(), Err(BadConstraint(CONSTRAINT)));
+        assert_eq!("label.zone==a".parse::<Constraint>(), "label.zone=a".parse());
         assert_eq!("kernel > 5".parse::<Constraint>().unwrap().to_string(), "kernel>5");
-        for text in ["", "a", "=a", "a b", "a ~ b", "a inb", "a exist"] {
+        for text in ["", "a", "=a", "a b", "a ~ b", "a inb", "a exist", "a=~b", "a=>1", "a<>b", "a!==b", "a===b"] {
             assert_eq!(text.parse::<Constraint>(), Err(BadConstraint(CONSTRAINT)), "{text}");
         }
     }

@@ -1,14 +1,16 @@
 //! Characters that nobody sees, or that look like others: no-break spaces, zero-width characters, typographic quotes.
 //!
 //! They come with text that was copied from a page, a chat or a word processor. Within a text they are legitimate. In other
-//! places a parser stumbles over them, often further on, and its message helps nobody. So if a file is wrong, [`find`]
+//! places a parser stumbles over them, often further on, and its message helps nobody. So if a file is wrong, [`explained`]
 //! replaces one after the other: the first that helps is to blame.
+
+use std::time::{Duration, Instant};
 
 use super::BadJobFile;
 
-/// A file is read again for each such character, up to so many times and bytes.
+/// A file is read again for each such character, up to so many times and for so long.
 const MOST_TRIES: usize = 64;
-const MOST_BYTES: usize = 16 << 20;
+const SEARCH_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// What a person calls the character, and what was probably meant. `None`: there is nothing strange about it.
 fn meant(c: char) -> Option<(&'static str, &'static str)> {
@@ -51,19 +53,27 @@ pub(super) fn tell(c: char, line: usize, column: usize) -> BadJobFile {
     BadJobFile::Syntax(format!("{what} (U+{:04X}) at line {line} column {column}: {remedy}", u32::from(c)))
 }
 
-/// The first character without which more of the text could be read. `parse` has refused the text as it is.
-pub(crate) fn find<T>(text: &str, parse: impl Fn(&str) -> Result<T, BadJobFile>) -> Option<BadJobFile> {
-    let mut strange = text.char_indices().filter(|(_, c)| meant(*c).is_some()).peekable();
-    strange.peek()?;
-    let refused = parse(text).err()?;
-    let helps = |at: usize, c: char| match (parse(&replaced(text, at)), &refused) {
+/// Parses a text. If it is refused, and such a character is the cause, the error names the character.
+pub(crate) fn explained<T>(text: &str, parse: impl Fn(&str) -> Result<T, BadJobFile>) -> Result<T, BadJobFile> {
+    let deadline = Instant::now() + SEARCH_TIMEOUT;
+    parse(text).map_err(|refused| find(text, &parse, &refused, deadline).unwrap_or(refused))
+}
+
+/// The first character without which more of the text could be read.
+fn find<T>(
+    text: &str,
+    parse: impl Fn(&str) -> Result<T, BadJobFile>,
+    refused: &BadJobFile,
+    deadline: Instant,
+) -> Option<BadJobFile> {
+    let strange = text.char_indices().filter(|(_, c)| meant(*c).is_some());
+    let helps = |at: usize, c: char| match (parse(&replaced(text, at)), refused) {
         (Ok(_), _) | (Err(BadJobFile::Field { .. }), BadJobFile::Syntax(_)) => true,
         (Err(BadJobFile::Syntax(now)), BadJobFile::Syntax(before)) => place(&now) > place(before),
         (Err(now @ BadJobFile::Field { .. }), before) => now != *before && before.to_string().contains(c),
         (Err(BadJobFile::Syntax(_)), BadJobFile::Field { .. }) => false,
     };
-    let tries = MOST_TRIES.min(MOST_BYTES / text.len().max(1));
-    let (at, c) = strange.take(tries).find(|(at, c)| helps(*at, *c))?;
+    let (at, c) = strange.take(MOST_TRIES).take_while(|_| Instant::now() < deadline).find(|(at, c)| helps(*at, *c))?;
     let line = 1 + text[..at].matches('\n').count();
     let column = 1 + text[..at].chars().rev().take_while(|&c| c != '\n').count();
     Some(tell(c, line, column))

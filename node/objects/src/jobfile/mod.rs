@@ -30,6 +30,16 @@ pub use read::parse;
 pub(crate) use scalar::Texts;
 pub use scalar::{Cores, Duration, Size};
 
+/// The rules by which a file is read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Dialect {
+    /// For new input.
+    Current,
+    /// For pipeline files that release 0.3.0 has stored: YAML numbers lose their spelling, and a condition that the grammar
+    /// refuses compares two strings.
+    Legacy,
+}
+
 /// What is wrong with a job file.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadJobFile {

@@ -6,9 +6,14 @@
 
 use serde::de::{self, DeserializeOwned};
 use serde_json::Value;
+use toml::de::{DeTable, DeValue};
+use toml_parser::{Source, lexer::TokenKind};
 
-use super::{BadJobFile, JobFile, hidden, unique, yaml};
+use super::{BadJobFile, Dialect, JobFile, hidden, unique, yaml};
 use crate::bad_toml;
+
+/// The most tables in a text. Each takes over 1 KB while it is read, and `a.a.a` in TOML makes one of two bytes.
+pub(super) const MAX_TABLES: usize = 100_000;
 
 /// The format of a text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,24 +28,24 @@ enum Format {
 /// # Errors
 /// [`BadJobFile`] with the path of the first field that is wrong, or the character that nobody sees and that makes it wrong.
 pub fn parse(text: &str) -> Result<JobFile, BadJobFile> {
-    parse_plain(text).map_err(|bad| hidden::find(text, parse_plain).unwrap_or(bad))
+    hidden::explained(text, parse_plain)
 }
 
 fn parse_plain(text: &str) -> Result<JobFile, BadJobFile> {
-    let file: JobFile = read(text, "job")?;
+    let file: JobFile = read(text, "job", Dialect::Current)?;
     file.check()?;
     Ok(file)
 }
 
 /// Reads an object in any format. `noun` is what the object is: a job or a pipeline.
-pub(crate) fn read<T: DeserializeOwned>(text: &str, noun: &str) -> Result<T, BadJobFile> {
+pub(crate) fn read<T: DeserializeOwned>(text: &str, noun: &str, dialect: Dialect) -> Result<T, BadJobFile> {
     let one = || BadJobFile::Syntax(format!("expected one {noun}: an object"));
     let read = match format(text) {
         Some(Format::Json) if text.trim_start().starts_with('{') => parse_json(text),
         Some(Format::Json) => Err(one()),
         Some(Format::Toml) => parse_toml(text),
         Some(Format::Yaml) => {
-            yaml::parse(text).and_then(|value| if value.is_object() { from_value(value) } else { Err(one()) })
+            yaml::parse(text, dialect).and_then(|value| if value.is_object() { from_value(value) } else { Err(one()) })
         }
         None => Err(neither(text, noun)),
     };
@@ -103,6 +108,9 @@ fn is_json(text: &str) -> bool {
 }
 
 fn parse_json<T: DeserializeOwned>(text: &str) -> Result<T, BadJobFile> {
+    if objects(text) > MAX_TABLES {
+        return Err(BadJobFile::Syntax("expected at most 100,000 objects".to_owned()));
+    }
     let mut json = serde_json::Deserializer::from_str(text);
     let value = serde_path_to_error::deserialize(&mut json).map_err(|error| {
         let at = format!(" at line {} column {}", error.inner().line(), error.inner().column());
@@ -114,12 +122,48 @@ fn parse_json<T: DeserializeOwned>(text: &str) -> Result<T, BadJobFile> {
     Ok(value)
 }
 
+/// The number of objects in a JSON text.
+fn objects(text: &str) -> usize {
+    let (mut count, mut is_in_string, mut bytes) = (0, false, text.bytes());
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'"' => is_in_string = !is_in_string,
+            b'\\' => _ = bytes.next(),
+            b'{' if !is_in_string => count += 1,
+            _ => {}
+        }
+    }
+    count
+}
+
 fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, BadJobFile> {
-    let document = toml::Deserializer::parse(text).map_err(|error| BadJobFile::Syntax(bad_toml::tell(text, &error)))?;
-    serde_path_to_error::deserialize(document).map_err(|error| {
+    if tables(text) > MAX_TABLES {
+        return Err(BadJobFile::Syntax("expected at most 100,000 tables, lists and dots in keys".to_owned()));
+    }
+    let mut document = DeTable::parse(text).map_err(|error| BadJobFile::Syntax(bad_toml::tell(text, &error)))?;
+    document.get_mut().iter_mut().for_each(|(_, value)| spell_dates(value, text));
+    serde_path_to_error::deserialize(toml::Deserializer::from(document)).map_err(|error| {
         let problem = error.inner().message().to_owned();
         bad(&error.path().to_string(), &problem, false, &problem)
     })
+}
+
+/// An upper bound of the number of tables in a TOML text.
+fn tables(text: &str) -> usize {
+    let makes_table =
+        |kind| matches!(kind, TokenKind::Dot | TokenKind::LeftCurlyBracket | TokenKind::LeftSquareBracket);
+    Source::new(text).lex().filter(|token| makes_table(token.kind())).count()
+}
+
+/// Replaces TOML's dates and times by strings with their spelling: no field has such a type.
+fn spell_dates<'a>(value: &mut toml::Spanned<DeValue<'a>>, text: &'a str) {
+    let span = value.span();
+    match value.get_mut() {
+        date @ DeValue::Datetime(_) => *date = DeValue::String(text[span].into()),
+        DeValue::Array(values) => values.iter_mut().for_each(|value| spell_dates(value, text)),
+        DeValue::Table(table) => table.iter_mut().for_each(|(_, value)| spell_dates(value, text)),
+        _ => {}
+    }
 }
 
 /// An error with the path of its field. Some formats leave the field's own name out of the path. It is then taken from

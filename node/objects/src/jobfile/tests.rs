@@ -106,14 +106,14 @@ fn what_is_wrong_is_named_by_its_path() {
         (r#"{"labels": {"a": "1", "a": "2"}}"#, "labels.a", "duplicate key"),
         (r#"{"name": "a", "name": "b"}"#, "name", "duplicate key"),
         (r#"{"resources": {"gpu": 0, "gpu": 1}}"#, "resources.gpu", "duplicate key"),
-        (r#"{"command": {"shell": {"cmd": "x", "args": ["a", 1]}}}"#, "command.shell.args[1]", "expected a string"),
+        (r#"{"command": {"shell": {"cmd": "x", "args": ["a", []]}}}"#, "command.shell.args[1]", "expected a string"),
         ("[resources]\ncpu_cores = 0", "resources.cpu_cores", "expected more than zero"),
         (r#"{"timeout": "0s"}"#, "timeout", "expected more than zero"),
         (r#"{"name": ""}"#, "name", "expected 1 to 128 bytes"),
         ("idempotency_key = ''", "idempotency_key", "expected 1 to 128 bytes"),
         ("user = ''", "user", "expected a user's name"),
         ("working_directory = ''", "working_directory", "expected a directory"),
-        ("[env]\nA = 1", "env.A", "expected a string"),
+        ("[env]\nA = []", "env.A", "expected a string"),
         (r#"{"output_policy": "keep"}"#, "output_policy", "expected `block` or `drop`"),
         (r#"{"retry": {"exit_codes": ["x"]}}"#, "retry.exit_codes[0]", "expected a whole number"),
     ];
@@ -225,4 +225,21 @@ fn a_number_of_mebibytes_may_be_a_text_or_have_a_point() {
     for memory in ["0.5", "-1", "\"4 096\"", "1e30"] {
         assert!(parse(&format!("{{\"resources\": {{\"memory_mb\": {memory}}}}}")).is_err(), "{memory}");
     }
+}
+
+#[test]
+fn a_toml_date_keeps_its_spelling() {
+    let file = parse("start_at = 2027-03-28T02:30:00Z\nenv.SINCE = 2024-01-31\nenv.AT = 2024-01-31 07:00:00").unwrap();
+    assert_eq!((file.env["SINCE"].as_str(), file.env["AT"].as_str()), ("2024-01-31", "2024-01-31 07:00:00"));
+    assert_eq!(file.start_at, "2027-03-28T02:30:00Z".parse().ok());
+}
+
+#[test]
+fn a_file_with_too_many_tables_is_refused_before_it_is_read() {
+    let toml: String = (0..5_000).map(|at| format!("a{at}{} = 1\n", ".a".repeat(50))).collect();
+    let tables = "{},".repeat(100_000);
+    for text in [toml, format!("{{\"env\": [{tables}1]}}"), format!("env: [{tables}]")] {
+        assert!(parse(&text).unwrap_err().to_string().starts_with("expected at most 100,000 "));
+    }
+    parse(&format!("{{\"run\": \"\\\"{tables}\"}}")).unwrap();
 }

@@ -2,7 +2,10 @@
 
 use serde_json::{Map, Value, json};
 
-use super::file::{KEYS, bad};
+use super::{
+    budget::Cost,
+    file::{KEYS, bad},
+};
 use crate::jobfile::BadJobFile;
 
 /// Keys that a job here does not have, and why.
@@ -18,6 +21,10 @@ pub(super) struct Written {
     pub keys: Map<String, Value>,
     /// The keys of a job file.
     pub table: Map<String, Value>,
+    /// The size of what each combination gets.
+    pub cost: Cost,
+    /// The size of the matrix, which is read once for a job.
+    pub matrix_cost: Cost,
 }
 
 impl Written {
@@ -27,8 +34,10 @@ impl Written {
             return Err(bad(field, "expected a table such as {run = \"make\"}"));
         };
         let mut table = with_script(table, field)?;
-        let keys = KEYS.iter().filter_map(|key| Some(((*key).to_owned(), table.remove(*key)?))).collect();
-        Ok(Self { keys, table })
+        let keys: Map<_, _> = KEYS.iter().filter_map(|key| Some(((*key).to_owned(), table.remove(*key)?))).collect();
+        let cost = Cost::of_entries(table.iter().chain(keys.iter().filter(|(key, _)| *key != "matrix")));
+        let matrix_cost = keys.get("matrix").map(Cost::of).unwrap_or_default();
+        Ok(Self { keys, table, cost, matrix_cost })
     }
 
     /// Whether it has a field, which is named by its path.

@@ -6,7 +6,7 @@ use hodei_proto::v1::TemplateParam;
 use serde::{Deserialize, de::IgnoredAny};
 
 use super::file::File;
-use crate::jobfile::{BadJobFile, hidden, read};
+use crate::jobfile::{BadJobFile, Dialect, hidden, read};
 
 /// Whether a text is meant as a pipeline file, and not as a job file.
 #[must_use]
@@ -17,7 +17,7 @@ pub fn is_pipeline(text: &str) -> bool {
         #[serde(flatten)]
         _others: BTreeMap<String, IgnoredAny>,
     }
-    read::read::<Keys>(text, "pipeline").is_ok_and(|keys| keys.jobs.is_some())
+    read::read::<Keys>(text, "pipeline", Dialect::Current).is_ok_and(|keys| keys.jobs.is_some())
 }
 
 /// The parameters of a pipeline file, in the order of their names.
@@ -25,8 +25,7 @@ pub fn is_pipeline(text: &str) -> bool {
 /// # Errors
 /// The text is no pipeline file.
 pub fn params(text: &str) -> Result<Vec<TemplateParam>, BadJobFile> {
-    let read = |text: &str| read::read::<File>(text, "pipeline");
-    let file = read(text).map_err(|bad| hidden::find(text, read).unwrap_or(bad))?;
+    let file: File = hidden::explained(text, |text| read::read(text, "pipeline", Dialect::Current))?;
     file.params.iter().map(|(name, param)| param.described(name)).collect()
 }
 

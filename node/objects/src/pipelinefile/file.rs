@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::{
     params::Param,
-    schema::{Job, Scalar},
+    schema::{Job, MatrixItem},
 };
 use crate::jobfile::{
     BadJobFile, Texts,
@@ -44,13 +44,14 @@ pub(super) struct File {
 pub(super) struct Keys {
     /// The names of jobs of this file that have to end before this one starts. `*` stands for all jobs without `*`.
     pub depends_on: Texts,
-    /// When the job runs: `success` (the default), `failure`, `always`, or a comparison such as
-    /// `${params.channel} == stable`. In a list, all have to hold.
+    /// When the job runs: `success` (the default), `failure`, `always`, or an expression with
+    /// `== != < <= > >= && || ! ( )` such as `${params.channel} == stable`. In a list, all have to hold.
     #[serde(rename = "if")]
     pub condition: Texts,
-    /// Runs the job for each combination of these values, which it has as `${matrix.NAME}`.
+    /// Runs the job for each combination of these values, which it has as `${matrix.NAME}`. `exclude` and `include` are lists
+    /// of tables that remove and add combinations.
     #[serde(deserialize_with = "unique::map")]
-    #[schemars(with = "BTreeMap<String, Vec<Scalar>>")]
+    #[schemars(with = "BTreeMap<String, Vec<MatrixItem>>")]
     pub matrix: BTreeMap<String, Vec<Tree>>,
     /// Whether the pipeline goes on as if the job had succeeded when it fails.
     #[schemars(with = "bool")]

@@ -13,20 +13,20 @@ const NAMED: usize = 10;
 pub(super) struct Use {
     pub later: u32,
     pub earlier: u32,
-    /// Where in the file.
-    pub field: String,
 }
 
+/// `field` says where in the file a use is.
+///
 /// # Errors
 /// A cycle, or a value of a job that does not end before the job that uses it.
-pub(super) fn check(jobs: &[PlannedJob], uses: &[Use]) -> Result<(), BadJobFile> {
+pub(super) fn check(jobs: &[PlannedJob], uses: &[Use], field: impl Fn(&Use) -> String) -> Result<(), BadJobFile> {
     let graph = Graph::new(jobs);
     let order = graph.order().map_err(|cycle| bad("jobs", format!("expected no cycle: {}", graph.path(&cycle))))?;
     match graph.too_early(&order, uses) {
         Some(early) => {
             let earlier = &jobs[early.earlier as usize].name;
             let problem = format!("expected a value of a job that ends before this one: add {earlier} to depends_on");
-            Err(bad(early.field.as_str(), problem))
+            Err(bad(field(early), problem))
         }
         None => Ok(()),
     }

@@ -3,27 +3,30 @@
 
 use std::{
     borrow::Cow,
-    collections::{BTreeSet, HashSet},
-    mem,
+    collections::{BTreeMap, BTreeSet, HashSet},
 };
 
-use hodei_state::validate;
+use hodei_state::condition::Condition;
 use serde_json::Value;
 
 use super::{
-    Comparison, PlannedJob, When,
+    PlannedJob, When,
+    budget::Cost,
     condition::{self, Part},
     defaults::{Written, with_defaults},
     file::{Keys, bad, scalar},
-    graph::Use,
     matrix::{Combination, combinations},
     params::Params,
     references::{self, Reference, Replaced},
     scope::{Names, Scope},
 };
-use crate::jobfile::{BadJobFile, JobFile, read};
+use crate::jobfile::{BadJobFile, Ids, JobFile, read};
 
 const MAX_NEEDS: usize = 1_000;
+/// Reading this many numbers of `array.ids` costs as much as one value.
+const IDS_PER_VALUE: usize = 64;
+/// The most bytes of a key that appear in the path of an error.
+const MAX_KEY_SHOWN: usize = 128;
 
 /// A job of the file.
 pub(super) struct Job<'a> {
@@ -38,6 +41,8 @@ pub(super) struct Job<'a> {
     pub combinations: Vec<Combination>,
     /// How many names all combinations together have in `depends_on`.
     pub dependencies: usize,
+    /// The size of one combination, before references are replaced.
+    pub cost: Cost,
 }
 
 impl<'a> Job<'a> {
@@ -52,6 +57,10 @@ impl<'a> Job<'a> {
             return Err(bad(field(), "expected a name without spaces and / . $ { } *"));
         }
         let own = Written::new(written, &field())?;
+        let spend = |cost| params.budget.spend(cost).map_err(|problem| bad("jobs", problem));
+        let cost = own.cost + defaults.cost;
+        spend(cost + own.matrix_cost + defaults.matrix_cost)?;
+        params.budget.next_job();
         let mut job = Self {
             name,
             own,
@@ -61,20 +70,18 @@ impl<'a> Job<'a> {
             has_matrix: false,
             combinations: Vec::new(),
             dependencies: 0,
+            cost,
         };
         let mut keys = job.keys()?;
         job.has_matrix = !keys.matrix.is_empty();
         job.combinations = combinations(name, &keys, params)?;
+        spend(cost.times(job.combinations.len() - 1))?;
         job.dependencies = keys.depends_on.each().count() * job.combinations.len();
         if job.combinations.len() > 1 {
             keys.matrix.clear();
             job.shared = Some(keys);
         }
-        let wrong = job.combinations.iter().find_map(|one| validate::name(&one.name).err());
-        match wrong {
-            Some(wrong) => Err(bad(field(), format!("expected {}", wrong.expected))),
-            None => Ok(job),
-        }
+        Ok(job)
     }
 
     /// Whether it is an array.
@@ -87,20 +94,21 @@ impl<'a> Job<'a> {
         read::from_value(with_defaults(&self.own.keys, &self.defaults.keys)).map_err(|bad| self.place(bad))
     }
 
-    /// One of the jobs that run. `uses` gets the jobs whose values it uses.
+    /// One of the jobs that run. Also returns the jobs whose values it uses, each with a field that does.
     pub(super) fn planned(
         &self,
         combination: &Combination,
-        at: u32,
         names: &Names<'_>,
-        uses: &mut Vec<Use>,
-    ) -> Result<PlannedJob, BadJobFile> {
+    ) -> Result<(PlannedJob, BTreeMap<u32, String>), BadJobFile> {
+        self.params.budget.next_job();
         let scope = Scope { params: self.params, matrix: &combination.values };
         let place = |field: &str, problem: String| self.place(bad(field, problem));
         let keys = self.shared.as_ref().map_or_else(|| self.keys().map(Cow::Owned), |keys| Ok(Cow::Borrowed(keys)))?;
         let (needs, after_rest) = self.needs(&keys, scope, names)?;
-        let (when, comparisons) = self.condition(&keys, scope, names)?;
-        let mut filler = Filler { scope, names, used: Vec::new() };
+        let mut compared = Vec::new();
+        let (when, conditions) = self.condition(&keys, scope, names, &mut compared)?;
+        let (comparisons, condition) = condition::stored(conditions);
+        let mut filler = Filler { scope, names, used: BTreeMap::new() };
         let mut table = with_defaults(&self.own.table, &self.defaults.table);
         filler.fill(&mut table, &String::new, Area::Job).map_err(|bad| self.place(bad))?;
         if let Some(preemptible) = table.get_mut("preemptible") {
@@ -112,6 +120,8 @@ impl<'a> Job<'a> {
         };
         let mut file: JobFile = read::from_value(table).map_err(|bad| self.place(bad))?;
         file.check().map_err(|bad| self.place(bad))?;
+        let ids = file.array.as_ref().and_then(|array| array.ids.as_ref()).map_or(0, Ids::count);
+        self.params.budget.spend(Cost::values(ids / IDS_PER_VALUE)).map_err(|problem| place("array.ids", problem))?;
         if file.command.is_none() {
             return Err(place("run", "expected a script; or command.shell, which runs without a shell".to_owned()));
         }
@@ -121,11 +131,13 @@ impl<'a> Job<'a> {
         if !uses_values {
             references::finish(&mut spec);
         }
-        let compared = comparisons.iter().map(|comparison| ("if".to_owned(), comparison.job));
-        let used = mem::take(&mut filler.used).into_iter().chain(compared);
-        uses.extend(used.map(|(field, earlier)| Use { later: at, earlier, field: self.path(&field) }));
+        let mut used = filler.used;
+        used.extend(compared.into_iter().map(|earlier| (earlier, "if".to_owned())));
         let name = combination.name.clone();
-        Ok(PlannedJob { name, spec, needs, after_rest, when, comparisons, allow_failure, uses_values })
+        Ok((
+            PlannedJob { name, spec, needs, after_rest, when, comparisons, condition, allow_failure, uses_values },
+            used,
+        ))
     }
 
     /// The jobs that have to end first, and whether `*` is among them.
@@ -154,24 +166,27 @@ impl<'a> Job<'a> {
         keys: &Keys,
         scope: Scope<'_>,
         names: &Names<'_>,
-    ) -> Result<(When, Vec<Comparison>), BadJobFile> {
+        used: &mut Vec<u32>,
+    ) -> Result<(When, Vec<Condition<u32>>), BadJobFile> {
         let (mut when, mut comparisons, mut never) = (None, Vec::new(), false);
         for (at, text) in keys.condition.each() {
             let wrong = |problem| self.place(bad(element("if", at), problem));
-            match condition::read(text, scope, names).map_err(wrong)? {
-                Part::When(_) if when.is_some() => {
-                    return Err(wrong("expected only one of success, failure and always".to_owned()));
+            for part in condition::read(text, scope, names, used).map_err(wrong)? {
+                match part {
+                    Part::When(_) if when.is_some() => {
+                        return Err(wrong("expected only one of success, failure and always".to_owned()));
+                    }
+                    Part::When(one) => when = Some(one),
+                    Part::Constant(holds) => never |= !holds,
+                    Part::Later(condition) => comparisons.push(condition),
                 }
-                Part::When(one) => when = Some(one),
-                Part::Constant(holds) => never |= !holds,
-                Part::Comparison(comparison) => comparisons.push(comparison),
             }
         }
         Ok((if never { When::Never } else { when.unwrap_or_default() }, comparisons))
     }
 
     /// Names the place in the whole file. What the job left out comes from the defaults.
-    fn place(&self, error: BadJobFile) -> BadJobFile {
+    pub(super) fn place(&self, error: BadJobFile) -> BadJobFile {
         let BadJobFile::Field { field, mut problem } = error else { return error };
         if problem.starts_with("unknown field") && !field.contains('.') {
             // These jobs have other keys than job files, whose reader has made the message.
@@ -180,7 +195,7 @@ impl<'a> Job<'a> {
         BadJobFile::Field { field: self.path(&field), problem }
     }
 
-    fn path(&self, field: &str) -> String {
+    pub(super) fn path(&self, field: &str) -> String {
         let is_default = !field.is_empty() && !self.own.has(field) && self.defaults.has(field);
         match field {
             "" => format!("jobs.{}", self.name),
@@ -197,7 +212,7 @@ fn element(field: &str, at: Option<usize>) -> String {
 
 fn flag(value: &Value, scope: Scope<'_>) -> Result<bool, String> {
     let expected = || "expected true or false".to_owned();
-    scope.text(&scalar(value).map_err(|_| expected())?)?.trim().parse().map_err(|_| expected())
+    scope.text(&scalar(value).map_err(|_| expected())?)?.trim().to_ascii_lowercase().parse().map_err(|_| expected())
 }
 
 /// A part of a job that decides what `${…}` means there.
@@ -228,8 +243,8 @@ impl Area {
 struct Filler<'a> {
     scope: Scope<'a>,
     names: &'a Names<'a>,
-    /// The fields that have a value of an earlier job.
-    used: Vec<(String, u32)>,
+    /// The earlier jobs whose values are used, each with the first field that has one.
+    used: BTreeMap<u32, String>,
 }
 
 impl Filler<'_> {
@@ -251,7 +266,8 @@ impl Filler<'_> {
             }
             Value::Object(map) => {
                 for (key, value) in map.iter_mut() {
-                    self.fill(value, &|| read::join(&path(), key), area.below(key))?;
+                    let shown = &key[..key.floor_char_boundary(MAX_KEY_SHOWN)];
+                    self.fill(value, &|| read::join(&path(), shown), area.below(key))?;
                 }
             }
             _ => {}
@@ -260,10 +276,11 @@ impl Filler<'_> {
     }
 
     fn later(&mut self, text: &str, path: &dyn Fn() -> String) -> Result<String, String> {
+        self.scope.params.budget.spend(Cost::references(text))?;
         references::replace(text, |inner| {
             let replaced = self.scope.value(inner)?;
             if let Replaced::Later(inner) = &replaced {
-                self.used.push((path(), self.names.one(Reference::new(inner))?));
+                self.used.entry(self.names.one(Reference::new(inner))?).or_insert_with(path);
             }
             Ok(replaced)
         })

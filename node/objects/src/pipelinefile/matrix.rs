@@ -1,55 +1,177 @@
 //! Combinations: one job of a file can stand for up to 1,000.
+//!
+//! The lists of a matrix are multiplied. Then `exclude` removes combinations, and `include` adds values or combinations, as in
+//! GitHub Actions.
 
-use std::collections::{BTreeMap, HashSet};
+use std::{collections::HashSet, rc::Rc};
+
+use hodei_state::validate;
+use serde_json::Value;
 
 use super::{
+    budget::Cost,
     file::{Keys, bad, scalar},
+    nearest::hint,
     params::{NAME, Params, is_name},
     scope::Scope,
 };
-use crate::jobfile::BadJobFile;
+use crate::jobfile::{BadJobFile, unique::Tree};
 
 const MAX_COMBINATIONS: usize = 1_000;
+const TOO_MANY: &str = "expected at most 1,000 combinations";
+
+/// A key of the matrix with one value. Combinations share it.
+pub(super) type Variable = Rc<(Rc<str>, String)>;
 
 /// One of the jobs for which a job of the file stands.
+#[derive(Clone)]
 pub(super) struct Combination {
     /// `image/x86_64`, or the job's name if it has no matrix.
     pub name: String,
-    /// What `${matrix.NAME}` stands for.
-    pub values: BTreeMap<String, String>,
+    /// What `${matrix.NAME}` stands for. The last value of a key counts.
+    pub values: Vec<Variable>,
 }
 
 /// All combinations. The lists are taken in the order of their names, because TOML and JSON promise no order.
 pub(super) fn combinations(job: &str, keys: &Keys, params: &Params) -> Result<Vec<Combination>, BadJobFile> {
-    let field = format!("jobs.{job}.matrix");
-    let mut all = vec![Combination { name: job.to_owned(), values: BTreeMap::new() }];
-    let scope = Scope { params, matrix: &BTreeMap::new() };
-    for (list, values) in &keys.matrix {
-        let field = format!("{field}.{list}");
-        if !is_name(list) {
-            return Err(bad(field, NAME));
-        }
-        if values.is_empty() {
-            return Err(bad(field, "expected at least one value"));
-        }
+    let matrix = Matrix { job, keys, params };
+    let mut all = vec![matrix.named(Vec::new())?];
+    let mut lists = Vec::new();
+    for (list, values) in keys.matrix.iter().filter(|(list, _)| matrix.entries(list).is_none()) {
         if all.len() * values.len() > MAX_COMBINATIONS {
-            return Err(bad(format!("jobs.{job}.matrix"), "expected at most 1,000 combinations"));
+            return Err(matrix.bad("", TOO_MANY));
         }
-        let text = |(at, value): (usize, &_)| {
-            let text = scalar(value).and_then(|text| scope.text(&text));
-            text.map_err(|problem| bad(format!("{field}[{at}]"), problem))
-        };
-        let texts = values.iter().map(|tree| &tree.0).enumerate().map(text).collect::<Result<Vec<_>, _>>()?;
-        let with = |one: &Combination, text: &String| {
-            let mut values = one.values.clone();
-            values.insert(list.clone(), text.clone());
-            Combination { name: format!("{}/{text}", one.name), values }
-        };
-        all = all.iter().flat_map(|one| texts.iter().map(move |text| with(one, text))).collect();
+        let values = matrix.list(list, values)?;
+        matrix.spend(all.len() * values.len() * (1 + lists.len() / 8))?;
+        let pairs = all.iter().flat_map(|one| values.iter().map(move |value| (one, value)));
+        let with =
+            |(one, value): (&Combination, &Variable)| matrix.named(one.values.iter().chain([value]).cloned().collect());
+        all = pairs.map(with).collect::<Result<_, _>>()?;
+        lists.push(list.as_str());
     }
+    if lists.is_empty() && !keys.matrix.is_empty() {
+        all.clear();
+    }
+    matrix.exclude(&mut all, &lists)?;
+    matrix.include(&mut all, &lists)?;
     let mut names = HashSet::new();
     if let Some(twice) = all.iter().find(|one| !names.insert(one.name.as_str())) {
-        return Err(bad(field, format!("expected names that differ, but two jobs would be {}", twice.name)));
+        return Err(matrix.bad("", format!("expected names that differ, but two jobs would be {}", twice.name)));
     }
-    Ok(all)
+    if all.is_empty() { Err(matrix.bad("", "expected at least one combination")) } else { Ok(all) }
+}
+
+struct Matrix<'a> {
+    job: &'a str,
+    keys: &'a Keys,
+    params: &'a Params,
+}
+
+impl Matrix<'_> {
+    fn bad(&self, below: &str, problem: impl Into<String>) -> BadJobFile {
+        bad(format!("jobs.{}.matrix{below}", self.job), problem)
+    }
+
+    fn spend(&self, values: usize) -> Result<(), BadJobFile> {
+        self.params.budget.spend(Cost::values(values)).map_err(|problem| bad("jobs", problem))
+    }
+
+    /// The combination that is named after these values. The limit on names also bounds the number of lists.
+    fn named(&self, values: Vec<Variable>) -> Result<Combination, BadJobFile> {
+        let name = values.iter().fold(self.job.to_owned(), |name, value| name + "/" + &value.1);
+        let wrong = |expected| bad(format!("jobs.{}", self.job.escape_debug()), format!("expected {expected}"));
+        // `last` is no name for a job, but `last/1` is.
+        let is_prefix = values.is_empty() && !self.keys.matrix.is_empty();
+        match validate::name(&name) {
+            Err(invalid) if !is_prefix => Err(wrong(invalid.expected)),
+            _ => Ok(Combination { name, values }),
+        }
+    }
+
+    /// The tables of `include` or `exclude`. A list of scalars with such a name is a list like any other.
+    fn entries(&self, key: &str) -> Option<&[Tree]> {
+        let entries = self.keys.matrix.get(key).filter(|_| key == "include" || key == "exclude")?;
+        entries.first().is_none_or(|Tree(first)| first.is_object()).then_some(entries.as_slice())
+    }
+
+    fn variable(&self, key: Rc<str>, value: &Value) -> Result<Variable, String> {
+        let scope = Scope { params: self.params, matrix: &[] };
+        Ok(Rc::new((key, scope.text(&scalar(value)?)?)))
+    }
+
+    fn list(&self, list: &str, values: &[Tree]) -> Result<Vec<Variable>, BadJobFile> {
+        if !is_name(list) {
+            return Err(self.bad(&format!(".{list}"), NAME));
+        }
+        if values.is_empty() {
+            return Err(self.bad(&format!(".{list}"), "expected at least one value"));
+        }
+        let key = Rc::<str>::from(list);
+        let one = |(at, Tree(value)): (usize, &Tree)| {
+            self.variable(Rc::clone(&key), value).map_err(|problem| self.bad(&format!(".{list}[{at}]"), problem))
+        };
+        values.iter().enumerate().map(one).collect()
+    }
+
+    /// Reads a table of `include` or `exclude`, which is at `field`.
+    fn entry(&self, field: &str, entry: &Value) -> Result<Vec<Variable>, BadJobFile> {
+        let table = entry.as_object().filter(|table| !table.is_empty());
+        let table = table.ok_or_else(|| self.bad(field, "expected a table such as {os = \"linux\"}"))?;
+        let one = |(key, value): (&String, &Value)| {
+            let variable = if is_name(key) { self.variable(key.as_str().into(), value) } else { Err(NAME.to_owned()) };
+            variable.map_err(|problem| self.bad(&format!("{field}.{key}"), problem))
+        };
+        table.iter().map(one).collect()
+    }
+
+    fn exclude(&self, all: &mut Vec<Combination>, lists: &[&str]) -> Result<(), BadJobFile> {
+        for (at, Tree(written)) in self.entries("exclude").unwrap_or_default().iter().enumerate() {
+            let field = format!(".exclude[{at}]");
+            let entry = self.entry(&field, written)?;
+            for (key, value) in entry.iter().map(|variable| (&*variable.0, &variable.1)) {
+                let wrong = |problem: String| self.bad(&format!("{field}.{key}"), problem);
+                if !lists.contains(&key) {
+                    return Err(wrong(format!("expected a list of this matrix{}", hint(key, lists.iter().copied()))));
+                }
+                let list = &self.keys.matrix[key];
+                self.spend(list.len() / 8)?;
+                // With parameters, an entry may match in some runs only.
+                let varies = |value: &Value| value.as_str().is_some_and(|text| text.contains("${"));
+                let matches = |Tree(listed): &Tree| varies(listed) || scalar(listed).as_ref() == Ok(value);
+                if !varies(&written[key]) && !list.iter().any(matches) {
+                    return Err(wrong(format!("expected a value of the list {key}")));
+                }
+            }
+            self.spend(all.len() * entry.len() / 8)?;
+            all.retain(|one| !entry.iter().all(|variable| one.values.contains(variable)));
+        }
+        Ok(())
+    }
+
+    /// An entry adds its other keys to the combinations that have its values of the lists. If there is none, it is a new one.
+    fn include(&self, all: &mut Vec<Combination>, lists: &[&str]) -> Result<(), BadJobFile> {
+        let multiplied = all.len();
+        for (at, Tree(written)) in self.entries("include").unwrap_or_default().iter().enumerate() {
+            let entry = self.entry(&format!(".include[{at}]"), written)?;
+            self.spend(multiplied * entry.len() / 8)?;
+            let is_listed = |variable: &Variable| lists.is_empty() || lists.contains(&&*variable.0);
+            let (listed, others): (Vec<_>, Vec<_>) = entry.into_iter().partition(is_listed);
+            let mut is_new = true;
+            for one in &mut all[..multiplied] {
+                if listed.iter().all(|variable| one.values[..lists.len()].contains(variable)) {
+                    one.values.extend(others.iter().cloned());
+                    is_new = false;
+                }
+            }
+            if is_new && !listed.is_empty() {
+                let mut new = self.named(listed)?;
+                new.values.extend(others);
+                all.push(new);
+            }
+            if all.len() > MAX_COMBINATIONS {
+                return Err(self.bad("", TOO_MANY));
+            }
+        }
+        Ok(())
+    }
 }

@@ -16,17 +16,20 @@
 use std::collections::BTreeMap;
 
 use hodei_proto::v1;
-use prost::Message;
+use hodei_state::{condition::Condition, validate};
 use serde_json::Value;
 
 use self::{
+    budget::Budget,
     defaults::Written,
     file::{File, bad},
+    graph::Use,
     job::Job,
     scope::Names,
 };
-use crate::jobfile::{BadJobFile, hidden, read};
+use crate::jobfile::{BadJobFile, Dialect, hidden, read};
 
+mod budget;
 mod condition;
 mod defaults;
 mod describe;
@@ -40,6 +43,7 @@ mod references;
 mod rest;
 mod schema;
 mod scope;
+mod submit;
 #[cfg(test)]
 mod tests;
 
@@ -51,8 +55,12 @@ const MAX_JOBS: usize = 100_000;
 /// All dependencies together: a few lines with a matrix can stand for a hundred million.
 const MAX_NEEDS: usize = 1_000_000;
 const NEEDS: &str = "expected at most 1,000,000 dependencies in all";
-/// All specs together. Defaults and matrices can make much of a small file.
-const MAX_BYTES: usize = 256 << 20;
+/// The size limit of a new file, in bytes.
+const MAX_FILE: usize = 1 << 20;
+/// The most memory for specs, in bytes, before the whole file is known to be right. Further specs are made again then.
+const MAX_UNCHECKED: usize = 16 << 20;
+/// About how much memory a value of a spec takes beside its bytes, with its share of a map's node.
+const VALUE_BYTES: usize = 200;
 
 /// A pipeline as it will run: parameters, matrix and defaults are worked in.
 #[derive(Clone, Debug, PartialEq)]
@@ -63,6 +71,8 @@ pub struct Plan {
     pub description: String,
     /// In the order of their names in the file.
     pub jobs: Vec<PlannedJob>,
+    /// The rules by which the file was read. The names of jobs can depend on them.
+    pub dialect: Dialect,
 }
 
 /// A job of a [`Plan`].
@@ -80,6 +90,8 @@ pub struct PlannedJob {
     pub when: When,
     /// All of them have to hold, too.
     pub comparisons: Vec<Comparison>,
+    /// It has to hold, too. Only what `comparisons` cannot express is here, because it needs feature level 4.
+    pub condition: Option<Condition<u32>>,
     /// If the job fails, the pipeline goes on as if it had succeeded.
     pub allow_failure: bool,
     /// The command, the environment or the directory have `${job.key}`: [`fill_values`] has to fill them in before the job is
@@ -116,23 +128,59 @@ pub struct Comparison {
     pub other: String,
 }
 
-/// Reads a pipeline file in any format, with these values of its parameters.
+/// Reads a new pipeline file in any format, with these values of its parameters. Finds every mistake that the cluster
+/// would refuse whatever its state is.
 ///
 /// # Errors
 /// [`BadJobFile`] with the path of the first field that is wrong, or the character that nobody sees and that makes it wrong.
 pub fn parse(text: &str, params: &BTreeMap<String, String>) -> Result<Plan, BadJobFile> {
-    let parse = |text: &str| read::read(text, "pipeline").and_then(|file| plan(file, params));
-    parse(text).map_err(|bad| hidden::find(text, parse).unwrap_or(bad))
+    if text.len() > MAX_FILE {
+        return Err(bad("file", "expected at most 1 MiB"));
+    }
+    hidden::explained(text, |text| parse_in(text, params, Dialect::Current, true))
 }
 
-fn plan(file: File, params: &BTreeMap<String, String>) -> Result<Plan, BadJobFile> {
+/// Reads the file of a template or a schedule. If the current rules refuse it, it is read as release 0.3.0 read it.
+///
+/// # Errors
+/// As for [`parse`], if both refuse it.
+pub fn parse_stored(text: &str, params: &BTreeMap<String, String>) -> Result<Plan, BadJobFile> {
+    parse(text, params).or_else(|bad| parse_in(text, params, Dialect::Legacy, true).map_err(|_| bad))
+}
+
+/// Reads the file of a pipeline that has started, by the same rules as then.
+///
+/// # Errors
+/// As for [`parse`].
+pub fn parse_source(source: &v1::PipelineSource) -> Result<Plan, BadJobFile> {
+    let dialect = if source.is_current_dialect { Dialect::Current } else { Dialect::Legacy };
+    parse_in(&source.file, &source.params, dialect, false)
+}
+
+fn parse_in(
+    text: &str,
+    params: &BTreeMap<String, String>,
+    dialect: Dialect,
+    checks_jobs: bool,
+) -> Result<Plan, BadJobFile> {
+    plan(read::read(text, "pipeline", dialect)?, params, dialect, checks_jobs)
+}
+
+fn plan(
+    file: File,
+    params: &BTreeMap<String, String>,
+    dialect: Dialect,
+    checks_jobs: bool,
+) -> Result<Plan, BadJobFile> {
     if !(1..=128).contains(&file.name.len()) || file.name.contains(char::is_control) {
         return Err(bad("name", "expected 1 to 128 bytes without control characters"));
     }
     if file.description.len() > 1_024 {
         return Err(bad("description", "expected at most 1,024 bytes"));
     }
-    let params = params::values(&file.params, params)?;
+    validate::description(Some(file.description.as_str()).filter(|text| !text.is_empty()))
+        .map_err(|invalid| bad(invalid.field, format!("expected {}", invalid.expected)))?;
+    let params = params::values(&file.params, params, dialect)?;
     let defaults = match file.defaults.0 {
         Value::Null => Written::default(),
         defaults => Written::new(defaults, "defaults")?,
@@ -154,11 +202,12 @@ fn plan(file: File, params: &BTreeMap<String, String>) -> Result<Plan, BadJobFil
     if jobs.is_empty() {
         return Err(bad("jobs", "expected at least one job"));
     }
-    Ok(Plan { name: file.name, description: file.description, jobs: planned(&jobs)? })
+    let jobs = planned(&jobs, &params.budget, checks_jobs)?;
+    Ok(Plan { name: file.name, description: file.description, jobs, dialect })
 }
 
 /// The jobs for which those of the file stand.
-fn planned(jobs: &[Job<'_>]) -> Result<Vec<PlannedJob>, BadJobFile> {
+fn planned(jobs: &[Job<'_>], budget: &Budget, checks_jobs: bool) -> Result<Vec<PlannedJob>, BadJobFile> {
     let mut names = Names::default();
     let mut next = 0;
     for job in jobs {
@@ -174,19 +223,35 @@ fn planned(jobs: &[Job<'_>]) -> Result<Vec<PlannedJob>, BadJobFile> {
             names.add_matrix(job.name, first..next);
         }
     }
-    let (mut planned, mut uses, mut needs, mut bytes) = (Vec::<PlannedJob>::new(), Vec::new(), 0, 0);
-    for (job, combination) in jobs.iter().flat_map(|job| job.combinations.iter().map(move |one| (job, one))) {
-        let job = job.planned(combination, planned.len() as u32, &names, &mut uses)?;
-        needs += job.needs.len();
+    let all: Vec<_> = jobs.iter().flat_map(|job| job.combinations.iter().map(move |one| (job, one))).collect();
+    let (mut planned, mut uses, mut needs) = (Vec::with_capacity(all.len()), Vec::new(), 0);
+    let (mut memory, mut kept) = (0, 0);
+    for (later, (job, combination)) in (0..).zip(&all) {
+        let (mut one, used) = job.planned(combination, &names)?;
+        if checks_jobs {
+            one.check().map_err(|wrong| job.place(bad(wrong.field, format!("expected {}", wrong.expected))))?;
+        }
+        uses.extend(used.into_keys().map(|earlier| Use { later, earlier }));
+        needs += one.needs.len();
         if needs > MAX_NEEDS {
             return Err(bad("jobs", NEEDS));
         }
-        bytes += job.spec.encoded_len();
-        if bytes > MAX_BYTES {
-            return Err(bad("jobs", "expected at most 256 MiB for all jobs together"));
+        memory += prost::Message::encoded_len(&one.spec) + job.cost.bytes + job.cost.values * VALUE_BYTES;
+        if memory <= MAX_UNCHECKED {
+            kept += 1;
+        } else {
+            (one.spec, one.comparisons, one.condition) = Default::default();
         }
-        planned.push(job);
+        planned.push(one);
     }
-    graph::check(&planned, &uses)?;
+    budget.renew();
+    graph::check(&planned, &uses, |early| {
+        let (job, combination) = all[early.later as usize];
+        let field = job.planned(combination, &names).ok().and_then(|(_, mut used)| used.remove(&early.earlier));
+        job.path(&field.unwrap_or_default())
+    })?;
+    for (one, (job, combination)) in planned.iter_mut().zip(&all).skip(kept) {
+        *one = job.planned(combination, &names)?.0;
+    }
     Ok(planned)
 }

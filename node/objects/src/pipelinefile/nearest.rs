@@ -1,9 +1,16 @@
 //! Finds the name that somebody probably meant.
 
+/// Longer names get no hint, and no more names are compared, because each comparison takes quadratic time.
+const MAX_LENGTH: usize = 128;
+const MAX_NAMES: usize = 5_000;
+
 /// `; did you mean build?`, or nothing if no name is similar.
 pub(super) fn hint<'a>(typed: &str, names: impl IntoIterator<Item = &'a str>) -> String {
+    if typed.len() > MAX_LENGTH {
+        return String::new();
+    }
     let (typed, length) = (typed.to_lowercase(), typed.chars().count());
-    let near = names.into_iter().filter(|name| name.len().abs_diff(typed.len()) <= 8);
+    let near = names.into_iter().filter(|name| name.len().abs_diff(typed.len()) <= 8).take(MAX_NAMES);
     let near =
         near.map(|name| (distance(&typed, &name.to_lowercase()), name)).filter(|(distance, _)| distance * 2 < length);
     near.min().map(|(_, name)| format!("; did you mean {name}?")).unwrap_or_default()

@@ -1,18 +1,18 @@
 //! Parameters: what can be chosen for each run of a pipeline.
 
-use std::{cell::Cell, collections::BTreeMap};
+use std::collections::BTreeMap;
 
 use hodei_proto::v1::TemplateParam;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::{
-    MAX_BYTES,
+    budget::Budget,
     file::{bad, scalar},
     nearest::hint,
     schema::Scalar,
 };
-use crate::jobfile::{BadJobFile, unique::Tree, units};
+use crate::jobfile::{BadJobFile, Dialect, unique::Tree, units};
 
 /// What can be chosen for each run.
 #[derive(Deserialize, JsonSchema)]
@@ -33,10 +33,10 @@ pub(super) struct Param {
     description: String,
 }
 
-#[derive(Clone, Copy, Default, Deserialize, JsonSchema)]
+#[derive(Clone, Copy, Default, PartialEq, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 #[schemars(rename = "ParamType")]
-enum Kind {
+pub(super) enum Kind {
     /// Any text.
     #[default]
     String,
@@ -63,16 +63,18 @@ impl Kind {
 
     /// The same text for all ways to write a value.
     fn canonical(self, text: &str) -> Result<String, String> {
-        let expected = |what: &str| format!("expected {what}");
-        match self {
-            Self::String => Ok(text.to_owned()),
-            Self::Int => text.trim().parse::<i64>().map(|int| int.to_string()).map_err(|_| expected("a whole number")),
-            Self::Bool => {
-                text.trim().parse::<bool>().map(|value| value.to_string()).map_err(|_| expected("true or false"))
-            }
-            Self::Duration => units::duration_ms(text).map(|ms| ms.to_string()).map_err(|_| expected(units::DURATION)),
-            Self::Size => units::size_mb(text).map(|mb| mb.to_string()).map_err(|_| expected(units::SIZE)),
-        }
+        if self == Self::String { Ok(text.to_owned()) } else { self.number(text).map(|number| number.to_string()) }
+    }
+
+    /// The number by which values of this type are compared.
+    pub(super) fn number(self, text: &str) -> Result<i128, String> {
+        let (number, expected) = match self {
+            Self::String | Self::Int => (text.trim().parse::<i64>().ok().map(i128::from), "a whole number"),
+            Self::Bool => (text.trim().parse::<bool>().ok().map(i128::from), "true or false"),
+            Self::Duration => (units::duration_ms(text).ok().map(i128::from), units::DURATION),
+            Self::Size => (units::size_mb(text).ok().map(i128::from), units::SIZE),
+        };
+        number.ok_or_else(|| format!("expected {expected}"))
     }
 }
 
@@ -120,27 +122,23 @@ pub(super) fn is_name(name: &str) -> bool {
 /// What is wrong with the name of a parameter or of a list of a matrix.
 pub(super) const NAME: &str = "expected a name of letters, digits, - and _";
 
-/// The value of each parameter.
+/// The parameters of one run, and the rules by which its file is read.
 pub(super) struct Params {
     pub values: BTreeMap<String, String>,
-    /// How many bytes of values can still be filled in: a few lines could ask for terabytes.
-    left: Cell<usize>,
-}
-
-impl Params {
-    /// Counts a value of a parameter or a matrix that is filled in.
-    pub(super) fn count(&self, value: &str) -> Result<(), String> {
-        let left = self.left.get().checked_sub(value.len());
-        self.left.set(left.ok_or("expected at most 256 MiB of values for all jobs together")?);
-        Ok(())
-    }
+    pub kinds: BTreeMap<String, Kind>,
+    pub dialect: Dialect,
+    pub budget: Budget,
 }
 
 /// Checks the values that were given, and adds the defaults.
 ///
 /// # Errors
 /// A parameter that the file does not have, or a value that is wrong or missing.
-pub(super) fn values(params: &BTreeMap<String, Param>, given: &BTreeMap<String, String>) -> Result<Params, BadJobFile> {
+pub(super) fn values(
+    params: &BTreeMap<String, Param>,
+    given: &BTreeMap<String, String>,
+    dialect: Dialect,
+) -> Result<Params, BadJobFile> {
     if let Some(name) = given.keys().find(|name| !params.contains_key(*name)) {
         let hint = hint(name, params.keys().map(String::as_str));
         return Err(bad(format!("params.{name}"), format!("expected a parameter of this file{hint}")));
@@ -164,5 +162,7 @@ pub(super) fn values(params: &BTreeMap<String, Param>, given: &BTreeMap<String, 
         };
         Ok((name.clone(), value))
     };
-    Ok(Params { values: params.iter().map(value).collect::<Result<_, _>>()?, left: Cell::new(MAX_BYTES) })
+    let values = params.iter().map(value).collect::<Result<_, _>>()?;
+    let kinds = params.iter().map(|(name, param)| (name.clone(), param.kind)).collect();
+    Ok(Params { values, kinds, dialect, budget: Budget::new(dialect) })
 }

@@ -84,6 +84,16 @@ fn inner(text: &str) -> Option<&str> {
     None
 }
 
+/// The length of the reference with which a text begins.
+pub(super) fn length(text: &str) -> Option<usize> {
+    inner(text.strip_prefix("${")?).filter(|inner| *inner == "$" || is_reference(inner)).map(|inner| inner.len() + 3)
+}
+
+/// Whether a text begins with a reference.
+pub(super) fn begins_with_one(text: &str) -> bool {
+    length(text).is_some() && !text.starts_with("${$}")
+}
+
 /// Whether there is a dot before the default. Those in nested references do not count.
 fn is_reference(inner: &str) -> bool {
     let mut parts = inner.split("${");
@@ -188,13 +198,21 @@ pub(super) fn finish(spec: &mut v1::JobSpec) {
 /// [`uses_values`](super::PlannedJob::uses_values), and only once: the texts of other jobs are ready.
 ///
 /// # Errors
-/// Which value is missing, for people.
+/// Which value is missing or makes the working directory relative, for people.
 pub fn fill_values(spec: &mut v1::JobSpec, value: &dyn Fn(&str, &str) -> Option<String>) -> Result<(), String> {
+    let has_directory = !spec.working_directory.is_empty();
     each_text(spec, |text| {
         fill(text, |Reference { job, key, default }| {
             value(job, key).or_else(|| default.map(str::to_owned)).ok_or_else(|| missing(job, key))
         })
-    })
+    })?;
+    if has_directory && !spec.working_directory.starts_with('/') {
+        return Err(format!(
+            "expected an absolute path as the working directory, but it is {:?}",
+            spec.working_directory
+        ));
+    }
+    Ok(())
 }
 
 pub(super) fn missing(job: &str, key: &str) -> String {

@@ -56,6 +56,9 @@ fn rest_of(
             job.when = When::Never;
         }
     }
+    let place_or_value =
+        |at: u32, key: &str| places[at as usize].ok_or_else(|| done[&names[at as usize]].get(key).cloned());
+    job.condition = job.condition.map(|condition| condition.map_jobs(&place_or_value));
     if !job.uses_values {
         return Ok(job);
     }

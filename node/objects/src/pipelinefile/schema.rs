@@ -71,6 +71,20 @@ impl JsonSchema for Job {
     }
 }
 
+/// An element of a list of a matrix.
+pub(super) struct MatrixItem;
+
+impl JsonSchema for MatrixItem {
+    fn schema_name() -> Cow<'static, str> {
+        "MatrixItem".into()
+    }
+
+    fn json_schema(generator: &mut SchemaGenerator) -> Schema {
+        let scalar = generator.subschema_for::<Scalar>();
+        json_schema!({ "anyOf": [scalar, { "type": "object", "additionalProperties": scalar }] })
+    }
+}
+
 /// A single value.
 pub(super) struct Scalar;
 

@@ -2,11 +2,13 @@
 
 use std::{
     borrow::Cow,
-    collections::{BTreeMap, HashMap, HashSet},
+    collections::{HashMap, HashSet},
     ops::Range,
 };
 
 use super::{
+    budget::Cost,
+    matrix::Variable,
     nearest::hint,
     params::Params,
     references::{self, Reference, Replaced},
@@ -16,7 +18,7 @@ use super::{
 #[derive(Clone, Copy)]
 pub(super) struct Scope<'a> {
     pub params: &'a Params,
-    pub matrix: &'a BTreeMap<String, String>,
+    pub matrix: &'a [Variable],
 }
 
 impl Scope<'_> {
@@ -29,15 +31,22 @@ impl Scope<'_> {
                 return Err(format!("expected no $ and }} within a reference, but it is ${{{inner}}}"));
             }
         }
-        let (name, values, what) = match (inner.strip_prefix("params."), inner.strip_prefix("matrix.")) {
-            (Some(name), _) => (name, &self.params.values, "a parameter of this file"),
-            (_, Some(name)) => (name, self.matrix, "a list of this job's matrix"),
-            _ => return Ok(Replaced::Later(inner.into_owned())),
+        let unknown = |what: &str, hint: String| format!("expected {what} in ${{{inner}}}{hint}");
+        let value = if let Some(name) = inner.strip_prefix("params.") {
+            let hint = || hint(name, self.params.values.keys().map(String::as_str));
+            self.params.values.get(name).ok_or_else(|| unknown("a parameter of this file", hint()))?
+        } else if let Some(name) = inner.strip_prefix("matrix.") {
+            // `include` can give a key to some combinations only.
+            let (name, default) = name.split_once(":-").map_or((name, None), |(name, default)| (name, Some(default)));
+            self.params.budget.spend(Cost::values(self.matrix.len() / 64))?;
+            let value = self.matrix.iter().rfind(|variable| *variable.0 == *name).map(|variable| variable.1.as_str());
+            let hint = || hint(name, self.matrix.iter().map(|variable| &*variable.0));
+            value.or(default).ok_or_else(|| unknown("a list of this job's matrix", hint()))?
+        } else {
+            return Ok(Replaced::Later(inner.into_owned()));
         };
-        let unknown = || format!("expected {what} in ${{{inner}}}{}", hint(name, values.keys().map(String::as_str)));
-        let value = values.get(name).ok_or_else(unknown)?;
-        self.params.count(value)?;
-        Ok(Replaced::Text(value.clone()))
+        self.params.budget.replace(value)?;
+        Ok(Replaced::Text(value.to_owned()))
     }
 
     /// Replaces all references in a text that cannot have values of earlier jobs.
@@ -45,6 +54,7 @@ impl Scope<'_> {
         if !text.contains("${") {
             return Ok(text.to_owned());
         }
+        self.params.budget.spend(Cost::references(text))?;
         let value = |inner: &str| match self.value(inner)? {
             Replaced::Later(inner) => Err(format!(
                 "expected no value of another job here, but ${{{inner}}}: only command.shell, env, working_directory and \

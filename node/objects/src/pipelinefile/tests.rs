@@ -183,9 +183,8 @@ fn what_is_wrong_is_named_by_its_place() {
 #[test]
 fn parameters_are_checked() {
     let params = |param: Value, given: &[(&str, &str)]| {
-        let file =
-            json!({ "name": "a", "params": { "x": param }, "jobs": { "a": { "run": "", "user": "${params.x}" } } });
-        parse(&file.to_string(), &map(given)).map(|plan| plan.jobs[0].spec.user.clone())
+        let file = json!({ "name": "a", "params": { "x": param }, "jobs": { "a": { "run": "x", "env": { "X": "${params.x}" } } } });
+        parse(&file.to_string(), &map(given)).map(|plan| plan.jobs[0].spec.env["X"].clone())
     };
     for (param, given, result) in [
         (json!({}), "text", "text"),
@@ -232,14 +231,14 @@ fn numbers_and_flags_may_come_from_parameters() {
 #[test]
 fn a_matrix_has_all_combinations() {
     let job =
-        json!({ "matrix": { "os": ["a", "b"], "n": [1, 2] }, "run": "", "env": { "X": "${matrix.os}${matrix.n}" } });
-    let plan = with_jobs(&json!({ "t": job, "u": { "run": "", "depends_on": ["t/1/b", "t"] } })).unwrap();
+        json!({ "matrix": { "os": ["a", "b"], "n": [1, 2] }, "run": "x", "env": { "X": "${matrix.os}${matrix.n}" } });
+    let plan = with_jobs(&json!({ "t": job, "u": { "run": "x", "depends_on": ["t/1/b", "t"] } })).unwrap();
     let shown: Vec<_> = plan.jobs[..4].iter().map(|job| (job.name.as_str(), job.spec.env["X"].as_str())).collect();
     assert_eq!(shown, [("t/1/a", "a1"), ("t/1/b", "b1"), ("t/2/a", "a2"), ("t/2/b", "b2")]);
     assert_eq!(plan.jobs[4].needs, [0, 1, 2, 3]);
 
     let user = json!({
-        "run": "", "matrix": { "n": [1, 2] }, "depends_on": "t/${matrix.n}/a", "env": { "X": "${t/${matrix.n}/a.v:-${matrix.n}}" },
+        "run": "x", "matrix": { "n": [1, 2] }, "depends_on": "t/${matrix.n}/a", "env": { "X": "${t/${matrix.n}/a.v:-${matrix.n}}" },
     });
     let plan = with_jobs(&json!({ "t": job, "u": user })).unwrap();
     assert_eq!((&plan.jobs[5].needs[..], plan.jobs[5].spec.env["X"].as_str()), (&[2][..], "${t/2/a.v:-2}"));
@@ -253,7 +252,7 @@ fn a_matrix_has_all_combinations() {
         (json!({ "a b": [1] }), "jobs.test.matrix.a b: expected a name of letters"),
         (json!({ "a": ["x\ny"] }), "jobs.test: expected 1 to 128 bytes without control characters"),
     ] {
-        let said = with_job(&json!({ "run": "", "matrix": matrix })).unwrap_err().to_string();
+        let said = with_job(&json!({ "run": "x", "matrix": matrix })).unwrap_err().to_string();
         assert!(said.starts_with(expected), "{said}");
     }
 }
@@ -285,7 +284,7 @@ fn defaults_fill_only_what_a_job_leaves_out() {
 #[test]
 fn conditions_compare_texts() {
     let when = |condition: Value| {
-        let job = json!({ "run": "", "depends_on": "build", "if": condition });
+        let job = json!({ "run": "x", "depends_on": "build", "if": condition });
         with_job(&job).map(|job| (job.when, job.comparisons)).map_err(|bad| bad.to_string())
     };
     let compared = |default: Option<&str>, is_equal, other: &str| {
@@ -305,7 +304,7 @@ fn conditions_compare_texts() {
         let said = when(condition).unwrap_err();
         assert!(said.strip_prefix("jobs.test.").unwrap().starts_with(expected), "{said}");
     }
-    let job = json!({ "run": "", "if": "${build.v} == 1" });
+    let job = json!({ "run": "x", "if": "${build.v} == 1" });
     let said = with_job(&job).unwrap_err().to_string();
     assert_eq!(said, "jobs.test.if: expected a value of a job that ends before this one: add build to depends_on");
 }
@@ -316,7 +315,7 @@ fn values_of_earlier_jobs_are_filled_in_later() {
         "name": "a",
         "params": { "x": { "default": "$" }, "y": { "default": "${build.secret}" } },
         "jobs": {
-            "build": { "run": "", "env": { "Y": "${params.y}" } },
+            "build": { "run": "x", "env": { "Y": "${params.y}" } },
             "test": {
                 "depends_on": "build", "working_directory": "/${build.v}",
                 "command": { "shell": { "cmd": "sh", "args": ["-c", "echo ${HOME} $${build.v}"] } },
@@ -349,10 +348,10 @@ fn values_of_earlier_jobs_are_filled_in_later() {
 #[test]
 fn the_rest_keeps_its_order() {
     let jobs = json!({
-        "a": { "run": "" },
-        "b": { "run": "", "depends_on": "a" },
-        "c": { "run": "", "depends_on": ["a", "b"], "env": { "A": "${a.v}$${", "B": "${b.v}" }, "if": ["${a.v} == 1", "${b.v} == 1"] },
-        "d": { "run": "", "depends_on": "a", "if": "${a.v} != 1" },
+        "a": { "run": "x" },
+        "b": { "run": "x", "depends_on": "a" },
+        "c": { "run": "x", "depends_on": ["a", "b"], "env": { "A": "${a.v}$${", "B": "${b.v}" }, "if": ["${a.v} == 1", "${b.v} == 1"] },
+        "d": { "run": "x", "depends_on": "a", "if": "${a.v} != 1" },
     });
     let done = [("a".to_owned(), map(&[("v", "1")]))].into();
     let rest = with_jobs(&jobs).unwrap().rest(&done).unwrap();
@@ -367,23 +366,24 @@ fn the_rest_keeps_its_order() {
 #[test]
 fn a_cycle_is_shown() {
     let cycle = |jobs: Value| with_jobs(&jobs).unwrap_err().to_string();
-    let jobs = json!({ "a": { "run": "", "depends_on": "b" }, "b": { "run": "", "depends_on": "a" } });
+    let jobs = json!({ "a": { "run": "x", "depends_on": "b" }, "b": { "run": "x", "depends_on": "a" } });
     assert_eq!(cycle(jobs), "jobs: expected no cycle: a → b → a");
-    assert_eq!(cycle(json!({ "a": { "run": "", "depends_on": "a" } })), "jobs: expected no cycle: a → a");
-    let jobs = json!({ "a": { "run": "", "depends_on": "z" }, "z": { "run": "", "depends_on": "*" } });
+    assert_eq!(cycle(json!({ "a": { "run": "x", "depends_on": "a" } })), "jobs: expected no cycle: a → a");
+    let jobs = json!({ "a": { "run": "x", "depends_on": "z" }, "z": { "run": "x", "depends_on": "*" } });
     assert_eq!(cycle(jobs), "jobs: expected no cycle: a → z → a");
 }
 
 /// Each job uses a value of the first one and of the one before the last.
 #[test]
 fn a_long_chain_is_read() {
-    let mut jobs = json!({ "j00000": { "run": "" }, "j00001": { "run": "", "depends_on": "j00000" } });
+    let mut jobs = json!({ "j00000": { "run": "x" }, "j00001": { "run": "x", "depends_on": "j00000" } });
     for at in 2..10_000 {
         let env = json!({ "A": format!("${{j00000.v}} ${{j{:05}.v}}", at - 2) });
-        jobs[format!("j{at:05}")] = json!({ "run": "", "depends_on": format!("j{:05}", at - 1), "env": env });
+        jobs[format!("j{at:05}")] = json!({ "run": "x", "depends_on": format!("j{:05}", at - 1), "env": env });
     }
-    assert_eq!(with_jobs(&jobs).unwrap().jobs[9_999].needs, [9_998]);
-    jobs["j00000"] = json!({ "run": "", "depends_on": "j09999" });
+    let last = with_jobs(&jobs).unwrap().jobs.remove(9_999);
+    assert_eq!((&last.needs[..], last.spec.env["A"].as_str()), (&[9_998][..], "${j00000.v} ${j09997.v}"));
+    jobs["j00000"] = json!({ "run": "x", "depends_on": "j09999" });
     let said = with_jobs(&jobs).unwrap_err().to_string();
     assert!(said.ends_with(" → … → j00000"), "{said}");
 }
@@ -391,23 +391,23 @@ fn a_long_chain_is_read() {
 #[test]
 fn there_are_limits() {
     let ten: Vec<_> = (0..10).collect();
-    let many = json!({ "matrix": { "a": ten, "b": ten, "c": ten }, "run": "" });
-    let mut jobs = json!({ "a": many, "b": { "run": "" }, "c": { "run": "", "depends_on": ["a", "b"] } });
+    let many = json!({ "matrix": { "a": ten, "b": ten, "c": ten }, "run": "x" });
+    let mut jobs = json!({ "a": many, "b": { "run": "x" }, "c": { "run": "x", "depends_on": ["a", "b"] } });
     let limits = |jobs: &Value| with_jobs(jobs).unwrap_err().to_string();
     assert_eq!(limits(&jobs), "jobs.c.depends_on: expected at most 1,000 jobs");
     let mut after = many.clone();
     after["depends_on"] = "a".into();
-    (jobs["b"], jobs["c"]) = (after, json!({ "run": "", "depends_on": "b" }));
+    (jobs["b"], jobs["c"]) = (after, json!({ "run": "x", "depends_on": "b" }));
     assert_eq!(limits(&jobs), "jobs: expected at most 1,000,000 dependencies in all");
     assert_eq!(limits(&json!({})), "jobs: expected at least one job");
 
-    let long = "a".repeat(1 << 20);
+    let long = "a".repeat(900_000);
     let script = json!({ "matrix": { "a": ten, "b": ten, "c": ten }, "run": long });
     assert_eq!(limits(&json!({ "a": script })), "jobs: expected at most 256 MiB for all jobs together");
-    let job = json!({ "run": "", "user": "${params.x}".repeat(300) });
+    let job = json!({ "run": "x", "user": "${params.x}".repeat(300) });
     let file = json!({ "name": "a", "params": { "x": { "default": long } }, "jobs": { "a": job } });
     let said = read(&file.to_string()).unwrap_err().to_string();
-    assert_eq!(said, "jobs.a.user: expected at most 256 MiB of values for all jobs together");
+    assert_eq!(said, "jobs.a.user: expected at most 16 MiB of values in one job");
     let jobs = (0..101).map(|at| (format!("j{at}"), many.clone()));
     assert_eq!(limits(&jobs.collect()), "jobs: expected at most 100,000 jobs");
 }
@@ -425,5 +425,80 @@ fn nothing_is_lost_without_an_error() {
     ] {
         let said = read(text).unwrap_err().to_string();
         assert!(said.starts_with(expected), "{text}: {said}");
+    }
+}
+
+#[test]
+fn a_small_file_cannot_stand_for_unbounded_work() {
+    let ten: Vec<_> = (0..10).collect();
+    let refused = |job: Value| with_job(&job).unwrap_err().to_string();
+    let mut lists: serde_json::Map<_, _> = (0..3_000).map(|at| (format!("z{at}"), json!([1]))).collect();
+    lists.extend(["a", "b", "c"].map(|list| (list.to_owned(), json!(ten))));
+    let long = json!({ "a": ["x".repeat(900_000)], "b": ten, "c": ten, "d": ten });
+    for matrix in [lists.into(), long] {
+        assert!(refused(json!({ "run": "x", "matrix": matrix })).starts_with("jobs.test: expected 1 to 128 bytes"));
+    }
+    let env: serde_json::Map<_, _> = (0..20_000).map(|at| (format!("A{at}"), json!(""))).collect();
+    let said = refused(json!({ "run": "x", "matrix": { "a": ten, "b": ten, "c": ten }, "env": env }));
+    assert_eq!(said, "jobs: expected at most 1,500,000 values and references for all jobs together");
+}
+
+#[test]
+fn a_check_finds_what_a_submission_would_refuse() {
+    for (job, field) in [
+        (json!({ "run": "" }), "command"),
+        (json!({ "run": "x", "working_directory": "src" }), "working_directory"),
+        (json!({ "run": "x", "working_directory": "$${build.v}" }), "working_directory"),
+        (json!({ "run": "x", "constraints": [{ "attribute": "kernel", "operator": "=~" }] }), "constraints"),
+        (json!({ "run": "x", "limits": "db prod" }), "limits"),
+        (json!({ "run": "x", "depends_on": "build", "if": format!("${{build.v}} == {}", "a".repeat(1_000)) }), "if"),
+        (json!({ "run": "x", "depends_on": "build", "if": (["${build.v} > 1"; 60].join("||")) }), "if"),
+        (json!({ "run": "x".repeat(1 << 20) }), "file"),
+    ] {
+        let said = with_job(&job).unwrap_err().to_string();
+        assert!(said.trim_start_matches("jobs.test.").starts_with(field), "{said}");
+    }
+}
+
+#[test]
+fn a_directory_from_a_value_must_be_absolute_when_the_job_starts() {
+    let job = with_job(&json!({ "run": "x", "depends_on": "build", "working_directory": "${build.v}" })).unwrap();
+    let submission = job.submission(hodei_state::ids::JobId(1), &|_| unreachable!()).unwrap();
+    let hodei_state::spec::Body::Inline(body) = &submission.spec().unwrap().body else { panic!("{submission:?}") };
+    assert_eq!(hodei_state::codec::decode_execution(body).unwrap().working_directory.unwrap(), "${build.v}");
+    let is_accepted = |value: &str| fill_values(&mut job.spec.clone(), &|_, _| Some(value.to_owned())).is_ok();
+    assert_eq!(["/srv", "srv", ""].map(is_accepted), [true, false, false]);
+}
+
+#[test]
+fn exclude_removes_combinations_and_include_adds_values_or_combinations() {
+    let jobs = |matrix: Value| {
+        let job = json!({ "run": "x", "matrix": matrix, "env": { "X": "${matrix.flag:-none}" } });
+        let plan = with_jobs(&json!({ "t": job })).map_err(|bad| bad.to_string())?;
+        Ok(plan.jobs.iter().map(|job| format!("{}={}", job.name, job.spec.env["X"])).collect::<Vec<_>>().join(" "))
+    };
+    let with = |key: &str, entries: Value| jobs(json!({ "n": [1, 2], "os": ["a", "b"], key: entries }));
+    assert_eq!(with("exclude", json!([{ "n": 1, "os": "b" }])), Ok("t/1/a=none t/2/a=none t/2/b=none".into()));
+    assert_eq!(with("exclude", json!([{ "os": "a" }])), Ok("t/1/b=none t/2/b=none".into()));
+    let include = json!([{ "flag": "x" }, { "os": "b", "flag": "y" }, { "n": 3, "os": "a" }]);
+    assert_eq!(with("include", include), Ok("t/1/a=x t/1/b=y t/2/a=x t/2/b=y t/3/a=none".into()));
+    assert_eq!(jobs(json!({ "include": [{ "flag": "x", "os": "a" }, { "os": "b" }] })), Ok("t/x/a=x t/b=none".into()));
+    assert_eq!(jobs(json!({ "include": ["a", "b"] })), Ok("t/a=none t/b=none".into()), "a list like any other");
+    for (entries, expected) in [
+        (json!([{ "oss": "a" }]), ".exclude[0].oss: expected a list of this matrix; did you mean os?"),
+        (json!([{ "os": "c" }]), ".exclude[0].os: expected a value of the list os"),
+        (json!([{ "n": 1 }, { "n": 2 }]), ": expected at least one combination"),
+    ] {
+        assert_eq!(with("exclude", entries), Err::<String, _>(format!("jobs.t.matrix{expected}")));
+    }
+}
+
+#[test]
+fn a_started_pipeline_keeps_the_names_of_its_jobs() {
+    let file = "name: a\njobs: {a: {run: x, matrix: {month: [01]}}}";
+    assert_eq!(read(file).unwrap().jobs[0].name, "a/01");
+    for (is_current_dialect, name) in [(true, "a/01"), (false, "a/1")] {
+        let source = v1::PipelineSource { file: file.to_owned(), is_current_dialect, ..Default::default() };
+        assert_eq!(parse_source(&source).unwrap().jobs[0].name, name);
     }
 }

@@ -64,7 +64,7 @@ impl Schedules {
     /// Bad input, a refusal of the state, no quorum.
     pub async fn put_schedule(&self, call: Call, request: PutScheduleRequest) -> Result<GetScheduleResponse, Status> {
         let PutScheduleRequest { name, cron, timezone, missed, overlap, work } = request;
-        let times = Times::new(&cron, &timezone)?;
+        let times = Times::checked(&cron, &timezone)?;
         let work = work.ok_or_else(|| error::invalid("work", "a file or a template"))?;
         let next = times.after(now()).ok_or_else(|| error::invalid("cron", "a time that comes"))?;
         self.check(call, &work).await?;
@@ -189,7 +189,7 @@ impl Schedules {
         }
         let id = PipelineId(id).to_string();
         let request = RunPipelineRequest { id, file, template, params, ..RunPipelineRequest::default() };
-        self.pipelines.run_pipeline(call, request).await.map(|_| RunResult::Pipeline)
+        self.pipelines.run_stored(call, request).await.map(|_| RunResult::Pipeline)
     }
 
     /// Cancels a run.
@@ -243,7 +243,7 @@ impl Schedules {
     #[allow(clippy::unused_async, reason = "all handlers are")]
     pub async fn test_schedule(&self, _: Call, request: TestScheduleRequest) -> Result<TestScheduleResponse, Status> {
         let TestScheduleRequest { cron, timezone, from_ms, count } = request;
-        let times = Times::new(&cron, &timezone)?;
+        let times = Times::checked(&cron, &timezone)?;
         if count > MOST_TIMES {
             return Err(error::invalid("count", "at most 100"));
         }

@@ -5,6 +5,7 @@ use crate::{
     array::{self, Array},
     attended::Attended,
     command::{StartJob, SubmitOnTerms},
+    condition::Condition,
     events::Event,
     ids::JobId,
     invalid::{Invalid, check},
@@ -32,6 +33,8 @@ impl State {
         queuing.check()?;
         let attended = submission.attended().map_err(|_| unreadable("attended"))?;
         attended.iter().try_for_each(Attended::check)?;
+        let condition = submission.more.get(SubmitOnTerms::CONDITION).map_err(|_| unreadable("if"))?;
+        condition.iter().try_for_each(Condition::check)?;
         tasks.iter().try_for_each(|tasks| array::check_numbers(&tasks.numbers))?;
         needs.iter().try_for_each(|needs| needs::check_needs(needs, id))?;
         if let Some(known) = self.known_submission(context.caller, submitted) {
@@ -56,6 +59,7 @@ impl State {
             limits: queuing.limits,
             ..Terms::default()
         }
+        .with_condition(condition.as_ref())
         .with_attended(attended.as_ref());
         let needs = needs.map(|needs| self.open_needs(*pipeline, needs));
         if let Some((dependent, _)) = &needs {

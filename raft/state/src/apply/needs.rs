@@ -7,7 +7,7 @@ use crate::{
     events::{End, Event},
     ids::{JobId, PipelineId},
     invalid::check,
-    job::{JobState, Reason, StartFailure},
+    job::{JobState, Reason},
     needs::{Dependent, Needs, PipelineFile, Planned, When, rest_of, start_of},
     outcome::{Outcome, Refusal},
     pipeline::{Pipeline, PipelineState, Terms},
@@ -98,7 +98,7 @@ impl State {
         dependent.open = if crate::armed!("bug::first-need-releases") { 0 } else { before.saturating_sub(1) };
         dependent.failed = dependent.failed.or(failed);
         let is_ready = dependent.open == 0;
-        if let Some(why) = is_ready.then(|| self.why_skipped(&dependent)).flatten() {
+        if let Some(why) = is_ready.then(|| self.why_skipped(id, &dependent)).flatten() {
             return self.skip(id, why);
         }
         let released = is_ready.then(|| self.released((context.index, context.offset), place)).or(terms.released);
@@ -111,13 +111,13 @@ impl State {
 
     /// Skips a new job if nothing that it needs is open, and it does not run.
     pub(super) fn skip_if_decided(&mut self, id: JobId, dependent: &Dependent) {
-        if let Some(why) = Some(dependent).filter(|it| it.open == 0).and_then(|it| self.why_skipped(it)) {
+        if let Some(why) = Some(dependent).filter(|it| it.open == 0).and_then(|it| self.why_skipped(id, it)) {
             self.skip(id, why);
         }
     }
 
     /// Why a job does not run although all that it needs has ended; `None`: it runs.
-    fn why_skipped(&self, dependent: &Dependent) -> Option<Reason> {
+    fn why_skipped(&self, id: JobId, dependent: &Dependent) -> Option<Reason> {
         let runs = match dependent.when {
             When::Success if dependent.failed.is_some() => return Some(Reason::Skipped { failed: dependent.failed }),
             When::Always | When::Success => true,
@@ -127,17 +127,7 @@ impl State {
         if !runs {
             return Some(Reason::Skipped { failed: None });
         }
-        for comparison in &dependent.comparisons {
-            let written = self.values(comparison.job).and_then(|values| values.get(&comparison.key));
-            let Some(value) = written.or(comparison.default.as_ref()) else {
-                let message = format!("an earlier job wrote no value {}", comparison.key);
-                return Some(Reason::CouldNotStart { cause: StartFailure::Other, message });
-            };
-            if (*value == comparison.other) != comparison.is_equal {
-                return Some(Reason::Skipped { failed: None });
-            }
-        }
-        None
+        self.unmet_condition(id, &dependent.comparisons)
     }
 
     fn skip(&mut self, id: JobId, why: Reason) {

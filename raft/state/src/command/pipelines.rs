@@ -50,7 +50,7 @@ pub struct SubmitOnTerms {
     /// Whether the job waits until somebody starts it.
     pub hold: bool,
     /// For later fields.
-    pub more: More<4>,
+    pub more: More<6>,
 }
 
 impl SubmitOnTerms {
@@ -62,6 +62,8 @@ impl SubmitOnTerms {
     pub const QUEUING: u16 = 3;
     /// How a person takes part in the job ([`Attended`]).
     pub const ATTENDED: u16 = 4;
+    /// What must hold of the values of upstream jobs ([`crate::condition::Condition`]).
+    pub const CONDITION: u16 = 5;
 
     /// The tasks, if the job is an array.
     ///

@@ -9,6 +9,7 @@ use hodei_state::{
     command::{
         AddEntries, Command, CreateKey, CreatePipeline, Envelope, JobFinished, StartJob, StartPipeline, SubmitOnTerms,
     },
+    condition::{Condition, Test},
     ids::{JobId, Millis, PipelineId},
     more::More,
     needs::{Comparison, Needs, When},
@@ -95,6 +96,9 @@ fn submit(arguments: &Arguments<'_>) -> Parsed<Command> {
     if let Some(needs) = needs(arguments)? {
         more = more.with(SubmitOnTerms::NEEDS, &needs);
     }
+    if let Some(condition) = condition(arguments)? {
+        more = more.with(SubmitOnTerms::CONDITION, &condition);
+    }
     if let Some(attended) = attended(arguments)? {
         more = more.with(SubmitOnTerms::ATTENDED, &attended);
     }
@@ -155,6 +159,18 @@ fn needs(arguments: &Arguments<'_>) -> Parsed<Option<Needs>> {
     };
     let is_part: bool = arguments.number("part", false)?;
     Ok((is_part || needs != Needs::default()).then_some(needs))
+}
+
+/// [any-above=J/KEY/INTEGER]…
+fn condition(arguments: &Arguments<'_>) -> Parsed<Option<Condition>> {
+    let parts = arguments.all("any-above").map(|text| {
+        let parts: Vec<_> = text.split('/').collect();
+        let [job, key, bound] = parts[..] else { return Err("expected any-above=J/KEY/INTEGER".into()) };
+        let (job, test) = (Some(names::job(job)?), Test::Greater(bound.parse()?));
+        Ok(Condition::Value { job, key: key.to_string(), default: None, test })
+    });
+    let parts = parts.collect::<Parsed<Vec<_>>>()?;
+    Ok((!parts.is_empty()).then_some(Condition::Any(parts)))
 }
 
 /// entries J ENTRY… [first=N]

@@ -1,7 +1,8 @@
 //! What the command line does for arrays beside what it does for any job.
 
-use std::{fs, path::Path};
+use std::{fs, io::Read as _, path::Path};
 
+use hodei_objects::jobfile::{Ids, encoding};
 use hodei_proto::v1::{
     AddEntriesRequest, ArrayStatus, EntriesToCome, JobSpec, job_execution_service_client::JobExecutionServiceClient,
 };
@@ -20,33 +21,57 @@ const MESSAGE: usize = 1 << 20;
 /// The most bytes of a file with entries.
 const MOST: u64 = 64 << 20;
 
-/// Reads the entries of an array: the lines of a file, or of standard input for `-`.
+/// Reads the entries of an array: the lines of a file, or of standard input for `-`. Blank lines make no task. If
+/// that leaves gaps, the ids are the numbers of the other lines.
 ///
 /// # Errors
 /// The file cannot be read, is too large or is no text.
-pub fn read_entries(path: &Path) -> Result<Vec<String>, Failure> {
+pub fn read_entries(path: &Path) -> Result<(Vec<String>, Option<Ids>), Failure> {
     let name = path.display();
     let cannot = |error: std::io::Error| Failure::bad_input(format!("cannot read {name}: {error}")).of("array.entries");
-    let is_stdin = path.as_os_str() == "-";
-    let bytes = if is_stdin {
-        let mut bytes = Vec::new();
-        let limited = &mut std::io::Read::take(std::io::stdin().lock(), MOST + 1);
-        std::io::Read::read_to_end(limited, &mut bytes).map_err(cannot)?;
-        bytes
+    let mut bytes = Vec::new();
+    let read = if path.as_os_str() == "-" {
+        std::io::stdin().lock().take(MOST + 1).read_to_end(&mut bytes)
     } else {
-        fs::read(path).map_err(cannot)?
+        fs::File::open(path).and_then(|file| file.take(MOST + 1).read_to_end(&mut bytes))
     };
-    let wrong = |expected: &str| Failure::bad_input(format!("array.entries: expected {expected}")).of("array.entries");
-    if bytes.len() as u64 > MOST {
-        return Err(wrong("at most 64 MiB"));
+    read.map_err(cannot)?;
+    let wrong = |problem: String| Failure::bad_input(format!("array.entries: {problem}")).of("array.entries");
+    let Lines { entries, ids, blank } = Lines::of(&bytes).map_err(wrong)?;
+    if blank > 0 {
+        output::note(format_args!("note: skipped {blank} blank line{} in {name}", if blank == 1 { "" } else { "s" }));
     }
-    let text = String::from_utf8(bytes).map_err(|error| {
-        let line =
-            error.as_bytes()[..error.utf8_error().valid_up_to()].iter().filter(|byte| **byte == b'\n').count() + 1;
-        wrong(&format!("UTF-8 text, unlike line {line}"))
-    })?;
-    let entries: Vec<_> = text.trim_start_matches('\u{feff}').lines().map(str::to_owned).collect();
-    if entries.is_empty() { Err(wrong("a file with a line for each task")) } else { Ok(entries) }
+    Ok((entries, ids))
+}
+
+/// The lines of a file with entries.
+struct Lines {
+    entries: Vec<String>,
+    ids: Option<Ids>,
+    blank: usize,
+}
+
+impl Lines {
+    fn of(bytes: &[u8]) -> Result<Self, String> {
+        if bytes.len() as u64 > MOST {
+            return Err("expected at most 64 MiB".to_owned());
+        }
+        let mut text = encoding::decode(bytes).map_err(|bad| bad.to_string())?;
+        if !text.contains('\n') {
+            // The output of `find . -print0` begins like UTF-16 without a byte order mark.
+            if bytes.iter().take(2).any(|byte| *byte == 0) {
+                return Err("expected entries that are separated by newlines, not by NUL".to_owned());
+            }
+            text = text.replace('\r', "\n");
+        }
+        let lines = (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty());
+        let (numbers, entries): (Vec<u32>, Vec<_>) = lines.map(|(number, line)| (number, line.to_owned())).unzip();
+        let last = *numbers.last().ok_or("expected a file with a line for each task")?;
+        let ids = (last as usize != entries.len()).then(|| Ids::of(&numbers)).transpose();
+        let ids =
+            ids.map_err(|_| "expected at most 100 groups of lines between blank lines; remove the blank lines")?;
+        Ok(Self { blank: text.lines().count() - entries.len(), entries, ids })
+    }
 }
 
 /// Takes the entries out of a spec if there are too many for one message. They follow with [`bring`].
@@ -136,6 +161,21 @@ mod tests {
     use hodei_proto::v1::Array;
 
     use super::*;
+
+    #[test]
+    fn blank_lines_make_no_task_and_the_others_keep_their_numbers() {
+        let read = |bytes: &[u8]| {
+            let Lines { entries, ids, blank } = Lines::of(bytes)?;
+            let ids = ids.map(|ids| hodei_objects::jobfile::array::ids_text(&ids.numbers));
+            Ok::<_, String>(format!("{entries:?} {ids:?} {blank}"))
+        };
+        assert_eq!(read(b"a\r\n b\r\n \r\n").unwrap(), r#"["a", " b"] None 1"#);
+        assert_eq!(read(b"\na\n\nb\nc").unwrap(), r#"["a", "b", "c"] Some("2,4,5") 2"#);
+        assert_eq!(read(b"\xff\xfea\0\r\0\n\0b\0").unwrap(), r#"["a", "b"] None 0"#);
+        assert_eq!(read(b"a\rb\r").unwrap(), r#"["a", "b"] None 0"#);
+        assert!(read(b".\0./a\0").unwrap_err().contains("NUL"));
+        assert!(read(b"\n\n").is_err());
+    }
 
     #[test]
     fn only_many_entries_are_sent_by_themselves() {

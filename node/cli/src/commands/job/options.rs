@@ -277,9 +277,9 @@ impl Options {
         file.start_within = self.start_within.or(file.start_within);
         file.depends_on.extend(self.depends_on);
         if self.array.is_some() || self.entries.is_some() {
-            let entries = self.entries.as_deref().map(read_entries).transpose()?;
+            let (entries, lines) = self.entries.as_deref().map(read_entries).transpose()?.unzip();
             let old = file.array.take().unwrap_or_default();
-            file.array = Some(Array { count: None, ids: self.array, entries, ..old });
+            file.array = Some(Array { count: None, ids: self.array.or(lines.flatten()), entries, ..old });
         }
         if let Some(array) = &mut file.array {
             array.max_parallel = self.max_parallel.unwrap_or(array.max_parallel);

@@ -1,12 +1,20 @@
 //! `pipeline run`, `pipeline submit` and `pipeline check`: pipelines from files.
 
-use std::{collections::BTreeMap, path::PathBuf, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+    time::Duration,
+};
 
-use hodei_objects::{json::StartedPipeline, pipelinefile};
+use hodei_objects::{
+    json::StartedPipeline,
+    pipelinefile::{self, Plan},
+};
 use hodei_proto::v1::{
     CancelPipelineRequest, GetPipelineRequest, GetPipelineResponse, Job, JobState, PipelineJob, PipelineState,
     RunPipelineRequest, RunPipelineResponse, pipeline_service_client::PipelineServiceClient,
 };
+use hodei_providers::check_image;
 use serde::Serialize;
 use uuid::Uuid;
 
@@ -104,17 +112,35 @@ impl File {
     }
 }
 
-/// The text of a pipeline file, and how many jobs it has.
-fn checked(path: &PathBuf, params: &BTreeMap<String, String>) -> Result<(String, usize), Failure> {
+/// The text of a pipeline file, and its plan.
+fn checked(path: &PathBuf, params: &BTreeMap<String, String>) -> Result<(String, Plan), Failure> {
     let (file, name) = read_text(path, "pipeline")?;
     let plan = pipelinefile::parse(&file, params).map_err(|bad| bad_file(&bad, format!("{name}: {bad}")))?;
-    Ok((file, plan.jobs.len()))
+    Ok((file, plan))
+}
+
+/// Only a cluster knows whether it has a provider that takes other names than those of container images. So such a name is a
+/// warning, unless it has a space.
+fn check_images(plan: &Plan) -> Result<(), Failure> {
+    let mut seen = BTreeSet::from([""]);
+    for job in plan.jobs.iter().filter(|job| seen.insert(&job.spec.image)) {
+        let Err(expected) = check_image(&job.spec.image) else { continue };
+        let field = format!("jobs.{}.image", job.name);
+        if job.spec.image.contains(char::is_whitespace) {
+            return Err(Failure::bad_input(format!("{field}: expected {expected}")).of(field));
+        }
+        output::note(format_args!(
+            "warning: {field}: expected {expected}; only custom and Firecracker providers accept this name"
+        ));
+    }
+    Ok(())
 }
 
 impl Check {
     pub fn run(self) -> CommandResult {
-        let (_, jobs) = checked(&self.file, &Pair::map(self.param))?;
-        output::line(&format!("{jobs} jobs"))?;
+        let (_, plan) = checked(&self.file, &Pair::map(self.param))?;
+        check_images(&plan)?;
+        output::line(&format!("{} jobs", plan.jobs.len()))?;
         Ok(0)
     }
 }

@@ -12,12 +12,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use hodei_objects::{
     convert::{from_proto, submissions},
-    jobfile::BadJobFile,
+    jobfile::{BadJobFile, Dialect},
     pipelinefile::{self, Plan, PlannedJob},
 };
 use hodei_proto::v1::{
-    CancelPipelineRequest, JobValues, PipelineSource, Position, QueueJobRequest, RetryPipelineRequest,
-    RunPipelineRequest, RunPipelineResponse, SubmitJobRequest,
+    CancelPipelineRequest, JobValues, PipelineSource, Position, RetryPipelineRequest, RunPipelineRequest,
+    RunPipelineResponse,
 };
 use hodei_raft::{Handle, View};
 use hodei_state::{
@@ -56,6 +56,23 @@ impl Pipelines {
     /// Bad input, a refusal of the state, no quorum. If only some of the jobs are submitted, the outcome counts as unknown:
     /// the same request goes on.
     pub async fn run_pipeline(&self, call: Call, request: RunPipelineRequest) -> Result<RunPipelineResponse, Status> {
+        self.run(call, request, false).await
+    }
+
+    /// Runs the pipeline file of a schedule, which an earlier release may have stored.
+    ///
+    /// # Errors
+    /// As for [`Pipelines::run_pipeline`].
+    pub async fn run_stored(&self, call: Call, request: RunPipelineRequest) -> Result<RunPipelineResponse, Status> {
+        self.run(call, request, true).await
+    }
+
+    async fn run(
+        &self,
+        call: Call,
+        request: RunPipelineRequest,
+        is_stored: bool,
+    ) -> Result<RunPipelineResponse, Status> {
         let RunPipelineRequest { id, mut file, params, idempotency_key, check_only, template } = request;
         if !template.is_empty() {
             if !file.is_empty() {
@@ -67,10 +84,10 @@ impl Pipelines {
         if file.len() > LONGEST_FILE {
             return Err(error::invalid("file", "at most 1 MiB"));
         }
-        let plan = pipelinefile::parse(&file, &params).map_err(bad_file)?;
+        let parse = if is_stored || !template.is_empty() { pipelinefile::parse_stored } else { pipelinefile::parse };
+        let plan = parse(&file, &params).map_err(bad_file)?;
         if check_only {
-            let jobs = prepared(PipelineId(1), &plan)?.len();
-            return Ok(RunPipelineResponse { jobs: count(jobs), ..RunPipelineResponse::default() });
+            return Ok(RunPipelineResponse { jobs: count(plan.jobs.len()), ..RunPipelineResponse::default() });
         }
         let id = from_proto::id(&id, "id")?;
         let source = PipelineSource { file, params, ..PipelineSource::default() };
@@ -97,7 +114,7 @@ impl Pipelines {
         if !old.is_at_rest() {
             return Err(error::failed_precondition(format!("pipeline {} has not ended", old.id)));
         }
-        let plan = pipelinefile::parse(&source.file, &source.params).map_err(bad_file)?;
+        let plan = pipelinefile::parse_source(&source).map_err(bad_file)?;
         source.done.resize(plan.jobs.len().div_ceil(8), 0);
         let uses_values = uses_values(&plan);
         for (at, job) in plan.jobs.iter().enumerate() {
@@ -123,6 +140,10 @@ impl Pipelines {
         // Check everything before anything is written.
         let (state, jobs) = (self.handle.view().state, prepared(id, &plan)?);
         jobs.iter().try_for_each(|job| job.spec().map_or(Ok(()), |spec| image::check_job(&state, spec)))?;
+        // The dialect is not part of the request, so a repetition after an upgrade has the same digest.
+        let mut source = PipelineSource { is_current_dialect: false, ..source };
+        let digest = Sha256::digest(source.encode_to_vec()).into();
+        source.is_current_dialect = plan.dialect == Dialect::Current;
         let file = source.encode_to_vec();
         if file.len() > LONGEST_SOURCE {
             let why = "expected less than 1.5 MiB of file, parameters, and values of jobs that have succeeded";
@@ -133,7 +154,7 @@ impl Pipelines {
             name: plan.name.clone(),
             description: Some(plan.description.clone()).filter(|text| !text.is_empty()),
             idempotency_key: key,
-            digest: Sha256::digest(&file).into(),
+            digest,
             more: More::default().with(CreatePipeline::PLANNED, &retry_of),
         };
         validate::pipeline(&create).map_err(from_proto::Bad::from)?;
@@ -208,7 +229,7 @@ async fn source(handle: &Handle, state: &State, pipeline: PipelineId) -> Result<
 
 /// Whether a job refers to values that others write.
 fn uses_values(plan: &Plan) -> bool {
-    plan.jobs.iter().any(|job| job.uses_values || !job.comparisons.is_empty())
+    plan.jobs.iter().any(PlannedJob::reads_values)
 }
 
 /// The jobs of a whole plan that had succeeded before, with their values.
@@ -226,7 +247,7 @@ pub(super) async fn graph(
     pipeline: &Pipeline,
 ) -> Result<BTreeMap<JobId, Vec<String>>, Status> {
     let Some(source) = source(handle, state, pipeline.id).await? else { return Ok(BTreeMap::new()) };
-    let plan = pipelinefile::parse(&source.file, &source.params).map_err(bad_file)?;
+    let plan = pipelinefile::parse_source(&source).map_err(bad_file)?;
     let done = done(&source, &plan);
     let plan = plan.rest(&done).map_err(bad_file)?;
     let rest: Vec<_> = plan.jobs.iter().filter(|job| !job.after_rest).map(|job| job.name.clone()).collect();
@@ -245,9 +266,8 @@ fn prepared(pipeline: PipelineId, plan: &Plan) -> Result<Vec<submissions::Submis
     let id = |at: u32| ids.get(at as usize).copied().unwrap_or_default();
     let one = |job: &PlannedJob| {
         let own = planned_job(pipeline, &job.name);
-        let request = QueueJobRequest { id: own.to_string(), spec: Some(job.spec.clone()), ..Default::default() };
-        let request = SubmitJobRequest { job: Some(request), ..SubmitJobRequest::default() };
-        let submission = submissions::submission(request, None)
+        let submission = job
+            .submission(own, &id)
             .map_err(|bad| error::invalid(format!("jobs.{}.{}", job.name, bad.field), bad.expected))?;
         let mut jobs: Vec<_> = job.needs.iter().map(|at| id(*at)).collect();
         jobs.sort_unstable();

@@ -1,0 +1,162 @@
+//! Expands the nodes of a YAML document to plain data: resolves aliases, merge keys and plain scalars.
+//!
+//! YAML reads `01` and `3.10` as numbers, which loses their spelling. So a [`Place`] follows the path through a job or
+//! pipeline file, and a plain scalar stays a string where the file wants one.
+
+use std::{collections::BTreeMap, rc::Rc};
+
+use serde_json::{Map, Value};
+
+use super::{at, plain};
+use crate::jobfile::{BadJobFile, Dialect};
+
+/// The most memory that the data may take, in bytes. A few lines of aliases can stand for terabytes.
+const MAX_MEMORY: usize = 96 << 20;
+/// The memory of a value or a key, without its characters.
+const VALUE_BYTES: usize = 80;
+/// The memory of a map's first node.
+const MAP_BYTES: usize = 640;
+
+/// The keys of a job below which all scalars are strings.
+const STRING_KEYS: [&str; 16] = [
+    "command",
+    "constraints",
+    "depends_on",
+    "description",
+    "env",
+    "idempotency_key",
+    "image",
+    "labels",
+    "limits",
+    "matrix",
+    "name",
+    "queue",
+    "run",
+    "secrets",
+    "user",
+    "working_directory",
+];
+
+/// A value as it is written. An alias shares the node of its anchor.
+pub(super) enum Node {
+    /// A scalar without quotes, whose type depends on its spelling.
+    Plain(String),
+    String(String),
+    List(Vec<Rc<Node>>),
+    Map {
+        entries: BTreeMap<String, Rc<Node>>,
+        /// The value of the merge key `<<`.
+        merged: Option<Rc<Node>>,
+    },
+}
+
+/// Where a value is in a job or pipeline file.
+#[derive(Clone, Copy, PartialEq)]
+enum Place {
+    /// A job, or the top of a file.
+    Job,
+    Jobs,
+    Params,
+    Param,
+    /// A table of a job that has both strings and numbers.
+    Mixed,
+    String,
+    /// The core schema decides the type.
+    Typed,
+}
+
+impl Place {
+    fn below(self, key: &str, is_string_param: bool) -> Self {
+        match (self, key) {
+            (Self::Job, "jobs") => Self::Jobs,
+            (Self::Job, "defaults") | (Self::Jobs, _) => Self::Job,
+            (Self::Job, "params") => Self::Params,
+            (Self::Job, "array" | "preferences" | "resources") => Self::Mixed,
+            (Self::Job, key) if STRING_KEYS.contains(&key) => Self::String,
+            (Self::Params, _) => Self::Param,
+            (Self::Param, _) if is_string_param => Self::String,
+            (Self::Param, "description") | (Self::Mixed, "architecture" | "entries" | "value") | (Self::String, _) => {
+                Self::String
+            }
+            _ => Self::Typed,
+        }
+    }
+}
+
+/// # Errors
+/// The data is too large, or a merge key has no map.
+pub(super) fn expand(document: &Node, dialect: Dialect) -> Result<Value, BadJobFile> {
+    let top = if dialect == Dialect::Current { Place::Job } else { Place::Typed };
+    Expansion { memory: 0 }.value(document, top)
+}
+
+struct Expansion {
+    memory: usize,
+}
+
+impl Expansion {
+    fn count(&mut self, bytes: usize) -> Result<(), BadJobFile> {
+        self.memory += VALUE_BYTES + bytes;
+        let too_large = || BadJobFile::Syntax("too many values: the data takes more than 96 MiB".to_owned());
+        if self.memory > MAX_MEMORY { Err(too_large()) } else { Ok(()) }
+    }
+
+    fn value(&mut self, node: &Node, place: Place) -> Result<Value, BadJobFile> {
+        match node {
+            Node::Plain(text) | Node::String(text) => {
+                self.count(text.len())?;
+                let typed = if matches!(node, Node::Plain(_)) { plain(text) } else { None };
+                let typed = typed.filter(|typed| place != Place::String || typed.is_null());
+                Ok(typed.unwrap_or_else(|| text.as_str().into()))
+            }
+            Node::List(nodes) => {
+                self.count(0)?;
+                let mut values = Vec::with_capacity(nodes.len());
+                for (index, node) in nodes.iter().enumerate() {
+                    values.push(self.value(node, place).map_err(|bad| at(&format!("[{index}]"), bad))?);
+                }
+                Ok(values.into())
+            }
+            Node::Map { .. } => {
+                let mut entries = BTreeMap::new();
+                self.merge(node, &mut entries)?;
+                let is_string_param = entries.get("type").is_none_or(|kind| kind.text() == Some("string"));
+                let mut map = Map::new();
+                for (key, node) in entries {
+                    let value = self.value(node, place.below(key, is_string_param));
+                    map.insert(key.to_owned(), value.map_err(|bad| at(key, bad))?);
+                }
+                Ok(map.into())
+            }
+        }
+    }
+
+    /// Adds the entries of a map. Its own keys win over merged ones, and earlier merged maps over later ones.
+    fn merge<'a>(&mut self, map: &'a Node, all: &mut BTreeMap<&'a str, &'a Node>) -> Result<(), BadJobFile> {
+        let Node::Map { entries, merged } = map else {
+            return Err(BadJobFile::Field {
+                field: "<<".to_owned(),
+                problem: "expected a map or a list of maps".into(),
+            });
+        };
+        self.count(MAP_BYTES)?;
+        for (key, node) in entries {
+            self.count(key.len())?;
+            all.entry(key).or_insert(node);
+        }
+        match merged.as_deref() {
+            Some(Node::List(maps)) => maps.iter().try_for_each(|map| self.merge(map, all)),
+            Some(map) => self.merge(map, all),
+            None => Ok(()),
+        }
+    }
+}
+
+impl Node {
+    fn text(&self) -> Option<&str> {
+        match self {
+            Self::Plain(text) | Self::String(text) => Some(text),
+            Self::List(_) | Self::Map { .. } => None,
+        }
+    }
+}

@@ -1,0 +1,322 @@
+//! Reads YAML 1.2 to the same tree as JSON, so that one definition reads job files in both formats.
+//!
+//! Scalars follow the core schema: `true` is a boolean, and `yes` is a text. The text becomes [`Node`]s, in which an alias
+//! costs nothing, and [`mod@expand`] makes plain data of them, up to a limit. Custom tags are not supported.
+
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, HashMap},
+    rc::Rc,
+};
+
+use saphyr_parser::{Event, Parser, ScalarStyle, ScanError, Tag};
+use serde_json::{Number, Value};
+
+use self::expand::{Node, expand};
+use super::{BadJobFile, Dialect, hidden, read::MAX_TABLES, unique::DUPLICATE};
+
+mod expand;
+
+/// The deepest nesting, also through aliases. A job file needs less, and deeper recursion could overflow the stack.
+const DEEPEST: usize = 64;
+
+/// Reads the one document of a text.
+///
+/// # Errors
+/// What is wrong with the text and where, or the path of a key that is given twice.
+pub(super) fn parse(text: &str, dialect: Dialect) -> Result<Value, BadJobFile> {
+    let text = without_tabs(text);
+    let mut reader = Reader { events: Parser::new_from_str(&text), anchors: HashMap::new(), maps: 0 };
+    let mut document = None;
+    loop {
+        match reader.next()? {
+            Event::DocumentStart(_) if document.is_none() => {
+                let event = reader.next()?;
+                document = Some(reader.node(event, 0)?.0);
+            }
+            Event::DocumentStart(_) => return Err(BadJobFile::Syntax("expected one document".to_owned())),
+            Event::StreamEnd => break,
+            _ => {}
+        }
+    }
+    document.map_or(Ok(Value::Null), |document| expand(&document, dialect))
+}
+
+/// YAML allows a tab between a key's colon and its value, but the scanner does not. Replaces such tabs by spaces, except
+/// in quoted and block scalars.
+fn without_tabs(text: &str) -> Cow<'_, str> {
+    if !text.contains(":\t") {
+        return Cow::Borrowed(text);
+    }
+    let spaced = text.replace(":\t", ": ");
+    let scalars = Parser::new_from_str(&spaced).map_while(Result::ok).filter_map(|(event, span)| {
+        let is_literal = matches!(event, Event::Scalar(_, style, ..) if style != ScalarStyle::Plain);
+        is_literal.then(|| (span.start.line(), span.start.col())..(span.end.line(), span.end.col()))
+    });
+    let (mut scalars, mut place) = (scalars.peekable(), (1, 0));
+    let choose = |(written, spaced): (char, char)| {
+        while scalars.next_if(|scalar| scalar.end <= place).is_some() {}
+        let is_in_scalar = scalars.peek().is_some_and(|scalar| scalar.contains(&place));
+        place = if written == '\n' { (place.0 + 1, 0) } else { (place.0, place.1 + 1) };
+        if is_in_scalar { written } else { spaced }
+    };
+    Cow::Owned(text.chars().zip(spaced.chars()).map(choose).collect())
+}
+
+/// A node, and the number of levels below it.
+type Nested = (Rc<Node>, usize);
+
+struct Reader<'a> {
+    events: Parser<'a, saphyr_parser::StrInput<'a>>,
+    anchors: HashMap<usize, Nested>,
+    maps: usize,
+}
+
+impl<'a> Reader<'a> {
+    fn next(&mut self) -> Result<Event<'a>, BadJobFile> {
+        match self.events.next_event() {
+            Some(Ok((event, place))) => {
+                // YAML takes them for a part of the text, though people who mean that would put it in quotes.
+                if let Event::Scalar(text, ScalarStyle::Plain, ..) = &event
+                    && let Some(strange) = hidden::is_around(text)
+                {
+                    let before = text.find(strange).map_or(0, |at| text[..at].chars().count());
+                    return Err(hidden::tell(strange, place.start.line(), place.start.col() + before + 1));
+                }
+                Ok(event)
+            }
+            Some(Err(error)) => Err(syntax(&error)),
+            None => Ok(Event::StreamEnd),
+        }
+    }
+
+    /// Reads the value that begins with `event`.
+    fn node(&mut self, event: Event<'a>, depth: usize) -> Result<Nested, BadJobFile> {
+        if depth > DEEPEST {
+            return Err(too_deep());
+        }
+        let (anchor, (node, levels)) = match event {
+            Event::Scalar(text, style, anchor, tag) => (anchor, (scalar(&text, style, tag.as_deref())?, 0)),
+            Event::SequenceStart(anchor, tag) => {
+                container(tag.as_deref(), "seq")?;
+                (anchor, self.sequence(depth)?)
+            }
+            Event::MappingStart(anchor, tag) => {
+                container(tag.as_deref(), "map")?;
+                (anchor, self.mapping(depth)?)
+            }
+            // Inside the value of an anchor, an alias to the same anchor is still unknown.
+            Event::Alias(anchor) => {
+                let known =
+                    self.anchors.get(&anchor).ok_or_else(|| wrong("expected an alias outside of its anchor"))?;
+                return if depth + known.1 > DEEPEST { Err(too_deep()) } else { Ok(known.clone()) };
+            }
+            _ => return Err(wrong("expected a value")),
+        };
+        let nested = (Rc::new(node), levels);
+        if anchor > 0 {
+            self.anchors.insert(anchor, nested.clone());
+        }
+        Ok(nested)
+    }
+
+    fn sequence(&mut self, depth: usize) -> Result<(Node, usize), BadJobFile> {
+        let (mut nodes, mut levels) = (Vec::new(), 0);
+        loop {
+            let event = match self.next()? {
+                Event::SequenceEnd => return Ok((Node::List(nodes), levels)),
+                event => event,
+            };
+            let (node, below) = self.node(event, depth + 1).map_err(|bad| at(&format!("[{}]", nodes.len()), bad))?;
+            levels = levels.max(below + 1);
+            nodes.push(node);
+        }
+    }
+
+    fn mapping(&mut self, depth: usize) -> Result<(Node, usize), BadJobFile> {
+        self.maps += 1;
+        if self.maps > MAX_TABLES {
+            return Err(BadJobFile::Syntax("expected at most 100,000 maps".to_owned()));
+        }
+        let (mut entries, mut merged, mut levels) = (BTreeMap::new(), None, 0);
+        loop {
+            let (key, style) = match self.next()? {
+                Event::MappingEnd => return Ok((Node::Map { entries, merged }, levels)),
+                Event::Scalar(text, style, ..) => (text, style),
+                _ => return Err(wrong("expected texts as keys")),
+            };
+            let event = self.next()?;
+            let (node, below) = self.node(event, depth + 1).map_err(|bad| at(&key, bad))?;
+            levels = levels.max(below + 1);
+            let is_merge = key == "<<" && style == ScalarStyle::Plain;
+            let earlier = if is_merge { merged.replace(node) } else { entries.insert(key.to_string(), node) };
+            if earlier.is_some() {
+                return Err(at(&key, wrong(DUPLICATE)));
+            }
+        }
+    }
+}
+
+/// An error about the current value. Its callers add the path with [`at`].
+fn wrong(problem: impl Into<String>) -> BadJobFile {
+    BadJobFile::Field { field: String::new(), problem: problem.into() }
+}
+
+/// Puts a key or an index before the path of an error.
+fn at(step: &str, bad: BadJobFile) -> BadJobFile {
+    let BadJobFile::Field { field, problem } = bad else { return bad };
+    let dot = if field.is_empty() || field.starts_with('[') { "" } else { "." };
+    BadJobFile::Field { field: format!("{step}{dot}{field}"), problem }
+}
+
+fn too_deep() -> BadJobFile {
+    BadJobFile::Syntax(format!("expected at most {DEEPEST} levels"))
+}
+
+/// What is wrong and where, in one line.
+fn syntax(error: &ScanError) -> BadJobFile {
+    let at = error.marker();
+    let info = error.info().lines().collect::<Vec<_>>().join(", ");
+    BadJobFile::Syntax(format!("{info} at line {} column {}", at.line(), at.col() + 1))
+}
+
+fn container(tag: Option<&Tag>, own: &str) -> Result<(), BadJobFile> {
+    match tag {
+        Some(tag) if !(tag.is_yaml_core_schema() && tag.suffix == own) => Err(unknown_tag(tag)),
+        _ => Ok(()),
+    }
+}
+
+fn unknown_tag(tag: &Tag) -> BadJobFile {
+    wrong(format!("expected a value without the tag {}{}", tag.handle, tag.suffix))
+}
+
+fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Result<Node, BadJobFile> {
+    let is_plain = match tag {
+        None => style == ScalarStyle::Plain,
+        // The tag `!` alone means that the text stays a text.
+        Some(tag) if tag.handle.is_empty() && tag.suffix == "!" => false,
+        Some(tag) if tag.is_yaml_core_schema() => match tag.suffix.as_str() {
+            "str" => false,
+            "null" | "bool" | "int" | "float" => true,
+            _ => return Err(unknown_tag(tag)),
+        },
+        Some(tag) => return Err(unknown_tag(tag)),
+    };
+    Ok(if is_plain { Node::Plain(text.to_owned()) } else { Node::String(text.to_owned()) })
+}
+
+/// Resolves a plain scalar by the core schema (YAML 1.2.2, 10.3.2). `None` means that the scalar is a text. So is a
+/// number that JSON does not have, such as `.inf`.
+fn plain(text: &str) -> Option<Value> {
+    match text {
+        "" | "~" | "null" | "Null" | "NULL" => return Some(Value::Null),
+        "true" | "True" | "TRUE" => return Some(Value::Bool(true)),
+        "false" | "False" | "FALSE" => return Some(Value::Bool(false)),
+        _ => {}
+    }
+    let based = |digits: Option<&str>, base| {
+        let digits = digits.filter(|digits| !digits.starts_with(['+', '-']))?;
+        u64::from_str_radix(digits, base).ok().map(Value::from)
+    };
+    if let Some(number) = based(text.strip_prefix("0x"), 16).or_else(|| based(text.strip_prefix("0o"), 8)) {
+        return Some(number);
+    }
+    let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
+    let digits = unsigned.trim_start_matches(|c: char| c.is_ascii_digit());
+    if digits.is_empty() && !unsigned.is_empty() {
+        let whole = text.strip_prefix('+').unwrap_or(text);
+        let number = whole.parse::<u64>().map(Number::from).or_else(|_| whole.parse::<i64>().map(Number::from));
+        return number.ok().or_else(|| Number::from_f64(whole.parse().ok()?)).map(Value::Number);
+    }
+    // A float begins with a digit, or with a point and a digit; Rust would also take `inf` and `infinity`.
+    let begins = unsigned.strip_prefix('.').unwrap_or(unsigned).starts_with(|c: char| c.is_ascii_digit());
+    if !begins {
+        return None;
+    }
+    Number::from_f64(text.parse().ok()?).map(Value::Number)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn parse(text: &str) -> Result<Value, BadJobFile> {
+        super::parse(text, Dialect::Current)
+    }
+
+    #[test]
+    fn scalars_keep_their_spelling_where_a_string_is_wanted() {
+        let job = "{env: {A: &a 010, B: 3.10, C: True}, priority: *a, array: {entries: [1e3], count: 0x10}}";
+        let read = json!({
+            "env": {"A": "010", "B": "3.10", "C": "True"}, "priority": 10, "array": {"entries": ["1e3"], "count": 16},
+        });
+        assert_eq!(parse(job).unwrap(), read);
+        assert_eq!(parse(&format!("jobs: {{env: {job}}}")).unwrap(), json!({"jobs": {"env": read}}));
+        let params = parse("params: {a: {default: 01}, b: {type: int, default: 01}}").unwrap();
+        assert_eq!(params, json!({"params": {"a": {"default": "01"}, "b": {"type": "int", "default": 1}}}));
+    }
+
+    #[test]
+    fn own_keys_win_over_merged_ones_and_earlier_maps_over_later_ones() {
+        let merged = parse("a: &a {x: 1, y: 1}\nb: &b {<<: *a, y: 2, z: 2}\nc: {w: 3, <<: [*b, {w: 4, z: 4, v: 4}]}");
+        assert_eq!(merged.unwrap()["c"], json!({"v": 4, "w": 3, "x": 1, "y": 2, "z": 2}));
+        assert_eq!(parse("a: [{<<: 1}]").unwrap_err().to_string(), "a[0].<<: expected a map or a list of maps");
+        assert_eq!(parse("'<<': 1").unwrap(), json!({"<<": 1}));
+    }
+
+    #[test]
+    fn a_tab_after_a_colon_is_kept_in_scalars_only() {
+        let read = parse("ä:\tx\nb:\t|\n  äll:\tmake\n  c:\td\nc:\t'é:\t'\nd:\ty\n").unwrap();
+        assert_eq!(read, json!({"ä": "x", "b": "äll:\tmake\nc:\td\n", "c": "é:\t", "d": "y"}));
+    }
+
+    #[test]
+    fn scalars_are_those_of_the_core_schema() {
+        for (text, value) in [
+            ("1", json!(1)),
+            ("-7", json!(-7)),
+            ("+7", json!(7)),
+            ("0x1F", json!(31)),
+            ("0o17", json!(15)),
+            ("010", json!(10)),
+            ("0.5", json!(0.5)),
+            (".5", json!(0.5)),
+            ("1e3", json!(1000.0)),
+            ("true", json!(true)),
+            ("yes", json!("yes")),
+            ("inf", json!("inf")),
+            ("1h30m", json!("1h30m")),
+            ("1.2.3", json!("1.2.3")),
+            ("'1'", json!("1")),
+            ("!!str 1", json!("1")),
+            ("~", json!(null)),
+            ("", json!(null)),
+            ("18446744073709551615", json!(u64::MAX)),
+        ] {
+            assert_eq!(parse(&format!("a: {text}\n")).unwrap(), json!({ "a": value }), "{text}");
+        }
+    }
+
+    #[test]
+    fn aliases_stand_for_values_within_a_bound() {
+        let text = "a: &x [1, {b: 2}]\nc: *x\n";
+        assert_eq!(parse(text).unwrap(), json!({"a": [1, {"b": 2}], "c": [1, {"b": 2}]}));
+        let mut laughs = String::from("a0: &a0 [x, x, x, x, x, x, x, x, x, x]\n");
+        for at in 1..20 {
+            let of = format!("*a{}, ", at - 1).repeat(10);
+            laughs.push_str(&format!("a{at}: &a{at} [{of}]\n"));
+        }
+        let long = format!("a: &a {}\nb: [{}]", "x".repeat(100_000), "*a,".repeat(2_000));
+        for text in [laughs, long] {
+            assert!(parse(&text).unwrap_err().to_string().starts_with("too many values"));
+        }
+        let chain: String = (1..50_000).map(|at| format!("a{at}: &a{at} [*a{}]\n", at - 1)).collect();
+        assert_eq!(parse(&format!("a0: &a0 x\n{chain}")), Err(too_deep()));
+        assert!(parse("a: &x [*x]").is_err(), "within itself");
+        let deep = format!("{}{}", "[".repeat(200), "]".repeat(200));
+        assert!(parse(&deep).is_err());
+    }
+}

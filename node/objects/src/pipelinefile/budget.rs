@@ -1,0 +1,105 @@
+//! Bounds the work for one file. Defaults, matrices and references multiply: a few lines can stand for terabytes.
+
+use std::{cell::Cell, ops::Add};
+
+use serde_json::Value;
+
+use crate::jobfile::Dialect;
+
+const MAX_BYTES: usize = 256 << 20;
+/// The most bytes that replace references in one job. A job is in memory several times while it is checked.
+const MAX_REPLACED: usize = 16 << 20;
+const MAX_VALUES: usize = 1_500_000;
+/// Files that were stored without a limit on values get this many times as much.
+const LEGACY_FACTOR: usize = 10;
+
+/// The size of plain data, or the work that is comparable to reading it.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Cost {
+    pub values: usize,
+    pub bytes: usize,
+}
+
+impl Cost {
+    pub(super) fn values(values: usize) -> Self {
+        Self { values, bytes: 0 }
+    }
+
+    /// The work of finding the references in a text.
+    pub(super) fn references(text: &str) -> Self {
+        Self::values(text.matches("${").count())
+    }
+
+    pub(super) fn of(value: &Value) -> Self {
+        match value {
+            Value::String(text) => Self { values: 1, bytes: text.len() },
+            Value::Array(values) => values.iter().map(Self::of).fold(Self::values(1), Add::add),
+            Value::Object(map) => Self::values(1) + Self::of_entries(map),
+            _ => Self::values(1),
+        }
+    }
+
+    pub(super) fn of_entries<'a>(entries: impl IntoIterator<Item = (&'a String, &'a Value)>) -> Self {
+        let entry = |(key, value): (&String, &Value)| Self { values: 0, bytes: key.len() } + Self::of(value);
+        entries.into_iter().map(entry).fold(Self::default(), Add::add)
+    }
+
+    pub(super) fn times(self, count: usize) -> Self {
+        Self { values: self.values.saturating_mul(count), bytes: self.bytes.saturating_mul(count) }
+    }
+}
+
+impl Add for Cost {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self { values: self.values + other.values, bytes: self.bytes + other.bytes }
+    }
+}
+
+/// What a file may still cost.
+pub(super) struct Budget {
+    whole: Cost,
+    left: Cell<Cost>,
+    /// The bytes that have replaced references in the current job.
+    replaced: Cell<usize>,
+}
+
+impl Budget {
+    pub(super) fn new(dialect: Dialect) -> Self {
+        let values = if dialect == Dialect::Current { MAX_VALUES } else { MAX_VALUES * LEGACY_FACTOR };
+        let whole = Cost { values, bytes: MAX_BYTES };
+        Self { whole, left: Cell::new(whole), replaced: Cell::new(0) }
+    }
+
+    /// Call it before the work is done.
+    ///
+    /// # Errors
+    /// The limit that is exceeded.
+    pub(super) fn spend(&self, cost: Cost) -> Result<(), String> {
+        let left = self.left.get();
+        let bytes = left.bytes.checked_sub(cost.bytes).ok_or("expected at most 256 MiB for all jobs together")?;
+        let values = left.values.checked_sub(cost.values);
+        let values = values.ok_or("expected at most 1,500,000 values and references for all jobs together")?;
+        self.left.set(Cost { values, bytes });
+        Ok(())
+    }
+
+    /// Counts a value that replaces a reference.
+    pub(super) fn replace(&self, value: &str) -> Result<(), String> {
+        self.replaced.set(self.replaced.get() + value.len());
+        if self.replaced.get() > MAX_REPLACED {
+            return Err("expected at most 16 MiB of values in one job".to_owned());
+        }
+        self.spend(Cost { values: 0, bytes: value.len() })
+    }
+
+    /// Allows the work that was counted to be done again.
+    pub(super) fn renew(&self) {
+        self.left.set(self.whole);
+    }
+
+    pub(super) fn next_job(&self) {
+        self.replaced.set(0);
+    }
+}

@@ -1,0 +1,36 @@
+//! Reads `if` as release 0.3.0 did: the text is split at its first `==` or `!=`, and both sides are strings.
+//!
+//! Only stored files get here, and only with a condition that the grammar refuses.
+
+use hodei_state::condition::{Condition, Test};
+
+use super::{EXPECTED, Part, constant};
+use crate::pipelinefile::{
+    references,
+    scope::{Names, Scope},
+};
+
+/// # Errors
+/// What was expected.
+pub(super) fn read(text: &str, scope: Scope<'_>, names: &Names<'_>, used: &mut Vec<u32>) -> Result<Part, String> {
+    let operator = ["==", "!="].into_iter().filter_map(|operator| Some((text.find(operator)?, operator))).min();
+    let (at, operator) = operator.filter(|_| text.contains("${")).ok_or(EXPECTED)?;
+    let is_equal = operator == "==";
+    let side = |text: &str| references::replace(unquoted(text.trim()), |inner| scope.value(inner));
+    let (left, right) = (side(&text[..at])?, side(&text[at + operator.len()..])?);
+    let (reference, other) = match (references::only(&left), references::only(&right)) {
+        (Some(value), _) => (value, constant(&right)?),
+        (None, Some(value)) => (value, constant(&left)?),
+        (None, None) => return Ok(Part::Constant((constant(&left)? == constant(&right)?) == is_equal)),
+    };
+    let job = names.one(reference)?;
+    used.push(job);
+    let (key, default) = (reference.key.to_owned(), reference.default.map(str::to_owned));
+    let test = if is_equal { Test::Equal(other) } else { Test::NotEqual(other) };
+    Ok(Part::Later(Condition::Value { job: Some(job), key, default, test }))
+}
+
+fn unquoted(text: &str) -> &str {
+    let within = |quote| text.strip_prefix(quote)?.strip_suffix(quote);
+    within('"').or_else(|| within('\'')).unwrap_or(text)
+}

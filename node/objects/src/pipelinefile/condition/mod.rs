@@ -1,0 +1,241 @@
+//! `if`: `success`, `failure` or `always`, and comparisons.
+//!
+//! [`syntax`] parses the text. Comparisons of parameters and matrix values are decided here. Those with values of upstream
+//! jobs remain as a [`Condition`], which the core decides.
+
+use hodei_state::condition::{Condition, Test};
+
+use self::syntax::{Expression, Operator};
+use super::{
+    Comparison, When,
+    budget::Cost,
+    params::Kind,
+    references::{self, Reference},
+    scope::{Names, Scope},
+};
+use crate::jobfile::Dialect;
+
+mod legacy;
+mod syntax;
+#[cfg(test)]
+mod tests;
+
+const EXPECTED: &str = "expected success, failure, always or a comparison";
+
+/// One of the parts of `if` that must all hold.
+pub(super) enum Part {
+    When(When),
+    /// It is known already whether it holds.
+    Constant(bool),
+    Later(Condition<u32>),
+}
+
+/// Why a condition is refused.
+enum Wrong {
+    /// It is wrong in every run.
+    Written(String),
+    /// A parameter or a matrix value does not fit.
+    Value(String),
+}
+
+impl From<String> for Wrong {
+    fn from(problem: String) -> Self {
+        Self::Written(problem)
+    }
+}
+
+/// Reads one text of `if`. `used` gets the jobs whose values it names.
+///
+/// # Errors
+/// What was expected.
+pub(super) fn read(text: &str, scope: Scope<'_>, names: &Names<'_>, used: &mut Vec<u32>) -> Result<Vec<Part>, String> {
+    scope.params.budget.spend(Cost::values(text.len() / 16))?;
+    let (mut reader, mut parts) = (Reader { scope, names, used: Vec::new() }, Vec::new());
+    match syntax::parse(text).map_err(Wrong::Written).and_then(|expression| reader.parts(&expression, &mut parts)) {
+        Ok(()) => {
+            used.append(&mut reader.used);
+            Ok(parts)
+        }
+        Err(Wrong::Written(_)) if scope.params.dialect == Dialect::Legacy => {
+            legacy::read(text, scope, names, used).map(|part| vec![part])
+        }
+        Err(Wrong::Written(problem) | Wrong::Value(problem)) => Err(problem),
+    }
+}
+
+/// The form in which the core gets conditions that must all hold: as comparisons if possible, because level 3 has those.
+pub(super) fn stored(all: Vec<Condition<u32>>) -> (Vec<Comparison>, Option<Condition<u32>>) {
+    let comparison = |condition: &Condition<u32>| match condition {
+        Condition::Value { job, key, default, test: test @ (Test::Equal(other) | Test::NotEqual(other)) } => {
+            let (key, default, other) = (key.clone(), default.clone(), other.clone());
+            Some(Comparison { job: (*job)?, key, default, is_equal: matches!(test, Test::Equal(_)), other })
+        }
+        _ => None,
+    };
+    match all.iter().map(comparison).collect() {
+        Some(comparisons) => (comparisons, None),
+        None => (Vec::new(), Some(Condition::All(all))),
+    }
+}
+
+/// One side of a comparison, after references are replaced.
+enum Operand {
+    Known(Known),
+    Later { job: u32, key: String, default: Option<String> },
+}
+
+struct Known {
+    text: String,
+    /// The type of the parameter, if the operand is nothing but one.
+    kind: Kind,
+    is_literal: bool,
+}
+
+impl Known {
+    fn integer(&self) -> Result<i64, Wrong> {
+        let expected = || format!("expected an integer beside <, <=, > and >=, but it is {:?}", self.text);
+        self.text.trim().parse().map_err(|_| self.wrong(expected()))
+    }
+
+    fn wrong(&self, problem: String) -> Wrong {
+        if self.is_literal { Wrong::Written(problem) } else { Wrong::Value(problem) }
+    }
+}
+
+struct Reader<'a> {
+    scope: Scope<'a>,
+    names: &'a Names<'a>,
+    used: Vec<u32>,
+}
+
+impl Reader<'_> {
+    /// Splits at the outermost `&&`. Only there may `success`, `failure` and `always` stand.
+    fn parts(&mut self, expression: &Expression<'_>, parts: &mut Vec<Part>) -> Result<(), Wrong> {
+        if let Expression::All(all) = expression {
+            return all.iter().try_for_each(|part| self.parts(part, parts));
+        }
+        if let Expression::Operand(text) = expression
+            && let Operand::Known(known) = self.operand(text)?
+            && let Some(when) = status(&known.text)
+        {
+            parts.push(Part::When(when));
+        } else {
+            parts.push(self.part(expression, false)?);
+        }
+        Ok(())
+    }
+
+    fn part(&mut self, expression: &Expression<'_>, is_negated: bool) -> Result<Part, Wrong> {
+        match expression {
+            Expression::Not(inner) => self.part(inner, !is_negated),
+            Expression::All(parts) => self.joined(parts, is_negated, is_negated),
+            Expression::Any(parts) => self.joined(parts, !is_negated, is_negated),
+            Expression::Compare(left, operator, right) => {
+                self.compare(left, if is_negated { operator.negated() } else { *operator }, right)
+            }
+            Expression::Operand(text) => match self.operand(text)? {
+                Operand::Known(Known { text, kind: Kind::Bool, .. }) => {
+                    Ok(Part::Constant((text.trim() == "true") != is_negated))
+                }
+                _ if status(text).is_some() => Err(format!("expected {text} outside of || and !").into()),
+                _ => Err(EXPECTED.to_owned().into()),
+            },
+        }
+    }
+
+    /// Joins parts with `||` if `is_any`, otherwise with `&&`. All parts are checked, even if one decides the result.
+    fn joined(&mut self, parts: &[Expression<'_>], is_any: bool, is_negated: bool) -> Result<Part, Wrong> {
+        let (mut later, mut is_decided) = (Vec::new(), false);
+        for part in parts {
+            match self.part(part, is_negated)? {
+                Part::Later(condition) => later.push(condition),
+                part => is_decided |= matches!(part, Part::Constant(holds) if holds == is_any),
+            }
+        }
+        Ok(match later.len() {
+            _ if is_decided => Part::Constant(is_any),
+            0 => Part::Constant(!is_any),
+            1 => Part::Later(later.remove(0)),
+            _ => Part::Later(if is_any { Condition::Any(later) } else { Condition::All(later) }),
+        })
+    }
+
+    fn compare(&mut self, left: &str, operator: Operator, right: &str) -> Result<Part, Wrong> {
+        match (self.operand(left)?, self.operand(right)?) {
+            (Operand::Known(left), Operand::Known(right)) => decide(&left, operator, &right).map(Part::Constant),
+            (Operand::Later { job, key, default }, Operand::Known(other)) => later(job, key, default, operator, other),
+            (Operand::Known(other), Operand::Later { job, key, default }) => {
+                later(job, key, default, operator.mirrored(), other)
+            }
+            _ => Err("expected the value of an earlier job on one side only".to_owned().into()),
+        }
+    }
+
+    fn operand(&mut self, written: &str) -> Result<Operand, Wrong> {
+        let replaced = references::replace(written, |inner| self.scope.value(inner))?;
+        if let Some(reference) = references::only(&replaced) {
+            let job = self.names.one(reference)?;
+            self.used.push(job);
+            let (key, default) = (reference.key.to_owned(), reference.default.map(str::to_owned));
+            return Ok(Operand::Later { job, key, default });
+        }
+        let param = references::only(written).filter(|reference| reference.job == "params");
+        let kind = param.and_then(|param| self.scope.params.kinds.get(param.key)).copied().unwrap_or_default();
+        Ok(Operand::Known(Known { text: constant(&replaced)?, kind, is_literal: !written.contains("${") }))
+    }
+}
+
+fn status(text: &str) -> Option<When> {
+    match text.trim() {
+        "success" => Some(When::Success),
+        "failure" => Some(When::Failure),
+        "always" => Some(When::Always),
+        _ => None,
+    }
+}
+
+/// The text of an operand without values of earlier jobs.
+fn constant(operand: &str) -> Result<String, String> {
+    references::fill(operand, |Reference { job, key, .. }| {
+        Err(format!("expected ${{{job}.{key}}} alone on its side of the comparison"))
+    })
+}
+
+/// Compares by the type of the parameter. Strings are ordered as integers.
+fn decide(left: &Known, operator: Operator, right: &Known) -> Result<bool, Wrong> {
+    if left.is_literal && right.is_literal {
+        return Err(format!("{EXPECTED} such as ${{params.channel}} == stable").into());
+    }
+    let is_equality = matches!(operator, Operator::Equal | Operator::NotEqual);
+    let kind = match (left.kind, right.kind) {
+        (kind, Kind::String) | (Kind::String, kind) => kind,
+        (kind, other) if kind == other => kind,
+        _ => return Err("expected parameters of the same type on both sides".to_owned().into()),
+    };
+    match kind {
+        Kind::String if is_equality => return Ok(operator.holds(left.text.cmp(&right.text))),
+        Kind::String => return Ok(operator.holds(left.integer()?.cmp(&right.integer()?))),
+        Kind::Bool if !is_equality => return Err("expected == or != for a bool".to_owned().into()),
+        _ => {}
+    }
+    let number = |side: &Known| {
+        kind.number(&side.text).map_err(|expected| side.wrong(format!("{expected}, but it is {:?}", side.text)))
+    };
+    match (number(left), number(right)) {
+        (Ok(left), Ok(right)) => Ok(operator.holds(left.cmp(&right))),
+        (Err(Wrong::Value(_)), _) | (_, Err(Wrong::Value(_))) if is_equality => Ok(operator == Operator::NotEqual),
+        (Err(wrong), _) | (_, Err(wrong)) => Err(wrong),
+    }
+}
+
+fn later(job: u32, key: String, default: Option<String>, operator: Operator, other: Known) -> Result<Part, Wrong> {
+    let test = match operator {
+        Operator::Equal => Test::Equal(other.text),
+        Operator::NotEqual => Test::NotEqual(other.text),
+        Operator::Less => Test::Less(other.integer()?),
+        Operator::AtMost => Test::AtMost(other.integer()?),
+        Operator::Greater => Test::Greater(other.integer()?),
+        Operator::AtLeast => Test::AtLeast(other.integer()?),
+    };
+    Ok(Part::Later(Condition::Value { job: Some(job), key, default, test }))
+}

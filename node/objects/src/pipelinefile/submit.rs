@@ -1,0 +1,88 @@
+//! Makes the submission of a planned job. [`super::parse`] does the same to check a file, so both find the same mistakes.
+
+use hodei_proto::v1::{QueueJobRequest, SubmitJobRequest};
+use hodei_state::{
+    codec,
+    command::{Command, SubmitOnTerms},
+    condition::Condition,
+    ids::{JobId, PipelineId},
+    needs::{self, Needs, planned_job},
+    spec::Body,
+};
+
+use super::{PlannedJob, references};
+use crate::convert::{
+    from_proto::Bad,
+    submissions::{self, Submission},
+};
+
+impl PlannedJob {
+    /// Whether the job or its `if` refers to values of other jobs.
+    #[must_use]
+    pub fn reads_values(&self) -> bool {
+        self.uses_values || !self.comparisons.is_empty() || self.condition.is_some()
+    }
+
+    /// The submission of the job with this id, without its dependencies. `upstream` gives the id of the job at a position.
+    ///
+    /// # Errors
+    /// The first field that is wrong.
+    pub fn submission(&self, id: JobId, upstream: &dyn Fn(u32) -> JobId) -> Result<Submission, Bad> {
+        let mut spec = self.spec.clone();
+        // Only `fill_values` can tell whether such a path is absolute.
+        let begins_with_value = self.uses_values && references::begins_with_one(&spec.working_directory);
+        if begins_with_value {
+            spec.working_directory.insert(0, '/');
+        }
+        let job = QueueJobRequest { id: id.to_string(), spec: Some(spec), ..QueueJobRequest::default() };
+        let request = SubmitJobRequest { job: Some(job), ..SubmitJobRequest::default() };
+        let mut submission = submissions::submission(request, None)?;
+        if begins_with_value {
+            set_directory(&mut submission.command, &self.spec.working_directory);
+        }
+        if let Some(condition) = &self.condition {
+            let condition: Condition = condition.map_jobs(&|at, _| Ok(upstream(at)));
+            condition.check()?;
+            submission.command = with_condition(submission.command, &condition);
+        }
+        Ok(submission)
+    }
+
+    /// Finds what the cluster would refuse whatever its state is.
+    pub(super) fn check(&self) -> Result<(), Bad> {
+        // Ids are encoded shorter if their time is zero.
+        let id = planned_job(PipelineId(1 << 120), &self.name);
+        self.submission(id, &|_| id)?;
+        let comparisons = self.comparisons.iter().cloned().map(|comparison| {
+            let super::Comparison { job: _, key, default, is_equal, other } = comparison;
+            needs::Comparison { job: id, key, default, is_equal, other }
+        });
+        Ok(needs::check_needs(&Needs { comparisons: comparisons.collect(), ..Needs::default() }, id)?)
+    }
+}
+
+fn set_directory(command: &mut Command, directory: &str) {
+    let spec = match command {
+        Command::SubmitJob(submission) => &mut submission.spec,
+        Command::SubmitOnTerms(submission) => &mut submission.job.spec,
+        _ => return,
+    };
+    if let Body::Inline(bytes) = &mut spec.body {
+        let mut execution = codec::decode_execution(bytes).expect("the submission has just encoded it");
+        execution.working_directory = Some(directory.to_owned());
+        *bytes = codec::encode_execution(&execution);
+    }
+}
+
+fn with_condition(command: Command, condition: &Condition) -> Command {
+    let mut submission = match command {
+        Command::SubmitJob(job) => {
+            let more = hodei_state::more::More::default();
+            Box::new(SubmitOnTerms { job: *job, pipeline: None, description: None, hold: false, more })
+        }
+        Command::SubmitOnTerms(submission) => submission,
+        other => return other,
+    };
+    submission.more = submission.more.with(SubmitOnTerms::CONDITION, condition);
+    Command::SubmitOnTerms(submission)
+}
