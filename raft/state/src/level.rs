@@ -15,7 +15,9 @@
 //!   row or an outcome ([`Reason`], [`crate::events::Event`], [`crate::outcome::Outcome`]).
 //! - A new struct, or a new command with named fields, ends with `more: More`. It holds the fields that later releases
 //!   add ([`crate::more::More`]).
-//! - `apply` ignores levels. It must compute the same state from an old log for ever.
+//! - `apply` must compute the same state from an old log for ever. So new behaviour depends on something that only a
+//!   log of the new level has: a new command, a field in `more`, or [`crate::State::feature_level`], which rises at the
+//!   same entry on every replica. It never depends on [`FEATURE_LEVEL`].
 //!
 //! [`Command::feature_level`] has no wildcard: a new variant does not compile before somebody has chosen its level.
 
@@ -27,7 +29,7 @@ use crate::{
 };
 
 /// The highest feature level that this build reads and writes.
-pub const FEATURE_LEVEL: u32 = 3;
+pub const FEATURE_LEVEL: u32 = 4;
 
 /// The level of the first release. Every node reads it, also before the cluster has a level.
 pub const FIRST_LEVEL: u32 = 1;
