@@ -24,6 +24,8 @@ use crate::{
     spec::Body,
 };
 
+/// The feature level from which on `apply` gives no job an id that the cluster derives, such as that of a task.
+pub const DERIVED_IDS_LEVEL: u32 = 4;
 /// Maximum number of tasks of an array.
 pub const MAX_TASKS: u32 = 1_000_000;
 /// Maximum number of ranges of task numbers. The row of an array has to fit them.
@@ -256,6 +258,14 @@ impl Array {
             left -= range.count;
         }
         None
+    }
+
+    /// Whether an id is that of one of the tasks. It tells bits 8 to 19 of the task's number ([`task_id`]).
+    pub(crate) fn has_task_id(&self, id: JobId) -> bool {
+        let block = ((id.0 >> 64) as u32 & 0xfff) << 8;
+        let last = self.number(self.tasks.all.saturating_sub(1)).unwrap_or_default();
+        let mut numbers = (block..=last).step_by(1 << 20).flat_map(|first| first..=last.min(first | 0xff));
+        numbers.any(|number| self.position(number).is_some() && task_id(self.job, number) == id)
     }
 
     /// The position of the task with a number.

@@ -425,8 +425,8 @@ pub enum Command {
     CancelTasks {
         /// The job of the array.
         array: JobId,
-        /// For later fields.
-        more: More,
+        /// Field [`Command::ONE_TASK`] (`(u32, String)`).
+        more: More<1>,
     },
     /// Brings the next entries of an array.
     AddEntries(Box<AddEntries>),

@@ -66,6 +66,11 @@ impl Groups {
         }
     }
 
+    /// Whether a group's limit allows one more.
+    pub(crate) fn has_free_slot(&self, group: Group) -> bool {
+        self.most(group).is_none_or(|most| self.running(group) < most)
+    }
+
     /// How many jobs of a group have a worker.
     pub(crate) fn running(&self, group: Group) -> u32 {
         self.running.get(&group).map_or(0, |running| running.attempts)

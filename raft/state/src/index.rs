@@ -12,9 +12,10 @@ use crate::{
     ids::{Caller, JobId, KeyId, Millis, PipelineId, SecretId, TokenId, WorkerId},
     job::{Attempt, Job, JobState, TakenBack},
     key::ApiKey,
+    limit::Group,
     pipeline::{Pipeline, Terms},
     queue::{Class, Order, Position, Queue, class_of},
-    registry::{Token, Worker},
+    registry::{Capacity, Token, Worker},
     spec::{Body, JobSpec},
 };
 
@@ -150,6 +151,14 @@ pub(crate) struct Indexes {
     pub(crate) pipelines: OrdMap<Position, PipelineId>,
     /// Jobs of pipelines, by pipeline and then by age.
     pub(crate) by_pipeline: OrdSet<(PipelineId, Position)>,
+    /// Jobs of pipelines that have neither ended nor been cancelled: by pipeline, by whether they always run, then by age.
+    pub(crate) cancellable: OrdSet<(PipelineId, bool, Position)>,
+    /// Retries, by the job that they run again and then by age.
+    pub(crate) retries: OrdMap<(JobId, Position), JobId>,
+    /// The same for pipelines.
+    pub(crate) pipeline_retries: OrdMap<(PipelineId, Position), PipelineId>,
+    /// Pipelines that wait for their limits, by these limits and then by age.
+    pub(crate) admission: OrdMap<(Vec<Group>, Position), PipelineId>,
     /// Idempotency keys of pipelines, scoped to the caller.
     pub(crate) pipeline_keys: OrdMap<(Caller, Arc<str>), PipelineId>,
     /// Pipelines whose jobs have all ended ([`Pipeline::rest`]).
@@ -206,6 +215,9 @@ impl Indexes {
             return;
         }
         self.submitted.insert(position, job.id);
+        if let Some(of) = job.retry_of.as_deref() {
+            self.retries.insert((*of, position), job.id);
+        }
         if let Some(name) = &spec.name {
             self.names.insert((hash_name(name), position));
         }
@@ -231,6 +243,9 @@ impl Indexes {
             return;
         }
         self.submitted.remove(&position);
+        if let Some(of) = job.retry_of.as_deref() {
+            self.retries.remove(&(*of, position));
+        }
         if let Some(name) = &spec.name {
             self.names.remove(&(hash_name(name), position));
         }
@@ -271,6 +286,7 @@ impl Indexes {
         if let Some(by) = start_by(job, terms) {
             self.start_by.insert((by, job.id));
         }
+        self.cancellable.extend(cancellable(job, terms));
         let index = index_of(job, spec, terms, stamp);
         if matches!(index, Some(JobIndex::Queue(..) | JobIndex::Backoff(..))) {
             self.pending.insert(position(job));
@@ -289,6 +305,9 @@ impl Indexes {
         self.counts.sub(job, if is_task { 0 } else { body_len(spec) });
         if let Some(end) = end_of_task(job).filter(|_| is_task) {
             self.ended_tasks.remove(&end);
+        }
+        if let Some(key) = cancellable(job, terms) {
+            self.cancellable.remove(&key);
         }
         if job.state == JobState::Pending {
             self.pending.remove(&position(job));
@@ -315,19 +334,35 @@ impl Indexes {
     pub(crate) fn set_pipeline(&mut self, old: Option<&Pipeline>, new: Option<&Pipeline>) {
         if let Some(old) = old {
             old.rest().map(|rest| self.at_rest.remove(&rest));
+            if old.waits_for_limits() {
+                self.admission.remove(&(old.groups(), old.position()));
+            }
+            if old.holds_limits() {
+                self.groups.count(old.groups().into_iter(), &Capacity::default(), false);
+            }
         }
         if let Some(new) = new {
             new.rest().map(|rest| self.at_rest.insert(rest));
+            if new.waits_for_limits() {
+                self.admission.insert((new.groups(), new.position()), new.id);
+            }
+            if new.holds_limits() {
+                self.groups.count(new.groups().into_iter(), &Capacity::default(), true);
+            }
         }
         match (old, new) {
             (None, Some(pipeline)) => {
                 self.pipelines.insert(pipeline.position(), pipeline.id);
+                self.pipeline_retries.extend(retry_key(pipeline).map(|key| (key, pipeline.id)));
                 if let Some(key) = &pipeline.idempotency_key {
                     self.pipeline_keys.insert((pipeline.owner, key.as_str().into()), pipeline.id);
                 }
             }
             (Some(pipeline), None) => {
                 self.pipelines.remove(&pipeline.position());
+                if let Some(key) = retry_key(pipeline) {
+                    self.pipeline_retries.remove(&key);
+                }
                 if let Some(key) = &pipeline.idempotency_key {
                     self.pipeline_keys.remove(&(pipeline.owner, key.as_str().into()));
                 }
@@ -445,6 +480,17 @@ fn start_by(job: &Job, terms: Option<&Terms>) -> Option<Millis> {
     terms?.start_by.filter(|_| waits)
 }
 
+/// The key of a job in [`Indexes::cancellable`].
+fn cancellable(job: &Job, terms: Option<&Terms>) -> Option<(PipelineId, bool, Position)> {
+    let terms = terms.filter(|_| !job.state.is_terminal() && job.cancel.is_none())?;
+    Some((terms.pipeline?, terms.runs_always(), position(job)))
+}
+
+/// The key of a pipeline in [`Indexes::pipeline_retries`].
+fn retry_key(pipeline: &Pipeline) -> Option<(PipelineId, Position)> {
+    Some((pipeline.planned()?.retry_of?, pipeline.position()))
+}
+
 /// The place of an ended task among those that are removed first.
 fn end_of_task(job: &Job) -> Option<(bool, Millis, JobId)> {
     let has_failed = job.state != JobState::Succeeded;
@@ -480,6 +526,8 @@ fn index_of(job: &Job, spec: &JobSpec, terms: Option<&Terms>, stamp: Millis) -> 
         (JobState::Scheduled | JobState::Running, _) => None,
         // Jobs of pipelines and of arrays are removed together with these.
         (_, _) if terms.is_some_and(|terms| terms.pipeline.is_some() || terms.is_task()) => None,
+        // Later jobs may still wait for the ancestors through this one.
+        (_, _) if terms.is_some_and(Terms::has_open_ancestors) => None,
         (_, _) => Some(JobIndex::Finished(job.finished_at.unwrap_or_default())),
     }
 }

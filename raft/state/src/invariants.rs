@@ -178,7 +178,7 @@ fn check_arrays(state: &State, found: &mut Findings) {
 /// Checks that each job waits for exactly those that it needs and that have not ended, or are about to be settled.
 fn check_needs(state: &State, found: &mut Findings) {
     let mut open: BTreeMap<_, u32> = BTreeMap::new();
-    for ((earlier, later), _) in state.needs.iter() {
+    for (earlier, later) in &state.unsettled_needs().collect::<Vec<_>>() {
         *open.entry(*later).or_default() += 1;
         found.check(state.job(*later).is_some(), || format!("{later} needs {earlier}, but does not exist"));
         let is_settling = state.indexes.settling.contains(earlier);
@@ -188,6 +188,7 @@ fn check_needs(state: &State, found: &mut Findings) {
         let waits = state.job(*id).is_some_and(|job| job.state == JobState::Pending);
         let Some(dependent) = terms.dependent() else { continue };
         let rows = open.get(id).copied().unwrap_or_default();
+        let waits = waits || terms.has_ancestry();
         let has_begun = state.job(*id).is_some_and(|job| job.attempt > 0);
         found.check(!has_begun || rows == 0, || format!("job {id} has begun before what it needs has ended"));
         found.check(!waits || dependent.open == rows, || {

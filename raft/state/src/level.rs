@@ -43,6 +43,10 @@ impl Command {
             Self::CreateToken(create) => role(create.role),
             Self::UseToken(used) => role(used.role),
             Self::SubmitJob(submission) => spec(&submission.spec),
+            Self::SubmitOnTerms(submission) if submission.more.has(SubmitOnTerms::RESUMES) => 4,
+            Self::CreatePipeline(create)
+                if create.more.has(CreatePipeline::ANCESTRY) || create.more.has(CreatePipeline::LIMITS) => 4,
+            Self::CancelTasks { more, .. } if more.has(Self::ONE_TASK) => 4,
             Self::SubmitOnTerms(submission) => {
                 let is_new = (1..=SubmitOnTerms::ATTENDED).any(|field| submission.more.has(field));
                 spec(&submission.job.spec).max(if is_new { 3 } else { 2 })

@@ -11,6 +11,9 @@
 //! A pipeline with a file is **planned**: its jobs are submitted one by one, and start when all of them are there. Its
 //! start counts as a job that others need ([`start_of`]), and so does the end of all jobs but those that come after the
 //! rest ([`rest_of`]).
+//!
+//! From [`ANCESTRY_LEVEL`] on, a job stands for all of its ancestors ([`crate::State::end_of`]). If it does not run, it
+//! passes their failure on. If it is cancelled while it waits, its end counts only after they have ended, too.
 
 use std::collections::BTreeMap;
 
@@ -25,6 +28,8 @@ use crate::{
     spec::Body,
 };
 
+/// The feature level from which on a job stands for its ancestors, and a retry keeps its dependencies.
+pub const ANCESTRY_LEVEL: u32 = 4;
 /// Maximum number of jobs that a job needs.
 pub const MAX_NEEDS: usize = 1_000;
 /// Maximum size of the values that a job writes for later jobs, in bytes.
@@ -101,7 +106,20 @@ pub struct Dependent {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Need {
     /// For later fields.
-    pub more: More,
+    pub more: More<1>,
+}
+
+impl Need {
+    /// The row is no open need. It records a dependency for a retry, and its key is reversed: the later job comes first.
+    const RECORD: u16 = 1;
+
+    pub(crate) fn record() -> Self {
+        Self { more: More::default().with(Self::RECORD, &()) }
+    }
+
+    pub(crate) fn is_record(&self) -> bool {
+        self.more.has(Self::RECORD)
+    }
 }
 
 /// What an ended job wrote for later ones.

@@ -17,8 +17,10 @@ use crate::{
     attended::Attended,
     ids::{Caller, JobId, Millis, PipelineId},
     job::JobState,
+    limit::Group,
     more::More,
-    needs::{Dependent, Planned},
+    needs::{Dependent, Planned, When},
+    provider::name_key,
     queue::Position,
 };
 
@@ -54,7 +56,7 @@ pub struct Terms {
     /// The priority, if it was changed after the submission.
     pub priority: Option<i32>,
     /// For later fields.
-    pub more: More<3>,
+    pub more: More<5>,
 }
 
 impl Terms {
@@ -64,6 +66,8 @@ impl Terms {
     const DEPENDENT: u16 = 2;
     /// How a person takes part.
     const ATTENDED: u16 = 3;
+    /// The job follows the rules of [`crate::needs::ANCESTRY_LEVEL`].
+    const ANCESTRY: u16 = 5;
 
     /// The terms of a task's job.
     pub(crate) fn of_task(job: JobId, array: JobId, position: u32) -> Self {
@@ -88,6 +92,25 @@ impl Terms {
 
     pub(crate) fn with_dependent(self, dependent: &Dependent) -> Self {
         Self { more: self.more.with(Self::DEPENDENT, dependent), ..self }
+    }
+
+    /// Whether the job stands for its ancestors.
+    pub(crate) fn has_ancestry(&self) -> bool {
+        self.more.has(Self::ANCESTRY)
+    }
+
+    pub(crate) fn with_ancestry(self) -> Self {
+        Self { more: self.more.with(Self::ANCESTRY, &()), ..self }
+    }
+
+    /// Whether the job stands for ancestors that have not ended.
+    pub(crate) fn has_open_ancestors(&self) -> bool {
+        self.has_ancestry() && self.dependent().is_some_and(|dependent| dependent.open > 0)
+    }
+
+    /// Whether the job runs even if its pipeline is cancelled.
+    pub(crate) fn runs_always(&self) -> bool {
+        self.dependent().is_some_and(|dependent| dependent.when == When::Always)
     }
 
     /// How a person takes part in the job, if one does.
@@ -187,7 +210,7 @@ pub struct Pipeline {
     /// When its removal began. It takes several commands if there are many jobs.
     pub removed_at: Option<Millis>,
     /// For later fields.
-    pub more: More<1>,
+    pub more: More<4>,
 }
 
 /// Numbers of jobs of a pipeline.
@@ -224,6 +247,66 @@ pub(crate) fn is_failure(state: JobState) -> bool {
 impl Pipeline {
     /// The field of a pipeline with a file.
     const PLANNED: u16 = 1;
+    /// Its jobs follow the rules of [`crate::needs::ANCESTRY_LEVEL`].
+    const ANCESTRY: u16 = 2;
+    /// The names of the limits that it holds as a whole.
+    const LIMITS: u16 = 3;
+    /// It has acquired these limits.
+    const ADMITTED: u16 = 4;
+
+    pub(crate) fn has_ancestry(&self) -> bool {
+        self.more.has(Self::ANCESTRY)
+    }
+
+    pub(crate) fn with_ancestry(self) -> Self {
+        Self { more: self.more.with(Self::ANCESTRY, &()), ..self }
+    }
+
+    /// The names of the limits that the pipeline holds from its start to its end.
+    #[must_use]
+    pub fn limits(&self) -> Vec<String> {
+        self.more.get(Self::LIMITS).ok().flatten().unwrap_or_default()
+    }
+
+    pub(crate) fn with_limits(self, limits: &[String]) -> Self {
+        Self { more: self.more.with(Self::LIMITS, &limits), ..self }
+    }
+
+    pub(crate) fn admitted(self) -> Self {
+        Self { more: self.more.with(Self::ADMITTED, &()), ..self }
+    }
+
+    pub(crate) fn groups(&self) -> Vec<Group> {
+        self.limits().iter().map(|name| Group::Named(name_key(name))).collect()
+    }
+
+    /// Whether the jobs of a pipeline with a file may run: all are there, and the pipeline has acquired its limits.
+    pub(crate) fn is_admitted(&self) -> bool {
+        let has_limits = !self.more.has(Self::LIMITS) || self.more.has(Self::ADMITTED);
+        has_limits && self.planned().is_none_or(|planned| planned.started)
+    }
+
+    /// Whether only its limits keep the pipeline from running.
+    #[must_use]
+    pub fn waits_for_limits(&self) -> bool {
+        self.state == PipelineState::Active && !self.is_admitted() && !self.is_at_rest()
+    }
+
+    /// Whether its limits count the pipeline.
+    pub(crate) fn holds_limits(&self) -> bool {
+        self.more.has(Self::ADMITTED) && !self.is_at_rest()
+    }
+
+    /// Whether a pipeline with a file was cancelled before all of its jobs were there.
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.state == PipelineState::Cancelled && self.planned().is_some_and(|planned| !planned.started)
+    }
+
+    /// Whether a pipeline with a file has run to its end. Other pipelines can get more jobs.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.is_at_rest() && self.planned().is_some_and(|planned| planned.started)
+    }
 
     /// How far a pipeline with a file is; `None` if it has none.
     #[must_use]

@@ -2,13 +2,13 @@
 //! pipeline are removed together with it, by `RemovePipelines`.
 
 use crate::{
-    apply::{KEY_MS, MAX_REMOVALS},
+    apply::{KEY_MS, MAX_ALL_ENTRIES, MAX_REMOVALS},
     command::Command,
-    ids::{Millis, PipelineId},
+    ids::{JobId, Millis, PipelineId},
     index::Counts,
     job::Job,
     more::More,
-    pipeline::{Pipeline, PipelineState},
+    pipeline::{MAX_PIPELINES, Pipeline, PipelineState},
     state::State,
 };
 
@@ -46,12 +46,9 @@ pub fn retention(state: &State, now: Millis, keep: Retention) -> Option<Command>
         return None;
     }
     let ended = succeeded + failed + cancelled + timeout;
-    let tasks = &state.indexes.ended_tasks;
     let too_many = ended.saturating_sub(keep.count);
-    if too_many > 0 && !tasks.is_empty() {
-        // Arrays remember how their tasks have ended.
-        let most = usize::try_from(too_many).unwrap_or(usize::MAX).min(MAX_REMOVALS);
-        return Some(Command::RemoveJobs { jobs: tasks.iter().take(most).map(|(.., job)| *job).collect() });
+    if let Some(command) = ended_tasks(state, too_many, keep).or_else(|| crowded_out(state, now)) {
+        return Some(command);
     }
     let is_old = |at: Millis| at.plus(keep.age_ms) <= now;
     // Pipelines without jobs are removed by age only.
@@ -61,6 +58,8 @@ pub fn retention(state: &State, now: Millis, keep: Retention) -> Option<Command>
     // The row of a removed pipeline stays as long as its idempotency key counts.
     let shell = |id| state.pipelines.get(&id).is_some_and(Pipeline::is_empty_shell);
     let empty = empty.filter(|(at, id)| !shell(*id) || at.plus(KEY_MS) <= now);
+    let task = [false, true].into_iter().filter_map(|failed| tasks(state, failed).next()).map(|(at, _)| at).min();
+    let next_other = task.into_iter().chain(pipeline.map(|(at, _)| at)).min();
     let jobs: Vec<_> = state
         .indexes
         .finished
@@ -68,7 +67,7 @@ pub fn retention(state: &State, now: Millis, keep: Retention) -> Option<Command>
         .take(MAX_REMOVALS)
         .zip(0u64..)
         .take_while(|((at, _), place)| {
-            is_old(*at) || (*place < too_many && pipeline.is_none_or(|(rests_since, _)| *at <= rests_since))
+            is_old(*at) || (*place < too_many && next_other.is_none_or(|other| *at <= other))
         })
         .map(|((_, job), _)| *job)
         .collect();
@@ -76,7 +75,60 @@ pub fn retention(state: &State, now: Millis, keep: Retention) -> Option<Command>
         return Some(Command::RemoveJobs { jobs });
     }
     let due = pipeline.filter(|(at, _)| too_many > 0 || is_old(*at)).or(empty.filter(|(at, _)| is_old(*at)));
-    due.map(|(_, id)| Command::RemovePipelines { pipelines: vec![id], more: More::default() })
+    due.map(|(_, id)| remove_pipeline(id))
+}
+
+fn remove_pipeline(id: PipelineId) -> Command {
+    Command::RemovePipelines { pipelines: vec![id], more: More::default() }
+}
+
+/// The ended tasks that have failed, or those that have succeeded, oldest first.
+fn tasks(state: &State, failed: bool) -> impl Iterator<Item = (Millis, JobId)> {
+    let range = (failed, Millis(0), JobId(0))..=(failed, Millis(u64::MAX), JobId(u128::MAX));
+    state.indexes.ended_tasks.range(range).map(|&(_, at, job)| (at, job))
+}
+
+/// Removes the jobs of tasks when they are the oldest of too many; their arrays remember how they have ended. So that one
+/// large array does not displace all history, tasks that succeeded go first while tasks take more than half of the count.
+fn ended_tasks(state: &State, too_many: u64, keep: Retention) -> Option<Command> {
+    let at_most = |count: u64| usize::try_from(count.min(too_many)).unwrap_or(usize::MAX).min(MAX_REMOVALS);
+    let surplus = (state.indexes.ended_tasks.len() as u64).saturating_sub(keep.count / 2);
+    let mut due: Vec<_> = tasks(state, false).take(at_most(surplus)).collect();
+    if due.is_empty() {
+        let job = state.indexes.finished.get_min().map(|(at, _)| *at);
+        let pipeline = state.indexes.at_rest.get_min().filter(|(empty, ..)| !empty).map(|(_, at, _)| *at);
+        let oldest_other = job.into_iter().chain(pipeline).min();
+        let is_older = |(at, _): &(Millis, JobId)| oldest_other.is_none_or(|other| *at <= other);
+        let older = |failed| tasks(state, failed).take_while(is_older).take(at_most(too_many));
+        due = older(false).chain(older(true)).collect();
+        due.sort_by_key(|(at, _)| *at);
+        due.truncate(at_most(too_many));
+    }
+    (!due.is_empty()).then(|| Command::RemoveJobs { jobs: due.into_iter().map(|(_, job)| job).collect() })
+}
+
+/// Removes the oldest ended pipeline, or array with entries, if the cluster nears its limit for these. So what has ended
+/// never keeps new work out.
+fn crowded_out(state: &State, now: Millis) -> Option<Command> {
+    if state.pipelines.len() > MAX_PIPELINES / 10 * 9 {
+        let oldest = |empty| state.indexes.at_rest.range((empty, Millis(0), PipelineId(0))..).next();
+        let oldest = oldest(false).into_iter().chain(oldest(true)).min_by_key(|(_, at, _)| *at);
+        // A pipeline that is being submitted has no jobs at first.
+        if let Some((.., id)) = oldest.filter(|(empty, at, _)| !empty || at.plus(PATIENCE_MS) <= now) {
+            return Some(remove_pipeline(*id));
+        }
+    }
+    if state.indexes.entry_bytes <= MAX_ALL_ENTRIES / 4 * 3 {
+        return None;
+    }
+    let removals = state.arrays().filter(|array| array.entries.is_some()).filter_map(|array| {
+        let (job, at) = (array.job, state.job(array.job)?.finished_at?);
+        match state.terms(job)?.pipeline {
+            Some(id) => state.pipelines.get(&id)?.is_at_rest().then(|| (at, remove_pipeline(id))),
+            None => state.indexes.finished.contains(&(at, job)).then(|| (at, Command::RemoveJobs { jobs: vec![job] })),
+        }
+    });
+    removals.min_by_key(|(at, _)| *at).map(|(_, command)| command)
 }
 
 /// Ends what a client or a node has begun and will not finish any more: arrays without all of their entries, pipelines
@@ -98,7 +150,7 @@ fn unfinished(state: &State, now: Millis) -> Option<Command> {
         PipelineState::Created => {
             is_late(pipeline.updated_at) && pipeline.planned().is_some_and(|planned| !planned.started)
         }
-        PipelineState::Cancelled => !pipeline.is_at_rest() && state.to_cancel(pipeline.id, false).next().is_some(),
+        PipelineState::Cancelled => !pipeline.is_at_rest() && !state.to_cancel(pipeline, false, 1).is_empty(),
         _ => false,
     };
     let pipeline = state.pipelines_newest_first(None).find(is_given_up)?.id;

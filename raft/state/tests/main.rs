@@ -8,6 +8,7 @@ mod golden;
 mod leases;
 mod properties;
 mod random;
+mod retention;
 mod samples;
 mod transcript;
 mod transcripts;

@@ -3,12 +3,12 @@
 
 use super::{Context, MAX_REMOVALS, Result, ending, scheduling::CapacityCheck};
 use crate::{
-    array::{self, Array, ArrivedEntries, PER_ROW, TaskSet, TaskState, task_id},
+    array::{self, Array, ArrivedEntries, DERIVED_IDS_LEVEL, PER_ROW, TaskState, task_id},
     command::AddEntries,
     events::{End, Event},
     ids::JobId,
     invalid::check,
-    job::{CancelRequest, Job, JobState, Reason},
+    job::{CancelRequest, Job, JobState, Reason, StartFailure},
     outcome::{Outcome, Refusal},
     pipeline::{Released, Terms, is_failure},
     registry::{Capacity, SessionRef},
@@ -22,7 +22,7 @@ use crate::{
 /// another attempt, and their array after them.
 const OFFSET_BITS: u32 = 10;
 /// Maximum size of the entries of all arrays that are kept, in bytes.
-const MAX_ALL_ENTRIES: u64 = 8 << 30;
+pub(crate) const MAX_ALL_ENTRIES: u64 = 8 << 30;
 /// Maximum number of tasks that one command looks at.
 const MAX_LOOKED_AT: u32 = 50_000;
 
@@ -96,29 +96,48 @@ impl State {
         self.check_limits(job, check)?;
         self.check_worker(on, &Capacity::needed(&spec.resources), check)?;
         let (id, position) = (task_id(of, number), array.next);
+        if self.is_foreign(id) {
+            self.fail_open_task(array.clone(), format!("job {id} has the id of task {number}"));
+            return Ok(Outcome::Done);
+        }
         if self.job(id).is_some() {
             return Err(out_of_date("the task has a job"));
         }
+        if job.started_at.is_none() {
+            self.update_job(Job { started_at: Some(self.stamp()), ..job.clone() });
+        }
+        self.create_task(context, of, position);
+        self.assign_if(check, context, (id, 1), (on, heartbeat), choice)
+    }
+
+    /// Creates the pending job of an open task.
+    fn create_task(&mut self, context: Context, of: JobId, position: u32) {
+        let (Some(job), Some(array), Some(spec)) = (self.job(of), self.array(of), self.spec(of)) else { return };
+        let Some(id) = array.number(position).map(|number| task_id(of, number)) else { return };
         let released = self.released((job.submitted_index, job.submitted_offset), position + 1);
         let counted = self.terms(of).map(|terms| (terms.queue.clone(), terms.limits.clone()));
         let (queue, limits) = counted.unwrap_or_default();
         let terms = Terms { released: Some(released), queue, limits, ..Terms::of_task(id, of, position) };
         let task = Job { owner: job.owner, ..self.pending_job(context, id, job.digest) };
-        let begun = job.started_at.is_none().then(|| Job { started_at: Some(self.stamp()), ..job.clone() });
         let mut array = array.clone();
         array.tasks.count(None, JobState::Pending);
-        array.next = self.next_open(&array, position + 1);
         self.note_task(of, position, TaskState::Started);
-        if let Some(begun) = begun {
-            self.update_job(begun);
-        }
+        array.next = self.next_open(&array, array.next);
         self.put_array(array);
         self.insert_task(task, &spec, terms);
-        self.assign_if(check, context, (id, 1), (on, heartbeat), choice)
+    }
+
+    /// Fails the next task of an array without a job.
+    fn fail_open_task(&mut self, mut array: Array, message: String) {
+        self.note_task(array.job, array.next, TaskState::Failed);
+        array.tasks.count(None, JobState::Failed);
+        array.next = self.next_open(&array, array.next);
+        array.failure.get_or_insert_with(|| Box::new(Reason::CouldNotStart { cause: StartFailure::Other, message }));
+        self.change_array(array);
     }
 
     /// The first position from `from` on whose task is open.
-    fn next_open(&self, array: &Array, mut from: u32) -> u32 {
+    pub(super) fn next_open(&self, array: &Array, mut from: u32) -> u32 {
         let all = array.tasks.all;
         while from < all {
             let row = from / PER_ROW;
@@ -228,18 +247,28 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Runs an ended array again, without the tasks that have succeeded, unless all have.
-    pub(super) fn run_array_again(&mut self, job: Job, spec: &JobSpec, terms: Terms, of: &Array) {
-        let id = job.id;
-        let Array { max_parallel, max_fails, entries, .. } = *of;
-        let tasks = TaskSet { numbers: of.numbers.clone(), max_parallel, max_fails, has_entries: false };
-        let mut array = Array { entries, ..Array::new(id, tasks) };
-        self.copy_entries(of.job, id);
-        if of.tasks.succeeded < of.tasks.all {
-            array.tasks.succeeded = self.copy_successes(of.job, id);
+    /// Cancels one task. If it has not started, it gets a job that ends at once.
+    pub(super) fn cancel_task(&mut self, context: Context, of: JobId, number: u32, reason: &str) -> Result {
+        if let Some(task) = self.task_job(of, number) {
+            return self.cancel_job(context, task.id, reason);
         }
-        array.next = self.next_open(&array, 0);
-        self.insert_array(job, spec, terms, array);
+        check(reason.len() <= 256, "reason", "at most 256 bytes")?;
+        let job = self.known_job(of)?;
+        if job.state.is_terminal() {
+            return Err(Refusal::AlreadyTerminal { job: of, state: job.state });
+        }
+        let id = task_id(of, number);
+        let is_open = |position: &u32| self.task_state(of, *position) == TaskState::Open && self.job(id).is_none();
+        let Some(position) = self.array(of).and_then(|array| array.position(number)).filter(is_open) else {
+            return Err(Refusal::UnknownJob { job: id });
+        };
+        self.create_task(context, of, position);
+        self.cancel_job(context, id, reason)
+    }
+
+    /// Whether a job has the id of an array's task without being that task.
+    fn is_foreign(&self, id: JobId) -> bool {
+        self.feature_level() >= DERIVED_IDS_LEVEL && self.job(id).is_some() && self.task(id).is_none()
     }
 
     /// Removes at most so many jobs of an ended array's tasks. Returns how many, and whether none is left.
@@ -250,6 +279,7 @@ impl State {
         while position < until && removed < most {
             if let Some(task) = array.number(position).map(|number| task_id(of, number))
                 && self.job(task).is_some()
+                && !self.is_foreign(task)
             {
                 self.remove_job(task);
                 removed += 1;

@@ -38,6 +38,7 @@ fn right(command: &Command) -> Right {
         Command::NodeHello(hello) => Right::ThisNode(hello.node),
         Command::ReplaceNode(replace) => Right::ThisNode(replace.node),
         Command::Recover { survivor } => Right::ThisNode(*survivor),
+        Command::CancelTasks { more, .. } if more.has(Command::ONE_TASK) => Right::User,
         Command::Init(_)
         | Command::UseToken(_)
         | Command::Assign { .. }

@@ -1,6 +1,6 @@
 //! Commands for jobs that are more than plain ones: submit, hold, and start.
 
-use super::{Context, Result};
+use super::{Context, Result, needs::NewJob};
 use crate::{
     array::{self, Array},
     attended::Attended,
@@ -9,7 +9,7 @@ use crate::{
     ids::JobId,
     invalid::{Invalid, check},
     job::{Job, JobState},
-    needs,
+    needs::{self, ANCESTRY_LEVEL},
     outcome::{Outcome, Refusal},
     pipeline::{Hold, Released, Terms},
     spec::JobSpec,
@@ -32,10 +32,14 @@ impl State {
         queuing.check()?;
         let attended = submission.attended().map_err(|_| unreadable("attended"))?;
         attended.iter().try_for_each(Attended::check)?;
+        let resumes: Option<JobId> = submission.more.get(SubmitOnTerms::RESUMES).map_err(|_| unreadable("retry_of"))?;
         tasks.iter().try_for_each(|tasks| array::check_numbers(&tasks.numbers))?;
         needs.iter().try_for_each(|needs| needs::check_needs(needs, id))?;
         if let Some(known) = self.known_submission(context.caller, submitted) {
             return known;
+        }
+        if self.planned(*pipeline).is_none() {
+            self.check_id(id)?;
         }
         self.check_pipeline(*pipeline)?;
         self.check_needs(*pipeline, needs.as_ref())?;
@@ -43,9 +47,9 @@ impl State {
         self.check_queued_bytes(&submitted.spec)?;
         let idempotency_key = submitted.idempotency_key.clone();
         let not_before = queuing.start_at.filter(|at| *at > self.stamp());
-        let job = Job { idempotency_key, not_before, ..self.pending_job(context, id, submitted.digest) };
+        let mut job = Job { idempotency_key, not_before, ..self.pending_job(context, id, submitted.digest) };
         let (by, since) = (context.caller, self.stamp());
-        let mut terms = Terms {
+        let terms = Terms {
             job: id,
             pipeline: *pipeline,
             description: description.clone(),
@@ -57,23 +61,11 @@ impl State {
             ..Terms::default()
         }
         .with_attended(attended.as_ref());
-        let needs = needs.map(|needs| self.open_needs(*pipeline, needs));
-        if let Some((dependent, _)) = &needs {
-            terms = Terms { open_needs: dependent.open, ..terms }.with_dependent(dependent);
+        let mut array = tasks.map(|tasks| Array::new(id, tasks));
+        if let Some((array, of)) = array.as_mut().zip(resumes) {
+            job.retry_of = self.resume_array(array, of).then(|| Box::new(of));
         }
-        match tasks {
-            Some(tasks) => self.insert_array(job, &submitted.spec, terms, Array::new(id, tasks)),
-            None => self.insert_job(job, &submitted.spec, Some(terms)),
-        }
-        if *hold {
-            self.emit(&Event::JobHeld { job: id, by });
-        } else if self.planned(*pipeline).is_none() {
-            self.started_in_pipeline(id);
-        }
-        if let Some((dependent, open)) = needs {
-            open.into_iter().for_each(|earlier| self.put_need(earlier, id));
-            self.skip_if_decided(id, &dependent);
-        }
+        self.insert_dependent(NewJob { job, spec: &submitted.spec, terms, array }, needs);
         Ok(Outcome::Submitted { job: id, existing: false })
     }
 
@@ -128,7 +120,10 @@ impl State {
         // A new spec has its own priority.
         terms.priority = terms.priority.filter(|_| spec.is_none());
         if hold.is_some() {
-            self.check_not_cancelled(terms.pipeline)?;
+            // A cancel spares what always runs, so such a job must not stay held.
+            if self.feature_level() < ANCESTRY_LEVEL || !terms.runs_always() {
+                self.check_not_cancelled(terms.pipeline)?;
+            }
             if let Some(spec) = spec {
                 self.check_secrets(spec)?;
                 self.check_queued_bytes(spec)?;

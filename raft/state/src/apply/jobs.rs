@@ -1,14 +1,14 @@
-//! Commands for jobs: submit, retry, cancel, and the removal of ended jobs.
+//! Commands for jobs: submit, cancel, and the removal of ended jobs.
 
 use super::{Context, Result, ending};
 use crate::{
+    array::DERIVED_IDS_LEVEL,
     command::SubmitJob,
     events::{End, Event},
     ids::{Caller, JobId},
     index::body_len,
     invalid::check,
     job::{CancelRequest, Job, JobState, RetriesUsed},
-    more::More,
     outcome::{Outcome, Refusal},
     pipeline::Terms,
     registry::Tombstone,
@@ -39,6 +39,7 @@ impl State {
         if let Some(known) = self.known_submission(context.caller, submission) {
             return known;
         }
+        self.check_id(submission.job)?;
         self.check_secrets(&submission.spec)?;
         self.check_queued_bytes(&submission.spec)?;
         let idempotency_key = submission.idempotency_key.clone();
@@ -70,87 +71,18 @@ impl State {
         }
     }
 
-    /// Runs a job again that ended without success. This creates a new job of the caller with the same spec and a link
-    /// to the old job, which does not change. A repeated command is recognised by the new job's id as long as that job
-    /// is kept.
-    pub(super) fn retry_job(&mut self, context: Context, id: JobId, of: JobId) -> Result {
-        check(id != JobId(0), "id", "a UUIDv7")?;
-        if let Some(known) = self.known_retry(context, id, of) {
-            return known;
-        }
-        let old = self.known_job(of)?;
-        if !old.state.is_terminal() || old.state == JobState::Succeeded {
-            return Err(Refusal::NothingToRetry { job: of, state: old.state });
-        }
-        self.run_again(context, id, of, None)
-    }
-
-    /// The answer to a request for a new job that runs another one again, if the new job exists or existed.
-    pub(super) fn known_retry(&self, context: Context, id: JobId, of: JobId) -> Option<Result> {
-        if let Some(existing) = self.job(id) {
-            let same = existing.owner == context.caller && existing.retry_of.as_deref() == Some(&of);
-            return Some(if same {
-                Ok(Outcome::Submitted { job: id, existing: true })
-            } else {
-                Err(Refusal::PayloadMismatch { job: id })
-            });
-        }
-        let removed = self.tombstones.get(&id).is_some_and(|tombstone| tombstone.until > self.stamp());
-        removed.then_some(Err(Refusal::JobRemoved { job: id }))
-    }
-
     /// A job, or why there is none.
     pub(super) fn known_job(&self, id: JobId) -> std::result::Result<&Job, Refusal> {
         let removed = self.tombstones.contains(&id);
         self.job(id).ok_or(if removed { Refusal::JobRemoved { job: id } } else { Refusal::UnknownJob { job: id } })
     }
 
-    /// Creates a job that runs an ended one again, with the same spec unless there is a new one. It belongs to the same
-    /// pipeline and is not held.
-    pub(super) fn run_again(&mut self, context: Context, id: JobId, of: JobId, new_spec: Option<&JobSpec>) -> Result {
-        let old = self.known_job(of)?;
-        if let Some((array, _)) = self.task(of) {
-            check(false, "job", &format!("a whole job: a retry of {array} runs its tasks again that did not succeed"))?;
+    /// Checks that the id of a new job is none that the cluster derives.
+    pub(super) fn check_id(&self, id: JobId) -> std::result::Result<(), Refusal> {
+        if self.feature_level() >= DERIVED_IDS_LEVEL {
+            self.check_not_derived(id)?;
         }
-        let Some(spec) = new_spec.cloned().or_else(|| self.spec(of)) else {
-            return Err(Refusal::UnknownJob { job: of });
-        };
-        let job = Job { retry_of: Some(Box::new(of)), ..self.pending_job(context, id, old.digest) };
-        let attended = self.terms(of).and_then(Terms::attended);
-        check(attended.as_ref().is_none_or(|it| !it.input), "job", "one whose input can be repeated")?;
-        // What the old job needed has ended.
-        let terms = self.terms(of).map(|terms| {
-            let terms = Terms {
-                job: id,
-                hold: None,
-                released: None,
-                start: None,
-                open_needs: 0,
-                start_at: None,
-                start_by: None,
-                more: More::default(),
-                ..terms.clone()
-            };
-            terms.with_attended(attended.as_ref())
-        });
-        let pipeline = terms.as_ref().and_then(|terms| terms.pipeline);
-        check(
-            self.planned(pipeline).is_none(),
-            "job",
-            "one without a pipeline file: `pipeline retry` runs what did not succeed",
-        )?;
-        self.check_pipeline(pipeline)?;
-        self.check_secrets(&spec)?;
-        self.check_queued_bytes(&spec)?;
-        match self.array(of).cloned() {
-            Some(array) => {
-                let terms = terms.unwrap_or(Terms { job: id, ..Terms::default() });
-                self.run_array_again(job, &spec, terms, &array);
-            }
-            None => self.insert_job(job, &spec, terms),
-        }
-        self.started_in_pipeline(id);
-        Ok(Outcome::Submitted { job: id, existing: false })
+        Ok(())
     }
 
     pub(super) fn check_queued_bytes(&self, spec: &JobSpec) -> std::result::Result<(), Refusal> {

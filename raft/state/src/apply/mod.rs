@@ -17,6 +17,7 @@ mod pipelines;
 mod providers;
 mod recovery;
 mod restoring;
+mod retries;
 mod schedules;
 mod scheduling;
 mod secrets;
@@ -31,6 +32,7 @@ use crate::{
     state::State,
 };
 
+pub(crate) use arrays::MAX_ALL_ENTRIES;
 pub(crate) use jobs::{KEY_MS, MAX_REMOVALS};
 pub(crate) use scheduling::MAX_AHEAD;
 
@@ -55,6 +57,7 @@ impl State {
         let context = Context { index, offset, caller: envelope.caller };
         match self.dispatch(context, &envelope.command) {
             Ok(outcome) => {
+                self.admit_pipelines();
                 // `SettleNeeds` has settled its share, and has used the places in the queue that this would give.
                 if !matches!(envelope.command, Command::SettleNeeds { .. }) {
                     self.settle(context, needs::AT_ONCE);
@@ -157,7 +160,10 @@ impl State {
             Command::StartTask { array, on, heartbeat, choice, ahead, more: _ } => {
                 self.start_task(context, *array, (*on, *heartbeat), *choice, *ahead)
             }
-            Command::CancelTasks { array, more: _ } => self.cancel_tasks(*array),
+            Command::CancelTasks { array, more } => match more.get::<(u32, String)>(Command::ONE_TASK) {
+                Ok(Some((number, reason))) => self.cancel_task(context, *array, number, &reason),
+                _ => self.cancel_tasks(*array),
+            },
 
             Command::CreateKey(create) => self.create_key(context, create),
             Command::RevokeKey { key, more: _ } => self.revoke_key(context, *key),

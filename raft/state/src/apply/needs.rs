@@ -2,15 +2,16 @@
 
 use super::{Context, Result, ending};
 use crate::{
-    array::MAX_TASKS,
+    array::{Array, MAX_TASKS},
     command::StartPipeline,
     events::{End, Event},
     ids::{JobId, PipelineId},
     invalid::check,
-    job::{JobState, Reason, StartFailure},
-    needs::{Dependent, Needs, PipelineFile, Planned, When, rest_of, start_of},
+    job::{Job, JobState, Reason, StartFailure},
+    needs::{ANCESTRY_LEVEL, Dependent, Needs, PipelineFile, Planned, When, rest_of, start_of},
     outcome::{Outcome, Refusal},
     pipeline::{Pipeline, PipelineState, Terms},
+    spec::JobSpec,
     state::State,
     validate,
 };
@@ -21,6 +22,14 @@ pub(super) const AT_ONCE: usize = 10;
 const PER_COMMAND: usize = 1_000;
 /// The first place in the queue ([`State::released`]) for jobs whose needs are settled. The ones before it are for tasks.
 const FIRST_PLACE: u32 = MAX_TASKS + 1;
+
+/// The rows of a job that is about to be inserted.
+pub(super) struct NewJob<'a> {
+    pub job: Job,
+    pub spec: &'a JobSpec,
+    pub terms: Terms,
+    pub array: Option<Array>,
+}
 
 impl State {
     /// Checks that a job may have these needs. The jobs of a planned pipeline come before it starts, and in any order.
@@ -43,8 +52,42 @@ impl State {
         Ok(())
     }
 
+    /// Inserts a new job or array with its needs, and skips it if they have decided that already.
+    pub(super) fn insert_dependent(&mut self, new: NewJob<'_>, needs: Option<Needs>) {
+        let NewJob { job, spec, mut terms, array } = new;
+        let (id, is_held) = (job.id, terms.hold.is_some());
+        let planned = terms.pipeline.and_then(|id| self.pipeline(id)).filter(|it| it.planned().is_some());
+        let has_ancestry = planned.map_or(self.feature_level() >= ANCESTRY_LEVEL, Pipeline::has_ancestry);
+        let is_planned = planned.is_some();
+        if has_ancestry && !is_planned {
+            needs.iter().flat_map(|needs| &needs.jobs).for_each(|earlier| self.record_dependency(*earlier, id));
+        }
+        let needs = needs.map(|needs| self.open_needs(terms.pipeline, needs));
+        if let Some((dependent, _)) = &needs {
+            terms = Terms { open_needs: dependent.open, ..terms }.with_dependent(dependent);
+            if has_ancestry {
+                terms = terms.with_ancestry();
+            }
+        }
+        let by = job.owner;
+        match array {
+            Some(array) => self.insert_array(job, spec, terms, array),
+            None => self.insert_job(job, spec, Some(terms)),
+        }
+        if is_held {
+            self.emit(&Event::JobHeld { job: id, by });
+        } else if !is_planned {
+            self.started_in_pipeline(id);
+        }
+        let Some((dependent, open)) = needs else { return };
+        open.into_iter().for_each(|earlier| self.put_need(earlier, id));
+        if let Some(why) = (dependent.open == 0).then(|| self.why_not_run(&dependent, has_ancestry)).flatten() {
+            self.skip(id, why);
+        }
+    }
+
     /// The needs of a new job: what its terms say of them, and the jobs that still have to end.
-    pub(super) fn open_needs(&self, pipeline: Option<PipelineId>, needs: Needs) -> (Dependent, Vec<JobId>) {
+    fn open_needs(&self, pipeline: Option<PipelineId>, needs: Needs) -> (Dependent, Vec<JobId>) {
         let Needs { jobs, after_rest, when, comparisons, allow_failure, uses_values } = needs;
         let planned = pipeline.filter(|_| self.planned(pipeline).is_some());
         let (mut open, mut failed) = (Vec::new(), None);
@@ -92,27 +135,34 @@ impl State {
 
     fn one_need_less(&mut self, context: Context, id: JobId, failed: Option<JobId>, place: u32) {
         let waits = self.job(id).is_some_and(|job| job.state == JobState::Pending);
-        let Some(terms) = self.terms(id).filter(|_| waits).cloned() else { return };
+        let Some(terms) = self.terms(id).filter(|terms| waits || terms.has_ancestry()).cloned() else { return };
         let Some(mut dependent) = terms.dependent() else { return };
         let before = dependent.open;
         dependent.open = if crate::armed!("bug::first-need-releases") { 0 } else { before.saturating_sub(1) };
         dependent.failed = dependent.failed.or(failed);
-        let is_ready = dependent.open == 0;
-        if let Some(why) = is_ready.then(|| self.why_skipped(&dependent)).flatten() {
+        let open_needs = terms.open_needs.saturating_sub(before - dependent.open);
+        let terms = Terms { open_needs, ..terms }.with_dependent(&dependent);
+        if !waits || dependent.open > 0 {
+            self.update_terms(terms, None);
+            // The end of a job that was cancelled early counts when its last ancestor has ended.
+            return self.may_settle(id);
+        }
+        if let Some(why) = self.why_not_run(&dependent, terms.has_ancestry()) {
+            if terms.has_ancestry() {
+                self.update_terms(terms, None);
+            }
             return self.skip(id, why);
         }
-        let released = is_ready.then(|| self.released((context.index, context.offset), place)).or(terms.released);
-        let open_needs = terms.open_needs.saturating_sub(before - dependent.open);
-        self.update_terms(Terms { released, open_needs, ..terms }.with_dependent(&dependent), None);
-        if is_ready {
-            self.started_in_pipeline(id);
-        }
+        let released = Some(self.released((context.index, context.offset), place));
+        self.update_terms(Terms { released, ..terms }, None);
+        self.started_in_pipeline(id);
     }
 
-    /// Skips a new job if nothing that it needs is open, and it does not run.
-    pub(super) fn skip_if_decided(&mut self, id: JobId, dependent: &Dependent) {
-        if let Some(why) = Some(dependent).filter(|it| it.open == 0).and_then(|it| self.why_skipped(it)) {
-            self.skip(id, why);
+    /// As [`State::why_skipped`], but no condition hides the failure of an ancestor.
+    fn why_not_run(&self, dependent: &Dependent, has_ancestry: bool) -> Option<Reason> {
+        match self.why_skipped(dependent)? {
+            Reason::Skipped { .. } if has_ancestry => Some(Reason::Skipped { failed: dependent.failed }),
+            why => Some(why),
         }
     }
 

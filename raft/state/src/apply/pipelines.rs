@@ -1,5 +1,7 @@
 //! Commands for pipelines: create, cancel, and their removal.
 
+use std::ops::Bound::{Excluded, Unbounded};
+
 use super::{
     Context, MAX_REMOVALS, Result,
     jobs::{KEY_MS, KEYS_LEVEL},
@@ -9,8 +11,9 @@ use crate::{
     events::Event,
     ids::{JobId, PipelineId},
     invalid::check,
+    limit::Queuing,
     more::More,
-    needs::Planned,
+    needs::{ANCESTRY_LEVEL, Planned, rest_of, start_of},
     outcome::{Outcome, Refusal},
     pipeline::{JobCounts, MAX_JOBS, MAX_PIPELINES, Pipeline, PipelineState},
     state::State,
@@ -38,10 +41,23 @@ impl State {
                 Err(Refusal::PipelineMismatch { pipeline })
             };
         }
-        check(self.pipelines.len() < MAX_PIPELINES, "pipeline", "at most 100,000 pipelines")?;
         let planned: Option<Option<PipelineId>> = create.more.get(CreatePipeline::PLANNED).ok().flatten();
+        let has_ancestry = create.more.has(CreatePipeline::ANCESTRY);
+        if has_ancestry {
+            // Of two requests to retry a pipeline, the second one joins the first.
+            let retry = planned.flatten().and_then(|of| self.retry_of_pipeline(self.pipeline(of)?));
+            if let Some(retry) = retry {
+                return Ok(Outcome::PipelineCreated { pipeline: retry.id, existing: true });
+            }
+            let is_free = [start_of, rest_of].iter().all(|part| self.job(part(create.pipeline)).is_none());
+            check(is_free, "id", "a new UUIDv7")?;
+        }
+        let limits: Vec<String> = create.more.get(CreatePipeline::LIMITS).ok().flatten().unwrap_or_default();
+        check(limits.is_empty() || (has_ancestry && planned.is_some()), "limits", "a pipeline with a file")?;
+        Queuing { limits: limits.clone(), ..Queuing::default() }.check()?;
+        check(self.pipelines.len() < MAX_PIPELINES, "pipeline", "at most 100,000 pipelines")?;
         let now = self.stamp();
-        let pipeline = Pipeline {
+        let mut pipeline = Pipeline {
             id: create.pipeline,
             name: create.name.clone(),
             description: create.description.clone(),
@@ -60,6 +76,12 @@ impl State {
             removed_at: None,
             more: More::default(),
         };
+        if has_ancestry {
+            pipeline = pipeline.with_ancestry();
+        }
+        if !limits.is_empty() {
+            pipeline = pipeline.with_limits(&limits);
+        }
         self.put_pipeline(match planned {
             Some(retry_of) => pipeline.with_planned(Planned { retry_of, ..Planned::default() }),
             None => pipeline,
@@ -74,18 +96,45 @@ impl State {
         check(reason.len() <= 256, "reason", "at most 256 bytes")?;
         let pipeline = self.known_pipeline(id)?;
         let news = pipeline.state != PipelineState::Cancelled;
+        if pipeline.is_complete() && self.feature_level() >= ANCESTRY_LEVEL {
+            return Ok(Outcome::Unchanged);
+        }
         if news {
             let now = self.stamp();
             let pipeline =
                 Pipeline { state: PipelineState::Cancelled, updated_at: now, ended_at: Some(now), ..pipeline.clone() };
+            let is_abandoned = pipeline.is_abandoned();
             self.put_pipeline(pipeline);
+            if is_abandoned {
+                // Jobs that have ended do not wait for their ancestors any more.
+                let jobs: Vec<JobId> = self.pipeline_jobs(id, None).map(|job| job.id).collect();
+                jobs.into_iter().for_each(|job| self.may_settle(job));
+            }
             self.emit(&Event::PipelineCancelled { pipeline: id, by: context.caller });
         }
-        let jobs: Vec<JobId> = self.to_cancel(id, all).take(MAX_CANCELS).collect();
+        let jobs = self.to_cancel(self.known_pipeline(id)?, all, MAX_CANCELS);
         for job in &jobs {
             self.cancel_job(context, *job, reason)?;
         }
         Ok(if news || !jobs.is_empty() { Outcome::Done } else { Outcome::Unchanged })
+    }
+
+    /// Lets pipelines acquire their limits, the oldest first.
+    pub(super) fn admit_pipelines(&mut self) {
+        while let Some(pipeline) = self.next_admission().cloned() {
+            self.put_pipeline(pipeline.admitted());
+        }
+    }
+
+    /// The oldest waiting pipeline whose limits all have a free slot. Looks at one pipeline for each set of limits.
+    fn next_admission(&self) -> Option<&Pipeline> {
+        let waiting = &self.indexes.admission;
+        let heads = std::iter::successors(waiting.iter().next(), |((groups, _), _)| {
+            waiting.range((Excluded((groups.clone(), (u64::MAX, u32::MAX))), Unbounded)).next()
+        });
+        let free =
+            heads.filter(|((groups, _), _)| groups.iter().all(|group| self.indexes.groups.has_free_slot(*group)));
+        self.pipelines.get(free.min_by_key(|((_, position), _)| *position)?.1)
     }
 
     /// Removes pipelines whose jobs have all ended, together with these jobs. If there are too many jobs for one

@@ -11,6 +11,8 @@ use crate::{
 impl Command {
     /// The field of [`Command::FailJobs`] that says why: the jobs have not started in time.
     pub const TOO_LATE: u16 = 1;
+    /// The field of [`Command::CancelTasks`] with which a user cancels one task, started or not: its number, and the reason.
+    pub const ONE_TASK: u16 = 1;
 
     /// The body that the command brings. It may be moved to a payload file before the command is applied.
     pub fn body_mut(&mut self) -> Option<&mut Body> {

@@ -29,13 +29,17 @@ pub struct CreatePipeline {
     /// SHA-256 of the request as received.
     pub digest: [u8; 32],
     /// For later fields.
-    pub more: More<1>,
+    pub more: More<3>,
 }
 
 impl CreatePipeline {
     /// The pipeline has a file: its jobs start when all of them are there. The value is the pipeline of which it runs
     /// what did not succeed.
     pub const PLANNED: u16 = 1;
+    /// The pipeline follows the rules of [`crate::needs::ANCESTRY_LEVEL`] for as long as it exists (`()`).
+    pub const ANCESTRY: u16 = 2;
+    /// The limits that a pipeline with a file holds from its start to its end (`Vec<String>`).
+    pub const LIMITS: u16 = 3;
 }
 
 /// See [`super::Command::SubmitOnTerms`].
@@ -50,7 +54,7 @@ pub struct SubmitOnTerms {
     /// Whether the job waits until somebody starts it.
     pub hold: bool,
     /// For later fields.
-    pub more: More<4>,
+    pub more: More<6>,
 }
 
 impl SubmitOnTerms {
@@ -62,6 +66,8 @@ impl SubmitOnTerms {
     pub const QUEUING: u16 = 3;
     /// How a person takes part in the job ([`Attended`]).
     pub const ATTENDED: u16 = 4;
+    /// The job is a retry of this ended array ([`JobId`]), and leaves out the tasks that succeeded there.
+    pub const RESUMES: u16 = 6;
 
     /// The tasks, if the job is an array.
     ///

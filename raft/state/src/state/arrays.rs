@@ -1,17 +1,28 @@
 //! Reads and writes the rows of arrays.
 
+use std::iter;
+
 use super::State;
 use crate::{
     array::{Array, Entries, PER_ROW, TaskState, TaskStates, task_id},
     events::Event,
     ids::JobId,
+    index,
+    invalid::{Invalid, check},
     job::{Job, JobState},
+    needs::pipeline_of,
     pipeline::{Terms, is_failure},
     spec::JobSpec,
 };
 
 /// The failures of so many tasks are events. The other ends of tasks are not.
 const FAILURES_TOLD: u32 = 100;
+
+/// The bits of a UUID after its time and version.
+const AFTER_VERSION: u128 = (1 << 76) - 1;
+/// Maximum number of arrays of the same millisecond whose task ids a new id is compared with. If an id slips through, the
+/// task fails when it is due.
+const MAX_SAME_TIME: usize = 16;
 
 impl State {
     /// The array of a job; `None` for any other job.
@@ -47,10 +58,32 @@ impl State {
         states.map_or(TaskState::Open, |states| states.get(position % PER_ROW))
     }
 
-    /// The job of an array's task with this number; `None` if it has none.
+    /// The job of an array's task with this number; `None` if it has none. A task that had succeeded before a retry has
+    /// the job of that run.
     #[must_use]
     pub fn task_job(&self, array: JobId, number: u32) -> Option<&Job> {
-        self.job(task_id(array, number))
+        let position = self.array(array)?.position(number)?;
+        let earlier = |later: &JobId| {
+            let later = self.job(*later)?;
+            let earlier =
+                self.job(*later.retry_of.as_deref()?).filter(|it| index::position(it) < index::position(later))?;
+            let tasks = self.array(earlier.id)?.tasks;
+            let is_kept = tasks.succeeded < tasks.all && self.task_state(earlier.id, position) == TaskState::Succeeded;
+            is_kept.then_some(earlier.id)
+        };
+        let own = |array| self.job(task_id(array, number)).filter(|job| self.terms(job.id).is_some_and(Terms::is_task));
+        iter::successors(Some(array), earlier).find_map(own)
+    }
+
+    /// Checks that a client's id is not that of a task, and does not stand for a part of a pipeline.
+    ///
+    /// # Errors
+    /// The cluster derives this id.
+    pub fn check_not_derived(&self, id: JobId) -> Result<(), Invalid> {
+        let same_time = JobId(id.0 & !AFTER_VERSION)..=JobId(id.0 | AFTER_VERSION);
+        let is_task = self.arrays.range(same_time).take(MAX_SAME_TIME).any(|(_, array)| array.has_task_id(id));
+        let is_part = pipeline_of(id).iter().any(|(pipeline, _)| self.planned(Some(*pipeline)).is_some());
+        check(!is_task && !is_part, "id", "a new UUIDv7, not an id that the cluster derives")
     }
 
     /// The entries of an array among which that of a position is, and its place among them.

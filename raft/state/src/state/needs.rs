@@ -1,15 +1,18 @@
 //! Reads and writes the rows of needs, values and pipeline files.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::State;
 use crate::{
     ids::{JobId, PipelineId},
-    job::Job,
-    needs::{Need, PipelineFile, Planned, Values, pipeline_of, rest_of, start_of},
-    pipeline::{PipelineState, Terms, is_failure},
+    job::{Job, Reason},
+    needs::{Need, PipelineFile, Planned, Values, When, pipeline_of, rest_of, start_of},
+    pipeline::{Pipeline, PipelineState, is_failure},
     spec::Body,
 };
+
+/// Maximum number of jobs that [`State::failures_before`] searches for further failures.
+const MAX_SEARCHED: usize = 10_000;
 
 impl State {
     /// What an ended job wrote for later jobs.
@@ -30,30 +33,89 @@ impl State {
         self.pipeline(pipeline?)?.planned()
     }
 
+    /// Whether a job has ended without success, and `allow_failure` excuses that. Only a job that ran is excused.
+    #[must_use]
+    pub fn is_allowed_failure(&self, job: &Job) -> bool {
+        let Some(terms) = self.terms(job.id).filter(|_| is_failure(job.state)) else { return false };
+        // An array has no attempts.
+        let has_run = job.attempt > 0 || job.started_at.is_some();
+        (has_run || !terms.has_ancestry()) && terms.dependent().is_some_and(|needs| needs.allow_failure)
+    }
+
     /// Whether a job that ended without success stops those that need it, and fails its pipeline.
     pub(crate) fn counts_as_failure(&self, job: &Job) -> bool {
-        let is_allowed = || self.terms(job.id).and_then(Terms::dependent).is_some_and(|needs| needs.allow_failure);
-        is_failure(job.state) && !is_allowed()
+        is_failure(job.state) && !self.is_allowed_failure(job)
+    }
+
+    /// The failure that an ended job passes on: its own, or that of an ancestor if the job did not run.
+    pub(crate) fn failure_of(&self, job: &Job) -> Option<JobId> {
+        let own = self.counts_as_failure(job).then_some(job.id);
+        let inherited = || self.terms(job.id).filter(|terms| terms.has_ancestry())?.dependent()?.failed;
+        match job.reason.as_deref() {
+            Some(Reason::Skipped { .. }) => inherited().or(own),
+            Some(Reason::CouldNotStart { .. }) => own.or_else(inherited),
+            _ => own,
+        }
     }
 
     /// How a job that others need has ended: `Some(None)` if well, else the job that has failed. `None`: not yet. It may
     /// also stand for the start or the rest of a pipeline.
     pub(crate) fn end_of(&self, earlier: JobId) -> Option<Option<JobId>> {
         if let Some(job) = self.job(earlier) {
-            return job.state.is_terminal().then(|| self.counts_as_failure(job).then_some(earlier));
+            return (job.state.is_terminal() && !self.awaits_ancestors(earlier)).then(|| self.failure_of(job));
         }
         pipeline_of(earlier).into_iter().find_map(|(id, is_start)| {
             let pipeline = self.pipelines.get(&id)?;
-            let Planned { started, rest, failed, .. } = pipeline.planned()?;
-            let has_begun = started || pipeline.state == PipelineState::Cancelled;
+            let Planned { rest, failed, .. } = pipeline.planned()?;
+            let has_begun =
+                pipeline.is_admitted() || pipeline.is_complete() || pipeline.state == PipelineState::Cancelled;
             (has_begun && (is_start || rest == 0)).then_some(failed.filter(|_| !is_start))
         })
     }
 
+    /// Whether ancestors of a job still have to end. In an abandoned pipeline, some of them may never come.
+    fn awaits_ancestors(&self, job: JobId) -> bool {
+        self.terms(job).filter(|terms| terms.has_open_ancestors()).is_some_and(|terms| {
+            !terms.pipeline.and_then(|id| self.pipelines.get(&id)).is_some_and(Pipeline::is_abandoned)
+        })
+    }
+
+    /// The failed jobs that a `failure` or `always` job is told about, at most `most`: first those that it depends on, then
+    /// others of its pipeline file. `None` for any other job.
+    #[must_use]
+    pub fn failures_before(&self, job: JobId, most: usize) -> Option<Vec<&Job>> {
+        let terms = self.terms(job)?;
+        let dependent = terms.dependent().filter(|it| matches!(it.when, When::Failure | When::Always))?;
+        let needed = self.dependencies(job).filter_map(|id| self.failure_of(self.job(id)?));
+        let planned = terms.pipeline.filter(|_| dependent.failed.is_some() && self.planned(terms.pipeline).is_some());
+        let others = planned.into_iter().flat_map(|pipeline| self.pipeline_jobs(pipeline, None).take(MAX_SEARCHED));
+        let others = others.filter_map(|other| self.failure_of(other));
+        let mut seen = BTreeSet::new();
+        let failed = dependent.failed.into_iter().chain(needed).chain(others).filter(|id| seen.insert(*id));
+        Some(failed.filter_map(|id| self.job(id)).take(most).collect())
+    }
+
+    fn need_rows(&self, first: JobId) -> impl Iterator<Item = (JobId, &Need)> {
+        self.needs.range((first, JobId(0))..=(first, JobId(u128::MAX))).map(|((_, second), need)| (*second, need))
+    }
+
+    /// The needs that are not settled, as the earlier and the later job.
+    pub(crate) fn unsettled_needs(&self) -> impl Iterator<Item = (JobId, JobId)> {
+        self.needs.iter().filter(|(_, need)| !need.is_record()).map(|(key, _)| *key)
+    }
+
     /// A job that needs this one, and has not been told of its end.
     pub(crate) fn needed_by(&self, earlier: JobId) -> Option<JobId> {
-        let range = (earlier, JobId(0))..=(earlier, JobId(u128::MAX));
-        self.needs.range(range).next().map(|((_, later), _)| *later)
+        self.need_rows(earlier).find(|(_, need)| !need.is_record()).map(|(later, _)| later)
+    }
+
+    /// The jobs that a job depends on, ended or not. Not recorded for the jobs of a pipeline file, which has them.
+    pub fn dependencies(&self, later: JobId) -> impl Iterator<Item = JobId> {
+        self.need_rows(later).filter(|(_, need)| need.is_record()).map(|(earlier, _)| earlier)
+    }
+
+    pub(crate) fn record_dependency(&mut self, earlier: JobId, later: JobId) {
+        self.needs.put((later, earlier), Need::record(), &mut self.dirty);
     }
 
     /// Notes that the needs of a job can be settled, if it has ended.
@@ -90,6 +152,9 @@ impl State {
         let range = (later, JobId(0))..=(later, JobId(u128::MAX));
         let open: Vec<_> = self.indexes.needs_of.range(range).map(|(_, earlier)| *earlier).collect();
         open.into_iter().for_each(|earlier| self.remove_need(earlier, later));
+        for earlier in self.dependencies(later).collect::<Vec<_>>() {
+            self.needs.remove(&(later, earlier), &mut self.dirty);
+        }
     }
 
     pub(crate) fn put_values(&mut self, job: JobId, values: BTreeMap<String, String>) {

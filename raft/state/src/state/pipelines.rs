@@ -1,13 +1,17 @@
 //! Reads pipelines, and what jobs are subject to besides their specs: holds and releases.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::BTreeSet,
+    iter,
+    ops::Bound::{Excluded, Included, Unbounded},
+};
 
 use super::State;
 use crate::{
     ids::{JobId, Millis, PipelineId},
     index,
-    job::{Job, JobState},
-    needs::When,
+    job::{Job, JobState, Reason},
+    needs::planned_job,
     pipeline::{Hold, Pipeline, PipelineState, Terms, is_failure},
     queue::Order,
     spec::JobSpec,
@@ -64,8 +68,8 @@ impl State {
 
     /// Pipelines that were created before a position (log index and offset), newest first.
     pub fn pipelines_newest_first(&self, before: Option<(u64, u32)>) -> impl Iterator<Item = &Pipeline> {
-        let before = before.map_or(std::ops::Bound::Unbounded, std::ops::Bound::Excluded);
-        let range = (std::ops::Bound::Unbounded, before);
+        let before = before.map_or(Unbounded, Excluded);
+        let range = (Unbounded, before);
         self.indexes.pipelines.range(range).rev().filter_map(|(_, id)| self.pipeline(*id))
     }
 
@@ -76,14 +80,62 @@ impl State {
         jobs.filter_map(|(_, position)| self.submitted_at_position(*position))
     }
 
-    /// The jobs of a pipeline that its cancellation still has to cancel. Those that always run are spared, unless `all`,
-    /// or nothing of the pipeline has started.
-    pub(crate) fn to_cancel(&self, pipeline: PipelineId, all: bool) -> impl Iterator<Item = JobId> {
-        let all = all || self.planned(Some(pipeline)).is_some_and(|planned| !planned.started);
-        let always =
-            |job: &Job| self.terms(job.id).and_then(Terms::dependent).is_some_and(|it| it.when == When::Always);
-        let jobs = self.pipeline_jobs(pipeline, None).filter(|job| !job.state.is_terminal() && job.cancel.is_none());
-        jobs.filter(move |job| all || !always(job)).map(|job| job.id)
+    /// The newest jobs of a pipeline that its cancellation still has to cancel, at most `most`. Those that always run are
+    /// spared, unless `all`, or nothing of the pipeline has started.
+    pub(crate) fn to_cancel(&self, pipeline: &Pipeline, all: bool, most: usize) -> Vec<JobId> {
+        let newest = |always: bool| {
+            let range = (pipeline.id, always, (0, 0))..=(pipeline.id, always, (u64::MAX, u32::MAX));
+            self.indexes.cancellable.range(range).rev().take(most).map(|(.., position)| *position)
+        };
+        let mut positions: Vec<_> = newest(false).collect();
+        if all || !pipeline.is_admitted() {
+            positions.extend(newest(true));
+            positions.sort_unstable();
+            positions.reverse();
+        }
+        positions.into_iter().take(most).filter_map(|at| self.submitted_at_position(at)).map(|job| job.id).collect()
+    }
+
+    /// The newest of a job's retries and of their retries; the job itself if it has none. It may have been removed.
+    pub(crate) fn newest_retry(&self, job: JobId) -> JobId {
+        let (mut newest, mut open) = ((None, job), vec![(job, (0, 0))]);
+        while let Some((of, after)) = open.pop() {
+            let retries = self.indexes.retries.range((Excluded((of, after)), Included((of, (u64::MAX, u32::MAX)))));
+            for (&(_, position), &retry) in retries {
+                newest = newest.max((Some(position), retry));
+                open.push((retry, position));
+            }
+        }
+        newest.1
+    }
+
+    /// If a job was skipped because another one had failed: the newest retry of that one, or else that one itself.
+    #[must_use]
+    pub fn skipped_for(&self, job: JobId) -> Option<JobId> {
+        match self.job(job)?.reason.as_deref()? {
+            Reason::Skipped { failed } => failed.map(|failed| self.newest_retry(failed)),
+            _ => None,
+        }
+    }
+
+    /// The newest retry of a pipeline, unless that was cancelled before all of its jobs were there.
+    #[must_use]
+    pub fn retry_of_pipeline(&self, of: &Pipeline) -> Option<&Pipeline> {
+        let retries = self.indexes.pipeline_retries.range((of.id, of.position())..=(of.id, (u64::MAX, u32::MAX)));
+        retries.rev().filter_map(|(_, id)| self.pipeline(*id)).find(|retry| !retry.is_abandoned())
+    }
+
+    /// The jobs that a retry has left out because they had succeeded, as far as the earlier pipelines are kept.
+    pub fn jobs_before_retry<'a>(&'a self, retry: &'a Pipeline) -> impl Iterator<Item = &'a Job> {
+        let earlier = |later: &&'a Pipeline| {
+            self.pipeline(later.planned()?.retry_of?).filter(|earlier| earlier.position() < later.position())
+        };
+        let runs = iter::successors(earlier(&retry), earlier);
+        let mut names = BTreeSet::new();
+        runs.flat_map(|run| self.pipeline_jobs(run.id, None)).filter(move |job| {
+            let name = self.spec(job.id).and_then(|spec| spec.name).unwrap_or_default();
+            self.job(planned_job(retry.id, &name)).is_none() && names.insert(name)
+        })
     }
 
     /// The place of a job in the queue.

@@ -133,8 +133,8 @@ impl State {
         for (id, made) in self.made_workers.iter() {
             indexes.gone.extend(made.gone_at.map(|at| (at, *id)));
         }
-        indexes.needs_of = self.needs.iter().map(|((earlier, later), _)| (*later, *earlier)).collect();
-        let mut needed: Vec<_> = self.needs.iter().map(|((earlier, _), _)| *earlier).collect();
+        self.indexes.needs_of = self.unsettled_needs().map(|(earlier, later)| (later, earlier)).collect();
+        let mut needed: Vec<_> = self.unsettled_needs().map(|(earlier, _)| earlier).collect();
         needed.dedup();
         needed.into_iter().for_each(|earlier| self.may_settle(earlier));
         self.check_capacity()

@@ -304,7 +304,7 @@ impl State {
         before: Option<JobState>,
         after: Option<JobState>,
     ) -> Planned {
-        let failed = self.job(id).filter(|job| self.counts_as_failure(job)).map(|job| job.id);
+        let failed = self.job(id).and_then(|job| self.failure_of(job));
         planned.has_failed |= failed.is_some();
         if self.terms(id).and_then(Terms::dependent).is_some_and(|needs| needs.after_rest) {
             return planned;

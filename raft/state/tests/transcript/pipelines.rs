@@ -9,7 +9,7 @@ use hodei_state::{
     command::{
         AddEntries, Command, CreateKey, CreatePipeline, Envelope, JobFinished, StartJob, StartPipeline, SubmitOnTerms,
     },
-    ids::{JobId, Millis, PipelineId},
+    ids::{JobId, Millis},
     more::More,
     needs::{Comparison, Needs, When},
     pipeline::{JobCounts, Pipeline},
@@ -49,6 +49,11 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
             let (heartbeat, choice, ahead) = (1, Choice::default(), arguments.number("ahead", false)?);
             ("n1", Command::StartTask { array, on, heartbeat, choice, ahead, more: more() })
         }
+        "cancel-task" => {
+            let task: (u32, _) = (arguments.word(1)?.parse()?, "bad input");
+            let more = More::default().with(Command::ONE_TASK, &task);
+            ("u1", Command::CancelTasks { array: names::job(arguments.word(0)?)?, more })
+        }
         "hold" => ("u1", Command::HoldJob { job: names::job(arguments.word(0)?)?, more: more() }),
         "start" => ("u1", start(arguments)?),
         "key" => ("u1", key(arguments)?),
@@ -72,17 +77,25 @@ pub(super) fn with_values(arguments: &Arguments<'_>, result: Command) -> Command
     }
 }
 
-/// pipeline P [name=N] [key=K] [digest=N] [description=D] [planned=true]
+/// pipeline P [name=N] [key=K] [digest=N] [description=D] [planned=true] [ancestry=true] [limit=L]… [retry-of=P]
 fn create(arguments: &Arguments<'_>) -> Parsed<Command> {
     let planned: bool = arguments.number("planned", false)?;
-    let more = More::default();
+    let mut more = More::default();
+    if arguments.number("ancestry", false)? {
+        more = more.with(CreatePipeline::ANCESTRY, &());
+    }
+    let limits: Vec<_> = arguments.all("limit").collect();
+    if !limits.is_empty() {
+        more = more.with(CreatePipeline::LIMITS, &limits);
+    }
+    let retry_of = arguments.text("retry-of").map(names::pipeline).transpose()?;
     Ok(Command::CreatePipeline(Box::new(CreatePipeline {
         pipeline: names::pipeline(arguments.word(0)?)?,
         name: arguments.text("name").unwrap_or("release").to_string(),
         description: arguments.text("description").map(str::to_string),
         idempotency_key: arguments.text("key").map(str::to_string),
         digest: [arguments.number("digest", 1)?; 32],
-        more: if planned { more.with(CreatePipeline::PLANNED, &None::<PipelineId>) } else { more },
+        more: if planned { more.with(CreatePipeline::PLANNED, &retry_of) } else { more },
     })))
 }
 

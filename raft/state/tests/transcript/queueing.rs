@@ -111,7 +111,7 @@ fn fired(arguments: &Arguments<'_>) -> Parsed<Command> {
 }
 
 /// [queue=NAME] [limit=NAME]… [start-at=MS] [start-within=MS]
-pub(super) fn queuing(arguments: &Arguments<'_>, more: More<4>) -> Parsed<More<4>> {
+pub(super) fn queuing(arguments: &Arguments<'_>, more: More<6>) -> Parsed<More<6>> {
     let queuing = Queuing {
         queue: arguments.text("queue").map(str::to_string),
         limits: arguments.all("limit").map(str::to_string).collect(),
