@@ -77,6 +77,8 @@ async fn tasks_are_used_like_jobs() {
     let again = cli.ok(&["job", "retry", "few", "--output", "quiet"]).await;
     cluster.wait_state(&again, "Failed").await;
     assert_eq!(cluster.job(&again).await["array"]["succeeded"], 2);
+    assert_eq!(cli.ok(&["job", "logs", &again, "--task", "2"]).await, "2: two words", "from the first run");
+    assert_eq!(cli.json(&["job", "get", "few[3]"]).await["task"]["entry"], "three");
     let unknown = cli.run(&["job", "get", "few[9]"]).await.expect(1);
     assert!(unknown.stderr.contains("no task 9"), "{}", unknown.stderr);
 }
@@ -103,7 +105,7 @@ command.shell = {cmd = "sh", args = ["-c", 'echo "version $1"; [ -e "$2" ]', "-"
 [jobs.tell]
 depends_on = "*"
 if = "failure"
-run = "echo something failed"
+run = 'echo "$HODEI_PIPELINE_NAME: $HODEI_FAILURES"'
 "#;
 
 #[tokio::test]
@@ -128,13 +130,15 @@ async fn a_pipeline_goes_on_after_its_leader_died_and_runs_again_from_where_it_f
     fs::write(&gate, "").unwrap();
     assert_eq!(run.exit(SOON).await.code(), Some(1), "{}", run.stderr_text());
     let printed = run.stdout_text();
-    for line in ["test/a[1] | checked on nothing", "publish | version 1.2", "tell | something failed"] {
+    for line in ["test/a[1] | checked on nothing", "publish | version 1.2", "tell | release: publish: exit code 1"] {
         assert!(printed.contains(line), "{line} is missing: {printed}");
     }
 
     fs::write(format!("{}.open", gate.display()), "").unwrap();
     let again = cli.run(&["pipeline", "retry", "release"]).await.expect(0).text();
     assert_eq!(again, "publish | version 1.2", "what had succeeded does not run again");
+    let all = cli.ok(&["job", "logs", "--pipeline", "release"]).await;
+    assert!(all.contains("test/a[1] | checked on nothing") && !all.contains("exit code 1"), "{all}");
     let wrong = cli.run(&["pipeline", "run", "-f", &file]).await.expect(2);
     assert!(wrong.stderr.contains("params.gate"), "{}", wrong.stderr);
 }

@@ -11,6 +11,7 @@ pub mod json;
 pub mod log_entries;
 pub mod pipelinefile;
 pub mod pool;
+pub mod reason;
 pub mod upgrade;
 
 #[cfg(test)]

@@ -90,6 +90,8 @@ pub fn pipeline(state: &State, pipeline: &Pipeline) -> v1::Pipeline {
         jobs_ended: pipeline.jobs.ended,
         jobs_failed: pipeline.jobs.failed,
         jobs_running: if pipeline.is_at_rest() { 0 } else { running(state, pipeline) },
+        limits: pipeline.limits(),
+        waits_for_limits: pipeline.waits_for_limits(),
         last_started: pipeline.last.and_then(|job| state.job(job)).map(|job| self::job(state, job)),
         retry_of: pipeline
             .planned()
@@ -120,6 +122,7 @@ pub fn job(state: &State, job: &Job) -> v1::PipelineJob {
         depends_on: Vec::new(),
         reason: job.reason.as_deref().map(to_proto::reason),
         array: state.array(job.id).map(|array| array_status(array, job.state.is_terminal())),
+        allowed_failure: state.is_allowed_failure(job),
     }
 }
 
@@ -132,10 +135,11 @@ pub fn add_terms(wire: &mut v1::Job, state: &State, job: &Job) {
     wire.hold = state.hold(job).map(hold);
     wire.state = to_proto::state(state.shown_state(job)).into();
     wire.open_needs = terms.dependent().filter(|_| !job.state.is_terminal()).map_or(0, |dependent| dependent.open);
+    wire.has_dependencies = state.dependencies(job.id).next().is_some();
     wire.values = state.values(job.id).cloned().unwrap_or_default();
     queueing::add_queuing(wire, terms, job.submitted_at);
     let task = state.task(job.id);
-    wire.task = task.map(|(array, number)| v1::TaskOf { array_id: array.to_string(), number });
+    wire.task = task.map(|(array, number)| v1::TaskOf { array_id: array.to_string(), number, entry: None });
     let Some(array) = state.array(job.id) else { return };
     wire.array = Some(array_status(array, job.state.is_terminal()));
     if let Some(spec) = &mut wire.spec {

@@ -96,6 +96,7 @@ pub fn job<'a>(
         array: None,
         task: None,
         open_needs: 0,
+        has_dependencies: false,
         values: BTreeMap::new(),
         start_by_ms: 0,
     }

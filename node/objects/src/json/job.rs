@@ -97,6 +97,9 @@ pub struct TaskOf {
     pub array_id: String,
     /// The number of the task.
     pub number: u32,
+    /// Its entry, if the array has entries.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub entry: Option<String>,
 }
 
 /// A task of an array.
@@ -256,7 +259,11 @@ impl From<&v1::Job> for Job {
             description: text(&job.description),
             hold: job.hold.as_ref().map(|hold| Hold { by: hold.by.as_ref().map(party), since: time(hold.since_ms) }),
             array: job.array.as_ref().map(ArrayStatus::from),
-            task: job.task.as_ref().map(|task| TaskOf { array_id: task.array_id.clone(), number: task.number }),
+            task: job.task.as_ref().map(|task| TaskOf {
+                array_id: task.array_id.clone(),
+                number: task.number,
+                entry: task.entry.clone(),
+            }),
             open_needs: job.open_needs,
             values: job.values.clone(),
             start_by: time(job.start_by_ms),

@@ -25,6 +25,9 @@ pub(super) struct File {
     /// What the pipeline is for, at most 1,024 bytes.
     #[serde(default)]
     pub description: String,
+    /// Concurrency limits that the pipeline holds as a whole, from its start to its end. At most 4.
+    #[serde(default)]
+    pub limits: Vec<String>,
     /// What can be chosen for each run. Jobs have the values as `${params.NAME}`.
     #[serde(default, deserialize_with = "unique::map")]
     pub params: BTreeMap<String, Param>,

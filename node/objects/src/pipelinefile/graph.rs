@@ -32,6 +32,12 @@ pub(super) fn check(jobs: &[PlannedJob], uses: &[Use]) -> Result<(), BadJobFile>
     }
 }
 
+/// The positions of the jobs of a checked plan, each after its ancestors.
+pub(super) fn order(jobs: &[PlannedJob]) -> Vec<usize> {
+    let nodes = Graph::new(jobs).order().expect("a plan has no cycle");
+    nodes.into_iter().map(|node| node as usize).filter(|at| *at < jobs.len()).collect()
+}
+
 struct Graph<'a> {
     jobs: &'a [PlannedJob],
     /// What the last node needs.

@@ -33,11 +33,15 @@ mod describe;
 mod file;
 mod graph;
 mod job;
+mod limits;
 mod matrix;
+#[cfg(test)]
+mod model;
 mod nearest;
 mod params;
 mod references;
 mod rest;
+mod run;
 mod schema;
 mod scope;
 #[cfg(test)]
@@ -45,6 +49,7 @@ mod tests;
 
 pub use describe::{is_pipeline, params};
 pub use references::fill_values;
+pub use run::Run;
 pub use schema::text as schema;
 
 const MAX_JOBS: usize = 100_000;
@@ -61,6 +66,8 @@ pub struct Plan {
     pub name: String,
     /// At most 1,024 bytes; empty: none.
     pub description: String,
+    /// The limits that the pipeline holds as a whole.
+    pub limits: Vec<String>,
     /// In the order of their names in the file.
     pub jobs: Vec<PlannedJob>,
 }
@@ -133,6 +140,7 @@ fn plan(file: File, params: &BTreeMap<String, String>) -> Result<Plan, BadJobFil
         return Err(bad("description", "expected at most 1,024 bytes"));
     }
     let params = params::values(&file.params, params)?;
+    let limits = limits::read(&file.limits, &params)?;
     let defaults = match file.defaults.0 {
         Value::Null => Written::default(),
         defaults => Written::new(defaults, "defaults")?,
@@ -154,7 +162,7 @@ fn plan(file: File, params: &BTreeMap<String, String>) -> Result<Plan, BadJobFil
     if jobs.is_empty() {
         return Err(bad("jobs", "expected at least one job"));
     }
-    Ok(Plan { name: file.name, description: file.description, jobs: planned(&jobs)? })
+    Ok(Plan { name: file.name, description: file.description, limits, jobs: planned(&jobs)? })
 }
 
 /// The jobs for which those of the file stand.

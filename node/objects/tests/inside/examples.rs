@@ -222,10 +222,11 @@ pub fn job(command: Command) -> Job {
         description: "each night".into(),
         hold: Some(JobHold { by: admin(), since_ms: NOON, fresh: true }),
         array: array_status(),
-        task: Some(TaskOf { array_id: EARLIER_JOB.into(), number: 7 }),
+        task: Some(TaskOf { array_id: EARLIER_JOB.into(), number: 7, entry: None }),
         open_needs: 2,
         values: [("version".to_owned(), "1.4".to_owned())].into(),
         start_by_ms: NOON + 600_000,
+        has_dependencies: true,
     }
 }
 
@@ -442,6 +443,7 @@ fn pipeline_job() -> PipelineJob {
         depends_on: vec!["build".into()],
         reason: Some(reason("exited")),
         array: array_status(),
+        allowed_failure: false,
     }
 }
 
@@ -460,6 +462,8 @@ pub fn pipeline() -> GetPipelineResponse {
         jobs_running: 1,
         last_started: Some(pipeline_job()),
         retry_of: PIPELINE.into(),
+        limits: Vec::new(),
+        waits_for_limits: false,
     };
     let jobs = vec![pipeline_job()];
     GetPipelineResponse { pipeline: Some(pipeline), jobs, position: position(), next_page_token: "7.1".into() }

@@ -1,9 +1,11 @@
 //! Jobs as clients see them: the rows of the state together with what the job executes, which is not in the state.
 
+use std::io;
+
 use hodei_objects::convert::{pipelines, to_proto};
-use hodei_proto::v1::{Job, JobEnd};
+use hodei_proto::v1::{Job, JobEnd, JobSpec, JobState, Reason, TaskOf};
 use hodei_raft::{Handle, View};
-use hodei_state::{State, ids::JobId};
+use hodei_state::{State, array::entry_at, ids::JobId};
 
 /// A job as clients see it. The command is absent if its payload is not on this node.
 pub async fn job(handle: &Handle, state: &State, job: JobId) -> Option<Job> {
@@ -21,6 +23,50 @@ pub async fn job(handle: &Handle, state: &State, job: JobId) -> Option<Job> {
     let mut wire = to_proto::job(row, state.attempts(job), spec);
     pipelines::add_terms(&mut wire, state, row);
     Some(wire)
+}
+
+/// As [`job`], with the entry of a task. Lists go without entries, which can be long.
+pub async fn job_with_entry(handle: &Handle, state: &State, id: JobId) -> Option<Job> {
+    let mut wire = job(handle, state, id).await?;
+    if let Some((array, number)) = state.task(id) {
+        wire.task = Some(task_of(handle, state, array, number).await);
+    }
+    Some(wire)
+}
+
+/// A task that has not started. It has no job yet, so its id is the selector `ARRAY[NUMBER]`.
+pub async fn open_task(handle: &Handle, state: &State, array: JobId, number: u32) -> Option<Job> {
+    let whole = job(handle, state, array).await?;
+    let never_starts = state.job(array)?.state.is_terminal() || state.array(array)?.starts_no_more();
+    Some(Job {
+        id: format!("{array}[{number}]"),
+        name: whole.name,
+        state: if never_starts { JobState::Cancelled } else { JobState::Pending }.into(),
+        reason: never_starts.then(|| Reason { kind: "cancelled".into(), ..Reason::default() }),
+        spec: whole.spec.map(|spec| JobSpec { array: None, ..spec }),
+        submitted_by: whole.submitted_by,
+        submitted_at_ms: whole.submitted_at_ms,
+        task: Some(task_of(handle, state, array, number).await),
+        ..Job::default()
+    })
+}
+
+async fn task_of(handle: &Handle, state: &State, array: JobId, number: u32) -> TaskOf {
+    let entry = entry(handle, state, array, number).await;
+    let entry = entry.inspect_err(|error| tracing::warn!(%array, %error, "cannot read the entry of a task"));
+    TaskOf { array_id: array.to_string(), number, entry: entry.ok().flatten() }
+}
+
+/// The entry of a task; `None` if its array has no entries.
+///
+/// # Errors
+/// The entry cannot be read.
+pub async fn entry(handle: &Handle, state: &State, array: JobId, number: u32) -> io::Result<Option<String>> {
+    let position = state.array(array).and_then(|array| array.position(number));
+    let Some((entries, at)) = position.and_then(|position| state.entries_at(array, position)) else { return Ok(None) };
+    let body = handle.body(&entries.body).await?;
+    let missing = || io::Error::new(io::ErrorKind::InvalidData, format!("task {number} has no entry"));
+    Ok(Some(entry_at(&body, at).ok_or_else(missing)?.to_owned()))
 }
 
 /// The message at the end of a job's log stream, with the job as it is now.

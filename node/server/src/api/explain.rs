@@ -65,7 +65,11 @@ impl Explainer {
         let Call { caller, by, .. } = call;
         let view = call.view(&self.handle, false).await?;
         let asked = match (&request.job, &request.spec) {
-            (Some(job), None) => Asked::Job(find::job(&view.state, Some(job), caller)?),
+            (Some(job), None) => Asked::Job(match find::open_task(&view.state, Some(job), caller) {
+                // A task waits for whatever its array waits for.
+                Some((array, _)) => array,
+                None => find::job(&view.state, Some(job), caller)?,
+            }),
             (None, Some(_)) => {
                 let spec = checked(&request)?;
                 // `apply` would refuse such a job.

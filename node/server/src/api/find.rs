@@ -38,6 +38,14 @@ pub fn job(state: &State, selector: Option<&JobSelector>, caller: Caller) -> Res
     })
 }
 
+/// The array and the number of the task that a selector names, if that task has not started.
+pub fn open_task(state: &State, selector: Option<&JobSelector>, caller: Caller) -> Option<(JobId, u32)> {
+    match state.find_job(&selector?.text, caller) {
+        Err(SelectError::NoJob { array, number, state: Some(TaskState::Open) }) => Some((array, number)),
+        _ => None,
+    }
+}
+
 /// The worker that a text names.
 ///
 /// # Errors

@@ -19,11 +19,14 @@ use hodei_proto::v1::{
 };
 use hodei_raft::{Handle, View};
 use hodei_state::{
-    command::{Command, SetPriority},
+    State,
+    command::{Command, SetPriority, StartJob},
     ids::JobId,
-    job::JobState,
+    job::{Job, JobState},
     more::More,
-    outcome::Outcome,
+    needs::ANCESTRY_LEVEL,
+    outcome::{Outcome, Refusal},
+    spec::Body,
 };
 use tonic::Status;
 
@@ -110,8 +113,12 @@ impl Jobs {
     /// No such job, no quorum.
     pub async fn get_job(&self, call: Call, request: GetJobRequest) -> Result<GetJobResponse, Status> {
         let View { state, position } = call.view(&self.handle, request.stale).await?;
-        let id = find::job(&state, request.job.as_ref(), call.caller)?;
-        let job = describe::job(&self.handle, &state, id).await;
+        let job = if let Some((array, number)) = find::open_task(&state, request.job.as_ref(), call.caller) {
+            describe::open_task(&self.handle, &state, array, number).await
+        } else {
+            let id = find::job(&state, request.job.as_ref(), call.caller)?;
+            describe::job_with_entry(&self.handle, &state, id).await
+        };
         Ok(GetJobResponse { job, position: Some(crate::api::position(position)) })
     }
 
@@ -179,9 +186,14 @@ impl Jobs {
     /// No such job, a refusal of the state, no quorum.
     pub async fn cancel_job(&self, call: Call, request: CancelJobRequest) -> Result<CancelJobResponse, Status> {
         let View { state, .. } = call.view(&self.handle, false).await?;
-        let job = find::job(&state, request.job.as_ref(), call.caller)?;
-        let is_array = state.array(job).is_some();
-        let command = Command::CancelJob { job, reason: request.reason };
+        let (command, is_array) =
+            if let Some((array, number)) = find::open_task(&state, request.job.as_ref(), call.caller) {
+                let more = More::default().with(Command::ONE_TASK, &(number, request.reason));
+                (Command::CancelTasks { array, more }, false)
+            } else {
+                let job = find::job(&state, request.job.as_ref(), call.caller)?;
+                (Command::CancelJob { job, reason: request.reason }, state.array(job).is_some())
+            };
         match call.commit(&self.handle, command).await? {
             (Outcome::CancelAccepted { job, state }, position) => {
                 // An array is pending until it ends. If it has not ended yet, its tasks run.
@@ -201,13 +213,34 @@ impl Jobs {
         let job: JobId = from_proto::id(&request.id, "id")?;
         let View { state, .. } = call.view(&self.handle, false).await?;
         let of = find::job(&state, request.job.as_ref(), call.caller)?;
-        match call.commit(&self.handle, Command::RetryJob { job, of }).await? {
+        check_dependency(&state, job, of)?;
+        let memory_mb = request.memory_mb;
+        let command = match memory_mb {
+            Some(memory_mb) => self.retry_with_memory(&state, job, of, memory_mb).await?,
+            None => Command::RetryJob { job, of },
+        };
+        match call.commit(&self.handle, command).await? {
             (Outcome::Submitted { job, existing }, position) => {
                 let (id, retry_of) = (job.to_string(), of.to_string());
-                Ok(RetryJobResponse { id, retry_of, existing, position: Some(position) })
+                Ok(RetryJobResponse { id, retry_of, existing, position: Some(position), memory_mb })
             }
             (other, _) => Err(error::internal(format!("a retry came to {other:?}"))),
         }
+    }
+
+    /// The command that runs a job again with another amount of memory.
+    async fn retry_with_memory(&self, state: &State, id: JobId, of: JobId, memory_mb: u64) -> Result<Command, Status> {
+        let (Some(old), Some(mut spec)) = (state.job(of), state.spec(of)) else {
+            return Err(error::refusal(&Refusal::UnknownJob { job: of }));
+        };
+        // `StartJob` takes any job. A terminal state never changes, so this check holds when it is applied.
+        if !old.state.is_terminal() || old.state == JobState::Succeeded {
+            return Err(error::refusal(&Refusal::NothingToRetry { job: of, state: old.state }));
+        }
+        spec.resources.memory_mb = memory_mb;
+        spec.body = Body::Inline(self.handle.body(&spec.body).await.map_err(error::internal)?.to_vec());
+        let (spec, constraints, more) = (Some(spec), Vec::new(), More::default());
+        Ok(Command::StartJob(Box::new(StartJob { job: of, request: id, again: true, spec, constraints, more })))
     }
 
     /// Sends events: those of the past from a position on, and with `follow` new ones as they happen.
@@ -259,5 +292,18 @@ impl Jobs {
         let jobs = selectors.iter().map(|selector| find::job(&state, Some(selector), call.caller));
         let jobs = jobs.collect::<Result<_, _>>()?;
         Ok(watch::serve(&self.handle, &self.background, jobs))
+    }
+}
+
+/// Below level 4, a retry forgets its dependencies. So it is refused as long as the one that stopped the job has not succeeded.
+fn check_dependency(state: &State, id: JobId, of: JobId) -> Result<(), Status> {
+    let forgets = state.feature_level() < ANCESTRY_LEVEL && state.job(id).is_none();
+    let is_single = state.planned(state.terms(of).and_then(|terms| terms.pipeline)).is_none();
+    let failed = state.skipped_for(of).filter(|_| forgets && is_single).and_then(|failed| state.job(failed));
+    match failed.filter(|failed| failed.state != JobState::Succeeded) {
+        Some(Job { id: failed, .. }) => Err(error::failed_precondition(format!(
+            "job {of} depends on job {failed}, which has not succeeded; retry that one first and wait for it"
+        ))),
+        None => Ok(()),
     }
 }

@@ -94,9 +94,9 @@ impl Logs {
         });
         let mut jobs = selected.collect::<Result<Vec<_>, Status>>()?;
         if !pipeline.is_empty() {
-            let pipeline = find_pipeline(&state, &pipeline)?.id;
-            let of_pipeline: Vec<_> =
-                state.pipeline_jobs(pipeline, None).take(MOST_JOBS + 1).map(|job| job.id).collect();
+            let pipeline = find_pipeline(&state, &pipeline)?;
+            let of_pipeline = state.pipeline_jobs(pipeline.id, None).chain(state.jobs_before_retry(pipeline));
+            let of_pipeline: Vec<_> = of_pipeline.take(MOST_JOBS + 1).map(|job| job.id).collect();
             jobs.extend(of_pipeline.into_iter().rev().map(|job| wanted(&state, job)));
         }
         let mut labelled = (!label.is_empty()).then(|| with_label(label));

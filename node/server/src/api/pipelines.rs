@@ -15,7 +15,13 @@ use hodei_proto::v1::{
 };
 use hodei_raft::{Handle, View};
 use hodei_state::{
-    State, command::Command, ids::PipelineId, job::Job, more::More, outcome::Outcome, pipeline::Pipeline,
+    State,
+    command::Command,
+    ids::PipelineId,
+    job::Job,
+    more::More,
+    outcome::Outcome,
+    pipeline::{Pipeline, PipelineState},
 };
 use tonic::Status;
 
@@ -101,7 +107,7 @@ impl Pipelines {
         })
     }
 
-    /// Cancels a pipeline with all jobs that have not ended.
+    /// Cancels a pipeline with all jobs that have not ended. A pipeline that has ended stays as it is.
     ///
     /// # Errors
     /// Bad input, no such pipeline, no quorum. If only some of the jobs are cancelled, the outcome counts as unknown.
@@ -110,8 +116,14 @@ impl Pipelines {
         call: Call,
         request: CancelPipelineRequest,
     ) -> Result<CancelPipelineResponse, Status> {
-        let View { state, .. } = call.view(&self.handle, false).await?;
-        let pipeline = find_pipeline(&state, &request.pipeline)?.id;
+        let View { state, position } = call.view(&self.handle, false).await?;
+        let found = find_pipeline(&state, &request.pipeline)?;
+        let pipeline = found.id;
+        let answer = |position, had_ended| CancelPipelineResponse { id: pipeline.to_string(), position, had_ended };
+        let has_ended = |found: &Pipeline| found.is_complete() && found.state != PipelineState::Cancelled;
+        if has_ended(found) {
+            return Ok(answer(Some(crate::api::position(position)), true));
+        }
         let mut begun = false;
         loop {
             // Each command cancels a part of the jobs, until nothing is left to do.
@@ -119,7 +131,13 @@ impl Pipelines {
             let command = Command::CancelPipeline { pipeline, reason: request.reason.clone(), more };
             match call.commit(&self.handle, command).await {
                 Ok((Outcome::Unchanged, position)) => {
-                    return Ok(CancelPipelineResponse { id: pipeline.to_string(), position: Some(position) });
+                    if !begun {
+                        // It may have ended in the meantime.
+                        self.handle.wait_applied(position.index, call.by).await.map_err(error::read)?;
+                    }
+                    let had_ended =
+                        !begun && self.handle.inspect(|state| state.pipeline(pipeline).is_some_and(has_ended));
+                    return Ok(answer(Some(position), had_ended));
                 }
                 Ok(_) => begun = true,
                 Err(status) if begun => return Err(error::outcome_unknown(status.message())),

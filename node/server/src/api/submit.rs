@@ -1,10 +1,13 @@
 //! Commits submissions. The entries of an array follow in further commands, because they can be long.
 
-use hodei_objects::convert::submissions::{Submission, check_entries};
+use hodei_objects::convert::{
+    from_proto::Bad,
+    submissions::{Submission, check_entries},
+};
 use hodei_proto::v1::{Position, QueueJobResponse};
 use hodei_raft::{Handle, View};
 use hodei_state::{
-    array::{Entries, MAX_PART, join_entries},
+    array::{DERIVED_IDS_LEVEL, Entries, MAX_PART, join_entries},
     command::{AddEntries, Command},
     ids::JobId,
     more::More,
@@ -22,7 +25,7 @@ use crate::error;
 /// A refusal of the state, no quorum.
 pub async fn submit(handle: &Handle, call: Call, submission: Submission) -> Result<QueueJobResponse, Status> {
     if let Some(spec) = submission.spec() {
-        handle.inspect(|state| image::check_job(state, spec))?;
+        handle.inspect(|state| image::check_job(state, spec).and_then(|()| check_id(state, &submission)))?;
     }
     let Submission { job: id, key, command, entries } = submission;
     hodei_state::failpoint!("submit::before-commit");
@@ -44,6 +47,15 @@ pub async fn submit(handle: &Handle, call: Call, submission: Submission) -> Resu
         Outcome::Refused(refusal) => Err(error::refusal(&refusal)),
         other => Err(error::internal(format!("a submission came to {other:?}"))),
     }
+}
+
+/// Refuses an id that the cluster derives, as long as `apply` does not.
+fn check_id(state: &hodei_state::State, submission: &Submission) -> Result<(), Status> {
+    let is_planned = matches!(&submission.command, Command::SubmitOnTerms(it) if state.planned(it.pipeline).is_some());
+    if state.feature_level() >= DERIVED_IDS_LEVEL || is_planned {
+        return Ok(());
+    }
+    Ok(state.check_not_derived(submission.job).map_err(Bad::from)?)
 }
 
 /// The error of an array that lacks entries. If they were refused, it can never start and is cancelled.

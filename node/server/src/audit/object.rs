@@ -16,6 +16,10 @@ pub fn of(state: &State, command: &Command) -> Option<String> {
         Command::CancelJob { job, .. } | Command::HoldJob { job, .. } | Command::RetryJob { of: job, .. } => {
             job.to_string()
         }
+        Command::CancelTasks { array, more } => {
+            let (number, _): (u32, String) = more.get(Command::ONE_TASK).ok()??;
+            format!("{array}[{number}]")
+        }
         Command::StartJob(start) => start.job.to_string(),
         Command::SetPriority(set) => set.job.to_string(),
         Command::AddEntries(add) => add.array.to_string(),

@@ -327,10 +327,16 @@ pub fn named(id: &str) -> Result<String, Failed> {
     ids::parse_job(id).map(|id| id.to_string()).ok_or_else(|| Failed::not_found("job", id))
 }
 
+/// As [`named`], or a task as `ID[NUMBER]`, which need not have started.
+fn job_or_task(id: &str) -> Result<String, Failed> {
+    let (job, task) = id.split_at(id.find('[').unwrap_or(id.len()));
+    Ok(named(job)? + task)
+}
+
 /// Show a job.
 #[utoipa::path(get, path = "/jobs/{id}", tag = "jobs", params(("id" = String, Path)), responses((status = 200, body = Job)))]
 pub async fn get(State(api): State<Api>, call: Call, Path(id): Path<String>) -> Result<Json<Job>, Failed> {
-    Ok(Json(Job::from(&find(&api, call, named(&id)?).await?)))
+    Ok(Json(Job::from(&find(&api, call, job_or_task(&id)?).await?)))
 }
 
 /// Cancel a job.
@@ -344,7 +350,7 @@ pub async fn cancel(
     Path(id): Path<String>,
     Body(Cancel { reason }): Body<Cancel>,
 ) -> Result<Json<Job>, Failed> {
-    let id = named(&id)?;
+    let id = job_or_task(&id)?;
     let request = CancelJobRequest { job: Some(JobSelector { text: id.clone() }), reason };
     let cancelled = api.jobs.cancel_job(call, request).await;
     cancelled.map_err(|status| Failed::from(status).of("job", ids::job(&id)))?;
@@ -383,7 +389,7 @@ pub async fn retry(
     let of = named(&of)?;
     let id =
         idempotency_key(&headers)?.map_or_else(Uuid::now_v7, |key| repeated_id("retry", call.caller, &key)).to_string();
-    let request = RetryJobRequest { id: id.clone(), job: Some(JobSelector { text: of.clone() }) };
+    let request = RetryJobRequest { id: id.clone(), job: Some(JobSelector { text: of.clone() }), memory_mb: None };
     let answer = api.jobs.retry_job(call, request).await;
     let answer = answer.map_err(|status| match status.code() {
         Code::DeadlineExceeded => Failed::from(status).of("job", ids::job(&id)),

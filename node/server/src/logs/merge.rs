@@ -243,12 +243,15 @@ impl Queue {
 /// The next task of an array that has ever been started.
 fn next_task(state: &State, waiting: &mut Waiting) -> Option<Wanted> {
     let array = state.array(waiting.wanted.job)?;
-    while waiting.next < array.next {
+    // Tasks after the next one may have been cancelled, or have succeeded before a retry.
+    let has_ended = state.job(array.job).is_some_and(|job| job.state.is_terminal());
+    let until = if has_ended { array.tasks.all } else { array.next };
+    while waiting.next < until {
         let position = waiting.next;
         waiting.next += 1;
         let number = array.number(position)?;
         let has_begun = state.task_state(array.job, position) != TaskState::Open;
-        if let Some(job) = state.task_job(array.job, number).filter(|_| has_begun) {
+        if let Some(job) = has_begun.then(|| state.task_job(array.job, number)).flatten() {
             let name = if waiting.is_alone { number.to_string() } else { format!("{}[{number}]", waiting.wanted.name) };
             return Some(Wanted { job: job.id, name });
         }

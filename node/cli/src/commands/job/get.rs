@@ -5,7 +5,7 @@ use std::time::Duration;
 use hodei_proto::v1::{GetJobRequest, Job, job_execution_service_client::JobExecutionServiceClient};
 use tokio::time::sleep;
 
-use super::{selector, several::Jobs, show::One};
+use super::{ending::is_over, selector, several::Jobs, show::One};
 use crate::{
     Global,
     client::Client,
@@ -15,6 +15,8 @@ use crate::{
 
 /// The pause before another try.
 const RETRY: Duration = Duration::from_millis(100);
+/// How often to ask whether a task has started.
+const TASK_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Show jobs.
 #[derive(Debug, clap::Args)]
@@ -54,14 +56,24 @@ pub async fn get(client: &Client, text: &str, stale: bool) -> Result<Job, Failur
     answer.job.ok_or_else(|| Failure::other("the node's answer is damaged"))
 }
 
+/// Whether this is a task without a job of its own. Its id is then `ARRAY[NUMBER]`.
+pub fn is_unstarted_task(job: &Job) -> bool {
+    job.id.ends_with(']')
+}
+
 /// The job that `text` names. Unlike [`get`], this waits through an outage, for commands that wait for the job anyway.
+/// It also waits until a task has a job.
 ///
 /// # Errors
 /// A definite refusal; or there is no such job.
 pub async fn get_patiently(client: &Client, text: &str) -> Result<Job, Failure> {
-    let mut told = false;
+    let (mut text, mut told) = (text.to_owned(), false);
     loop {
-        match get(client, text, false).await {
+        match get(client, &text, false).await {
+            Ok(task) if is_unstarted_task(&task) && !is_over(&task) => {
+                text = task.id;
+                sleep(TASK_POLL_INTERVAL).await;
+            }
             Err(failure) if failure.exit == code::UNREACHABLE => {
                 if !std::mem::replace(&mut told, true) {
                     output::note(format_args!("hodei: {failure}; trying again"));

@@ -6,7 +6,7 @@ use hodei_proto::v1::{Job, MergeLogsRequest};
 use super::{
     ending::{exit_code, is_over},
     follow::{Followed, Follower, OutputSelection},
-    get::{get, get_patiently},
+    get::{get, get_patiently, is_unstarted_task},
     job_help,
     merged::Merged,
     selector, show, task_of,
@@ -93,6 +93,10 @@ impl Args {
         let job = job?;
         if job.array.is_some() {
             return self.merge(&client).await;
+        }
+        if is_unstarted_task(&job) {
+            output::note(format_args!("hodei: {}", beside(&job, None).unwrap_or_else(|| "cancelled".to_owned())));
+            return Ok(if self.follow { exit_code(&job) } else { 0 });
         }
         if self.follow && is_over(&job) && self.attempt > Some(job.attempt) {
             return Err(never_comes(&job, self.attempt.unwrap_or_default()));

@@ -7,6 +7,7 @@ pub mod cancel;
 pub mod ending;
 mod exec;
 pub mod explain;
+pub mod failed_tasks;
 mod follow;
 pub mod get;
 mod hold;

@@ -1,11 +1,14 @@
 //! `job retry`.
 
-use hodei_objects::json::RetriedJob;
+use std::collections::BTreeMap;
+
+use hodei_objects::{jobfile::Size, json::RetriedJob};
 use hodei_proto::v1::{RetryJobRequest, job_execution_service_client::JobExecutionServiceClient};
 use serde::Serialize;
+use tokio::sync::{Mutex, RwLock};
 use uuid::Uuid;
 
-use super::{get::get, selector, several::Jobs};
+use super::{get::get, options::size, selector, several::Jobs};
 use crate::{
     Global,
     client::Client,
@@ -16,11 +19,14 @@ use crate::{
 /// Run jobs again that failed, timed out or were cancelled: as new jobs with the same specs.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "The ended job stays as it is. The new job names it in `retry_of`.\n\nExample:\n  hodei-node job retry nightly\n  hodei-node job wait $(hodei-node job retry last --output quiet)"
+    after_help = "The ended job stays as it is. The new job names it in `retry_of`. It keeps --start-at, and depends on the newest\nretries of its dependencies. An array runs only the tasks that did not succeed.\n\nExample:\n  hodei-node job retry nightly --memory 8GiB\n  hodei-node job wait $(hodei-node job retry last --output quiet)"
 )]
 pub struct Args {
     #[command(flatten)]
     jobs: Jobs,
+    /// Memory for the new jobs, for example 8GiB
+    #[arg(long, value_name = "SIZE", value_parser = size)]
+    memory: Option<Size>,
 }
 
 impl Output for RetriedJob {
@@ -41,18 +47,41 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let (client, jobs) = (&global.client()?, self.jobs.named()?);
         // From here on, use the full ids. Once a job runs again, its name and `last` mean the new job.
-        let ids = jobs.resolve(|job| async move { Ok(get(client, &job, false).await?.id) }).await?;
-        ids.each(global.output, |of| retry(client, of)).await
+        let dependents = &Mutex::new(BTreeMap::new());
+        let find = |job: String| async move {
+            let job = get(client, &job, false).await?;
+            if job.has_dependencies {
+                dependents.lock().await.insert(job.id.clone(), job.submitted_at_ms);
+            }
+            Ok(job.id)
+        };
+        let ids = jobs.resolve(find).await?;
+        // A retry depends on the newest retries of its dependencies, so these must exist first. The lock is fair.
+        let (dependents, order) = (&*dependents.lock().await, &RwLock::new(()));
+        let ids = ids.sorted_by_key(|id| dependents.get(id).map(|submitted| (*submitted, id.clone())));
+        let memory_mb = self.memory.map(|size| size.0);
+        let one = |of: String| async move {
+            if dependents.contains_key(&of) {
+                let _alone = order.write().await;
+                return retry(client, of, memory_mb).await;
+            }
+            let _shared = order.read().await;
+            retry(client, of, memory_mb).await
+        };
+        ids.each(global.output, one).await
     }
 }
 
-async fn retry(client: &Client, of: String) -> Result<RetriedJob, Failure> {
-    let message = RetryJobRequest { id: Uuid::now_v7().to_string(), job: selector(&of) };
+async fn retry(client: &Client, of: String, memory_mb: Option<u64>) -> Result<RetriedJob, Failure> {
+    let message = RetryJobRequest { id: Uuid::now_v7().to_string(), job: selector(&of), memory_mb };
     let answer = client
         .write(|conn| {
             let request = conn.request(message.clone());
             async move { JobExecutionServiceClient::new(conn.channel).retry_job(request).await }
         })
         .await?;
+    if answer.memory_mb != memory_mb {
+        return Err(Failure::other(format!("job {} has the old memory: the node runs an earlier release", answer.id)));
+    }
     Ok(RetriedJob::from(&answer))
 }

@@ -86,7 +86,11 @@ impl Args {
             output::note(format_args!("hodei: job {}", answer.id));
         }
         if has_tasks {
-            let tasks = async { Ok(Followed::Ended(Box::new(array::attend(&client, &answer.id).await?))) };
+            let tasks = async {
+                let ended = array::attend(&client, &answer.id).await?;
+                super::failed_tasks::tell(&client, &ended).await;
+                Ok(Followed::Ended(Box::new(ended)))
+            };
             return stay(&client, &answer.id, tasks, Part::NONE, &mut signals).await;
         }
         let wanted = OutputSelection { job: answer.id.clone(), follow: true, ..OutputSelection::default() };

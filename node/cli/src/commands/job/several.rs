@@ -94,6 +94,13 @@ impl Named {
         Ok(Self { texts, is_one: self.is_one })
     }
 
+    /// The same jobs in another order. Jobs with equal keys keep theirs.
+    #[must_use]
+    pub fn sorted_by_key<K: Ord>(mut self, key: impl Fn(&String) -> K) -> Self {
+        self.texts.sort_by_key(key);
+        self
+    }
+
     /// Does `one` with each job, and prints the answers in the order of the jobs.
     ///
     /// # Errors

@@ -1,6 +1,7 @@
 //! Prints jobs.
 
 use hodei_objects::json::{self, state};
+pub use hodei_objects::reason::reason_text;
 use hodei_proto::v1::{Job, JobSpec, Reason, command};
 use serde::Serialize;
 
@@ -27,6 +28,7 @@ impl Output for One {
             ("reason", job.reason.as_ref().map(reason_text).unwrap_or_default()),
             ("tasks", job.array.as_ref().map(|array| super::array::counts(array).to_string()).unwrap_or_default()),
             ("task", job.task.as_ref().map(|task| format!("{} of {}", task.number, task.array_id)).unwrap_or_default()),
+            ("entry", entry(job).unwrap_or_default()),
             ("waits for", if job.open_needs > 0 { format!("{} jobs", job.open_needs) } else { String::new() }),
             ("attempt", attempt),
             ("worker", job.worker_id.clone()),
@@ -67,6 +69,11 @@ impl Output for One {
     }
 }
 
+/// The entry of a task, safe to print.
+pub fn entry(job: &Job) -> Option<String> {
+    Some(job.task.as_ref()?.entry.as_ref()?.replace(char::is_control, " "))
+}
+
 impl Output for Many {
     fn table(&self) -> String {
         let rows = self.0.iter().map(|job| {
@@ -103,35 +110,6 @@ fn time(ms: i64) -> String {
 /// What to say of an end beside the output; `None` if the exit code says all.
 pub fn beside_output(reason: Option<&Reason>) -> Option<String> {
     reason.filter(|reason| reason.kind != "exited" || !reason.message.is_empty()).map(reason_text)
-}
-
-/// A reason in a few words.
-pub fn reason_text(reason: &Reason) -> String {
-    let with =
-        |kind: &str| if reason.message.is_empty() { kind.to_owned() } else { format!("{kind}: {}", reason.message) };
-    match reason.kind.as_str() {
-        "exited" => with(&format!("exit code {}", reason.exit_code.unwrap_or_default())),
-        "signaled" => format!("signal {}", reason.signal.unwrap_or_default()),
-        "out_of_memory" => "out of memory".to_owned(),
-        "worker_lost" => with("worker lost"),
-        "not_provisioned" => with("not provisioned"),
-        "cancelled" => with("cancelled"),
-        "skipped" => with("skipped"),
-        "taken_back" => with(&ended_as("taken back", reason)),
-        "timeout" if reason.deadline == "start" => "not started in time".to_owned(),
-        "timeout" => "timed out".to_owned(),
-        "could_not_start" => with("could not start"),
-        other => with(other),
-    }
-}
-
-/// What happened, and how the process ended if there was one.
-fn ended_as(what: &str, reason: &Reason) -> String {
-    match (reason.exit_code, reason.signal) {
-        (Some(code), _) => format!("{what} (exit code {code})"),
-        (None, Some(signal)) => format!("{what} (signal {signal})"),
-        (None, None) => what.to_owned(),
-    }
 }
 
 fn command_text(spec: &JobSpec) -> String {

@@ -81,7 +81,7 @@ impl Args {
     }
 }
 
-async fn list(client: &Client, array: &str, states: &[JobState], most: usize) -> Result<Vec<Task>, Failure> {
+pub(super) async fn list(client: &Client, array: &str, states: &[JobState], most: usize) -> Result<Vec<Task>, Failure> {
     let states = states.iter().map(|state| (*state).into()).collect();
     let mut message = ListTasksRequest { array: selector(array), states, limit: PAGE, ..Default::default() };
     let mut tasks = Vec::new();

@@ -34,7 +34,8 @@ impl Args {
             })
             .await?;
         if global.output != Format::Quiet {
-            output::note(format_args!("pipeline {} is cancelled", answer.id));
+            let now = if answer.had_ended { "has already ended; nothing was cancelled" } else { "is cancelled" };
+            output::note(format_args!("pipeline {} {now}", answer.id));
         }
         Ok(0)
     }

@@ -8,11 +8,17 @@ use super::{
     pipeline_help,
     run::{PATIENCE, brief, run},
 };
-use crate::{Global, exit::CommandResult, output};
+use crate::{
+    Global,
+    exit::{CommandResult, Failure},
+    output,
+};
 
 /// Run what did not succeed in a pipeline, as a new pipeline, and follow it.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  hodei-node pipeline retry release")]
+#[command(
+    after_help = "`failure` and `always` jobs run again, too. If an earlier retry runs or has succeeded, that one is shown.\n\nExample:\n  hodei-node pipeline retry release"
+)]
 pub struct Args {
     #[arg(value_name = "ID", help = pipeline_help!())]
     pipeline: String,
@@ -32,6 +38,13 @@ impl Args {
             let request = conn.request(message.clone());
             async move { PipelineServiceClient::new(conn.channel).retry_pipeline(request).await }
         });
+        let starting = async {
+            let answer = starting.await?;
+            if answer.existing && answer.id != id {
+                output::note(format_args!("hodei: pipeline {} is an earlier retry; nothing new is started", answer.id));
+            }
+            Ok::<_, Failure>(answer)
+        };
         if self.detach {
             output::print(global.output, &StartedPipeline::from(&starting.await?))?;
             return Ok(0);

@@ -16,6 +16,7 @@ use crate::{
     commands::{
         job::{
             ending::{self, exit_code},
+            failed_tasks,
             get::get,
             merged::Merged,
             options::{Pair, bad_file, read_text},
@@ -176,6 +177,10 @@ async fn follow(
     let id = &started.id;
     if global.output != Format::Quiet {
         output::note(format_args!("hodei: pipeline {id} ({} to run)", started.jobs));
+        let waiting = brief(client, id).await.ok().and_then(|now| now.pipeline).filter(|now| now.waits_for_limits);
+        if let Some(waiting) = waiting {
+            output::note(format_args!("hodei: the pipeline waits for its limits: {}", waiting.limits.join(", ")));
+        }
     }
     let look = || async { Some(format!("jobs: {}", counts(&brief(client, id).await.ok()?))) };
     let attending = async {
@@ -216,7 +221,7 @@ async fn attend(client: &Client, id: &str, jobs: u32) -> Result<(), Failure> {
     }
 }
 
-/// The first job of a pipeline that failed.
+/// The first job of a pipeline that failed, without allowed failures.
 ///
 /// # Errors
 /// No such pipeline; no server answers.
@@ -224,7 +229,7 @@ pub async fn first_failure(client: &Client, id: &str) -> Result<Option<Job>, Fai
     let is_failure = |state: JobState| matches!(state, JobState::Failed | JobState::Timeout | JobState::Cancelled);
     let skipped = |job: &PipelineJob| job.reason.as_ref().is_some_and(|reason| reason.kind == "skipped");
     let jobs = all_jobs(client, id).await?;
-    let failed = jobs.iter().filter(|job| is_failure(job.state()) && !skipped(job));
+    let failed = jobs.iter().filter(|job| is_failure(job.state()) && !skipped(job) && !job.allowed_failure);
     match failed.min_by_key(|job| (job.state() == JobState::Cancelled, job.finished_at_ms)) {
         Some(first) => get(client, &first.id, false).await.map(Some),
         None => Ok(None),
@@ -246,6 +251,7 @@ async fn conclude(client: &Client, id: &str) -> CommandResult {
     } else {
         String::new()
     };
+    failed_tasks::tell(client, &job).await;
     output::note(format_args!("hodei: job {} has not succeeded{again}", job.name));
     Ok(exit_code(&job).max(1))
 }

@@ -45,15 +45,17 @@ impl Pipelines {
             call.propose(&self.handle, Command::StartJob(Box::new(start)))
         });
         let mut starts = std::pin::pin!(starts.buffer_unordered(AT_ONCE));
-        let mut done = 0;
-        while let Some(started) = starts.next().await {
-            match started? {
+        let (mut started, mut done) = (0, 0);
+        while let Some(answer) = starts.next().await {
+            done += 1;
+            match answer? {
+                (Outcome::Submitted { .. }, _) => started += 1,
                 // It was cancelled or removed in the meantime, or its pipeline was.
-                (Outcome::Submitted { .. } | Outcome::Refused(_), _) => done += 1,
+                (Outcome::Refused(_), _) => {}
                 (other, _) => return Err(error::internal(format!("a start came to {other:?}"))),
             }
         }
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
-        Ok(StartRestoredResponse { started: count(done), left: count(all - done) })
+        Ok(StartRestoredResponse { started: count(started), left: count(all - done) })
     }
 }

@@ -13,23 +13,22 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use hodei_objects::{
     convert::{from_proto, submissions},
     jobfile::BadJobFile,
-    pipelinefile::{self, Plan, PlannedJob},
+    pipelinefile::{self, PlannedJob, Run},
 };
 use hodei_proto::v1::{
-    CancelPipelineRequest, JobValues, PipelineSource, Position, QueueJobRequest, RetryPipelineRequest,
-    RunPipelineRequest, RunPipelineResponse, SubmitJobRequest,
+    CancelPipelineRequest, PipelineSource, Position, RetryPipelineRequest, RunPipelineRequest, RunPipelineResponse,
 };
 use hodei_raft::{Handle, View};
 use hodei_state::{
     State,
-    command::{Command, CreatePipeline, StartPipeline, SubmitOnTerms},
+    command::{Command, StartPipeline},
     ids::{JobId, PipelineId},
-    job::JobState,
+    level::FEATURE_LEVEL,
     more::More,
-    needs::{Comparison, Needs, When, planned_job},
+    needs::planned_job,
     outcome::Outcome,
-    pipeline::Pipeline,
-    spec::{Body, Constraint},
+    pipeline::{Pipeline, PipelineState},
+    spec::Body,
     validate,
 };
 use prost::Message as _;
@@ -68,17 +67,18 @@ impl Pipelines {
             return Err(error::invalid("file", "at most 1 MiB"));
         }
         let plan = pipelinefile::parse(&file, &params).map_err(bad_file)?;
+        let run = Run::new(plan, PipelineSource { file, params, ..PipelineSource::default() }).map_err(bad_file)?;
         if check_only {
-            let jobs = prepared(PipelineId(1), &plan)?.len();
+            let jobs = run.submissions(PipelineId(1), FEATURE_LEVEL)?.len();
             return Ok(RunPipelineResponse { jobs: count(jobs), ..RunPipelineResponse::default() });
         }
         let id = from_proto::id(&id, "id")?;
-        let source = PipelineSource { file, params, ..PipelineSource::default() };
         let key = Some(idempotency_key).filter(|key| !key.is_empty());
-        self.start(call, Run { id, key, plan, source, retry_of: None }).await
+        self.start(call, id, key, run).await
     }
 
-    /// Runs what did not succeed in a pipeline, as a new pipeline.
+    /// Runs what did not succeed in a pipeline, as a new pipeline. Answers with an earlier retry that runs or has
+    /// succeeded, and continues from one that has not.
     ///
     /// # Errors
     /// No such pipeline, it has no file or has not ended, nothing is left to do; otherwise as [`Pipelines::run_pipeline`].
@@ -87,10 +87,23 @@ impl Pipelines {
         call: Call,
         request: RetryPipelineRequest,
     ) -> Result<RunPipelineResponse, Status> {
-        let id = from_proto::id(&request.id, "id")?;
-        let View { state, .. } = call.view(&self.handle, false).await?;
-        let old = find_pipeline(&state, &request.pipeline)?;
-        let Some(mut source) = source(&self.handle, &state, old.id).await? else {
+        let mut id = from_proto::id(&request.id, "id")?;
+        let View { state, position } = call.view(&self.handle, false).await?;
+        let mut old = find_pipeline(&state, &request.pipeline)?;
+        while let Some(retry) = state.retry_of_pipeline(old) {
+            if retry.planned().is_some_and(|planned| !planned.started) && retry.owner == call.caller {
+                // Its submission was interrupted, and goes on.
+                id = retry.id;
+                break;
+            }
+            let is_spent = retry.is_complete() && state.pipeline_state(retry) != PipelineState::Succeeded;
+            if retry.id == id || !is_spent {
+                let (id, position) = (retry.id.to_string(), Some(crate::api::position(position)));
+                return Ok(RunPipelineResponse { id, existing: true, jobs: retry.jobs.all, position });
+            }
+            old = retry;
+        }
+        let Some(source) = source(&self.handle, &state, old.id).await? else {
             let why = if old.planned().is_some() { "has not started" } else { "was not run from a file" };
             return Err(error::failed_precondition(format!("pipeline {} {why}", old.id)));
         };
@@ -98,44 +111,31 @@ impl Pipelines {
             return Err(error::failed_precondition(format!("pipeline {} has not ended", old.id)));
         }
         let plan = pipelinefile::parse(&source.file, &source.params).map_err(bad_file)?;
-        source.done.resize(plan.jobs.len().div_ceil(8), 0);
-        let uses_values = uses_values(&plan);
-        for (at, job) in plan.jobs.iter().enumerate() {
-            let id = planned_job(old.id, &job.name);
-            if state.job(id).is_some_and(|job| job.state == JobState::Succeeded) {
-                source.done[at / 8] |= 1 << (at % 8);
-                if let Some(values) = state.values(id).filter(|_| uses_values).cloned() {
-                    source.values.insert(job.name.clone(), JobValues { values });
-                }
-            }
-        }
-        let done = done(&source, &plan);
-        let plan = plan.rest(&done).map_err(bad_file)?;
-        if plan.jobs.is_empty() {
+        let run = Run::retry(&state, old.id, plan, source).map_err(bad_file)?;
+        if run.plan.jobs.is_empty() {
             return Err(error::failed_precondition(format!("all jobs of pipeline {} have succeeded", old.id)));
         }
-        let retry_of = Some(old.id);
-        self.start(call, Run { id, key: None, plan, source, retry_of }).await
+        self.start(call, id, None, run).await
     }
 
-    async fn start(&self, call: Call, run: Run) -> Result<RunPipelineResponse, Status> {
-        let Run { id, key, plan, source, retry_of } = run;
+    async fn start(
+        &self,
+        call: Call,
+        id: PipelineId,
+        key: Option<String>,
+        run: Run,
+    ) -> Result<RunPipelineResponse, Status> {
         // Check everything before anything is written.
-        let (state, jobs) = (self.handle.view().state, prepared(id, &plan)?);
+        let state = self.handle.view().state;
+        let level = state.feature_level();
+        let jobs = run.submissions(id, level)?;
         jobs.iter().try_for_each(|job| job.spec().map_or(Ok(()), |spec| image::check_job(&state, spec)))?;
-        let file = source.encode_to_vec();
+        let file = run.source.encode_to_vec();
         if file.len() > LONGEST_SOURCE {
             let why = "expected less than 1.5 MiB of file, parameters, and values of jobs that have succeeded";
             return Err(error::failed_precondition(why));
         }
-        let create = CreatePipeline {
-            pipeline: id,
-            name: plan.name.clone(),
-            description: Some(plan.description.clone()).filter(|text| !text.is_empty()),
-            idempotency_key: key,
-            digest: Sha256::digest(&file).into(),
-            more: More::default().with(CreatePipeline::PLANNED, &retry_of),
-        };
+        let create = run.creation(id, key, Sha256::digest(&file).into(), level);
         validate::pipeline(&create).map_err(from_proto::Bad::from)?;
         let (outcome, position) = call.commit(&self.handle, Command::CreatePipeline(Box::new(create))).await?;
         let Outcome::PipelineCreated { pipeline, existing } = outcome else {
@@ -150,11 +150,14 @@ impl Pipelines {
         };
         if existing {
             self.handle.wait_applied(position.index, call.by).await.map_err(error::read)?;
-            if self.handle.inspect(|state| state.planned(Some(pipeline)).is_none_or(|planned| planned.started)) {
+            let is_unfinished = |known: &Pipeline| {
+                known.owner == call.caller && known.planned().is_some_and(|planned| !planned.started)
+            };
+            if !self.handle.inspect(|state| state.pipeline(pipeline).is_some_and(is_unfinished)) {
                 return Ok(answer(position));
             }
         }
-        let jobs = if pipeline == id { jobs } else { prepared(pipeline, &plan)? };
+        let jobs = if pipeline == id { jobs } else { run.submissions(pipeline, level)? };
         let one = async |job: submissions::Submission| {
             let name = job.spec().and_then(|spec| spec.name.clone()).unwrap_or_default();
             submit(&self.handle, call, job).await.map_err(|status| error::of_part(&format!("jobs.{name}"), &status))
@@ -187,14 +190,6 @@ impl Pipelines {
     }
 }
 
-struct Run {
-    id: PipelineId,
-    key: Option<String>,
-    plan: Plan,
-    source: PipelineSource,
-    retry_of: Option<PipelineId>,
-}
-
 fn count(jobs: usize) -> u32 {
     u32::try_from(jobs).unwrap_or(u32::MAX)
 }
@@ -206,19 +201,6 @@ async fn source(handle: &Handle, state: &State, pipeline: PipelineId) -> Result<
     PipelineSource::decode(bytes).map(Some).map_err(error::internal)
 }
 
-/// Whether a job refers to values that others write.
-fn uses_values(plan: &Plan) -> bool {
-    plan.jobs.iter().any(|job| job.uses_values || !job.comparisons.is_empty())
-}
-
-/// The jobs of a whole plan that had succeeded before, with their values.
-fn done(source: &PipelineSource, plan: &Plan) -> BTreeMap<String, BTreeMap<String, String>> {
-    let is_done = |at: usize| source.done.get(at / 8).is_some_and(|bits| bits & (1 << (at % 8)) != 0);
-    let done = plan.jobs.iter().enumerate().filter(|(at, _)| is_done(*at)).map(|(_, job)| &job.name);
-    let values = |job: &String| source.values.get(job).map(|values| values.values.clone()).unwrap_or_default();
-    done.map(|job| (job.clone(), values(job))).collect()
-}
-
 /// For each job of a pipeline with a file: the names of the jobs that have to end first.
 pub(super) async fn graph(
     handle: &Handle,
@@ -227,8 +209,7 @@ pub(super) async fn graph(
 ) -> Result<BTreeMap<JobId, Vec<String>>, Status> {
     let Some(source) = source(handle, state, pipeline.id).await? else { return Ok(BTreeMap::new()) };
     let plan = pipelinefile::parse(&source.file, &source.params).map_err(bad_file)?;
-    let done = done(&source, &plan);
-    let plan = plan.rest(&done).map_err(bad_file)?;
+    let plan = Run::new(plan, source).map_err(bad_file)?.plan;
     let rest: Vec<_> = plan.jobs.iter().filter(|job| !job.after_rest).map(|job| job.name.clone()).collect();
     let names = |job: &PlannedJob| {
         let needs = job.needs.iter().filter_map(|at| plan.jobs.get(*at as usize)).map(|job| job.name.clone());
@@ -236,73 +217,6 @@ pub(super) async fn graph(
         all.into_iter().collect()
     };
     Ok(plan.jobs.iter().map(|job| (planned_job(pipeline.id, &job.name), names(job))).collect())
-}
-
-/// The submissions of a plan's jobs.
-fn prepared(pipeline: PipelineId, plan: &Plan) -> Result<Vec<submissions::Submission>, Status> {
-    let uses_values = uses_values(plan);
-    let ids: Vec<_> = plan.jobs.iter().map(|job| planned_job(pipeline, &job.name)).collect();
-    let id = |at: u32| ids.get(at as usize).copied().unwrap_or_default();
-    let one = |job: &PlannedJob| {
-        let own = planned_job(pipeline, &job.name);
-        let request = QueueJobRequest { id: own.to_string(), spec: Some(job.spec.clone()), ..Default::default() };
-        let request = SubmitJobRequest { job: Some(request), ..SubmitJobRequest::default() };
-        let submission = submissions::submission(request, None)
-            .map_err(|bad| error::invalid(format!("jobs.{}.{}", job.name, bad.field), bad.expected))?;
-        let mut jobs: Vec<_> = job.needs.iter().map(|at| id(*at)).collect();
-        jobs.sort_unstable();
-        let comparisons = job.comparisons.iter().map(|comparison| Comparison {
-            job: id(comparison.job),
-            key: comparison.key.clone(),
-            default: comparison.default.clone(),
-            is_equal: comparison.is_equal,
-            other: comparison.other.clone(),
-        });
-        let needs = Needs {
-            jobs,
-            after_rest: job.after_rest,
-            when: match job.when {
-                pipelinefile::When::Success => When::Success,
-                pipelinefile::When::Failure => When::Failure,
-                pipelinefile::When::Always => When::Always,
-                pipelinefile::When::Never => When::Never,
-            },
-            comparisons: comparisons.collect(),
-            allow_failure: job.allow_failure,
-            uses_values: job.uses_values,
-        };
-        Ok(planned(submission, pipeline, &needs, uses_values))
-    };
-    plan.jobs.iter().map(one).collect()
-}
-
-/// Makes the submission of a plain job one of a job in this pipeline.
-fn planned(
-    submission: submissions::Submission,
-    pipeline: PipelineId,
-    needs: &Needs,
-    uses_values: bool,
-) -> submissions::Submission {
-    let submissions::Submission { job, key, command, entries } = submission;
-    let (mut submitted, more) = match command {
-        Command::SubmitJob(submitted) => (*submitted, More::default()),
-        Command::SubmitOnTerms(on_terms) => (on_terms.job, on_terms.more),
-        other => return submissions::Submission { job, key, command: other, entries },
-    };
-    if uses_values {
-        // Earlier agents do not read what a job writes for others.
-        let (attribute, operator, value) = ("label.hodei.agent".to_owned(), ">=".to_owned(), "2".to_owned());
-        let constraint = Constraint { attribute, operator, value };
-        submitted.spec.extras.get_or_insert_default().constraints.push(constraint);
-    }
-    let command = SubmitOnTerms {
-        job: submitted,
-        pipeline: Some(pipeline),
-        description: None,
-        hold: false,
-        more: more.with(SubmitOnTerms::NEEDS, needs),
-    };
-    submissions::Submission { job, key, command: Command::SubmitOnTerms(Box::new(command)), entries }
 }
 
 /// The error about a pipeline file or a job file.

@@ -1,28 +1,58 @@
-//! What a job gets besides its own spec when it is sent to its worker: the variables of a task, and values that earlier
-//! jobs of its pipeline wrote.
+//! What a job gets besides its own spec when it is sent to its worker: variables about its pipeline and its task, and
+//! values that earlier jobs of its pipeline wrote.
 
 use std::io;
 
-use hodei_objects::pipelinefile::fill_values;
+use hodei_objects::{convert::to_proto, pipelinefile::fill_values, reason::reason_text};
 use hodei_proto::v1;
 use hodei_raft::Handle;
-use hodei_state::{State, array::entry_at, ids::JobId, needs::planned_job, pipeline::Terms};
+use hodei_state::{State, ids::JobId, job::Job, needs::planned_job, pipeline::Terms};
 
-/// Adds the variables that tell a task which one it is.
+use crate::api::describe;
+
+/// The most failed jobs that a job is told about.
+const MAX_FAILURES: usize = 50;
+
+/// Adds the variables that tell a job its pipeline, what has failed before it, and which task it is.
 ///
 /// # Errors
 /// The task's entry cannot be read.
 pub async fn add_variables(handle: &Handle, state: &State, job: JobId, spec: &mut v1::JobSpec) -> io::Result<()> {
-    let Some((array, number)) = state.task(job) else { return Ok(()) };
+    let task = state.task(job);
+    for (name, value) in pipeline_variables(state, task.map_or(job, |(array, _)| array)) {
+        // A job that sets such a variable itself keeps its value.
+        spec.env.entry(name.to_owned()).or_insert(value);
+    }
+    let Some((array, number)) = task else { return Ok(()) };
     let mut add = |name: &str, value: String| drop(spec.env.insert(name.to_owned(), value));
     add("HODEI_ARRAY_ID", array.to_string());
     add("HODEI_TASK_ID", number.to_string());
-    let position = state.array(array).and_then(|array| array.position(number));
-    let Some((entries, at)) = position.and_then(|position| state.entries_at(array, position)) else { return Ok(()) };
-    let body = handle.body(&entries.body).await?;
-    let missing = || io::Error::new(io::ErrorKind::InvalidData, format!("task {number} has no entry"));
-    add("HODEI_ENTRY", entry_at(&body, at).ok_or_else(missing)?.to_owned());
+    if let Some(entry) = describe::entry(handle, state, array, number).await? {
+        add("HODEI_ENTRY", entry);
+    }
     Ok(())
+}
+
+fn pipeline_variables(state: &State, job: JobId) -> Vec<(&'static str, String)> {
+    let mut variables = Vec::new();
+    if let Some(pipeline) = state.terms(job).and_then(|terms| state.pipeline(terms.pipeline?)) {
+        variables.push(("HODEI_PIPELINE_ID", pipeline.id.to_string()));
+        variables.push(("HODEI_PIPELINE_NAME", one_line(&pipeline.name)));
+    }
+    let Some(failed) = state.failures_before(job, MAX_FAILURES) else { return variables };
+    let name =
+        |job: &Job| one_line(&state.spec(job.id).and_then(|spec| spec.name).unwrap_or_else(|| job.id.to_string()));
+    let why = |job: &Job| job.reason.as_deref().map(|reason| one_line(&reason_text(&to_proto::reason(reason))));
+    let lines = |line: &dyn Fn(&Job) -> String| failed.iter().map(|job| line(job)).collect::<Vec<_>>().join("\n");
+    variables.push(("HODEI_FAILED_JOBS", lines(&name)));
+    variables.push(("HODEI_FAILED_JOB_IDS", lines(&|job| job.id.to_string())));
+    variables.push(("HODEI_FAILURES", lines(&|job| format!("{}: {}", name(job), why(job).unwrap_or_default()))));
+    variables
+}
+
+/// A variable has no NUL, and line breaks separate its items.
+fn one_line(text: &str) -> String {
+    text.replace(char::is_control, " ")
 }
 
 /// Fills in the values of earlier jobs where the spec refers to them.

@@ -1,0 +1,18 @@
+//! `limits` at the top of a file: what the pipeline holds as a whole.
+
+use std::collections::BTreeMap;
+
+use hodei_state::limit::Queuing;
+
+use super::{file::bad, params::Params, scope::Scope};
+use crate::jobfile::BadJobFile;
+
+/// The names of the limits, with parameters filled in.
+pub(super) fn read(written: &[String], params: &Params) -> Result<Vec<String>, BadJobFile> {
+    let scope = Scope { params, matrix: &BTreeMap::new() };
+    let name = |(at, text): (usize, &String)| scope.text(text).map_err(|problem| bad(format!("limits[{at}]"), problem));
+    let queuing =
+        Queuing { limits: written.iter().enumerate().map(name).collect::<Result<_, _>>()?, ..Queuing::default() };
+    queuing.check().map_err(|wrong| bad(wrong.field, format!("expected {}", wrong.expected)))?;
+    Ok(queuing.limits)
+}

@@ -1,0 +1,220 @@
+//! One run of a pipeline file, the first or a retry, and the commands that create it.
+//!
+//! A retry means the same as the first run, minus the work that succeeded:
+//!
+//! | in the ended pipeline, the job | in the retry |
+//! | --- | --- |
+//! | did not succeed | runs again; an array only with the tasks that did not succeed |
+//! | is a `failure` or `always` job, or was skipped, and an ancestor runs again | is decided again, as a whole |
+//! | succeeded otherwise | is left out; its values are filled in |
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use hodei_proto::v1::{JobValues, PipelineSource, QueueJobRequest, SubmitJobRequest};
+use hodei_state::{
+    State,
+    command::{Command, CreatePipeline, SubmitOnTerms},
+    ids::{JobId, PipelineId},
+    job::{JobState, Reason},
+    more::More,
+    needs::{self, ANCESTRY_LEVEL, Needs, planned_job},
+    spec::Constraint,
+};
+
+use super::{MAX_NEEDS, NEEDS, Plan, PlannedJob, When, file::bad, graph};
+use crate::{
+    convert::{
+        from_proto::Bad,
+        submissions::{self, Submission},
+    },
+    jobfile::BadJobFile,
+};
+
+/// See the module.
+#[derive(Clone, Debug)]
+pub struct Run {
+    /// The jobs that run.
+    pub plan: Plan,
+    /// What is stored with the pipeline.
+    pub source: PipelineSource,
+    retry_of: Option<PipelineId>,
+    /// The arrays that leave out tasks, by name, with the array in which these have succeeded.
+    resumes: BTreeMap<String, JobId>,
+}
+
+impl Run {
+    /// The jobs of a whole plan that `source` does not mark as done. In a first run, these are all.
+    ///
+    /// # Errors
+    /// See [`Plan::rest`]; or there are too many dependencies.
+    pub fn new(mut plan: Plan, source: PipelineSource) -> Result<Self, BadJobFile> {
+        if source.done.iter().any(|bits| *bits != 0) {
+            bridge(&mut plan.jobs, &source)?;
+            let done = plan.jobs.iter().enumerate().filter(|(at, _)| is_done(&source, *at)).map(|(_, job)| &job.name);
+            let values = |job: &String| source.values.get(job).map(|values| values.values.clone()).unwrap_or_default();
+            let done = done.map(|job| (job.clone(), values(job))).collect();
+            plan = plan.rest(&done)?;
+        }
+        Ok(Self { plan, source, retry_of: None, resumes: BTreeMap::new() })
+    }
+
+    /// The retry of an ended pipeline, from its source and the whole plan of that.
+    ///
+    /// # Errors
+    /// As for [`Run::new`].
+    pub fn retry(state: &State, of: PipelineId, plan: Plan, mut source: PipelineSource) -> Result<Self, BadJobFile> {
+        let uses_values = uses_values(&plan);
+        let mut done = vec![0; plan.jobs.len().div_ceil(8)];
+        // Whether a job or one of its ancestors runs again; and whether any job without `*` does.
+        let (mut is_affected, mut is_rest_affected) = (vec![false; plan.jobs.len()], false);
+        let mut resumes = BTreeMap::new();
+        for at in graph::order(&plan.jobs) {
+            let job = &plan.jobs[at];
+            let old = state.job(planned_job(of, &job.name)).filter(|_| !is_done(&source, at));
+            let has_succeeded = is_done(&source, at) || old.is_some_and(|old| old.state == JobState::Succeeded);
+            let was_skipped = old.is_some_and(|old| matches!(old.reason.as_deref(), Some(Reason::Skipped { .. })));
+            let follows = (job.after_rest && is_rest_affected) || job.needs.iter().any(|at| is_affected[*at as usize]);
+            let is_handler = follows && matches!(job.when, When::Failure | When::Always);
+            is_affected[at] = follows || !has_succeeded;
+            is_rest_affected |= is_affected[at] && !job.after_rest;
+            if has_succeeded && !is_handler && !(follows && was_skipped) {
+                done[at / 8] |= 1 << (at % 8);
+                if let Some(values) = old.and_then(|old| state.values(old.id)).filter(|_| uses_values).cloned() {
+                    source.values.insert(job.name.clone(), JobValues { values });
+                }
+                continue;
+            }
+            source.values.remove(&job.name);
+            let array = old.filter(|old| !is_handler && state.array(old.id).is_some());
+            resumes.extend(array.map(|array| (job.name.clone(), array.id)));
+        }
+        Ok(Self { retry_of: Some(of), resumes, ..Self::new(plan, PipelineSource { done, ..source })? })
+    }
+
+    /// The command that creates the pipeline in a cluster of this feature level.
+    #[must_use]
+    pub fn creation(&self, pipeline: PipelineId, key: Option<String>, digest: [u8; 32], level: u32) -> CreatePipeline {
+        let Plan { name, description, limits, .. } = &self.plan;
+        let mut more = More::default().with(CreatePipeline::PLANNED, &self.retry_of);
+        if level >= ANCESTRY_LEVEL {
+            more = more.with(CreatePipeline::ANCESTRY, &());
+        }
+        if !limits.is_empty() {
+            more = more.with(CreatePipeline::LIMITS, limits);
+        }
+        let description = Some(description.clone()).filter(|text| !text.is_empty());
+        CreatePipeline { pipeline, name: name.clone(), description, idempotency_key: key, digest, more }
+    }
+
+    /// The submissions of the jobs, for a cluster of this feature level.
+    ///
+    /// # Errors
+    /// The first field that is wrong.
+    pub fn submissions(&self, pipeline: PipelineId, level: u32) -> Result<Vec<Submission>, Bad> {
+        let uses_values = uses_values(&self.plan);
+        let ids: Vec<_> = self.plan.jobs.iter().map(|job| planned_job(pipeline, &job.name)).collect();
+        let id = |at: u32| ids.get(at as usize).copied().unwrap_or_default();
+        let one = |job: &PlannedJob| {
+            let own = planned_job(pipeline, &job.name);
+            let mut spec = job.spec.clone();
+            // The job would wait for a slot that its own pipeline holds.
+            spec.limits.retain(|limit| !self.plan.limits.contains(limit));
+            let request = QueueJobRequest { id: own.to_string(), spec: Some(spec), ..Default::default() };
+            let request = SubmitJobRequest { job: Some(request), ..SubmitJobRequest::default() };
+            let submission = submissions::submission(request, None)
+                .map_err(|bad| Bad::new(format!("jobs.{}.{}", job.name, bad.field), bad.expected))?;
+            let resumes = self.resumes.get(&job.name).copied().filter(|_| level >= ANCESTRY_LEVEL);
+            Ok(planned(submission, pipeline, &needs_of(job, id), uses_values, resumes))
+        };
+        self.plan.jobs.iter().map(one).collect()
+    }
+}
+
+/// Whether the job at a position of the whole plan had succeeded before this run.
+fn is_done(source: &PipelineSource, at: usize) -> bool {
+    source.done.get(at / 8).is_some_and(|bits| bits & (1 << (at % 8)) != 0)
+}
+
+/// Replaces each dependency on a job that is done by the dependencies of that job, so that leaving it out loses no ancestor.
+fn bridge(jobs: &mut [PlannedJob], source: &PipelineSource) -> Result<(), BadJobFile> {
+    let mut all = 0;
+    for at in graph::order(jobs) {
+        let mut needs = BTreeSet::new();
+        for need in &jobs[at].needs {
+            if is_done(source, *need as usize) {
+                needs.extend(&jobs[*need as usize].needs);
+            } else {
+                needs.insert(*need);
+            }
+        }
+        all += needs.len();
+        if all > MAX_NEEDS {
+            return Err(bad("jobs", NEEDS));
+        }
+        jobs[at].needs = needs.into_iter().collect();
+    }
+    Ok(())
+}
+
+/// Whether a job refers to values that others write.
+fn uses_values(plan: &Plan) -> bool {
+    plan.jobs.iter().any(|job| job.uses_values || !job.comparisons.is_empty())
+}
+
+fn needs_of(job: &PlannedJob, id: impl Fn(u32) -> JobId) -> Needs {
+    let mut jobs: Vec<_> = job.needs.iter().map(|at| id(*at)).collect();
+    jobs.sort_unstable();
+    let comparisons = job.comparisons.iter().map(|comparison| needs::Comparison {
+        job: id(comparison.job),
+        key: comparison.key.clone(),
+        default: comparison.default.clone(),
+        is_equal: comparison.is_equal,
+        other: comparison.other.clone(),
+    });
+    Needs {
+        jobs,
+        after_rest: job.after_rest,
+        when: match job.when {
+            When::Success => needs::When::Success,
+            When::Failure => needs::When::Failure,
+            When::Always => needs::When::Always,
+            When::Never => needs::When::Never,
+        },
+        comparisons: comparisons.collect(),
+        allow_failure: job.allow_failure,
+        uses_values: job.uses_values,
+    }
+}
+
+/// Makes the submission of a plain job one of a job in this pipeline.
+fn planned(
+    submission: Submission,
+    pipeline: PipelineId,
+    needs: &Needs,
+    uses_values: bool,
+    resumes: Option<JobId>,
+) -> Submission {
+    let Submission { job, key, command, entries } = submission;
+    let (mut submitted, mut more) = match command {
+        Command::SubmitJob(submitted) => (*submitted, More::default()),
+        Command::SubmitOnTerms(on_terms) => (on_terms.job, on_terms.more),
+        other => return Submission { job, key, command: other, entries },
+    };
+    if uses_values {
+        // Earlier agents do not read what a job writes for others.
+        let (attribute, operator, value) = ("label.hodei.agent".to_owned(), ">=".to_owned(), "2".to_owned());
+        let constraint = Constraint { attribute, operator, value };
+        submitted.spec.extras.get_or_insert_default().constraints.push(constraint);
+    }
+    if let Some(array) = resumes {
+        more = more.with(SubmitOnTerms::RESUMES, &array);
+    }
+    let command = SubmitOnTerms {
+        job: submitted,
+        pipeline: Some(pipeline),
+        description: None,
+        hold: false,
+        more: more.with(SubmitOnTerms::NEEDS, needs),
+    };
+    Submission { job, key, command: Command::SubmitOnTerms(Box::new(command)), entries }
+}
