@@ -14,7 +14,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    ids::{Caller, Millis, UserId},
+    ids::{Caller, Millis, UserId, WallTime},
     invalid::{Invalid, check},
     more::More,
     pipeline::Terms,
@@ -59,6 +59,17 @@ impl Group {
             _ => None,
         };
         group.ok_or_else(|| Invalid { field: "name".to_string(), expected: EXPECTED.to_string() })
+    }
+}
+
+/// From this feature level on, a group has one row, under its [`canonical_name`].
+pub(crate) const CANONICAL_NAMES_LEVEL: u32 = 4;
+
+/// The one spelling of a limit's name. Only user ids have several, because hex digits have two cases.
+pub(crate) fn canonical_name(name: &str) -> String {
+    match Group::of_limit(name) {
+        Ok(Group::User(id)) => format!("user:{id}"),
+        _ => name.to_owned(),
     }
 }
 
@@ -116,7 +127,7 @@ pub struct Queuing {
     /// The limits that count the job, each once.
     pub limits: Vec<String>,
     /// The job does not start before this time.
-    pub start_at: Option<Millis>,
+    pub start_at: Option<WallTime>,
     /// The job ends if it has not started so long after its submission, or after `start_at`.
     pub start_within_ms: Option<u64>,
 }
@@ -137,9 +148,9 @@ impl Queuing {
         check(self.start_within_ms.is_none_or(|ms| ms <= LONGEST_WAIT_MS), "start_within", "at most 366 days")
     }
 
-    /// Until when the job has to start.
+    /// Until when the job has to start, if the stamp agrees with the wall clock. [`crate::start_time`] corrects it otherwise.
     pub(crate) fn start_by(&self, now: Millis) -> Option<Millis> {
-        let from = self.start_at.map_or(now, |at| at.max(now));
+        let from = self.start_at.map_or(now, |at| Millis(at.0).max(now));
         self.start_within_ms.map(|ms| from.plus(ms.max(LEAST_PATIENCE_MS)))
     }
 }

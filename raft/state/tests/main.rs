@@ -8,6 +8,7 @@ mod golden;
 mod leases;
 mod properties;
 mod random;
+mod replicas;
 mod retention;
 mod samples;
 mod transcript;

@@ -71,7 +71,7 @@ impl State {
         let needs = self.retried_needs(of)?;
         match terms {
             Some(terms) => {
-                let job = Job { not_before: terms.start_at.filter(|at| *at > self.stamp()), ..job };
+                let job = Job { not_before: self.not_before_for(terms.start_at), ..job };
                 let array = self.retried_array(id, of);
                 self.insert_dependent(NewJob { job, spec: &spec, terms, array }, needs);
             }
@@ -87,8 +87,8 @@ impl State {
         if self.feature_level() < ANCESTRY_LEVEL {
             return terms;
         }
-        let from = start_at.map_or(old.submitted_at, |at| at.max(old.submitted_at));
-        let start_within_ms = start_by.map(|by| by.0.saturating_sub(from.0));
+        let from = start_at.map_or(0, |at| at.0).max(old.submitted_at.0);
+        let start_within_ms = start_by.map(|by| by.0.saturating_sub(from));
         let queuing = Queuing { start_at, start_within_ms, ..Queuing::default() };
         Terms { start_at, start_by: queuing.start_by(self.stamp()), ..terms }
     }
