@@ -22,9 +22,11 @@
 //! [`Command::feature_level`] has no wildcard: a new variant does not compile before somebody has chosen its level.
 
 use crate::{
+    array::TaskNumbers,
     command::{Command, CreatePipeline, SubmitOnTerms},
     ids::Role,
     job::{Deadline, Reason, StartFailure, TakenBack},
+    more::More,
     spec::{Body, Extras, JobSpec, OutputPolicy},
 };
 
@@ -43,6 +45,13 @@ impl Command {
             Self::CreateToken(create) => role(create.role),
             Self::UseToken(used) => role(used.role),
             Self::SubmitJob(submission) => spec(&submission.spec),
+            Self::SubmitOnTerms(submission)
+                if submission.more.has(SubmitOnTerms::CONDITION)
+                    || submission.more.has(SubmitOnTerms::RESUMES)
+                    || has_entries_with_gaps(submission) => 4,
+            Self::CreatePipeline(create)
+                if create.more.has(CreatePipeline::ANCESTRY) || create.more.has(CreatePipeline::LIMITS) => 4,
+            Self::CancelTasks { more, .. } if more.has(Self::ONE_TASK) => 4,
             Self::SubmitOnTerms(submission) => {
                 let is_new = (1..=SubmitOnTerms::ATTENDED).any(|field| submission.more.has(field));
                 spec(&submission.job.spec).max(if is_new { 3 } else { 2 })
@@ -111,14 +120,14 @@ impl Command {
             | Self::PutLimit(_)
             | Self::RemoveLimit(_)
             | Self::SetPriority(_)
-            | Self::PutSchedule(_)
             | Self::RemoveSchedule(_)
-            | Self::PauseSchedule(_)
             | Self::Fire(_)
             | Self::Fired(_)
             | Self::PutTemplate(_)
             | Self::RemoveTemplate(_) => 3,
-            Self::ReachTime { .. } => 4,
+            Self::PutSchedule(put) => if put.more == More::default() { 3 } else { 4 },
+            Self::PauseSchedule(pause) => if pause.more == More::default() { 3 } else { 4 },
+            Self::ReachTime { .. } | Self::SettleRuns(_) => 4,
         }
     }
 }
@@ -134,6 +143,12 @@ fn spec(spec: &JobSpec) -> u32 {
     let Some(extras) = &spec.extras else { return 1 };
     let Extras { constraints: _, preferences: _, depends_on, array, image, secrets: _, user: _ } = &**extras;
     if image.is_some() || array.is_some() || !depends_on.is_empty() { 2 } else { 1 }
+}
+
+/// Below level 4, the tasks of an array with entries are numbered from 1 without gaps.
+fn has_entries_with_gaps(submission: &SubmitOnTerms) -> bool {
+    let tasks = submission.tasks().ok().flatten().filter(|tasks| tasks.has_entries);
+    tasks.is_some_and(|tasks| !matches!(tasks.numbers[..], [TaskNumbers { first: 1, step: 1, .. }]))
 }
 
 fn role(role: Role) -> u32 {
@@ -178,7 +193,6 @@ fn reason(reason: &Reason) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::more::More;
     use crate::{
         command::{StartJob, SubmitJob},
         ids::JobId,

@@ -73,6 +73,7 @@ pub mod attended;
 pub mod backlog;
 pub mod codec;
 pub mod command;
+pub mod condition;
 pub mod events;
 pub mod explain;
 pub mod flapping;
@@ -130,6 +131,7 @@ pub mod start_time;
 mod state;
 mod table;
 mod upcoming;
+mod usage;
 
 pub use hodei_common::{armed, failpoint};
 pub use ids::Now;

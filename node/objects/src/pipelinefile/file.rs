@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::{
     params::Param,
-    schema::{Job, Scalar},
+    schema::{Job, MatrixItem},
 };
 use crate::jobfile::{
     BadJobFile, Texts,
@@ -25,6 +25,9 @@ pub(super) struct File {
     /// What the pipeline is for, at most 1,024 bytes.
     #[serde(default)]
     pub description: String,
+    /// Concurrency limits that the pipeline holds as a whole, from its start to its end. At most 4.
+    #[serde(default)]
+    pub limits: Vec<String>,
     /// What can be chosen for each run. Jobs have the values as `${params.NAME}`.
     #[serde(default, deserialize_with = "unique::map")]
     pub params: BTreeMap<String, Param>,
@@ -44,13 +47,14 @@ pub(super) struct File {
 pub(super) struct Keys {
     /// The names of jobs of this file that have to end before this one starts. `*` stands for all jobs without `*`.
     pub depends_on: Texts,
-    /// When the job runs: `success` (the default), `failure`, `always`, or a comparison such as
-    /// `${params.channel} == stable`. In a list, all have to hold.
+    /// When the job runs: `success` (the default), `failure`, `always`, or an expression with
+    /// `== != < <= > >= && || ! ( )` such as `${params.channel} == stable`. In a list, all have to hold.
     #[serde(rename = "if")]
     pub condition: Texts,
-    /// Runs the job for each combination of these values, which it has as `${matrix.NAME}`.
+    /// Runs the job for each combination of these values, which it has as `${matrix.NAME}`. `exclude` and `include` are lists
+    /// of tables that remove and add combinations.
     #[serde(deserialize_with = "unique::map")]
-    #[schemars(with = "BTreeMap<String, Vec<Scalar>>")]
+    #[schemars(with = "BTreeMap<String, Vec<MatrixItem>>")]
     pub matrix: BTreeMap<String, Vec<Tree>>,
     /// Whether the pipeline goes on as if the job had succeeded when it fails.
     #[schemars(with = "bool")]

@@ -94,6 +94,13 @@ impl Named {
         Ok(Self { texts, is_one: self.is_one })
     }
 
+    /// The same jobs in another order. Jobs with equal keys keep theirs.
+    #[must_use]
+    pub fn sorted_by_key<K: Ord>(mut self, key: impl Fn(&String) -> K) -> Self {
+        self.texts.sort_by_key(key);
+        self
+    }
+
     /// Does `one` with each job, and prints the answers in the order of the jobs.
     ///
     /// # Errors
@@ -146,7 +153,7 @@ impl Report {
                 match self.format {
                     Format::Json => self.values.push(json::value(answer.json())),
                     Format::Quiet => output::line(&answer.quiet())?,
-                    Format::Table => {
+                    Format::Table | Format::Csv => {
                         let table = answer.table();
                         // Longer answers are easier to read with a line between them.
                         let gap = if self.done > 1 && table.contains('\n') { "\n" } else { "" };

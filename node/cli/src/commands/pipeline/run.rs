@@ -1,12 +1,20 @@
 //! `pipeline run`, `pipeline submit` and `pipeline check`: pipelines from files.
 
-use std::{collections::BTreeMap, path::PathBuf, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+    time::Duration,
+};
 
-use hodei_objects::{json::StartedPipeline, pipelinefile};
+use hodei_objects::{
+    json::StartedPipeline,
+    pipelinefile::{self, Plan},
+};
 use hodei_proto::v1::{
     CancelPipelineRequest, GetPipelineRequest, GetPipelineResponse, Job, JobState, PipelineJob, PipelineState,
     RunPipelineRequest, RunPipelineResponse, pipeline_service_client::PipelineServiceClient,
 };
+use hodei_providers::check_image;
 use serde::Serialize;
 use uuid::Uuid;
 
@@ -16,6 +24,7 @@ use crate::{
     commands::{
         job::{
             ending::{self, exit_code},
+            failed_tasks,
             get::get,
             merged::Merged,
             options::{Pair, bad_file, read_text},
@@ -104,17 +113,35 @@ impl File {
     }
 }
 
-/// The text of a pipeline file, and how many jobs it has.
-fn checked(path: &PathBuf, params: &BTreeMap<String, String>) -> Result<(String, usize), Failure> {
+/// The text of a pipeline file, and its plan.
+fn checked(path: &PathBuf, params: &BTreeMap<String, String>) -> Result<(String, Plan), Failure> {
     let (file, name) = read_text(path, "pipeline")?;
     let plan = pipelinefile::parse(&file, params).map_err(|bad| bad_file(&bad, format!("{name}: {bad}")))?;
-    Ok((file, plan.jobs.len()))
+    Ok((file, plan))
+}
+
+/// Only a cluster knows whether it has a provider that takes other names than those of container images. So such a name is a
+/// warning, unless it has a space.
+fn check_images(plan: &Plan) -> Result<(), Failure> {
+    let mut seen = BTreeSet::from([""]);
+    for job in plan.jobs.iter().filter(|job| seen.insert(&job.spec.image)) {
+        let Err(expected) = check_image(&job.spec.image) else { continue };
+        let field = format!("jobs.{}.image", job.name);
+        if job.spec.image.contains(char::is_whitespace) {
+            return Err(Failure::bad_input(format!("{field}: expected {expected}")).of(field));
+        }
+        output::note(format_args!(
+            "warning: {field}: expected {expected}; only custom and Firecracker providers accept this name"
+        ));
+    }
+    Ok(())
 }
 
 impl Check {
     pub fn run(self) -> CommandResult {
-        let (_, jobs) = checked(&self.file, &Pair::map(self.param))?;
-        output::line(&format!("{jobs} jobs"))?;
+        let (_, plan) = checked(&self.file, &Pair::map(self.param))?;
+        check_images(&plan)?;
+        output::line(&format!("{} jobs", plan.jobs.len()))?;
         Ok(0)
     }
 }
@@ -176,6 +203,10 @@ async fn follow(
     let id = &started.id;
     if global.output != Format::Quiet {
         output::note(format_args!("hodei: pipeline {id} ({} to run)", started.jobs));
+        let waiting = brief(client, id).await.ok().and_then(|now| now.pipeline).filter(|now| now.waits_for_limits);
+        if let Some(waiting) = waiting {
+            output::note(format_args!("hodei: the pipeline waits for its limits: {}", waiting.limits.join(", ")));
+        }
     }
     let look = || async { Some(format!("jobs: {}", counts(&brief(client, id).await.ok()?))) };
     let attending = async {
@@ -216,7 +247,7 @@ async fn attend(client: &Client, id: &str, jobs: u32) -> Result<(), Failure> {
     }
 }
 
-/// The first job of a pipeline that failed.
+/// The first job of a pipeline that failed, without allowed failures.
 ///
 /// # Errors
 /// No such pipeline; no server answers.
@@ -224,7 +255,7 @@ pub async fn first_failure(client: &Client, id: &str) -> Result<Option<Job>, Fai
     let is_failure = |state: JobState| matches!(state, JobState::Failed | JobState::Timeout | JobState::Cancelled);
     let skipped = |job: &PipelineJob| job.reason.as_ref().is_some_and(|reason| reason.kind == "skipped");
     let jobs = all_jobs(client, id).await?;
-    let failed = jobs.iter().filter(|job| is_failure(job.state()) && !skipped(job));
+    let failed = jobs.iter().filter(|job| is_failure(job.state()) && !skipped(job) && !job.allowed_failure);
     match failed.min_by_key(|job| (job.state() == JobState::Cancelled, job.finished_at_ms)) {
         Some(first) => get(client, &first.id, false).await.map(Some),
         None => Ok(None),
@@ -246,6 +277,7 @@ async fn conclude(client: &Client, id: &str) -> CommandResult {
     } else {
         String::new()
     };
+    failed_tasks::tell(client, &job).await;
     output::note(format_args!("hodei: job {} has not succeeded{again}", job.name));
     Ok(exit_code(&job).max(1))
 }
