@@ -29,7 +29,10 @@ impl Dice {
                 let numbers = vec![TaskNumbers { first: u32::from(self.a), step: 3, count: 1 + u32::from(self.a % 9) }];
                 let (max_parallel, max_fails) = (u32::from(self.a % 4), u32::from(self.a % 3));
                 let tasks = TaskSet { numbers, max_parallel, max_fails, has_entries: self.b.is_multiple_of(3) };
-                let more = More::default().with(SubmitOnTerms::TASKS, &tasks);
+                let mut more = More::default().with(SubmitOnTerms::TASKS, &tasks);
+                if self.x.is_multiple_of(3) {
+                    more = more.with(SubmitOnTerms::RESUMES, &array);
+                }
                 (ADMIN, on_terms(*submitted, None, more))
             }
             1 => {
@@ -43,6 +46,10 @@ impl Dice {
                 let (on, choice, ahead) = (self.session(state), Choice::default(), self.a.is_multiple_of(4));
                 (node, Command::StartTask { array, on, heartbeat: 1, choice, ahead, more: More::default() })
             }
+            6 if self.b.is_multiple_of(2) => {
+                let number = state.array(array).and_then(|array| array.number(u32::from(self.b % 5))).unwrap_or(1);
+                (ADMIN, Command::CancelTasks { array, more: More::default().with(Command::ONE_TASK, &(number, "no")) })
+            }
             6 => (node, Command::CancelTasks { array, more: More::default() }),
             _ => (ADMIN, Command::RetryJob { job: JobId(40 + u128::from(self.a % 20)), of: array }),
         }
@@ -53,13 +60,20 @@ impl Dice {
         let other = |at: u8| JobId(1 + u128::from(at % 12));
         match self.b % 8 {
             0 => {
+                let mut more = More::default().with(CreatePipeline::PLANNED, &None::<PipelineId>);
+                if !self.a.is_multiple_of(3) {
+                    more = more.with(CreatePipeline::ANCESTRY, &());
+                }
+                if self.a % 3 == 1 {
+                    more = more.with(CreatePipeline::LIMITS, &vec!["a"]);
+                }
                 let create = CreatePipeline {
                     pipeline,
                     name: "release".to_string(),
                     description: None,
                     idempotency_key: None,
                     digest: [1; 32],
-                    more: More::default().with(CreatePipeline::PLANNED, &None::<PipelineId>),
+                    more,
                 };
                 (ADMIN, Command::CreatePipeline(Box::new(create)))
             }

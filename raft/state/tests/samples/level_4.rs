@@ -2,17 +2,24 @@
 //! next level gets its own.
 
 use hodei_state::{
-    command::{Command, Envelope, Fire, Fired, Named, NodeHello, PauseSchedule, PutSchedule, PutTemplate, SettleRuns},
-    ids::{Caller, Millis, WallTime},
+    array::{TaskNumbers, TaskSet},
+    command::{
+        Command, CreatePipeline, Envelope, Fire, Fired, Named, NodeHello, PauseSchedule, PutSchedule, PutTemplate,
+        SettleRuns, StartPipeline, SubmitOnTerms,
+    },
+    condition::{Condition, Test},
+    ids::{Caller, JobId, Millis, PipelineId, WallTime},
+    limit::Queuing,
     more::More,
+    needs::Needs,
     schedule::{Due, MAX_RUNS, MissedRuns, Overlap, RunResult},
     spec::Body,
 };
 
-use super::{ADMIN, History, NODE};
+use super::{ADMIN, History, NODE, level_3::submit};
 
 /// The rolling hash after the whole history.
-pub const HASH: &str = "314f9483e60b0e657ae3a76f80fbb7c9";
+pub const HASH: &str = "7527cb517393252bad0b2e99b5ee5016";
 
 /// See [`super::history`].
 pub fn history() -> Vec<(u64, Envelope)> {
@@ -25,7 +32,38 @@ pub fn history() -> Vec<(u64, Envelope)> {
     history.push(ADMIN, Command::PutTemplate(Box::new(put)));
     history.push(ADMIN, Command::RemoveTemplate(Named { name, more: More::default() }));
     history.push(NODE, Command::ReachTime { now: WallTime(5), more: More::default() });
+    history.workers();
+    pipeline(&mut history);
     history.entries
+}
+
+/// A pipeline that holds a limit, with a condition and the retry of an array; a cancelled task; a deferred job.
+fn pipeline(history: &mut History) {
+    let numbers = vec![TaskNumbers { first: 1, step: 1, count: 2 }];
+    let tasks = TaskSet { numbers, max_parallel: 0, max_fails: 0, has_entries: false };
+    let array = || More::default().with(SubmitOnTerms::TASKS, &tasks);
+    submit(history, 40, None, array());
+    for task in 1..=2_u32 {
+        let more = More::default().with(Command::ONE_TASK, &(task, "bad input"));
+        history.push(ADMIN, Command::CancelTasks { array: JobId(40), more });
+    }
+    let (pipeline, more) = (PipelineId(50), More::default().with(CreatePipeline::PLANNED, &None::<PipelineId>));
+    let more = more.with(CreatePipeline::ANCESTRY, &()).with(CreatePipeline::LIMITS, &vec!["etl"]);
+    let name = "etl".to_string();
+    let create = CreatePipeline { pipeline, name, description: None, idempotency_key: None, digest: [5; 32], more };
+    history.push(ADMIN, Command::CreatePipeline(Box::new(create)));
+    let first = array().with(SubmitOnTerms::NEEDS, &Needs::default()).with(SubmitOnTerms::RESUMES, &JobId(40));
+    submit(history, 51, Some(pipeline), first);
+    let value = |test| Condition::Value { job: Some(JobId(51)), key: "n".to_string(), default: None, test };
+    let order = [Test::Less(1), Test::AtMost(2), Test::Greater(3), Test::AtLeast(4)].map(value);
+    let equality = [Test::Equal("a".to_string()), Test::NotEqual("b".to_string())].map(value);
+    let condition = Condition::Any(vec![Condition::All(order.into()), Condition::All(equality.into())]);
+    let needs = More::default().with(SubmitOnTerms::NEEDS, &Needs { jobs: vec![JobId(51)], ..Needs::default() });
+    submit(history, 52, Some(pipeline), needs.with(SubmitOnTerms::CONDITION, &condition));
+    let start = StartPipeline { pipeline, jobs: 2, file: Body::Inline(b"file".to_vec()), more: More::default() };
+    history.push(ADMIN, Command::StartPipeline(Box::new(start)));
+    let queuing = Queuing { start_at: Some(WallTime(6)), ..Queuing::default() };
+    submit(history, 60, None, More::default().with(SubmitOnTerms::QUEUING, &queuing));
 }
 
 impl History {
