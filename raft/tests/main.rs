@@ -14,5 +14,6 @@ mod state_damage;
 mod storage_crash_sim;
 mod storage_damage;
 mod storage_faults;
+mod strangers;
 mod support;
 mod upcoming;

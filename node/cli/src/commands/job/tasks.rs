@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use hodei_objects::json::{self, state};
 use hodei_proto::v1::{JobState, ListTasksRequest, Task, job_execution_service_client::JobExecutionServiceClient};
-use hodei_state::array::MAX_TASKS;
 use serde::Serialize;
 
 use super::{ending::is_end, job_help, selector, show};
@@ -21,7 +20,7 @@ const PAGE: u32 = 1_000;
 /// Show the tasks of an array.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example:\n  hodei-node job tasks scan --failed\n  hodei-node job tasks scan --output csv > results.csv\n  hodei-node job logs scan --task 7"
+    after_help = "Example:\n  hodei-node job tasks scan --failed\n  hodei-node job tasks scan --output csv --limit 1000000 > results.csv\n  hodei-node job logs scan --task 7"
 )]
 pub struct Args {
     #[arg(value_name = "ID", help = job_help!())]
@@ -32,9 +31,9 @@ pub struct Args {
     /// Only tasks that failed or timed out
     #[arg(long, conflicts_with = "state")]
     failed: bool,
-    /// Show at most this many tasks [default: 1000; all for CSV]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
-    limit: Option<u32>,
+    /// Show at most this many tasks
+    #[arg(long, value_name = "N", default_value_t = PAGE, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    limit: u32,
 }
 
 struct Tasks(Vec<Task>);
@@ -105,7 +104,7 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = global.client()?;
         let is_csv = global.output == Format::Csv;
-        let limit = self.limit.unwrap_or(if is_csv { MAX_TASKS } else { PAGE }) as usize;
+        let limit = self.limit as usize;
         let states = if self.failed { vec![JobState::Failed, JobState::Timeout] } else { self.state };
         let mut tasks = list(&client, &self.job, &states, limit.saturating_add(1)).await?;
         let are_more = tasks.len() > limit;
