@@ -125,7 +125,7 @@ function form(view, known) {
     field("if the last run has not ended", select(options(OVERLAP), known?.overlap ?? "skip", { name: "overlap" })),
     field("if nobody could start it", select(options(MISSED), known?.missed ?? "latest", { name: "missed" })),
     field("expect a success within (hours)", el("input", {
-      name: "hours", type: "number", min: "0", step: "any", value: String(known?.expect_success_within_ms / HOUR || ""),
+      name: "hours", type: "number", min: "0", step: "any", value: String((known?.expect_success_within_ms ?? 0) / HOUR || ""),
     }))),
   times, started, el("div.actions", el("button.primary", known ? "Save" : "Add")), said));
 
