@@ -48,7 +48,7 @@ describe("jobs", { concurrency: 3 }, () => {
     await page.getByText("expected one of `name`").waitFor();
     await page.getByText("Line 2").waitFor();
     assert.ok(await page.getByRole("button", { name: "Submit" }).isDisabled());
-    await editor.fill("name: typed\ncommand:\n  shell: {cmd: true}\n");
+    await editor.fill("name: typed\ncommand:\n  shell: {cmd: [true]}\n");
     await page.locator("#verdict", { hasText: "command.shell.cmd" }).waitFor();
     await editor.fill("name: typed\ncommand:\n  shell: {cmd: 'true'}\n");
     await page.getByText("The job file is valid").waitFor();
