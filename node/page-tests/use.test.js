@@ -197,6 +197,12 @@ describe("arrays and pipelines", { concurrency: 3 }, () => {
     await page.locator(".tasks", { hasText: "11 succeeded, 1 failed" }).waitFor();
   });
 
+  use("a task is shown with its entry", "", async (page) => {
+    const job = await run({ name: "files", spec: { run: "true", array: { entries: ["a.jpg", "b.jpg"] } } }, "submitted");
+    await page.go(`jobs/${job.id}?tab=tasks`);
+    await page.getByText("entry: b.jpg").waitFor();
+  });
+
   use("the tasks of a large array are in pages, and its bar follows them", "", async (page) => {
     const { wait, open } = gate();
     const content = `[ "$HODEI_TASK_ID" = 1 ] || ${wait.replace("until", "! until")}`;

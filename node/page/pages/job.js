@@ -114,7 +114,8 @@ const runs = (noun, items, address) =>
       const href = address(run);
       return { key: run.number, cells: [
         href ? el("a", { href, class: "name" }, run.number) : run.number, status(run.status, run.reason?.kind === "taken_back" ? "Taken back" : undefined),
-        run.worker_id && link("workers", run.worker_id), ago(run.started_at), took(run.started_at, run.completed_at), reason(run.reason),
+        run.worker_id && link("workers", run.worker_id), ago(run.started_at), took(run.started_at, run.completed_at),
+        [reason(run.reason), "entry" in run && run.entry && el("small", `entry: ${run.entry}`)],
         href && el("a", { href }, "Log"),
       ] };
     }));

@@ -39,6 +39,8 @@ pub struct TaskQuery {
 pub struct Task {
     /// Its number.
     number: u32,
+    /// Its entry; null if the array has none.
+    entry: Option<String>,
     /// As a job's.
     status: &'static str,
     /// Its job; null if it was not started yet, or its job was removed.
@@ -60,6 +62,7 @@ impl From<&v1::Task> for Task {
     fn from(task: &v1::Task) -> Self {
         Self {
             number: task.number,
+            entry: task.entry.clone(),
             status: job::status(task.state()),
             job_id: json::text(&task.job_id).as_deref().map(ids::job),
             exit_code: task.exit_code,
