@@ -24,7 +24,8 @@ run_format() { cargo fmt --all --check; }
 run_scripts() {
   local script
   for script in scripts/*.sh .ci/run; do bash -n "$script" || return 1; done
-  if command -v shellcheck > /dev/null; then shellcheck --severity=warning -x scripts/*.sh .ci/run; fi
+  need shellcheck shellcheck
+  shellcheck --severity=warning -x scripts/*.sh .ci/run deploy/alerts/webhook
 }
 
 # What the tests start: engines, registries, disks, networks, browsers.

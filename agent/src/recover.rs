@@ -364,6 +364,7 @@ fn inherit(dir: &DataDir, left: &Unfinished, final_report: FinalReport) -> io::R
             rest::incomplete(record)?.1
         }
     };
+    let usage = outcome::usage(&final_report.outcome);
     let reason = match final_report.outcome {
         AttemptOutcome::Ended(end) => {
             let status = end.status();
@@ -376,7 +377,7 @@ fn inherit(dir: &DataDir, left: &Unfinished, final_report: FinalReport) -> io::R
     let is_free_of_secrets = !left.intent.terms.has_secrets || final_report.values_checked;
     let values = notes::Values::read(&private, is_free_of_secrets.then(Mask::default).as_ref());
     let mut result =
-        JobResult { attempt: Some(key.to_wire()), reason: Some(reason), log: Some(log), ..JobResult::default() };
+        JobResult { attempt: Some(key.to_wire()), reason: Some(reason), log: Some(log), usage, ..JobResult::default() };
     values.add_to(&mut result);
     dir.journal().sync(dir.journal().conclude(key, &result, None)?)?;
     Ok(result)

@@ -145,6 +145,18 @@ async fn a_timeout_is_reported_as_the_reason() {
 }
 
 #[tokio::test]
+async fn usage_includes_a_process_that_nobody_waited_for() {
+    let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
+    let node = Node::start(&cluster);
+    let _agent = Agent::start(dir.path(), vec![node.address.clone()]);
+    // The orphan fills 64 MiB before it writes its first byte, which ends the job.
+    let job = "(dd if=/dev/urandom bs=64M count=1 iflag=fullblock &) | head -c 1 > /dev/null";
+    let key = cluster.run(script(job)).await;
+    let usage = cluster.result(key).await.usage.unwrap();
+    assert!((65_536..131_072).contains(&usage.peak_memory_kib) && usage.cpu_ms > 0, "{usage:?}");
+}
+
+#[tokio::test]
 async fn a_job_that_cannot_start_has_a_reason() {
     let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
     let node = Node::start(&cluster);

@@ -100,6 +100,29 @@ async fn a_job_that_ends_without_an_agent_is_reported_by_the_next_one_and_not_ru
     until_empty(&dir.path().join("attempts")).await;
 }
 
+/// The next agent does not know the secret, so the watchdog checks the values.
+#[tokio::test]
+async fn values_of_a_job_that_ends_without_an_agent_are_checked_for_secrets() {
+    for (value, is_accepted) in [("plain", true), ("$S", false)] {
+        let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
+        let node = Node::start(&cluster);
+        let agent = Agent::start(dir.path(), vec![node.address.clone()]);
+        let gate = dir.path().join("gate");
+        let job = format!("while [ ! -e {} ]; do sleep 0.01; done; echo v={value} > $HODEI_VALUES", gate.display());
+        let secret = SecretValue { name: "s".into(), env: "S".into(), value: "xylophone-zanzibar".into() };
+        let key = cluster.run_with(script(&job), vec![secret]).await;
+        let watchdog = parent(started(&cluster, key).await);
+        drop(agent);
+        fs::write(&gate, "").unwrap();
+        until_gone(watchdog).await;
+        let _agent = Agent::start(dir.path(), vec![node.address.clone()]);
+        let result = cluster.result(key).await;
+        let has_succeeded = result.reason.as_ref().unwrap().exit_code == Some(0);
+        assert_eq!((result.values.contains_key("v"), has_succeeded), (is_accepted, is_accepted), "{result:?}");
+        assert!(result.usage.is_some());
+    }
+}
+
 #[tokio::test]
 async fn without_an_agent_a_job_ends_with_all_its_processes_at_the_deadline() {
     let (cluster, dir) = (Cluster::new(Behaviour { extends: false, ..COOPERATIVE }), Dir::new());

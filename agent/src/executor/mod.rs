@@ -181,6 +181,7 @@ impl Executor {
             self.give_up(attempt);
             return Ok(());
         }
+        let usage = outcome.as_ref().and_then(outcome::usage);
         let reason = match outcome {
             Some(AttemptOutcome::Ended(end)) => {
                 job.changed |= end.group_killed;
@@ -195,7 +196,7 @@ impl Executor {
             None => outcome::lost("its watchdog died, and its remaining processes were killed"),
         };
         let (wire, reason) = (Some(attempt.wire.clone()), Some(reason));
-        let mut result = JobResult { attempt: wire, reason, log: Some(log), values: BTreeMap::new() };
+        let mut result = JobResult { attempt: wire, reason, log: Some(log), values: BTreeMap::new(), usage };
         values.add_to(&mut result);
         self.conclude(attempt, result, short, Some(job)).await;
         Ok(())
@@ -297,7 +298,7 @@ impl Executor {
         self.leases.ended(attempt.key);
         let reason = Some(outcome::could_not_start(why));
         let (log, values) = (Some(LogEnd::default()), BTreeMap::new());
-        let result = JobResult { attempt: Some(attempt.wire.clone()), reason, log, values };
+        let result = JobResult { attempt: Some(attempt.wire.clone()), reason, log, values, usage: None };
         self.conclude(attempt, result, None, job).await;
     }
 

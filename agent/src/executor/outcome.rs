@@ -2,9 +2,12 @@
 
 use std::{os::unix::process::ExitStatusExt as _, process::ExitStatus};
 
-use hodei_proto::v1::Reason;
+use hodei_proto::v1::{AttemptUsage, Reason};
 
-use crate::watchdog::wire::{Cause, NotStarted, Obstacle, was_killed};
+use crate::watchdog::{
+    final_report::AttemptOutcome,
+    wire::{Cause, End, NotStarted, Obstacle, was_killed},
+};
 
 /// The reason of an attempt that ran. It contains the exit code or the signal, whatever the cause.
 #[must_use]
@@ -27,6 +30,13 @@ pub fn reason(cause: Cause, status: ExitStatus, out_of_memory: bool) -> Reason {
         Cause::Unguarded => ("worker_lost", "the guardian of its watchdog died".to_owned(), ""),
     };
     Reason { kind: kind.to_owned(), message, deadline: deadline.to_owned(), ..reason }
+}
+
+/// What an attempt used, if it ran.
+#[must_use]
+pub fn usage(outcome: &AttemptOutcome) -> Option<AttemptUsage> {
+    let AttemptOutcome::Ended(End { usage, .. }) = outcome else { return None };
+    Some(AttemptUsage { cpu_ms: usage.user_ms + usage.system_ms, peak_memory_kib: usage.largest_kib })
 }
 
 /// The reason of an attempt that never had a process.

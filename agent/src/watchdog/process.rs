@@ -209,18 +209,30 @@ pub fn readable(pipe: &OwnedFd) -> u64 {
 /// Waits for the end of a child and reaps it. Returns its status, as wait(2) returns it, and the resources that it
 /// used, together with all descendants that were waited for.
 pub fn reap(pid: Pid) -> io::Result<(i32, Usage)> {
+    wait(pid.as_raw(), 0)?.ok_or_else(|| io::ErrorKind::WouldBlock.into())
+}
+
+/// As [`reap`], without waiting, for one child or any. `None`: no such child has ended.
+pub fn reap_ended(child: Option<Pid>) -> io::Result<Option<Usage>> {
+    Ok(wait(child.map_or(-1, Pid::as_raw), libc::WNOHANG)?.map(|(_, usage)| usage))
+}
+
+fn wait(pid: libc::pid_t, options: c_int) -> io::Result<Option<(i32, Usage)>> {
     let mut status = 0;
     // SAFETY: all zeros is a valid value of this structure of integers.
     let mut used: libc::rusage = unsafe { std::mem::zeroed() };
-    // SAFETY: the pointers are to locals that outlive the call.
-    while unsafe { libc::wait4(pid.as_raw(), &raw mut status, 0, &raw mut used) } < 0 {
-        if Errno::last() != Errno::EINTR {
-            return Err(io::Error::last_os_error());
+    loop {
+        // SAFETY: the pointers are to locals that outlive the call.
+        match unsafe { libc::wait4(pid, &raw mut status, options, &raw mut used) } {
+            0 => return Ok(None),
+            1.. => break,
+            _ if Errno::last() == Errno::EINTR => {}
+            _ => return Err(io::Error::last_os_error()),
         }
     }
     let ms = |time: libc::timeval| (time.tv_sec.unsigned_abs()) * 1_000 + time.tv_usec.unsigned_abs() / 1_000;
     let largest_kib = used.ru_maxrss.unsigned_abs();
-    Ok((status, Usage { user_ms: ms(used.ru_utime), system_ms: ms(used.ru_stime), largest_kib }))
+    Ok(Some((status, Usage { user_ms: ms(used.ru_utime), system_ms: ms(used.ru_stime), largest_kib })))
 }
 
 /// The data for the new process. All of them are borrowed, because the new process must not allocate memory.

@@ -444,6 +444,7 @@ impl Watchdog {
     }
 
     fn has_ended(&mut self, mut job: Box<Job>, mut end: End, until: Boot) {
+        end.usage = end.usage.plus(job.tree.orphans_used());
         end.out_of_memory = job.oom_kills.concern(end.status());
         end.group_killed = job.tree.cgroup().is_some_and(Cgroup::was_killed);
         if job.has_output() {

@@ -6,13 +6,13 @@
 //! if there is no child left and the control group is empty, nothing is left. If control groups are not permitted, the
 //! absence of children is enough.
 
-use std::{fs, thread, time::Duration};
+use std::{cell::Cell, fs, thread, time::Duration};
 
 use nix::{
     errno::Errno,
     sys::{
         signal::{Signal, kill, killpg},
-        wait::{Id, WaitPidFlag, WaitStatus, waitid, waitpid},
+        wait::{Id, WaitPidFlag, WaitStatus, waitid},
     },
     unistd::{Pid, getpid},
 };
@@ -29,13 +29,15 @@ pub const LAST_LOOK: Duration = Duration::from_millis(100);
 /// children.
 pub struct Descendants {
     cgroup: Option<Cgroup>,
+    /// What the reaped orphans have used, such as the children of a shell that was killed.
+    used: Cell<Usage>,
 }
 
 impl Descendants {
     /// The children of this process, and the control group that they are in, if there is one.
     #[must_use]
     pub fn new(cgroup: Option<Cgroup>) -> Self {
-        Self { cgroup }
+        Self { cgroup, used: Cell::default() }
     }
 
     /// Kills the processes that exist now. To be repeated until [`Descendants::are_gone`].
@@ -54,7 +56,11 @@ impl Descendants {
     /// Whether nothing is left. Reaps all children that have ended.
     #[must_use]
     pub fn are_gone(&self) -> bool {
-        no_child_is_left() && self.cgroup.as_ref().is_none_or(|cgroup| cgroup.is_empty() == Some(true))
+        reap_all(|usage| self.count(usage)) && self.cgroup.as_ref().is_none_or(|cgroup| cgroup.is_empty() == Some(true))
+    }
+
+    fn count(&self, usage: Usage) {
+        self.used.set(self.used.get().plus(usage));
     }
 
     /// Kills processes until none is left, however long that takes. False if the control group does not exist any more,
@@ -137,6 +143,12 @@ impl Tree {
         self.ended
     }
 
+    /// What the other reaped processes have used.
+    #[must_use]
+    pub fn orphans_used(&self) -> Usage {
+        self.descendants.used.get()
+    }
+
     /// Whether only the main process is left, which has ended and is not reaped.
     #[must_use]
     pub fn has_only_main(&self) -> bool {
@@ -170,7 +182,9 @@ impl Tree {
     /// Reaps all children that have ended, except the main process.
     fn reap_others(&self) {
         for child in children().into_iter().filter(|child| *child != self.main) {
-            let _ = waitpid(child, Some(WaitPidFlag::WNOHANG));
+            if let Ok(Some(usage)) = process::reap_ended(Some(child)) {
+                self.descendants.count(usage);
+            }
         }
     }
 }
@@ -178,12 +192,15 @@ impl Tree {
 /// Reaps all children that have ended. Returns whether no child is left.
 #[must_use]
 pub fn no_child_is_left() -> bool {
+    reap_all(|_| ())
+}
+
+fn reap_all(mut count: impl FnMut(Usage)) -> bool {
     loop {
-        match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
-            Ok(WaitStatus::StillAlive) => return false,
-            Err(Errno::ECHILD) => return true,
-            // A child was reaped, the call was interrupted, or nix does not know the signal that has ended the child.
-            Ok(_) | Err(_) => {}
+        match process::reap_ended(None) {
+            Ok(Some(usage)) => count(usage),
+            Ok(None) => return false,
+            Err(error) => return error.raw_os_error() == Some(Errno::ECHILD as i32),
         }
     }
 }

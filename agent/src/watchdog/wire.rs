@@ -139,7 +139,7 @@ pub fn was_killed(status: ExitStatus) -> bool {
     status.signal() == Some(9) || status.code() == Some(137)
 }
 
-/// The resources that a job used: its main process, and all descendants that were waited for.
+/// The resources that a job used: all processes that the watchdog has reaped, and all that those had waited for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage {
     /// CPU time of its own code.
@@ -148,6 +148,18 @@ pub struct Usage {
     pub system_ms: u64,
     /// The largest memory of any one process, in KiB.
     pub largest_kib: u64,
+}
+
+impl Usage {
+    /// The usage of both sets of processes.
+    #[must_use]
+    pub fn plus(self, other: Self) -> Self {
+        Self {
+            user_ms: self.user_ms + other.user_ms,
+            system_ms: self.system_ms + other.system_ms,
+            largest_kib: self.largest_kib.max(other.largest_kib),
+        }
+    }
 }
 
 /// Why a process could not be started.

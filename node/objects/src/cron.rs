@@ -8,7 +8,7 @@ use croner::{
     parser::{CronParser, FixedTimeRule, Seconds, Year},
 };
 use hodei_proto::v1;
-use hodei_state::ids::Millis;
+use hodei_state::ids::WallTime;
 use jiff::{Timestamp, tz::TimeZone};
 
 use crate::convert::from_proto::Bad;
@@ -55,18 +55,18 @@ impl Times {
 
     /// The first time after this one; `None` if there is none.
     #[must_use]
-    pub fn after(&self, at: Millis) -> Option<Millis> {
+    pub fn after(&self, at: WallTime) -> Option<WallTime> {
         let from = Timestamp::from_millisecond(i64::try_from(at.0).ok()?).ok()?.to_zoned_datetime(self.zone.clone());
         let next = self.cron.find_next_occurrence(&from, false).ok()?;
-        u64::try_from(next.timestamp().as_millisecond()).ok().map(Millis)
+        u64::try_from(next.timestamp().as_millisecond()).ok().map(WallTime)
     }
 
     /// The last time up to this one, but after `since`.
     #[must_use]
-    pub fn last(&self, since: Millis, until: Millis) -> Option<Millis> {
+    pub fn last(&self, since: WallTime, until: WallTime) -> Option<WallTime> {
         let from = Timestamp::from_millisecond(i64::try_from(until.0).ok()?).ok()?.to_zoned_datetime(self.zone.clone());
         let last = self.cron.find_previous_occurrence(&from, true).ok()?;
-        let last = u64::try_from(last.timestamp().as_millisecond()).ok().map(Millis)?;
+        let last = u64::try_from(last.timestamp().as_millisecond()).ok().map(WallTime)?;
         // Backwards, a time in a gap is not found.
         let mut last = Some(last).filter(|last| *last > since);
         let mut next = self.after(last.unwrap_or(since));
@@ -78,7 +78,7 @@ impl Times {
 
     /// A time as people there read it, and whether it is the end of a gap.
     #[must_use]
-    pub fn shown(&self, at: Millis) -> v1::DueTime {
+    pub fn shown(&self, at: WallTime) -> v1::DueTime {
         let at_ms = i64::try_from(at.0).unwrap_or(i64::MAX);
         let zoned = Timestamp::from_millisecond(at_ms).unwrap_or_default().to_zoned_datetime(self.zone.clone());
         let shifted = !self.cron.is_time_matching(&zoned).unwrap_or(true);
@@ -88,7 +88,7 @@ impl Times {
 
     /// The next times, at most so many.
     #[must_use]
-    pub fn next(&self, from: Millis, count: usize) -> Vec<v1::DueTime> {
+    pub fn next(&self, from: WallTime, count: usize) -> Vec<v1::DueTime> {
         let times = std::iter::successors(self.after(from), |last| self.after(*last));
         times.take(count).map(|at| self.shown(at)).collect()
     }
@@ -156,7 +156,7 @@ mod tests {
 
     fn due(cron: &str, timezone: &str, from: &str, count: usize) -> Vec<String> {
         let from = from.parse::<Timestamp>().unwrap().as_millisecond();
-        let times = Times::new(cron, timezone).unwrap().next(Millis(from.try_into().unwrap()), count);
+        let times = Times::new(cron, timezone).unwrap().next(WallTime(from.try_into().unwrap()), count);
         times.into_iter().map(|time| time.local + if time.shifted { " shifted" } else { "" }).collect()
     }
 
@@ -203,7 +203,7 @@ mod tests {
     #[test]
     fn the_last_time_is_found_in_a_gap_too() {
         let times = Times::new("30 2 * * *", "Europe/Madrid").unwrap();
-        let ms = |text: &str| Millis(text.parse::<Timestamp>().unwrap().as_millisecond().try_into().unwrap());
+        let ms = |text: &str| WallTime(text.parse::<Timestamp>().unwrap().as_millisecond().try_into().unwrap());
         let (since, until) = (ms("2027-03-25T00:00:00Z"), ms("2027-03-28T05:00:00Z"));
         assert_eq!(times.last(since, until), Some(ms("2027-03-28T01:00:00Z")));
         assert_eq!(times.last(since, ms("2027-03-28T00:59:59Z")), Some(ms("2027-03-27T01:30:00Z")));

@@ -2,7 +2,7 @@
 
 import {
   ago, attempt as attempted, button, code, command, el, empty, ended, exact, facts, heading, link, may, pager, post, progress, reason,
-  route, stateOf, status, table, tags, took, waiting, who,
+  route, size, span, stateOf, status, table, tags, took, waiting, who,
 } from "../lib/all.js";
 import { commandLine, condition, pairs, quote } from "../lib/command-line.js";
 import { jobLog } from "./job-log.js";
@@ -77,17 +77,19 @@ function actions(job) {
 /** @param {Job} job */
 function summary(job, said) {
   const worker = job.attempts.at(-1)?.worker_id;
+  const usage = job.attempts.at(-1)?.usage;
   return facts([
     ["Task", job.array_id && [`${job.task} of `, link("jobs", job.array_id, jobName({ ...job, task: null }))]],
     ["Tasks", job.array && progress(job)],
     ["Progress", ended(job.status) ? null : said],
     ["Duration", took(job.started_at, job.completed_at)],
+    ["CPU time", usage ? span(usage.cpu_ms) : null], ["Peak memory", usage ? size(usage.peak_memory_mb) : null],
     ["Submitted", ago(job.created_at)],
     ["Result", ended(job.status) ? reason(job.reason) : null],
     ["Worker", worker && link("workers", worker)],
     ["By", who(job.submitted_by)],
     ["Priority", may("user") && !ended(job.status) ? [job.priority, " ", priorityButton(job)] : job.priority || null],
-    ["Queue", job.spec?.queue], ["Limits", job.spec?.limits?.join(", ")], ["Has to start by", waiting(job.status) && job.start_by && exact(job.start_by)],
+    ["Queue", job.spec?.queue], ["Limits", job.spec?.limits?.join(", ")], ["Has to start by", waiting(job.status) && job.start_by ? exact(job.start_by) : null],
     ["Pipeline", job.pipeline_id && link("pipelines", job.pipeline_id)],
     ["Runs again", job.retry_of && link("jobs", job.retry_of)],
     ["Labels", pairs(job.labels).length ? tags(job.labels) : null],

@@ -1,7 +1,7 @@
 //! The cluster's two clocks: the stamps of the log, and the voters' wall clocks, which one wrong clock does not change.
 
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use hodei_state::ids::Millis;
+use hodei_state::ids::{Millis, WallTime};
 use openraft::async_runtime::WatchReceiver as _;
 
 use super::{
@@ -21,7 +21,7 @@ impl Handle {
 
     /// The lower median of the voters' wall clocks. Unlike the stamps of the log, it goes back with the clocks. `None`: no
     /// majority answers.
-    pub async fn majority_clock(&self) -> Option<Millis> {
+    pub async fn majority_clock(&self) -> Option<WallTime> {
         let (peers, clock) = (&self.inner.peers, &self.inner.config.clock);
         let voters: Vec<_> = self.inner.raft.metrics().borrow_watched().membership_config.voter_ids().collect();
         let needed = voters.len() / 2 + 1;
@@ -35,6 +35,6 @@ impl Handle {
             ahead.extend(answer.and_then(|answer| answer.wall_clock.checked_signed_diff(clock.wall().0)));
             ahead.sort_unstable();
         }
-        (ahead.len() >= needed).then(|| Millis(clock.wall().0.saturating_add_signed(ahead[(ahead.len() - 1) / 2])))
+        (ahead.len() >= needed).then(|| WallTime(clock.wall().0.saturating_add_signed(ahead[(ahead.len() - 1) / 2])))
     }
 }

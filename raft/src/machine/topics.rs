@@ -120,6 +120,7 @@ fn topics_of(key: &RowKey) -> Touched {
         RowKey::Job(job)
         | RowKey::Spec(job)
         | RowKey::Attempt(job, _)
+        | RowKey::AttemptUsage(job, _)
         | RowKey::LogPart(job, _, _)
         | RowKey::Terms(job)
         | RowKey::Array(job)

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     codec::{self, CodecError, MAX_ROW},
-    ids::{Caller, JobId, KeyId, Millis, NodeId, PipelineId, Role, SessionId, TokenId, WorkerId},
+    ids::{Caller, JobId, KeyId, Millis, NodeId, PipelineId, Role, SessionId, TokenId, WallTime, WorkerId},
     job::{JobState, Reason, StartFailure, TakenBack},
     provider::{Failure, ProviderState},
     row_key::RowKey,
@@ -166,7 +166,7 @@ pub enum Event {
     /// A schedule pauses, or goes on.
     SchedulePaused { name: String, paused: bool, by: Caller },
     /// What became of a schedule's run.
-    ScheduleRan { name: String, at: Millis, result: RunResult },
+    ScheduleRan { name: String, at: WallTime, result: RunResult },
     /// A template got a version.
     TemplatePut { name: String, version: u32, by: Caller },
     /// A template was removed.

@@ -172,10 +172,13 @@ fn pending(state: &State, memory: Option<&LeaderMemory>, now: Now, job: Option<&
     let held = job.is_some_and(|job| state.hold(job).is_some());
     let needs = job.and_then(|job| unmet(state, job.id));
     let ahead = (backoff.is_none() && !held && needs.is_none()).then(|| ahead(state, order));
-    let limit = job.and_then(|job| reserved.full_limit(state, job, order));
+    let pipeline_limit = job.and_then(|job| state.pipeline_limit(job));
+    let waits_as_pipeline = pipeline_limit.is_some();
+    let limit = pipeline_limit.or_else(|| reserved.full_limit(state, job?, order));
     let start_at = job.filter(|job| job.attempt == 0).and_then(|job| state.terms(job.id)?.start_at);
     let blocker = match backoff {
         _ if held => Some(Blocker::Held),
+        _ if waits_as_pipeline => Some(Blocker::Limit),
         _ if needs.is_some() => needs,
         Some(until) => match start_at {
             Some(at) if until == DEFERRED || until.0 == at.0 => Some(Blocker::StartAt { at }),

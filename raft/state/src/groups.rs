@@ -119,6 +119,16 @@ impl State {
         self.first_limit(job, |_, free| free == 0)
     }
 
+    /// The first limit that the job's pipeline waits for.
+    pub(crate) fn pipeline_limit(&self, job: &Job) -> Option<FullLimit> {
+        let pipeline = self.pipeline(self.terms(job.id)?.pipeline?).filter(|it| it.waits_for_limits())?;
+        let groups = &self.indexes.groups;
+        pipeline.limits().into_iter().find_map(|name| {
+            let group = Group::of_limit(&name).ok().filter(|group| !groups.has_free_slot(*group))?;
+            Some(FullLimit { name, running: groups.running(group), most: groups.most(group)? })
+        })
+    }
+
     /// The first limit on a job that `is_full`, given its number of free places.
     pub(crate) fn first_limit(&self, job: &Job, is_full: impl Fn(Group, u32) -> bool) -> Option<FullLimit> {
         let full =

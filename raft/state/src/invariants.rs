@@ -40,6 +40,10 @@ pub fn check(state: &State) -> Vec<Violation> {
         let known = state.attempt(part.job, part.attempt).is_some();
         found.check(known, || format!("part {} of {} has no attempt", part.number, part.job));
     }
+    for ((job, attempt), _) in state.attempt_usage.iter() {
+        let has_ended = state.attempt(*job, *attempt).is_some_and(|attempt| !attempt.is_live());
+        found.check(has_ended, || format!("attempt {attempt} of {job} has usage, but no end"));
+    }
     check_pipelines(state, &mut found);
     check_arrays(state, &mut found);
     check_needs(state, &mut found);

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     ids::{AttemptRef, Caller, JobId, Millis, NodeId, SessionId, WorkerId},
+    more::More,
     score::Choice,
 };
 
@@ -174,6 +175,17 @@ impl Attempt {
     pub fn was_declined(&self) -> bool {
         self.end.as_ref().is_some_and(|end| end.by == EndedBy::Declined)
     }
+}
+
+/// What the processes of an ended attempt used, as its agent has measured it. Level 4.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AttemptUsage {
+    /// User and system CPU time of all processes.
+    pub cpu_ms: u64,
+    /// The peak resident set size of the largest process.
+    pub peak_memory_kib: u64,
+    /// For later fields.
+    pub more: More,
 }
 
 /// Why an attempt is taken back from its worker: it is stopped, and its job goes back to the queue.

@@ -23,7 +23,7 @@
 
 use crate::{
     array::TaskNumbers,
-    command::{Command, CreatePipeline, SubmitOnTerms},
+    command::{Command, CreatePipeline, JobFinished, SubmitOnTerms},
     ids::Role,
     job::{Deadline, Reason, StartFailure, TakenBack},
     more::More,
@@ -116,7 +116,6 @@ impl Command {
             | Self::AddEntries(_)
             | Self::StartPipeline(_)
             | Self::SettleNeeds { .. }
-            | Self::JobFinished(_)
             | Self::PutLimit(_)
             | Self::RemoveLimit(_)
             | Self::SetPriority(_)
@@ -125,6 +124,7 @@ impl Command {
             | Self::Fired(_)
             | Self::PutTemplate(_)
             | Self::RemoveTemplate(_) => 3,
+            Self::JobFinished(finished) => if finished.more.has(JobFinished::USAGE) { 4 } else { 3 },
             Self::PutSchedule(put) => if put.more == More::default() { 3 } else { 4 },
             Self::PauseSchedule(pause) => if pause.more == More::default() { 3 } else { 4 },
             Self::ReachTime { .. } | Self::SettleRuns(_) => 4,

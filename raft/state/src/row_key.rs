@@ -1,6 +1,6 @@
 //! The keys of rows. Encoded keys sort like the keys themselves, so storage keeps each table together and in key order.
 
-use crate::ids::{Caller, JobId, KeyId, Millis, NodeId, PipelineId, SecretId, TokenId, UserId, WorkerId};
+use crate::ids::{Caller, JobId, KeyId, NodeId, PipelineId, SecretId, TokenId, UserId, WallTime, WorkerId};
 
 /// The key of one row. The number of a variant is stored on disk, so new variants go to the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -72,7 +72,9 @@ pub enum RowKey {
     /// A version of a template.
     TemplateVersion(u128, u32),
     /// An open run that is no longer in the history of its schedule, by its due time. Level 4.
-    OpenRun(u128, Millis),
+    OpenRun(u128, WallTime),
+    /// What an attempt used. Level 4.
+    AttemptUsage(JobId, u32),
 }
 
 impl RowKey {
@@ -120,6 +122,7 @@ impl RowKey {
             Self::Template(name) => put(&mut bytes, 31, &[&name.to_be_bytes()]),
             Self::TemplateVersion(name, n) => put(&mut bytes, 32, &[&name.to_be_bytes(), &n.to_be_bytes()]),
             Self::OpenRun(name, at) => put(&mut bytes, 33, &[&name.to_be_bytes(), &at.0.to_be_bytes()]),
+            Self::AttemptUsage(job, n) => put(&mut bytes, 34, &[&job.0.to_be_bytes(), &n.to_be_bytes()]),
         }
         bytes
     }
@@ -163,7 +166,8 @@ impl RowKey {
             30 => Self::ScheduledWork(parts.u128()?),
             31 => Self::Template(parts.u128()?),
             32 => Self::TemplateVersion(parts.u128()?, parts.u32()?),
-            33 => Self::OpenRun(parts.u128()?, Millis(parts.u64()?)),
+            33 => Self::OpenRun(parts.u128()?, WallTime(parts.u64()?)),
+            34 => Self::AttemptUsage(JobId(parts.u128()?), parts.u32()?),
             _ => return None,
         };
         parts.0.is_empty().then_some(key)

@@ -3,8 +3,8 @@
 use crate::{
     array::{Array, Entries, TaskStates},
     events::EventPosition,
-    ids::{Caller, JobId, KeyId, Millis, NodeId, PipelineId, SecretId, TokenId, WorkerId},
-    job::{Attempt, Job, LogPart},
+    ids::{Caller, JobId, KeyId, Millis, NodeId, PipelineId, SecretId, TokenId, WallTime, WorkerId},
+    job::{Attempt, AttemptUsage, Job, LogPart},
     key::ApiKey,
     limit::Limit,
     needs::{Need, PipelineFile, Values},
@@ -82,5 +82,6 @@ rows! {
     ScheduledWork, u128, name => ScheduledWork(name), _ => true;
     Template, u128, name => Template(name), row => name_key(&row.name) == name;
     TemplateVersion, (u128, u32), (name, n) => TemplateVersion(name, n), row => row.version == n;
-    OpenRun, (u128, Millis), (name, at) => OpenRun(name, at), row => row.run.at == at;
+    OpenRun, (u128, WallTime), (name, at) => OpenRun(name, at), row => row.run.at == at;
+    AttemptUsage, (JobId, u32), (job, n) => AttemptUsage(job, n), _ => true;
 }

@@ -19,7 +19,7 @@ pub use self::{
     step::{Calendar, Step, step},
 };
 use crate::{
-    ids::{Caller, Millis},
+    ids::{Caller, Millis, WallTime},
     invalid::{Invalid, check},
     more::More,
     needs::derived,
@@ -80,11 +80,11 @@ pub struct Schedule {
     /// Who has paused it; `None`: it goes on.
     pub paused: Option<Caller>,
     /// When it is due next; `None`: never.
-    pub next: Option<Millis>,
+    pub next: Option<WallTime>,
     /// A time that was due, and whose run may not be submitted yet.
-    pub due: Option<Millis>,
+    pub due: Option<WallTime>,
     /// What was missed before this time is not made up for.
-    pub since: Millis,
+    pub since: WallTime,
     /// The newest runs, oldest first.
     pub runs: Vec<Run>,
     /// Why the newest run could not be submitted.
@@ -99,7 +99,7 @@ pub struct Expectation {
     /// The longest time without a success.
     pub within_ms: u64,
     /// The wall-clock time of the last success, of the last resume, or of the put that first had an expectation.
-    pub since: Millis,
+    pub since: WallTime,
 }
 
 impl Run {
@@ -114,7 +114,7 @@ impl Run {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run {
     /// The time.
-    pub at: Millis,
+    pub at: WallTime,
     /// What became of it.
     pub result: RunResult,
 }
@@ -147,7 +147,7 @@ pub struct ScheduledWork {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Due {
     /// The run for this time starts now.
-    Run(Millis),
+    Run(WallTime),
     /// It was missed, and this is not made up for.
     Missed,
     /// The clock was wrong: only the next time changes.
@@ -164,7 +164,7 @@ impl Schedule {
 
     /// What became of a time, if it is remembered.
     #[must_use]
-    pub fn run(&self, at: Millis) -> Option<RunResult> {
+    pub fn run(&self, at: WallTime) -> Option<RunResult> {
         self.runs.iter().find(|run| run.at == at).map(|run| run.result)
     }
 
@@ -179,7 +179,7 @@ impl Schedule {
     }
 
     /// Counts the time without a success from `since` on.
-    pub(crate) fn restart_expectation(&mut self, since: Millis) {
+    pub(crate) fn restart_expectation(&mut self, since: WallTime) {
         if let Some(expected) = self.expectation() {
             self.set_expectation(Some(Expectation { since, ..expected }));
         }
@@ -213,7 +213,7 @@ impl Schedule {
 
 /// The id of the job or the pipeline that a schedule starts for a time. It begins with this time, as if it were made then.
 #[must_use]
-pub fn run_id(schedule: &str, at: Millis) -> u128 {
+pub fn run_id(schedule: &str, at: WallTime) -> u128 {
     let uuid = (u128::from(at.0) << 80) | (7 << 76) | (2 << 62);
     let mut seed = name_key(schedule).to_be_bytes().to_vec();
     seed.extend_from_slice(&at.0.to_be_bytes());
@@ -238,7 +238,7 @@ mod tests {
 
     #[test]
     fn each_time_has_an_id_of_its_own() {
-        let at = Millis(0x0199_a1b2_c3d4);
+        let at = WallTime(0x0199_a1b2_c3d4);
         let id = run_id("backup", at);
         assert_eq!((id >> 80, (id >> 76) & 15, (id >> 62) & 3), (at.0.into(), 7, 2), "a UUIDv7 of that time");
         assert_eq!(id, run_id("backup", at));

@@ -17,7 +17,7 @@ use crate::{
     flapping::SetAsidePolicy,
     ids::{Caller, JobId, Millis, NodeId, SecretId, TokenId, WorkerId},
     index::{Counts, Indexes},
-    job::{Attempt, Job, LogPart},
+    job::{Attempt, AttemptUsage, Job, LogPart},
     key::ApiKey,
     limit::Limit,
     needs::{Need, PipelineFile, Values},
@@ -123,6 +123,7 @@ tables! {
     templates: Table<Template>,
     template_versions: Table<TemplateVersion>,
     open_runs: Table<OpenRun>,
+    attempt_usage: Table<AttemptUsage>,
 }
 
 /// The result of [`State::take_changes`].
@@ -203,6 +204,12 @@ impl State {
     #[must_use]
     pub fn attempt(&self, job: JobId, attempt: u32) -> Option<&Attempt> {
         self.attempts.get(&(job, attempt))
+    }
+
+    /// What an ended attempt used, if its agent has reported that.
+    #[must_use]
+    pub fn attempt_usage(&self, job: JobId, attempt: u32) -> Option<&AttemptUsage> {
+        self.attempt_usage.get(&(job, attempt))
     }
 
     /// The attempts of a job, oldest first.

@@ -57,7 +57,7 @@ fn rows() {
     kinds.extend(check_rows("rows_2.hex", samples::level_2::history(), samples::level_2::HASH));
     kinds.extend(check_rows("rows_3.hex", samples::level_3::history(), samples::level_3::HASH));
     kinds.extend(check_rows("rows_4.hex", samples::level_4::history(), samples::level_4::HASH));
-    assert_eq!(kinds, (0..34).collect(), "each kind of row has a sample");
+    assert_eq!(kinds, (0..35).collect(), "each kind of row has a sample");
 }
 
 /// Returns the kinds of rows.

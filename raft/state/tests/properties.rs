@@ -11,6 +11,7 @@ use hodei_state::{
     job::Next,
     plan,
     registry::SessionRef,
+    start_time::DEFERRED,
 };
 use proptest::prelude::*;
 
@@ -235,6 +236,13 @@ proptest! {
             prop_assert!(violations.is_empty(), "{:?}", violations);
         }
     }
+}
+
+#[test]
+fn no_stamp_starts_a_job_that_waits_for_the_wall_clock() {
+    let mut state = State::new();
+    state.apply(1, 0, DEFERRED, &random::setup()[0]);
+    assert!(state.stamp() < DEFERRED);
 }
 
 /// The random commands cover the core: a long history has every kind of outcome, and nearly every refusal.

@@ -14,7 +14,7 @@ use hodei_state::{
         Command, CreateToken, Envelope, Fired, Init, Named, OpenSession, PauseSchedule, PutSchedule, PutTemplate,
         SubmitJob, UseToken,
     },
-    ids::{AttemptRef, Caller, ClusterId, JobId, Millis, Role, SessionId, TokenId, UserId, WorkerId},
+    ids::{AttemptRef, Caller, ClusterId, JobId, Millis, Role, SessionId, TokenId, UserId, WallTime, WorkerId},
     invariants,
     job::{LogEnd, Reason},
     level::FEATURE_LEVEL,
@@ -40,12 +40,12 @@ const PERIOD: u64 = 5 * MINUTE;
 struct EveryPeriod;
 
 impl Calendar for EveryPeriod {
-    fn after(&self, at: Millis) -> Option<Millis> {
-        Some(Millis((at.0 / PERIOD + 1) * PERIOD))
+    fn after(&self, at: WallTime) -> Option<WallTime> {
+        Some(WallTime((at.0 / PERIOD + 1) * PERIOD))
     }
 
-    fn last(&self, since: Millis, until: Millis) -> Option<Millis> {
-        Some(Millis(until.0 / PERIOD * PERIOD)).filter(|last| *last > since)
+    fn last(&self, since: WallTime, until: WallTime) -> Option<WallTime> {
+        Some(WallTime(until.0 / PERIOD * PERIOD)).filter(|last| *last > since)
     }
 }
 
@@ -122,12 +122,12 @@ impl World {
     }
 
     fn health(&self) -> Health {
-        self.state.schedule_health(self.schedule(), Millis(self.now))
+        self.state.schedule_health(self.schedule(), WallTime(self.now))
     }
 
     fn wall_clock<const KNOWN: u16>(&self, field: u16) -> More<KNOWN> {
         let is_tracked = self.state.feature_level() >= TRACKING_LEVEL;
-        if is_tracked { More::default().with(field, &Millis(self.now)) } else { More::default() }
+        if is_tracked { More::default().with(field, &WallTime(self.now)) } else { More::default() }
     }
 
     fn definition(&self, missed: MissedRuns) -> PutSchedule {
@@ -137,7 +137,7 @@ impl World {
             timezone: "UTC".to_string(),
             missed,
             overlap: self.overlap,
-            next: EveryPeriod.after(Millis(self.now)),
+            next: EveryPeriod.after(WallTime(self.now)),
             work: Body::Inline(vec![1]),
             more: self.wall_clock(PutSchedule::NOW),
         }
@@ -153,7 +153,7 @@ impl World {
             // The pause is their reason.
             self.owed.clear();
         }
-        let (next, more) = (EveryPeriod.after(Millis(self.now)), self.wall_clock(PauseSchedule::NOW));
+        let (next, more) = (EveryPeriod.after(WallTime(self.now)), self.wall_clock(PauseSchedule::NOW));
         self.try_apply(ADMIN, Command::PauseSchedule(PauseSchedule { name: NAME.to_string(), paused, next, more }))
     }
 
@@ -165,7 +165,7 @@ impl World {
 
     /// Submits a run and gives it a worker, unless it exists.
     fn submit(&mut self, at: u64) {
-        let job = JobId(run_id(NAME, Millis(at)));
+        let job = JobId(run_id(NAME, WallTime(at)));
         let spec =
             JobSpec { lost_after_ms: defaults::LOST_AFTER_MS, body: Body::Inline(vec![1]), ..JobSpec::default() };
         let submit = SubmitJob { job, digest: [0; 32], idempotency_key: None, spec };
@@ -177,7 +177,7 @@ impl World {
 
     fn note(&mut self, at: u64) {
         let (name, result) = (NAME.to_string(), RunResult::Job);
-        let fired = Fired { name, at: Millis(at), result, problem: None, more: More::default() };
+        let fired = Fired { name, at: WallTime(at), result, problem: None, more: More::default() };
         self.apply(NODE, Command::Fired(Box::new(fired)));
     }
 
@@ -212,7 +212,7 @@ impl World {
     /// Carries out one step. With `dies`, the leader dies between a submission and its record. Returns whether there
     /// was something to do.
     fn lead(&mut self, dies: bool) -> bool {
-        match step(&self.state, self.schedule(), &EveryPeriod, Millis(self.now)) {
+        match step(&self.state, self.schedule(), &EveryPeriod, WallTime(self.now)) {
             Step::Wait(_) => return false,
             Step::Propose(command) => self.propose(&command),
             Step::Cancel(runs) => {
@@ -221,7 +221,7 @@ impl World {
                     self.apply(ADMIN, Command::CancelJob { job: JobId(run_id(NAME, run.at)), reason: String::new() });
                 }
             }
-            Step::Submit(Millis(at)) => {
+            Step::Submit(WallTime(at)) => {
                 let is_new = !self.live.contains_key(&at) && !self.ended.contains_key(&at);
                 let may_start = self.overlap == Overlap::Allow || self.live.is_empty();
                 assert!(!is_new || may_start, "the run for {at} starts beside {:?}", self.live.keys());
@@ -354,10 +354,10 @@ fn a_failure_outlives_its_job_and_lasts_until_a_success() {
     world.apply(ADMIN, put.clone());
     let at = world.run_by_hand();
     world.end(at, 1);
-    let failed = Health::Failed(Run { at: Millis(at), result: RunResult::Job });
+    let failed = Health::Failed(Run { at: WallTime(at), result: RunResult::Job });
     assert_eq!(world.health(), failed, "before it is settled");
     world.catch_up();
-    world.apply(ADMIN, Command::RemoveJobs { jobs: vec![JobId(run_id(NAME, Millis(at)))] });
+    world.apply(ADMIN, Command::RemoveJobs { jobs: vec![JobId(run_id(NAME, WallTime(at)))] });
     world.apply(ADMIN, put.clone());
     assert_eq!(world.health(), failed);
 
@@ -379,10 +379,22 @@ fn a_run_that_starts_after_its_time_was_given_up_is_tracked() {
     world.run_by_hand();
     world.pass(PERIOD - world.now % PERIOD);
     world.catch_up();
-    assert_eq!(world.schedule().run(Millis(world.now)), Some(RunResult::Overlapped));
+    assert_eq!(world.schedule().run(WallTime(world.now)), Some(RunResult::Overlapped));
     world.submit(world.now);
     world.note(world.now);
     assert_eq!(world.state.live_runs(world.schedule()).len(), 2);
+}
+
+#[test]
+fn nobody_takes_the_id_of_a_future_run() {
+    let mut world = World::new(FEATURE_LEVEL, 0);
+    world.put(ADMIN, MissedRuns::Latest);
+    let next = world.schedule().next.unwrap().0;
+    world.submit(next);
+    assert!(world.live.is_empty());
+    world.pass(next - world.now);
+    world.catch_up();
+    assert!(world.live.contains_key(&next));
 }
 
 #[test]

@@ -16,7 +16,7 @@ use hodei_state::{
 use super::{
     attended,
     from_proto::{Bad, optional},
-    to_proto::{identity, ms, optional_ms, reason},
+    to_proto::{identity, ms, optional_ms, reason, wall_ms},
 };
 
 /// The most live runs that a schedule shows.
@@ -134,10 +134,10 @@ pub fn overlap(text: &str) -> Result<Overlap, Bad> {
 
 /// Converts a schedule, without what it starts.
 #[must_use]
-pub fn schedule(state: &State, schedule: &Schedule, now: Millis) -> v1::Schedule {
+pub fn schedule(state: &State, schedule: &Schedule, now: WallTime) -> v1::Schedule {
     let (name, outcomes) = (&schedule.name, state.outcomes(schedule));
     let shown = |run: Run, end: Option<RunEnd>| v1::ScheduleRun {
-        missed_since_ms: optional_ms(outcomes.missed_since.get(&run.at).copied()),
+        missed_since_ms: wall_ms(outcomes.missed_since.get(&run.at).copied()),
         ..self::run(name, run, end)
     };
     v1::Schedule {
@@ -153,7 +153,7 @@ pub fn schedule(state: &State, schedule: &Schedule, now: Millis) -> v1::Schedule
         .to_owned(),
         owner: Some(identity(&schedule.owner)),
         put_at_ms: ms(schedule.put_at),
-        next_at_ms: optional_ms(schedule.next.filter(|_| schedule.paused.is_none())),
+        next_at_ms: wall_ms(schedule.next.filter(|_| schedule.paused.is_none())),
         paused: schedule.paused.is_some(),
         runs: schedule.runs.iter().rev().map(|run| shown(*run, outcomes.ends.get(&run.at).copied())).collect(),
         problem: schedule.problem.clone().unwrap_or_default(),
@@ -176,7 +176,7 @@ pub fn schedule(state: &State, schedule: &Schedule, now: Millis) -> v1::Schedule
 /// Why a run failed, in one line.
 #[must_use]
 pub fn failure(state: &State, schedule: &str, run: Run) -> String {
-    let due = crate::json::time(ms(run.at)).unwrap_or_default();
+    let due = crate::json::time(wall_ms(run.at)).unwrap_or_default();
     let Some(job) = state.failed_job(schedule, run) else { return format!("the jobs of the run of {due} are removed") };
     let name = state.spec(job.id).and_then(|spec| spec.name).unwrap_or_else(|| job.id.to_string());
     let why = job.reason.as_deref().and_then(|why| crate::json::in_short(&reason(why))).unwrap_or_default();

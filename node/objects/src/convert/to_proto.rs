@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use hodei_proto::v1;
 use hodei_state::{
     flapping::{SetAside, SetAsidePolicy},
-    ids::{AttemptRef, Caller, Millis, Role},
+    ids::{AttemptRef, Caller, Millis, Role, WallTime},
     job::{Attempt, Budget, Deadline, EndedBy, Job, JobState, LogEnd, Next, Reason, StartFailure, TakenBack},
     registry::{Capacity, Worker, WorkerState},
     score::Weights,
@@ -144,6 +144,7 @@ pub fn attempt(attempt: &Attempt) -> v1::Attempt {
             Some(TakenBack::Preempted { for_job }) => for_job.to_string(),
             Some(TakenBack::Drained | TakenBack::Lacking | TakenBack::NoRoom) | None => String::new(),
         },
+        usage: None,
     }
 }
 
@@ -442,6 +443,12 @@ pub fn capacity(capacity: &Capacity) -> v1::Capacity {
 #[must_use]
 pub fn ms(at: Millis) -> i64 {
     i64::try_from(at.0).unwrap_or(i64::MAX)
+}
+
+/// A wall-clock time in Unix milliseconds, or 0 if there is none.
+#[must_use]
+pub fn wall_ms(at: impl Into<Option<WallTime>>) -> i64 {
+    at.into().map_or(0, |at| i64::try_from(at.0).unwrap_or(i64::MAX))
 }
 
 /// Unix milliseconds, or 0 if there is no time.

@@ -38,6 +38,17 @@ pub struct Attempt {
     pub finished_at: Option<String>,
     /// Why this worker was chosen.
     pub choice: Option<Choice>,
+    /// What its processes used; null while it is live, or if its agent has not reported that.
+    pub usage: Option<AttemptUsage>,
+}
+
+/// What the processes of an attempt used.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct AttemptUsage {
+    /// User and system CPU time of all processes, in milliseconds.
+    pub cpu_ms: u64,
+    /// The peak resident set size of the largest process, in MiB, rounded up.
+    pub peak_memory_mb: u64,
 }
 
 /// What happened to the job when an attempt ended.
@@ -123,7 +134,14 @@ impl From<&v1::Attempt> for Attempt {
             started_at: time(attempt.started_at_ms),
             finished_at: time(attempt.finished_at_ms),
             choice: attempt.choice.as_ref().map(Choice::from),
+            usage: attempt.usage.map(AttemptUsage::from),
         }
+    }
+}
+
+impl From<v1::AttemptUsage> for AttemptUsage {
+    fn from(usage: v1::AttemptUsage) -> Self {
+        Self { cpu_ms: usage.cpu_ms, peak_memory_mb: usage.peak_memory_kib.div_ceil(1_024) }
     }
 }
 

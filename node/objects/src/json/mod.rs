@@ -39,7 +39,7 @@ use serde_json::Value;
 
 pub(crate) use self::pipeline::in_short;
 pub use self::{
-    attempt::{Choice, Reason},
+    attempt::{AttemptUsage, Choice, Reason},
     backup::{Backup, Finding},
     cluster::{Cluster, FeatureLevel, Leadership, Node},
     error::Error,

@@ -31,6 +31,10 @@ pub struct Pipeline {
     pub jobs_ended: u32,
     /// How many of them have ended without success.
     pub jobs_failed: u32,
+    /// The limits that it holds as a whole.
+    pub limits: Vec<String>,
+    /// Whether it waits for a free slot in these limits.
+    pub waits_for_limits: bool,
     /// The job that was started last.
     pub last_started: Option<PipelineJob>,
 }
@@ -114,6 +118,8 @@ impl From<&v1::Pipeline> for Pipeline {
             job_count: pipeline.jobs,
             jobs_ended: pipeline.jobs_ended,
             jobs_failed: pipeline.jobs_failed,
+            limits: pipeline.limits.clone(),
+            waits_for_limits: pipeline.waits_for_limits,
             last_started: pipeline.last_started.as_ref().map(PipelineJob::from),
         }
     }

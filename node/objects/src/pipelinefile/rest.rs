@@ -2,12 +2,12 @@
 
 use std::{collections::BTreeMap, convert::Infallible};
 
+use hodei_state::condition::{Condition, Test};
+
 use super::{
     Comparison, Plan, PlannedJob, When,
-    file::bad,
     references::{self, Reference, Replaced},
 };
-use crate::jobfile::BadJobFile;
 
 impl Comparison {
     /// Whether it holds for what the job wrote. `None`: the job did not write this value, and there is no default.
@@ -20,17 +20,15 @@ impl Comparison {
 impl Plan {
     /// What is left to do if these jobs (by name) have succeeded and wrote these values: they are left out, and their values
     /// are filled in.
-    ///
-    /// # Errors
-    /// The condition of a job needs a value that was not written.
-    pub fn rest(self, done: &BTreeMap<String, BTreeMap<String, String>>) -> Result<Self, BadJobFile> {
+    #[must_use]
+    pub fn rest(self, done: &BTreeMap<String, BTreeMap<String, String>>) -> Self {
         let names: Vec<_> = self.jobs.iter().map(|job| job.name.clone()).collect();
         let mut next = 0..;
         let places: Vec<_> =
             names.iter().map(|name| if done.contains_key(name) { None } else { next.next() }).collect();
         let left = self.jobs.into_iter().filter(|job| !done.contains_key(&job.name));
-        let jobs = left.map(|job| rest_of(job, &names, &places, done)).collect::<Result<_, _>>()?;
-        Ok(Self { jobs, ..self })
+        let jobs = left.map(|job| rest_of(job, &names, &places, done)).collect();
+        Self { jobs, ..self }
     }
 }
 
@@ -40,8 +38,8 @@ fn rest_of(
     names: &[String],
     places: &[Option<u32>],
     done: &BTreeMap<String, BTreeMap<String, String>>,
-) -> Result<PlannedJob, BadJobFile> {
-    let wrong = |field: &str, job: &str, key: &str| bad(field, references::missing(job, key));
+) -> PlannedJob {
+    let mut undecided = Vec::new();
     job.needs = job.needs.iter().filter_map(|at| places[*at as usize]).collect();
     for mut comparison in std::mem::take(&mut job.comparisons) {
         if let Some(at) = places[comparison.job as usize] {
@@ -51,16 +49,31 @@ fn rest_of(
         }
         let earlier = &names[comparison.job as usize];
         let value = done[earlier].get(&comparison.key).map(String::as_str);
-        let holds = comparison.holds(value);
-        if !holds.ok_or_else(|| wrong(&format!("jobs.{}.if", job.name), earlier, &comparison.key))? {
-            job.when = When::Never;
+        match comparison.holds(value) {
+            Some(true) => {}
+            Some(false) if undecided.is_empty() => job.when = When::Never,
+            // Without the value, only this job fails, and only when it is its turn.
+            _ => {
+                let Comparison { key, default, is_equal, other, .. } = comparison;
+                let test = if is_equal { Test::Equal(other) } else { Test::NotEqual(other) };
+                undecided.push(Condition::Value {
+                    job: None,
+                    key,
+                    default: value.map(str::to_owned).or(default),
+                    test,
+                });
+            }
         }
     }
     let place_or_value =
         |at: u32, key: &str| places[at as usize].ok_or_else(|| done[&names[at as usize]].get(key).cloned());
     job.condition = job.condition.map(|condition| condition.map_jobs(&place_or_value));
+    if !undecided.is_empty() {
+        undecided.extend(job.condition.take());
+        job.condition = Some(Condition::All(undecided));
+    }
     if !job.uses_values {
-        return Ok(job);
+        return job;
     }
     let mut is_left = false;
     let Ok(()) = references::each_text::<Infallible>(&mut job.spec, |text| {
@@ -80,5 +93,5 @@ fn rest_of(
     if !is_left {
         references::finish(&mut job.spec);
     }
-    Ok(job)
+    job
 }

@@ -43,14 +43,14 @@ impl Run {
     /// The jobs of a whole plan that `source` does not mark as done. In a first run, these are all.
     ///
     /// # Errors
-    /// See [`Plan::rest`]; or there are too many dependencies.
+    /// There are too many dependencies.
     pub fn new(mut plan: Plan, source: PipelineSource) -> Result<Self, BadJobFile> {
         if source.done.iter().any(|bits| *bits != 0) {
             bridge(&mut plan.jobs, &source)?;
             let done = plan.jobs.iter().enumerate().filter(|(at, _)| is_done(&source, *at)).map(|(_, job)| &job.name);
             let values = |job: &String| source.values.get(job).map(|values| values.values.clone()).unwrap_or_default();
             let done = done.map(|job| (job.clone(), values(job))).collect();
-            plan = plan.rest(&done)?;
+            plan = plan.rest(&done);
         }
         for job in &mut plan.jobs {
             add_env(&mut job.spec, &source.env);

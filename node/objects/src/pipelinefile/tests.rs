@@ -310,12 +310,20 @@ fn values_of_earlier_jobs_are_filled_in_later() {
     assert_eq!(missing, "expected the value v of build, which did not write it");
 
     let done = |values: &[(&str, &str)]| [("build".to_owned(), map(values))].into();
-    let rest = plan.clone().rest(&done(&[("v", "1.4")])).unwrap();
+    let rest = plan.clone().rest(&done(&[("v", "1.4")]));
     assert_eq!((rest.jobs.len(), rest.jobs[0].uses_values, &rest.jobs[0].needs[..]), (1, false, &[][..]));
     assert_eq!(rest.jobs[0].spec.env["C"], "${build.secret}");
-    let mut rest = plan.rest(&done(&[])).unwrap();
+    let mut rest = plan.rest(&done(&[]));
     let missing = fill_values(&mut rest.jobs[0].spec, &|_, _| None).unwrap_err();
     assert_eq!(missing, "expected the value v of build, which did not write it", "as in the first run");
+}
+
+#[test]
+fn a_value_that_is_missing_in_a_retry_fails_only_the_job_that_compares_it() {
+    let jobs = json!({ "a": { "run": "x" }, "b": { "run": "x", "depends_on": "a", "if": "${a.v} == 1" } });
+    let rest = with_jobs(&jobs).unwrap().rest(&[("a".to_owned(), map(&[]))].into());
+    let holds = rest.jobs[0].condition.as_ref().unwrap().holds(&|_, _| None);
+    assert_eq!(holds, Err("an earlier job wrote no value v".to_owned()));
 }
 
 #[test]
@@ -327,7 +335,7 @@ fn the_rest_keeps_its_order() {
         "d": { "run": "x", "depends_on": "a", "if": "${a.v} != 1" },
     });
     let done = [("a".to_owned(), map(&[("v", "1")]))].into();
-    let rest = with_jobs(&jobs).unwrap().rest(&done).unwrap();
+    let rest = with_jobs(&jobs).unwrap().rest(&done);
     let [b, c, d] = &rest.jobs[..] else { panic!("{rest:?}") };
     assert_eq!((&b.needs[..], &c.needs[..], &d.needs[..]), (&[][..], &[0][..], &[][..]));
     assert_eq!((c.when, c.comparisons.len(), c.comparisons[0].job, d.when), (When::Success, 1, 0, When::Never));

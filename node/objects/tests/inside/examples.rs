@@ -176,6 +176,7 @@ pub fn attempt() -> Attempt {
         next: Some(Next { kind: "retry".into(), budget: "failure".into(), not_before_ms: NOON + 10_000 }),
         taken_back: "preempted".into(),
         preempted_for: EARLIER_JOB.into(),
+        usage: Some(hodei_proto::v1::AttemptUsage { cpu_ms: 6_500, peak_memory_kib: 300_000 }),
     }
 }
 

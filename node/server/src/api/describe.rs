@@ -3,7 +3,7 @@
 use std::io;
 
 use hodei_objects::convert::{pipelines, to_proto};
-use hodei_proto::v1::{Job, JobEnd, JobSpec, JobState, Reason, TaskOf};
+use hodei_proto::v1::{AttemptUsage, Job, JobEnd, JobSpec, JobState, Reason, TaskOf};
 use hodei_raft::{Handle, View};
 use hodei_state::{State, array::entry_at, ids::JobId};
 
@@ -21,6 +21,11 @@ pub async fn job(handle: &Handle, state: &State, job: JobId) -> Option<Job> {
     };
     let spec = spec.as_ref().map(|spec| (spec, execution.as_ref()));
     let mut wire = to_proto::job(row, state.attempts(job), spec);
+    for attempt in &mut wire.attempts {
+        let usage = state.attempt_usage(job, attempt.number);
+        attempt.usage =
+            usage.map(|usage| AttemptUsage { cpu_ms: usage.cpu_ms, peak_memory_kib: usage.peak_memory_kib });
+    }
     pipelines::add_terms(&mut wire, state, row);
     Some(wire)
 }

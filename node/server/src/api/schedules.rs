@@ -13,7 +13,7 @@ use hodei_raft::{Handle, View};
 use hodei_state::{
     State,
     command::{Command, Envelope, Fired, Named, PauseSchedule, PutSchedule},
-    ids::{Caller, JobId, Millis, PipelineId},
+    ids::{Caller, JobId, PipelineId, WallTime},
     more::More,
     schedule::{Run, RunResult, Schedule, TRACKING_LEVEL, run_id},
     spec::Body,
@@ -40,9 +40,9 @@ pub struct Schedules {
 }
 
 /// What the clock of this node says.
-fn now() -> Millis {
+fn now() -> WallTime {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    Millis(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+    WallTime(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
 fn find<'a>(state: &'a State, name: &str) -> Result<&'a Schedule, Status> {
@@ -93,7 +93,7 @@ impl Schedules {
     }
 
     /// The wall clock of a majority, and the field that carries it in a command if the cluster's level has that field.
-    async fn wall_clock<const KNOWN: u16>(&self, state: &State, field: u16) -> (Millis, More<KNOWN>) {
+    async fn wall_clock<const KNOWN: u16>(&self, state: &State, field: u16) -> (WallTime, More<KNOWN>) {
         let now = self.handle.majority_clock().await.unwrap_or_else(now);
         let more = More::default();
         (now, if state.feature_level() >= TRACKING_LEVEL { more.with(field, &now) } else { more })
@@ -141,7 +141,7 @@ impl Schedules {
         let View { state, .. } = call.view(&self.handle, false).await?;
         let name = find(&state, &request.name)?.name.clone();
         audit::about(|| Some(name.clone()));
-        let at = u64::try_from(request.at_ms).ok().filter(|at| *at > 0).map_or_else(now, Millis);
+        let at = u64::try_from(request.at_ms).ok().filter(|at| *at > 0).map_or_else(now, WallTime);
         let result = self.start(call, &state, &name, at).await?;
         let position = self.note(call, &name, Run { at, result }, None).await?;
         Ok(RunScheduleResponse { run: Some(queueing::run(&name, Run { at, result }, None)), position: Some(position) })
@@ -172,7 +172,7 @@ impl Schedules {
     ///
     /// # Errors
     /// As for the submission of a job or a pipeline.
-    pub async fn start(&self, call: Call, state: &State, name: &str, at: Millis) -> Result<RunResult, Status> {
+    pub async fn start(&self, call: Call, state: &State, name: &str, at: WallTime) -> Result<RunResult, Status> {
         let id = run_id(name, at);
         let lacks_entries = state.array(JobId(id)).is_some_and(|array| array.missing_entries() > 0);
         if state.job(JobId(id)).is_some_and(|job| !lacks_entries || job.state.is_terminal()) {
@@ -254,7 +254,7 @@ impl Schedules {
         if count > MOST_TIMES {
             return Err(error::invalid("count", "at most 100"));
         }
-        let from = u64::try_from(from_ms).ok().filter(|from| *from > 0).map_or_else(now, Millis);
+        let from = u64::try_from(from_ms).ok().filter(|from| *from > 0).map_or_else(now, WallTime);
         let count = if count == 0 { 5 } else { count };
         Ok(TestScheduleResponse { times: times.next(from, count as usize) })
     }

@@ -169,7 +169,7 @@ impl Backups {
 
     /// The present time. The members' clocks together are wrong more rarely than this node's.
     async fn now(&self) -> Millis {
-        self.handle.majority_clock().await.unwrap_or_else(now)
+        self.handle.majority_clock().await.map_or_else(now, |at| Millis(at.0))
     }
 
     /// Keeps saying that the cluster lives, so that nobody restores it during a slow upload. Returns if somebody has.

@@ -9,7 +9,7 @@ use std::{
 use hodei_objects::clock;
 use hodei_proto::v1::Finding;
 use hodei_raft::Handle;
-use hodei_state::ids::Millis;
+use hodei_state::ids::{Millis, WallTime};
 use tokio::task::spawn_blocking;
 
 use super::{
@@ -46,7 +46,8 @@ impl Own {
             self.looked = Some(Instant::now());
         }
         let median = handle.majority_clock().await;
-        let mut found: Vec<_> = median.and_then(|median| clock_is_wrong(&about, now(), median)).into_iter().collect();
+        let mut found: Vec<_> =
+            median.and_then(|median| clock_is_wrong(&about, WallTime(now().0), median)).into_iter().collect();
         let path = dir.to_owned();
         if let Ok(Ok(Disk { free, size })) = spawn_blocking(move || Disk::of(&path)).await
             && free < size / 10
@@ -73,7 +74,7 @@ impl Own {
     }
 }
 
-fn clock_is_wrong(about: &str, own: Millis, median: Millis) -> Option<Finding> {
+fn clock_is_wrong(about: &str, own: WallTime, median: WallTime) -> Option<Finding> {
     let by = own.0.abs_diff(median.0);
     let way = if own > median { "ahead of" } else { "behind" };
     let message = format!("the clock of {} is {} s {way} that of the others", about.replace('/', " "), by / 1_000);
@@ -139,8 +140,9 @@ mod tests {
 
     #[test]
     fn a_clock_may_differ_a_little() {
-        let wrong =
-            |own: u64, median: u64| clock_is_wrong("node/2", Millis(own), Millis(median)).map(|found| found.message);
+        let wrong = |own: u64, median: u64| {
+            clock_is_wrong("node/2", WallTime(own), WallTime(median)).map(|found| found.message)
+        };
         assert_eq!(wrong(105_000, 100_000), None);
         assert_eq!(wrong(100_000, 107_000).as_deref(), Some("the clock of node 2 is 7 s behind that of the others"));
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use hodei_proto::v1::Finding;
 use hodei_state::{
     State,
-    ids::{Millis, NodeId},
+    ids::{Millis, NodeId, WallTime},
 };
 
 use super::{
@@ -70,7 +70,12 @@ pub fn examine(facts: &Facts<'_>) -> Vec<Finding> {
         found.push(finding("upgrade_waits", Warning, String::new(), message, "hodei-node cluster upgrade finalize"));
     }
     found.extend(agents(facts));
-    found.extend(facts.state.schedules().filter_map(|schedule| super::schedules::examine(facts.state, schedule, now)));
+    found.extend(
+        facts
+            .state
+            .schedules()
+            .filter_map(|schedule| super::schedules::examine(facts.state, schedule, WallTime(now.0))),
+    );
     found
 }
 

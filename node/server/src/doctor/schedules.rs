@@ -7,7 +7,7 @@ use hodei_proto::v1::{Finding, JobSelector, SubscribeLogsRequest};
 use hodei_raft::Handle;
 use hodei_state::{
     State,
-    ids::{Caller, Millis},
+    ids::{Caller, WallTime},
     schedule::{Health, Schedule},
 };
 use tokio::time::{Instant, timeout_at};
@@ -35,7 +35,7 @@ const TAIL_BYTES: usize = 4_096;
 const TAIL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The finding about the runs of a schedule, if it has one.
-pub fn examine(state: &State, schedule: &Schedule, now: Millis) -> Option<Finding> {
+pub fn examine(state: &State, schedule: &Schedule, now: WallTime) -> Option<Finding> {
     let name = &schedule.name;
     let health = state.schedule_health(schedule, now);
     let get = format!("hodei-node schedule get {name}");

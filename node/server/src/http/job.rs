@@ -135,6 +135,8 @@ pub struct Attempt {
     /// Why this worker was chosen, as on the command line.
     #[schema(value_type = Option<json::Choice>)]
     pub choice: Value,
+    /// What its processes used, once it has ended.
+    pub usage: Option<json::AttemptUsage>,
 }
 
 /// The spelling of a job's state.
@@ -306,6 +308,7 @@ impl Attempt {
             log_lost: attempt.log.map(|log| log.dropped),
             reason,
             choice,
+            usage: attempt.usage.map(json::AttemptUsage::from),
         }
     }
 }

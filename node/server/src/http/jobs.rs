@@ -375,21 +375,30 @@ pub async fn set_priority(
     Ok(Json(Job::from(&find(&api, call, id).await.map_err(Failed::though_done)?)))
 }
 
+/// What a retry changes.
+#[derive(Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct RetryQuery {
+    /// Memory for the new job, in MiB.
+    memory_mb: Option<u64>,
+}
+
 /// Run an ended job again that did not succeed, as a new job.
 #[utoipa::path(
     post, path = "/jobs/{id}/retry", tag = "jobs", responses((status = 201, body = Job)),
-    params(("id" = String, Path), ("Idempotency-Key" = Option<String>, Header, description = "A repeated request with the same key returns the same job"))
+    params(("id" = String, Path), RetryQuery, ("Idempotency-Key" = Option<String>, Header, description = "A repeated request with the same key returns the same job"))
 )]
 pub async fn retry(
     State(api): State<Api>,
     call: Call,
     Path(of): Path<String>,
+    Params(RetryQuery { memory_mb }): Params<RetryQuery>,
     headers: HeaderMap,
 ) -> Result<(StatusCode, Json<Job>), Failed> {
     let of = named(&of)?;
     let id =
         idempotency_key(&headers)?.map_or_else(Uuid::now_v7, |key| repeated_id("retry", call.caller, &key)).to_string();
-    let request = RetryJobRequest { id: id.clone(), job: Some(JobSelector { text: of.clone() }), memory_mb: None };
+    let request = RetryJobRequest { id: id.clone(), job: Some(JobSelector { text: of.clone() }), memory_mb };
     let answer = api.jobs.retry_job(call, request).await;
     let answer = answer.map_err(|status| match status.code() {
         Code::DeadlineExceeded => Failed::from(status).of("job", ids::job(&id)),

@@ -43,6 +43,10 @@ pub struct Pipeline {
     pub jobs_ended: u32,
     /// How many of them have ended without success.
     pub jobs_failed: u32,
+    /// The limits that it holds as a whole.
+    pub limits: Vec<String>,
+    /// Whether it waits for a free slot in these limits.
+    pub waits_for_limits: bool,
     /// The ended pipeline of which this one runs what did not succeed.
     pub retry_of_pipeline_id: Option<String>,
     /// The execution that was started last.
@@ -106,6 +110,8 @@ impl From<&v1::Pipeline> for Pipeline {
             job_count: shown.job_count,
             jobs_ended: shown.jobs_ended,
             jobs_failed: shown.jobs_failed,
+            limits: shown.limits,
+            waits_for_limits: shown.waits_for_limits,
             retry_of_pipeline_id: json::text(&pipeline.retry_of).as_deref().map(ids::pipeline),
             last_execution: pipeline.last_started.as_ref().map(LastExecution::from),
         }

@@ -1,5 +1,7 @@
 //! The tasks of an array.
 
+use std::collections::BTreeMap;
+
 use axum::{
     Json,
     extract::{Path, State},
@@ -56,6 +58,8 @@ pub struct Task {
     started_at: Option<String>,
     /// When it ended.
     completed_at: Option<String>,
+    /// What it wrote to `$HODEI_VALUES`.
+    values: BTreeMap<String, String>,
 }
 
 impl From<&v1::Task> for Task {
@@ -70,6 +74,7 @@ impl From<&v1::Task> for Task {
             worker_id: json::text(&task.worker_id).as_deref().map(ids::worker),
             started_at: json::time(task.started_at_ms),
             completed_at: json::time(task.finished_at_ms),
+            values: task.values.clone(),
         }
     }
 }

@@ -16,7 +16,7 @@ use hodei_objects::cron::Times;
 use hodei_raft::{Handle, Topic};
 use hodei_state::{
     State,
-    ids::Millis,
+    ids::WallTime,
     schedule::{Calendar, Run, RunResult, Schedule, Step, step},
 };
 use parking_lot::Mutex;
@@ -46,23 +46,23 @@ const AT_ONCE: usize = 16;
 struct Cron(Option<Times>);
 
 impl Calendar for Cron {
-    fn after(&self, at: Millis) -> Option<Millis> {
+    fn after(&self, at: WallTime) -> Option<WallTime> {
         self.0.as_ref()?.after(at)
     }
 
-    fn last(&self, since: Millis, until: Millis) -> Option<Millis> {
+    fn last(&self, since: WallTime, until: WallTime) -> Option<WallTime> {
         self.0.as_ref()?.last(since, until)
     }
 }
 
 /// The time of a majority's clocks.
 struct Clock {
-    read: Option<(Millis, Instant)>,
+    read: Option<(WallTime, Instant)>,
 }
 
 impl Clock {
     /// Reads the clocks if that was long ago. `None`: no majority answers.
-    async fn now(&mut self, handle: &Handle) -> Option<Millis> {
+    async fn now(&mut self, handle: &Handle) -> Option<WallTime> {
         if self.read.is_none_or(|(_, at)| at.elapsed() >= READ_CLOCKS) {
             self.read = handle.majority_clock().await.map(|now| (now, Instant::now()));
         }
@@ -104,7 +104,7 @@ struct Tasks {
 
 impl Tasks {
     /// Takes one step for each schedule. Returns how long to wait, and the live runs with their schedules.
-    async fn pass(&mut self, handle: &Handle, term: u64, now: Millis) -> (Duration, Vec<(String, Run)>) {
+    async fn pass(&mut self, handle: &Handle, term: u64, now: WallTime) -> (Duration, Vec<(String, Run)>) {
         let state = handle.view().state;
         let (mut next, mut commands, mut live) = (None, Vec::new(), Vec::new());
         for schedule in state.schedules() {
@@ -125,7 +125,7 @@ impl Tasks {
         {
             tracing::debug!(%error, "schedules are not advanced yet");
         }
-        let until = next.map_or(READ_CLOCKS, |next: Millis| Duration::from_millis(next.0.saturating_sub(now.0)));
+        let until = next.map_or(READ_CLOCKS, |next: WallTime| Duration::from_millis(next.0.saturating_sub(now.0)));
         (until.min(if is_busy { AGAIN } else { READ_CLOCKS }), live)
     }
 
@@ -141,7 +141,7 @@ impl Tasks {
 }
 
 /// Submits a run for the owner of its schedule, and notes what became of it. If nobody knows that yet, the schedule stays due.
-async fn submit(schedules: Schedules, call: Call, state: State, name: String, at: Millis) {
+async fn submit(schedules: Schedules, call: Call, state: State, name: String, at: WallTime) {
     hodei_state::failpoint!("schedule::before-submit");
     let (result, problem) = match schedules.start(call, &state, &name, at).await {
         Ok(result) => (result, None),
@@ -185,27 +185,27 @@ mod tests {
         Schedule {
             name: "hourly".to_owned(),
             owner: Caller::Node(1),
-            put_at: Millis(0),
+            put_at: hodei_state::ids::Millis(0),
             cron: "0 * * * *".to_owned(),
             timezone: "UTC".to_owned(),
             missed: MissedRuns::Latest,
             overlap: Overlap::Skip,
             paused: None,
-            next: Some(Millis(next * MINUTE)),
+            next: Some(WallTime(next * MINUTE)),
             due: None,
-            since: Millis(1),
+            since: WallTime(1),
             runs: Vec::new(),
             problem: None,
             more: More::default(),
         }
     }
 
-    fn step(schedule: &Schedule, now: Millis) -> Step {
+    fn step(schedule: &Schedule, now: WallTime) -> Step {
         super::step(&State::new(), schedule, &Cron(Times::new(&schedule.cron, &schedule.timezone).ok()), now)
     }
 
     fn fire(schedule: &Schedule, now: u64) -> (Due, Option<u64>) {
-        match step(schedule, Millis(now * MINUTE)) {
+        match step(schedule, WallTime(now * MINUTE)) {
             Step::Propose(Command::Fire(fire)) => {
                 assert_eq!(Some(fire.at), schedule.next);
                 (fire.due, fire.next.map(|next| next.0 / MINUTE))
@@ -216,31 +216,31 @@ mod tests {
 
     #[test]
     fn a_schedule_is_due_at_its_time() {
-        assert_eq!(step(&hourly(60), Millis(59 * MINUTE)), Step::Wait(Some(Millis(60 * MINUTE))));
-        assert_eq!(fire(&hourly(60), 60), (Due::Run(Millis(60 * MINUTE)), Some(120)));
-        let due = Schedule { due: Some(Millis(60 * MINUTE)), ..hourly(120) };
-        assert_eq!(step(&due, Millis(61 * MINUTE)), Step::Submit(Millis(60 * MINUTE)));
+        assert_eq!(step(&hourly(60), WallTime(59 * MINUTE)), Step::Wait(Some(WallTime(60 * MINUTE))));
+        assert_eq!(fire(&hourly(60), 60), (Due::Run(WallTime(60 * MINUTE)), Some(120)));
+        let due = Schedule { due: Some(WallTime(60 * MINUTE)), ..hourly(120) };
+        assert_eq!(step(&due, WallTime(61 * MINUTE)), Step::Submit(WallTime(60 * MINUTE)));
         let paused = Schedule { paused: Some(Caller::Node(1)), ..hourly(60) };
-        assert_eq!(step(&paused, Millis(61 * MINUTE)), Step::Wait(None));
+        assert_eq!(step(&paused, WallTime(61 * MINUTE)), Step::Wait(None));
     }
 
     #[test]
     fn only_the_last_missed_run_is_made_up_for() {
-        assert_eq!(fire(&hourly(60), 310), (Due::Run(Millis(300 * MINUTE)), Some(360)));
+        assert_eq!(fire(&hourly(60), 310), (Due::Run(WallTime(300 * MINUTE)), Some(360)));
         let never = Schedule { missed: MissedRuns::Never, ..hourly(60) };
         assert_eq!(fire(&never, 310), (Due::Missed, Some(360)));
         // After a recovery or a pause, nothing from before counts.
-        let recovered = Schedule { since: Millis(305 * MINUTE), ..hourly(60) };
+        let recovered = Schedule { since: WallTime(305 * MINUTE), ..hourly(60) };
         assert_eq!(fire(&recovered, 310), (Due::Missed, Some(360)));
-        let has_run = Run { at: Millis(300 * MINUTE), result: RunResult::Job };
+        let has_run = Run { at: WallTime(300 * MINUTE), result: RunResult::Job };
         assert_eq!(fire(&Schedule { runs: vec![has_run], ..hourly(60) }, 310), (Due::Missed, Some(360)));
     }
 
     #[test]
     fn a_clock_that_was_a_year_ahead_holds_nothing_up() {
         let year = 366 * 24 * 60;
-        let stamped = Schedule { since: Millis(year * MINUTE), ..hourly(60) };
-        assert_eq!(fire(&stamped, 60), (Due::Run(Millis(60 * MINUTE)), Some(120)));
+        let stamped = Schedule { since: WallTime(year * MINUTE), ..hourly(60) };
+        assert_eq!(fire(&stamped, 60), (Due::Run(WallTime(60 * MINUTE)), Some(120)));
         assert_eq!(fire(&hourly(year), 61), (Due::Moved, Some(120)));
     }
 }

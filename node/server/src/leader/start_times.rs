@@ -29,7 +29,7 @@ pub async fn run(handle: Handle, term: u64) {
 
 /// Proposes the time if it has reached `next`. Returns how long to wait before the next reading.
 async fn reach(handle: &Handle, term: u64, next: WallTime) -> Duration {
-    let Some(now) = handle.majority_clock().await.map(|now| WallTime(now.0)) else { return POLL_INTERVAL };
+    let Some(now) = handle.majority_clock().await else { return POLL_INTERVAL };
     if now < next {
         return Duration::from_millis(next.0 - now.0).min(CLOCK_INTERVAL);
     }

@@ -17,7 +17,7 @@ use hodei_state::{
     State,
     backlog::{Backlog, backlog},
     events::{End, Event, EventPosition, Occurred},
-    ids::{JobId, Millis},
+    ids::{JobId, Millis, WallTime},
     job::JobState,
     registry::Capacity,
 };
@@ -126,7 +126,7 @@ impl OfLeader {
         let state = handle.view().state;
         self.set(&backlog(&state, Some(&memory), now), now.stamp);
         let mut schedules = BTreeMap::from(HEALTHS.map(|health| (health, 0)));
-        let wall = Millis(u64::try_from(super::unix_ms()).unwrap_or_default());
+        let wall = WallTime(u64::try_from(super::unix_ms()).unwrap_or_default());
         for schedule in state.schedules() {
             *schedules.entry(state.schedule_health(schedule, wall).name()).or_default() += 1;
         }

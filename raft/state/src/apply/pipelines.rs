@@ -41,6 +41,7 @@ impl State {
                 Err(Refusal::PipelineMismatch { pipeline })
             };
         }
+        self.check_id(JobId(create.pipeline.0))?;
         let planned: Option<Option<PipelineId>> = create.more.get(CreatePipeline::PLANNED).ok().flatten();
         let has_ancestry = create.more.has(CreatePipeline::ANCESTRY);
         if has_ancestry {

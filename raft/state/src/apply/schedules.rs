@@ -4,7 +4,7 @@ use super::{Context, Result};
 use crate::{
     command::{Fire, Fired, Named, PauseSchedule, PutSchedule, PutTemplate, SettleRuns},
     events::Event,
-    ids::Millis,
+    ids::WallTime,
     invalid::check,
     more::More,
     outcome::{Outcome, Refusal},
@@ -63,7 +63,7 @@ impl State {
     }
 
     /// Copies what is not part of the definition from the old row of a schedule to the new one.
-    fn carry_over(&self, old: Schedule, new: &mut Schedule, now: Millis) {
+    fn carry_over(&self, old: Schedule, new: &mut Schedule, now: WallTime) {
         new.paused = old.paused.filter(|_| self.keeps_pause(&old));
         if old.paused.is_none() && old.next.is_some_and(|next| next <= now) {
             (new.next, new.since) = (old.next, old.since);
@@ -72,8 +72,8 @@ impl State {
     }
 
     /// The wall-clock time in a command. Commands of level 3 have none, and use the stamp.
-    fn wall_clock<const KNOWN: u16>(&self, more: &More<KNOWN>, field: u16) -> Millis {
-        more.get(field).ok().flatten().unwrap_or(self.stamp())
+    fn wall_clock<const KNOWN: u16>(&self, more: &More<KNOWN>, field: u16) -> WallTime {
+        more.get(field).ok().flatten().unwrap_or(WallTime(self.stamp().0))
     }
 
     pub(super) fn remove_schedule(&mut self, context: Context, Named { name, more: _ }: &Named) -> Result {
@@ -232,7 +232,7 @@ fn track_fire(schedule: &mut Schedule, fire: &Fire) {
     }
     let Some(next) = fire.next else { return };
     if schedule.since >= next {
-        schedule.since = Millis(0);
+        schedule.since = WallTime(0);
     }
     if schedule.expectation().is_some_and(|expected| expected.since > next) {
         schedule.restart_expectation(next);

@@ -307,11 +307,17 @@ impl State {
 
     /// The same for a job that wrote values for later jobs. They count if this attempt ends the job.
     pub(super) fn job_finished(&mut self, finished: &JobFinished) -> Result {
-        let JobFinished { attempt, by, reason, log, part, values, more: _ } = finished;
+        let JobFinished { attempt, by, reason, log, part, values, more } = finished;
         check_values(values)?;
         let was_live = self.attempt(attempt.job, attempt.attempt).is_some_and(Attempt::is_live);
         let outcome = self.job_result(*attempt, *by, reason, *log, *part)?;
-        if was_live && self.job(attempt.job).is_some_and(|job| job.state.is_terminal()) {
+        let usage = more.get(JobFinished::USAGE).ok().flatten();
+        // Without usage, the command is sent only for its values.
+        let has_values = usage.is_none() || !values.is_empty();
+        if let Some(usage) = usage.filter(|_| was_live) {
+            self.put_usage(attempt.job, attempt.attempt, usage);
+        }
+        if was_live && has_values && self.job(attempt.job).is_some_and(|job| job.state.is_terminal()) {
             self.put_values(attempt.job, values.clone());
         }
         Ok(outcome)

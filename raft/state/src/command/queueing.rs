@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    ids::{JobId, Millis},
+    ids::{JobId, WallTime},
     more::More,
     schedule::{Due, MissedRuns, Overlap, RunResult},
     spec::Body,
@@ -56,7 +56,7 @@ pub struct PutSchedule {
     /// What happens if the last run has not ended.
     pub overlap: Overlap,
     /// When it is due next.
-    pub next: Option<Millis>,
+    pub next: Option<WallTime>,
     /// What it starts ([`crate::schedule::ScheduledWork`]).
     pub work: Body,
     /// For later fields.
@@ -78,7 +78,7 @@ pub struct PauseSchedule {
     /// Whether it pauses, or goes on.
     pub paused: bool,
     /// If it goes on: when it is due next.
-    pub next: Option<Millis>,
+    pub next: Option<WallTime>,
     /// For later fields.
     pub more: More<1>,
 }
@@ -94,7 +94,7 @@ pub struct SettleRuns {
     /// The schedule.
     pub name: String,
     /// The wall clock of a majority.
-    pub now: Millis,
+    pub now: WallTime,
     /// For later fields.
     pub more: More,
 }
@@ -105,11 +105,11 @@ pub struct Fire {
     /// The schedule.
     pub name: String,
     /// When it was due. The command is refused if that is no longer its next time.
-    pub at: Millis,
+    pub at: WallTime,
     /// What this comes to.
     pub due: Due,
     /// When it is due next.
-    pub next: Option<Millis>,
+    pub next: Option<WallTime>,
     /// For later fields.
     pub more: More,
 }
@@ -120,7 +120,7 @@ pub struct Fired {
     /// The schedule.
     pub name: String,
     /// The time of the run.
-    pub at: Millis,
+    pub at: WallTime,
     /// What became of it.
     pub result: RunResult,
     /// Why it was refused.

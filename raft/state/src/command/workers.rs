@@ -58,7 +58,12 @@ pub struct JobFinished {
     /// What the job wrote.
     pub values: BTreeMap<String, String>,
     /// For later fields.
-    pub more: More,
+    pub more: More<1>,
+}
+
+impl JobFinished {
+    /// The field with the [`crate::job::AttemptUsage`]. Level 4.
+    pub const USAGE: u16 = 1;
 }
 
 /// Where a part of an attempt's log is.

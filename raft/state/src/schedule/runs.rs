@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{MAX_RUNS, Run, RunResult, Schedule, TRACKING_LEVEL, run_id};
 use crate::{
-    ids::{JobId, Millis, PipelineId},
+    ids::{JobId, PipelineId, WallTime},
     job::{Job, JobState},
     more::More,
     pipeline::PipelineState,
@@ -38,9 +38,9 @@ pub enum RunEnd {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outcomes {
     /// The ends of the runs in the history, by due time.
-    pub ends: BTreeMap<Millis, RunEnd>,
+    pub ends: BTreeMap<WallTime, RunEnd>,
     /// For each run in the history that stands for several times: the first of them.
-    pub missed_since: BTreeMap<Millis, Millis>,
+    pub missed_since: BTreeMap<WallTime, WallTime>,
     /// The run that succeeded last.
     pub last_success: Option<Run>,
     /// The run that failed last, unless another one has succeeded since.
@@ -101,7 +101,7 @@ impl State {
     /// The open runs of a schedule that are no longer in its history, oldest first.
     pub fn older_open_runs(&self, schedule: &str) -> impl DoubleEndedIterator<Item = Run> {
         let key = name_key(schedule);
-        self.open_runs.range((key, Millis(0))..=(key, Millis(u64::MAX))).map(|(_, open)| open.run)
+        self.open_runs.range((key, WallTime(0))..=(key, WallTime(u64::MAX))).map(|(_, open)| open.run)
     }
 
     /// The runs of a schedule that have not ended, oldest first.
@@ -116,6 +116,15 @@ impl State {
     pub(crate) fn unsettled_runs(&self, schedule: &Schedule) -> Vec<(Run, RunEnd)> {
         let ended = |run: Run| Some((run, self.run_end(&schedule.name, run)?));
         self.open_runs(schedule).into_iter().filter_map(ended).collect()
+    }
+
+    /// Whether a schedule will use this id for a time that is not due yet.
+    pub(crate) fn is_future_run(&self, id: u128) -> bool {
+        let at = WallTime(u64::try_from(id >> 80).unwrap_or_default());
+        let is_ahead = |schedule: &Schedule| schedule.due != Some(at) && schedule.next.is_some_and(|next| next <= at);
+        // Cron times are whole minutes, so nearly all ids need no search.
+        at.0.is_multiple_of(60_000)
+            && self.schedules().any(|it| it.paused.is_none() && is_ahead(it) && run_id(&it.name, at) == id)
     }
 
     /// How the job or pipeline of a run ended; `None` while it is live.
@@ -177,7 +186,7 @@ impl State {
 
     /// Whether a schedule needs attention at this wall-clock time.
     #[must_use]
-    pub fn schedule_health(&self, schedule: &Schedule, now: Millis) -> Health {
+    pub fn schedule_health(&self, schedule: &Schedule, now: WallTime) -> Health {
         if self.keeps_pause(schedule) {
             Health::Paused
         } else if self.is_revoked(schedule.owner) {
@@ -215,7 +224,7 @@ impl State {
         schedule.set_settled(&outcomes);
     }
 
-    pub(crate) fn delete_open_run(&mut self, schedule: &str, at: Millis) {
+    pub(crate) fn delete_open_run(&mut self, schedule: &str, at: WallTime) {
         let key = (name_key(schedule), at);
         if self.open_runs.contains(&key) {
             self.open_runs.remove(&key, &mut self.dirty);

@@ -3,7 +3,7 @@
 use super::{Due, MissedRuns, Overlap, Run, RunResult, Schedule, TRACKING_LEVEL, run_id};
 use crate::{
     command::{Command, Fire, Fired, SettleRuns},
-    ids::{JobId, Millis, PipelineId},
+    ids::{JobId, PipelineId, WallTime},
     more::More,
     pipeline::PipelineState,
     state::State,
@@ -15,9 +15,9 @@ const LATE_MS: u64 = 60_000;
 /// The times at which a schedule is due.
 pub trait Calendar {
     /// The first time after `at`.
-    fn after(&self, at: Millis) -> Option<Millis>;
+    fn after(&self, at: WallTime) -> Option<WallTime>;
     /// The last time after `since`, up to and including `until`.
-    fn last(&self, since: Millis, until: Millis) -> Option<Millis>;
+    fn last(&self, since: WallTime, until: WallTime) -> Option<WallTime>;
 }
 
 /// What to do about a schedule.
@@ -26,16 +26,16 @@ pub enum Step {
     /// Propose this command.
     Propose(Command),
     /// Submit the run for this time, or complete its submission, and propose [`Fired`].
-    Submit(Millis),
+    Submit(WallTime),
     /// Cancel these runs, which the due run replaces.
     Cancel(Vec<Run>),
     /// Nothing to do until this time, until the schedule changes, or until one of its live runs ends.
-    Wait(Option<Millis>),
+    Wait(Option<WallTime>),
 }
 
 /// Decides what to do about a schedule. `now` is the wall clock of a majority.
 #[must_use]
-pub fn step(state: &State, schedule: &Schedule, calendar: &impl Calendar, now: Millis) -> Step {
+pub fn step(state: &State, schedule: &Schedule, calendar: &impl Calendar, now: WallTime) -> Step {
     if state.feature_level() >= TRACKING_LEVEL && !state.unsettled_runs(schedule).is_empty() {
         let settle = SettleRuns { name: schedule.name.clone(), now, more: More::default() };
         return Step::Propose(Command::SettleRuns(settle));
@@ -48,7 +48,7 @@ pub fn step(state: &State, schedule: &Schedule, calendar: &impl Calendar, now: M
 }
 
 /// Applies the overlap policy to a run that is due.
-fn start(state: &State, schedule: &Schedule, at: Millis) -> Step {
+fn start(state: &State, schedule: &Schedule, at: WallTime) -> Step {
     let id = run_id(&schedule.name, at);
     let has_begun = state.job(JobId(id)).is_some() || state.pipeline(PipelineId(id)).is_some();
     let mut live = state.live_runs(schedule);
@@ -75,10 +75,10 @@ fn is_cancelled(state: &State, run: u128) -> bool {
 }
 
 /// Compares a schedule's next time with the clock.
-fn advance(schedule: &Schedule, calendar: &impl Calendar, next: Millis, now: Millis) -> Step {
+fn advance(schedule: &Schedule, calendar: &impl Calendar, next: WallTime, now: WallTime) -> Step {
     let following = calendar.after(now);
     // A `since` in the future comes from a clock that was ahead, and says nothing.
-    let since = if schedule.since > now { Millis(0) } else { schedule.since };
+    let since = if schedule.since > now { WallTime(0) } else { schedule.since };
     let due = if next > now {
         if following == Some(next) || following.is_none() {
             return Step::Wait(Some(next));
@@ -90,8 +90,8 @@ fn advance(schedule: &Schedule, calendar: &impl Calendar, next: Millis, now: Mil
     } else {
         // After a put, `next` may be a time that the calendar no longer has.
         let last = calendar.last(since.max(next), now).or(Some(next).filter(|next| *next > since));
-        let is_wanted = |last: &Millis| schedule.missed == MissedRuns::Latest || now.0 - last.0 <= LATE_MS;
-        let is_new = |last: &Millis| matches!(schedule.run(*last), None | Some(RunResult::Missed));
+        let is_wanted = |last: &WallTime| schedule.missed == MissedRuns::Latest || now.0 - last.0 <= LATE_MS;
+        let is_new = |last: &WallTime| matches!(schedule.run(*last), None | Some(RunResult::Missed));
         last.filter(is_wanted).filter(is_new).map_or(Due::Missed, Due::Run)
     };
     let (name, more) = (schedule.name.clone(), More::default());

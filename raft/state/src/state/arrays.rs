@@ -75,7 +75,7 @@ impl State {
         iter::successors(Some(array), earlier).find_map(own)
     }
 
-    /// Checks that a client's id is not that of a task, and does not stand for a part of a pipeline.
+    /// Checks that a client's id is not that of a task or of a future run, and does not stand for a part of a pipeline.
     ///
     /// # Errors
     /// The cluster derives this id.
@@ -83,7 +83,11 @@ impl State {
         let same_time = JobId(id.0 & !AFTER_VERSION)..=JobId(id.0 | AFTER_VERSION);
         let is_task = self.arrays.range(same_time).take(MAX_SAME_TIME).any(|(_, array)| array.has_task_id(id));
         let is_part = pipeline_of(id).iter().any(|(pipeline, _)| self.planned(Some(*pipeline)).is_some());
-        check(!is_task && !is_part, "id", "a new UUIDv7, not an id that the cluster derives")
+        check(
+            !is_task && !is_part && !self.is_future_run(id.0),
+            "id",
+            "a new UUIDv7, not an id that the cluster derives",
+        )
     }
 
     /// The entries of an array among which that of a position is, and its place among them.

@@ -108,7 +108,7 @@ impl State {
 
     /// What was missed until now is not made up for.
     pub(crate) fn forget_missed_runs(&mut self) {
-        let since = self.stamp();
+        let since = crate::ids::WallTime(self.stamp().0);
         for schedule in self.schedules().cloned().collect::<Vec<_>>() {
             self.write_schedule(Schedule { since, due: None, ..schedule });
         }

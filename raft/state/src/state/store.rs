@@ -5,7 +5,7 @@ use super::State;
 use crate::{
     events::Event,
     ids::{Caller, JobId, KeyId, Millis, PipelineId, SecretId, TokenId, WorkerId},
-    job::{Attempt, Job, JobState, LogPart},
+    job::{Attempt, AttemptUsage, Job, JobState, LogPart},
     key::ApiKey,
     limit::groups_of,
     needs::Planned,
@@ -15,6 +15,7 @@ use crate::{
     rows::Meta,
     secret::{MAX_USES, PART, Secret, SecretPart, SecretUse},
     spec::JobSpec,
+    start_time::DEFERRED,
 };
 
 /// Maximum number of tombstones deleted per command, so that a burst of removals an hour ago does not delay one command
@@ -26,12 +27,15 @@ const TOKEN_ROWS_PER_COMMAND: usize = 64;
 const KEYS_PER_COMMAND: usize = 64;
 /// Maximum number of removed workers deleted per command.
 const WORKERS_PER_COMMAND: usize = 64;
+/// The highest stamp. Whatever an entry says, the stamp never reaches [`DEFERRED`].
+const LAST_STAMP: Millis = Millis(DEFERRED.0 - 1);
 
 impl State {
     /// Advances the stamp, which never goes back, and does what is due by then: jobs whose backoff has ended return to
     /// the queue, and old rows of tombstones, invalid tokens, API keys that have ended and removed workers are deleted.
     /// Removed workers are also deleted if there are too many.
     pub(crate) fn advance(&mut self, at: Millis) {
+        let at = at.min(LAST_STAMP);
         if at > self.stamp() || self.meta.get(&()).is_none() {
             let stamp = at.max(self.stamp());
             let meta = self.meta.get(&()).cloned().unwrap_or_default();
@@ -87,6 +91,10 @@ impl State {
         if let Some(dropped) = self.events.append(event, stamp, &mut self.dirty) {
             self.meta.put((), Meta { stamp, dropped }, &mut self.dirty);
         }
+    }
+
+    pub(crate) fn put_usage(&mut self, job: JobId, attempt: u32, usage: AttemptUsage) {
+        self.attempt_usage.put((job, attempt), usage, &mut self.dirty);
     }
 
     pub(crate) fn put_cluster(&mut self, cluster: Cluster) {
@@ -361,6 +369,9 @@ impl State {
         let attempts: Vec<_> = self.attempts.range((id, 0)..=(id, u32::MAX)).map(|(key, _)| *key).collect();
         for key in attempts {
             self.attempts.remove(&key, &mut self.dirty);
+            if self.attempt_usage.contains(&key) {
+                self.attempt_usage.remove(&key, &mut self.dirty);
+            }
         }
         self.count_in_pipeline(id, Some(state), None);
         self.remove_needs_of(id);

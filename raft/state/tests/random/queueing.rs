@@ -5,7 +5,7 @@ use hodei_state::{
         Command, Fire, Fired, Named, PauseSchedule, PutLimit, PutSchedule, PutTemplate, SetPriority, SettleRuns,
         SubmitOnTerms,
     },
-    ids::{Caller, JobId, Millis, WallTime},
+    ids::{Caller, JobId, WallTime},
     limit::Queuing,
     more::More,
     schedule::{Due, MissedRuns, Overlap, RunResult},
@@ -19,8 +19,8 @@ const LIMITS: [&str; 4] = ["a", "b", "queue:q", "user:00000000-0000-0000-0000-00
 impl Dice {
     pub(super) fn queueing(&self, job: JobId) -> (Caller, Command) {
         let (node, more) = (Caller::Node(1), More::default);
-        let (name, at) = (format!("s{}", self.a % 2), Millis(self.number(5)));
-        let next = self.c.is_multiple_of(2).then(|| Millis(self.number(5)));
+        let (name, at) = (format!("s{}", self.a % 2), WallTime(self.number(5)));
+        let next = self.c.is_multiple_of(2).then(|| WallTime(self.number(5)));
         match self.b % 20 {
             0..=4 => {
                 let Command::SubmitJob(submitted) = self.submit(job) else { unreachable!("it is a submission") };

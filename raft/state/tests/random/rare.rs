@@ -4,6 +4,7 @@ use hodei_state::{
     State,
     command::{Command, Envelope, JobFinished, Named, PutLimit, PutTemplate, ReplaceNode, UseToken},
     ids::{Caller, JobId, PipelineId, Role, UserId, WallTime},
+    job::AttemptUsage,
     job::LogEnd,
     more::More,
     spec::Body,
@@ -55,7 +56,10 @@ impl Dice {
                     log: LogEnd::default(),
                     part: self.part(),
                     values: [("v".to_string(), self.c.to_string())].into(),
-                    more: More::default(),
+                    more: match self.b % 2 {
+                        0 => More::default(),
+                        _ => More::default().with(JobFinished::USAGE, &AttemptUsage::default()),
+                    },
                 };
                 (node, Command::JobFinished(Box::new(finished)))
             }

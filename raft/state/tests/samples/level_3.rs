@@ -8,7 +8,7 @@ use hodei_state::{
         AddEntries, Command, CreatePipeline, Envelope, Fire, Fired, JobFinished, Named, PauseSchedule, PutLimit,
         PutSchedule, PutTemplate, RetireNode, SetPriority, StartPipeline, SubmitJob, SubmitOnTerms, UseToken,
     },
-    ids::{AttemptRef, JobId, Millis, PipelineId, Role, WallTime},
+    ids::{AttemptRef, JobId, PipelineId, Role, WallTime},
     job::{LogEnd, Reason},
     limit::Queuing,
     more::More,
@@ -144,25 +144,25 @@ fn queueing(history: &mut History) {
             timezone: "Europe/Madrid".to_string(),
             missed,
             overlap,
-            next: Some(Millis(10)),
+            next: Some(WallTime(10)),
             work: Body::Inline(b"work".to_vec()),
             more: More::default(),
         };
         history.push(super::ADMIN, Command::PutSchedule(Box::new(put)));
     }
     let fire = |at: u64, due: Due| {
-        let (name, next) = ("backup".to_string(), Some(Millis(at + 10)));
-        Command::Fire(Box::new(Fire { name, at: Millis(at), due, next, more: More::default() }))
+        let (name, next) = ("backup".to_string(), Some(WallTime(at + 10)));
+        Command::Fire(Box::new(Fire { name, at: WallTime(at), due, next, more: More::default() }))
     };
     history.push(NODE, fire(10, Due::Missed));
     history.push(NODE, fire(20, Due::Moved));
-    history.push(NODE, fire(30, Due::Run(Millis(30))));
+    history.push(NODE, fire(30, Due::Run(WallTime(30))));
     for (at, result) in [(30, RunResult::Refused), (31, RunResult::Job), (32, RunResult::Pipeline)] {
         let (name, problem) = ("backup".to_string(), (at == 32).then(|| "no image".to_string()));
-        let fired = Fired { name, at: Millis(at), result, problem, more: more() };
+        let fired = Fired { name, at: WallTime(at), result, problem, more: more() };
         history.push(NODE, Command::Fired(Box::new(fired)));
     }
-    history.push(NODE, fire(40, Due::Run(Millis(40))));
+    history.push(NODE, fire(40, Due::Run(WallTime(40))));
     let pause = PauseSchedule { name: "backup".to_string(), paused: true, next: None, more: More::default() };
     history.push(super::ADMIN, Command::PauseSchedule(pause));
     history.push(super::ADMIN, Command::RemoveSchedule(named("report")));

@@ -4,11 +4,12 @@
 use hodei_state::{
     array::{TaskNumbers, TaskSet},
     command::{
-        Command, CreatePipeline, Envelope, Fire, Fired, Named, NodeHello, PauseSchedule, PutSchedule, PutTemplate,
-        SettleRuns, StartPipeline, SubmitOnTerms,
+        Command, CreatePipeline, Envelope, Fire, Fired, JobFinished, Named, NodeHello, PauseSchedule, PutSchedule,
+        PutTemplate, SettleRuns, StartPipeline, SubmitOnTerms,
     },
     condition::{Condition, Test},
-    ids::{Caller, JobId, Millis, PipelineId, WallTime},
+    ids::{Caller, JobId, PipelineId, WallTime},
+    job::{AttemptUsage, LogEnd, Reason},
     limit::Queuing,
     more::More,
     needs::Needs,
@@ -34,6 +35,18 @@ pub fn history() -> Vec<(u64, Envelope)> {
     history.push(NODE, Command::ReachTime { now: WallTime(5), more: More::default() });
     history.workers();
     pipeline(&mut history);
+    let attempt = history.place(70, super::full_spec(70));
+    let usage = AttemptUsage { cpu_ms: 1_500, peak_memory_kib: 2_048, more: More::default() };
+    let finished = JobFinished {
+        attempt,
+        by: super::NEXT,
+        reason: Reason::Exited { code: 0 },
+        log: LogEnd::default(),
+        part: None,
+        values: [].into(),
+        more: More::default().with(JobFinished::USAGE, &usage),
+    };
+    history.push(NODE, Command::JobFinished(Box::new(finished)));
     history.entries
 }
 
@@ -91,31 +104,33 @@ fn schedules(history: &mut History) {
         timezone: "UTC".to_string(),
         missed: MissedRuns::Latest,
         overlap: Overlap::Allow,
-        next: Some(Millis(100)),
+        next: Some(WallTime(100)),
         work: Body::Inline(b"work".to_vec()),
-        more: More::default().with(PutSchedule::NOW, &Millis(5)).with(PutSchedule::EXPECT_SUCCESS_WITHIN, &7_u64),
+        more: More::default().with(PutSchedule::NOW, &WallTime(5)).with(PutSchedule::EXPECT_SUCCESS_WITHIN, &7_u64),
     };
     history.push(ADMIN, Command::PutSchedule(Box::new(put.clone())));
     let fired = |at: u64| {
-        let (at, result) = (Millis(at), RunResult::Job);
+        let (at, result) = (WallTime(at), RunResult::Job);
         Command::Fired(Box::new(Fired { name: name(), at, result, problem: None, more: More::default() }))
     };
     // The first run drops out of the history while it is open.
     history.push(NODE, fired(1));
-    let (due, next) = (Due::Run(Millis(200)), Some(Millis(300)));
+    let (due, next) = (Due::Run(WallTime(200)), Some(WallTime(300)));
     for at in 2..=MAX_RUNS as u64 {
         history.push(NODE, fired(at));
     }
-    history
-        .push(NODE, Command::Fire(Box::new(Fire { name: name(), at: Millis(100), due, next, more: More::default() })));
+    history.push(
+        NODE,
+        Command::Fire(Box::new(Fire { name: name(), at: WallTime(100), due, next, more: More::default() })),
+    );
     history.push(NODE, fired(200));
     // Another schedule has a settled run.
     let report = || "report".to_string();
     history.push(ADMIN, Command::PutSchedule(Box::new(PutSchedule { name: report(), ..put })));
     let run =
-        Fired { name: report(), at: Millis(1), result: RunResult::Pipeline, problem: None, more: More::default() };
+        Fired { name: report(), at: WallTime(1), result: RunResult::Pipeline, problem: None, more: More::default() };
     history.push(NODE, Command::Fired(Box::new(run)));
-    history.push(NODE, Command::SettleRuns(SettleRuns { name: report(), now: Millis(201), more: More::default() }));
-    let more = More::default().with(PauseSchedule::NOW, &Millis(500));
+    history.push(NODE, Command::SettleRuns(SettleRuns { name: report(), now: WallTime(201), more: More::default() }));
+    let more = More::default().with(PauseSchedule::NOW, &WallTime(500));
     history.push(ADMIN, Command::PauseSchedule(PauseSchedule { name: name(), paused: true, next: None, more }));
 }

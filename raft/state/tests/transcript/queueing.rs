@@ -8,7 +8,7 @@ use hodei_state::{
         Command, Envelope, Fire, Fired, Named, PauseSchedule, PutLimit, PutSchedule, PutTemplate, SetPriority,
         SubmitOnTerms,
     },
-    ids::{Millis, WallTime},
+    ids::WallTime,
     limit::{Group, Queuing},
     more::More,
     schedule::{Due, MissedRuns, Overlap, RunResult},
@@ -61,8 +61,8 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
     Ok(Some(Envelope { caller, command }))
 }
 
-fn time(arguments: &Arguments<'_>, key: &str) -> Parsed<Option<Millis>> {
-    Ok(arguments.text(key).map(str::parse).transpose()?.map(Millis))
+fn time(arguments: &Arguments<'_>, key: &str) -> Parsed<Option<WallTime>> {
+    Ok(arguments.text(key).map(str::parse).transpose()?.map(WallTime))
 }
 
 /// put-schedule NAME next=MS [missed=never] [overlap=replace|allow]
@@ -89,7 +89,7 @@ fn fire(arguments: &Arguments<'_>) -> Parsed<Command> {
     let due = match arguments.text("run") {
         Some("missed") => Due::Missed,
         Some("moved") => Due::Moved,
-        Some(run) => Due::Run(Millis(run.parse()?)),
+        Some(run) => Due::Run(WallTime(run.parse()?)),
         None => Due::Run(at),
     };
     let (name, next) = (arguments.word(0)?.to_string(), time(arguments, "next")?);
@@ -139,7 +139,7 @@ pub(super) fn query(state: &State, name: &str) -> Option<String> {
         }
         "schedules" => {
             for schedule in state.schedules() {
-                let time = |at: Option<Millis>| at.map_or("never".to_string(), |at| at.0.to_string());
+                let time = |at: Option<WallTime>| at.map_or("never".to_string(), |at| at.0.to_string());
                 let (next, due) = (time(schedule.next), time(schedule.due));
                 write!(shown, "{} of {}: next {next}, due {due}", schedule.name, schedule.owner).ok()?;
                 schedule.paused.iter().for_each(|by| shown.push_str(&format!(", paused by {by}")));

@@ -21,6 +21,7 @@ impl Output for One {
         let attempt = if job.attempt == 0 { String::new() } else { job.attempt.to_string() };
         let log = job.attempts.last().and_then(|attempt| attempt.log);
         let log = log.map(|log| format!("{} lines, {} dropped", log.lines, log.dropped));
+        let usage = job.attempts.last().and_then(|attempt| attempt.usage).map(json::AttemptUsage::from);
         let rows = [
             ("id", job.id.clone()),
             ("name", job.name.clone()),
@@ -45,6 +46,8 @@ impl Output for One {
             ("submitted", time(job.submitted_at_ms)),
             ("started", time(job.started_at_ms)),
             ("finished", time(job.finished_at_ms)),
+            ("cpu time", usage.as_ref().map(|usage| output::span_text(usage.cpu_ms)).unwrap_or_default()),
+            ("memory", usage.map(|usage| format!("{} MiB at the peak", usage.peak_memory_mb)).unwrap_or_default()),
             ("log", log.unwrap_or_default()),
         ];
         let shown = rows.into_iter().filter(|(_, value)| !value.is_empty());

@@ -32,6 +32,7 @@ impl Output for PipelineAndJobs {
             ("name", pipeline.name.clone()),
             ("about", pipeline.description.clone().unwrap_or_default()),
             ("state", pipeline.state.to_owned()),
+            (if pipeline.waits_for_limits { "waits for" } else { "limits" }, pipeline.limits.join(", ")),
             ("jobs", jobs),
             ("created", pipeline.created_at.clone().unwrap_or_default()),
             ("updated", pipeline.updated_at.clone().unwrap_or_default()),

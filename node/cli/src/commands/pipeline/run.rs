@@ -29,6 +29,7 @@ use crate::{
             merged::Merged,
             options::{Pair, bad_file, read_text},
             run::give_up,
+            show::beside_output,
         },
         progress::{self, Counts},
         signals::Signals,
@@ -278,6 +279,9 @@ async fn conclude(client: &Client, id: &str) -> CommandResult {
         String::new()
     };
     failed_tasks::tell(client, &job).await;
+    if let Some(why) = beside_output(job.reason.as_ref()) {
+        output::note(format_args!("hodei: job {}: {why}", job.name));
+    }
     output::note(format_args!("hodei: job {} has not succeeded{again}", job.name));
     Ok(exit_code(&job).max(1))
 }

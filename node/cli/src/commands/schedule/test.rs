@@ -3,7 +3,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use hodei_objects::{cron::Times, jobfile::Instant, json::DueTime};
-use hodei_state::ids::Millis;
+use hodei_state::ids::WallTime;
 use serde::Serialize;
 
 use crate::{
@@ -56,7 +56,7 @@ impl Args {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         let from =
             self.from.map_or_else(|| u64::try_from(now).unwrap_or_default(), |from| from.0.max(0).unsigned_abs());
-        let due: Vec<_> = times.next(Millis(from), self.count as usize).iter().map(DueTime::from).collect();
+        let due: Vec<_> = times.next(WallTime(from), self.count as usize).iter().map(DueTime::from).collect();
         if due.is_empty() {
             return Err(Failure::bad_input("cron: expected times that come").of("cron"));
         }

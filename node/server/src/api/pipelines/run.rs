@@ -90,8 +90,12 @@ impl Pipelines {
         }
         let is_stored = schedule_env.is_some() || !template.is_empty();
         let env = schedule_env.unwrap_or_default();
-        let parse = if is_stored { pipelinefile::parse_stored } else { pipelinefile::parse };
-        let plan = parse(&file, &params).map_err(bad_file)?;
+        let plan = if is_stored {
+            pipelinefile::parse_stored(&file, &params, self.handle.inspect(State::feature_level))
+        } else {
+            pipelinefile::parse(&file, &params)
+        };
+        let plan = plan.map_err(bad_file)?;
         if check_only {
             return Ok(RunPipelineResponse { jobs: count(plan.jobs.len()), ..RunPipelineResponse::default() });
         }

@@ -2,10 +2,12 @@
 
 use futures::FutureExt as _;
 use hodei_objects::convert::from_proto;
+use hodei_proto::v1;
 use hodei_state::{
     State,
     command::{Command, Envelope, JobFinished, PlacePart},
     ids::{AttemptRef, Caller},
+    job::AttemptUsage,
     more::More,
     outcome::Outcome,
 };
@@ -16,6 +18,8 @@ use crate::gateway::attempt::Errand;
 
 /// The feature level from which on the state keeps what jobs write for later jobs.
 const VALUES_LEVEL: u32 = 3;
+/// The feature level from which on the state keeps what attempts used.
+const USAGE_LEVEL: u32 = 4;
 
 /// The kinds of proposals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,10 +76,15 @@ impl Session {
                     let level = self.gateway.handle.inspect(State::feature_level);
                     let reason = reason.at_level(level);
                     let values = attempt.report.as_ref().map(|report| report.values.clone()).unwrap_or_default();
-                    let command = if values.is_empty() || level < VALUES_LEVEL {
+                    let usage =
+                        attempt.report.as_ref().and_then(|report| report.usage).filter(|_| level >= USAGE_LEVEL);
+                    let command = if (values.is_empty() && usage.is_none()) || level < VALUES_LEVEL {
                         Command::JobResult { attempt: id, by, reason, log, part }
                     } else {
-                        let more = More::default();
+                        let more = usage.map_or_else(More::default, |v1::AttemptUsage { cpu_ms, peak_memory_kib }| {
+                            let usage = AttemptUsage { cpu_ms, peak_memory_kib, more: More::default() };
+                            More::default().with(JobFinished::USAGE, &usage)
+                        });
                         Command::JobFinished(Box::new(JobFinished { attempt: id, by, reason, log, part, values, more }))
                     };
                     begun.push((What::Result { places }, command));
