@@ -14,7 +14,7 @@ readonly order=(
   "docs"
   "build"
   "tests"
-  "agent units doctests monitoring api quickstart"
+  "agent units doctests monitoring api quickstart runbooks"
   "page"
   "compose"
 )
@@ -61,6 +61,8 @@ run_doctests() { cargo test --workspace --doc --no-fail-fast; }
 run_monitoring() { scripts/monitoring-test.sh && scripts/webhook-test.sh; }
 
 run_api() { HODEI_BIN_DIR=$bin scripts/api-test.sh; }
+
+run_runbooks() { HODEI_BIN_DIR=$bin scripts/runbook-test.sh; }
 
 run_page() { HODEI_BIN_DIR=$bin scripts/page-test.sh; }
 

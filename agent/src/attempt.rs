@@ -98,6 +98,7 @@ pub struct Attempt {
 }
 
 /// What to do next for an attempt when the stream has room.
+#[allow(clippy::large_enum_variant, reason = "it is returned and used at once")]
 pub enum Next {
     /// Send this message. There may be more.
     Message(WorkerMessage),

@@ -91,6 +91,7 @@ impl Heartbeat {
 }
 
 /// What to do next when the stream has room.
+#[allow(clippy::large_enum_variant, reason = "it is returned and used at once")]
 pub enum Outgoing {
     /// Send this message.
     Message(WorkerMessage),

@@ -5,6 +5,8 @@ use hodei_cli::output::Format;
 
 use crate::Command;
 
+mod printed;
+
 type Cli = hodei_cli::Cli<Command>;
 
 #[test]

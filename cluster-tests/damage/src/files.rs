@@ -110,6 +110,12 @@ pub const FILES: &[Row] = &[
         Shown::Needless("without the file, the state has the address"),
         Stale::Never("with an older file, the node only looks for a copy of itself at an earlier address"),
     ),
+    node(
+        "backup.toml",
+        "the directory in which the node has seen backups; sealed",
+        Shown::Needless("without the file, the node only misses that the directory is not mounted"),
+        Stale::Never("a file that names another directory is ignored"),
+    ),
     node("backup/*", "a backup that is being made", Shown::Needless("the next start removes the directory"), NOT_READ),
     node("pki/ca.pem", "the certificates of the certificate authority; sealed", NODE, WRITTEN_ONCE),
     node("pki/ca.key", "the key of the certificate authority; sealed", NODE, WRITTEN_ONCE),

@@ -24,7 +24,7 @@ use std::{
 
 use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
-pub use self::commands::{Command, ui::proxy::Proxy};
+pub use self::commands::{Command, signals::Signals, ui::proxy::Proxy};
 use self::output::Format;
 
 /// Hodei runs jobs on a fleet of machines. Its nodes need no other server.

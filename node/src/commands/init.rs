@@ -57,10 +57,13 @@ pub async fn make_default(node: &Node) {
     let admin = node.dir.join("admin");
     let identity = fs::canonicalize(&admin).unwrap_or(admin);
     let Ok(address) = node.reachable(&[], Duration::ZERO).await else { return };
-    if let Made::Impossible(why) = client_file::make_default("", slice::from_ref(&address), &identity).await {
-        output::note(format_args!(
-            "commands need HODEI_SERVER={address} HODEI_IDENTITY={}, because there is no default: {why}",
-            identity.display()
-        ));
-    }
+    let why = match client_file::make_default("", slice::from_ref(&address), &identity).await {
+        Made::Default { .. } => return,
+        Made::Taken => "you have a default cluster already".to_owned(),
+        Made::Impossible(why) => format!("there is no default: {why}"),
+    };
+    output::note(format_args!(
+        "commands need HODEI_SERVER={address} HODEI_IDENTITY={}, because {why}",
+        identity.display()
+    ));
 }

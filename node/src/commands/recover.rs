@@ -26,7 +26,7 @@ use crate::args::NodeArgs;
 /// with the data on its disk. Without --accept-data-loss, this command changes nothing and shows what this node has.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example:\n  hodei-node recover --data-dir /var/lib/hodei\n  hodei-node recover --data-dir /var/lib/hodei --accept-data-loss\n\nUse the remaining node with the newest last entry. docs/lost-majority.md says what can be lost."
+    after_help = "Example:\n  hodei-node recover --data-dir /var/lib/hodei/node\n  hodei-node recover --data-dir /var/lib/hodei/node --accept-data-loss\n\nUse the remaining node with the newest last entry. docs/lost-majority.md says what can be lost."
 )]
 pub struct Args {
     #[command(flatten)]

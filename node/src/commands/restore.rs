@@ -1,21 +1,18 @@
 //! `restore`: makes a node of a backup after all nodes were lost.
 
-use std::{fmt::Write as _, path::PathBuf, time::Duration};
+use std::{fmt::Write as _, time::Duration};
 
 use hodei_cli::{
     Global,
     exit::{CommandResult, Failure},
     output,
 };
-use hodei_server::{
-    backup::restore::{Opened, Source},
-    startup::recovery::RECOVERING,
-};
+use hodei_server::{backup::restore::Opened, startup::recovery::RECOVERING};
 
-use super::{init::make_default, recover::count_jobs, serve::Listen};
+use super::{backup::source::SourceArgs, init::make_default, recover::count_jobs, serve::Listen};
 use crate::args::NodeArgs;
 
-/// Make a new first node of a backup, after all nodes were lost
+/// Restore a cluster from a backup, after all nodes were lost
 ///
 /// What happened after the backup is lost. Without --accept-data-loss, this command shows what the backup has and changes
 /// nothing. If the disk of any node can still be read, use `recover` there: it loses less.
@@ -24,12 +21,8 @@ use crate::args::NodeArgs;
     after_help = "Example:\n  hodei-node restore s3://acme-backup/hodei --key operator.key --advertise a:50051\n  hodei-node restore s3://acme-backup/hodei --key operator.key --advertise a:50051 --accept-data-loss\n\ndocs/restore.md has all steps."
 )]
 pub struct Args {
-    /// Place of the backups, or a single one [default: that of the configuration file]
-    #[arg(value_name = "FROM")]
-    from: Option<String>,
-    /// File with the key that opens the backup
-    #[arg(long, value_name = "FILE")]
-    key: PathBuf,
+    #[command(flatten)]
+    source: SourceArgs,
     #[command(flatten)]
     node: NodeArgs,
     /// Accept that everything after the backup is lost
@@ -38,6 +31,9 @@ pub struct Args {
     /// Restore although the cluster says that it was alive just now
     #[arg(long)]
     force: bool,
+    /// Rehearse: restore a separate cluster without backups, alerts, providers or secrets, and with paused schedules
+    #[arg(long)]
+    as_copy: bool,
 }
 
 impl Args {
@@ -52,18 +48,22 @@ impl Args {
         }
         let restored = async {
             let place = node.config.backup.as_ref().map(|backup| &backup.place);
-            let source = Source::find(self.from.as_deref(), place).await?;
-            if !self.force {
+            let source = self.source.find(place).await?;
+            let must_be_dead = !self.force && !self.as_copy;
+            if must_be_dead {
                 source.check_dead().await?;
             }
             hodei_server::startup::recovery::discard(&node.dir)?;
-            let opened = source.open(&self.key, &node.dir.join(RECOVERING)).await?;
+            let opened = source.open(&self.source.key, &node.dir.join(RECOVERING)).await?;
+            if let Some(place) = place.filter(|_| must_be_dead) {
+                opened.check_dead_in(place).await?;
+            }
             let age = opened.age().ok_or_else(|| {
                 Failure::bad_input(
                     "this machine's clock is behind the time of the backup: set it first (timedatectl set-ntp true)",
                 )
             })?;
-            let alive = opened.alive(&node.dir).await?;
+            let alive = if self.as_copy { Vec::new() } else { opened.alive(&node.dir).await? };
             if let Some(other) = alive.first() {
                 return Err(Failure::bad_input(format!(
                     "node {} at {} is still there, so its cluster is not lost; stop it first if you give it up",
@@ -73,21 +73,30 @@ impl Args {
             output::note(format_args!("{source}\n{}", summary(&opened)));
             let address = node.reachable(&[], Duration::ZERO).await?;
             let known = opened.about.members.iter().any(|member| member.address.eq_ignore_ascii_case(&address));
-            if !known {
+            if !known && !self.as_copy {
                 output::note(format_args!(
                     "{address} is not the address of a lost node: agents find the new node only if their --server names it"
                 ));
             }
-            if !self.accept_data_loss {
+            if !self.accept_data_loss && !self.as_copy {
                 return Err(Failure::bad_input(format!(
                     "nothing was changed: what happened in the {} after the backup will be lost; --accept-data-loss accepts this",
                     span(age)
                 )));
             }
             node.keep_settings()?;
-            opened.write(&node.dir, &address).await.map(|identity| (identity, address))
+            opened.write(&node.dir, &address, self.as_copy).await.map(|identity| (identity, address))
         };
         match restored.await {
+            Ok((identity, address)) if self.as_copy => {
+                let dir = node.dir.path().display();
+                output::note(format_args!(
+                    "cluster {} is a copy. Start it with `hodei-node run --data-dir {dir}`.\ncommands need HODEI_SERVER={address} \
+                     HODEI_IDENTITY={dir}/admin",
+                    identity.cluster_id
+                ));
+                Ok(0)
+            }
             Ok((identity, address)) => {
                 output::note(format_args!(
                     "node {} at {address} is the only member now. Start it with `hodei-node run`, and let the other machines join \

@@ -14,8 +14,9 @@ use crate::{Sum, Summing};
 /// The bytes between two syncs.
 const PIECE: u64 = 512 << 10;
 
-/// Copies a file to `to`, which is below `root`. It is durable on return, and nobody sees it before it is whole. Blocks.
-pub fn copy(from: &Path, root: &Path, to: &Path) -> io::Result<Sum> {
+/// Copies a file to `to`, which is below `root`. It is durable on return, and nobody sees it before it is whole. Calls
+/// `progress` after each piece. Blocks.
+pub fn copy(from: &Path, root: &Path, to: &Path, progress: impl Fn()) -> io::Result<Sum> {
     // Not the root itself: a file system that is not mounted would go unnoticed.
     let directories: Vec<_> = to.ancestors().skip(1).take_while(|directory| directory.starts_with(root)).collect();
     for directory in directories.iter().rev().skip(1) {
@@ -25,7 +26,7 @@ pub fn copy(from: &Path, root: &Path, to: &Path) -> io::Result<Sum> {
         }
     }
     let (unfinished, file) = begin(to)?;
-    let copied = fill(from, file).and_then(|sum| fs::rename(&unfinished, to).map(|()| sum));
+    let copied = fill(from, file, progress).and_then(|sum| fs::rename(&unfinished, to).map(|()| sum));
     if copied.is_err() {
         // The first error says more.
         let _ = fs::remove_file(unfinished);
@@ -49,7 +50,7 @@ fn begin(to: &Path) -> io::Result<(PathBuf, File)> {
     }
 }
 
-fn fill(from: &Path, mut file: File) -> io::Result<Sum> {
+fn fill(from: &Path, mut file: File, progress: impl Fn()) -> io::Result<Sum> {
     let (from, mut piece, mut sum) = (File::open(from)?, Vec::new(), Summing::default());
     let len = from.metadata()?.len();
     while (&from).take(PIECE).read_to_end(&mut piece)? > 0 {
@@ -57,6 +58,7 @@ fn fill(from: &Path, mut file: File) -> io::Result<Sum> {
         file.write_all(&piece)?;
         file.sync_data()?;
         piece.clear();
+        progress();
     }
     // A caller that has given up may be removing the file.
     if sum.bytes != len {

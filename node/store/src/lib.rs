@@ -4,34 +4,35 @@
 //! encrypted file of several, which opens with `age`, `zstd` and `tar`.
 
 mod directory;
+mod isolated;
 mod place;
 pub mod sealed;
 
 use std::{
-    path::{Path as FilePath, PathBuf},
-    sync::Arc,
+    fs::File,
+    io::{self, Read as _, Write as _},
+    path::Path as FilePath,
+    time::Duration,
 };
 
 use bytes::Bytes;
-use futures::TryStreamExt as _;
-use object_store::{ObjectStore, ObjectStoreExt as _, WriteMultipart, path::Path};
+use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream};
+use object_store::{ObjectStore, ObjectStoreExt as _, path::Path};
 use sha2::{Digest as _, Sha256};
-use tokio::{
-    fs::File,
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    task::{spawn_blocking, yield_now},
-};
 
+use self::isolated::Deadline;
 pub use self::place::{Credentials, Place, Setting};
 
 /// Files up to this size are one request. Larger ones are sent in parts of this size, or of more if there were too many.
 const PART: u64 = 10 << 20;
 /// The most parts of one object, for S3.
 const MOST_PARTS: u64 = 10_000;
-/// How many bytes of a file are read and hashed at a time.
-const PIECE: usize = 1 << 20;
 /// How many parts are sent at once.
 const AT_ONCE: usize = 4;
+/// How long a small request may take.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a transfer may make no progress.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Why a store did not do what was asked.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -59,24 +60,21 @@ pub struct Sum {
     pub sha256: [u8; 32],
 }
 
-/// The objects of one place. Cheap to clone.
+/// The objects of one place. No call blocks its caller's thread, or takes longer than the store makes progress.
 #[derive(Clone, Debug)]
 pub struct Store {
-    objects: Arc<dyn ObjectStore>,
-    /// Stands before all names.
-    prefix: String,
-    /// For errors.
-    place: String,
+    place: Place,
 }
 
 impl Store {
-    /// Opens a place. Nothing is sent yet.
+    /// Checks the settings and the credentials of a place. This asks neither the network nor the disk.
     ///
     /// # Errors
     /// The wrong field, and what was expected.
     pub fn open(place: &Place) -> Result<Self, String> {
-        let (objects, prefix) = place.open()?;
-        Ok(Self { objects, prefix, place: place.to.clone() })
+        place.check()?;
+        place.check_environment()?;
+        Ok(Self { place: place.clone() })
     }
 
     /// Writes a small object.
@@ -84,7 +82,11 @@ impl Store {
     /// # Errors
     /// The store cannot be reached, or refuses.
     pub async fn put(&self, name: &str, content: Bytes) -> Result<(), StoreError> {
-        self.objects.put(&self.path(name), content.into()).await.map(drop).map_err(|error| self.failed(&error))
+        let path = self.place.path(name);
+        self.call(REQUEST_TIMEOUT, async move |objects, _| {
+            objects.put(&path, content.into()).await.map(drop).map_err(failed)
+        })
+        .await
     }
 
     /// Writes a file as an object. Nobody sees the object before it is whole. Returns what was sent.
@@ -92,49 +94,13 @@ impl Store {
     /// # Errors
     /// The store cannot be reached, or refuses, or the file cannot be read.
     pub async fn put_file(&self, name: &str, file: &FilePath) -> Result<Sum, StoreError> {
-        if let Some(root) = self.place.strip_prefix("file://").map(PathBuf::from) {
-            let (from, to) = (file.to_owned(), root.join(self.path(name).as_ref()));
-            let copied = spawn_blocking(move || directory::copy(&from, &root, &to)).await;
-            return copied.unwrap_or_else(|error| Err(error.into())).map_err(|error| self.error(error.to_string()));
-        }
-        let unread = |error: std::io::Error| self.error(format!("{}: {error}", file.display()));
-        let mut input = File::open(file).await.map_err(unread)?;
-        let len = input.metadata().await.map_err(unread)?.len();
-        let mut sum = Summing::default();
-        let path = self.path(name);
-        if len <= PART {
-            let mut content = Vec::new();
-            input.read_to_end(&mut content).await.map_err(unread)?;
-            for piece in content.chunks(PIECE) {
-                sum.add(piece);
-                // Hashing all at once would keep this thread from other tasks for milliseconds.
-                yield_now().await;
-            }
-            self.objects.put(&path, Bytes::from(content).into()).await.map_err(|error| self.failed(&error))?;
-            return Ok(sum.end());
-        }
-        let part = usize::try_from(PART.max(len.div_ceil(MOST_PARTS))).unwrap_or(usize::MAX);
-        let upload = self.objects.put_multipart(&path).await.map_err(|error| self.failed(&error))?;
-        let mut upload = WriteMultipart::new_with_chunk_size(upload, part);
-        let mut buffer = vec![0; PIECE];
-        loop {
-            let read = match input.read(&mut buffer).await {
-                Ok(0) => break,
-                Ok(read) => read,
-                Err(error) => {
-                    let _ = upload.abort().await;
-                    return Err(unread(error));
-                }
-            };
-            sum.add(&buffer[..read]);
-            if let Err(error) = upload.wait_for_capacity(AT_ONCE).await {
-                let _ = upload.abort().await;
-                return Err(self.failed(&error));
-            }
-            upload.write(&buffer[..read]);
-        }
-        upload.finish().await.map_err(|error| self.failed(&error))?;
-        Ok(sum.end())
+        let (path, file, root) = (self.place.path(name), file.to_owned(), self.place.directory());
+        self.call(IDLE_TIMEOUT, async move |objects, deadline| match root {
+            Some(root) => directory::copy(&file, &root, &root.join(path.as_ref()), || deadline.extend(0))
+                .map_err(|error| explained(&error)),
+            None => upload(&*objects, &path, &file, &deadline).await,
+        })
+        .await
     }
 
     /// Reads a small object; `None` if there is none.
@@ -142,15 +108,13 @@ impl Store {
     /// # Errors
     /// The store cannot be reached, or refuses.
     pub async fn get(&self, name: &str) -> Result<Option<Bytes>, StoreError> {
-        let content = match self.objects.get(&self.path(name)).await {
-            Ok(found) => found.bytes().await,
-            Err(error) => Err(error),
-        };
-        match content {
-            Ok(content) => Ok(Some(content)),
+        let path = self.place.path(name);
+        self.call(REQUEST_TIMEOUT, async move |objects, _| match objects.get(&path).await {
+            Ok(found) => found.bytes().await.map(Some).map_err(failed),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(self.failed(&error)),
-        }
+            Err(error) => Err(failed(error)),
+        })
+        .await
     }
 
     /// Reads an object, and writes it to a new file if one is named. Returns what was read.
@@ -158,23 +122,19 @@ impl Store {
     /// # Errors
     /// The store cannot be reached, or has no such object, or the file cannot be written.
     pub async fn get_file(&self, name: &str, file: Option<&FilePath>) -> Result<Sum, StoreError> {
-        let found = self.objects.get(&self.path(name)).await.map_err(|error| self.failed(&error))?;
-        let unwritten = |error: std::io::Error| self.error(format!("cannot write what was read: {error}"));
-        let mut output = match file {
-            Some(file) => Some(File::create(file).await.map_err(unwritten)?),
-            None => None,
-        };
-        let (mut parts, mut sum) = (found.into_stream(), Summing::default());
-        while let Some(part) = parts.try_next().await.map_err(|error| self.failed(&error))? {
-            sum.add(&part);
-            if let Some(output) = &mut output {
-                output.write_all(&part).await.map_err(unwritten)?;
+        let (path, file) = (self.place.path(name), file.map(FilePath::to_owned));
+        self.call(IDLE_TIMEOUT, async move |objects, deadline| {
+            let mut parts = objects.get(&path).await.map_err(failed)?.into_stream();
+            let unwritten = |error: io::Error| format!("cannot write what was read: {error}");
+            let (mut output, mut sum) = (file.map(File::create).transpose().map_err(unwritten)?, Summing::default());
+            while let Some(part) = parts.try_next().await.map_err(failed)? {
+                deadline.extend(0);
+                sum.add(&part);
+                output.iter_mut().try_for_each(|output| output.write_all(&part)).map_err(unwritten)?;
             }
-        }
-        if let Some(output) = &mut output {
-            output.flush().await.map_err(unwritten)?;
-        }
-        Ok(sum.end())
+            Ok(sum.end())
+        })
+        .await
     }
 
     /// All objects below a directory, in the order of their names.
@@ -182,20 +142,33 @@ impl Store {
     /// # Errors
     /// The store cannot be reached, or refuses.
     pub async fn list(&self, directory: &str) -> Result<Vec<Object>, StoreError> {
-        let below = self.path(directory);
-        let found: Result<Vec<_>, _> = self.objects.list(Some(&below)).try_collect().await;
-        let found = match found {
-            Err(object_store::Error::NotFound { .. }) => Vec::new(),
-            found => found.map_err(|error| self.failed(&error))?,
-        };
-        let name =
-            |path: &Path| path.as_ref().strip_prefix(&self.prefix).map(|name| name.trim_start_matches('/').to_owned());
-        let mut objects: Vec<_> = found
-            .into_iter()
-            .filter_map(|meta| Some(Object { name: name(&meta.location)?, bytes: meta.size }))
-            .collect();
-        objects.sort_by(|one, other| one.name.cmp(&other.name));
-        Ok(objects)
+        let (below, root) = (self.place.path(directory), self.place.path(""));
+        self.call(REQUEST_TIMEOUT, async move |objects, deadline| {
+            let listed = objects.list(Some(&below)).inspect_ok(|_| deadline.extend(0));
+            let found: Vec<_> = match listed.try_collect().await {
+                Err(object_store::Error::NotFound { .. }) => Vec::new(),
+                found => found.map_err(failed)?,
+            };
+            let name =
+                |path: &Path| Some(path.as_ref().strip_prefix(root.as_ref())?.trim_start_matches('/').to_owned());
+            let mut found: Vec<_> = found
+                .iter()
+                .filter_map(|meta| Some(Object { name: name(&meta.location)?, bytes: meta.size }))
+                .collect();
+            found.sort_by(|one, other| one.name.cmp(&other.name));
+            Ok(found)
+        })
+        .await
+    }
+
+    /// Whether the place is a directory without this subdirectory, as a mount point is while nothing is mounted there.
+    ///
+    /// # Errors
+    /// The directory cannot be read.
+    pub async fn lacks_directory(&self, name: &str) -> Result<bool, StoreError> {
+        let Some(path) = self.place.directory().map(|root| root.join(name)) else { return Ok(false) };
+        self.call(REQUEST_TIMEOUT, async move |_, _| path.try_exists().map(|is| !is).map_err(|error| error.to_string()))
+            .await
     }
 
     /// Deletes an object. Succeeds if there is none.
@@ -203,29 +176,80 @@ impl Store {
     /// # Errors
     /// The store cannot be reached, or refuses.
     pub async fn delete(&self, name: &str) -> Result<(), StoreError> {
-        match self.objects.delete(&self.path(name)).await {
+        let path = self.place.path(name);
+        self.call(REQUEST_TIMEOUT, async move |objects, _| match objects.delete(&path).await {
             Err(object_store::Error::NotFound { .. }) | Ok(()) => Ok(()),
-            Err(error) => Err(self.failed(&error)),
-        }
+            Err(error) => Err(failed(error)),
+        })
+        .await
     }
 
-    fn path(&self, name: &str) -> Path {
-        Path::from(format!("{}/{name}", self.prefix))
+    /// Everything that touches the library or the store's file system goes through here.
+    async fn call<T, F>(
+        &self,
+        idle: Duration,
+        call: impl FnOnce(Box<dyn ObjectStore>, Deadline) -> F + Send + 'static,
+    ) -> Result<T, StoreError>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, String>>,
+    {
+        let place = self.place.clone();
+        let result = isolated::run(idle, move |deadline| async move { call(place.open()?, deadline).await }).await;
+        result.map_err(|why| StoreError { place: self.place.to.clone(), why: self.place.redact(&why) })
     }
+}
 
-    fn error(&self, why: String) -> StoreError {
-        StoreError { place: self.place.clone(), why }
+async fn upload(objects: &dyn ObjectStore, path: &Path, file: &FilePath, deadline: &Deadline) -> Result<Sum, String> {
+    let unread = |error: io::Error| format!("{}: {error}", file.display());
+    let input = File::open(file).map_err(unread)?;
+    let len = input.metadata().map_err(unread)?.len();
+    let (part, mut sum) = (PART.max(len.div_ceil(MOST_PARTS)), Summing::default());
+    let mut next = || -> Result<Bytes, String> {
+        let mut content = Vec::new();
+        (&input).take(part).read_to_end(&mut content).map_err(unread)?;
+        sum.add(&content);
+        deadline.extend(len.min(part * AT_ONCE as u64));
+        Ok(content.into())
+    };
+    if len <= PART {
+        objects.put(path, next()?.into()).await.map_err(failed)?;
+        return Ok(sum.end());
     }
+    let mut upload = objects.put_multipart(path).await.map_err(failed)?;
+    let parts = stream::iter(0..len.div_ceil(part)).map(|_| Ok(upload.put_part(next()?.into()).map_err(failed)));
+    let sent = match parts.try_buffer_unordered(AT_ONCE).try_collect().await {
+        Ok(()) => upload.complete().await.map_err(failed),
+        Err(why) => Err(why),
+    };
+    if sent.is_err() {
+        // Parts of an open upload cost money and appear in no list. The first error says more.
+        let _ = upload.abort().await;
+    }
+    sent.map(|_| sum.end())
+}
 
-    fn failed(&self, error: &object_store::Error) -> StoreError {
-        let why = match error {
-            object_store::Error::NotFound { path, .. } => format!("there is no {path}"),
-            object_store::Error::PermissionDenied { .. } => "these credentials may not do this".to_owned(),
-            object_store::Error::Unauthenticated { .. } => "the store does not accept these credentials".to_owned(),
-            error => root_cause(error),
-        };
-        self.error(why)
+#[allow(clippy::needless_pass_by_value, reason = "for `map_err`")]
+fn failed(error: object_store::Error) -> String {
+    match &error {
+        object_store::Error::NotFound { path, .. } => format!("there is no {path}"),
+        object_store::Error::PermissionDenied { .. } => format!("access denied: {}", root_cause(&error)),
+        object_store::Error::Unauthenticated { .. } => "the store does not accept these credentials".to_owned(),
+        error => explained(error),
     }
+}
+
+/// The cause of an error, with the setting that helps if that is known.
+fn explained(error: &dyn std::error::Error) -> String {
+    let cause = root_cause(error);
+    let advice = if cause.contains("Read-only file system") {
+        "; under systemd, the unit needs the directory in ReadWritePaths"
+    } else if cause.contains("Object Lock") {
+        "; add checksum_algorithm = \"sha256\" to the settings"
+    } else {
+        ""
+    };
+    cause + advice
 }
 
 /// The text of the last error in a chain. The ones before it repeat it.

@@ -1,17 +1,35 @@
 //! Where a store is, as the configuration says it.
 
-use std::{collections::BTreeMap, fmt, path::Path as FilePath, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    fmt,
+    path::{Path as FilePath, PathBuf},
+    time::Duration,
+};
 
 use object_store::{
-    ClientConfigKey, ObjectStore,
+    ClientConfigKey, ObjectStore, RetryConfig,
     aws::{AmazonS3Builder, AmazonS3ConfigKey},
     local::LocalFileSystem,
+    path::Path,
 };
+use reqwest::Url;
 use serde::{Deserialize, Deserializer, Serialize, de};
 
 /// What users may set for a bucket. Keys and tokens are not among it: they do not belong into a file that many may read.
-const SETTINGS: [&str; 6] =
-    ["region", "endpoint", "allow_http", "virtual_hosted_style_request", "server_side_encryption", "sse_kms_key_id"];
+const SETTINGS: [&str; 7] = [
+    "region",
+    "endpoint",
+    "allow_http",
+    "virtual_hosted_style_request",
+    "server_side_encryption",
+    "sse_kms_key_id",
+    "checksum_algorithm",
+];
+/// The library limits whole requests, and retries from their start. A transfer ends only when it is idle, so this is never reached.
+const NO_TIMEOUT: Duration = Duration::from_secs(30 * 86_400);
+/// Few enough for the cause of a failure to be known before the caller gives up.
+const MAX_RETRIES: usize = 4;
 
 /// Where a store is.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,59 +112,130 @@ impl Place {
         let Some(bucket) = self.to.strip_prefix("s3://") else {
             return refuse("s3://BUCKET/PREFIX or file:///DIRECTORY");
         };
-        if bucket.is_empty() || bucket.starts_with('/') {
-            return refuse("the name of a bucket");
-        }
-        match self.settings.keys().find(|name| !SETTINGS.contains(&name.as_str())) {
-            Some(name) => Err(format!("settings.{name}: expected one of {}", SETTINGS.join(", "))),
-            None => Ok(()),
-        }
-    }
-
-    /// Opens the store. Returns it with what stands before the names of all objects.
-    pub(crate) fn open(&self) -> Result<(Arc<dyn ObjectStore>, String), String> {
-        self.check()?;
-        if let Some(directory) = self.to.strip_prefix("file://") {
-            return directory_store(directory).map(|store| (store, String::new()));
-        }
-        let rest = self.to.trim_start_matches("s3://");
-        let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
-        let mut builder = AmazonS3Builder::from_env().with_bucket_name(bucket);
-        for (key, value) in [(ClientConfigKey::Timeout, "5 minutes"), (ClientConfigKey::ConnectTimeout, "10 seconds")] {
-            builder = builder.with_config(AmazonS3ConfigKey::Client(key), value);
+        if !is_name(bucket.split('/').next().unwrap_or_default()) {
+            return refuse("the name of a bucket: letters, digits, `.`, `-` and `_`");
         }
         for (name, Setting(value)) in &self.settings {
-            let key = name.parse().map_err(|error: object_store::Error| format!("settings.{name}: {error}"))?;
-            builder = builder.with_config(key, value);
+            if !SETTINGS.contains(&name.as_str()) {
+                return Err(format!("settings.{name}: expected one of {}", SETTINGS.join(", ")));
+            }
+            check_value(name, value).map_err(|expected| format!("settings.{name}: expected {expected}"))?;
         }
-        // Without any of these, the store would ask the cloud's own address on this network, whatever answers there.
-        let is_set = |key| builder.get_config_value(&key).is_some();
-        let has_credentials = [
-            AmazonS3ConfigKey::AccessKeyId,
-            AmazonS3ConfigKey::SecretAccessKey,
-            AmazonS3ConfigKey::WebIdentityTokenFile,
-            AmazonS3ConfigKey::ContainerCredentialsRelativeUri,
-            AmazonS3ConfigKey::ContainerCredentialsFullUri,
+        Ok(())
+    }
+
+    /// Checks what the variables of this process add to the settings.
+    pub(crate) fn check_environment(&self) -> Result<(), String> {
+        use AmazonS3ConfigKey as Key;
+        if self.directory().is_some() {
+            return Ok(());
+        }
+        let builder = self.builder()?;
+        let value = |key| builder.get_config_value(&key);
+        for (key, name) in [
+            (Key::Endpoint, "endpoint"),
+            (Key::Region, "region"),
+            (Key::AccessKeyId, "access_key_id"),
+            (Key::SecretAccessKey, "secret_access_key"),
+            (Key::Token, "session_token"),
+        ] {
+            let wrong = |expected| format!("AWS_{}: expected {expected}", name.to_ascii_uppercase());
+            value(key).iter().try_for_each(|value| check_value(name, value).map_err(wrong))?;
+        }
+        let allows_http = value(Key::Client(ClientConfigKey::AllowHttp)).is_some_and(|flag| flag != "false");
+        if value(Key::Endpoint).is_some_and(|url| url.starts_with("http://")) && !allows_http {
+            return Err("settings.endpoint: expected https://, or allow_http = true".to_owned());
+        }
+        // Without one of these, the library would ask the cloud's metadata address, whatever answers there.
+        let sources: [&[Key]; 4] = [
+            &[Key::AccessKeyId, Key::SecretAccessKey],
+            &[Key::WebIdentityTokenFile, Key::RoleArn],
+            &[Key::ContainerCredentialsRelativeUri],
+            &[Key::ContainerCredentialsFullUri, Key::ContainerAuthorizationTokenFile],
         ];
-        if self.credentials == Credentials::Variables && !has_credentials.into_iter().any(is_set) {
+        let has_credentials = sources.iter().any(|keys| keys.iter().all(|key| value(*key).is_some()));
+        if self.credentials == Credentials::Variables && !has_credentials {
             return Err(format!(
                 "no credentials for {}: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or `credentials = \"machine\"` if this machine has a role",
                 self.to
             ));
         }
-        let store = builder.build().map_err(|error| format!("settings: {}", crate::root_cause(&error)))?;
-        Ok((Arc::new(store), prefix.trim_matches('/').to_owned()))
+        Ok(())
+    }
+
+    /// Removes the user and password of the endpoint from a text that others will read.
+    #[must_use]
+    pub fn redact(&self, text: &str) -> String {
+        let user = self.settings.get("endpoint").and_then(|url| Some(url.0.split_once("://")?.1.rsplit_once('@')?.0));
+        user.map_or_else(|| text.to_owned(), |user| text.replace(&format!("{user}@"), "***@"))
+    }
+
+    /// The directory, if the place is one.
+    pub(crate) fn directory(&self) -> Option<PathBuf> {
+        self.to.strip_prefix("file://").map(PathBuf::from)
+    }
+
+    /// The key of an object. The library percent-encodes some characters of the prefix, and drops empty segments.
+    pub(crate) fn path(&self, name: &str) -> Path {
+        Path::from(format!("{}/{name}", self.bucket_and_prefix().1))
+    }
+
+    fn bucket_and_prefix(&self) -> (&str, &str) {
+        let rest = self.to.strip_prefix("s3://").unwrap_or_default();
+        rest.split_once('/').unwrap_or((rest, ""))
+    }
+
+    fn builder(&self) -> Result<AmazonS3Builder, String> {
+        let mut builder = AmazonS3Builder::from_env()
+            .with_bucket_name(self.bucket_and_prefix().0)
+            .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), format!("{}s", NO_TIMEOUT.as_secs()))
+            .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::ConnectTimeout), "5s")
+            .with_retry(RetryConfig { max_retries: MAX_RETRIES, retry_timeout: NO_TIMEOUT, ..RetryConfig::default() })
+            // Objects are deleted one at a time, and not every store has DeleteObjects.
+            .with_disable_bulk_delete(true);
+        for (name, Setting(value)) in &self.settings {
+            let key = name.parse().map_err(|error: object_store::Error| format!("settings.{name}: {error}"))?;
+            builder = builder.with_config(key, value);
+        }
+        Ok(builder)
+    }
+
+    /// Opens the store. Blocks.
+    pub(crate) fn open(&self) -> Result<Box<dyn ObjectStore>, String> {
+        if let Some(directory) = self.directory() {
+            return directory_store(&directory);
+        }
+        let store = self.builder()?.build().map_err(|error| format!("settings: {}", crate::root_cause(&error)))?;
+        Ok(Box::new(store))
     }
 }
 
-fn directory_store(directory: &str) -> Result<Arc<dyn ObjectStore>, String> {
+/// Whether a bucket or a region can have this name, which becomes a part of a URL.
+fn is_name(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_:".contains(&byte))
+}
+
+/// Checks a setting that the library would put into a URL or a header as it is.
+fn check_value(name: &str, value: &str) -> Result<(), &'static str> {
+    let is_plain = value.bytes().all(|byte| byte.is_ascii_graphic());
+    let is_url = || ["http://", "https://"].iter().any(|scheme| value.starts_with(scheme)) && Url::parse(value).is_ok();
+    match name {
+        "endpoint" if !is_plain || !is_url() => Err("a URL such as https://s3.example.com:9000"),
+        "region" if !value.is_empty() && !is_name(value) => Err("a region such as eu-west-1"),
+        "checksum_algorithm" if !value.eq_ignore_ascii_case("sha256") => Err("sha256"),
+        _ if value.contains(char::is_control) => Err("a value without line ends"),
+        _ => Ok(()),
+    }
+}
+
+fn directory_store(directory: &FilePath) -> Result<Box<dyn ObjectStore>, String> {
     // It is not made here: a file system that is not mounted would otherwise go unnoticed.
-    if !FilePath::new(directory).is_dir() {
-        return Err(format!("to: {directory} is not there, or is no directory; is its file system mounted?"));
+    if !directory.is_dir() {
+        return Err("no such directory; is its file system mounted?".to_owned());
     }
     let store = LocalFileSystem::new_with_prefix(directory);
     let store = store.map_err(|error| format!("to: {}", crate::root_cause(&error)))?;
-    Ok(Arc::new(store.with_fsync(true)))
+    Ok(Box::new(store.with_fsync(true)))
 }
 
 #[cfg(test)]
@@ -155,7 +244,8 @@ mod tests {
 
     fn refused(to: &str, settings: &[(&str, &str)]) -> String {
         let settings = settings.iter().map(|(key, value)| ((*key).to_owned(), Setting((*value).to_owned()))).collect();
-        Place { to: to.to_owned(), settings, ..Place::default() }.open().map(drop).unwrap_err()
+        let place = Place { to: to.to_owned(), settings, ..Place::default() };
+        place.check().and_then(|()| place.check_environment()).and_then(|()| place.open().map(drop)).unwrap_err()
     }
 
     #[test]
@@ -169,5 +259,16 @@ mod tests {
                 .starts_with("settings.secret_access_key: expected one of region")
         );
         assert!(refused("file:///", &[("region", "x")]).starts_with("settings.region"));
+        assert!(refused("s3://my bucket/a", &[]).starts_with("to: "));
+        for endpoint in ["127.0.0.1:9000", "minio:9000", "https://a b", "https://", "http://127.0.0.1:9000"] {
+            assert!(refused("s3://b", &[("endpoint", endpoint)]).starts_with("settings.endpoint"), "{endpoint}");
+        }
+    }
+
+    #[test]
+    fn a_password_in_the_endpoint_is_not_shown() {
+        let settings = [("endpoint".to_owned(), Setting("https://me:p@ss@s3.test".to_owned()))].into();
+        let place = Place { settings, ..Place::default() };
+        assert_eq!(place.redact("endpoint = 'https://me:p@ss@s3.test'"), "endpoint = 'https://***@s3.test'");
     }
 }

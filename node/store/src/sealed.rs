@@ -2,10 +2,11 @@
 //! `age -d -i KEY FILE | zstd -d | tar x`.
 
 use std::{
+    collections::BTreeMap,
     fs::{self, File},
     io::{self, BufReader, BufWriter, Read, Write},
     os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _},
-    path::{Component, Path},
+    path::{Component, Path, PathBuf},
 };
 
 use age::{IdentityFile, secrecy::ExposeSecret as _, x25519};
@@ -13,6 +14,8 @@ use tar::{Archive, Builder, EntryType, Header};
 
 /// How strongly files are compressed. Higher levels take much longer and save little.
 const LEVEL: i32 = 3;
+/// The size limit of a file with keys, in bytes.
+const MAX_KEY_FILE: u64 = 1 << 20;
 
 /// A new key, as the text of its file, and the recipient that belongs to it.
 #[must_use]
@@ -112,11 +115,12 @@ impl Sealing {
     }
 }
 
-/// Opens a sealed file with the key in a file, and writes what it holds below `into`, durably. Blocks.
+/// Opens a sealed file with the key in a file, and writes what it holds below `into`, durably. Files below `pki/` are keys:
+/// they are returned by name, and never reach the disk. Blocks.
 ///
 /// # Errors
 /// The key is not the right one, or the file is damaged.
-pub fn open(path: &Path, key: &Path, into: &Path) -> io::Result<()> {
+pub fn open(path: &Path, key: &Path, into: &Path) -> io::Result<BTreeMap<PathBuf, String>> {
     let wrong = |why: String| io::Error::new(io::ErrorKind::InvalidInput, why);
     // Keys are pasted from wherever they were kept, with blanks around them.
     let trimmed =
@@ -135,7 +139,7 @@ pub fn open(path: &Path, key: &Path, into: &Path) -> io::Result<()> {
         error => damaged(&error),
     })?;
     let mut content = zstd::Decoder::new(opened).map_err(|error| damaged(&error))?;
-    let mut archive = Archive::new(&mut content);
+    let (mut archive, mut in_memory) = (Archive::new(&mut content), BTreeMap::new());
     for entry in archive.entries().map_err(|error| damaged(&error))? {
         let mut entry = entry.map_err(|error| damaged(&error))?;
         let name = entry.path()?.into_owned();
@@ -143,6 +147,10 @@ pub fn open(path: &Path, key: &Path, into: &Path) -> io::Result<()> {
             || !name.components().all(|part| matches!(part, Component::Normal(_)))
         {
             return Err(damaged(&format!("it has {}", name.display())));
+        }
+        if name.starts_with("pki") {
+            in_memory.insert(name, io::read_to_string(entry.take(MAX_KEY_FILE)).map_err(|error| damaged(&error))?);
+            continue;
         }
         let path = into.join(name);
         if let Some(directory) = path.parent() {
@@ -153,7 +161,8 @@ pub fn open(path: &Path, key: &Path, into: &Path) -> io::Result<()> {
     }
     // Only its end shows that the file is whole.
     copy(&mut content, &mut io::sink())?;
-    Ok(nix::unistd::syncfs(File::open(into)?)?)
+    nix::unistd::syncfs(File::open(into)?)?;
+    Ok(in_memory)
 }
 
 /// Copies what was sealed. An error in reading it means damage, and one in writing does not.
@@ -187,9 +196,11 @@ mod tests {
         fs::write(at("large"), vec![7; 300_000]).unwrap();
         let mut sealing = Sealing::begin(&at("sealed"), &Recipients::read(&[recipient]).unwrap()).unwrap();
         sealing.add("about.toml", b"x = 1").unwrap();
+        sealing.add("pki/ca.key", b"secret").unwrap();
         sealing.add_file("payloads/large", &at("large")).unwrap();
         sealing.end().unwrap();
-        open(&at("sealed"), &at("key"), &at("back")).unwrap();
+        let keys = open(&at("sealed"), &at("key"), &at("back")).unwrap();
+        assert_eq!((keys[Path::new("pki/ca.key")].as_str(), at("back/pki").exists()), ("secret", false));
         assert_eq!(fs::read(at("back/about.toml")).unwrap(), b"x = 1");
         assert_eq!(fs::read(at("back/payloads/large")).unwrap(), fs::read(at("large")).unwrap());
         let refused = |path: &str, key: &str| {

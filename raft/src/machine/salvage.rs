@@ -11,7 +11,7 @@ use bytes::Bytes;
 use hodei_state::{
     State,
     command::{Command, Envelope, ReplaceNode},
-    ids::{Caller, Millis, NodeId, UserId},
+    ids::{Caller, ClusterId, Millis, NodeId, UserId},
     outcome::Outcome,
 };
 use openraft::{EntryPayload, Membership, alias::StoredMembershipOf};
@@ -56,6 +56,8 @@ pub struct Backup {
     pub replace: ReplaceNode,
     /// The administrator who restores it, and the hash of that person's key.
     pub admin: (UserId, [u8; 32]),
+    /// The id of the new cluster, if it is only a copy.
+    pub copy: Option<ClusterId>,
 }
 
 impl std::fmt::Debug for SalvagedReplica {
@@ -156,6 +158,9 @@ impl SalvagedReplica {
         let id = EntryId { term: self.term + 1, index };
         match self.replicated.state.restore(id.index, wall, backup.taken_at, &backup.replace, backup.admin) {
             Outcome::Enrolled { issued: Caller::Node(node), .. } => {
+                if let Some(copy) = backup.copy {
+                    self.replicated.state.become_copy(copy, backup.admin.0);
+                }
                 self.write_alone(into, node, id)?;
                 Ok(node)
             }

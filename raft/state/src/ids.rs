@@ -92,6 +92,24 @@ id!(
     /// A cluster.
     ClusterId
 );
+
+impl ClusterId {
+    /// The first 32 bits of the id of a copy. As a UUIDv7, such an id would be from the year 10889.
+    const COPY: u128 = 0xffff_ffff << 96;
+
+    /// An id that marks a cluster as a copy of another one.
+    #[must_use]
+    pub fn of_copy(random: u128) -> Self {
+        Self(random | Self::COPY)
+    }
+
+    /// Whether the cluster was restored as a copy. Then none of its nodes makes backups or sends alerts.
+    #[must_use]
+    pub fn is_copy(self) -> bool {
+        self.0 & Self::COPY == Self::COPY
+    }
+}
+
 id!(
     /// A job.
     JobId

@@ -18,7 +18,7 @@ use crate::{
 /// Renew the certificate of a user or an administrator.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Any command renews a certificate that is older than 30 days, so this one is for a certificate that has expired:\n  sudo hodei-node renew --identity ~/.config/hodei/identity --data-dir /var/lib/hodei"
+    after_help = "Any command renews a certificate that is older than 30 days, so this one is for a certificate that has expired:\n  sudo hodei-node renew --identity ~/.config/hodei/identity --data-dir /var/lib/hodei/node"
 )]
 pub struct Args {
     /// Renew with the authority in this node's data directory, not over the network; works after expiry, too

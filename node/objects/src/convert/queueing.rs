@@ -202,7 +202,7 @@ pub fn run(schedule: &str, Run { at, result }: Run, end: Option<RunEnd>) -> v1::
         Some(RunEnd::Unknown) => "unknown",
     };
     let (id, outcome) = if has_id { (id.to_string(), outcome.to_owned()) } else { Default::default() };
-    v1::ScheduleRun { at_ms: ms(at), result: name.to_owned(), id, outcome, missed_since_ms: 0 }
+    v1::ScheduleRun { at_ms: wall_ms(at), result: name.to_owned(), id, outcome, missed_since_ms: 0 }
 }
 
 /// Converts a version of a template.

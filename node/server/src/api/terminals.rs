@@ -69,6 +69,20 @@ impl Terminals {
         }
         let state = call.view(&self.handle, false).await?.state;
         let id = find::job(&state, open.job.as_ref(), call.caller)?;
+        let opened = self.open_in(call, state, id, open, inputs).await;
+        // If the request was refused before its worker was known.
+        audit::about(|| Some(id.to_string()));
+        opened
+    }
+
+    async fn open_in(
+        &self,
+        call: Call,
+        state: State,
+        id: JobId,
+        open: OpenTerminal,
+        inputs: Inputs,
+    ) -> Result<Answers<TerminalOutput>, Status> {
         let unknown = || error::not_found(error::code::UNKNOWN_JOB, format!("no job {id}"));
         let job = state.job(id).ok_or_else(unknown)?;
         if matches!(call.caller, Caller::User(_)) && job.owner != call.caller {

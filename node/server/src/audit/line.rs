@@ -88,6 +88,8 @@ pub struct Line {
     pub by: By,
     /// What it asked for.
     pub did: Did,
+    /// Which of the things that it can ask for.
+    pub action: Option<&'static str>,
     /// The object that it was about.
     pub on: Option<String>,
     /// `done`, or the code of the error.
@@ -106,7 +108,17 @@ impl Line {
     pub fn new(by: By, did: Did) -> Self {
         let at = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         let at = i64::try_from(at).unwrap_or(i64::MAX);
-        Self { at, by, did, on: None, result: "unanswered".to_owned(), submitted: 0, requests: 1, many: false }
+        Self {
+            at,
+            by,
+            did,
+            action: None,
+            on: None,
+            result: "unanswered".to_owned(),
+            submitted: 0,
+            requests: 1,
+            many: false,
+        }
     }
 
     /// The line as JSON, with its date.
@@ -121,6 +133,7 @@ impl Line {
             by: self.by.key.map(|key| format!("api_key/{key}")),
             from: self.by.from,
             did: self.did.text(),
+            action: self.action,
             on: self.on.as_deref(),
             jobs: Some(self.submitted).filter(|jobs| *jobs > 1),
             requests: Some(self.requests).filter(|requests| *requests > 1),
@@ -141,6 +154,8 @@ struct Written<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     from: Option<IpAddr>,
     did: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    action: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     on: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]

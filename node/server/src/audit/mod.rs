@@ -148,6 +148,9 @@ pub fn about(object: impl FnOnce() -> Option<String>) {
 /// longer know the object.
 pub fn asks(handle: &Handle, command: &Command) {
     about(|| handle.inspect(|state| object::of(state, command)));
+    if let Some(action) = object::action(command) {
+        let _ = CURRENT.try_with(|entry| entry.change(|line| line.action = Some(action)));
+    }
 }
 
 /// Notes what a command of the present request has made.

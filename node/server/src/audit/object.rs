@@ -1,6 +1,6 @@
 //! Says what a command is about, in the words of whoever asked for it.
 
-use hodei_state::{State, command::Command};
+use hodei_state::{State, command::Command, provider::ProviderState};
 
 /// The name or the id of the object that a person's command changes. `None` if the outcome says it.
 pub fn of(state: &State, command: &Command) -> Option<String> {
@@ -38,6 +38,21 @@ pub fn of(state: &State, command: &Command) -> Option<String> {
         Command::RemoveLimit(named) | Command::RemoveSchedule(named) | Command::RemoveTemplate(named) => {
             named.name.clone()
         }
+        _ => return None,
+    })
+}
+
+/// What a command does, if one RPC or route can do several things.
+pub fn action(command: &Command) -> Option<&'static str> {
+    Some(match command {
+        Command::PauseSchedule(pause) if pause.paused => "pause",
+        Command::PauseSchedule(_) => "resume",
+        Command::DrainWorker(_) => "drain",
+        Command::UndrainWorker { .. } => "undrain",
+        Command::RemoveWorker { .. } => "remove",
+        Command::SetProviderState { state: ProviderState::Active, .. } => "activate",
+        Command::SetProviderState { state: ProviderState::Maintenance, .. } => "maintenance",
+        Command::SetProviderState { state: ProviderState::Disabled, .. } => "disable",
         _ => return None,
     })
 }

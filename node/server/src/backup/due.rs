@@ -1,4 +1,6 @@
-//! When a backup is due: after the configured time, and soon after somebody's access has changed.
+//! When a backup is due: after the configured time, and soon after somebody's access has changed. And when it expires.
+//!
+//! The clock may be wrong, now or when a backup was made. So backups from the future do not count, and expiry is slow.
 
 use std::time::Duration;
 
@@ -7,10 +9,33 @@ use hodei_state::{
     ids::{Caller, Millis},
 };
 
+use super::names::Name;
+
 /// How long to wait for further changes of the same kind.
 const SETTLED: u64 = 60_000;
 /// The shortest time between two backups because of such changes.
 const PAUSE: u64 = 600_000;
+/// How far the clocks of two nodes may differ.
+const CLOCK_SKEW: u64 = 60_000;
+/// So many backups stay, however old they seem.
+const MIN_KEPT: usize = 5;
+/// The most backups that are deleted after a new one.
+const MAX_DELETED: usize = 10;
+
+/// The latest of these times that is not in the future.
+pub fn newest(times: impl Iterator<Item = Millis>, now: Millis) -> Option<Millis> {
+    times.filter(|at| *at <= now.plus(CLOCK_SKEW)).max()
+}
+
+/// The backups to delete after the one of `now`, oldest first.
+pub fn expired(names: &[Name], now: Millis, keep: Duration) -> Vec<&Name> {
+    let keep = u64::try_from(keep.as_millis()).unwrap_or(u64::MAX);
+    let mut past: Vec<_> = names.iter().filter(|name| name.taken_at <= now).collect();
+    past.sort_by_key(|name| name.taken_at);
+    past.truncate(past.len().saturating_sub(MIN_KEPT).min(MAX_DELETED));
+    past.retain(|name| name.taken_at.plus(keep) < now);
+    past
+}
 
 /// Whether a backup is due. `changed`: since when the newest one lacks a change of who may do what.
 pub fn is_due(now: Millis, newest: Option<Millis>, every: Duration, changed: Option<Millis>) -> bool {
@@ -94,6 +119,21 @@ mod tests {
         assert!(!due(159, Some(100), None) && due(160, Some(100), None));
         assert!(!due(109, Some(100), Some(101)), "not more often than every ten minutes");
         assert!(!due(120, Some(100), Some(120)) && due(121, Some(100), Some(120)), "a minute for further changes");
+    }
+
+    #[test]
+    fn a_wrong_clock_neither_deletes_the_history_nor_stops_backups() {
+        let name = |minute| Name { recovered_at: Millis(0), taken_at: Millis(minute * MINUTE), cluster: String::new() };
+        let expired = |minutes: &[u64], now: u64| -> Vec<_> {
+            let names: Vec<_> = minutes.iter().copied().map(name).collect();
+            let expired = expired(&names, Millis(now * MINUTE), Duration::from_secs(600));
+            expired.iter().map(|name| name.taken_at.0 / MINUTE).collect()
+        };
+        assert_eq!(expired(&[1, 2, 20, 21, 22, 23, 24, 25], 25), [1, 2]);
+        assert_eq!(expired(&[1, 2, 3, 4, 5, 9_000], 9_000), [1], "the clock is ahead");
+        assert_eq!(expired(&(1..=100).collect::<Vec<_>>(), 9_000), (1..=10).collect::<Vec<_>>());
+        assert!(expired(&[1, 2, 3, 4, 50, 9_000, 9_001], 50).is_empty(), "the clock was ahead");
+        assert_eq!(newest([1, 9_000].map(|at| Millis(at * MINUTE)).into_iter(), Millis(MINUTE)), Some(Millis(MINUTE)));
     }
 
     #[test]

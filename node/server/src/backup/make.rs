@@ -8,12 +8,9 @@ use hodei_store::{
     Store,
     sealed::{Recipients, Sealing},
 };
-use tokio::{
-    sync::oneshot,
-    time::{Instant, timeout},
-};
+use tokio::{sync::oneshot, time::Instant};
 
-use super::{Backups, about::About, names::Name, not_set_up};
+use super::{Backups, about::About, due, names::Name};
 use crate::{
     pki::credentials::SECRETS_KEY,
     startup::{
@@ -26,8 +23,6 @@ use crate::{
 pub const WORK: &str = MAKING;
 /// How long a quorum may take to confirm the state.
 const READ: Duration = Duration::from_secs(10);
-/// How long a backup may take to be sent, or to be read again.
-const TRANSFER: Duration = Duration::from_secs(3_600);
 
 impl Backups {
     /// Makes a backup now, and answers with its name, size and address. It goes on if nobody waits for the answer.
@@ -37,7 +32,7 @@ impl Backups {
         let this = self.clone();
         self.background.spawn(async move {
             let making = async {
-                let config = this.config.as_ref().ok_or_else(not_set_up)?;
+                let config = this.configured()?;
                 let (name, bytes) = this.make(config).await?;
                 let address = format!("{}/{name}", config.place.to.trim_end_matches('/'));
                 Ok((name, bytes, address))
@@ -54,23 +49,27 @@ impl Backups {
         if read.state.cluster().is_none() {
             return Err("the cluster is not founded yet".to_owned());
         }
-        let store = Store::open(&config.place)?;
+        let store = self.store(config).await?;
         let work = self.dir.join(WORK);
         let made = self.make_in(&work, config, &store).await;
         // What stays is removed before the next backup, or at the next start.
         let _ = hodei_raft::os::at_leisure(move || remove_gently(&work)).await;
         let (name, bytes) = made?;
-        tracing::info!(%name, bytes, "made a backup");
-        self.is_made(name.taken_at);
-        if let Err(why) = self.remove_old(config, &store, name.taken_at).await {
-            tracing::warn!(why, "cannot remove old backups");
+        let names: Vec<_> = self.names(&store).await?.into_iter().map(|(name, _)| name).collect();
+        if !names.contains(&name) {
+            return Err(format!("the store has taken the backup {name}, but does not list it"));
         }
-        Ok((name, bytes))
-    }
-
-    fn is_made(&self, taken_at: Millis) {
+        tracing::info!(%name, bytes, "made a backup");
+        let mut undeleted = None;
+        for old in due::expired(&names, name.taken_at, config.keep) {
+            if let Err(error) = store.delete(&old.to_string()).await {
+                undeleted = Some(error.to_string());
+                break;
+            }
+        }
         let mut known = self.known.lock();
-        (known.newest, known.trouble) = (Some(taken_at), None);
+        (known.newest, known.trouble, known.undeleted) = (Some(name.taken_at), None, undeleted);
+        Ok((name, bytes))
     }
 
     async fn make_in(&self, work: &Path, config: &Backup, store: &Store) -> Result<(Name, u64), String> {
@@ -92,10 +91,9 @@ impl Backups {
         });
         sealing.await.map_err(|error| error.to_string())??;
         hodei_state::failpoint!("backup::before-upload");
-        let (late, object) = (|_| "the store is too slow".to_owned(), name.to_string());
-        let sent = timeout(TRANSFER, store.put_file(&object, &sealed)).await.map_err(late)?;
-        let sent = sent.map_err(|error| error.to_string())?;
-        let back = timeout(TRANSFER, store.get_file(&object, None)).await.map_err(late)?;
+        let object = name.to_string();
+        let sent = store.put_file(&object, &sealed).await.map_err(|error| error.to_string())?;
+        let back = store.get_file(&object, None).await;
         if back.as_ref().ok() != Some(&sent) {
             // Best effort: it must not look like a good one.
             let _ = store.delete(&object).await;
@@ -103,17 +101,6 @@ impl Backups {
             return Err(format!("the new backup cannot be read again: {why}"));
         }
         Ok((name, sent.bytes))
-    }
-
-    /// Removes backups that are old enough. The newest one stays, and so does whatever is newer than this node's own.
-    async fn remove_old(&self, config: &Backup, store: &Store, own: Millis) -> Result<(), String> {
-        let keep = u64::try_from(config.keep.as_millis()).unwrap_or(u64::MAX);
-        for (name, _) in self.names(store).await? {
-            if name.taken_at.plus(keep) < own {
-                store.delete(&name.to_string()).await.map_err(|error| error.to_string())?;
-            }
-        }
-        Ok(())
     }
 }
 

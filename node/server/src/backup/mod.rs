@@ -33,7 +33,11 @@ use hodei_raft::{Handle, Leadership};
 use hodei_state::ids::{ClusterId, Millis};
 use hodei_store::Store;
 use parking_lot::Mutex;
-use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use serde::{Deserialize, Serialize};
+use tokio::{
+    task::spawn_blocking,
+    time::{MissedTickBehavior, interval, sleep},
+};
 use tokio_util::sync::CancellationToken;
 
 use self::{
@@ -48,22 +52,30 @@ use crate::{
 
 /// How often to look whether the cluster is founded.
 const FOUNDED: Duration = Duration::from_millis(200);
-/// How often the leader says that the cluster lives, and looks whether a backup is due.
+/// How often a node looks at the store. The leader also says that the cluster lives, and makes a backup if one is due.
 const EVERY: Duration = Duration::from_secs(60);
-/// How long one request to the store may take, if it is small.
-const SMALL: Duration = Duration::from_secs(30);
+/// The file in which a node notes the directory in which it has seen backups of its cluster.
+const SEEN: &str = "backup.toml";
 
-/// What the leader knows of the backups. Other nodes know nothing.
+/// What a node knows of the backups. Followers look, too, so that a new leader begins with the same findings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Known {
     /// When the newest good backup was made.
     pub newest: Option<Millis>,
-    /// Why the last try failed.
-    pub trouble: Option<String>,
+    /// Why the last try to use the store failed, and since when all tries have.
+    pub trouble: Option<(String, Instant)>,
+    /// Why old backups could not be deleted after the last backup.
+    pub undeleted: Option<String>,
     /// The cluster was restored elsewhere, and this one must stop.
     pub replaced: bool,
-    /// Since when this node leads and looks after backups.
+    /// Since when this node looks at the backups.
     pub since: Option<Instant>,
+}
+
+/// The content of [`SEEN`].
+#[derive(PartialEq, Serialize, Deserialize)]
+struct Seen {
+    to: String,
 }
 
 /// Makes backups.
@@ -90,6 +102,7 @@ impl Backups {
         config: Option<Backup>,
         background: Background,
     ) -> Self {
+        let config = config.filter(|_| !cluster.is_copy());
         let (known, making) = (Mutex::default(), tokio::sync::Mutex::default());
         Self { handle, cluster, dir, authority, config, background, known, making }
     }
@@ -100,30 +113,35 @@ impl Backups {
         self.config.as_ref()
     }
 
-    /// What this node knows of the backups, if it leads.
+    /// Whether the cluster is a copy, which makes no backups.
+    #[must_use]
+    pub fn is_copy(&self) -> bool {
+        self.cluster.is_copy()
+    }
+
+    /// What this node knows of the backups.
     #[must_use]
     pub fn known(&self) -> Known {
         self.known.lock().clone()
     }
 
-    /// Makes backups while this node leads, until `stop`.
+    /// Looks at the store, and makes backups while this node leads, until `stop`.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) {
         let Some(config) = self.config.clone() else { return stop.cancelled().await };
+        self.known.lock().since = Some(Instant::now());
         let mut leadership = self.handle.leadership();
         loop {
             let leads = matches!(*leadership.borrow_and_update(), Leadership::Leading { .. });
             tokio::select! {
                 () = stop.cancelled() => return,
                 changed = leadership.changed() => if changed.is_err() { return },
-                () = self.look_after(&config), if leads => {}
+                () = self.look_after(&config, leads) => {}
             }
-            *self.known.lock() = Known::default();
         }
     }
 
     /// Does not end by itself; the caller drops it when the leadership changes.
-    async fn look_after(&self, config: &Backup) {
-        self.known.lock().since = Some(Instant::now());
+    async fn look_after(&self, config: &Backup, leads: bool) {
         // Until the cluster is founded, there is nothing to keep.
         while self.handle.inspect(|state| state.cluster().is_none()) {
             sleep(FOUNDED).await;
@@ -133,31 +151,32 @@ impl Backups {
         let mut changes = Changes::default();
         loop {
             ticks.tick().await;
-            if let Err(why) = self.step(config, &mut changes).await {
-                tracing::warn!(why, "there is no new backup");
-                self.known.lock().trouble = Some(why);
+            let trouble = self.step(config, leads, &mut changes).await.err();
+            trouble.iter().for_each(|why| tracing::warn!(why, "backups do not work"));
+            let mut known = self.known.lock();
+            let since = known.trouble.as_ref().map_or_else(Instant::now, |(_, since)| *since);
+            known.trouble = trouble.map(|why| (why, since));
+            // Only the leader finds out whether this is still so.
+            if !leads {
+                (known.undeleted, known.replaced) = (None, false);
             }
         }
     }
 
-    async fn step(&self, config: &Backup, changes: &mut Changes) -> Result<(), String> {
+    async fn step(&self, config: &Backup, leads: bool, changes: &mut Changes) -> Result<(), String> {
         let state = self.handle.view().state;
-        let Some(cluster) = state.cluster() else { return Ok(()) };
-        let recovered_at = cluster.recovered_at.unwrap_or_default();
-        let store = Store::open(&config.place)?;
-        if !self.say_alive(&store, recovered_at).await? {
+        let recovered_at = state.cluster().and_then(|cluster| cluster.recovered_at).unwrap_or_default();
+        let store = self.store(config).await?;
+        if leads && !self.say_alive(&store, recovered_at).await? {
             return Ok(());
         }
+        // Another node may have made one, and somebody may have deleted one.
+        let names = self.names(&store).await?;
         let now = self.now().await;
-        changes.look(&state, now);
-        let is_due = |newest| due::is_due(now, newest, config.every, changes.since());
-        if !is_due(self.known().newest) {
-            return Ok(());
-        }
-        // Another node may have made one, as the leader before or for `backup now`.
-        let newest = self.names(&store).await?.last().map(|(name, _)| name.taken_at);
+        let newest = due::newest(names.iter().map(|(name, _)| name.taken_at), now);
         self.known.lock().newest = newest;
-        if is_due(newest) {
+        changes.look(&state, now);
+        if leads && due::is_due(now, newest, config.every, changes.since()) {
             tokio::select! {
                 made = self.make(config) => drop(made?),
                 () = self.stay_alive(&store, recovered_at) => {}
@@ -165,6 +184,30 @@ impl Backups {
             changes.done();
         }
         Ok(())
+    }
+
+    /// Opens the store, unless it is a directory that has lost the cluster's backups. That is what a mount point looks like
+    /// while its share is not mounted, and backups there would be on the node's own disk.
+    async fn store(&self, config: &Backup) -> Result<Store, String> {
+        let (store, to) = (Store::open(&config.place)?, &config.place.to);
+        let is_seen = self.dir.read_toml(SEEN).ok().flatten() == Some(Seen { to: to.clone() });
+        if is_seen && store.lacks_directory(&self.cluster.to_string()).await.map_err(|error| error.to_string())? {
+            let path = format!("{}/{}", to.trim_start_matches("file://").trim_end_matches('/'), self.cluster);
+            return Err(format!(
+                "{path} has disappeared; is its file system mounted? To start anew, create the directory"
+            ));
+        }
+        Ok(store)
+    }
+
+    /// Notes that the configured directory has backups of this cluster.
+    async fn note_seen(&self) {
+        let Some(to) = self.config.as_ref().map(|config| config.place.to.clone()) else { return };
+        let (dir, seen) = (self.dir.clone(), Seen { to });
+        if seen.to.starts_with("file://") && dir.read_toml(SEEN).ok().flatten().as_ref() != Some(&seen) {
+            // If this fails, the next look at the store tries again.
+            let _ = spawn_blocking(move || dir.write_toml(SEEN, &seen)).await;
+        }
     }
 
     /// The present time. The members' clocks together are wrong more rarely than this node's.
@@ -185,16 +228,14 @@ impl Backups {
     /// Writes that the cluster lives. Returns false if it was restored elsewhere: then that one writes.
     async fn say_alive(&self, store: &Store, recovered_at: Millis) -> Result<bool, String> {
         let name = format!("{}/{ALIVE}", self.cluster);
-        let late = |_| "the store does not answer in time".to_owned();
-        let found = timeout(SMALL, store.get(&name)).await.map_err(late)?.map_err(|error| error.to_string())?;
+        let found = store.get(&name).await.map_err(|error| error.to_string())?;
         let newer = found.and_then(|text| Alive::read(&text)).filter(|alive| alive.recovered_at_ms > recovered_at.0);
         self.known.lock().replaced = newer.is_some();
         if newer.is_some() {
             return Ok(false);
         }
         let text = Alive { recovered_at_ms: recovered_at.0, at_ms: self.now().await.0 }.text();
-        let written = timeout(SMALL, store.put(&name, text.into())).await.map_err(late)?;
-        written.map_err(|error| error.to_string()).map(|()| true)
+        store.put(&name, text.into()).await.map_err(|error| error.to_string()).map(|()| true)
     }
 
     /// The backups of this cluster, oldest first, with their sizes.
@@ -202,10 +243,12 @@ impl Backups {
     /// # Errors
     /// The store cannot be read.
     async fn names(&self, store: &Store) -> Result<Vec<(Name, u64)>, String> {
-        let listed = timeout(SMALL, store.list(&self.cluster.to_string())).await;
-        let listed = listed.map_err(|_| "the store does not answer in time".to_owned())?;
+        let listed = store.list(&self.cluster.to_string()).await;
         let mut names = names::of(&listed.map_err(|error| error.to_string())?);
         names.sort();
+        if !names.is_empty() {
+            self.note_seen().await;
+        }
         Ok(names)
     }
 
@@ -214,10 +257,19 @@ impl Backups {
     /// # Errors
     /// Backups are not set up here, or the store cannot be read.
     pub async fn list(&self) -> Result<Vec<(Name, u64, String)>, String> {
-        let config = self.config.as_ref().ok_or_else(not_set_up)?;
-        let names = self.names(&Store::open(&config.place)?).await?;
+        let config = self.configured()?;
+        let names = self.names(&self.store(config).await?).await?;
         let address = |name: &Name| format!("{}/{name}", config.place.to.trim_end_matches('/'));
         Ok(names.into_iter().rev().map(|(name, bytes)| (name.clone(), bytes, address(&name))).collect())
+    }
+
+    fn configured(&self) -> Result<&Backup, String> {
+        let why = if self.is_copy() {
+            "a copy of a cluster makes no backups"
+        } else {
+            "this node's configuration has no [backup]"
+        };
+        self.config.as_ref().ok_or_else(|| why.to_owned())
     }
 }
 
@@ -234,9 +286,4 @@ pub fn tidy(dir: &DataDir) {
 /// The present time by this machine's clock.
 fn now() -> Millis {
     Millis(u64::try_from(clock::unix_seconds()).unwrap_or_default().saturating_mul(1_000))
-}
-
-/// Why a node makes no backups.
-fn not_set_up() -> String {
-    "this node's configuration has no [backup]".to_owned()
 }

@@ -3,7 +3,7 @@
 //! Everything is first written to `recovering/`, as for `recover` ([`crate::startup::recovery`]), and `identity.toml` last. Until
 //! then the data directory is not prepared, and the next try begins anew.
 
-use std::{fs, io, path::Path, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fs, io, path::Path, sync::Arc, time::Duration};
 
 use hodei_client::{
     failure::Failure,
@@ -17,19 +17,21 @@ use hodei_state::{
     command::ReplaceNode,
     ids::{ClusterId, Millis, NodeId},
 };
-use hodei_store::{Place, Store, sealed};
+use hodei_store::{Place, Setting, Store, sealed};
 use rand::RngCore as _;
 use rcgen::KeyPair;
 use rustls::ClientConfig;
 use tokio::task::spawn_blocking;
+use uuid::Uuid;
 
 use super::{
     about::{About, Alive, FORMAT},
-    names::{self, END, Name},
+    names::{self, ALIVE, END, Name},
     now,
 };
 use crate::{
     pki::credentials::{self, SECRETS_KEY},
+    secrets,
     startup::{
         data_dir::{DataDir, Identity},
         prepare,
@@ -63,11 +65,15 @@ pub enum Source {
 
 impl Source {
     /// Finds the backup that `from` names: a file, an object, or the newest one of a place. Without `from`, that place is the
-    /// one of the configuration.
+    /// one of the configuration. `settings` override those of the configuration.
     ///
     /// # Errors
     /// There is none, or the place has backups of several clusters.
-    pub async fn find(from: Option<&str>, configured: Option<&Place>) -> Result<Self, Failure> {
+    pub async fn find(
+        from: Option<&str>,
+        configured: Option<&Place>,
+        settings: BTreeMap<String, Setting>,
+    ) -> Result<Self, Failure> {
         let Some(from) = from.or(configured.map(|place| place.to.as_str())) else {
             return Err(Failure::bad_input(
                 "no backup is named, and the configuration has no [backup]: give s3://BUCKET/PREFIX, a directory or a file",
@@ -86,15 +92,22 @@ impl Source {
             None => from.trim_end_matches('/').to_owned(),
         };
         let (to, wanted) = split(&from).map_or((from, None), |(to, name)| (to, Some(name)));
-        let settings = configured.cloned().filter(|place| place.to.starts_with("s3://") == to.starts_with("s3://"));
-        let place = Place { to: to.clone(), ..settings.unwrap_or_default() };
+        let configured = configured.cloned().filter(|place| place.to.starts_with("s3://") == to.starts_with("s3://"));
+        let mut place = Place { to: to.clone(), ..configured.unwrap_or_default() };
+        place.settings.extend(settings);
         let store = Store::open(&place).map_err(Failure::bad_input)?;
         let listed = store.list("").await.map_err(|error| Failure::unreachable(error.to_string()))?;
         let mut found: Vec<_> = names::of(&listed).into_iter().map(|(name, _)| name).collect();
         found.sort();
         let name = match wanted {
             Some(wanted) => wanted,
-            None => newest(&found, &to)?,
+            None => {
+                let alive = read_alive(&store, &newest(&found, &to)?.alive()).await?;
+                // A backup from the future was made with a wrong clock, unless the cluster's last clock agrees with it.
+                let present = now().max(Millis(alive.map_or(u64::MAX, |alive| alive.at_ms))).plus(LIVES);
+                let plausible = found.iter().rev().find(|name| name.taken_at <= present);
+                plausible.cloned().map_or_else(|| newest(&found, &to), Ok)?
+            }
         };
         let older = found.iter().rev().find(|other| other.cluster == name.cluster && **other < name);
         let older = older.map(|older| format!("{to}/{older}"));
@@ -107,18 +120,7 @@ impl Source {
     /// It lives, or the store cannot be read.
     pub async fn check_dead(&self) -> Result<(), Failure> {
         let Self::Object { store, name, .. } = self else { return Ok(()) };
-        let alive = store.get(&name.alive()).await.map_err(|error| Failure::unreachable(error.to_string()))?;
-        let Some(alive) = alive.and_then(|text| Alive::read(&text)) else { return Ok(()) };
-        let ago = now().0.saturating_sub(alive.at_ms);
-        if ago >= LIVES {
-            return Ok(());
-        }
-        Err(Failure::bad_input(format!(
-            "this cluster was alive {} s ago: it has written so beside its backups. If a node is left, use `recover`. If all are \
-             lost, wait {} s, or use --force",
-            ago / 1_000,
-            (LIVES - ago).div_ceil(1_000)
-        )))
+        read_alive(store, &name.alive()).await?.map_or(Ok(()), check_silent)
     }
 
     /// Fetches and opens the backup in `directory`, which must be empty, with the key in a file.
@@ -140,8 +142,8 @@ impl Source {
         };
         let key = key.to_owned();
         let opened = spawn_blocking(move || {
-            sealed::open(&file, &key, &into)?;
-            Opened::read(into)
+            let keys = sealed::open(&file, &key, &into)?;
+            Opened::read(into, &keys)
         });
         let opened = opened.await.map_err(|error| Failure::other(error.to_string()))?;
         let _ = fs::remove_file(sealed);
@@ -165,6 +167,25 @@ impl std::fmt::Display for Source {
             Self::Object { name, .. } => write!(f, "{name}"),
         }
     }
+}
+
+async fn read_alive(store: &Store, name: &str) -> Result<Option<Alive>, Failure> {
+    let text = store.get(name).await.map_err(|error| Failure::unreachable(error.to_string()))?;
+    Ok(text.and_then(|text| Alive::read(&text)))
+}
+
+/// Refuses if a cluster has written this lately.
+fn check_silent(alive: Alive) -> Result<(), Failure> {
+    let ago = now().0.saturating_sub(alive.at_ms);
+    if ago >= LIVES {
+        return Ok(());
+    }
+    Err(Failure::bad_input(format!(
+        "this cluster was alive {} s ago: it has written so beside its backups. If a node is left, use `recover`. For a \
+         rehearsal, use --as-copy. If all nodes are lost, wait {} s, or use --force",
+        ago / 1_000,
+        (LIVES - ago).div_ceil(1_000)
+    )))
 }
 
 /// The place and the name of a backup whose address is given: the name has three parts.
@@ -195,11 +216,13 @@ pub struct Opened {
     directory: std::path::PathBuf,
     remains: SalvagedReplica,
     authority: Authority,
+    /// The content of the file with the key of the secrets.
+    secrets_key: String,
 }
 
 impl Opened {
     /// Reads the files. Blocks.
-    fn read(directory: std::path::PathBuf) -> io::Result<Self> {
+    fn read(directory: std::path::PathBuf, keys: &BTreeMap<std::path::PathBuf, String>) -> io::Result<Self> {
         let damaged = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
         let read =
             |name: &str| fs::read_to_string(directory.join(name)).map_err(|error| damaged(format!("{name}: {error}")));
@@ -211,14 +234,15 @@ impl Opened {
                 about.version
             )));
         }
+        let key = |name: &str| keys.get(Path::new(name)).ok_or_else(|| damaged(format!("{name} is missing")));
         let authority =
-            Authority::load(&read("pki/ca.pem")?, &read("pki/ca.key")?).map_err(|error| damaged(error.to_string()))?;
+            Authority::load(key("pki/ca.pem")?, key("pki/ca.key")?).map_err(|error| damaged(error.to_string()))?;
         let remains = SalvagedReplica::of_copy(&directory.join("state.snap"), &directory.join("payloads"));
         let remains = remains.map_err(|error| damaged(error.to_string()))?;
         if remains.state().cluster().is_none_or(|cluster| cluster.id.to_string() != about.cluster) {
             return Err(damaged("the state is of another cluster".into()));
         }
-        Ok(Self { about, directory, remains, authority })
+        Ok(Self { about, directory, remains, authority, secrets_key: key(SECRETS_KEY)?.clone() })
     }
 
     /// The state in the backup.
@@ -232,6 +256,17 @@ impl Opened {
     pub fn age(&self) -> Option<Duration> {
         let (now, then) = (now().0, self.about.taken_at_ms);
         (now.saturating_add(BEHIND) >= then).then(|| Duration::from_millis(now.saturating_sub(then)))
+    }
+
+    /// Refuses if the cluster still writes to the place in which the restored one will keep its backups. A place that cannot
+    /// be read is no obstacle: it may be lost with the nodes.
+    ///
+    /// # Errors
+    /// The cluster lives.
+    pub async fn check_dead_in(&self, place: &Place) -> Result<(), Failure> {
+        let Ok(store) = Store::open(place) else { return Ok(()) };
+        let alive = read_alive(&store, &format!("{}/{ALIVE}", self.about.cluster)).await;
+        alive.ok().flatten().map_or(Ok(()), check_silent)
     }
 
     /// The nodes of the cluster that still answer.
@@ -266,11 +301,12 @@ impl Opened {
         members.first().map(|member| member.id)
     }
 
-    /// Makes the directory that of the first node of the restored cluster, which others reach at `address`.
+    /// Makes the directory that of the first node of the restored cluster, which others reach at `address`. A copy gets a
+    /// new id and new keys, so that it and the original reject each other's nodes, agents and users.
     ///
     /// # Errors
     /// The state does not allow it, or the disk cannot be written.
-    pub async fn write(self, dir: &DataDir, address: &str) -> Result<Identity, Failure> {
+    pub async fn write(mut self, dir: &DataDir, address: &str, as_copy: bool) -> Result<Identity, Failure> {
         let lost = self.predecessor(address).ok_or_else(|| Failure::other("the backup has no node"))?;
         let key = KeyPair::generate().map_err(|error| Failure::other(error.to_string()))?;
         let mut nonce = [0; 16];
@@ -284,9 +320,14 @@ impl Opened {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             feature_level: level,
         };
-        let cluster_id = self.cluster();
+        let copy = as_copy.then(|| ClusterId::of_copy(Uuid::now_v7().as_u128()));
+        if let Some(copy) = copy {
+            self.authority = Authority::create(copy).map_err(|error| Failure::other(error.to_string()))?;
+            self.secrets_key = credentials::secrets_key_text(&secrets::new_key()).to_string();
+        }
+        let cluster_id = copy.unwrap_or_else(|| self.cluster());
         let admin = prepare::new_admin(dir, &self.authority, cluster_id)?;
-        let backup = Backup { taken_at: Millis(self.about.taken_at_ms), replace, admin };
+        let backup = Backup { taken_at: Millis(self.about.taken_at_ms), replace, admin, copy };
         let (remains, into, opened) = (self.remains, dir.join(RECOVERING), self.directory);
         let restoring = into.clone();
         let written = spawn_blocking(move || remains.write_restored(&restoring, &backup, now())).await;
@@ -295,9 +336,6 @@ impl Opened {
             .map_err(|error| Failure::other(error.to_string()))?;
         let chain = self.authority.issue(credentials::node(cluster_id, node_id), &key);
         let chain = chain.map_err(|error| Failure::other(error.to_string()))?;
-        let secrets = fs::read_to_string(opened.join(SECRETS_KEY));
-        let secrets =
-            secrets.map_err(|error| Failure::other(format!("the backup lacks the key of the secrets: {error}")))?;
         let moved = || -> io::Result<()> {
             let payloads = opened.join("payloads");
             if payloads.exists() {
@@ -310,7 +348,7 @@ impl Opened {
         hodei_state::failpoint!("restore::before-keys");
         dir.write("pki/ca.key", self.authority.key_pem().as_bytes(), durable::SECRET)?;
         dir.write("pki/ca.pem", self.authority.pem().as_bytes(), durable::PUBLIC)?;
-        dir.write(SECRETS_KEY, secrets.as_bytes(), durable::SECRET)?;
+        dir.write(SECRETS_KEY, self.secrets_key.as_bytes(), durable::SECRET)?;
         dir.write("pki/node.key", key.serialize_pem().as_bytes(), durable::SECRET)?;
         dir.write("pki/node.pem", chain.as_bytes(), durable::PUBLIC)?;
         dir.write_toml("peers.toml", &Book::default())?;
@@ -332,12 +370,12 @@ mod tests {
         let place = Place { to: format!("file://{}", dir.path().display()), ..Place::default() };
         let find = |from: Option<String>| {
             let place = place.clone();
-            async move { Source::find(from.as_deref(), Some(&place)).await }
+            async move { Source::find(from.as_deref(), Some(&place), BTreeMap::new()).await }
         };
         let why = |found: Result<Source, Failure>| found.err().map(|failure| failure.message).unwrap_or_default();
         assert!(why(find(None).await).contains("has no backup"));
         let store = Store::open(&place).unwrap();
-        let [old, new] = ["c1/0/2026-12-21T09-30-00Z", "c1/9/2026-12-20T09-30-00Z"].map(|name| format!("{name}{END}"));
+        let [old, new] = ["c1/0/2020-12-21T09-30-00Z", "c1/9/2020-12-20T09-30-00Z"].map(|name| format!("{name}{END}"));
         for name in [&old, &new] {
             store.put(name, vec![1].into()).await.unwrap();
         }
@@ -348,10 +386,16 @@ mod tests {
         let older = Some(format!("{}/{old}", place.to));
         assert_eq!(named(&find(None).await.unwrap()), (new.clone(), older));
         assert_eq!(named(&find(Some(format!("{}/{old}", place.to))).await.unwrap()), (old.clone(), None));
+        let future = format!("c1/9/2999-01-01T00-00-00Z{END}");
+        store.put(&future, vec![1].into()).await.unwrap();
+        for (at_ms, expected) in [(u64::MAX / 2, &future), (1, &new)] {
+            store.put("c1/alive", Alive { recovered_at_ms: 9, at_ms }.text().into()).await.unwrap();
+            assert_eq!(&named(&find(None).await.unwrap()).0, expected, "the cluster's last clock decides");
+        }
         store.put(&format!("c2/0/2026-12-21T09-30-00Z{END}"), vec![1].into()).await.unwrap();
         assert!(why(find(None).await).contains("name one"));
         let of_one = find(Some(dir.path().join("c1").display().to_string())).await.unwrap();
         assert_eq!(named(&of_one).0, new.trim_start_matches("c1/"));
-        assert!(why(Source::find(None, None).await).contains("no [backup]"));
+        assert!(why(Source::find(None, None, BTreeMap::new()).await).contains("no [backup]"));
     }
 }

@@ -29,7 +29,7 @@ use self::{
     rules::Facts,
     schedules::Definitions,
 };
-use crate::{api::logs::Logs, backup::Backups, members::upgrade::Finalizer};
+use crate::{api::logs::Logs, backup::Backups, members::upgrade::Finalizer, startup::config::backup::Backup};
 
 /// How often a node looks at itself, and whether there is something to tell.
 const LOOK: Duration = Duration::from_secs(10);
@@ -101,6 +101,8 @@ impl Doctor {
         logs: Logs,
     ) -> Self {
         let handle = finalizer.handle.clone();
+        finalizer.peers.warnings.backs_up_to(backups.config().map_or(0, Backup::fingerprint));
+        let alerts = alerts.filter(|_| !backups.is_copy());
         Self {
             handle,
             finalizer,
@@ -132,6 +134,7 @@ impl Doctor {
             authority_ends: self.authority_ends,
             upgrade: self.finalizer.pending().and(self.finalizer.myself.own.upgraded_at()),
             late: peers.warnings.late(me),
+            backup_settings: peers.warnings.backup_settings(me),
             healthy: &|node| node == me || peers.heard_within(node, just_now),
             silent: &|node| if node == me { Duration::ZERO } else { peers.silent_since(node).elapsed() },
         };
@@ -170,7 +173,7 @@ impl Doctor {
                     if self.handle.status().quorum { None } else { leaderless.or_else(|| Some(Instant::now())) };
             }
             let leads = matches!(*self.handle.leadership().borrow(), Leadership::Leading { .. });
-            let found = own.look(&self.handle, self.finalizer.dir.path(), leads.then_some(&*self.backups)).await;
+            let found = own.look(&self.handle, self.finalizer.dir.path(), &self.backups, leads).await;
             self.finalizer.peers.warnings.found(found);
             let Some(alerts) = &self.alerts else { continue };
             let is_responsible =

@@ -1,4 +1,4 @@
-//! The findings that only this node can make: of its disk, its clock and, if it leads, of the backups.
+//! The findings that only this node can make: of its disk, its clock and the backups.
 
 use std::{
     fs,
@@ -25,7 +25,7 @@ use crate::{
 const CLOCK: u64 = 5_000;
 /// How often the directories are measured.
 const SELDOM: Duration = Duration::from_secs(300);
-/// A new leader first looks for backups.
+/// How long the first backup may take, and how long a store may fail without a finding.
 const SETTLED: Duration = Duration::from_secs(150);
 /// The most files that are looked at to find the largest directory.
 const MOST_FILES: usize = 200_000;
@@ -38,8 +38,8 @@ pub struct Own {
 }
 
 impl Own {
-    /// Looks at this node. `backups`: if it leads.
-    pub async fn look(&mut self, handle: &Handle, dir: &Path, backups: Option<&Backups>) -> Vec<Finding> {
+    /// Looks at this node.
+    pub async fn look(&mut self, handle: &Handle, dir: &Path, backups: &Backups, leads: bool) -> Vec<Finding> {
         let about = format!("node/{}", handle.node_id());
         let seldom = self.looked.is_none_or(|looked| looked.elapsed() >= SELDOM);
         if seldom {
@@ -57,19 +57,20 @@ impl Own {
                 self.largest = spawn_blocking(move || largest(&path)).await.unwrap_or_default();
             }
             let message = format!(
-                "{} has {} % of its disk left; the most is in {}",
+                "{} has {} % of its disk left; the most is in {}. Free some space, or lower log_space",
                 about.replace('/', " "),
                 (free * 100).checked_div(size).unwrap_or_default(),
                 self.largest
             );
             let severity = if free < size / 20 { Critical } else { Warning };
-            let command = format!("df -h {} (make room there, or lower log_space in the node's file)", dir.display());
+            let command = format!("df -h {}", dir.display());
             found.push(finding("disk", severity, about.clone(), message, &command));
         }
-        if let Some(backups) = backups {
-            let every = backups.config().map(|config| config.every);
-            found.extend(backup(&about, every, &backups.known(), median.unwrap_or_else(now)));
+        let (every, known) = (backups.config().map(|config| config.every), backups.known());
+        if leads && !backups.is_copy() {
+            found.extend(backup(&about, every, &known, median.map_or_else(now, |at| Millis(at.0))));
         }
+        found.extend(store(&about, &known));
         found
     }
 }
@@ -89,23 +90,37 @@ fn backup(about: &str, every: Option<Duration>, known: &Known, now: Millis) -> O
     }
     let Some(every) = every else {
         let message = format!(
-            "{} leads, and its configuration has no [backup]: who loses all disks loses everything",
+            "backups are not configured: {} leads, and its configuration has no [backup]",
             about.replace('/', " ")
         );
         return Some(finding("no_backup", Notice, String::new(), message, "hodei-node backup keygen operator.key"));
     };
     let age = known.newest.map(|newest| Duration::from_millis(now.0.saturating_sub(newest.0)));
     let is_late = age.is_none_or(|age| age > every * 2);
-    if !is_late || known.since.is_none_or(|since| since.elapsed() < SETTLED) {
+    let is_first_try = known.trouble.is_none() && known.since.is_none_or(|since| since.elapsed() < SETTLED);
+    if !is_late || is_first_try {
         return None;
     }
-    let why = known.trouble.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
+    let why = known.trouble.as_ref().map(|(why, _)| format!(": {why}")).unwrap_or_default();
     let message = match age {
         Some(age) if age.as_secs() < 7_200 => format!("the newest backup is {} minutes old{why}", age.as_secs() / 60),
         Some(age) => format!("the newest backup is {} hours old{why}", age.as_secs() / 3_600),
         None => format!("there is no backup{why}"),
     };
     Some(finding("no_backup", Warning, String::new(), message, "hodei-node backup now"))
+}
+
+/// What keeps this node from using the store, however new the last backup is.
+fn store(about: &str, known: &Known) -> Option<Finding> {
+    let node = about.replace('/', " ");
+    let (message, command) = match (&known.trouble, &known.undeleted) {
+        (Some((why, since)), _) if since.elapsed() >= SETTLED => {
+            (format!("{node} cannot use the backup store: {why}"), "hodei-node backup now")
+        }
+        (_, Some(why)) => (format!("{node} cannot delete old backups: {why}"), "hodei-node backup list"),
+        _ => return None,
+    };
+    Some(finding("backup_store", Warning, about.to_owned(), message, command))
 }
 
 fn now() -> Millis {
@@ -163,6 +178,12 @@ mod tests {
             None,
             "it still looks"
         );
+        let trouble = Some(("access denied".to_owned(), Instant::now()));
+        let restarted = Known { since: Some(Instant::now()), trouble, ..Known::default() };
+        assert_eq!(code(Some(hour), &restarted), told("no_backup", "warning"));
+        assert_eq!(store("node/1", &restarted), None, "one failure is no finding");
+        let lasting = Known { trouble: long_ago.map(|since| ("access denied".to_owned(), since)), ..known.clone() };
+        assert_eq!(store("node/1", &lasting).unwrap().message, "node 1 cannot use the backup store: access denied");
         assert_eq!(code(None, &known), told("no_backup", "notice"));
         assert_eq!(code(Some(hour), &Known { replaced: true, ..known }), told("replaced", "critical"));
     }

@@ -35,6 +35,8 @@ pub struct Facts<'a> {
     pub upgrade: Option<Millis>,
     /// Nodes and workers that do not renew their certificates, with what to say.
     pub late: Vec<(String, String)>,
+    /// A hash of each node's backup settings; 0: it has none.
+    pub backup_settings: Vec<(NodeId, u64)>,
     /// Whether a node was heard just now.
     pub healthy: &'a dyn Fn(NodeId) -> bool,
     /// For how long nothing was heard of a node.
@@ -61,7 +63,11 @@ pub fn examine(facts: &Facts<'_>) -> Vec<Finding> {
         let is_valid = key.revoked_at.is_none() && left > 0 && !facts.state.is_revoked(key.owner);
         if is_valid && life > LONG_LIFE && left < 30 * DAY {
             let message = format!("the API key {:?} of {} ends in {} days", key.name, key.owner, left / DAY);
-            let command = format!("hodei-node key create --name {}", key.name);
+            let command = format!(
+                "hodei-node key create --name '{}' --scope {}",
+                key.name.replace('\'', "'\\''"),
+                key.scope.as_str()
+            );
             found.push(finding("api_key_ends", Warning, format!("key/{}", key.id), message, &command));
         }
     }
@@ -70,6 +76,12 @@ pub fn examine(facts: &Facts<'_>) -> Vec<Finding> {
         found.push(finding("upgrade_waits", Warning, String::new(), message, "hodei-node cluster upgrade finalize"));
     }
     found.extend(agents(facts));
+    found.extend(backup_settings(&facts.backup_settings));
+    let held = facts.state.held_since_restore().count();
+    if held > 0 {
+        let message = format!("{held} jobs are held since the restore; cancel those that must not run again");
+        found.push(finding("held_since_restore", Warning, String::new(), message, "hodei-node job release --restored"));
+    }
     found.extend(
         facts
             .state
@@ -82,15 +94,21 @@ pub fn examine(facts: &Facts<'_>) -> Vec<Finding> {
 fn nodes(facts: &Facts<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
     if let Some(since) = facts.leaderless.filter(|since| *since >= LEADERLESS) {
-        let message = format!("no node has led for {} minutes: nothing can be changed", since.as_secs() / 60);
-        let command = "systemctl start hodei-node (on the nodes that are off; docs/lost-majority.md if they are lost)";
+        let message = format!(
+            "no node has led for {} minutes: nothing can be changed. Start the nodes that are off; if they are lost, see docs/lost-majority.md",
+            since.as_secs() / 60
+        );
+        let command = "systemctl start hodei-node";
         found.push(finding("no_quorum", Critical, String::new(), message, command));
     }
     let well = facts.voters.iter().filter(|node| (facts.healthy)(**node)).count();
     let needed = facts.voters.len() / 2 + 1;
     if facts.voters.len() > 1 && well == needed {
-        let message = format!("{well} of {} nodes work: if one more fails, nothing can be changed", facts.voters.len());
-        let command = "systemctl start hodei-node, or hodei-node join on another machine";
+        let message = format!(
+            "{well} of {} nodes work: if one more fails, nothing can be changed. Start a node, or let another machine join",
+            facts.voters.len()
+        );
+        let command = "systemctl start hodei-node";
         found.push(finding("no_spare", Warning, String::new(), message, command));
     }
     for member in facts.state.members().filter(|member| member.removed_at.is_none()) {
@@ -107,6 +125,16 @@ fn nodes(facts: &Facts<'_>) -> Vec<Finding> {
         }
     }
     found
+}
+
+/// Backups must not depend on which node leads.
+fn backup_settings(settings: &[(NodeId, u64)]) -> Option<Finding> {
+    let (first, wanted) = settings.iter().find(|(_, hash)| *hash != 0)?;
+    let (node, hash) = settings.iter().find(|(_, hash)| hash != wanted)?;
+    let what = if *hash == 0 { "no [backup]" } else { "another place or other recipients in [backup]" };
+    let message =
+        format!("node {node} has {what}, unlike node {first}: give all nodes the same table, and restart them");
+    Some(finding("backup_settings", Warning, String::new(), message, "systemctl restart hodei-node"))
 }
 
 /// Agents that have gone and that nobody has removed. The state does not say since when they are away, only since when they had
@@ -143,6 +171,14 @@ mod tests {
     }
 
     #[test]
+    fn nodes_compare_their_backup_settings() {
+        let said = |settings: &[(NodeId, u64)]| backup_settings(settings).map(|found| found.message);
+        assert_eq!((said(&[(1, 0), (2, 0)]), said(&[(1, 7), (2, 7)])), (None, None));
+        assert!(said(&[(1, 0), (2, 7)]).unwrap().starts_with("node 1 has no [backup], unlike node 2"));
+        assert!(said(&[(1, 7), (2, 8)]).unwrap().starts_with("node 2 has another place"));
+    }
+
+    #[test]
     fn each_rule_finds_its_case_alone() {
         let replica = Replica::new();
         let year = 365 * DAY;
@@ -167,6 +203,7 @@ mod tests {
             authority_ends: i64::MAX,
             upgrade: None,
             late: Vec::new(),
+            backup_settings: vec![(1, 7), (2, 7)],
             healthy: &|_| true,
             silent: &|_| Duration::ZERO,
         };

@@ -218,7 +218,11 @@ impl Config {
     /// # Errors
     /// A path is not valid UTF-8.
     pub fn dump(&self) -> Result<String, Failure> {
-        toml::to_string(self).map_err(|error| Failure::other(error.to_string()))
+        let text = toml::to_string(self).map_err(|error| Failure::other(error.to_string()))?;
+        Ok(match &self.backup {
+            Some(backup) => backup.place.redact(&text),
+            None => text,
+        })
     }
 
     /// Where others reach this node, if it listens on `bound`.

@@ -3,14 +3,13 @@
 use std::path::PathBuf;
 
 use hodei_cli::{
+    Signals,
     exit::{CommandResult, Failure},
     output,
 };
-use hodei_server::{
-    backup::restore::Source,
-    startup::config::{Config, sources::Settings},
-};
+use hodei_server::startup::config::{Config, sources::Settings};
 
+use super::source::SourceArgs;
 use crate::commands::restore::summary;
 
 /// Open a backup with its key and read all of it, as `restore` would. Changes nothing.
@@ -19,12 +18,8 @@ use crate::commands::restore::summary;
     after_help = "Example:\n  hodei-node backup check --key operator.key --config /etc/hodei/node.toml\n  hodei-node backup check --key operator.key s3://acme-backup/hodei"
 )]
 pub struct Args {
-    /// Place of the backups, or a single one [default: that of the configuration file]
-    #[arg(value_name = "FROM")]
-    from: Option<String>,
-    /// File with the key that opens the backup
-    #[arg(long, value_name = "FILE")]
-    key: PathBuf,
+    #[command(flatten)]
+    source: SourceArgs,
     /// Configuration file (TOML) with the settings of the place
     #[arg(long, env = "HODEI_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
@@ -36,10 +31,15 @@ impl Args {
             Some(file) => Config::load(Settings::default(), Some(file))?.0.backup.map(|backup| backup.place),
             None => None,
         };
-        let source = Source::find(self.from.as_deref(), place.as_ref()).await?;
+        let source = self.source.find(place.as_ref()).await?;
         let directory =
             tempfile::tempdir().map_err(|error| Failure::other(format!("no temporary directory: {error}")))?;
-        let opened = source.open(&self.key, directory.path()).await?;
+        // A signal must not leave the decrypted state behind.
+        let mut signals = Signals::listen()?;
+        let opened = tokio::select! {
+            opened = source.open(&self.source.key, directory.path()) => opened?,
+            () = signals.next() => return Err(Failure::other("interrupted")),
+        };
         output::line(&format!("{source} is intact\n{}", summary(&opened)))?;
         Ok(0)
     }

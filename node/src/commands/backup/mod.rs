@@ -4,6 +4,7 @@ mod check;
 mod keygen;
 mod list;
 mod now;
+pub mod source;
 
 use clap::Subcommand;
 use hodei_cli::{

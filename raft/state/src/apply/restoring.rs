@@ -5,11 +5,12 @@
 
 use crate::{
     command::{Command, Envelope, ReplaceNode},
-    ids::{Caller, JobId, Millis, NodeId, UserId},
+    ids::{Caller, ClusterId, JobId, Millis, NodeId, UserId},
     job::Job,
     outcome::{Outcome, Refusal},
     pipeline::Hold,
     registry::{Cluster, Identity, Member},
+    schedule::Schedule,
     state::State,
 };
 
@@ -53,6 +54,30 @@ impl State {
             self.hold_all(issued);
         }
         replaced
+    }
+
+    /// Makes the state that of another cluster, which cannot act for the original: it has no providers, pools or secrets,
+    /// and its schedules are paused by `admin`.
+    pub fn become_copy(&mut self, id: ClusterId, admin: UserId) {
+        let Some(cluster) = self.cluster().cloned() else { return };
+        self.put_cluster(Cluster { id, ..cluster });
+        for name in self.pools().map(|pool| pool.name.clone()).collect::<Vec<_>>() {
+            self.delete_pool(&name);
+        }
+        for name in self.providers().map(|provider| provider.name.clone()).collect::<Vec<_>>() {
+            self.delete_provider(&name);
+        }
+        let made = self.made_workers.iter().map(|(id, made)| (made.gone_at.unwrap_or_default(), *id));
+        for (gone_at, worker) in made.collect::<Vec<_>>() {
+            self.indexes.gone.remove(&(gone_at, worker));
+            self.made_workers.remove(&worker, &mut self.dirty);
+        }
+        for secret in self.secrets().map(|secret| secret.id).collect::<Vec<_>>() {
+            self.delete_secret(secret);
+        }
+        for schedule in self.schedules().cloned().collect::<Vec<_>>() {
+            self.write_schedule(Schedule { paused: schedule.paused.or(Some(Caller::Admin(admin))), ..schedule });
+        }
     }
 
     /// The new node has neither the logs nor the engines of the lost one, so nobody must look for them there.

@@ -21,7 +21,7 @@ mod retry;
 pub mod run;
 mod schema;
 mod several;
-mod show;
+pub mod show;
 pub mod submit;
 mod tasks;
 mod terminal;

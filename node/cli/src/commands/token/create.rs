@@ -24,7 +24,7 @@ use crate::{
 /// Make a token.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example:\n  hodei-node token create --role agent --ttl 24h --uses 10 --output quiet\n\nIf every administrator's identity is lost or expired, on a node's machine:\n  sudo hodei-node token create --role admin --data-dir /var/lib/hodei"
+    after_help = "Example:\n  hodei-node token create --role agent --ttl 24h --uses 10 --output quiet\n\nIf every administrator's identity is lost or expired, on a node's machine:\n  sudo hodei-node token create --role admin --data-dir /var/lib/hodei/node"
 )]
 pub struct Args {
     /// Role that the token grants: node, agent, user (jobs) or admin (everything)

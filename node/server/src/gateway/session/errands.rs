@@ -155,10 +155,7 @@ impl Session {
 
 /// Translates the agent's report for the core. If the core does not know the reason, for example because the agent is
 /// newer than this node, the attempt counts as lost. Otherwise its job would run for ever.
-fn result(
-    report: Option<hodei_proto::v1::JobResult>,
-    by: Caller,
-) -> Option<(hodei_state::job::Reason, hodei_state::job::LogEnd)> {
+fn result(report: Option<v1::JobResult>, by: Caller) -> Option<(hodei_state::job::Reason, hodei_state::job::LogEnd)> {
     let report = report?;
     let log = from_proto::log_end(report.log.as_ref());
     let reason = report.reason.unwrap_or_default();

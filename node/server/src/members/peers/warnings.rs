@@ -7,7 +7,7 @@
 use std::{
     collections::{BTreeMap, HashMap},
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     time::{Duration, Instant},
@@ -48,6 +48,8 @@ pub struct Warnings {
     pub full_logs: Arc<AtomicBool>,
     /// What only this node can find about itself.
     findings: Mutex<Vec<Finding>>,
+    /// The fingerprint of this node's backup settings.
+    backup_settings: OnceLock<u64>,
 }
 
 /// Reports about agents, by worker id, with the time when they came.
@@ -108,7 +110,17 @@ impl Warnings {
         let certificate_age_s = u64::try_from(own).unwrap_or(0);
         let findings = self.findings.lock().clone();
         let full_logs = self.full_logs.load(Ordering::Relaxed);
-        v1::Warnings { certificate_age_s, late_agents, lacking_agents, logs_to_copy, looked_at_ms, findings, full_logs }
+        let backup_settings = self.backup_settings.get().copied();
+        v1::Warnings {
+            certificate_age_s,
+            late_agents,
+            lacking_agents,
+            logs_to_copy,
+            looked_at_ms,
+            findings,
+            full_logs,
+            backup_settings,
+        }
     }
 
     /// Notes what another node reports.
@@ -184,6 +196,17 @@ impl Warnings {
     /// Notes what this node has found about itself.
     pub fn found(&self, findings: Vec<Finding>) {
         *self.findings.lock() = findings;
+    }
+
+    /// Notes the fingerprint of this node's backup settings, or 0 if it has none.
+    pub fn backs_up_to(&self, fingerprint: u64) {
+        let _ = self.backup_settings.set(fingerprint);
+    }
+
+    /// The fingerprints of the nodes that report one.
+    #[must_use]
+    pub fn backup_settings(&self, me: NodeId) -> Vec<(NodeId, u64)> {
+        self.all(me).into_iter().filter_map(|(node, told)| Some((node, told.backup_settings?))).collect()
     }
 
     /// What the nodes have found about themselves.

@@ -1,6 +1,9 @@
 //! Where backups go, and how often.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use hodei_objects::jobfile::units;
 use hodei_store::{Credentials, Place, Setting, sealed::Recipients};
@@ -41,7 +44,7 @@ pub struct Backup {
     pub recipients: Vec<String>,
     /// Time between two backups.
     pub every: Duration,
-    /// How long backups are kept. The newest one is kept for ever.
+    /// How long backups are kept. The newest five are kept for ever.
     pub keep: Duration,
 }
 
@@ -67,6 +70,15 @@ impl Backup {
         let every = span("every", every, EVERY, Duration::from_secs(60))?;
         let keep = span("keep", keep, KEEP, every)?;
         Ok(Self { place, recipients, every, keep })
+    }
+
+    /// A hash of what must be equal on all nodes: the place and the recipients. Never 0.
+    #[must_use]
+    pub fn fingerprint(&self) -> u64 {
+        let recipients: BTreeSet<_> = self.recipients.iter().map(|recipient| recipient.trim()).collect();
+        let parts: Vec<_> = [self.place.to.trim_end_matches('/')].into_iter().chain(recipients).collect();
+        let [a, b, c, d, e, f, g, h, ..] = hodei_common::sha256(parts.join("\n").as_bytes());
+        u64::from_be_bytes([a, b, c, d, e, f, g, h]).max(1)
     }
 }
 

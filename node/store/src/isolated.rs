@@ -1,0 +1,106 @@
+//! Runs calls of a store apart from the caller's async runtime.
+//!
+//! A call can block for ever, as on a share whose server is gone, and a library can panic. So each call has a thread and a
+//! runtime of its own, and the caller waits for it only until a deadline. The deadline moves while data flows.
+
+use std::{
+    sync::{Arc, Mutex, PoisonError},
+    thread,
+    time::Duration,
+};
+
+use tokio::{
+    runtime,
+    sync::{Semaphore, oneshot},
+    time::{Instant, timeout, timeout_at},
+};
+
+/// The most calls of one process at a time, including those that hang.
+const MAX_CALLS: usize = 16;
+/// The lowest rate of an upload, in bytes a second. The library does not report progress within a request.
+const MIN_UPLOAD_RATE: u64 = 16 << 10;
+
+static CALLS: Semaphore = Semaphore::const_new(MAX_CALLS);
+
+/// When the caller gives up.
+#[derive(Clone)]
+pub struct Deadline {
+    idle: Duration,
+    at: Arc<Mutex<Instant>>,
+}
+
+impl Deadline {
+    /// Notes progress. The store now has its idle time again, and the time to receive `uploading` bytes.
+    pub fn extend(&self, uploading: u64) {
+        let at = Instant::now() + self.idle + Duration::from_secs(uploading / MIN_UPLOAD_RATE);
+        *self.at.lock().unwrap_or_else(PoisonError::into_inner) = at;
+    }
+
+    fn at(&self) -> Instant {
+        *self.at.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Runs `call` until it ends, makes no progress for `idle`, or this future is dropped.
+pub async fn run<T, F>(idle: Duration, call: impl FnOnce(Deadline) -> F + Send + 'static) -> Result<T, String>
+where
+    T: Send + 'static,
+    F: Future<Output = Result<T, String>>,
+{
+    let Ok(Ok(permit)) = timeout(idle, CALLS.acquire()).await else {
+        return Err("earlier calls of the store still hang".to_owned());
+    };
+    let deadline = Deadline { idle, at: Arc::new(Mutex::new(Instant::now() + idle)) };
+    let (mut answer, mut answered) = oneshot::channel();
+    let progress = deadline.clone();
+    let spawned = thread::Builder::new().name("store".to_owned()).spawn(move || {
+        // Dropping the runtime waits for its blocked threads, so the permit counts those, too.
+        let _permit = permit;
+        let Ok(runtime) = runtime::Builder::new_current_thread().enable_all().build() else { return };
+        runtime.block_on(async {
+            let result = tokio::select! {
+                result = call(progress) => result,
+                () = answer.closed() => return,
+            };
+            let _ = answer.send(result);
+        });
+    });
+    spawned.map_err(|error| format!("cannot start a thread: {error}"))?;
+    loop {
+        match timeout_at(deadline.at(), &mut answered).await {
+            Ok(result) => return result.unwrap_or_else(|_| Err("the store's client has crashed".to_owned())),
+            Err(_) if deadline.at() > Instant::now() => {}
+            Err(_) => return Err(format!("no answer for {} s", idle.as_secs())),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+
+    const IDLE: Duration = Duration::from_secs(1);
+
+    #[tokio::test]
+    async fn a_call_that_panics_or_blocks_only_fails() {
+        let panicked: Result<(), _> = run(IDLE, async |_| panic!("in a library")).await;
+        assert_eq!(panicked.unwrap_err(), "the store's client has crashed");
+        let (_release, blocked) = mpsc::channel::<()>();
+        let hung = run(IDLE, async move |_| blocked.recv().map_err(|error| error.to_string())).await;
+        assert_eq!(hung.unwrap_err(), "no answer for 1 s");
+    }
+
+    #[tokio::test]
+    async fn only_idle_time_counts() {
+        let steady = async |deadline: Deadline| {
+            for _ in 0..30 {
+                tokio::time::sleep(IDLE / 20).await;
+                deadline.extend(0);
+            }
+            Ok(())
+        };
+        assert_eq!(run(IDLE, steady).await, Ok(()));
+    }
+}
