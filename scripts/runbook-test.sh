@@ -91,6 +91,7 @@ cp -r "$HODEI_IDENTITY" DIR
 )
 
 say "a lost majority"
+hodei-node join a:50051 --token "$(hodei-node token create --role node -o quiet)" --prepare-only --data-dir /run/lost --listen a:50052
 follow docs/lost-majority.md 'systemctl stop'
 preview docs/lost-majority.md 'hodei-node recover'
 follow docs/lost-majority.md '--accept-data-loss'

@@ -10,7 +10,8 @@ received = []
 class Chat(http.server.BaseHTTPRequestHandler):
     def do_POST(self):
         received.append(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
-        self.send_response(200 if self.path == "/hook" else 500)
+        self.send_response({"/hook": 200, "/moved": 308}.get(self.path, 500))
+        self.send_header("Location", "/hook")
         self.end_headers()
 
     def log_message(self, *_):
@@ -41,6 +42,7 @@ expect(len(send("/hook discord", message="m" * 5000, command="c" * 500, output="
 expect(send("/hook", event="ended", command="x")["text"], "Hodei resolved: schedule backup failed")
 # The node runs the command again if it fails.
 expect(send("/down"), None)
+expect(send("/moved"), None)
 expect(send("/hook irc"), None)
 print("the webhook command works")
 END

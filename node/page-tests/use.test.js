@@ -75,6 +75,51 @@ describe("jobs", { concurrency: 3 }, () => {
     assert.deepEqual([typed.spec, typed.pipeline_id], [job.spec, job.pipeline_id], command);
   });
 
+  use("only what can work is offered, and an array keeps its entries", "", async (page) => {
+    const array = await run({ spec: { run: "exit 1", array: { entries: ["old", "older"] } } });
+    await page.go(`jobs/${(await api(`jobs/${array.id}/tasks`)).items[0].job_id}`);
+    await page.locator(".head .status", { hasText: "Failed" }).waitFor();
+    assert.equal(await page.locator(".head .actions > *").count(), 0, "a task cannot run alone");
+    await page.go(`jobs/${array.id}`);
+    await page.getByRole("link", { name: "Change and run" }).click();
+    await page.getByText("The job file is valid").waitFor();
+    await page.getByRole("button", { name: "Submit" }).click();
+    await until(page, (id) => /jobs\/job_/.test(location.hash) && !location.hash.includes(id), array.id);
+    assert.deepEqual((await shownJob(page)).spec.array.entries, ["old", "older"]);
+  });
+
+  use("a schedule's form changes only what was typed, and asks before it replaces", "", async (page) => {
+    const file = 'name = "p"\nparams.a.default = "x"\nparams.b.default = "y"\njobs.a.run = "true"';
+    await api("templates/kept", { file }, "PUT");
+    for (const work of [{ file, template: null }, { file: null, template: "kept" }]) {
+      const given = { ...work, params: { a: "two\nlines" } };
+      await api("schedules/kept", { cron: "0 3 29 2 *", work: given }, "PUT");
+      await page.go("schedules");
+      await page.go("schedules/kept");
+      await page.locator(work.file ? "label.lines" : ".params").waitFor();
+      await page.locator("[name=cron]").fill("0 4 29 2 *");
+      await page.getByRole("button", { name: "Save" }).click();
+      assert.deepEqual((await eventually(() => api("schedules/kept"), ({ cron }) => cron === "0 4 29 2 *")).work, given);
+    }
+    await page.go("schedules");
+    await page.getByText("Add a schedule").click();
+    await page.locator("[name=name]").fill("kept");
+    await api("schedules/refreshes", { cron: "0 3 29 2 *", file }, "PUT");
+    await page.getByRole("link", { name: "refreshes" }).waitFor();
+    await page.getByRole("button", { name: "Add", exact: true }).click();
+    await page.getByRole("dialog").getByRole("button", { name: "Keep" }).click();
+    assert.equal((await api("schedules/kept")).work.template, "kept");
+    for (const path of ["schedules/kept", "schedules/refreshes", "templates/kept"]) await api(path, undefined, "DELETE");
+  });
+
+  use("a large matrix is one box that names its failure", "", async (page) => {
+    const file = `name = "wide"\njobs.test = {matrix.n = [1, 2, 3, 4, 5, 6, 7], env.N = "\${matrix.n}", run = '[ $N != 5 ]'}`;
+    const { id } = await api("pipelines/run", { file });
+    await page.go(`pipelines/${id}`);
+    await page.locator(".node.failed", { hasText: "1 of 7 failed: test/5" }).waitFor();
+    assert.equal(await page.locator(".node").count(), 1);
+  });
+
   use("a failed job is retried once by a double click, and one that has succeeded runs again", `jobs/${things.test}`, async (page) => {
     await page.getByRole("button", { name: "Retry" }).dblclick();
     await until(page, (id) => !location.hash.includes(id), things.test);

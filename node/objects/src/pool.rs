@@ -53,8 +53,7 @@ pub struct NewPool {
     /// The providers that make its workers.
     providers: Vec<String>,
     /// The image of workers for jobs that name none.
-    #[serde(default)]
-    image: String,
+    image: Option<String>,
     /// Images that jobs may name, with `*`; empty: every image.
     #[serde(default)]
     allowed_images: Vec<String>,
@@ -114,7 +113,7 @@ impl NewPool {
         v1::Pool {
             name,
             providers: self.providers,
-            image: self.image,
+            image: self.image.unwrap_or_default(),
             allowed_images: self.allowed_images,
             size: Some(v1::Capacity { slots, cpu_millis, memory_mb, ..v1::Capacity::default() }),
             labels: self.labels,

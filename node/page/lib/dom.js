@@ -2,7 +2,7 @@
 //
 //   show(root, el("p.note", { title }, "Hello ", el("b", name)))
 //
-// `show` changes only what differs, so that focus, selection and scroll position stay. Children with a `key` are matched
+// `show` changes only what differs, so that focus, selection, scroll position and open <details> stay. Children with a `key` are matched
 // by it, all others by their place. What a host element has as its `mount`, such as a log, changes by itself.
 
 /** Functions in `props` are event handlers (`onclick`); null and false leave an attribute out. */
@@ -84,7 +84,7 @@ function match(shown, wanted) {
     if (shown.data !== wanted.data) shown.data = wanted.data;
     return;
   }
-  for (const { name } of [...shown.attributes]) if (!wanted.hasAttribute(name)) shown.removeAttribute(name);
+  for (const { name } of [...shown.attributes]) if (!wanted.hasAttribute(name) && name !== "open") shown.removeAttribute(name);
   for (const { name, value } of wanted.attributes) {
     if (name === "style") shown.style.cssText = wanted.style.cssText;
     else if (shown.getAttribute(name) !== value) shown.setAttribute(name, value);

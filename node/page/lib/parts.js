@@ -28,7 +28,7 @@ export const empty = (title, ...hint) =>
 
 export const facts = (pairs) =>
   el("dl.facts",
-    pairs.filter(([, value]) => (value ?? "") !== "")
+    pairs.filter(([, value]) => (value ?? "") !== "" && value !== false)
       .map(([name, value]) => el("div", { key: name }, el("dt", name), el("dd", value))));
 
 function meter(label, used, total, write = count) {
@@ -97,14 +97,24 @@ function notice(text, tone = "good") {
   setTimeout(() => note.remove(), tone === "bad" ? 10_000 : 4_000);
 }
 
-/** A second click does nothing until the first has ended. */
-export const button = (word, run, props = {}) => el("button", { type: "button", ...props, onclick: async (event) => {
+/** A handler that ignores its event until the last one has been handled. */
+const oneAtATime = (run) => async (event) => {
   // The element stays when the page is drawn again.
-  const pressed = event.currentTarget;
-  if (pressed.busy) return;
-  pressed.busy = true;
-  await Promise.resolve(run(event)).finally(() => (pressed.busy = false));
-} }, word);
+  const { currentTarget: target } = event;
+  if (target.busy) return;
+  target.busy = true;
+  await Promise.resolve(run(event)).finally(() => (target.busy = false));
+};
+
+/** A double click acts once, unless the button `repeats`. */
+export const button = (word, run, { repeats = false, ...props } = /** @type {Record<string, any>} */ ({})) =>
+  el("button", { type: "button", ...props, onclick: oneAtATime((event) => (repeats || event.detail < 2) && run(event)) }, word);
+
+/** The `onsubmit` of a form that acts once. */
+export const submitted = (run) => (event) => {
+  event.preventDefault();
+  return oneAtATime(run)(event);
+};
 
 export const pager = (address, cursor, next, [first, more] = ["Newest", "Older"]) => (cursor || next) && el("nav.pages", { "aria-label": "Pages of the list" },
   cursor && el("a", { href: address({ cursor: "" }) }, first), next && el("a", { href: address({ cursor: next }) }, more));

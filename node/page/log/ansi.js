@@ -14,9 +14,20 @@ const COLOURS = ["dim", "inverse"];
 const TENS = { 3: ["colour", 0], 4: ["ground", 0], 9: ["colour", 8], 10: ["ground", 8] };
 const ENDS = { 22: ["bold", "dim"], 23: ["italic"], 24: ["under"], 27: ["inverse"], 29: ["strike"] };
 
-/** @returns {(Node | string)[]} */
-export function draw(line) {
-  const text = line.endsWith("\r") ? line.slice(0, -1) : line;
+/** The most colour codes that go on to the next line. */
+const MAX_CARRIED = 12;
+
+/** The colour codes that hold after a line. `before`: those that held before it. @param {string[]} before */
+export function carry(before, line) {
+  if (!line.includes("\x1b[")) return before;
+  let codes = before;
+  for (const [code, numbers] of line.matchAll(/\x1b\[([\d;:]*)m/g)) codes = /^0*$/.test(numbers) ? [] : [...codes.slice(1 - MAX_CARRIED), code];
+  return codes;
+}
+
+/** @param {string[]} carried see `carry` @returns {(Node | string)[]} */
+export function draw(line, carried = []) {
+  const text = carried.join("") + (line.endsWith("\r") ? line.slice(0, -1) : line);
   return /[\x1b\r\b]/.test(text) ? runs(terminal(text)) : [text];
 }
 

@@ -24,7 +24,7 @@ export function bar(viewer) {
     toggle("Search with a regular expression", "Regex", viewer.find.regex, () => viewer.search(typed(), !viewer.find.regex)),
     el("span.hits", { role: "status" }, hits(viewer.find)),
     [["Previous hit", "↑", -1], ["Next hit", "↓", 1]].map(([label, word, step]) =>
-      button(word, () => viewer.step(step), { "aria-label": label, disabled: !viewer.find.hits.length })),
+      button(word, () => viewer.step(step), { "aria-label": label, repeats: true, disabled: !viewer.find.hits.length })),
     toggle("Show only lines with a hit", "Only hits", viewer.only, () => {
       viewer.only = !viewer.only;
       viewer.choose();
@@ -49,4 +49,4 @@ function hits({ text, problem, hits, at }) {
   return at < 0 ? `${count(hits.length)} hits` : `${count(at + 1)} of ${count(hits.length)}`;
 }
 
-const toggle = (title, word, on, change) => button(word, change, { "aria-pressed": String(on), title });
+const toggle = (title, word, on, change) => button(word, change, { "aria-pressed": String(on), title, repeats: true });

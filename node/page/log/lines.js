@@ -2,6 +2,7 @@
 // The server counts lines from 1 (`sequence`), the page from 0 (`n`).
 
 import { get } from "../lib/all.js";
+import { carry } from "./ansi.js";
 
 const BLOCK = 500;
 const BLOCKS_KEPT = 60;
@@ -15,6 +16,8 @@ export class Lines {
   /** @type {Map<number, Line[]>} */
   #blocks = new Map();
   #asked = new Set();
+  /** The colour codes that hold after a line. @type {WeakMap<Line, string[]>} */
+  #carried = new WeakMap();
 
   /** @param {() => void} changed */
   constructor(execution, signal, changed) {
@@ -25,6 +28,16 @@ export class Lines {
 
   at(n) {
     return this.#blocks.get(Math.floor(n / BLOCK))?.[n % BLOCK];
+  }
+
+  /** The colour codes that line `n` begins with, as far as the lines at hand tell. */
+  coloursBefore(n) {
+    const unread = [];
+    let line = this.at(n - 1);
+    for (; line && !this.#carried.has(line) && unread.length < BLOCK; line = this.at(n - 1 - unread.length)) unread.push(line);
+    let codes = (line && this.#carried.get(line)) ?? [];
+    for (const one of unread.toReversed()) this.#carried.set(one, (codes = carry(codes, one.line)));
+    return codes;
   }
 
   /** @param {Line[]} lines */

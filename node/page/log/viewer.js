@@ -229,16 +229,16 @@ function lineRow(/** @type {Viewer} */ viewer, n) {
     el("span.no", n + 1),
     viewer.taste.times && el("span.at", line ? time(viewer, line.timestamp) : ""),
     line?.stream === "stderr" ? el("span.kind", { title: "standard error" }, "!") : goes && el("span.kind", { title: "goes on" }, "↪"),
-    el("span.text", line ? text(line) : ""));
+    el("span.text", line ? text(line, viewer.lines.coloursBefore(n)) : ""));
   row.waits = !line;
   return row;
 }
 
-function text(line) {
+function text(line, colours) {
   if (line.stream === "gap") return "Lines are missing here: their worker lost them.";
-  if (line.line.length <= LONGEST) return draw(line.line);
-  return [draw(line.line.slice(0, LONGEST)), button(`${line.line.length - LONGEST} more characters`, (event) => {
-    event.currentTarget.parentElement.replaceChildren(...draw(line.line));
+  if (line.line.length <= LONGEST) return draw(line.line, colours);
+  return [draw(line.line.slice(0, LONGEST), colours), button(`${line.line.length - LONGEST} more characters`, (event) => {
+    event.currentTarget.parentElement.replaceChildren(...draw(line.line, colours));
   }, { class: "small" })];
 }
 

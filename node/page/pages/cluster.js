@@ -2,7 +2,7 @@
 
 import {
   ago, all, ask, attempt, button, code, command, count, el, empty, facts, field, head, may, plural, post, request, section,
-  select, span, status, table, who,
+  select, span, status, submitted, table, who,
 } from "../lib/all.js";
 
 /** @param {View} view */
@@ -50,11 +50,10 @@ const keyTable = (keys, load) => table("API keys", [["Name", "main"], ["Scope"],
     }), { class: "small", "aria-label": `Revoke ${key.name}` }),
   ] })));
 
-const form = (create) => el("form.filters", { "aria-label": "New key", onsubmit: async (event) => {
-  event.preventDefault();
+const form = (create) => el("form.filters", { "aria-label": "New key", onsubmit: submitted(async (event) => {
   const target = event.target;
   if (await attempt(() => create(Object.fromEntries(new FormData(target))))) target.reset();
-} },
+}) },
 field("name", el("input", { name: "name", required: true, autocomplete: "off" })),
 field("may", select([["read", "read"], ["user", "read and run jobs"], ["admin", "do everything"]].slice(0, may("admin") ? 3 : 2), "read", { name: "scope" })),
 field("ends after", select([["1d", "a day"], ["30d", "30 days"], ["365d", "a year"]], "30d", { name: "ttl" })),

@@ -1,6 +1,6 @@
 // The jobs of a pipeline as a graph: each stands to the right of those that it depends on.
 
-import { el, progress, sentence, stateOf, status, svg, took } from "../lib/all.js";
+import { count, el, ended, progress, sentence, stateOf, status, svg, took } from "../lib/all.js";
 import { jobLink } from "./jobs.js";
 
 // In pixels, as in style.css.
@@ -8,10 +8,16 @@ const WIDTH = 190;
 const HEIGHT = 50;
 const ACROSS = WIDTH + 60;
 const DOWN = HEIGHT + 14;
+/** A matrix with more jobs is one box. */
+const MAX_UNFOLDED = 6;
+/** More boxes could not be read. */
+const MAX_BOXES = 200;
 
-/** @param {PipelineJob[]} jobs */
-export function graph(jobs) {
-  const columns = place(jobs);
+/** `filtered` is the address of the pipeline's jobs with some statuses. @param {PipelineJob[]} jobs */
+export function graph(jobs, filtered) {
+  const boxes = fold(jobs, filtered);
+  if (boxes.length > MAX_BOXES || (boxes.length === jobs.length && !jobs.some((job) => job.depends_on.length || job.allowed_failure))) return null;
+  const columns = place(boxes);
   const highest = Math.max(...columns.map((column) => column.length));
   const left = (cell) => cell.column * ACROSS;
   // Short columns stand in the middle, but not far below the beginning of long ones.
@@ -28,13 +34,35 @@ export function graph(jobs) {
       cells.filter((cell) => cell.job).map((cell) => node(cell.job, { left: `${left(cell)}px`, top: `${top(cell)}px` }))));
 }
 
-/** @param {PipelineJob} job */
-function node(job, vars) {
-  const state = stateOf(job);
-  return el("a", { key: job.id, class: `node ${state.toLowerCase()}`, href: jobLink(job.id), title: job.depends_on.length ? `${job.name}, after ${job.depends_on.join(", ")}` : job.name, vars },
-    status(state, job.name ?? "–"),
-    job.array ? progress(job) : el("small", sentence(state.toLowerCase()), job.started_at && [", ", took(job.started_at, job.completed_at)]));
+/** A box for each job, or for a large matrix, which names its failures first. @param {PipelineJob[]} jobs */
+function fold(jobs, filtered) {
+  const matrices = new Map();
+  const matrixOf = (name) => name?.split("/")[0];
+  for (const job of jobs) if (job.name?.includes("/")) matrices.set(matrixOf(job.name), [...(matrices.get(matrixOf(job.name)) ?? []), job]);
+  for (const [name, members] of matrices) if (members.length <= MAX_UNFOLDED) matrices.delete(name);
+  const boxOf = (name) => (matrices.has(matrixOf(name)) ? matrixOf(name) : name);
+  const after = (members) => [...new Set(members.flatMap((job) => job.depends_on).map(boxOf))];
+  const single = jobs.filter((job) => !matrices.has(matrixOf(job.name))).map((job) => ({
+    key: job.id, name: job.name, state: stateOf(job), href: jobLink(job.id), depends_on: after([job]), detail: detail(job),
+  }));
+  return [...single, ...[...matrices].map(([name, members]) => {
+    const failed = members.filter((job) => ["FAILED", "TIMEOUT"].includes(job.status) && !job.allowed_failure);
+    const states = members.map((job) => (job.allowed_failure ? "COMPLETED" : stateOf(job)));
+    const state = failed.length ? "FAILED" : ["RUNNING", "SCHEDULED", "PENDING", "HELD", "CANCELLED", "COMPLETED"].find((one) => states.includes(one)) ?? "SKIPPED";
+    const text = failed.length ? `${count(failed.length)} of ${count(members.length)} failed: ${failed.map((job) => job.name).join(", ")}`
+      : `${count(members.filter((job) => ended(job.status)).length)} of ${count(members.length)} ended`;
+    const href = failed.length === 1 ? jobLink(failed[0].id) : filtered(failed.length ? "FAILED,TIMEOUT" : "");
+    return { key: name, name, state, href, depends_on: after(members), detail: el("small", { title: text }, text) };
+  })];
 }
+
+/** @param {PipelineJob} job */
+const detail = (job) => (job.array && !job.allowed_failure ? progress(job) : el("small",
+  job.allowed_failure ? "Allowed failure" : sentence(stateOf(job).toLowerCase()), job.started_at && [", ", took(job.started_at, job.completed_at)]));
+
+const node = ({ key, name, state, href, depends_on, detail }, vars) =>
+  el("a", { key, class: `node ${state.toLowerCase()}`, href, title: depends_on.length ? `${name}, after ${depends_on.join(", ")}` : name, vars },
+    status(state, name ?? "–"), detail);
 
 /** Columns of cells. Where a line passes a column, it has a cell without a job, so that it crosses no job. */
 function place(jobs) {

@@ -51,7 +51,7 @@ export function job(view) {
       shown === "attempts" && el("div", { key: "attempts" }, attempts.length
         ? runs("Attempt", attempts.toReversed(), ({ number }) => route.to(`jobs/${id}`, { tab: "log", attempt: number })) : empty("No worker has been chosen yet.")),
       shown === "definition" && el("div", { key: "definition" }, definition(job.spec),
-        el("h2", "The same from the command line"), command(commandLine(job))));
+        job.runs_alone && job.spec && !job.spec.omitted && [el("h2", "The same from the command line"), command(commandLine(job))]));
   };
 
   view.keep(load);
@@ -61,7 +61,7 @@ export function job(view) {
 /** @param {Job} job */
 function actions(job) {
   if (!may("user")) return null;
-  const again = el("a.button", { href: route.to("submit", { from: job.id }) }, "Change and run");
+  const again = job.runs_alone && job.spec && !job.spec.omitted && el("a.button", { href: route.to("submit", { from: job.id }) }, "Change and run");
   if (!ended(job.status)) {
     const start = () => attempted(async () => {
       await post(`jobs/${job.id}/execute`);
@@ -69,6 +69,7 @@ function actions(job) {
     });
     return [job.status === "HELD" && button("Start", start, { class: "primary" }), again, cancelButton("jobs", job.id, jobName(job))];
   }
+  if (!job.runs_alone) return null;
   const repeat = () => attempted(async () => route.open(jobLink((await post(`jobs/${job.id}/execute`)).job_id)));
   // What has succeeded cannot be retried, but everything can run once more.
   return [again, job.status === "COMPLETED" ? button("Run again", repeat) : retryButton("jobs", job.id)];
@@ -133,6 +134,7 @@ function definition(spec) {
       ["GPUs", gpu || null], ["Architecture", architecture], ["Time-out", spec.timeout], ["User", spec.user],
       ["Directory", spec.working_directory], ["Must hold", spec.constraints?.map(condition).join(", ")], ["Preferred", spec.preferences?.map(condition).join(", ")],
       ["Secrets", spec.secrets?.map((secret) => secret.name).join(", ")],
+      ["Depends on", spec.depends_on.length > 0 && spec.depends_on.map((id) => [link("jobs", `job_${id}`), " "])], ["If", spec.run_if],
     ]),
     el("h2", script ? "Script" : "Command"),
     el("pre", { tabindex: 0 }, script ? script.content : [shell?.cmd, ...(shell?.args ?? [])].map(quote).join(" ")),

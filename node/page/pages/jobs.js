@@ -35,13 +35,13 @@ export const retryButton = (list, id) => button("Retry", () => attempt(async () 
   route.open(route.to(`${list}/${/** @type {any} */ (await post(`${list}/${id}/retry`)).id}`))), { class: "primary" });
 
 export function priorityButton({ id, priority }) {
-  const chosen = el("input", { type: "number", value: priority });
+  const chosen = el("input", { type: "number", value: priority, required: true });
   const change = (value) => value === "change" && attempt(async () => {
     await post(`jobs/${id}/priority`, { priority: Number(chosen.value) });
     return "Jobs with a higher priority start first";
   });
   return button("Change", () => dialog("Priority", change, el("form", { method: "dialog" }, field("Priority", chosen),
-    el("div.actions", el("button", { value: "" }, "Keep"), el("button", { value: "change", class: "primary" }, "Change")))), { class: "small", "aria-label": "Change the priority" });
+    el("div.actions", button("Keep", (event) => event.target.closest("dialog").close("")), el("button", { value: "change", class: "primary" }, "Change")))), { class: "small", "aria-label": "Change the priority" });
 }
 
 /** @param {View} view */
@@ -92,7 +92,7 @@ function actions(selected, chosen, draw) {
   if (!may("user")) return null;
   const live = selected.filter((job) => !ended(job.status));
   // What has succeeded cannot be retried.
-  const over = selected.filter((job) => ended(job.status) && job.status !== "COMPLETED");
+  const over = selected.filter((job) => ended(job.status) && job.status !== "COMPLETED" && job.runs_alone);
   const each = (some, send, done) => attempt(async () => {
     const answers = await Promise.allSettled(some.map((job) => send(job.id)));
     const failed = /** @type {any} */ (answers.filter((answer) => answer.status === "rejected"));

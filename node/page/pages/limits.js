@@ -1,6 +1,6 @@
 // Limits: how many jobs of a group run at once, and which part of the workers a queue or a user gets.
 
-import { ask, attempt, button, code, count, el, empty, field, head, may, request, send, table } from "../lib/all.js";
+import { ask, attempt, button, code, count, el, empty, field, head, may, request, send, submitted, table } from "../lib/all.js";
 
 /** @param {View} view */
 export function limits(view) {
@@ -8,8 +8,7 @@ export function limits(view) {
     await request("DELETE", `limits/${name}`);
     view.reload();
   });
-  const put = async (event) => {
-    event.preventDefault();
+  const put = submitted(async (event) => {
     const form = event.target;
     const [name, running, weight] = ["name", "running", "weight"].map((field) => form.elements[field].value.trim());
     const done = await attempt(async () => {
@@ -17,7 +16,7 @@ export function limits(view) {
       view.reload();
     });
     if (done) form.reset();
-  };
+  });
   view.keep(async () => {
     const { items } = await view.get("limits");
     view.show(head("Limits"),

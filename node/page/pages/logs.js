@@ -1,6 +1,7 @@
 // The output of many jobs, merged by time: of a pipeline, a label, or some jobs by name.
 
 import { code, el, empty, exact, field, filterField, filtered, head, plural, route, select } from "../lib/all.js";
+import { carry, draw } from "../log/ansi.js";
 
 const SINCE = [["", "any time"], ["1", "the last hour"], ["24", "the last day"], ["168", "the last week"]];
 
@@ -25,9 +26,19 @@ export function logs(view) {
   }, "job");
 }
 
-const lines = ({ items, complete }) => [
+/** Draws lines of several jobs, each in the colours that its own job's last line has left. */
+function painter() {
+  const carried = new Map();
+  return ({ job_id: job, line }) => {
+    const before = carried.get(job) ?? [];
+    carried.set(job, carry(before, line));
+    return draw(line, before);
+  };
+}
+
+const lines = ({ items, complete }, paint = painter()) => [
   !complete && el("p.quiet", `The last ${plural(items.length, "line")}. There are more.`),
   el("div.merged.scroll", { tabindex: 0, role: "log", "aria-label": "Output" }, items.map((line) => el("div", { class: line.stream, key: `${line.job_id}.${line.attempt}.${line.sequence}` },
     el("a", { href: route.to(`jobs/${line.job_id}`, { tab: "log", line: line.sequence, attempt: line.attempt }), title: exact(line.timestamp) }, line.name),
-    el("span", line.line)))),
+    el("span", paint(line))))),
 ];

@@ -2,10 +2,10 @@
 
 import {
   ago, ask, attempt, button, code, el, empty, exact, facts, field, head, heading, link, may, post, request, route, section, select, send,
-  show, status, table, who, words,
+  show, status, submitted, table, who, words,
 } from "../lib/all.js";
 import { wrong } from "./submit.js";
-import { paramFields, paramValues } from "./templates.js";
+import { mayReplace, paramFields, paramLines } from "./templates.js";
 
 const EXAMPLE = `name = "backup"
 run = "./backup.sh"
@@ -96,24 +96,30 @@ function form(view, known) {
   const started = el("div");
   const file = el("textarea.editor", { "aria-label": "Job file or pipeline file", spellcheck: "false", value: work?.file || EXAMPLE });
   let timer = 0;
+  let params = paramLines(work?.params);
 
   const choose = async (template, given) => {
-    const params = template ? (await view.get(`templates/${template}`)).params : null;
-    started.replaceChildren(params ? paramFields(params, given) : file);
+    const found = template ? await view.optional(`templates/${template}`) : null;
+    params = found ? paramFields(found.params, given) : paramLines(given);
+    started.replaceChildren(...(template ? [] : [file]), params.element);
   };
   const options = (words) => Object.entries(words);
-  const template = select([["", "a file"]], "", { name: "template", onchange: () => attempt(() => choose(template.value)) });
-  const element = /** @type {HTMLFormElement} */ (el("form", { onsubmit: async (event) => {
-    event.preventDefault();
+  const template = select([["", "a file"], ...(work?.template ? [[work.template, `the template ${work.template}`]] : [])], work?.template ?? "", { name: "template", onchange: () => attempt(() => choose(template.value)) });
+  const element = /** @type {HTMLFormElement} */ (el("form", { onsubmit: submitted(async () => {
     const { name = known?.name, cron, timezone, missed, overlap, template, hours } = /** @type {any} */ (Object.fromEntries(new FormData(element)));
-    const what = template ? { template, params: paramValues(element) } : { file: file.value };
+    const path = `schedules/${encodeURIComponent(name.trim())}`;
+    if (!known && !await mayReplace(view, path, `There is a schedule ${name}. Replace it?`)) return;
     const expect_success_within_ms = Math.round(Number(hours) * HOUR) || null;
-    await send("PUT", `schedules/${name}`, { cron, timezone, missed, overlap, expect_success_within_ms, ...what }).then(() => {
+    try {
+      const what = { ...(template ? { template } : { file: file.value }), params: params.values() };
+      await send("PUT", path, { cron, timezone, missed, overlap, expect_success_within_ms, ...what });
       show(said);
       if (known) view.reload();
-      else route.open(route.to(`schedules/${name}`));
-    }, (failure) => show(said, wrong(failure, file.value)));
-  }, oninput: (event) => {
+      else route.open(route.to(path));
+    } catch (failure) {
+      show(said, wrong(failure, file.value));
+    }
+  }), oninput: (event) => {
     clearTimeout(timer);
     if (["cron", "timezone"].includes(event.target.name)) timer = setTimeout(test, 250);
   } },
@@ -138,9 +144,8 @@ function form(view, known) {
   attempt(async () => {
     test();
     await choose(work?.template, work?.params);
-    const names = (await view.get("templates")).items.map((one) => one.name);
-    if (work?.template && !names.includes(work.template)) names.push(work.template);
-    template.append(...names.map((name) => el("option", { value: name, selected: name === work?.template }, `the template ${name}`)));
+    const names = (await view.get("templates")).items.map((one) => one.name).filter((name) => name !== work?.template);
+    template.append(...names.map((name) => el("option", { value: name }, `the template ${name}`)));
   });
   return element;
 }

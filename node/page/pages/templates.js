@@ -1,8 +1,9 @@
 // Templates: pipeline files with a name and versions, which run with values of their parameters.
 
 import {
-  ago, ask, attempt, button, el, empty, field, head, heading, link, may, post, request, route, section, select, send, show, table, who,
+  ago, ask, attempt, button, el, empty, field, head, heading, link, may, post, request, route, section, select, send, show, submitted, table, who,
 } from "../lib/all.js";
+import { pairs } from "../lib/command-line.js";
 import { wrong } from "./submit.js";
 
 const EXAMPLE = `name = "release"
@@ -20,24 +21,51 @@ const HINTS = { duration: "10m", size: "4GiB" };
 // Parameters have names of their own beside the other fields of a form.
 const PREFIX = "param.";
 
-/** Fields for the values of parameters. @param {Schema<"TemplateParam">[]} params */
-export const paramFields = (params, given = {}) => el("div.params", params.map(({ name, type, description, default: usual, one_of: some }) => {
-  const props = { name: PREFIX + name, required: usual === null && type !== "string" };
-  const value = given[name] ?? usual ?? "";
-  const choices = type === "bool" ? ["true", "false"] : some;
-  const options = choices.map((one) => [one, one]);
-  if (usual === null) options.unshift(["", "–"]);
-  return field([el("strong", name), " ", description], choices.length ? select(options, value, props)
-    : el("input", { ...props, value, type: type === "int" ? "number" : "text", placeholder: HINTS[type] }));
-}));
+/**
+ * Fields for parameters, and a function that reads them. A field that nobody has changed keeps what was `given`, or else stays
+ * with the file's default. @param {Schema<"TemplateParam">[]} params @param {Record<string, string>} given
+ */
+export function paramFields(params, given = {}) {
+  const fields = params.map(({ name, type, description, default: usual, one_of: some }) => {
+    const props = { name: PREFIX + name, required: usual === null && type !== "string" };
+    const value = given[name] ?? usual ?? "";
+    const choices = type === "bool" ? ["true", "false"] : some;
+    const options = choices.map((one) => [one, one]);
+    if (usual === null) options.unshift(["", "–"]);
+    const control = choices.length ? select(options, value, props)
+      : el("input", { ...props, value, type: type === "int" ? "number" : "text", placeholder: HINTS[type] });
+    const first = control.value;
+    // Only a string can be empty.
+    const read = () => (control.value === first ? given[name] : control.value || (type === "string" && !choices.length ? "" : undefined));
+    return { name, read, element: field([el("strong", name), " ", description], control) };
+  });
+  return {
+    element: el("div.params", fields.map(({ element }) => element)),
+    values: () => Object.fromEntries(fields.map(({ name, read }) => [name, read()])),
+  };
+}
 
-/** The values in a form's fields. Those left empty get what the file says. @param {HTMLFormElement} form */
-export const paramValues = (form) => Object.fromEntries([...new FormData(form)]
-  .filter(([name, value]) => name.startsWith(PREFIX) && value !== "").map(([name, value]) => [name.slice(PREFIX.length), value]));
+/** A field for parameters that no template describes, and a function that reads it or throws. @param {Record<string, string>} given */
+export function paramLines(given = {}) {
+  const control = el("textarea", { class: "editor", spellcheck: "false", placeholder: "channel=stable", value: pairs(given).join("\n") });
+  const first = control.value;
+  const pair = (line) => {
+    const [name, value] = line.split(/=(.*)/);
+    if (value === undefined) throw Object.assign(new Error("expected name=value"), { field: line });
+    return [name.trim(), value];
+  };
+  return {
+    element: field("Parameters, one a line", control, { class: "lines" }),
+    values: () => (control.value === first ? given : Object.fromEntries(control.value.split("\n").filter((line) => line.trim()).map(pair))),
+  };
+}
+
+/** Whether `path` is free, or somebody agrees to replace what is there. @param {View} view */
+export const mayReplace = async (view, path, question) => !await view.optional(/** @type {any} */ (path)).catch(() => null) || ask(question, "Replace");
 
 /** @param {View} view */
 export function templates(view) {
-  const form = editor(null, EXAMPLE, (name) => route.open(route.to(`templates/${name}`)));
+  const form = editor(view, null, EXAMPLE, (name) => route.open(route.to(`templates/${name}`)));
   view.keep(async () => {
     const { items } = await view.get("templates");
     view.show(head("Templates"),
@@ -62,12 +90,11 @@ export function template(view) {
     // What somebody types stays until there is another version.
     if (shown !== version) {
       shown = version;
-      file = editor(name, found.file, () => route.open(route.to(`templates/${name}`)), view.reload);
-      form = el("form", { onsubmit: async (event) => {
-        event.preventDefault();
-        await post("pipelines/run", { template: version, params: paramValues(event.target) })
-          .then(({ id }) => route.open(route.to(`pipelines/${id}`)), (failure) => show(said, wrong(failure, "")));
-      } }, paramFields(found.params), el("button.primary", "Run"), said);
+      file = editor(view, name, found.file, () => route.open(route.to(`templates/${name}`)), view.reload);
+      const params = paramFields(found.params);
+      form = el("form", { onsubmit: submitted(() => post("pipelines/run", { template: version, params: params.values() })
+        .then(({ id }) => route.open(route.to(`pipelines/${id}`)), (failure) => show(said, wrong(failure, "")))),
+      }, params.element, el("button.primary", "Run"), said);
     }
     const remove = async () => await ask(`Remove ${name} with all of its versions?`, "Remove") && attempt(async () => {
       await request("DELETE", `templates/${name}`);
@@ -83,18 +110,19 @@ export function template(view) {
 }
 
 /** A file that can be stored as a new version. Without a name, one has to be given. */
-function editor(name, text, done, reload = () => {}) {
+function editor(view, name, text, done, reload = () => {}) {
   const said = el("div", { role: "status" });
   const file = el("textarea.editor", { "aria-label": "Pipeline file", spellcheck: "false", readonly: !may("user"), value: text });
-  return el("form", { onsubmit: async (event) => {
-    event.preventDefault();
+  return el("form", { onsubmit: submitted(async (event) => {
     const chosen = name ?? event.target.elements.name.value.trim();
-    await send("PUT", `templates/${chosen}`, { file: file.value }).then(({ version, existing }) => {
+    const path = `templates/${encodeURIComponent(chosen)}`;
+    if (name === null && !await mayReplace(view, path, `There is a template ${chosen}. Replace it with a new version?`)) return;
+    await send("PUT", path, { file: file.value }).then(({ version, existing }) => {
       show(said, existing && el("p.quiet", `Version ${version} has this text.`));
       done(chosen);
       reload();
     }, (failure) => show(said, wrong(failure, file.value)));
-  } },
+  }) },
   name === null && field("Name", el("input", { name: "name", required: true, autocomplete: "off" })), file,
   may("user") && el("div.actions", el("button", name === null ? "Add" : "Save as a new version")), said);
 }

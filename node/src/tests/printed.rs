@@ -67,7 +67,12 @@ fn printed_commands_are_accepted() {
         }
         for (command, is_complete) in commands(&text.replace("\\\n", " ").replace("\n  --", " --")) {
             count += 1;
-            let Err(error) = Cli::try_parse_from(words(command)) else { continue };
+            let words = words(command);
+            // A quote goes on in the next line, or the noun is filled in later.
+            if words.get(1).is_none_or(|noun| noun.starts_with('{')) {
+                continue;
+            }
+            let Err(error) = Cli::try_parse_from(words) else { continue };
             let value = error.get(ContextKind::InvalidValue).map(ToString::to_string).unwrap_or_default();
             let is_fine = match error.kind() {
                 ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => true,

@@ -126,6 +126,12 @@ impl Failed {
         self
     }
 
+    /// The field that is wrong, if the failure is about one.
+    #[must_use]
+    pub fn field(&self) -> Option<String> {
+        error::detail(&self.0.status).map(|detail| detail.field).filter(|field| !field.is_empty())
+    }
+
     /// The same error about this resource.
     #[must_use]
     pub fn of(mut self, resource: &'static str, id: impl Into<String>) -> Self {

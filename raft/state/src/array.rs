@@ -351,7 +351,9 @@ pub fn entry_at(body: &[u8], at: usize) -> Option<&str> {
 }
 
 impl Entries {
-    pub(crate) fn bytes(&self) -> u64 {
+    /// The size of these entries.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
         match &self.body {
             Body::Inline(bytes) => bytes.len() as u64,
             Body::Payload { len, .. } => *len,

@@ -123,7 +123,7 @@ impl State {
     pub(crate) fn pipeline_limit(&self, job: &Job) -> Option<FullLimit> {
         let pipeline = self.pipeline(self.terms(job.id)?.pipeline?).filter(|it| it.waits_for_limits())?;
         let groups = &self.indexes.groups;
-        pipeline.limits().into_iter().find_map(|name| {
+        pipeline.awaited_limits().into_iter().find_map(|name| {
             let group = Group::of_limit(&name).ok().filter(|group| !groups.has_free_slot(*group))?;
             Some(FullLimit { name, running: groups.running(group), most: groups.most(group)? })
         })

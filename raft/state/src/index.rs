@@ -289,7 +289,7 @@ impl Indexes {
         if let Some(old) = old {
             old.rest().map(|rest| self.at_rest.remove(&rest));
             if old.waits_for_limits() {
-                self.admission.remove(&(old.groups(), old.position()));
+                self.admission.remove(&(old.awaited_groups(), old.position()));
             }
             if old.holds_limits() {
                 self.groups.count(old.groups().into_iter(), &Capacity::default(), false);
@@ -298,7 +298,7 @@ impl Indexes {
         if let Some(new) = new {
             new.rest().map(|rest| self.at_rest.insert(rest));
             if new.waits_for_limits() {
-                self.admission.insert((new.groups(), new.position()), new.id);
+                self.admission.insert((new.awaited_groups(), new.position()), new.id);
             }
             if new.holds_limits() {
                 self.groups.count(new.groups().into_iter(), &Capacity::default(), true);

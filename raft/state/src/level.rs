@@ -50,7 +50,7 @@ impl Command {
                     || submission.more.has(SubmitOnTerms::RESUMES)
                     || has_entries_with_gaps(submission) => 4,
             Self::CreatePipeline(create)
-                if create.more.has(CreatePipeline::ANCESTRY) || create.more.has(CreatePipeline::LIMITS) => 4,
+                if (CreatePipeline::ANCESTRY..=CreatePipeline::JOB_LIMITS).any(|field| create.more.has(field)) => 4,
             Self::CancelTasks { more, .. } if more.has(Self::ONE_TASK) => 4,
             Self::SubmitOnTerms(submission) => {
                 let is_new = (1..=SubmitOnTerms::ATTENDED).any(|field| submission.more.has(field));

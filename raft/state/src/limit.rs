@@ -14,7 +14,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    ids::{Caller, Millis, UserId, WallTime},
+    ids::{Caller, UserId, WallTime},
     invalid::{Invalid, check},
     more::More,
     pipeline::Terms,
@@ -30,7 +30,7 @@ pub const MAX_WEIGHT: u32 = 1_000;
 /// The queue of jobs that name none.
 pub const DEFAULT_QUEUE: &str = "default";
 /// A job gets at least this time to start, because a worker may have to answer first.
-const LEAST_PATIENCE_MS: u64 = 1_000;
+pub(crate) const LEAST_PATIENCE_MS: u64 = 1_000;
 /// How long a job may be told to wait.
 const LONGEST_WAIT_MS: u64 = 366 * 24 * 3_600_000;
 
@@ -128,8 +128,17 @@ pub struct Queuing {
     pub limits: Vec<String>,
     /// The job does not start before this time.
     pub start_at: Option<WallTime>,
-    /// The job ends if it has not started so long after its submission, or after `start_at`.
+    /// The job ends if it has not started so long after it could ([`crate::start_time`]).
     pub start_within_ms: Option<u64>,
+}
+
+/// Checks the limits that the jobs of a pipeline name, if the pipeline has limits of its own.
+///
+/// # Errors
+/// There are too many for the pipeline's row, or a name is wrong.
+pub fn check_job_limits(limits: &[String]) -> Result<(), Invalid> {
+    check(limits.len() <= 16, "limits", "jobs that name at most 16 other limits")?;
+    limits.iter().try_for_each(|name| Queuing { limits: vec![name.clone()], ..Queuing::default() }.check())
 }
 
 impl Queuing {
@@ -146,12 +155,6 @@ impl Queuing {
             check(!self.limits[..at].contains(limit), &format!("limits[{at}]"), "each limit once")?;
         }
         check(self.start_within_ms.is_none_or(|ms| ms <= LONGEST_WAIT_MS), "start_within", "at most 366 days")
-    }
-
-    /// Until when the job has to start, if the stamp agrees with the wall clock. [`crate::start_time`] corrects it otherwise.
-    pub(crate) fn start_by(&self, now: Millis) -> Option<Millis> {
-        let from = self.start_at.map_or(now, |at| Millis(at.0).max(now));
-        self.start_within_ms.map(|ms| from.plus(ms.max(LEAST_PATIENCE_MS)))
     }
 }
 

@@ -57,7 +57,7 @@ pub struct Terms {
     /// The priority, if it was changed after the submission.
     pub priority: Option<i32>,
     /// For later fields.
-    pub more: More<5>,
+    pub more: More<6>,
 }
 
 impl Terms {
@@ -71,6 +71,18 @@ impl Terms {
     const CONDITION: u16 = 4;
     /// The job follows the rules of [`crate::needs::ANCESTRY_LEVEL`].
     const ANCESTRY: u16 = 5;
+    /// `--start-within` in milliseconds, if it counts only while the job is in the queue ([`crate::start_time`]).
+    const START_WITHIN: u16 = 6;
+
+    /// How long the job may wait in the queue. `None` also for jobs from before level 4, which have only `start_by`.
+    #[must_use]
+    pub fn start_within(&self) -> Option<u64> {
+        self.more.get(Self::START_WITHIN).ok().flatten()
+    }
+
+    pub(crate) fn with_start_within(self, ms: u64) -> Self {
+        Self { more: self.more.with(Self::START_WITHIN, &ms), ..self }
+    }
 
     /// The terms of a task's job.
     pub(crate) fn of_task(job: JobId, array: JobId, position: u32) -> Self {
@@ -224,7 +236,7 @@ pub struct Pipeline {
     /// When its removal began. It takes several commands if there are many jobs.
     pub removed_at: Option<Millis>,
     /// For later fields.
-    pub more: More<4>,
+    pub more: More<5>,
 }
 
 /// Numbers of jobs of a pipeline.
@@ -267,6 +279,8 @@ impl Pipeline {
     const LIMITS: u16 = 3;
     /// It has acquired these limits.
     const ADMITTED: u16 = 4;
+    /// The names of the other limits that its jobs need.
+    const JOB_LIMITS: u16 = 5;
 
     pub(crate) fn has_ancestry(&self) -> bool {
         self.more.has(Self::ANCESTRY)
@@ -282,8 +296,19 @@ impl Pipeline {
         self.more.get(Self::LIMITS).ok().flatten().unwrap_or_default()
     }
 
-    pub(crate) fn with_limits(self, limits: &[String]) -> Self {
-        Self { more: self.more.with(Self::LIMITS, &limits), ..self }
+    pub(crate) fn with_limits(self, limits: &[String], of_jobs: &[String]) -> Self {
+        Self { more: self.more.with(Self::LIMITS, &limits).with(Self::JOB_LIMITS, &of_jobs), ..self }
+    }
+
+    /// The limits that must have a free slot before the pipeline acquires its own: these, and those of its jobs. So a
+    /// pipeline that holds limits never waits for an older one, and no two of them deadlock.
+    #[must_use]
+    pub fn awaited_limits(&self) -> Vec<String> {
+        [self.limits(), self.more.get(Self::JOB_LIMITS).ok().flatten().unwrap_or_default()].concat()
+    }
+
+    pub(crate) fn awaited_groups(&self) -> Vec<Group> {
+        self.awaited_limits().iter().map(|name| Group::Named(name_key(name))).collect()
     }
 
     pub(crate) fn admitted(self) -> Self {

@@ -81,6 +81,11 @@ impl Victims {
         room: impl Fn(&Worker) -> Option<(Capacity, Capacity)>,
         is_spared: impl Fn(Party, &Capacity) -> bool,
     ) -> Option<(WorkerId, Vec<AttemptRef>, Capacity)> {
+        // A job that needs a free worker now, or whose deadline has passed, would end before any capacity is free.
+        let is_impatient = state.terms(job.id).is_some_and(|terms| terms.start_within() == Some(0));
+        if (is_impatient && job.attempt == 0 && job.started_at.is_none()) || state.had_to_start(job) {
+            return None;
+        }
         let needed = Capacity::needed(&spec.resources);
         let workers = self.by_worker.iter().filter_map(|(id, victims)| Some((state.worker(*id)?, victims)));
         let able = workers.filter(|(worker, _)| {

@@ -5,11 +5,15 @@
 //! the majority's wall clock and proposes [`Command::ReachTime`](crate::command::Command::ReachTime), which puts the jobs
 //! that are due into the queue.
 //!
-//! Jobs that were submitted before feature level 4 wait for the stamp.
+//! `--start-within` counts from when the job could start: it has no deadline while it is deferred, is held or waits for
+//! dependencies.
+//!
+//! Jobs that were submitted before feature level 4 wait for the stamp, and their deadline counts from the submission.
 
 use crate::{
     ids::{Millis, WallTime},
     job::{Job, JobState},
+    limit::LEAST_PATIENCE_MS,
     outcome::Outcome,
     pipeline::Terms,
     state::State,
@@ -21,8 +25,6 @@ pub const DEFERRED: Millis = Millis(u64::MAX);
 pub(crate) const WALL_CLOCK_LEVEL: u32 = 4;
 /// Maximum number of jobs that one command puts into the queue.
 const MAX_DUE: usize = 1_000;
-/// A deadline that the two clocks put this close together stays as it was submitted.
-const CLOCK_TOLERANCE_MS: u64 = 500;
 
 /// The time that a job is deferred until; `None` if it is not deferred.
 pub(crate) fn deferred_until(job: &Job, terms: Option<&Terms>) -> Option<WallTime> {
@@ -52,20 +54,33 @@ impl State {
             due.filter_map(|&(at, id)| Some((at, self.job(id)?.clone(), self.terms(id)?.clone()))).collect();
         let outcome = if due.is_empty() { Outcome::Unchanged } else { Outcome::Done };
         for (at, job, terms) in due {
-            if let Some(by) = terms.start_by {
-                let start_by = Some(self.deadline_as_stamp(&job, by, at, now));
+            // The time counts from the start time, or from the submission if that was later.
+            let elapsed = (now.0 - at.0).min(self.stamp().0.saturating_sub(job.submitted_at.0));
+            self.update_job(Job { not_before: None, ..job });
+            if let Some(within) = terms.start_within() {
+                let start_by = Some(self.stamp().plus(within.max(LEAST_PATIENCE_MS).saturating_sub(elapsed)));
                 self.update_terms(Terms { start_by, ..terms }, None);
             }
-            self.update_job(Job { not_before: None, ..job });
         }
         outcome
     }
 
-    /// The stamp at which `--start-within` ends. It counts from the start time, or from the submission if that was later.
-    fn deadline_as_stamp(&self, job: &Job, submitted_deadline: Millis, start_at: WallTime, now: WallTime) -> Millis {
-        let within = submitted_deadline.0.saturating_sub(start_at.0.max(job.submitted_at.0));
-        let elapsed = (now.0 - start_at.0).min(self.stamp().0.saturating_sub(job.submitted_at.0));
-        let deadline = self.stamp().plus(within.saturating_sub(elapsed));
-        if deadline.0.abs_diff(submitted_deadline.0) <= CLOCK_TOLERANCE_MS { submitted_deadline } else { deadline }
+    /// Adds `--start-at` and `--start-within` to the terms of a new job.
+    pub(crate) fn with_start_times(&self, terms: Terms, start_at: Option<WallTime>, within_ms: Option<u64>) -> Terms {
+        let terms = Terms { start_at, ..terms };
+        let Some(within_ms) = within_ms else { return terms };
+        if self.feature_level() >= WALL_CLOCK_LEVEL {
+            return terms.with_start_within(within_ms);
+        }
+        let from = Millis(start_at.unwrap_or_default().0).max(self.stamp());
+        Terms { start_by: Some(from.plus(within_ms.max(LEAST_PATIENCE_MS))), ..terms }
+    }
+
+    /// Sets the deadline of a job that enters the queue, and clears that of a job that leaves it before its first start.
+    pub(crate) fn with_deadline(&self, job: &Job, terms: Terms) -> Terms {
+        let Some(within) = terms.start_within().filter(|_| job.started_at.is_none()) else { return terms };
+        let is_queued = terms.hold.is_none() && terms.open_needs == 0 && job.not_before != Some(DEFERRED);
+        let start_by = terms.start_by.unwrap_or(self.stamp().plus(within.max(LEAST_PATIENCE_MS)));
+        Terms { start_by: is_queued.then_some(start_by), ..terms }
     }
 }

@@ -386,12 +386,31 @@ fn a_run_that_starts_after_its_time_was_given_up_is_tracked() {
 }
 
 #[test]
+fn a_retry_is_a_live_run_and_its_success_counts() {
+    let mut world = World::new(FEATURE_LEVEL, 0);
+    world.put(ADMIN, MissedRuns::Latest);
+    let at = world.run_by_hand();
+    world.end(at, 1);
+    world.catch_up();
+    let (job, of) = (JobId(77), JobId(run_id(NAME, WallTime(at))));
+    world.apply(ADMIN, Command::RetryJob { job, of });
+    assert_eq!(world.state.live_runs(world.schedule()).len(), 1);
+    world.apply(NODE, Command::Assign { job, attempt: 1, on: WORKER, heartbeat: 1, choice: Choice::default() });
+    world.live.insert(at, world.state.attempt(job, 1).unwrap().id);
+    assert!(matches!(world.health(), Health::Failed(_)));
+    world.end(at, 0);
+    assert_eq!(world.health(), Health::Ok);
+}
+
+#[test]
 fn nobody_takes_the_id_of_a_future_run() {
     let mut world = World::new(FEATURE_LEVEL, 0);
     world.put(ADMIN, MissedRuns::Latest);
     let next = world.schedule().next.unwrap().0;
-    world.submit(next);
-    assert!(world.live.is_empty());
+    let spec = JobSpec { lost_after_ms: defaults::LOST_AFTER_MS, body: Body::Inline(vec![1]), ..JobSpec::default() };
+    let submit = SubmitJob { job: JobId(run_id(NAME, WallTime(next))), digest: [0; 32], idempotency_key: None, spec };
+    let envelope = Envelope { caller: ADMIN, command: Command::SubmitJob(Box::new(submit)) };
+    assert!(matches!(world.state.clone().apply(u64::MAX, 0, Millis(0), &envelope), Outcome::Refused(_)));
     world.pass(next - world.now);
     world.catch_up();
     assert!(world.live.contains_key(&next));

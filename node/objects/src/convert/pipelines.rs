@@ -8,6 +8,7 @@ use hodei_state::{
     ids::{JobId, PipelineId},
     job::{Job, JobState},
     more::More,
+    needs::When,
     pipeline::{Hold, Pipeline, PipelineState},
     spec::{Extras, JobSpec},
     validate,
@@ -78,6 +79,7 @@ pub fn pipeline(state: &State, pipeline: &Pipeline) -> v1::Pipeline {
         PipelineState::Failed => v1::PipelineState::Failed,
         PipelineState::Cancelled => v1::PipelineState::Cancelled,
     };
+    let has_ended = pipeline.is_at_rest() && !matches!(wire, v1::PipelineState::Created | v1::PipelineState::Active);
     v1::Pipeline {
         id: pipeline.id.to_string(),
         name: pipeline.name.clone(),
@@ -90,7 +92,7 @@ pub fn pipeline(state: &State, pipeline: &Pipeline) -> v1::Pipeline {
         jobs_ended: pipeline.jobs.ended,
         jobs_failed: pipeline.jobs.failed,
         jobs_running: if pipeline.is_at_rest() { 0 } else { running(state, pipeline) },
-        limits: pipeline.limits(),
+        limits: if pipeline.waits_for_limits() { pipeline.awaited_limits() } else { pipeline.limits() },
         waits_for_limits: pipeline.waits_for_limits(),
         last_started: pipeline.last.and_then(|job| state.job(job)).map(|job| self::job(state, job)),
         retry_of: pipeline
@@ -98,6 +100,10 @@ pub fn pipeline(state: &State, pipeline: &Pipeline) -> v1::Pipeline {
             .and_then(|planned| planned.retry_of)
             .map(|old| old.to_string())
             .unwrap_or_default(),
+        started_at_ms: optional_ms(pipeline.started_at),
+        ended_at_ms: optional_ms(Some(pipeline.updated_at).filter(|_| has_ended)),
+        has_file: pipeline.planned().is_some(),
+        ..v1::Pipeline::default()
     }
 }
 
@@ -126,9 +132,30 @@ pub fn job(state: &State, job: &Job) -> v1::PipelineJob {
     }
 }
 
+/// The name under which the entries of an array are in `Job.omitted`.
+pub const ENTRIES: &str = "array.entries";
+
 /// Adds to a converted job what it is subject to besides its spec.
 pub fn add_terms(wire: &mut v1::Job, state: &State, job: &Job) {
+    wire.runs_alone = true;
     let Some(terms) = state.terms(job.id) else { return };
+    let pipeline = terms.pipeline.and_then(|pipeline| state.pipeline(pipeline));
+    let is_planned = pipeline.is_some_and(|pipeline| pipeline.planned().is_some());
+    wire.runs_alone = !is_planned
+        && state.task(job.id).is_none()
+        && terms.attended().is_none_or(|attended| !attended.input)
+        && pipeline.is_none_or(|pipeline| pipeline.state != PipelineState::Cancelled);
+    // The dependencies of a pipeline file's job are in that file.
+    if let Some((spec, dependent)) = wire.spec.as_mut().zip(terms.dependent()).filter(|_| !is_planned) {
+        spec.depends_on = state.dependencies(job.id).map(|job| job.to_string()).collect();
+        match dependent.when {
+            // Below feature level 4, the state does not keep them.
+            _ if spec.depends_on.is_empty() => wire.omitted.push("depends_on".to_owned()),
+            When::Failure => spec.run_if = "failure".to_owned(),
+            When::Always => spec.run_if = "always".to_owned(),
+            When::Success | When::Never => {}
+        }
+    }
     wire.pipeline_id = terms.pipeline.map(|pipeline| pipeline.to_string()).unwrap_or_default();
     wire.description = terms.description.clone().unwrap_or_default();
     let hold = |Hold { by, since, fresh }| v1::JobHold { by: Some(identity(&by)), since_ms: ms(since), fresh };
@@ -142,6 +169,9 @@ pub fn add_terms(wire: &mut v1::Job, state: &State, job: &Job) {
     wire.task = task.map(|(array, number)| v1::TaskOf { array_id: array.to_string(), number, entry: None });
     let Some(array) = state.array(job.id) else { return };
     wire.array = Some(array_status(array, job.state.is_terminal()));
+    if array.entries.is_some() {
+        wire.omitted.push(ENTRIES.to_owned());
+    }
     if let Some(spec) = &mut wire.spec {
         spec.array = Some(task_set(array));
     }

@@ -4,7 +4,7 @@ use hodei_proto::v1;
 use hodei_state::{
     State,
     command::PutLimit,
-    ids::{Millis, WallTime},
+    ids::{JobId, Millis, WallTime},
     limit::{Group, Limit, Queuing},
     more::More,
     pipeline::Terms,
@@ -56,13 +56,14 @@ pub fn add_queuing(wire: &mut v1::Job, terms: &Terms, submitted_at: Millis) {
     let start_at = terms.start_at.map(|at| Millis(at.0));
     if wire.not_before_ms == ms(DEFERRED) {
         wire.not_before_ms = optional_ms(start_at);
+        wire.start_by_ms = optional_ms(start_at.zip(terms.start_within()).map(|(at, within)| at.plus(within)));
     }
     let Some(spec) = &mut wire.spec else { return };
     spec.queue = terms.queue.clone().unwrap_or_default();
     spec.limits.clone_from(&terms.limits);
     spec.start_at_ms = optional_ms(start_at);
     let from = start_at.map_or(submitted_at, |at| at.max(submitted_at));
-    spec.start_within_ms = terms.start_by.map(|by| by.0.saturating_sub(from.0));
+    spec.start_within_ms = terms.start_within().or(terms.start_by.map(|by| by.0.saturating_sub(from.0)));
     spec.attended = terms.attended().as_ref().map(attended::to_wire);
 }
 
@@ -137,6 +138,7 @@ pub fn overlap(text: &str) -> Result<Overlap, Bad> {
 pub fn schedule(state: &State, schedule: &Schedule, now: WallTime) -> v1::Schedule {
     let (name, outcomes) = (&schedule.name, state.outcomes(schedule));
     let shown = |run: Run, end: Option<RunEnd>| v1::ScheduleRun {
+        id: if run.is_started() { JobId(state.newest_of_run(name, run)).to_string() } else { String::new() },
         missed_since_ms: wall_ms(outcomes.missed_since.get(&run.at).copied()),
         ..self::run(name, run, end)
     };
@@ -193,7 +195,7 @@ pub fn run(schedule: &str, Run { at, result }: Run, end: Option<RunEnd>) -> v1::
         RunResult::Overlapped => ("overlapped", false),
         RunResult::Refused => ("refused", false),
     };
-    let id = hodei_state::ids::JobId(run_id(schedule, at));
+    let id = JobId(run_id(schedule, at));
     let outcome = match end {
         None => "live",
         Some(RunEnd::Succeeded) => "succeeded",

@@ -104,7 +104,12 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
 pub fn tasks(array: &v1::Array) -> Result<(TaskSet, Vec<String>), Bad> {
     let v1::Array { count, max_parallel, ids, max_fails, entries, entries_to_come } = array;
     let has_entries = !entries.is_empty() || entries_to_come.is_some();
-    let given = [*count > 0, !ids.is_empty() && !has_entries, !entries.is_empty(), entries_to_come.is_some()];
+    let given = [
+        *count > 0 && *count as usize != entries.len(),
+        !ids.is_empty() && !has_entries,
+        !entries.is_empty(),
+        entries_to_come.is_some(),
+    ];
     if given.into_iter().filter(|given| *given).count() > 1 {
         return Err(Bad::new("array", "one of count, ids and entries"));
     }
@@ -196,7 +201,7 @@ mod tests {
         assert_eq!([1, 2].map(|step| with(numbered(step, 2)).unwrap().command.feature_level()), [3, 4]);
         assert_eq!(error(numbered(1, 3)), "array.ids: expected one number for each entry");
         assert_eq!(error(v1::Array::default()), "array.count: expected at least 1");
-        let both = v1::Array { count: 2, entries, ..v1::Array::default() };
+        let both = v1::Array { count: 3, entries, ..v1::Array::default() };
         assert_eq!(error(both), "array: expected one of count, ids and entries");
         let nul = v1::Array { entries: vec!["a".into(), "\0".into()], ..v1::Array::default() };
         assert!(error(nul).starts_with("array.entries[1]: expected"));

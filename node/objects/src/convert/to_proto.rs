@@ -97,6 +97,8 @@ pub fn job<'a>(
         task: None,
         open_needs: 0,
         has_dependencies: false,
+        runs_alone: false,
+        omitted: Vec::new(),
         values: BTreeMap::new(),
         start_by_ms: 0,
     }

@@ -53,6 +53,8 @@ pub struct Ids {
     pub numbers: Vec<v1::TaskNumbers>,
     /// The most tasks that run at once, if the text says so.
     pub max_parallel: Option<u32>,
+    /// Whether they were written in another order than ascending.
+    pub were_unsorted: bool,
 }
 
 impl Array {
@@ -62,8 +64,9 @@ impl Array {
         let bad = |field: &str, problem: &str| {
             Err(BadJobFile::Field { field: field.to_owned(), problem: problem.to_owned() })
         };
-        // A printed spec has the count 0 if there are ids.
+        // A printed spec has the count 0 if there are ids, and the count of its entries.
         let count = self.count.filter(|count| *count > 0 || self.ids.is_none());
+        let count = count.filter(|count| self.entries.as_ref().is_none_or(|entries| entries.len() != *count as usize));
         match (count, &self.ids, &self.entries) {
             (Some(0), None, None) => bad("array.count", "expected more than zero"),
             (Some(count), None, None) if count > MAX_TASKS => bad("array.count", TASKS),
@@ -71,6 +74,9 @@ impl Array {
             (None, None, Some(entries)) if entries.len() > MAX_TASKS as usize => bad("array.entries", TASKS),
             (None, Some(ids), Some(entries)) if ids.count() != entries.len() => {
                 bad("array.ids", "expected one number for each entry")
+            }
+            (None, Some(ids), Some(_)) if ids.were_unsorted => {
+                bad("array.ids", "expected ascending numbers beside entries")
             }
             (None, Some(ids), _) if ids.max_parallel.is_some() && self.max_parallel > 0 => {
                 bad("array.max_parallel", "expected either max_parallel or % in ids")
@@ -81,9 +87,9 @@ impl Array {
     }
 
     pub(super) fn into_proto(self) -> v1::Array {
-        let Ids { numbers, max_parallel } = self.ids.unwrap_or(Ids { numbers: Vec::new(), max_parallel: None });
+        let (numbers, max_parallel) = self.ids.map(|ids| (ids.numbers, ids.max_parallel)).unwrap_or_default();
         v1::Array {
-            count: self.count.unwrap_or_default(),
+            count: self.count.filter(|_| self.entries.is_none()).unwrap_or_default(),
             max_parallel: max_parallel.unwrap_or(self.max_parallel),
             ids: numbers,
             max_fails: self.max_fails,
@@ -103,7 +109,7 @@ impl Ids {
         if numbers.len() > MAX_RANGES {
             return Err(BadIds(format!("expected at most {MAX_RANGES} ranges")));
         }
-        Ok(Self { numbers, max_parallel: None })
+        Ok(Self { numbers, max_parallel: None, were_unsorted: false })
     }
 
     /// How many numbers there are.
@@ -118,7 +124,9 @@ impl FromStr for Ids {
 
     fn from_str(text: &str) -> Result<Self, BadIds> {
         let (numbers, max_parallel) = parse_ids(text)?;
-        Ok(Self { numbers, max_parallel })
+        let ranges: Vec<_> = text.split('%').next().unwrap_or_default().split(',').filter_map(range).collect();
+        let last = |(first, last, step): (u32, u32, u32)| last - (last - first) % step;
+        Ok(Self { numbers, max_parallel, were_unsorted: !ranges.is_sorted_by(|one, next| last(*one) < next.0) })
     }
 }
 

@@ -26,7 +26,7 @@ mod yaml;
 
 pub use array::{Array, Ids};
 pub use instant::Instant;
-pub use read::parse;
+pub use read::{parse, parse_stored};
 pub(crate) use scalar::Texts;
 pub use scalar::{Cores, Duration, Size};
 

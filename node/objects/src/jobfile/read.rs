@@ -28,11 +28,19 @@ enum Format {
 /// # Errors
 /// [`BadJobFile`] with the path of the first field that is wrong, or the character that nobody sees and that makes it wrong.
 pub fn parse(text: &str) -> Result<JobFile, BadJobFile> {
-    hidden::explained(text, parse_plain)
+    hidden::explained(text, |text| parse_in(text, Dialect::Current))
 }
 
-fn parse_plain(text: &str) -> Result<JobFile, BadJobFile> {
-    let file: JobFile = read(text, "job", Dialect::Current)?;
+/// Reads the job file of a schedule. If the current rules refuse it, it is read as release 0.3.0 read it.
+///
+/// # Errors
+/// As for [`parse`], if both refuse it.
+pub fn parse_stored(text: &str) -> Result<JobFile, BadJobFile> {
+    parse(text).or_else(|bad| parse_in(text, Dialect::Legacy).map_err(|_| bad))
+}
+
+fn parse_in(text: &str, dialect: Dialect) -> Result<JobFile, BadJobFile> {
+    let file: JobFile = read(text, "job", dialect)?;
     file.check()?;
     Ok(file)
 }

@@ -258,7 +258,7 @@ impl From<&v1::Job> for Job {
             not_before: time(job.not_before_ms),
             retries_used: job.retries_used.as_ref().map(RetriesUsed::from),
             attempts: job.attempts.iter().map(Attempt::from).collect(),
-            spec: job.spec.as_ref().map(Spec::from),
+            spec: job.spec.as_ref().map(|spec| Spec { omitted: job.omitted.clone(), ..Spec::from(spec) }),
             pipeline_id: text(&job.pipeline_id),
             description: text(&job.description),
             hold: job.hold.as_ref().map(|hold| Hold { by: hold.by.as_ref().map(party), since: time(hold.since_ms) }),

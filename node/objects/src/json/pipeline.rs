@@ -1,5 +1,7 @@
 //! Pipelines: named groups of jobs.
 
+use std::collections::BTreeMap;
+
 use hodei_proto::v1::{self, PipelineState};
 use serde::Serialize;
 
@@ -25,13 +27,23 @@ pub struct Pipeline {
     pub created_at: Option<String>,
     /// When it got a job, or one of its jobs was started or ended.
     pub updated_at: Option<String>,
+    /// When its first job was started.
+    pub started_at: Option<String>,
+    /// When its last job ended.
+    pub finished_at: Option<String>,
+    /// The parameters that it was given. Empty in lists, like `template` and `schedule`.
+    pub params: BTreeMap<String, String>,
+    /// The template that it runs, as `NAME@VERSION`.
+    pub template: Option<String>,
+    /// The schedule that started it.
+    pub schedule: Option<String>,
     /// The number of its jobs.
     pub job_count: u32,
     /// How many of them have ended.
     pub jobs_ended: u32,
     /// How many of them have ended without success.
     pub jobs_failed: u32,
-    /// The limits that it holds as a whole.
+    /// The limits that it holds as a whole. While it waits, also those of its jobs.
     pub limits: Vec<String>,
     /// Whether it waits for a free slot in these limits.
     pub waits_for_limits: bool,
@@ -115,6 +127,11 @@ impl From<&v1::Pipeline> for Pipeline {
             created_by: pipeline.created_by.as_ref().map(party),
             created_at: time(pipeline.created_at_ms),
             updated_at: time(pipeline.updated_at_ms),
+            started_at: time(pipeline.started_at_ms),
+            finished_at: time(pipeline.ended_at_ms),
+            params: pipeline.params.clone(),
+            template: text(&pipeline.template),
+            schedule: text(&pipeline.schedule),
             job_count: pipeline.jobs,
             jobs_ended: pipeline.jobs_ended,
             jobs_failed: pipeline.jobs_failed,

@@ -65,6 +65,11 @@ pub struct Spec {
     pub start_at: Option<String>,
     /// The job ends if it has not started so long after it could, such as `10m`; null: it waits for any time.
     pub start_within: Option<String>,
+    /// Fields that were submitted and are missing here: `array.entries` in lists and above 256 KiB, and `depends_on` of jobs from
+    /// before feature level 4. Such a spec would mean another job, so submitting it is refused. Absent if the spec is complete.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub omitted: Vec<String>,
 }
 
 /// What a job runs: an object with one key, `shell` or `script`.
@@ -164,6 +169,10 @@ pub struct Array {
     pub ids: Option<String>,
     /// After so many failures, the other tasks are cancelled; 0: never.
     pub max_fails: u32,
+    /// The entry of each task. Absent if the array has none, or if they are `omitted`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub entries: Vec<String>,
 }
 
 /// A secret that a job is given.
@@ -203,6 +212,7 @@ impl From<&v1::JobSpec> for Spec {
             limits: spec.limits.clone(),
             start_at: time(spec.start_at_ms),
             start_within: spec.start_within_ms.map(|ms| DurationText(ms).to_string()),
+            omitted: Vec::new(),
         }
     }
 }
@@ -261,7 +271,13 @@ impl From<&v1::Preference> for Preference {
 impl From<&v1::Array> for Array {
     fn from(array: &v1::Array) -> Self {
         let ids = text(&ids_text(&array.ids));
-        Self { count: array.count, max_parallel: array.max_parallel, ids, max_fails: array.max_fails }
+        Self {
+            count: array.count,
+            max_parallel: array.max_parallel,
+            ids,
+            max_fails: array.max_fails,
+            entries: array.entries.clone(),
+        }
     }
 }
 

@@ -1,8 +1,10 @@
 //! `limits` at the top of a file: what the pipeline holds as a whole.
 
+use std::collections::BTreeSet;
+
 use hodei_state::limit::Queuing;
 
-use super::{file::bad, params::Params, scope::Scope};
+use super::{Plan, file::bad, params::Params, scope::Scope};
 use crate::jobfile::BadJobFile;
 
 /// The names of the limits, with parameters filled in.
@@ -13,4 +15,12 @@ pub(super) fn read(written: &[String], params: &Params) -> Result<Vec<String>, B
         Queuing { limits: written.iter().enumerate().map(name).collect::<Result<_, _>>()?, ..Queuing::default() };
     queuing.check().map_err(|wrong| bad(wrong.field, format!("expected {}", wrong.expected)))?;
     Ok(queuing.limits)
+}
+
+impl Plan {
+    /// The limits that its jobs name and that the pipeline does not hold.
+    pub(super) fn job_limits(&self) -> Vec<String> {
+        let all: BTreeSet<_> = self.jobs.iter().flat_map(|job| &job.spec.limits).collect();
+        all.into_iter().filter(|limit| !self.limits.contains(limit)).cloned().collect()
+    }
 }

@@ -16,7 +16,7 @@
 use std::collections::BTreeMap;
 
 use hodei_proto::v1;
-use hodei_state::{condition::Condition, needs::ANCESTRY_LEVEL, validate};
+use hodei_state::{condition::Condition, limit::check_job_limits, validate};
 use serde_json::Value;
 
 use self::{
@@ -147,17 +147,12 @@ pub fn parse(text: &str, params: &BTreeMap<String, String>) -> Result<Plan, BadJ
     hidden::explained(text, |text| parse_in(text, params, Dialect::Current, true))
 }
 
-/// Reads the file of a template or a schedule. If the current rules refuse it, or its conditions need a higher feature
-/// level than the cluster has, it is read as release 0.3.0 read it.
+/// Reads the file of a template or a schedule. If the current rules refuse it, it is read as release 0.3.0 read it.
 ///
 /// # Errors
 /// As for [`parse`], if both refuse it.
-pub fn parse_stored(text: &str, params: &BTreeMap<String, String>, level: u32) -> Result<Plan, BadJobFile> {
-    let is_too_new = |plan: &Plan| level < ANCESTRY_LEVEL && plan.jobs.iter().any(|job| job.condition.is_some());
-    match parse(text, params) {
-        Ok(plan) if !is_too_new(&plan) => Ok(plan),
-        current => parse_in(text, params, Dialect::Legacy, true).or(current),
-    }
+pub fn parse_stored(text: &str, params: &BTreeMap<String, String>) -> Result<Plan, BadJobFile> {
+    parse(text, params).or_else(|bad| parse_in(text, params, Dialect::Legacy, true).map_err(|_| bad))
 }
 
 /// Reads the file of a pipeline that has started, by the same rules as then.
@@ -216,7 +211,12 @@ fn plan(
         return Err(bad("jobs", "expected at least one job"));
     }
     let jobs = planned(&jobs, &params.budget, checks_jobs)?;
-    Ok(Plan { name: file.name, description: file.description, limits, jobs, dialect })
+    let plan = Plan { name: file.name, description: file.description, limits, jobs, dialect };
+    if !plan.limits.is_empty() {
+        check_job_limits(&plan.job_limits())
+            .map_err(|wrong| bad(wrong.field, format!("expected {}", wrong.expected)))?;
+    }
+    Ok(plan)
 }
 
 /// The jobs for which those of the file stand.

@@ -102,7 +102,7 @@ impl Run {
             more = more.with(CreatePipeline::ANCESTRY, &());
         }
         if !limits.is_empty() {
-            more = more.with(CreatePipeline::LIMITS, limits);
+            more = more.with(CreatePipeline::LIMITS, limits).with(CreatePipeline::JOB_LIMITS, &self.plan.job_limits());
         }
         let description = Some(description.clone()).filter(|text| !text.is_empty());
         CreatePipeline { pipeline, name: name.clone(), description, idempotency_key: key, digest, more }

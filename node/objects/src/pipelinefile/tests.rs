@@ -327,6 +327,17 @@ fn a_value_that_is_missing_in_a_retry_fails_only_the_job_that_compares_it() {
 }
 
 #[test]
+fn nothing_is_dropped_or_reordered_in_silence() {
+    for (job, expected) in [
+        ("{run: x, if: ! (a == b)}", "quotes around a value that begins with !"),
+        ("{run: x, array: {ids: '30,10', entries: [thirty, ten]}}", "ascending numbers"),
+    ] {
+        let said = read(&format!("name: p\njobs:\n  a: {job}")).unwrap_err().to_string();
+        assert!(said.contains(expected), "{said}");
+    }
+}
+
+#[test]
 fn the_rest_keeps_its_order() {
     let jobs = json!({
         "a": { "run": "x" },

@@ -228,6 +228,8 @@ pub fn job(command: Command) -> Job {
         values: [("version".to_owned(), "1.4".to_owned())].into(),
         start_by_ms: NOON + 600_000,
         has_dependencies: true,
+        runs_alone: true,
+        omitted: Vec::new(),
     }
 }
 
@@ -465,6 +467,12 @@ pub fn pipeline() -> GetPipelineResponse {
         retry_of: PIPELINE.into(),
         limits: Vec::new(),
         waits_for_limits: false,
+        started_at_ms: NOON,
+        ended_at_ms: NOON + 9_000,
+        has_file: true,
+        params: [("channel".into(), "beta".into())].into(),
+        template: "release@3".into(),
+        schedule: "nightly".into(),
     };
     let jobs = vec![pipeline_job()];
     GetPipelineResponse { pipeline: Some(pipeline), jobs, position: position(), next_page_token: "7.1".into() }

@@ -117,7 +117,7 @@ pub async fn work(handle: &Handle, state: &State, schedule: &str) -> Result<Sche
 /// # Errors
 /// The first mistake in the file.
 pub fn job(id: JobId, schedule: &str, file: &str, env: &Values) -> Result<Submission, Status> {
-    let mut spec = jobfile::parse(file).map_err(bad_file)?.into_spec();
+    let mut spec = jobfile::parse_stored(file).map_err(bad_file)?.into_spec();
     if spec.name.is_empty() {
         schedule.clone_into(&mut spec.name);
     }
@@ -149,16 +149,32 @@ impl Missing {
 /// # Errors
 /// The first mistake in the file.
 pub async fn check(state: &State, source: Source) -> Result<Missing, Status> {
-    let state = state.clone();
-    // A pipeline may have 100,000 jobs.
-    tokio::task::spawn_blocking(move || check_now(&state, &source)).await.map_err(error::internal)?
+    check_as(state, source, false).await
 }
 
-fn check_now(state: &State, source: &Source) -> Result<Missing, Status> {
+/// As [`check`], but accepts what an earlier release has stored.
+///
+/// # Errors
+/// The first mistake in the file.
+pub async fn check_stored(state: &State, source: Source) -> Result<Missing, Status> {
+    check_as(state, source, true).await
+}
+
+async fn check_as(state: &State, source: Source, is_stored: bool) -> Result<Missing, Status> {
+    let state = state.clone();
+    // A pipeline may have 100,000 jobs.
+    tokio::task::spawn_blocking(move || check_now(&state, &source, is_stored)).await.map_err(error::internal)?
+}
+
+fn check_now(state: &State, source: &Source, is_stored: bool) -> Result<Missing, Status> {
     let jobs = if source.is_pipeline() {
-        let plan = pipelinefile::parse(&source.file, &source.params).map_err(bad_file)?;
+        let parse = if is_stored { pipelinefile::parse_stored } else { pipelinefile::parse };
+        let plan = parse(&source.file, &source.params).map_err(bad_file)?;
         Run::new(plan, PipelineSource::default()).map_err(bad_file)?.submissions(PipelineId(1), FEATURE_LEVEL)?
-    } else if source.params.is_empty() {
+    } else if source.params.is_empty() || is_stored {
+        if !is_stored {
+            jobfile::parse(&source.file).map_err(bad_file)?;
+        }
         vec![job(JobId(1), "", &source.file, &Values::new())?]
     } else {
         return Err(error::invalid("params", "none for a job file; pipeline files have parameters"));

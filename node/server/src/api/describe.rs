@@ -5,7 +5,14 @@ use std::io;
 use hodei_objects::convert::{pipelines, to_proto};
 use hodei_proto::v1::{AttemptUsage, Job, JobEnd, JobSpec, JobState, Reason, TaskOf};
 use hodei_raft::{Handle, View};
-use hodei_state::{State, array::entry_at, ids::JobId};
+use hodei_state::{
+    State,
+    array::{entry_at, split_entries},
+    ids::JobId,
+};
+
+/// The most bytes of entries that are shown with their array.
+const MAX_SHOWN_ENTRIES: u64 = 256 << 10;
 
 /// A job as clients see it. The command is absent if its payload is not on this node.
 pub async fn job(handle: &Handle, state: &State, job: JobId) -> Option<Job> {
@@ -30,13 +37,33 @@ pub async fn job(handle: &Handle, state: &State, job: JobId) -> Option<Job> {
     Some(wire)
 }
 
-/// As [`job`], with the entry of a task. Lists go without entries, which can be long.
+/// As [`job`], with the entry of a task, or the entries of an array if they are few. Lists go without entries, which can be long.
 pub async fn job_with_entry(handle: &Handle, state: &State, id: JobId) -> Option<Job> {
     let mut wire = job(handle, state, id).await?;
     if let Some((array, number)) = state.task(id) {
         wire.task = Some(task_of(handle, state, array, number).await);
     }
+    if let Some(array) = wire.spec.as_mut().and_then(|spec| spec.array.as_mut())
+        && let Some(entries) = few_entries(handle, state, id).await
+    {
+        array.entries = entries;
+        wire.omitted.retain(|field| field != pipelines::ENTRIES);
+    }
     Some(wire)
+}
+
+/// All entries of an array, unless there are none, or they exceed [`MAX_SHOWN_ENTRIES`] or cannot be read.
+async fn few_entries(handle: &Handle, state: &State, array: JobId) -> Option<Vec<String>> {
+    let (mut all, mut bytes) = (Vec::new(), 0);
+    while all.len() < state.array(array)?.tasks.all as usize {
+        let (part, _) = state.entries_at(array, u32::try_from(all.len()).ok()?)?;
+        bytes += part.bytes();
+        if bytes > MAX_SHOWN_ENTRIES {
+            return None;
+        }
+        all.extend(split_entries(&handle.body(&part.body).await.ok()?).take(part.count as usize));
+    }
+    Some(all)
 }
 
 /// A task that has not started. It has no job yet, so its id is the selector `ARRAY[NUMBER]`.

@@ -237,6 +237,9 @@ impl Jobs {
         if !old.state.is_terminal() || old.state == JobState::Succeeded {
             return Err(error::refusal(&Refusal::NothingToRetry { job: of, state: old.state }));
         }
+        if memory_mb == 0 {
+            return Err(error::invalid("memory_mb", "more than zero"));
+        }
         spec.resources.memory_mb = memory_mb;
         spec.body = Body::Inline(self.handle.body(&spec.body).await.map_err(error::internal)?.to_vec());
         let (spec, constraints, more) = (Some(spec), Vec::new(), More::default());

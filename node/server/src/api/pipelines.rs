@@ -99,8 +99,13 @@ impl Pipelines {
             PipelineJob { depends_on, ..pipelines::job(&state, job) }
         };
         let (jobs, next_page_token) = size::page(rows, limit, describe, token);
+        let mut shown = pipelines::pipeline(&state, pipeline);
+        if let Ok(Some(mut source)) = run::source(&self.handle, &state, pipeline.id).await {
+            shown.schedule = source.env.remove("HODEI_SCHEDULE").unwrap_or_default();
+            (shown.params, shown.template) = (source.params, source.template);
+        }
         Ok(GetPipelineResponse {
-            pipeline: Some(pipelines::pipeline(&state, pipeline)),
+            pipeline: Some(shown),
             jobs,
             position: Some(crate::api::position(position)),
             next_page_token,

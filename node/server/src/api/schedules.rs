@@ -23,7 +23,7 @@ use tonic::Status;
 
 use super::{
     Call,
-    definitions::{self, Source, Values},
+    definitions::{self, Missing, Source, Values},
     pipelines::Pipelines,
     submit::submit,
 };
@@ -48,6 +48,12 @@ fn now() -> WallTime {
 fn find<'a>(state: &'a State, name: &str) -> Result<&'a Schedule, Status> {
     let unknown = || error::not_found(error::code::UNKNOWN_SCHEDULE, format!("no schedule {name}"));
     state.schedule(name).ok_or_else(unknown)
+}
+
+fn owner_is_revoked(name: &str) -> Status {
+    error::failed_precondition(format!(
+        "the owner of schedule {name} is revoked; put the schedule again to take it over"
+    ))
 }
 
 impl Schedules {
@@ -133,13 +139,18 @@ impl Schedules {
         self.shown(call.view(&self.handle, false).await?, &request.name).await
     }
 
-    /// Starts a run now, for the caller.
+    /// Starts a run now, for the caller. What a user has put runs for that user, also if an administrator asks.
     ///
     /// # Errors
     /// No such schedule, its job or pipeline is refused, no quorum.
     pub async fn run_schedule(&self, call: Call, request: RunScheduleRequest) -> Result<RunScheduleResponse, Status> {
         let View { state, .. } = call.view(&self.handle, false).await?;
-        let name = find(&state, &request.name)?.name.clone();
+        let Schedule { name, owner, .. } = find(&state, &request.name)?.clone();
+        let is_of_user = matches!((call.caller, owner), (Caller::Admin(_), Caller::User(_)));
+        if is_of_user && state.is_revoked(owner) {
+            return Err(owner_is_revoked(&name));
+        }
+        let call = Call { caller: if is_of_user { owner } else { call.caller }, ..call };
         audit::about(|| Some(name.clone()));
         let at = u64::try_from(request.at_ms).ok().filter(|at| *at > 0).map_or_else(now, WallTime);
         let result = self.start(call, &state, &name, at).await?;
@@ -188,10 +199,25 @@ impl Schedules {
             let request = definitions::job(JobId(id), name, &source.file, &env)?;
             return submit(&self.handle, call, request).await.map(|_| RunResult::Job);
         }
-        let Source { file, params, .. } = source;
-        let request =
-            RunPipelineRequest { id: PipelineId(id).to_string(), file, params, ..RunPipelineRequest::default() };
+        let Source { file, params, template, .. } = source;
+        let template = template.map(|(name, version)| format!("{name}@{version}")).unwrap_or_default();
+        let request = RunPipelineRequest {
+            id: PipelineId(id).to_string(),
+            file,
+            params,
+            template,
+            ..RunPipelineRequest::default()
+        };
         self.pipelines.run_scheduled(call, request, env).await.map(|_| RunResult::Pipeline)
+    }
+
+    /// Checks that a run of a schedule would be accepted now.
+    ///
+    /// # Errors
+    /// As for [`Schedules::start`].
+    pub async fn check_run(&self, state: &State, name: &str) -> Result<(), Status> {
+        let source = Source::stored(&self.handle, state, find(state, name)?).await?;
+        has_secrets(&definitions::check_stored(state, source).await?)
     }
 
     /// Cancels a run.
@@ -199,7 +225,8 @@ impl Schedules {
     /// # Errors
     /// No quorum.
     pub async fn cancel(&self, call: Call, name: &str, run: Run) -> Result<(), Status> {
-        let (id, reason) = (run_id(name, run.at), format!("replaced by the next run of schedule {name}"));
+        let id = self.handle.inspect(|state| state.newest_of_run(name, run));
+        let reason = format!("replaced by the next run of schedule {name}");
         if run.result == RunResult::Pipeline {
             let request = CancelPipelineRequest { pipeline: PipelineId(id).to_string(), reason, all: false };
             return self.pipelines.cancel_pipeline(call, request).await.map(drop);
@@ -220,8 +247,7 @@ impl Schedules {
         let View { state, .. } = call.view(&self.handle, false).await?;
         let schedule = find(&state, &name)?;
         if !paused && state.is_revoked(schedule.owner) {
-            let why = format!("the owner of schedule {name} is revoked; put the schedule again to take it over");
-            return Err(error::failed_precondition(why));
+            return Err(owner_is_revoked(&name));
         }
         let (now, more) = self.wall_clock(&state, PauseSchedule::NOW).await;
         let next = Times::new(&schedule.cron, &schedule.timezone)?.after(now);
@@ -265,7 +291,11 @@ async fn check(state: &State, source: Source) -> Result<(), Status> {
     if !source.is_pipeline() && jobfile::parse(&source.file).is_ok_and(|file| file.idempotency_key.is_some()) {
         return Err(error::invalid("idempotency_key", "none in a schedule, because each run is a new job"));
     }
-    match definitions::check(state, source).await?.secrets.first() {
+    has_secrets(&definitions::check(state, source).await?)
+}
+
+fn has_secrets(missing: &Missing) -> Result<(), Status> {
+    match missing.secrets.first() {
         Some(name) => Err(error::invalid("secrets", format!("the name of a secret, and there is none named {name:?}"))),
         None => Ok(()),
     }

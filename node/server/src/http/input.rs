@@ -10,6 +10,7 @@ use axum::{
 use hodei_state::{ids::Caller, key::Scope};
 use hodei_web::error::Failed;
 use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
 use sha2::{Digest as _, Sha256};
 use tokio::time::timeout;
 use uuid::Uuid;
@@ -101,6 +102,25 @@ impl<S: Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
             return Err(wrong.with(StatusCode::UNSUPPORTED_MEDIA_TYPE));
         }
         parse(&bytes).map(Self)
+    }
+}
+
+/// The body of a PUT, which may be the object as GET returns it.
+pub struct Object<T>(pub T);
+
+/// What a PUT takes of an object.
+pub trait Writable: DeserializeOwned {
+    /// The fields of the object that a PUT ignores. The path says the name.
+    const READ_ONLY: &[&str];
+}
+
+impl<S: Sync, T: Writable> FromRequest<S> for Object<T> {
+    type Rejection = Failed;
+
+    async fn from_request(request: Request, state: &S) -> Result<Self, Failed> {
+        let Body::<Map<String, Value>>(mut fields) = Body::from_request(request, state).await?;
+        fields.retain(|name, _| !T::READ_ONLY.contains(&name.as_str()));
+        parse(Value::Object(fields).to_string().as_bytes()).map(Self)
     }
 }
 

@@ -72,6 +72,8 @@ pub struct Job {
     pub values: BTreeMap<String, String>,
     /// It ends if it has not started by then.
     pub start_by: Option<String>,
+    /// Whether it can run again by itself. Tasks, jobs of pipeline files and jobs that read input cannot.
+    pub runs_alone: bool,
     /// What was submitted. It can be submitted again as `spec`.
     #[schema(value_type = Option<json::Spec>)]
     pub spec: Value,
@@ -231,6 +233,7 @@ impl From<&v1::Job> for Job {
             open_needs: job.open_needs,
             values: shown.values,
             start_by: shown.start_by,
+            runs_alone: job.runs_alone,
             spec: json::value(shown.spec),
         }
     }

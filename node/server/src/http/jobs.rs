@@ -376,9 +376,9 @@ pub async fn set_priority(
 }
 
 /// What a retry changes.
-#[derive(Debug, Deserialize, IntoParams)]
-#[into_params(parameter_in = Query)]
-pub struct RetryQuery {
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RetryChange {
     /// Memory for the new job, in MiB.
     memory_mb: Option<u64>,
 }
@@ -386,15 +386,22 @@ pub struct RetryQuery {
 /// Run an ended job again that did not succeed, as a new job.
 #[utoipa::path(
     post, path = "/jobs/{id}/retry", tag = "jobs", responses((status = 201, body = Job)),
-    params(("id" = String, Path), RetryQuery, ("Idempotency-Key" = Option<String>, Header, description = "A repeated request with the same key returns the same job"))
+    request_body = Option<RetryChange>,
+    params(("id" = String, Path), ("Idempotency-Key" = Option<String>, Header, description = "A repeated request with the same key returns the same job"))
 )]
 pub async fn retry(
     State(api): State<Api>,
     call: Call,
     Path(of): Path<String>,
-    Params(RetryQuery { memory_mb }): Params<RetryQuery>,
     headers: HeaderMap,
+    change: Result<Body<RetryChange>, Failed>,
 ) -> Result<(StatusCode, Json<Job>), Failed> {
+    // Earlier releases ignored the body, so only a mistake about memory is refused.
+    let memory_mb = match change {
+        Ok(Body(change)) => change.memory_mb,
+        Err(failed) if failed.field().is_some_and(|field| field.starts_with("memory")) => return Err(failed),
+        Err(_) => None,
+    };
     let of = named(&of)?;
     let id =
         idempotency_key(&headers)?.map_or_else(Uuid::now_v7, |key| repeated_id("retry", call.caller, &key)).to_string();

@@ -11,7 +11,11 @@ use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use utoipa::ToSchema;
 
-use super::{Api, input::Body, job::Page};
+use super::{
+    Api,
+    input::{Object, Writable},
+    job::Page,
+};
 use crate::api::Call;
 
 /// What to set of a limit. What is absent stays as it is.
@@ -24,6 +28,10 @@ pub struct NewLimit {
     running: Option<Option<u32>>,
     /// How much a queue or a user gets compared to others, from 1 to 1,000.
     weight: Option<u32>,
+}
+
+impl Writable for NewLimit {
+    const READ_ONLY: &[&str] = &["name", "now"];
 }
 
 /// A field that is there, even if it is null.
@@ -51,7 +59,7 @@ pub async fn put(
     State(api): State<Api>,
     call: Call,
     Path(name): Path<String>,
-    Body(NewLimit { running, weight }): Body<NewLimit>,
+    Object(NewLimit { running, weight }): Object<NewLimit>,
 ) -> Result<Json<Value>, Failed> {
     let most = running.map(|running| running.map_or(Most::Unlimited(true), Most::Running));
     let answer = api.limits.put_limit(call, PutLimitRequest { name: name.clone(), most, weight }).await?;

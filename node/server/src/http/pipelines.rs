@@ -1,5 +1,7 @@
 //! Pipelines: named groups of jobs. A job joins one at its submission, by `pipeline_id`.
 
+use std::collections::BTreeMap;
+
 use axum::{
     Json,
     extract::{Path, State},
@@ -37,13 +39,25 @@ pub struct Pipeline {
     pub created_at: Option<String>,
     /// When it got a job, or one of its jobs was started or ended.
     pub updated_at: Option<String>,
+    /// When its first job was started.
+    pub started_at: Option<String>,
+    /// When its last job ended.
+    pub completed_at: Option<String>,
+    /// The parameters that it was given. Empty in lists, like `template` and `schedule`.
+    pub params: BTreeMap<String, String>,
+    /// The template that it runs, as `NAME@VERSION`.
+    pub template: Option<String>,
+    /// The schedule that started it.
+    pub schedule: Option<String>,
+    /// Whether it was run from a file or a template. Only then can it be retried.
+    pub has_file: bool,
     /// The number of its jobs.
     pub job_count: u32,
     /// How many of them have ended.
     pub jobs_ended: u32,
     /// How many of them have ended without success.
     pub jobs_failed: u32,
-    /// The limits that it holds as a whole.
+    /// The limits that it holds as a whole. While it waits, also those of its jobs.
     pub limits: Vec<String>,
     /// Whether it waits for a free slot in these limits.
     pub waits_for_limits: bool,
@@ -107,6 +121,12 @@ impl From<&v1::Pipeline> for Pipeline {
             },
             created_at: shown.created_at,
             updated_at: shown.updated_at,
+            started_at: shown.started_at,
+            completed_at: shown.finished_at,
+            params: shown.params,
+            template: shown.template,
+            schedule: shown.schedule,
+            has_file: pipeline.has_file,
             job_count: shown.job_count,
             jobs_ended: shown.jobs_ended,
             jobs_failed: shown.jobs_failed,

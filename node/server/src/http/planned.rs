@@ -67,6 +67,8 @@ pub struct PipelineJob {
     reason: Value,
     /// How many of its tasks are in which state; null: it is no array.
     array: Option<json::ArrayStatus>,
+    /// Whether it has failed, and `allow_failure` excuses that.
+    allowed_failure: bool,
     /// When its first process started.
     started_at: Option<String>,
     /// When it ended.
@@ -94,6 +96,7 @@ impl From<&v1::PipelineJob> for PipelineJob {
             depends_on: job.depends_on.clone(),
             reason: json::value(job.reason.as_ref().map(json::Reason::from)),
             array: job.array.as_ref().map(json::ArrayStatus::from),
+            allowed_failure: job.allowed_failure,
             started_at: json::time(job.started_at_ms),
             completed_at: json::time(job.finished_at_ms),
         }

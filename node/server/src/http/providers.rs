@@ -21,7 +21,11 @@ use serde_json::Value;
 use tonic::Status;
 use utoipa::ToSchema;
 
-use super::{Api, ids, input::Body, job::Page};
+use super::{
+    Api, ids,
+    input::{Body, Object, Writable},
+    job::Page,
+};
 use crate::api::Call;
 
 /// An engine.
@@ -150,6 +154,10 @@ pub async fn pools(State(api): State<Api>, call: Call) -> Result<Json<Page<Value
     Ok(Json(Page { items, next_cursor: None }))
 }
 
+impl Writable for NewPool {
+    const READ_ONLY: &[&str] = &["name"];
+}
+
 /// Add a pool, or replace it.
 #[utoipa::path(
     put, path = "/pools/{name}", tag = "providers", params(("name" = String, Path)), request_body = NewPool,
@@ -159,7 +167,7 @@ pub async fn put_pool(
     State(api): State<Api>,
     call: Call,
     Path(name): Path<String>,
-    Body(new): Body<NewPool>,
+    Object(new): Object<NewPool>,
 ) -> Result<Json<Value>, Failed> {
     let pool = new.named(name);
     let request = SetPoolRequest { pool: Some(pool.clone()) };

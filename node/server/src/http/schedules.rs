@@ -17,7 +17,11 @@ use serde_json::Value;
 use tonic::Status;
 use utoipa::ToSchema;
 
-use super::{Api, ids, input::Body, job::Page};
+use super::{
+    Api, ids,
+    input::{Body, Object, Writable},
+    job::Page,
+};
 use crate::api::Call;
 
 /// What starts again and again, and when. It has either a file or a template.
@@ -49,6 +53,39 @@ pub struct NewSchedule {
     /// After this time without a success, the schedule is overdue and `doctor` warns.
     #[serde(default)]
     expect_success_within_ms: Option<u64>,
+    /// In place of `file`, `template` and `params`: the same as a schedule shows them.
+    work: Option<NewWork>,
+    /// Pauses or resumes the schedule. Without it, a pause stays.
+    paused: Option<bool>,
+}
+
+/// What a schedule starts.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewWork {
+    /// The text of a job file or a pipeline file.
+    file: Option<String>,
+    /// A template: `NAME` or `NAME@VERSION`.
+    template: Option<String>,
+    /// Values of parameters.
+    #[serde(default)]
+    params: BTreeMap<String, String>,
+}
+
+impl Writable for NewSchedule {
+    const READ_ONLY: &[&str] = &[
+        "name",
+        "owner",
+        "put_at",
+        "next_at",
+        "runs",
+        "problem",
+        "health",
+        "failure",
+        "last_success",
+        "live_runs",
+        "warnings",
+    ];
 }
 
 /// Times to try before anybody uses them.
@@ -118,14 +155,27 @@ pub async fn put(
     State(api): State<Api>,
     call: Call,
     Path(name): Path<String>,
-    Body(new): Body<NewSchedule>,
+    Object(new): Object<NewSchedule>,
 ) -> Result<Json<Value>, Failed> {
-    let NewSchedule { cron, timezone, missed, overlap, file, template, params, expect_success_within_ms } = new;
+    let NewSchedule { cron, timezone, missed, overlap, file, template, params, expect_success_within_ms, work, paused } =
+        new;
     let expect_success_within_ms = expect_success_within_ms.unwrap_or_default();
-    let work = Some(ScheduledWork { file, template, params });
+    let beside = ScheduledWork { file, template, params };
+    let work = Some(match work {
+        None => beside,
+        Some(NewWork { file, template, params }) if beside == ScheduledWork::default() => {
+            ScheduledWork { file: file.unwrap_or_default(), template: template.unwrap_or_default(), params }
+        }
+        Some(_) => return Err(Failed::invalid("work", "either work, or file, template and params")),
+    });
     let request =
         PutScheduleRequest { name: name.clone(), cron, timezone, missed, overlap, work, expect_success_within_ms };
-    shown(&api.schedules.put_schedule(call, request).await?, &name)
+    let mut answer = api.schedules.put_schedule(call, request).await?;
+    if let Some(paused) = paused.filter(|paused| answer.schedule.as_ref().is_some_and(|now| now.paused != *paused)) {
+        let paused = api.schedules.pause_schedule(call, PauseScheduleRequest { name: name.clone(), paused }).await;
+        answer = paused.map_err(|status| Failed::from(status).though_done())?;
+    }
+    shown(&answer, &name)
 }
 
 /// Remove a schedule. What it has started goes on.

@@ -11,7 +11,11 @@ use serde::Deserialize;
 use serde_json::Value;
 use utoipa::ToSchema;
 
-use super::{Api, input::Body, job::Page};
+use super::{
+    Api,
+    input::{Object, Writable},
+    job::Page,
+};
 use crate::api::Call;
 
 /// A version of a template.
@@ -20,6 +24,10 @@ use crate::api::Call;
 pub struct NewTemplate {
     /// The text of a pipeline file.
     file: String,
+}
+
+impl Writable for NewTemplate {
+    const READ_ONLY: &[&str] = &["name", "version", "by", "at", "params", "versions"];
 }
 
 /// The newest version of each template.
@@ -53,7 +61,7 @@ pub async fn put(
     State(api): State<Api>,
     call: Call,
     Path(name): Path<String>,
-    Body(NewTemplate { file }): Body<NewTemplate>,
+    Object(NewTemplate { file }): Object<NewTemplate>,
 ) -> Result<Json<Value>, Failed> {
     let answer = api.templates.put_template(call, PutTemplateRequest { name: name.clone(), file }).await?;
     Ok(Json(json::value(json::PutTemplate {

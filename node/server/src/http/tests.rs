@@ -5,6 +5,7 @@ mod metrics;
 mod output;
 mod pipelines;
 mod providers;
+mod round_trip;
 mod schedules;
 
 use std::{fs, path::Path, sync::Arc, time::Duration};
@@ -226,7 +227,7 @@ async fn jobs_are_submitted_once_and_listed_in_pages() {
     assert_eq!(events["items"][0]["job_id"], retried["id"], "newest first: {events}");
     let (_, events) = node.get("/api/v1/events?job=ship").await;
     assert_eq!(events["items"].as_array().unwrap().len(), 1, "a filter takes a name: {events}");
-    let (_, larger) = node.post(&format!("{path}/retry?memory_mb=8192"), "larger", &json!({})).await;
+    let (_, larger) = node.post(&format!("{path}/retry"), "larger", &json!({"memory_mb": 8_192})).await;
     assert_eq!((&larger["retry_of"], &larger["spec"]["resources"]["memory_mb"]), (&first["id"], &json!(8_192)));
     let file = json!({"file": "name = \"toml\"\n[command.shell]\ncmd = \"true\""});
     assert_eq!(node.post("/jobs", "", &file).await.1["name"], "toml");

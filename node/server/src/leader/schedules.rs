@@ -116,7 +116,7 @@ impl Tasks {
                 Step::Wait(at) => next = next.into_iter().chain(at).min(),
                 Step::Propose(command) => commands.push(command),
                 Step::Submit(at) => self.spawn(schedule, submit(schedules, call, state.clone(), name, at)),
-                Step::Cancel(runs) => self.spawn(schedule, cancel(schedules, call, name, runs)),
+                Step::Cancel(runs) => self.spawn(schedule, cancel(schedules, call, state.clone(), name, runs)),
             }
         }
         let is_busy = !commands.is_empty() || !self.running.is_empty();
@@ -157,8 +157,17 @@ async fn submit(schedules: Schedules, call: Call, state: State, name: String, at
     }
 }
 
-/// Cancels the runs that a due run replaces.
-async fn cancel(schedules: Schedules, call: Call, name: String, runs: Vec<Run>) {
+/// Cancels the runs that a due run replaces, unless that one would be refused.
+async fn cancel(schedules: Schedules, call: Call, state: State, name: String, runs: Vec<Run>) {
+    if let Err(status) = schedules.check_run(&state, &name).await {
+        if let Some(at) = state.schedule(&name).and_then(|schedule| schedule.due).filter(|_| error::is_lasting(&status))
+        {
+            let refused = Run { at, result: RunResult::Refused };
+            // If this fails, the run is still due.
+            let _ = schedules.note(call, &name, refused, Some(status.message().to_owned())).await;
+        }
+        return sleep(AGAIN).await;
+    }
     for run in runs {
         if let Err(error) = schedules.cancel(call, &name, run).await {
             tracing::warn!(schedule = name, %error, "an earlier run is not cancelled yet");

@@ -57,14 +57,13 @@ impl State {
             pipeline: *pipeline,
             description: description.clone(),
             hold: hold.then_some(Hold { by, since, fresh: true }),
-            start_at: queuing.start_at,
-            start_by: queuing.start_by(since),
             queue: queuing.queue,
             limits: queuing.limits,
             ..Terms::default()
         }
         .with_condition(condition.as_ref())
         .with_attended(attended.as_ref());
+        let terms = self.with_start_times(terms, queuing.start_at, queuing.start_within_ms);
         let mut array = tasks.map(|tasks| Array::new(id, tasks));
         if let Some((array, of)) = array.as_mut().zip(resumes) {
             job.retry_of = self.resume_array(array, of).then(|| Box::new(of));

@@ -206,10 +206,13 @@ impl State {
             return Err(Refusal::OutOfDate { why: format!("{there} of {} jobs are there", start.jobs) });
         }
         self.put_pipeline_file(id, PipelineFile { body: start.file.clone(), more: start.more.clone() });
-        let now = self.stamp();
+        let (now, is_retry) = (self.stamp(), pipeline.has_ancestry() && planned.retry_of.is_some());
         let pipeline =
             Pipeline { state: PipelineState::Active, started_at: Some(now), updated_at: now, ..pipeline.clone() };
         self.put_pipeline(pipeline.with_planned(Planned { started: true, ..planned }));
+        if is_retry {
+            self.reopen_run(id.0);
+        }
         self.emit(&Event::PipelineStarted { pipeline: id });
         Ok(Outcome::Done)
     }

@@ -11,7 +11,7 @@ use crate::{
     events::Event,
     ids::{JobId, PipelineId},
     invalid::check,
-    limit::Queuing,
+    limit::{Queuing, check_job_limits},
     more::More,
     needs::{ANCESTRY_LEVEL, Planned, rest_of, start_of},
     outcome::{Outcome, Refusal},
@@ -56,6 +56,8 @@ impl State {
         let limits: Vec<String> = create.more.get(CreatePipeline::LIMITS).ok().flatten().unwrap_or_default();
         check(limits.is_empty() || (has_ancestry && planned.is_some()), "limits", "a pipeline with a file")?;
         Queuing { limits: limits.clone(), ..Queuing::default() }.check()?;
+        let of_jobs: Vec<String> = create.more.get(CreatePipeline::JOB_LIMITS).ok().flatten().unwrap_or_default();
+        check_job_limits(&of_jobs)?;
         check(self.pipelines.len() < MAX_PIPELINES, "pipeline", "at most 100,000 pipelines")?;
         let now = self.stamp();
         let mut pipeline = Pipeline {
@@ -81,7 +83,7 @@ impl State {
             pipeline = pipeline.with_ancestry();
         }
         if !limits.is_empty() {
-            pipeline = pipeline.with_limits(&limits);
+            pipeline = pipeline.with_limits(&limits, &of_jobs);
         }
         self.put_pipeline(match planned {
             Some(retry_of) => pipeline.with_planned(Planned { retry_of, ..Planned::default() }),

@@ -6,10 +6,10 @@ use crate::{
     ids::JobId,
     invalid::check,
     job::{Job, JobState},
-    limit::Queuing,
     needs::{ANCESTRY_LEVEL, Dependent, Needs},
     outcome::{Outcome, Refusal},
     pipeline::Terms,
+    schedule::TRACKING_LEVEL,
     spec::JobSpec,
     state::State,
 };
@@ -77,20 +77,22 @@ impl State {
             }
             None => self.insert_job(job, &spec, None),
         }
+        if self.feature_level() >= TRACKING_LEVEL {
+            self.reopen_run(id.0);
+        }
         Ok(Outcome::Submitted { job: id, existing: false })
     }
 
     /// The terms of a retry, without its needs. It has as much time to start as the old job had.
     fn retried_terms(&self, id: JobId, old: &Job, terms: &Terms) -> Terms {
         let Terms { pipeline, description, queue, limits, priority, start_at, start_by, .. } = terms.clone();
+        let within_ms = terms.start_within();
         let terms = Terms { job: id, pipeline, description, queue, limits, priority, ..Terms::default() };
         if self.feature_level() < ANCESTRY_LEVEL {
             return terms;
         }
         let from = start_at.map_or(0, |at| at.0).max(old.submitted_at.0);
-        let start_within_ms = start_by.map(|by| by.0.saturating_sub(from));
-        let queuing = Queuing { start_at, start_within_ms, ..Queuing::default() };
-        Terms { start_at, start_by: queuing.start_by(self.stamp()), ..terms }
+        self.with_start_times(terms, start_at, within_ms.or(start_by.map(|by| by.0.saturating_sub(from))))
     }
 
     /// The needs of a retry: the newest retry of each job that the old one depended on.

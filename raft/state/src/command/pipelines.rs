@@ -29,7 +29,7 @@ pub struct CreatePipeline {
     /// SHA-256 of the request as received.
     pub digest: [u8; 32],
     /// For later fields.
-    pub more: More<3>,
+    pub more: More<4>,
 }
 
 impl CreatePipeline {
@@ -40,6 +40,8 @@ impl CreatePipeline {
     pub const ANCESTRY: u16 = 2;
     /// The limits that a pipeline with a file holds from its start to its end (`Vec<String>`).
     pub const LIMITS: u16 = 3;
+    /// Beside [`Self::LIMITS`]: the names of the other limits that its jobs need.
+    pub const JOB_LIMITS: u16 = 4;
 }
 
 /// See [`super::Command::SubmitOnTerms`].

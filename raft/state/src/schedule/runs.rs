@@ -3,8 +3,9 @@
 //! A run is **open** from its submission until [`crate::command::SettleRuns`] copies its end into the schedule's
 //! [`Outcomes`], where it outlives the job. An open run that drops out of the bounded history gets a row of its own
 //! ([`OpenRun`]). Readers do not wait for that command: [`State::outcomes`] includes the open runs that have ended.
+//! A retry of a run's job or pipeline opens the run again.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, iter::successors};
 
 use serde::{Deserialize, Serialize};
 
@@ -13,13 +14,15 @@ use crate::{
     ids::{JobId, PipelineId, WallTime},
     job::{Job, JobState},
     more::More,
-    pipeline::PipelineState,
+    pipeline::{Pipeline, PipelineState},
     provider::name_key,
     state::State,
 };
 
 /// Among how many tasks of an array a failed one is looked for.
 const MAX_TASKS_SEARCHED: u32 = 10_000;
+/// How far a chain of retries is followed back.
+const MAX_RETRIES_SEARCHED: usize = 1_000;
 
 /// How a run ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,6 +93,11 @@ impl Health {
     }
 }
 
+/// The time with which the id of a run begins.
+fn due_time(id: u128) -> WallTime {
+    WallTime(u64::try_from(id >> 80).unwrap_or_default())
+}
+
 impl State {
     /// The open runs of a schedule, oldest first.
     fn open_runs(&self, schedule: &Schedule) -> Vec<Run> {
@@ -120,22 +128,53 @@ impl State {
 
     /// Whether a schedule will use this id for a time that is not due yet.
     pub(crate) fn is_future_run(&self, id: u128) -> bool {
-        let at = WallTime(u64::try_from(id >> 80).unwrap_or_default());
+        let at = due_time(id);
         let is_ahead = |schedule: &Schedule| schedule.due != Some(at) && schedule.next.is_some_and(|next| next <= at);
         // Cron times are whole minutes, so nearly all ids need no search.
         at.0.is_multiple_of(60_000)
             && self.schedules().any(|it| it.paused.is_none() && is_ahead(it) && run_id(&it.name, at) == id)
     }
 
+    /// The id of the job or pipeline of a run, or of its newest retry.
+    #[must_use]
+    pub fn newest_of_run(&self, schedule: &str, run: Run) -> u128 {
+        let id = run_id(schedule, run.at);
+        if run.result != RunResult::Pipeline {
+            return self.newest_retry(JobId(id)).0;
+        }
+        let has_started = |retry: &&Pipeline| retry.planned().is_some_and(|planned| planned.started);
+        let retries = successors(self.pipeline(PipelineId(id)), |it| self.retry_of_pipeline(it).filter(has_started));
+        retries.last().map_or(id, |newest| newest.id.0)
+    }
+
+    /// Opens the run again that a new job or pipeline retries, if it is in a schedule's history.
+    pub(crate) fn reopen_run(&mut self, retry: u128) {
+        let earlier = |id: &u128| match self.job(JobId(*id)) {
+            Some(job) => job.retry_of.as_deref().map(|of| of.0),
+            None => self.planned(Some(PipelineId(*id)))?.retry_of.map(|of| of.0),
+        };
+        let first = successors(Some(retry), earlier).take(MAX_RETRIES_SEARCHED).last().unwrap_or(retry);
+        let at = due_time(first);
+        let of_run = |schedule: &&Schedule| run_id(&schedule.name, at) == first;
+        let Some(mut schedule) = self.schedules().find(of_run).cloned() else { return };
+        let mut outcomes = schedule.settled();
+        if outcomes.ends.remove(&at).is_some() {
+            schedule.set_settled(&outcomes);
+            self.write_schedule(schedule);
+        }
+    }
+
     /// How the job or pipeline of a run ended; `None` while it is live.
     #[must_use]
     pub fn run_end(&self, schedule: &str, run: Run) -> Option<RunEnd> {
-        let id = run_id(schedule, run.at);
+        let id = self.newest_of_run(schedule, run);
         if run.result == RunResult::Pipeline {
             let Some(pipeline) = self.pipeline(PipelineId(id)) else { return Some(RunEnd::Unknown) };
             return pipeline.is_at_rest().then(|| match self.pipeline_state(pipeline) {
                 PipelineState::Succeeded => RunEnd::Succeeded,
                 PipelineState::Failed => RunEnd::Failed,
+                // Otherwise `replace` would hide a job that fails in each run.
+                PipelineState::Cancelled if self.failure_in(id, run).is_some() => RunEnd::Failed,
                 PipelineState::Cancelled => RunEnd::Cancelled,
                 PipelineState::Created | PipelineState::Active => RunEnd::Unknown,
             });
@@ -152,13 +191,19 @@ impl State {
     /// The job or task that made a run fail, as long as it is kept.
     #[must_use]
     pub fn failed_job(&self, schedule: &str, run: Run) -> Option<&Job> {
-        let id = run_id(schedule, run.at);
-        let has_failed = |job: &&Job| matches!(job.state, JobState::Failed | JobState::Timeout);
+        self.failure_in(self.newest_of_run(schedule, run), run)
+            .or_else(|| self.failure_in(run_id(schedule, run.at), run))
+    }
+
+    /// The job or task that has failed in the job or pipeline with this id.
+    fn failure_in(&self, id: u128, run: Run) -> Option<&Job> {
+        let has_failed =
+            |job: &&Job| matches!(job.state, JobState::Failed | JobState::Timeout) && !self.is_allowed_failure(job);
         let job = if run.result == RunResult::Pipeline {
             let named = self.planned(Some(PipelineId(id)))?.failed.and_then(|job| self.job(job));
             named.filter(has_failed).or_else(|| self.pipeline_jobs(PipelineId(id), None).find(has_failed))?
         } else {
-            self.job(JobId(id))?
+            self.job(JobId(id)).filter(has_failed)?
         };
         let task = self.array(job.id).and_then(|array| {
             let mut positions = 0..array.tasks.all.min(MAX_TASKS_SEARCHED);

@@ -65,7 +65,7 @@ fn start(state: &State, schedule: &Schedule, at: WallTime) -> Step {
             more: More::default(),
         })));
     }
-    live.retain(|run| !is_cancelled(state, run_id(&schedule.name, run.at)));
+    live.retain(|run| !is_cancelled(state, state.newest_of_run(&schedule.name, *run)));
     if live.is_empty() { Step::Wait(None) } else { Step::Cancel(live) }
 }
 

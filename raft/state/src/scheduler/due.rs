@@ -8,6 +8,7 @@ use crate::{
     ids::{JobId, Millis, WorkerId},
     more::More,
     plan::{Plan, subject},
+    preemption::preempts_for,
     shares::Shares,
 };
 
@@ -42,8 +43,14 @@ impl Planner<'_> {
         if late.is_empty() {
             return None;
         }
-        let placed: BTreeSet<JobId> = self.commands.iter().filter_map(subject).collect();
-        let starts = |job: &JobId| placed.contains(job) || self.awaiting_better.contains(job);
+        let preempts = |command: &Command| match command {
+            Command::Preempt { for_job, .. } => Some(*for_job),
+            other => subject(other),
+        };
+        let placed: BTreeSet<JobId> = self.commands.iter().filter_map(preempts).collect();
+        // Once attempts are stopped for a job, it gets their capacity.
+        let starts =
+            |job: &JobId| placed.contains(job) || self.awaiting_better.contains(job) || preempts_for(self.state, *job);
         let jobs: Vec<_> = late.into_iter().filter(|job| !starts(job)).collect();
         let more = More::default().with(Command::TOO_LATE, &true);
         (!jobs.is_empty()).then_some(Command::FailJobs { jobs, message: String::new(), more })

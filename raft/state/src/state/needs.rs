@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::State;
 use crate::{
     ids::{JobId, PipelineId},
-    job::{Job, Reason},
+    job::{Job, JobState, Reason},
     needs::{Need, PipelineFile, Planned, Values, When, pipeline_of, rest_of, start_of},
     pipeline::{Pipeline, PipelineState, is_failure},
     spec::Body,
@@ -38,7 +38,8 @@ impl State {
     pub fn is_allowed_failure(&self, job: &Job) -> bool {
         let Some(terms) = self.terms(job.id).filter(|_| is_failure(job.state)) else { return false };
         // An array has no attempts.
-        let has_run = job.attempt > 0 || job.started_at.is_some();
+        let could_not_start = matches!(job.reason.as_deref(), Some(Reason::CouldNotStart { .. }));
+        let has_run = (job.attempt > 0 || job.started_at.is_some()) && !could_not_start;
         (has_run || !terms.has_ancestry()) && terms.dependent().is_some_and(|needs| needs.allow_failure)
     }
 
@@ -89,6 +90,8 @@ impl State {
         let needed = self.dependencies(job).filter_map(|id| self.failure_of(self.job(id)?));
         let planned = terms.pipeline.filter(|_| dependent.failed.is_some() && self.planned(terms.pipeline).is_some());
         let others = planned.into_iter().flat_map(|pipeline| self.pipeline_jobs(pipeline, None).take(MAX_SEARCHED));
+        // A job that was cancelled before it ran may come after this one.
+        let others = others.filter(|other| other.state != JobState::Cancelled || other.started_at.is_some());
         let others = others.filter_map(|other| self.failure_of(other));
         let mut seen = BTreeSet::new();
         let failed = dependent.failed.into_iter().chain(needed).chain(others).filter(|id| seen.insert(*id));

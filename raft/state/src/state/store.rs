@@ -240,6 +240,7 @@ impl State {
         self.emit(&Event::JobSubmitted { job: job.id, by: job.owner });
         let stamp = self.stamp();
         let job = self.held_back(job, spec);
+        let terms = terms.map(|terms| self.with_deadline(&job, terms));
         self.indexes.add_job(&job, spec, terms.as_ref(), stamp);
         self.specs.insert(job.id, spec, &mut self.dirty);
         let (id, state) = (job.id, job.state);
@@ -277,6 +278,7 @@ impl State {
         };
         let spec = new_spec.unwrap_or(&old_spec);
         let job = self.held_back(old.clone(), spec);
+        let terms = self.with_deadline(&job, terms);
         self.indexes.remove_job(old, &old_spec, self.terms.get(&id), stamp);
         self.indexes.add_job(&job, spec, Some(&terms), stamp);
         if let Some(spec) = new_spec {

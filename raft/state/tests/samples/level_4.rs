@@ -20,7 +20,7 @@ use hodei_state::{
 use super::{ADMIN, History, NODE, level_3::submit};
 
 /// The rolling hash after the whole history.
-pub const HASH: &str = "7527cb517393252bad0b2e99b5ee5016";
+pub const HASH: &str = "a3ba1fd39361af1c2adedf6cf77ef066";
 
 /// See [`super::history`].
 pub fn history() -> Vec<(u64, Envelope)> {
@@ -62,6 +62,7 @@ fn pipeline(history: &mut History) {
     }
     let (pipeline, more) = (PipelineId(50), More::default().with(CreatePipeline::PLANNED, &None::<PipelineId>));
     let more = more.with(CreatePipeline::ANCESTRY, &()).with(CreatePipeline::LIMITS, &vec!["etl"]);
+    let more = more.with(CreatePipeline::JOB_LIMITS, &vec!["db"]);
     let name = "etl".to_string();
     let create = CreatePipeline { pipeline, name, description: None, idempotency_key: None, digest: [5; 32], more };
     history.push(ADMIN, Command::CreatePipeline(Box::new(create)));
@@ -75,7 +76,7 @@ fn pipeline(history: &mut History) {
     submit(history, 52, Some(pipeline), needs.with(SubmitOnTerms::CONDITION, &condition));
     let start = StartPipeline { pipeline, jobs: 2, file: Body::Inline(b"file".to_vec()), more: More::default() };
     history.push(ADMIN, Command::StartPipeline(Box::new(start)));
-    let queuing = Queuing { start_at: Some(WallTime(6)), ..Queuing::default() };
+    let queuing = Queuing { start_at: Some(WallTime(6)), start_within_ms: Some(7), ..Queuing::default() };
     submit(history, 60, None, More::default().with(SubmitOnTerms::QUEUING, &queuing));
 }
 

@@ -78,7 +78,7 @@ pub(super) fn with_values(arguments: &Arguments<'_>, result: Command) -> Command
     }
 }
 
-/// pipeline P [name=N] [key=K] [digest=N] [description=D] [planned=true] [ancestry=true] [limit=L]… [retry-of=P]
+/// pipeline P [name=N] [key=K] [digest=N] [description=D] [planned=true] [ancestry=true] [limit=L]… [job-limit=L]… [retry-of=P]
 fn create(arguments: &Arguments<'_>) -> Parsed<Command> {
     let planned: bool = arguments.number("planned", false)?;
     let mut more = More::default();
@@ -88,6 +88,7 @@ fn create(arguments: &Arguments<'_>) -> Parsed<Command> {
     let limits: Vec<_> = arguments.all("limit").collect();
     if !limits.is_empty() {
         more = more.with(CreatePipeline::LIMITS, &limits);
+        more = more.with(CreatePipeline::JOB_LIMITS, &arguments.all("job-limit").collect::<Vec<_>>());
     }
     let retry_of = arguments.text("retry-of").map(names::pipeline).transpose()?;
     Ok(Command::CreatePipeline(Box::new(CreatePipeline {

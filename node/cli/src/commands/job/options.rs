@@ -279,7 +279,16 @@ impl Options {
         if self.array.is_some() || self.entries.is_some() {
             let (entries, lines) = self.entries.as_deref().map(read_entries).transpose()?.unzip();
             let old = file.array.take().unwrap_or_default();
-            file.array = Some(Array { count: None, ids: self.array.or(lines.flatten()), entries, ..old });
+            if old.entries.is_some() && entries.is_none() {
+                let why = "--array would drop the entries of the file; use --entries, or remove them from the file";
+                return Err(Failure::bad_input(why).of("--array"));
+            }
+            let ids = self.array.or(lines.flatten());
+            // The file's `%N` stays, unless the flag has its own.
+            let is_given = ids.as_ref().is_some_and(|ids| ids.max_parallel.is_some());
+            let inherited = old.ids.as_ref().and_then(|ids| ids.max_parallel).filter(|_| !is_given);
+            let max_parallel = inherited.unwrap_or(old.max_parallel);
+            file.array = Some(Array { count: None, ids, entries, max_parallel, ..old });
         }
         if let Some(array) = &mut file.array {
             array.max_parallel = self.max_parallel.unwrap_or(array.max_parallel);

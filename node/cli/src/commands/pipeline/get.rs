@@ -34,6 +34,12 @@ impl Output for PipelineAndJobs {
             ("state", pipeline.state.to_owned()),
             (if pipeline.waits_for_limits { "waits for" } else { "limits" }, pipeline.limits.join(", ")),
             ("jobs", jobs),
+            ("template", pipeline.template.clone().unwrap_or_default()),
+            ("schedule", pipeline.schedule.clone().unwrap_or_default()),
+            (
+                "params",
+                pipeline.params.iter().map(|(name, value)| format!("{name}={value:?}")).collect::<Vec<_>>().join(" "),
+            ),
             ("created", pipeline.created_at.clone().unwrap_or_default()),
             ("updated", pipeline.updated_at.clone().unwrap_or_default()),
         ];

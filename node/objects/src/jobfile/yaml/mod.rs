@@ -26,7 +26,7 @@ const DEEPEST: usize = 64;
 /// What is wrong with the text and where, or the path of a key that is given twice.
 pub(super) fn parse(text: &str, dialect: Dialect) -> Result<Value, BadJobFile> {
     let text = without_tabs(text);
-    let mut reader = Reader { events: Parser::new_from_str(&text), anchors: HashMap::new(), maps: 0 };
+    let mut reader = Reader { events: Parser::new_from_str(&text), anchors: HashMap::new(), maps: 0, dialect };
     let mut document = None;
     loop {
         match reader.next()? {
@@ -70,6 +70,7 @@ struct Reader<'a> {
     events: Parser<'a, saphyr_parser::StrInput<'a>>,
     anchors: HashMap<usize, Nested>,
     maps: usize,
+    dialect: Dialect,
 }
 
 impl<'a> Reader<'a> {
@@ -96,7 +97,9 @@ impl<'a> Reader<'a> {
             return Err(too_deep());
         }
         let (anchor, (node, levels)) = match event {
-            Event::Scalar(text, style, anchor, tag) => (anchor, (scalar(&text, style, tag.as_deref())?, 0)),
+            Event::Scalar(text, style, anchor, tag) => {
+                (anchor, (scalar(&text, style, tag.as_deref(), self.dialect)?, 0))
+            }
             Event::SequenceStart(anchor, tag) => {
                 container(tag.as_deref(), "seq")?;
                 (anchor, self.sequence(depth)?)
@@ -191,11 +194,16 @@ fn unknown_tag(tag: &Tag) -> BadJobFile {
     wrong(format!("expected a value without the tag {}{}", tag.handle, tag.suffix))
 }
 
-fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Result<Node, BadJobFile> {
+fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>, dialect: Dialect) -> Result<Node, BadJobFile> {
     let is_plain = match tag {
         None => style == ScalarStyle::Plain,
-        // The tag `!` alone means that the text stays a text.
-        Some(tag) if tag.handle.is_empty() && tag.suffix == "!" => false,
+        // For YAML, `!` alone is a tag. In a condition or a script, it is meant as a negation.
+        Some(tag) if tag.handle.is_empty() && tag.suffix == "!" => match dialect {
+            Dialect::Current => {
+                return Err(wrong("expected quotes around a value that begins with !, or YAML drops the !"));
+            }
+            Dialect::Legacy => false,
+        },
         Some(tag) if tag.is_yaml_core_schema() => match tag.suffix.as_str() {
             "str" => false,
             "null" | "bool" | "int" | "float" => true,

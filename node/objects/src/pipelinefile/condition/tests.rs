@@ -76,15 +76,10 @@ fn what_is_not_understood_is_refused() {
 
 #[test]
 fn a_stored_file_keeps_running_but_a_wrong_value_is_refused() {
-    let stored = |condition| runs(&parse_stored(&file(condition), &BTreeMap::new(), 4).map_err(|bad| bad.to_string())?);
+    let stored = |condition| runs(&parse_stored(&file(condition), &BTreeMap::new()).map_err(|bad| bad.to_string())?);
     assert_eq!(stored("${params.dry} != True"), Ok(true));
     assert_eq!(stored("${a.v} != it's"), Ok(true));
     assert!(stored("${params.stage} > 1 && ${params.n} != 1").is_err());
-    let needs_level_4 = |level| {
-        let plan = parse_stored(&file("${a.v} == 1 || ${a.v} > 5"), &BTreeMap::new(), level).unwrap();
-        plan.jobs[1].condition.is_some()
-    };
-    assert_eq!([3, 4].map(needs_level_4), [false, true]);
 }
 
 /// A random expression, and its value.

@@ -8,7 +8,7 @@ use hodei_raft::{Handle, View};
 use hodei_state::{
     State,
     ids::{Millis, PipelineId, WorkerId},
-    job::{Job as Row, JobState},
+    job::{Attempt, Job as Row, JobState},
 };
 use prost::Message as _;
 use tonic::Status;
@@ -28,7 +28,7 @@ const PAGE_LOOKS: usize = 100_000;
 pub struct Filter {
     /// The exact name.
     pub name: Option<String>,
-    /// The worker of the newest attempt.
+    /// The worker of the newest attempt, or of a running task.
     pub worker: Option<WorkerId>,
     /// The pipeline.
     pub pipeline: Option<PipelineId>,
@@ -87,18 +87,26 @@ impl Query {
 
     fn selects(&self, state: &State, job: &Row) -> bool {
         let Filter { name, worker, held, since, until, .. } = &self.filter;
-        let by_state = self.states.is_empty() || self.states.contains(&job.state);
+        let by_state = self.states.is_empty() || self.states.contains(&state.shown_state(job));
         by_state
             && since.is_none_or(|since| job.submitted_at >= since)
             && until.is_none_or(|until| job.submitted_at < until)
             && held.is_none_or(|held| job.state != JobState::Pending || state.hold(job).is_some() == held)
-            && worker.is_none_or(|worker| state.attempt(job.id, job.attempt).is_some_and(|it| it.worker == worker))
+            && worker.is_none_or(|worker| is_on(state, job, worker))
             && (name.is_none() || state.spec(job.id).is_some_and(|spec| spec.name == *name))
             && (self.labels.is_empty()
                 || state
                     .spec(job.id)
                     .is_some_and(|spec| self.labels.iter().all(|(key, value)| spec.labels.get(key) == Some(value))))
     }
+}
+
+fn is_on(state: &State, job: &Row, worker: WorkerId) -> bool {
+    if state.array(job.id).is_none() {
+        return state.attempt(job.id, job.attempt).is_some_and(|attempt| attempt.worker == worker);
+    }
+    let is_task = |attempt: &Attempt| state.task(attempt.id.job).is_some_and(|(array, _)| array == job.id);
+    !job.state.is_terminal() && state.live_attempts(worker).any(is_task)
 }
 
 /// One page.

@@ -77,31 +77,30 @@ impl Pipelines {
         request: RunPipelineRequest,
         schedule_env: Option<BTreeMap<String, String>>,
     ) -> Result<RunPipelineResponse, Status> {
-        let RunPipelineRequest { id, mut file, params, idempotency_key, check_only, template } = request;
-        if !template.is_empty() {
+        let RunPipelineRequest { id, mut file, params, idempotency_key, check_only, mut template } = request;
+        // A schedule has chosen the version already.
+        if !template.is_empty() && schedule_env.is_none() {
             if !file.is_empty() {
                 return Err(error::invalid("template", "either a file or a template"));
             }
             let View { state, .. } = call.view(&self.handle, false).await?;
-            file = templates::file(&self.handle, &state, &template).await?;
+            let version = templates::find(&state, &template)?;
+            file = templates::text(&self.handle, version).await?;
+            template = format!("{}@{}", template.split('@').next().unwrap_or_default(), version.version);
         }
         if file.len() > LONGEST_FILE {
             return Err(error::invalid("file", "at most 1 MiB"));
         }
         let is_stored = schedule_env.is_some() || !template.is_empty();
         let env = schedule_env.unwrap_or_default();
-        let plan = if is_stored {
-            pipelinefile::parse_stored(&file, &params, self.handle.inspect(State::feature_level))
-        } else {
-            pipelinefile::parse(&file, &params)
-        };
-        let plan = plan.map_err(bad_file)?;
+        let parse = if is_stored { pipelinefile::parse_stored } else { pipelinefile::parse };
+        let plan = parse(&file, &params).map_err(bad_file)?;
         if check_only {
             return Ok(RunPipelineResponse { jobs: count(plan.jobs.len()), ..RunPipelineResponse::default() });
         }
         let id = from_proto::id(&id, "id")?;
-        let run =
-            Run::new(plan, PipelineSource { file, params, env, ..PipelineSource::default() }).map_err(bad_file)?;
+        let run = Run::new(plan, PipelineSource { file, params, env, template, ..PipelineSource::default() })
+            .map_err(bad_file)?;
         let key = Some(idempotency_key).filter(|key| !key.is_empty());
         self.start(call, id, key, run).await
     }
@@ -159,10 +158,11 @@ impl Pipelines {
         let level = state.feature_level();
         let jobs = run.submissions(id, level)?;
         jobs.iter().try_for_each(|job| job.spec().map_or(Ok(()), |spec| image::check_job(&state, spec)))?;
-        // The dialect is not part of the request, so a repetition after an upgrade has the same digest.
-        let mut source = PipelineSource { is_current_dialect: false, ..run.source.clone() };
+        // Earlier releases store neither dialect nor template, and a repetition after an upgrade must have the same digest.
+        let mut source = PipelineSource { is_current_dialect: false, template: String::new(), ..run.source.clone() };
         let digest = Sha256::digest(source.encode_to_vec()).into();
         source.is_current_dialect = run.plan.dialect == Dialect::Current;
+        source.template.clone_from(&run.source.template);
         let file = source.encode_to_vec();
         if file.len() > LONGEST_SOURCE {
             let why = "expected less than 1.5 MiB of file, parameters, and values of jobs that have succeeded";
@@ -228,7 +228,11 @@ fn count(jobs: usize) -> u32 {
 }
 
 /// The file of a pipeline as it was stored; `None` if it has none.
-async fn source(handle: &Handle, state: &State, pipeline: PipelineId) -> Result<Option<PipelineSource>, Status> {
+pub(super) async fn source(
+    handle: &Handle,
+    state: &State,
+    pipeline: PipelineId,
+) -> Result<Option<PipelineSource>, Status> {
     let Some(body) = state.pipeline_file(pipeline) else { return Ok(None) };
     let bytes = handle.body(body).await.map_err(error::internal)?;
     PipelineSource::decode(bytes).map(Some).map_err(error::internal)
