@@ -82,7 +82,7 @@ impl Logs {
     /// # Errors
     /// Bad input, no such job, no quorum.
     pub async fn merge_logs(&self, call: Call, request: MergeLogsRequest) -> Result<Answers<MergedLog>, Status> {
-        let MergeLogsRequest { jobs, follow, since_ms, label, pipeline, grep, stream } = request;
+        let MergeLogsRequest { jobs, follow, since_ms, label, pipeline, grep, stream, tail, attempt } = request;
         let filter = Filter::new(&grep, stream)?;
         if jobs.is_empty() && label.is_empty() && pipeline.is_empty() {
             return Err(error::invalid("jobs", "a job, a label or a pipeline"));
@@ -108,10 +108,10 @@ impl Logs {
             return Err(error::invalid("jobs", "at most 10,000 jobs"));
         }
         let to_come = labelled.filter(|_| follow);
-        Ok(merge::serve(&self.hub, merge::Request { jobs, follow, to_come, since_ms, filter }))
+        Ok(merge::serve(&self.hub, merge::Request { jobs, follow, to_come, since_ms, tail, attempt, filter }))
     }
 
-    /// The output of one attempt, as far as it is there. Of a long one, only what passes the filter may come.
+    /// The output of one attempt, as far as it is there.
     ///
     /// # Errors
     /// As [`Logs::subscribe_logs`].

@@ -27,6 +27,7 @@ use super::{
 };
 use crate::{
     api::{Call, logs::Output},
+    error,
     logs::filter::Filter,
 };
 
@@ -140,6 +141,17 @@ impl Found {
         }
     }
 
+    /// Refuses an array, which has no log of its own.
+    fn has_log(&self) -> Result<(), Failed> {
+        let job = ids::job(&self.job.id);
+        let why = format!("{job} is an array: /api/v1/logs?job={job} has the output of its tasks");
+        if self.job.array.is_some() {
+            Err(Failed::from(error::failed_precondition(why)).of("job", job))
+        } else {
+            Ok(())
+        }
+    }
+
     /// The attempt whose log is shown where there can be only one: of a run, the newest.
     fn one(&self) -> u32 {
         self.id.attempt.unwrap_or(self.job.attempt)
@@ -203,6 +215,7 @@ pub async fn of_job(
 }
 
 async fn serve(api: Api, call: Call, found: Found, wanted: Streamed, headers: &HeaderMap) -> Result<Response, Failed> {
+    found.has_log()?;
     let resume = match headers.get("last-event-id").map(|id| id.to_str().ok().and_then(Resume::parse)) {
         Some(None) => return Err(Failed::invalid("Last-Event-ID", "the id of an event of this stream, such as 1.17")),
         resume => resume.flatten(),
@@ -228,7 +241,7 @@ impl Log {
         Self::search(api, call, found, (from, tail), Filter::default()).await
     }
 
-    /// The same, where only what passes the filter is wanted. More may come.
+    /// The same, where only what passes the filter is wanted.
     async fn search(
         api: &Api,
         call: Call,
@@ -236,6 +249,7 @@ impl Log {
         (from, tail): (u64, u64),
         filter: Filter,
     ) -> Result<Self, Failed> {
+        found.has_log()?;
         if found.job.attempt == 0 {
             return Ok(Self(Output::none()));
         }

@@ -329,7 +329,7 @@ impl Follow {
         let Ok(job) = super::jobs::find(&self.api, self.call.again(), id).await else { return };
         let attempt = job.attempts.iter().find(|attempt| Some(attempt.number) == self.execution.attempt);
         let now = attempt.map_or_else(|| Execution::of_job(&job), |attempt| Execution::of_attempt(&job, attempt));
-        let is_last = now.completed_at.is_some() && (attempt.is_some() || job.attempt == self.attempt);
+        let is_last = now.completed_at.is_some() && (attempt.is_some() || job.attempt.max(1) == self.attempt);
         let end = self.end.take().unwrap_or_default();
         let missing_nodes = self.unreached.nodes(self.attempt);
         let done = Done {

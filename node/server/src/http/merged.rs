@@ -101,6 +101,7 @@ pub async fn lines(
         pipeline: wanted.pipeline,
         grep: if wanted.regex { wanted.q } else { regex::escape(&wanted.q) },
         stream,
+        ..MergeLogsRequest::default()
     };
     let by = Instant::now() + LONGEST;
     let mut logs = api.logs.merge_logs(call, request).await?;

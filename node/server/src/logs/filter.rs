@@ -1,6 +1,10 @@
-//! Which lines of a log a client wants.
+//! Which lines of a log a client wants. A pattern sees whole lines, although a line that is written slowly, or is very long, takes
+//! several entries.
 
-use hodei_objects::log_entries::{self, GAP};
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use hodei_objects::log_entries::{self, GAP, STDERR};
 use hodei_proto::v1::LogBatch;
 use regex::bytes::{Regex, RegexBuilder};
 use tonic::Status;
@@ -9,6 +13,11 @@ use crate::error;
 
 /// The largest regular expression, in bytes of its compiled form.
 const REGEX: usize = 1 << 20;
+/// A longer line is searched in parts of this many bytes.
+const LONGEST_LINE: usize = 512 << 10;
+/// The most bytes that [`Last`] keeps, and about what it needs for a part beside its data.
+const MAX_KEPT: usize = 64 << 20;
+const PART_BYTES: usize = 256;
 
 /// Passes only some lines. Gaps always pass, so that nobody takes what there is for all.
 #[derive(Clone, Debug, Default)]
@@ -47,32 +56,158 @@ impl Filter {
         (self.pattern.as_ref().map(|pattern| pattern.as_str().to_owned()).unwrap_or_default(), self.kind.unwrap_or(0))
     }
 
-    /// The parts of a batch that pass.
+    fn has_stream(&self, kind: u32) -> bool {
+        self.kind.is_none_or(|wanted| wanted == kind)
+    }
+
+    fn matches(&self, line: &[u8]) -> bool {
+        self.pattern.as_ref().is_none_or(|pattern| pattern.is_match(line.strip_suffix(b"\n").unwrap_or(line)))
+    }
+}
+
+/// Applies a [`Filter`] to the batches of one attempt, in their order.
+#[derive(Debug)]
+pub struct Sieve {
+    filter: Filter,
+    /// For stdout and stderr: the line whose end has not come yet.
+    unfinished: [Option<LogBatch>; 2],
+    /// The sequence of the last entry that has passed.
+    passed: u64,
+}
+
+impl Sieve {
+    /// Begins at the start of a line.
     #[must_use]
-    pub fn parts(&self, batch: LogBatch) -> Vec<LogBatch> {
-        if self.is_all() {
+    pub fn new(filter: Filter) -> Self {
+        Self { filter, unfinished: [None, None], passed: 0 }
+    }
+
+    /// The entries that may be a part of a matching line, unchanged: for a node that reads them with [`Sieve::lines`].
+    pub fn candidates(&mut self, batch: LogBatch) -> Vec<LogBatch> {
+        if self.filter.is_all() {
             return vec![batch];
         }
-        let passes: Vec<bool> = log_entries::entries(&batch)
-            .map(|entry| {
-                let line = entry.data.strip_suffix(b"\n").unwrap_or(entry.data);
-                let fits = || self.pattern.as_ref().is_none_or(|pattern| pattern.is_match(line));
-                entry.kind == GAP || (self.kind.is_none_or(|kind| kind == entry.kind) && fits())
-            })
-            .collect();
-        let mut parts = Vec::new();
-        let mut at = batch.first_sequence;
-        for run in passes.chunk_by(|a, b| a == b) {
-            let next = at + run.len() as u64;
-            if run[0]
-                && let Some(rest) = log_entries::from_sequence(batch.clone(), at)
-            {
-                let is_last = next > log_entries::last_sequence(&rest);
-                parts.push(if is_last { rest } else { log_entries::before(rest, next) });
+        let passes = log_entries::entries(&batch).map(|entry| {
+            if entry.kind == GAP || !self.filter.has_stream(entry.kind) {
+                return entry.kind == GAP;
             }
-            at = next;
+            let goes_on = (!entry.data.ends_with(b"\n")).then(LogBatch::default);
+            let unfinished = &mut self.unfinished[usize::from(entry.kind == STDERR)];
+            std::mem::replace(unfinished, goes_on).is_some() || unfinished.is_some() || self.filter.matches(entry.data)
+        });
+        let passes: Vec<_> = passes.collect();
+        select(&batch, &passes)
+    }
+
+    /// The matching lines. A line that came in pieces becomes one entry, with the sequence of its last piece.
+    pub fn lines(&mut self, batch: LogBatch) -> Vec<LogBatch> {
+        if self.filter.pattern.is_none() {
+            return self.candidates(batch);
         }
+        let (mut passes, mut joined) = (Vec::with_capacity(batch.lens.len()), Vec::new());
+        for (at, entry) in log_entries::timed(&batch) {
+            let unfinished = &mut self.unfinished[usize::from(entry.kind == STDERR)];
+            let is_wanted = entry.kind != GAP && self.filter.has_stream(entry.kind);
+            let is_whole = unfinished.is_none() && entry.data.ends_with(b"\n");
+            passes.push(entry.kind == GAP || (is_wanted && is_whole && self.filter.matches(entry.data)));
+            if !is_wanted || is_whole {
+                continue;
+            }
+            let begun = unfinished.take();
+            let (times_ms, before) = begun.map_or((vec![at], Bytes::new()), |line| (line.times_ms, line.data));
+            let data = Bytes::from([&before, entry.data].concat());
+            let (lens, kinds) = (vec![u32::try_from(data.len()).unwrap_or(u32::MAX)], vec![entry.kind]);
+            let line = LogBatch {
+                attempt: batch.attempt.clone(),
+                first_sequence: entry.sequence,
+                lens,
+                kinds,
+                data,
+                times_ms,
+            };
+            if !line.data.ends_with(b"\n") && line.data.len() < LONGEST_LINE {
+                *unfinished = Some(line);
+            } else if self.filter.matches(&line.data) {
+                joined.push(line);
+            }
+        }
+        let mut parts = select(&batch, &passes);
+        parts.extend(joined);
+        parts.sort_by_key(|part| part.first_sequence);
+        self.passed = parts.last().map_or(self.passed, log_entries::last_sequence);
         parts
+    }
+
+    /// The matching lines that have no end, when no more will come. They follow all that has passed.
+    pub fn finish(&mut self) -> Vec<LogBatch> {
+        let lines = std::mem::take(&mut self.unfinished).into_iter().flatten();
+        let mut lines: Vec<_> = lines.filter(|line| !line.lens.is_empty() && self.filter.matches(&line.data)).collect();
+        lines.sort_by_key(|line| line.first_sequence);
+        for line in &mut lines {
+            self.passed = line.first_sequence.max(self.passed + 1);
+            line.first_sequence = self.passed;
+        }
+        self.passed = 0;
+        lines
+    }
+}
+
+/// The runs of entries that pass.
+fn select(batch: &LogBatch, passes: &[bool]) -> Vec<LogBatch> {
+    let mut parts = Vec::new();
+    let mut at = batch.first_sequence;
+    for run in passes.chunk_by(|a, b| a == b) {
+        let next = at + run.len() as u64;
+        if run[0]
+            && let Some(rest) = log_entries::from_sequence(batch.clone(), at)
+        {
+            let is_last = next > log_entries::last_sequence(&rest);
+            parts.push(if is_last { rest } else { log_entries::before(rest, next) });
+        }
+        at = next;
+    }
+    parts
+}
+
+/// Keeps the last entries of those that have passed a filter.
+#[derive(Debug, Default)]
+pub struct Last {
+    wanted: u64,
+    entries: u64,
+    bytes: usize,
+    parts: VecDeque<LogBatch>,
+}
+
+impl Last {
+    /// Keeps so many entries, or fewer if they exceed 64 MiB.
+    #[must_use]
+    pub fn new(wanted: u64) -> Self {
+        Self { wanted, ..Self::default() }
+    }
+
+    /// Adds newer entries.
+    pub fn push(&mut self, mut part: LogBatch) {
+        // Otherwise one line would keep the whole chunk in memory from which it was read.
+        part.data = Bytes::copy_from_slice(&part.data);
+        (self.entries, self.bytes) = (self.entries + part.lens.len() as u64, self.bytes + part.data.len() + PART_BYTES);
+        self.parts.push_back(part);
+        while let Some(oldest) = self.parts.front()
+            && (self.entries - oldest.lens.len() as u64 >= self.wanted || self.bytes > MAX_KEPT)
+        {
+            self.entries -= oldest.lens.len() as u64;
+            self.bytes -= oldest.data.len() + PART_BYTES;
+            self.parts.pop_front();
+        }
+    }
+
+    /// The entries, oldest first.
+    pub fn take(mut self) -> impl Iterator<Item = LogBatch> {
+        let extra = self.entries.saturating_sub(self.wanted);
+        let oldest = self.parts.pop_front().and_then(|part| {
+            let from = part.first_sequence + extra;
+            log_entries::from_sequence(part, from)
+        });
+        oldest.into_iter().chain(self.parts)
     }
 }
 
@@ -81,15 +216,41 @@ mod tests {
     use super::*;
     use crate::batches::lines;
 
+    fn told(parts: impl IntoIterator<Item = LogBatch>) -> Vec<(u64, String)> {
+        parts.into_iter().map(|part| (part.first_sequence, String::from_utf8_lossy(&part.data).into_owned())).collect()
+    }
+
+    fn sieve(grep: &str, stream: u32) -> Sieve {
+        Sieve::new(Filter::new(grep, stream).unwrap())
+    }
+
     #[test]
     fn only_what_fits_passes_and_keeps_its_numbers() {
         let batch = lines(5, &["error 1\n", "fine\n", "error 2\n", "error 3\n"]);
-        let parts = Filter::new("error [123]$", 0).unwrap().parts(batch.clone());
-        let told: Vec<_> = parts.iter().map(|part| (part.first_sequence, &part.data[..])).collect();
-        assert_eq!(told, [(5, &b"error 1\n"[..]), (7, b"error 2\nerror 3\n")]);
-        assert_eq!(Filter::default().parts(batch.clone()), std::slice::from_ref(&batch));
-        assert!(Filter::new("", 2).unwrap().parts(batch).is_empty(), "all of it is standard output");
+        let parts = sieve("error [123]$", 0).lines(batch.clone());
+        assert_eq!(told(parts.clone()), [(5, "error 1\n".into()), (7, "error 2\nerror 3\n".into())]);
+        for (wanted, expected) in [(1, (8, "error 3\n")), (2, (7, "error 2\nerror 3\n"))] {
+            let mut last = Last::new(wanted);
+            parts.iter().cloned().for_each(|part| last.push(part));
+            assert_eq!(told(last.take()), [(expected.0, expected.1.into())]);
+        }
+        assert_eq!(sieve("", 0).lines(batch.clone()), std::slice::from_ref(&batch));
+        assert!(sieve("", 2).lines(batch).is_empty(), "all of it is standard output");
         assert!(Filter::new("(", 0).unwrap_err().message().contains("regular expression"));
         assert!(Filter::new("", 3).is_err());
+    }
+
+    #[test]
+    fn a_pattern_sees_lines_however_they_are_cut_and_wherever_they_are_searched() {
+        let pieces = ["a ... ", "ok\n", "fine\n", "b ", "... ", "FAILED\n", "c ... FAILED\n", "d FAIL", "ED"];
+        let expected = [(6, "b ... FAILED\n".into()), (7, "c ... FAILED\n".into()), (9, "d FAILED".into())];
+        for cut in 1..pieces.len() {
+            let (mut holder, mut reader) = (sieve("^. .*FAILED$", 0), sieve("^. .*FAILED$", 0));
+            let batches = [lines(1, &pieces[..cut]), lines(cut as u64 + 1, &pieces[cut..])];
+            let candidates = batches.into_iter().flat_map(|batch| holder.candidates(batch));
+            let mut found: Vec<_> = candidates.flat_map(|batch| reader.lines(batch)).collect();
+            found.extend(reader.finish());
+            assert_eq!(told(found), expected, "cut after {cut}");
+        }
     }
 }

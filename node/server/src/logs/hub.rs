@@ -214,7 +214,7 @@ impl Hub {
         .await
     }
 
-    fn path(&self, key: LogKey) -> PathBuf {
+    pub(super) fn path(&self, key: LogKey) -> PathBuf {
         self.inner.dir.join(key.job.to_string()).join(format!("{}.1.log", key.attempt))
     }
 

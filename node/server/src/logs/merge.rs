@@ -1,8 +1,8 @@
 //! Sends the logs of several jobs to one client. An array stands for its tasks.
 //!
-//! Each job has a subscriber of its own ([`super::subscribe`]). With `follow`, lines are passed on as they come.
-//! Otherwise the entries are ordered by the clocks of the agents, as far as logs are open at the same time: a thousand
-//! tasks are read a few at a time, in the order of their numbers.
+//! Each job has a subscriber of its own ([`super::subscribe`]). What the jobs have printed is ordered by the
+//! clocks of the agents. With `follow`, further lines are then passed on as they come. Logs are opened in the order in
+//! which their jobs started, so the order is exact unless more than [`OPEN`] jobs ran at once.
 
 use std::{
     collections::{HashSet, VecDeque},
@@ -11,14 +11,14 @@ use std::{
 
 use futures::{
     StreamExt as _,
-    stream::{FuturesUnordered, SelectAll},
+    stream::{self, BoxStream, FuturesUnordered, SelectAll},
 };
-use hodei_objects::log_entries;
+use hodei_objects::{clock, convert::to_proto, log_entries};
 use hodei_proto::v1::{JobSelector, LogBatch, LogEvent, MergedLog, SubscribeLogsRequest, log_event::Kind};
 use hodei_state::{State, array::TaskState, ids::JobId};
 use tokio::{
     sync::mpsc,
-    time::{MissedTickBehavior, interval, sleep},
+    time::{Instant, MissedTickBehavior, interval, sleep, sleep_until},
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
@@ -26,10 +26,13 @@ use tonic::Status;
 use super::{filter::Filter, hub::Hub, subscribe};
 use crate::error;
 
-/// The most logs that are open at the same time, if they are read as they come.
+/// The most logs that are open at the same time.
 const OPEN: usize = 256;
-/// The same if they are ordered by time.
-const ORDERED: usize = 32;
+/// With `follow`, the lines of jobs that are younger than this are not ordered, so that nobody waits for them.
+const MIN_AGE_MS: i64 = 2_000;
+/// With `follow`: how long the logs of running jobs may take to open, and then each to give its next entries.
+const OPEN_TIMEOUT: Duration = Duration::from_millis(500);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(10);
 /// The most events that wait for a slow client.
 const QUEUE: usize = 16;
 /// How long to wait for news of jobs before looking all the same.
@@ -63,6 +66,10 @@ pub struct Request {
     pub to_come: Option<Selection>,
     /// Only entries from this time on.
     pub since_ms: i64,
+    /// Only the last lines of each log; 0: all.
+    pub tail: u64,
+    /// The attempt of each job; 0: as for a single job.
+    pub attempt: u32,
     /// Which lines.
     pub filter: Filter,
 }
@@ -70,7 +77,9 @@ pub struct Request {
 /// Begins to serve a client.
 #[must_use]
 pub fn serve(hub: &Hub, request: Request) -> mpsc::Receiver<Item> {
-    let Request { jobs, follow, to_come, since_ms, filter } = request;
+    let Request { mut jobs, follow, to_come, since_ms, tail, attempt, filter } = request;
+    let state = hub.ledger().state();
+    jobs.sort_by_key(|wanted| state.job(wanted.job).and_then(|job| job.started_at).map_or(u64::MAX, |at| at.0));
     let (events, receiver) = mpsc::channel(QUEUE);
     let (stop, hub) = (hub.stop().clone(), hub.clone());
     let spawner = hub.clone();
@@ -78,14 +87,17 @@ pub fn serve(hub: &Hub, request: Request) -> mpsc::Receiver<Item> {
         let is_alone = jobs.len() == 1 && to_come.is_none();
         let known = jobs.iter().map(|wanted| wanted.job).collect();
         let jobs = jobs.into_iter().map(|wanted| Waiting { wanted, is_alone, next: 0 }).collect();
-        let queue = Queue { hub, jobs, follow, to_come, known, since_ms, filter: filter.clone() };
-        let events = Events { to: events, filter };
-        let merging = async { if follow { queue.live(&events).await } else { queue.by_time(&events).await } };
+        let each = SubscribeLogsRequest { follow, since_ms, tail, attempt, ..SubscribeLogsRequest::default() };
+        let mut queue = Queue { hub, jobs, follow, to_come, known, each, filter };
+        let merging = async {
+            let running = queue.by_time(&events).await?;
+            queue.live(running, &events).await
+        };
         tokio::select! {
             () = stop.cancelled() => {
-                let _ = events.to.try_send(Err(error::unavailable("the node is stopping")));
+                let _ = events.try_send(Err(error::unavailable("the node is stopping")));
             }
-            () = events.to.closed() => {}
+            () = events.closed() => {}
             _ = merging => {}
         }
     });
@@ -100,15 +112,12 @@ struct Queue {
     to_come: Option<Selection>,
     /// The jobs that were ever in `jobs`.
     known: HashSet<JobId>,
-    since_ms: i64,
+    /// What is wanted of each log.
+    each: SubscribeLogsRequest,
     filter: Filter,
 }
 
-/// Where lines go.
-struct Events {
-    to: mpsc::Sender<Item>,
-    filter: Filter,
-}
+type Events = mpsc::Sender<Item>;
 
 struct Waiting {
     wanted: Wanted,
@@ -161,15 +170,17 @@ impl Queue {
         if waiting.is_empty() && self.to_come.is_none() { Next::Nothing } else { Next::Wait(waiting) }
     }
 
-    fn open(&self, wanted: &Wanted) -> mpsc::Receiver<Result<LogEvent, Status>> {
+    fn open(&self, wanted: Wanted) -> Ordered {
         let job = Some(JobSelector { text: wanted.job.to_string() });
-        let request = SubscribeLogsRequest { job, follow: self.follow, since_ms: self.since_ms, ..Default::default() };
-        subscribe::serve(&self.hub, wanted.job, &request, self.filter.clone())
+        let request = SubscribeLogsRequest { job, ..self.each.clone() };
+        Ordered { receiver: subscribe::serve(&self.hub, wanted.job, &request, self.filter.clone()), wanted, head: None }
     }
 
-    /// Passes everything on as it comes, until all jobs have ended.
-    async fn live(mut self, events: &Events) -> Result<(), Over> {
-        let mut open = SelectAll::new();
+    /// Passes everything on as it comes, until all jobs have ended. `running` are the logs that are open already.
+    async fn live(mut self, running: Vec<Ordered>, events: &Events) -> Result<(), Over> {
+        let mut open: SelectAll<_> = running.into_iter().map(Ordered::into_stream).collect();
+        // Of a job that starts from now on, everything is new.
+        self.each.tail = 0;
         let (mut changes, mut known) = (FuturesUnordered::new(), usize::MAX);
         let mut look = interval(LOOK);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -179,10 +190,7 @@ impl Queue {
                 changes.clear();
                 while open.len() < OPEN {
                     match self.next() {
-                        Next::Log(wanted) => {
-                            let stream = ReceiverStream::new(self.open(&wanted));
-                            open.push(stream.map(move |event| (wanted.clone(), event)).boxed());
-                        }
+                        Next::Log(wanted) => open.push(self.open(wanted).into_stream()),
                         Next::Wait(jobs) => {
                             let watches = jobs.into_iter().map(|job| self.hub.ledger().watch_job(job));
                             changes.extend(watches.map(|mut change| async move { drop(change.changed().await) }));
@@ -212,30 +220,41 @@ impl Queue {
         }
     }
 
-    /// Passes on what there is, in the order of the agents' clocks.
-    async fn by_time(mut self, events: &Events) -> Result<(), Over> {
-        let mut open: Vec<Ordered> = Vec::new();
+    /// Passes on what there is, in the order of the agents' clocks. With `follow`, returns the logs that go on.
+    async fn by_time(&mut self, events: &Events) -> Result<Vec<Ordered>, Over> {
+        let (mut open, mut running): (Vec<Ordered>, Vec<Ordered>) = (Vec::new(), Vec::new());
+        let (now_ms, opened_by) = (clock::unix_seconds() * 1_000, Instant::now() + OPEN_TIMEOUT);
+        let (state, follow) = (self.hub.ledger().state(), self.follow);
+        let started = |log: &Ordered| state.job(log.wanted.job).and_then(|job| job.started_at).map(to_proto::ms);
+        let may_pause = |log: &Ordered| follow && state.job(log.wanted.job).is_none_or(|job| !job.state.is_terminal());
+        let mut empty = Vec::new();
         loop {
-            while open.len() < ORDERED
+            while open.len() + empty.len() + running.len() < OPEN
                 && let Next::Log(wanted) = self.next()
             {
-                let receiver = self.open(&wanted);
-                let mut log = Ordered { wanted, receiver, head: None };
-                if log.fill(events).await? {
-                    open.push(log);
-                }
+                let log = self.open(wanted);
+                let is_young = may_pause(&log) && started(&log).is_none_or(|at| at > now_ms - MIN_AGE_MS);
+                if is_young { &mut running } else { &mut empty }.push(log);
             }
-            let first = (0..open.len()).min_by_key(|at| open[*at].time());
-            let Some(first) = first else { return Ok(()) };
+            if !empty.is_empty() {
+                for mut log in empty.drain(..) {
+                    let pause = may_pause(&log).then(|| opened_by.max(Instant::now() + IDLE_TIMEOUT));
+                    match log.fill(events, pause).await? {
+                        Filled::Head if pause.is_none() || log.time() < now_ms => open.push(log),
+                        Filled::Head | Filled::Paused => running.push(log),
+                        Filled::Ended => {}
+                    }
+                }
+                continue;
+            }
+            let Some(first) = (0..open.len()).min_by_key(|at| open[*at].time()) else { return Ok(running) };
             let mut log = open.swap_remove(first);
             // Up to the time of the next log, all entries are from this one.
             let until = open.iter().map(Ordered::time).min();
             if let Some(batch) = log.take(until) {
                 send(events, &log.wanted, Ok(LogEvent { kind: Some(Kind::Batch(batch)) })).await?;
             }
-            if log.head.is_some() || log.fill(events).await? {
-                open.push(log);
-            }
+            if log.head.is_some() { &mut open } else { &mut empty }.push(log);
         }
     }
 }
@@ -267,19 +286,38 @@ struct Ordered {
     head: Option<LogBatch>,
 }
 
+/// What [`Ordered::fill`] finds.
+enum Filled {
+    Head,
+    /// The job runs, and has printed nothing more.
+    Paused,
+    Ended,
+}
+
 impl Ordered {
-    /// Waits for the next entries, and passes on what else comes. Returns false at the end of the log.
-    async fn fill(&mut self, events: &Events) -> Result<bool, Over> {
-        while let Some(event) = self.receiver.recv().await {
+    /// Waits for the next entries, at most until `pause`, and passes on what else comes.
+    async fn fill(&mut self, events: &Events, pause: Option<Instant>) -> Result<Filled, Over> {
+        loop {
+            let event = tokio::select! {
+                biased;
+                event = self.receiver.recv() => event,
+                () = sleep_until(pause.unwrap_or_else(Instant::now)), if pause.is_some() => return Ok(Filled::Paused),
+            };
             match event {
-                Ok(LogEvent { kind: Some(Kind::Batch(batch)) }) => {
+                None => return Ok(Filled::Ended),
+                Some(Ok(LogEvent { kind: Some(Kind::Batch(batch)) })) => {
                     self.head = Some(batch);
-                    return Ok(true);
+                    return Ok(Filled::Head);
                 }
-                other => send(events, &self.wanted, other).await?,
+                Some(other) => send(events, &self.wanted, other).await?,
             }
         }
-        Ok(false)
+    }
+
+    fn into_stream(self) -> BoxStream<'static, (Wanted, Result<LogEvent, Status>)> {
+        let head = self.head.map(|batch| Ok(LogEvent { kind: Some(Kind::Batch(batch)) }));
+        let events = stream::iter(head).chain(ReceiverStream::new(self.receiver));
+        events.map(move |event| (self.wanted.clone(), event)).boxed()
     }
 
     /// The time of the next entry.
@@ -299,20 +337,9 @@ impl Ordered {
 }
 
 async fn send(events: &Events, wanted: &Wanted, event: Result<LogEvent, Status>) -> Result<(), Over> {
-    let kinds = match event {
-        Ok(LogEvent { kind: Some(Kind::Batch(batch)) }) => {
-            events.filter.parts(batch).into_iter().map(Kind::Batch).collect()
-        }
-        Ok(LogEvent { kind }) => Vec::from_iter(kind),
-        Err(status) => {
-            let _ = events.to.send(Err(status)).await;
-            return Err(Over);
-        }
-    };
-    for kind in kinds {
-        let (job_id, name) = (wanted.job.to_string(), wanted.name.clone());
-        let log = MergedLog { job_id, name, event: Some(LogEvent { kind: Some(kind) }) };
-        events.to.send(Ok(log)).await.map_err(|_| Over)?;
-    }
-    Ok(())
+    let log =
+        event.map(|event| MergedLog { job_id: wanted.job.to_string(), name: wanted.name.clone(), event: Some(event) });
+    let has_failed = log.is_err();
+    events.send(log).await.map_err(|_| Over)?;
+    if has_failed { Err(Over) } else { Ok(()) }
 }

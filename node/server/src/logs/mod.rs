@@ -24,6 +24,7 @@
 
 mod contact;
 pub mod copies;
+pub mod cursor;
 pub mod file;
 pub mod filter;
 pub mod frame;

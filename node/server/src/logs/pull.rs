@@ -10,11 +10,11 @@ use tokio::{sync::mpsc, time::Instant};
 use tonic::Status;
 
 use super::{
+    cursor::Cursor,
     file::LogFile,
-    filter::Filter,
+    filter::{Filter, Sieve},
     frame::LogKey,
     hub::{Hub, Open},
-    subscribe::Cursor,
 };
 
 /// Most answers that may wait for a slow reader.
@@ -36,6 +36,7 @@ pub fn serve(hub: &Hub, request: &PullLogRequest) -> Result<mpsc::Receiver<Resul
         key: LogKey { job, attempt: request.attempt },
         next: request.from_sequence.max(1),
         follow: request.follow,
+        sieve: Sieve::new(filter.clone()),
         filter,
         told: Instant::now(),
         answers,
@@ -56,6 +57,7 @@ struct Puller {
     next: u64,
     follow: bool,
     filter: Filter,
+    sieve: Sieve,
     /// When the reader was last told how far this is.
     told: Instant,
     answers: mpsc::Sender<Result<PullLogResponse, Status>>,
@@ -116,7 +118,7 @@ impl Puller {
                         }
                         self.next = log_entries::last_sequence(&batch) + 1;
                         hodei_state::failpoint!("output::before-forward");
-                        for part in self.filter.parts(batch) {
+                        for part in self.sieve.candidates(batch) {
                             self.send(Kind::Batch(part)).await?;
                         }
                     }

@@ -3,7 +3,7 @@
 //! For each attempt, a subscriber reads the file that the attempt's [`source`](super::source) offers. When it has sent
 //! all of it, [`verdict`] says whether to wait for more.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use hodei_objects::convert::to_proto;
 use hodei_objects::log_entries;
@@ -21,9 +21,10 @@ use tonic::Status;
 pub use super::contact::ALONE;
 use super::{
     contact::{ALONE_AT_GATEWAY, Contact, SILENT_GATEWAY},
+    cursor::Cursor,
     file::{LogFile, Progress},
-    filter::Filter,
-    frame::{FILE_HEADER, LogKey},
+    filter::{Filter, Last, Sieve},
+    frame::LogKey,
     hub::{Hub, blocking},
     part::Part,
     source::{Feed, holders::live_gateway},
@@ -36,13 +37,11 @@ use crate::{error, metrics::instruments::Following};
 
 /// Most events that may wait for a slow client. The rest stays in the file.
 const QUEUE: usize = 16;
-/// Bytes read from a file at once.
-const CHUNK: usize = 256 << 10;
 /// How long to wait until this node has opened its copy.
 const OPENING: Duration = Duration::from_secs(60);
 
 /// Begins to serve a client. The job must exist in the state as it is applied here. A log that has ended is searched where it
-/// is, but what does not pass the filter may come, too.
+/// is. With a filter, `tail` counts the lines that pass.
 #[must_use]
 pub fn serve(
     hub: &Hub,
@@ -56,7 +55,9 @@ pub fn serve(
         job,
         follow: request.follow,
         since_ms: request.since_ms,
-        tail: request.tail,
+        tail: if filter.is_all() { request.tail } else { 0 },
+        last: (request.tail > 0 && !filter.is_all()).then(|| Last::new(request.tail)),
+        sieve: Sieve::new(filter.clone()),
         filter,
         next: request.from_sequence.max(1),
         contact: Contact::new(hub.alone(), Instant::now()),
@@ -77,46 +78,16 @@ pub fn serve(
     receiver
 }
 
-/// A reader's position in a file.
-#[derive(Default)]
-pub struct Cursor {
-    file: Option<Arc<LogFile>>,
-    offset: u64,
-}
-
-impl Cursor {
-    /// Reads the next frames with entries from `next` on. Returns nothing at the end of what is written. If `file` is
-    /// not the file of the last call, reading starts at the frame with `next`.
-    ///
-    /// # Errors
-    /// The file cannot be read or is damaged.
-    pub async fn read(&mut self, file: &Arc<LogFile>, next: u64) -> io::Result<Vec<LogBatch>> {
-        if !self.file.as_ref().is_some_and(|current| Arc::ptr_eq(current, file)) {
-            let seeking = file.clone();
-            self.offset = if next <= 1 { FILE_HEADER } else { blocking(move || seeking.seek(next)).await? };
-            self.file = Some(file.clone());
-        }
-        if self.offset >= file.progress().len {
-            return Ok(Vec::new());
-        }
-        let (reading, offset) = (file.clone(), self.offset);
-        // A reader that keeps up finds what was just written in memory. Another thread would take longer than the read.
-        let (batches, offset) = match file.read_end(offset, CHUNK) {
-            Some(read) => read,
-            None => blocking(move || reading.read(offset, CHUNK)).await?,
-        };
-        self.offset = offset;
-        Ok(batches)
-    }
-}
-
 struct Subscriber {
     hub: Hub,
     job: JobId,
     follow: bool,
     since_ms: i64,
     tail: u64,
+    /// Until all that there is was searched: the last lines that have passed.
+    last: Option<Last>,
     filter: Filter,
+    sieve: Sieve,
     next: u64,
     contact: Contact,
     unreached: Unreached,
@@ -158,7 +129,7 @@ impl Subscriber {
     fn first_attempt(&self, asked: u32) -> u32 {
         let newest = self.job_now().map_or(0, |(newest, _)| newest);
         match asked {
-            0 if self.follow && self.tail == 0 => 1,
+            0 if self.follow && self.tail == 0 && self.last.is_none() => 1,
             0 => newest.max(1),
             asked => asked,
         }
@@ -207,6 +178,12 @@ impl Subscriber {
             let feed = self.opened(&mut reading).await?;
             let state = self.hub.ledger().state();
             let now = self.advance(&mut reading, &feed, &state).await?;
+            if matches!(now, Verdict::Stop { .. }) {
+                self.finish_lines().await?;
+            } else if matches!(now, Verdict::Wait { .. }) && (feed.settled || reading.patience.is_over(Instant::now()))
+            {
+                self.send_last().await?;
+            }
             let impatient = match now {
                 Verdict::End { complete, missing, gone } => {
                     return self.attempt_end(key, &state, complete, &missing, gone).await;
@@ -247,11 +224,32 @@ impl Subscriber {
     /// Sends the entries of a batch that the client wants.
     async fn forward(&mut self, batch: LogBatch) -> Result<(), Over> {
         let batch = if self.since_ms > 0 { log_entries::since(batch, self.since_ms) } else { Some(batch) };
-        if let Some(batch) = batch {
-            self.send(Kind::Batch(batch)).await?;
-            self.since_ms = 0;
+        let Some(batch) = batch else { return Ok(()) };
+        self.since_ms = 0;
+        let lines = self.sieve.lines(batch);
+        self.pass(lines).await
+    }
+
+    async fn pass(&mut self, lines: Vec<LogBatch>) -> Result<(), Over> {
+        for part in lines {
+            match &mut self.last {
+                Some(last) => last.push(part),
+                None => self.send(Kind::Batch(part)).await?,
+            }
         }
         Ok(())
+    }
+
+    async fn send_last(&mut self) -> Result<(), Over> {
+        let last = self.last.take().into_iter().flat_map(Last::take).collect();
+        self.pass(last).await
+    }
+
+    /// Sends what the filter holds back, because no more of this attempt will be read.
+    async fn finish_lines(&mut self) -> Result<(), Over> {
+        let unfinished = self.sieve.finish();
+        self.pass(unfinished).await?;
+        self.send_last().await
     }
 
     /// What the source offers, once this node's copy is open. Before that, a log would look empty.
@@ -377,6 +375,7 @@ impl Subscriber {
         missing: &[NodeId],
         gone: Option<u64>,
     ) -> Result<(), Over> {
+        self.finish_lines().await?;
         let attempt = state.attempt(key.job, key.attempt);
         let end = attempt.and_then(|attempt| attempt.end.as_ref());
         let event = AttemptLogEnd {

@@ -11,8 +11,7 @@ use hodei_objects::{
     log_entries::{self, GAP, STDERR},
 };
 use hodei_proto::v1::{
-    AttemptLogEnd, Job, LogBatch, LogEvent, SubscribeLogsRequest, log_event::Kind,
-    log_stream_service_client::LogStreamServiceClient,
+    Job, LogBatch, LogEvent, SubscribeLogsRequest, log_event::Kind, log_stream_service_client::LogStreamServiceClient,
 };
 use tokio::{
     io::{AsyncWrite, AsyncWriteExt as _},
@@ -20,7 +19,10 @@ use tokio::{
 };
 use tonic::{Code, Status, Streaming};
 
-use super::selector;
+use super::{
+    completeness::{Completeness, tell_gap},
+    selector,
+};
 use crate::{
     client::Client,
     exit::{Failure, code},
@@ -31,6 +33,8 @@ use crate::{
 const RETRY: Duration = Duration::from_millis(100);
 /// The pause before another server is asked for missing output.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
+/// Without `follow`, so many streams may break in a row: enough for each node of a large cluster.
+const MAX_BREAKS: usize = 7;
 
 /// How many bytes to write at once.
 const AT_ONCE: usize = 256 << 10;
@@ -69,10 +73,9 @@ pub struct Follower<'a> {
     next: u64,
     /// Whether the user has been told about the present outage.
     told: bool,
-    /// The attempt of which the user has been told that its output cannot be reached (0: none).
-    told_missing: u32,
-    /// Whether some output could not be reached.
-    lacking: bool,
+    /// How many streams in a row have broken without a line.
+    breaks: usize,
+    completeness: Completeness,
     sinks: Sinks,
 }
 
@@ -81,7 +84,16 @@ impl<'a> Follower<'a> {
     #[must_use]
     pub fn new(client: &'a Client, wanted: OutputSelection) -> Self {
         let sinks = Sinks::default();
-        Self { client, wanted, attempt: 0, next: 1, told: false, told_missing: 0, lacking: false, sinks }
+        Self {
+            client,
+            wanted,
+            attempt: 0,
+            next: 1,
+            told: false,
+            breaks: 0,
+            completeness: Completeness::default(),
+            sinks,
+        }
     }
 
     /// Prints until the job ends or, without `follow`, until everything there is was printed.
@@ -100,13 +112,17 @@ impl<'a> Follower<'a> {
                 Err(failure) => return Err(failure),
             };
             match self.read(&mut stream).await? {
-                Step::Done(_) if self.lacking => return Ok(Followed::Lacking),
+                Step::Done(_) if self.completeness.is_lacking() && !self.wanted.follow => return Ok(Followed::Lacking),
                 Step::Done(followed) => return Ok(followed),
                 Step::Missing => {
                     self.client.next_server();
                     sleep(LOOK_AGAIN).await;
                 }
                 Step::Broken(why) => {
+                    self.breaks += 1;
+                    if self.breaks > MAX_BREAKS && !self.wanted.follow {
+                        return Err(Failure::unreachable(why));
+                    }
                     self.tell(&why);
                     self.client.next_server();
                     sleep(RETRY).await;
@@ -162,28 +178,21 @@ impl<'a> Follower<'a> {
                 Kind::Batch(batch) => self.print(&batch).await?,
                 Kind::AttemptEnd(end) => {
                     let number = end.attempt.as_ref().map_or(self.attempt, |attempt| attempt.attempt);
-                    if !end.complete {
-                        self.tell_incomplete(number, &end);
-                    }
+                    let missing = self.completeness.attempt_end(&format!("attempt {number}"), &end);
                     // Wait only for lines that are known to exist. Of a lost attempt, there may be none.
-                    let missing = !end.missing_holders.is_empty() && !end.gone;
                     if missing && self.wanted.follow && end.log.is_some() {
                         if self.attempt > 0 && self.attempt != number {
                             (self.attempt, self.next) = (number, 1);
                         }
                         return Ok(Step::Missing);
                     }
-                    self.lacking |= missing && !self.wanted.follow;
                     if self.wanted.follow {
                         (self.attempt, self.next) = (number + 1, 1);
                     } else if self.attempt != number {
                         (self.attempt, self.next) = (number, 1);
                     }
                 }
-                Kind::Notice(notice) => {
-                    output::note(format_args!("hodei: {}", notice.text));
-                    self.lacking |= !self.wanted.follow;
-                }
+                Kind::Notice(notice) => self.completeness.notice("", &notice),
                 Kind::JobEnd(end) => {
                     let job = end.job.ok_or_else(|| Failure::other("the node's answer is damaged"))?;
                     return Ok(Step::Done(Followed::Ended(Box::new(job))));
@@ -208,13 +217,13 @@ impl<'a> Follower<'a> {
             for entry in log_entries::entries(batch).filter(|entry| entry.sequence >= self.next) {
                 if entry.kind == GAP {
                     self.sinks.flush().await?;
-                    tell_gap(entry.lost());
+                    tell_gap("", entry.lost());
                 } else {
                     self.sinks.write(entry.kind == STDERR, entry.data).await?;
                 }
             }
         }
-        self.next = self.next.max(log_entries::last_sequence(batch) + 1);
+        (self.next, self.breaks) = (self.next.max(log_entries::last_sequence(batch) + 1), 0);
         Ok(())
     }
 
@@ -222,34 +231,6 @@ impl<'a> Follower<'a> {
         if !std::mem::replace(&mut self.told, true) {
             output::note(format_args!("hodei: lost the connection ({why}); trying again"));
         }
-    }
-
-    fn tell_incomplete(&mut self, attempt: u32, end: &AttemptLogEnd) {
-        let missing = &end.missing_holders;
-        if missing.is_empty() {
-            output::note(format_args!("hodei: the output of attempt {attempt} may be incomplete"));
-        } else if end.gone {
-            let what = match end.lost {
-                0 => "some".to_owned(),
-                1 => "the last line".to_owned(),
-                lines => format!("the last {lines} lines"),
-            };
-            let nodes = missing.join(", ");
-            output::note(format_args!(
-                "hodei: attempt {attempt} has lost {what} of its output with nodes that have left the cluster: {nodes}"
-            ));
-        } else if std::mem::replace(&mut self.told_missing, attempt) != attempt {
-            let nodes = missing.join(", ");
-            output::note(format_args!("hodei: output of attempt {attempt} is on nodes that do not answer: {nodes}"));
-        }
-    }
-}
-
-fn tell_gap(lost: u64) {
-    match lost {
-        0 => output::note(format_args!("hodei: output may be lost here; it is not known how much")),
-        1 => output::note(format_args!("hodei: a line of output is lost here")),
-        lines => output::note(format_args!("hodei: {lines} lines of output are lost here")),
     }
 }
 

@@ -16,13 +16,13 @@ use crate::{
     client::Client,
     commands::pipeline::run,
     exit::{CommandResult, Failure, code},
-    output,
+    output::{self, Format},
 };
 
 /// Show the output of a job's newest attempt, or with -f of all attempts until the job ends.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "With several jobs, whole lines have the name of their job in front. With -f, the exit code is that of the first job that fails.\n\nExample:\n  hodei-node job logs last -f --tail 100\n  hodei-node job logs last --attempt 1\n  hodei-node job logs -f build test lint\n  hodei-node job logs --pipeline nightly --since 1d --grep 'error.*disk'"
+    after_help = "With several jobs, whole lines have the name of their job in front. With -f, the exit code is that of the first job that fails.\n--output json prints one object a line: job_id, name, attempt, timestamp, stream, line.\n\nExample:\n  hodei-node job logs last -f --tail 100\n  hodei-node job logs last --attempt 1\n  hodei-node job logs -f build test lint\n  hodei-node job logs --pipeline nightly --since 1d --grep 'error.*disk'"
 )]
 pub struct Args {
     #[arg(value_name = "ID", help = job_help!(), required_unless_present_any = ["label", "pipeline"])]
@@ -33,7 +33,7 @@ pub struct Args {
     /// All jobs of this pipeline
     #[arg(long, value_name = "PIPELINE")]
     pipeline: Option<String>,
-    /// Only lines that match this regular expression. Of a line above 64 KiB, only the parts that match
+    /// Only lines that match this regular expression. Of a line above 512 KiB, only the parts that match
     #[arg(long, value_name = "REGEX")]
     grep: Option<String>,
     /// Only standard output, or only standard error
@@ -51,7 +51,7 @@ pub struct Args {
     /// Show this attempt (1, 2, 3 …) of one job; with -f, also the later ones
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     attempt: Option<u32>,
-    /// Begin with the last N lines of one job
+    /// Begin with the last N lines of each job; with --grep or --stream, of those that match
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     tail: Option<u64>,
     /// Only lines since this time: a duration ago (10m) or a date (RFC 3339)
@@ -82,17 +82,18 @@ impl Args {
 
     async fn show(self, global: &Global) -> CommandResult {
         let client = global.client()?;
-        let is_plain = self.grep.is_none() && self.stream.is_none() && !self.timestamps;
-        let [job] = &self.jobs[..] else { return self.merge(&client).await };
+        let is_json = global.output == Format::Json;
+        let is_plain = self.grep.is_none() && self.stream.is_none() && !self.timestamps && !is_json;
+        let [job] = &self.jobs[..] else { return self.merge(&client, is_json).await };
         if !is_plain || self.label.is_some() || self.pipeline.is_some() {
-            return self.merge(&client).await;
+            return self.merge(&client, is_json).await;
         }
         // Find the job only once: after a reconnect, `last` or a name may mean another job.
         let named = task_of(job, self.task);
         let job = if self.follow { get_patiently(&client, &named).await } else { get(&client, &named, false).await };
         let job = job?;
         if job.array.is_some() {
-            return self.merge(&client).await;
+            return self.merge(&client, is_json).await;
         }
         if is_unstarted_task(&job) {
             output::note(format_args!("hodei: {}", beside(&job, None).unwrap_or_else(|| "cancelled".to_owned())));
@@ -126,12 +127,7 @@ impl Args {
 
 impl Args {
     /// Shows the output of several jobs, or some lines of one.
-    async fn merge(&self, client: &Client) -> CommandResult {
-        if self.attempt.is_some() || self.tail.is_some() {
-            let field = if self.attempt.is_some() { "attempt" } else { "tail" };
-            let message = format!("{field}: expected one job or task, without --grep, --stream and --timestamps");
-            return Err(Failure::bad_input(message).of(field));
-        }
+    async fn merge(&self, client: &Client, is_json: bool) -> CommandResult {
         let mut jobs = Vec::new();
         for named in &self.jobs {
             jobs.push(get(client, &task_of(named, self.task), false).await?);
@@ -145,10 +141,23 @@ impl Args {
             pipeline: text(&self.pipeline),
             grep: text(&self.grep),
             stream: self.stream.as_ref().map_or(0, |stream| if stream == "stdout" { 1 } else { 2 }),
+            tail: self.tail.unwrap_or_default(),
+            attempt: self.attempt.unwrap_or_default(),
         };
         let is_bare =
             matches!(&jobs[..], [job] if job.array.is_none()) && wanted.label.is_empty() && wanted.pipeline.is_empty();
-        Merged { wanted, is_bare, timestamps: self.timestamps }.run(client).await?;
+        match (self.attempt, jobs.first()) {
+            (Some(_), _) if !is_bare => {
+                return Err(Failure::bad_input("attempt: expected one job or task").of("attempt"));
+            }
+            (Some(attempt), Some(job)) if attempt > job.attempt && (!self.follow || is_over(job)) => {
+                return Err(never_comes(job, attempt));
+            }
+            _ => {}
+        }
+        if !(Merged { wanted, is_bare, timestamps: self.timestamps, is_json }).run(client).await? {
+            return Ok(code::UNREACHABLE);
+        }
         if !self.follow {
             return Ok(0);
         }
@@ -174,7 +183,7 @@ fn beside(job: &Job, attempt: Option<u32>) -> Option<String> {
     }
 }
 
-/// The failure if the user wants to follow a later attempt of a job that has ended. There will be none.
+/// The failure if the user wants a later attempt than there is or will be.
 fn never_comes(job: &Job, attempt: u32) -> Failure {
     let message = format!("job {} has no attempt {attempt}: its newest is {}", job.id, job.attempt);
     Failure::other(message).coded(error::code::UNKNOWN_ATTEMPT)

@@ -12,9 +12,14 @@ use hodei_objects::log_entries::{self, GAP, STDERR};
 use hodei_proto::v1::{
     LogBatch, MergeLogsRequest, MergedLog, log_event::Kind, log_stream_service_client::LogStreamServiceClient,
 };
+use serde_json::json;
 use tokio::time::sleep;
 
-use super::{follow::is_definite, selector};
+use super::{
+    completeness::{Completeness, tell_gap},
+    follow::is_definite,
+    selector,
+};
 use crate::{
     client::Client,
     exit::{Failure, code},
@@ -33,20 +38,24 @@ pub struct Merged {
     pub is_bare: bool,
     /// Whether lines have their time in front.
     pub timestamps: bool,
+    /// Whether each line becomes a JSON object.
+    pub is_json: bool,
 }
 
 /// What was printed of one job.
 #[derive(Default)]
 struct Printed {
+    job_id: String,
     /// The name of the job.
     name: String,
     /// What stands before each line.
     front: String,
     timestamps: bool,
+    is_json: bool,
     attempt: u32,
     next: u64,
-    /// The beginning of a line, of standard output and standard error.
-    unfinished: [Vec<u8>; 2],
+    /// For stdout and stderr: the beginning of a line, and its time.
+    unfinished: [(Vec<u8>, i64); 2],
 }
 
 impl Merged {
@@ -57,12 +66,13 @@ impl Merged {
         Self { wanted: MergeLogsRequest { jobs, follow: true, ..MergeLogsRequest::default() }, ..Self::default() }
     }
 
-    /// Prints everything.
+    /// Prints everything. Returns false if some output is on nodes that do not answer.
     ///
     /// # Errors
     /// A definite refusal; no server answers (only without `follow`); or the output cannot be written.
-    pub async fn run(self, client: &Client) -> Result<(), Failure> {
-        let (message, follow) = (self.wanted.clone(), self.wanted.follow);
+    pub async fn run(self, client: &Client) -> Result<bool, Failure> {
+        let (mut message, follow) = (self.wanted.clone(), self.wanted.follow);
+        let mut completeness = Completeness::default();
         let mut printed: BTreeMap<String, Printed> = BTreeMap::new();
         let mut is_told = false;
         loop {
@@ -80,9 +90,14 @@ impl Merged {
                     match stream.message().await {
                         Ok(Some(log)) => {
                             is_told = false;
-                            self.print(&mut printed, log)?;
+                            // After a reconnect, the last lines could begin after those that were printed.
+                            message.tail = 0;
+                            self.print(&mut printed, &mut completeness, log)?;
                         }
-                        Ok(None) => return printed.values_mut().try_for_each(Printed::finish_lines),
+                        Ok(None) => {
+                            printed.values_mut().try_for_each(Printed::finish_lines)?;
+                            return Ok(!completeness.is_lacking());
+                        }
                         Err(status) if is_definite(&status) || !follow => {
                             return Err(Failure::from_status(&status));
                         }
@@ -100,52 +115,38 @@ impl Merged {
         }
     }
 
-    fn print(&self, printed: &mut BTreeMap<String, Printed>, log: MergedLog) -> Result<(), Failure> {
+    fn print(
+        &self,
+        printed: &mut BTreeMap<String, Printed>,
+        completeness: &mut Completeness,
+        log: MergedLog,
+    ) -> Result<(), Failure> {
         let MergedLog { job_id, name, event } = log;
         match event.and_then(|event| event.kind) {
             Some(Kind::Batch(batch)) => {
                 let front = if self.is_bare { String::new() } else { format!("{name} | ") };
-                let new = || Printed { name, front, timestamps: self.timestamps, ..Printed::default() };
-                lines(printed.entry(job_id).or_insert_with(new), &batch)
+                let (timestamps, is_json) = (self.timestamps, self.is_json);
+                let new = |id: &String| Printed {
+                    job_id: id.clone(),
+                    name,
+                    front,
+                    timestamps,
+                    is_json,
+                    ..Printed::default()
+                };
+                printed.entry(job_id).or_insert_with_key(new).add(&batch)
             }
             Some(Kind::AttemptEnd(end)) => {
-                if !end.complete {
-                    output::note(format_args!("hodei: the output of {name} may be incomplete"));
-                }
+                completeness.attempt_end(&name, &end);
                 printed.get_mut(&job_id).map_or(Ok(()), Printed::finish_lines)
             }
-            _ => Ok(()),
+            Some(Kind::Notice(notice)) => {
+                completeness.notice(&format!("{name}: "), &notice);
+                Ok(())
+            }
+            Some(Kind::JobEnd(_)) | None => Ok(()),
         }
     }
-}
-
-fn lines(printed: &mut Printed, batch: &LogBatch) -> Result<(), Failure> {
-    let attempt = batch.attempt.as_ref().map_or(printed.attempt, |attempt| attempt.attempt);
-    if attempt > printed.attempt {
-        printed.finish_lines()?;
-        (printed.attempt, printed.next) = (attempt, 1);
-    }
-    let next = if attempt == printed.attempt { printed.next } else { u64::MAX };
-    let Printed { name, front, timestamps, unfinished, .. } = &mut *printed;
-    let mut texts = [Vec::new(), Vec::new()];
-    for (at, entry) in log_entries::timed(batch).filter(|(_, entry)| entry.sequence >= next) {
-        if entry.kind == GAP {
-            output::note(format_args!("hodei: some output of {name} is lost"));
-            continue;
-        }
-        let which = usize::from(entry.kind == STDERR);
-        let unfinished = &mut unfinished[which];
-        if unfinished.is_empty() {
-            let time = time(at).filter(|_| *timestamps).map(|time| format!("{time} "));
-            unfinished.extend_from_slice(format!("{}{front}", time.unwrap_or_default()).as_bytes());
-        }
-        unfinished.extend_from_slice(entry.data);
-        if entry.data.ends_with(b"\n") {
-            texts[which].append(unfinished);
-        }
-    }
-    printed.next = printed.next.max(log_entries::last_sequence(batch) + 1);
-    write(&texts)
 }
 
 /// A time of a fixed width, so that lines can be sorted.
@@ -156,13 +157,64 @@ fn time(at: i64) -> Option<String> {
 }
 
 impl Printed {
+    /// Prints the lines that a batch completes, unless they were printed before.
+    fn add(&mut self, batch: &LogBatch) -> Result<(), Failure> {
+        let attempt = batch.attempt.as_ref().map_or(self.attempt, |attempt| attempt.attempt);
+        if attempt > self.attempt {
+            self.finish_lines()?;
+            (self.attempt, self.next) = (attempt, 1);
+        }
+        if attempt < self.attempt {
+            return Ok(());
+        }
+        let (mut texts, next) = ([Vec::new(), Vec::new()], self.next);
+        for (at, entry) in log_entries::timed(batch).filter(|(_, entry)| entry.sequence >= next) {
+            if entry.kind == GAP {
+                tell_gap(&format!("{}: ", self.name), entry.lost());
+                continue;
+            }
+            let stream = usize::from(entry.kind == STDERR);
+            let (line, begun) = &mut self.unfinished[stream];
+            if line.is_empty() {
+                *begun = at;
+            }
+            line.extend_from_slice(entry.data);
+            if entry.data.ends_with(b"\n") {
+                self.end_line(stream, &mut texts);
+            }
+        }
+        self.next = next.max(log_entries::last_sequence(batch) + 1);
+        write(&texts)
+    }
+
     /// Prints the lines that got no end.
     fn finish_lines(&mut self) -> Result<(), Failure> {
-        let whole = |line: &mut Vec<u8>| match std::mem::take(line) {
-            line if line.is_empty() => line,
-            line => [&line[..], b"\n"].concat(),
-        };
-        write(&self.unfinished.each_mut().map(whole))
+        let mut texts = [Vec::new(), Vec::new()];
+        (0..2).for_each(|stream| self.end_line(stream, &mut texts));
+        write(&texts)
+    }
+
+    /// Moves the line of a stream, if there is one, to what is printed on stdout or stderr.
+    fn end_line(&mut self, stream: usize, texts: &mut [Vec<u8>; 2]) {
+        let (line, at) = &self.unfinished[stream];
+        if line.is_empty() {
+            return;
+        }
+        let line = line.strip_suffix(b"\n").unwrap_or(line);
+        let text = &mut texts[if self.is_json { 0 } else { stream }];
+        if self.is_json {
+            let (stream, line) = (["stdout", "stderr"][stream], String::from_utf8_lossy(line));
+            let (job_id, name, attempt) = (&self.job_id, &self.name, self.attempt);
+            let object = json!({ "job_id": job_id, "name": name, "attempt": attempt, "timestamp": time(*at), "stream": stream, "line": line });
+            text.extend_from_slice(object.to_string().as_bytes());
+        } else {
+            let time = self.timestamps.then(|| time(*at)).flatten().map(|time| format!("{time} "));
+            for part in [time.unwrap_or_default().as_bytes(), self.front.as_bytes(), line] {
+                text.extend_from_slice(part);
+            }
+        }
+        text.push(b'\n');
+        self.unfinished[stream].0.clear();
     }
 }
 

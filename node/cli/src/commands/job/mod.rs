@@ -4,6 +4,7 @@ mod array;
 mod attach;
 mod attend;
 pub mod cancel;
+mod completeness;
 pub mod ending;
 mod exec;
 pub mod explain;

@@ -236,7 +236,7 @@ async fn follow(
 async fn attend(client: &Client, id: &str, jobs: u32) -> Result<(), Failure> {
     if jobs <= MOST_SHOWN {
         let jobs = all_jobs(client, id).await?;
-        return Merged::following(jobs.into_iter().rev().map(|job| job.id)).run(client).await;
+        return Merged::following(jobs.into_iter().rev().map(|job| job.id)).run(client).await.map(drop);
     }
     output::note("hodei: the output of more than 10,000 jobs is not shown; `hodei-node job logs` shows that of some");
     loop {

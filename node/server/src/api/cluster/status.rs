@@ -12,6 +12,7 @@ use hodei_state::{
     State,
     command::Command,
     ids::{JobId, NodeId},
+    job::Attempt,
     registry::Member,
 };
 use tokio::time::{sleep, timeout_at};
@@ -49,6 +50,8 @@ impl Cluster {
             },
         ));
         warnings.extend(self.peers.warnings.of_logs(self.myself.node));
+        warnings
+            .extend(nodes.iter().filter(|node| !node.healthy).filter_map(|node| self.of_copies(&view.state, node.id)));
         warnings.extend(self.peers.warnings.of_space(self.myself.node));
         let findings = self.this.doctor.findings();
         let to_do = findings.iter().filter(|finding| Severity::of(finding) > Severity::Notice);
@@ -96,6 +99,18 @@ impl Cluster {
         let majority = || raft.voters.iter().filter(|&&voter| heard(voter)).count() * 2 > raft.voters.len();
         let stands = |leader| heard(leader) && (leader != self.myself.node || majority());
         raft.leader.filter(|&leader| raft.quorum && stands(leader))
+    }
+
+    /// A warning about the logs that have a copy on a silent node, or should get one there. That node cannot count them.
+    fn of_copies(&self, state: &State, silent: NodeId) -> Option<String> {
+        let is_gone = |node| node != self.myself.node && self.peers.silent_since(node).elapsed() > copies::GONE;
+        let holders: Vec<_> = state.members().map(|member| member.id).collect();
+        let holders: Vec<_> =
+            holders.into_iter().filter(|last| copies::homes(state, *last, is_gone).contains(&silent)).collect();
+        let last_of = |attempt: &Attempt| state.log_location(attempt.id.job, attempt.id.attempt).last;
+        let affected =
+            state.ended_logs().filter_map(|(attempt, _)| last_of(attempt)).any(|last| holders.contains(&last));
+        affected.then(|| format!("the output of some jobs has only one reachable copy while node {silent} is silent"))
     }
 
     /// The members that are not removed, as this node sees them.
@@ -171,7 +186,7 @@ impl Cluster {
     /// Refuses while other nodes still make second copies of the output of nodes that were removed. Any node may have the only
     /// one.
     fn nobody_copies_from_removed_nodes(&self, state: &State) -> Result<(), Status> {
-        let last_of = |attempt: &hodei_state::job::Attempt| state.log_location(attempt.id.job, attempt.id.attempt).last;
+        let last_of = |attempt: &Attempt| state.log_location(attempt.id.job, attempt.id.attempt).last;
         let of_removed = |last: &NodeId| !state.is_member(*last);
         if !state.ended_logs().filter_map(|(attempt, _)| last_of(attempt)).any(|last| of_removed(&last)) {
             return Ok(());

@@ -12,7 +12,10 @@ use std::{
 use futures::StreamExt as _;
 use hodei_objects::log_entries;
 use hodei_proto::v1::{PullLogRequest, pull_log_response::Kind};
-use hodei_state::{State, ids::NodeId};
+use hodei_state::{
+    State,
+    ids::{Millis, NodeId},
+};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -64,7 +67,7 @@ struct Wanted {
 
 /// Looks for missing logs and fetches them, until the node stops.
 pub async fn run(hub: Hub, told: Told) {
-    let mut repair = Repair { hub, whole: HashSet::new(), missed: HashMap::new(), failed: HashMap::new() };
+    let mut repair = Repair { hub, since: None, whole: HashSet::new(), missed: HashMap::new(), failed: HashMap::new() };
     loop {
         let pause = repair.round(&told).await;
         sleep(pause.unwrap_or(EVERY)).await;
@@ -73,6 +76,8 @@ pub async fn run(hub: Hub, told: Told) {
 
 struct Repair {
     hub: Hub,
+    /// The state's time at the first look. Own logs that had ended by then may have been deleted from the disk.
+    since: Option<Millis>,
     /// Logs that are known to be whole here.
     whole: HashSet<LogKey>,
     /// Since when logs are missed.
@@ -90,8 +95,10 @@ impl Repair {
         }
         let (state, begun) = (self.hub.ledger().state(), Instant::now());
         let lacking = self.lacking(&state).await?;
-        // What was on removed nodes and nobody has any more is lost.
-        let is_lost = |of: &Wanted| self.failed.contains_key(&of.key) && !state.is_member(of.last_holder);
+        // What was on removed nodes or on this one, and nobody has any more, is lost.
+        let is_deleted = |of: &Wanted| of.last_holder == self.hub.node() && of.last_sequence.is_some();
+        let is_lost =
+            |of: &Wanted| self.failed.contains_key(&of.key) && (!state.is_member(of.last_holder) || is_deleted(of));
         tell(told, &state, lacking.iter().filter(|wanted| !is_lost(wanted)));
         let rest = lacking.iter().all(is_lost).then(|| (begun.elapsed() * REST).clamp(EVERY, SELDOM));
         for next in self.due(lacking).iter().rev().take(AT_ONCE) {
@@ -111,10 +118,11 @@ impl Repair {
     /// The logs that belong here and are not whole, newest last.
     async fn lacking(&mut self, state: &State) -> Option<Vec<Wanted>> {
         let (hub, state, mut whole) = (self.hub.clone(), state.clone(), std::mem::take(&mut self.whole));
+        let since = *self.since.get_or_insert(state.stamp());
         let looking = blocking(move || {
             whole.retain(|key| state.job(key.job).is_some());
             hub.received().lock().retain(|key, _| !whole.contains(key) && state.job(key.job).is_some());
-            Ok((wanted(&hub, &state, &whole), whole))
+            Ok((wanted(&hub, &state, since, &mut whole), whole))
         });
         let (unsure, whole) = looking.await.ok()?;
         self.whole = whole;
@@ -147,7 +155,7 @@ fn tell<'a>(told: &Told, state: &State, lacking: impl Iterator<Item = &'a Wanted
 }
 
 /// The logs that belong here and are not known to be whole, newest last.
-fn wanted(hub: &Hub, state: &State, whole: &HashSet<LogKey>) -> Vec<Wanted> {
+fn wanted(hub: &Hub, state: &State, since: Millis, whole: &mut HashSet<LogKey>) -> Vec<Wanted> {
     let me = hub.node();
     let is_gone = |node| node != me && hub.upstream().silent_for(node) > GONE;
     let mut wanted = Vec::new();
@@ -159,7 +167,11 @@ fn wanted(hub: &Hub, state: &State, whole: &HashSet<LogKey>) -> Vec<Wanted> {
         let location = state.log_location(key.job, key.attempt);
         let Some(last_holder) = location.last else { continue };
         // An agent that was lost may have given more to an earlier holder than to the last one.
-        let may_lack = last_holder != me || (last_sequence.is_none() && location.holders.len() > 1);
+        let mut may_lack = last_holder != me || (last_sequence.is_none() && location.holders.len() > 1);
+        if !may_lack && last_sequence.is_some() && attempt.end.as_ref().is_some_and(|end| end.at <= since) {
+            may_lack = !hub.path(key).exists();
+            whole.extend((!may_lack).then_some(key));
+        }
         if may_lack && homes(state, last_holder, is_gone).contains(&me) {
             wanted.push(Wanted { key, last_holder, last_sequence });
         }

@@ -25,10 +25,10 @@ use tokio::{
 use super::{GONE, partner, receive::key};
 use crate::{
     logs::{
+        cursor::Cursor,
         file::LogFile,
         frame::LogKey,
         hub::{Copied, Hub},
-        subscribe::Cursor,
     },
     metrics::instruments::instruments,
 };

@@ -1,0 +1,43 @@
+//! Reads the entries of a log's file in their order, while the file grows.
+
+use std::{io, sync::Arc};
+
+use hodei_proto::v1::LogBatch;
+
+use super::{file::LogFile, frame::FILE_HEADER, hub::blocking};
+
+/// Bytes read from a file at once.
+const CHUNK: usize = 256 << 10;
+
+/// A reader's position in a file.
+#[derive(Default)]
+pub struct Cursor {
+    file: Option<Arc<LogFile>>,
+    offset: u64,
+}
+
+impl Cursor {
+    /// Reads the next frames with entries from `next` on. Returns nothing at the end of what is written. If `file` is
+    /// not the file of the last call, reading starts at the frame with `next`.
+    ///
+    /// # Errors
+    /// The file cannot be read or is damaged.
+    pub async fn read(&mut self, file: &Arc<LogFile>, next: u64) -> io::Result<Vec<LogBatch>> {
+        if !self.file.as_ref().is_some_and(|current| Arc::ptr_eq(current, file)) {
+            let seeking = file.clone();
+            self.offset = if next <= 1 { FILE_HEADER } else { blocking(move || seeking.seek(next)).await? };
+            self.file = Some(file.clone());
+        }
+        if self.offset >= file.progress().len {
+            return Ok(Vec::new());
+        }
+        let (reading, offset) = (file.clone(), self.offset);
+        // A reader that keeps up finds what was just written in memory. Another thread would take longer than the read.
+        let (batches, offset) = match file.read_end(offset, CHUNK) {
+            Some(read) => read,
+            None => blocking(move || reading.read(offset, CHUNK)).await?,
+        };
+        self.offset = offset;
+        Ok(batches)
+    }
+}
