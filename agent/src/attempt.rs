@@ -18,6 +18,7 @@ use crate::{
     executor::notes,
     key::AttemptKey,
     log::{Log, SpoolRange, Taken, addressed, mask::Mask},
+    watchdog::handle::OrderSender,
 };
 
 /// How long a released attempt is kept if no node takes its remaining log lines.
@@ -68,6 +69,8 @@ struct State {
     /// Whether the watchdog has been ordered to start the attempt.
     is_ordered: bool,
     pid: u32,
+    /// The way to its watchdog, while that has the job.
+    orders: Option<OrderSender>,
     /// Whether the attempt may have more files on disk than its records in the journal.
     has_record: bool,
     tell_started: bool,
@@ -137,6 +140,7 @@ impl Attempt {
             needs_own_place: false,
             is_ordered: false,
             pid: 0,
+            orders: None,
             has_record: phase != Phase::Waiting,
             tell_started: false,
             result,
@@ -166,6 +170,17 @@ impl Attempt {
     #[must_use]
     pub fn private(&self) -> Option<&Path> {
         self.private.get().map(PathBuf::as_path)
+    }
+
+    /// Notes the way to the watchdog that has the job, or that none has it any more.
+    pub fn set_orders(&self, orders: Option<OrderSender>) {
+        self.state.lock().orders = orders;
+    }
+
+    /// The way to the watchdog that has the job.
+    #[must_use]
+    pub fn orders(&self) -> Option<OrderSender> {
+        self.state.lock().orders.clone()
     }
 
     /// Notes the secrets of the job.

@@ -9,7 +9,7 @@ use hodei_agent::{
     error::Exit,
     holder,
     shutdown::Shutdown,
-    terminal::{attend, enter},
+    terminal::{self, attend},
     users, watchdog,
 };
 use hodei_common::hangup;
@@ -25,10 +25,9 @@ fn main() -> ExitCode {
     match std::env::args_os().nth(1) {
         Some(command) if command == watchdog::COMMAND => return watchdog::main(),
         Some(command) if command == holder::COMMAND => holder::main(),
-        Some(command) if command == enter::COMMAND => return enter::main(),
+        Some(command) if command == terminal::command::COMMAND => return terminal::command::main(),
         Some(command) if command == attend::COMMAND => return attend::main(),
-        Some(command) if command == attend::BEGIN => return attend::begin(),
-        Some(command) if command == attend::END => return attend::end(),
+        Some(command) if command == terminal::program::COMMAND => return terminal::program::main(),
         _ => {}
     }
     users::use_built_in_services();

@@ -93,6 +93,37 @@ async fn a_failed_job_stays_until_somebody_has_looked_into_it() {
     assert_eq!(cluster.cli().ok(&["job", "exec", "last", "--", "cat", "made"]).await, "7");
     assert_eq!(cluster.job("last").await["state"], "Running");
     cluster.cli().ok(&["job", "cancel", "last"]).await;
-    assert_eq!(client.exit(SOON).await.code(), Some(130));
+    assert_eq!(client.exit(SOON).await.code(), Some(3));
+    assert_eq!(cluster.job("last").await["state"], "Failed");
     cluster.cli().run(&["job", "run", "--keep-on-failure", "10m", "--", "true"]).await.expect(0);
+}
+
+#[tokio::test]
+async fn a_job_with_input_has_an_empty_directory_and_ends_as_its_program() {
+    let mut cluster = Cluster::one().await;
+    cluster.agent(&[0], &[]).await;
+    for (signal, code) in [("SEGV", 139), ("PIPE", 141)] {
+        let script = format!("ls -A; kill -{signal} $$");
+        assert_eq!(cluster.cli().run(&["job", "run", "-i", "--", "sh", "-c", &script]).await.expect(code).text(), "");
+    }
+}
+
+#[tokio::test]
+async fn the_modes_of_a_terminal_go_with_its_window_and_a_cancelled_shell_is_hung_up() {
+    let mut cluster = Cluster::one().await;
+    cluster.agent(&[0], &[]).await;
+    let mut terminal = Terminal::open();
+    let mut first = terminal.run(cluster.cli().command(&["job", "run", "-it", "--env", "PS1=ready$ ", "--", "sh"]));
+    terminal.until("ready$ ").await;
+    terminal.press("printf '\\033[?1049h'; seq 99; stty -a | grep -o ' iutf[8]'\r").await;
+    terminal.until(" iutf8").await;
+    terminal.press("~d").await;
+    terminal.until("\x1b[?1049l").await;
+    assert!(timeout(SOON, first.wait()).await.expect("it leaves").unwrap().success());
+
+    let mut second = terminal.run(cluster.cli().command(&["job", "attach", "last"]));
+    terminal.until("\x1b[?1049h").await;
+    terminal.press("\r~.").await;
+    assert_eq!(timeout(SOON, second.wait()).await.expect("the shell ends").unwrap().code(), Some(130));
+    assert_eq!(cluster.job("last").await["reason"]["signal"], 1);
 }

@@ -1,8 +1,12 @@
 //! Commands that people run inside running jobs.
 
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 
-use cluster_tests::{Cluster, wait};
+use cluster_tests::{Cluster, terminal::piped, wait};
+use tokio::{
+    io::{AsyncBufReadExt as _, BufReader},
+    time::timeout,
+};
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -59,4 +63,38 @@ async fn nothing_of_a_command_stays_when_its_client_is_gone() {
         ["job", "exec", &job, "--", "sh", "-c", r#"cat /proc/[0-9]*/cmdline | tr '\0' ' ' | grep -c 'sleep 60[2]'"#];
     wait::until_true("all of it has ended", SOON, async || cluster.cli().run(&look).await.text() == "0").await;
     assert_eq!(cluster.job(&job).await["state"], "Running");
+}
+
+#[tokio::test]
+async fn a_command_is_started_as_the_job_was_and_its_daemons_end_with_the_job() {
+    let mut cluster = Cluster::one().await;
+    let agent = cluster.agent(&[0], &[]).await;
+    let script = "chown 1234 . 2>/dev/null; id -u; pwd; cd /; exec env -i sleep 600";
+    let job = cluster.submit(&["--env", "NAME=value"], &["sh", "-c", script]).await;
+    let log = async || cluster.cli().ok(&["job", "logs", &job]).await;
+    wait::until_true("the job has changed", SOON, async || log().await.lines().count() == 2).await;
+    let look = "id -u; pwd; echo $NAME; setsid sleep 603 </dev/null >/dev/null 2>&1 &";
+    assert_eq!(cluster.cli().ok(&["job", "exec", &job, "--", "sh", "-c", look]).await, log().await + "\nvalue");
+    cluster.cli().ok(&["job", "cancel", &job]).await;
+    wait::until_true("nothing of the job is left", SOON, async || cluster.left_of(agent).is_empty()).await;
+}
+
+#[tokio::test]
+async fn the_input_of_a_command_never_ends_if_the_agent_dies() {
+    let mut cluster = Cluster::one().await;
+    let agent = cluster.agent(&[0], &[]).await;
+    let job = cluster.submit(&[], &["sleep", "600"]).await;
+    cluster.wait_state(&job, "Running").await;
+    let whole = cluster.dir().join("whole");
+    let script = format!("sh -c 'echo $$; cat && : > {}'; :", whole.display());
+    let mut client = piped(cluster.cli().command(&["job", "exec", "-i", &job, "--", "sh", "-c", &script]));
+    let mut lines = BufReader::new(client.stdout.take().unwrap()).lines();
+    let reader = timeout(SOON, lines.next_line()).await.expect("the command runs").unwrap().unwrap();
+    cluster.agents[agent].kill();
+    let is_gone = async || !Path::new("/proc").join(&reader).exists();
+    wait::until_true("the reader has ended", SOON, is_gone).await;
+    assert!(!whole.exists());
+    cluster.agents[agent].start();
+    let enters = async || cluster.cli().run(&["job", "exec", &job, "--", "echo", "in"]).await.text() == "in";
+    wait::until_true("the next agent enters the job", SOON, enters).await;
 }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use hodei_cli::exit::Failure;
-use hodei_client::stdout;
+use hodei_client::stdio;
 use hodei_server::{
     members::upgrade::FinalizeAfter,
     startup::{
@@ -73,7 +73,7 @@ impl NodeArgs {
     pub async fn open(&self, peers: &[String], listen: Listen) -> Result<Option<Node>, Failure> {
         let (config, sources) = Config::load(self.settings(peers), self.config.as_deref())?;
         if self.dump_config {
-            stdout::line(config.dump()?.trim_end())?;
+            stdio::line(config.dump()?.trim_end())?;
             return Ok(None);
         }
         Node::open(config, sources, listen).await.map(Some)

@@ -43,6 +43,11 @@ pub fn program(name: &str, path: &str, dir: &Path, user: Option<&User>) -> Resul
     doubtful.or(hidden).ok_or_else(|| refused.unwrap_or(Unusable::Nothing).naming(name))
 }
 
+/// Whether a job of this user, or of the agent's, can work in a directory.
+pub fn may_enter(dir: &Path, user: Option<&User>) -> bool {
+    access(dir, AccessFlags::X_OK).is_ok() && user.is_none_or(|user| may_execute(user, dir))
+}
+
 fn may_execute(user: &User, path: &Path) -> bool {
     let permits = |meta: &fs::Metadata| {
         let class = match meta {

@@ -52,6 +52,7 @@ use crate::{
     log::{capture::Captured, mask::Mask, output::Output},
     roster::Roster,
     shortage::Shortage,
+    terminal::attend,
     watchdog::{
         final_report::AttemptOutcome,
         handle::{LiveJob, OrderSender, START_WITHIN, WatchdogHandle},
@@ -149,7 +150,15 @@ impl Executor {
     ) -> Result<(), SteppedBack> {
         attempt.works_in(&job.dirs.private);
         let mut reader = output.map(|output| self.read(attempt, &job, output, false));
-        let outcome = self.follow(attempt, &job, reports, &mut reader).await;
+        attempt.set_orders(Some(job.orders.clone()));
+        let mut outcome = self.follow(attempt, &job, reports, &mut reader).await;
+        attempt.set_orders(None);
+        if let Some(AttemptOutcome::Ended(end)) = &mut outcome
+            && matches!(end.cause, Cause::Cancelled(_) | Cause::HandedBack)
+            && attend::was_kept(&job.dirs.private)
+        {
+            end.cause = Cause::Itself;
+        }
         if let Some(AttemptOutcome::NotStarted(why)) = &outcome
             && matches!(why.obstacle, Obstacle::Withdrawn | Obstacle::NoWatchdog)
         {

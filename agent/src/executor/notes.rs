@@ -104,7 +104,7 @@ impl Values {
         let success = result.reason.as_mut().filter(|reason| reason.kind == "exited" && reason.exit_code == Some(0));
         if let Some((reason, why)) = success.zip(self.refusal) {
             // Of the failures that nodes of all releases know, only this one has a message.
-            let message = format!("the job ran, but its $HODEI_VALUES was refused: {why}");
+            let message = format!("{}: {why}", hodei_common::VALUES_REFUSED);
             *reason = outcome::could_not_start(NotStarted { obstacle: Obstacle::Other, message });
         }
     }

@@ -16,13 +16,14 @@ use hodei_proto::v1::Script;
 /// The name of the file. It is hidden, because the job works in the same directory.
 const NAME: &str = ".hodei-script";
 const BASH: &str = "/bin/bash";
-/// Strict mode for sh. Some versions do not know `pipefail` and would exit. It is in one line, as for bash, so that
-/// line numbers in messages are the same.
+/// Strict mode for sh. Some versions do not know `pipefail` and would exit.
 const STRICT_SH: &str = "set -eu; if (set -o pipefail) 2>/dev/null; then set -o pipefail; fi";
+/// How scripts name their own file.
+const ITSELF: [&str; 5] = ["$0", "${0", "BASH_SOURCE", "__file__", "argv[0]"];
 /// How many bytes of a file the kernel reads to find the interpreter.
 const LONGEST: usize = 256;
 
-/// The text of the file: a line that names the interpreter, then the script. The default interpreter is bash in strict
+/// The whole text: a line that names the interpreter, then the script. The default interpreter is bash in strict
 /// mode. Many small images have no bash; the script then runs in sh, as strictly as that sh can. `find` looks for a
 /// program.
 #[must_use]
@@ -32,12 +33,20 @@ pub fn text(script: &Script, find: impl Fn(&str) -> Option<PathBuf>) -> String {
     match script.interpreter.trim() {
         "" if content.starts_with("#!") => content.clone(),
         "" => match (first([BASH, "bash"]), first(["/bin/sh", "sh"])) {
-            (None, Some(sh)) => format!("#!{sh}\n{STRICT_SH}\n{content}"),
-            (bash, _) => format!("#!{}\nset -euo pipefail\n{content}", bash.as_deref().unwrap_or(BASH)),
+            (None, Some(sh)) => format!("#!{sh}\n{STRICT_SH}; {content}"),
+            (bash, _) => format!("#!{}\nset -euo pipefail; {content}", bash.as_deref().unwrap_or(BASH)),
         },
         interpreter if interpreter.starts_with('/') => format!("#!{interpreter}\n{content}"),
         interpreter => format!("#!/usr/bin/env {interpreter}\n{content}"),
     }
+}
+
+/// What the file holds of the whole `text`. A line that the user has not written would shift the line numbers in
+/// messages, so the interpreter is left out, unless the script may want to execute its own file.
+#[must_use]
+pub fn file<'a>(script: &Script, text: &'a str) -> &'a str {
+    let needs_it = text == script.content || ITSELF.iter().any(|name| script.content.contains(name));
+    text.split_once('\n').filter(|_| !needs_it).map_or(text, |(_, rest)| rest)
 }
 
 /// The interpreter that the first line of a script names, with its arguments. Empty if it names none.
@@ -80,10 +89,22 @@ mod tests {
         let text = |interpreter: &str, content: &str| {
             text(&Script { interpreter: interpreter.into(), content: content.into() }, |name| Some(name.into()))
         };
-        assert_eq!(text("", "echo"), "#!/bin/bash\nset -euo pipefail\necho");
+        assert_eq!(text("", "echo"), "#!/bin/bash\nset -euo pipefail; echo");
         assert_eq!(text("", "#!/bin/sh\necho"), "#!/bin/sh\necho");
         assert_eq!(text("/usr/bin/perl -w", "x"), "#!/usr/bin/perl -w\nx");
         assert_eq!(text("python3", "x"), "#!/usr/bin/env python3\nx");
+    }
+
+    #[test]
+    fn the_lines_of_a_script_keep_their_numbers() {
+        let file = |interpreter: &str, content: &str| {
+            let script = Script { interpreter: interpreter.into(), content: content.into() };
+            file(&script, &text(&script, |name| Some(name.into()))).to_owned()
+        };
+        assert_eq!(file("", "a\nb"), "set -euo pipefail; a\nb");
+        assert_eq!(file("python3", "a\nb"), "a\nb");
+        assert_eq!(file("", "#!/bin/sh\nb"), "#!/bin/sh\nb");
+        assert_eq!(file("", "flock x $0"), "#!/bin/bash\nset -euo pipefail; flock x $0");
     }
 
     #[test]

@@ -262,7 +262,7 @@ impl Plan {
     }
 
     fn image(&self, user: Option<&Account>) -> Result<Image, NotStarted> {
-        let dir = self.working_directory()?;
+        let dir = self.working_directory(user)?;
         let env = self.environment(user);
         let kind = self.job.spec.command.as_ref().and_then(|command| command.kind.as_ref());
         let path = env.get("PATH").map_or("", String::as_str);
@@ -273,7 +273,7 @@ impl Plan {
             }
             Some(Kind::Script(script)) => {
                 let text = script::text(script, |name| find(name, path).ok());
-                let file = self.script(&text, user)?;
+                let file = self.script(script::file(script, &text), user)?;
                 let words = script::interpreter(&text);
                 let program = words.first().ok_or_else(|| NotStarted::not_found("the script names no interpreter"))?;
                 let (program, words) = match (find(program, ""), script::without_env(&words)) {
@@ -306,6 +306,7 @@ impl Plan {
         let v1::Attended { input, tty, term, rows, columns, keep_on_failure_ms } = attended.clone();
         let settings = attend::Settings {
             private: self.dirs.private.clone(),
+            agent: nix::unistd::geteuid().as_raw(),
             input,
             terminal: tty.then_some((term, rows, columns)),
             keep: Duration::from_millis(keep_on_failure_ms),
@@ -328,10 +329,12 @@ impl Plan {
     /// Checks the working directory before the start, because exec reports a missing directory and a missing program
     /// with the same error. The agent may not be able to see the directory although it is root, because a file server
     /// may show a home directory only to its owner. Then the start decides.
-    fn working_directory(&self) -> Result<PathBuf, NotStarted> {
+    fn working_directory(&self, user: Option<&Account>) -> Result<PathBuf, NotStarted> {
         let named = self.job.spec.working_directory.as_str();
         if named.is_empty() {
             let of_image = self.container.as_ref().and_then(|container| container.directory.as_ref());
+            // An image may name a directory that its user cannot enter. Its programs can use no file there.
+            let of_image = of_image.filter(|dir| lookup::may_enter(dir, user.map(|user| &user.ids)));
             return Ok(of_image.unwrap_or(&self.dirs.private).clone());
         }
         let dir = Path::new(named);

@@ -37,7 +37,7 @@ impl KillsBefore {
 }
 
 /// The directories of the control groups of a process.
-fn groups_of(pid: u32) -> impl Iterator<Item = PathBuf> {
+pub fn groups_of(pid: u32) -> impl Iterator<Item = PathBuf> {
     let entrances = Mounts::of(&pid.to_string()).map(|mounts| mounts.entrances()).unwrap_or_default();
     entrances.into_iter().filter_map(|entrance| Some(entrance.parent()?.to_owned()))
 }

@@ -5,7 +5,7 @@ use std::{io, os::fd::OwnedFd};
 use rustix::{
     fs::{Mode, OFlags},
     pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt},
-    termios::{Winsize, tcsetwinsize},
+    termios::{InputModes, OptionalActions, Winsize, tcgetattr, tcsetattr, tcsetwinsize},
 };
 use tokio::fs::File;
 
@@ -23,6 +23,10 @@ impl Terminal {
         grantpt(&side)?;
         unlockpt(&side)?;
         let name = ptsname(&side, Vec::new())?.into_string().map_err(io::Error::other)?;
+        // Backspace takes back a whole character.
+        let mut settings = tcgetattr(&side)?;
+        settings.input_modes |= InputModes::IUTF8;
+        tcsetattr(&side, OptionalActions::Now, &settings)?;
         let terminal = Self { side, name };
         terminal.resize(rows, columns);
         Ok(terminal)

@@ -1,4 +1,4 @@
-//! Ends all that a command has left behind: the processes of its session.
+//! The processes of a program's session.
 
 use std::fs;
 
@@ -24,6 +24,11 @@ pub fn end(leader: i32) {
             }
         }
     }
+}
+
+/// Whether a process controls jobs, as an interactive shell does. It has to ignore SIGTTOU for that.
+pub fn has_job_control(pid: Pid) -> bool {
+    hodei_common::hangup::ignores(&pid.to_string(), Signal::SIGTTOU as u32)
 }
 
 fn members(leader: i32) -> impl Iterator<Item = i32> {

@@ -69,14 +69,22 @@ impl OrderSender {
         self.send(&Order::Extend(to));
     }
 
+    /// Sends [`Order::Enter`].
+    pub fn enter(&self, connection: BorrowedFd<'_>) -> io::Result<()> {
+        self.send_with(&Order::Enter, &[connection])
+    }
+
     /// Sends any order.
     pub fn send(&self, order: &Order) {
-        let said = match &self.attempt {
-            Some(attempt) => send_message(&self.socket, &Addressed { attempt: &**attempt, message: order }, &[]),
-            None => send_message(&self.socket, order, &[]),
-        };
-        if let Err(error) = said {
+        if let Err(error) = self.send_with(order, &[]) {
             tracing::debug!(%error, ?order, "cannot send an order to a watchdog");
+        }
+    }
+
+    fn send_with(&self, order: &Order, along: &[BorrowedFd<'_>]) -> io::Result<()> {
+        match &self.attempt {
+            Some(attempt) => send_message(&self.socket, &Addressed { attempt: &**attempt, message: order }, along),
+            None => send_message(&self.socket, order, along),
         }
     }
 }

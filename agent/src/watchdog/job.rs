@@ -1,6 +1,7 @@
 //! A running job, from the watchdog's point of view.
 
 use std::{
+    os::fd::OwnedFd,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -21,6 +22,7 @@ use crate::{
         mask::Mask,
         output::{Memory, Output},
     },
+    terminal::command,
 };
 
 /// After this time, the start of a job is reported if the job still runs. Most short jobs have only their end reported.
@@ -38,6 +40,8 @@ pub struct Job {
     pub oom_kills: OomKills,
     /// When to report to the agent that the job runs. `None` after the report.
     pub report_at: Option<Boot>,
+    /// What the job was started from.
+    image: Image,
     has_secrets: bool,
     /// The directory with the values of a job that has secrets.
     private: Option<PathBuf>,
@@ -46,7 +50,7 @@ pub struct Job {
 impl Job {
     /// Starts the process.
     pub fn start(
-        image: &Image,
+        image: Image,
         options: SpawnOptions,
         memory: Memory,
         has_secrets: bool,
@@ -59,7 +63,24 @@ impl Job {
         let (tree, output) = (Tree::new(made.pid, options.cgroup), memory.of(made.stdout, made.stderr));
         let values = || image.environment.iter().find_map(|entry| entry.to_str().ok()?.strip_prefix("HODEI_VALUES="));
         let private = has_secrets.then(values).flatten().and_then(|path| Some(Path::new(path).parent()?.to_owned()));
-        Ok(Self { tree, output, limits, oom_kills, report_at: Some(now.plus(REPORT_AFTER)), has_secrets, private })
+        Ok(Self {
+            tree,
+            output,
+            limits,
+            oom_kills,
+            report_at: Some(now.plus(REPORT_AFTER)),
+            image,
+            has_secrets,
+            private,
+        })
+    }
+
+    /// Starts one more process of the job, which runs a [`command`].
+    pub fn enter(&self, connection: OwnedFd) -> Result<(), NotStarted> {
+        let (cgroup, limits) = (self.tree.cgroup().cloned(), self.limits.iter().map(|group| group.dir().to_owned()));
+        let options =
+            SpawnOptions { cgroup, limits: limits.collect(), stdin: Some(connection), ..SpawnOptions::default() };
+        command::start(&self.image, options).map(drop)
     }
 
     /// Whether the job had secrets, and an agent would accept its values.

@@ -439,6 +439,16 @@ fn ignored() -> &'static [c_int] {
     })
 }
 
+/// Ends this process by a signal, whatever it does with that signal otherwise, and without a core dump.
+pub fn die_of(signal: c_int) {
+    // SAFETY: system calls with integers, and a pointer to a value that outlives the call.
+    unsafe {
+        libc::setrlimit(libc::RLIMIT_CORE, &libc::rlimit { rlim_cur: 0, rlim_max: 0 });
+        libc::signal(signal, libc::SIG_DFL);
+        libc::raise(signal);
+    }
+}
+
 /// The step that has failed. `errno` says why.
 struct Failed(Step);
 

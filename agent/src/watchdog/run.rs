@@ -253,6 +253,7 @@ impl Watchdog {
                 }
             }
             Order::Adopt => self.asked = Some(Boot::now().plus(REPORTS_WITHIN)),
+            Order::Enter => self.phase.enter(descriptors, attempt == self.attempt),
             Order::Forget => self.ends.forget(&attempt),
             // The job is started now anyway.
             Order::Withdraw if matches!(self.phase, Phase::Idle) && self.queue.is_next(&attempt) => {}
@@ -339,7 +340,7 @@ impl Watchdog {
                 .map_err(|error| NotStarted::lacking("cannot create memory for the output", &error))?,
         };
         let has_secrets = !launch.masked.is_empty();
-        let job = Job::start(&launch.image, options, memory, has_secrets, Boot::now())?;
+        let job = Job::start(launch.image, options, memory, has_secrets, Boot::now())?;
         crate::failpoint!("watchdog::after-spawn");
         Ok((job, Termination::new(launch.deadline, launch.timeout, launch.grace, Boot::now())))
     }

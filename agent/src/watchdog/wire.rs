@@ -59,6 +59,9 @@ pub enum Order {
         /// The longest time between the two signals.
         within_ms: u64,
     },
+    /// Start the process that runs a [command](crate::terminal::command) inside the job. The message comes with its
+    /// standard input, a socket. The watchdog answers there with a line: an empty one, or why there is no process.
+    Enter,
     /// SIGKILL at once.
     Kill(Cause),
     /// Forget the end of the attempt, because its result is on disk.

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 
 use super::exit::Failure;
 
-pub use hodei_client::stdout::{line, line_to_reader};
+pub use hodei_client::stdio::{line, line_to_reader};
 pub use hodei_objects::json::{party, role, time as time_text};
 
 /// How often [`reader_gone`] looks whether there is still a reader.

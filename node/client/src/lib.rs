@@ -11,7 +11,7 @@ pub mod known_servers;
 pub mod net;
 pub mod pki;
 mod race;
-pub mod stdout;
+pub mod stdio;
 
 pub use client::{Client, Conn, submitter, with_default_port};
 

@@ -4,10 +4,11 @@
 //!   certificates of nodes.
 //! - Connections to nodes: [`connection`], and the reason if one fails ([`refusal`]).
 //! - Small files that must be complete: [`durable`], [`seal`], and [`pem`] for keys and certificates.
-//! - What SIGHUP means: [`hangup`].
+//! - What SIGHUP means: [`hangup`]. What a program has done to its terminal: [`screen`].
 //! - The [`checksum`] of a job's log, and [failpoints](mod@failpoint) for tests.
 //!
-//! The core of the state uses only [`role`] and [`mod@failpoint`]. Everything else needs the feature `full`.
+//! The core of the state uses only [`role`], [`VALUES_REFUSED`] and [`mod@failpoint`].
+//! Everything else needs the feature `full`.
 
 #[cfg(feature = "full")]
 pub mod api_key;
@@ -32,11 +33,16 @@ pub mod refusal;
 pub mod request;
 pub mod role;
 #[cfg(feature = "full")]
+pub mod screen;
+#[cfg(feature = "full")]
 pub mod seal;
 #[cfg(feature = "full")]
 pub mod token;
 #[cfg(feature = "full")]
 pub mod verify;
+
+/// How the message begins of a job that counts as `could_not_start` only because of the values that it wrote.
+pub const VALUES_REFUSED: &str = "the job ran, but its $HODEI_VALUES was refused";
 
 /// Returns the SHA-256 of `bytes`.
 #[cfg(feature = "full")]

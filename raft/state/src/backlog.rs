@@ -159,10 +159,16 @@ pub fn backlog(state: &State, memory: Option<&LeaderMemory>, now: Now) -> Backlo
     backlog
 }
 
-/// Counts the jobs that wait for the end of others, and the arrays that wait for their tasks or entries.
+/// Counts the jobs that wait for the end of others or for the limits of their pipeline, and
+/// the arrays that wait for their tasks or entries.
 fn count_waiting(state: &State, blocked: &mut BTreeMap<Option<u8>, (Option<Blocker>, u64)>, mut waiting: u64) {
     let is_pending = |job: &&Job| job.state == JobState::Pending && state.hold(job).is_none();
+    let unadmitted = state.indexes.admission.values().filter_map(|pipeline| state.pipeline(*pipeline));
+    let limited = unadmitted.map(|it| u64::from(it.jobs.all - it.jobs.ended)).sum::<u64>().min(waiting);
+    add(blocked, Some(Blocker::Limit), limited);
+    waiting -= limited;
     let arrays = state.arrays().filter_map(|array| state.job(array.job)).filter(is_pending);
+    let arrays = arrays.filter(|array| state.pipeline_limit(array).is_none());
     for blocker in arrays.filter_map(|array| unmet(state, array.id)) {
         add(blocked, Some(blocker), 1);
         waiting = waiting.saturating_sub(1);

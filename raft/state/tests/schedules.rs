@@ -394,6 +394,8 @@ fn a_retry_is_a_live_run_and_its_success_counts() {
     world.catch_up();
     let (job, of) = (JobId(77), JobId(run_id(NAME, WallTime(at))));
     world.apply(ADMIN, Command::RetryJob { job, of });
+    world.apply(ADMIN, Command::RetryJob { job: JobId(78), of });
+    world.apply(ADMIN, Command::CancelJob { job: JobId(78), reason: "one too many".into() });
     assert_eq!(world.state.live_runs(world.schedule()).len(), 1);
     world.apply(NODE, Command::Assign { job, attempt: 1, on: WORKER, heartbeat: 1, choice: Choice::default() });
     world.live.insert(at, world.state.attempt(job, 1).unwrap().id);

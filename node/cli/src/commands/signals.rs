@@ -16,6 +16,8 @@ const ECHO: Duration = Duration::from_millis(500);
 pub struct Signals {
     interrupt: Signal,
     terminate: Signal,
+    /// When the last one came.
+    came: Option<Instant>,
 }
 
 impl Signals {
@@ -25,24 +27,23 @@ impl Signals {
     /// The system refuses it.
     pub fn listen() -> Result<Self, Failure> {
         let listen = |kind| signal(kind).map_err(|error| Failure::other(format!("cannot listen for signals: {error}")));
-        Ok(Self { interrupt: listen(SignalKind::interrupt())?, terminate: listen(SignalKind::terminate())? })
+        Ok(Self {
+            interrupt: listen(SignalKind::interrupt())?,
+            terminate: listen(SignalKind::terminate())?,
+            came: None,
+        })
     }
 
-    /// Waits for a signal.
-    pub async fn next(&mut self) {
-        tokio::select! {
-            _ = self.interrupt.recv() => {}
-            _ = self.terminate.recv() => {}
-        }
-    }
-
-    /// Waits for a signal that is not an echo of the one that has just come.
-    pub async fn another(&mut self) {
-        let came = Instant::now();
+    /// Waits for a signal that is not an echo of the one before, and returns its number. Cancel-safe.
+    pub async fn next(&mut self) -> u8 {
         loop {
-            self.next().await;
-            if came.elapsed() >= ECHO {
-                return;
+            let number = tokio::select! {
+                _ = self.interrupt.recv() => 2,
+                _ = self.terminate.recv() => 15,
+            };
+            if self.came.is_none_or(|came| came.elapsed() >= ECHO) {
+                self.came = Some(Instant::now());
+                return number;
             }
         }
     }

@@ -166,6 +166,7 @@ pub fn add_terms(wire: &mut v1::Job, state: &State, job: &Job) {
     wire.values = state.values(job.id).cloned().unwrap_or_default();
     queueing::add_queuing(wire, terms, job.submitted_at);
     let task = state.task(job.id);
+    wire.omitted.extend(task.map(|_| "task".to_owned()));
     wire.task = task.map(|(array, number)| v1::TaskOf { array_id: array.to_string(), number, entry: None });
     let Some(array) = state.array(job.id) else { return };
     wire.array = Some(array_status(array, job.state.is_terminal()));

@@ -65,8 +65,9 @@ pub struct Spec {
     pub start_at: Option<String>,
     /// The job ends if it has not started so long after it could, such as `10m`; null: it waits for any time.
     pub start_within: Option<String>,
-    /// Fields that were submitted and are missing here: `array.entries` in lists and above 256 KiB, and `depends_on` of jobs from
-    /// before feature level 4. Such a spec would mean another job, so submitting it is refused. Absent if the spec is complete.
+    /// Fields that were submitted and are missing here: `array.entries` in lists and above 256 KiB, `depends_on` of jobs from
+    /// before feature level 4, and `task` for the number and entry of a task.
+    /// Such a spec would mean another job, so submitting it is refused. Absent if the spec is complete.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     pub omitted: Vec<String>,

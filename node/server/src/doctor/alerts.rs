@@ -1,11 +1,13 @@
 //! Runs a command when a finding begins, worsens or ends.
 //!
 //! The leader does, or each node if nobody leads. Every node follows the findings, so a new leader goes on where the old one
-//! stopped. What began or ended just before may be told twice.
+//! stopped. What began or ended just before may be told twice. A node keeps the findings that were told in a file, so their
+//! end is told after a restart, too.
 
 use std::{
     collections::BTreeMap,
-    path::PathBuf,
+    fs,
+    path::{Path, PathBuf},
     process::Stdio,
     time::{Duration, Instant},
 };
@@ -21,6 +23,10 @@ use super::Severity;
 const SETTLED: Duration = Duration::from_secs(20);
 /// After this time, the node that is responsible has told it.
 const TOLD: Duration = Duration::from_secs(60);
+/// A node that has just started needs so long to find everything.
+const STARTING: Duration = Duration::from_secs(30);
+/// The file in the data directory with the findings that were told.
+pub const FILE: &str = "alerts";
 /// How long the command may run.
 const WITHIN: Duration = Duration::from_secs(30);
 
@@ -76,7 +82,7 @@ pub struct News {
 }
 
 /// A finding by its code and by what it is about.
-type Key = (String, String);
+pub type Key = (String, String);
 
 /// What was told.
 #[derive(Debug, Default)]
@@ -93,6 +99,28 @@ struct Entry {
 }
 
 impl Told {
+    /// What an earlier process has [saved](Told::saved) in this file, if anything.
+    pub fn read(file: &Path, now: Instant) -> Self {
+        let saved: Vec<[String; 5]> = serde_json::from_slice(&fs::read(file).unwrap_or_default()).unwrap_or_default();
+        let entry = |[code, severity, about, message, command]: [String; 5]| {
+            let (key, finding) = ((code.clone(), about.clone()), Finding { code, severity, about, message, command });
+            (key, Entry { told: Some(Severity::of(&finding)), finding, since: now + STARTING, is_gone: true })
+        };
+        Self(saved.into_iter().map(entry).collect())
+    }
+
+    /// The findings that were told and whose end was not.
+    pub fn keys(&self) -> Vec<Key> {
+        self.0.iter().filter(|(_, entry)| entry.told.is_some()).map(|(key, _)| key.clone()).collect()
+    }
+
+    /// The same, as the content of the file.
+    pub fn saved(&self) -> String {
+        let told = self.0.values().filter(|entry| entry.told.is_some()).map(|entry| &entry.finding);
+        json!(told.map(|it| [&it.code, &it.severity, &it.about, &it.message, &it.command]).collect::<Vec<_>>())
+            .to_string()
+    }
+
     /// Compares the present findings with those that were told.
     pub fn news(&mut self, findings: &[Finding], is_responsible: bool, now: Instant) -> Vec<News> {
         let present: BTreeMap<Key, &Finding> = findings
@@ -200,17 +228,31 @@ mod tests {
         assert_eq!(told(&mut new, start, 30, &warning, true), ["begun"], "the old leader may have died first");
     }
 
+    #[test]
+    fn the_end_of_a_finding_is_told_after_a_restart() {
+        let (mut before, start, dir) = (Told::default(), Instant::now(), tempfile::tempdir().unwrap());
+        let (warning, file) = (found(Severity::Warning), dir.path().join(FILE));
+        told(&mut before, start, 0, &warning, true);
+        assert_eq!(told(&mut before, start, 20, &warning, true), ["begun"]);
+        fs::write(&file, before.saved()).unwrap();
+        let (mut ended, mut standing) = (Told::read(&file, start), Told::read(&file, start));
+        assert_eq!(told(&mut ended, start, 30, &[], true), [""; 0], "it may not be found yet");
+        assert_eq!(told(&mut ended, start, 50, &[], true), ["ended"]);
+        told(&mut standing, start, 10, &warning, true);
+        assert_eq!(told(&mut standing, start, 50, &warning, true), [""; 0]);
+    }
+
     #[tokio::test]
     async fn the_command_gets_the_finding() {
         use std::os::unix::fs::PermissionsExt as _;
         let dir = tempfile::tempdir().unwrap();
         let (command, got) = (dir.path().join("alert"), dir.path().join("got"));
-        std::fs::write(&command, format!("#!/bin/sh\ncat > {}\n", got.display())).unwrap();
-        std::fs::set_permissions(&command, std::fs::Permissions::from_mode(0o700)).unwrap();
+        fs::write(&command, format!("#!/bin/sh\ncat > {}\n", got.display())).unwrap();
+        fs::set_permissions(&command, fs::Permissions::from_mode(0o700)).unwrap();
         let news = News { event: "begun", finding: found(Severity::Warning).remove(0) };
         // While another test starts a process, the script may still count as being written.
         while !(Alerts { command: command.clone() }).tell(&news, Some("disk full\n".to_owned())).await {}
-        let got: serde_json::Value = serde_json::from_slice(&std::fs::read(got).unwrap()).unwrap();
+        let got: serde_json::Value = serde_json::from_slice(&fs::read(got).unwrap()).unwrap();
         assert_eq!((got["event"].as_str(), got["code"].as_str()), (Some("begun"), Some("disk")));
         assert_eq!(got["output"], "disk full\n");
         assert!(!Alerts { command: dir.path().join("none") }.tell(&news, None).await);

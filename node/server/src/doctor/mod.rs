@@ -164,7 +164,9 @@ impl Doctor {
     async fn look(&self) {
         let mut ticks = interval(LOOK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut own, mut told) = (Own::default(), Told::default());
+        let file = self.finalizer.dir.path().join(alerts::FILE);
+        let (mut own, mut told) = (Own::default(), Told::read(&file, Instant::now()));
+        let mut saved = told.keys();
         loop {
             ticks.tick().await;
             {
@@ -182,6 +184,14 @@ impl Doctor {
                 let output = schedules::last_lines(&self.handle, &self.logs, &news.finding).await;
                 if alerts.tell(&news, output.filter(|_| news.event != "ended")).await {
                     told.is_told(&news);
+                }
+            }
+            if saved != told.keys() {
+                let (file, text) = (file.clone(), told.saved());
+                let written =
+                    tokio::task::spawn_blocking(move || hodei_common::durable::write(&file, text.as_bytes(), 0o600));
+                if matches!(written.await, Ok(Ok(()))) {
+                    saved = told.keys();
                 }
             }
         }

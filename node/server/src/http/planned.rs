@@ -145,8 +145,12 @@ pub async fn retry(
     let pipeline = named(&of)?;
     let key = idempotency_key(&headers)?;
     let id = key.map_or_else(Uuid::now_v7, |key| repeated_id("retry", call.caller, &key)).to_string();
-    let request = RetryPipelineRequest { id: id.clone(), pipeline };
-    started(&api, call, &id, api.pipelines.retry_pipeline(call, request).await).await
+    let (about, request) = (pipeline.clone(), RetryPipelineRequest { id: id.clone(), pipeline });
+    let answer = api.pipelines.retry_pipeline(call, request).await;
+    // Only an unknown outcome is about the new pipeline.
+    let about =
+        if answer.as_ref().is_err_and(|status| status.code() == tonic::Code::DeadlineExceeded) { id } else { about };
+    started(&api, call, &about, answer).await
 }
 
 async fn started(

@@ -20,7 +20,7 @@ use std::{collections::HashSet, sync::Arc, time::Duration};
 use hodei_client::{
     failure::{CommandResult, Failure},
     pki::book::Book,
-    stdout,
+    stdio,
 };
 use hodei_common::hangup;
 use hodei_raft::{Handle, Leadership, Topic};
@@ -367,12 +367,12 @@ impl App {
             self.founded.cancel();
             if ready == Ready::TakesJobs {
                 takes_jobs(&self.handle, self.myself.node).await;
-                stdout::line("ready")?;
+                stdio::line("ready")?;
             }
             std::future::pending::<Result<(), Failure>>().await
         };
         if ready == Ready::Accepts {
-            stdout::line("ready")?;
+            stdio::line("ready")?;
         }
         tokio::select! {
             _ = terminate.recv() => Ok(0),

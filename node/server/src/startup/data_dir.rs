@@ -8,6 +8,7 @@
 //! address.toml     where the node ran last
 //! peers.toml       the last known addresses of the other members
 //! backup.toml      the directory in which the node has seen backups
+//! alerts           the findings that the alert command was told
 //! log-owner.toml   says that wal/owner.toml exists and names this node
 //! pki/             ca.pem ca.key node.pem node.key secrets.key http.pem; enrolment.toml while joining
 //! admin/           the first administrator: ca.pem cert.pem key.pem (after `init` or `restore`)

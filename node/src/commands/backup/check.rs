@@ -38,7 +38,7 @@ impl Args {
         let mut signals = Signals::listen()?;
         let opened = tokio::select! {
             opened = source.open(&self.source.key, directory.path()) => opened?,
-            () = signals.next() => return Err(Failure::other("interrupted")),
+            _ = signals.next() => return Err(Failure::other("interrupted")),
         };
         output::line(&format!("{source} is intact\n{}", summary(&opened)))?;
         Ok(0)

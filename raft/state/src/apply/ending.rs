@@ -8,6 +8,7 @@ use crate::{
         Attempt, AttemptEnd, Budget, CancelRequest, EndedBy, Job, JobState, LogEnd, Next, Reason, RetriesUsed,
         StartFailure, TakenBack,
     },
+    pipeline::Terms,
     registry::{Capacity, Worker, WorkerState},
     spec::{JobSpec, Retry},
     state::State,
@@ -16,6 +17,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// From this feature level on, an attempt that never had a process costs its job nothing.
 const FREE_LEVEL: u32 = 3;
+/// From this feature level on, a job that is kept after its failure stays a failure if it is cancelled.
+const KEPT_LEVEL: u32 = 4;
 
 impl State {
     /// Ends a live attempt, releases its capacity and decides what happens to its job.
@@ -48,6 +51,10 @@ impl State {
             _ if by == EndedBy::Declined && job.cancel.is_none() && self.feature_level() >= FREE_LEVEL => {
                 self.hand_back(&mut job, taken_back, worker)
             }
+            None if self.failed_before_cancel(&job, &reason) => {
+                finish(&mut job, reason.clone(), now);
+                Next::End
+            }
             Some(why) => put_back(&mut job, &spec.retry, why, reason.clone(), (again, now)),
             None => settle(&mut job, &spec.retry, reason.clone(), worker, (again, now)),
         };
@@ -58,6 +65,17 @@ impl State {
         self.update_job(job);
         self.tell_end(id, worker, by, state, end);
         self.tell_set_aside(worker, set_aside);
+    }
+
+    /// Whether a cancel has only ended the stay of a job that was kept after its failure. The failure is then its end.
+    fn failed_before_cancel(&self, job: &Job, reason: &Reason) -> bool {
+        let is_kept = || self.terms(job.id).and_then(Terms::attended).is_some_and(|its| its.keep_on_failure_ms > 0);
+        let has_failed = !reason.is_success()
+            && matches!(
+                reason,
+                Reason::Exited { .. } | Reason::ExitedAfterKill { .. } | Reason::Signaled { .. } | Reason::OutOfMemory
+            );
+        job.cancel.is_some() && has_failed && self.feature_level() >= KEPT_LEVEL && is_kept()
     }
 
     /// Puts a job into the queue again whose worker declined it, so that there never was a process. If workers decline

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::{MAX_RUNS, Run, RunResult, Schedule, TRACKING_LEVEL, run_id};
 use crate::{
     ids::{JobId, PipelineId, WallTime},
-    job::{Job, JobState},
+    job::{Job, JobState, Reason},
     more::More,
     pipeline::{Pipeline, PipelineState},
     provider::name_key,
@@ -135,12 +135,18 @@ impl State {
             && self.schedules().any(|it| it.paused.is_none() && is_ahead(it) && run_id(&it.name, at) == id)
     }
 
-    /// The id of the job or pipeline of a run, or of its newest retry.
+    /// The id of the job or pipeline of a run, or of its newest retry. A job may have several retries at once. Then
+    /// one that is live comes first, and then one that has succeeded.
     #[must_use]
     pub fn newest_of_run(&self, schedule: &str, run: Run) -> u128 {
         let id = run_id(schedule, run.at);
         if run.result != RunResult::Pipeline {
-            return self.newest_retry(JobId(id)).0;
+            let rank = |job: &Job| {
+                let is_live = !job.state.is_terminal();
+                (is_live, is_live && job.cancel.is_none(), job.state == JobState::Succeeded)
+            };
+            let retries = self.retries_of(JobId(id)).into_iter();
+            return retries.max_by_key(|(place, job)| (self.job(*job).map(rank), *place)).map_or(id, |(_, job)| job.0);
         }
         let has_started = |retry: &&Pipeline| retry.planned().is_some_and(|planned| planned.started);
         let retries = successors(self.pipeline(PipelineId(id)), |it| self.retry_of_pipeline(it).filter(has_started));
@@ -179,7 +185,12 @@ impl State {
                 PipelineState::Created | PipelineState::Active => RunEnd::Unknown,
             });
         }
-        match self.job(JobId(id)).map(|job| job.state) {
+        let job = self.job(JobId(id));
+        match job.map(|job| job.state) {
+            // A job that it depends on has failed.
+            Some(JobState::Cancelled) if matches!(job?.reason.as_deref(), Some(Reason::Skipped { .. })) => {
+                Some(RunEnd::Failed)
+            }
             None => Some(RunEnd::Unknown),
             Some(JobState::Pending | JobState::Scheduled | JobState::Running) => None,
             Some(JobState::Succeeded) => Some(RunEnd::Succeeded),

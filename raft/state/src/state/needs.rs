@@ -38,7 +38,10 @@ impl State {
     pub fn is_allowed_failure(&self, job: &Job) -> bool {
         let Some(terms) = self.terms(job.id).filter(|_| is_failure(job.state)) else { return false };
         // An array has no attempts.
-        let could_not_start = matches!(job.reason.as_deref(), Some(Reason::CouldNotStart { .. }));
+        let could_not_start = matches!(
+            job.reason.as_deref(),
+            Some(Reason::CouldNotStart { message, .. }) if !message.starts_with(hodei_common::VALUES_REFUSED)
+        );
         let has_run = (job.attempt > 0 || job.started_at.is_some()) && !could_not_start;
         (has_run || !terms.has_ancestry()) && terms.dependent().is_some_and(|needs| needs.allow_failure)
     }

@@ -98,15 +98,20 @@ impl State {
 
     /// The newest of a job's retries and of their retries; the job itself if it has none. It may have been removed.
     pub(crate) fn newest_retry(&self, job: JobId) -> JobId {
-        let (mut newest, mut open) = ((None, job), vec![(job, (0, 0))]);
+        self.retries_of(job).into_iter().max().map_or(job, |(_, newest)| newest)
+    }
+
+    /// A job's retries and their retries, each with its place in the order of submission.
+    pub(crate) fn retries_of(&self, job: JobId) -> Vec<((u64, u32), JobId)> {
+        let (mut all, mut open) = (Vec::new(), vec![(job, (0, 0))]);
         while let Some((of, after)) = open.pop() {
             let retries = self.indexes.retries.range((Excluded((of, after)), Included((of, (u64::MAX, u32::MAX)))));
             for (&(_, position), &retry) in retries {
-                newest = newest.max((Some(position), retry));
+                all.push((position, retry));
                 open.push((retry, position));
             }
         }
-        newest.1
+        all
     }
 
     /// If a job was skipped because another one had failed: the newest retry of that one, or else that one itself.

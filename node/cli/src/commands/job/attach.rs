@@ -3,12 +3,11 @@
 use hodei_proto::v1::Attended;
 
 use super::{
-    attend::Part,
     follow::{Follower, OutputSelection},
     get::get,
     job_help,
     run::{attend_output, stay},
-    terminal,
+    session::{Part, rules::Role, terminal},
 };
 use crate::{
     Global,
@@ -36,11 +35,18 @@ impl Args {
             let why = format!("job: expected one with a terminal; `hodei-node job logs -f {id}` follows its output");
             return Err(Failure::bad_input(why).of("job"));
         };
-        let mut signals = Signals::listen()?;
+        let signals = Signals::listen()?;
         // What the terminal showed last, such as a prompt.
         let tail = terminal::size().rows.max(1).into();
         let wanted = OutputSelection { job: id.clone(), follow: true, tail, ..OutputSelection::default() };
         let mut follower = Follower::new(&client, wanted);
-        stay(&client, &id, attend_output(&client, &mut follower, &id), Part { input, tty: true }, &mut signals).await
+        stay(
+            &client,
+            &id,
+            attend_output(&client, &mut follower, &id),
+            (Role::Guest, Part { input, tty: true }),
+            signals,
+        )
+        .await
     }
 }

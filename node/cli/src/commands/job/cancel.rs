@@ -44,7 +44,8 @@ impl Output for CancelledJob {
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        let (client, jobs) = (&global.client()?, self.jobs.named()?);
+        let client = &global.client()?;
+        let jobs = self.jobs.named(client).await?;
         let reason = &self.reason;
         let one = |job: String| async move { Ok(CancelledJob::from(&cancel(client, &job, reason).await?)) };
         jobs.each(global.output, one).await

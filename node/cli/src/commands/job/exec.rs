@@ -1,32 +1,28 @@
 //! `job exec`.
 
-use std::{
-    future::pending,
-    io,
-    sync::{Arc, Mutex},
-};
+use std::collections::VecDeque;
 
-use hodei_proto::v1::{
-    OpenTerminal, TerminalInput, terminal_input::Kind, terminal_output, terminal_service_client::TerminalServiceClient,
-};
-use tokio::{
-    signal::unix::{SignalKind, signal},
-    sync::mpsc,
-};
-use tokio_stream::wrappers::ReceiverStream;
+use hodei_proto::v1::{OpenTerminal, TerminalEnd, TerminalInput, TerminalOutput, terminal_output::Kind};
+use tonic::Streaming;
 
 use super::{
-    job_help, selector, task_of,
-    terminal::{self, Raw, Typed},
+    job_help, selector,
+    session::{
+        Next, Part, Session, input,
+        rules::{Event, NOT_RUN, Role, Step},
+        terminal,
+    },
+    task_of,
 };
 use crate::{
     Global,
+    commands::signals::Signals,
     exit::{CommandResult, Failure},
     output,
 };
 
-/// The exit code if the connection is lost, or the command could not be run inside the job.
-const NOT_RUN: u8 = 125;
+/// How many pieces of input may wait for the connection.
+const WAITING: usize = 64;
 
 /// Run a command inside a running job.
 #[derive(Debug, clap::Args)]
@@ -65,89 +61,51 @@ impl Args {
             ..OpenTerminal::default()
         };
         let client = global.client()?;
-        let inputs = Arc::new(Mutex::new(None));
-        let mut outputs = client
-            .open(None, |conn| {
-                let (sender, body) = mpsc::channel(64);
-                let _ = sender.try_send(TerminalInput { kind: Some(Kind::Open(open.clone())) });
-                *inputs.lock().expect("nobody panics with this lock") = Some(sender);
-                let request = conn.request(ReceiverStream::new(body));
-                async move { TerminalServiceClient::new(conn.channel).open(request).await }
-            })
-            .await?;
-        let inputs = inputs.lock().expect("nobody panics with this lock").take();
-        let inputs = inputs.ok_or_else(|| Failure::other("no stream"))?;
-        // Without -i, keys mean what they always mean here.
-        let raw = (self.tty && self.interactive).then(Raw::begin).transpose()?;
-        if self.tty {
-            tokio::spawn(follow_size(inputs.clone()));
-            tokio::spawn(terminal::end_with_signals());
-        }
-        let (tty, interactive) = (self.tty, self.interactive);
-        let typing = async move { if interactive { pass_on(inputs, tty).await } else { pending().await } };
-        tokio::pin!(typing);
-        let end = loop {
-            let output = tokio::select! {
-                output = outputs.message() => output,
-                () = &mut typing => {
-                    drop(raw);
-                    eprintln!();
-                    return Ok(NOT_RUN);
-                }
-            };
-            match output {
-                Ok(Some(output)) => match output.kind {
-                    Some(terminal_output::Kind::Stdout(bytes)) => write(&mut io::stdout(), &bytes)?,
-                    Some(terminal_output::Kind::Stderr(bytes)) => write(&mut io::stderr(), &bytes)?,
-                    Some(terminal_output::Kind::End(end)) => break Ok(end),
-                    _ => {}
+        let (to_job, outputs) = input::open(&client, open).await?;
+        let part = Part { input: self.interactive, tty: self.tty };
+        let mut session = Session::begin(Role::Command, part, part.tty.then(Signals::listen).transpose()?)?;
+        session.take_keys()?;
+        let showing = show(outputs);
+        tokio::pin!(showing);
+        let mut waiting = VecDeque::new();
+        let (step, message) = loop {
+            tokio::select! {
+                end = &mut showing => break match end? {
+                    Ok(end) => (Step::Leave(u8::try_from(end.exit_code).unwrap_or(NOT_RUN)), end.message),
+                    Err(why) => (session.on(Event::Lost), why),
                 },
-                Ok(None) => break Err("the connection is lost".to_owned()),
-                Err(status) => break Err(status.message().to_owned()),
+                Ok(place) = to_job.reserve(), if !waiting.is_empty() => place.send(TerminalInput { kind: waiting.pop_front() }),
+                next = session.next(waiting.len() < WAITING) => match next {
+                    Next::Send(message) => waiting.push_back(message),
+                    Next::Take(event, step) => {
+                        if event == Event::Stop {
+                            output::note("");
+                        }
+                        break (step, String::new());
+                    }
+                },
             }
         };
-        drop(raw);
-        match end {
-            Ok(end) => {
-                if !end.message.is_empty() {
-                    output::note(format_args!("hodei: {}", end.message));
-                }
-                Ok(u8::try_from(end.exit_code).unwrap_or(NOT_RUN))
-            }
-            Err(why) => {
-                output::note(format_args!("hodei: {why}"));
-                Ok(NOT_RUN)
-            }
+        drop(session);
+        if !message.is_empty() {
+            output::note(format_args!("hodei: {message}"));
         }
+        Ok(if let Step::Leave(code) = step { code } else { NOT_RUN })
     }
 }
 
-fn write(to: &mut impl io::Write, bytes: &[u8]) -> Result<(), Failure> {
-    let written = to.write_all(bytes).and_then(|()| to.flush());
-    written.map_err(|error| Failure::other(format!("cannot write the output: {error}")))
-}
-
-async fn follow_size(inputs: mpsc::Sender<TerminalInput>) {
-    let Ok(mut changes) = signal(SignalKind::window_change()) else { return };
-    while changes.recv().await.is_some() {
-        if inputs.send(TerminalInput { kind: Some(Kind::Size(terminal::size())) }).await.is_err() {
-            return;
-        }
-    }
-}
-
-/// Passes standard input on. Returns if the person ends the command.
-async fn pass_on(inputs: mpsc::Sender<TerminalInput>, tty: bool) {
-    let mut typed = terminal::typed(tty);
-    while let Some(typed) = typed.recv().await {
-        let kind = match typed {
-            Typed::Data(data) => Kind::Data(data),
-            Typed::End => Kind::EndOfInput(true),
-            Typed::Stop | Typed::Detach => return,
+/// Prints the command's output. Returns its end, or why the connection is lost.
+async fn show(mut outputs: Streaming<TerminalOutput>) -> Result<Result<TerminalEnd, String>, Failure> {
+    loop {
+        let (stderr, bytes) = match outputs.message().await.map(|output| output.map(|output| output.kind)) {
+            Ok(Some(Some(Kind::Stdout(bytes)))) => (false, bytes),
+            Ok(Some(Some(Kind::Stderr(bytes)))) => (true, bytes),
+            Ok(Some(Some(Kind::End(end)))) => return Ok(Ok(end)),
+            Ok(Some(_)) => continue,
+            Ok(None) => return Ok(Err("the connection is lost".to_owned())),
+            Err(status) => return Ok(Err(status.message().to_owned())),
         };
-        if inputs.send(TerminalInput { kind: Some(kind) }).await.is_err() {
-            break;
-        }
+        let shown = terminal::show(stderr, bytes).await;
+        shown.map_err(|error| Failure::other(format!("cannot write the output: {error}")))?;
     }
-    pending::<()>().await;
 }

@@ -13,15 +13,13 @@ use hodei_objects::{
 use hodei_proto::v1::{
     Job, LogBatch, LogEvent, SubscribeLogsRequest, log_event::Kind, log_stream_service_client::LogStreamServiceClient,
 };
-use tokio::{
-    io::{AsyncWrite, AsyncWriteExt as _},
-    time::sleep,
-};
+use tokio::time::sleep;
 use tonic::{Code, Status, Streaming};
 
 use super::{
     completeness::{Completeness, tell_gap},
     selector,
+    session::terminal,
 };
 use crate::{
     client::Client,
@@ -273,24 +271,14 @@ impl Sinks {
     }
 
     async fn flush(&mut self) -> Result<(), Failure> {
-        put(tokio::io::stdout(), &mut self.out, &mut self.out_gone).await?;
-        put(tokio::io::stderr(), &mut self.err, &mut self.err_gone).await
+        put(false, &mut self.out, &mut self.out_gone).await?;
+        put(true, &mut self.err, &mut self.err_gone).await
     }
 }
 
-async fn put(mut sink: impl AsyncWrite + Unpin, bytes: &mut Vec<u8>, gone: &mut bool) -> Result<(), Failure> {
-    if bytes.is_empty() {
-        return Ok(());
-    }
-    let written = if *gone {
-        Ok(())
-    } else {
-        match sink.write_all(bytes).await {
-            Ok(()) => sink.flush().await,
-            Err(error) => Err(error),
-        }
-    };
-    bytes.clear();
+async fn put(stderr: bool, bytes: &mut Vec<u8>, gone: &mut bool) -> Result<(), Failure> {
+    let bytes = std::mem::take(bytes);
+    let written = if *gone || bytes.is_empty() { Ok(()) } else { terminal::show(stderr, bytes).await };
     match written {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
             *gone = true;

@@ -33,7 +33,8 @@ pub struct Args {
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        let (client, jobs) = (&global.client()?, self.jobs.named()?);
+        let client = &global.client()?;
+        let jobs = self.jobs.named(client).await?;
         jobs.each(global.output, |job| async move { Ok(One(get(client, &job, self.stale).await?)) }).await
     }
 }

@@ -41,7 +41,8 @@ impl Output for StartedJob {
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        let (client, jobs) = (&global.client()?, self.jobs.named()?);
+        let client = &global.client()?;
+        let jobs = self.jobs.named(client).await?;
         jobs.each(global.output, |job| hold(client, job)).await
     }
 }

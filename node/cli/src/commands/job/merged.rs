@@ -2,12 +2,9 @@
 //!
 //! If the connection breaks, all output is asked for again, and what was printed is left out.
 
-use std::{
-    collections::BTreeMap,
-    io::{self, Write as _},
-    time::Duration,
-};
+use std::{collections::BTreeMap, io, time::Duration};
 
+use hodei_client::stdio;
 use hodei_objects::log_entries::{self, GAP, STDERR};
 use hodei_proto::v1::{
     LogBatch, MergeLogsRequest, MergedLog, log_event::Kind, log_stream_service_client::LogStreamServiceClient,
@@ -223,9 +220,7 @@ fn write([out, err]: &[Vec<u8>; 2]) -> Result<(), Failure> {
         return Ok(());
     }
     output::clear_status();
-    let written =
-        io::stdout().write_all(out).and_then(|()| io::stdout().flush()).and_then(|()| io::stderr().write_all(err));
-    match written {
+    match stdio::write(io::stdout(), out).and_then(|()| stdio::write(io::stderr(), err)) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
             Err(Failure::other(format!("cannot write the output: {error}")))
         }

@@ -2,7 +2,6 @@
 
 mod array;
 mod attach;
-mod attend;
 pub mod cancel;
 mod completeness;
 pub mod ending;
@@ -21,11 +20,11 @@ mod release;
 mod retry;
 pub mod run;
 mod schema;
+mod session;
 mod several;
 pub mod show;
 pub mod submit;
 mod tasks;
-mod terminal;
 mod wait;
 
 use clap::Subcommand;

@@ -39,7 +39,7 @@ impl Args {
         if self.restored {
             return release_restored(client).await;
         }
-        let jobs = Jobs { jobs: self.jobs, task: self.task }.named()?;
+        let jobs = Jobs { jobs: self.jobs, task: self.task }.named(client).await?;
         jobs.each(global.output, |job| release(client, job)).await
     }
 }

@@ -45,7 +45,8 @@ impl Output for RetriedJob {
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        let (client, jobs) = (&global.client()?, self.jobs.named()?);
+        let client = &global.client()?;
+        let jobs = self.jobs.named(client).await?;
         // From here on, use the full ids. Once a job runs again, its name and `last` mean the new job.
         let dependents = &Mutex::new(BTreeMap::new());
         let find = |job: String| async move {

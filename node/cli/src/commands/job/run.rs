@@ -2,24 +2,30 @@
 
 use std::{future::pending, time};
 
+use futures::{FutureExt as _, future::Fuse};
 use hodei_objects::{
     convert::attended,
     jobfile::{Duration, JobFile},
 };
 use hodei_proto::v1::{Attended, GetSchedulingDecisionRequest, Job, SubmitJobRequest, TerminalSize};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::{
     array,
-    attend::{Left, Part, attend},
     cancel::cancel,
     ending::{self, exit_code},
     explain::{explain, waits_for},
     follow::{Followed, Follower, OutputSelection},
     options::{Options, duration},
-    selector, show,
+    selector,
+    session::{
+        Next, Part, Session,
+        input::{Link, News},
+        rules::{Event, Role, Step},
+        terminal,
+    },
+    show,
     submit::submit,
-    terminal,
     wait::until_over,
 };
 use crate::{
@@ -32,6 +38,8 @@ use crate::{
 
 /// How long to try to cancel a job whose submission was interrupted.
 const LAST_WORD: time::Duration = time::Duration::from_secs(2);
+/// How long the keys before an escape may take to reach the job.
+const LAST_KEYS: time::Duration = time::Duration::from_millis(500);
 /// After this time, the user is told why the job waits, if it does.
 const SILENCE: time::Duration = time::Duration::from_secs(2);
 
@@ -77,7 +85,7 @@ impl Args {
         let submission = SubmitJobRequest { job: Some(request), ..SubmitJobRequest::default() };
         let answer = tokio::select! {
             answer = submit(&client, submission) => answer?,
-            () = signals.next() => {
+            _ = signals.next() => {
                 give_up(&format!("job {id}"), cancel(&client, &id, "interrupted"), &mut signals).await;
                 return Ok(ending::CANCELLED);
             }
@@ -91,11 +99,11 @@ impl Args {
                 super::failed_tasks::tell(&client, &ended).await;
                 Ok(Followed::Ended(Box::new(ended)))
             };
-            return stay(&client, &answer.id, tasks, Part::NONE, &mut signals).await;
+            return stay(&client, &answer.id, tasks, (Role::Owner, Part::NONE), signals).await;
         }
         let wanted = OutputSelection { job: answer.id.clone(), follow: true, ..OutputSelection::default() };
         let mut follower = Follower::new(&client, wanted);
-        stay(&client, &answer.id, attend_output(&client, &mut follower, &answer.id), part, &mut signals).await
+        stay(&client, &answer.id, attend_output(&client, &mut follower, &answer.id), (Role::Owner, part), signals).await
     }
 }
 
@@ -111,37 +119,64 @@ pub async fn stay(
     client: &Client,
     job: &str,
     following: impl Future<Output = Result<Followed, Failure>>,
-    part: Part,
-    signals: &mut Signals,
+    (role, part): (Role, Part),
+    signals: Signals,
 ) -> CommandResult {
-    tokio::pin!(following);
-    let typing = async { if part == Part::NONE { pending().await } else { attend(client, job, part).await } };
-    tokio::pin!(typing);
-    let mut takes_input = true;
+    let (mut session, mut link) =
+        (Session::begin(role, part, Some(signals))?, Link::new(client, job, part != Part::NONE));
+    let cancelling = Fuse::terminated();
+    tokio::pin!(following, cancelling);
     let followed = loop {
-        tokio::select! {
+        let (event, step) = tokio::select! {
             followed = &mut following => break followed,
-            () = signals.next() => output::note("hodei: cancelling the job; Ctrl-C again ends the waiting"),
-            left = &mut typing, if takes_input => match left? {
-                Left::Over(why) => {
-                    takes_input = false;
-                    if !why.is_empty() {
-                        output::note(format_args!("hodei: {why}"));
-                    }
+            Err(failure) = &mut cancelling => {
+                output::note(format_args!("hodei: cannot cancel: {failure}"));
+                continue;
+            }
+            next = session.next(link.has_room()) => match next {
+                Next::Take(event, step) => (event, step),
+                Next::Send(message) => {
+                    link.send(message);
                     continue;
                 }
-                Left::Detach => {
-                    output::note(format_args!("\nhodei: the job goes on; `hodei-node job attach {job}` returns to it"));
-                    return Ok(0);
-                }
-                Left::Stop => output::note("\nhodei: cancelling the job; Ctrl-C ends the waiting"),
             },
-        }
-        tokio::select! {
-            followed = cancel_and(client, job, following) => break followed,
-            () = signals.another() => return Ok(ending::CANCELLED),
+            news = link.next() => match news {
+                News::Taken => continue,
+                News::Connected => {
+                    session.take_keys()?;
+                    session.greeting().for_each(|message| link.send(message));
+                    continue;
+                }
+                News::Ended(event, why) => {
+                    let step = session.on(event);
+                    if !why.is_empty() {
+                        output::note(format_args!("hodei: {why}; this window only shows the output"));
+                    }
+                    (event, step)
+                }
+            },
+        };
+        match step {
+            Step::Stay | Step::Finish | Step::Watch => {}
+            Step::Cancel => {
+                let (line, again) = if event == Event::Stop { ("\n", "") } else { ("", " again") };
+                output::note(format_args!("{line}hodei: cancelling the job; Ctrl-C{again} ends the waiting"));
+                cancelling.set(cancel(client, job, "interrupted").fuse());
+            }
+            Step::Leave(code) if event == Event::Detach => {
+                let flushing = async {
+                    while link.is_busy() {
+                        link.next().await;
+                    }
+                };
+                let _ = timeout(LAST_KEYS, flushing).await;
+                output::note(format_args!("\nhodei: the job goes on; `hodei-node job attach {job}` returns to it"));
+                return Ok(code);
+            }
+            Step::Leave(code) => return Ok(code),
         }
     };
+    drop(session);
     let followed = followed.inspect_err(|_| output::note(format_args!("hodei: job {job} goes on")));
     match followed? {
         Followed::Ended(job) => {
@@ -159,7 +194,7 @@ pub async fn stay(
 pub async fn give_up<T>(what: &str, cancelling: impl Future<Output = Result<T, Failure>>, signals: &mut Signals) {
     let cancelled = tokio::select! {
         cancelled = cancelling => cancelled,
-        () = signals.another() => Err(Failure::other("interrupted")),
+        _ = signals.next() => Err(Failure::other("interrupted")),
         () = sleep(LAST_WORD) => Err(Failure::other("the cluster does not answer")),
     };
     match cancelled {
@@ -204,23 +239,4 @@ async fn tell_why_it_waits(client: &Client, job: &str) {
         }
         output::note(format_args!("hodei: the job waits: {why} (`hodei-node job explain {job}` says more)"));
     }
-}
-
-/// Cancels the job while its output is still printed. If the job ends by itself first, nothing is cancelled.
-async fn cancel_and(
-    client: &Client,
-    job: &str,
-    following: impl Future<Output = Result<Followed, Failure>>,
-) -> Result<Followed, Failure> {
-    let cancelling = async {
-        if let Err(failure) = cancel(client, job, "interrupted").await {
-            output::note(format_args!("hodei: cannot cancel: {failure}"));
-        }
-    };
-    tokio::pin!(following);
-    tokio::select! {
-        followed = &mut following => return followed,
-        () = cancelling => {}
-    }
-    following.await
 }

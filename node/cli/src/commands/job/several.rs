@@ -10,8 +10,9 @@ use hodei_objects::json;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
-use super::{job_help, task_of};
+use super::{get::get, job_help, task_of};
 use crate::{
+    client::Client,
     exit::{self, CommandResult, Failure, code},
     output::{self, Format, Output},
 };
@@ -47,16 +48,38 @@ impl Jobs {
     /// Reads standard input if `-` is among the jobs.
     ///
     /// # Errors
-    /// Standard input cannot be read.
-    pub fn named(self) -> Result<Named, Failure> {
+    /// Standard input cannot be read, or has numbers of tasks.
+    pub async fn named(self, client: &Client) -> Result<Named, Failure> {
         let mut input = String::new();
         if self.jobs.iter().any(|text| text == "-") {
             let read = std::io::stdin().lock().take(LONGEST).read_to_string(&mut input);
             read.map_err(|error| Failure::bad_input(format!("cannot read standard input: {error}")))?;
         }
+        let is_list = !input.is_empty() || self.jobs.len() > 2;
         let named = Named::of(self.jobs, &input);
+        if is_list && named.texts.iter().all(|text| text.len() < 8 && text.bytes().all(|byte| byte.is_ascii_digit())) {
+            refuse_task_numbers(client, &named.texts).await?;
+        }
         Ok(Named { texts: named.texts.into_iter().map(|job| task_of(&job, self.task)).collect(), ..named })
     }
+}
+
+/// `job tasks --output quiet` prints numbers, and one of four digits may be the end of any job's id. So a list of short numbers
+/// counts only as a list of names.
+async fn refuse_task_numbers(client: &Client, numbers: &[String]) -> Result<(), Failure> {
+    let find = async |number| (number, get(client, number, false).await);
+    let mut found = stream::iter(numbers.iter().map(String::as_str)).map(find).buffered(AT_ONCE);
+    while let Some((number, job)) = found.next().await {
+        match job {
+            Ok(job) if job.name != number => {
+                let why = format!("job: expected ids, names or ARRAY[N]; {number} looks like the number of a task");
+                return Err(Failure::bad_input(why).of("job"));
+            }
+            Err(failure) if failure.exit == code::UNREACHABLE => return Err(failure),
+            _ => {}
+        }
+    }
+    Ok(())
 }
 
 impl Named {

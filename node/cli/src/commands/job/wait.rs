@@ -44,7 +44,7 @@ pub struct Args {
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = global.client()?;
-        let jobs = self.jobs.named()?.texts();
+        let jobs = self.jobs.named(&client).await?.texts();
         let Some(within) = self.timeout else { return wait(global, &client, &jobs).await };
         // A request must time out before the wait does. Only then is it known why there is no answer.
         let client = client.at_most((within / 2).max(SHORTEST_REQUEST));

@@ -178,7 +178,7 @@ pub async fn run(
     let mut signals = Signals::listen()?;
     let answer = tokio::select! {
         answer = starting => answer?,
-        () = signals.next() => {
+        _ = signals.next() => {
             give_up(&format!("pipeline {id}"), cancel(client, id), &mut signals).await;
             return Ok(ending::CANCELLED);
         }
@@ -219,12 +219,12 @@ async fn follow(
     tokio::pin!(attending);
     tokio::select! {
         attended = &mut attending => attended?,
-        () = signals.next() => {
+        _ = signals.next() => {
             output::note("hodei: cancelling the pipeline; Ctrl-C again ends the waiting");
             cancel(client, id).await?;
             tokio::select! {
                 attended = &mut attending => attended?,
-                () = signals.another() => return Ok(ending::CANCELLED),
+                _ = signals.next() => return Ok(ending::CANCELLED),
             }
         }
     }

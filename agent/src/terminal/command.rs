@@ -1,0 +1,203 @@
+//! The process that runs a command of `job exec`.
+//!
+//! ```text
+//! watchdog ─┬ the job's main process
+//!           └ this process ─ command          client ⇄ nodes ⇄ agent ⇄ this process ⇄ command
+//! ```
+//!
+//! The watchdog [`start`]s it as it has started the job: same user, directory, variables and control groups. So it
+//! belongs to the job, and all that the command leaves behind ends with the job. Its standard input is a connection to
+//! the agent. If that closes, it hangs the command up, and keeps the command's input open until nothing of the command's
+//! session is left: half an input must not look whole.
+
+use std::{
+    io,
+    os::{
+        fd::OwnedFd,
+        unix::{net, process::ExitStatusExt as _},
+    },
+    process::{ExitCode, Stdio},
+    time::Duration,
+};
+
+use futures::{StreamExt as _, stream::SplitStream};
+use hodei_proto::v1::{
+    OpenTerminal, TerminalEnd, TerminalInput, TerminalOutput, TerminalSize, terminal_input, terminal_output::Kind,
+};
+use nix::{
+    sys::signal::{Signal, killpg},
+    unistd::Pid,
+};
+use tokio::{
+    io::{AsyncRead, AsyncWriteExt as _, unix::AsyncFd},
+    net::UnixStream,
+    process::Child,
+    runtime::Builder,
+    sync::mpsc,
+    time::timeout,
+};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    Connection, NOT_RUN, framed,
+    output::Output,
+    program::{self, Input, Session},
+    pty::Terminal,
+    receive, send, session,
+};
+use crate::socket;
+use crate::watchdog::{
+    process::{Image, SpawnOptions, take_stdin},
+    wire::NotStarted,
+};
+
+/// The command that starts this binary as such a process.
+pub const COMMAND: &str = "enter-job";
+/// How long a command may take to end after its client is gone.
+const HANG_UP: Duration = Duration::from_secs(5);
+/// The `oom_score_adj` with which the command goes before the job if memory runs out.
+const FIRST_TO_GO: &str = "1000";
+
+/// Starts this process beside a job. `options` are the job's, with the connection as standard input.
+pub fn start(job: &Image, options: SpawnOptions) -> Result<Pid, NotStarted> {
+    let arguments = vec![c"hodei-agent".to_owned(), std::ffi::CString::new(COMMAND).unwrap_or_default()];
+    let image = Image { program: c"/proc/self/exe".to_owned(), arguments, ..job.clone() };
+    Ok(image.spawn(&SpawnOptions { oom_score: Some(FIRST_TO_GO.to_owned()), ..options })?.pid)
+}
+
+/// Runs the command that the agent names.
+#[must_use]
+pub fn main() -> ExitCode {
+    let served = take_stdin().and_then(|agent| {
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let served = runtime.block_on(serve(agent));
+        runtime.shutdown_background();
+        served
+    });
+    if served.is_ok() { ExitCode::SUCCESS } else { ExitCode::from(NOT_RUN) }
+}
+
+async fn serve(agent: OwnedFd) -> io::Result<()> {
+    let closing = socket::readable(agent.try_clone()?)?;
+    let agent = net::UnixStream::from(agent);
+    agent.set_nonblocking(true)?;
+    let (mut to_agent, mut from_agent) = framed(UnixStream::from_std(agent)?).split();
+    let Some(TerminalInput { kind: Some(terminal_input::Kind::Open(order)) }) = receive(&mut from_agent).await else {
+        return Ok(());
+    };
+    let (outputs, mut written) = mpsc::channel(1);
+    let running = async move {
+        let ran = run(&order, &mut from_agent, &closing, &outputs).await;
+        let end = ran.unwrap_or_else(|error| TerminalEnd { exit_code: NOT_RUN.into(), message: error.to_string() });
+        let _ = outputs.send(Kind::End(end)).await;
+    };
+    let sending = async {
+        // Without an agent, output is dropped, so that the command can end in its own way.
+        while let Some(kind) = written.recv().await {
+            send(&mut to_agent, TerminalOutput { kind: Some(kind) }).await;
+        }
+    };
+    tokio::join!(running, sending);
+    Ok(())
+}
+
+async fn run(
+    order: &OpenTerminal,
+    inputs: &mut SplitStream<Connection>,
+    agent: &AsyncFd<OwnedFd>,
+    outputs: &mpsc::Sender<Kind>,
+) -> io::Result<TerminalEnd> {
+    let size = order.size.unwrap_or(TerminalSize { rows: 24, columns: 80 });
+    let terminal = order.tty.then(|| Terminal::open(size.rows, size.columns)).transpose()?;
+    let mut child = spawn(order, terminal.as_ref())?;
+    let leader = Pid::from_raw(child.id().unwrap_or_default().cast_signed());
+    let (mut input, output): (Input, Option<Box<dyn AsyncRead + Send + Unpin>>) = match &terminal {
+        Some(terminal) => (Some(Box::new(terminal.file()?)), Some(Box::new(terminal.file()?))),
+        None => {
+            (child.stdin.take().map(|pipe| Box::new(pipe) as _), child.stdout.take().map(|pipe| Box::new(pipe) as _))
+        }
+    };
+    let errors = child.stderr.take().map(|pipe| Box::new(pipe) as _);
+    let exited = CancellationToken::new();
+    let waiting = async {
+        let status = tokio::select! {
+            status = child.wait() => status,
+            () = feed(inputs, &mut input, terminal.as_ref()) => hang_up(&mut child, leader).await,
+            // A command that reads nothing holds up the messages, but not this.
+            () = closed(agent) => hang_up(&mut child, leader).await,
+        };
+        session::end(leader.as_raw());
+        exited.cancel();
+        status
+    };
+    let (status, (), ()) = tokio::join!(
+        waiting,
+        read(output, &exited, outputs, Kind::Stdout),
+        read(errors, &exited, outputs, Kind::Stderr)
+    );
+    let status = status?;
+    let exit_code = status.code().or_else(|| status.signal().map(|signal| 128 + signal)).unwrap_or(NOT_RUN.into());
+    Ok(TerminalEnd { exit_code, message: String::new() })
+}
+
+fn spawn(order: &OpenTerminal, terminal: Option<&Terminal>) -> io::Result<Child> {
+    let words = order.command.first().into_iter().chain(&order.command);
+    let mut command = program::command(terminal.map_or(Session::Own, Session::In), words)?;
+    if terminal.is_some() {
+        command.env("TERM", if order.term.is_empty() { "xterm" } else { &order.term });
+    } else {
+        command.stdin(if order.has_input { Stdio::piped() } else { Stdio::null() });
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+    }
+    command.spawn()
+}
+
+async fn hang_up(child: &mut Child, leader: Pid) -> io::Result<std::process::ExitStatus> {
+    let _ = killpg(leader, Signal::SIGHUP);
+    if timeout(HANG_UP, child.wait()).await.is_err() {
+        session::end(leader.as_raw());
+    }
+    child.wait().await
+}
+
+/// Returns when the other side has closed a socket, even if its messages have not been read.
+async fn closed(socket: &AsyncFd<OwnedFd>) {
+    while let Ok(mut ready) = socket.readable().await
+        && !ready.ready().is_read_closed()
+    {
+        ready.clear_ready();
+    }
+}
+
+/// Passes on what the client sends, until it is gone.
+async fn feed(inputs: &mut SplitStream<Connection>, input: &mut Input, terminal: Option<&Terminal>) {
+    while let Some(TerminalInput { kind }) = receive(inputs).await {
+        match kind {
+            Some(terminal_input::Kind::Data(data)) => {
+                let Some(to) = input else { continue };
+                if to.write_all(&data).await.is_err() || to.flush().await.is_err() {
+                    // It reads nothing more.
+                    *input = None;
+                }
+            }
+            Some(terminal_input::Kind::Size(size)) => {
+                terminal.iter().for_each(|terminal| terminal.resize(size.rows, size.columns));
+            }
+            Some(terminal_input::Kind::EndOfInput(_)) => *input = None,
+            _ => {}
+        }
+    }
+}
+
+/// Passes output on until its end. A reader who pauses gets everything all the same.
+async fn read(
+    from: Option<Box<dyn AsyncRead + Send + Unpin>>,
+    exited: &CancellationToken,
+    outputs: &mpsc::Sender<Kind>,
+    kind: fn(Vec<u8>) -> Kind,
+) {
+    let Some(mut output) = from.map(|from| Output::new(from, exited)) else { return };
+    while let Some(bytes) = output.next().await {
+        let _ = outputs.send(kind(bytes.to_vec())).await;
+    }
+}

@@ -1,0 +1,82 @@
+//! Starts the program that somebody works with, from a process inside the job.
+
+use std::{
+    env,
+    ffi::{OsStr, OsString},
+    fs::OpenOptions,
+    io,
+    os::unix::process::CommandExt as _,
+    process::{self, ExitCode},
+};
+
+use nix::{
+    sys::{prctl::set_pdeathsig, signal::Signal},
+    unistd::setsid,
+};
+use tokio::{io::AsyncWrite, process::Command};
+
+use super::{NOT_RUN, pty::Terminal};
+
+/// The command that starts this binary as the process that becomes the program: `begin-attended SESSION PROGRAM NAME
+/// ARGUMENT…`. `SESSION` is the name of a terminal, [`SAME_SESSION`] or [`OWN_SESSION`].
+pub const COMMAND: &str = "begin-attended";
+const SAME_SESSION: &str = "-";
+const OWN_SESSION: &str = "+";
+/// The exit codes that shells use, too.
+const NOT_FOUND: u8 = 127;
+const NOT_PERMITTED: u8 = 126;
+
+/// The program's standard input; `None` after its end.
+pub(super) type Input = Option<Box<dyn AsyncWrite + Unpin>>;
+
+/// Which session the program is in.
+#[derive(Clone, Copy)]
+pub(super) enum Session<'a> {
+    /// That of this process.
+    Same,
+    /// One that it leads.
+    Own,
+    /// One that it leads, with this terminal for its standard streams.
+    In(&'a Terminal),
+}
+
+/// The command for a program, which dies with this process. `words` are its file, its name and its arguments.
+pub(super) fn command(session: Session<'_>, words: impl IntoIterator<Item: AsRef<OsStr>>) -> io::Result<Command> {
+    let mut command = Command::new("/proc/self/exe");
+    command.arg(COMMAND).kill_on_drop(true);
+    match session {
+        Session::Same => command.arg(SAME_SESSION),
+        Session::Own => command.arg(OWN_SESSION),
+        Session::In(terminal) => {
+            command.arg(&terminal.name).stdin(terminal.inside()?).stdout(terminal.inside()?).stderr(terminal.inside()?)
+        }
+    };
+    command.args(words);
+    Ok(command)
+}
+
+/// Becomes the program.
+#[must_use]
+pub fn main() -> ExitCode {
+    let words: Vec<OsString> = env::args_os().skip(2).collect();
+    let [session, program, name, arguments @ ..] = &words[..] else { return ExitCode::from(NOT_RUN) };
+    if let Err(error) = begin(session) {
+        eprintln!("hodei: cannot start {}: {error}", name.display());
+        return ExitCode::from(NOT_RUN);
+    }
+    let error = process::Command::new(program).arg0(name).args(arguments).exec();
+    eprintln!("hodei: {}: {error}", program.display());
+    ExitCode::from(if error.kind() == io::ErrorKind::NotFound { NOT_FOUND } else { NOT_PERMITTED })
+}
+
+fn begin(session: &OsStr) -> io::Result<()> {
+    set_pdeathsig(Signal::SIGKILL)?;
+    if session != SAME_SESSION {
+        setsid()?;
+        if session != OWN_SESSION {
+            // The first terminal that the leader of a session opens is its own from then on.
+            OpenOptions::new().read(true).write(true).open(session)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,111 @@
+//! Reads standard input. In a terminal, some keys have a meaning of their own.
+
+use std::{
+    io::{self, IsTerminal as _},
+    thread,
+    time::Duration,
+};
+
+use hodei_client::stdio;
+use tokio::sync::mpsc;
+
+use super::rules::Event;
+use crate::output;
+
+/// How many pieces of input may wait.
+const WAITING: usize = 16;
+/// Ctrl-C also ends the program that writes the input. The end counts only if no signal has come within this time.
+const SIGNAL_WITHIN: Duration = Duration::from_millis(50);
+
+/// What comes from standard input.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Typed {
+    /// Bytes for the program.
+    Data(Vec<u8>),
+    /// Nothing comes after this.
+    Last(Event),
+}
+
+/// Reads standard input until its end. `escapes` is given if it is the terminal of a job.
+pub fn typed(mut escapes: Option<Escapes>) -> mpsc::Receiver<Typed> {
+    let (sender, receiver) = mpsc::channel(WAITING);
+    // Nothing can interrupt a read from a terminal, so this thread ends with the process.
+    thread::spawn(move || {
+        let (mut buffer, was_terminal) = ([0; 32 << 10], io::stdin().is_terminal());
+        let last = loop {
+            let data = match stdio::read(io::stdin(), &mut buffer) {
+                Ok(len @ 1..) => &buffer[..len],
+                _ if escapes.is_some() || (was_terminal && !io::stdin().is_terminal()) => break Event::HangUp,
+                Ok(0) => {
+                    thread::sleep(SIGNAL_WITHIN);
+                    break Event::EndOfInput;
+                }
+                Err(error) => {
+                    output::note(format_args!("hodei: cannot read standard input: {error}"));
+                    break Event::BrokenInput;
+                }
+            };
+            let (data, event) = escapes.as_mut().map_or_else(|| (data.to_vec(), None), |escapes| escapes.sift(data));
+            if !data.is_empty() && sender.blocking_send(Typed::Data(data)).is_err() {
+                return;
+            }
+            if let Some(event) = event {
+                break event;
+            }
+        };
+        let _ = sender.blocking_send(Typed::Last(last));
+    });
+    receiver
+}
+
+/// The escapes of ssh: a `~` at the beginning of a line waits for the next key, and `~~` is one `~`.
+pub struct Escapes {
+    can_detach: bool,
+    is_at_beginning: bool,
+    has_tilde: bool,
+}
+
+impl Escapes {
+    /// `can_detach` says whether `~d` is one of them.
+    pub fn new(can_detach: bool) -> Self {
+        Self { can_detach, is_at_beginning: true, has_tilde: false }
+    }
+
+    /// The keys that are for the program, up to the first escape.
+    fn sift(&mut self, keys: &[u8]) -> (Vec<u8>, Option<Event>) {
+        let mut data = Vec::with_capacity(keys.len());
+        for &key in keys {
+            match (std::mem::take(&mut self.has_tilde), key) {
+                (true, b'.') => return (data, Some(Event::Stop)),
+                (true, b'd') if self.can_detach => return (data, Some(Event::Detach)),
+                (false, b'~') if self.is_at_beginning => self.has_tilde = true,
+                (true, b'~') | (false, _) => data.push(key),
+                (true, _) => data.extend([b'~', key]),
+            }
+            self.is_at_beginning = matches!(key, b'\r' | b'\n');
+        }
+        (data, None)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn escapes_are_those_of_ssh_however_fast_one_types() {
+        for (can_detach, keys, data, event) in [
+            (true, "cd ~.\r~.", "cd ~.\r", Some(Event::Stop)),
+            (true, "~d", "", Some(Event::Detach)),
+            (true, "~~deploy/x\r~/bin\r~\r", "~deploy/x\r~/bin\r~\r", None),
+            (true, "~~~.", "~~.", None),
+            (false, "\r~deploy", "\r~deploy", None),
+        ] {
+            assert_eq!(Escapes::new(can_detach).sift(keys.as_bytes()), (data.into(), event), "{keys:?}");
+            let mut escapes = Escapes::new(can_detach);
+            let slowly: Vec<_> = keys.bytes().map(|key| escapes.sift(&[key])).collect();
+            assert_eq!(slowly.iter().flat_map(|(data, _)| data.clone()).collect::<Vec<_>>(), data.as_bytes());
+            assert_eq!(slowly.iter().find_map(|(_, event)| *event), event);
+        }
+    }
+}

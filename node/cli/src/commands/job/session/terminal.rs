@@ -1,0 +1,117 @@
+//! The terminal of the person who has called this program.
+
+use std::{
+    io::{self, IsTerminal as _},
+    sync::{Mutex, MutexGuard},
+};
+
+use hodei_client::stdio;
+use hodei_common::screen::Modes;
+use hodei_proto::v1::TerminalSize;
+use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
+use tokio::{sync::Notify, task::spawn_blocking};
+
+use crate::exit::Failure;
+
+/// What a job has shown in this terminal. A process has only one.
+static SCREEN: Mutex<Option<Shown>> = Mutex::new(None);
+static HAS_SHOWN: Notify = Notify::const_new();
+
+#[derive(Default)]
+struct Shown {
+    modes: Modes,
+    /// The bytes that the job has not been told of.
+    untold: u64,
+}
+
+fn screen() -> MutexGuard<'static, Option<Shown>> {
+    SCREEN.lock().expect("nobody panics with this lock")
+}
+
+/// Refuses `--tty` without a terminal.
+///
+/// # Errors
+/// Standard input is none.
+pub fn check() -> Result<(), Failure> {
+    let refused = || Failure::bad_input("tty: expected a terminal as standard input").of("tty");
+    if io::stdin().is_terminal() { Ok(()) } else { Err(refused()) }
+}
+
+/// The size of this terminal.
+pub fn size() -> TerminalSize {
+    let size = tcgetwinsize(io::stdin()).ok();
+    size.map_or_else(TerminalSize::default, |size| TerminalSize {
+        rows: size.ws_row.into(),
+        columns: size.ws_col.into(),
+    })
+}
+
+/// Writes a job's output to standard output or standard error.
+///
+/// # Errors
+/// It cannot be written.
+pub async fn show(stderr: bool, bytes: Vec<u8>) -> io::Result<()> {
+    let len = bytes.len() as u64;
+    screen().iter_mut().for_each(|shown| shown.modes.observe(&bytes));
+    let write = move || if stderr { stdio::write(io::stderr(), &bytes) } else { stdio::write(io::stdout(), &bytes) };
+    spawn_blocking(write).await??;
+    screen().iter_mut().for_each(|shown| shown.untold += len);
+    HAS_SHOWN.notify_one();
+    Ok(())
+}
+
+/// Waits until a [`Window`] has shown more output, and returns how many bytes. Cancel-safe.
+pub async fn shown() -> u64 {
+    loop {
+        HAS_SHOWN.notified().await;
+        if let Some(bytes @ 1..) = screen().as_mut().map(|shown| std::mem::take(&mut shown.untold)) {
+            return bytes;
+        }
+    }
+}
+
+/// This terminal while it shows that of a job. Dropping this switches off the modes that the job has left on.
+pub struct Window;
+
+impl Window {
+    /// `None` if standard output goes elsewhere.
+    pub fn begin() -> Option<Self> {
+        io::stdout().is_terminal().then(|| {
+            *screen() = Some(Shown::default());
+            Self
+        })
+    }
+}
+
+impl Drop for Window {
+    fn drop(&mut self) {
+        let shown = screen().take().unwrap_or_default();
+        let _ = stdio::write(io::stdout(), shown.modes.leave().as_bytes());
+    }
+}
+
+/// This terminal while it passes on each key as it is. Dropping this takes it back.
+pub struct Raw(Termios);
+
+impl Raw {
+    /// Changes the terminal.
+    ///
+    /// # Errors
+    /// The system refuses it.
+    pub fn begin() -> Result<Self, Failure> {
+        let begin = || {
+            let before = tcgetattr(io::stdin())?;
+            let mut raw = before.clone();
+            raw.make_raw();
+            tcsetattr(io::stdin(), OptionalActions::Now, &raw)?;
+            Ok(Self(before))
+        };
+        begin().map_err(|error: io::Error| Failure::other(format!("cannot change the terminal: {error}")))
+    }
+}
+
+impl Drop for Raw {
+    fn drop(&mut self) {
+        let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.0);
+    }
+}

@@ -1,0 +1,87 @@
+//! The standard streams. Whoever reads them may go away, and the caller may have left them non-blocking, as Node.js and
+//! ssh do.
+
+use std::{
+    io,
+    os::fd::{AsFd, BorrowedFd},
+};
+
+use nix::{
+    errno::Errno,
+    poll::{PollFd, PollFlags, PollTimeout, poll},
+    unistd,
+};
+
+use crate::failure::Failure;
+
+/// Prints one line to standard output and flushes it.
+///
+/// # Errors
+/// When standard output cannot be written. A reader that went away (`| head`) is no error.
+pub fn line(text: &str) -> Result<(), Failure> {
+    line_to_reader(text).map(drop)
+}
+
+/// As [`line()`], for a command that has more lines to print. Returns whether anybody still reads them.
+///
+/// # Errors
+/// As for [`line()`].
+pub fn line_to_reader(text: &str) -> Result<bool, Failure> {
+    match write(io::stdout().lock(), format!("{text}\n").as_bytes()) {
+        Ok(()) => Ok(true),
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
+        Err(error) => Err(Failure::other(format!("cannot write to standard output: {error}"))),
+    }
+}
+
+/// Writes all bytes, without a buffer. Blocking.
+///
+/// # Errors
+/// The stream cannot be written.
+pub fn write(to: impl AsFd, mut bytes: &[u8]) -> io::Result<()> {
+    while !bytes.is_empty() {
+        bytes = &bytes[when_ready(to.as_fd(), PollFlags::POLLOUT, || unistd::write(&to, bytes))?..];
+    }
+    Ok(())
+}
+
+/// Reads some bytes, without a buffer; none at the end. Blocking.
+///
+/// # Errors
+/// The stream cannot be read.
+pub fn read(from: impl AsFd, buffer: &mut [u8]) -> io::Result<usize> {
+    when_ready(from.as_fd(), PollFlags::POLLIN, || unistd::read(&from, buffer))
+}
+
+fn when_ready(
+    stream: BorrowedFd<'_>,
+    ready: PollFlags,
+    mut call: impl FnMut() -> nix::Result<usize>,
+) -> io::Result<usize> {
+    loop {
+        match call() {
+            Err(Errno::EAGAIN | Errno::EINTR) => drop(poll(&mut [PollFd::new(stream, ready)], PollTimeout::NONE)),
+            done => return Ok(done?),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{os::unix::net::UnixStream, thread};
+
+    use super::*;
+
+    #[test]
+    fn streams_that_do_not_block_are_waited_for() {
+        let (to, from) = UnixStream::pair().unwrap();
+        [&to, &from].into_iter().for_each(|end| end.set_nonblocking(true).unwrap());
+        let writer = thread::spawn(move || write(to, &vec![7; 4 << 20]));
+        let (mut buffer, mut total) = ([0; 512], 0);
+        while let len @ 1.. = read(&from, &mut buffer).unwrap() {
+            total += len;
+        }
+        writer.join().unwrap().unwrap();
+        assert_eq!(total, 4 << 20);
+    }
+}

@@ -1,0 +1,94 @@
+//! The modes that a program has switched on in its terminal: the alternate screen, the mouse, and so on.
+//!
+//! A job's terminal outlives the windows that show it. The window that leaves must get rid of these modes, and the one
+//! that comes needs them.
+
+use std::{collections::BTreeSet, fmt::Write as _};
+
+/// The private modes of xterm that are off in a shell: application cursor keys, three kinds of alternate screen, the
+/// reports of mouse and focus, and bracketed paste.
+const KNOWN: [u16; 12] = [1, 47, 1000, 1002, 1003, 1004, 1005, 1006, 1015, 1047, 1049, 2004];
+/// The mode that shows the cursor. It is the only one that is on in a shell.
+const CURSOR: u16 = 25;
+/// The most bytes of a sequence that are looked at.
+const LONGEST: usize = 64;
+
+/// The modes that differ from those of a shell.
+#[derive(Debug, Default)]
+pub struct Modes {
+    changed: BTreeSet<u16>,
+    /// The sequence that has begun, without its escape character.
+    begun: Option<Vec<u8>>,
+}
+
+impl Modes {
+    /// No mode has changed.
+    #[must_use]
+    pub const fn new() -> Self {
+        Self { changed: BTreeSet::new(), begun: None }
+    }
+
+    /// Takes note of output, which may be cut anywhere.
+    pub fn observe(&mut self, output: &[u8]) {
+        for &byte in output {
+            match (byte, self.begun.take()) {
+                (0x1b, _) => self.begun = Some(Vec::new()),
+                (b'c', Some(begun)) if begun.is_empty() => self.changed.clear(),
+                (b'h' | b'l', Some(begun)) => self.switch(&begun, byte == b'h'),
+                (b'[' | b'?' | b';' | b'0'..=b'9', Some(mut begun)) if begun.len() < LONGEST => {
+                    begun.push(byte);
+                    self.begun = Some(begun);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn switch(&mut self, sequence: &[u8], on: bool) {
+        let numbers = String::from_utf8_lossy(sequence.strip_prefix(b"[?").unwrap_or_default());
+        for mode in numbers.split(';').filter_map(|number| number.parse().ok()) {
+            if on == (mode == CURSOR) {
+                self.changed.remove(&mode);
+            } else if mode == CURSOR || KNOWN.contains(&mode) {
+                self.changed.insert(mode);
+            }
+        }
+    }
+
+    /// What gives a terminal these modes.
+    #[must_use]
+    pub fn enter(&self) -> String {
+        self.sequences(true)
+    }
+
+    /// What gives a terminal that has these modes those of a shell.
+    #[must_use]
+    pub fn leave(&self) -> String {
+        self.sequences(false)
+    }
+
+    fn sequences(&self, enter: bool) -> String {
+        self.changed.iter().fold(String::new(), |mut text, mode| {
+            let _ = write!(text, "\x1b[?{mode}{}", if enter == (*mode == CURSOR) { 'l' } else { 'h' });
+            text
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn modes_are_followed_wherever_the_output_is_cut() {
+        let output = b"\x1b[?2004h$ vi\x1b[?2004l\x1b[?1049hhello\x1b[?1006;1000h\x1b[4h\x1b[?7h\x1b[?25l[?1h";
+        for cut in 0..output.len() {
+            let mut modes = Modes::new();
+            modes.observe(&output[..cut]);
+            modes.observe(&output[cut..]);
+            assert_eq!(modes.enter(), "\x1b[?25l\x1b[?1000h\x1b[?1006h\x1b[?1049h");
+            modes.observe(modes.leave().as_bytes());
+            assert_eq!(modes.leave(), "");
+        }
+    }
+}
