@@ -142,6 +142,8 @@ async fn a_cluster_that_lost_all_nodes_comes_back_while_its_agents_go_on() {
         String::from_utf8_lossy(&found.stdout).lines().any(|code| code == "replaced")
     };
     wait::until_true("the old cluster knows that it was replaced", SOON, replaced).await;
+    let refused = cluster.cli().at([cluster.nodes[1].address.to_string()]).run(&["backup", "now"]).await;
+    assert!(refused.stderr.contains("restored elsewhere"), "{}", refused.stderr);
     let row = cluster.cli_at(0).json(&["worker", "get", &worker]).await;
     assert!(!row["gateway"].is_null(), "{row}");
     kept.cluster.nodes[1].kill();

@@ -112,6 +112,35 @@ describe("jobs", { concurrency: 3 }, () => {
     for (const path of ["schedules/kept", "schedules/refreshes", "templates/kept"]) await api(path, undefined, "DELETE");
   });
 
+  use("a colleague's change neither replaces what was typed nor is overwritten unasked", "", async (page) => {
+    const put = (run) => api("schedules/shared", { cron: "0 3 29 2 *", file: `run = "${run}"` }, "PUT");
+    await put("first");
+    await page.go("schedules/shared");
+    await put("second");
+    await until(page, () => /** @type {any} */ (document.querySelector("textarea.editor"))?.value.includes("second"));
+    await page.locator("[name=cron]").fill("0 4 29 2 *");
+    await put("third");
+    await page.getByRole("button", { name: "Save" }).click();
+    await page.getByRole("dialog").getByRole("button", { name: "Keep" }).click();
+    assert.match((await api("schedules/shared")).work.file, /third/);
+
+    const version = (run) => api("templates/shared", { file: `name = "p"\nparams.site.default = "prod"\njobs.a.run = "${run}"` }, "PUT");
+    await version("first");
+    await page.go("templates/shared");
+    await page.getByLabel("site").fill("staging");
+    await version("second");
+    await page.locator("h1", { hasText: "shared@2" }).waitFor();
+    assert.equal(await page.getByLabel("site").inputValue(), "staging");
+    for (const path of ["schedules/shared", "templates/shared"]) await api(path, undefined, "DELETE");
+  });
+
+  use("a refusal can be read", "limits", async (page) => {
+    await page.getByLabel("limit", { exact: true }).fill("a/b");
+    await page.getByRole("button", { name: "Set" }).click();
+    const colours = await page.locator(".notice.bad").evaluate((notice) => [getComputedStyle(notice).color, getComputedStyle(notice).backgroundColor]);
+    assert.notEqual(...colours);
+  });
+
   use("a large matrix is one box that names its failure", "", async (page) => {
     const file = `name = "wide"\njobs.test = {matrix.n = [1, 2, 3, 4, 5, 6, 7], env.N = "\${matrix.n}", run = '[ $N != 5 ]'}`;
     const { id } = await api("pipelines/run", { file });

@@ -75,7 +75,9 @@ export const select = (options, value, props) =>
   el("select", props, options.map(([one, word]) => el("option", { value: one, selected: one === value }, word)));
 
 export const filterField = (name, value, change, props = {}) => {
-  const changed = (event) => change({ [name]: event.target.value.trim() });
+  // A field also tells of a change when another page replaces it.
+  const here = location.hash;
+  const changed = (event) => location.hash === here && change({ [name]: event.target.value.trim() });
   // The cross in the field only tells of a search.
   return field(name, el("input", { ...props, class: null, type: "search", value, onchange: changed, onsearch: changed }), { class: props.class });
 };

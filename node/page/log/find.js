@@ -43,7 +43,7 @@ export class Find {
   }
 
   add(n, line) {
-    if (this.text && !this.#pattern?.test(line)) return;
+    if (this.text && ![line, line.replace(/\x1b\[[\d;:]*[mK]|\r$/g, "")].some((text) => this.#pattern?.test(text))) return;
     this.#fresh.push(n);
     this.hits.push(n);
   }

@@ -102,7 +102,10 @@ function actions(selected, chosen, draw) {
     return `${plural(some.length, "job")} ${done}`;
   });
   const cancel = async () => await ask(`Cancel ${plural(live.length, "job")}?`, "Cancel") && each(live, (id) => post(`jobs/${id}/cancel`), "cancelled");
-  const retry = () => each(over, (id) => post(`jobs/${id}/retry`), "started again");
+  // A retry depends on the newest retries of its dependencies, so these come first.
+  let last = Promise.resolve();
+  const inTurn = (id) => (last = last.catch(() => {}).then(() => post(`jobs/${id}/retry`)).then(() => {}));
+  const retry = () => each(over.toReversed(), inTurn, "started again");
   const one = (word, { length }, run) => button(length ? `${word} ${length}` : word, run, { disabled: !length });
   return [one("Cancel", live, cancel), one("Retry", over, retry)];
 }

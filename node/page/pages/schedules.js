@@ -1,7 +1,7 @@
 // Schedules: jobs and pipelines that start again and again.
 
 import {
-  ago, ask, attempt, button, code, el, empty, exact, facts, field, head, heading, link, may, post, request, route, section, select, send,
+  ago, ask, attempt, button, code, el, empty, exact, facts, field, head, heading, link, may, now, post, request, route, section, select, send,
   show, status, submitted, table, who, words,
 } from "../lib/all.js";
 import { wrong } from "./submit.js";
@@ -34,6 +34,10 @@ function outcome({ outcome, missed_since }) {
   return [outcome ? words(outcome) : "–", missed_since && el("small", `missed since ${exact(missed_since)}`)];
 }
 
+/** What its form shows of a schedule. @param {Schema<"Schedule">} schedule */
+const terms = ({ cron, timezone, missed, overlap, expect_success_within_ms, work }) =>
+  JSON.stringify([cron, timezone, missed, overlap, expect_success_within_ms, work]);
+
 /** @param {View} view */
 export function schedules(view) {
   const add = may("user") && form(view, null);
@@ -54,16 +58,25 @@ export function schedules(view) {
 export function schedule(view) {
   const name = view.path[1];
   let change = null;
+  let shown = "";
+  // Until there is an answer, "Run now" asks for the same run.
+  let due = 0;
   view.keep(async () => {
     const found = await view.get(`schedules/${name}`);
     const { work } = found;
     const runs = [...found.runs, ...found.live_runs.filter((live) => found.runs.every((run) => run.id !== live.id))];
-    change ??= may("user") && form(view, found);
+    if (shown !== terms(found) && !change?.dataset?.touched) [shown, change] = [terms(found), may("user") && form(view, found)];
     const then = (word, sent) => button(word, () => attempt(async () => {
       await sent();
       view.reload();
     }));
-    const runNow = then("Run now", () => post(`schedules/${name}/run`));
+    const runNow = then("Run now", async () => {
+      await send("POST", `schedules/${name}/run?at_ms=${due ||= Math.round(now())}`, {}).catch((failure) => {
+        if (failure.status && failure.status < 500) due = 0;
+        throw failure;
+      });
+      due = 0;
+    });
     const pause = found.paused ? then("Resume", () => post(`schedules/${name}/resume`)) : then("Pause", () => post(`schedules/${name}/pause`));
     const remove = async () => await ask(`Remove the schedule ${name}? What it has started goes on.`, "Remove") && attempt(async () => {
       await request("DELETE", `schedules/${name}`);
@@ -109,17 +122,21 @@ function form(view, known) {
     const { name = known?.name, cron, timezone, missed, overlap, template, hours } = /** @type {any} */ (Object.fromEntries(new FormData(element)));
     const path = `schedules/${encodeURIComponent(name.trim())}`;
     if (!known && !await mayReplace(view, path, `There is a schedule ${name}. Replace it?`)) return;
+    const present = known && await view.optional(/** @type {any} */ (path)).catch(() => known);
+    if (known && (!present || terms(/** @type {any} */ (present)) !== terms(known)) && !await ask(`Somebody has ${present ? "changed" : "removed"} ${name} meanwhile. Save this all the same?`, "Save")) return;
     const expect_success_within_ms = Math.round(Number(hours) * HOUR) || null;
     try {
       const what = { ...(template ? { template } : { file: file.value }), params: params.values() };
       await send("PUT", path, { cron, timezone, missed, overlap, expect_success_within_ms, ...what });
       show(said);
+      delete element.dataset.touched;
       if (known) view.reload();
       else route.open(route.to(path));
     } catch (failure) {
       show(said, wrong(failure, file.value));
     }
   }), oninput: (event) => {
+    element.dataset.touched = "yes";
     clearTimeout(timer);
     if (["cron", "timezone"].includes(event.target.name)) timer = setTimeout(test, 250);
   } },

@@ -1,6 +1,6 @@
 // A job file, checked by the server while somebody types.
 
-import { bare, blocker, button, choice, el, head, post, route, status, verdict } from "../lib/all.js";
+import { bare, blocker, button, choice, el, head, may, post, route, status, verdict } from "../lib/all.js";
 import { given } from "../lib/command-line.js";
 import { jobLink } from "./jobs.js";
 
@@ -87,7 +87,7 @@ export function submit(view) {
     }
   };
 
-  const draw = () => view.show(head("Submit a job", null, button("Submit", send, { id: "send", class: "primary", disabled: Boolean(checked?.failure?.field), title: "Ctrl+Enter" })),
+  const draw = () => view.show(head("Submit a job", null, may("user") && button("Submit", send, { id: "send", class: "primary", disabled: Boolean(checked?.failure?.field), title: "Ctrl+Enter" })),
     el("div.writing",
       el("div", choice("Examples", Object.entries(EXAMPLES), null, put),
       el("label", { for: "file", class: "hidden" }, "Job file in TOML, YAML or JSON"), el("div", { mount: editor })),

@@ -83,15 +83,19 @@ export function template(view) {
   let shown = "";
   let form = null;
   let file = null;
+  let params = null;
+  let stored = "";
   view.keep(async () => {
     const found = await view.get(`templates/${view.path[1]}`);
     const version = `${name}@${found.version}`;
     view.title(version);
-    // What somebody types stays until there is another version.
+    // What somebody has typed goes over to another version.
     if (shown !== version) {
       shown = version;
-      file = editor(view, name, found.file, () => route.open(route.to(`templates/${name}`)), view.reload);
-      const params = paramFields(found.params);
+      const typed = file?.querySelector("textarea").value ?? stored;
+      file = editor(view, name, typed === stored ? found.file : typed, () => route.open(route.to(`templates/${name}`)), view.reload);
+      stored = found.file.replace(/\r\n?/g, "\n");
+      params = paramFields(found.params, params?.values());
       form = el("form", { onsubmit: submitted(() => post("pipelines/run", { template: version, params: params.values() })
         .then(({ id }) => route.open(route.to(`pipelines/${id}`)), (failure) => show(said, wrong(failure, "")))),
       }, params.element, el("button.primary", "Run"), said);

@@ -90,9 +90,13 @@ impl Args {
         match restored.await {
             Ok((identity, address)) if self.as_copy => {
                 let dir = node.dir.path().display();
+                // The default ports may be those of the original.
+                let port = address.rsplit(':').next().unwrap_or_default();
+                let is_numeric = address.parse::<std::net::SocketAddr>().is_ok();
+                let listen = if is_numeric { address.clone() } else { format!("0.0.0.0:{port}") };
                 output::note(format_args!(
-                    "cluster {} is a copy. Start it with `hodei-node run --data-dir {dir}`.\ncommands need HODEI_SERVER={address} \
-                     HODEI_IDENTITY={dir}/admin",
+                    "cluster {} is a copy. Start it with `hodei-node run --data-dir {dir} --listen {listen} --http off`.\n\
+                     commands need HODEI_SERVER={address} HODEI_IDENTITY={dir}/admin",
                     identity.cluster_id
                 ));
                 Ok(0)
@@ -101,6 +105,7 @@ impl Args {
                 output::note(format_args!(
                     "node {} at {address} is the only member now. Start it with `hodei-node run`, and let the other machines join \
                      again with empty data directories.\nJobs that waited are held: `hodei-node job release --restored` starts them.\n\
+                     Schedules do not make up for the time since the backup: `hodei-node schedule list` shows missed runs.\n\
                      {} is the identity of a new administrator.",
                     identity.node_id,
                     node.dir.join("admin").display()

@@ -140,7 +140,7 @@ impl Record {
     }
 
     /// Appends the encoded record to `out`, with its CRC still zero, and returns its chain hash.
-    pub(crate) fn encode(&self, lsn: Lsn, previous: u128, out: &mut Vec<u8>) -> u128 {
+    pub fn encode(&self, lsn: Lsn, previous: u128, out: &mut Vec<u8>) -> u128 {
         let start = out.len();
         out.resize(start + HEADER_BYTES, 0);
         out.push(VERSION);
@@ -164,7 +164,8 @@ impl Record {
     }
 
     /// Decodes a payload. The body of an entry shares the payload's memory.
-    pub(crate) fn decode(kind: u8, payload: &Bytes) -> Option<Self> {
+    #[must_use]
+    pub fn decode(kind: u8, payload: &Bytes) -> Option<Self> {
         let (version, rest) = payload.split_first()?;
         if *version != VERSION {
             return None;
@@ -203,18 +204,20 @@ fn link(previous: u128, lsn: Lsn, kind: u8, payload: &[u8]) -> u128 {
 }
 
 /// Writes the CRC into an encoded record.
-pub(crate) fn seal(record: &mut [u8], salt: u32) {
+pub fn seal(record: &mut [u8], salt: u32) {
     let crc = crc32c::crc32c_append(salt, &record[4..]);
     record[..4].copy_from_slice(&crc.to_le_bytes());
 }
 
 /// A record that was read from a segment, with a valid CRC.
 #[derive(Clone, Debug)]
-pub(crate) struct Found {
+pub struct Found {
     pub(crate) lsn: Lsn,
     pub(crate) chain: u128,
-    pub(crate) kind: u8,
-    pub(crate) payload: Bytes,
+    /// Which [`Record`] it is.
+    pub kind: u8,
+    /// What [`Record::decode`] takes.
+    pub payload: Bytes,
 }
 
 impl Found {
@@ -231,7 +234,7 @@ impl Found {
 
 /// Why there is no record at an offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum NoRecord {
+pub enum NoRecord {
     /// Nothing was written there.
     Blank,
     /// The bytes there are no record of this segment.
@@ -239,7 +242,10 @@ pub(crate) enum NoRecord {
 }
 
 /// Reads the record at `offset`.
-pub(crate) fn read(bytes: &Bytes, offset: usize, salt: u32) -> Result<Found, NoRecord> {
+///
+/// # Errors
+/// There is none.
+pub fn read(bytes: &Bytes, offset: usize, salt: u32) -> Result<Found, NoRecord> {
     let rest = bytes.get(offset..).unwrap_or_default();
     let Some(header) = rest.first_chunk::<HEADER_BYTES>() else {
         return Err(if rest.iter().all(|byte| *byte == 0) { NoRecord::Blank } else { NoRecord::Invalid });

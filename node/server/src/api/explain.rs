@@ -62,6 +62,23 @@ impl Explainer {
         request: GetSchedulingDecisionRequest,
         call: Call,
     ) -> Result<GetSchedulingDecisionResponse, Status> {
+        // The state's form of a spec has no start time.
+        let now_ms = hodei_objects::clock::unix_seconds().saturating_mul(1_000);
+        let start_at_ms = request.spec.as_ref().map(|spec| spec.start_at_ms).filter(|at| *at > now_ms);
+        let answer = self.answer_for_now(request, call).await?;
+        Ok(match start_at_ms {
+            Some(start_at_ms) => {
+                GetSchedulingDecisionResponse { blocker: "start_at".to_owned(), start_at_ms, ..answer }
+            }
+            None => answer,
+        })
+    }
+
+    async fn answer_for_now(
+        &self,
+        request: GetSchedulingDecisionRequest,
+        call: Call,
+    ) -> Result<GetSchedulingDecisionResponse, Status> {
         let Call { caller, by, .. } = call;
         let view = call.view(&self.handle, false).await?;
         let asked = match (&request.job, &request.spec) {

@@ -46,10 +46,11 @@ impl Backups {
     pub(super) async fn make(&self, config: &Backup) -> Result<(Name, u64), String> {
         let _one_at_a_time = self.making.lock().await;
         let read = self.handle.read(Instant::now() + READ).await.map_err(|error| error.to_string())?;
-        if read.state.cluster().is_none() {
-            return Err("the cluster is not founded yet".to_owned());
-        }
+        let recovered_at = read.state.cluster().ok_or("the cluster is not founded yet")?.recovered_at;
         let store = self.store(config).await?;
+        if self.is_replaced(&store, recovered_at.unwrap_or_default()).await? {
+            return Err("this cluster was restored elsewhere, and makes no more backups".to_owned());
+        }
         let work = self.dir.join(WORK);
         let made = self.make_in(&work, config, &store).await;
         // What stays is removed before the next backup, or at the next start.

@@ -54,6 +54,10 @@ use crate::{
 const FOUNDED: Duration = Duration::from_millis(200);
 /// How often a node looks at the store. The leader also says that the cluster lives, and makes a backup if one is due.
 const EVERY: Duration = Duration::from_secs(60);
+/// A leader that uses the same store has written to it within this time.
+const SILENT_MS: u64 = 180_000;
+/// A smaller object cannot even hold the keys of a cluster.
+const SMALLEST: u64 = 512;
 /// The file in which a node notes the directory in which it has seen backups of its cluster.
 const SEEN: &str = "backup.toml";
 
@@ -173,8 +177,16 @@ impl Backups {
         // Another node may have made one, and somebody may have deleted one.
         let names = self.names(&store).await?;
         let now = self.now().await;
-        let newest = due::newest(names.iter().map(|(name, _)| name.taken_at), now);
+        // What the cluster had before it was restored or recovered is not its present state.
+        let good = names.iter().filter(|(name, bytes)| name.recovered_at >= recovered_at && *bytes >= SMALLEST);
+        let newest = due::newest(good.map(|(name, _)| name.taken_at), now);
         self.known.lock().newest = newest;
+        if !leads
+            && self.handle.status().quorum
+            && self.alive(&store).await?.is_none_or(|alive| Millis(alive.at_ms).plus(SILENT_MS) < now)
+        {
+            return Err("the leader does not write to it; do all nodes share it?".to_owned());
+        }
         changes.look(&state, now);
         if leads && due::is_due(now, newest, config.every, changes.since()) {
             tokio::select! {
@@ -227,15 +239,25 @@ impl Backups {
 
     /// Writes that the cluster lives. Returns false if it was restored elsewhere: then that one writes.
     async fn say_alive(&self, store: &Store, recovered_at: Millis) -> Result<bool, String> {
-        let name = format!("{}/{ALIVE}", self.cluster);
-        let found = store.get(&name).await.map_err(|error| error.to_string())?;
-        let newer = found.and_then(|text| Alive::read(&text)).filter(|alive| alive.recovered_at_ms > recovered_at.0);
-        self.known.lock().replaced = newer.is_some();
-        if newer.is_some() {
+        let replaced = self.is_replaced(store, recovered_at).await?;
+        self.known.lock().replaced = replaced;
+        if replaced {
             return Ok(false);
         }
+        let name = format!("{}/{ALIVE}", self.cluster);
         let text = Alive { recovered_at_ms: recovered_at.0, at_ms: self.now().await.0 }.text();
         store.put(&name, text.into()).await.map_err(|error| error.to_string()).map(|()| true)
+    }
+
+    /// What a leader has written last.
+    async fn alive(&self, store: &Store) -> Result<Option<Alive>, String> {
+        let found = store.get(&format!("{}/{ALIVE}", self.cluster)).await.map_err(|error| error.to_string())?;
+        Ok(found.and_then(|text| Alive::read(&text)))
+    }
+
+    /// Whether the cluster was restored elsewhere.
+    async fn is_replaced(&self, store: &Store, recovered_at: Millis) -> Result<bool, String> {
+        Ok(self.alive(store).await?.is_some_and(|alive| alive.recovered_at_ms > recovered_at.0))
     }
 
     /// The backups of this cluster, oldest first, with their sizes.

@@ -25,6 +25,7 @@ use super::{
     line::{Line, Shown, shown},
     sse,
 };
+use crate::logs::filter::finds;
 use crate::{
     api::{Call, logs::Output},
     error,
@@ -315,7 +316,7 @@ pub async fn search(
     let found = Found::new(&api, call, &id).await?;
     let filter = Filter::new(pattern.as_str(), 0)?;
     let log = Log::search(&api, call, &found, (from.unwrap_or(1), 0), filter).await?;
-    select(log, limit, |line| pattern.is_match(line)).await.map(Json)
+    select(log, limit, |line| finds(&pattern, line)).await.map(Json)
 }
 
 /// The numbers of the lines of an attempt's output with a text, or of one stream. This is short also if there are many.
@@ -338,7 +339,7 @@ pub async fn numbers(
             More::Nothing => return Ok(Json(Numbers { items, next_from: None })),
         };
         for entry in log_entries::entries(&batch) {
-            if entry.kind == GAP || kind.is_some_and(|kind| kind != entry.kind) || !pattern.is_match(text(&entry)) {
+            if entry.kind == GAP || kind.is_some_and(|kind| kind != entry.kind) || !finds(&pattern, text(&entry)) {
                 continue;
             }
             if items.len() == NUMBERS {

@@ -19,7 +19,7 @@ use utoipa::ToSchema;
 
 use super::{
     Api, ids,
-    input::{Body, Object, Writable},
+    input::{Body, Object, Params, Writable},
     job::Page,
 };
 use crate::api::Call;
@@ -189,13 +189,27 @@ pub async fn remove(State(api): State<Api>, call: Call, Path(name): Path<String>
     Ok(Json(json::value(json::Named { name })))
 }
 
+/// Which run to start.
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct Due {
+    /// The run's time in Unix milliseconds; now by default. Instead of `Idempotency-Key`: the same time returns the same run.
+    at_ms: Option<u64>,
+}
+
 /// Start a run now. It belongs to the caller.
 #[utoipa::path(
-    post, path = "/schedules/{name}/run", tag = "schedules", params(("name" = String, Path)),
+    post, path = "/schedules/{name}/run", tag = "schedules", params(("name" = String, Path), Due),
     responses((status = 200, description = "As `hodei-node schedule run -o json`", body = json::Run))
 )]
-pub async fn run(State(api): State<Api>, call: Call, Path(name): Path<String>) -> Result<Json<Value>, Failed> {
-    let request = RunScheduleRequest { name: name.clone(), at_ms: 0 };
+pub async fn run(
+    State(api): State<Api>,
+    call: Call,
+    Path(name): Path<String>,
+    Params(due): Params<Due>,
+) -> Result<Json<Value>, Failed> {
+    let at_ms = i64::try_from(due.at_ms.unwrap_or(0)).map_err(|_| Failed::invalid("at_ms", "Unix milliseconds"))?;
+    let request = RunScheduleRequest { name: name.clone(), at_ms };
     let answer = api.schedules.run_schedule(call, request).await.map_err(about(&name))?;
     let mut run = answer.run.as_ref().map(json::Run::from);
     run.iter_mut().for_each(add_prefix);

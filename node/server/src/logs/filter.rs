@@ -1,7 +1,7 @@
 //! Which lines of a log a client wants. A pattern sees whole lines, although a line that is written slowly, or is very long, takes
 //! several entries.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, sync::LazyLock};
 
 use bytes::Bytes;
 use hodei_objects::log_entries::{self, GAP, STDERR};
@@ -61,8 +61,17 @@ impl Filter {
     }
 
     fn matches(&self, line: &[u8]) -> bool {
-        self.pattern.as_ref().is_none_or(|pattern| pattern.is_match(line.strip_suffix(b"\n").unwrap_or(line)))
+        self.pattern.as_ref().is_none_or(|pattern| finds(pattern, line))
     }
+}
+
+/// Whether a pattern is in a line as it was written, or as a terminal shows it: without colours and a final carriage return.
+#[must_use]
+pub fn finds(pattern: &Regex, line: &[u8]) -> bool {
+    static UNSEEN: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"\x1b\[[0-9;:]*[mK]|\r$").expect("it is valid"));
+    let line = line.strip_suffix(b"\n").unwrap_or(line);
+    let has_unseen = || line.ends_with(b"\r") || line.contains(&0x1b);
+    pattern.is_match(line) || (has_unseen() && pattern.is_match(&UNSEEN.replace_all(line, b"")))
 }
 
 /// Applies a [`Filter`] to the batches of one attempt, in their order.
@@ -238,6 +247,9 @@ mod tests {
         assert!(sieve("", 2).lines(batch).is_empty(), "all of it is standard output");
         assert!(Filter::new("(", 0).unwrap_err().message().contains("regular expression"));
         assert!(Filter::new("", 3).is_err());
+        for pattern in ["^error: disk$", r"\x1b\[31m"] {
+            assert!(Filter::new(pattern, 0).unwrap().matches(b"\x1b[31merror\x1b[0m: disk\r\n"), "{pattern}");
+        }
     }
 
     #[test]

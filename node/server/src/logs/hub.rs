@@ -299,7 +299,9 @@ impl Hub {
     pub(super) async fn cache(&self, key: LogKey) -> io::Result<Arc<LogFile>> {
         let name = format!("{}-{}-{:016x}.log", key.job, key.attempt, rand::random::<u64>());
         let path = self.inner.dir.join(CACHE).join(name);
-        blocking(move || LogFile::open(&path, key, Kind::Cache)).await.map(Arc::new)
+        // On a full disk, the file is there and has no header.
+        let open = move || LogFile::open(&path, key, Kind::Cache).inspect_err(|_| drop(std::fs::remove_file(&path)));
+        blocking(open).await.map(Arc::new)
     }
 
     /// Queues a batch for a file; see [`Writer::append`].

@@ -75,6 +75,9 @@ impl State {
         for secret in self.secrets().map(|secret| secret.id).collect::<Vec<_>>() {
             self.delete_secret(secret);
         }
+        for key in self.api_keys().map(|key| key.id).collect::<Vec<_>>() {
+            self.forget_api_key(key);
+        }
         for schedule in self.schedules().cloned().collect::<Vec<_>>() {
             self.write_schedule(Schedule { paused: schedule.paused.or(Some(Caller::Admin(admin))), ..schedule });
         }

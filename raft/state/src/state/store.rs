@@ -347,7 +347,7 @@ impl State {
         self.api_keys.put(key.id, key, &mut self.dirty);
     }
 
-    fn forget_api_key(&mut self, id: KeyId) {
+    pub(crate) fn forget_api_key(&mut self, id: KeyId) {
         if let Some(key) = self.api_keys.get(&id) {
             self.indexes.remove_api_key(key);
         }
