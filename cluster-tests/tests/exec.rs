@@ -75,6 +75,9 @@ async fn a_command_is_started_as_the_job_was_and_its_daemons_end_with_the_job() 
     wait::until_true("the job has changed", SOON, async || log().await.lines().count() == 2).await;
     let look = "id -u; pwd; echo $NAME; setsid sleep 603 </dev/null >/dev/null 2>&1 &";
     assert_eq!(cluster.cli().ok(&["job", "exec", &job, "--", "sh", "-c", look]).await, log().await + "\nvalue");
+    let exec = async |script: &str| cluster.cli().ok(&["job", "exec", &job, "--", "sh", "-c", script]).await;
+    let background = exec("sleep 604 >/dev/null 2>&1 & echo $!").await;
+    exec(&format!("kill -0 {background}")).await;
     cluster.cli().ok(&["job", "cancel", &job]).await;
     wait::until_true("nothing of the job is left", SOON, async || cluster.left_of(agent).is_empty()).await;
 }

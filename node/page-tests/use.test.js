@@ -96,7 +96,7 @@ describe("jobs", { concurrency: 3 }, () => {
       await api("schedules/kept", { cron: "0 3 29 2 *", work: given }, "PUT");
       await page.go("schedules");
       await page.go("schedules/kept");
-      await page.locator(work.file ? "label.lines" : ".params").waitFor();
+      await page.locator(work.file ? "label.pairs" : ".params").waitFor();
       await page.locator("[name=cron]").fill("0 4 29 2 *");
       await page.getByRole("button", { name: "Save" }).click();
       assert.deepEqual((await eventually(() => api("schedules/kept"), ({ cron }) => cron === "0 4 29 2 *")).work, given);

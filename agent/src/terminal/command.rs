@@ -7,7 +7,7 @@
 //!
 //! The watchdog [`start`]s it as it has started the job: same user, directory, variables and control groups. So it
 //! belongs to the job, and all that the command leaves behind ends with the job. Its standard input is a connection to
-//! the agent. If that closes, it hangs the command up, and keeps the command's input open until nothing of the command's
+//! the agent. If that closes, it hangs the command up. A pipe for input stays open until nothing of the command's
 //! session is left: half an input must not look whole.
 
 use std::{
@@ -120,13 +120,16 @@ async fn run(
     let errors = child.stderr.take().map(|pipe| Box::new(pipe) as _);
     let exited = CancellationToken::new();
     let waiting = async {
-        let status = tokio::select! {
-            status = child.wait() => status,
-            () = feed(inputs, &mut input, terminal.as_ref()) => hang_up(&mut child, leader).await,
+        let ended = tokio::select! {
+            status = child.wait() => Some(status),
+            () = feed(inputs, &mut input, terminal.as_ref()) => None,
             // A command that reads nothing holds up the messages, but not this.
-            () = closed(agent) => hang_up(&mut child, leader).await,
+            () = closed(agent) => None,
         };
-        session::end(leader.as_raw());
+        let status = match ended {
+            Some(status) => status,
+            None => hang_up(&mut child, leader, input.is_some() && terminal.is_none()).await,
+        };
         exited.cancel();
         status
     };
@@ -152,10 +155,13 @@ fn spawn(order: &OpenTerminal, terminal: Option<&Terminal>) -> io::Result<Child>
     command.spawn()
 }
 
-async fn hang_up(child: &mut Child, leader: Pid) -> io::Result<std::process::ExitStatus> {
+async fn hang_up(child: &mut Child, leader: Pid, has_half_an_input: bool) -> io::Result<std::process::ExitStatus> {
     let _ = killpg(leader, Signal::SIGHUP);
-    if timeout(HANG_UP, child.wait()).await.is_err() {
+    let is_stubborn = timeout(HANG_UP, child.wait()).await.is_err();
+    if has_half_an_input {
         session::end(leader.as_raw());
+    } else if is_stubborn {
+        let _ = killpg(leader, Signal::SIGKILL);
     }
     child.wait().await
 }

@@ -24,15 +24,19 @@ impl KillsBefore {
     }
 
     /// The command has ended, and its kills are not the job's. If it was killed itself, further kills may have hit the job.
-    pub fn excuse(self, was_killed: bool) {
+    /// Returns whether there were any.
+    pub fn excuse(self, was_killed: bool) -> bool {
+        let mut were_any = false;
         for (group, before) in self.0 {
             let since = group.oom_kills().unwrap_or(before).saturating_sub(before);
+            were_any |= since > 0;
             if since > 0
                 && let Err(error) = group.excuse_oom_kills(if was_killed { 1 } else { since })
             {
                 tracing::debug!(%error, "a command's lack of memory counts for its job");
             }
         }
+        were_any
     }
 }
 

@@ -130,10 +130,10 @@ async fn run(
         };
         let _ = timeout(NOTED_WITHIN, noted).await;
     }
-    if is_running() {
-        kills.excuse(was_killed);
-    } else {
+    if !is_running() {
         end.message = job_has_ended().to_string();
+    } else if kills.excuse(was_killed) {
+        "a process was killed, because the job's memory had run out".clone_into(&mut end.message);
     }
     Ok(end)
 }

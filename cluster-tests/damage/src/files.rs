@@ -116,6 +116,12 @@ pub const FILES: &[Row] = &[
         Shown::Needless("without the file, the node only misses that the directory is not mounted"),
         Stale::Never("a file that names another directory is ignored"),
     ),
+    node(
+        "alerts",
+        "the findings that the alert command was told",
+        Shown::Needless("without the file, a finding is told again, or its end is not told"),
+        Stale::Never("with an older file, the end of a finding is told again"),
+    ),
     node("backup/*", "a backup that is being made", Shown::Needless("the next start removes the directory"), NOT_READ),
     node("pki/ca.pem", "the certificates of the certificate authority; sealed", NODE, WRITTEN_ONCE),
     node("pki/ca.key", "the key of the certificate authority; sealed", NODE, WRITTEN_ONCE),

@@ -47,8 +47,8 @@ function fold(jobs, filtered) {
   }));
   return [...single, ...[...matrices].map(([name, members]) => {
     const failed = members.filter((job) => ["FAILED", "TIMEOUT"].includes(job.status) && !job.allowed_failure);
-    const states = members.map((job) => (job.allowed_failure ? "COMPLETED" : stateOf(job)));
-    const state = failed.length ? "FAILED" : ["RUNNING", "SCHEDULED", "PENDING", "HELD", "CANCELLED", "COMPLETED"].find((one) => states.includes(one)) ?? "SKIPPED";
+    const states = new Set(members.map((job) => (job.allowed_failure ? "COMPLETED" : stateOf(job))));
+    const state = failed.length ? "FAILED" : ["RUNNING", "SCHEDULED", "PENDING", "HELD", "CANCELLED", "COMPLETED"].find((one) => states.has(one)) ?? "SKIPPED";
     const text = failed.length ? `${count(failed.length)} of ${count(members.length)} failed: ${failed.map((job) => job.name).join(", ")}`
       : `${count(members.filter((job) => ended(job.status)).length)} of ${count(members.length)} ended`;
     const href = failed.length === 1 ? jobLink(failed[0].id) : filtered(failed.length ? "FAILED,TIMEOUT" : "");

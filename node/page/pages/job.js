@@ -134,7 +134,7 @@ function definition(spec) {
       ["GPUs", gpu || null], ["Architecture", architecture], ["Time-out", spec.timeout], ["User", spec.user],
       ["Directory", spec.working_directory], ["Must hold", spec.constraints?.map(condition).join(", ")], ["Preferred", spec.preferences?.map(condition).join(", ")],
       ["Secrets", spec.secrets?.map((secret) => secret.name).join(", ")],
-      ["Depends on", spec.depends_on.length > 0 && spec.depends_on.map((id) => [link("jobs", `job_${id}`), " "])], ["If", spec.run_if],
+      ["Depends on", spec.depends_on.length > 0 && spec.depends_on.map((id) => [link("jobs", `job_${id}`), " "])], ["If", spec.if],
     ]),
     el("h2", script ? "Script" : "Command"),
     el("pre", { tabindex: 0 }, script ? script.content : [shell?.cmd, ...(shell?.args ?? [])].map(quote).join(" ")),

@@ -55,7 +55,7 @@ export function paramLines(given = {}) {
     return [name.trim(), value];
   };
   return {
-    element: field("Parameters, one a line", control, { class: "lines" }),
+    element: field("Parameters, one a line", control, { class: "pairs" }),
     values: () => (control.value === first ? given : Object.fromEntries(control.value.split("\n").filter((line) => line.trim()).map(pair))),
   };
 }

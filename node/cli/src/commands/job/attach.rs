@@ -7,7 +7,7 @@ use super::{
     get::get,
     job_help,
     run::{attend_output, stay},
-    session::{Part, rules::Role, terminal},
+    session::{Part, Session, rules::Role, terminal},
 };
 use crate::{
     Global,
@@ -35,18 +35,19 @@ impl Args {
             let why = format!("job: expected one with a terminal; `hodei-node job logs -f {id}` follows its output");
             return Err(Failure::bad_input(why).of("job"));
         };
-        let signals = Signals::listen()?;
+        let mut session = Session::begin(Role::Guest, Part { input, tty: true }, Some(Signals::listen()?))?;
         // What the terminal showed last, such as a prompt.
         let tail = terminal::size().rows.max(1).into();
-        let wanted = OutputSelection { job: id.clone(), follow: true, tail, ..OutputSelection::default() };
-        let mut follower = Follower::new(&client, wanted);
-        stay(
-            &client,
-            &id,
-            attend_output(&client, &mut follower, &id),
-            (Role::Guest, Part { input, tty: true }),
-            signals,
-        )
-        .await
+        let mut follower =
+            Follower::new(&client, OutputSelection { job: id.clone(), tail, ..OutputSelection::default() });
+        terminal::mute(true);
+        tokio::select! {
+            // Whatever keeps this from being shown is said while following.
+            _ = follower.run() => {}
+            code = session.left() => return Ok(code),
+        }
+        terminal::mute(!input);
+        follower.follow();
+        stay(&client, &id, attend_output(&client, &mut follower, &id), session).await
     }
 }

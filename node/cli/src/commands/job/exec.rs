@@ -102,8 +102,10 @@ async fn show(mut outputs: Streaming<TerminalOutput>) -> Result<Result<TerminalE
             Ok(Some(Some(Kind::Stderr(bytes)))) => (true, bytes),
             Ok(Some(Some(Kind::End(end)))) => return Ok(Ok(end)),
             Ok(Some(_)) => continue,
-            Ok(None) => return Ok(Err("the connection is lost".to_owned())),
-            Err(status) => return Ok(Err(status.message().to_owned())),
+            Err(status) if hodei_objects::error::detail(&status).is_some() => {
+                return Ok(Err(status.message().to_owned()));
+            }
+            Ok(None) | Err(_) => return Ok(Err("the connection is lost".to_owned())),
         };
         let shown = terminal::show(stderr, bytes).await;
         shown.map_err(|error| Failure::other(format!("cannot write the output: {error}")))?;

@@ -94,6 +94,11 @@ impl<'a> Follower<'a> {
         }
     }
 
+    /// From now on, goes on until the job ends.
+    pub fn follow(&mut self) {
+        self.wanted.follow = true;
+    }
+
     /// Prints until the job ends or, without `follow`, until everything there is was printed.
     ///
     /// # Errors

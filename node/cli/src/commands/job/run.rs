@@ -67,7 +67,7 @@ pub struct Args {
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        let part = Part { input: self.interactive, tty: self.tty };
+        let mut part = Part { input: self.interactive, tty: self.tty };
         if part.tty {
             terminal::check()?;
         }
@@ -93,17 +93,29 @@ impl Args {
         if global.output != Format::Quiet {
             output::note(format_args!("hodei: job {}", answer.id));
         }
+        if answer.id != id && part.input && !part.tty {
+            output::note(
+                "hodei: warning: the job with this idempotency key has an input of its own; this one is not used",
+            );
+            part = Part::NONE;
+        }
         if has_tasks {
             let tasks = async {
                 let ended = array::attend(&client, &answer.id).await?;
                 super::failed_tasks::tell(&client, &ended).await;
                 Ok(Followed::Ended(Box::new(ended)))
             };
-            return stay(&client, &answer.id, tasks, (Role::Owner, Part::NONE), signals).await;
+            return stay(&client, &answer.id, tasks, Session::begin(Role::Owner, Part::NONE, Some(signals))?).await;
         }
         let wanted = OutputSelection { job: answer.id.clone(), follow: true, ..OutputSelection::default() };
         let mut follower = Follower::new(&client, wanted);
-        stay(&client, &answer.id, attend_output(&client, &mut follower, &answer.id), (Role::Owner, part), signals).await
+        stay(
+            &client,
+            &answer.id,
+            attend_output(&client, &mut follower, &answer.id),
+            Session::begin(Role::Owner, part, Some(signals))?,
+        )
+        .await
     }
 }
 
@@ -119,11 +131,9 @@ pub async fn stay(
     client: &Client,
     job: &str,
     following: impl Future<Output = Result<Followed, Failure>>,
-    (role, part): (Role, Part),
-    signals: Signals,
+    mut session: Session,
 ) -> CommandResult {
-    let (mut session, mut link) =
-        (Session::begin(role, part, Some(signals))?, Link::new(client, job, part != Part::NONE));
+    let mut link = Link::new(client, job, session.part() != Part::NONE);
     let cancelling = Fuse::terminated();
     tokio::pin!(following, cancelling);
     let followed = loop {

@@ -58,17 +58,21 @@ pub fn typed(mut escapes: Option<Escapes>) -> mpsc::Receiver<Typed> {
     receiver
 }
 
-/// The escapes of ssh: a `~` at the beginning of a line waits for the next key, and `~~` is one `~`.
+/// The escapes of ssh: a `~` at the beginning of a line waits for the next key, and `~~` is one `~`. Text that
+/// the terminal marks as pasted has none.
 pub struct Escapes {
     can_detach: bool,
     is_at_beginning: bool,
     has_tilde: bool,
+    is_pasted: bool,
+    /// The last keys.
+    last: [u8; 6],
 }
 
 impl Escapes {
     /// `can_detach` says whether `~d` is one of them.
     pub fn new(can_detach: bool) -> Self {
-        Self { can_detach, is_at_beginning: true, has_tilde: false }
+        Self { can_detach, is_at_beginning: true, has_tilde: false, is_pasted: false, last: [0; 6] }
     }
 
     /// The keys that are for the program, up to the first escape.
@@ -82,7 +86,10 @@ impl Escapes {
                 (true, b'~') | (false, _) => data.push(key),
                 (true, _) => data.extend([b'~', key]),
             }
-            self.is_at_beginning = matches!(key, b'\r' | b'\n');
+            self.last.rotate_left(1);
+            self.last[5] = key;
+            self.is_pasted = &self.last == b"\x1b[200~" || (self.is_pasted && &self.last != b"\x1b[201~");
+            self.is_at_beginning = matches!(key, b'\r' | b'\n') && !self.is_pasted;
         }
         (data, None)
     }
@@ -96,6 +103,7 @@ mod tests {
     fn escapes_are_those_of_ssh_however_fast_one_types() {
         for (can_detach, keys, data, event) in [
             (true, "cd ~.\r~.", "cd ~.\r", Some(Event::Stop)),
+            (true, "\x1b[200~\r~.\x1b[201~\r~.", "\x1b[200~\r~.\x1b[201~\r", Some(Event::Stop)),
             (true, "~d", "", Some(Event::Detach)),
             (true, "~~deploy/x\r~/bin\r~\r", "~deploy/x\r~/bin\r~\r", None),
             (true, "~~~.", "~~.", None),

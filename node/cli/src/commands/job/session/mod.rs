@@ -69,7 +69,13 @@ impl Session {
         let hung_up = if part.tty { hangup::terminal_closed().map_err(refused)?.boxed() } else { pending().boxed() };
         let resized = part.tty.then(|| signal(SignalKind::window_change())).transpose().map_err(refused)?;
         let window = part.tty.then(Window::begin).flatten();
+        terminal::mute(!part.input);
         Ok(Self { role, part, signals, hung_up, resized, typed: None, window, raw: None })
+    }
+
+    /// How the person takes part.
+    pub fn part(&self) -> Part {
+        self.part
     }
 
     /// The job takes input from now on. Until then, keys mean what they always mean here.
@@ -109,11 +115,21 @@ impl Session {
         }
     }
 
+    /// Waits until the person leaves before the job has taken input, and returns the exit code.
+    pub async fn left(&mut self) -> u8 {
+        loop {
+            if let Next::Take(_, Step::Leave(code)) = self.next(false).await {
+                return code;
+            }
+        }
+    }
+
     /// Decides about an event, and gives the keys back if the job gets no more of them.
     pub fn on(&mut self, event: Event) -> Step {
         let step = self.role.on(event);
         if !matches!(step, Step::Stay | Step::Finish) {
             (self.part.input, self.typed, self.raw) = (false, None, None);
+            terminal::mute(true);
         }
         if matches!(step, Step::Leave(_)) {
             (self.window, self.hung_up) = (None, pending().boxed());

@@ -2,12 +2,13 @@
 
 use std::{
     io::{self, IsTerminal as _},
-    sync::{Mutex, MutexGuard},
+    sync::{LazyLock, Mutex, MutexGuard},
 };
 
 use hodei_client::stdio;
 use hodei_common::screen::Modes;
 use hodei_proto::v1::TerminalSize;
+use regex::bytes::Regex;
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 use tokio::{sync::Notify, task::spawn_blocking};
 
@@ -22,6 +23,23 @@ struct Shown {
     modes: Modes,
     /// The bytes that the job has not been told of.
     untold: u64,
+    is_muted: bool,
+}
+
+/// Says whether the job's questions are kept from the terminal. It would answer as if somebody had typed: wrong if they
+/// are old, or if the keys do not go to the job.
+pub fn mute(is_muted: bool) {
+    screen().iter_mut().for_each(|shown| shown.is_muted = is_muted);
+}
+
+/// Output without the requests for the cursor's position, the terminal's kind, modes and size, its colours and its settings.
+fn without_questions(output: &[u8]) -> Vec<u8> {
+    static QUESTION: LazyLock<Regex> = LazyLock::new(|| {
+        let pattern =
+            r"\x1b(\[([?>=]?[0-9;]*([nct]|\$p)|>[0-9]*q|\?u)|\][0-9;a-z]*;\?(\x07|\x1b\\)|P[+$]q[^\x1b]*\x1b\\|Z)";
+        Regex::new(pattern).expect("it is valid")
+    });
+    QUESTION.replace_all(output, b"").into_owned()
 }
 
 fn screen() -> MutexGuard<'static, Option<Shown>> {
@@ -50,9 +68,14 @@ pub fn size() -> TerminalSize {
 ///
 /// # Errors
 /// It cannot be written.
-pub async fn show(stderr: bool, bytes: Vec<u8>) -> io::Result<()> {
+pub async fn show(stderr: bool, mut bytes: Vec<u8>) -> io::Result<()> {
     let len = bytes.len() as u64;
-    screen().iter_mut().for_each(|shown| shown.modes.observe(&bytes));
+    if let Some(shown) = &mut *screen() {
+        shown.modes.observe(&bytes);
+        if shown.is_muted {
+            bytes = without_questions(&bytes);
+        }
+    }
     let write = move || if stderr { stdio::write(io::stderr(), &bytes) } else { stdio::write(io::stdout(), &bytes) };
     spawn_blocking(write).await??;
     screen().iter_mut().for_each(|shown| shown.untold += len);
@@ -113,5 +136,16 @@ impl Raw {
 impl Drop for Raw {
     fn drop(&mut self) {
         let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_questions_are_taken_out() {
+        let output = b"a\x1b[6n\x1b[>c\x1b[31mb\x1b]11;?\x07\x1b[?12$p\x1bP+q544e\x1b\\\x1b[2 q\x1b]0;title\x07\xff";
+        assert_eq!(without_questions(output), b"a\x1b[31mb\x1b[2 q\x1b]0;title\x07\xff");
     }
 }
