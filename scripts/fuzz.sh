@@ -16,6 +16,6 @@ for target in "${targets[@]}"; do
   # The parsers have no unsafe code, so no sanitizer and no nightly compiler is needed.
   HODEI_FUZZ=$target CARGO_PROFILE_DEV_OPT_LEVEL=1 cargo fuzz run --fuzz-dir cluster-tests/fuzz --target-dir "$out" --dev --sanitizer none \
     --features libfuzzer parsers "$out/$target/corpus" "$inputs/$target" -- -artifact_prefix="$out/$target/" \
-    -max_total_time="$seconds" -timeout=5 -rss_limit_mb=1024 -max_len=4096 -verbosity=0 -print_final_stats=1 || failed=1
+    -max_total_time="$seconds" -timeout=5 -rss_limit_mb=1024 -max_len=4096 -verbosity=0 -print_funcs=0 -print_final_stats=1 || failed=1
 done
 exit "$failed"

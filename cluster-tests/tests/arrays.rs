@@ -142,3 +142,17 @@ async fn a_pipeline_goes_on_after_its_leader_died_and_runs_again_from_where_it_f
     let wrong = cli.run(&["pipeline", "run", "-f", &file]).await.expect(2);
     assert!(wrong.stderr.contains("params.gate"), "{}", wrong.stderr);
 }
+
+#[tokio::test]
+async fn a_job_that_was_held_is_held_in_the_retry_of_its_pipeline() {
+    let cluster = Cluster::one().await;
+    let file = "name = 'p'\njobs.build.run = 'true'\njobs.deploy = {run = 'true', depends_on = ['build']}";
+    let cli = cluster.cli();
+    cli.run_with_input(&["pipeline", "submit", "-f", "-"], Some(file)).await.expect(0);
+    cli.ok(&["job", "hold", "deploy"]).await;
+    cli.ok(&["job", "cancel", "build"]).await;
+    cluster.wait_state("deploy", "Cancelled").await;
+    cli.ok(&["pipeline", "retry", "p", "--detach"]).await;
+    let (build, deploy) = (cluster.job("build").await, cluster.job("deploy").await);
+    assert!(build["hold"].is_null() && deploy["state"] == "Pending" && !deploy["hold"].is_null(), "{deploy}");
+}

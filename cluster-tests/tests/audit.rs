@@ -43,4 +43,10 @@ async fn the_log_names_who_changed_what_and_shows_no_value() {
     let entered = told("TerminalService/Open").expect("a line of the command in the job");
     assert!(entered["on"].as_str().unwrap().starts_with(&job) && entered["on"].as_str().unwrap().ends_with(": true"));
     assert_eq!(told("JobExecutionService/CancelJob").unwrap()["on"], job.as_str());
+
+    cluster.wait_state(&job, "Cancelled").await;
+    cluster.cli().run(&["job", "exec", &job, "--", "true"]).await.expect(1);
+    let names_job =
+        |line: &Value| line["did"] == "TerminalService/Open" && line["result"] != "done" && line["on"] == job;
+    wait::until_true("the refusal names the job", SOON, async || lines(&cluster).iter().any(names_job)).await;
 }

@@ -76,6 +76,11 @@ async fn a_command_is_started_as_the_job_was_and_its_daemons_end_with_the_job() 
     let look = "id -u; pwd; echo $NAME; setsid sleep 603 </dev/null >/dev/null 2>&1 &";
     assert_eq!(cluster.cli().ok(&["job", "exec", &job, "--", "sh", "-c", look]).await, log().await + "\nvalue");
     let exec = async |script: &str| cluster.cli().ok(&["job", "exec", &job, "--", "sh", "-c", script]).await;
+    assert_eq!(
+        exec("ls /proc/$$/fd; grep -c 'SigIgn:.*0000000$' /proc/$$/status").await,
+        "0\n1\n2\n1",
+        "nothing is inherited"
+    );
     let background = exec("sleep 604 >/dev/null 2>&1 & echo $!").await;
     exec(&format!("kill -0 {background}")).await;
     cluster.cli().ok(&["job", "cancel", &job]).await;
@@ -100,4 +105,15 @@ async fn the_input_of_a_command_never_ends_if_the_agent_dies() {
     cluster.agents[agent].start();
     let enters = async || cluster.cli().run(&["job", "exec", &job, "--", "echo", "in"]).await.text() == "in";
     wait::until_true("the next agent enters the job", SOON, enters).await;
+}
+
+#[tokio::test]
+async fn a_process_in_the_background_may_go_on_writing() {
+    let mut cluster = Cluster::one().await;
+    cluster.agent(&[0], &[]).await;
+    let job = cluster.submit(&[], &["sleep", "600"]).await;
+    cluster.wait_state(&job, "Running").await;
+    let exec = async |script: &str| cluster.cli().ok(&["job", "exec", &job, "--", "sh", "-c", script]).await;
+    exec("(until [ -e go ]; do sleep 0.1; done; seq 100000 && : > done) &").await;
+    wait::until_true("it has written all", SOON, async || exec(": > go; ls").await.contains("done")).await;
 }

@@ -102,6 +102,12 @@ async fn a_cluster_that_lost_all_nodes_comes_back_while_its_agents_go_on() {
     let backup = cluster.cli_at(1).ok(&["backup", "now", "--output", "quiet"]).await;
     assert_eq!(cluster.cli().ok(&["backup", "list", "--output", "quiet"]).await.lines().next(), Some(backup.as_str()));
     let later = cluster.submit(&[], &["true"]).await;
+    // A machine without the configuration.
+    let key = kept.key.to_str().unwrap();
+    let mut check = cluster.cli().command(&["backup", "check", &backup, "--key", key, "--endpoint", &endpoint]);
+    check.args(["--region", "eu-west-1"]).envs([("AWS_ACCESS_KEY_ID", "user"), ("AWS_SECRET_ACCESS_KEY", "password")]);
+    let checked = check.output().unwrap();
+    assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stderr));
 
     // The first node's disk is lost. The others are only off, and will come back.
     let (code, said) = kept.restore(0, &[]);

@@ -134,6 +134,18 @@ describe("jobs", { concurrency: 3 }, () => {
     for (const path of ["schedules/shared", "templates/shared"]) await api(path, undefined, "DELETE");
   });
 
+  use("an empty choice and a value of several lines reach the run", "", async (page) => {
+    const params = 'params.end = {one_of = ["", "-prod"], default = "-prod"}\nparams.hosts.default = "a\\nb"';
+    await api("templates/odd", { file: `name = "odd"\n${params}\njobs.a.run = "true"` }, "PUT");
+    await page.go("templates/odd");
+    await page.locator("[name='param.end']").selectOption("");
+    await page.locator("[name='param.hosts']").fill("a\nc");
+    const [sent] = await Promise.all([page.waitForRequest(/pipelines\/run/), page.getByRole("button", { name: "Run", exact: true }).click()]);
+    assert.deepEqual(sent.postDataJSON().params, { end: "", hosts: "a\nc" });
+    await page.locator(".head .status").waitFor();
+    await api("templates/odd", undefined, "DELETE");
+  });
+
   use("a refusal can be read", "limits", async (page) => {
     await page.getByLabel("limit", { exact: true }).fill("a/b");
     await page.getByRole("button", { name: "Set" }).click();

@@ -39,7 +39,7 @@ use super::{
     pty::Terminal,
     session,
 };
-use crate::watchdog::process::die_of;
+use crate::{executor::notes, watchdog::process::die_of};
 
 /// The command that starts this binary as such a process: `attend-job SETTINGS PROGRAM NAME ARGUMENT…`.
 pub const COMMAND: &str = "attend-job";
@@ -144,8 +144,11 @@ async fn attend(settings: &Settings, command: Vec<OsString>) -> io::Result<ExitS
         let keep = left.map_or(settings.keep, |left| left.min(settings.keep));
         let note = || fs::write(settings.private.join(KEPT), "");
         let _ = note();
-        eprintln!("hodei: the command has failed ({status}), and the job stays for {}", in_words(keep));
-        eprintln!("hodei: `hodei-node job exec -it {job} -- sh` enters it, `hodei-node job cancel {job}` ends it");
+        let news = format!("the command has failed ({status}), and the job stays for {}", in_words(keep));
+        let _ = fs::write(settings.private.join(notes::PROGRESS), format!("{news}\n"));
+        eprintln!("hodei: {news}");
+        eprintln!("hodei: `hodei-node job exec -it {job} -- sh` in another window enters it");
+        eprintln!("hodei: Ctrl-C or `hodei-node job cancel {job}` ends it");
         tokio::select! {
             () = sleep(keep) => {}
             // Whoever has looked into the job may have tidied up.

@@ -20,7 +20,7 @@ use std::{
     time::Duration,
 };
 
-use futures::{StreamExt as _, stream::SplitStream};
+use futures::{StreamExt as _, future::join_all, stream::SplitStream};
 use hodei_proto::v1::{
     OpenTerminal, TerminalEnd, TerminalInput, TerminalOutput, TerminalSize, terminal_input, terminal_output::Kind,
 };
@@ -87,9 +87,10 @@ async fn serve(agent: OwnedFd) -> io::Result<()> {
     };
     let (outputs, mut written) = mpsc::channel(1);
     let running = async move {
-        let ran = run(&order, &mut from_agent, &closing, &outputs).await;
-        let end = ran.unwrap_or_else(|error| TerminalEnd { exit_code: NOT_RUN.into(), message: error.to_string() });
-        let _ = outputs.send(Kind::End(end)).await;
+        if let Err(error) = run(&order, &mut from_agent, &closing, &outputs).await {
+            let _ =
+                outputs.send(Kind::End(TerminalEnd { exit_code: NOT_RUN.into(), message: error.to_string() })).await;
+        }
     };
     let sending = async {
         // Without an agent, output is dropped, so that the command can end in its own way.
@@ -106,7 +107,7 @@ async fn run(
     inputs: &mut SplitStream<Connection>,
     agent: &AsyncFd<OwnedFd>,
     outputs: &mpsc::Sender<Kind>,
-) -> io::Result<TerminalEnd> {
+) -> io::Result<()> {
     let size = order.size.unwrap_or(TerminalSize { rows: 24, columns: 80 });
     let terminal = order.tty.then(|| Terminal::open(size.rows, size.columns)).transpose()?;
     let mut child = spawn(order, terminal.as_ref())?;
@@ -133,14 +134,15 @@ async fn run(
         exited.cancel();
         status
     };
-    let (status, (), ()) = tokio::join!(
-        waiting,
-        read(output, &exited, outputs, Kind::Stdout),
-        read(errors, &exited, outputs, Kind::Stderr)
-    );
+    let [mut output, mut errors] = [output, errors].map(|from| from.map(|from| Output::new(from, &exited)));
+    let (status, (), ()) =
+        tokio::join!(waiting, read(&mut output, outputs, Kind::Stdout), read(&mut errors, outputs, Kind::Stderr));
     let status = status?;
     let exit_code = status.code().or_else(|| status.signal().map(|signal| 128 + signal)).unwrap_or(NOT_RUN.into());
-    Ok(TerminalEnd { exit_code, message: String::new() })
+    let _ = outputs.send(Kind::End(TerminalEnd { exit_code, message: String::new() })).await;
+    drop(input);
+    join_all([output, errors].into_iter().flatten().map(Output::discard)).await;
+    Ok(())
 }
 
 fn spawn(order: &OpenTerminal, terminal: Option<&Terminal>) -> io::Result<Child> {
@@ -196,13 +198,8 @@ async fn feed(inputs: &mut SplitStream<Connection>, input: &mut Input, terminal:
 }
 
 /// Passes output on until its end. A reader who pauses gets everything all the same.
-async fn read(
-    from: Option<Box<dyn AsyncRead + Send + Unpin>>,
-    exited: &CancellationToken,
-    outputs: &mpsc::Sender<Kind>,
-    kind: fn(Vec<u8>) -> Kind,
-) {
-    let Some(mut output) = from.map(|from| Output::new(from, exited)) else { return };
+async fn read(output: &mut Option<Output<'_>>, outputs: &mpsc::Sender<Kind>, kind: fn(Vec<u8>) -> Kind) {
+    let Some(output) = output else { return };
     while let Some(bytes) = output.next().await {
         let _ = outputs.send(kind(bytes.to_vec())).await;
     }

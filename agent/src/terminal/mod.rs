@@ -42,8 +42,10 @@ use crate::{
 const NOT_RUN: u8 = 125;
 /// The exit code of a program that was killed.
 const KILLED: i32 = 128 + 9;
-/// How long it may take to connect to the node, and for the node to take the last message.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// How long it may take to connect to the node.
+const CONNECT: Duration = Duration::from_secs(5);
+/// How long the last output may wait for a slow reader.
+const LAST_OUTPUT: Duration = Duration::from_secs(24 * 3_600);
 /// The end of a job is noted so much later than the end of its processes, at most.
 const NOTED_WITHIN: Duration = Duration::from_secs(1);
 /// How often to look whether it has been noted.
@@ -74,7 +76,7 @@ fn job_has_ended() -> io::Error {
 
 /// Serves a client that a node has announced.
 pub async fn serve(dialer: Arc<impl Dial>, server: String, roster: Arc<Roster>, order: OpenTerminal, allowed: bool) {
-    let Ok(Ok(channel)) = timeout(PATIENCE, dialer.dial(&server)).await else {
+    let Ok(Ok(channel)) = timeout(CONNECT, dialer.dial(&server)).await else {
         return tracing::warn!(server, "cannot connect for a command inside a job");
     };
     let (outputs, body) = mpsc::channel(64);
@@ -96,7 +98,7 @@ pub async fn serve(dialer: Arc<impl Dial>, server: String, roster: Arc<Roster>, 
     let _ = outputs.send(TerminalOutput { kind: Some(Kind::End(end)) }).await;
     drop(outputs);
     // The connection ends with this function, so wait until the node has everything.
-    let _ = timeout(PATIENCE, async { while let Ok(Some(_)) = inputs.message().await {} }).await;
+    let _ = timeout(LAST_OUTPUT, async { while let Ok(Some(_)) = inputs.message().await {} }).await;
 }
 
 async fn attach(

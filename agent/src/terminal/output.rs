@@ -28,6 +28,11 @@ impl<'a> Output<'a> {
         Self { from, exited, buffer: vec![0; 32 << 10], rest: LAST_BYTES }
     }
 
+    /// Drops all further output, so that processes in the background can go on writing.
+    pub async fn discard(mut self) {
+        let _ = tokio::io::copy(&mut self.from, &mut tokio::io::sink()).await;
+    }
+
     /// The next bytes; `None` at the end. A terminal ends with an error.
     pub async fn next(&mut self) -> Option<&[u8]> {
         let pause = async {

@@ -109,7 +109,7 @@ fn owner(dir: &Path) -> io::Result<User> {
     Ok(User { uid: meta.uid(), gid: meta.gid(), groups: groups.unwrap_or_else(|| vec![meta.gid()]) })
 }
 
-/// A process that the agent has to reap. It ends within seconds when its connection is closed.
+/// A process that the agent has to reap. It ends with its command and all that has the command's output open.
 pub struct OwnChild(Pid);
 
 impl Drop for OwnChild {

@@ -7,7 +7,7 @@ import { indexed, readable } from "./colours.js";
 
 const PLAIN = { classes: "", vars: {} };
 // Colours, other control sequences, titles or links of the terminal, and single control characters.
-const SPECIAL = /\x1b\[([\d;:]*)m|\x1b\[(\d*)K|\x1b\[[\d;?]*[ -/]*[@-~]|\x1b\][^\x07\x1b]*(?:\x07|\x1b\\)|\x1b.?|[\r\b]/g;
+const SPECIAL = /\x1b\[([\d;:]*)m|\x1b\[(\d*)K|\x1b\[[\d;?]*[ -/]*[@-~]|\x1b\][^\x07\x1b]*(?:\x07|\x1b\\)|\x1b[ -/]*.?|[\r\b]/g;
 const FLAGS = { 1: "bold", 2: "dim", 3: "italic", 4: "under", 7: "inverse", 9: "strike" };
 const COLOURS = ["dim", "inverse"];
 // The parts that codes such as 30 to 37 colour, and the first colour of each ten.

@@ -41,7 +41,7 @@ export function job(view) {
     const waits = waiting(job.status) || array;
     view.show(
       heading("Jobs", jobName(job), status(stateOf(job)), actions(job)),
-      summary(job, explanation?.progress),
+      summary(job, explanation?.progress, view.reload),
       el("nav.tabs", { "aria-label": "Parts of the job" },
         array ? link("tasks", "Tasks") : link("log", "Log"), !(array && ended(job.status)) && link("placement", waits ? "Why it waits" : "Placement"),
         !array && link("attempts", attempts.length > 1 ? `Attempts (${attempts.length})` : "Attempts"), link("definition", "Definition")),
@@ -76,7 +76,7 @@ function actions(job) {
 }
 
 /** @param {Job} job */
-function summary(job, said) {
+function summary(job, said, reload) {
   const worker = job.attempts.at(-1)?.worker_id;
   const usage = job.attempts.at(-1)?.usage;
   return facts([
@@ -89,7 +89,7 @@ function summary(job, said) {
     ["Result", ended(job.status) ? reason(job.reason) : null],
     ["Worker", worker && link("workers", worker)],
     ["By", who(job.submitted_by)],
-    ["Priority", may("user") && !ended(job.status) ? [job.priority, " ", priorityButton(job)] : job.priority || null],
+    ["Priority", may("user") && !ended(job.status) ? [job.priority, " ", priorityButton(job, reload)] : job.priority || null],
     ["Queue", job.spec?.queue], ["Limits", job.spec?.limits?.join(", ")], ["Has to start by", waiting(job.status) && job.start_by ? exact(job.start_by) : null],
     ["Pipeline", job.pipeline_id && link("pipelines", job.pipeline_id)],
     ["Runs again", job.retry_of && link("jobs", job.retry_of)],

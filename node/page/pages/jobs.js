@@ -34,10 +34,11 @@ export const cancelButton = (list, id, name) => button("Cancel", async () => awa
 export const retryButton = (list, id) => button("Retry", () => attempt(async () =>
   route.open(route.to(`${list}/${/** @type {any} */ (await post(`${list}/${id}/retry`)).id}`))), { class: "primary" });
 
-export function priorityButton({ id, priority }) {
+export function priorityButton({ id, priority }, changed) {
   const chosen = el("input", { type: "number", value: priority, required: true });
   const change = (value) => value === "change" && attempt(async () => {
     await post(`jobs/${id}/priority`, { priority: Number(chosen.value) });
+    changed();
     return "Jobs with a higher priority start first";
   });
   return button("Change", () => dialog("Priority", change, el("form", { method: "dialog" }, field("Priority", chosen),
@@ -63,7 +64,7 @@ export function jobs(view) {
   const draw = () => {
     const there = new Set(page.items.map((job) => job.id));
     for (const id of chosen) if (!there.has(id)) chosen.delete(id);
-    view.show(head("Jobs", null, actions(page.items.filter((job) => chosen.has(job.id)), chosen, draw)),
+    view.show(head("Jobs", null, actions(page.items, chosen, draw)),
       filters(filter, change), list(), pager((changed) => route.to("jobs", { ...filter, ...changed }), filter.cursor, page.next_cursor));
   };
 
@@ -87,12 +88,13 @@ function filters(filter, change) {
     field("submitted", select(SINCE, filter.hours ?? "", { onchange: (event) => change({ hours: event.target.value }) })));
 }
 
-/** @param {Job[]} selected @param {Set<string>} chosen */
-function actions(selected, chosen, draw) {
+/** @param {Job[]} listed @param {Set<string>} chosen */
+function actions(listed, chosen, draw) {
   if (!may("user")) return null;
+  const [selected, retried] = [listed.filter((job) => chosen.has(job.id)), new Set(listed.map((job) => job.retry_of))];
   const live = selected.filter((job) => !ended(job.status));
-  // What has succeeded cannot be retried.
-  const over = selected.filter((job) => ended(job.status) && job.status !== "COMPLETED" && job.runs_alone);
+  // What has succeeded cannot be retried. Of a job and its retries, only the newest one knows what is left.
+  const over = selected.filter((job) => ended(job.status) && job.status !== "COMPLETED" && job.runs_alone && !retried.has(job.id));
   const each = (some, send, done) => attempt(async () => {
     const answers = await Promise.allSettled(some.map((job) => send(job.id)));
     const failed = /** @type {any} */ (answers.filter((answer) => answer.status === "rejected"));

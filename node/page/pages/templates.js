@@ -31,12 +31,12 @@ export function paramFields(params, given = {}) {
     const value = given[name] ?? usual ?? "";
     const choices = type === "bool" ? ["true", "false"] : some;
     const options = choices.map((one) => [one, one]);
-    if (usual === null) options.unshift(["", "–"]);
+    if (usual === null && !choices.includes("")) options.unshift(["", "–"]);
     const control = choices.length ? select(options, value, props)
-      : el("input", { ...props, value, type: type === "int" ? "number" : "text", placeholder: HINTS[type] });
+      : value.includes("\n") ? el("textarea", { ...props, value, rows: 3 }) : el("input", { ...props, value, type: type === "int" ? "number" : "text", placeholder: HINTS[type] });
     const first = control.value;
-    // Only a string can be empty.
-    const read = () => (control.value === first ? given[name] : control.value || (type === "string" && !choices.length ? "" : undefined));
+    const mayBeEmpty = choices.length ? choices.includes("") : type === "string" && (first !== "" || usual !== null);
+    const read = () => (control.value === first && (usual !== null || name in given) ? given[name] : control.value || (mayBeEmpty ? "" : undefined));
     return { name, read, element: field([el("strong", name), " ", description], control) };
   });
   return {
@@ -101,8 +101,9 @@ export function template(view) {
       }, params.element, el("button.primary", "Run"), said);
     }
     const remove = async () => await ask(`Remove ${name} with all of its versions?`, "Remove") && attempt(async () => {
-      await request("DELETE", `templates/${name}`);
+      const { warnings } = await (await request("DELETE", `templates/${name}`)).json();
       route.open(route.to("templates"));
+      return warnings?.join("; ");
     });
     view.show(heading("Templates", version, null, may("user") && button("Remove", remove)),
       may("user") && el("section.panel", { "aria-label": "Run" }, el("div", { mount: form })),

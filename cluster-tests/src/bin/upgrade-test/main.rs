@@ -111,6 +111,13 @@ async fn upgrade(released: &Path, report: &mut Report) {
     report.step("node 1 returns to the released binary and leads, and the upgrade cannot be finalized");
     change(&mut cluster, 0, Some(released)).await;
     cluster.cli_at(1).run(&["cluster", "upgrade", "finalize"]).await.expect(1);
+    // The release would misread the first of these, and refuse the second one at each run.
+    for more in ["jobs.a.if = '${params.p} != a && ${params.p} != b'", "limits = ['etl']"] {
+        let file = format!("name = 'p'\nparams.p.default = 'a'\njobs.a.run = 'true'\n{more}");
+        let put = ["schedule", "put", "early", "--cron", "@daily", "-f", "-"];
+        let said = cluster.cli_at(1).run_with_input(&put, Some(&file)).await.expect(1).stderr;
+        assert!(said.contains("needs feature level 4"), "{said}");
+    }
     cluster.lead(0).await;
     check(&cluster, released).await;
     report.step("node 1 is upgraded again and leads");

@@ -179,7 +179,13 @@ pub fn schedule(state: &State, schedule: &Schedule, now: WallTime) -> v1::Schedu
 #[must_use]
 pub fn failure(state: &State, schedule: &str, run: Run) -> String {
     let due = crate::json::time(wall_ms(run.at)).unwrap_or_default();
-    let Some(job) = state.failed_job(schedule, run) else { return format!("the jobs of the run of {due} are removed") };
+    let Some(job) = state.failed_job(schedule, run) else {
+        let is_kept = state.run_end(schedule, run) == Some(RunEnd::Failed);
+        return format!(
+            "the run of {due}: {}",
+            if is_kept { "a job was cancelled or skipped" } else { "its jobs are removed" }
+        );
+    };
     let name = state.spec(job.id).and_then(|spec| spec.name).unwrap_or_else(|| job.id.to_string());
     let why = job.reason.as_deref().and_then(|why| crate::json::in_short(&reason(why))).unwrap_or_default();
     format!("job {name} in the run of {due}: {why}")

@@ -80,6 +80,8 @@ pub struct Plan {
     pub jobs: Vec<PlannedJob>,
     /// The rules by which the file was read. The names of jobs can depend on them.
     pub dialect: Dialect,
+    /// Whether an `if` joins or negates comparisons. Release 0.3.0 would take that for one comparison with a long word.
+    pub has_compound_condition: bool,
 }
 
 /// A job of a [`Plan`].
@@ -211,7 +213,8 @@ fn plan(
         return Err(bad("jobs", "expected at least one job"));
     }
     let jobs = planned(&jobs, &params.budget, checks_jobs)?;
-    let plan = Plan { name: file.name, description: file.description, limits, jobs, dialect };
+    let has_compound_condition = params.has_compound_condition.get();
+    let plan = Plan { name: file.name, description: file.description, limits, jobs, dialect, has_compound_condition };
     if !plan.limits.is_empty() {
         check_job_limits(&plan.job_limits())
             .map_err(|wrong| bad(wrong.field, format!("expected {}", wrong.expected)))?;

@@ -128,6 +128,8 @@ pub(super) struct Params {
     pub kinds: BTreeMap<String, Kind>,
     pub dialect: Dialect,
     pub budget: Budget,
+    /// See [`Plan::has_compound_condition`](super::Plan::has_compound_condition).
+    pub has_compound_condition: std::cell::Cell<bool>,
 }
 
 /// Checks the values that were given, and adds the defaults.
@@ -164,5 +166,5 @@ pub(super) fn values(
     };
     let values = params.iter().map(value).collect::<Result<_, _>>()?;
     let kinds = params.iter().map(|(name, param)| (name.clone(), param.kind)).collect();
-    Ok(Params { values, kinds, dialect, budget: Budget::new(dialect) })
+    Ok(Params { values, kinds, dialect, budget: Budget::new(dialect), has_compound_condition: false.into() })
 }

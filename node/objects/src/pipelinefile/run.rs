@@ -34,6 +34,8 @@ pub struct Run {
     pub plan: Plan,
     /// What is stored with the pipeline.
     pub source: PipelineSource,
+    /// The jobs that somebody had held in the run that this one retries, by name.
+    pub held: Vec<String>,
     retry_of: Option<PipelineId>,
     /// The arrays that leave out tasks, by name, with the array in which these have succeeded.
     resumes: BTreeMap<String, JobId>,
@@ -57,7 +59,7 @@ impl Run {
             // The job would wait for a slot that its own pipeline holds.
             job.spec.limits.retain(|limit| !plan.limits.contains(limit));
         }
-        Ok(Self { plan, source, retry_of: None, resumes: BTreeMap::new() })
+        Ok(Self { plan, source, held: Vec::new(), retry_of: None, resumes: BTreeMap::new() })
     }
 
     /// The retry of an ended pipeline, from its source and the whole plan of that.
@@ -69,7 +71,7 @@ impl Run {
         let mut done = vec![0; plan.jobs.len().div_ceil(8)];
         // Whether a job or one of its ancestors runs again; and whether any job without `*` does.
         let (mut is_affected, mut is_rest_affected) = (vec![false; plan.jobs.len()], false);
-        let mut resumes = BTreeMap::new();
+        let (mut resumes, mut held) = (BTreeMap::new(), Vec::new());
         for at in graph::order(&plan.jobs) {
             let job = &plan.jobs[at];
             let old = state.job(planned_job(of, &job.name)).filter(|_| !is_done(&source, at));
@@ -87,10 +89,12 @@ impl Run {
                 continue;
             }
             source.values.remove(&job.name);
+            let hold = old.and_then(|old| state.terms(old.id)?.hold).filter(|hold| !hold.is_of_restore());
+            held.extend(hold.map(|_| job.name.clone()));
             let array = old.filter(|old| !is_handler && state.array(old.id).is_some());
             resumes.extend(array.map(|array| (job.name.clone(), array.id)));
         }
-        Ok(Self { retry_of: Some(of), resumes, ..Self::new(plan, PipelineSource { done, ..source })? })
+        Ok(Self { retry_of: Some(of), resumes, held, ..Self::new(plan, PipelineSource { done, ..source })? })
     }
 
     /// The command that creates the pipeline in a cluster of this feature level.

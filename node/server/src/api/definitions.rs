@@ -16,10 +16,11 @@ use hodei_objects::{
     pipelinefile::{self, Run, add_env},
 };
 use hodei_proto::v1::{PipelineSource, Position, QueueJobRequest, ScheduledWork, SubmitJobRequest, TemplateParam};
-use hodei_raft::Handle;
+use hodei_raft::{Handle, NotDone};
 use hodei_state::{
-    FEATURE_LEVEL, State,
+    State,
     ids::{Caller, JobId, PipelineId},
+    needs::ANCESTRY_LEVEL,
     pools,
     schedule::Schedule,
     template::TemplateVersion,
@@ -167,10 +168,16 @@ async fn check_as(state: &State, source: Source, is_stored: bool) -> Result<Miss
 }
 
 fn check_now(state: &State, source: &Source, is_stored: bool) -> Result<Missing, Status> {
+    let mut needed = 0;
     let jobs = if source.is_pipeline() {
         let parse = if is_stored { pipelinefile::parse_stored } else { pipelinefile::parse };
         let plan = parse(&source.file, &source.params).map_err(bad_file)?;
-        Run::new(plan, PipelineSource::default()).map_err(bad_file)?.submissions(PipelineId(1), FEATURE_LEVEL)?
+        let run = Run::new(plan, PipelineSource::default()).map_err(bad_file)?;
+        // Any node may start a run, also one of the previous release.
+        if !run.plan.limits.is_empty() || (run.plan.has_compound_condition && !is_stored) {
+            needed = ANCESTRY_LEVEL;
+        }
+        run.submissions(PipelineId(1), state.feature_level())?
     } else if source.params.is_empty() || is_stored {
         if !is_stored {
             jobfile::parse(&source.file).map_err(bad_file)?;
@@ -179,6 +186,11 @@ fn check_now(state: &State, source: &Source, is_stored: bool) -> Result<Missing,
     } else {
         return Err(error::invalid("params", "none for a job file; pipeline files have parameters"));
     };
+    let (needed, level) =
+        (jobs.iter().map(|job| job.command.feature_level()).fold(needed, u32::max), state.feature_level());
+    if needed > level {
+        return Err(error::failed_precondition(NotDone::FeatureLevel { needed, level }.to_string()));
+    }
     let mut missing = Missing::default();
     for spec in jobs.iter().filter_map(Submission::spec) {
         image::check_job(state, spec)?;

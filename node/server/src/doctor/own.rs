@@ -184,6 +184,8 @@ mod tests {
         assert_eq!(store("node/1", &restarted), None, "one failure is no finding");
         let lasting = Known { trouble: long_ago.map(|since| ("access denied".to_owned(), since)), ..known.clone() };
         assert_eq!(store("node/1", &lasting).unwrap().message, "node 1 cannot use the backup store: access denied");
+        let locked = Known { undeleted: Some("it is locked".to_owned()), ..known.clone() };
+        assert_eq!(store("node/1", &locked).unwrap().message, "node 1 cannot delete old backups: it is locked");
         assert_eq!(code(None, &known), told("no_backup", "notice"));
         assert_eq!(code(Some(hour), &Known { replaced: true, ..known }), told("replaced", "critical"));
     }

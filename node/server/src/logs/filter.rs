@@ -65,13 +65,17 @@ impl Filter {
     }
 }
 
-/// Whether a pattern is in a line as it was written, or as a terminal shows it: without colours and a final carriage return.
+/// Whether a pattern is in a line as it was written, or as a terminal shows it: without control sequences, and without what
+/// a carriage return has overwritten.
 #[must_use]
 pub fn finds(pattern: &Regex, line: &[u8]) -> bool {
-    static UNSEEN: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"\x1b\[[0-9;:]*[mK]|\r$").expect("it is valid"));
+    static UNSEEN: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"\x1b\[[0-9;:?]*[@-~]").expect("it is valid"));
     let line = line.strip_suffix(b"\n").unwrap_or(line);
-    let has_unseen = || line.ends_with(b"\r") || line.contains(&0x1b);
-    pattern.is_match(line) || (has_unseen() && pattern.is_match(&UNSEEN.replace_all(line, b"")))
+    let as_shown = || {
+        let plain = UNSEEN.replace_all(line, b"");
+        pattern.is_match(plain.rsplit(|byte| *byte == b'\r').find(|part| !part.is_empty()).unwrap_or_default())
+    };
+    pattern.is_match(line) || ((line.contains(&b'\r') || line.contains(&0x1b)) && as_shown())
 }
 
 /// Applies a [`Filter`] to the batches of one attempt, in their order.
@@ -248,7 +252,10 @@ mod tests {
         assert!(Filter::new("(", 0).unwrap_err().message().contains("regular expression"));
         assert!(Filter::new("", 3).is_err());
         for pattern in ["^error: disk$", r"\x1b\[31m"] {
-            assert!(Filter::new(pattern, 0).unwrap().matches(b"\x1b[31merror\x1b[0m: disk\r\n"), "{pattern}");
+            assert!(
+                Filter::new(pattern, 0).unwrap().matches(b"\x1b[?2004l\r\x1b[31merror\x1b[0m: disk\r\n"),
+                "{pattern}"
+            );
         }
     }
 

@@ -35,6 +35,9 @@ impl Args {
             let why = format!("job: expected one with a terminal; `hodei-node job logs -f {id}` follows its output");
             return Err(Failure::bad_input(why).of("job"));
         };
+        if std::env::var("HODEI_JOB_ID").is_ok_and(|own| own == id) {
+            return Err(Failure::bad_input("job: expected another one than that in which this command runs").of("job"));
+        }
         let mut session = Session::begin(Role::Guest, Part { input, tty: true }, Some(Signals::listen()?))?;
         // What the terminal showed last, such as a prompt.
         let tail = terminal::size().rows.max(1).into();

@@ -3,6 +3,7 @@
 use hodei_objects::{clock, error, jobfile::units};
 use hodei_proto::v1::{Job, MergeLogsRequest};
 
+use super::session::terminal::Window;
 use super::{
     ending::{exit_code, is_over},
     follow::{Followed, Follower, OutputSelection},
@@ -109,7 +110,9 @@ impl Args {
             tail: self.tail.unwrap_or_default(),
             since_ms: self.since.unwrap_or_default(),
         };
+        let window = Window::begin(true);
         let followed = Follower::new(&client, wanted).run().await?;
+        drop(window);
         let said = match &followed {
             Followed::Ended(job) if self.follow => show::beside_output(job.reason.as_ref()),
             _ => beside(&job, self.attempt),

@@ -53,6 +53,9 @@ pub(super) fn read(text: &str, scope: Scope<'_>, names: &Names<'_>, used: &mut V
     let (mut reader, mut parts) = (Reader { scope, names, used: Vec::new() }, Vec::new());
     match syntax::parse(text).map_err(Wrong::Written).and_then(|expression| reader.parts(&expression, &mut parts)) {
         Ok(()) => {
+            if text.contains("&&") || text.contains("||") || text.trim_start().starts_with(['!', '(']) {
+                scope.params.has_compound_condition.set(true);
+            }
             used.append(&mut reader.used);
             Ok(parts)
         }

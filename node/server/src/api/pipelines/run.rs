@@ -199,6 +199,15 @@ impl Pipelines {
         if let Err(status) = submitted.try_for_each(async |_| Ok(())).await {
             return Err(self.not_started(call, pipeline, status).await);
         }
+        for name in &run.held {
+            // A job that has ended already refuses this, and will not run.
+            if let Err(status) = call
+                .propose(&self.handle, Command::HoldJob { job: planned_job(pipeline, name), more: More::default() })
+                .await
+            {
+                return Err(self.not_started(call, pipeline, status).await);
+            }
+        }
         let start = StartPipeline { pipeline, jobs: all, file: Body::Inline(file), more: More::default() };
         match call.propose(&self.handle, Command::StartPipeline(Box::new(start))).await {
             Ok((Outcome::Done | Outcome::Unchanged, position)) => Ok(answer(position)),

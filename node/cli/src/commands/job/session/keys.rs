@@ -2,11 +2,13 @@
 
 use std::{
     io::{self, IsTerminal as _},
+    sync::LazyLock,
     thread,
     time::Duration,
 };
 
 use hodei_client::stdio;
+use regex::bytes::Regex;
 use tokio::sync::mpsc;
 
 use super::rules::Event;
@@ -77,6 +79,12 @@ impl Escapes {
 
     /// The keys that are for the program, up to the first escape.
     fn sift(&mut self, keys: &[u8]) -> (Vec<u8>, Option<Event>) {
+        // What a terminal says by itself, such as the cursor's position, comes in one piece and is not typed.
+        static REPORTS: LazyLock<Regex> =
+            LazyLock::new(|| Regex::new(r"^(\x1b\[[?>]?[0-9;]*([IORcnt]|\$y))+$").expect("it is valid"));
+        if REPORTS.is_match(keys) {
+            return (keys.to_vec(), None);
+        }
         let mut data = Vec::with_capacity(keys.len());
         for &key in keys {
             match (std::mem::take(&mut self.has_tilde), key) {
@@ -98,6 +106,13 @@ impl Escapes {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_answer_of_the_terminal_does_not_begin_a_line() {
+        let mut escapes = Escapes::new(true);
+        assert_eq!(escapes.sift(b"\x1b[8;6R"), (b"\x1b[8;6R".into(), None));
+        assert_eq!(escapes.sift(b"~d").1, Some(Event::Detach));
+    }
 
     #[test]
     fn escapes_are_those_of_ssh_however_fast_one_types() {

@@ -68,9 +68,9 @@ impl Session {
         let refused = |error| Failure::other(format!("cannot listen for signals: {error}"));
         let hung_up = if part.tty { hangup::terminal_closed().map_err(refused)?.boxed() } else { pending().boxed() };
         let resized = part.tty.then(|| signal(SignalKind::window_change())).transpose().map_err(refused)?;
-        let window = part.tty.then(Window::begin).flatten();
-        terminal::mute(!part.input);
-        Ok(Self { role, part, signals, hung_up, resized, typed: None, window, raw: None })
+        let window = part.tty.then(|| Window::begin(!part.input)).flatten();
+        let raw = (part.tty && part.input).then(Raw::prepare).transpose()?;
+        Ok(Self { role, part, signals, hung_up, resized, typed: None, window, raw })
     }
 
     /// How the person takes part.
@@ -84,7 +84,7 @@ impl Session {
     /// The system refuses to change the terminal.
     pub fn take_keys(&mut self) -> Result<(), Failure> {
         if std::mem::take(&mut self.part.input) {
-            self.raw = self.part.tty.then(Raw::begin).transpose()?;
+            self.raw.iter().try_for_each(Raw::begin)?;
             self.typed = Some(keys::typed(self.part.tty.then(|| Escapes::new(self.role != Role::Command))));
         }
         Ok(())

@@ -9,7 +9,7 @@ use hodei_client::stdio;
 use hodei_common::screen::Modes;
 use hodei_proto::v1::TerminalSize;
 use regex::bytes::Regex;
-use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
+use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 use tokio::{sync::Notify, task::spawn_blocking};
 
 use crate::exit::Failure;
@@ -97,10 +97,10 @@ pub async fn shown() -> u64 {
 pub struct Window;
 
 impl Window {
-    /// `None` if standard output goes elsewhere.
-    pub fn begin() -> Option<Self> {
+    /// `None` if standard output goes elsewhere. See [`mute`] for `is_muted`.
+    pub fn begin(is_muted: bool) -> Option<Self> {
         io::stdout().is_terminal().then(|| {
-            *screen() = Some(Shown::default());
+            *screen() = Some(Shown { is_muted, ..Shown::default() });
             Self
         })
     }
@@ -113,24 +113,36 @@ impl Drop for Window {
     }
 }
 
-/// This terminal while it passes on each key as it is. Dropping this takes it back.
+/// This terminal while its keys are for a job. Dropping this takes it back.
 pub struct Raw(Termios);
 
 impl Raw {
-    /// Changes the terminal.
+    /// Only switches the echo off: the job's terminal echoes, and may ask this one questions before it takes input.
     ///
     /// # Errors
     /// The system refuses it.
-    pub fn begin() -> Result<Self, Failure> {
-        let begin = || {
-            let before = tcgetattr(io::stdin())?;
-            let mut raw = before.clone();
-            raw.make_raw();
-            tcsetattr(io::stdin(), OptionalActions::Now, &raw)?;
-            Ok(Self(before))
-        };
-        begin().map_err(|error: io::Error| Failure::other(format!("cannot change the terminal: {error}")))
+    pub fn prepare() -> Result<Self, Failure> {
+        let this = Self(tcgetattr(io::stdin()).map_err(cannot_change)?);
+        this.change(|settings| settings.local_modes -= LocalModes::ECHO).map(|()| this)
     }
+
+    /// Passes on each key as it is.
+    ///
+    /// # Errors
+    /// The system refuses it.
+    pub fn begin(&self) -> Result<(), Failure> {
+        self.change(Termios::make_raw)
+    }
+
+    fn change(&self, change: fn(&mut Termios)) -> Result<(), Failure> {
+        let mut settings = self.0.clone();
+        change(&mut settings);
+        tcsetattr(io::stdin(), OptionalActions::Now, &settings).map_err(cannot_change)
+    }
+}
+
+fn cannot_change(error: rustix::io::Errno) -> Failure {
+    Failure::other(format!("cannot change the terminal: {error}"))
 }
 
 impl Drop for Raw {
