@@ -69,6 +69,8 @@ const DISK_PATIENCE: Duration = Duration::from_secs(30);
 /// How long a queued attempt waits for its start before it looks for another place. The job before it then takes
 /// longer than expected.
 const LONGEST_IN_QUEUE: Duration = Duration::from_millis(50);
+/// The CPU time below which a job that ends at once reports no usage.
+const BRIEF_MS: u64 = 20;
 
 /// Runs the attempts of one session.
 pub struct Executor {
@@ -180,6 +182,9 @@ impl Executor {
             attempt.processes_gone();
             self.roster.place_freed();
         }
+        // The usage of a job that ends at once says nothing, and storing it would slow such jobs down by a twentieth.
+        let usage =
+            outcome.as_ref().and_then(outcome::usage).filter(|usage| reader.is_some() || usage.cpu_ms >= BRIEF_MS);
         let Captured { end: log, short } = match reader {
             Some(reader) => reader.drain().await,
             None => Captured::default(),
@@ -190,7 +195,6 @@ impl Executor {
             self.give_up(attempt);
             return Ok(());
         }
-        let usage = outcome.as_ref().and_then(outcome::usage);
         let reason = match outcome {
             Some(AttemptOutcome::Ended(end)) => {
                 job.changed |= end.group_killed;

@@ -1,6 +1,6 @@
 //! `recover`: goes on with one node after a majority was lost.
 
-use std::fmt::Write as _;
+use std::{collections::BTreeMap, fmt::Write as _, time::Duration};
 
 use hodei_cli::{
     Global,
@@ -9,6 +9,7 @@ use hodei_cli::{
 };
 use hodei_raft::SalvagedReplica;
 use hodei_server::{
+    backup::restore::Source,
     pki::credentials::Credentials,
     startup::{
         data_dir::Identity,
@@ -16,9 +17,13 @@ use hodei_server::{
     },
 };
 use hodei_state::{State, job::JobState};
+use tokio::time::timeout;
 
 use super::serve::Listen;
 use crate::args::NodeArgs;
+
+/// How long to look for a newer backup.
+const ASK_STORE: Duration = Duration::from_secs(10);
 
 /// Go on with this node alone after a majority was lost for good
 ///
@@ -58,6 +63,18 @@ impl Args {
             )));
         }
         output::note(summary(&identity, &remains, &others));
+        if let Some(backup) = &node.config.backup {
+            // The store may be lost, too.
+            let cluster = format!("{}/{}", backup.place.to.trim_end_matches('/'), identity.cluster_id);
+            let found = timeout(ASK_STORE, Source::find(Some(&cluster), Some(&backup.place), BTreeMap::new())).await;
+            if let Ok(Ok(source @ Source::Object { name, .. })) = &found
+                && name.taken_at > remains.state().stamp()
+            {
+                output::note(format_args!(
+                    "{source} was made after the last change on this disk, and may have more: `hodei-node backup check` shows it"
+                ));
+            }
+        }
         if !self.accept_data_loss {
             return Err(Failure::bad_input(
                 "nothing was changed: what only the other nodes knew will be lost; --accept-data-loss accepts this",

@@ -41,7 +41,7 @@ impl Args {
         let Some(node) = self.node.open(&[], Listen::Not).await? else { return Ok(0) };
         if node.dir.identity()?.is_some() {
             return Err(Failure::bad_input(format!(
-                "{} belongs to a node already: `recover` goes on with its data, which are newer than a backup; otherwise, name an \
+                "{} belongs to a node already: `recover` goes on with its data, which are usually newer than a backup; otherwise, name an \
                  empty directory",
                 node.dir.path().display()
             )));

@@ -161,6 +161,23 @@ impl Store {
         .await
     }
 
+    /// The directories at the top of the place. Those that file systems keep for themselves are left out.
+    ///
+    /// # Errors
+    /// The store cannot be reached, or refuses.
+    pub async fn directories(&self) -> Result<Vec<String>, StoreError> {
+        let root = self.place.path("");
+        self.call(REQUEST_TIMEOUT, async move |objects, _| {
+            let found = match objects.list_with_delimiter(Some(&root)).await {
+                Err(object_store::Error::NotFound { .. }) => Vec::new(),
+                found => found.map_err(failed)?.common_prefixes,
+            };
+            let names = found.iter().filter_map(|path| path.filename().map(str::to_owned));
+            Ok(names.filter(|name| name != "lost+found" && !name.starts_with('.')).collect())
+        })
+        .await
+    }
+
     /// Whether the place is a directory without this subdirectory, as a mount point is while nothing is mounted there.
     ///
     /// # Errors

@@ -96,7 +96,11 @@ impl Source {
         let mut place = Place { to: to.clone(), ..configured.unwrap_or_default() };
         place.settings.extend(settings);
         let store = Store::open(&place).map_err(Failure::bad_input)?;
-        let listed = store.list("").await.map_err(|error| Failure::unreachable(error.to_string()))?;
+        let (mut listed, unreachable) =
+            (Vec::new(), |error: hodei_store::StoreError| Failure::unreachable(error.to_string()));
+        for directory in store.directories().await.map_err(unreachable)? {
+            listed.extend(store.list(&directory).await.map_err(unreachable)?);
+        }
         let mut found: Vec<_> = names::of(&listed).into_iter().map(|(name, _)| name).collect();
         found.sort();
         let name = match wanted {
@@ -195,7 +199,9 @@ fn split(address: &str) -> Option<(String, Name)> {
 }
 
 fn newest(found: &[Name], to: &str) -> Result<Name, Failure> {
-    let newest = found.last().ok_or_else(|| Failure::bad_input(format!("{to} has no backup")))?;
+    let newest = found.last().ok_or_else(|| {
+        Failure::bad_input(format!("{to} has no backup below CLUSTER/N/; if files lie there directly, name one"))
+    })?;
     let mut clusters: Vec<_> = found.iter().map(|name| name.cluster.as_str()).collect();
     clusters.sort_unstable();
     clusters.dedup();
@@ -376,7 +382,7 @@ mod tests {
         assert!(why(find(None).await).contains("has no backup"));
         let store = Store::open(&place).unwrap();
         let [old, new] = ["c1/0/2020-12-21T09-30-00Z", "c1/9/2020-12-20T09-30-00Z"].map(|name| format!("{name}{END}"));
-        for name in [&old, &new] {
+        for name in [&old, &new, &format!(".snapshot/{old}"), &format!("lost+found/{old}")] {
             store.put(name, vec![1].into()).await.unwrap();
         }
         let named = |source: &Source| match source {

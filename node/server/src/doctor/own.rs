@@ -105,7 +105,8 @@ fn backup(about: &str, every: Option<Duration>, known: &Known, now: Millis) -> O
     let message = match age {
         Some(age) if age.as_secs() < 7_200 => format!("the newest backup is {} minutes old{why}", age.as_secs() / 60),
         Some(age) => format!("the newest backup is {} hours old{why}", age.as_secs() / 3_600),
-        None => format!("there is no backup{why}"),
+        None if known.trouble.is_some() => format!("no backup is known{why}"),
+        None => "there is no backup".to_owned(),
     };
     Some(finding("no_backup", Warning, String::new(), message, "hodei-node backup now"))
 }

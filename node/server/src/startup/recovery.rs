@@ -14,10 +14,7 @@ use std::{
 
 use hodei_client::{
     failure::Failure,
-    net::{
-        connector::{self, ConnectError},
-        tls,
-    },
+    net::connector::{self, ConnectError},
     pki::book::Book,
 };
 use hodei_common::durable;
@@ -72,7 +69,8 @@ pub fn others(dir: &DataDir, remains: &SalvagedReplica, me: NodeId) -> Result<Ve
 /// The members that still answer. If there are any, their cluster still exists, and must not be made a second time.
 pub async fn alive(others: &[Other], tls: &Arc<ClientConfig>) -> Vec<Other> {
     let asked = others.iter().map(|other| async move {
-        let answer = connector::connect(&other.address, &tls::node_name(other.node), tls.clone()).await;
+        // The node at that address may have another id by now.
+        let answer = connector::connect(&other.address, hodei_common::verify::ANY_NODE, tls.clone()).await;
         // A node that refuses this node's certificate is alive as well.
         matches!(answer, Ok(_) | Err(ConnectError::Identity(_))).then(|| other.clone())
     });
