@@ -63,9 +63,7 @@ async fn a_log_is_searched_where_it_is() {
         let filter = Filter::new("^error", 0).unwrap();
         let wanted = v1::SubscribeLogsRequest::default();
         let mut reader = Reader { events: subscribe::serve(&elsewhere, JOB, &wanted, filter) };
-        let (count, found) =
-            if is_earlier { (5, "error 1\nfine\nfine\nerror 2\nfine\n") } else { (2, "error 1\nerror 2\n") };
-        assert_eq!(reader.text(count).await, found);
+        assert_eq!(reader.text(2).await, "error 1\nerror 2\n", "also if the holder cannot search");
         assert!(reader.attempt_end().await.complete);
         assert_eq!(*nodes.others.pulls.lock(), [(1, 1)]);
     }
