@@ -166,7 +166,8 @@ proptest! {
             _ => None,
         });
         let awaited: BTreeSet<_> = awaited.collect();
-        prop_assert_eq!(jobs.len(), assigned.len() + arrays.len() + awaited.len(), "{:?}", planned);
+        // A plan may start a task of an array, and make room for the next one.
+        prop_assert_eq!(jobs.len(), assigned.len() + arrays.union(&awaited).count(), "{:?}", planned);
     }
 
     /// If only the reported changes are stored, the storage has exactly the rows of the state.
