@@ -5,6 +5,9 @@ import { chart } from "../lib/chart.js";
 import { health } from "./cluster.js";
 import { jobTable } from "./jobs.js";
 
+const FAILURES = 8;
+/** Lists are in the order of submission, and a long job fails late. @param {Job[]} jobs */
+const endedLast = (jobs) => jobs.toSorted((a, b) => Date.parse(b.completed_at ?? "") - Date.parse(a.completed_at ?? "")).slice(0, FAILURES);
 const ENDED = { completed: "good", failed: "bad", timeout: "bad", cancelled: "quiet" };
 const WORK = { running: "busy", pending: "wait", scheduled: "quiet" };
 
@@ -25,7 +28,7 @@ export function overview(view) {
   view.keep(async () => {
     const [queue, cluster, failures] = await Promise.all([
       view.get("queue"), view.get("cluster"),
-      view.get("jobs", { status: "FAILED,TIMEOUT", limit: 8 }), day(),
+      view.get("jobs", { status: "FAILED,TIMEOUT", limit: 100 }), day(),
     ]);
     const [ended, work] = charts;
     view.show(head("Overview"), numbers(queue, cluster),
@@ -34,8 +37,8 @@ export function overview(view) {
         [["Jobs that ended", ended, ENDED], ["Jobs at work", work, WORK]].map(([title, series, tones]) =>
           series?.length > 0 && el("div.panel", chart(title, series, tones)))),
       el("section", { key: "failures" }, el("h2", "Recent failures"),
-        failures.items.length ? jobTable(failures.items) : empty("No job has failed.", "Jobs that fail or run out of time appear here."),
-        failures.next_cursor && el("nav.pages", el("a", { href: route.to("jobs", { status: "FAILED,TIMEOUT" }) }, "All failures"))));
+        failures.items.length ? jobTable(endedLast(failures.items)) : empty("No job has failed.", "Jobs that fail or run out of time appear here."),
+        failures.items.length > FAILURES && el("nav.pages", el("a", { href: route.to("jobs", { status: "FAILED,TIMEOUT" }) }, "All failures"))));
   }, "job");
 }
 

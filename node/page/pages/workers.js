@@ -60,7 +60,10 @@ const poolTable = (/** @type {Schema<"Pool">[]} */ pools) => table("Pools", [["P
 export function worker(view) {
   const id = view.path[1];
   const load = async () => {
-    const [found, jobs] = await Promise.all([view.get(`workers/${id}`), view.get("jobs", { worker: id, limit: 50 })]);
+    const [found, jobs, live] = await Promise.all([
+      view.get(`workers/${id}`), view.get("jobs", { worker: id, limit: 50 }), view.get("jobs", { worker: id, status: "RUNNING", limit: 50 }),
+    ]);
+    jobs.items.unshift(...live.items.filter((one) => jobs.items.every((job) => job.id !== one.id)));
     const worker = whole(found);
     view.title(title(worker));
     const { total, free } = worker;

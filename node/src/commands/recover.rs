@@ -63,17 +63,21 @@ impl Args {
             )));
         }
         output::note(summary(&identity, &remains, &others));
-        if let Some(backup) = &node.config.backup {
-            // The store may be lost, too.
-            let cluster = format!("{}/{}", backup.place.to.trim_end_matches('/'), identity.cluster_id);
-            let found = timeout(ASK_STORE, Source::find(Some(&cluster), Some(&backup.place), BTreeMap::new())).await;
-            if let Ok(Ok(source @ Source::Object { name, .. })) = &found
-                && name.taken_at > remains.state().stamp()
-            {
+        let found = async {
+            let place = &node.config.backup.as_ref()?.place;
+            let cluster = format!("{}/{}", place.to.trim_end_matches('/'), identity.cluster_id);
+            timeout(ASK_STORE, Source::find(Some(&cluster), Some(place), BTreeMap::new())).await.ok()?.ok()
+        };
+        match &found.await {
+            Some(source @ Source::Object { name, .. }) if name.taken_at > remains.state().stamp() => {
                 output::note(format_args!(
                     "{source} was made after the last change on this disk, and may have more: `hodei-node backup check` shows it"
                 ));
             }
+            Some(_) => {}
+            None => output::note(
+                "no backup was compared with this disk: that takes --config with [backup], and a store that answers",
+            ),
         }
         if !self.accept_data_loss {
             return Err(Failure::bad_input(

@@ -133,7 +133,8 @@ pub async fn stay(
     following: impl Future<Output = Result<Followed, Failure>>,
     mut session: Session,
 ) -> CommandResult {
-    let mut link = Link::new(client, job, session.part() != Part::NONE);
+    let part = session.part();
+    let mut link = Link::new(client, job, part != Part::NONE);
     let cancelling = Fuse::terminated();
     tokio::pin!(following, cancelling);
     let followed = loop {
@@ -187,7 +188,8 @@ pub async fn stay(
         }
     };
     drop(session);
-    let followed = followed.inspect_err(|_| output::note(format_args!("hodei: job {job} goes on")));
+    let unless = if part.input && !part.tty { ", and fails unless it has its whole input" } else { "" };
+    let followed = followed.inspect_err(|_| output::note(format_args!("hodei: job {job} goes on{unless}")));
     match followed? {
         Followed::Ended(job) => {
             let exit = exit_code(&job);

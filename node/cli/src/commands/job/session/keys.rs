@@ -86,10 +86,12 @@ impl Escapes {
             return (keys.to_vec(), None);
         }
         let mut data = Vec::with_capacity(keys.len());
-        for &key in keys {
+        for (at, &key) in keys.iter().enumerate() {
+            // If more follows at once, it was pasted, and the rest would run in the local shell.
+            let is_last = at + 1 == keys.len();
             match (std::mem::take(&mut self.has_tilde), key) {
-                (true, b'.') => return (data, Some(Event::Stop)),
-                (true, b'd') if self.can_detach => return (data, Some(Event::Detach)),
+                (true, b'.') if is_last => return (data, Some(Event::Stop)),
+                (true, b'd') if is_last && self.can_detach => return (data, Some(Event::Detach)),
                 (false, b'~') if self.is_at_beginning => self.has_tilde = true,
                 (true, b'~') | (false, _) => data.push(key),
                 (true, _) => data.extend([b'~', key]),
@@ -106,6 +108,12 @@ impl Escapes {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_unmarked_paste_has_no_escapes() {
+        let pasted = b"ls\r~deploy/bin/prepare\r~.\rls\r";
+        assert_eq!(Escapes::new(true).sift(pasted), (pasted.into(), None));
+    }
 
     #[test]
     fn an_answer_of_the_terminal_does_not_begin_a_line() {
