@@ -61,7 +61,7 @@ async fn knock(pid: u32, attempt: &Attempt, private: &Path) -> io::Result<UnixSt
     UnixStream::connect(format!("/proc/self/fd/{}/{DOOR_OF_0_3}", dir.as_raw_fd())).await
 }
 
-/// Has the job's watchdog start the process that runs a [command](super::command), and connects to it.
+/// Has the job's watchdog start the process that runs a command, and connects to it.
 pub async fn command(attempt: &Attempt, pid: u32) -> io::Result<(Connection, Option<OwnChild>)> {
     let (ours, theirs) = pair()?;
     attempt.orders().ok_or_else(job_has_ended)?.enter(theirs.as_fd())?;
