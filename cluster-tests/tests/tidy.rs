@@ -1,7 +1,7 @@
 //! Checks rules about the repository that the compiler does not check.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs,
     path::{Path, PathBuf},
 };
@@ -68,6 +68,44 @@ fn source_files_have_at_most_500_lines() {
         })
         .collect();
     assert!(long.is_empty(), "{long:#?}");
+}
+
+/// The top-level modules that code names through `crate::`, also inside braces.
+fn imported_modules(code: &str) -> BTreeSet<String> {
+    let name = |text: &str| text.trim_start().chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect();
+    let mut found = BTreeSet::new();
+    for rest in code.split("crate::").skip(1) {
+        found.insert(name(rest));
+        let mut depth = 0;
+        for (at, c) in rest.char_indices() {
+            depth += i32::from(c == '{') - i32::from(c == '}');
+            match (depth, c) {
+                (0, _) => break,
+                (1, '{' | ',') => drop(found.insert(name(&rest[at + 1..]))),
+                _ => {}
+            }
+        }
+    }
+    found
+}
+
+#[test]
+fn the_modules_of_the_server_have_no_import_cycle() {
+    let server = root().join("node/server/src");
+    let mut imports = BTreeMap::<String, BTreeSet<String>>::new();
+    for (path, text) in sources(".rs") {
+        let Ok(path) = path.strip_prefix(&server) else { continue };
+        let module = path.iter().next().unwrap().to_str().unwrap().trim_end_matches(".rs");
+        let code: String = text.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
+        let others = imported_modules(&code).into_iter().filter(|other| other != module);
+        imports.entry(module.to_owned()).or_default().extend(others);
+    }
+    assert!(imports["startup"].contains("ports"), "{imports:#?}");
+    while let Some((lowest, _)) = imports.iter().find(|(_, used)| used.iter().all(|other| !imports.contains_key(other)))
+    {
+        imports.remove(&lowest.clone());
+    }
+    assert!(imports.is_empty(), "these modules are in a cycle or import one: {:?}", imports.keys());
 }
 
 /// The names of functions that the text has in backticks, such as `Handle::propose`, `plan` and `job::run::run`.

@@ -5,11 +5,8 @@ use std::path::PathBuf;
 use hodei_cli::exit::Failure;
 use hodei_client::stdio;
 use hodei_server::{
-    members::upgrade::FinalizeAfter,
-    startup::{
-        config::{Config, Http, sources::Settings},
-        opened::{Listen, Node},
-    },
+    config::{Config, FinalizeAfter, Http, sources::Settings},
+    startup::opened::{Listen, Node},
 };
 
 /// Flags, and their environment variables, of the commands that open a node's data directory.

@@ -12,12 +12,11 @@ use hodei_cli::Proxy;
 use hodei_client::{Client, pki::person_files::read_identity};
 use hodei_common::verify::ANY_NODE;
 use hodei_server::{
-    members::upgrade::FinalizeAfter,
+    config::{Audit, Config, FinalizeAfter, Http, Raft, sources::Sources, web::Web},
+    data_dir::DataDir,
     pki::credentials::Credentials,
     startup::{
         app::{self, Ready},
-        config::{Audit, Config, Http, Raft, sources::Sources, web::Web},
-        data_dir::DataDir,
         opened::{Node, Sockets},
         prepare,
     },
@@ -78,7 +77,7 @@ async fn the_api_is_served_on_all_ways() {
     };
     let sockets = Some(Sockets { grpc, http: Some(http) });
     let node = Node { config, dir, sockets, sources: Sources::default() };
-    let node = tokio::spawn(app::serve(node, identity, Ready::Accepts));
+    let node = tokio::spawn(app::serve(node, identity, Ready::Accepts, hodei_http::router));
 
     // Through the proxy, over HTTP/2. The first server of the list does not exist.
     let client = Client::to(vec!["127.0.0.1:1".to_owned(), secure.to_string()], tls.clone(), SOON);

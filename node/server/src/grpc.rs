@@ -41,8 +41,9 @@ use tonic_health::pb::health_server::HealthServer;
 
 use crate::{
     api::{
-        Call, Services,
+        Call, Rights, Services,
         cluster::Cluster,
+        deadline,
         jobs::{Jobs, Submissions},
         keys::Keys,
         limits::Limits,
@@ -58,10 +59,8 @@ use crate::{
         terminals::Terminals,
         workers::Workers,
     },
-    ports::{
-        auth::{self, Rights},
-        deadline, drain, health,
-    },
+    operations::EndsByItself,
+    ports::{auth, health},
 };
 
 /// All gRPC services of a node: those of `services`, Raft's, health and reflection.
@@ -177,7 +176,7 @@ macro_rules! serve {
             {
                 fn answer(handlers: &$handlers, request: Request<$requests>) -> Result<Response<$type>, Status> {
                     let mut response = Response::new($handlers::$answering(handlers, $($told(&request)?),+, request.into_inner()));
-                    response.extensions_mut().insert(drain::EndsByItself);
+                    response.extensions_mut().insert(EndsByItself);
                     Ok(response)
                 }
                 Box::pin(ready(answer(self, request)))

@@ -1,27 +1,41 @@
 //! What a node does. It knows nothing of the command line.
 //!
-//! [`startup`] builds a node from its parts. [`ports`] accepts connections and checks who may call what; behind it, [`grpc`]
-//! and [`mod@http`] call the handlers of [`api`]. The leader's loops are in [`leader`], the streams of agents in [`gateway`],
-//! the output of jobs in [`logs`]. [`audit`] notes who changes what, and [`backup`] keeps
-//! the state outside of the cluster. [`doctor`] finds what somebody should do.
+//! The modules form layers, and each imports only those below it:
+//!
+//! | layer | modules |
+//! | --- | --- |
+//! | builds the node | [`startup`] |
+//! | accepts requests | [`grpc`], [`ports`] |
+//! | answers them | [`schedule_runner`], [`api`] |
+//! | watches the node | [`metrics`], [`doctor`], [`backup`], [`audit`] |
+//! | runs jobs | [`gateway`], [`leader`], [`provisioning`], [`definitions`], [`describe`] |
+//! | keeps the cluster together | [`pki`], [`members`] |
+//! | is used by all | [`config`], [`data_dir`], [`operations`], [`secrets`], [`instruments`], [`logging`], [`error`], [`mod@size`] |
+//!
+//! The output of jobs is in `hodei-logs`, below this crate. The HTTP API is in `hodei-http`, above it.
 
 pub mod api;
 mod audit;
-mod background;
 pub mod backup;
-mod doctor;
-mod error;
+pub mod config;
+pub mod data_dir;
+mod definitions;
+mod describe;
+pub mod doctor;
+pub mod error;
 mod gateway;
 mod grpc;
-pub mod http;
+pub mod instruments;
 mod leader;
-mod logs;
+mod logging;
 pub mod members;
-mod metrics;
+pub mod metrics;
+pub mod operations;
 pub mod pki;
-mod ports;
-mod provisioning;
-mod secrets;
+pub mod ports;
+pub mod provisioning;
+mod schedule_runner;
+pub mod secrets;
 mod size;
 pub mod startup;
 
@@ -32,5 +46,9 @@ mod batches;
 #[path = "../tests/inside/damage.rs"]
 mod damage;
 #[cfg(test)]
+#[path = "../tests/inside/handshakes.rs"]
+mod handshakes;
+#[cfg(test)]
 #[path = "../tests/inside/testing.rs"]
+#[allow(dead_code, reason = "three crates share it")]
 mod testing;

@@ -8,7 +8,10 @@ use hodei_cli::{
     exit::{CommandResult, Failure},
     output,
 };
-use hodei_server::startup::{app::Ready, data_dir::Identity, prepare};
+use hodei_server::{
+    data_dir::Identity,
+    startup::{app::Ready, prepare},
+};
 
 use super::serve::{self, Listen, Node};
 use crate::args::NodeArgs;

@@ -9,11 +9,11 @@ use hodei_cli::{
 };
 use hodei_raft::SalvagedReplica;
 use hodei_server::{
-    backup::restore::Source,
+    data_dir::Identity,
     pki::credentials::Credentials,
     startup::{
-        data_dir::Identity,
         recovery::{self, Other},
+        restore::Source,
     },
 };
 use hodei_state::{State, job::JobState};

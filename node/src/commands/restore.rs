@@ -7,7 +7,7 @@ use hodei_cli::{
     exit::{CommandResult, Failure},
     output,
 };
-use hodei_server::{backup::restore::Opened, startup::recovery::RECOVERING};
+use hodei_server::startup::{recovery::RECOVERING, restore::Opened};
 
 use super::{backup::source::SourceArgs, init::make_default, recover::count_jobs, serve::Listen};
 use crate::args::NodeArgs;

@@ -2,9 +2,9 @@
 
 use hodei_cli::{exit::CommandResult, output};
 pub use hodei_server::startup::opened::{Listen, Node};
-use hodei_server::startup::{
-    app::{self, Ready},
+use hodei_server::{
     data_dir::Identity,
+    startup::app::{self, Ready},
 };
 
 /// Serves until a signal comes. With `prepare_only`, returns at once.
@@ -21,5 +21,5 @@ pub async fn or_stop(node: Node, identity: Identity, prepare_only: bool, ready: 
         ));
         return Ok(0);
     }
-    app::serve(node, identity, ready).await
+    app::serve(node, identity, ready, hodei_http::router).await
 }

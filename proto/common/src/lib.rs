@@ -13,6 +13,8 @@
 #[cfg(feature = "full")]
 pub mod api_key;
 #[cfg(feature = "full")]
+pub mod background;
+#[cfg(feature = "full")]
 pub mod base32;
 #[cfg(feature = "full")]
 pub mod certificate;

@@ -1,6 +1,6 @@
 //! Who calls and until when, and how a handler reads and changes the state for this caller.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use futures::FutureExt as _;
 use hodei_proto::v1::Position;
@@ -13,7 +13,7 @@ use hodei_state::{
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::{audit, error};
+use crate::{audit, describe, error};
 
 /// What a handler knows of a request besides its message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,7 +64,7 @@ impl Call {
         handle.propose(envelope, self.by).map(|reply| {
             let reply = reply.map_err(error::propose)?;
             audit::made(&reply.outcome);
-            Ok((reply.outcome, crate::api::position(reply.position)))
+            Ok((reply.outcome, describe::position(reply.position)))
         })
     }
 
@@ -77,5 +77,25 @@ impl Call {
             (Outcome::Refused(refusal), _) => Err(error::refusal(&refusal)),
             done => Ok(done),
         }
+    }
+}
+
+/// Says whether the caller of an open stream may still use it. A handler that takes requests from a stream asks for each
+/// of them, because the caller was checked only when the stream began. In the request's extensions.
+#[derive(Clone)]
+pub struct Rights(Arc<dyn Fn() -> Result<(), Status> + Send + Sync>);
+
+impl Rights {
+    /// `check` returns why the caller may do nothing more.
+    pub fn new(check: impl Fn() -> Result<(), Status> + Send + Sync + 'static) -> Self {
+        Self(Arc::new(check))
+    }
+
+    /// Checks the caller again.
+    ///
+    /// # Errors
+    /// The caller or its API key was revoked, or the certificate has expired.
+    pub fn check(&self) -> Result<(), Status> {
+        (self.0)()
     }
 }

@@ -25,7 +25,7 @@ use tokio::time::{Instant, timeout};
 use tonic::Status;
 
 use super::{Call, find};
-use crate::{error, leader::client::LeaderClient, provisioning::Notes};
+use crate::{describe, error, leader::client::LeaderClient, provisioning::Notes};
 
 /// How long the leader may take to answer. After that, this node answers from the state alone.
 const ASK_LEADER: Duration = Duration::from_secs(2);
@@ -162,7 +162,7 @@ impl Explainer {
     async fn backlog(&self, view: &View) -> GetQueueStatusResponse {
         let (memory, now) = self.heard(view).await;
         let found = backlog(&view.state, memory.as_ref(), now);
-        convert::backlog::response(&view.state, super::position(view.position), &found, now)
+        convert::backlog::response(&view.state, describe::position(view.position), &found, now)
     }
 
     /// If this node leads: what it has heard from workers, and its clocks.
@@ -204,7 +204,7 @@ impl Explainer {
         let found = explain(&view.state, memory.as_ref(), now, subject);
         let unknown = || error::not_found(error::code::UNKNOWN_JOB, "the job was removed");
         let found = found.ok_or_else(unknown)?;
-        let mut response = explanation::response(&view.state, super::position(view.position), id, &found);
+        let mut response = explanation::response(&view.state, describe::position(view.position), id, &found);
         if let (Some(made), Some(words)) = (&mut response.making, found.making.and_then(|worker| self.notes.of(worker)))
         {
             made.message = words;

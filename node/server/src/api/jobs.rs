@@ -8,7 +8,9 @@ mod watch;
 
 use std::future::ready;
 
+use async_recursion::async_recursion as boxed;
 use futures::FutureExt as _;
+use hodei_common::background::Background;
 use hodei_objects::convert::{self, from_proto, to_proto};
 use hodei_proto::v1::{
     self, AddEntriesRequest, AddEntriesResponse, CancelJobRequest, CancelJobResponse, EventPosition, ExecutionEvent,
@@ -32,11 +34,11 @@ use tonic::Status;
 
 pub use self::{list::Filter, submissions::Submissions};
 use super::{
-    Answers, Call, describe, find,
+    Answers, Call, find,
     pipelines::pipeline_of,
     submit::{add_entries, submit},
 };
-use crate::{background::Background, error, ports::auth::Rights};
+use crate::{api::Rights, describe, error};
 
 /// Submits and shows jobs.
 #[derive(Clone)]
@@ -93,6 +95,7 @@ impl Jobs {
     ///
     /// # Errors
     /// No such job, it has ended, no quorum.
+    #[boxed]
     pub async fn set_priority(&self, call: Call, request: SetPriorityRequest) -> Result<SetPriorityResponse, Status> {
         let View { state, .. } = call.view(&self.handle, false).await?;
         let job = find::job(&state, request.job.as_ref(), call.caller)?;
@@ -111,6 +114,7 @@ impl Jobs {
     ///
     /// # Errors
     /// No such job, no quorum.
+    #[boxed]
     pub async fn get_job(&self, call: Call, request: GetJobRequest) -> Result<GetJobResponse, Status> {
         let View { state, position } = call.view(&self.handle, request.stale).await?;
         let job = if let Some((array, number)) = find::open_task(&state, request.job.as_ref(), call.caller) {
@@ -119,7 +123,7 @@ impl Jobs {
             let id = find::job(&state, request.job.as_ref(), call.caller)?;
             describe::job_with_entry(&self.handle, &state, id).await
         };
-        Ok(GetJobResponse { job, position: Some(crate::api::position(position)) })
+        Ok(GetJobResponse { job, position: Some(describe::position(position)) })
     }
 
     /// Shows a job as this node has it when it has applied the log up to `since`, which an answer to the same caller gave.
@@ -127,6 +131,7 @@ impl Jobs {
     ///
     /// # Errors
     /// No such job; this node does not come that far in time.
+    #[boxed]
     pub async fn get_job_since(&self, call: Call, id: &str, since: u64) -> Result<v1::Job, Status> {
         self.handle.wait_applied(since, call.by).await.map_err(error::read)?;
         let request = GetJobRequest { job: Some(JobSelector { text: id.to_owned() }), stale: true };
@@ -148,6 +153,7 @@ impl Jobs {
     ///
     /// # Errors
     /// Bad input, no quorum.
+    #[boxed]
     pub async fn find_jobs(
         &self,
         call: Call,
@@ -163,6 +169,7 @@ impl Jobs {
     ///
     /// # Errors
     /// Bad input, no such array, no quorum.
+    #[boxed]
     pub async fn list_tasks(&self, call: Call, request: ListTasksRequest) -> Result<ListTasksResponse, Status> {
         let view = call.view(&self.handle, false).await?;
         let array = find::job(&view.state, request.array.as_ref(), call.caller)?;
@@ -184,6 +191,7 @@ impl Jobs {
     ///
     /// # Errors
     /// No such job, a refusal of the state, no quorum.
+    #[boxed]
     pub async fn cancel_job(&self, call: Call, request: CancelJobRequest) -> Result<CancelJobResponse, Status> {
         let View { state, .. } = call.view(&self.handle, false).await?;
         let (command, is_array) =
@@ -209,6 +217,7 @@ impl Jobs {
     ///
     /// # Errors
     /// Bad input, no such job, a refusal of the state, no quorum.
+    #[boxed]
     pub async fn retry_job(&self, call: Call, request: RetryJobRequest) -> Result<RetryJobResponse, Status> {
         let job: JobId = from_proto::id(&request.id, "id")?;
         let View { state, .. } = call.view(&self.handle, false).await?;
@@ -250,6 +259,7 @@ impl Jobs {
     ///
     /// # Errors
     /// Bad input, events that are not kept any more, no quorum.
+    #[boxed]
     pub async fn execution_event_stream(
         &self,
         call: Call,
@@ -265,6 +275,7 @@ impl Jobs {
     ///
     /// # Errors
     /// Bad input, no quorum.
+    #[boxed]
     pub async fn newest_events(
         &self,
         call: Call,
@@ -282,6 +293,7 @@ impl Jobs {
     ///
     /// # Errors
     /// Bad input, no such job, no quorum.
+    #[boxed]
     pub async fn watch_jobs(
         &self,
         call: Call,

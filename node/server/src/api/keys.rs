@@ -1,5 +1,6 @@
 //! `KeyService`: API keys, by which programs without a client certificate act for a person.
 
+use async_recursion::async_recursion as boxed;
 use hodei_objects::convert::{from_proto, keys, to_proto};
 use hodei_proto::v1::{
     CreateKeyRequest, CreateKeyResponse, ListKeysRequest, ListKeysResponse, RevokeKeyRequest, RevokeKeyResponse,
@@ -9,7 +10,7 @@ use hodei_state::{command::Command, ids::KeyId, key::ApiKey, more::More, outcome
 use tonic::Status;
 
 use super::Call;
-use crate::{error, size};
+use crate::{describe, error, size};
 
 /// Manages API keys.
 #[derive(Clone)]
@@ -29,6 +30,7 @@ impl Keys {
     ///
     /// # Errors
     /// Bad input, a refusal of the state, no quorum.
+    #[boxed]
     pub async fn create_key(&self, call: Call, request: CreateKeyRequest) -> Result<CreateKeyResponse, Status> {
         let create = keys::create(request)?;
         let id = create.key.to_string();
@@ -44,6 +46,7 @@ impl Keys {
     ///
     /// # Errors
     /// Bad input, no quorum.
+    #[boxed]
     pub async fn list_keys(&self, call: Call, request: ListKeysRequest) -> Result<ListKeysResponse, Status> {
         let after: Option<KeyId> = match request.page_token.as_str() {
             "" => None,
@@ -54,13 +57,14 @@ impl Keys {
         let shown = shown.filter(|key| after.is_none_or(|after| key.id > after));
         let (keys, next_page_token) =
             size::page(shown, usize::MAX, |key: &&ApiKey| keys::key(&state, key), |key| key.id.to_string());
-        Ok(ListKeysResponse { keys, position: Some(crate::api::position(position)), next_page_token })
+        Ok(ListKeysResponse { keys, position: Some(describe::position(position)), next_page_token })
     }
 
     /// Revokes a key of the caller, or any key if the caller is an administrator.
     ///
     /// # Errors
     /// Bad input, no such key, no quorum.
+    #[boxed]
     pub async fn revoke_key(&self, call: Call, request: RevokeKeyRequest) -> Result<RevokeKeyResponse, Status> {
         let command = Command::RevokeKey { key: from_proto::id(&request.id, "id")?, more: More::default() };
         let (_, position) = call.commit(&self.handle, command).await?;

@@ -1,5 +1,6 @@
 //! `LimitService`: how many jobs of a group run at once.
 
+use async_recursion::async_recursion as boxed;
 use hodei_objects::convert::queueing;
 use hodei_proto::v1::{
     ListLimitsRequest, ListLimitsResponse, PutLimitRequest, PutLimitResponse, RemoveLimitRequest, RemoveLimitResponse,
@@ -13,7 +14,7 @@ use hodei_state::{
 use tonic::Status;
 
 use super::{Call, find};
-use crate::error;
+use crate::{describe, error};
 
 /// Manages limits.
 #[derive(Clone)]
@@ -32,6 +33,7 @@ impl Limits {
     ///
     /// # Errors
     /// Bad input, the caller may not limit queues and users, no quorum.
+    #[boxed]
     pub async fn put_limit(&self, call: Call, request: PutLimitRequest) -> Result<PutLimitResponse, Status> {
         let name = self.row_names(call, &request.name).await?.pop().unwrap_or_default();
         let put = queueing::put_limit(PutLimitRequest { name: name.clone(), ..request });
@@ -45,17 +47,19 @@ impl Limits {
     ///
     /// # Errors
     /// No quorum.
+    #[boxed]
     pub async fn list_limits(&self, call: Call, _: ListLimitsRequest) -> Result<ListLimitsResponse, Status> {
         let view = call.view(&self.handle, false).await?;
         let mut limits: Vec<_> = view.state.limits().map(|limit| queueing::limit(&view.state, limit)).collect();
         limits.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(ListLimitsResponse { limits, position: Some(crate::api::position(view.position)) })
+        Ok(ListLimitsResponse { limits, position: Some(describe::position(view.position)) })
     }
 
     /// Removes what was set of a limit.
     ///
     /// # Errors
     /// No such limit, the caller may not change it, no quorum.
+    #[boxed]
     pub async fn remove_limit(&self, call: Call, request: RemoveLimitRequest) -> Result<RemoveLimitResponse, Status> {
         let mut position = None;
         for name in self.row_names(call, &request.name).await? {

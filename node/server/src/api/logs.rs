@@ -2,11 +2,20 @@
 
 use std::{collections::HashSet, time::Duration};
 
+use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
+use hodei_logs::{
+    filter::Filter,
+    frame::LogKey,
+    hub::Hub,
+    merge::{self, Selection, Wanted},
+    output::Output,
+    source::Feed,
+    subscribe, unreached,
+};
 use hodei_objects::log_entries::{self, GAP};
 use hodei_proto::v1::{
-    GetLogsRequest, GetLogsResponse, LogBatch, LogEntry, LogEvent, MergeLogsRequest, MergedLog, SubscribeLogsRequest,
-    log_event::Kind,
+    GetLogsRequest, GetLogsResponse, LogEntry, LogEvent, MergeLogsRequest, MergedLog, SubscribeLogsRequest,
 };
 use hodei_raft::{Handle, View};
 use hodei_state::{State, ids::JobId, job::Job};
@@ -14,18 +23,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Status;
 
 use super::{Answers, Call, find, pipelines::find_pipeline};
-use crate::{
-    error,
-    logs::{
-        filter::Filter,
-        frame::LogKey,
-        hub::Hub,
-        merge::{self, Selection, Wanted},
-        source::Feed,
-        subscribe,
-        unreached::{self, Unreached},
-    },
-};
+use crate::error;
 
 /// The most entries on a page.
 const MOST: u32 = 1_000;
@@ -56,31 +54,31 @@ impl Logs {
     ///
     /// # Errors
     /// No such job or attempt, no quorum.
-    pub async fn subscribe_logs(&self, call: Call, request: SubscribeLogsRequest) -> Result<Answers<LogEvent>, Status> {
-        self.search(call, request, Filter::default()).await
-    }
-
-    async fn search(
+    #[boxed]
+    pub async fn subscribe_logs(
         &self,
         mut call: Call,
         request: SubscribeLogsRequest,
-        filter: Filter,
     ) -> Result<Answers<LogEvent>, Status> {
         if request.follow {
             // A client that follows a log will ask another node after an error. If there is no majority here, it gains
             // nothing by waiting longer than an election takes.
             call.by = call.by.min(Instant::now() + subscribe::ALONE);
         }
+        Ok(subscribe::serve(&self.hub, self.find(call, &request).await?, &request, Filter::default()))
+    }
+
+    async fn find(&self, call: Call, request: &SubscribeLogsRequest) -> Result<JobId, Status> {
         let view = call.view(&self.handle, false).await?;
         let job = find::job(&view.state, request.job.as_ref(), call.caller)?;
-        exists(&view.state, job, &request)?;
-        Ok(subscribe::serve(&self.hub, job, &request, filter))
+        exists(&view.state, job, request).map(|()| job)
     }
 
     /// Sends the output of several jobs. An array stands for its tasks.
     ///
     /// # Errors
     /// Bad input, no such job, no quorum.
+    #[boxed]
     pub async fn merge_logs(&self, call: Call, request: MergeLogsRequest) -> Result<Answers<MergedLog>, Status> {
         let MergeLogsRequest { jobs, follow, since_ms, label, pipeline, grep, stream, tail, attempt } = request;
         let filter = Filter::new(&grep, stream)?;
@@ -115,14 +113,15 @@ impl Logs {
     ///
     /// # Errors
     /// As [`Logs::subscribe_logs`].
+    #[boxed]
     pub async fn read(&self, call: Call, request: SubscribeLogsRequest, filter: Filter) -> Result<Output, Status> {
-        let next = request.from_sequence.max(1);
-        let events = self.search(call, SubscribeLogsRequest { follow: false, ..request }, filter).await?;
-        Ok(Output { events, next, is_empty: next == 1 })
+        let request = SubscribeLogsRequest { follow: false, ..request };
+        Ok(Output::read(&self.hub, self.find(call, &request).await?, request, filter))
     }
 
     /// Waits until it is clear that nothing of an attempt's output can be read here, because nodes that have it do not
     /// answer. Readers of the log itself wait longer, because such a node may come back. Returns what to tell the client.
+    #[boxed]
     pub async fn unreached(&self, job: JobId, attempt: u32) -> Status {
         let source = self.hub.source(LogKey { job, attempt });
         let mut feed = source.feed();
@@ -201,53 +200,6 @@ fn with_label(label: String) -> Selection {
         let newest: Vec<_> = newest.map(|job| wanted(state, job.id)).collect();
         newest.into_iter().rev().collect()
     })
-}
-
-/// The output of one attempt while it is read.
-pub struct Output {
-    events: Answers<LogEvent>,
-    next: u64,
-    /// Nothing of the log was ever read, neither now nor before.
-    is_empty: bool,
-}
-
-impl Output {
-    /// The output of a job that was never started.
-    #[must_use]
-    pub fn none() -> Self {
-        Self { events: tokio::sync::mpsc::channel(1).1, next: 1, is_empty: true }
-    }
-
-    /// The sequence after the last entry that was read.
-    #[must_use]
-    pub fn position(&self) -> u64 {
-        self.next
-    }
-
-    /// The next entries; `None` at the end.
-    ///
-    /// # Errors
-    /// There is more, but it cannot be read now. If nodes do not answer, the message names them.
-    pub async fn next(&mut self) -> Result<Option<LogBatch>, Status> {
-        while let Some(event) = self.events.recv().await {
-            match event?.kind {
-                Some(Kind::Batch(batch)) => {
-                    (self.next, self.is_empty) = (log_entries::last_sequence(&batch) + 1, false);
-                    return Ok(Some(batch));
-                }
-                Some(Kind::AttemptEnd(end)) => {
-                    let mut unreached = Unreached::default();
-                    unreached.note(&end);
-                    let number = end.attempt.as_ref().map_or(0, |attempt| attempt.attempt);
-                    return unreached.why(number).map_or(Ok(None), Err);
-                }
-                // The attempt goes on. Its next lines come to a node that answers.
-                Some(Kind::Notice(notice)) if self.is_empty => return Err(error::output_away(notice.text)),
-                Some(Kind::Notice(_) | Kind::JobEnd(_)) | None => {}
-            }
-        }
-        Ok(None)
-    }
 }
 
 /// Checks that the requested attempt exists. A client that follows the log may also ask for the attempt after the

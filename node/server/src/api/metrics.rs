@@ -3,7 +3,9 @@
 
 use std::{sync::Arc, time::Duration};
 
+use async_recursion::async_recursion as boxed;
 use futures::future::join_all;
+use hodei_common::background::Background;
 use hodei_proto::MAX_MESSAGE;
 use hodei_proto::v1::{
     AggregatedMetric, GetAggregatedMetricsRequest, GetAggregatedMetricsResponse, GetTimeSeriesMetricsRequest,
@@ -20,7 +22,6 @@ use tonic::{Status, transport::Channel};
 
 use super::{Answers, Call};
 use crate::{
-    background::Background,
     error,
     metrics::{
         query::{self, Query, combine},
@@ -58,6 +59,7 @@ impl Metrics {
     }
 
     /// This node's metrics in Prometheus' text format.
+    #[boxed]
     pub async fn text(&self) -> Arc<str> {
         self.own.text().await
     }
@@ -66,6 +68,7 @@ impl Metrics {
     ///
     /// # Errors
     /// An unknown metric, or too short an interval.
+    #[boxed]
     pub async fn stream_metrics(
         &self,
         _: Call,
@@ -114,6 +117,7 @@ impl Metrics {
     ///
     /// # Errors
     /// Bad input.
+    #[boxed]
     pub async fn get_aggregated_metrics(
         &self,
         call: Call,
@@ -131,6 +135,7 @@ impl Metrics {
     ///
     /// # Errors
     /// Bad input.
+    #[boxed]
     pub async fn get_time_series_metrics(
         &self,
         call: Call,

@@ -1,19 +1,18 @@
 //! What a node does for its callers: a struct for each service, with a function for each request.
 //!
 //! A handler gets a [`Call`] and a message. It reads the state or proposes a command, and returns a message or a stream
-//! of messages. Handlers know nothing of HTTP or gRPC: [`crate::grpc`] calls them, after [`crate::ports`] has checked
+//! of messages. Handlers know nothing of HTTP or gRPC: [`crate::grpc`] and `hodei-http` call them, after [`crate::ports`] has checked
 //! that the caller may make the request.
 //!
-//! The services do not use each other. What several of them need is in [`call`], [`find`], [`definitions`], [`describe`],
-//! [`submit`] and [`explain`].
+//! The services do not use each other. What several of them need is in [`call`], [`find`], [`submit`] and [`explain`].
+//!
+//! A handler that the HTTP API calls is `#[boxed]`. Otherwise that crate would compile its body a second time.
 
 pub mod call;
 pub mod cluster;
-pub mod definitions;
-pub mod describe;
+pub mod deadline;
 pub mod explain;
 pub mod find;
-mod image;
 pub mod jobs;
 pub mod keys;
 pub mod limits;
@@ -32,20 +31,13 @@ pub mod workers;
 
 use std::sync::Arc;
 
-use hodei_proto::v1;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-pub use self::call::Call;
+pub use self::call::{Call, Rights};
 
 /// The messages that answer a request, one after the other. An error is the last of them.
 pub type Answers<T> = mpsc::Receiver<Result<T, Status>>;
-
-/// The position of the state that an answer was read from.
-#[must_use]
-pub fn position(position: hodei_raft::Position) -> v1::Position {
-    v1::Position { term: position.term, index: position.index }
-}
 
 /// The services of a node.
 pub struct Services {

@@ -3,6 +3,8 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use futures::Stream;
+use hodei_common::background::Background;
+use hodei_logs::{copies::receive, hub::Hub, pull};
 use hodei_proto::v1::{
     CopyLogsRequest, CopyLogsResponse, GetProviderHealthRequest, GetQueueStatusRequest, GetQueueStatusResponse,
     GetSchedulingDecisionRequest, GetSchedulingDecisionResponse, GetTimeSeriesMetricsRequest, HelloRequest,
@@ -19,10 +21,8 @@ use tonic::Status;
 
 use super::{Answers, Call, explain::Explainer, metrics, terminals::Terminals};
 use crate::{
-    background::Background,
     error,
     leader::client::LeaderClient,
-    logs::{copies::receive, hub::Hub, pull},
     members::peers::{
         Peers,
         hello::{self, Inbox, Myself},

@@ -3,10 +3,9 @@
 mod restored;
 mod run;
 
-pub use run::bad_file;
-
 use std::collections::BTreeMap;
 
+use async_recursion::async_recursion as boxed;
 use hodei_objects::convert::{pipelines, queueing, submissions};
 use hodei_proto::v1::{
     CancelPipelineRequest, CancelPipelineResponse, CreatePipelineRequest, CreatePipelineResponse, GetPipelineRequest,
@@ -25,8 +24,8 @@ use hodei_state::{
 };
 use tonic::Status;
 
-use super::{Call, find, image, submit::submit};
-use crate::{error, size};
+use super::{Call, find, submit::submit};
+use crate::{definitions::image, describe, error, size};
 
 /// The most jobs of a pipeline whose dependencies are shown.
 const MAX_GRAPH: u32 = 1_000;
@@ -50,6 +49,7 @@ impl Pipelines {
     ///
     /// # Errors
     /// Bad input, a refusal of the state, no quorum.
+    #[boxed]
     pub async fn create_pipeline(
         &self,
         call: Call,
@@ -68,6 +68,7 @@ impl Pipelines {
     ///
     /// # Errors
     /// Bad input, no quorum.
+    #[boxed]
     pub async fn list_pipelines(
         &self,
         call: Call,
@@ -78,13 +79,14 @@ impl Pipelines {
         let describe = |pipeline: &&Pipeline| pipelines::pipeline(&state, pipeline);
         let token = |pipeline: &&Pipeline| format!("{}.{}", pipeline.created_index, pipeline.created_offset);
         let (pipelines, next_page_token) = size::page(state.pipelines_newest_first(before), limit, describe, token);
-        Ok(ListPipelinesResponse { pipelines, position: Some(crate::api::position(position)), next_page_token })
+        Ok(ListPipelinesResponse { pipelines, position: Some(describe::position(position)), next_page_token })
     }
 
     /// Shows a pipeline with its jobs, newest first, in pages.
     ///
     /// # Errors
     /// Bad input, no such pipeline, no quorum.
+    #[boxed]
     pub async fn get_pipeline(&self, call: Call, request: GetPipelineRequest) -> Result<GetPipelineResponse, Status> {
         let (limit, before) = (limit(request.limit)?, before(&request.page_token)?);
         let View { state, position } = call.view(&self.handle, false).await?;
@@ -107,7 +109,7 @@ impl Pipelines {
         Ok(GetPipelineResponse {
             pipeline: Some(shown),
             jobs,
-            position: Some(crate::api::position(position)),
+            position: Some(describe::position(position)),
             next_page_token,
         })
     }
@@ -116,6 +118,7 @@ impl Pipelines {
     ///
     /// # Errors
     /// Bad input, no such pipeline, no quorum. If only some of the jobs are cancelled, the outcome counts as unknown.
+    #[boxed]
     pub async fn cancel_pipeline(
         &self,
         call: Call,
@@ -127,7 +130,7 @@ impl Pipelines {
         let answer = |position, had_ended| CancelPipelineResponse { id: pipeline.to_string(), position, had_ended };
         let has_ended = |found: &Pipeline| found.is_complete() && found.state != PipelineState::Cancelled;
         if has_ended(found) {
-            return Ok(answer(Some(crate::api::position(position)), true));
+            return Ok(answer(Some(describe::position(position)), true));
         }
         let mut begun = false;
         loop {
@@ -155,6 +158,7 @@ impl Pipelines {
     ///
     /// # Errors
     /// Bad input, no such pipeline, a refusal of the state, no quorum.
+    #[boxed]
     pub async fn submit_job(&self, call: Call, request: SubmitJobRequest) -> Result<QueueJobResponse, Status> {
         let pipeline = match request.pipeline.as_str() {
             "" => None,
@@ -179,6 +183,7 @@ impl Pipelines {
     ///
     /// # Errors
     /// Bad input, no such job, the job has ended, no quorum.
+    #[boxed]
     pub async fn start_job(&self, call: Call, request: StartJobRequest) -> Result<StartJobResponse, Status> {
         let View { state, .. } = call.view(&self.handle, false).await?;
         let job = find::job(&state, request.job.as_ref(), call.caller)?;

@@ -1,5 +1,6 @@
 //! `ProviderManagementService`: providers, pools, and the workers that the cluster makes.
 
+use async_recursion::async_recursion as boxed;
 use hodei_objects::{convert::providers, pool};
 use hodei_proto::v1::{
     self, GetProviderHealthRequest, GetProviderHealthResponse, ListPoolsRequest, ListPoolsResponse,
@@ -12,8 +13,12 @@ use hodei_raft::Handle;
 use hodei_state::{command::Command, more::More};
 use tonic::Status;
 
-use super::{Call, definitions, image};
-use crate::{error, provisioning::Inspector};
+use super::Call;
+use crate::{
+    definitions::{self, image},
+    describe, error,
+    provisioning::Inspector,
+};
 
 /// Manages providers and pools.
 #[derive(Clone)]
@@ -33,6 +38,7 @@ impl Providers {
     ///
     /// # Errors
     /// Bad input, a refusal of the state, no quorum.
+    #[boxed]
     pub async fn register_provider(
         &self,
         call: Call,
@@ -75,18 +81,20 @@ impl Providers {
     ///
     /// # Errors
     /// No quorum.
+    #[boxed]
     pub async fn list_providers(&self, call: Call, _: ListProvidersRequest) -> Result<ListProvidersResponse, Status> {
         let view = call.view(&self.handle, false).await?;
         let mut all: Vec<_> =
             view.state.providers().map(|provider| providers::provider(&view.state, provider)).collect();
         all.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(ListProvidersResponse { providers: all, position: Some(crate::api::position(view.position)) })
+        Ok(ListProvidersResponse { providers: all, position: Some(describe::position(view.position)) })
     }
 
     /// One provider with its workers.
     ///
     /// # Errors
     /// No such provider, no quorum.
+    #[boxed]
     pub async fn get_provider_health(
         &self,
         call: Call,
@@ -100,7 +108,7 @@ impl Providers {
         Ok(GetProviderHealthResponse {
             provider: Some(providers::provider(&view.state, provider)),
             workers: workers.take(1_000).map(providers::made_worker).collect(),
-            position: Some(crate::api::position(view.position)),
+            position: Some(describe::position(view.position)),
         })
     }
 
@@ -108,6 +116,7 @@ impl Providers {
     ///
     /// # Errors
     /// Bad input, no such provider, no quorum.
+    #[boxed]
     pub async fn update_provider(
         &self,
         call: Call,
@@ -124,6 +133,7 @@ impl Providers {
     ///
     /// # Errors
     /// No such provider, it is used, no quorum.
+    #[boxed]
     pub async fn remove_provider(
         &self,
         call: Call,
@@ -138,6 +148,7 @@ impl Providers {
     ///
     /// # Errors
     /// Bad input, a refusal of the state, no quorum.
+    #[boxed]
     pub async fn set_pool(&self, call: Call, request: SetPoolRequest) -> Result<SetPoolResponse, Status> {
         let pool: v1::Pool = request.pool.ok_or_else(|| error::invalid("pool", "a pool"))?;
         let put = pool::put(pool);
@@ -150,17 +161,19 @@ impl Providers {
     ///
     /// # Errors
     /// No quorum.
+    #[boxed]
     pub async fn list_pools(&self, call: Call, _: ListPoolsRequest) -> Result<ListPoolsResponse, Status> {
         let view = call.view(&self.handle, false).await?;
         let mut pools: Vec<_> = view.state.pools().map(pool::message).collect();
         pools.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(ListPoolsResponse { pools, position: Some(crate::api::position(view.position)) })
+        Ok(ListPoolsResponse { pools, position: Some(describe::position(view.position)) })
     }
 
     /// Removes a pool. Its workers are released when they are idle.
     ///
     /// # Errors
     /// No such pool, no quorum.
+    #[boxed]
     pub async fn remove_pool(&self, call: Call, request: RemovePoolRequest) -> Result<RemovePoolResponse, Status> {
         let command = Command::RemovePool { pool: request.name, more: More::default() };
         let before = self.handle.view().state;

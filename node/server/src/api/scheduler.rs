@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use async_recursion::async_recursion as boxed;
+use hodei_common::background::Background;
 use hodei_objects::convert::{from_proto, to_proto};
 use hodei_proto::v1::{
     ConfigureSchedulerRequest, ConfigureSchedulerResponse, GetAvailableWorkersRequest, GetAvailableWorkersResponse,
@@ -17,7 +19,7 @@ use hodei_state::{
 use tonic::Status;
 
 use super::{Answers, Call, explain::Explainer, find};
-use crate::{background::Background, error, members::peers::warnings::Warnings, size};
+use crate::{describe, error, members::peers::warnings::Warnings, size};
 
 /// The most attempts that are listed for one worker.
 const MAX_ATTEMPTS: usize = 10_000;
@@ -42,6 +44,7 @@ impl Scheduler {
     ///
     /// # Errors
     /// No quorum, unless `stale`.
+    #[boxed]
     pub async fn get_queue_status(
         &self,
         call: Call,
@@ -66,6 +69,7 @@ impl Scheduler {
     ///
     /// # Errors
     /// Bad input, no such worker, no quorum.
+    #[boxed]
     pub async fn get_available_workers(
         &self,
         call: Call,
@@ -94,7 +98,7 @@ impl Scheduler {
         };
         Ok(GetAvailableWorkersResponse {
             workers,
-            position: Some(crate::api::position(position)),
+            position: Some(describe::position(position)),
             warnings: self.warnings.of_agents(self.handle.node_id()),
             next_page_token,
         })
@@ -104,6 +108,7 @@ impl Scheduler {
     ///
     /// # Errors
     /// Bad input, no such job, no quorum.
+    #[boxed]
     pub async fn get_scheduling_decision(
         &self,
         call: Call,
@@ -125,7 +130,7 @@ impl Scheduler {
         Ok(GetSchedulerConfigResponse {
             weights: Some(to_proto::weights(&state.weights())),
             set_aside: Some(to_proto::set_aside_policy(&state.set_aside_policy())),
-            position: Some(crate::api::position(position)),
+            position: Some(describe::position(position)),
         })
     }
 
@@ -144,7 +149,7 @@ impl Scheduler {
         Ok(ConfigureSchedulerResponse {
             weights: Some(to_proto::weights(&state.weights())),
             set_aside: Some(to_proto::set_aside_policy(&state.set_aside_policy())),
-            position: Some(crate::api::position(position)),
+            position: Some(describe::position(position)),
         })
     }
 }

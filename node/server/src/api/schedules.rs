@@ -3,6 +3,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use async_recursion::async_recursion as boxed;
 use hodei_objects::{convert::queueing, cron::Times, jobfile, json};
 use hodei_proto::v1::{
     self, CancelPipelineRequest, GetScheduleRequest, GetScheduleResponse, ListSchedulesRequest, ListSchedulesResponse,
@@ -21,13 +22,12 @@ use hodei_state::{
 use prost::Message as _;
 use tonic::Status;
 
-use super::{
-    Call,
+use super::{Call, pipelines::Pipelines, submit::submit};
+use crate::{
+    audit,
     definitions::{self, Missing, Source, Values},
-    pipelines::Pipelines,
-    submit::submit,
+    describe, error,
 };
-use crate::{audit, error};
 
 /// The most times that a test shows.
 const MOST_TIMES: u32 = 100;
@@ -67,6 +67,7 @@ impl Schedules {
     ///
     /// # Errors
     /// Bad input, a refusal of the state, no quorum.
+    #[boxed]
     pub async fn put_schedule(&self, call: Call, request: PutScheduleRequest) -> Result<GetScheduleResponse, Status> {
         let PutScheduleRequest { name, cron, timezone, missed, overlap, work, expect_success_within_ms } = request;
         let times = Times::checked(&cron, &timezone)?;
@@ -116,25 +117,27 @@ impl Schedules {
         let mut shown = queueing::schedule(&state, schedule, now());
         shown.work = Some(definitions::work(&self.handle, &state, name).await?);
         shown.warnings = definitions::schedule_warnings(&self.handle, &state, schedule).await;
-        Ok(GetScheduleResponse { schedule: Some(shown), position: Some(crate::api::position(position)) })
+        Ok(GetScheduleResponse { schedule: Some(shown), position: Some(describe::position(position)) })
     }
 
     /// Lists the schedules.
     ///
     /// # Errors
     /// No quorum.
+    #[boxed]
     pub async fn list_schedules(&self, call: Call, _: ListSchedulesRequest) -> Result<ListSchedulesResponse, Status> {
         let View { state, position } = call.view(&self.handle, false).await?;
         let mut schedules: Vec<_> =
             state.schedules().map(|schedule| queueing::schedule(&state, schedule, now())).collect();
         schedules.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(ListSchedulesResponse { schedules, position: Some(crate::api::position(position)) })
+        Ok(ListSchedulesResponse { schedules, position: Some(describe::position(position)) })
     }
 
     /// A schedule with what it starts.
     ///
     /// # Errors
     /// No such schedule, no quorum.
+    #[boxed]
     pub async fn get_schedule(&self, call: Call, request: GetScheduleRequest) -> Result<GetScheduleResponse, Status> {
         self.shown(call.view(&self.handle, false).await?, &request.name).await
     }
@@ -143,6 +146,7 @@ impl Schedules {
     ///
     /// # Errors
     /// No such schedule, its job or pipeline is refused, no quorum.
+    #[boxed]
     pub async fn run_schedule(&self, call: Call, request: RunScheduleRequest) -> Result<RunScheduleResponse, Status> {
         let View { state, .. } = call.view(&self.handle, false).await?;
         let Schedule { name, owner, .. } = find(&state, &request.name)?.clone();
@@ -175,7 +179,7 @@ impl Schedules {
         let reply = self.handle.propose(envelope, call.by).await.map_err(error::propose)?;
         match reply.outcome {
             hodei_state::outcome::Outcome::Refused(refusal) => Err(error::refusal(&refusal)),
-            _ => Ok(crate::api::position(reply.position)),
+            _ => Ok(describe::position(reply.position)),
         }
     }
 
@@ -238,6 +242,7 @@ impl Schedules {
     ///
     /// # Errors
     /// No such schedule, no quorum.
+    #[boxed]
     pub async fn pause_schedule(
         &self,
         call: Call,
@@ -259,6 +264,7 @@ impl Schedules {
     ///
     /// # Errors
     /// No such schedule, no quorum.
+    #[boxed]
     pub async fn remove_schedule(
         &self,
         call: Call,
@@ -274,6 +280,7 @@ impl Schedules {
     /// # Errors
     /// Bad input.
     #[allow(clippy::unused_async, reason = "all handlers are")]
+    #[boxed]
     pub async fn test_schedule(&self, _: Call, request: TestScheduleRequest) -> Result<TestScheduleResponse, Status> {
         let TestScheduleRequest { cron, timezone, from_ms, count } = request;
         let times = Times::checked(&cron, &timezone)?;

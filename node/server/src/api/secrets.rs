@@ -22,7 +22,7 @@ use tonic::Status;
 use zeroize::Zeroizing;
 
 use super::Call;
-use crate::{error, secrets::Vault, size};
+use crate::{describe, error, secrets::Vault, size};
 
 /// How many uses are listed if the request has no limit.
 const LISTED: u32 = 100;
@@ -71,7 +71,7 @@ impl Secrets {
             put_at_ms: to_proto::ms(secret.put_at),
             put_by: Some(to_proto::identity(&secret.put_by)),
         });
-        Ok(ListSecretsResponse { secrets: secrets.collect(), position: Some(crate::api::position(view.position)) })
+        Ok(ListSecretsResponse { secrets: secrets.collect(), position: Some(describe::position(view.position)) })
     }
 
     /// Removes a secret.
@@ -90,7 +90,7 @@ impl Secrets {
             return Err(error::not_found(error::code::UNKNOWN_SECRET, format!("no secret {wanted}")));
         };
         let (_, position) = call.commit(&self.handle, Command::RemoveSecret { secret: secret.id }).await?;
-        let warnings = super::definitions::warnings(&self.handle, &view.state, &position).await;
+        let warnings = crate::definitions::warnings(&self.handle, &view.state, &position).await;
         Ok(RemoveSecretResponse { position: Some(position), warnings })
     }
 
@@ -116,7 +116,7 @@ impl Secrets {
             uses(&view.state, &request.name).skip_while(|(at, _)| after.is_some_and(|after| !at.is_after(after)));
         let (uses, next_page_token) =
             size::page(uses, limit as usize, |(_, used)| used.clone(), |(at, _)| format!("{}.{}", at.fence, at.nth));
-        Ok(ListSecretUsesResponse { uses, position: Some(crate::api::position(view.position)), next_page_token })
+        Ok(ListSecretUsesResponse { uses, position: Some(describe::position(view.position)), next_page_token })
     }
 }
 

@@ -16,8 +16,8 @@ use hodei_state::{
 };
 use tonic::Status;
 
-use super::{Call, image};
-use crate::error;
+use super::Call;
+use crate::{definitions::image, describe, error};
 
 /// Commits a submission. A repeated one submits nothing new, and brings the entries that are still missing.
 ///
@@ -86,7 +86,7 @@ pub async fn add_entries(
     let come =
         |state: &hodei_state::State| state.array(array).and_then(|array| array.entries).unwrap_or_default().count;
     let known = (come(&state).saturating_sub(first) as usize).min(entries.len());
-    let (mut at, mut position) = (known, super::position(position));
+    let (mut at, mut position) = (known, describe::position(position));
     while let Some(part) = part(&entries[at..]) {
         let place = u32::try_from(at).unwrap_or(u32::MAX).saturating_add(first);
         let body = Body::Inline(join_entries(part.iter().map(String::as_str)));

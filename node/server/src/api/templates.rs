@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use async_recursion::async_recursion as boxed;
 use hodei_objects::{convert::queueing, pipelinefile};
 use hodei_proto::v1::{
     GetTemplateRequest, GetTemplateResponse, ListTemplatesRequest, ListTemplatesResponse, PutTemplateRequest,
@@ -9,51 +10,27 @@ use hodei_proto::v1::{
 };
 use hodei_raft::{Handle, View};
 use hodei_state::{
-    State,
     command::{Command, Named, PutTemplate},
     more::More,
     outcome::Outcome,
     spec::Body,
-    template::TemplateVersion,
 };
 use sha2::{Digest as _, Sha256};
 use tonic::Status;
 
-use super::{Call, definitions, pipelines::bad_file};
-use crate::error;
+use super::Call;
+use crate::{
+    definitions::{
+        self, bad_file,
+        templates::{file, find},
+    },
+    describe, error,
+};
 
 /// Manages templates.
 #[derive(Clone)]
 pub struct Templates {
     handle: Handle,
-}
-
-/// The version of a template that a text names: `NAME`, or `NAME@VERSION`.
-///
-/// # Errors
-/// There is no such template or version.
-pub fn find<'a>(state: &'a State, text: &str) -> Result<&'a TemplateVersion, Status> {
-    let (name, version) = queueing::template_and_version(text)?;
-    let mut versions = state.template_versions(name).rev();
-    let found = versions.find(|one| version.is_none_or(|version| version == one.version));
-    found.ok_or_else(|| error::not_found(error::code::UNKNOWN_TEMPLATE, format!("no template {text}")))
-}
-
-/// The file of the version that a text names.
-///
-/// # Errors
-/// There is no such template or version.
-pub async fn file(handle: &Handle, state: &State, text: &str) -> Result<String, Status> {
-    self::text(handle, find(state, text)?).await
-}
-
-/// The file of a version.
-///
-/// # Errors
-/// It cannot be read.
-pub async fn text(handle: &Handle, version: &TemplateVersion) -> Result<String, Status> {
-    let bytes = handle.body(&version.file).await.map_err(error::internal)?;
-    String::from_utf8(bytes.to_vec()).map_err(error::internal)
 }
 
 impl Templates {
@@ -67,6 +44,7 @@ impl Templates {
     ///
     /// # Errors
     /// Bad input, a refusal of the state, no quorum.
+    #[boxed]
     pub async fn put_template(&self, call: Call, request: PutTemplateRequest) -> Result<PutTemplateResponse, Status> {
         let PutTemplateRequest { name, file } = request;
         let View { state, .. } = call.view(&self.handle, false).await?;
@@ -92,18 +70,20 @@ impl Templates {
     ///
     /// # Errors
     /// No quorum.
+    #[boxed]
     pub async fn list_templates(&self, call: Call, _: ListTemplatesRequest) -> Result<ListTemplatesResponse, Status> {
         let View { state, position } = call.view(&self.handle, false).await?;
         let newest = |name: &str| Some(queueing::template(name, state.template_versions(name).next_back()?));
         let mut templates: Vec<_> = state.templates().filter_map(|template| newest(&template.name)).collect();
         templates.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(ListTemplatesResponse { templates, position: Some(crate::api::position(position)) })
+        Ok(ListTemplatesResponse { templates, position: Some(describe::position(position)) })
     }
 
     /// A version of a template with its file.
     ///
     /// # Errors
     /// No such template, no quorum.
+    #[boxed]
     pub async fn get_template(&self, call: Call, request: GetTemplateRequest) -> Result<GetTemplateResponse, Status> {
         let View { state, position } = call.view(&self.handle, false).await?;
         let (name, _) = queueing::template_and_version(&request.name)?;
@@ -114,7 +94,7 @@ impl Templates {
             params: pipelinefile::params(&file).map_err(bad_file)?,
             file,
             versions: state.template_versions(name).rev().map(|version| queueing::template(name, version)).collect(),
-            position: Some(crate::api::position(position)),
+            position: Some(describe::position(position)),
         })
     }
 
@@ -122,6 +102,7 @@ impl Templates {
     ///
     /// # Errors
     /// No such template, no quorum.
+    #[boxed]
     pub async fn remove_template(
         &self,
         call: Call,

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures::{Stream, StreamExt as _};
+use hodei_common::background::Background;
 use hodei_objects::convert::to_proto;
 use hodei_proto::v1::{
     JobSelector, OpenTerminal, TerminalEnd, TerminalInput, TerminalOutput, terminal_input::Kind, terminal_output,
@@ -24,11 +25,9 @@ use tonic::Status;
 
 use super::{Answers, Call, find};
 use crate::{
-    audit,
-    background::Background,
-    error,
+    audit, error,
     gateway::terminals::{Inputs, Terminals as Gateway},
-    startup::work::Members,
+    members::Members,
 };
 
 /// How long the first message may take.

@@ -1,5 +1,6 @@
 //! `WorkerAgentService`: the sessions and streams of agents, and the draining and removal of workers.
 
+use async_recursion::async_recursion as boxed;
 use futures::{Stream, StreamExt as _, future::join_all};
 use hodei_objects::convert::from_proto;
 use hodei_proto::v1::{
@@ -82,6 +83,7 @@ impl Workers {
     ///
     /// # Errors
     /// Bad input, a refusal of the state, no quorum.
+    #[boxed]
     pub async fn update_worker_status(
         &self,
         call: Call,

@@ -6,13 +6,10 @@ use std::{
 };
 
 use hodei_objects::json;
-use hodei_state::{
-    ids::{Caller, KeyId, NodeId},
-    key::Scope,
-};
+use hodei_state::ids::{Caller, KeyId, NodeId};
 use serde::Serialize;
 
-use crate::ports::{auth::Peer, listener::ConnInfo, routes, table};
+use crate::operations;
 
 /// Who made a request, as far as that is known.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -25,20 +22,6 @@ pub struct By {
     pub from: Option<IpAddr>,
 }
 
-impl By {
-    /// Who made a request. The auth layer has put into the request what it knows.
-    #[must_use]
-    pub fn of<T>(request: &http::Request<T>) -> Self {
-        let (info, known) = (request.extensions().get::<ConnInfo>(), request.extensions().get::<Peer>());
-        let certified = info.and_then(|info| info.certified).map(|certified| certified.subject.caller);
-        Self {
-            who: known.map(|peer| peer.caller).or(certified),
-            key: request.extensions().get::<KeyId>().copied(),
-            from: info.and_then(|info| info.from),
-        }
-    }
-}
-
 /// What a request asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Did {
@@ -49,26 +32,16 @@ pub enum Did {
 }
 
 impl Did {
-    /// What a request asks for. `None` if there is no such thing.
+    /// What a request asks for, and whether the audit log follows it. `None` if there is no such operation.
     #[must_use]
-    pub fn of<T>(request: &http::Request<T>) -> Option<Self> {
+    pub fn of<T>(request: &http::Request<T>) -> Option<(Self, bool)> {
         let path = request.uri().path();
-        if routes::is_rpc(path) {
-            return table::path(path).map(Self::Rpc);
+        if operations::is_rpc(path) {
+            let operation = operations::find_rpc(path)?;
+            return Some((Self::Rpc(operation.rpc?), operation.is_audited));
         }
-        let route = routes::find(request.method(), path).ok()??;
-        Some(Self::Route(route.method, route.path))
-    }
-
-    /// As [`Did::of`], if the request changes something.
-    #[must_use]
-    pub fn change<T>(request: &http::Request<T>) -> Option<Self> {
-        let path = request.uri().path();
-        if routes::is_rpc(path) {
-            return table::change(path).map(Self::Rpc);
-        }
-        let route = routes::find(request.method(), path).ok()??;
-        (route.scope > Scope::Read).then_some(Self::Route(route.method, route.path))
+        let (route, operation) = operations::find_route(request.method(), path).ok()??;
+        Some((Self::Route(route.method, route.path), operation.is_audited))
     }
 
     fn text(self) -> String {

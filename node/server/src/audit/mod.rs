@@ -35,9 +35,9 @@ use tonic::{Status, body::Body};
 
 pub use self::{
     line::{By, Did, Line},
-    writer::{Keep, Writer},
+    writer::Writer,
 };
-use crate::ports::drain::EndsByItself;
+use crate::operations::EndsByItself;
 
 /// The errors that say who may not make a request.
 const REFUSALS: [&str; 4] =
@@ -67,11 +67,11 @@ impl Log {
     }
 
     /// Notes that a request has reached no handler, if that is because of who made it.
-    pub fn refuse<T>(&self, request: &http::Request<T>, answer: &http::Response<Body>) {
-        if let (Some(did), Some(why)) = (Did::of(request), failure(answer))
+    pub fn refuse<T>(&self, by: By, request: &http::Request<T>, answer: &http::Response<Body>) {
+        if let (Some((did, _)), Some(why)) = (Did::of(request), failure(answer))
             && REFUSALS.contains(&why.as_str())
         {
-            self.put(Line { result: why, many: true, ..Line::new(By::of(request), did) });
+            self.put(Line { result: why, many: true, ..Line::new(by, did) });
         }
     }
 

@@ -2,16 +2,14 @@
 
 use std::{
     collections::BTreeMap,
-    fmt,
     fs::{self, OpenOptions},
     io::{self, Read as _, Seek as _, SeekFrom, Write as _},
     path::{Path, PathBuf},
-    str::FromStr,
     sync::atomic::Ordering,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use hodei_objects::{jobfile::units, json};
+use hodei_objects::json;
 use hodei_state::ids::NodeId;
 use tokio::{
     task::spawn_blocking,
@@ -20,6 +18,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{Lines, fold::Fold, line::Line};
+use crate::config::Keep;
 
 /// The most lines that are written at once.
 const AT_ONCE: usize = 1_024;
@@ -29,33 +28,6 @@ const GATHER: Duration = Duration::from_millis(50);
 const MINUTE: Duration = Duration::from_secs(60);
 /// How long the requests under way may still bring lines once the node stops.
 const LAST_LINES: Duration = Duration::from_millis(2_500);
-const DAY: Duration = Duration::from_secs(86_400);
-
-/// How long the files are kept.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Keep(Duration);
-
-impl Default for Keep {
-    fn default() -> Self {
-        Self(400 * DAY)
-    }
-}
-
-impl FromStr for Keep {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let span = units::duration_ms(text).ok().map(Duration::from_millis).filter(|span| *span >= DAY);
-        span.map(Self).ok_or_else(|| format!("{text:?}: expected a day or more, for example 400d"))
-    }
-}
-
-impl fmt::Display for Keep {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}h", self.0.as_secs().div_ceil(3_600))
-    }
-}
-
 /// Writes the audit log of a node.
 pub struct Writer {
     /// Where the files are.

@@ -12,11 +12,9 @@ use tokio::{sync::oneshot, time::Instant};
 
 use super::{Backups, about::About, due, names::Name};
 use crate::{
+    config::backup::Backup,
+    data_dir::{DataDir, MAKING},
     pki::credentials::SECRETS_KEY,
-    startup::{
-        config::backup::Backup,
-        data_dir::{DataDir, MAKING},
-    },
 };
 
 /// Where a backup is put together.

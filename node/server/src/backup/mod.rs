@@ -12,14 +12,13 @@
 //!   pki/ca.pem  pki/ca.key  pki/secrets.key
 //! ```
 //!
-//! [`restore`] makes a node of one. A restored cluster has a later `RECOVERED_AT`. So if the old cluster comes back, it sees in
+//! [`crate::startup::restore`] makes a node of one. A restored cluster has a later `RECOVERED_AT`. So if the old cluster comes back, it sees in
 //! `alive` that it was replaced.
 
 pub mod about;
 mod due;
 mod make;
 pub mod names;
-pub mod restore;
 
 use std::{
     sync::Arc,
@@ -27,7 +26,7 @@ use std::{
 };
 
 use hodei_client::pki::ca::Authority;
-use hodei_common::durable;
+use hodei_common::{background::Background, durable};
 use hodei_objects::clock;
 use hodei_raft::{Handle, Leadership};
 use hodei_state::ids::{ClusterId, Millis};
@@ -45,10 +44,7 @@ use self::{
     due::Changes,
     names::{ALIVE, Name},
 };
-use crate::{
-    background::Background,
-    startup::{config::backup::Backup, data_dir::DataDir},
-};
+use crate::{config::backup::Backup, data_dir::DataDir};
 
 /// How often to look whether the cluster is founded.
 const FOUNDED: Duration = Duration::from_millis(200);
@@ -306,6 +302,6 @@ pub fn tidy(dir: &DataDir) {
 }
 
 /// The present time by this machine's clock.
-fn now() -> Millis {
+pub(crate) fn now() -> Millis {
     Millis(u64::try_from(clock::unix_seconds()).unwrap_or_default().saturating_mul(1_000))
 }

@@ -7,17 +7,17 @@
 use std::{
     collections::BTreeMap,
     fs,
-    path::{Path, PathBuf},
+    path::Path,
     process::Stdio,
     time::{Duration, Instant},
 };
 
 use hodei_proto::v1::Finding;
-use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::{io::AsyncWriteExt as _, process::Command, time::timeout};
 
 use super::Severity;
+use crate::config::Alerts;
 
 /// A finding is told when it has stood, or was gone, for so long.
 const SETTLED: Duration = Duration::from_secs(20);
@@ -29,14 +29,6 @@ const STARTING: Duration = Duration::from_secs(30);
 pub const FILE: &str = "alerts";
 /// How long the command may run.
 const WITHIN: Duration = Duration::from_secs(30);
-
-/// `[alerts]` in the configuration file.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Alerts {
-    /// An executable. It gets a JSON object on standard input.
-    pub command: PathBuf,
-}
 
 impl Alerts {
     /// Runs the command. `output` has the last lines of a failed run. Returns whether it has succeeded.

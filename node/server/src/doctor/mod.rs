@@ -15,6 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use hodei_logs::hub::Hub;
 use hodei_objects::clock;
 use hodei_proto::v1::Finding;
 use hodei_raft::{Handle, Leadership};
@@ -23,13 +24,12 @@ use parking_lot::Mutex;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use self::{
-    alerts::{Alerts, Told},
-    own::Own,
-    rules::Facts,
-    schedules::Definitions,
+use self::{alerts::Told, own::Own, rules::Facts, schedules::Definitions};
+use crate::{
+    backup::Backups,
+    config::{Alerts, backup::Backup},
+    members::upgrade::Finalizer,
 };
-use crate::{api::logs::Logs, backup::Backups, members::upgrade::Finalizer, startup::config::backup::Backup};
 
 /// How often a node looks at itself, and whether there is something to tell.
 const LOOK: Duration = Duration::from_secs(10);
@@ -86,7 +86,7 @@ pub struct Doctor {
     leaderless: Mutex<Option<Instant>>,
     alerts: Option<Alerts>,
     /// Reads the output of failed runs for alerts.
-    logs: Logs,
+    logs: Hub,
     definitions: Definitions,
 }
 
@@ -98,7 +98,7 @@ impl Doctor {
         backups: Arc<Backups>,
         authority_ends: i64,
         alerts: Option<Alerts>,
-        logs: Logs,
+        logs: Hub,
     ) -> Self {
         let handle = finalizer.handle.clone();
         finalizer.peers.warnings.backs_up_to(backups.config().map_or(0, Backup::fingerprint));

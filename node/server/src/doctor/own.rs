@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use hodei_logs::space::Disk;
 use hodei_objects::clock;
 use hodei_proto::v1::Finding;
 use hodei_raft::Handle;
@@ -16,10 +17,7 @@ use super::{
     Severity::{Critical, Notice, Warning},
     finding,
 };
-use crate::{
-    backup::{Backups, Known},
-    logs::space::Disk,
-};
+use crate::backup::{Backups, Known};
 
 /// A node's clock may differ by so much from the members' median.
 const CLOCK: u64 = 5_000;

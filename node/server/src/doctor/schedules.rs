@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use hodei_logs::{filter::Filter, hub::Hub, output::Output};
 use hodei_objects::{convert::queueing, jobfile::units::DurationText, log_entries};
-use hodei_proto::v1::{Finding, JobSelector, SubscribeLogsRequest};
+use hodei_proto::v1::{Finding, SubscribeLogsRequest};
 use hodei_raft::Handle;
 use hodei_state::{
     State,
-    ids::{Caller, WallTime},
+    ids::WallTime,
     schedule::{Health, Schedule},
 };
 use tokio::time::{Instant, timeout_at};
@@ -16,14 +17,7 @@ use super::{
     Severity::{Notice, Warning},
     finding,
 };
-use crate::{
-    api::{
-        Call,
-        definitions::{self, Remark, RemarkKind},
-        logs::Logs,
-    },
-    logs::filter::Filter,
-};
+use crate::definitions::{self, Remark, RemarkKind};
 
 /// The code of a schedule whose last run failed.
 const FAILED: &str = "schedule_failed";
@@ -103,16 +97,14 @@ fn of_remark(Remark { noun, name, kind, message }: Remark) -> Option<Finding> {
 }
 
 /// The last lines of the failed run that a finding is about; `None` for other findings, or if the job is gone.
-pub async fn last_lines(handle: &Handle, logs: &Logs, finding: &Finding) -> Option<String> {
+pub async fn last_lines(handle: &Handle, hub: &Hub, finding: &Finding) -> Option<String> {
     let name = finding.about.strip_prefix("schedule/").filter(|_| finding.code == FAILED)?;
     let job =
         handle.inspect(|state| Some(state.failed_job(name, state.outcomes(state.schedule(name)?).failure?)?.id))?;
-    let call = Call { caller: Caller::Node(handle.node_id()), by: Instant::now() + TAIL_TIMEOUT, limited: false };
-    let job = Some(JobSelector { text: job.to_string() });
-    let request = SubscribeLogsRequest { job, tail: TAIL_LINES, ..SubscribeLogsRequest::default() };
-    let mut output = logs.read(call, request, Filter::default()).await.ok()?;
-    let mut bytes = Vec::new();
-    while let Ok(Ok(Some(batch))) = timeout_at(call.by, output.next()).await {
+    let request = SubscribeLogsRequest { tail: TAIL_LINES, ..SubscribeLogsRequest::default() };
+    let mut output = Output::read(hub, job, request, Filter::default());
+    let (mut bytes, deadline) = (Vec::new(), Instant::now() + TAIL_TIMEOUT);
+    while let Ok(Ok(Some(batch))) = timeout_at(deadline, output.next()).await {
         let lines = log_entries::entries(&batch).filter(|entry| entry.kind != log_entries::GAP);
         bytes.extend(lines.flat_map(|entry| entry.data));
         bytes.drain(..bytes.len().saturating_sub(TAIL_BYTES));

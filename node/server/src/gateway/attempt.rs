@@ -5,6 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use hodei_logs::file::LogFile;
 use hodei_objects::convert::to_proto;
 use hodei_proto::v1;
 use hodei_state::{
@@ -13,12 +14,12 @@ use hodei_state::{
     job::LogEnd,
 };
 use tokio::time::Instant;
+use tracing::Span;
 
 use super::{
     reconcile::{Said, Told, Truth},
     session::UnkeptOutput,
 };
-use crate::logs::file::LogFile;
 
 /// How long the command that places a log waits. If a result comes meanwhile, its command places the log as well.
 pub const PLACE_DELAY: Duration = Duration::from_millis(20);
@@ -267,6 +268,11 @@ impl Attempt {
     pub fn is_over(&self) -> bool {
         self.acknowledged.ended || (self.declined == Errand::Settled && self.said == Said::Nothing)
     }
+}
+
+/// The span for log lines about an attempt. It is made for each line, so that attempts without any cost nothing.
+pub fn span(id: AttemptRef) -> Span {
+    tracing::error_span!("attempt", job = %id.job, attempt = id.attempt)
 }
 
 #[cfg(test)]

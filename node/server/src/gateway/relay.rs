@@ -28,8 +28,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
+    instruments::instruments,
     leader::client::{Connection, LeaderClient},
-    metrics::instruments::instruments,
     size,
 };
 

@@ -21,6 +21,12 @@ use futures::{
     future::BoxFuture,
     stream::{BoxStream, FuturesUnordered, StreamExt as _},
 };
+use hodei_common::background::Background;
+use hodei_logs::{
+    copies::{GONE, partner, send::Copies},
+    frame::LogKey,
+    hub::{Hub, Open},
+};
 use hodei_objects::convert::{from_proto, to_proto};
 use hodei_proto::v1::{self, NodeMessage, WorkerMessage, node_message, worker_message};
 use hodei_raft::{Handle, Topic};
@@ -40,23 +46,12 @@ use tonic::Status;
 use self::errands::Finished;
 pub use self::unkept_output::{SentAway, UnkeptOutput};
 use super::{
-    attempt::Attempt,
+    attempt::{Attempt, span},
     reconcile::{Said, Truth},
     relay::{Down, Enlisted, Relay},
     terminals::Terminals,
 };
-use crate::{
-    background::Background,
-    error,
-    logs::{
-        copies::{GONE, partner, send::Copies},
-        frame::LogKey,
-        hub::{Hub, Open},
-    },
-    members::peers::warnings::Warnings,
-    metrics::instruments::instruments,
-    secrets::Vault,
-};
+use crate::{error, instruments::instruments, members::peers::warnings::Warnings, secrets::Vault};
 
 /// Most messages that may wait for the agent to read them.
 pub const OUT_QUEUE: usize = 256;
@@ -102,9 +97,10 @@ impl Gateway {
         let (out, receiver) = mpsc::channel(OUT_QUEUE);
         instruments().agents.watch(&out);
         let gateway = self.clone();
+        let _span = tracing::error_span!(parent: None, "session", %worker).entered();
         self.background.spawn(async move {
             if let Err(status) = gateway.run(worker, inbound, &out).await {
-                tracing::info!(%worker, why = status.message(), "worker stream ended");
+                tracing::info!(why = status.message(), "worker stream ended");
                 let _ = out.try_send(Err(status));
             }
         });
@@ -122,7 +118,7 @@ impl Gateway {
         let on = SessionRef { worker, session: from_proto::id(&attach.session_id, "session_id")? };
         let stream = attach.stream;
         let state = self.attach(on, stream, deadline).await?;
-        tracing::info!(%worker, stream, attempts = attach.attempts.len(), "worker attached");
+        tracing::info!(stream, attempts = attach.attempts.len(), "worker attached");
         let (down, orders) = mpsc::channel(64);
         self.terminals.attached(worker, down.clone());
         let own = down.clone();
@@ -184,7 +180,7 @@ impl Gateway {
         let command = Command::DetachWorker { worker: on, stream };
         let envelope = Envelope { caller: Caller::Node(self.handle.node_id()), command };
         if let Err(error) = self.handle.propose(envelope, Instant::now() + within).await {
-            tracing::warn!(worker = %on.worker, %error, "cannot tell that a worker's stream broke");
+            tracing::warn!(%error, "cannot tell that a worker's stream broke");
         }
     }
 }
@@ -433,10 +429,10 @@ impl Session {
             Ok(None) => (attempt.file, attempt.next, attempt.cannot_open) = (None, 1, false),
             // A file that has failed stays in `attempt.file`, so that every further batch tries to open it again.
             Err(error) if std::mem::replace(&mut attempt.cannot_open, true) => {
-                tracing::debug!(job = %key.job, attempt = key.attempt, %error, "still cannot open the copy of a log");
+                tracing::debug!(parent: &span(attempt.id), %error, "still cannot open the copy of a log");
             }
             Err(error) => {
-                tracing::error!(job = %key.job, attempt = key.attempt, %error, "cannot open the copy of a log");
+                tracing::error!(parent: &span(attempt.id), %error, "cannot open the copy of a log");
             }
         }
     }

@@ -10,6 +10,7 @@
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use futures::{StreamExt as _, stream::BoxStream};
+use hodei_common::background::Background;
 use hodei_proto::v1::{OpenTerminal, TerminalInput, TerminalOutput, terminal_output::Kind};
 use hodei_state::ids::WorkerId;
 use parking_lot::Mutex;
@@ -20,7 +21,7 @@ use tokio::{
 use tonic::Status;
 
 use super::relay::Down;
-use crate::{api::Answers, background::Background, error};
+use crate::error;
 
 /// Most messages that may wait for a slow reader.
 const QUEUE: usize = 64;
@@ -76,7 +77,7 @@ impl Terminals {
         worker: WorkerId,
         order: OpenTerminal,
         inputs: Inputs,
-    ) -> Result<Answers<TerminalOutput>, Status> {
+    ) -> Result<mpsc::Receiver<Result<TerminalOutput, Status>>, Status> {
         let (outputs, answers) = mpsc::channel(QUEUE);
         let ticket = format!("{:032x}", rand::random::<u128>());
         let agent = self.inner.lock().agents.get(&worker).cloned();
@@ -102,7 +103,12 @@ impl Terminals {
     }
 
     /// An agent has connected for a command. Returns what the client sends.
-    pub fn serve(&self, background: &Background, worker: WorkerId, mut outputs: Outputs) -> Answers<TerminalInput> {
+    pub fn serve(
+        &self,
+        background: &Background,
+        worker: WorkerId,
+        mut outputs: Outputs,
+    ) -> mpsc::Receiver<Result<TerminalInput, Status>> {
         let (to_agent, answers) = mpsc::channel(QUEUE);
         let (terminals, stop) = (self.clone(), background.stop().clone());
         let serving = async move {

@@ -4,6 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::{Stream, StreamExt as _};
+use hodei_common::background::Background;
 use hodei_proto::v1::{LivenessRequest, LivenessResponse};
 use hodei_state::{LeaderMemory, Now, ids::NodeId};
 use tokio::{
@@ -12,7 +13,7 @@ use tokio::{
 };
 use tonic::Status;
 
-use crate::{background::Background, error};
+use crate::error;
 
 /// Most messages, of all gateways together, that may wait for the leader's task.
 const INBOX: usize = 256;

@@ -1,60 +1,63 @@
-//! What only the leader does: schedule jobs, expire leases, remove old jobs, and start what schedules say.
+//! What only the leader does: schedule jobs, expire leases and remove old jobs.
 //!
-//! [`supervise`] watches who leads. While this node leads, one [`Term`](term::Term) owns the table of leases and runs
+//! [`while_leading`] watches who leads. While this node leads, one [`Term`](term::Term) owns the table of leases and runs
 //! the scheduler. It ends with the leadership, so that nothing decided in one term is proposed in another. What it
 //! knows apart from the state is rebuilt after the next election. Gateways reach it through the [`client`].
 
 pub mod client;
 mod retention;
-mod schedules;
 mod start_times;
 mod term;
 
 use std::sync::Arc;
 
+use futures::future::{Either, pending};
 use hodei_raft::{Handle, Leadership};
 use tokio_util::sync::CancellationToken;
 
 use self::client::LeaderClient;
-use crate::{api::schedules::Schedules, members::peers::warnings::Warnings, secrets::Vault};
+use crate::{members::peers::warnings::Warnings, secrets::Vault};
 
 /// Runs the leader's loops whenever this node leads, until `stop`.
 pub async fn supervise(
     handle: Handle,
     leader: LeaderClient,
     vault: Arc<Vault>,
-    schedules: Schedules,
     warnings: Arc<Warnings>,
     stop: CancellationToken,
+) {
+    let (handle, leader, vault, warnings) = (&handle, &leader, &vault, &warnings);
+    let lead = |term| async move {
+        tracing::info!(term, "leading");
+        let inbox = leader.open();
+        tokio::join!(
+            term::Term::new(handle.clone(), vault.clone(), term).run(inbox),
+            start_times::run(handle.clone(), term),
+            retention::run(handle.clone(), warnings, term),
+        );
+    };
+    while_leading(handle, &stop, lead, || leader.close()).await;
+}
+
+/// Runs `lead` in each term in which this node leads, until `stop`. A change of the leadership drops it and calls `resign`.
+pub async fn while_leading<F: Future<Output = ()>>(
+    handle: &Handle,
+    stop: &CancellationToken,
+    lead: impl Fn(u64) -> F,
+    resign: impl Fn(),
 ) {
     let mut leadership = handle.leadership();
     loop {
         let now = *leadership.borrow_and_update();
+        let leading = match now {
+            Leadership::Leading { term } => Either::Left(lead(term)),
+            _ => Either::Right(pending()),
+        };
         tokio::select! {
             () = stop.cancelled() => return,
             changed = leadership.changed() => if changed.is_err() { return },
-            () = lead(&handle, &leader, &vault, &schedules, &warnings, now) => {}
+            () = leading => {}
         }
-        leader.close();
+        resign();
     }
-}
-
-/// Runs the leader's loops if this node leads. Does not end by itself; the caller drops it when the leadership changes.
-async fn lead(
-    handle: &Handle,
-    leader: &LeaderClient,
-    vault: &Arc<Vault>,
-    schedules: &Schedules,
-    warnings: &Warnings,
-    now: Leadership,
-) {
-    let Leadership::Leading { term } = now else { return std::future::pending().await };
-    tracing::info!(term, "leading");
-    let inbox = leader.open();
-    tokio::join!(
-        term::Term::new(handle.clone(), vault.clone(), term).run(inbox),
-        start_times::run(handle.clone(), term),
-        retention::run(handle.clone(), warnings, term),
-        schedules::run(handle.clone(), schedules.clone(), term),
-    );
 }

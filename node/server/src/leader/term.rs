@@ -31,7 +31,7 @@ use tokio::{
 };
 
 use super::client::Message;
-use crate::{metrics::instruments::instruments, secrets::Vault, size};
+use crate::{instruments::instruments, secrets::Vault, size};
 
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -5,3 +5,29 @@ pub mod peers;
 pub mod reach;
 pub mod twin;
 pub mod upgrade;
+
+use std::time::Duration;
+
+use hodei_raft::Dialer;
+use hodei_state::ids::NodeId;
+use tonic::transport::Channel;
+
+use self::peers::Peers;
+
+/// The other members, to dial and to judge.
+pub trait Members: Dialer {
+    /// A channel for large transfers, which must not hold up Raft.
+    fn bulk_channel(&self, node: NodeId) -> Option<Channel>;
+    /// For how long nothing was heard of a member.
+    fn silent_for(&self, node: NodeId) -> Duration;
+}
+
+impl Members for Peers {
+    fn bulk_channel(&self, node: NodeId) -> Option<Channel> {
+        self.bulk_channel_to(node)
+    }
+
+    fn silent_for(&self, node: NodeId) -> Duration {
+        self.silent_since(node).elapsed()
+    }
+}

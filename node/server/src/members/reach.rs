@@ -28,8 +28,9 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
+    config::Reach,
+    data_dir::DataDir,
     members::{peers::Peers, upgrade::Own},
-    startup::data_dir::DataDir,
 };
 
 /// How often to look for an address.
@@ -38,20 +39,6 @@ const LOOK: Duration = Duration::from_secs(1);
 const FAR_AWAY: [&str; 2] = ["192.0.2.1", "2001:db8::1"];
 /// How the names of interfaces begin that container engines and hypervisors make for this machine alone.
 const INTERNAL: [&str; 8] = ["docker", "br-", "veth", "virbr", "cni", "podman", "lxc", "lxd"];
-
-/// What is known of a node's address before the machine's network is looked at.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Reach {
-    /// The node was told its address, or listens on one only.
-    At(String),
-    /// The node listens on all addresses of the machine.
-    Any {
-        /// The port.
-        port: u16,
-        /// Whether that includes IPv6.
-        v6: bool,
-    },
-}
 
 /// An interface's address.
 #[derive(Clone, Debug)]

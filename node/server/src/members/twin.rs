@@ -25,11 +25,11 @@ use hodei_proto::v1::HelloRequest;
 use tokio::{task::spawn_blocking, time::timeout};
 
 use crate::{
+    data_dir::DataDir,
     members::peers::{
         Peers,
         hello::{self, Myself},
     },
-    startup::data_dir::DataDir,
 };
 
 /// How often an address is tried before it counts as deserted.

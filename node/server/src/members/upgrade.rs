@@ -19,11 +19,11 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-pub use self::own::{FinalizeAfter, Own, Said};
+pub use self::own::{Own, Said};
 use crate::{
+    data_dir::DataDir,
     error,
     members::peers::{Peers, hello::Myself},
-    startup::data_dir::DataDir,
 };
 
 /// How often to look if no member changes.

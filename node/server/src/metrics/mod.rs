@@ -9,11 +9,9 @@
 //! [`table`] lists all metrics. No label names a job, a user or a worker, so a node has at most 1,500 series.
 
 pub mod history;
-pub mod instruments;
 pub mod of_leader;
 pub mod of_node;
 pub mod query;
-pub mod requests;
 pub mod series;
 pub mod table;
 

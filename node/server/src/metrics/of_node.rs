@@ -17,8 +17,8 @@ use prometheus_client::{
 };
 use tokio::task::spawn_blocking;
 
-use super::{Registration, instruments::instruments, of_leader::leads, table};
-use crate::{doctor::Doctor, members::peers::warnings::Warnings};
+use super::{Registration, of_leader::leads, table};
+use crate::{doctor::Doctor, instruments::instruments, members::peers::warnings::Warnings};
 
 /// What the gauges are read from.
 pub struct Sources {
@@ -64,21 +64,21 @@ impl OfNode {
             findings: Family::default(),
             found: Mutex::new([("no_quorum", "critical"), ("no_backup", "warning")].map(|of| (labels(of), 0)).into()),
         };
-        let written = instruments();
+        let (written, logs) = (instruments(), hodei_logs::instruments::instruments());
         let mut to = Registration { registry, table: table::OF_NODE };
         to.add("raft_leader", this.leader.clone());
         to.add("raft_applied_index", this.applied.clone());
         to.add("disk_free_bytes", this.disk_free.clone());
         to.add("disk_size_bytes", this.disk_size.clone());
-        to.add("log_followers", written.log_followers.clone());
+        to.add("log_followers", logs.log_followers.clone());
         to.add("logs_to_copy", this.logs_to_copy.clone());
-        to.add("log_copy_lag_bytes", written.log_copy_lag.clone());
+        to.add("log_copy_lag_bytes", logs.log_copy_lag.clone());
         to.add("commit_seconds", hodei_raft::measured::commits().clone());
         to.add("fsync_seconds", hodei_raft::measured::fsyncs().clone());
         to.add("request_seconds", written.requests.family.clone());
         to.add("requests", written.requests.answered.clone());
-        to.add("log_lines", written.log_lines.clone());
-        to.add("log_lost_lines", written.log_lost_lines.clone());
+        to.add("log_lines", logs.log_lines.clone());
+        to.add("log_lost_lines", logs.log_lost_lines.clone());
         to.add("dropped_messages", written.dropped_messages.clone());
         to.add("channel_capacity", this.channel_capacity.clone());
         to.add("buffer_fill_ratio", this.fill_ratio.clone());

@@ -1,8 +1,8 @@
-use super::{
+use super::*;
+use crate::{
     instruments::{Code, instruments},
-    *,
+    operations,
 };
-use crate::ports;
 
 /// The most series that a node may export.
 const MOST_SERIES: usize = 1_500;
@@ -18,7 +18,7 @@ fn registries() -> String {
 
 #[test]
 fn no_number_of_routes_and_codes_makes_too_many_series() {
-    for (path, _) in ports::table::TABLE {
+    for (path, _) in operations::rpcs() {
         for code in 0..17 {
             instruments().requests.observe(path, Code::Rpc(tonic::Code::from(code)), 0.1);
         }

@@ -18,9 +18,9 @@ use rustls::{ClientConfig, ServerConfig};
 use zeroize::Zeroizing;
 
 use crate::{
-    ports::listener,
+    data_dir::{DataDir, Identity},
+    pki::verify,
     secrets::{self, Vault},
-    startup::data_dir::{DataDir, Identity},
 };
 
 /// The file with the key of the cluster's secrets.
@@ -126,7 +126,7 @@ impl Credentials {
                 // else made the node's certificate.
                 chain.push(self.authority.der().clone());
             }
-            Ok(listener::server_config(roots, chain, tls::private_key(self.key_pem.as_bytes())?)?)
+            Ok(verify::server_config(roots, chain, tls::private_key(self.key_pem.as_bytes())?)?)
         };
         Ok(config()?)
     }

@@ -26,11 +26,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::{
-    members::upgrade::Own,
-    ports::listener,
-    startup::{config::web::Web, data_dir::DataDir},
-};
+use crate::{config::web::Web, data_dir::DataDir, members::upgrade::Own, pki::verify};
 
 /// Key and certificate in one file, so that both always belong together.
 const FILE: &str = "pki/http.pem";
@@ -143,7 +139,7 @@ impl HttpPort {
         let config = || -> Result<_, TlsError> {
             let roots = tls::roots(vec![self.authority.der().clone()])?;
             let chain = tls::certificates("the certificate of the port for HTTP", chain.as_bytes())?;
-            Ok(listener::server_config(roots, chain, tls::private_key(key.as_bytes())?)?)
+            Ok(verify::server_config(roots, chain, tls::private_key(key.as_bytes())?)?)
         };
         config().map_err(|error| match &self.web.http_cert {
             Some(given) => Failure::bad_input(format!("--http-cert: {}: {error}", given.display())),

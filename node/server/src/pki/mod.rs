@@ -6,6 +6,3 @@ pub mod http_port;
 pub mod renewal;
 pub mod request;
 pub mod verify;
-
-#[cfg(test)]
-mod tests;

@@ -22,8 +22,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::credentials::Credentials;
 use crate::{
+    data_dir::DataDir,
     members::{peers::warnings::Warnings, upgrade::Own},
-    startup::data_dir::DataDir,
 };
 
 /// How often dates are compared. There is no waiting until a date, because a wall clock may jump.

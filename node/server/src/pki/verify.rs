@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use hodei_common::{certificate::Certificate, verify::of_issuer};
 use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme,
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, ServerConfig, SignatureScheme,
     client::danger::HandshakeSignatureValid,
     server::{
         VerifierBuilderError, WebPkiClientVerifier,
         danger::{ClientCertVerified, ClientCertVerifier},
     },
 };
-use rustls_pki_types::{CertificateDer, UnixTime};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 
 /// Verifies clients; see the module. A client may connect without a certificate. Each call then decides whether it
 /// needs one.
@@ -73,4 +73,26 @@ impl ClientCertVerifier for ClientVerifier {
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.0.supported_verify_schemes()
     }
+}
+
+/// HTTP/2 in a TLS handshake.
+const HTTP2: &[u8] = b"h2";
+/// HTTP/1.1 in a TLS handshake.
+pub const HTTP1: &[u8] = b"http/1.1";
+
+/// The TLS configuration of a node's server. A client may connect without a certificate. If it shows one, an authority
+/// in `roots` must have issued it. The auth layer decides for each call whether a certificate is needed.
+///
+/// # Errors
+/// The key does not belong to the certificate, or `roots` is empty.
+pub fn server_config(
+    roots: RootCertStore,
+    chain: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+) -> Result<ServerConfig, Error> {
+    let verifier = ClientVerifier::new(roots).map_err(|error| Error::General(error.to_string()))?;
+    let mut config =
+        ServerConfig::builder().with_client_cert_verifier(Arc::new(verifier)).with_single_cert(chain, key)?;
+    config.alpn_protocols = vec![HTTP2.to_vec(), HTTP1.to_vec()];
+    Ok(config)
 }

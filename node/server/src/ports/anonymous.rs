@@ -25,7 +25,7 @@ use tokio::{
 };
 use tonic::{Status, body::Body, transport::server::Connected};
 
-use super::deadline;
+use crate::api::deadline;
 
 /// The longest time from the connection to the first request.
 const FIRST_REQUEST: Duration = Duration::from_secs(5);

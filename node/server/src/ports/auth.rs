@@ -1,5 +1,4 @@
-//! Decides for each request whether its caller may make it. The rules are in [`table`] for RPCs and in [`routes`] for
-//! the HTTP API.
+//! Decides for each request whether its caller may make it. The rules are in [`operations`].
 //!
 //! A connection can outlive its client's revocation and even its certificate. So the connection only says who the
 //! caller is, and the permission is checked for each request. The caller of an allowed request is put into the
@@ -34,15 +33,16 @@ use tower::{Layer, Service};
 use super::{
     bearer,
     cors::{self, Origins},
-    deadline, drain,
+    drain,
     keys::Keyed,
     listener::ConnInfo,
-    routes,
-    table::{self, Access},
+    origin,
 };
 use crate::{
+    api::{Rights, deadline},
     audit::{By, Did, Log},
     error,
+    operations::{self, Access},
 };
 
 /// How long a request may wait until this node is up to date, if the node does not know the caller. The wait also ends
@@ -69,26 +69,6 @@ pub struct Peer {
 pub fn peer<T>(request: &tonic::Request<T>) -> Result<Peer, Status> {
     let peer = request.extensions().get::<Peer>();
     peer.copied().ok_or_else(|| error::unauthenticated("a client certificate is required"))
-}
-
-/// Says whether the caller of an open stream may still use it. A handler that takes requests from a stream asks for each
-/// of them, because the caller was checked only when the stream began. In the request's extensions.
-#[derive(Clone)]
-pub struct Rights(Arc<dyn Fn() -> Result<(), Status> + Send + Sync>);
-
-impl Rights {
-    /// `check` returns why the caller may do nothing more.
-    pub fn new(check: impl Fn() -> Result<(), Status> + Send + Sync + 'static) -> Self {
-        Self(Arc::new(check))
-    }
-
-    /// Checks the caller again.
-    ///
-    /// # Errors
-    /// The caller or its API key was revoked, or the certificate has expired.
-    pub fn check(&self) -> Result<(), Status> {
-        (self.0)()
-    }
 }
 
 /// The rights of the caller, for an RPC that takes requests from a stream.
@@ -220,7 +200,7 @@ where
             request.extensions_mut().remove::<Scope>();
             request.extensions_mut().remove::<KeyId>();
             let underway = request.extensions().get::<ConnInfo>().map(|info| info.asked.begin());
-            let response = if routes::is_rpc(request.uri().path()) {
+            let response = if operations::is_rpc(request.uri().path()) {
                 answer_rpc(inner, rules, request).await?
             } else {
                 answer(inner, rules, request).await?
@@ -244,8 +224,8 @@ where
     R: Registry,
 {
     // Browsers send the user's certificate with the requests of every page.
-    let checked = routes::check_origin(request.headers(), request.uri());
-    if let Err(failed) = checked.and_then(|()| routes::check_rpc(request.headers())) {
+    let checked = origin::check_origin(request.headers(), request.uri());
+    if let Err(failed) = checked.and_then(|()| origin::check_rpc(request.headers())) {
         return Ok(refused(&rules.log, &request, failed.into_response().map(Body::new)));
     }
     let (by, certified) = (catch_up(&request), certified(&request));
@@ -294,7 +274,7 @@ where
     request.extensions_mut().insert(allowed.peer);
     let Some(scope) = allowed.scope else { return inner.call(request).await };
     request.extensions_mut().insert(scope);
-    let is_rpc = routes::is_rpc(request.uri().path());
+    let is_rpc = operations::is_rpc(request.uri().path());
     if is_rpc {
         let registry = registry.clone();
         request.extensions_mut().insert(Rights::new(move || still_allowed(&*registry, allowed)));
@@ -314,13 +294,13 @@ async fn follow<S>(log: &Log, mut inner: S, request: http::Request<Body>) -> Res
 where
     S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
 {
-    let Some(did) = Did::change(&request) else { return inner.call(request).await };
-    let by = By::of(&request);
+    let Some((did, true)) = Did::of(&request) else { return inner.call(request).await };
+    let by = actor(&request);
     log.follow(by, did, inner.call(request)).await
 }
 
 fn refused(log: &Log, request: &http::Request<Body>, answer: http::Response<Body>) -> http::Response<Body> {
-    log.refuse(request, &answer);
+    log.refuse(actor(request), request, &answer);
     answer
 }
 
@@ -331,7 +311,7 @@ async fn rpc<R: Registry>(
     certified: Option<Certified>,
     by: Instant,
 ) -> Result<Option<Allowed>, Status> {
-    let access = table::access(path).ok_or_else(|| Status::unimplemented("there is no such call"))?;
+    let access = operations::find_rpc(path).ok_or_else(|| Status::unimplemented("there is no such call"))?.access;
     let peer = decide(registry, access, path, certified, by).await;
     Ok(peer.inspect_err(|status| note(path, certified, status))?.map(|peer| Allowed::by_certificate(peer, certified)))
 }
@@ -339,17 +319,17 @@ async fn rpc<R: Registry>(
 /// The caller of a route of the HTTP API, if the caller may use it. `None` for the files of the page. An API key goes
 /// before a certificate, because a browser may send a certificate unasked.
 async fn route<R: Registry>(registry: &R, request: &mut http::Request<Body>) -> Result<Option<Allowed>, Failed> {
-    let Some(needed) = routes::scope(request.method(), request.uri().path())? else { return Ok(None) };
+    let Some((_, operation)) = operations::find_route(request.method(), request.uri().path())? else { return Ok(None) };
     let (by, certified) = (catch_up(request), certified(request));
     let key = bearer::shown(request, by).await?;
     let path = request.uri().path();
     let Some(key) = key else {
-        routes::check_origin(request.headers(), request.uri())?;
+        origin::check_origin(request.headers(), request.uri())?;
         if certified.is_none() {
             let needed = "an API key is required, as `Authorization: Bearer KEY`, or a client certificate";
             return Err(error::unauthenticated(needed).into());
         }
-        let peer = decide(registry, routes::access(needed), path, certified, by).await;
+        let peer = decide(registry, operation.http_access(), path, certified, by).await;
         let peer = peer.inspect_err(|status| note(path, certified, status))?;
         return Ok(peer.map(|peer| Allowed::by_certificate(peer, certified)));
     };
@@ -362,6 +342,7 @@ async fn route<R: Registry>(registry: &R, request: &mut http::Request<Body>) -> 
     let peer = Peer { caller, key: [0; 32] };
     request.extensions_mut().insert(peer);
     request.extensions_mut().insert(key);
+    let needed = operation.scope();
     if scope < needed {
         let why = format!("this API key has scope {}: this takes scope {}", scope.as_str(), needed.as_str());
         return Err(error::not_allowed(why).into());
@@ -458,14 +439,25 @@ async fn decide<R: Registry>(
 
 /// Says what the role may not do and which role may, in words that users of the command line understand.
 fn refusal(role: Role, access: Access, path: &str) -> String {
-    // The table of actions has only RPCs that some people may not call. For any other RPC, its path must do.
-    let action = table::action(path).map_or_else(|| format!("call {path}"), str::to_owned);
+    let action = operations::find_rpc(path).and_then(|operation| operation.action);
+    let action = action.map_or_else(|| format!("call {path}"), str::to_owned);
     let allowed: Vec<_> = match access {
         Access::Anyone => Vec::new(),
         Access::Roles(roles) => roles.iter().map(|role| role.as_str()).collect(),
         Access::Peers | Access::Members | Access::AnyNode => vec![Role::Node.as_str()],
     };
     format!("role {role} may not {action}: that takes role {}", allowed.join(" or "))
+}
+
+/// Who made a request, as far as this layer has found that out.
+fn actor<T>(request: &http::Request<T>) -> By {
+    let extensions = request.extensions();
+    let certified = certified(request).map(|certified| certified.subject.caller);
+    By {
+        who: extensions.get::<Peer>().map(|peer| peer.caller).or(certified),
+        key: extensions.get::<KeyId>().copied(),
+        from: extensions.get::<ConnInfo>().and_then(|info| info.from),
+    }
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //! answers from them.
 //!
 //! Such pages cannot use a client certificate: no answer has `Access-Control-Allow-Credentials`, and
-//! [`super::routes::check_origin`] refuses their requests if these have no key.
+//! [`super::origin::check_origin`] refuses their requests if these have no key.
 
 use std::sync::Arc;
 

@@ -12,12 +12,7 @@ use hyper::body::{Body as HttpBody, Frame, SizeHint};
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, body::Body};
 
-use crate::error;
-
-/// An extension of a response that ends by itself soon after the node was told to stop, because it still has to answer
-/// what it took.
-#[derive(Clone, Copy, Debug)]
-pub struct EndsByItself;
+use crate::{error, operations::EndsByItself};
 
 /// Ends a response when `stop` is cancelled. Whatever the response has ready is sent first.
 #[must_use]

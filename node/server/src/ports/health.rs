@@ -131,7 +131,7 @@ mod tests {
 
     #[test]
     fn every_service_has_a_status() {
-        let paths = crate::ports::table::TABLE.iter().filter_map(|(path, _)| path.strip_prefix('/')?.split_once('/'));
+        let paths = crate::operations::rpcs().filter_map(|(path, _)| path.strip_prefix('/')?.split_once('/'));
         for (service, _) in paths.filter(|(service, _)| service.starts_with("hodei.")) {
             assert!(NEED_READY.contains(&service) || ALWAYS.contains(&service), "{service}");
         }

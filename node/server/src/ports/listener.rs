@@ -15,8 +15,7 @@ use std::{
 
 use hodei_client::pki::subject::Certified;
 use hodei_common::connection::Connection;
-use rustls::{RootCertStore, ServerConfig};
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::ServerConfig;
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch},
@@ -29,17 +28,13 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Connected;
 
 use super::anonymous::{Asked, Limited, Visitors};
-use crate::pki::verify::ClientVerifier;
+use crate::pki::verify::HTTP1;
 
 /// The longest time for a TLS handshake.
 const HANDSHAKE: Duration = Duration::from_secs(5);
 /// The most connections at once. Further ones wait in the kernel's queue.
 const CONNECTIONS: usize = 16_384;
 
-/// HTTP/2 in a TLS handshake.
-const HTTP2: &[u8] = b"h2";
-/// HTTP/1.1 in a TLS handshake.
-const HTTP1: &[u8] = b"http/1.1";
 /// How a client of HTTP/2 begins. No request of HTTP/1.1 does.
 const PREFACE: &[u8] = b"PRI";
 
@@ -55,23 +50,6 @@ pub struct ConnInfo {
     pub from: Option<IpAddr>,
     /// Notes each request.
     pub asked: Asked,
-}
-
-/// The TLS configuration of a node's server. A client may connect without a certificate. If it shows one, an authority
-/// in `roots` must have issued it. [`super::auth`] decides for each call whether a certificate is needed.
-///
-/// # Errors
-/// The key does not belong to the certificate, or `roots` is empty.
-pub fn server_config(
-    roots: RootCertStore,
-    chain: Vec<CertificateDer<'static>>,
-    key: PrivateKeyDer<'static>,
-) -> Result<ServerConfig, rustls::Error> {
-    let verifier = ClientVerifier::new(roots).map_err(|error| rustls::Error::General(error.to_string()))?;
-    let mut config =
-        ServerConfig::builder().with_client_cert_verifier(Arc::new(verifier)).with_single_cert(chain, key)?;
-    config.alpn_protocols = vec![HTTP2.to_vec(), HTTP1.to_vec()];
-    Ok(config)
 }
 
 /// Accepts connections in a task of its own, which ends when `stop` is cancelled or the returned stream is dropped. It

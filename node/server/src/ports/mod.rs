@@ -1,10 +1,10 @@
 //! The servers of a node: gRPC and the HTTP API over TLS, and plain HTTP for probes.
 //!
 //! A request passes these modules in turn. [`listener`] accepts the TLS connection, and [`anonymous`] limits its time if
-//! the client has no certificate. [`auth`] checks by [`table`] (RPCs) or [`routes`] (HTTP API) whether the caller may
-//! make the request. [`bearer`] finds the API key of a request, and [`keys`] says for whom the key acts. [`cors`] lets
-//! pages of other sites in. [`deadline`] says how long the handler may take, and [`drain`] ends open streams. Behind them,
-//! [`crate::grpc`] and [`mod@crate::http`] call the handlers.
+//! the client has no certificate. [`measure`] opens its span. [`auth`] checks by [`crate::operations`] whether the caller may
+//! make the request. [`bearer`] finds the API key of a request, and [`keys`] says for whom the key acts. [`origin`] keeps
+//! pages of other sites out, unless [`cors`] allows them. [`drain`] ends open streams. Behind them, [`crate::grpc`] and
+//! `hodei-http` call the handlers.
 //!
 //! [`health`] (gRPC) and [`http`] report whether the node is ready. [`transport`] has the HTTP/2 settings, and [`http1`]
 //! serves older clients.
@@ -12,14 +12,14 @@
 pub mod anonymous;
 pub mod auth;
 pub mod bearer;
+mod call;
 pub mod cors;
-pub mod deadline;
 pub mod drain;
 pub mod health;
 pub mod http;
 pub mod http1;
 pub mod keys;
 pub mod listener;
-pub mod routes;
-pub mod table;
+pub mod measure;
+pub mod origin;
 pub mod transport;

@@ -15,7 +15,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::members::reach::Reach;
+use crate::config::Reach;
 
 const RESOLVE: Duration = Duration::from_secs(5);
 

@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout};
 use tonic::Code;
 
 use super::{PAUSE, PROPOSE, engines::Engines, life::kind};
-use crate::secrets::Vault;
+use crate::{describe, secrets::Vault};
 
 /// For an engine to answer.
 const ANSWER: Duration = Duration::from_secs(5);
@@ -80,6 +80,6 @@ impl Inspector {
         let envelope = Envelope { caller: Caller::Node(self.handle.node_id()), command };
         let told = self.handle.propose(envelope, Instant::now() + PROPOSE).await;
         let told = told.inspect_err(|error| tracing::debug!(%error, "the trouble of an engine is not noted"));
-        told.ok().map(|told| crate::api::position(told.position))
+        told.ok().map(|told| describe::position(told.position))
     }
 }

@@ -17,12 +17,14 @@ mod tasks;
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
+use async_recursion::async_recursion as boxed;
 use hodei_client::{
     failure::{CommandResult, Failure},
     pki::book::Book,
     stdio,
 };
 use hodei_common::hangup;
+use hodei_logs::space;
 use hodei_raft::{Handle, Leadership, Topic};
 use hodei_state::{State, ids::NodeId};
 use tokio::{
@@ -51,34 +53,35 @@ use crate::{
     },
     audit,
     backup::{self, Backups},
+    config::{Config, Reach},
+    data_dir::{DataDir, Identity},
     doctor::Doctor,
     grpc,
-    logs::space,
     members::{
         membership,
         peers::{
             Peers,
             hello::{self, Greeter, Inbox, Myself},
         },
-        reach::Reach,
         twin::{self, Twin},
         upgrade::{Finalizer, Own},
     },
-    metrics::{Metrics, of_node::Sources, requests::Measure},
+    metrics::{Metrics, of_node::Sources},
     pki::{
         credentials::{self, Credentials},
         http_port::HttpPort,
         renewal::Renewal,
     },
-    ports::{self, auth::AuthLayer, cors::Origins, drain, health, http, listener, transport},
+    ports::{self, auth::AuthLayer, cors::Origins, drain, health, http, listener, measure::Measure, transport},
     provisioning::{self, Inspector},
     startup::{
-        config::Config,
-        data_dir::{DataDir, Identity},
         opened::{Node, Sockets},
         work::{self, Work},
     },
 };
+
+/// Builds the routes of the HTTP API, whose crate depends on this one.
+pub type HttpApi = fn(Arc<Services>) -> axum::Router;
 
 /// When `ready` is printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,8 +105,9 @@ const LEAVE: Duration = Duration::from_secs(60);
 ///
 /// # Errors
 /// Why the node could not start, or why it stopped.
-pub async fn serve(node: Node, identity: Identity, ready: Ready) -> CommandResult {
-    let (app, tasks) = App::start(node, identity).await?;
+#[boxed]
+pub async fn serve(node: Node, identity: Identity, ready: Ready, http_api: HttpApi) -> CommandResult {
+    let (app, tasks) = App::start(node, identity, http_api).await?;
     let ended = tokio::select! {
         ended = app.run(ready) => ended,
         failure = tasks.failed() => Err(failure),
@@ -138,7 +142,7 @@ struct App {
 }
 
 impl App {
-    async fn start(node: Node, identity: Identity) -> Result<(Self, Tasks), Failure> {
+    async fn start(node: Node, identity: Identity, http_api: HttpApi) -> Result<(Self, Tasks), Failure> {
         let reach = node.reach();
         let Node { config, dir, sockets, .. } = node;
         let sockets = sockets.ok_or_else(|| Failure::other("there is nothing to serve on"))?;
@@ -192,8 +196,13 @@ impl App {
             just_now: Duration::from_millis(config.raft.election_max_ms) * 2,
         };
         let authority_ends = credentials.authority.not_after();
-        let doctor =
-            Doctor::new(finalizer.clone(), backups.clone(), authority_ends, config.alerts.clone(), work.logs.clone());
+        let doctor = Doctor::new(
+            finalizer.clone(),
+            backups.clone(),
+            authority_ends,
+            config.alerts.clone(),
+            work.peer.hub.clone(),
+        );
         let doctor = Arc::new(doctor);
         let sources = Sources {
             handle: handle.clone(),
@@ -222,7 +231,7 @@ impl App {
             removed,
             founded,
         };
-        let mut tasks = app.spawn(sockets, serving.subscribe(), serving_http.subscribe())?;
+        let mut tasks = app.spawn(sockets, http_api, serving.subscribe(), serving_http.subscribe())?;
         tasks.run("the certificate of the port for HTTP", http_port.run(serving_http, own.clone(), app.stop.clone()));
         let renewal = Renewal {
             dir: app.dir.clone(),
@@ -241,13 +250,14 @@ impl App {
     fn spawn(
         &self,
         Sockets { grpc, http }: Sockets,
+        http_api: HttpApi,
         tls: watch::Receiver<Arc<rustls::ServerConfig>>,
         http_tls: watch::Receiver<Arc<rustls::ServerConfig>>,
     ) -> Result<Tasks, Failure> {
         let mut tasks = Tasks::new(self.stop.clone());
         let (inbox, hellos) = hello::inbox();
         self.spawn_loops(&mut tasks, inbox.clone(), hellos);
-        let services = self.services(inbox);
+        let services = Arc::new(self.services(inbox));
         let cluster = services.cluster.clone();
         let unready: health::Unready = Arc::new(move || cluster.unready());
         let port = grpc.local_addr().map_err(|error| Failure::other(format!("cannot listen: {error}")))?.port();
@@ -266,7 +276,7 @@ impl App {
         let (http1, connections) = mpsc::channel(64);
         let (tls_streams, streams) = mpsc::channel(64);
         let incoming = listener::incoming(adopt(grpc)?, further, streams, http1, tls, http_tls, self.stop.clone());
-        let api = crate::http::router((&services).into());
+        let api = http_api(services.clone());
         let rpcs = grpc::routes(&services, &self.handle, unready.clone()).into_axum_router();
         let routes = Routes::from(rpcs.merge(api)).prepare();
         let ending = self.stop.clone();

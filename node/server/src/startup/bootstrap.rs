@@ -19,6 +19,7 @@ mod agreement;
 
 use std::{fs, io, path::Path, time::Duration};
 
+use async_recursion::async_recursion as boxed;
 use hodei_client::{
     enrol::{Refused, broken},
     failure::{self, Failure},
@@ -36,10 +37,9 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use self::agreement::{Found, Waiting};
-use crate::startup::{
+use crate::{
     data_dir::{FirstToken, Founder, Identity, text},
-    opened::Node,
-    prepare,
+    startup::{opened::Node, prepare},
 };
 
 /// What error messages call the directory.
@@ -115,6 +115,7 @@ pub fn make(path: &Path, ttl: Duration) -> Result<bool, Failure> {
 ///
 /// # Errors
 /// Bad input: files are missing or have expired, or nobody said which nodes there are. Otherwise as for [`prepare::join`].
+#[boxed]
 pub async fn enter(node: &Node, from: &Path) -> Result<Identity, Refused> {
     let files = Files::new(WHAT, from);
     let peers = &node.config.peers;
@@ -201,9 +202,9 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     use super::*;
-    use crate::startup::{
+    use crate::{
         config::{Config, sources::Settings},
-        opened::Listen,
+        startup::opened::Listen,
     };
 
     const HOUR: Duration = Duration::from_secs(3_600);

@@ -16,7 +16,7 @@ use hodei_raft::wal::{Quarantine, mark};
 use hodei_state::ids::{ClusterId, NodeId};
 use serde::{Deserialize, Serialize};
 
-use crate::startup::data_dir::{DataDir, Identity};
+use crate::data_dir::{DataDir, Identity};
 
 /// In the log's directory.
 const IN_LOG: &str = "wal/owner.toml";

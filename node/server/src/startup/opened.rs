@@ -2,6 +2,7 @@
 
 use std::{net::TcpListener, time::Duration};
 
+use async_recursion::async_recursion as boxed;
 use hodei_client::{
     enrol::Refused,
     failure::{CommandResult, Failure},
@@ -9,12 +10,9 @@ use hodei_client::{
 use hodei_common::hangup;
 
 use crate::{
-    members::reach::Reach,
-    startup::{
-        config::{self, Config, Http, sources::Sources},
-        data_dir::DataDir,
-        logging,
-    },
+    config::{self, Config, Http, Reach, sources::Sources},
+    data_dir::DataDir,
+    logging,
 };
 
 /// A node before it serves. Its directory is locked and its sockets are bound, so that no other process is in its way.
@@ -54,6 +52,7 @@ impl Node {
     ///
     /// # Errors
     /// Bad input. Nothing stays written then.
+    #[boxed]
     pub async fn open(config: Config, sources: Sources, listen: Listen) -> Result<Self, Failure> {
         logging::start();
         // From here on, a service ignores SIGHUP.
@@ -89,6 +88,7 @@ impl Node {
     ///
     /// # Errors
     /// See [`Reach::find`].
+    #[boxed]
     pub async fn reachable(&self, members: &[String], patience: Duration) -> Result<String, Failure> {
         self.reach().find(members, None, Some(patience)).await
     }

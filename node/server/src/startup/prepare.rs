@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use async_recursion::async_recursion as boxed;
 use hodei_client::{
     enrol::{self, Admitted, Refused, broken},
     failure::Failure,
@@ -23,12 +24,10 @@ use rcgen::KeyPair;
 use uuid::Uuid;
 
 use crate::{
+    data_dir::{DataDir, Founder, Identity},
     pki::credentials,
     secrets,
-    startup::{
-        data_dir::{DataDir, Founder, Identity},
-        recovery,
-    },
+    startup::recovery,
 };
 
 /// Makes a cluster: its id, its authority, node 1 and the first administrator.
@@ -123,6 +122,7 @@ pub fn has_begun(dir: &DataDir) -> bool {
 /// # Errors
 /// See [`enrol::exchange`]; a token for another role is not allowed. After a definite refusal, [`DataDir::discard`]
 /// removes what is left.
+#[boxed]
 pub async fn join(
     dir: &DataDir,
     addresses: &[String],

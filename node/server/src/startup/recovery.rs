@@ -12,6 +12,7 @@ use std::{
     sync::Arc,
 };
 
+use async_recursion::async_recursion as boxed;
 use hodei_client::{
     failure::Failure,
     net::connector::{self, ConnectError},
@@ -23,9 +24,9 @@ use hodei_raft::{SalvagedReplica, Storage};
 use hodei_state::ids::{Millis, NodeId};
 use rustls::ClientConfig;
 
-use crate::startup::{
+use crate::{
     data_dir::{DataDir, Identity},
-    log_owner, replacement,
+    startup::{log_owner, replacement},
 };
 
 /// Where the new replica is written.
@@ -49,6 +50,7 @@ pub struct Other {
 ///
 /// # Errors
 /// The disk cannot be read, or nothing is left of the state.
+#[boxed]
 pub async fn look(dir: &DataDir) -> Result<SalvagedReplica, Failure> {
     let path = dir.path().to_owned();
     let read = tokio::task::spawn_blocking(move || SalvagedReplica::read(&path, &Storage::default())).await;
@@ -67,6 +69,7 @@ pub fn others(dir: &DataDir, remains: &SalvagedReplica, me: NodeId) -> Result<Ve
 }
 
 /// The members that still answer. If there are any, their cluster still exists, and must not be made a second time.
+#[boxed]
 pub async fn alive(others: &[Other], tls: &Arc<ClientConfig>) -> Vec<Other> {
     let asked = others.iter().map(|other| async move {
         // The node at that address may have another id by now.
@@ -81,6 +84,7 @@ pub async fn alive(others: &[Other], tls: &Arc<ClientConfig>) -> Vec<Other> {
 ///
 /// # Errors
 /// The state does not let this member go on, or the disk cannot be written.
+#[boxed]
 pub async fn go_on_alone(dir: &DataDir, identity: &Identity, remains: SalvagedReplica) -> Result<(), Failure> {
     let (into, me) = (dir.join(RECOVERING), identity.node_id);
     let wall = Millis(u64::try_from(clock::unix_seconds()).unwrap_or_default().saturating_mul(1_000));

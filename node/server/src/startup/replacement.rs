@@ -34,8 +34,8 @@ use rustls::ClientConfig;
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    data_dir::{DataDir, Identity},
     error,
-    startup::data_dir::{DataDir, Identity},
 };
 
 const KEY: &str = "pki/replacement.key";

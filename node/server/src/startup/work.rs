@@ -10,6 +10,11 @@ use futures::{
     future::BoxFuture,
     stream::{self, BoxStream},
 };
+use hodei_common::background::Background;
+use hodei_logs::{
+    copies::{repair, send::Copies},
+    hub::{Copied, Hub, Ledger, Pulled, Upstream},
+};
 use hodei_proto::v1::{CopyLogsRequest, JobEnd, PullLogRequest, peer_service_client::PeerServiceClient};
 use hodei_raft::{Dialer, Handle, Topic};
 use hodei_state::{
@@ -26,22 +31,18 @@ use tonic::{Status, Streaming, transport::Channel};
 
 use crate::{
     api::{
-        describe, explain::Explainer, jobs::Jobs, logs::Logs, peer::JobParts, pipelines::Pipelines,
-        scheduler::Scheduler, schedules::Schedules, terminals::Terminals, workers::Workers,
+        explain::Explainer, jobs::Jobs, logs::Logs, peer::JobParts, pipelines::Pipelines, scheduler::Scheduler,
+        schedules::Schedules, terminals::Terminals, workers::Workers,
     },
-    background::Background,
-    error,
+    describe, error,
     gateway::{
         self, Relay,
         session::{Gateway, SentAway},
     },
     leader::{self, client::LeaderClient},
-    logs::{
-        copies::{repair, send::Copies},
-        hub::{Copied, Hub, Ledger, Pulled, Upstream},
-    },
-    members::peers::{Peers, warnings::Warnings},
+    members::{Members, peers::warnings::Warnings},
     provisioning::Notes,
+    schedule_runner,
     secrets::Vault,
 };
 
@@ -101,9 +102,8 @@ pub fn start(
     let explainer = Explainer::new(handle.clone(), leader.clone(), dialer, notes.clone());
     background.spawn(relaying);
     let schedules = Schedules::new(handle.clone(), Pipelines::new(handle.clone()));
-    let leading =
-        leader::supervise(handle.clone(), leader.clone(), vault.clone(), schedules, warnings.clone(), stop.clone());
-    background.spawn(leading);
+    background.spawn(schedule_runner::supervise(handle.clone(), schedules, stop.clone()));
+    background.spawn(leader::supervise(handle.clone(), leader.clone(), vault.clone(), warnings.clone(), stop.clone()));
     background.spawn(sweep(handle.clone(), hub.clone(), stop.clone()));
     let repairing = stop.run_until_cancelled_owned(repair::run(hub.clone(), warnings.lacking_logs.clone()));
     background.spawn(repairing.map(drop));
@@ -161,24 +161,6 @@ impl Ledger for Replica {
 
     fn describe(&self, job: JobId) -> BoxFuture<'_, Option<JobEnd>> {
         describe::job_end(&self.handle, job).boxed()
-    }
-}
-
-/// The other members, to dial and to judge.
-pub trait Members: Dialer {
-    /// A channel for large transfers, which must not hold up Raft.
-    fn bulk_channel(&self, node: NodeId) -> Option<Channel>;
-    /// For how long nothing was heard of a member.
-    fn silent_for(&self, node: NodeId) -> Duration;
-}
-
-impl Members for Peers {
-    fn bulk_channel(&self, node: NodeId) -> Option<Channel> {
-        self.bulk_channel_to(node)
-    }
-
-    fn silent_for(&self, node: NodeId) -> Duration {
-        self.silent_since(node).elapsed()
     }
 }
 

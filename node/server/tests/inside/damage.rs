@@ -15,6 +15,11 @@ use hodei_common::{durable, seal};
 use hodei_damage::{
     Case, FOREIGN, MISSING, Matrix, Of, Row, STALE, Verdict, WHOLE, cases, copy_dir, directory, harm_dir, row, whole,
 };
+use hodei_logs::{
+    file::{Kind, LogFile},
+    frame::{self, LogKey},
+    tally::Tally,
+};
 use hodei_objects::log_entries::{self};
 use hodei_proto::v1::LogEnd;
 use hodei_state::ids::JobId;
@@ -22,19 +27,14 @@ use rcgen::KeyPair;
 use rustls_pki_types::CertificateDer;
 use tokio::sync::watch;
 
-use crate::batches::lines;
 use crate::{
-    logs::{
-        file::{Kind, LogFile},
-        frame::{self, LogKey},
-        tally::Tally,
-    },
+    batches::lines,
+    config,
+    data_dir::{DataDir, Identity},
     pki::credentials::{self, Credentials},
     secrets::{self, Vault},
     startup::{
         app::replica::{self, NotOpened},
-        config,
-        data_dir::{DataDir, Identity},
         log_owner, prepare, replacement,
     },
 };

@@ -7,7 +7,7 @@ use hodei_cli::{
     exit::{CommandResult, Failure},
     output,
 };
-use hodei_server::startup::config::{Config, sources::Settings};
+use hodei_server::config::{Config, sources::Settings};
 
 use super::source::SourceArgs;
 use crate::commands::restore::summary;

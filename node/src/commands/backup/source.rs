@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, path::PathBuf};
 
 use hodei_cli::exit::Failure;
-use hodei_server::backup::restore::Source;
+use hodei_server::startup::restore::Source;
 use hodei_store::{Place, Setting};
 
 /// See the module.

@@ -4,7 +4,7 @@ use hodei_proto::v1::{GetNodeReportRequest, GetNodeReportResponse, ListFindingsR
 use tonic::Status;
 
 use super::Cluster;
-use crate::{api::Call, startup::logging};
+use crate::{api::Call, logging};
 
 impl Cluster {
     /// Lists the findings as this node knows them. This needs no quorum.

@@ -3,6 +3,7 @@
 //! The reservation is a token that lets in one agent: the worker's id is the token's id. So whoever reserves a worker
 //! knows it before its agent has enrolled.
 
+use async_recursion::async_recursion as boxed;
 use hodei_common::token::{Secret, Token};
 use hodei_proto::v1::{self, CreateTokenRequest};
 use hodei_state::ids::{Role, TokenId, WorkerId};
@@ -27,6 +28,7 @@ impl Cluster {
     ///
     /// # Errors
     /// A refusal of the state, no quorum.
+    #[boxed]
     pub async fn reserve_worker(&self, call: Call) -> Result<Reservation, Status> {
         let (worker, secret) = (WorkerId(Uuid::now_v7().as_u128()), Secret::random());
         let request = CreateTokenRequest {
@@ -43,6 +45,7 @@ impl Cluster {
     ///
     /// # Errors
     /// No quorum.
+    #[boxed]
     pub async fn has_reserved(&self, call: Call, worker: WorkerId) -> Result<bool, Status> {
         let state = call.view(&self.handle, false).await?.state;
         let token = state.token(TokenId(worker.0)).filter(|token| token.role == Role::Agent && token.uses == 1);

@@ -2,6 +2,8 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use async_recursion::async_recursion as boxed;
+use hodei_logs::copies;
 use hodei_objects::convert::to_proto;
 use hodei_proto::v1::{
     MembersRequest, MembersResponse, NodeStatus, RemoveRequest, RemoveResponse, StatusRequest, StatusResponse,
@@ -19,7 +21,7 @@ use tokio::time::{sleep, timeout_at};
 use tonic::Status;
 
 use super::Cluster;
-use crate::{api::Call, audit, doctor::Severity, error, logs::copies, members::peers::hello};
+use crate::{api::Call, audit, describe, doctor::Severity, error, members::peers::hello};
 
 /// How often a change of the membership is checked.
 const LOOK: Duration = Duration::from_millis(20);
@@ -28,6 +30,7 @@ const LOGS_NAMED: usize = 3;
 
 impl Cluster {
     /// The status as this node knows it. This needs no quorum, and the answer says whether there is one.
+    #[boxed]
     pub async fn status(&self, _: Call, _: StatusRequest) -> Result<StatusResponse, Status> {
         self.ask_again().await;
         let (view, raft) = (self.handle.view(), self.handle.status());
@@ -67,9 +70,9 @@ impl Cluster {
             feature_level: view.state.feature_level(),
             state_hash: format!("{:032x}", raft.hash),
             warnings,
-            applied: Some(crate::api::position(raft.applied)),
-            committed: Some(crate::api::position(raft.committed)),
-            last_log: Some(crate::api::position(raft.last_log)),
+            applied: Some(describe::position(raft.applied)),
+            committed: Some(describe::position(raft.committed)),
+            last_log: Some(describe::position(raft.last_log)),
             upgrade: self.finalizer.pending().map(to_proto::pending_upgrade),
             findings,
         })
@@ -82,7 +85,7 @@ impl Cluster {
     pub async fn members(&self, call: Call, request: MembersRequest) -> Result<MembersResponse, Status> {
         let view = call.view(&self.handle, request.stale).await?;
         self.ask_again().await;
-        Ok(MembersResponse { nodes: self.nodes(&view.state), position: Some(crate::api::position(view.position)) })
+        Ok(MembersResponse { nodes: self.nodes(&view.state), position: Some(describe::position(view.position)) })
     }
 
     /// Asks the members again that were heard lately. Otherwise, a member that has died since would be shown as healthy

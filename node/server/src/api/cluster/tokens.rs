@@ -16,7 +16,7 @@ use hodei_state::{
 use tonic::Status;
 
 use super::Cluster;
-use crate::{api::Call, error, size};
+use crate::{api::Call, describe, error, size};
 
 /// One hour.
 const DEFAULT_TTL_MS: u64 = 3_600_000;
@@ -67,7 +67,7 @@ impl Cluster {
         let tokens = view.state.tokens().filter(|token| after.is_none_or(|after| token.id > after)).filter(managed);
         let shown = |token: &&registry::Token| describe(&view.state, token);
         let (tokens, next_page_token) = size::page(tokens, usize::MAX, shown, |token| token.id.to_string());
-        Ok(ListTokensResponse { tokens, position: Some(crate::api::position(view.position)), next_page_token })
+        Ok(ListTokensResponse { tokens, position: Some(describe::position(view.position)), next_page_token })
     }
 
     /// Revokes a token.

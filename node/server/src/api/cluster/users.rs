@@ -6,10 +6,7 @@ use hodei_state::{command::Command, ids::Caller, more::More, registry::Identity}
 use tonic::Status;
 
 use super::Cluster;
-use crate::{
-    api::{Call, definitions},
-    error, size,
-};
+use crate::{api::Call, definitions, describe, error, size};
 
 impl Cluster {
     /// Lists users and administrators, in pages.
@@ -25,7 +22,7 @@ impl Cluster {
         let people = view.state.people().filter(|person| after.is_none_or(|after| person.who > after));
         let (users, next_page_token) =
             size::page(people, usize::MAX, |person| user(person), |person| person.who.to_string());
-        Ok(ListUsersResponse { users, position: Some(crate::api::position(view.position)), next_page_token })
+        Ok(ListUsersResponse { users, position: Some(describe::position(view.position)), next_page_token })
     }
 
     /// Revokes a user or an administrator.

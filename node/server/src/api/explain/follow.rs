@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use hodei_common::background::Background;
 use hodei_proto::v1::{GetSchedulingDecisionRequest, GetSchedulingDecisionResponse, JobSelector};
 use tokio::{
     sync::mpsc,
@@ -12,7 +13,6 @@ use tonic::Status;
 use super::Explainer;
 use crate::{
     api::{Answers, Call},
-    background::Background,
     error,
 };
 

@@ -6,6 +6,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
+use hodei_common::background::Background;
 use hodei_objects::convert::events::{self, KINDS, is_of, kind};
 use hodei_proto::v1::{ExecutionEvent, ExecutionEventStreamRequest, ExecutionEventStreamResponse};
 use hodei_raft::{Handle, Topic};
@@ -19,7 +20,6 @@ use tonic::Status;
 
 use crate::{
     api::{Answers, Call, find},
-    background::Background,
     error,
 };
 

@@ -13,7 +13,7 @@ use hodei_state::{
 use prost::Message as _;
 use tonic::Status;
 
-use crate::{api::describe, error};
+use crate::{describe, error};
 
 const DEFAULT_LIMIT: u32 = 100;
 const MAX_LIMIT: u32 = 1_000_000;
@@ -152,7 +152,7 @@ pub async fn page(handle: &Handle, view: View, query: Query) -> Result<ListJobsR
         Some((index, offset)) if more => format!("{index}.{offset}"),
         _ => String::new(),
     };
-    Ok(ListJobsResponse { jobs, position: Some(crate::api::position(position)), next_page_token })
+    Ok(ListJobsResponse { jobs, position: Some(describe::position(position)), next_page_token })
 }
 
 fn parse_token(token: &str) -> Option<(u64, u32)> {

@@ -30,9 +30,8 @@ use tonic::Status;
 
 use super::Jobs;
 use crate::{
-    api::Call,
+    api::{Call, Rights, deadline},
     error,
-    ports::{auth::Rights, deadline},
 };
 
 /// The most submissions of one stream that are under way. A log entry has room for as many.

@@ -12,7 +12,7 @@ use hodei_state::{
 use prost::Message as _;
 use tonic::Status;
 
-use crate::error;
+use crate::{describe, error};
 
 const DEFAULT_LIMIT: usize = 100;
 const MAX_LIMIT: u32 = 1_000;
@@ -57,7 +57,7 @@ pub async fn page(
         next += 1;
     }
     let next_page_token = if next < tasks.tasks.all { next.to_string() } else { String::new() };
-    Ok(ListTasksResponse { tasks: page, position: Some(crate::api::position(position)), next_page_token })
+    Ok(ListTasksResponse { tasks: page, position: Some(describe::position(position)), next_page_token })
 }
 
 /// Reads the entries of an array. It keeps the last stored part, which also has the neighbours of an entry.

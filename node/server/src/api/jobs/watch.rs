@@ -1,17 +1,14 @@
 //! `WatchJobs`: sends each named job at once and again whenever it changes, until all of them have ended.
 
 use futures::{StreamExt as _, stream::FuturesUnordered};
+use hodei_common::background::Background;
 use hodei_proto::v1::WatchJobsResponse;
 use hodei_raft::{Handle, Topic, View};
 use hodei_state::{ids::JobId, job::Job};
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use crate::{
-    api::{Answers, describe},
-    background::Background,
-    error,
-};
+use crate::{api::Answers, describe, error};
 
 /// The most jobs in one watch.
 pub const MAX_JOBS: usize = 1_000;
@@ -58,7 +55,7 @@ async fn watch(
         };
         if sent.as_ref() != Some(row) {
             let job = describe::job(handle, &state, job).await;
-            let position = Some(crate::api::position(position));
+            let position = Some(describe::position(position));
             answers.send(Ok(WatchJobsResponse { job, position })).await.map_err(|_| Over)?;
             sent = Some(row.clone());
         }

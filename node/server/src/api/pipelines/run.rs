@@ -9,10 +9,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use async_recursion::async_recursion as boxed;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use hodei_objects::{
     convert::{from_proto, submissions},
-    jobfile::{BadJobFile, Dialect},
+    jobfile::Dialect,
     pipelinefile::{self, PlannedJob, Run},
 };
 use hodei_proto::v1::{
@@ -36,8 +37,9 @@ use tonic::Status;
 
 use super::{Pipelines, find_pipeline};
 use crate::{
-    api::{Call, image, submit::submit, templates},
-    error,
+    api::{Call, submit::submit},
+    definitions::{bad_file, image, templates},
+    describe, error,
 };
 
 /// The size limit of a file, in bytes.
@@ -53,6 +55,7 @@ impl Pipelines {
     /// # Errors
     /// Bad input, a refusal of the state, no quorum. If only some of the jobs are submitted, the outcome counts as unknown:
     /// the same request goes on.
+    #[boxed]
     pub async fn run_pipeline(&self, call: Call, request: RunPipelineRequest) -> Result<RunPipelineResponse, Status> {
         self.run(call, request, None).await
     }
@@ -110,6 +113,7 @@ impl Pipelines {
     ///
     /// # Errors
     /// No such pipeline, it has no file or has not ended, nothing is left to do; otherwise as [`Pipelines::run_pipeline`].
+    #[boxed]
     pub async fn retry_pipeline(
         &self,
         call: Call,
@@ -126,7 +130,7 @@ impl Pipelines {
             }
             let is_spent = retry.is_complete() && state.pipeline_state(retry) != PipelineState::Succeeded;
             if retry.id == id || !is_spent {
-                let (id, position) = (retry.id.to_string(), Some(crate::api::position(position)));
+                let (id, position) = (retry.id.to_string(), Some(describe::position(position)));
                 return Ok(RunPipelineResponse { id, existing: true, jobs: retry.jobs.all, position });
             }
             old = retry;
@@ -263,16 +267,4 @@ pub(super) async fn graph(
         all.into_iter().collect()
     };
     Ok(plan.jobs.iter().map(|job| (planned_job(pipeline.id, &job.name), names(job))).collect())
-}
-
-/// The error about a pipeline file or a job file.
-#[must_use]
-pub fn bad_file(bad: BadJobFile) -> Status {
-    match bad {
-        BadJobFile::Field { field, problem } => match problem.strip_prefix("expected ") {
-            Some(expected) => error::invalid(field, expected),
-            None => error::invalid(field, format!("another value: {problem}")),
-        },
-        BadJobFile::Syntax(problem) => error::invalid("file", format!("a pipeline: {problem}")),
-    }
 }

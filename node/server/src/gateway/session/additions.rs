@@ -8,7 +8,7 @@ use hodei_proto::v1;
 use hodei_raft::Handle;
 use hodei_state::{State, ids::JobId, job::Job, needs::planned_job, pipeline::Terms};
 
-use crate::api::describe;
+use crate::describe;
 
 /// The most failed jobs that a job is told about.
 const MAX_FAILURES: usize = 50;

@@ -14,7 +14,7 @@ use hodei_state::{
 use tokio::time::Instant;
 
 use super::{Ended, PROPOSE_TIMEOUT, Session};
-use crate::gateway::attempt::Errand;
+use crate::gateway::attempt::{Errand, span};
 
 /// The feature level from which on the state keeps what jobs write for later jobs.
 const VALUES_LEVEL: u32 = 3;
@@ -113,7 +113,7 @@ impl Session {
                     handle.wait_applied(reply.position.index, deadline).await.ok().map(|()| reply.outcome)
                 }
                 Err(error) => {
-                    tracing::debug!(job = %id.job, attempt = id.attempt, ?what, %error, "a report is not committed yet");
+                    tracing::debug!(parent: &span(id), ?what, %error, "a report is not committed yet");
                     None
                 }
             };
@@ -128,7 +128,7 @@ impl Session {
         let now = Instant::now();
         let Some(attempt) = self.attempts.get_mut(&id) else { return Ok(()) };
         if let Some(Outcome::Refused(refusal)) = &outcome {
-            tracing::info!(job = %id.job, attempt = id.attempt, ?what, %refusal, "a report was refused");
+            tracing::info!(parent: &span(id), ?what, %refusal, "a report was refused");
         }
         let settle = |errand: &mut Errand| match outcome {
             Some(_) => *errand = Errand::Settled,

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use hodei_logs::{frame::FLAG_LATE, hub::Open};
 use hodei_objects::{
     convert::{from_proto, to_proto},
     log_entries,
@@ -12,9 +13,11 @@ use tokio::time::{Instant, timeout};
 
 use super::{Attempt, Ended, Said, Session, Truth};
 use crate::{
-    gateway::{attempt::PLACE_DELAY, relay::Down},
-    logs::{frame::FLAG_LATE, hub::Open},
-    metrics::instruments::instruments,
+    gateway::{
+        attempt::{PLACE_DELAY, span},
+        relay::Down,
+    },
+    instruments::instruments,
 };
 
 /// How long a batch may wait for the disk. After that it is dropped here; the agent keeps it and sends it again.
@@ -82,9 +85,7 @@ impl Session {
     }
 
     fn known(&self, id: Option<&v1::AttemptRef>) -> Option<AttemptRef> {
-        from_proto::attempt(id)
-            .inspect_err(|bad| tracing::warn!(worker = %self.on.worker, %bad, "the agent names no attempt"))
-            .ok()
+        from_proto::attempt(id).inspect_err(|bad| tracing::warn!(%bad, "the agent names no attempt")).ok()
     }
 
     async fn heartbeat(&mut self, heartbeat: v1::WorkerHeartbeat) -> Result<(), Ended> {
@@ -124,7 +125,7 @@ impl Session {
         let result = match log_entries::check(&batch) {
             Ok(()) => self.append(&mut attempt, batch, false).await,
             Err(error) => {
-                tracing::warn!(worker = %self.on.worker, job = %id.job, %error, "dropped a batch");
+                tracing::warn!(parent: &span(id), %error, "dropped a batch");
                 instruments().dropped_messages.inc();
                 Ok(())
             }
@@ -183,7 +184,7 @@ impl Session {
         let Some(mut attempt) = self.attempts.remove(&id) else { return Ok(()) };
         self.open_again(&mut attempt, Open::OrCreate, Instant::now()).await?;
         let result = if resume.first_available > attempt.next {
-            tracing::warn!(job = %id.job, from = attempt.next, to = resume.first_available, "a part of a log is lost");
+            tracing::warn!(parent: &span(id), from = attempt.next, to = resume.first_available, "a part of a log is lost");
             let now_ms = i64::try_from(self.gateway.handle.view().state.stamp().0).unwrap_or(i64::MAX);
             let gap = log_entries::gap(attempt.next, resume.first_available, now_ms);
             self.append(&mut attempt, gap, true).await

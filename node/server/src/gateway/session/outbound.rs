@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use hodei_logs::hub::Open;
 use hodei_objects::convert::{self, to_proto};
 use hodei_proto::v1::{self, node_message::Kind};
 use hodei_state::{State, ids::AttemptRef};
@@ -11,12 +12,9 @@ use super::{
     Ended, Said, Session, Truth,
     additions::{add_values, add_variables},
 };
-use crate::{
-    gateway::{
-        attempt::START_DELAY,
-        reconcile::{Action, decide},
-    },
-    logs::hub::Open,
+use crate::gateway::{
+    attempt::{START_DELAY, span},
+    reconcile::{Action, decide},
 };
 
 /// How long reading a payload from disk may take.
@@ -90,7 +88,7 @@ impl Session {
         let execution = match timeout(EXECUTION_TIMEOUT, self.gateway.handle.execution(&spec)).await {
             Ok(Ok(execution)) => execution,
             Ok(Err(error)) => {
-                tracing::error!(job = %id.job, %error, "cannot read what a job executes");
+                tracing::error!(parent: &span(id), %error, "cannot read what a job executes");
                 return None;
             }
             Err(_) => return None,
@@ -99,7 +97,7 @@ impl Session {
         // Fill in values first: an entry may contain what looks like a reference.
         let cannot_start = add_values(state, id.job, &mut sent).err().unwrap_or_default();
         if let Err(error) = add_variables(&self.gateway.handle, state, id.job, &mut sent).await {
-            tracing::error!(job = %id.job, %error, "cannot read the entry of a task");
+            tracing::error!(parent: &span(id), %error, "cannot read the entry of a task");
             return None;
         }
         let attended = state.terms(id.job).and_then(hodei_state::pipeline::Terms::attended);

@@ -6,13 +6,13 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
+use hodei_logs::{copies::partner, hub::Open};
 use hodei_proto::v1::node_message;
 use hodei_state::ids::WorkerId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{Attempt, Ended, Gateway, Session};
-use crate::logs::{copies::partner, hub::Open};
 
 /// How long this node may fail to keep anything of a log before it sends the agent away.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -94,7 +94,7 @@ impl Session {
         else {
             return Ok(());
         };
-        tracing::info!(worker = %self.on.worker, next, "the logs take too much of this node's disk");
+        tracing::info!(next, "the logs take too much of this node's disk");
         let attached = self.attached(&state, Some(next));
         self.send(node_message::Kind::Attached(attached)).await?;
         Err(Ended::NoRoom)

@@ -31,9 +31,9 @@ use tonic::{Status, transport::Channel};
 
 use super::Peers;
 use crate::{
+    data_dir::DataDir,
     error,
     members::upgrade::{Own, Said},
-    startup::data_dir::DataDir,
 };
 
 /// Interval between Hellos to one member. Several of them fit into two election timeouts.

@@ -14,12 +14,11 @@ use std::{
 };
 
 use hodei_common::certificate::Dates;
+use hodei_logs::copies::repair::{Lacking, Told};
 use hodei_objects::clock;
 use hodei_proto::v1::{self, Finding};
 use hodei_state::ids::{Millis, NodeId, WorkerId};
 use parking_lot::Mutex;
-
-use crate::logs::copies::repair::{Lacking, Told};
 
 const DAY: u64 = 24 * 3600;
 /// Age in seconds from which a certificate causes a warning.

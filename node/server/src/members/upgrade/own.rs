@@ -1,53 +1,17 @@
 //! The feature level that this node tells the others, and when it agrees to finalize an upgrade.
 
-use std::{fmt, str::FromStr, time::Duration};
-
 use hodei_client::{failure::Failure, pki::node_files::note_address};
 use hodei_common::durable;
-use hodei_objects::{clock, jobfile::units};
+use hodei_objects::clock;
 use hodei_state::{FEATURE_LEVEL, ids::Millis, upgrade::Upgraded};
 use rand::RngCore as _;
 use tokio::sync::watch;
 
 use super::since::{self, Since};
-use crate::startup::data_dir::{DataDir, Identity};
-
-/// How long after its upgrade a node agrees to finalize it: the setting `finalize_after`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FinalizeAfter {
-    /// This long.
-    Span(Duration),
-    /// Only an administrator finalizes.
-    Never,
-}
-
-impl Default for FinalizeAfter {
-    fn default() -> Self {
-        Self::Span(Duration::from_secs(7 * 24 * 60 * 60))
-    }
-}
-
-impl FromStr for FinalizeAfter {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        if text == "never" {
-            return Ok(Self::Never);
-        }
-        let span = units::duration_ms(text).map(|ms| Self::Span(Duration::from_millis(ms)));
-        span.map_err(|_| format!("{text:?}: expected `never` or {}", units::DURATION))
-    }
-}
-
-impl fmt::Display for FinalizeAfter {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self::Span(span) = self else { return f.write_str("never") };
-        let ms = span.as_millis();
-        let units = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
-        let (unit, length) = units.into_iter().find(|(_, length)| ms.is_multiple_of(*length)).unwrap_or(("ms", 1));
-        write!(f, "{}{unit}", ms / length)
-    }
-}
+use crate::{
+    config::FinalizeAfter,
+    data_dir::{DataDir, Identity},
+};
 
 /// What a node tells about itself in a Hello. The start counter rises with every change, because the state and the other
 /// nodes only accept what comes with a higher one.

@@ -12,7 +12,7 @@ use hodei_state::ids::{UserId, WorkerId};
 use http::StatusCode;
 
 use super::*;
-use crate::{http::BASE, ports::anonymous::Asked};
+use crate::{operations::BASE, ports::anonymous::Asked};
 
 const OURS: ClusterId = ClusterId(1);
 const USER: Caller = Caller::User(UserId(4));
@@ -97,7 +97,7 @@ async fn ask(caller_status: CallerStatus, method: &str, path: &str, shown: Shown
 
 #[tokio::test]
 async fn each_route_is_for_those_who_have_its_scope() {
-    for route in routes::TABLE {
+    for (route, operation) in operations::routes() {
         let path = format!("{BASE}{}", route.path.replace("{id}", "x").replace("{name}", "x"));
         let ask = async |shown| ask(CallerStatus::Good, route.method, &path, shown).await;
         let json = "application/json".to_owned();
@@ -114,7 +114,7 @@ async fn each_route_is_for_those_who_have_its_scope() {
             (Shown::Key("user"), Scope::User),
             (Shown::Key("admin"), Scope::Admin),
         ] {
-            let expected = if scope >= route.scope { StatusCode::OK } else { StatusCode::FORBIDDEN };
+            let expected = if scope >= operation.scope() { StatusCode::OK } else { StatusCode::FORBIDDEN };
             assert_eq!(ask(shown).await.0, expected, "{route:?} {shown:?}");
         }
     }

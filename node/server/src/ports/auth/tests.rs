@@ -71,6 +71,10 @@ async fn send(known: Known, path: &str, shown: Option<Certified>) -> Result<Opti
     }
 }
 
+fn access(path: &str) -> Option<Access> {
+    operations::find_rpc(path).map(|operation| operation.access)
+}
+
 fn good() -> Known {
     Known { caller_status: CallerStatus::Good, quorum: true }
 }
@@ -219,7 +223,7 @@ async fn who_may_call_what() {
         for caller in CALLERS {
             match send(good(), &path, Some(certified(OURS, caller))).await {
                 Ok(seen) => {
-                    assert!(seen == Some(caller) || table::access(&path) == Some(Access::Anyone));
+                    assert!(seen == Some(caller) || access(&path) == Some(Access::Anyone));
                     write!(found, " {}", hodei_client::pki::subject::role(caller)).unwrap();
                 }
                 Err(status) => assert_eq!(status.code(), Code::PermissionDenied, "{path} {caller}"),
@@ -241,7 +245,7 @@ async fn who_may_call_what() {
 #[test]
 fn the_table_names_nothing_that_does_not_exist() {
     let paths = every_path();
-    for (path, _) in table::TABLE {
+    for (path, _) in operations::rpcs() {
         assert!(paths.iter().any(|known| known == path), "{path}");
     }
 }
@@ -249,9 +253,9 @@ fn the_table_names_nothing_that_does_not_exist() {
 #[tokio::test]
 async fn identities_that_are_not_ours_or_not_any_more() {
     let judged = |access| !matches!(access, Some(Access::Anyone | Access::AnyNode));
-    for path in every_path().iter().filter(|path| judged(table::access(path))) {
-        let peers = matches!(table::access(path), Some(Access::Peers | Access::Members));
-        for caller in CALLERS.into_iter().filter(|caller| match table::access(path) {
+    for path in every_path().iter().filter(|path| judged(access(path))) {
+        let peers = matches!(access(path), Some(Access::Peers | Access::Members));
+        for caller in CALLERS.into_iter().filter(|caller| match access(path) {
             Some(Access::Roles(roles)) => roles.contains(&hodei_client::pki::subject::role(*caller)),
             _ => matches!(caller, Caller::Node(_)),
         }) {
@@ -271,7 +275,7 @@ async fn identities_that_are_not_ours_or_not_any_more() {
 
             // Who is removed, but still has a vote, takes part in Raft and in nothing else.
             let leaving = send(Known { caller_status: CallerStatus::Leaving, quorum: true }, path, Some(ours)).await;
-            match table::access(path) {
+            match access(path) {
                 Some(Access::Members) => assert_eq!(leaving.unwrap(), Some(caller)),
                 _ => assert_eq!(leaving.unwrap_err().code(), Code::Unauthenticated, "{path}"),
             }
@@ -339,7 +343,8 @@ async fn what_is_not_in_the_table_does_not_exist() {
 async fn a_refusal_says_what_one_may_not_do_and_which_role_may() {
     let user = certified(OURS, Caller::User(UserId(4)));
     let for_admins = |access: &Access| matches!(access, Access::Roles(roles) if roles.contains(&Role::Admin) && !roles.contains(&Role::User));
-    let mut paths = table::TABLE.iter().filter(|(_, access)| for_admins(access)).map(|(path, _)| path).peekable();
+    let mut paths =
+        operations::rpcs().filter(|(_, operation)| for_admins(&operation.access)).map(|(path, _)| path).peekable();
     assert!(paths.peek().is_some());
     for path in paths {
         let refused = send(good(), path, Some(user)).await.unwrap_err();
@@ -348,6 +353,6 @@ async fn a_refusal_says_what_one_may_not_do_and_which_role_may() {
             said.starts_with("role user may not ") && said.contains("takes role") && said.contains("admin"),
             "{said}"
         );
-        assert!(!said.contains("hodei.v1"), "{said}: add it to the table's ACTIONS");
+        assert!(!said.contains("hodei.v1"), "{said}: name its action in the table");
     }
 }

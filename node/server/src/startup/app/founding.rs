@@ -15,9 +15,9 @@ use hodei_state::{
 use tokio::time::Instant;
 
 use crate::{
+    data_dir::{DataDir, Identity},
     members::peers::hello::Myself,
     pki::credentials::Credentials,
-    startup::data_dir::{DataDir, Identity},
 };
 
 /// The timeout of one proposal.

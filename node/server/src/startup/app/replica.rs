@@ -7,13 +7,11 @@ use hodei_raft::{Founding, Handle};
 use tokio::sync::watch;
 
 use crate::{
+    config::{self, Config},
+    data_dir::{DataDir, Identity},
     members::peers::Peers,
     pki::credentials::{Credentials, SECRETS_KEY},
-    startup::{
-        config::{self, Config},
-        data_dir::{DataDir, Identity},
-        log_owner, recovery, replacement,
-    },
+    startup::{log_owner, recovery, replacement},
 };
 
 /// A node whose replica is open.

@@ -2,7 +2,7 @@
 
 use std::{future::Future, panic::AssertUnwindSafe, time::Duration};
 
-use futures::FutureExt as _;
+use futures::{FutureExt as _, future::BoxFuture};
 use hodei_client::failure::Failure;
 use tokio::{
     sync::mpsc,
@@ -28,6 +28,10 @@ impl Tasks {
 
     /// Starts a task that may fail. An error names the task by `name`.
     pub fn spawn(&mut self, name: &'static str, task: impl Future<Output = Result<(), String>> + Send + 'static) {
+        self.spawn_boxed(name, task.boxed());
+    }
+
+    fn spawn_boxed(&mut self, name: &'static str, task: BoxFuture<'static, Result<(), String>>) {
         let (stop, failures) = (self.stop.clone(), self.failures.0.clone());
         self.set.spawn(async move {
             // A panic is a failure like any other.
@@ -47,10 +51,7 @@ impl Tasks {
 
     /// Starts a task that cannot fail. It must end only when the token is cancelled.
     pub fn run(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        self.spawn(name, async move {
-            task.await;
-            Ok(())
-        });
+        self.spawn(name, task.boxed().map(Ok));
     }
 
     /// Returns when a task has ended by itself.

@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::StreamExt as _;
+use hodei_logs::{filter::Filter, subscribe, tally::Tally};
 use hodei_objects::convert::from_proto;
 
 use crate::batches::lines;
@@ -25,10 +26,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, transport::Channel};
 
-use super::{Members, Work, start};
+use super::{Work, start};
 use crate::{
     api::Call,
-    logs::{filter::Filter, subscribe, tally::Tally},
+    members::Members,
     secrets::{Vault, new_key},
     testing::{ADMIN, JOB, ON, WORKER, founding, submission},
 };

@@ -1,0 +1,24 @@
+//! The queue and the cluster. These objects are those of the command line.
+
+use axum::{Json, extract::State};
+use hodei_objects::json;
+use hodei_proto::v1::{GetQueueStatusRequest, StatusRequest};
+use hodei_server::api::Call;
+use hodei_web::error::Failed;
+use serde_json::Value;
+
+use super::{Api, ids};
+
+/// How many jobs wait, and why.
+#[utoipa::path(get, path = "/queue", tag = "cluster", responses((status = 200, description = "As `hodei-node queue -o json`", body = json::Queue)))]
+pub async fn queue(State(api): State<Api>, call: Call) -> Result<Json<Value>, Failed> {
+    let answer = api.scheduler.get_queue_status(call, GetQueueStatusRequest { stale: false }).await?;
+    Ok(Json(ids::with_prefixes(json::value(json::Queue::from(&answer)))))
+}
+
+/// The cluster as the answering node sees it. This needs no quorum.
+#[utoipa::path(get, path = "/cluster", tag = "cluster", responses((status = 200, description = "As `hodei-node cluster status -o json`", body = json::Cluster)))]
+pub async fn status(State(api): State<Api>, call: Call) -> Result<Json<Value>, Failed> {
+    let answer = api.cluster.status(call, StatusRequest {}).await?;
+    Ok(Json(json::value(json::Cluster::from(&answer))))
+}

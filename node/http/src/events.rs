@@ -1,0 +1,145 @@
+//! Events: what happened in the cluster.
+
+use axum::{Json, extract::State, http::HeaderMap, response::Response};
+use hodei_objects::json;
+use hodei_proto::v1::{EventPosition, ExecutionEventStreamRequest, ExecutionEventStreamResponse, JobSelector};
+use hodei_server::api::{Answers, Call};
+use hodei_web::error::Failed;
+use serde::Deserialize;
+use serde_json::Value;
+use utoipa::IntoParams;
+
+use super::{
+    Api, ids,
+    input::Params,
+    jobs::{bad_cursor, page_size},
+    reply::Page,
+    selected,
+    sse::{self, Source},
+};
+
+/// Which events to show.
+#[derive(Debug, Default, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct EventQuery {
+    /// Kinds of events such as `job_ended`, or groups of them such as `worker`, separated by commas.
+    kind: Option<String>,
+    /// Only of this job: its id, the end of it, or its name.
+    job: Option<String>,
+    /// Only of this worker: its id, the end of it, or its host name.
+    worker: Option<String>,
+    /// The most events on a page: 100 by default, at most 1,000.
+    #[param(minimum = 1, maximum = 1000)]
+    limit: Option<u32>,
+    /// `next_cursor` of the page before.
+    cursor: Option<String>,
+}
+
+/// Which events to follow.
+#[derive(Debug, Default, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct Followed {
+    /// Kinds of events such as `job_ended`, or groups of them such as `worker`, separated by commas.
+    kind: Option<String>,
+    /// Only of this job: its id, the end of it, or its name.
+    job: Option<String>,
+    /// Only of this worker: its id, the end of it, or its host name.
+    worker: Option<String>,
+}
+
+impl Followed {
+    async fn request(self, api: &Api, call: Call) -> Result<ExecutionEventStreamRequest, Failed> {
+        let job = match &self.job {
+            Some(text) => Some(JobSelector { text: selected::job(api, call, text).await?.to_string() }),
+            None => None,
+        };
+        let worker = match &self.worker {
+            Some(text) => selected::worker(api, call, text).await?.to_string(),
+            None => String::new(),
+        };
+        Ok(ExecutionEventStreamRequest {
+            job,
+            worker,
+            kinds: self.kind.map(|kinds| kinds.split(',').map(str::to_owned).collect()).unwrap_or_default(),
+            ..ExecutionEventStreamRequest::default()
+        })
+    }
+}
+
+fn position(text: &str) -> Option<EventPosition> {
+    let (index, offset) = text.split_once('.')?;
+    Some(EventPosition { index: index.parse().ok()?, offset: offset.parse().ok()? })
+}
+
+fn shown(event: &hodei_proto::v1::ExecutionEvent) -> Value {
+    ids::with_prefixes(json::value(json::Event::from(event)))
+}
+
+/// List events, newest first.
+#[utoipa::path(
+    get, path = "/events", tag = "events", params(EventQuery),
+    responses((status = 200, description = "As `hodei-node events -o json`", body = Page<json::Event>))
+)]
+pub async fn list(
+    State(api): State<Api>,
+    call: Call,
+    Params(wanted): Params<EventQuery>,
+) -> Result<Json<Page<Value>>, Failed> {
+    let EventQuery { kind, job, worker, limit, cursor } = wanted;
+    let limit = page_size(limit)?;
+    let before = cursor.map(|cursor| position(&cursor).ok_or_else(bad_cursor)).transpose()?;
+    let request = Followed { kind, job, worker }.request(&api, call).await?;
+    let mut events = api.jobs.newest_events(call, request, before, limit + 1).await.map_err(kinds)?;
+    let more = events.len() > limit;
+    events.truncate(limit);
+    let next_cursor = events.last().filter(|_| more).map(json::position);
+    Ok(Json(Page { items: events.iter().map(shown).collect(), next_cursor }))
+}
+
+/// The parameter is called `kind` here.
+fn kinds(status: tonic::Status) -> Failed {
+    match hodei_objects::error::detail(&status) {
+        Some(detail) if detail.field == "kinds" => Failed::invalid("kind", detail.expected),
+        _ => status.into(),
+    }
+}
+
+/// Follow events as they happen. `Last-Event-ID` resumes after an event, on any node.
+#[utoipa::path(
+    get, path = "/events/stream", tag = "events", params(Followed),
+    responses((status = 200, content_type = "text/event-stream", body = String))
+)]
+pub async fn stream(
+    State(api): State<Api>,
+    call: Call,
+    Params(wanted): Params<Followed>,
+    headers: HeaderMap,
+) -> Result<Response, Failed> {
+    let after = match headers.get("last-event-id").map(|id| id.to_str().ok().and_then(position)) {
+        Some(None) => return Err(Failed::invalid("Last-Event-ID", "the id of an event of this stream, such as 71.0")),
+        after => after.flatten(),
+    };
+    let request =
+        ExecutionEventStreamRequest { after, now: after.is_none(), follow: true, ..wanted.request(&api, call).await? };
+    Ok(sse::response(Follow(api.jobs.execution_event_stream(call, request).await.map_err(kinds)?)))
+}
+
+struct Follow(Answers<ExecutionEventStreamResponse>);
+
+impl Source for Follow {
+    async fn next(&mut self) -> Option<sse::Events> {
+        loop {
+            // After an error, the reader resumes on another node.
+            let answer = self.0.recv().await?.ok()?;
+            let mut events = sse::Events::default();
+            for event in &answer.events {
+                events.add("", Some(&json::position(event)), &shown(event));
+            }
+            if !events.is_empty() {
+                return Some(events);
+            }
+        }
+    }
+}

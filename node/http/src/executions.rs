@@ -1,0 +1,443 @@
+//! Executions and their output.
+
+use axum::{
+    Json,
+    body::{Body, Bytes},
+    extract::{Path, State},
+    http::{HeaderMap, StatusCode, header},
+    response::{IntoResponse, Response},
+};
+use futures::stream;
+use hodei_logs::{
+    filter::{Filter, finds},
+    output::Output,
+};
+use hodei_objects::{
+    error,
+    log_entries::{self, Entry, GAP, STDERR, timed},
+};
+use hodei_proto::v1::{self, JobSelector, LogBatch, SubscribeLogsRequest};
+use hodei_server::api::Call;
+use hodei_web::error::Failed;
+use regex::bytes::{Regex, RegexBuilder};
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use super::{
+    Api,
+    follow::{self, Options, Resume},
+    ids::{self, ExecutionId},
+    input::Params,
+    job::Execution,
+    jobs::{find, page_size},
+    line::{Line, Shown, shown},
+    reply::Page,
+    sse,
+};
+
+/// The largest regular expression, in bytes of its compiled form.
+const REGEX: usize = 1 << 20;
+/// The most numbers in one answer.
+const NUMBERS: usize = 100_000;
+
+/// How to stream a log.
+#[derive(Debug, Default, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct Streamed {
+    /// Whether to go on with what comes, until the end; true by default.
+    follow: Option<bool>,
+    /// Only the last lines of what there is now.
+    tail: Option<u64>,
+    /// Whether lines have times; true by default.
+    timestamps: Option<bool>,
+    /// Send up to 1,000 lines in one event, as a list.
+    #[serde(default)]
+    batch: bool,
+}
+
+/// Which lines to show.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct Window {
+    /// The number of the first line; 1 by default.
+    from: Option<u64>,
+    /// In place of `from`: the `next_cursor` of the previous page.
+    cursor: Option<String>,
+    /// In place of `from`: only the last lines of what there is now.
+    tail: Option<u64>,
+    /// The most lines: 100 by default, at most 1,000.
+    #[param(minimum = 1, maximum = 1000)]
+    limit: Option<u32>,
+}
+
+/// What to search for.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct Search {
+    /// The text.
+    q: String,
+    /// Whether the text is a regular expression.
+    #[serde(default)]
+    regex: bool,
+    /// The number of the line at which to begin; 1 by default.
+    from: Option<u64>,
+    /// In place of `from`: the `next_cursor` of the previous page.
+    cursor: Option<String>,
+    /// The most lines: 100 by default, at most 1,000.
+    #[param(minimum = 1, maximum = 1000)]
+    limit: Option<u32>,
+}
+
+/// Which lines to name.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct Named {
+    /// The text; without it, all lines.
+    #[serde(default)]
+    q: String,
+    /// Whether the text is a regular expression.
+    #[serde(default)]
+    regex: bool,
+    /// `stdout` or `stderr`; both by default.
+    #[param(example = "stderr")]
+    stream: Option<String>,
+    /// The number of the line at which to begin; 1 by default.
+    from: Option<u64>,
+}
+
+/// Numbers of lines.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Numbers {
+    /// The numbers, ascending; at most 100,000.
+    items: Vec<u64>,
+    /// For the parameter `from` of the next request; null: these were all.
+    next_from: Option<u64>,
+}
+
+/// What to download.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct Download {
+    /// `stdout` or `stderr`; both by default, in the order in which they were read.
+    #[param(example = "stdout")]
+    stream: Option<String>,
+}
+
+/// An execution that a path names, and its job.
+struct Found {
+    id: ExecutionId,
+    job: v1::Job,
+}
+
+impl Found {
+    async fn new(api: &Api, call: Call, text: &str) -> Result<Self, Failed> {
+        let unknown = || Failed::not_found("execution", text);
+        let id = ids::parse_execution(text).ok_or_else(unknown)?;
+        let job = find(api, call, id.job.to_string()).await?;
+        match id.attempt {
+            Some(attempt) if job.attempts.iter().all(|known| known.number != attempt) => Err(unknown()),
+            _ => Ok(Self { id, job }),
+        }
+    }
+
+    /// Refuses an array, which has no log of its own.
+    fn has_log(&self) -> Result<(), Failed> {
+        let job = ids::job(&self.job.id);
+        let why = format!("{job} is an array: /api/v1/logs?job={job} has the output of its tasks");
+        if self.job.array.is_some() {
+            Err(Failed::from(error::failed_precondition(why)).of("job", job))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// The attempt whose log is shown where there can be only one: of a run, the newest.
+    fn one(&self) -> u32 {
+        self.id.attempt.unwrap_or(self.job.attempt)
+    }
+}
+
+/// Show an execution.
+#[utoipa::path(get, path = "/executions/{id}", tag = "executions", params(("id" = String, Path)), responses((status = 200, body = Execution)))]
+pub async fn get(State(api): State<Api>, call: Call, Path(id): Path<String>) -> Result<Json<Execution>, Failed> {
+    let Found { id, job } = Found::new(&api, call, &id).await?;
+    let attempt = job.attempts.iter().find(|attempt| Some(attempt.number) == id.attempt);
+    Ok(Json(attempt.map_or_else(|| Execution::of_job(&job), |attempt| Execution::of_attempt(&job, attempt))))
+}
+
+/// The output that there is, as an event stream.
+#[utoipa::path(
+    get, path = "/executions/{id}/logs", tag = "logs", params(("id" = String, Path)),
+    responses((status = 200, content_type = "text/event-stream", body = String), (status = 204, description = "There is nothing after `Last-Event-ID`"))
+)]
+pub async fn logs(
+    State(api): State<Api>,
+    call: Call,
+    Path(id): Path<String>,
+    headers: HeaderMap,
+) -> Result<Response, Failed> {
+    let found = Found::new(&api, call, &id).await?;
+    serve(api, call, found, Streamed { follow: Some(false), ..Streamed::default() }, &headers).await
+}
+
+/// The output so far, and then as it comes.
+#[utoipa::path(
+    get, path = "/executions/{id}/logs/stream", tag = "logs", params(("id" = String, Path), Streamed),
+    responses((status = 200, content_type = "text/event-stream", body = String), (status = 204, description = "There is nothing after `Last-Event-ID`"))
+)]
+pub async fn stream(
+    State(api): State<Api>,
+    call: Call,
+    Path(id): Path<String>,
+    Params(wanted): Params<Streamed>,
+    headers: HeaderMap,
+) -> Result<Response, Failed> {
+    let found = Found::new(&api, call, &id).await?;
+    serve(api, call, found, wanted, &headers).await
+}
+
+/// The output of a job over all its attempts, and then as it comes.
+#[utoipa::path(
+    get, path = "/jobs/{id}/logs/stream", tag = "logs", params(("id" = String, Path), Streamed),
+    responses((status = 200, content_type = "text/event-stream", body = String), (status = 204, description = "There is nothing after `Last-Event-ID`"))
+)]
+pub async fn of_job(
+    State(api): State<Api>,
+    call: Call,
+    Path(id): Path<String>,
+    Params(wanted): Params<Streamed>,
+    headers: HeaderMap,
+) -> Result<Response, Failed> {
+    let job = ids::parse_job(&id).ok_or_else(|| Failed::not_found("job", &id))?;
+    let found = Found { id: ExecutionId { job, attempt: None }, job: find(&api, call, job.to_string()).await? };
+    serve(api, call, found, wanted, &headers).await
+}
+
+async fn serve(api: Api, call: Call, found: Found, wanted: Streamed, headers: &HeaderMap) -> Result<Response, Failed> {
+    found.has_log()?;
+    let resume = match headers.get("last-event-id").map(|id| id.to_str().ok().and_then(Resume::parse)) {
+        Some(None) => return Err(Failed::invalid("Last-Event-ID", "the id of an event of this stream, such as 1.17")),
+        resume => resume.flatten(),
+    };
+    let options = Options {
+        follow: wanted.follow.unwrap_or(true),
+        tail: wanted.tail.unwrap_or(0),
+        batch: wanted.batch,
+        timestamps: wanted.timestamps.unwrap_or(true),
+    };
+    match follow::begin(api, call, found.id, &found.job, options, resume).await? {
+        Some(follow) => Ok(sse::response(follow)),
+        None => Ok(StatusCode::NO_CONTENT.into_response()),
+    }
+}
+
+/// The output of one attempt, as far as it is there.
+struct Log(Output);
+
+impl Log {
+    /// Reads from the line `from` on, or the last lines with a `tail` above 0.
+    async fn open(api: &Api, call: Call, found: &Found, from: u64, tail: u64) -> Result<Self, Failed> {
+        Self::search(api, call, found, (from, tail), Filter::default()).await
+    }
+
+    /// The same, where only what passes the filter is wanted.
+    async fn search(
+        api: &Api,
+        call: Call,
+        found: &Found,
+        (from, tail): (u64, u64),
+        filter: Filter,
+    ) -> Result<Self, Failed> {
+        found.has_log()?;
+        if found.job.attempt == 0 {
+            return Ok(Self(Output::none()));
+        }
+        let job = Some(JobSelector { text: found.id.job.to_string() });
+        let attempt = found.one();
+        let request = SubscribeLogsRequest { job, attempt, from_sequence: from, tail, ..Default::default() };
+        Ok(Self(api.logs.read(call, request, filter).await?))
+    }
+
+    /// The next lines. After an error, the result that there is goes out with the number of the next line, and the next
+    /// request gets the error.
+    async fn next(&mut self, has_result: bool) -> Result<More, Failed> {
+        match self.0.next().await {
+            Ok(Some(batch)) => Ok(More::Lines(batch)),
+            Ok(None) => Ok(More::Nothing),
+            Err(_) if has_result => Ok(More::From(self.0.position())),
+            Err(status) => Err(status.into()),
+        }
+    }
+}
+
+/// What there is after some lines.
+enum More {
+    /// These lines.
+    Lines(LogBatch),
+    /// More that cannot be read now, from this number on.
+    From(u64),
+    /// Nothing.
+    Nothing,
+}
+
+/// Some lines of an attempt's output.
+#[utoipa::path(get, path = "/executions/{id}/logs/lines", tag = "logs", params(("id" = String, Path), Window), responses((status = 200, body = Page<Line>)))]
+pub async fn lines(
+    State(api): State<Api>,
+    call: Call,
+    Path(id): Path<String>,
+    Params(Window { from, cursor, tail, limit }): Params<Window>,
+) -> Result<Json<Page<Line>>, Failed> {
+    let limit = page_size(limit)?;
+    // A client repeats its first request with the cursor.
+    let tail = tail.filter(|_| cursor.is_none());
+    let from = first_line(from, cursor)?;
+    if from.is_some() && tail.is_some() {
+        return Err(Failed::invalid("tail", "either `from` or `tail`"));
+    }
+    let found = Found::new(&api, call, &id).await?;
+    let log = Log::open(&api, call, &found, from.unwrap_or(1), tail.unwrap_or(0)).await?;
+    select(log, limit, |_| true).await.map(Json)
+}
+
+/// The lines of an attempt's output with a text.
+#[utoipa::path(get, path = "/executions/{id}/logs/search", tag = "logs", params(("id" = String, Path), Search), responses((status = 200, body = Page<Line>)))]
+pub async fn search(
+    State(api): State<Api>,
+    call: Call,
+    Path(id): Path<String>,
+    Params(Search { q, regex, from, cursor, limit }): Params<Search>,
+) -> Result<Json<Page<Line>>, Failed> {
+    let from = first_line(from, cursor)?;
+    let pattern = pattern(q, regex)?;
+    let limit = page_size(limit)?;
+    let found = Found::new(&api, call, &id).await?;
+    let filter = Filter::new(pattern.as_str(), 0)?;
+    let log = Log::search(&api, call, &found, (from.unwrap_or(1), 0), filter).await?;
+    select(log, limit, |line| finds(&pattern, line)).await.map(Json)
+}
+
+/// The numbers of the lines of an attempt's output with a text, or of one stream. This is short also if there are many.
+#[utoipa::path(get, path = "/executions/{id}/logs/numbers", tag = "logs", params(("id" = String, Path), Named), responses((status = 200, body = Numbers)))]
+pub async fn numbers(
+    State(api): State<Api>,
+    call: Call,
+    Path(id): Path<String>,
+    Params(Named { q, regex, stream, from }): Params<Named>,
+) -> Result<Json<Numbers>, Failed> {
+    let (pattern, kind) = (pattern(q, regex)?, kind(stream.as_deref())?);
+    let found = Found::new(&api, call, &id).await?;
+    let filter = Filter::new(pattern.as_str(), kind.unwrap_or(0))?;
+    let mut log = Log::search(&api, call, &found, (from.unwrap_or(1), 0), filter).await?;
+    let mut items = Vec::new();
+    loop {
+        let batch = match log.next(!items.is_empty()).await? {
+            More::Lines(batch) => batch,
+            More::From(next) => return Ok(Json(Numbers { items, next_from: Some(next) })),
+            More::Nothing => return Ok(Json(Numbers { items, next_from: None })),
+        };
+        for entry in log_entries::entries(&batch) {
+            if entry.kind == GAP || kind.is_some_and(|kind| kind != entry.kind) || !finds(&pattern, text(&entry)) {
+                continue;
+            }
+            if items.len() == NUMBERS {
+                return Ok(Json(Numbers { items, next_from: Some(entry.sequence) }));
+            }
+            items.push(entry.sequence);
+        }
+    }
+}
+
+/// The line at which a page begins. The cursor overrides `from`.
+fn first_line(from: Option<u64>, cursor: Option<String>) -> Result<Option<u64>, Failed> {
+    let parse = |cursor: String| cursor.parse().map_err(|_| Failed::invalid("cursor", "the `next_cursor` of a page"));
+    Ok(cursor.map(parse).transpose()?.or(from))
+}
+
+fn pattern(text: String, is_regex: bool) -> Result<Regex, Failed> {
+    let pattern = if is_regex { text } else { regex::escape(&text) };
+    RegexBuilder::new(&pattern).size_limit(REGEX).build().map_err(|error| {
+        let why = error.to_string();
+        Failed::invalid("q", format!("a regular expression: {}", why.lines().last().unwrap_or_default()))
+    })
+}
+
+/// The stream that a request names, if any.
+fn kind(stream: Option<&str>) -> Result<Option<u32>, Failed> {
+    match stream {
+        None => Ok(None),
+        Some("stdout") => Ok(Some(log_entries::STDOUT)),
+        Some("stderr") => Ok(Some(STDERR)),
+        Some(_) => Err(Failed::invalid("stream", "stdout or stderr")),
+    }
+}
+
+/// A line without its line break.
+fn text<'a>(entry: &Entry<'a>) -> &'a [u8] {
+    entry.data.strip_suffix(b"\n").unwrap_or(entry.data)
+}
+
+/// The first lines that `wanted` takes. The cursor is the number of the line after them.
+async fn select(mut log: Log, limit: usize, wanted: impl Fn(&[u8]) -> bool) -> Result<Page<Line>, Failed> {
+    let mut items = Vec::new();
+    loop {
+        let batch = match log.next(!items.is_empty()).await? {
+            More::Lines(batch) => batch,
+            More::From(next) => return Ok(Page { items, next_cursor: Some(next.to_string()) }),
+            More::Nothing => return Ok(Page { items, next_cursor: None }),
+        };
+        for (at, entry) in timed(&batch) {
+            if entry.kind == GAP || !wanted(text(&entry)) {
+                continue;
+            }
+            if items.len() == limit {
+                return Ok(Page { items, next_cursor: Some(entry.sequence.to_string()) });
+            }
+            if let Shown::Line(line) = shown(at, entry) {
+                items.push(line);
+            }
+        }
+    }
+}
+
+/// The output of an attempt as it is there, byte for byte.
+#[utoipa::path(
+    post, path = "/executions/{id}/logs/download", tag = "logs", params(("id" = String, Path), Download),
+    responses((status = 200, content_type = "application/octet-stream", body = Vec<u8>))
+)]
+pub async fn download(
+    State(api): State<Api>,
+    call: Call,
+    Path(id): Path<String>,
+    Params(Download { stream: wanted }): Params<Download>,
+) -> Result<Response, Failed> {
+    let kind = kind(wanted.as_deref())?;
+    let found = Found::new(&api, call, &id).await?;
+    let mut log = Log::open(&api, call, &found, 1, 0).await?;
+    // Only before the first byte, an error has a status. Later it breaks the connection.
+    let first = log.0.next().await?;
+    let bytes = stream::try_unfold((log, first), move |(mut log, first)| async move {
+        let batch = match first {
+            Some(batch) => Some(batch),
+            None => log.0.next().await.map_err(|status| status.message().to_owned())?,
+        };
+        let Some(batch) = batch else { return Ok(None) };
+        let is_whole = kind.is_none() && !batch.kinds.contains(&GAP);
+        let bytes = if is_whole { batch.data } else { Bytes::from(output(&batch, kind)) };
+        Ok::<_, axum::BoxError>(Some((bytes, (log, None))))
+    });
+    let name = format!("attachment; filename=\"{}.log\"", ids::execution(&found.id.job.to_string(), Some(found.one())));
+    let headers = [(header::CONTENT_TYPE, "application/octet-stream".to_owned()), (header::CONTENT_DISPOSITION, name)];
+    Ok((headers, Body::from_stream(bytes)).into_response())
+}
+
+/// The output in a batch, of one stream or of both.
+fn output(batch: &LogBatch, kind: Option<u32>) -> Vec<u8> {
+    let wanted = |of: u32| of != GAP && kind.is_none_or(|kind| kind == of);
+    log_entries::entries(batch).filter(|entry| wanted(entry.kind)).flat_map(|entry| entry.data).copied().collect()
+}

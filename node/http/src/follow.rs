@@ -1,0 +1,358 @@
+//! The log of a run or of an attempt as an event stream.
+//!
+//! Each line has the id `ATTEMPT.SEQUENCE`, from which a reader resumes on any node. The last event is `done`, with the
+//! id `ATTEMPT.end`. Events `gap` (lost lines) and `job` (the job has changed) have no id.
+//!
+//! If nodes that hold output do not answer, `done` has no id, and a reader that would get nothing gets an error.
+
+use std::{collections::VecDeque, time::Duration};
+
+use hodei_logs::unreached::Unreached;
+use hodei_objects::{clock, error, log_entries::timed};
+use hodei_proto::v1::{
+    self, AttemptLogEnd, JobSelector, LogBatch, LogEvent, SubscribeLogsRequest, WatchJobsResponse, log_event::Kind,
+};
+use hodei_server::api::{Answers, Call};
+use hodei_web::error::Failed;
+use serde::Serialize;
+use tokio::time::timeout;
+use tonic::Status;
+use utoipa::ToSchema;
+
+use super::{
+    Api,
+    ids::ExecutionId,
+    job::{self, Execution, Job},
+    line::{Line, Shown, shown},
+    sse::{Events, Source},
+};
+
+/// The most lines in one event.
+const BATCH: usize = 1_000;
+/// How long the response waits for the first event of output that there must be. By then it is known whether the nodes that
+/// hold it answer.
+const FIRST: Duration = Duration::from_secs(12);
+/// How long after a job's end its last lines may still come, in milliseconds.
+const LATE_MS: i64 = 60_000;
+
+/// Where a reader goes on: the header `Last-Event-ID`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Resume {
+    /// The attempt.
+    pub attempt: u32,
+    /// The last line that the reader has; `None`: the whole attempt.
+    pub sequence: Option<u64>,
+}
+
+impl Resume {
+    /// Reads the id of an event.
+    #[must_use]
+    pub fn parse(id: &str) -> Option<Self> {
+        let (attempt, sequence) = id.split_once('.')?;
+        let attempt = attempt.parse().ok().filter(|&attempt| attempt > 0)?;
+        let sequence = if sequence == "end" { None } else { Some(sequence.parse().ok()?) };
+        Some(Self { attempt, sequence })
+    }
+}
+
+/// What a reader wants.
+#[derive(Clone, Copy, Debug)]
+pub struct Options {
+    /// Go on with what comes.
+    pub follow: bool,
+    /// Only the last lines of what there is; 0: all.
+    pub tail: u64,
+    /// Many lines in one event.
+    pub batch: bool,
+    /// Whether lines have times.
+    pub timestamps: bool,
+}
+
+/// The last event of a log.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Done {
+    /// As the job's.
+    status: &'static str,
+    /// The exit code of the process, if it exited.
+    exit_code: Option<i32>,
+    /// Lines of output, once the attempt has ended.
+    lines: Option<u64>,
+    /// Lines of output that were lost.
+    lost: u64,
+    /// Whether the node has all output that was not lost.
+    complete: bool,
+    /// The nodes that hold more output and do not answer; absent if there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    missing_nodes: Vec<String>,
+}
+
+/// Reads the log and writes the events.
+pub struct Follow {
+    api: Api,
+    call: Call,
+    execution: ExecutionId,
+    options: Options,
+    answers: Answers<LogEvent>,
+    /// Changes of the job, if the reader follows it.
+    changes: Option<Answers<WatchJobsResponse>>,
+    /// Attempts that are still to be read, if the reader does not follow.
+    further: VecDeque<u32>,
+    attempt: u32,
+    end: Option<AttemptLogEnd>,
+    /// Whether the log of the attempt has ended.
+    is_read: bool,
+    unreached: Unreached,
+    /// The event that was waited for before the response.
+    first: Option<LogEvent>,
+    over: bool,
+}
+
+/// Begins to read. `None`: a reader that resumes has everything already.
+///
+/// # Errors
+/// There is no such attempt; no quorum; nodes that hold the output do not answer.
+pub async fn begin(
+    api: Api,
+    call: Call,
+    execution: ExecutionId,
+    job: &v1::Job,
+    options: Options,
+    resume: Option<Resume>,
+) -> Result<Option<Follow>, Failed> {
+    let ended = job.finished_at_ms > 0;
+    let last = execution.attempt.unwrap_or(job.attempt);
+    // What a reader has already is behind it; otherwise it begins with the first attempt, or with the newest for `tail`.
+    let (first, from) = match resume {
+        Some(Resume { attempt, sequence: Some(sequence) }) => (attempt, sequence.saturating_add(1)),
+        Some(Resume { attempt, sequence: None }) if attempt >= last && (ended || execution.attempt.is_some()) => {
+            return Ok(None);
+        }
+        Some(Resume { attempt, sequence: None }) => (attempt.saturating_add(1), 1),
+        None if options.tail > 0 => (last.max(1), 1),
+        None => (execution.attempt.unwrap_or(1), 1),
+    };
+    if execution.attempt.is_some_and(|attempt| attempt != first) {
+        return Err(Failed::invalid("Last-Event-ID", "an id of this execution's events"));
+    }
+    let watch = v1::WatchJobsRequest { jobs: vec![selector(execution)] };
+    let changes = if options.follow { Some(api.jobs.watch_jobs(call, watch).await?) } else { None };
+    let is_past = ended && job.finished_at_ms.saturating_add(LATE_MS) < clock::unix_seconds() * 1_000;
+    let options = Options {
+        tail: if resume.is_some() { 0 } else { options.tail },
+        follow: options.follow && !is_past,
+        ..options
+    };
+    let is_empty = job.attempt == 0 && !options.follow;
+    let mut answers = if is_empty { none() } else { read(&api, call, execution, options, first, from).await? };
+    let is_there = ended || !options.follow;
+    let event = if is_there && !is_empty {
+        tokio::select! {
+            event = first_event(&mut answers, last) => event?,
+            status = api.logs.unreached(execution.job, last), if first == last => return Err(status.into()),
+        }
+    } else {
+        None
+    };
+    let further = if options.follow || execution.attempt.is_some() { 1..1 } else { first.saturating_add(1)..last + 1 };
+    Ok(Some(Follow {
+        api,
+        call,
+        execution,
+        options,
+        answers,
+        changes,
+        further: further.collect(),
+        attempt: first,
+        end: None,
+        is_read: false,
+        unreached: Unreached::default(),
+        first: event,
+        over: false,
+    }))
+}
+
+/// The first event of a log, if it comes soon. If the log of the newest attempt cannot be read at all, this is an error.
+async fn first_event(answers: &mut Answers<LogEvent>, newest: u32) -> Result<Option<LogEvent>, Failed> {
+    let Ok(Some(event)) = timeout(FIRST, answers.recv()).await else { return Ok(None) };
+    let event = event?;
+    match &event.kind {
+        Some(Kind::AttemptEnd(end)) if end.attempt.as_ref().is_some_and(|attempt| attempt.attempt == newest) => {
+            let mut unreached = Unreached::default();
+            unreached.note(end);
+            unreached.why(newest).map_or(Ok(Some(event)), |status| Err(status.into()))
+        }
+        Some(Kind::Notice(notice)) => Err(error::output_away(notice.text.as_str()).into()),
+        _ => Ok(Some(event)),
+    }
+}
+
+fn selector(execution: ExecutionId) -> JobSelector {
+    JobSelector { text: execution.job.to_string() }
+}
+
+fn none() -> Answers<LogEvent> {
+    tokio::sync::mpsc::channel(1).1
+}
+
+async fn read(
+    api: &Api,
+    call: Call,
+    execution: ExecutionId,
+    options: Options,
+    attempt: u32,
+    from: u64,
+) -> Result<Answers<LogEvent>, Failed> {
+    let request = SubscribeLogsRequest {
+        job: Some(selector(execution)),
+        attempt,
+        follow: options.follow,
+        from_sequence: from,
+        tail: options.tail,
+        since_ms: 0,
+    };
+    Ok(api.logs.subscribe_logs(call, request).await?)
+}
+
+/// What there is to read next.
+enum Next {
+    Log(Option<Result<LogEvent, Status>>),
+    Job(Option<Result<WatchJobsResponse, Status>>),
+}
+
+impl Source for Follow {
+    async fn next(&mut self) -> Option<Events> {
+        while !self.over {
+            let next = match self.first.take() {
+                Some(event) => Next::Log(Some(Ok(event))),
+                None => tokio::select! {
+                    biased;
+                    event = self.answers.recv() => Next::Log(event),
+                    job = changed(&mut self.changes) => Next::Job(job),
+                },
+            };
+            let mut events = Events::default();
+            match next {
+                Next::Log(Some(Ok(event))) => self.add(event, &mut events).await,
+                // An error after the last event only repeats what the events have said.
+                Next::Log(Some(Err(_))) if self.is_read && !self.options.follow => self.attempt_read(&mut events).await,
+                // The reader resumes on another node.
+                Next::Log(Some(Err(status))) => {
+                    tracing::debug!(%status, "a log stream ends early");
+                    self.over = true;
+                }
+                Next::Log(None) => self.attempt_read(&mut events).await,
+                Next::Job(Some(Ok(WatchJobsResponse { job: Some(job), .. }))) => {
+                    events.add("job", None, &Job::from(&job));
+                }
+                Next::Job(_) => self.changes = None,
+            }
+            if !events.is_empty() {
+                return Some(events);
+            }
+        }
+        None
+    }
+}
+
+async fn changed(changes: &mut Option<Answers<WatchJobsResponse>>) -> Option<Result<WatchJobsResponse, Status>> {
+    match changes {
+        Some(changes) => changes.recv().await,
+        None => std::future::pending().await,
+    }
+}
+
+impl Follow {
+    async fn add(&mut self, event: LogEvent, events: &mut Events) {
+        match event.kind {
+            Some(Kind::Batch(batch)) => self.add_lines(&batch, events),
+            Some(Kind::AttemptEnd(end)) => {
+                self.attempt = end.attempt.as_ref().map_or(self.attempt, |attempt| attempt.attempt);
+                self.unreached.note(&end);
+                (self.end, self.is_read) = (Some(end), true);
+                if self.execution.attempt.is_some() {
+                    self.done(events).await;
+                }
+            }
+            // Without `follow`, each attempt's stream ends so.
+            Some(Kind::JobEnd(_)) if self.further.is_empty() => self.done(events).await,
+            Some(Kind::JobEnd(_) | Kind::Notice(_)) | None => {}
+        }
+    }
+
+    /// The end of what there is, without `follow`.
+    async fn attempt_read(&mut self, events: &mut Events) {
+        let Some(next) = self.further.pop_front() else { return self.done(events).await };
+        (self.attempt, self.is_read) = (next, false);
+        match read(&self.api, self.call.again(), self.execution, self.options, next, 1).await {
+            Ok(answers) => self.answers = answers,
+            Err(_) => self.over = true,
+        }
+    }
+
+    fn add_lines(&mut self, batch: &LogBatch, events: &mut Events) {
+        self.is_read = false;
+        self.attempt = batch.attempt.as_ref().map_or(self.attempt, |attempt| attempt.attempt);
+        let attempt = self.attempt;
+        let mut lines: Vec<Line> = Vec::new();
+        let send = |lines: &mut Vec<Line>, events: &mut Events| {
+            if let Some(last) = lines.last() {
+                events.add("", Some(&format!("{attempt}.{}", last.sequence)), lines);
+                lines.clear();
+            }
+        };
+        for (at, entry) in timed(batch) {
+            match shown(if self.options.timestamps { at } else { 0 }, entry) {
+                Shown::Line(line) if self.options.batch => {
+                    lines.push(line);
+                    if lines.len() == BATCH {
+                        send(&mut lines, events);
+                    }
+                }
+                Shown::Line(line) => events.add("", Some(&format!("{attempt}.{}", line.sequence)), &line),
+                Shown::Gap(gap) => {
+                    send(&mut lines, events);
+                    events.add("gap", None, &gap);
+                }
+            }
+        }
+        send(&mut lines, events);
+    }
+
+    /// The last event. Only the end of what will ever come has an id, so that a reader asks again for what was not
+    /// there yet.
+    async fn done(&mut self, events: &mut Events) {
+        self.over = true;
+        let id = self.execution.job.to_string();
+        let Ok(job) = super::jobs::find(&self.api, self.call.again(), id).await else { return };
+        let attempt = job.attempts.iter().find(|attempt| Some(attempt.number) == self.execution.attempt);
+        let now = attempt.map_or_else(|| Execution::of_job(&job), |attempt| Execution::of_attempt(&job, attempt));
+        let is_last = now.completed_at.is_some() && (attempt.is_some() || job.attempt.max(1) == self.attempt);
+        let end = self.end.take().unwrap_or_default();
+        let missing_nodes = self.unreached.nodes(self.attempt);
+        let done = Done {
+            status: attempt.map_or_else(|| job::status(job.state()), |_| now.status),
+            exit_code: now.exit_code,
+            lines: end.log.map(|log| log.lines),
+            lost: end.lost + end.log.map_or(0, |log| log.dropped),
+            complete: end.complete && missing_nodes.is_empty(),
+            missing_nodes,
+        };
+        let is_last = is_last && done.missing_nodes.is_empty();
+        let id = is_last.then(|| format!("{}.end", self.attempt));
+        events.add("done", id.as_deref(), &done);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_id_of_an_event_says_where_to_go_on() {
+        assert_eq!(Resume::parse("2.17"), Some(Resume { attempt: 2, sequence: Some(17) }));
+        assert_eq!(Resume::parse("1.end"), Some(Resume { attempt: 1, sequence: None }));
+        for bad in ["", "1", "0.1", "1.", "a.1", "1.-1", "1.x"] {
+            assert_eq!(Resume::parse(bad), None, "{bad}");
+        }
+    }
+}

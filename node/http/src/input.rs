@@ -1,0 +1,185 @@
+//! Reads requests: the parameters and the JSON body. Whatever is wrong is named with its field, before
+//! anything is written.
+
+use std::time::Duration;
+
+use axum::{
+    extract::{FromRequest, FromRequestParts, Query, Request},
+    http::{HeaderMap, StatusCode, header, request::Parts},
+};
+use hodei_objects::error;
+use hodei_state::ids::Caller;
+use hodei_web::error::Failed;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
+use sha2::{Digest as _, Sha256};
+use tokio::time::timeout;
+use uuid::Uuid;
+
+/// The largest body of a request.
+pub const LARGEST: usize = 1 << 20;
+/// The longest time until a body has arrived.
+const ARRIVAL: Duration = Duration::from_secs(60);
+/// The header that makes a repeated request return what the first one made.
+const IDEMPOTENCY_KEY: &str = "idempotency-key";
+
+/// The value of the header `Idempotency-Key`.
+///
+/// # Errors
+/// It is empty or no text.
+pub fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, Failed> {
+    let Some(value) = headers.get(IDEMPOTENCY_KEY) else { return Ok(None) };
+    let text = value.to_str().ok().filter(|text| !text.is_empty());
+    text.map(|text| Some(text.to_owned()))
+        .ok_or_else(|| Failed::invalid("Idempotency-Key", "1 to 128 bytes without control characters"))
+}
+
+/// The id of a request with an idempotency key. `what` is the kind of request. The state refuses the same id for another
+/// job.
+#[must_use]
+pub fn repeated_id(what: &str, caller: Caller, key: &str) -> Uuid {
+    let digest = Sha256::digest(format!("{what}\0{caller}\0{key}"));
+    let mut bytes = [0; 16];
+    bytes.copy_from_slice(&digest[..16]);
+    uuid::Builder::from_custom_bytes(bytes).into_uuid()
+}
+
+/// The parameters after the `?`. Unknown ones are errors if `T` denies unknown fields.
+pub struct Params<T>(pub T);
+
+impl<S: Sync, T: DeserializeOwned> FromRequestParts<S> for Params<T> {
+    type Rejection = Failed;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Failed> {
+        match Query::<T>::try_from_uri(&parts.uri) {
+            Ok(Query(params)) => Ok(Self(params)),
+            Err(rejection) => {
+                let text = rejection.body_text();
+                let problem = text.rsplit_once("query string: ").map_or(text.as_str(), |(_, problem)| problem);
+                let (field, problem) = match problem.split_once(": ") {
+                    Some((field, problem)) if !field.contains(' ') => (field, problem),
+                    _ => ("", problem),
+                };
+                Err(bad(field, problem, "query"))
+            }
+        }
+    }
+}
+
+/// The JSON body. An empty body is an object without fields.
+pub struct Body<T>(pub T);
+
+impl<S: Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
+    type Rejection = Failed;
+
+    async fn from_request(request: Request, _: &S) -> Result<Self, Failed> {
+        let is_json = is_json(request.headers());
+        let bytes = timeout(ARRIVAL, axum::body::to_bytes(request.into_body(), LARGEST))
+            .await
+            .map_err(|_| error::unavailable("the body did not arrive in time"))?
+            .map_err(|_| Failed::invalid("body", "at most 1 MiB").with(StatusCode::PAYLOAD_TOO_LARGE))?;
+        if bytes.is_empty() {
+            return parse(b"{}").map(Self);
+        }
+        if !is_json {
+            let wrong = Failed::invalid("Content-Type", "application/json");
+            return Err(wrong.with(StatusCode::UNSUPPORTED_MEDIA_TYPE));
+        }
+        parse(&bytes).map(Self)
+    }
+}
+
+/// The body of a PUT, which may be the object as GET returns it.
+pub struct Object<T>(pub T);
+
+/// What a PUT takes of an object.
+pub trait Writable: DeserializeOwned {
+    /// The fields of the object that a PUT ignores. The path says the name.
+    const READ_ONLY: &[&str];
+}
+
+impl<S: Sync, T: Writable> FromRequest<S> for Object<T> {
+    type Rejection = Failed;
+
+    async fn from_request(request: Request, state: &S) -> Result<Self, Failed> {
+        let Body::<Map<String, Value>>(mut fields) = Body::from_request(request, state).await?;
+        fields.retain(|name, _| !T::READ_ONLY.contains(&name.as_str()));
+        parse(Value::Object(fields).to_string().as_bytes()).map(Self)
+    }
+}
+
+fn is_json(headers: &HeaderMap) -> bool {
+    let kind = headers.get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
+    kind.split(';').next().is_some_and(|kind| kind.trim().eq_ignore_ascii_case("application/json"))
+}
+
+/// Reads a JSON text that has to be one object.
+fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failed> {
+    if bytes.iter().find(|byte| !byte.is_ascii_whitespace()) != Some(&b'{') {
+        return Err(Failed::invalid("body", "a JSON object"));
+    }
+    let mut json = serde_json::Deserializer::from_slice(bytes);
+    let value = serde_path_to_error::deserialize(&mut json).map_err(|error| {
+        let problem = error.inner().to_string();
+        if !error.inner().is_data() {
+            return Failed::invalid("body", format!("a JSON object: {problem}"));
+        }
+        let at = format!(" at line {} column {}", error.inner().line(), error.inner().column());
+        let path = error.path().to_string();
+        bad(if path == "." { "" } else { &path }, problem.strip_suffix(&at).unwrap_or(&problem), "body")
+    })?;
+    json.end().map_err(|error| Failed::invalid("body", format!("one JSON object: {error}")))?;
+    Ok(value)
+}
+
+/// Names the field that a message of serde is about. `whole` stands for the whole input.
+fn bad(path: &str, problem: &str, whole: &str) -> Failed {
+    let named = ["unknown field `", "missing field `", "duplicate field `"]
+        .iter()
+        .find_map(|begin| problem.strip_prefix(begin)?.split('`').next());
+    let field = match named {
+        Some(name) if path.rsplit('.').next() != Some(name) && !path.is_empty() => format!("{path}.{name}"),
+        Some(name) => if path.is_empty() { name } else { path }.to_owned(),
+        None if path.is_empty() => whole.to_owned(),
+        None => path.to_owned(),
+    };
+    let expected = match problem.split_once("expected ") {
+        Some((_, expected)) => expected.to_owned(),
+        None if problem.starts_with("missing") => "a value".to_owned(),
+        None if problem.starts_with("duplicate") => "the field once".to_owned(),
+        None if problem.starts_with("unknown field") => "no such field".to_owned(),
+        None => format!("another value: {problem}"),
+    };
+    Failed::invalid(field, expected)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde::Deserialize;
+
+    use super::*;
+    use hodei_objects::jobfile::JobFile;
+
+    #[derive(Debug, Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct ExampleQuery {
+        #[serde(rename = "spec")]
+        _spec: JobFile,
+    }
+
+    #[test]
+    fn the_wrong_field_is_named() {
+        for (text, expected) in [
+            (r#"{"spec": {}, "x": 1}"#, "x: expected `spec`"),
+            (r#"{"spec": {"resources": {"gpus": 1}}}"#, "spec.resources.gpus: expected one of `cpu_cores`"),
+            (r#"{"spec": {"priority": "high"}}"#, "spec.priority: expected i32"),
+            (r#"{}"#, "spec: expected a value"),
+            (r#"{"spec": {}} {}"#, "body: expected one JSON object"),
+            (r#"{"spec": "#, "body: expected a JSON object"),
+            ("[]", "body: expected a JSON object"),
+        ] {
+            let failed = format!("{:?}", parse::<ExampleQuery>(text.as_bytes()).unwrap_err());
+            assert!(failed.contains(expected), "{text}: {failed}");
+        }
+    }
+}

@@ -1,0 +1,406 @@
+//! Jobs and their executions as the API shows them.
+
+use std::collections::BTreeMap;
+
+use hodei_objects::json;
+use hodei_proto::v1::{self, JobState, command};
+use hodei_web::error::Failed;
+use serde::Serialize;
+use serde_json::Value;
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
+use utoipa::ToSchema;
+
+use super::ids;
+
+/// The status of a job that waits until somebody starts it.
+const HELD: &str = "HELD";
+
+/// A job.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Job {
+    /// `job_` and a UUID.
+    pub id: String,
+    /// The pipeline that it belongs to.
+    pub pipeline_id: Option<String>,
+    /// Its name; several jobs may have the same.
+    pub name: Option<String>,
+    /// What it is for.
+    pub description: Option<String>,
+    /// `HELD`, `PENDING`, `SCHEDULED`, `RUNNING`, `COMPLETED`, `FAILED`, `CANCELLED` or `TIMEOUT`.
+    pub status: &'static str,
+    /// Jobs with a higher priority start first.
+    pub priority: i32,
+    /// When it was submitted.
+    pub created_at: Option<String>,
+    /// When the worker of its newest attempt was chosen.
+    pub scheduled_at: Option<String>,
+    /// When the process of its newest attempt started.
+    pub started_at: Option<String>,
+    /// When it ended.
+    pub completed_at: Option<String>,
+    /// Its run over all attempts; null before the first.
+    pub execution: Option<Execution>,
+    /// Why it ended as it did, as on the command line.
+    #[schema(value_type = Option<json::Reason>)]
+    pub reason: Value,
+    /// Its attempts, the oldest first.
+    pub attempts: Vec<Attempt>,
+    /// Labels by which to select jobs.
+    pub labels: BTreeMap<String, String>,
+    /// Who submitted it, as `role/id`.
+    pub submitted_by: Option<String>,
+    /// The ended job that this one runs again.
+    pub retry_of: Option<String>,
+    /// How many of its tasks are in which state; null: it is no array.
+    pub array: Option<json::ArrayStatus>,
+    /// The array of which it is a task; null: it is none.
+    pub array_id: Option<String>,
+    /// The number of the task.
+    pub task: Option<u32>,
+    /// How many jobs have to end before it starts.
+    pub open_needs: u32,
+    /// What it wrote for later jobs of its pipeline.
+    pub values: BTreeMap<String, String>,
+    /// It ends if it has not started by then.
+    pub start_by: Option<String>,
+    /// Whether it can run again by itself. Tasks, jobs of pipeline files and jobs that read input cannot.
+    pub runs_alone: bool,
+    /// What was submitted. It can be submitted again as `spec`.
+    #[schema(value_type = Option<json::Spec>)]
+    pub spec: Value,
+}
+
+/// The run of a job over all its attempts, or one attempt.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct Execution {
+    /// `exec_<job>`, or `exec_<job>_<number>` for one attempt.
+    pub id: String,
+    /// The job.
+    pub job_id: String,
+    /// The job's pipeline.
+    pub pipeline_id: Option<String>,
+    /// As the job's.
+    pub status: &'static str,
+    /// The worker of the attempt, or of the newest one.
+    pub worker_id: Option<String>,
+    /// What runs, as a shell would read it.
+    pub command: Option<String>,
+    /// The exit code of the process, if it exited.
+    pub exit_code: Option<i32>,
+    /// When the process started.
+    pub started_at: Option<String>,
+    /// When the end was recorded.
+    pub completed_at: Option<String>,
+    /// How long it ran.
+    pub duration_seconds: Option<f64>,
+    /// Whether there can be any output.
+    pub logs_available: bool,
+    /// Lines of output, once it has ended.
+    pub log_count: Option<u64>,
+}
+
+/// One attempt to run a job.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Attempt {
+    /// `exec_<job>_<number>`.
+    pub id: String,
+    /// 1 for the first attempt.
+    pub number: u32,
+    /// As the job's.
+    pub status: &'static str,
+    /// Its worker.
+    pub worker_id: Option<String>,
+    /// The exit code of the process, if it exited.
+    pub exit_code: Option<i32>,
+    /// When the worker was chosen.
+    pub scheduled_at: Option<String>,
+    /// When the process started.
+    pub started_at: Option<String>,
+    /// When the end was recorded.
+    pub completed_at: Option<String>,
+    /// Lines of output, once it has ended.
+    pub log_count: Option<u64>,
+    /// Lines of output that were lost, once it has ended.
+    pub log_lost: Option<u64>,
+    /// Why it ended as it did, as on the command line.
+    #[schema(value_type = Option<json::Reason>)]
+    pub reason: Value,
+    /// Why this worker was chosen, as on the command line.
+    #[schema(value_type = Option<json::Choice>)]
+    pub choice: Value,
+    /// What its processes used, once it has ended.
+    pub usage: Option<json::AttemptUsage>,
+}
+
+/// The spelling of a job's state.
+#[must_use]
+pub fn status(state: JobState) -> &'static str {
+    match state {
+        JobState::Pending => "PENDING",
+        JobState::Scheduled => "SCHEDULED",
+        JobState::Running => "RUNNING",
+        JobState::Succeeded => "COMPLETED",
+        JobState::Failed => "FAILED",
+        JobState::Cancelled => "CANCELLED",
+        JobState::Timeout => "TIMEOUT",
+        JobState::Unspecified => "UNKNOWN",
+    }
+}
+
+/// The status of a job. A held job is pending, but not in the queue.
+#[must_use]
+pub fn shown_status(job: &v1::Job) -> &'static str {
+    if job.hold.is_some() { HELD } else { status(job.state()) }
+}
+
+/// Which statuses to list.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Statuses {
+    /// The states; empty: all.
+    pub states: Vec<i32>,
+    /// Of the pending jobs only the held ones, or only the others.
+    pub held: Option<bool>,
+}
+
+/// Reads a list of statuses, separated by commas.
+///
+/// # Errors
+/// One of them is none.
+pub fn states(text: &str) -> Result<Statuses, Failed> {
+    let all = (1..=7).filter_map(|number| JobState::try_from(number).ok());
+    let held = std::iter::once((HELD, JobState::Pending));
+    let known: Vec<_> = all.map(|state| (status(state), state)).chain(held).collect();
+    let one = |wanted: &str| {
+        let found = known.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted)).map(|(_, state)| (*state).into());
+        let names = || known.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ");
+        found.ok_or_else(|| Failed::invalid("status", names()))
+    };
+    let states = text.split(',').map(one).collect::<Result<_, _>>()?;
+    let has = |wanted: &str| text.split(',').any(|name| name.eq_ignore_ascii_case(wanted));
+    let held = (has(HELD) != has("PENDING")).then(|| has(HELD));
+    Ok(Statuses { states, held })
+}
+
+/// Reads a time as Unix milliseconds.
+///
+/// # Errors
+/// It is not in RFC 3339.
+pub fn millis(field: &str, text: &str) -> Result<i64, Failed> {
+    let bad = || Failed::invalid(field, "a time such as 2026-01-31T12:00:00Z");
+    let at = OffsetDateTime::parse(text, &Rfc3339).map_err(|_| bad())?;
+    i64::try_from(at.unix_timestamp_nanos() / 1_000_000).map_err(|_| bad())
+}
+
+impl From<&v1::Job> for Job {
+    fn from(job: &v1::Job) -> Self {
+        let shown = json::Job::from(job);
+        let newest = job.attempts.last();
+        let spec = job.spec.as_ref();
+        let shown_attempts = job.attempts.iter().zip(shown.attempts);
+        Self {
+            id: ids::job(&job.id),
+            pipeline_id: optional(&job.pipeline_id).map(ids::pipeline),
+            name: shown.name,
+            description: optional(&job.description).map(str::to_owned),
+            status: shown_status(job),
+            priority: spec.map_or(0, |spec| spec.priority),
+            created_at: shown.submitted_at,
+            scheduled_at: newest.and_then(|attempt| json::time(attempt.assigned_at_ms)),
+            started_at: shown.started_at,
+            completed_at: shown.finished_at,
+            execution: newest.map(|_| Execution::of_job(job)),
+            reason: json::value(shown.reason),
+            attempts: shown_attempts
+                .map(|(attempt, shown)| {
+                    Attempt::new(&job.id, attempt, json::value(shown.reason), json::value(shown.choice))
+                })
+                .collect(),
+            labels: spec.map(|spec| spec.labels.clone()).unwrap_or_default(),
+            submitted_by: job.submitted_by.as_ref().map(json::party),
+            retry_of: shown.retry_of.as_deref().map(ids::job),
+            array: shown.array,
+            array_id: job.task.as_ref().map(|task| ids::job(&task.array_id)),
+            task: job.task.as_ref().map(|task| task.number),
+            open_needs: job.open_needs,
+            values: shown.values,
+            start_by: shown.start_by,
+            runs_alone: job.runs_alone,
+            spec: json::value(shown.spec),
+        }
+    }
+}
+
+impl Execution {
+    /// The run of a job over all its attempts.
+    #[must_use]
+    pub fn of_job(job: &v1::Job) -> Self {
+        let ended = job.finished_at_ms > 0;
+        let started = job.attempts.iter().map(|attempt| attempt.started_at_ms).find(|&at| at > 0).unwrap_or(0);
+        let lines = job.attempts.iter().filter_map(|attempt| attempt.log).map(|log| log.lines).sum();
+        Self {
+            id: ids::execution(&job.id, None),
+            status: shown_status(job),
+            worker_id: optional(&job.worker_id).map(ids::worker),
+            exit_code: job.exit_code,
+            started_at: json::time(started),
+            completed_at: json::time(job.finished_at_ms),
+            duration_seconds: duration(started, job.finished_at_ms),
+            logs_available: started > 0,
+            log_count: ended.then_some(lines),
+            ..Self::parts(job)
+        }
+    }
+
+    /// One attempt of a job.
+    #[must_use]
+    pub fn of_attempt(job: &v1::Job, attempt: &v1::Attempt) -> Self {
+        Self {
+            id: ids::execution(&job.id, Some(attempt.number)),
+            status: attempt_status(attempt),
+            worker_id: optional(&attempt.worker_id).map(ids::worker),
+            exit_code: attempt.reason.as_ref().and_then(|reason| reason.exit_code),
+            started_at: json::time(attempt.started_at_ms),
+            completed_at: json::time(attempt.finished_at_ms),
+            duration_seconds: duration(attempt.started_at_ms, attempt.finished_at_ms),
+            logs_available: attempt.started_at_ms > 0,
+            log_count: attempt.log.map(|log| log.lines),
+            ..Self::parts(job)
+        }
+    }
+
+    /// What all executions of a job have in common.
+    fn parts(job: &v1::Job) -> Self {
+        Self {
+            id: String::new(),
+            job_id: ids::job(&job.id),
+            pipeline_id: optional(&job.pipeline_id).map(ids::pipeline),
+            status: "UNKNOWN",
+            worker_id: None,
+            command: job.spec.as_ref().and_then(|spec| spec.command.as_ref()).map(command_text),
+            exit_code: None,
+            started_at: None,
+            completed_at: None,
+            duration_seconds: None,
+            logs_available: false,
+            log_count: None,
+        }
+    }
+}
+
+impl Attempt {
+    fn new(job: &str, attempt: &v1::Attempt, reason: Value, choice: Value) -> Self {
+        Self {
+            id: ids::execution(job, Some(attempt.number)),
+            number: attempt.number,
+            status: attempt_status(attempt),
+            worker_id: optional(&attempt.worker_id).map(ids::worker),
+            exit_code: attempt.reason.as_ref().and_then(|reason| reason.exit_code),
+            scheduled_at: json::time(attempt.assigned_at_ms),
+            started_at: json::time(attempt.started_at_ms),
+            completed_at: json::time(attempt.finished_at_ms),
+            log_count: attempt.log.map(|log| log.lines),
+            log_lost: attempt.log.map(|log| log.dropped),
+            reason,
+            choice,
+            usage: attempt.usage.map(json::AttemptUsage::from),
+        }
+    }
+}
+
+/// An attempt that was lost, or could not be started, has failed; one that was taken back was cancelled.
+fn attempt_status(attempt: &v1::Attempt) -> &'static str {
+    match attempt.reason.as_ref() {
+        None if attempt.started_at_ms > 0 => "RUNNING",
+        None => "SCHEDULED",
+        Some(reason) => match reason.kind.as_str() {
+            "exited" if reason.exit_code == Some(0) => "COMPLETED",
+            "cancelled" | "taken_back" => "CANCELLED",
+            "timeout" => "TIMEOUT",
+            _ => "FAILED",
+        },
+    }
+}
+
+fn optional(text: &str) -> Option<&str> {
+    (!text.is_empty()).then_some(text)
+}
+
+fn duration(started_ms: i64, ended_ms: i64) -> Option<f64> {
+    let ms = u32::try_from(ended_ms.checked_sub(started_ms)?).ok().filter(|_| started_ms > 0)?;
+    Some(f64::from(ms) / 1_000.0)
+}
+
+/// A command as a shell would read it.
+fn command_text(command: &v1::Command) -> String {
+    match &command.kind {
+        Some(command::Kind::Script(script)) => script.content.clone(),
+        Some(command::Kind::Shell(shell)) => {
+            let words = std::iter::once(&shell.cmd).chain(&shell.args);
+            words.map(|word| quoted(word)).collect::<Vec<_>>().join(" ")
+        }
+        None => String::new(),
+    }
+}
+
+fn quoted(word: &str) -> String {
+    let plain = |char: char| char.is_ascii_alphanumeric() || "_-./=:,+@%".contains(char);
+    if !word.is_empty() && word.chars().all(plain) {
+        word.to_owned()
+    } else {
+        format!("'{}'", word.replace('\'', r"'\''"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_can_be_pasted_into_a_shell() {
+        let (cmd, args) =
+            ("echo".to_owned(), vec!["a b".to_owned(), String::new(), "it's".to_owned(), "c=d".to_owned()]);
+        let command = v1::Command { kind: Some(command::Kind::Shell(v1::Shell { cmd, args })) };
+        assert_eq!(command_text(&command), r"echo 'a b' '' 'it'\''s' c=d");
+    }
+
+    #[test]
+    fn a_job_has_all_fields_and_its_attempts_have_statuses() {
+        let reason = |kind: &str, exit_code| Some(v1::Reason { kind: kind.into(), exit_code, ..Default::default() });
+        let attempt = |number, reason| v1::Attempt {
+            number,
+            worker_id: "w".into(),
+            started_at_ms: 1_000,
+            finished_at_ms: 3_500,
+            reason,
+            log: Some(v1::LogEnd { lines: 2, ..Default::default() }),
+            ..Default::default()
+        };
+        let job = v1::Job {
+            id: "i".into(),
+            state: JobState::Succeeded.into(),
+            finished_at_ms: 3_500,
+            attempts: vec![attempt(1, reason("worker_lost", None)), attempt(2, reason("exited", Some(0)))],
+            ..Default::default()
+        };
+        let shown = json::value(Job::from(&job));
+        for field in ["pipeline_id", "name", "description", "retry_of", "spec", "reason", "submitted_by"] {
+            assert!(shown.as_object().unwrap()[field].is_null(), "{field}");
+        }
+        assert_eq!((&shown["id"], &shown["status"]), (&"job_i".into(), &"COMPLETED".into()));
+        assert_eq!(shown["attempts"][0]["status"], "FAILED");
+        assert_eq!(shown["attempts"][1]["id"], "exec_i_2");
+        let execution = &shown["execution"];
+        assert_eq!((&execution["log_count"], &execution["duration_seconds"]), (&4.into(), &2.5.into()));
+    }
+
+    #[test]
+    fn states_and_times_are_checked() {
+        let read = |text: &str| states(text).map(|Statuses { states, held }| (states, held)).unwrap();
+        assert_eq!(read("COMPLETED,running"), (vec![4, 3], None));
+        assert_eq!([read("held"), read("PENDING")], [(vec![1], Some(true)), (vec![1], Some(false))]);
+        assert_eq!(read("PENDING,HELD").1, None);
+        assert!(states("COMPLETED,").is_err() && states("Succeeded").is_err());
+        assert_eq!(millis("a", "1970-01-01T01:00:01+01:00").unwrap(), 1_000);
+        assert!(millis("a", "yesterday").is_err());
+    }
+}

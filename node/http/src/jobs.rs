@@ -1,0 +1,441 @@
+//! Jobs: submit, list, show, cancel, retry, explain, check. [`super::start`] starts them.
+
+use std::collections::BTreeMap;
+
+use axum::{
+    Json,
+    extract::{Path, State},
+    http::{HeaderMap, StatusCode},
+};
+use hodei_objects::{
+    error,
+    jobfile::{self, BadJobFile, JobFile},
+    json,
+};
+use hodei_proto::v1::{
+    self, CancelJobRequest, GetJobRequest, GetSchedulingDecisionRequest, JobSelector, ListJobsRequest, QueueJobRequest,
+    QueueJobResponse, RetryJobRequest, SetPriorityRequest, SubmitJobRequest,
+};
+use hodei_server::api::{Call, jobs::Filter};
+use hodei_state::ids::{Millis, PipelineId};
+use hodei_web::error::Failed;
+use serde::Deserialize;
+use serde_json::Value;
+use tonic::{Code, Status};
+use utoipa::{IntoParams, ToSchema};
+use uuid::Uuid;
+
+use super::{
+    Api, ids,
+    input::{Body, Params, idempotency_key, repeated_id},
+    job::{self, Job, Statuses},
+    reply::{Page, about},
+    selected,
+};
+
+/// Which jobs to list.
+#[derive(Debug, Default, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct JobQuery {
+    /// Statuses, separated by commas.
+    #[param(example = "RUNNING,PENDING")]
+    status: Option<String>,
+    /// The exact name.
+    name: Option<String>,
+    /// Labels as `KEY=VALUE`, separated by commas; a job must have all of them.
+    label: Option<String>,
+    /// The worker of the newest attempt: its id, the end of it, or its host name.
+    worker: Option<String>,
+    /// The pipeline: its id, the end of it, or its name.
+    pipeline: Option<String>,
+    /// Submitted at this time or later.
+    since: Option<String>,
+    /// Submitted before this time.
+    until: Option<String>,
+    /// The most jobs on a page: 100 by default, at most 1,000.
+    #[param(minimum = 1, maximum = 1000)]
+    limit: Option<u32>,
+    /// `next_cursor` of the page before.
+    cursor: Option<String>,
+}
+
+/// A job to submit: a command, or a whole job file. What is given beside `spec` replaces what stands in it. Only a job
+/// with a `pipeline_id` needs neither.
+#[derive(Debug, Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewJob {
+    /// A Bash script.
+    #[schema(example = "make test")]
+    command: Option<String>,
+    /// Variables that are added to the job's clean environment.
+    #[serde(default)]
+    environment: BTreeMap<String, String>,
+    /// The job's name, at most 128 bytes.
+    name: Option<String>,
+    /// Jobs with a higher priority start first.
+    priority: Option<i32>,
+    /// Labels by which to select jobs.
+    #[serde(default)]
+    labels: BTreeMap<String, String>,
+    /// A whole job file.
+    #[schema(value_type = Option<Object>)]
+    spec: Option<JobFile>,
+    /// In place of `spec`: the text of a job file in TOML, YAML or JSON.
+    #[schema(example = "command.script.content = \"make test\"")]
+    file: Option<String>,
+    /// The pipeline to which it belongs.
+    pipeline_id: Option<String>,
+    /// What it is for, at most 1,024 bytes.
+    description: Option<String>,
+    /// Whether it waits until somebody starts it. By default, only jobs of pipelines do.
+    hold: Option<bool>,
+}
+
+/// Why a job is cancelled.
+#[derive(Debug, Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Cancel {
+    /// The job's story shows this text.
+    #[serde(default)]
+    pub reason: String,
+}
+
+/// The new priority of a job.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewPriority {
+    /// Jobs with a higher priority start first.
+    #[schema(example = 10)]
+    priority: i32,
+}
+
+/// List jobs, newest first.
+#[utoipa::path(get, path = "/jobs", tag = "jobs", params(JobQuery), responses((status = 200, body = Page<Job>)))]
+pub async fn list(
+    State(api): State<Api>,
+    call: Call,
+    Params(wanted): Params<JobQuery>,
+) -> Result<Json<Page<Job>>, Failed> {
+    let page = page_size(wanted.limit)?;
+    let worker = match &wanted.worker {
+        Some(text) => Some(selected::worker(&api, call, text).await?),
+        None => None,
+    };
+    let pipeline = match &wanted.pipeline {
+        Some(text) => Some(selected::pipeline(&api, call, text).await?),
+        None => None,
+    };
+    let since = wanted.since.map(|text| job::millis("since", &text)).transpose()?;
+    let until = wanted.until.map(|text| job::millis("until", &text)).transpose()?;
+    let millis = |ms: i64| Millis(ms.try_into().unwrap_or(0));
+    let Statuses { states, held } = wanted.status.map(|text| job::states(&text)).transpose()?.unwrap_or_default();
+    let filter = Filter {
+        name: wanted.name,
+        worker,
+        pipeline,
+        held,
+        since: since.map(millis),
+        until: until.map(millis),
+        looks: None,
+        page,
+    };
+    let request = ListJobsRequest {
+        states,
+        labels: wanted.label.map(|text| labels(&text)).transpose()?.unwrap_or_default(),
+        page_token: wanted.cursor.clone().unwrap_or_default(),
+        ..ListJobsRequest::default()
+    };
+    let answer = api.jobs.find_jobs(call, request, filter).await.map_err(|status| match wanted.cursor {
+        Some(_) if error::detail(&status).is_some_and(|detail| detail.field == "page_token") => bad_cursor(),
+        _ => status.into(),
+    })?;
+    let next_cursor = (!answer.next_page_token.is_empty()).then_some(answer.next_page_token);
+    Ok(Json(Page { items: answer.jobs.iter().map(Job::from).collect(), next_cursor }))
+}
+
+/// The number of things on a page.
+///
+/// # Errors
+/// None or too many were asked for.
+pub fn page_size(limit: Option<u32>) -> Result<usize, Failed> {
+    match limit.unwrap_or(100) {
+        limit @ 1..=1_000 => Ok(limit as usize),
+        _ => Err(Failed::invalid("limit", "1 to 1,000")),
+    }
+}
+
+/// The error for a cursor that is from no answer.
+#[must_use]
+pub fn bad_cursor() -> Failed {
+    Failed::invalid("cursor", "`next_cursor` of an answer")
+}
+
+fn pipeline_id(id: &str) -> Result<PipelineId, Failed> {
+    ids::parse_pipeline(id).ok_or_else(|| Failed::invalid("pipeline_id", "a pipeline's id"))
+}
+
+fn labels(text: &str) -> Result<BTreeMap<String, String>, Failed> {
+    let one = |pair: &str| pair.split_once('=').map(|(key, value)| (key.to_owned(), value.to_owned()));
+    let all = text.split(',').map(|pair| one(pair).ok_or_else(|| Failed::invalid("label", "KEY=VALUE")));
+    all.collect()
+}
+
+/// Submit a job.
+#[utoipa::path(
+    post, path = "/jobs", tag = "jobs", request_body = NewJob, responses((status = 201, body = Job)),
+    params(("Idempotency-Key" = Option<String>, Header, description = "A repeated request with the same key returns the same job"))
+)]
+pub async fn create(
+    State(api): State<Api>,
+    call: Call,
+    headers: HeaderMap,
+    Body(new): Body<NewJob>,
+) -> Result<(StatusCode, Json<Job>), Failed> {
+    let QueueJobResponse { id, position, .. } = submit(&api, call, &headers, new).await?;
+    let job = api.jobs.get_job_since(call, &id, position.unwrap_or_default().index).await;
+    let job = job.map_err(about("job", ids::job(&id))).map_err(Failed::though_done)?;
+    Ok((StatusCode::CREATED, Json(Job::from(&job))))
+}
+
+/// Submits a job.
+///
+/// # Errors
+/// Bad input, no such pipeline, a refusal of the state, no quorum.
+pub async fn submit(api: &Api, call: Call, headers: &HeaderMap, new: NewJob) -> Result<QueueJobResponse, Failed> {
+    let places = Places::of(&new);
+    let named = new.pipeline_id.clone();
+    let pipeline = named.as_deref().map(pipeline_id).transpose()?;
+    let (hold, description) = (new.hold.unwrap_or(pipeline.is_some()), new.description.clone().unwrap_or_default());
+    let mut file = new.file()?;
+    let key = idempotency_key(headers)?.or(file.idempotency_key.take()).unwrap_or_default();
+    let id = Uuid::now_v7().to_string();
+    let job = QueueJobRequest { id: id.clone(), spec: Some(file.into_spec()), idempotency_key: key };
+    let text = pipeline.map(|pipeline| pipeline.to_string()).unwrap_or_default();
+    let request = SubmitJobRequest { job: Some(job), pipeline: text, description, hold };
+    match (api.pipelines.submit_job(call, request).await, named) {
+        (Ok(answer), _) => Ok(answer),
+        (Err(status), Some(pipeline)) if status.code() == Code::NotFound => {
+            Err(Failed::from(status).of("pipeline", pipeline))
+        }
+        (Err(status), _) => Err(places.translate(status).of("job", ids::job(&id))),
+    }
+}
+
+/// Where the fields of a job file stand in a request.
+struct Places {
+    /// `spec` or `file`, if the request has one.
+    whole: Option<&'static str>,
+    /// Fields that are given beside `spec`.
+    beside: Vec<&'static str>,
+}
+
+impl Places {
+    fn of(new: &NewJob) -> Self {
+        let given = [
+            ("command", new.command.is_some()),
+            ("env", !new.environment.is_empty()),
+            ("name", new.name.is_some()),
+            ("priority", new.priority.is_some()),
+            ("labels", !new.labels.is_empty()),
+        ];
+        let beside = given.into_iter().filter(|(_, given)| *given).map(|(field, _)| field).collect();
+        let whole = if new.spec.is_some() { Some("spec") } else { new.file.is_some().then_some("file") };
+        Self { whole, beside }
+    }
+
+    /// The error about a field of the job file, as one about the request.
+    fn translate(&self, status: Status) -> Failed {
+        let is_bad = status.code() == Code::InvalidArgument;
+        let Some(detail) = error::detail(&status).filter(|detail| is_bad && !detail.field.is_empty()) else {
+            return status.into();
+        };
+        let end = detail.field.find(['.', '[']).unwrap_or(detail.field.len());
+        let (first, rest) = detail.field.split_at(end);
+        match (first, self.whole) {
+            ("description", _) => status.into(),
+            ("idempotency_key", _) => Failed::invalid("Idempotency-Key", detail.expected),
+            (_, Some(whole)) if !self.beside.contains(&first) => {
+                Failed::invalid(format!("{whole}.{}", detail.field), detail.expected)
+            }
+            ("env", _) => Failed::invalid(format!("environment{rest}"), detail.expected),
+            _ => status.into(),
+        }
+    }
+}
+
+/// The error about a job file that stands in the field `whole`.
+fn wrong(whole: &str, bad: BadJobFile) -> Failed {
+    let (field, problem) = match bad {
+        BadJobFile::Field { field, problem } => (format!("{whole}.{field}"), problem),
+        BadJobFile::Syntax(problem) => (whole.to_owned(), problem),
+    };
+    match problem.split_once("expected ") {
+        Some((_, expected)) => Failed::invalid(field, expected),
+        None => Failed::invalid(field, format!("another value: {problem}")),
+    }
+}
+
+impl NewJob {
+    /// A job that runs this command.
+    #[must_use]
+    pub fn of_command(command: String, environment: BTreeMap<String, String>) -> Self {
+        Self { command: Some(command), environment, ..Self::default() }
+    }
+
+    /// The job file that this amounts to.
+    fn file(self) -> Result<JobFile, Failed> {
+        let does_nothing = self.pipeline_id.is_some() && self.spec.is_none() && self.file.is_none();
+        let command = self.command.or_else(|| does_nothing.then(|| ":".to_owned()));
+        let mut file = match (self.spec, self.file) {
+            (Some(_), Some(_)) => return Err(Failed::invalid("file", "either `spec` or `file`")),
+            (None, Some(text)) => jobfile::parse(&text).map_err(|bad| wrong("file", bad))?,
+            (spec, None) => spec.unwrap_or_default(),
+        };
+        file.check().map_err(|bad| wrong("spec", bad))?;
+        if let Some(content) = command {
+            file.command = Some(jobfile::Command::Script(jobfile::Script { interpreter: None, content }));
+        }
+        file.env.extend(self.environment);
+        file.labels.extend(self.labels);
+        if self.name.as_deref() == Some("") {
+            return Err(Failed::invalid("name", "1 to 128 bytes without control characters"));
+        }
+        file.name = self.name.or(file.name);
+        file.priority = self.priority.unwrap_or(file.priority);
+        Ok(file)
+    }
+}
+
+/// The job with this full id.
+///
+/// # Errors
+/// There is none; no quorum.
+pub async fn find(api: &Api, call: Call, id: String) -> Result<v1::Job, Failed> {
+    let request = GetJobRequest { job: Some(JobSelector { text: id.clone() }), stale: false };
+    let answer = api.jobs.get_job(call, request).await;
+    let answer = answer.map_err(about("job", ids::job(&id)))?;
+    answer.job.ok_or_else(|| Failed::not_found("job", &ids::job(&id)))
+}
+
+/// Reads the id of a job from a path.
+///
+/// # Errors
+/// There can be no such job.
+pub fn named(id: &str) -> Result<String, Failed> {
+    ids::parse_job(id).map(|id| id.to_string()).ok_or_else(|| Failed::not_found("job", id))
+}
+
+/// As [`named`], or a task as `ID[NUMBER]`, which need not have started.
+fn job_or_task(id: &str) -> Result<String, Failed> {
+    let (job, task) = id.split_at(id.find('[').unwrap_or(id.len()));
+    Ok(named(job)? + task)
+}
+
+/// Show a job.
+#[utoipa::path(get, path = "/jobs/{id}", tag = "jobs", params(("id" = String, Path)), responses((status = 200, body = Job)))]
+pub async fn get(State(api): State<Api>, call: Call, Path(id): Path<String>) -> Result<Json<Job>, Failed> {
+    Ok(Json(Job::from(&find(&api, call, job_or_task(&id)?).await?)))
+}
+
+/// Cancel a job.
+#[utoipa::path(
+    post, path = "/jobs/{id}/cancel", tag = "jobs", params(("id" = String, Path)), request_body = Option<Cancel>,
+    responses((status = 200, body = Job))
+)]
+pub async fn cancel(
+    State(api): State<Api>,
+    call: Call,
+    Path(id): Path<String>,
+    Body(Cancel { reason }): Body<Cancel>,
+) -> Result<Json<Job>, Failed> {
+    let id = job_or_task(&id)?;
+    let request = CancelJobRequest { job: Some(JobSelector { text: id.clone() }), reason };
+    let cancelled = api.jobs.cancel_job(call, request).await;
+    cancelled.map_err(about("job", ids::job(&id)))?;
+    Ok(Json(Job::from(&find(&api, call, id).await.map_err(Failed::though_done)?)))
+}
+
+/// Change the priority of a job that has not ended. One that runs keeps its worker.
+#[utoipa::path(
+    post, path = "/jobs/{id}/priority", tag = "jobs", params(("id" = String, Path)), request_body = NewPriority,
+    responses((status = 200, body = Job))
+)]
+pub async fn set_priority(
+    State(api): State<Api>,
+    call: Call,
+    Path(id): Path<String>,
+    Body(NewPriority { priority }): Body<NewPriority>,
+) -> Result<Json<Job>, Failed> {
+    let id = named(&id)?;
+    let request = SetPriorityRequest { job: Some(JobSelector { text: id.clone() }), priority };
+    let set = api.jobs.set_priority(call, request).await;
+    set.map_err(about("job", ids::job(&id)))?;
+    Ok(Json(Job::from(&find(&api, call, id).await.map_err(Failed::though_done)?)))
+}
+
+/// What a retry changes.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RetryChange {
+    /// Memory for the new job, in MiB.
+    memory_mb: Option<u64>,
+}
+
+/// Run an ended job again that did not succeed, as a new job.
+#[utoipa::path(
+    post, path = "/jobs/{id}/retry", tag = "jobs", responses((status = 201, body = Job)),
+    request_body = Option<RetryChange>,
+    params(("id" = String, Path), ("Idempotency-Key" = Option<String>, Header, description = "A repeated request with the same key returns the same job"))
+)]
+pub async fn retry(
+    State(api): State<Api>,
+    call: Call,
+    Path(of): Path<String>,
+    headers: HeaderMap,
+    change: Result<Body<RetryChange>, Failed>,
+) -> Result<(StatusCode, Json<Job>), Failed> {
+    // Earlier releases ignored the body, so only a mistake about memory is refused.
+    let memory_mb = match change {
+        Ok(Body(change)) => change.memory_mb,
+        Err(failed) if failed.field().is_some_and(|field| field.starts_with("memory")) => return Err(failed),
+        Err(_) => None,
+    };
+    let of = named(&of)?;
+    let id =
+        idempotency_key(&headers)?.map_or_else(Uuid::now_v7, |key| repeated_id("retry", call.caller, &key)).to_string();
+    let request = RetryJobRequest { id: id.clone(), job: Some(JobSelector { text: of.clone() }), memory_mb };
+    let answer = api.jobs.retry_job(call, request).await;
+    let answer = answer.map_err(|status| match status.code() {
+        Code::DeadlineExceeded => Failed::from(status).of("job", ids::job(&id)),
+        _ => Failed::from(status).of("job", ids::job(&of)),
+    })?;
+    Ok((StatusCode::CREATED, Json(Job::from(&find(&api, call, answer.id).await.map_err(Failed::though_done)?))))
+}
+
+/// Explain why a job waits, or why it runs where it does.
+#[utoipa::path(
+    get, path = "/jobs/{id}/explain", tag = "jobs", params(("id" = String, Path)),
+    responses((status = 200, description = "As `hodei-node job explain -o json`", body = json::Explanation))
+)]
+pub async fn explain(State(api): State<Api>, call: Call, Path(id): Path<String>) -> Result<Json<Value>, Failed> {
+    let id = named(&id)?;
+    let request = GetSchedulingDecisionRequest { job: Some(JobSelector { text: id.clone() }), spec: None };
+    let answer = api.scheduler.get_scheduling_decision(call, request).await;
+    let answer = answer.map_err(about("job", ids::job(&id)))?;
+    Ok(Json(ids::with_prefixes(json::value(json::Explanation::from(&answer)))))
+}
+
+/// Check a job without submitting it, and explain where it would run.
+#[utoipa::path(
+    post, path = "/jobs/check", tag = "jobs", request_body = NewJob,
+    responses((status = 200, description = "As `hodei-node job submit --dry-run -o json`", body = json::Explanation))
+)]
+pub async fn check(State(api): State<Api>, call: Call, Body(new): Body<NewJob>) -> Result<Json<Value>, Failed> {
+    let places = Places::of(&new);
+    new.pipeline_id.as_deref().map(pipeline_id).transpose()?;
+    let request = GetSchedulingDecisionRequest { job: None, spec: Some(new.file()?.into_spec()) };
+    let answer = api.scheduler.get_scheduling_decision(call, request).await;
+    let answer = answer.map_err(|status| places.translate(status))?;
+    Ok(Json(ids::with_prefixes(json::value(json::Explanation::from(&answer)))))
+}

@@ -1,0 +1,160 @@
+//! API keys, by which programs and browsers sign in.
+//!
+//! A key may be narrower than its owner. Whoever shows such a key manages only the owner's keys, also if the owner is an
+//! administrator, and makes no key that may do more than the one shown.
+
+use axum::{
+    Extension, Json,
+    extract::{Path, State},
+    http::StatusCode,
+};
+use hodei_common::api_key::ApiKey as Secret;
+use hodei_objects::{convert::keys, error, jobfile, json};
+use hodei_proto::v1::{CreateKeyRequest, ListKeysRequest, RevokeKeyRequest};
+use hodei_server::api::Call;
+use hodei_state::{ids::KeyId, key::Scope};
+use hodei_web::error::Failed;
+use serde::Deserialize;
+use serde_json::Value;
+use utoipa::{IntoParams, ToSchema};
+use uuid::Uuid;
+
+use super::{
+    Api,
+    input::{Body, Params},
+    jobs::bad_cursor,
+    reply::{Page, about},
+};
+
+/// A key to create.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewKey {
+    /// A name by which to recognise the key.
+    #[schema(example = "ci")]
+    name: String,
+    /// What the key may do.
+    scope: KeyScope,
+    /// How long the key can be used, such as `30d`, which is the default.
+    #[schema(value_type = Option<String>)]
+    ttl: Option<jobfile::Duration>,
+}
+
+/// What a key may do.
+#[derive(Clone, Copy, Debug, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum KeyScope {
+    /// Look at everything that a user may see.
+    Read,
+    /// Do what a user may do.
+    User,
+    /// Do what an administrator may do.
+    Admin,
+}
+
+/// Which keys to list.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct KeyQuery {
+    /// `next_cursor` of the page before.
+    cursor: Option<String>,
+}
+
+impl From<KeyScope> for Scope {
+    fn from(scope: KeyScope) -> Self {
+        match scope {
+            KeyScope::Read => Self::Read,
+            KeyScope::User => Self::User,
+            KeyScope::Admin => Self::Admin,
+        }
+    }
+}
+
+/// List your API keys, without their secrets. Administrators see all.
+#[utoipa::path(
+    get, path = "/keys", tag = "keys", params(KeyQuery),
+    responses((status = 200, description = "As `hodei-node key list -o json`", body = Page<json::ApiKey>))
+)]
+pub async fn list(
+    State(api): State<Api>,
+    call: Call,
+    Params(KeyQuery { cursor }): Params<KeyQuery>,
+) -> Result<Json<Page<Value>>, Failed> {
+    let request = ListKeysRequest { page_token: cursor.unwrap_or_default() };
+    let answer = api.keys.list_keys(call, request).await.map_err(|status| {
+        let is_cursor = error::detail(&status).is_some_and(|detail| detail.field == "page_token");
+        if is_cursor { bad_cursor() } else { status.into() }
+    })?;
+    let items = answer.keys.iter().map(|key| json::value(json::ApiKey::from(key))).collect();
+    Ok(Json(Page { items, next_cursor: Some(answer.next_page_token).filter(|next| !next.is_empty()) }))
+}
+
+/// Make an API key. The answer is the only one with the key itself.
+#[utoipa::path(
+    post, path = "/keys", tag = "keys", request_body = NewKey,
+    responses((status = 201, description = "As `hodei-node key create -o json`", body = json::CreatedKey))
+)]
+pub async fn create(
+    State(api): State<Api>,
+    call: Call,
+    Extension(own): Extension<Scope>,
+    Body(NewKey { name, scope, ttl }): Body<NewKey>,
+) -> Result<(StatusCode, Json<Value>), Failed> {
+    let scope = Scope::from(scope);
+    if scope > own {
+        let why = format!("scope {} cannot make a key with scope {}", own.as_str(), scope.as_str());
+        return Err(error::not_allowed(why).into());
+    }
+    if ttl.is_some_and(|ttl| ttl.0 == 0) {
+        return Err(Failed::invalid("ttl", "more than zero"));
+    }
+    let secret = Secret::random();
+    let request = CreateKeyRequest {
+        id: Uuid::now_v7().to_string(),
+        name: name.clone(),
+        scope: keys::scope(scope).into(),
+        ttl_ms: ttl.map_or(0, |ttl| ttl.0),
+        secret_sha256: secret.hash().to_vec(),
+    };
+    let answer = api.keys.create_key(call, request).await.map_err(|status| match error::detail(&status) {
+        Some(detail) if detail.field == "ttl_ms" => Failed::invalid("ttl", detail.expected),
+        _ => status.into(),
+    })?;
+    let created = json::CreatedKey {
+        id: answer.id,
+        key: secret.reveal(),
+        name,
+        scope: scope.as_str(),
+        expires_at: json::time(answer.expires_at_ms),
+    };
+    Ok((StatusCode::CREATED, Json(json::value(created))))
+}
+
+/// Revoke an API key. Its open streams end within seconds.
+#[utoipa::path(delete, path = "/keys/{id}", tag = "keys", params(("id" = String, Path)), responses((status = 204, description = "It is revoked")))]
+pub async fn revoke(State(api): State<Api>, call: Call, Path(id): Path<String>) -> Result<StatusCode, Failed> {
+    let unknown = || Failed::not_found("key", &id);
+    let key: KeyId = id.parse().map_err(|_| unknown())?;
+    if !call.is_admin() && !owns(&api, call, key).await? {
+        return Err(unknown());
+    }
+    let request = RevokeKeyRequest { id: key.to_string() };
+    api.keys.revoke_key(call, request).await.map_err(about("key", &id))?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Whether the caller itself has this key.
+async fn owns(api: &Api, call: Call, key: KeyId) -> Result<bool, Failed> {
+    let (wanted, mut page_token) = (key.to_string(), String::new());
+    loop {
+        let answer = api.keys.list_keys(call, ListKeysRequest { page_token }).await?;
+        if answer.keys.iter().any(|key| key.id == wanted) {
+            return Ok(true);
+        }
+        if answer.next_page_token.is_empty() {
+            return Ok(false);
+        }
+        page_token = answer.next_page_token;
+    }
+}

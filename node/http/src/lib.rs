@@ -1,0 +1,139 @@
+//! The HTTP API: turns the answers of the handlers in [`hodei_server::api`] into JSON and event streams.
+//!
+//! ```text
+//! request ─ ports::auth ─ input ─ jobs, executions, … ─ api::Jobs::get_job ─ job::Job ─ JSON
+//!                                                                      └─ Status ─ error::Failed ─ JSON
+//! ```
+//!
+//! - Each resource has a file with its handlers. The [`utoipa::path`] above a handler is its description in the OpenAPI
+//!   document ([`openapi`]).
+//! - [`hodei_server::operations`] says who may call which route. A test compares that table with the document.
+//! - [`follow`] and [`events`] are event streams; [`sse`] writes them.
+//! - [`hodei_web::page`] has the files of the page, which uses only this API.
+
+#![allow(unused_qualifications, reason = "utoipa's macros write them")]
+
+mod cluster;
+mod events;
+mod executions;
+mod follow;
+mod formats;
+mod ids;
+mod input;
+mod job;
+mod jobs;
+mod keys;
+mod limits;
+mod line;
+mod merged;
+mod metrics;
+mod openapi;
+mod pipelines;
+mod planned;
+mod providers;
+mod reply;
+mod schedules;
+mod selected;
+mod sse;
+mod start;
+mod tasks;
+mod templates;
+mod workers;
+
+#[cfg(test)]
+#[path = "../../objects/tests/inside/batches.rs"]
+mod batches;
+#[cfg(test)]
+#[path = "../../server/tests/inside/testing.rs"]
+#[allow(dead_code, reason = "three crates share it")]
+mod testing;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use axum::{Router, http::header, routing::get};
+use hodei_server::{api::Services, operations::BASE};
+use utoipa_axum::{router::OpenApiRouter, routes};
+
+/// The handlers that the routes call.
+type Api = Arc<Services>;
+
+/// The routes that also work without [`BASE`].
+fn short() -> OpenApiRouter<Api> {
+    OpenApiRouter::new()
+        .routes(routes!(pipelines::list, pipelines::create))
+        .routes(routes!(pipelines::get))
+        .routes(routes!(jobs::list, jobs::create))
+        .routes(routes!(jobs::get))
+        .routes(routes!(start::job))
+        .routes(routes!(start::command))
+        .routes(routes!(executions::get))
+        .routes(routes!(executions::logs))
+        .routes(routes!(executions::stream))
+        .routes(routes!(workers::register))
+        .routes(routes!(start::assign))
+        .routes(routes!(metrics::text))
+}
+
+/// All routes of the API, below [`BASE`].
+fn all() -> OpenApiRouter<Api> {
+    short()
+        .routes(routes!(jobs::cancel))
+        .routes(routes!(jobs::retry))
+        .routes(routes!(jobs::set_priority))
+        .routes(routes!(jobs::explain))
+        .routes(routes!(jobs::check))
+        .routes(routes!(tasks::list))
+        .routes(routes!(planned::run))
+        .routes(routes!(planned::check))
+        .routes(routes!(planned::retry))
+        .routes(routes!(planned::cancel))
+        .routes(routes!(planned::jobs))
+        .routes(routes!(executions::of_job))
+        .routes(routes!(executions::lines))
+        .routes(routes!(executions::search))
+        .routes(routes!(executions::numbers))
+        .routes(routes!(executions::download))
+        .routes(routes!(merged::lines))
+        .routes(routes!(workers::list))
+        .routes(routes!(workers::get))
+        .routes(routes!(workers::drain))
+        .routes(routes!(workers::undrain))
+        .routes(routes!(cluster::queue))
+        .routes(routes!(cluster::status))
+        .routes(routes!(events::list))
+        .routes(routes!(events::stream))
+        .routes(routes!(metrics::series))
+        .routes(routes!(metrics::aggregated))
+        .routes(routes!(metrics::stream))
+        .routes(routes!(providers::list))
+        .routes(routes!(providers::get, providers::put, providers::change, providers::remove))
+        .routes(routes!(providers::pools))
+        .routes(routes!(providers::put_pool, providers::remove_pool))
+        .routes(routes!(limits::list))
+        .routes(routes!(limits::put, limits::remove))
+        .routes(routes!(schedules::list))
+        .routes(routes!(schedules::test))
+        .routes(routes!(schedules::get, schedules::put, schedules::remove))
+        .routes(routes!(schedules::run))
+        .routes(routes!(schedules::pause))
+        .routes(routes!(schedules::resume))
+        .routes(routes!(templates::list))
+        .routes(routes!(templates::get, templates::put, templates::remove))
+        .routes(routes!(keys::list, keys::create))
+        .routes(routes!(keys::revoke))
+}
+
+/// The API and the page.
+pub fn router(api: Arc<Services>) -> Router {
+    let json = [(header::CONTENT_TYPE, "application/json")];
+    let document = get(async move || (json, openapi::text()));
+    let (below, _) = all().split_for_parts();
+    let (short, _) = short().split_for_parts();
+    Router::new()
+        .nest(BASE, below.route("/openapi.json", document))
+        .merge(short)
+        .merge(hodei_web::page::router())
+        .with_state(api)
+}

@@ -1,0 +1,145 @@
+//! The output of several jobs, and a search in it.
+
+use std::{collections::VecDeque, time::Duration};
+
+use axum::{Json, extract::State};
+use hodei_objects::log_entries::{GAP, timed};
+use hodei_proto::v1::{JobSelector, MergeLogsRequest, log_event::Kind};
+use hodei_server::api::Call;
+use hodei_web::error::Failed;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, timeout_at};
+use utoipa::{IntoParams, ToSchema};
+
+use super::{
+    Api, ids,
+    input::Params,
+    job::millis,
+    jobs::page_size,
+    line::{Line, Shown, shown},
+};
+
+/// How long a search may take.
+const LONGEST: Duration = Duration::from_secs(10);
+
+/// Whose output, and which lines of it.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct Wanted {
+    /// Jobs by name or id, separated by commas.
+    #[serde(default)]
+    job: String,
+    /// All jobs with this label, `name=value`.
+    #[serde(default)]
+    label: String,
+    /// All jobs of this pipeline.
+    #[serde(default)]
+    pipeline: String,
+    /// Only lines since this time.
+    since: Option<String>,
+    /// Only lines with this text.
+    #[serde(default)]
+    q: String,
+    /// `q` is a regular expression.
+    #[serde(default)]
+    regex: bool,
+    /// `stdout` or `stderr`; both by default.
+    stream: Option<String>,
+    /// The most lines: 100 by default, at most 1,000.
+    limit: Option<u32>,
+    /// The last lines and not the first.
+    #[serde(default)]
+    last: bool,
+}
+
+/// A line of output, and whose it is.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct MergedLine {
+    /// The job.
+    job_id: String,
+    /// Its name. Of a task, its array's name and its number.
+    name: String,
+    /// The attempt.
+    attempt: u32,
+    /// The line.
+    #[serde(flatten)]
+    line: Line,
+}
+
+/// Lines of several jobs, in the order of time.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct MergedLines {
+    /// The lines.
+    items: Vec<MergedLine>,
+    /// Whether these are all. False: there are more, or ten seconds were not enough to read everything.
+    complete: bool,
+}
+
+/// The output of several jobs.
+#[utoipa::path(get, path = "/logs", tag = "logs", params(Wanted), responses((status = 200, body = MergedLines)))]
+pub async fn lines(
+    State(api): State<Api>,
+    call: Call,
+    Params(wanted): Params<Wanted>,
+) -> Result<Json<MergedLines>, Failed> {
+    let limit = page_size(wanted.limit)?;
+    let named = wanted.job.split(',').filter(|text| !text.is_empty());
+    let stream = match wanted.stream.as_deref() {
+        None => 0,
+        Some("stdout") => 1,
+        Some("stderr") => 2,
+        Some(_) => return Err(Failed::invalid("stream", "stdout or stderr")),
+    };
+    let request = MergeLogsRequest {
+        jobs: named
+            .map(|text| JobSelector { text: ids::parse_job(text).map_or(text.to_owned(), |id| id.to_string()) })
+            .collect(),
+        follow: false,
+        since_ms: wanted.since.as_deref().map_or(Ok(0), |since| millis("since", since))?,
+        label: wanted.label,
+        pipeline: wanted.pipeline,
+        grep: if wanted.regex { wanted.q } else { regex::escape(&wanted.q) },
+        stream,
+        ..MergeLogsRequest::default()
+    };
+    let by = Instant::now() + LONGEST;
+    let mut logs = api.logs.merge_logs(call, request).await?;
+    let (mut items, mut complete) = (VecDeque::new(), true);
+    'reading: loop {
+        let log = match timeout_at(by, logs.recv()).await {
+            Ok(Some(log)) => log?,
+            Ok(None) => break,
+            Err(_) => {
+                complete = false;
+                break;
+            }
+        };
+        let batch = match log.event.and_then(|event| event.kind) {
+            Some(Kind::Batch(batch)) => batch,
+            // A node that has the rest does not answer.
+            Some(Kind::AttemptEnd(end)) if !end.missing_holders.is_empty() && !end.gone => {
+                complete = false;
+                continue;
+            }
+            Some(Kind::Notice(_)) => {
+                complete = false;
+                continue;
+            }
+            _ => continue,
+        };
+        let attempt = batch.attempt.as_ref().map_or(0, |attempt| attempt.attempt);
+        for (at, entry) in timed(&batch).filter(|(_, entry)| entry.kind != GAP) {
+            let Shown::Line(line) = shown(at, entry) else { continue };
+            if items.len() == limit {
+                complete = false;
+                if !wanted.last {
+                    break 'reading;
+                }
+                items.pop_front();
+            }
+            items.push_back(MergedLine { job_id: ids::job(&log.job_id), name: log.name.clone(), attempt, line });
+        }
+    }
+    Ok(Json(MergedLines { items: items.into(), complete }))
+}

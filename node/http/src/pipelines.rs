@@ -1,0 +1,212 @@
+//! Pipelines: named groups of jobs. A job joins one at its submission, by `pipeline_id`.
+
+use std::collections::BTreeMap;
+
+use axum::{
+    Json,
+    extract::{Path, State},
+    http::{HeaderMap, StatusCode},
+};
+use hodei_objects::{error, json};
+use hodei_proto::v1::{
+    self, CreatePipelineRequest, GetPipelineRequest, ListPipelinesRequest, PipelineJob, PipelineState,
+};
+use hodei_server::api::Call;
+use hodei_web::error::Failed;
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+use uuid::Uuid;
+
+use super::{
+    Api, ids,
+    input::{Body, Params, idempotency_key},
+    job,
+    jobs::{bad_cursor, page_size},
+    reply::{Page, about},
+};
+
+/// A pipeline.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Pipeline {
+    /// `pipe_` and a UUID.
+    pub id: String,
+    /// Its name; several pipelines may have the same.
+    pub name: String,
+    /// What it is for.
+    pub description: Option<String>,
+    /// `CREATED` until one of its jobs is started, then `ACTIVE`; `COMPLETED`, `FAILED` or `CANCELLED`.
+    pub status: &'static str,
+    /// When it was created.
+    pub created_at: Option<String>,
+    /// When it got a job, or one of its jobs was started or ended.
+    pub updated_at: Option<String>,
+    /// When its first job was started.
+    pub started_at: Option<String>,
+    /// When its last job ended.
+    pub completed_at: Option<String>,
+    /// The parameters that it was given. Empty in lists, like `template` and `schedule`.
+    pub params: BTreeMap<String, String>,
+    /// The template that it runs, as `NAME@VERSION`.
+    pub template: Option<String>,
+    /// The schedule that started it.
+    pub schedule: Option<String>,
+    /// Whether it was run from a file or a template. Only then can it be retried.
+    pub has_file: bool,
+    /// The number of its jobs.
+    pub job_count: u32,
+    /// How many of them have ended.
+    pub jobs_ended: u32,
+    /// How many of them have ended without success.
+    pub jobs_failed: u32,
+    /// The limits that it holds as a whole. While it waits, also those of its jobs.
+    pub limits: Vec<String>,
+    /// Whether it waits for a free slot in these limits.
+    pub waits_for_limits: bool,
+    /// The ended pipeline of which this one runs what did not succeed.
+    pub retry_of_pipeline_id: Option<String>,
+    /// The execution that was started last.
+    pub last_execution: Option<LastExecution>,
+}
+
+/// The execution of a pipeline that was started last.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct LastExecution {
+    /// `exec_<job>`.
+    pub id: String,
+    /// As the job's.
+    pub status: &'static str,
+    /// When the first process started.
+    pub started_at: Option<String>,
+    /// When the job ended.
+    pub completed_at: Option<String>,
+}
+
+/// A pipeline to create.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewPipeline {
+    /// Its name, at most 128 bytes.
+    #[schema(example = "nightly")]
+    name: String,
+    /// What it is for, at most 1,024 bytes.
+    #[serde(default)]
+    description: Option<String>,
+}
+
+/// Which pipelines to list.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct PipelineQuery {
+    /// The most pipelines on a page: 100 by default, at most 1,000.
+    #[param(minimum = 1, maximum = 1000)]
+    limit: Option<u32>,
+    /// `next_cursor` of the page before.
+    cursor: Option<String>,
+}
+
+impl From<&v1::Pipeline> for Pipeline {
+    fn from(pipeline: &v1::Pipeline) -> Self {
+        let shown = json::Pipeline::from(pipeline);
+        Self {
+            id: ids::pipeline(&shown.id),
+            name: shown.name,
+            description: shown.description,
+            status: match pipeline.state() {
+                PipelineState::Created => "CREATED",
+                PipelineState::Active => "ACTIVE",
+                PipelineState::Succeeded => "COMPLETED",
+                PipelineState::Failed => "FAILED",
+                PipelineState::Cancelled => "CANCELLED",
+                PipelineState::Unspecified => "UNKNOWN",
+            },
+            created_at: shown.created_at,
+            updated_at: shown.updated_at,
+            started_at: shown.started_at,
+            completed_at: shown.finished_at,
+            params: shown.params,
+            template: shown.template,
+            schedule: shown.schedule,
+            has_file: pipeline.has_file,
+            job_count: shown.job_count,
+            jobs_ended: shown.jobs_ended,
+            jobs_failed: shown.jobs_failed,
+            limits: shown.limits,
+            waits_for_limits: shown.waits_for_limits,
+            retry_of_pipeline_id: json::text(&pipeline.retry_of).as_deref().map(ids::pipeline),
+            last_execution: pipeline.last_started.as_ref().map(LastExecution::from),
+        }
+    }
+}
+
+impl From<&PipelineJob> for LastExecution {
+    fn from(job: &PipelineJob) -> Self {
+        Self {
+            id: ids::execution(&job.id, None),
+            status: job::status(job.state()),
+            started_at: json::time(job.started_at_ms),
+            completed_at: json::time(job.finished_at_ms),
+        }
+    }
+}
+
+/// List pipelines, newest first.
+#[utoipa::path(get, path = "/pipelines", tag = "pipelines", params(PipelineQuery), responses((status = 200, body = Page<Pipeline>)))]
+pub async fn list(
+    State(api): State<Api>,
+    call: Call,
+    Params(PipelineQuery { limit, cursor }): Params<PipelineQuery>,
+) -> Result<Json<Page<Pipeline>>, Failed> {
+    let limit = u32::try_from(page_size(limit)?).unwrap_or(u32::MAX);
+    let request = ListPipelinesRequest { limit, page_token: cursor.unwrap_or_default() };
+    let answer = api.pipelines.list_pipelines(call, request).await.map_err(|status| {
+        let is_cursor = error::detail(&status).is_some_and(|detail| detail.field == "page_token");
+        if is_cursor { bad_cursor() } else { status.into() }
+    })?;
+    let next_cursor = (!answer.next_page_token.is_empty()).then_some(answer.next_page_token);
+    Ok(Json(Page { items: answer.pipelines.iter().map(Pipeline::from).collect(), next_cursor }))
+}
+
+/// Create a pipeline without jobs.
+#[utoipa::path(
+    post, path = "/pipelines", tag = "pipelines", request_body = NewPipeline, responses((status = 201, body = Pipeline)),
+    params(("Idempotency-Key" = Option<String>, Header, description = "A repeated request with the same key returns the same pipeline"))
+)]
+pub async fn create(
+    State(api): State<Api>,
+    call: Call,
+    headers: HeaderMap,
+    Body(NewPipeline { name, description }): Body<NewPipeline>,
+) -> Result<(StatusCode, Json<Pipeline>), Failed> {
+    let id = Uuid::now_v7().to_string();
+    let request = CreatePipelineRequest {
+        id: id.clone(),
+        name,
+        description: description.unwrap_or_default(),
+        idempotency_key: idempotency_key(&headers)?.unwrap_or_default(),
+    };
+    let answer = api.pipelines.create_pipeline(call, request).await;
+    let answer = answer.map_err(|status| match error::detail(&status) {
+        Some(detail) if detail.field == "idempotency_key" => Failed::invalid("Idempotency-Key", detail.expected),
+        _ => Failed::from(status).of("pipeline", ids::pipeline(&id)),
+    })?;
+    Ok((StatusCode::CREATED, Json(find(&api, call, answer.id).await.map_err(Failed::though_done)?)))
+}
+
+/// Show a pipeline.
+#[utoipa::path(get, path = "/pipelines/{id}", tag = "pipelines", params(("id" = String, Path)), responses((status = 200, body = Pipeline)))]
+pub async fn get(State(api): State<Api>, call: Call, Path(id): Path<String>) -> Result<Json<Pipeline>, Failed> {
+    let named = ids::parse_pipeline(&id).ok_or_else(|| Failed::not_found("pipeline", &id))?;
+    find(&api, call, named.to_string()).await.map(Json)
+}
+
+/// The pipeline with this full id.
+///
+/// # Errors
+/// There is none; no quorum.
+pub async fn find(api: &Api, call: Call, id: String) -> Result<Pipeline, Failed> {
+    let request = GetPipelineRequest { pipeline: id.clone(), limit: 1, page_token: String::new() };
+    let answer = api.pipelines.get_pipeline(call, request).await;
+    let answer = answer.map_err(about("pipeline", ids::pipeline(&id)))?;
+    answer.pipeline.as_ref().map(Pipeline::from).ok_or_else(|| Failed::not_found("pipeline", &ids::pipeline(&id)))
+}

@@ -1,0 +1,212 @@
+//! Pipelines from files: run, check, retry and cancel them, and show their jobs as a graph.
+
+use std::collections::BTreeMap;
+
+use axum::{
+    Json,
+    extract::{Path, State},
+    http::{HeaderMap, StatusCode},
+};
+use hodei_objects::{error, json};
+use hodei_proto::v1::{
+    self, CancelPipelineRequest, GetPipelineRequest, RetryPipelineRequest, RunPipelineRequest, RunPipelineResponse,
+};
+use hodei_server::api::Call;
+use hodei_web::error::Failed;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use utoipa::{IntoParams, ToSchema};
+use uuid::Uuid;
+
+use super::{
+    Api, ids,
+    input::{Body, Params, idempotency_key, repeated_id},
+    job,
+    jobs::{Cancel, bad_cursor, page_size},
+    pipelines::{Pipeline, find},
+    reply::{Page, about},
+};
+
+/// A pipeline file or a template to run.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewRun {
+    /// The text of a pipeline file in TOML, YAML or JSON, at most 1 MiB.
+    #[schema(
+        example = "name = \"release\"\njobs.build.run = \"make\"\njobs.test = {depends_on = \"build\", run = \"make test\"}"
+    )]
+    #[serde(default)]
+    file: String,
+    /// In place of a file, a template: `NAME` or `NAME@VERSION`.
+    #[serde(default)]
+    template: String,
+    /// The values of its parameters.
+    #[serde(default)]
+    params: BTreeMap<String, String>,
+}
+
+/// A pipeline file that was checked.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Checked {
+    /// How many jobs it would have.
+    jobs: u32,
+}
+
+/// A job of a pipeline.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct PipelineJob {
+    /// `job_` and a UUID.
+    id: String,
+    /// Its name.
+    name: Option<String>,
+    /// As the job's.
+    status: &'static str,
+    /// The names of the jobs that have to end first; empty for pipelines with more than 1,000 jobs.
+    depends_on: Vec<String>,
+    /// Why it ended as it did, as on the command line.
+    #[schema(value_type = Option<json::Reason>)]
+    reason: Value,
+    /// How many of its tasks are in which state; null: it is no array.
+    array: Option<json::ArrayStatus>,
+    /// Whether it has failed, and `allow_failure` excuses that.
+    allowed_failure: bool,
+    /// When its first process started.
+    started_at: Option<String>,
+    /// When it ended.
+    completed_at: Option<String>,
+}
+
+/// Which jobs to list.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct JobsQuery {
+    /// The most jobs on a page: 100 by default, at most 1,000.
+    #[param(minimum = 1, maximum = 1000)]
+    limit: Option<u32>,
+    /// `next_cursor` of the page before.
+    cursor: Option<String>,
+}
+
+impl From<&v1::PipelineJob> for PipelineJob {
+    fn from(job: &v1::PipelineJob) -> Self {
+        Self {
+            id: ids::job(&job.id),
+            name: json::text(&job.name),
+            status: if job.held { "HELD" } else { job::status(job.state()) },
+            depends_on: job.depends_on.clone(),
+            reason: json::value(job.reason.as_ref().map(json::Reason::from)),
+            array: job.array.as_ref().map(json::ArrayStatus::from),
+            allowed_failure: job.allowed_failure,
+            started_at: json::time(job.started_at_ms),
+            completed_at: json::time(job.finished_at_ms),
+        }
+    }
+}
+
+/// Run a pipeline file.
+#[utoipa::path(
+    post, path = "/pipelines/run", tag = "pipelines", request_body = NewRun, responses((status = 201, body = Pipeline)),
+    params(("Idempotency-Key" = Option<String>, Header, description = "A repeated request with the same key returns the same pipeline"))
+)]
+pub async fn run(
+    State(api): State<Api>,
+    call: Call,
+    headers: HeaderMap,
+    Body(NewRun { file, template, params }): Body<NewRun>,
+) -> Result<(StatusCode, Json<Pipeline>), Failed> {
+    let id = Uuid::now_v7().to_string();
+    let idempotency_key = idempotency_key(&headers)?.unwrap_or_default();
+    let request = RunPipelineRequest { id: id.clone(), file, template, params, idempotency_key, check_only: false };
+    started(&api, call, &id, api.pipelines.run_pipeline(call, request).await).await
+}
+
+/// Check a pipeline file without running it.
+#[utoipa::path(post, path = "/pipelines/check", tag = "pipelines", request_body = NewRun, responses((status = 200, body = Checked)))]
+pub async fn check(
+    State(api): State<Api>,
+    call: Call,
+    Body(NewRun { file, template, params }): Body<NewRun>,
+) -> Result<Json<Checked>, Failed> {
+    let request = RunPipelineRequest { file, template, params, check_only: true, ..RunPipelineRequest::default() };
+    Ok(Json(Checked { jobs: api.pipelines.run_pipeline(call, request).await?.jobs }))
+}
+
+/// Run what did not succeed in an ended pipeline, as a new pipeline.
+#[utoipa::path(
+    post, path = "/pipelines/{id}/retry", tag = "pipelines", responses((status = 201, body = Pipeline)),
+    params(("id" = String, Path), ("Idempotency-Key" = Option<String>, Header, description = "A repeated request with the same key returns the same pipeline"))
+)]
+pub async fn retry(
+    State(api): State<Api>,
+    call: Call,
+    Path(of): Path<String>,
+    headers: HeaderMap,
+) -> Result<(StatusCode, Json<Pipeline>), Failed> {
+    let pipeline = named(&of)?;
+    let key = idempotency_key(&headers)?;
+    let id = key.map_or_else(Uuid::now_v7, |key| repeated_id("retry", call.caller, &key)).to_string();
+    let (about, request) = (pipeline.clone(), RetryPipelineRequest { id: id.clone(), pipeline });
+    let answer = api.pipelines.retry_pipeline(call, request).await;
+    // Only an unknown outcome is about the new pipeline.
+    let about =
+        if answer.as_ref().is_err_and(|status| status.code() == tonic::Code::DeadlineExceeded) { id } else { about };
+    started(&api, call, &about, answer).await
+}
+
+async fn started(
+    api: &Api,
+    call: Call,
+    id: &str,
+    answer: Result<RunPipelineResponse, tonic::Status>,
+) -> Result<(StatusCode, Json<Pipeline>), Failed> {
+    let answer = answer.map_err(|status| match error::detail(&status) {
+        Some(detail) if detail.field == "idempotency_key" => Failed::invalid("Idempotency-Key", detail.expected),
+        _ => Failed::from(status).of("pipeline", ids::pipeline(id)),
+    })?;
+    Ok((StatusCode::CREATED, Json(find(api, call, answer.id).await.map_err(Failed::though_done)?)))
+}
+
+/// Cancel a pipeline with its jobs, but for those that always run.
+#[utoipa::path(
+    post, path = "/pipelines/{id}/cancel", tag = "pipelines", params(("id" = String, Path)), request_body = Option<Cancel>,
+    responses((status = 200, body = Pipeline))
+)]
+pub async fn cancel(
+    State(api): State<Api>,
+    call: Call,
+    Path(id): Path<String>,
+    Body(Cancel { reason }): Body<Cancel>,
+) -> Result<Json<Pipeline>, Failed> {
+    let id = named(&id)?;
+    let request = CancelPipelineRequest { pipeline: id.clone(), reason, all: false };
+    let cancelled = api.pipelines.cancel_pipeline(call, request).await;
+    cancelled.map_err(about("pipeline", ids::pipeline(&id)))?;
+    Ok(Json(find(&api, call, id).await.map_err(Failed::though_done)?))
+}
+
+/// The jobs of a pipeline, newest first, with what they depend on.
+#[utoipa::path(
+    get, path = "/pipelines/{id}/jobs", tag = "pipelines", params(("id" = String, Path), JobsQuery),
+    responses((status = 200, body = Page<PipelineJob>))
+)]
+pub async fn jobs(
+    State(api): State<Api>,
+    call: Call,
+    Path(id): Path<String>,
+    Params(JobsQuery { limit, cursor }): Params<JobsQuery>,
+) -> Result<Json<Page<PipelineJob>>, Failed> {
+    let (pipeline, limit) = (named(&id)?, u32::try_from(page_size(limit)?).unwrap_or(u32::MAX));
+    let request = GetPipelineRequest { pipeline, limit, page_token: cursor.unwrap_or_default() };
+    let answer = api.pipelines.get_pipeline(call, request).await.map_err(|status| {
+        let is_cursor = error::detail(&status).is_some_and(|detail| detail.field == "page_token");
+        if is_cursor { bad_cursor() } else { Failed::from(status).of("pipeline", id) }
+    })?;
+    let next_cursor = (!answer.next_page_token.is_empty()).then_some(answer.next_page_token);
+    Ok(Json(Page { items: answer.jobs.iter().map(PipelineJob::from).collect(), next_cursor }))
+}
+
+/// Reads the id of a pipeline from a path.
+fn named(id: &str) -> Result<String, Failed> {
+    ids::parse_pipeline(id).map(|id| id.to_string()).ok_or_else(|| Failed::not_found("pipeline", id))
+}

@@ -1,0 +1,182 @@
+//! The engines on which the cluster makes workers, and what these workers look like. The objects are those of the
+//! command line.
+
+use std::collections::BTreeMap;
+
+use axum::{
+    Json,
+    extract::{Path, State},
+};
+use hodei_objects::{
+    json,
+    pool::{self, NewPool},
+};
+use hodei_proto::v1::{
+    GetProviderHealthRequest, ListPoolsRequest, ListProvidersRequest, ProviderState, RegisterProviderRequest,
+    RemovePoolRequest, RemoveProviderRequest, SetPoolRequest, UpdateProviderRequest,
+};
+use hodei_server::api::Call;
+use hodei_web::error::Failed;
+use serde::Deserialize;
+use serde_json::Value;
+use utoipa::ToSchema;
+
+use super::{
+    Api, ids,
+    input::{Body, Object, Writable},
+    reply::{Page, about},
+};
+
+/// An engine.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewProvider {
+    /// The kind of engine: `docker`, `kubernetes`, `firecracker`, `process` or `custom`.
+    #[schema(example = "docker")]
+    kind: String,
+    /// Settings that depend on the kind.
+    #[serde(default)]
+    settings: BTreeMap<String, String>,
+    /// The node on whose machine the engine runs, if only that node can reach it; by default the node that answers.
+    #[serde(default)]
+    node_id: u64,
+}
+
+/// What to change of an engine.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ProviderChange {
+    /// Whether it makes workers.
+    state: Wish,
+}
+
+/// Whether an engine makes workers.
+#[derive(Clone, Copy, Debug, Deserialize, ToSchema)]
+pub enum Wish {
+    /// It does.
+    Active,
+    /// It makes no new ones.
+    Maintenance,
+    /// Its workers are released, too.
+    Disabled,
+}
+
+/// The engines on which the cluster makes workers.
+#[utoipa::path(
+    get, path = "/providers", tag = "providers",
+    responses((status = 200, description = "As `hodei-node provider list -o json`", body = Page<json::Provider>))
+)]
+pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>>, Failed> {
+    let answer = api.providers.list_providers(call, ListProvidersRequest {}).await?;
+    Ok(Page::whole(answer.providers.iter().map(json::Provider::from)))
+}
+
+/// One engine with its workers.
+#[utoipa::path(
+    get, path = "/providers/{name}", tag = "providers", params(("name" = String, Path)),
+    responses((status = 200, description = "As `hodei-node provider get -o json`", body = json::ProviderAndWorkers))
+)]
+pub async fn get(State(api): State<Api>, call: Call, Path(name): Path<String>) -> Result<Json<Value>, Failed> {
+    find(&api, call, &name).await
+}
+
+async fn find(api: &Api, call: Call, name: &str) -> Result<Json<Value>, Failed> {
+    let request = GetProviderHealthRequest { name: name.to_owned() };
+    let answer = api.providers.get_provider_health(call, request).await.map_err(about("provider", name))?;
+    let provider = answer.provider.as_ref().ok_or_else(|| Failed::not_found("provider", name))?;
+    let made: Vec<_> = answer.workers.iter().map(json::MadeWorker::from).collect();
+    let shown = json::ProviderAndWorkers { provider: provider.into(), made };
+    Ok(Json(ids::with_prefixes(json::value(shown))))
+}
+
+/// Add an engine, or replace its settings.
+#[utoipa::path(
+    put, path = "/providers/{name}", tag = "providers", params(("name" = String, Path)), request_body = NewProvider,
+    responses((status = 200, description = "As `hodei-node provider get -o json`", body = json::ProviderAndWorkers))
+)]
+pub async fn put(
+    State(api): State<Api>,
+    call: Call,
+    Path(name): Path<String>,
+    Body(NewProvider { kind, settings, node_id }): Body<NewProvider>,
+) -> Result<Json<Value>, Failed> {
+    let request = RegisterProviderRequest { name: name.clone(), kind, settings, node_id };
+    api.providers.register_provider(call, request).await.map_err(about("provider", &name))?;
+    find(&api, call, &name).await.map_err(Failed::though_done)
+}
+
+/// Say whether an engine makes workers.
+#[utoipa::path(
+    patch, path = "/providers/{name}", tag = "providers", params(("name" = String, Path)), request_body = ProviderChange,
+    responses((status = 200, description = "As `hodei-node provider get -o json`", body = json::ProviderAndWorkers))
+)]
+pub async fn change(
+    State(api): State<Api>,
+    call: Call,
+    Path(name): Path<String>,
+    Body(ProviderChange { state }): Body<ProviderChange>,
+) -> Result<Json<Value>, Failed> {
+    let state = match state {
+        Wish::Active => ProviderState::Active,
+        Wish::Maintenance => ProviderState::Maintenance,
+        Wish::Disabled => ProviderState::Disabled,
+    };
+    let request = UpdateProviderRequest { name: name.clone(), state: state.into() };
+    api.providers.update_provider(call, request).await.map_err(about("provider", &name))?;
+    find(&api, call, &name).await.map_err(Failed::though_done)
+}
+
+/// Remove an engine that no pool uses.
+#[utoipa::path(
+    delete, path = "/providers/{name}", tag = "providers", params(("name" = String, Path)),
+    responses((status = 200, description = "As `hodei-node provider remove -o json`", body = json::Named))
+)]
+pub async fn remove(State(api): State<Api>, call: Call, Path(name): Path<String>) -> Result<Json<Value>, Failed> {
+    let request = RemoveProviderRequest { name: name.clone() };
+    api.providers.remove_provider(call, request).await.map_err(about("provider", &name))?;
+    Ok(Json(json::value(json::Named { name })))
+}
+
+/// What the workers look like that the cluster makes.
+#[utoipa::path(
+    get, path = "/pools", tag = "providers",
+    responses((status = 200, description = "As `hodei-node pool list -o json`", body = Page<pool::Pool>))
+)]
+pub async fn pools(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>>, Failed> {
+    let answer = api.providers.list_pools(call, ListPoolsRequest {}).await?;
+    Ok(Page::whole(answer.pools.iter().map(pool::Pool::from)))
+}
+
+impl Writable for NewPool {
+    const READ_ONLY: &[&str] = &["name"];
+}
+
+/// Add a pool, or replace it.
+#[utoipa::path(
+    put, path = "/pools/{name}", tag = "providers", params(("name" = String, Path)), request_body = NewPool,
+    responses((status = 200, description = "As in the list", body = pool::Pool))
+)]
+pub async fn put_pool(
+    State(api): State<Api>,
+    call: Call,
+    Path(name): Path<String>,
+    Object(new): Object<NewPool>,
+) -> Result<Json<Value>, Failed> {
+    let pool = new.named(name);
+    let request = SetPoolRequest { pool: Some(pool.clone()) };
+    api.providers.set_pool(call, request).await.map_err(about("pool", &pool.name))?;
+    let pools = api.providers.list_pools(call, ListPoolsRequest {}).await?.pools;
+    let now = pools.iter().find(|known| known.name == pool.name).unwrap_or(&pool);
+    Ok(Json(json::value(pool::Pool::from(now))))
+}
+
+/// Remove a pool. Its workers are released when they are idle.
+#[utoipa::path(
+    delete, path = "/pools/{name}", tag = "providers", params(("name" = String, Path)),
+    responses((status = 200, description = "As `hodei-node pool remove -o json`", body = json::Removed))
+)]
+pub async fn remove_pool(State(api): State<Api>, call: Call, Path(name): Path<String>) -> Result<Json<Value>, Failed> {
+    let request = RemovePoolRequest { name: name.clone() };
+    let warnings = api.providers.remove_pool(call, request).await.map_err(about("pool", &name))?.warnings;
+    Ok(Json(json::value(json::Removed { name, warnings })))
+}

@@ -1,0 +1,249 @@
+//! Jobs and pipelines that start again and again.
+
+use std::collections::BTreeMap;
+
+use axum::{
+    Json,
+    extract::{Path, State},
+};
+use hodei_objects::json;
+use hodei_proto::v1::{
+    self, GetScheduleRequest, GetScheduleResponse, ListSchedulesRequest, PauseScheduleRequest, PutScheduleRequest,
+    RemoveScheduleRequest, RunScheduleRequest, ScheduledWork, TestScheduleRequest,
+};
+use hodei_server::api::Call;
+use hodei_web::error::Failed;
+use serde::Deserialize;
+use serde_json::Value;
+use utoipa::ToSchema;
+
+use super::{
+    Api, ids,
+    input::{Body, Object, Params, Writable},
+    reply::{Page, about},
+};
+
+/// What starts again and again, and when. It has either a file or a template.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewSchedule {
+    /// The times: minute, hour, day, month and weekday.
+    #[schema(example = "30 2 * * *")]
+    cron: String,
+    /// The time zone in which they are read; `UTC` by default.
+    #[serde(default)]
+    #[schema(example = "Europe/Madrid")]
+    timezone: String,
+    /// What happens to runs that nobody could start in time: `latest` (the last one is made up for, the default) or `none`.
+    #[serde(default)]
+    missed: String,
+    /// What happens if the last run has not ended: `skip` (the default), `replace` or `allow`.
+    #[serde(default)]
+    overlap: String,
+    /// The text of a job file or a pipeline file.
+    #[serde(default)]
+    file: String,
+    /// A template: `NAME` or `NAME@VERSION`.
+    #[serde(default)]
+    template: String,
+    /// Values of parameters.
+    #[serde(default)]
+    params: BTreeMap<String, String>,
+    /// After this time without a success, the schedule is overdue and `doctor` warns.
+    #[serde(default)]
+    expect_success_within_ms: Option<u64>,
+    /// In place of `file`, `template` and `params`: the same as a schedule shows them.
+    work: Option<NewWork>,
+    /// Pauses or resumes the schedule. Without it, a pause stays.
+    paused: Option<bool>,
+}
+
+/// What a schedule starts.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewWork {
+    /// The text of a job file or a pipeline file.
+    file: Option<String>,
+    /// A template: `NAME` or `NAME@VERSION`.
+    template: Option<String>,
+    /// Values of parameters.
+    #[serde(default)]
+    params: BTreeMap<String, String>,
+}
+
+impl Writable for NewSchedule {
+    const READ_ONLY: &[&str] = &[
+        "name",
+        "owner",
+        "put_at",
+        "next_at",
+        "runs",
+        "problem",
+        "health",
+        "failure",
+        "last_success",
+        "live_runs",
+        "warnings",
+    ];
+}
+
+/// Times to try before anybody uses them.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct TriedTimes {
+    /// The times: minute, hour, day, month and weekday.
+    #[schema(example = "30 2 * * *")]
+    cron: String,
+    /// The time zone in which they are read; `UTC` by default.
+    #[serde(default)]
+    #[schema(example = "Europe/Madrid")]
+    timezone: String,
+    /// How many times to show: 5 by default, at most 100.
+    #[serde(default)]
+    count: u32,
+}
+
+fn shown(answer: &GetScheduleResponse, name: &str) -> Result<Json<Value>, Failed> {
+    let schedule = answer.schedule.as_ref().ok_or_else(|| Failed::not_found("schedule", name))?;
+    Ok(Json(schedule_value(schedule)))
+}
+
+fn schedule_value(schedule: &v1::Schedule) -> Value {
+    let mut schedule = json::Schedule::from(schedule);
+    schedule.runs.iter_mut().chain(&mut schedule.live_runs).chain(&mut schedule.last_success).for_each(add_prefix);
+    json::value(schedule)
+}
+
+/// Ids here say what they stand for.
+fn add_prefix(run: &mut json::Run) {
+    let id = run.id.as_deref();
+    run.id = if run.result == "pipeline" { id.map(ids::pipeline) } else { id.map(ids::job) };
+}
+
+/// All schedules.
+#[utoipa::path(
+    get, path = "/schedules", tag = "schedules",
+    responses((status = 200, description = "As `hodei-node schedule list -o json`", body = Page<json::Schedule>))
+)]
+pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>>, Failed> {
+    let answer = api.schedules.list_schedules(call, ListSchedulesRequest {}).await?;
+    Ok(Page::whole(answer.schedules.iter().map(schedule_value)))
+}
+
+/// One schedule with what it starts.
+#[utoipa::path(
+    get, path = "/schedules/{name}", tag = "schedules", params(("name" = String, Path)),
+    responses((status = 200, description = "As `hodei-node schedule get -o json`", body = json::Schedule))
+)]
+pub async fn get(State(api): State<Api>, call: Call, Path(name): Path<String>) -> Result<Json<Value>, Failed> {
+    let answer = api.schedules.get_schedule(call, GetScheduleRequest { name: name.clone() }).await;
+    shown(&answer.map_err(about("schedule", &name))?, &name)
+}
+
+/// Add a schedule, or replace it. Its runs belong to the caller.
+#[utoipa::path(
+    put, path = "/schedules/{name}", tag = "schedules", params(("name" = String, Path)), request_body = NewSchedule,
+    responses((status = 200, description = "As `hodei-node schedule get -o json`", body = json::Schedule))
+)]
+pub async fn put(
+    State(api): State<Api>,
+    call: Call,
+    Path(name): Path<String>,
+    Object(new): Object<NewSchedule>,
+) -> Result<Json<Value>, Failed> {
+    let NewSchedule { cron, timezone, missed, overlap, file, template, params, expect_success_within_ms, work, paused } =
+        new;
+    let expect_success_within_ms = expect_success_within_ms.unwrap_or_default();
+    let beside = ScheduledWork { file, template, params };
+    let work = Some(match work {
+        None => beside,
+        Some(NewWork { file, template, params }) if beside == ScheduledWork::default() => {
+            ScheduledWork { file: file.unwrap_or_default(), template: template.unwrap_or_default(), params }
+        }
+        Some(_) => return Err(Failed::invalid("work", "either work, or file, template and params")),
+    });
+    let request =
+        PutScheduleRequest { name: name.clone(), cron, timezone, missed, overlap, work, expect_success_within_ms };
+    let mut answer = api.schedules.put_schedule(call, request).await?;
+    if let Some(paused) = paused.filter(|paused| answer.schedule.as_ref().is_some_and(|now| now.paused != *paused)) {
+        let paused = api.schedules.pause_schedule(call, PauseScheduleRequest { name: name.clone(), paused }).await;
+        answer = paused.map_err(|status| Failed::from(status).though_done())?;
+    }
+    shown(&answer, &name)
+}
+
+/// Remove a schedule. What it has started goes on.
+#[utoipa::path(
+    delete, path = "/schedules/{name}", tag = "schedules", params(("name" = String, Path)),
+    responses((status = 200, description = "As `hodei-node schedule remove -o json`", body = json::Named))
+)]
+pub async fn remove(State(api): State<Api>, call: Call, Path(name): Path<String>) -> Result<Json<Value>, Failed> {
+    let request = RemoveScheduleRequest { name: name.clone() };
+    api.schedules.remove_schedule(call, request).await.map_err(about("schedule", &name))?;
+    Ok(Json(json::value(json::Named { name })))
+}
+
+/// Which run to start.
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct Due {
+    /// The run's time in Unix milliseconds; now by default. Instead of `Idempotency-Key`: the same time returns the same run.
+    at_ms: Option<u64>,
+}
+
+/// Start a run now. It belongs to the caller.
+#[utoipa::path(
+    post, path = "/schedules/{name}/run", tag = "schedules", params(("name" = String, Path), Due),
+    responses((status = 200, description = "As `hodei-node schedule run -o json`", body = json::Run))
+)]
+pub async fn run(
+    State(api): State<Api>,
+    call: Call,
+    Path(name): Path<String>,
+    Params(due): Params<Due>,
+) -> Result<Json<Value>, Failed> {
+    let at_ms = i64::try_from(due.at_ms.unwrap_or(0)).map_err(|_| Failed::invalid("at_ms", "Unix milliseconds"))?;
+    let request = RunScheduleRequest { name: name.clone(), at_ms };
+    let answer = api.schedules.run_schedule(call, request).await.map_err(about("schedule", &name))?;
+    let mut run = answer.run.as_ref().map(json::Run::from);
+    run.iter_mut().for_each(add_prefix);
+    Ok(Json(json::value(run)))
+}
+
+/// Pause a schedule.
+#[utoipa::path(
+    post, path = "/schedules/{name}/pause", tag = "schedules", params(("name" = String, Path)),
+    responses((status = 200, description = "As `hodei-node schedule get -o json`", body = json::Schedule))
+)]
+pub async fn pause(State(api): State<Api>, call: Call, Path(name): Path<String>) -> Result<Json<Value>, Failed> {
+    set_paused(&api, call, name, true).await
+}
+
+/// Let a paused schedule go on. What was due in between is not made up for.
+#[utoipa::path(
+    post, path = "/schedules/{name}/resume", tag = "schedules", params(("name" = String, Path)),
+    responses((status = 200, description = "As `hodei-node schedule get -o json`", body = json::Schedule))
+)]
+pub async fn resume(State(api): State<Api>, call: Call, Path(name): Path<String>) -> Result<Json<Value>, Failed> {
+    set_paused(&api, call, name, false).await
+}
+
+async fn set_paused(api: &Api, call: Call, name: String, paused: bool) -> Result<Json<Value>, Failed> {
+    let request = PauseScheduleRequest { name: name.clone(), paused };
+    shown(&api.schedules.pause_schedule(call, request).await.map_err(about("schedule", &name))?, &name)
+}
+
+/// Show when a schedule would be due. Nothing is stored.
+#[utoipa::path(
+    post, path = "/schedules/test", tag = "schedules", request_body = TriedTimes,
+    responses((status = 200, description = "As `hodei-node schedule test -o json`", body = Page<json::DueTime>))
+)]
+pub async fn test(
+    State(api): State<Api>,
+    call: Call,
+    Body(TriedTimes { cron, timezone, count }): Body<TriedTimes>,
+) -> Result<Json<Page<Value>>, Failed> {
+    let request = TestScheduleRequest { cron, timezone, from_ms: 0, count };
+    let answer = api.schedules.test_schedule(call, request).await?;
+    Ok(Page::whole(answer.times.iter().map(json::DueTime::from)))
+}

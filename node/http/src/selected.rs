@@ -1,0 +1,63 @@
+//! Filters take what people see: besides a full id also a name, a host name, or the last digits of an id, as the command
+//! line does.
+
+use hodei_proto::v1::{GetAvailableWorkersRequest, GetJobRequest, GetPipelineRequest, JobSelector};
+use hodei_server::api::Call;
+use hodei_state::ids::{JobId, PipelineId, WorkerId};
+use hodei_web::error::Failed;
+use tonic::{Code, Status};
+
+use super::{Api, ids};
+
+/// The worker that the parameter `worker` names.
+///
+/// # Errors
+/// It names none, or several; no quorum.
+pub async fn worker(api: &Api, call: Call, text: &str) -> Result<WorkerId, Failed> {
+    if let Some(id) = ids::parse_worker(text) {
+        return Ok(id);
+    }
+    let request = GetAvailableWorkersRequest { worker: text.to_owned(), ..Default::default() };
+    let answer = api.scheduler.get_available_workers(call, request).await;
+    let answer = answer.map_err(|status| refused("worker", status))?;
+    answer.workers.first().and_then(|found| ids::parse_worker(&found.id)).ok_or_else(|| none("worker"))
+}
+
+/// The pipeline that the parameter `pipeline` names.
+///
+/// # Errors
+/// It names none, or several; no quorum.
+pub async fn pipeline(api: &Api, call: Call, text: &str) -> Result<PipelineId, Failed> {
+    if let Some(id) = ids::parse_pipeline(text) {
+        return Ok(id);
+    }
+    let request = GetPipelineRequest { pipeline: text.to_owned(), limit: 1, page_token: String::new() };
+    let answer = api.pipelines.get_pipeline(call, request).await;
+    let answer = answer.map_err(|status| refused("pipeline", status))?;
+    answer.pipeline.and_then(|found| ids::parse_pipeline(&found.id)).ok_or_else(|| none("pipeline"))
+}
+
+/// The job that the parameter `job` names.
+///
+/// # Errors
+/// It names none, or several; no quorum.
+pub async fn job(api: &Api, call: Call, text: &str) -> Result<JobId, Failed> {
+    if let Some(id) = ids::parse_job(text) {
+        return Ok(id);
+    }
+    let request = GetJobRequest { job: Some(JobSelector { text: text.to_owned() }), stale: false };
+    let answer = api.jobs.get_job(call, request).await.map_err(|status| refused("job", status))?;
+    answer.job.and_then(|found| ids::parse_job(&found.id)).ok_or_else(|| none("job"))
+}
+
+/// The error about the parameter, unless the cluster cannot answer now.
+fn refused(field: &'static str, status: Status) -> Failed {
+    match status.code() {
+        Code::NotFound | Code::InvalidArgument | Code::FailedPrecondition => Failed::invalid(field, status.message()),
+        _ => status.into(),
+    }
+}
+
+fn none(field: &'static str) -> Failed {
+    Failed::invalid(field, format!("the name of a {field}, its id, or the end of it"))
+}

@@ -1,0 +1,270 @@
+//! Starts jobs: held ones, ended ones once more, and commands that run once. Each answer waits a moment for a worker.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use axum::{
+    Json,
+    extract::{Path, State},
+    http::HeaderMap,
+};
+use hodei_objects::{clock, error, jobfile, json};
+use hodei_proto::v1::{self, Constraint, JobSelector, JobState, ListJobsRequest, StartJobRequest, WatchJobsRequest};
+use hodei_server::api::{Call, jobs::Filter};
+use hodei_web::error::Failed;
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+use tonic::Status;
+use utoipa::ToSchema;
+use uuid::Uuid;
+
+use super::{
+    Api, ids,
+    input::{Body, idempotency_key, repeated_id},
+    job::{self, Execution},
+    jobs::{NewJob, find, named, submit},
+    workers,
+};
+
+/// How long an answer waits for a worker.
+const PLACED: Duration = Duration::from_secs(2);
+/// How many successes of the same name an estimate takes, and among how many of the newest jobs it looks for them.
+const SAMPLE: (usize, usize) = (10, 10_000);
+
+/// A job that was started.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Started {
+    /// `exec_<job>`.
+    execution_id: String,
+    /// The job. If an ended job is run again, this is the new one.
+    job_id: String,
+    /// `PENDING` if no worker was found within two seconds.
+    status: &'static str,
+    /// The worker.
+    worker_id: Option<String>,
+    /// The worker's label `type`.
+    worker_type: Option<String>,
+    /// What runs, as a shell would read it.
+    command: Option<String>,
+    /// Variables that are added to the job's clean environment.
+    environment: BTreeMap<String, String>,
+    /// When the process started.
+    started_at: Option<String>,
+    /// When it should end, by the last successes of the same name; null: not known.
+    estimated_completion: Option<String>,
+}
+
+/// A held job to start on certain workers.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewAssignment {
+    /// `exec_<job>`.
+    execution_id: String,
+    /// What its worker must be like, beside what the job itself says.
+    #[serde(default)]
+    worker_requirements: Requirements,
+}
+
+/// What a worker must be like.
+#[derive(Debug, Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Requirements {
+    /// The worker's label `type`.
+    #[serde(rename = "type")]
+    kind: Option<String>,
+    /// As in a job file: `attribute`, `operator` and `value`.
+    #[serde(default)]
+    #[schema(value_type = Vec<Object>)]
+    constraints: Vec<jobfile::Constraint>,
+}
+
+/// Where a job was placed.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Assignment {
+    /// The worker; null if none was found within two seconds.
+    worker_id: Option<String>,
+    /// `ASSIGNED`, or `PENDING` without a worker.
+    status: &'static str,
+}
+
+/// A command that runs once.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewOneOff {
+    /// A Bash script.
+    #[schema(example = "uname -a")]
+    command: String,
+    /// Variables that are added to the command's clean environment.
+    #[serde(default)]
+    environment: BTreeMap<String, String>,
+}
+
+/// A command that was submitted.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct OneOff {
+    /// The execution.
+    id: String,
+    /// The command.
+    command: String,
+    /// `PENDING` if no worker was found within two seconds.
+    status: &'static str,
+    /// When it was submitted.
+    created_at: Option<String>,
+    /// In seconds; null: not known.
+    estimated_duration: Option<f64>,
+    /// The path of its output as an event stream.
+    stream: String,
+    /// Whether there can be any output.
+    logs_available: bool,
+}
+
+/// Start a job that is held. An ended job is run again, as a new one.
+#[utoipa::path(
+    post, path = "/jobs/{id}/execute", tag = "jobs", responses((status = 200, body = Started)),
+    params(("id" = String, Path), ("Idempotency-Key" = Option<String>, Header, description = "A repeated request with the same key starts nothing twice"))
+)]
+pub async fn job(
+    State(api): State<Api>,
+    call: Call,
+    Path(id): Path<String>,
+    headers: HeaderMap,
+) -> Result<Json<Started>, Failed> {
+    let again = StartJobRequest { again: true, ..StartJobRequest::default() };
+    let job = start(&api, call, &headers, named(&id)?, again).await?;
+    let execution = Execution::of_job(&job);
+    let worker_type = match &execution.worker_id {
+        // A worker that has just gone has no type any more. That is no reason to fail.
+        Some(worker) => workers::find(&api, call.again(), worker).await.ok().and_then(|worker| worker.kind),
+        None => None,
+    };
+    let estimated_completion = if execution.worker_id.is_some() { estimate(&api, call, &job).await } else { None };
+    Ok(Json(Started {
+        execution_id: execution.id,
+        job_id: execution.job_id,
+        status: execution.status,
+        worker_id: execution.worker_id,
+        worker_type,
+        command: execution.command,
+        environment: job.spec.map(|spec| spec.env).unwrap_or_default(),
+        started_at: execution.started_at,
+        estimated_completion,
+    }))
+}
+
+/// When a job that has a worker should end: after the median time of the last successes of its name.
+async fn estimate(api: &Api, call: Call, job: &v1::Job) -> Option<String> {
+    let name = Some(job.name.clone()).filter(|name| !name.is_empty())?;
+    let (page, looks) = SAMPLE;
+    let filter = Filter { name: Some(name), page, looks: Some(looks), ..Filter::default() };
+    let request = ListJobsRequest { states: vec![JobState::Succeeded.into()], stale: true, ..Default::default() };
+    // Without an answer there is no estimate, which is no reason to fail.
+    let known = api.jobs.find_jobs(call.again(), request, filter).await.ok()?.jobs;
+    let mut took: Vec<_> = known.iter().map(|job| job.finished_at_ms - job.started_at_ms).collect();
+    took.sort_unstable();
+    let start = if job.started_at_ms > 0 { job.started_at_ms } else { clock::unix_seconds() * 1_000 };
+    json::time(start + took.get(took.len() / 2)?)
+}
+
+/// Start a held job on a worker that meets further requirements.
+#[utoipa::path(
+    post, path = "/assign-job", tag = "jobs", request_body = NewAssignment, responses((status = 200, body = Assignment)),
+    params(("Idempotency-Key" = Option<String>, Header, description = "A repeated request with the same key starts nothing twice"))
+)]
+pub async fn assign(
+    State(api): State<Api>,
+    call: Call,
+    headers: HeaderMap,
+    Body(NewAssignment { execution_id, worker_requirements }): Body<NewAssignment>,
+) -> Result<Json<Assignment>, Failed> {
+    let execution = ids::parse_execution(&execution_id).filter(|execution| execution.attempt.is_none());
+    let execution = execution.ok_or_else(|| Failed::invalid("execution_id", "`exec_` and a job's UUID"))?;
+    let constraints = worker_requirements.constraints();
+    let with = StartJobRequest { constraints, ..StartJobRequest::default() };
+    let job = start(&api, call, &headers, execution.job.to_string(), with).await?;
+    let worker_id = Execution::of_job(&job).worker_id;
+    let status = if worker_id.is_some() { "ASSIGNED" } else { "PENDING" };
+    Ok(Json(Assignment { worker_id, status }))
+}
+
+impl Requirements {
+    fn constraints(self) -> Vec<Constraint> {
+        let kind = self.kind.map(|value| Constraint { attribute: "label.type".into(), operator: "=".into(), value });
+        let given = self.constraints.into_iter().map(|given| Constraint {
+            attribute: given.attribute,
+            operator: given.operator,
+            value: given.value,
+        });
+        kind.into_iter().chain(given).collect()
+    }
+}
+
+/// Starts a job as `request` says, and waits for a worker.
+async fn start(
+    api: &Api,
+    call: Call,
+    headers: &HeaderMap,
+    job: String,
+    request: StartJobRequest,
+) -> Result<v1::Job, Failed> {
+    let key = idempotency_key(headers)?;
+    let id = key.map_or_else(Uuid::now_v7, |key| repeated_id("start", call.caller, &key)).to_string();
+    let request = StartJobRequest { id, job: Some(JobSelector { text: job.clone() }), ..request };
+    let answer = api.pipelines.start_job(call, request).await;
+    let answer = answer.map_err(|status| translate(status).of("job", ids::job(&job)))?;
+    placed(api, call, &answer.id).await
+}
+
+/// The error about a field of the message, as one about the request.
+fn translate(status: Status) -> Failed {
+    match error::detail(&status) {
+        Some(detail) if detail.field == "spec" => {
+            error::failed_precondition("the job was in the queue before, so its requirements cannot change").into()
+        }
+        Some(detail) if detail.field.starts_with("constraints") => {
+            Failed::invalid(format!("worker_requirements.{}", detail.field), detail.expected)
+        }
+        _ => status.into(),
+    }
+}
+
+/// Run a command once.
+#[utoipa::path(
+    post, path = "/execute", tag = "executions", request_body = NewOneOff, responses((status = 200, body = OneOff)),
+    params(("Idempotency-Key" = Option<String>, Header, description = "A repeated request with the same key returns the same execution"))
+)]
+pub async fn command(
+    State(api): State<Api>,
+    call: Call,
+    headers: HeaderMap,
+    Body(NewOneOff { command, environment }): Body<NewOneOff>,
+) -> Result<Json<OneOff>, Failed> {
+    let id = submit(&api, call, &headers, NewJob::of_command(command.clone(), environment)).await?.id;
+    let job = placed(&api, call, &id).await?;
+    let execution = ids::execution(&id, None);
+    Ok(Json(OneOff {
+        command,
+        status: job::shown_status(&job),
+        created_at: json::time(job.submitted_at_ms),
+        estimated_duration: None,
+        stream: format!("/api/v1/executions/{execution}/logs/stream"),
+        logs_available: job.started_at_ms > 0,
+        id: execution,
+    }))
+}
+
+/// A job that was just submitted or started, as soon as it has a worker, or as it is after [`PLACED`].
+async fn placed(api: &Api, call: Call, id: &str) -> Result<v1::Job, Failed> {
+    let request = WatchJobsRequest { jobs: vec![JobSelector { text: id.to_owned() }] };
+    let found = async {
+        let mut changes = api.jobs.watch_jobs(call, request).await.ok()?;
+        while let Some(Ok(now)) = changes.recv().await {
+            if let Some(job) = now.job.filter(|job| job.state() != JobState::Pending) {
+                return Some(job);
+            }
+        }
+        None
+    };
+    match timeout(PLACED, found).await {
+        Ok(Some(job)) => Ok(job),
+        _ => find(api, call, id.to_owned()).await.map_err(Failed::though_done),
+    }
+}

@@ -1,0 +1,227 @@
+//! Keeps copies of logs for another node.
+
+use std::{collections::HashMap, sync::Arc};
+
+use futures::{Stream, StreamExt as _};
+use hodei_objects::{error, log_entries};
+use hodei_proto::v1::{CopyLogsRequest, CopyLogsResponse, LogBatch};
+use hodei_state::{State, ids::NodeId};
+use tokio::sync::{Notify, mpsc};
+use tonic::Status;
+
+use crate::{
+    file::LogFile,
+    frame::LogKey,
+    hub::{Hub, Open},
+    source::holders::live_gateway,
+};
+
+/// Most answers that may wait.
+const QUEUE: usize = 512;
+/// Most files that stay open for further entries.
+const OPEN: usize = 256;
+/// How many bytes may come before the disk is looked at again.
+pub(super) const LOOK_AFTER: usize = 16 << 20;
+
+/// Begins to take the logs of another node. Each answer says how far a copy is written.
+#[must_use]
+pub fn serve(
+    hub: &Hub,
+    requests: impl Stream<Item = Result<CopyLogsRequest, Status>> + Send + Unpin + 'static,
+) -> mpsc::Receiver<Result<CopyLogsResponse, Status>> {
+    let (answers, receiver) = mpsc::channel(QUEUE);
+    let receiving =
+        Receiver { hub: hub.clone(), answers, logs: HashMap::new(), progress: Arc::default(), turn: 0, unlooked: 0 };
+    let stop = hub.stop().clone();
+    hub.spawn(async move {
+        tokio::select! {
+            () = stop.cancelled() => {}
+            _ = receiving.run(requests) => {}
+        }
+    });
+    receiver
+}
+
+/// The log that a message is about.
+pub(super) fn key(job: &str, attempt: u32) -> Option<LogKey> {
+    Some(LogKey { job: job.parse().ok()?, attempt })
+}
+
+struct Log {
+    file: Arc<LogFile>,
+    /// The sequence of the last entry that was handed to the file.
+    handed: u64,
+    /// Whether the sender waits for an answer.
+    is_awaited: bool,
+    /// The sender knows that entries are missing, and what it sent before is passed over.
+    is_lacking: bool,
+    turn: u64,
+}
+
+struct Receiver {
+    hub: Hub,
+    answers: mpsc::Sender<Result<CopyLogsResponse, Status>>,
+    logs: HashMap<LogKey, Log>,
+    progress: Arc<Notify>,
+    turn: u64,
+    /// Bytes that came since the disk was looked at.
+    unlooked: usize,
+}
+
+/// The stream is over.
+struct Over;
+
+impl Receiver {
+    async fn run(
+        mut self,
+        mut requests: impl Stream<Item = Result<CopyLogsRequest, Status>> + Unpin,
+    ) -> Result<(), Over> {
+        loop {
+            let progress = self.progress.clone();
+            tokio::select! {
+                request = requests.next() => match request {
+                    Some(Ok(request)) => self.take(request).await?,
+                    _ => return Ok(()),
+                },
+                () = progress.notified() => self.answer_written().await?,
+            }
+        }
+    }
+
+    async fn take(&mut self, request: CopyLogsRequest) -> Result<(), Over> {
+        let CopyLogsRequest { job_id, attempt, batch, anew } = request;
+        let Some(key) = key(&job_id, attempt) else { return self.fail(error::invalid("job_id", "a UUID")).await };
+        let state = self.hub.ledger().state();
+        if is_own(&state, key, self.hub.node()) {
+            // An old gateway still sends what has come to this node in the meantime.
+            let (job_id, attempt) = (key.job.to_string(), key.attempt);
+            return self.send(CopyLogsResponse { job_id, attempt, own: true, ..CopyLogsResponse::default() }).await;
+        }
+        if anew && self.is_better(&state, key, batch.as_ref()).await {
+            let (job_id, attempt) = (key.job.to_string(), key.attempt);
+            return self.send(CopyLogsResponse { job_id, attempt, own: true, ..CopyLogsResponse::default() }).await;
+        }
+        if anew {
+            self.logs.remove(&key);
+            if let Err(error) = self.hub.discard(key).await {
+                return self.fail(error::internal(error)).await;
+            }
+        }
+        self.unlooked += batch.as_ref().map_or(0, |batch| batch.data.len());
+        if !self.logs.contains_key(&key) || self.unlooked >= LOOK_AFTER {
+            if self.hub.has_little_room().await {
+                return self.refuse(key, "its logs, or its disk, have no more room".to_owned()).await;
+            }
+            self.unlooked = 0;
+        }
+        if !self.logs.contains_key(&key) {
+            let file = match self.hub.copy(key, Open::OrCreate).await {
+                Ok(Some(file)) => file,
+                Ok(None) => return Ok(()),
+                Err(error) => return self.refuse(key, error.to_string()).await,
+            };
+            file.is_second();
+            file.listen(self.progress.clone());
+            let handed = file.progress().tally.last_sequence;
+            self.close_idle();
+            self.logs.insert(key, Log { file, handed, is_awaited: false, is_lacking: false, turn: self.turn });
+        }
+        self.turn += 1;
+        let Some(log) = self.logs.get_mut(&key) else { return Ok(()) };
+        log.turn = self.turn;
+        let Some(batch) = batch.filter(|batch| log_entries::check(batch).is_ok()) else {
+            let file = log.file.clone();
+            return self.answer(key, &file, false).await;
+        };
+        if log_entries::leaves_hole(&batch, log.handed + 1) {
+            let (file, is_told) = (log.file.clone(), std::mem::replace(&mut log.is_lacking, true));
+            return if is_told { Ok(()) } else { self.answer(key, &file, true).await };
+        }
+        log.is_lacking = false;
+        log.handed = log.handed.max(log_entries::last_sequence(&batch));
+        log.is_awaited = true;
+        let file = log.file.clone();
+        let is_known = file.progress().tally.last_sequence >= log.handed;
+        if self.hub.append(&file, batch, 0).await.is_err() {
+            return Err(Over);
+        }
+        if is_known { self.answer_written().await } else { Ok(()) }
+    }
+
+    /// Whether this node's copy of a log is whole, or more so than the one that is to replace it.
+    async fn is_better(&self, state: &State, key: LogKey, anew: Option<&LogBatch>) -> bool {
+        let Ok(Some(own)) = self.hub.copy(key, Open::Existing).await else { return false };
+        let tally = own.progress().tally;
+        let end = state.attempt(key.job, key.attempt).and_then(|attempt| attempt.end.as_ref()?.log.as_ref());
+        if let Some(end) = end {
+            return (end.last_sequence, end.checksum) == (tally.last_sequence, tally.checksum);
+        }
+        let begins_with_gap = anew.is_some_and(|batch| batch.kinds.first() == Some(&log_entries::GAP));
+        begins_with_gap && tally.last_sequence > 0 && tally.dropped == 0 && !tally.uncounted
+    }
+
+    /// Answers for all logs of which everything is written that came.
+    async fn answer_written(&mut self) -> Result<(), Over> {
+        let is_done = |log: &&mut Log| {
+            let progress = log.file.progress();
+            log.is_awaited && (progress.failed || progress.tally.last_sequence >= log.handed)
+        };
+        let mut done = Vec::new();
+        for (key, log) in &mut self.logs {
+            if is_done(&log) {
+                log.is_awaited = false;
+                done.push((*key, log.file.clone()));
+            }
+        }
+        for (key, file) in done {
+            if file.progress().failed {
+                self.logs.remove(&key);
+                self.refuse(key, "its disk does not take the logs".to_owned()).await?;
+            } else {
+                self.answer(key, &file, false).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn answer(&self, key: LogKey, file: &LogFile, lacks: bool) -> Result<(), Over> {
+        let tally = file.progress().tally;
+        self.hub.received().lock().insert(key, tally.last_sequence);
+        self.send(CopyLogsResponse {
+            job_id: key.job.to_string(),
+            attempt: key.attempt,
+            last_sequence: tally.last_sequence,
+            checksum: tally.checksum,
+            lacks,
+            ..CopyLogsResponse::default()
+        })
+        .await
+    }
+
+    async fn refuse(&self, key: LogKey, why: String) -> Result<(), Over> {
+        let (job_id, attempt) = (key.job.to_string(), key.attempt);
+        self.send(CopyLogsResponse { job_id, attempt, refused: why, ..CopyLogsResponse::default() }).await
+    }
+
+    async fn send(&self, answer: CopyLogsResponse) -> Result<(), Over> {
+        self.answers.send(Ok(answer)).await.map_err(|_| Over)
+    }
+
+    async fn fail(&self, status: Status) -> Result<(), Over> {
+        let _ = self.answers.send(Err(status)).await;
+        Err(Over)
+    }
+
+    /// Closes files to which nothing has come for a while.
+    fn close_idle(&mut self) {
+        if self.logs.len() >= OPEN {
+            let before = self.turn.saturating_sub(OPEN as u64 / 2);
+            self.logs.retain(|_, log| log.is_awaited || log.turn >= before);
+        }
+    }
+}
+
+/// Whether the agent delivers a log to this node, or has delivered it here last.
+fn is_own(state: &State, key: LogKey, me: NodeId) -> bool {
+    live_gateway(state, key) == Some(me) || state.log_location(key.job, key.attempt).last == Some(me)
+}

@@ -1,0 +1,253 @@
+//! Fetches logs that this node should have and lacks: the logs of ended attempts belong on their last holder and on its partner.
+//!
+//! The state says how long a log is, unless its attempt was lost. Such a log is whole when every holder has given what it has.
+//! Nothing is ever deleted here.
+
+use std::{
+    collections::{BTreeMap, HashMap, HashSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use async_recursion::async_recursion as boxed;
+use futures::StreamExt as _;
+use hodei_objects::log_entries;
+use hodei_proto::v1::{PullLogRequest, pull_log_response::Kind};
+use hodei_state::{
+    State,
+    ids::{Millis, NodeId},
+};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{GONE, homes, receive::LOOK_AFTER};
+use crate::{
+    file::Progress,
+    frame::LogKey,
+    hub::{Hub, Open, blocking},
+};
+
+/// The pause between two looks for missing logs is so many times as long as a look, which reads every attempt …
+const REST: u32 = 200;
+/// … but at least this long …
+const EVERY: Duration = Duration::from_secs(5);
+/// … and at most this long.
+const SELDOM: Duration = Duration::from_secs(60);
+/// How long a log is left to its gateway, which sends it by itself.
+const FRESH: Duration = Duration::from_secs(10);
+/// How long a holder may be silent.
+const SILENCE: Duration = Duration::from_secs(10);
+/// The most bytes to fetch in a second.
+const RATE: u64 = 50_000_000;
+/// How many logs are fetched before looking again.
+const AT_ONCE: usize = 1_000;
+/// How long a log that nobody gave is left alone, because others may be there to fetch.
+const LATER: Duration = Duration::from_secs(60);
+/// The same if its last holder was removed. The log is probably lost.
+const MUCH_LATER: Duration = Duration::from_secs(600);
+
+/// How many logs this node lacks, by their last holder.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Lacking {
+    /// The state's time when this node looked; 0: it has not.
+    pub looked_at_ms: u64,
+    /// The numbers.
+    pub of: BTreeMap<NodeId, u64>,
+}
+
+/// What [`run`] tells others.
+pub type Told = Arc<Mutex<Lacking>>;
+
+/// A log that should be here.
+struct Wanted {
+    key: LogKey,
+    last_holder: NodeId,
+    /// `None`: the attempt was lost.
+    last_sequence: Option<u64>,
+}
+
+/// Looks for missing logs and fetches them, until the node stops.
+#[boxed]
+pub async fn run(hub: Hub, told: Told) {
+    let mut repair = Repair { hub, since: None, whole: HashSet::new(), missed: HashMap::new(), failed: HashMap::new() };
+    loop {
+        let pause = repair.round(&told).await;
+        sleep(pause.unwrap_or(EVERY)).await;
+    }
+}
+
+struct Repair {
+    hub: Hub,
+    /// The state's time at the first look. Own logs that had ended by then may have been deleted from the disk.
+    since: Option<Millis>,
+    /// Logs that are known to be whole here.
+    whole: HashSet<LogKey>,
+    /// Since when logs are missed.
+    missed: HashMap<LogKey, Instant>,
+    /// Logs that nobody gave, and when to ask again.
+    failed: HashMap<LogKey, Instant>,
+}
+
+impl Repair {
+    /// Looks once, and fetches some logs. If none is missing, returns how long to rest.
+    async fn round(&mut self, told: &Told) -> Option<Duration> {
+        // A replica that lags does not know the newest logs, and would say that it has all.
+        if !self.hub.ledger().reaches_majority(Instant::now() + SILENCE).await {
+            return None;
+        }
+        let (state, begun) = (self.hub.ledger().state(), Instant::now());
+        let lacking = self.lacking(&state).await?;
+        // What was on removed nodes or on this one, and nobody has any more, is lost.
+        let is_deleted = |of: &Wanted| of.last_holder == self.hub.node() && of.last_sequence.is_some();
+        let is_lost =
+            |of: &Wanted| self.failed.contains_key(&of.key) && (!state.is_member(of.last_holder) || is_deleted(of));
+        tell(told, &state, lacking.iter().filter(|wanted| !is_lost(wanted)));
+        let rest = lacking.iter().all(is_lost).then(|| (begun.elapsed() * REST).clamp(EVERY, SELDOM));
+        for next in self.due(lacking).iter().rev().take(AT_ONCE) {
+            if self.hub.has_little_room().await {
+                break;
+            }
+            if fetch(&self.hub, next).await {
+                self.whole.insert(next.key);
+            } else {
+                let later = if state.is_member(next.last_holder) { LATER } else { MUCH_LATER };
+                self.failed.insert(next.key, Instant::now() + later);
+            }
+        }
+        rest
+    }
+
+    /// The logs that belong here and are not whole, newest last.
+    async fn lacking(&mut self, state: &State) -> Option<Vec<Wanted>> {
+        let (hub, state, mut whole) = (self.hub.clone(), state.clone(), std::mem::take(&mut self.whole));
+        let since = *self.since.get_or_insert(state.stamp());
+        let looking = blocking(move || {
+            whole.retain(|key| state.job(key.job).is_some());
+            hub.received().lock().retain(|key, _| !whole.contains(key) && state.job(key.job).is_some());
+            Ok((wanted(&hub, &state, since, &mut whole), whole))
+        });
+        let (unsure, whole) = looking.await.ok()?;
+        self.whole = whole;
+        let mut lacking = Vec::new();
+        for wanted in unsure {
+            if is_whole(&self.hub, &wanted).await {
+                self.whole.insert(wanted.key);
+            } else {
+                lacking.push(wanted);
+            }
+        }
+        Some(lacking)
+    }
+
+    /// Those of the missing logs that are to be fetched now.
+    fn due(&mut self, mut lacking: Vec<Wanted>) -> Vec<Wanted> {
+        let (keys, now) = (lacking.iter().map(|wanted| wanted.key).collect::<HashSet<_>>(), Instant::now());
+        self.missed.retain(|key, _| keys.contains(key));
+        self.failed.retain(|key, _| keys.contains(key));
+        lacking.retain(|wanted| *self.missed.entry(wanted.key).or_insert(now) + FRESH <= now);
+        lacking.retain(|wanted| self.failed.get(&wanted.key).is_none_or(|again| *again <= now));
+        lacking
+    }
+}
+
+fn tell<'a>(told: &Told, state: &State, lacking: impl Iterator<Item = &'a Wanted>) {
+    let mut of = BTreeMap::new();
+    lacking.for_each(|wanted| *of.entry(wanted.last_holder).or_default() += 1);
+    *told.lock() = Lacking { looked_at_ms: state.stamp().0, of };
+}
+
+/// The logs that belong here and are not known to be whole, newest last.
+fn wanted(hub: &Hub, state: &State, since: Millis, whole: &mut HashSet<LogKey>) -> Vec<Wanted> {
+    let me = hub.node();
+    let is_gone = |node| node != me && hub.upstream().silent_for(node) > GONE;
+    let mut wanted = Vec::new();
+    for (attempt, last_sequence) in state.ended_logs() {
+        let key = LogKey { job: attempt.id.job, attempt: attempt.id.attempt };
+        if whole.contains(&key) {
+            continue;
+        }
+        let location = state.log_location(key.job, key.attempt);
+        let Some(last_holder) = location.last else { continue };
+        // An agent that was lost may have given more to an earlier holder than to the last one.
+        let mut may_lack = last_holder != me || (last_sequence.is_none() && location.holders.len() > 1);
+        if !may_lack && last_sequence.is_some() && attempt.end.as_ref().is_some_and(|end| end.at <= since) {
+            may_lack = !hub.path(key).exists();
+            whole.extend((!may_lack).then_some(key));
+        }
+        if may_lack && homes(state, last_holder, is_gone).contains(&me) {
+            wanted.push(Wanted { key, last_holder, last_sequence });
+        }
+    }
+    wanted.sort_by_key(|wanted| wanted.key);
+    wanted
+}
+
+async fn is_whole(hub: &Hub, Wanted { key, last_sequence, .. }: &Wanted) -> bool {
+    let Some(last_sequence) = last_sequence else { return false };
+    if hub.received().lock().get(key).is_some_and(|received| received >= last_sequence) {
+        return true;
+    }
+    let own = hub.copy(*key, Open::Existing).await.ok().flatten();
+    own.is_some_and(|own| own.progress().tally.last_sequence >= *last_sequence)
+}
+
+/// Fetches a log from whoever has it. Returns whether it is whole now.
+async fn fetch(hub: &Hub, wanted: &Wanted) -> bool {
+    let state = hub.ledger().state();
+    let holders = state.log_location(wanted.key.job, wanted.key.attempt).holders;
+    let members = state.members().filter(|member| member.removed_at.is_none()).map(|member| member.id);
+    let mut others: Vec<_> = members.filter(|id| *id != hub.node()).collect();
+    others.sort_by_key(|id| *id != wanted.last_holder);
+    let mut is_any_silent = false;
+    for other in others {
+        let has_answered = fetch_from(hub, other, wanted.key).await.is_some();
+        if has_answered && is_whole(hub, wanted).await {
+            return true;
+        }
+        // Any member may have the second copy that a removed holder has left.
+        is_any_silent |= !has_answered && (holders.contains(&other) || !state.is_member(wanted.last_holder));
+    }
+    wanted.last_sequence.is_none() && !is_any_silent
+}
+
+/// Fetches what a node has of a log, which may be nothing. `None`: not all of that is durable here.
+async fn fetch_from(hub: &Hub, holder: NodeId, key: LogKey) -> Option<()> {
+    let copy = hub.copy(key, Open::Existing).await.ok()?;
+    let request = PullLogRequest {
+        job_id: key.job.to_string(),
+        attempt: key.attempt,
+        from_sequence: copy.map_or(1, |copy| copy.progress().tally.next()),
+        ..Default::default()
+    };
+    let mut pulled = timeout(SILENCE, hub.upstream().pull(holder, request)).await.ok()?.ok()?;
+    let mut file = None;
+    let (begun, mut bytes, mut unlooked) = (Instant::now(), 0, 0);
+    let last_sequence = loop {
+        match timeout(SILENCE, pulled.next()).await.ok()??.ok()?.kind {
+            Some(Kind::Batch(batch)) if log_entries::check(&batch).is_ok() => {
+                let to = match &file {
+                    Some(file) => file,
+                    None => file.insert(hub.copy(key, Open::OrCreate).await.ok()??),
+                };
+                to.is_second();
+                bytes += batch.data.len() as u64;
+                unlooked += batch.data.len();
+                if unlooked >= LOOK_AFTER {
+                    unlooked = 0;
+                    if hub.has_little_room().await {
+                        return None;
+                    }
+                }
+                hub.append(to, batch, 0).await.ok()?;
+                let due = begun + Duration::from_millis(bytes * 1_000 / RATE);
+                sleep(due.saturating_duration_since(Instant::now())).await;
+            }
+            Some(Kind::Mark(mark)) => break mark.last_sequence,
+            _ => return None,
+        }
+    };
+    let Some(file) = file else { return Some(()) };
+    let is_over = |progress: &Progress| progress.failed || progress.durable >= last_sequence;
+    let has_failed = timeout(SILENCE, file.watch().wait_for(is_over)).await.ok()?.ok()?.failed;
+    (!has_failed).then_some(())
+}

@@ -1,0 +1,454 @@
+//! Sends this node's logs to its partner, all of them in turns over one stream.
+
+use std::{
+    collections::{HashMap, VecDeque},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use futures::StreamExt as _;
+use hodei_objects::log_entries;
+use hodei_proto::v1::{CopyLogsRequest, CopyLogsResponse, LogBatch};
+use hodei_state::ids::NodeId;
+use parking_lot::Mutex;
+use tokio::{
+    sync::{
+        Notify,
+        mpsc::{self, error::TrySendError},
+    },
+    time::{Instant, MissedTickBehavior, interval, sleep, timeout},
+};
+
+use super::{GONE, partner, receive::key};
+use crate::{
+    cursor::Cursor,
+    file::LogFile,
+    frame::LogKey,
+    hub::{Copied, Hub},
+    instruments::instruments,
+};
+
+/// How long something may be unconfirmed before nobody waits for it. A pool kills a stopping agent after 30 seconds.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// How often late logs are looked for.
+const LOOK: Duration = Duration::from_millis(500);
+/// How long it may take to open the stream.
+const CONNECT: Duration = Duration::from_secs(3);
+/// How long to wait before a broken stream is opened again.
+const RETRY: Duration = Duration::from_millis(500);
+/// How long a member that takes no copies is not asked again.
+const REFUSED: Duration = Duration::from_secs(60);
+/// The most messages without an answer.
+const WINDOW: usize = 256;
+/// The most messages of a log in one turn.
+const TURN: usize = 16;
+/// The most bytes without an answer.
+const WINDOW_BYTES: usize = 16 << 20;
+
+/// Makes second copies of logs; cheap to clone.
+#[derive(Clone)]
+pub struct Copies {
+    touched: Arc<Touched>,
+}
+
+/// Logs that have changed.
+#[derive(Default)]
+pub struct Touched {
+    files: Mutex<Vec<Arc<LogFile>>>,
+    wake: Notify,
+    /// Whether agents wait for second copies.
+    in_step: AtomicBool,
+}
+
+/// The place of a log among those that have changed.
+pub struct Follower {
+    touched: Arc<Touched>,
+    file: Weak<LogFile>,
+    is_queued: AtomicBool,
+}
+
+impl Follower {
+    /// The log has changed.
+    pub fn touch(&self) {
+        if !self.is_queued.swap(true, Ordering::AcqRel)
+            && let Some(file) = self.file.upgrade()
+        {
+            self.touched.files.lock().push(file);
+            self.touched.wake.notify_one();
+        }
+    }
+}
+
+impl Copies {
+    /// Starts to send the logs that [`Copies::follow`] names.
+    #[must_use]
+    pub fn start(hub: &Hub) -> Self {
+        let touched = Arc::new(Touched::default());
+        let task = Task {
+            hub: hub.clone(),
+            touched: touched.clone(),
+            logs: HashMap::new(),
+            ready: VecDeque::new(),
+            in_flight: 0,
+            unanswered: 0,
+            refused: HashMap::new(),
+            broken_since: None,
+            silent_since: None,
+            is_full: false,
+        };
+        let stop = hub.stop().clone();
+        hub.spawn(async move {
+            tokio::select! {
+                () = stop.cancelled() => {}
+                () = task.run() => {}
+            }
+        });
+        Self { touched }
+    }
+
+    /// Copies a log from now on, as it grows.
+    pub fn follow(&self, file: &Arc<LogFile>) {
+        if file.follow(|| Follower {
+            touched: self.touched.clone(),
+            file: Arc::downgrade(file),
+            is_queued: AtomicBool::new(false),
+        }) {
+            file.await_copy(self.touched.in_step.load(Ordering::Acquire));
+        }
+    }
+}
+
+/// A log of which the partner may lack something.
+struct Log {
+    file: Arc<LogFile>,
+    cursor: Cursor,
+    /// The sequence of the next entry to send.
+    next: u64,
+    /// What was read from the file, and not sent yet.
+    pending: VecDeque<LogBatch>,
+    /// Whether the copy has to begin anew, because it differs.
+    anew: bool,
+    is_ready: bool,
+    /// What is not answered yet: the last sequence of each message, and its bytes.
+    flight: VecDeque<(u64, usize)>,
+    /// When the log had reached some sequences that are not confirmed yet.
+    reached: VecDeque<(Instant, u64)>,
+    /// How many bytes are confirmed.
+    confirmed: u64,
+}
+
+struct Task {
+    hub: Hub,
+    touched: Arc<Touched>,
+    logs: HashMap<LogKey, Log>,
+    /// The logs that have something to send, in turns.
+    ready: VecDeque<LogKey>,
+    /// Bytes without an answer.
+    in_flight: usize,
+    /// Messages without an answer.
+    unanswered: usize,
+    /// Members that took no copies, and when.
+    refused: HashMap<NodeId, Instant>,
+    /// Since when no partner has answered.
+    broken_since: Option<Instant>,
+    /// Since when messages wait for an answer, and none comes.
+    silent_since: Option<Instant>,
+    /// Whether the stream has no room for another message.
+    is_full: bool,
+}
+
+/// Why a stream ended.
+enum Ended {
+    Broken,
+    /// Another member is the partner now.
+    Moved,
+}
+
+impl Task {
+    async fn run(mut self) {
+        loop {
+            self.refused.retain(|_, at| at.elapsed() < REFUSED);
+            let Some(partner) = self.partner() else {
+                // Nobody can have a second copy, so nobody waits for one.
+                self.broken_since = None;
+                self.release_all();
+                sleep(LOOK).await;
+                continue;
+            };
+            if self.broken_since.is_none() {
+                self.touched.in_step.store(true, Ordering::Release);
+            }
+            let (requests, body) = mpsc::channel(WINDOW);
+            let opened = timeout(CONNECT, self.hub.upstream().copy_logs(partner, body)).await;
+            match opened {
+                Ok(Ok(answers)) => {
+                    if matches!(self.serve(partner, requests, answers).await, Ended::Moved) {
+                        continue;
+                    }
+                }
+                Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => {
+                    // It runs an earlier release.
+                    self.refused.insert(partner, Instant::now());
+                    continue;
+                }
+                Ok(Err(status)) => tracing::debug!(partner, %status, "no stream for second copies"),
+                Err(_) => tracing::debug!(partner, "no stream for second copies in time"),
+            }
+            let since = *self.broken_since.get_or_insert_with(Instant::now);
+            self.take_touched();
+            self.release_late();
+            if since.elapsed() > PATIENCE {
+                self.release_all();
+            }
+            sleep(RETRY).await;
+        }
+    }
+
+    fn partner(&self) -> Option<NodeId> {
+        let skips = |node| self.refused.contains_key(&node) || self.hub.upstream().silent_for(node) > GONE;
+        partner(&self.hub.ledger().state(), self.hub.node(), skips)
+    }
+
+    /// No agent waits for the second copy of any log.
+    fn release_all(&mut self) {
+        self.touched.in_step.store(false, Ordering::Release);
+        self.take_touched();
+        self.logs.values().for_each(|log| log.file.await_copy(false));
+        if self.partner().is_none() {
+            self.logs.clear();
+            self.ready.clear();
+        }
+    }
+
+    async fn serve(&mut self, partner: NodeId, requests: mpsc::Sender<CopyLogsRequest>, mut answers: Copied) -> Ended {
+        (self.in_flight, self.unanswered, self.silent_since, self.is_full) = (0, 0, None, false);
+        self.ready.clear();
+        for (key, log) in &mut self.logs {
+            let progress = log.file.progress();
+            log.rewind(progress.copied + 1);
+            log.confirmed = progress.copied_bytes;
+            log.flight.clear();
+            log.is_ready = true;
+            self.ready.push_back(*key);
+        }
+        let mut look = interval(LOOK);
+        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let touched = self.touched.clone();
+        loop {
+            self.take_touched();
+            while self.unanswered < WINDOW && self.in_flight < WINDOW_BYTES && !self.is_full {
+                let Some(key) = self.ready.pop_front() else { break };
+                if !self.send_some(key, &requests).await {
+                    return Ended::Broken;
+                }
+            }
+            tokio::select! {
+                () = touched.wake.notified() => {}
+                room = requests.reserve(), if self.is_full => {
+                    if room.is_err() {
+                        return Ended::Broken;
+                    }
+                    self.is_full = false;
+                }
+                answer = answers.next() => match answer {
+                    Some(Ok(answer)) => {
+                        self.broken_since = None;
+                        self.silent_since = Some(Instant::now());
+                        if !answer.refused.is_empty() {
+                            tracing::warn!(partner, why = answer.refused, "the partner takes no second copies");
+                            self.refused.insert(partner, Instant::now());
+                            return Ended::Moved;
+                        }
+                        self.answered(&answer);
+                    }
+                    Some(Err(status)) => {
+                        tracing::debug!(partner, %status, "the stream for second copies broke");
+                        return Ended::Broken;
+                    }
+                    None => return Ended::Broken,
+                },
+                _ = look.tick() => {
+                    self.release_late();
+                    self.tell_lag();
+                    if self.partner() != Some(partner) {
+                        return Ended::Moved;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Notes which logs have changed.
+    fn take_touched(&mut self) {
+        for file in std::mem::take(&mut *self.touched.files.lock()) {
+            if let Some(follower) = file.follower() {
+                follower.is_queued.store(false, Ordering::Release);
+            }
+            let (key, progress) = (file.key(), file.progress());
+            if progress.copied == progress.tally.last_sequence {
+                continue;
+            }
+            let log = self.logs.entry(key).or_insert_with(|| Log {
+                cursor: Cursor::default(),
+                next: progress.copied + 1,
+                pending: VecDeque::new(),
+                anew: false,
+                is_ready: false,
+                flight: VecDeque::new(),
+                reached: VecDeque::new(),
+                confirmed: progress.copied_bytes,
+                file: file.clone(),
+            });
+            if !Arc::ptr_eq(&log.file, &file) {
+                // It was opened again, perhaps with fewer entries.
+                log.file = file;
+                log.rewind(progress.copied + 1);
+            }
+            let last = progress.tally.last_sequence;
+            if log.reached.back().is_none_or(|(at, sequence)| *sequence < last && at.elapsed() > Duration::from_secs(1))
+            {
+                log.reached.push_back((Instant::now(), last));
+            }
+            if !std::mem::replace(&mut log.is_ready, true) {
+                self.ready.push_back(key);
+            }
+        }
+    }
+
+    /// Sends the next part of a log. Returns false if the stream is broken.
+    async fn send_some(&mut self, key: LogKey, requests: &mpsc::Sender<CopyLogsRequest>) -> bool {
+        let Some(log) = self.logs.get_mut(&key) else { return true };
+        log.is_ready = false;
+        if log.pending.is_empty() {
+            let Ok(batches) = log.cursor.read(&log.file, log.next).await else {
+                // This node's copy is damaged. Whoever opens it again brings it back.
+                self.forget(key);
+                return true;
+            };
+            log.pending.extend(batches);
+        }
+        let has_more = !log.pending.is_empty();
+        for _ in 0..TURN.min(WINDOW - self.unanswered) {
+            let Some(batch) = log.pending.pop_front() else { break };
+            let Some(batch) = log_entries::from_sequence(batch, log.next) else { continue };
+            let (last, bytes) = (log_entries::last_sequence(&batch), batch.data.len());
+            // After a partner has said that it lacks entries, older messages may still be under way.
+            let room = match requests.try_reserve() {
+                Ok(room) => room,
+                Err(TrySendError::Full(())) => {
+                    log.pending.push_front(batch);
+                    self.is_full = true;
+                    break;
+                }
+                Err(TrySendError::Closed(())) => return false,
+            };
+            let anew = std::mem::take(&mut log.anew);
+            let (job_id, attempt) = (key.job.to_string(), key.attempt);
+            room.send(CopyLogsRequest { job_id, attempt, batch: Some(batch), anew });
+            if self.unanswered == 0 {
+                self.silent_since = Some(Instant::now());
+            }
+            log.next = last + 1;
+            log.flight.push_back((last, bytes));
+            self.in_flight += bytes;
+            self.unanswered += 1;
+        }
+        if has_more && !std::mem::replace(&mut log.is_ready, true) {
+            self.ready.push_back(key);
+        }
+        true
+    }
+
+    /// Drops a log with what is not answered of it.
+    fn forget(&mut self, key: LogKey) {
+        if let Some(log) = self.logs.remove(&key) {
+            self.unanswered -= log.flight.len();
+            self.in_flight -= log.flight.iter().map(|(_, bytes)| bytes).sum::<usize>();
+        }
+    }
+
+    fn answered(&mut self, answer: &CopyLogsResponse) {
+        let Some(key) = key(&answer.job_id, answer.attempt) else { return };
+        let Some(log) = self.logs.get_mut(&key) else { return };
+        if answer.own {
+            // The agent delivers it there now, and that node has it copied.
+            log.file.await_copy(false);
+            return self.forget(key);
+        }
+        let there = answer.last_sequence;
+        while let Some((_, bytes)) = log.flight.pop_front_if(|(last, _)| *last <= there || answer.lacks) {
+            self.in_flight -= bytes;
+            self.unanswered -= 1;
+            log.confirmed += bytes as u64;
+        }
+        while log.reached.pop_front_if(|(_, sequence)| *sequence <= there).is_some() {}
+        let own = log.file.progress();
+        let is_same = there == own.tally.last_sequence && answer.checksum == own.tally.checksum;
+        if is_same {
+            log.file.copied(there);
+            if log.flight.is_empty() {
+                // It comes back when it grows.
+                log.file.await_copy(self.touched.in_step.load(Ordering::Acquire));
+                self.logs.remove(&key);
+            }
+            return;
+        }
+        let last = own.tally.last_sequence;
+        if log.reached.is_empty() {
+            log.reached.push_back((Instant::now(), last));
+        }
+        let has_ended = || {
+            let state = self.hub.ledger().state();
+            state.attempt(key.job, key.attempt).is_none_or(|attempt| attempt.end.is_some())
+        };
+        if there > last && !has_ended() {
+            // This node lost power, and with it what was not synced. The agent sends that again, and then it is compared.
+            log.rewind(last + 1);
+        } else if there >= last {
+            // An agent's machine that lost power repeats sequences with other entries.
+            log.rewind(1);
+            log.anew = true;
+        } else if answer.lacks || there >= log.next {
+            if answer.lacks {
+                log.file.copied(there);
+            }
+            log.rewind(there + 1);
+        }
+        if log.next <= last && !std::mem::replace(&mut log.is_ready, true) {
+            self.ready.push_back(key);
+        }
+    }
+
+    fn tell_lag(&self) {
+        let lag = |log: &Log| log.file.progress().tally.bytes.saturating_sub(log.confirmed);
+        let bytes: u64 = self.logs.values().map(lag).sum();
+        instruments().log_copy_lag.set(i64::try_from(bytes).unwrap_or(i64::MAX));
+    }
+
+    /// Lets agents go whose logs are unconfirmed for too long.
+    fn release_late(&mut self) {
+        let is_late = |log: &Log| log.reached.front().is_some_and(|(at, _)| at.elapsed() > PATIENCE);
+        let late: Vec<LogKey> = self.logs.iter().filter(|(_, log)| is_late(log)).map(|(key, _)| *key).collect();
+        for key in late {
+            let Some(log) = self.logs.get(&key) else { continue };
+            log.file.await_copy(false);
+            if Arc::strong_count(&log.file) == 1 {
+                // Nobody else has the file open, so the log is complete here, and its partner fetches what it lacks.
+                self.forget(key);
+            }
+        }
+        // Later logs do not wait at all for a partner that hangs.
+        let hangs = self.unanswered > 0 && self.silent_since.is_some_and(|since| since.elapsed() > PATIENCE);
+        self.touched.in_step.store(!hangs, Ordering::Release);
+    }
+}
+
+impl Log {
+    fn rewind(&mut self, next: u64) {
+        (self.cursor, self.next) = (Cursor::default(), next);
+        self.pending.clear();
+    }
+}

@@ -1,0 +1,465 @@
+//! One log on this node's disk. Only the writer thread appends to the file; anybody may read it at any offset.
+//!
+//! A file is either this node's copy of an attempt's log, or a cache of what was pulled from another node. A cache does
+//! not count as a copy, so it is never synced, and it is removed with its last reader. Readers wait for [`Progress`]:
+//! how far the file is written, and its totals so far.
+
+use std::{
+    collections::HashSet,
+    fs::{File, OpenOptions},
+    io::{self, IoSliceMut},
+    num::NonZeroU64,
+    os::unix::fs::FileExt as _,
+    path::{Path, PathBuf},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use bytes::{Buf as _, Bytes};
+use hodei_objects::log_entries;
+use hodei_proto::v1::LogBatch;
+use parking_lot::Mutex;
+use rustix::{
+    fs::{Advice, fadvise},
+    io::{ReadWriteFlags, preadv2},
+};
+use tokio::sync::{Notify, watch};
+
+use super::{
+    copies::send::Follower,
+    frame::{self, FILE_HEADER, FRAME_HEADER, Header, LogKey},
+    index::Index,
+    recover::recover,
+    tally::{Continues, Tally},
+};
+use crate::instruments::instruments;
+
+/// So many bytes at the end of a second copy stay in the kernel's cache. The rest is read only if a node is lost.
+const CACHED_END: u64 = 8 << 20;
+
+/// How far a log has come on this node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Progress {
+    /// Bytes that are written and may be read.
+    pub len: u64,
+    /// The totals of the entries in them.
+    pub tally: Tally,
+    /// The sequence up to which every entry is synced.
+    pub durable: u64,
+    /// The bytes of the file up to that entry.
+    pub durable_len: u64,
+    /// The sequence up to which another node has the same entries.
+    pub copied: u64,
+    /// The bytes of output in these entries.
+    pub copied_bytes: u64,
+    /// Whether the agent has to keep the log until another node has all of it, too.
+    pub awaits_copy: bool,
+    /// A write or a sync failed, or a reader has found damage. This file takes nothing more until it is opened again.
+    pub failed: bool,
+}
+
+impl Progress {
+    /// Counts a frame with this batch.
+    pub(super) fn pass(&mut self, batch: &LogBatch, frame_len: u64, index: &Index) {
+        if batch.first_sequence == self.tally.next() {
+            index.note(self.len, self.tally);
+        }
+        self.len += frame_len;
+        self.tally.add(batch);
+    }
+}
+
+/// One log on this node's disk; see the module.
+pub struct LogFile {
+    key: LogKey,
+    path: PathBuf,
+    file: File,
+    kind: Kind,
+    index: Index,
+    unread: u64,
+    progress: watch::Sender<Progress>,
+    /// Woken on progress in addition to the watch. This is the gateway that appends, because it looks at many files at
+    /// once.
+    listener: Mutex<Option<Arc<Notify>>>,
+    /// Set once the directory entry is synced, which happens together with the first data.
+    named: OnceLock<()>,
+    /// See [`LogFile::is_cut`].
+    is_cut: AtomicBool,
+    /// Sends it to another node as it grows.
+    follower: OnceLock<Follower>,
+    /// See [`LogFile::is_second`].
+    is_second: AtomicBool,
+}
+
+/// Whether a file is this node's copy of a log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// A copy: synced, kept.
+    Copy,
+    /// Pulled for readers: not synced, removed with the last of them.
+    Cache,
+}
+
+impl LogFile {
+    /// Opens or creates a file. Blocking. An incomplete or damaged tail is cut off. The agent is asked for those
+    /// entries again; it keeps them until the attempt's end is acknowledged.
+    ///
+    /// # Errors
+    /// The file cannot be read, created or cut, or it belongs to another log.
+    pub fn open(path: &Path, key: LogKey, kind: Kind) -> io::Result<Self> {
+        Self::open_synced(path, key, kind, 0)
+    }
+
+    /// The same for a file that this process has synced when it had `synced` bytes.
+    ///
+    /// # Errors
+    /// As [`LogFile::open`].
+    pub fn open_synced(path: &Path, key: LogKey, kind: Kind, synced: u64) -> io::Result<Self> {
+        if let Some(parent) = path.parent() {
+            std::fs::create_dir_all(parent)?;
+        }
+        let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
+        let index = Index::new(key, (kind == Kind::Copy).then(|| path.with_extension("index")));
+        let (progress, unread) = recover(&file, key, path, &index)?;
+        let named = OnceLock::new();
+        if progress.durable > 0 && progress.len != synced {
+            // An earlier process wrote this, perhaps without a sync. Sync it before any of it is acknowledged as
+            // durable.
+            file.sync_all()?;
+        }
+        index.save(progress.durable_len);
+        Ok(Self {
+            key,
+            path: path.to_owned(),
+            file,
+            kind,
+            index,
+            unread,
+            progress: watch::Sender::new(progress),
+            listener: Mutex::new(None),
+            named,
+            is_cut: AtomicBool::new(false),
+            follower: OnceLock::new(),
+            is_second: AtomicBool::new(false),
+        })
+    }
+
+    /// Whose log it is.
+    #[must_use]
+    pub fn key(&self) -> LogKey {
+        self.key
+    }
+
+    /// Up to which offset nobody has read the file, because it has an index.
+    #[must_use]
+    pub fn unread(&self) -> u64 {
+        self.unread
+    }
+
+    /// How far the file is written.
+    #[must_use]
+    pub fn progress(&self) -> Progress {
+        *self.progress.borrow()
+    }
+
+    /// Whether the file lacks something that its progress counts, because it was cut off or is damaged. Readers have to
+    /// open the file again.
+    #[must_use]
+    pub fn is_cut(&self) -> bool {
+        self.is_cut.load(Ordering::Relaxed)
+    }
+
+    /// Waits until a write or a sync has failed.
+    pub async fn failed(&self) {
+        // Never fails, because the sender is in this file.
+        let _ = self.watch().wait_for(|progress| progress.failed).await;
+    }
+
+    /// Watches [`LogFile::progress`].
+    #[must_use]
+    pub fn watch(&self) -> watch::Receiver<Progress> {
+        self.progress.subscribe()
+    }
+
+    /// Wakes `listener` on each progress from now on, in place of the listener before.
+    pub fn listen(&self, listener: Arc<Notify>) {
+        *self.listener.lock() = Some(listener);
+    }
+
+    /// Appends the new entries of `batch`. Blocking; only the writer thread calls this. Returns whether there is
+    /// something to sync.
+    pub(super) fn append(&self, batch: LogBatch, flags: u32, buffer: &mut Vec<u8>) -> bool {
+        let mut progress = self.progress();
+        if progress.failed {
+            return false;
+        }
+        let Continues::With(mut batch) = progress.tally.continues(batch) else {
+            return false;
+        };
+        batch.attempt = None;
+        buffer.clear();
+        frame::write(&batch, flags, buffer);
+        hodei_state::failpoint!("output::before-write");
+        if let Err(error) = self.file.write_all_at(buffer, progress.len) {
+            tracing::error!(path = %self.path.display(), %error, "cannot write the copy of a log");
+            self.update(|progress| progress.failed = true);
+            return false;
+        }
+        if self.kind == Kind::Copy && !self.is_second.load(Ordering::Relaxed) {
+            count(&batch);
+        }
+        progress.pass(&batch, buffer.len() as u64, &self.index);
+        self.update(|current| (current.len, current.tally) = (progress.len, progress.tally));
+        if hodei_state::armed!("bug::line-durable-before-synced") {
+            self.update(|current| current.durable = current.tally.last_sequence);
+        }
+        self.kind == Kind::Copy
+    }
+
+    /// Makes durable what is written. Blocking; only the sync thread calls this. `directories` are those that were synced
+    /// after this file was made.
+    pub(super) fn sync(&self, directories: &mut HashSet<PathBuf>) {
+        if self.is_cut.load(Ordering::Relaxed) {
+            // An append may have been under way when the file was cut. The entries before it are gone, so do not make
+            // it durable.
+            return;
+        }
+        let Progress { len, tally, failed, .. } = self.progress();
+        hodei_state::failpoint!("output::before-fsync");
+        let synced = self.file.sync_data().and_then(|()| self.sync_name(directories));
+        hodei_state::failpoint!("output::after-fsync");
+        match synced {
+            Ok(()) => {
+                self.update(|progress| {
+                    (progress.durable, progress.durable_len) = (tally.last_sequence.max(progress.durable), len);
+                });
+                self.index.save(len);
+                self.leave_cache(len);
+            }
+            Err(error) => {
+                tracing::error!(path = %self.path.display(), %error, "cannot sync the copy of a log");
+                if !failed {
+                    self.give_up();
+                }
+            }
+        }
+    }
+
+    /// Gives the file up after a failed sync: cuts off what is not durable. Blocking. After such a failure the kernel
+    /// takes the pages for clean, even if they are not on the disk. Whoever opened the file again would find them and
+    /// take them for durable. The agent is asked for these entries again.
+    pub(crate) fn give_up(&self) {
+        self.is_cut.store(true, Ordering::Relaxed);
+        let durable = self.progress().durable_len;
+        if let Err(error) = self.file.set_len(durable) {
+            tracing::error!(path = %self.path.display(), %error, "cannot cut the copy of a log to what is durable");
+        }
+        // Set this only after the cut, because whoever sees it opens the file again.
+        self.update(|progress| progress.failed = true);
+    }
+
+    fn sync_name(&self, synced: &mut HashSet<PathBuf>) -> io::Result<()> {
+        if self.named.get().is_none() {
+            for directory in self.path.ancestors().skip(1).take(2) {
+                if !synced.contains(directory) {
+                    File::open(directory)?.sync_all()?;
+                    synced.insert(directory.to_owned());
+                }
+            }
+            self.named.get_or_init(|| ());
+        }
+        Ok(())
+    }
+
+    /// Lets the kernel use the memory of a long second copy for something else.
+    fn leave_cache(&self, synced: u64) {
+        let old = NonZeroU64::new(synced.saturating_sub(CACHED_END));
+        if old.is_some() && self.is_second.load(Ordering::Relaxed) {
+            // Only advice.
+            let _ = fadvise(&self.file, 0, old, Advice::DontNeed);
+        }
+    }
+
+    /// Says that another node serves the agent, and counts the lines.
+    pub(super) fn is_second(&self) {
+        self.is_second.store(true, Ordering::Relaxed);
+    }
+
+    /// Sends the log to another node from now on. Returns false if this is so already.
+    pub(super) fn follow(&self, follower: impl FnOnce() -> Follower) -> bool {
+        let mut is_new = false;
+        let follower = self.follower.get_or_init(|| {
+            is_new = true;
+            follower()
+        });
+        if is_new {
+            follower.touch();
+        }
+        is_new
+    }
+
+    pub(super) fn follower(&self) -> Option<&Follower> {
+        self.follower.get()
+    }
+
+    /// Says whether the agent has to wait for the second copy.
+    pub(super) fn await_copy(&self, awaits: bool) {
+        if self.progress().awaits_copy != awaits {
+            self.tell(|progress| progress.awaits_copy = awaits);
+        }
+    }
+
+    /// Another node has the same entries up to this sequence.
+    pub(super) fn copied(&self, sequence: u64) {
+        self.tell(|progress| {
+            if sequence == progress.tally.last_sequence {
+                progress.copied_bytes = progress.tally.bytes;
+            }
+            progress.copied = sequence;
+        });
+    }
+
+    /// The file is removed. Whoever uses it has to open it again.
+    pub(super) fn abandon(&self) {
+        self.is_cut.store(true, Ordering::Relaxed);
+        self.tell(|progress| progress.failed = true);
+    }
+
+    fn update(&self, change: impl FnOnce(&mut Progress)) {
+        self.tell(change);
+        if let Some(follower) = self.follower.get() {
+            follower.touch();
+        }
+    }
+
+    fn tell(&self, change: impl FnOnce(&mut Progress)) {
+        self.progress.send_modify(change);
+        if let Some(listener) = &*self.listener.lock() {
+            listener.notify_one();
+        }
+    }
+
+    /// The offset of the first frame with an entry at or after `sequence`. Blocking.
+    ///
+    /// # Errors
+    /// The file cannot be read.
+    pub fn seek(&self, sequence: u64) -> io::Result<u64> {
+        let end = self.progress().len;
+        let checkpoint = self.index.before(sequence);
+        let mut offset = checkpoint.map_or(FILE_HEADER, |checkpoint| checkpoint.offset);
+        // What directly follows a checkpoint must be there, or readers would miss something.
+        let mut latest = checkpoint.map_or(u64::MAX, |checkpoint| checkpoint.tally.next());
+        let mut bytes = [0; FRAME_HEADER];
+        while offset < end {
+            self.read_at(&mut bytes, offset)?;
+            let header = Header::read(&bytes).filter(|header| header.first_sequence <= latest);
+            let header = header.ok_or_else(|| self.damaged(offset))?;
+            if header.first_sequence + u64::from(header.count) > sequence {
+                break;
+            }
+            offset += header.frame_len();
+            latest = u64::MAX;
+        }
+        Ok(offset)
+    }
+
+    /// Reads whole frames from `offset` on: about `max` bytes, but at least one frame if there is one. Returns the
+    /// batches and the offset after them. Blocking.
+    ///
+    /// # Errors
+    /// The file cannot be read or is damaged.
+    pub fn read(&self, offset: u64, max: usize) -> io::Result<(Vec<LogBatch>, u64)> {
+        let end = self.progress().len;
+        let mut offset = offset.max(FILE_HEADER);
+        let mut batches = Vec::new();
+        let mut want = max;
+        while offset < end && batches.is_empty() {
+            let available = usize::try_from(end - offset).unwrap_or(usize::MAX);
+            let mut bytes = vec![0; want.min(available)];
+            self.read_at(&mut bytes, offset)?;
+            let bytes = Bytes::from(bytes);
+            let mut at = 0;
+            while let Some(header) = Header::read(&bytes[at..])
+                && at + FRAME_HEADER + header.len <= bytes.len()
+            {
+                let (_, batch) = frame::read(&bytes.slice(at..)).ok_or_else(|| self.damaged(offset))?;
+                batches.push(batch);
+                at += FRAME_HEADER + header.len;
+                offset += header.frame_len();
+            }
+            if batches.is_empty() {
+                // The frame is larger than the bytes that were read.
+                if bytes.len() == available {
+                    return Err(self.damaged(offset));
+                }
+                want = want.saturating_mul(4);
+            }
+        }
+        Ok((batches, offset))
+    }
+
+    /// Reads all frames from `offset` on, if they have at most `max` bytes and are in the kernel's cache. Never waits for
+    /// the disk. `None`: use [`LogFile::read`], which also deals with damage.
+    #[must_use]
+    pub fn read_end(&self, offset: u64, max: usize) -> Option<(Vec<LogBatch>, u64)> {
+        let (offset, end) = (offset.max(FILE_HEADER), self.progress().len);
+        let len = usize::try_from(end.checked_sub(offset)?).ok().filter(|len| *len <= max)?;
+        let mut bytes = vec![0; len];
+        let read = preadv2(&self.file, &mut [IoSliceMut::new(&mut bytes)], offset, ReadWriteFlags::NOWAIT);
+        read.ok().filter(|read| *read == len)?;
+        let (mut bytes, mut batches) = (Bytes::from(bytes), Vec::new());
+        while !bytes.is_empty() {
+            let (header, batch) = frame::read(&bytes)?;
+            batches.push(batch);
+            bytes.advance(FRAME_HEADER + header.len);
+        }
+        Some((batches, end))
+    }
+
+    fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+        self.file.read_exact_at(bytes, offset).map_err(|error| match error.kind() {
+            io::ErrorKind::UnexpectedEof => self.damaged(offset),
+            _ => error,
+        })
+    }
+
+    /// A reader has found damage, perhaps in a part that was not read when the file was opened. The file has to be opened
+    /// again, and is then read whole and cut where the damage begins.
+    fn damaged(&self, offset: u64) -> io::Error {
+        let message = format!("{} is damaged at {offset}", self.path.display());
+        if !self.is_cut.swap(true, Ordering::Relaxed) {
+            tracing::error!("{message}");
+            self.index.discard();
+            self.update(|progress| progress.failed = true);
+        }
+        io::Error::new(io::ErrorKind::InvalidData, message)
+    }
+}
+
+impl Drop for LogFile {
+    fn drop(&mut self) {
+        if self.kind == Kind::Cache
+            && let Err(error) = std::fs::remove_file(&self.path)
+        {
+            tracing::debug!(path = %self.path.display(), %error, "cannot remove a cached log");
+        }
+    }
+}
+
+/// Counts the lines of a batch for the metrics. A gap of unknown length counts as one lost line.
+fn count(batch: &LogBatch) {
+    let lines = batch.kinds.iter().filter(|kind| **kind != log_entries::GAP).count();
+    instruments().log_lines.inc_by(lines as u64);
+    if lines < batch.kinds.len() {
+        let gaps = log_entries::entries(batch).filter(|entry| entry.kind == log_entries::GAP);
+        instruments().log_lost_lines.inc_by(gaps.map(|gap| gap.lost().max(1)).sum());
+    }
+}
+
+/// The format has 32 bits for a batch's length. `log_entries::check` enforces the limit when batches come in.
+const _: () = assert!(log_entries::MAX_BATCH_BYTES < u32::MAX as usize);
+
+#[cfg(test)]
+mod tests;

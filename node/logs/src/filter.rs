@@ -1,0 +1,276 @@
+//! Which lines of a log a client wants. A pattern sees whole lines, although a line that is written slowly, or is very long, takes
+//! several entries.
+
+use std::{collections::VecDeque, sync::LazyLock};
+
+use bytes::Bytes;
+use hodei_objects::{
+    error,
+    log_entries::{self, GAP, STDERR},
+};
+use hodei_proto::v1::LogBatch;
+use regex::bytes::{Regex, RegexBuilder};
+use tonic::Status;
+
+/// The largest regular expression, in bytes of its compiled form.
+const REGEX: usize = 1 << 20;
+/// A longer line is searched in parts of this many bytes.
+const LONGEST_LINE: usize = 512 << 10;
+/// The most bytes that [`Last`] keeps, and about what it needs for a part beside its data.
+const MAX_KEPT: usize = 64 << 20;
+const PART_BYTES: usize = 256;
+
+/// Passes only some lines. Gaps always pass, so that nobody takes what there is for all.
+#[derive(Clone, Debug, Default)]
+pub struct Filter {
+    pattern: Option<Regex>,
+    kind: Option<u32>,
+}
+
+impl Filter {
+    /// `grep` is a regular expression, or empty. `stream` is 1 for standard output, 2 for standard error, and 0 for both.
+    ///
+    /// # Errors
+    /// Bad input.
+    pub fn new(grep: &str, stream: u32) -> Result<Self, Status> {
+        let pattern = (!grep.is_empty()).then(|| RegexBuilder::new(grep).size_limit(REGEX).build()).transpose();
+        let pattern = pattern.map_err(|error| {
+            let why = error.to_string();
+            error::invalid("grep", format!("a regular expression: {}", why.lines().last().unwrap_or_default()))
+        })?;
+        match stream {
+            0 => Ok(Self { pattern, kind: None }),
+            1 | 2 => Ok(Self { pattern, kind: Some(stream) }),
+            _ => Err(error::invalid("stream", "1, 2, or 0 for both")),
+        }
+    }
+
+    /// Whether everything passes.
+    #[must_use]
+    pub fn is_all(&self) -> bool {
+        self.pattern.is_none() && self.kind.is_none()
+    }
+
+    /// What [`Filter::new`] took.
+    #[must_use]
+    pub fn terms(&self) -> (String, u32) {
+        (self.pattern.as_ref().map(|pattern| pattern.as_str().to_owned()).unwrap_or_default(), self.kind.unwrap_or(0))
+    }
+
+    fn has_stream(&self, kind: u32) -> bool {
+        self.kind.is_none_or(|wanted| wanted == kind)
+    }
+
+    fn matches(&self, line: &[u8]) -> bool {
+        self.pattern.as_ref().is_none_or(|pattern| finds(pattern, line))
+    }
+}
+
+/// Whether a pattern is in a line as it was written, or as a terminal shows it: without control sequences, and without what
+/// a carriage return has overwritten.
+#[must_use]
+pub fn finds(pattern: &Regex, line: &[u8]) -> bool {
+    static UNSEEN: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"\x1b\[[0-9;:?]*[@-~]").expect("it is valid"));
+    let line = line.strip_suffix(b"\n").unwrap_or(line);
+    let as_shown = || {
+        let plain = UNSEEN.replace_all(line, b"");
+        pattern.is_match(plain.rsplit(|byte| *byte == b'\r').find(|part| !part.is_empty()).unwrap_or_default())
+    };
+    pattern.is_match(line) || ((line.contains(&b'\r') || line.contains(&0x1b)) && as_shown())
+}
+
+/// Applies a [`Filter`] to the batches of one attempt, in their order.
+#[derive(Debug)]
+pub struct Sieve {
+    filter: Filter,
+    /// For stdout and stderr: the line whose end has not come yet.
+    unfinished: [Option<LogBatch>; 2],
+    /// The sequence of the last entry that has passed.
+    passed: u64,
+}
+
+impl Sieve {
+    /// Begins at the start of a line.
+    #[must_use]
+    pub fn new(filter: Filter) -> Self {
+        Self { filter, unfinished: [None, None], passed: 0 }
+    }
+
+    /// The entries that may be a part of a matching line, unchanged: for a node that reads them with [`Sieve::lines`].
+    pub fn candidates(&mut self, batch: LogBatch) -> Vec<LogBatch> {
+        if self.filter.is_all() {
+            return vec![batch];
+        }
+        let passes = log_entries::entries(&batch).map(|entry| {
+            if entry.kind == GAP || !self.filter.has_stream(entry.kind) {
+                return entry.kind == GAP;
+            }
+            let goes_on = (!entry.data.ends_with(b"\n")).then(LogBatch::default);
+            let unfinished = &mut self.unfinished[usize::from(entry.kind == STDERR)];
+            std::mem::replace(unfinished, goes_on).is_some() || unfinished.is_some() || self.filter.matches(entry.data)
+        });
+        let passes: Vec<_> = passes.collect();
+        select(&batch, &passes)
+    }
+
+    /// The matching lines. A line that came in pieces becomes one entry, with the sequence of its last piece.
+    pub fn lines(&mut self, batch: LogBatch) -> Vec<LogBatch> {
+        if self.filter.pattern.is_none() {
+            return self.candidates(batch);
+        }
+        let (mut passes, mut joined) = (Vec::with_capacity(batch.lens.len()), Vec::new());
+        for (at, entry) in log_entries::timed(&batch) {
+            let unfinished = &mut self.unfinished[usize::from(entry.kind == STDERR)];
+            let is_wanted = entry.kind != GAP && self.filter.has_stream(entry.kind);
+            let is_whole = unfinished.is_none() && entry.data.ends_with(b"\n");
+            passes.push(entry.kind == GAP || (is_wanted && is_whole && self.filter.matches(entry.data)));
+            if !is_wanted || is_whole {
+                continue;
+            }
+            let begun = unfinished.take();
+            let (times_ms, before) = begun.map_or((vec![at], Bytes::new()), |line| (line.times_ms, line.data));
+            let data = Bytes::from([&before, entry.data].concat());
+            let (lens, kinds) = (vec![u32::try_from(data.len()).unwrap_or(u32::MAX)], vec![entry.kind]);
+            let line = LogBatch {
+                attempt: batch.attempt.clone(),
+                first_sequence: entry.sequence,
+                lens,
+                kinds,
+                data,
+                times_ms,
+            };
+            if !line.data.ends_with(b"\n") && line.data.len() < LONGEST_LINE {
+                *unfinished = Some(line);
+            } else if self.filter.matches(&line.data) {
+                joined.push(line);
+            }
+        }
+        let mut parts = select(&batch, &passes);
+        parts.extend(joined);
+        parts.sort_by_key(|part| part.first_sequence);
+        self.passed = parts.last().map_or(self.passed, log_entries::last_sequence);
+        parts
+    }
+
+    /// The matching lines that have no end, when no more will come. They follow all that has passed.
+    pub fn finish(&mut self) -> Vec<LogBatch> {
+        let lines = std::mem::take(&mut self.unfinished).into_iter().flatten();
+        let mut lines: Vec<_> = lines.filter(|line| !line.lens.is_empty() && self.filter.matches(&line.data)).collect();
+        lines.sort_by_key(|line| line.first_sequence);
+        for line in &mut lines {
+            self.passed = line.first_sequence.max(self.passed + 1);
+            line.first_sequence = self.passed;
+        }
+        self.passed = 0;
+        lines
+    }
+}
+
+/// The runs of entries that pass.
+fn select(batch: &LogBatch, passes: &[bool]) -> Vec<LogBatch> {
+    let mut parts = Vec::new();
+    let mut at = batch.first_sequence;
+    for run in passes.chunk_by(|a, b| a == b) {
+        let next = at + run.len() as u64;
+        if run[0]
+            && let Some(rest) = log_entries::from_sequence(batch.clone(), at)
+        {
+            let is_last = next > log_entries::last_sequence(&rest);
+            parts.push(if is_last { rest } else { log_entries::before(rest, next) });
+        }
+        at = next;
+    }
+    parts
+}
+
+/// Keeps the last entries of those that have passed a filter.
+#[derive(Debug, Default)]
+pub struct Last {
+    wanted: u64,
+    entries: u64,
+    bytes: usize,
+    parts: VecDeque<LogBatch>,
+}
+
+impl Last {
+    /// Keeps so many entries, or fewer if they exceed 64 MiB.
+    #[must_use]
+    pub fn new(wanted: u64) -> Self {
+        Self { wanted, ..Self::default() }
+    }
+
+    /// Adds newer entries.
+    pub fn push(&mut self, mut part: LogBatch) {
+        // Otherwise one line would keep the whole chunk in memory from which it was read.
+        part.data = Bytes::copy_from_slice(&part.data);
+        (self.entries, self.bytes) = (self.entries + part.lens.len() as u64, self.bytes + part.data.len() + PART_BYTES);
+        self.parts.push_back(part);
+        while let Some(oldest) = self.parts.front()
+            && (self.entries - oldest.lens.len() as u64 >= self.wanted || self.bytes > MAX_KEPT)
+        {
+            self.entries -= oldest.lens.len() as u64;
+            self.bytes -= oldest.data.len() + PART_BYTES;
+            self.parts.pop_front();
+        }
+    }
+
+    /// The entries, oldest first.
+    pub fn take(mut self) -> impl Iterator<Item = LogBatch> {
+        let extra = self.entries.saturating_sub(self.wanted);
+        let oldest = self.parts.pop_front().and_then(|part| {
+            let from = part.first_sequence + extra;
+            log_entries::from_sequence(part, from)
+        });
+        oldest.into_iter().chain(self.parts)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::batches::lines;
+
+    fn told(parts: impl IntoIterator<Item = LogBatch>) -> Vec<(u64, String)> {
+        parts.into_iter().map(|part| (part.first_sequence, String::from_utf8_lossy(&part.data).into_owned())).collect()
+    }
+
+    fn sieve(grep: &str, stream: u32) -> Sieve {
+        Sieve::new(Filter::new(grep, stream).unwrap())
+    }
+
+    #[test]
+    fn only_what_fits_passes_and_keeps_its_numbers() {
+        let batch = lines(5, &["error 1\n", "fine\n", "error 2\n", "error 3\n"]);
+        let parts = sieve("error [123]$", 0).lines(batch.clone());
+        assert_eq!(told(parts.clone()), [(5, "error 1\n".into()), (7, "error 2\nerror 3\n".into())]);
+        for (wanted, expected) in [(1, (8, "error 3\n")), (2, (7, "error 2\nerror 3\n"))] {
+            let mut last = Last::new(wanted);
+            parts.iter().cloned().for_each(|part| last.push(part));
+            assert_eq!(told(last.take()), [(expected.0, expected.1.into())]);
+        }
+        assert_eq!(sieve("", 0).lines(batch.clone()), std::slice::from_ref(&batch));
+        assert!(sieve("", 2).lines(batch).is_empty(), "all of it is standard output");
+        assert!(Filter::new("(", 0).unwrap_err().message().contains("regular expression"));
+        assert!(Filter::new("", 3).is_err());
+        for pattern in ["^error: disk$", r"\x1b\[31m"] {
+            assert!(
+                Filter::new(pattern, 0).unwrap().matches(b"\x1b[?2004l\r\x1b[31merror\x1b[0m: disk\r\n"),
+                "{pattern}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_pattern_sees_lines_however_they_are_cut_and_wherever_they_are_searched() {
+        let pieces = ["a ... ", "ok\n", "fine\n", "b ", "... ", "FAILED\n", "c ... FAILED\n", "d FAIL", "ED"];
+        let expected = [(6, "b ... FAILED\n".into()), (7, "c ... FAILED\n".into()), (9, "d FAILED".into())];
+        for cut in 1..pieces.len() {
+            let (mut holder, mut reader) = (sieve("^. .*FAILED$", 0), sieve("^. .*FAILED$", 0));
+            let batches = [lines(1, &pieces[..cut]), lines(cut as u64 + 1, &pieces[cut..])];
+            let candidates = batches.into_iter().flat_map(|batch| holder.candidates(batch));
+            let mut found: Vec<_> = candidates.flat_map(|batch| reader.lines(batch)).collect();
+            found.extend(reader.finish());
+            assert_eq!(told(found), expected, "cut after {cut}");
+        }
+    }
+}

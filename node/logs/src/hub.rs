@@ -1,0 +1,358 @@
+//! Owns this node's log files and sources, and keeps each of them only once.
+
+use std::{
+    collections::HashMap,
+    io,
+    path::{Path, PathBuf},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use futures::{FutureExt as _, future::BoxFuture, stream::BoxStream};
+use hodei_common::background::Background;
+use hodei_proto::v1;
+use hodei_state::{
+    State,
+    ids::{JobId, NodeId, WorkerId},
+};
+use parking_lot::Mutex;
+use tokio::{
+    sync::{mpsc, watch},
+    time::Instant,
+};
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use super::{
+    contact::{self, Alone},
+    file::{Kind, LogFile},
+    frame::LogKey,
+    source::{self, Source},
+    space,
+    verdict::may_come,
+    writer::{Stopped, Writer},
+};
+
+/// What the log plane needs from the replicated state.
+pub trait Ledger: Send + Sync + 'static {
+    /// The state as applied here.
+    fn state(&self) -> State;
+    /// A counter that changes whenever something about the job changes: its state, its attempts, where its logs lie.
+    fn watch_job(&self, job: JobId) -> watch::Receiver<u64>;
+    /// A counter that changes whenever something about the worker changes, above all its gateway.
+    fn watch_worker(&self, worker: WorkerId) -> watch::Receiver<u64>;
+    /// Whether a linearizable read succeeds before `by`: a majority answers through the leader, and this node has
+    /// applied what the majority has committed.
+    fn reaches_majority(&self, by: Instant) -> BoxFuture<'_, bool>;
+    /// How the job ended, as clients are told; `None` if the job was removed.
+    fn describe(&self, job: JobId) -> BoxFuture<'_, Option<v1::JobEnd>>;
+}
+
+/// The answers to one pull.
+pub type Pulled = BoxStream<'static, Result<v1::PullLogResponse, Status>>;
+
+/// What a node answers that keeps second copies.
+pub type Copied = BoxStream<'static, Result<v1::CopyLogsResponse, Status>>;
+
+/// Access to the copies on other nodes.
+pub trait Upstream: Send + Sync + 'static {
+    /// Begins to pull a log from a node.
+    fn pull(&self, holder: NodeId, request: v1::PullLogRequest) -> BoxFuture<'_, Result<Pulled, Status>>;
+    /// Begins to send logs to a node that keeps second copies.
+    fn copy_logs(
+        &self,
+        partner: NodeId,
+        requests: mpsc::Receiver<v1::CopyLogsRequest>,
+    ) -> BoxFuture<'_, Result<Copied, Status>>;
+    /// For how long nothing was heard of a member.
+    fn silent_for(&self, node: NodeId) -> Duration;
+}
+
+/// Gives access to the log plane; cheap to clone.
+#[derive(Clone)]
+pub struct Hub {
+    inner: Arc<Inner>,
+}
+
+struct Inner {
+    node: NodeId,
+    dir: PathBuf,
+    writer: Writer,
+    ledger: Arc<dyn Ledger>,
+    upstream: Arc<dyn Upstream>,
+    /// One file object per copy, so that one tally decides what is appended. The inner lock is held while the file is
+    /// opened.
+    copies: Mutex<HashMap<LogKey, Arc<Slot>>>,
+    sources: Mutex<HashMap<LogKey, Weak<Source>>>,
+    alone: Alone,
+    /// Second copies that came from other nodes, and how far they go.
+    received: Mutex<HashMap<LogKey, u64>>,
+    /// Whether the logs take too much of the disk.
+    is_full: AtomicBool,
+    /// Owns the tasks of sources and readers.
+    background: Background,
+}
+
+pub(super) type Slot = tokio::sync::Mutex<Opened>;
+
+/// A copy that is or was open.
+#[derive(Default)]
+pub(super) struct Opened {
+    file: Weak<LogFile>,
+    /// Its length when it was last opened. So much of it is synced.
+    synced: u64,
+    /// See [`Hub::check`]. Once is enough.
+    is_checked: bool,
+}
+
+/// Bytes to check at once.
+const CHUNK: usize = 1 << 20;
+
+/// Whether a copy may be created.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Open {
+    /// Only open a copy that exists.
+    Existing,
+    /// Create the copy if it does not exist.
+    OrCreate,
+}
+
+impl Hub {
+    /// Starts the log plane with its files below `dir` and its tasks in `background`. Removes the caches of earlier processes.
+    ///
+    /// # Errors
+    /// The directory cannot be made, or the system gives no thread.
+    pub fn start(
+        node: NodeId,
+        dir: &Path,
+        ledger: Arc<dyn Ledger>,
+        upstream: Arc<dyn Upstream>,
+        background: Background,
+    ) -> io::Result<Self> {
+        std::fs::create_dir_all(dir)?;
+        match std::fs::remove_dir_all(dir.join(CACHE)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        let inner = Inner {
+            node,
+            dir: dir.to_owned(),
+            writer: Writer::start()?,
+            ledger,
+            upstream,
+            copies: Mutex::default(),
+            sources: Mutex::default(),
+            alone: Alone::new(None),
+            received: Mutex::default(),
+            is_full: AtomicBool::new(false),
+            background,
+        };
+        let looking = contact::look(inner.ledger.clone(), inner.alone.clone());
+        let looking = inner.background.stop().clone().run_until_cancelled_owned(looking);
+        inner.background.spawn(looking.map(drop));
+        Ok(Self { inner: Arc::new(inner) })
+    }
+
+    /// This node.
+    #[must_use]
+    pub fn node(&self) -> NodeId {
+        self.inner.node
+    }
+
+    /// The replicated state, as the log plane sees it.
+    #[must_use]
+    pub fn ledger(&self) -> &dyn Ledger {
+        &*self.inner.ledger
+    }
+
+    /// Whether the logs take too much of this node's disk, as it was last measured.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.inner.is_full.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_full(&self, is_full: bool) {
+        self.inner.is_full.store(is_full, Ordering::Relaxed);
+    }
+
+    /// Whether this node takes no second copies.
+    pub(super) async fn has_little_room(&self) -> bool {
+        self.is_full() || space::is_little(self.dir()).await
+    }
+
+    /// Second copies that came from other nodes, and how far they go.
+    pub(super) fn received(&self) -> &Mutex<HashMap<LogKey, u64>> {
+        &self.inner.received
+    }
+
+    /// Where the files are.
+    pub(super) fn dir(&self) -> &Path {
+        &self.inner.dir
+    }
+
+    /// Removes this node's copy of a log, which differs from that of the gateway.
+    pub(super) async fn discard(&self, key: LogKey) -> io::Result<()> {
+        let slot = self.slot(key);
+        let mut slot = slot.lock().await;
+        if let Some(file) = slot.file.upgrade() {
+            file.abandon();
+        }
+        *slot = Opened::default();
+        let path = self.path(key);
+        blocking(move || {
+            for path in [path.with_extension("index"), path] {
+                match std::fs::remove_file(path) {
+                    Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                    _ => {}
+                }
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    pub(super) fn path(&self, key: LogKey) -> PathBuf {
+        self.inner.dir.join(key.job.to_string()).join(format!("{}.1.log", key.attempt))
+    }
+
+    pub(super) fn alone(&self) -> &Alone {
+        &self.inner.alone
+    }
+
+    /// The other members.
+    pub fn upstream(&self) -> &dyn Upstream {
+        &*self.inner.upstream
+    }
+
+    /// Cancelled when the node stops.
+    pub(super) fn stop(&self) -> &CancellationToken {
+        self.inner.background.stop()
+    }
+
+    /// Runs something that ends by itself when [`Hub::stop`] is cancelled.
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.inner.background.spawn(task);
+    }
+
+    /// This node's copy of a log; `None` if it has none and may not create one.
+    ///
+    /// # Errors
+    /// The file cannot be opened, or it belongs to another log.
+    pub async fn copy(&self, key: LogKey, open: Open) -> io::Result<Option<Arc<LogFile>>> {
+        let slot = self.slot(key);
+        let mut slot = slot.lock().await;
+        if let Some(file) = slot.file.upgrade().filter(|file| !file.progress().failed) {
+            return Ok(Some(file));
+        }
+        let path = self.path(key);
+        let synced = slot.synced;
+        let opened = blocking(move || match open {
+            Open::Existing if !path.try_exists()? => Ok(None),
+            _ => LogFile::open_synced(&path, key, Kind::Copy, synced).map(Some),
+        });
+        let file = opened.await?.map(Arc::new);
+        if let Some(file) = &file {
+            let is_checked = slot.is_checked || self.check(file);
+            *slot = Opened { file: Arc::downgrade(file), synced: file.progress().len, is_checked };
+        }
+        Ok(file)
+    }
+
+    /// Checks the part of a copy that was not read when it was opened, if its agent may still have the entries and can
+    /// replace what is damaged. Of other logs, readers find the damage. Returns whether it has begun.
+    fn check(&self, file: &Arc<LogFile>) -> bool {
+        let (key, end) = (file.key(), file.unread());
+        let state = self.inner.ledger.state();
+        let attempt = state.attempt(key.job, key.attempt);
+        if end == 0 || !attempt.is_some_and(|attempt| attempt.end.is_none() || may_come(&state, attempt, &[])) {
+            return false;
+        }
+        let file = file.clone();
+        let checking = async move {
+            let mut offset = 0;
+            while offset < end {
+                let reading = file.clone();
+                // Damage makes the file fail, and so everybody opens it again.
+                let Ok((_, next)) = blocking(move || reading.read(offset, CHUNK)).await else { return };
+                offset = next;
+            }
+        };
+        self.spawn(self.stop().clone().run_until_cancelled_owned(checking).map(drop));
+        true
+    }
+
+    pub(super) fn slot(&self, key: LogKey) -> Arc<Slot> {
+        let mut copies = self.inner.copies.lock();
+        if copies.len() >= 1024 && copies.len().is_power_of_two() {
+            // Drop slots that nobody uses: their file is closed and not being opened.
+            copies.retain(|_, slot| {
+                Arc::strong_count(slot) > 1 || slot.try_lock().is_ok_and(|opened| opened.file.strong_count() > 0)
+            });
+        }
+        copies.entry(key).or_default().clone()
+    }
+
+    /// A new cache file for a log.
+    pub(super) async fn cache(&self, key: LogKey) -> io::Result<Arc<LogFile>> {
+        let name = format!("{}-{}-{:016x}.log", key.job, key.attempt, rand::random::<u64>());
+        let path = self.inner.dir.join(CACHE).join(name);
+        // On a full disk, the file is there and has no header.
+        let open = move || LogFile::open(&path, key, Kind::Cache).inspect_err(|_| drop(std::fs::remove_file(&path)));
+        blocking(open).await.map(Arc::new)
+    }
+
+    /// Queues a batch for a file; see [`Writer::append`].
+    ///
+    /// # Errors
+    /// The node is stopping.
+    pub async fn append(&self, file: &Arc<LogFile>, batch: v1::LogBatch, flags: u32) -> Result<(), Stopped> {
+        self.inner.writer.append(file.clone(), batch, flags).await
+    }
+
+    /// The source of a log on this node. All readers of the log share it, and it ends with the last of them.
+    #[must_use]
+    pub fn source(&self, key: LogKey) -> Arc<Source> {
+        let mut sources = self.inner.sources.lock();
+        if let Some(source) = sources.get(&key).and_then(Weak::upgrade) {
+            return source;
+        }
+        if sources.len() >= 1024 && sources.len().is_power_of_two() {
+            sources.retain(|_, source| source.strong_count() > 0);
+        }
+        let source = source::start(self, key);
+        sources.insert(key, Arc::downgrade(&source));
+        source
+    }
+
+    /// Removes the copies of jobs that are no longer in the state. `state` must be from a linearizable read. A replica
+    /// that lags does not know the newest jobs, and would remove their logs.
+    ///
+    /// # Errors
+    /// The directory cannot be read.
+    pub async fn sweep(&self, state: State) -> io::Result<()> {
+        let dir = self.inner.dir.clone();
+        blocking(move || {
+            for entry in std::fs::read_dir(dir)? {
+                let entry = entry?;
+                let job = entry.file_name().to_str().and_then(|name| name.parse::<JobId>().ok());
+                if job.is_some_and(|job| state.job(job).is_none()) {
+                    std::fs::remove_dir_all(entry.path())?;
+                }
+            }
+            Ok(())
+        })
+        .await
+    }
+}
+
+const CACHE: &str = "cache";
+
+/// Runs blocking file work off the runtime's threads.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(io::Error::other(error)))
+}

@@ -1,0 +1,54 @@
+//! The log plane: keeps what jobs print on nodes' disks, and makes it readable from any node.
+//!
+//! ```text
+//! agent ─batches→ gateway ─append→ LogFile (copy) ─read→ subscribers here
+//!                                      └─PullLog→ node that serves ─append→ LogFile (cache) ─read→ its subscribers
+//! ```
+//!
+//! - A **log** is one attempt's entries, numbered by its agent across both streams ([`hodei_objects::log_entries`]).
+//! - A **copy** is a node's file with a log ([`mod@file`]). The gateway on that node appends to it; the file is synced
+//!   and kept. The replicated state says which nodes hold copies. The last holder is where the agent
+//!   delivers now. A long log has an [`index`], so that it opens at once.
+//! - A **cache** is a file on a node without a copy. One pull from another node fills it, for all subscribers of that
+//!   log on this node.
+//!   Who wants only a part of a log that has ended, or some of its lines, gets them without a cache ([`part`]).
+//! - A **source** ([`source`]) decides for one log on one node which file is read. If a holder dies, the source goes on
+//!   with the next one. Everybody continues from a sequence, so what was sent is never sent again.
+//! - A **subscriber** ([`subscribe`]) always reads a file and waits until it grows, so a slow subscriber slows nobody
+//!   else. If nothing comes, and this node reaches no majority ([`contact`]) or does not reach the gateway, the
+//!   subscriber is sent to another node. [`merge`] reads the logs of several jobs for one client.
+//!
+//! Each log has a second copy on another node ([`copies`]).
+
+mod contact;
+pub mod copies;
+pub mod cursor;
+pub mod file;
+pub mod filter;
+pub mod frame;
+pub mod hub;
+mod index;
+pub mod instruments;
+pub mod merge;
+pub mod output;
+mod part;
+pub mod pull;
+mod recover;
+pub mod source;
+pub mod space;
+pub mod subscribe;
+mod tail;
+pub mod tally;
+pub mod unreached;
+mod verdict;
+pub mod writer;
+
+#[cfg(test)]
+#[path = "../../objects/tests/inside/batches.rs"]
+mod batches;
+#[cfg(test)]
+#[path = "../../server/tests/inside/testing.rs"]
+#[allow(dead_code, reason = "three crates share it")]
+mod testing;
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,344 @@
+//! Sends the logs of several jobs to one client. An array stands for its tasks.
+//!
+//! Each job has a subscriber of its own ([`super::subscribe`]). What the jobs have printed is ordered by the
+//! clocks of the agents. With `follow`, further lines are then passed on as they come. Logs are opened in the order in
+//! which their jobs started, so the order is exact unless more than [`OPEN`] jobs ran at once.
+
+use std::{
+    collections::{HashSet, VecDeque},
+    time::Duration,
+};
+
+use futures::{
+    StreamExt as _,
+    stream::{self, BoxStream, FuturesUnordered, SelectAll},
+};
+use hodei_objects::{clock, convert::to_proto, error, log_entries};
+use hodei_proto::v1::{JobSelector, LogBatch, LogEvent, MergedLog, SubscribeLogsRequest, log_event::Kind};
+use hodei_state::{State, array::TaskState, ids::JobId};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, MissedTickBehavior, interval, sleep, sleep_until},
+};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+use super::{filter::Filter, hub::Hub, subscribe};
+
+/// The most logs that are open at the same time.
+const OPEN: usize = 256;
+/// With `follow`, the lines of jobs that are younger than this are not ordered, so that nobody waits for them.
+const MIN_AGE_MS: i64 = 2_000;
+/// With `follow`: how long the logs of running jobs may take to open, and then each to give its next entries.
+const OPEN_TIMEOUT: Duration = Duration::from_millis(500);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(10);
+/// The most events that wait for a slow client.
+const QUEUE: usize = 16;
+/// How long to wait for news of jobs before looking all the same.
+const LOOK: Duration = Duration::from_secs(1);
+/// How long to collect the starts and ends of tasks before looking at them.
+const CALM: Duration = Duration::from_millis(20);
+/// The same for each job that waits.
+const COST: Duration = Duration::from_micros(20);
+
+/// A job whose log is wanted, and what its lines are called.
+#[derive(Clone, Debug)]
+pub struct Wanted {
+    /// The job.
+    pub job: JobId,
+    /// Its name.
+    pub name: String,
+}
+
+type Item = Result<MergedLog, Status>;
+
+/// Finds the wanted jobs that are new since the last call.
+pub type Selection = Box<dyn FnMut(&State) -> Vec<Wanted> + Send + Sync>;
+
+/// What a client wants.
+pub struct Request {
+    /// The jobs.
+    pub jobs: Vec<Wanted>,
+    /// Go on until all jobs have ended.
+    pub follow: bool,
+    /// With `follow`: jobs that are submitted later, without end.
+    pub to_come: Option<Selection>,
+    /// Only entries from this time on.
+    pub since_ms: i64,
+    /// Only the last lines of each log; 0: all.
+    pub tail: u64,
+    /// The attempt of each job; 0: as for a single job.
+    pub attempt: u32,
+    /// Which lines.
+    pub filter: Filter,
+}
+
+/// Begins to serve a client.
+#[must_use]
+pub fn serve(hub: &Hub, request: Request) -> mpsc::Receiver<Item> {
+    let Request { mut jobs, follow, to_come, since_ms, tail, attempt, filter } = request;
+    let state = hub.ledger().state();
+    jobs.sort_by_key(|wanted| state.job(wanted.job).and_then(|job| job.started_at).map_or(u64::MAX, |at| at.0));
+    let (events, receiver) = mpsc::channel(QUEUE);
+    let (stop, hub) = (hub.stop().clone(), hub.clone());
+    let spawner = hub.clone();
+    spawner.spawn(async move {
+        let is_alone = jobs.len() == 1 && to_come.is_none();
+        let known = jobs.iter().map(|wanted| wanted.job).collect();
+        let jobs = jobs.into_iter().map(|wanted| Waiting { wanted, is_alone, next: 0 }).collect();
+        let each = SubscribeLogsRequest { follow, since_ms, tail, attempt, ..SubscribeLogsRequest::default() };
+        let mut queue = Queue { hub, jobs, follow, to_come, known, each, filter };
+        let merging = async {
+            let running = queue.by_time(&events).await?;
+            queue.live(running, &events).await
+        };
+        tokio::select! {
+            () = stop.cancelled() => {
+                let _ = events.try_send(Err(error::unavailable("the node is stopping")));
+            }
+            () = events.closed() => {}
+            _ = merging => {}
+        }
+    });
+    receiver
+}
+
+/// The logs that are not open yet.
+struct Queue {
+    hub: Hub,
+    jobs: VecDeque<Waiting>,
+    follow: bool,
+    to_come: Option<Selection>,
+    /// The jobs that were ever in `jobs`.
+    known: HashSet<JobId>,
+    /// What is wanted of each log.
+    each: SubscribeLogsRequest,
+    filter: Filter,
+}
+
+type Events = mpsc::Sender<Item>;
+
+struct Waiting {
+    wanted: Wanted,
+    /// Whether this is the only job: then its tasks need no name but their number.
+    is_alone: bool,
+    /// Of an array: the position of the next task.
+    next: u32,
+}
+
+/// What [`Queue::next`] finds.
+enum Next {
+    Log(Wanted),
+    /// These jobs have not started, or may start further tasks.
+    Wait(Vec<JobId>),
+    Nothing,
+}
+
+/// The client is gone.
+struct Over;
+
+impl Queue {
+    /// Adds the jobs that have come since.
+    fn look(&mut self) {
+        let Some(select) = &mut self.to_come else { return };
+        let come = select(&self.hub.ledger().state());
+        let come = come.into_iter().filter(|wanted| self.known.insert(wanted.job));
+        self.jobs.extend(come.map(|wanted| Waiting { wanted, is_alone: false, next: 0 }));
+    }
+
+    /// The next log that can be opened.
+    fn next(&mut self) -> Next {
+        let state = self.hub.ledger().state();
+        let mut waiting = Vec::new();
+        for _ in 0..self.jobs.len() {
+            let Some(mut first) = self.jobs.pop_front() else { break };
+            let (job, is_array) = (first.wanted.job, state.array(first.wanted.job).is_some());
+            let Some(row) = state.job(job) else { continue };
+            if !is_array && row.attempt > 0 {
+                return Next::Log(first.wanted);
+            }
+            if let Some(task) = next_task(&state, &mut first) {
+                self.jobs.push_front(first);
+                return Next::Log(task);
+            }
+            if self.follow && !row.state.is_terminal() {
+                waiting.push(job);
+                self.jobs.push_back(first);
+            }
+        }
+        if waiting.is_empty() && self.to_come.is_none() { Next::Nothing } else { Next::Wait(waiting) }
+    }
+
+    fn open(&self, wanted: Wanted) -> Ordered {
+        let job = Some(JobSelector { text: wanted.job.to_string() });
+        let request = SubscribeLogsRequest { job, ..self.each.clone() };
+        Ordered { receiver: subscribe::serve(&self.hub, wanted.job, &request, self.filter.clone()), wanted, head: None }
+    }
+
+    /// Passes everything on as it comes, until all jobs have ended. `running` are the logs that are open already.
+    async fn live(mut self, running: Vec<Ordered>, events: &Events) -> Result<(), Over> {
+        let mut open: SelectAll<_> = running.into_iter().map(Ordered::into_stream).collect();
+        // Of a job that starts from now on, everything is new.
+        self.each.tail = 0;
+        let (mut changes, mut known) = (FuturesUnordered::new(), usize::MAX);
+        let mut look = interval(LOOK);
+        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            // Look for further logs only if something may have changed.
+            if open.len() < known {
+                changes.clear();
+                while open.len() < OPEN {
+                    match self.next() {
+                        Next::Log(wanted) => open.push(self.open(wanted).into_stream()),
+                        Next::Wait(jobs) => {
+                            let watches = jobs.into_iter().map(|job| self.hub.ledger().watch_job(job));
+                            changes.extend(watches.map(|mut change| async move { drop(change.changed().await) }));
+                            break;
+                        }
+                        Next::Nothing => break,
+                    }
+                }
+                known = open.len();
+            }
+            if open.is_empty() && changes.is_empty() && self.to_come.is_none() {
+                return Ok(());
+            }
+            tokio::select! {
+                Some((wanted, event)) = open.next() => send(events, &wanted, event).await?,
+                Some(()) = changes.next() => {
+                    // The more jobs wait, the longer it takes to look at all of them.
+                    sleep(CALM.max(COST * u32::try_from(changes.len()).unwrap_or(u32::MAX))).await;
+                    known = usize::MAX;
+                }
+                // A change may have come just before this task began to watch.
+                _ = look.tick() => {
+                    self.look();
+                    known = usize::MAX;
+                }
+            }
+        }
+    }
+
+    /// Passes on what there is, in the order of the agents' clocks. With `follow`, returns the logs that go on.
+    async fn by_time(&mut self, events: &Events) -> Result<Vec<Ordered>, Over> {
+        let (mut open, mut running): (Vec<Ordered>, Vec<Ordered>) = (Vec::new(), Vec::new());
+        let (now_ms, opened_by) = (clock::unix_seconds() * 1_000, Instant::now() + OPEN_TIMEOUT);
+        let (state, follow) = (self.hub.ledger().state(), self.follow);
+        let started = |log: &Ordered| state.job(log.wanted.job).and_then(|job| job.started_at).map(to_proto::ms);
+        let may_pause = |log: &Ordered| follow && state.job(log.wanted.job).is_none_or(|job| !job.state.is_terminal());
+        let mut empty = Vec::new();
+        loop {
+            while open.len() + empty.len() + running.len() < OPEN
+                && let Next::Log(wanted) = self.next()
+            {
+                let log = self.open(wanted);
+                let is_young = may_pause(&log) && started(&log).is_none_or(|at| at > now_ms - MIN_AGE_MS);
+                if is_young { &mut running } else { &mut empty }.push(log);
+            }
+            if !empty.is_empty() {
+                for mut log in empty.drain(..) {
+                    let pause = may_pause(&log).then(|| opened_by.max(Instant::now() + IDLE_TIMEOUT));
+                    match log.fill(events, pause).await? {
+                        Filled::Head if pause.is_none() || log.time() < now_ms => open.push(log),
+                        Filled::Head | Filled::Paused => running.push(log),
+                        Filled::Ended => {}
+                    }
+                }
+                continue;
+            }
+            let Some(first) = (0..open.len()).min_by_key(|at| open[*at].time()) else { return Ok(running) };
+            let mut log = open.swap_remove(first);
+            // Up to the time of the next log, all entries are from this one.
+            let until = open.iter().map(Ordered::time).min();
+            if let Some(batch) = log.take(until) {
+                send(events, &log.wanted, Ok(LogEvent { kind: Some(Kind::Batch(batch)) })).await?;
+            }
+            if log.head.is_some() { &mut open } else { &mut empty }.push(log);
+        }
+    }
+}
+
+/// The next task of an array that has ever been started.
+fn next_task(state: &State, waiting: &mut Waiting) -> Option<Wanted> {
+    let array = state.array(waiting.wanted.job)?;
+    // Tasks after the next one may have been cancelled, or have succeeded before a retry.
+    let has_ended = state.job(array.job).is_some_and(|job| job.state.is_terminal());
+    let until = if has_ended { array.tasks.all } else { array.next };
+    while waiting.next < until {
+        let position = waiting.next;
+        waiting.next += 1;
+        let number = array.number(position)?;
+        let has_begun = state.task_state(array.job, position) != TaskState::Open;
+        if let Some(job) = has_begun.then(|| state.task_job(array.job, number)).flatten() {
+            let name = if waiting.is_alone { number.to_string() } else { format!("{}[{number}]", waiting.wanted.name) };
+            return Some(Wanted { job: job.id, name });
+        }
+    }
+    None
+}
+
+/// A log that is read in the order of time.
+struct Ordered {
+    wanted: Wanted,
+    receiver: mpsc::Receiver<Result<LogEvent, Status>>,
+    /// The next entries.
+    head: Option<LogBatch>,
+}
+
+/// What [`Ordered::fill`] finds.
+enum Filled {
+    Head,
+    /// The job runs, and has printed nothing more.
+    Paused,
+    Ended,
+}
+
+impl Ordered {
+    /// Waits for the next entries, at most until `pause`, and passes on what else comes.
+    async fn fill(&mut self, events: &Events, pause: Option<Instant>) -> Result<Filled, Over> {
+        loop {
+            let event = tokio::select! {
+                biased;
+                event = self.receiver.recv() => event,
+                () = sleep_until(pause.unwrap_or_else(Instant::now)), if pause.is_some() => return Ok(Filled::Paused),
+            };
+            match event {
+                None => return Ok(Filled::Ended),
+                Some(Ok(LogEvent { kind: Some(Kind::Batch(batch)) })) => {
+                    self.head = Some(batch);
+                    return Ok(Filled::Head);
+                }
+                Some(other) => send(events, &self.wanted, other).await?,
+            }
+        }
+    }
+
+    fn into_stream(self) -> BoxStream<'static, (Wanted, Result<LogEvent, Status>)> {
+        let head = self.head.map(|batch| Ok(LogEvent { kind: Some(Kind::Batch(batch)) }));
+        let events = stream::iter(head).chain(ReceiverStream::new(self.receiver));
+        events.map(move |event| (self.wanted.clone(), event)).boxed()
+    }
+
+    /// The time of the next entry.
+    fn time(&self) -> i64 {
+        self.head.as_ref().and_then(|batch| batch.times_ms.first().copied()).unwrap_or_default()
+    }
+
+    /// Takes the next entries, up to a time.
+    fn take(&mut self, until: Option<i64>) -> Option<LogBatch> {
+        let batch = self.head.take()?;
+        let later = until.and_then(|until| log_entries::since(batch.clone(), until.saturating_add(1)));
+        let Some(later) = later.filter(|later| later.first_sequence > batch.first_sequence) else { return Some(batch) };
+        let now = log_entries::before(batch, later.first_sequence);
+        self.head = Some(later);
+        Some(now)
+    }
+}
+
+async fn send(events: &Events, wanted: &Wanted, event: Result<LogEvent, Status>) -> Result<(), Over> {
+    let log =
+        event.map(|event| MergedLog { job_id: wanted.job.to_string(), name: wanted.name.clone(), event: Some(event) });
+    let has_failed = log.is_err();
+    events.send(log).await.map_err(|_| Over)?;
+    if has_failed { Err(Over) } else { Ok(()) }
+}

@@ -1,0 +1,64 @@
+//! Reads the output that an attempt has so far, batch by batch.
+
+use hodei_objects::{error, log_entries};
+use hodei_proto::v1::{LogBatch, LogEvent, SubscribeLogsRequest, log_event::Kind};
+use hodei_state::ids::JobId;
+use tokio::sync::mpsc;
+use tonic::Status;
+
+use crate::{filter::Filter, hub::Hub, subscribe, unreached::Unreached};
+
+/// The output of one attempt while it is read.
+pub struct Output {
+    events: mpsc::Receiver<Result<LogEvent, Status>>,
+    next: u64,
+    /// Nothing of the log was ever read, neither now nor before.
+    is_empty: bool,
+}
+
+impl Output {
+    /// Begins to read. Whatever the request says, the reader does not wait for lines that are still to come.
+    #[must_use]
+    pub fn read(hub: &Hub, job: JobId, request: SubscribeLogsRequest, filter: Filter) -> Self {
+        let next = request.from_sequence.max(1);
+        let events = subscribe::serve(hub, job, &SubscribeLogsRequest { follow: false, ..request }, filter);
+        Self { events, next, is_empty: next == 1 }
+    }
+
+    /// The output of a job that was never started.
+    #[must_use]
+    pub fn none() -> Self {
+        Self { events: mpsc::channel(1).1, next: 1, is_empty: true }
+    }
+
+    /// The sequence after the last entry that was read.
+    #[must_use]
+    pub fn position(&self) -> u64 {
+        self.next
+    }
+
+    /// The next entries; `None` at the end.
+    ///
+    /// # Errors
+    /// There is more, but it cannot be read now. If nodes do not answer, the message names them.
+    pub async fn next(&mut self) -> Result<Option<LogBatch>, Status> {
+        while let Some(event) = self.events.recv().await {
+            match event?.kind {
+                Some(Kind::Batch(batch)) => {
+                    (self.next, self.is_empty) = (log_entries::last_sequence(&batch) + 1, false);
+                    return Ok(Some(batch));
+                }
+                Some(Kind::AttemptEnd(end)) => {
+                    let mut unreached = Unreached::default();
+                    unreached.note(&end);
+                    let number = end.attempt.as_ref().map_or(0, |attempt| attempt.attempt);
+                    return unreached.why(number).map_or(Ok(None), Err);
+                }
+                // The attempt goes on. Its next lines come to a node that answers.
+                Some(Kind::Notice(notice)) if self.is_empty => return Err(error::output_away(notice.text)),
+                Some(Kind::Notice(_) | Kind::JobEnd(_)) | None => {}
+            }
+        }
+        Ok(None)
+    }
+}

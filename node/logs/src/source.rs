@@ -1,0 +1,499 @@
+//! Decides where one log is read on this node: from its own copy, or from a cache that is filled from another holder.
+//!
+//! The worker's gateway is asked first, because the agent delivers there now, then the other holders, newest first. If
+//! one fails, the next is asked from the sequence that was reached so far, and then the gateway again. If the worker
+//! moves to another gateway, the source follows. If this node's own copy is complete, nothing else is used.
+//!
+//! If a holder of an ended attempt does not answer, all other members are asked, too: one of them has the second copy ([`copies`](super::copies)).
+//!
+//! Once the attempt has ended, all holders are asked until the log is complete. If the attempt was lost, there are no
+//! figures to compare the log with, and nobody can tell who has the most. So all holders are asked then, whichever of
+//! them is the last one.
+
+mod feed;
+pub(crate) mod holders;
+
+use std::{io, sync::Arc, time::Duration};
+
+use futures::StreamExt as _;
+use hodei_objects::log_entries;
+use hodei_proto::v1::{self, pull_log_response::Kind};
+use hodei_state::ids::NodeId;
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, sleep_until, timeout},
+};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+pub use self::feed::{Feed, Silent};
+use self::holders::{LogHolders, Wakes};
+use super::{
+    file::{LogFile, Progress},
+    frame::LogKey,
+    hub::{Hub, Open},
+};
+
+/// How long a holder may take to begin its answer. If its copy no longer grows, this is also how long to wait for
+/// something new after it has given all that it has.
+const PULL_TIMEOUT: Duration = Duration::from_secs(2);
+/// If its copy no longer grows: how long a holder may take for each batch that it has.
+const STALL: Duration = Duration::from_secs(10);
+/// How long this node may take to open its own copy before readers are told to wait for that.
+const OPENING: Duration = Duration::from_millis(100);
+/// What readers are told if a file of this node has failed.
+const NOT_TAKEN: &str = "its disk does not take it";
+/// How long to wait between rounds over the holders, if none of them has the whole log.
+const RETRY: Duration = Duration::from_millis(250);
+/// The same for a lost attempt, once all holders have given what they have. Its agent may still deliver something.
+const LATE: Duration = Duration::from_secs(10);
+
+/// Decides where one log is read; see the module.
+pub struct Source {
+    feed: watch::Receiver<Feed>,
+    _stop: DropGuard,
+}
+
+impl Source {
+    /// What it offers, to read and to wait for.
+    #[must_use]
+    pub fn feed(&self) -> watch::Receiver<Feed> {
+        self.feed.clone()
+    }
+}
+
+pub(super) fn start(hub: &Hub, key: LogKey) -> Arc<Source> {
+    let stop = hub.stop().child_token();
+    let (sender, feed) = watch::channel(Feed::default());
+    let task = Task {
+        hub: hub.clone(),
+        key,
+        feed: sender,
+        own: None,
+        is_own_broken: false,
+        cache: None,
+        given: Vec::new(),
+        failed: Vec::new(),
+        asked_all: false,
+        pulled: 0,
+        broken: None,
+    };
+    hub.spawn(task.run(stop.clone()));
+    Arc::new(Source { feed, _stop: stop.drop_guard() })
+}
+
+struct Task {
+    hub: Hub,
+    key: LogKey,
+    feed: watch::Sender<Feed>,
+    /// This node's copy. It stays open, because the whole file is read whenever it is opened.
+    own: Option<Arc<LogFile>>,
+    /// The last try to open that copy failed.
+    is_own_broken: bool,
+    cache: Option<Arc<LogFile>>,
+    /// Other holders of a running attempt than its gateway, if all that they have is in the cache.
+    given: Vec<NodeId>,
+    /// Holders that did not answer when they were last asked.
+    failed: Vec<NodeId>,
+    /// All holders were asked since the [`LogHolders`] of the log last changed.
+    asked_all: bool,
+    pulled: u64,
+    /// The holder whose entries this node could not keep, and why.
+    broken: Option<(NodeId, String)>,
+}
+
+/// How reading from one holder ended.
+enum Turn {
+    /// The holder does not answer, has stopped answering, does not have the log, or cannot read it from its disk.
+    Failed,
+    /// This node cannot keep what the holder sends.
+    Broken(String),
+    /// The holder has given all that it has, or seems to have. Another holder may have more.
+    Short,
+    /// The [`LogHolders`] of the log has changed, or this node's copy has to be opened again.
+    Moved,
+    /// Everything that there will ever be is on this node.
+    Complete,
+}
+
+impl Task {
+    async fn run(mut self, stop: CancellationToken) {
+        tokio::select! {
+            () = stop.cancelled() => {}
+            () = self.follow() => {}
+        }
+    }
+
+    async fn follow(&mut self) {
+        let mut wakes = Wakes::new(&self.hub, self.key);
+        let mut asked = LogHolders::default();
+        loop {
+            let log = wakes.look(&self.hub, self.key);
+            if log != asked {
+                self.asked_all = false;
+                self.given.clear();
+                asked = log.clone();
+            }
+            self.failed.retain(|holder| log.holders.contains(holder));
+            self.broken.take_if(|(holder, _)| !log.holders.contains(holder));
+            self.set_silent(self.silent().filter(|silent| self.is_gateway(silent.gateway)));
+            match self.round(&log, &mut wakes).await {
+                Turn::Moved => {}
+                Turn::Complete => tokio::select! {
+                    () = wakes.changed() => {}
+                    () = self.offered_failed() => {}
+                },
+                Turn::Failed | Turn::Broken(_) | Turn::Short => {
+                    self.asked_all = true;
+                    let (missing, broken) = (self.failed.clone(), self.why_broken());
+                    let settled = missing.is_empty() && broken.is_none();
+                    self.feed.send_modify(|feed| {
+                        (feed.settled, feed.ended) = (settled, log.ended);
+                        (feed.missing, feed.broken, feed.asked_all) = (missing, broken, true);
+                    });
+                    tokio::select! {
+                        () = wakes.changed() => {}
+                        () = sleep(if settled && log.is_lost() { LATE } else { RETRY }) => {}
+                        () = self.offered_failed() => {}
+                    }
+                }
+            }
+        }
+    }
+
+    /// Waits until the offered file has failed, and a little longer, so that it is not opened again without a pause.
+    async fn offered_failed(&self) {
+        let offered = self.feed.borrow().file.clone();
+        match offered {
+            Some(file) => file.failed().await,
+            None => std::future::pending().await,
+        }
+        sleep(RETRY).await;
+    }
+
+    /// Asks every holder in turn.
+    async fn round(&mut self, log: &LogHolders, wakes: &mut Wakes) -> Turn {
+        let (own, is_readable) = self.open_own().await;
+        // Check the cache as well. If it is complete, a change such as the attempt's end is no reason to ask holders
+        // again.
+        if let Some(complete) = [&own, &self.cache].into_iter().flatten().find(|copy| log.is_reached(copy)) {
+            self.publish(complete.clone(), true, log);
+            return Turn::Complete;
+        }
+        if log.holders.is_empty() {
+            // The state names no holder yet. If this node's gateway has begun a copy, that can be read already.
+            self.feed.send_modify(|feed| {
+                (feed.file, feed.settled, feed.ended) = (own.clone().or(feed.file.take()), true, log.ended);
+            });
+            return self.until_moved(log, wakes, own.as_ref()).await;
+        }
+        let to_ask = self.whom_to_ask(log);
+        if let Some(own) = &own {
+            // Offer this node's copy now, however long the others take to answer. They may have the rest.
+            self.answered(self.hub.node());
+            self.publish(own.clone(), false, log);
+        }
+        for holder in to_ask {
+            let turn = match (holder == self.hub.node(), &own) {
+                (true, Some(_)) if log.ended || !log.grows_at(holder) => Turn::Short,
+                (true, Some(own)) => {
+                    // This copy will get everything, so nothing of other holders has to be kept.
+                    self.broken = None;
+                    self.offer(own.clone(), true, log);
+                    self.until_moved(log, wakes, Some(own)).await
+                }
+                (true, None) if is_readable => self.has_none(holder, log),
+                (true, None) => Turn::Failed,
+                // A node that has left the cluster serves nothing.
+                (false, _) if !self.hub.ledger().state().is_member(holder) => self.has_none(holder, log),
+                (false, _) => self.pull(holder, log, wakes).await,
+            };
+            match turn {
+                Turn::Failed => self.misses(holder),
+                Turn::Broken(why) => self.broken = Some((holder, why)),
+                Turn::Short => {}
+                turn => return turn,
+            }
+        }
+        // The agent of a running attempt delivers everything again to its next gateway.
+        if log.ended && !self.failed.is_empty() {
+            for other in self.others(log) {
+                if let turn @ (Turn::Moved | Turn::Complete) = self.pull(other, log, wakes).await {
+                    return turn;
+                }
+            }
+        }
+        Turn::Failed
+    }
+
+    /// The members that the state does not name as holders.
+    fn others(&self, log: &LogHolders) -> Vec<NodeId> {
+        let state = self.hub.ledger().state();
+        let members = state.members().filter(|member| member.removed_at.is_none()).map(|member| member.id);
+        members.filter(|id| *id != self.hub.node() && !log.holders.contains(id)).collect()
+    }
+
+    /// Which holders to ask: all, except those that have given all that they will ever have. If the attempt was lost,
+    /// each holder counts as missing until it has answered. One that has answered is not asked again while others are
+    /// missing.
+    fn whom_to_ask(&mut self, log: &LogHolders) -> Vec<NodeId> {
+        if log.is_lost() && !self.asked_all {
+            self.failed.clone_from(&log.holders);
+        }
+        let answered = |holder: &NodeId| log.is_lost() && !self.failed.is_empty() && !self.failed.contains(holder);
+        let is_asked = |holder: &NodeId| !answered(holder) && !self.given.contains(holder);
+        log.holders.iter().copied().filter(is_asked).collect()
+    }
+
+    /// Waits until the [`LogHolders`] of the log changes, or this node's copy has to be opened again.
+    async fn until_moved(&self, log: &LogHolders, wakes: &mut Wakes, own: Option<&Arc<LogFile>>) -> Turn {
+        let failed = async {
+            match own {
+                Some(own) => own.failed().await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::pin!(failed);
+        loop {
+            tokio::select! {
+                () = wakes.changed() => {}
+                () = &mut failed => {
+                    sleep(RETRY).await;
+                    return Turn::Moved;
+                }
+            }
+            if wakes.look(&self.hub, self.key) != *log {
+                return Turn::Moved;
+            }
+        }
+    }
+
+    async fn pull(&mut self, holder: NodeId, log: &LogHolders, wakes: &mut Wakes) -> Turn {
+        let cache = match self.open_cache().await {
+            Ok(cache) => cache,
+            Err(error) => {
+                if self.broken.is_none() {
+                    tracing::warn!(%error, "cannot make a cache file for a log");
+                }
+                return Turn::Broken(error.to_string());
+            }
+        };
+        let request = v1::PullLogRequest {
+            job_id: self.key.job.to_string(),
+            attempt: self.key.attempt,
+            from_sequence: cache.progress().tally.next(),
+            follow: true,
+            ..Default::default()
+        };
+        self.feed.send_if_modified(|feed| std::mem::replace(&mut feed.settled, false));
+        let mut pulled = match timeout(PULL_TIMEOUT, self.hub.upstream().pull(holder, request)).await {
+            Ok(Ok(pulled)) => pulled,
+            Ok(Err(error)) => {
+                tracing::debug!(holder, error = error.message(), "cannot pull a log");
+                return self.unanswered(holder);
+            }
+            Err(_) => return self.unanswered(holder),
+        };
+        // If the log no longer grows at this holder, its silence is limited, and others are then asked for the rest.
+        // While the log grows there, the holder may be silent for any time.
+        let mut is_limited = log.ended || !log.grows_at(holder);
+        let (mut heard, mut is_marked, mut is_late) = (Instant::now(), false, false);
+        loop {
+            let until = heard + if is_marked { PULL_TIMEOUT } else { STALL };
+            tokio::select! {
+                () = sleep_until(until), if is_limited => {
+                    return if is_marked { Turn::Short } else { Turn::Failed };
+                }
+                // Some readers do not wait as long as this node does, and must not take what they have for all.
+                () = sleep_until(heard + PULL_TIMEOUT), if !is_marked && !is_late => {
+                    is_late = true;
+                    self.misses(holder);
+                }
+                () = wakes.changed() => {
+                    // The attempt's end alone is no reason to leave a holder that is still sending. But if the attempt
+                    // was lost, nobody knows how much is still to come, so ask all holders.
+                    let now = wakes.look(&self.hub, self.key);
+                    if now.ended && !is_limited {
+                        (is_limited, heard) = (true, Instant::now());
+                    }
+                    if now.holders != log.holders || (now.is_lost() && !log.is_lost()) {
+                        return Turn::Moved;
+                    }
+                }
+                message = pulled.next() => match message {
+                    Some(Ok(v1::PullLogResponse { kind: Some(kind) })) => {
+                        // The holder answers. Note that now and not after its last batch, which may take long.
+                        self.set_silent(self.silent().filter(|silent| silent.gateway != holder));
+                        is_marked |= matches!(kind, Kind::Mark(_));
+                        if let Some(turn) = self.take(holder, &cache, kind, log).await {
+                            return turn;
+                        }
+                        heard = Instant::now();
+                    }
+                    _ => return self.unanswered(holder),
+                },
+            }
+        }
+    }
+
+    /// Takes one answer of a holder; `Some` ends the pull.
+    async fn take(&mut self, holder: NodeId, cache: &Arc<LogFile>, kind: Kind, asked: &LogHolders) -> Option<Turn> {
+        let mark = match kind {
+            Kind::Batch(batch) if log_entries::check(&batch).is_ok() => {
+                self.pulled = self.pulled.max(log_entries::last_sequence(&batch));
+                if cache.progress().failed {
+                    return Some(Turn::Broken(NOT_TAKEN.to_owned()));
+                }
+                let appended = self.hub.append(cache, batch, 0).await;
+                let is_offered = self.feed.borrow().file.as_ref().is_some_and(|file| Arc::ptr_eq(file, cache));
+                if !is_offered {
+                    self.publish(cache.clone(), false, &LogHolders::of(&self.hub.ledger().state(), self.key));
+                }
+                return appended.err().map(|_| Turn::Failed);
+            }
+            Kind::Mark(mark) if !mark.unknown => mark,
+            Kind::Mark(_) => return Some(self.has_none(holder, &LogHolders::of(&self.hub.ledger().state(), self.key))),
+            Kind::Batch(_) => return Some(Turn::Failed),
+        };
+        let mut progress = cache.watch();
+        let written = |p: &Progress| p.failed || p.tally.last_sequence >= mark.last_sequence;
+        let waited = timeout(PULL_TIMEOUT, progress.wait_for(written)).await.map(|progress| progress.map(|p| p.failed));
+        match waited {
+            Ok(Ok(false)) => self.answered(holder),
+            Ok(Ok(true)) => return Some(Turn::Broken(NOT_TAKEN.to_owned())),
+            _ => return Some(Turn::Failed),
+        }
+        let log = LogHolders::of(&self.hub.ledger().state(), self.key);
+        if !log.ended && log.grows_at(holder) {
+            // This holder will get everything, so what others sent need not be kept.
+            self.broken = None;
+        }
+        let settled = if log.ended { log.is_reached(cache) } else { log.grows_at(holder) };
+        self.publish(cache.clone(), settled, &log);
+        if log.is_reached(cache) || (mark.closed && log.worker.is_none()) {
+            return Some(Turn::Complete);
+        }
+        if mark.closed || log.ended {
+            // If only `closed` is set, the holder knows of an end that this node does not know yet, or does not know of
+            // the attempt yet.
+            return Some(Turn::Short);
+        }
+        if !asked.grows_at(holder) && !log.grows_at(holder) {
+            self.given.push(holder);
+            return Some(Turn::Short);
+        }
+        None
+    }
+
+    /// Handles a holder that has left the cluster or has lost its copy. If the attempt was lost, this counts as an
+    /// answer, unless it is the last holder: nothing more comes from it, and the next holder was given the same
+    /// entries.
+    fn has_none(&mut self, holder: NodeId, log: &LogHolders) -> Turn {
+        if log.is_lost() && log.last != Some(holder) {
+            self.answered(holder);
+            return Turn::Short;
+        }
+        Turn::Failed
+    }
+
+    /// A holder has answered. Until this is called, a holder that failed stays missing, even while it is asked again,
+    /// and entries of it that could not be kept still count.
+    fn answered(&mut self, holder: NodeId) {
+        self.failed.retain(|failed| *failed != holder);
+        self.broken.take_if(|(of, _)| *of == holder);
+    }
+
+    /// A holder has not answered. Readers are told at once, because the next holder may take long to answer.
+    fn misses(&mut self, holder: NodeId) {
+        // Nobody knows whether another node has anything.
+        let is_holder = LogHolders::of(&self.hub.ledger().state(), self.key).holders.contains(&holder);
+        if is_holder && !self.failed.contains(&holder) {
+            self.failed.push(holder);
+            self.feed.send_modify(|feed| feed.missing.clone_from(&self.failed));
+        }
+    }
+
+    /// A holder does not answer, or has stopped answering.
+    fn unanswered(&self, holder: NodeId) -> Turn {
+        if self.is_gateway(holder) {
+            let asked = Instant::now();
+            let since = self.silent().filter(|silent| silent.gateway == holder).map_or(asked, |silent| silent.since);
+            self.set_silent(Some(Silent { gateway: holder, since, asked }));
+        }
+        Turn::Failed
+    }
+
+    fn silent(&self) -> Option<Silent> {
+        self.feed.borrow().silent
+    }
+
+    fn set_silent(&self, silent: Option<Silent>) {
+        self.feed.send_if_modified(|feed| std::mem::replace(&mut feed.silent, silent) != silent);
+    }
+
+    /// Whether the attempt is running and `holder`, another node, is its gateway.
+    fn is_gateway(&self, holder: NodeId) -> bool {
+        holders::live_gateway(&self.hub.ledger().state(), self.key) == Some(holder) && holder != self.hub.node()
+    }
+
+    fn why_broken(&self) -> Option<String> {
+        self.broken.as_ref().map(|(_, why)| why.clone())
+    }
+
+    /// Returns this node's copy, if it has one. The second value is false if that is unknown, because it cannot be
+    /// opened.
+    async fn open_own(&mut self) -> (Option<Arc<LogFile>>, bool) {
+        let hub = self.hub.clone();
+        let mut opening = std::pin::pin!(hub.copy(self.key, Open::Existing));
+        let opened = if let Ok(opened) = timeout(OPENING, &mut opening).await {
+            opened
+        } else {
+            self.feed.send_modify(|feed| feed.opening = true);
+            let opened = opening.await;
+            self.feed.send_modify(|feed| feed.opening = false);
+            opened
+        };
+        match opened {
+            Ok(own) => {
+                (self.own, self.is_own_broken) = (own.clone(), false);
+                (own, true)
+            }
+            Err(error) => {
+                if !std::mem::replace(&mut self.is_own_broken, true) {
+                    let LogKey { job, attempt } = self.key;
+                    tracing::warn!(%job, attempt, %error, "cannot open this node's copy of a log");
+                }
+                (None, false)
+            }
+        }
+    }
+
+    async fn open_cache(&mut self) -> io::Result<Arc<LogFile>> {
+        if let Some(cache) = self.cache.as_ref().filter(|cache| !cache.progress().failed) {
+            return Ok(cache.clone());
+        }
+        let cache = self.hub.cache(self.key).await?;
+        self.cache = Some(cache.clone());
+        self.given.clear();
+        Ok(cache)
+    }
+
+    /// Offers a file, unless the file that is offered already is longer: a holder with fewer entries must not hide
+    /// those of another one.
+    fn publish(&self, file: Arc<LogFile>, settled: bool, log: &LogHolders) {
+        let is_longer =
+            |offered: &Arc<LogFile>| !offered.progress().failed && last_sequence(offered) > last_sequence(&file);
+        let longer = self.feed.borrow().file.clone().filter(is_longer);
+        self.offer(longer.unwrap_or(file), settled, log);
+    }
+
+    fn offer(&self, file: Arc<LogFile>, settled: bool, log: &LogHolders) {
+        let (missing, broken) = (self.failed.clone(), self.why_broken());
+        let (ended, asked_all, pulled, silent) = (log.ended, self.asked_all, self.pulled, self.silent());
+        let (file, opening) = (Some(file), false);
+        self.feed.send_replace(Feed { file, opening, settled, ended, missing, asked_all, pulled, broken, silent });
+    }
+}
+
+fn last_sequence(file: &LogFile) -> u64 {
+    file.progress().tally.last_sequence
+}

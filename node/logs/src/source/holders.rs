@@ -1,0 +1,105 @@
+//! Where the state says that a log lies, and what wakes a source when this changes.
+
+use hodei_objects::convert::to_proto;
+use hodei_proto::v1;
+use hodei_state::{
+    LogLocation, State,
+    ids::{NodeId, WorkerId},
+};
+use tokio::sync::watch;
+
+use crate::{file::LogFile, frame::LogKey, hub::Hub};
+
+/// What the state says of a log. If it changes, the log may have to be read from another node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct LogHolders {
+    /// The nodes that hold entries, in the order in which to ask them.
+    pub(crate) holders: Vec<NodeId>,
+    /// The last holder: the node to which the agent delivered last.
+    pub(crate) last: Option<NodeId>,
+    /// The worker that runs the attempt.
+    pub(crate) worker: Option<WorkerId>,
+    /// Whether the attempt has ended.
+    pub(crate) ended: bool,
+    /// The final figures of the log. A lost attempt has none.
+    pub(crate) figures: Option<v1::LogEnd>,
+}
+
+impl LogHolders {
+    pub(crate) fn of(state: &State, key: LogKey) -> Self {
+        let attempt = state.attempt(key.job, key.attempt);
+        let worker = attempt.map(|attempt| attempt.worker);
+        let end = attempt.and_then(|attempt| attempt.end.as_ref());
+        let figures = end.and_then(|end| end.log.as_ref()).map(to_proto::log_end);
+        let LogLocation { holders, last, .. } = state.log_location(key.job, key.attempt);
+        Self { holders, last, worker, ended: end.is_some(), figures }
+    }
+
+    /// Whether the attempt was lost, so that nobody knows how long its log is.
+    pub(super) fn is_lost(&self) -> bool {
+        self.ended && self.figures.is_none()
+    }
+
+    /// Whether new lines of a running attempt come to `holder`. It is the worker's gateway or, until the gateway is
+    /// known to have begun a copy, the last holder before. Any other holder is left once it has given what it has.
+    pub(super) fn grows_at(&self, holder: NodeId) -> bool {
+        self.holders.first() == Some(&holder)
+    }
+
+    /// Whether a file holds everything up to the log's last entry.
+    pub(super) fn is_reached(&self, file: &LogFile) -> bool {
+        let progress = file.progress();
+        !progress.failed && self.figures.as_ref().is_some_and(|end| progress.tally.last_sequence >= end.last_sequence)
+    }
+}
+
+/// The gateway of a running attempt's worker, by the state.
+pub(crate) fn live_gateway(state: &State, key: LogKey) -> Option<NodeId> {
+    state.attempt(key.job, key.attempt).filter(|attempt| attempt.end.is_none())?;
+    state.log_location(key.job, key.attempt).gateway
+}
+
+/// What wakes a source: changes of the job and, once the attempt exists, of its worker.
+pub(super) struct Wakes {
+    job: watch::Receiver<u64>,
+    worker: Option<watch::Receiver<u64>>,
+}
+
+impl Wakes {
+    pub(super) fn new(hub: &Hub, key: LogKey) -> Self {
+        Self { job: hub.ledger().watch_job(key.job), worker: None }
+    }
+
+    /// What the state says now. Only later changes resolve [`Wakes::changed`].
+    pub(super) fn look(&mut self, hub: &Hub, key: LogKey) -> LogHolders {
+        self.job.borrow_and_update();
+        if let Some(worker) = &mut self.worker {
+            worker.borrow_and_update();
+        }
+        let log = LogHolders::of(&hub.ledger().state(), key);
+        match (log.worker, &self.worker) {
+            (Some(worker), None) => {
+                self.worker = Some(hub.ledger().watch_worker(worker));
+                LogHolders::of(&hub.ledger().state(), key)
+            }
+            _ => log,
+        }
+    }
+
+    pub(super) async fn changed(&mut self) {
+        let worker = async {
+            match &mut self.worker {
+                Some(worker) => worker.changed().await.is_ok(),
+                None => std::future::pending().await,
+            }
+        };
+        let open = tokio::select! {
+            changed = self.job.changed() => changed.is_ok(),
+            open = worker => open,
+        };
+        if !open {
+            // The replica is gone. The node stops, and this task with it.
+            std::future::pending::<()>().await;
+        }
+    }
+}

@@ -1,0 +1,469 @@
+//! Sends a job's logs to one client: first what is there, then what comes, attempt after attempt, until the job ends.
+//!
+//! For each attempt, a subscriber reads the file that the attempt's [`source`](super::source) offers. When it has sent
+//! all of it, [`verdict`] says whether to wait for more.
+
+use std::{sync::Arc, time::Duration};
+
+use hodei_objects::{convert::to_proto, error, log_entries};
+use hodei_proto::v1::{AttemptLogEnd, LogBatch, LogEvent, LogNotice, SubscribeLogsRequest, log_event::Kind};
+use hodei_state::{
+    State,
+    ids::{AttemptRef, JobId, NodeId},
+};
+use tokio::{
+    sync::{mpsc, watch},
+    time::{Instant, sleep_until},
+};
+use tonic::Status;
+
+pub use super::contact::ALONE;
+use super::{
+    contact::{ALONE_AT_GATEWAY, Contact, SILENT_GATEWAY},
+    cursor::Cursor,
+    file::{LogFile, Progress},
+    filter::{Filter, Last, Sieve},
+    frame::LogKey,
+    hub::{Hub, blocking},
+    part::Part,
+    source::{Feed, holders::live_gateway},
+    tail,
+    tally::Tally,
+    unreached::Unreached,
+    verdict::{Patience, Situation, Verdict, is_awaited, is_gone, may_come, verdict},
+};
+use crate::instruments::Following;
+
+/// Most events that may wait for a slow client. The rest stays in the file.
+const QUEUE: usize = 16;
+/// How long to wait until this node has opened its copy.
+const OPENING: Duration = Duration::from_secs(60);
+
+/// Begins to serve a client. The job must exist in the state as it is applied here. A log that has ended is searched where it
+/// is. With a filter, `tail` counts the lines that pass.
+#[must_use]
+pub fn serve(
+    hub: &Hub,
+    job: JobId,
+    request: &SubscribeLogsRequest,
+    filter: Filter,
+) -> mpsc::Receiver<Result<LogEvent, Status>> {
+    let (events, receiver) = mpsc::channel(QUEUE);
+    let subscriber = Subscriber {
+        hub: hub.clone(),
+        job,
+        follow: request.follow,
+        since_ms: request.since_ms,
+        tail: if filter.is_all() { request.tail } else { 0 },
+        last: (request.tail > 0 && !filter.is_all()).then(|| Last::new(request.tail)),
+        sieve: Sieve::new(filter.clone()),
+        filter,
+        next: request.from_sequence.max(1),
+        contact: Contact::new(hub.alone(), Instant::now()),
+        unreached: Unreached::default(),
+        events,
+    };
+    let (stop, attempt) = (hub.stop().clone(), request.attempt);
+    hub.spawn(async move {
+        let _following = Following::begin();
+        let events = subscriber.events.clone();
+        tokio::select! {
+            () = stop.cancelled() => {
+                let _ = events.try_send(Err(error::unavailable("the node is stopping")));
+            }
+            _ = subscriber.run(attempt) => {}
+        }
+    });
+    receiver
+}
+
+struct Subscriber {
+    hub: Hub,
+    job: JobId,
+    follow: bool,
+    since_ms: i64,
+    tail: u64,
+    /// Until all that there is was searched: the last lines that have passed.
+    last: Option<Last>,
+    filter: Filter,
+    sieve: Sieve,
+    next: u64,
+    contact: Contact,
+    unreached: Unreached,
+    events: mpsc::Sender<Result<LogEvent, Status>>,
+}
+
+/// The client is gone, or was sent an error: nothing more to do.
+struct Over;
+
+impl Subscriber {
+    async fn run(mut self, attempt: u32) -> Result<(), Over> {
+        let mut job = self.hub.ledger().watch_job(self.job);
+        let mut attempt = self.first_attempt(attempt);
+        loop {
+            job.borrow_and_update();
+            let Some((newest, terminal)) = self.job_now() else {
+                return self.fail(error::not_found(error::code::UNKNOWN_JOB, format!("no job {}", self.job))).await;
+            };
+            if attempt <= newest {
+                self.read_attempt(attempt).await?;
+                (attempt, self.next, self.tail) = (attempt + 1, 1, 0);
+                if self.follow {
+                    continue;
+                }
+            } else if self.follow && !terminal {
+                tokio::select! {
+                    changed = job.changed() => changed.map_err(|_| Over)?,
+                    () = self.contact.lost(ALONE) => return self.cut_off().await,
+                    () = self.events.closed() => return Err(Over),
+                }
+                continue;
+            }
+            return self.end().await;
+        }
+    }
+
+    /// The attempt to start with, unless the client asked for one. With `follow` it is the first attempt, or the newest
+    /// if only the last lines are wanted. Without `follow` it is the newest.
+    fn first_attempt(&self, asked: u32) -> u32 {
+        let newest = self.job_now().map_or(0, |(newest, _)| newest);
+        match asked {
+            0 if self.follow && self.tail == 0 && self.last.is_none() => 1,
+            0 => newest.max(1),
+            asked => asked,
+        }
+    }
+
+    fn job_now(&self) -> Option<(u32, bool)> {
+        let state = self.hub.ledger().state();
+        state.job(self.job).map(|job| (job.attempt, job.state.is_terminal()))
+    }
+
+    /// The end of what there is. If the client lacks something, the stream fails after its last event, for clients that
+    /// look at lines only.
+    async fn end(&self) -> Result<(), Over> {
+        let Some((newest, true)) = self.job_now() else { return Ok(()) };
+        if let Some(end) = self.hub.ledger().describe(self.job).await {
+            self.send(Kind::JobEnd(end)).await?;
+        }
+        match self.unreached.why(newest) {
+            Some(status) => self.fail(status).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn read_attempt(&mut self, attempt: u32) -> Result<(), Over> {
+        let key = LogKey { job: self.job, attempt };
+        let state = self.hub.ledger().state();
+        if let Some(part) = Part::new(&self.hub, &state, key, (self.next, self.tail), &self.filter)
+            && self.read_part(part, key, &state).await?
+        {
+            return self.attempt_end(key, &state, true, &[], None).await;
+        }
+        let source = self.hub.source(key);
+        let mut job = self.hub.ledger().watch_job(self.job);
+        let mut reading = Reading {
+            key,
+            feed: source.feed(),
+            progress: None,
+            cursor: Cursor::default(),
+            pulled: 0,
+            patience: Patience::new(Instant::now()),
+            positioned: self.tail == 0,
+            seen: 0,
+        };
+        loop {
+            job.borrow_and_update();
+            let feed = self.opened(&mut reading).await?;
+            let state = self.hub.ledger().state();
+            let now = self.advance(&mut reading, &feed, &state).await?;
+            if matches!(now, Verdict::Stop { .. }) {
+                self.finish_lines().await?;
+            } else if matches!(now, Verdict::Wait { .. }) && (feed.settled || reading.patience.is_over(Instant::now()))
+            {
+                self.send_last().await?;
+            }
+            let impatient = match now {
+                Verdict::End { complete, missing, gone } => {
+                    return self.attempt_end(key, &state, complete, &missing, gone).await;
+                }
+                Verdict::Stop { missing } if missing.is_empty() => return Ok(()),
+                Verdict::Stop { missing } => return self.notice_missing(&missing).await,
+                Verdict::Wait { impatient } => impatient,
+            };
+            let until = reading.patience.until();
+            let alone = self.may_be_alone(key, &state);
+            if let Some(silent) = self.out_of_reach(&feed, key, &state) {
+                let why = format!("the log goes on at node {silent}, which cannot be read from this one");
+                return self.fail(error::unavailable(why)).await;
+            }
+            tokio::select! {
+                _ = job.changed() => {}
+                changed = reading.feed.changed() => changed.map_err(|_| Over)?,
+                () = grown(&mut reading.progress) => {}
+                () = sleep_until(until), if impatient => {}
+                () = self.contact.lost(alone), if self.follow => return self.cut_off().await,
+                () = self.events.closed() => return Err(Over),
+            }
+        }
+    }
+
+    /// Sends a part of an ended log. Returns false if something is missing; then the log's source may find it.
+    async fn read_part(&mut self, mut part: Part, key: LogKey, state: &State) -> Result<bool, Over> {
+        let attempt = state.attempt(key.job, key.attempt).map(|attempt| to_proto::attempt_ref(&attempt.id));
+        while let Some(batch) = part.next().await {
+            self.tail = 0;
+            self.forward(LogBatch { attempt: attempt.clone(), ..batch }).await?;
+            self.next = part.position();
+        }
+        self.next = part.position();
+        Ok(part.is_over())
+    }
+
+    /// Sends the entries of a batch that the client wants.
+    async fn forward(&mut self, batch: LogBatch) -> Result<(), Over> {
+        let batch = if self.since_ms > 0 { log_entries::since(batch, self.since_ms) } else { Some(batch) };
+        let Some(batch) = batch else { return Ok(()) };
+        self.since_ms = 0;
+        let lines = self.sieve.lines(batch);
+        self.pass(lines).await
+    }
+
+    async fn pass(&mut self, lines: Vec<LogBatch>) -> Result<(), Over> {
+        for part in lines {
+            match &mut self.last {
+                Some(last) => last.push(part),
+                None => self.send(Kind::Batch(part)).await?,
+            }
+        }
+        Ok(())
+    }
+
+    async fn send_last(&mut self) -> Result<(), Over> {
+        let last = self.last.take().into_iter().flat_map(Last::take).collect();
+        self.pass(last).await
+    }
+
+    /// Sends what the filter holds back, because no more of this attempt will be read.
+    async fn finish_lines(&mut self) -> Result<(), Over> {
+        let unfinished = self.sieve.finish();
+        self.pass(unfinished).await?;
+        self.send_last().await
+    }
+
+    /// What the source offers, once this node's copy is open. Before that, a log would look empty.
+    async fn opened(&self, reading: &mut Reading) -> Result<Feed, Over> {
+        let until = Instant::now() + OPENING;
+        loop {
+            let feed = reading.look();
+            if !feed.opening {
+                return Ok(feed);
+            }
+            tokio::select! {
+                changed = reading.feed.changed() => changed.map_err(|_| Over)?,
+                () = sleep_until(until) => {
+                    let why = "this node has not opened its file of the log yet: ask again in a minute";
+                    return self.fail(error::unavailable(why)).await.and(Err(Over));
+                }
+                () = self.events.closed() => return Err(Over),
+            }
+            reading.patience.came(Instant::now());
+        }
+    }
+
+    /// Sends what there is, and decides what to do next.
+    async fn advance(&mut self, reading: &mut Reading, feed: &Feed, state: &State) -> Result<Verdict, Over> {
+        let attempt = state.attempt(self.job, reading.key.attempt);
+        let end = attempt.and_then(|attempt| attempt.end.as_ref());
+        if end.is_some() {
+            reading.patience.ended(Instant::now());
+        }
+        if feed.broken.is_some() {
+            reading.patience.broke(Instant::now());
+        }
+        let awaited = attempt.is_some_and(|attempt| is_awaited(state, attempt, &feed.missing)) && feed.broken.is_none();
+        reading.patience.allow(self.follow, awaited);
+        // If the attempt was lost, only answers from after its end show what all holders have.
+        let is_of_now = feed.ended || end.is_none_or(|end| end.log.is_some());
+        let (settled, asked_all) = (feed.settled && is_of_now, feed.asked_all && is_of_now);
+        if !reading.positioned {
+            let len = feed.file.as_ref().map_or(0, |file| file.progress().len);
+            if std::mem::replace(&mut reading.seen, len) != len {
+                reading.patience.came(Instant::now());
+            }
+            if !settled && !reading.patience.is_over(Instant::now()) {
+                return Ok(Verdict::Wait { impatient: true });
+            }
+            if let Some(file) = feed.file.clone() {
+                let tail = self.tail;
+                match blocking(move || tail::begin(&file, tail)).await {
+                    Ok(begin) => self.next = self.next.max(begin),
+                    Err(_) if feed.file.as_ref().is_some_and(|file| file.is_cut()) => {
+                        return Ok(Verdict::Wait { impatient: true });
+                    }
+                    Err(error) => return self.fail(error::internal(error)).await.and(Err(Over)),
+                }
+            }
+            reading.positioned = true;
+        }
+        let fence = attempt.map_or(0, |attempt| attempt.id.fence);
+        let tally = match &feed.file {
+            Some(file) => self.drain(file, reading, fence).await?,
+            None => Some(Tally::default()),
+        };
+        // If the file was cut before all of it could be read, the rest has to come once more. So at least the last
+        // entry counts as missing, and the log is not called complete yet.
+        let settled = settled && tally.is_some();
+        let figures = end.and_then(|end| end.log.as_ref());
+        let before_last = figures.map_or(u64::MAX, |figures| figures.last_sequence.saturating_sub(1));
+        let unread = Tally { last_sequence: before_last.min(self.next - 1), ..Tally::default() };
+        let tally = tally.unwrap_or(unread);
+        if attempt.is_none() {
+            // The job was removed while its log was read.
+            return Ok(Verdict::End { complete: false, missing: Vec::new(), gone: None });
+        }
+        let (follow, missing, broken) = (self.follow, feed.missing.as_slice(), feed.broken.is_some());
+        let gone = attempt.is_some_and(|attempt| is_gone(state, attempt, asked_all, missing));
+        // Check this only now, because sending restarts the patience. Do not wait for entries that will never come.
+        let never_comes = gone && attempt.is_some_and(|attempt| !may_come(state, attempt, missing));
+        let patience_over = never_comes || reading.patience.is_over(Instant::now());
+        let verdict = verdict(&Situation { end, tally, settled, missing, gone, broken, follow, patience_over });
+        match (&verdict, &feed.broken) {
+            (Verdict::End { complete: false, .. } | Verdict::Stop { .. }, Some(why)) => {
+                // Other nodes may have the rest, and could give it to a node that can keep it. So send the client to
+                // one.
+                let status = error::unavailable(format!("this node cannot keep what it reads of the log: {why}"));
+                self.fail(status).await.and(Err(Over))
+            }
+            _ => Ok(verdict),
+        }
+    }
+
+    /// Sends everything from `next` on. Returns the file's totals from just before its end was reached, or `None` if
+    /// the file was cut to what is durable before that.
+    async fn drain(&mut self, file: &Arc<LogFile>, reading: &mut Reading, fence: u64) -> Result<Option<Tally>, Over> {
+        let key = reading.key;
+        let attempt = to_proto::attempt_ref(&AttemptRef { job: key.job, attempt: key.attempt, fence });
+        loop {
+            let tally = file.progress().tally;
+            let batches = match reading.cursor.read(file, self.next).await {
+                Ok(batches) if batches.is_empty() => return Ok(Some(tally)),
+                Ok(batches) => batches,
+                Err(_) if file.is_cut() => return Ok(None),
+                Err(error) => return self.fail(error::internal(error)).await.and(Err(Over)),
+            };
+            let next = self.next;
+            for batch in batches {
+                let Some(batch) = log_entries::from_sequence(batch, self.next) else { continue };
+                self.next = log_entries::last_sequence(&batch) + 1;
+                self.forward(LogBatch { attempt: Some(attempt.clone()), ..batch }).await?;
+            }
+            if self.next > next {
+                // The time starts now, however long the client took to read this.
+                reading.patience.came(Instant::now());
+                self.contact.came(Instant::now());
+            }
+        }
+    }
+
+    async fn attempt_end(
+        &mut self,
+        key: LogKey,
+        state: &State,
+        complete: bool,
+        missing: &[NodeId],
+        gone: Option<u64>,
+    ) -> Result<(), Over> {
+        self.finish_lines().await?;
+        let attempt = state.attempt(key.job, key.attempt);
+        let end = attempt.and_then(|attempt| attempt.end.as_ref());
+        let event = AttemptLogEnd {
+            attempt: attempt.map(|attempt| to_proto::attempt_ref(&attempt.id)),
+            complete,
+            log: end.and_then(|end| end.log.as_ref()).map(to_proto::log_end),
+            missing_holders: missing.iter().map(ToString::to_string).collect(),
+            gone: gone.is_some(),
+            lost: gone.unwrap_or_default(),
+            reason: end.map(|end| to_proto::reason(&end.reason)),
+        };
+        self.unreached.note(&event);
+        self.send(Kind::AttemptEnd(event)).await
+    }
+
+    async fn notice_missing(&self, missing: &[NodeId]) -> Result<(), Over> {
+        let nodes: Vec<String> = missing.iter().map(ToString::to_string).collect();
+        let text = format!("parts of the log are on nodes that do not answer: {}", nodes.join(", "));
+        self.send(Kind::Notice(LogNotice { text })).await
+    }
+
+    async fn send(&self, kind: Kind) -> Result<(), Over> {
+        self.events.send(Ok(LogEvent { kind: Some(kind) })).await.map_err(|_| Over)
+    }
+
+    /// How long a reader is kept without a majority. A reader that is sent away cannot come back before there is one.
+    fn may_be_alone(&self, key: LogKey, state: &State) -> Duration {
+        let is_gateway = live_gateway(state, key) == Some(self.hub.node());
+        let lease = state.spec(key.job).filter(|_| is_gateway).map(|spec| Duration::from_millis(spec.lost_after_ms));
+        lease.map_or(ALONE, |lease| lease.clamp(ALONE, ALONE_AT_GATEWAY))
+    }
+
+    /// The gateway of a running attempt, if it has not answered this node for too long. Another node may reach it,
+    /// unless it died together with the agent. The feed changes each time that the gateway does not answer; between
+    /// these times other holders are asked.
+    fn out_of_reach(&self, feed: &Feed, key: LogKey, state: &State) -> Option<NodeId> {
+        let silent = feed.silent.filter(|silent| self.follow && live_gateway(state, key) == Some(silent.gateway))?;
+        (silent.asked >= self.contact.quiet_since(silent.since) + SILENT_GATEWAY).then_some(silent.gateway)
+    }
+
+    async fn cut_off(&self) -> Result<(), Over> {
+        let why = "this node reaches no majority or lags behind it, and may be cut off from where the log goes on";
+        self.fail(error::unavailable(why)).await
+    }
+
+    async fn fail(&self, status: Status) -> Result<(), Over> {
+        let _ = self.events.send(Err(status)).await;
+        Err(Over)
+    }
+}
+
+/// One attempt's log while it is read.
+struct Reading {
+    key: LogKey,
+    feed: watch::Receiver<Feed>,
+    progress: Option<watch::Receiver<Progress>>,
+    cursor: Cursor,
+    /// See [`Feed`].
+    pulled: u64,
+    patience: Patience,
+    /// Whether it is known where the last `tail` lines begin.
+    positioned: bool,
+    /// How long the file was before that. While it grows, its end is waited for.
+    seen: u64,
+}
+
+impl Reading {
+    /// What the source offers now. Only later changes wake the subscriber.
+    fn look(&mut self) -> Feed {
+        let feed = self.feed.borrow_and_update().clone();
+        // Entries that this node cannot keep come again and again, so they do not count.
+        if std::mem::replace(&mut self.pulled, feed.pulled) != feed.pulled && feed.broken.is_none() {
+            self.patience.came(Instant::now());
+        }
+        self.progress = feed.file.as_ref().map(|file| {
+            let mut progress = file.watch();
+            progress.borrow_and_update();
+            progress
+        });
+        feed
+    }
+}
+
+/// Waits until the file grows; for ever if there is none.
+async fn grown(progress: &mut Option<watch::Receiver<Progress>>) {
+    if let Some(progress) = progress
+        && progress.changed().await.is_ok()
+    {
+        return;
+    }
+    std::future::pending::<()>().await;
+}

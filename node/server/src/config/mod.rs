@@ -1,0 +1,443 @@
+//! Configuration of a node: what the user has set ([`sources`]), and defaults for the rest.
+
+use std::{
+    env, fmt, io,
+    net::{SocketAddr, TcpListener, ToSocketAddrs as _},
+    path::{Path, PathBuf},
+    str::FromStr,
+    time::Duration,
+};
+
+use hodei_client::failure::Failure;
+use hodei_objects::jobfile::units::size_mb;
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+pub use self::periods::{FinalizeAfter, Keep};
+use self::{
+    backup::Backup,
+    sources::{Settings, Sources},
+    web::Web,
+};
+
+pub mod backup;
+mod periods;
+pub mod sources;
+pub mod web;
+
+/// How often a node tries to listen on an address that is not there yet.
+const RETRY: Duration = Duration::from_millis(500);
+
+/// Where HTTP is served.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Http {
+    /// Nowhere.
+    Off,
+    /// Address and port.
+    On(String),
+}
+
+impl FromStr for Http {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "off" => Ok(Self::Off),
+            address => address_and_port(address).map(|()| Self::On(address.to_owned())),
+        }
+    }
+}
+
+impl fmt::Display for Http {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Off => f.write_str("off"),
+            Self::On(address) => f.write_str(address),
+        }
+    }
+}
+
+/// The configuration of a node, merged from all sources.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Config {
+    /// Where the node keeps everything.
+    pub data_dir: PathBuf,
+    /// Address and port for peers, agents and clients.
+    pub listen: String,
+    /// Where others reach this node. `None`: at the address that it listens on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub advertise: Option<String>,
+    /// Where HTTP is served.
+    #[serde(serialize_with = "as_text")]
+    pub http: Http,
+    /// How the port for HTTP appears to browsers.
+    #[serde(flatten)]
+    pub web: Web,
+    /// Seed addresses: where to look for members if all of them have moved.
+    pub peers: Vec<String>,
+    /// When this node agrees to finalize an upgrade. The default is not written, because the release of feature level 1
+    /// does not know this key.
+    #[serde(serialize_with = "as_text", skip_serializing_if = "is_default")]
+    pub finalize_after: FinalizeAfter,
+    /// How much of the disk logs may take, in MiB. Earlier releases do not know this key.
+    #[serde(serialize_with = "as_mebibytes", skip_serializing_if = "Option::is_none")]
+    pub log_space: Option<u64>,
+    /// Raft's timing.
+    pub raft: Raft,
+    /// The audit log. The default is not written, because earlier releases do not know this key.
+    #[serde(skip_serializing_if = "is_default")]
+    pub audit: Audit,
+    /// Backups. Earlier releases do not know this key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backup: Option<Backup>,
+    /// What is run when somebody has to act. Earlier releases do not know this key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub alerts: Option<Alerts>,
+}
+
+/// `[alerts]` in the configuration file.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Alerts {
+    /// An executable. It gets a JSON object on standard input.
+    pub command: PathBuf,
+}
+
+/// The audit log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Audit {
+    /// How long its files are kept.
+    #[serde(serialize_with = "as_text")]
+    pub keep: Keep,
+}
+
+/// Raft's timing in milliseconds. The defaults are for one LAN.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub struct Raft {
+    /// Interval between a leader's heartbeats.
+    pub heartbeat_ms: u64,
+    /// Shortest election timeout: how long a follower waits for a heartbeat before it stands for election.
+    pub election_min_ms: u64,
+    /// Longest election timeout.
+    pub election_max_ms: u64,
+}
+
+impl Default for Raft {
+    fn default() -> Self {
+        Self { heartbeat_ms: 100, election_min_ms: 300, election_max_ms: 600 }
+    }
+}
+
+fn as_text<S: serde::Serializer>(value: &impl fmt::Display, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(value)
+}
+
+fn as_mebibytes<S: serde::Serializer>(value: &Option<u64>, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(&format_args!("{}M", value.unwrap_or_default()))
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+impl Config {
+    /// Merges the sources and checks the result. `flags` are what the command line and the variables say, and `file` is the
+    /// configuration file. Also returns what was set now, by its source.
+    ///
+    /// # Errors
+    /// Bad input. The message names the place of the mistake.
+    pub fn load(flags: Settings, file: Option<&Path>) -> Result<(Self, Sources), Failure> {
+        let sources = Sources::read(flags, file)?;
+        let data_dir = sources.data_dir().unwrap_or_else(default_data_dir);
+        let given = sources.with_kept(&data_dir, file.is_some())?;
+        let config = Self::merge(given, data_dir).map_err(Failure::bad_input)?;
+        config.check().map_err(Failure::bad_input)?;
+        Ok((config, sources))
+    }
+
+    fn merge(given: Settings, data_dir: PathBuf) -> Result<Self, String> {
+        let listen = given.listen.unwrap_or_else(|| "0.0.0.0:50051".into());
+        let http = match given.http {
+            Some(text) => text.parse().map_err(|error| format!("http: {error}"))?,
+            None => Http::On(format!("{}:8080", host(&listen))),
+        };
+        let finalize_after = match given.finalize_after {
+            Some(text) => text.parse().map_err(|error| format!("finalize_after: {error}"))?,
+            None => FinalizeAfter::default(),
+        };
+        let log_space = given.log_space.map(|text| size_mb(&text).map_err(|error| format!("log_space: {error}")));
+        let keep = match given.audit.keep {
+            Some(text) => text.parse().map_err(|error| format!("audit.keep: {error}"))?,
+            None => Keep::default(),
+        };
+        let defaults = Raft::default();
+        Ok(Self {
+            data_dir,
+            listen,
+            advertise: given.advertise,
+            http,
+            web: Web {
+                http_names: given.http_names.unwrap_or_default(),
+                http_cert: given.http_cert,
+                http_key: given.http_key,
+                http_allow_origins: given.http_allow_origins.unwrap_or_default(),
+            },
+            peers: given.peers.unwrap_or_default(),
+            finalize_after,
+            log_space: log_space.transpose()?,
+            raft: Raft {
+                heartbeat_ms: given.raft.heartbeat_ms.unwrap_or(defaults.heartbeat_ms),
+                election_min_ms: given.raft.election_min_ms.unwrap_or(defaults.election_min_ms),
+                election_max_ms: given.raft.election_max_ms.unwrap_or(defaults.election_max_ms),
+            },
+            audit: Audit { keep },
+            backup: given.backup.map(Backup::read).transpose()?,
+            alerts: given.alerts,
+        })
+    }
+
+    fn check(&self) -> Result<(), String> {
+        address_and_port(&self.listen).map_err(|error| format!("listen: {error}"))?;
+        if let Some(advertise) = &self.advertise {
+            address_and_port(advertise).map_err(|error| format!("advertise: {error}"))?;
+            if port(advertise) == Some(0) || unspecified(advertise) {
+                return Err(format!("advertise: {advertise:?}: expected an address that others can connect to"));
+            }
+        }
+        self.web.check()?;
+        if let Some(Alerts { command }) = self.alerts.as_ref().filter(|alerts| !alerts.command.is_absolute()) {
+            return Err(format!("alerts.command: {}: expected an absolute path", command.display()));
+        }
+        for peer in &self.peers {
+            address_and_port(peer).map_err(|error| format!("peer: {error}"))?;
+        }
+        let Raft { heartbeat_ms, election_min_ms, election_max_ms } = self.raft;
+        if heartbeat_ms == 0 || election_min_ms <= heartbeat_ms || election_max_ms <= election_min_ms {
+            return Err("raft: expected 0 < heartbeat_ms < election_min_ms < election_max_ms".into());
+        }
+        Ok(())
+    }
+
+    /// The configuration as TOML.
+    ///
+    /// # Errors
+    /// A path is not valid UTF-8.
+    pub fn dump(&self) -> Result<String, Failure> {
+        let text = toml::to_string(self).map_err(|error| Failure::other(error.to_string()))?;
+        Ok(match &self.backup {
+            Some(backup) => backup.place.redact(&text),
+            None => text,
+        })
+    }
+
+    /// Where others reach this node, if it listens on `bound`.
+    #[must_use]
+    pub fn reach(&self, bound: SocketAddr) -> Reach {
+        match &self.advertise {
+            Some(address) => Reach::At(address.clone()),
+            None if bound.ip().is_unspecified() => Reach::Any { port: bound.port(), v6: bound.is_ipv6() },
+            // Keep a host name; do not replace it by its address.
+            None => Reach::At(format!("{}:{}", host(&self.listen), bound.port())),
+        }
+    }
+}
+
+/// What is known of a node's address before the machine's network is looked at.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Reach {
+    /// The node was told its address, or listens on one only.
+    At(String),
+    /// The node listens on all addresses of the machine.
+    Any {
+        /// The port.
+        port: u16,
+        /// Whether that includes IPv6.
+        v6: bool,
+    },
+}
+
+/// Binds a listening socket. If `patient`, waits until this machine has the address: after a reboot, that of a VPN or of a
+/// slow DHCP server comes later than the node, and so do the names of hosts.
+///
+/// # Errors
+/// Bad input, in one line.
+pub async fn bind(what: &str, address: &str, patient: bool) -> Result<TcpListener, Failure> {
+    let mut told = false;
+    loop {
+        let error = match TcpListener::bind(address).and_then(|bound| bound.set_nonblocking(true).map(|()| bound)) {
+            Ok(bound) => return Ok(bound),
+            Err(error) => error,
+        };
+        let why = match error.kind() {
+            io::ErrorKind::AddrInUse => "the port is in use".to_owned(),
+            _ => error.to_string(),
+        };
+        let failure = Failure::bad_input(format!("cannot listen on {address} (--{what}): {why}"));
+        // The error for a host name that is not known has no number.
+        let comes_later = error.kind() == io::ErrorKind::AddrNotAvailable || error.raw_os_error().is_none();
+        if !patient || !comes_later {
+            return Err(failure);
+        }
+        if !told {
+            tracing::warn!("{failure}; trying again until this machine has the address");
+        }
+        told = true;
+        sleep(RETRY).await;
+    }
+}
+
+fn default_data_dir() -> PathBuf {
+    if nix::unistd::geteuid().is_root() {
+        return "/var/lib/hodei".into();
+    }
+    let absolute = |name| env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    absolute("XDG_DATA_HOME")
+        .or_else(|| absolute("HOME").map(|home| home.join(".local/share")))
+        .map_or_else(|| "/var/lib/hodei".into(), |base| base.join("hodei"))
+}
+
+/// Checks the form `host:port`.
+fn address_and_port(text: &str) -> Result<(), String> {
+    let bad = || format!("{text:?}: expected ADDRESS:PORT, for example 10.0.0.1:50051");
+    port(text).ok_or_else(bad)?;
+    let host = host(text);
+    let bracketed = host.starts_with('[') && host.ends_with(']');
+    if host.is_empty() || (host.contains(':') && !bracketed) || text.parse::<http::uri::Authority>().is_err() {
+        return Err(bad());
+    }
+    Ok(())
+}
+
+fn port(address: &str) -> Option<u16> {
+    address.rsplit_once(':')?.1.parse().ok()
+}
+
+fn host(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host)
+}
+
+fn unspecified(address: &str) -> bool {
+    address.to_socket_addrs().is_ok_and(|mut found| found.any(|address| address.ip().is_unspecified()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    fn args() -> Settings {
+        Settings { data_dir: Some("/d".into()), ..Settings::default() }
+    }
+
+    fn from_file(text: &str, args: Settings) -> Result<Config, Failure> {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(file.path(), text).unwrap();
+        Ok(Config::load(args, Some(file.path()))?.0)
+    }
+
+    #[test]
+    fn flags_go_before_the_file_and_the_file_before_defaults() {
+        let text = "listen = \"127.0.0.2:5\"\nadvertise = \"n2:5\"\n[raft]\nheartbeat_ms = 50";
+        let config = from_file(text, Settings { listen: Some("127.0.0.3:7".into()), ..args() }).unwrap();
+        assert_eq!(config.listen, "127.0.0.3:7");
+        assert_eq!(config.advertise.as_deref(), Some("n2:5"));
+        assert_eq!(config.http, Http::On("127.0.0.3:8080".into()), "the host follows --listen");
+        assert_eq!(config.raft, Raft { heartbeat_ms: 50, ..Raft::default() });
+        assert_eq!(Config::load(args(), None).unwrap().0.listen, "0.0.0.0:50051");
+    }
+
+    #[test]
+    fn what_is_dumped_can_be_loaded() {
+        let config =
+            from_file(&"peers = [\"a:1\"]\nhttp = \"off\"\nfinalize_after = \"never\"\nlog_space = \"2G\"\nhttp_names = [\"b\"]\n[audit]\nkeep = \"30d\"\n[backup]\nto = \"s3://b/h\"\nrecipients = [\"RECIPIENT\"]\nsettings = {allow_http = true}".replace("RECIPIENT", &hodei_store::sealed::new_key().1), args())
+                .unwrap();
+        assert_eq!(from_file(&config.dump().unwrap(), Settings::default()).unwrap(), config);
+    }
+
+    #[test]
+    fn bad_input_names_its_place() {
+        for (text, place) in [
+            ("lissten = \"a:1\"", "lissten"),
+            ("# 1\n# 2\nlisten = 7", "line 3 column 10"),
+            ("# 1\nlisten = [", "line 2 column"),
+            ("[raft]\nheartbeat_ms = \"x\"", "raft.heartbeat_ms"),
+            ("[raft]\nheartbeat_ms = 900", "raft"),
+            ("listen = \"nowhere\"", "listen"),
+            ("advertise = \"0.0.0.0:1\"", "advertise"),
+            ("http = \"on\"", "http"),
+            ("http_cert = \"cert.pem\"", "http_key"),
+            ("finalize_after = \"soon\"", "finalize_after"),
+            ("log_space = \"half\"", "log_space"),
+            ("[audit]\nkeep = \"1h\"", "audit.keep"),
+            ("[alerts]\ncommand = \"mail\"", "alerts.command"),
+            ("[backup]\nto = \"/mnt\"\nrecipients = []", "backup.to"),
+            ("[backup]\nto = \"s3://b\"\nrecipients = [\"me\"]", "backup.recipients"),
+            ("[backup]\nto = \"s3://b\"", "recipients"),
+            ("[backup]\nto = \"s3://b\"\nrecipients = []\nsettings = {token = \"x\"}", "backup.settings.token"),
+            ("peers = [\":1\"]", "peer"),
+        ] {
+            let failure = from_file(text, args()).unwrap_err();
+            assert_eq!(failure.exit, 2);
+            assert!(failure.message.contains(place), "{failure}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_port_in_use_is_one_clear_line() {
+        let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+        let failure = bind("listen", &taken.local_addr().unwrap().to_string(), true).await.unwrap_err();
+        assert_eq!(failure.exit, 2);
+        assert!(failure.message.ends_with("(--listen): the port is in use"), "{failure}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_waits_for_an_address_that_comes_later() {
+        // Nobody has this address.
+        let address = "192.0.2.7:7";
+        assert!(bind("listen", address, false).await.unwrap_err().message.contains("cannot listen on 192.0.2.7:7"));
+        let waiting = tokio::time::timeout(Duration::from_secs(600), bind("listen", address, true));
+        assert!(waiting.await.is_err());
+    }
+
+    #[test]
+    fn what_others_are_told() {
+        let bound: SocketAddr = "127.0.0.1:7000".parse().unwrap();
+        let told = |listen: &str, advertise: Option<&str>, bound| {
+            let args = Settings { listen: Some(listen.into()), advertise: advertise.map(Into::into), ..args() };
+            Config::load(args, None).unwrap().0.reach(bound)
+        };
+        assert_eq!(told("localhost:0", None, bound), Reach::At("localhost:7000".into()));
+        assert_eq!(told("127.0.0.1:0", Some("n1.example:99"), bound), Reach::At("n1.example:99".into()));
+        let all = "[::]:7".parse().unwrap();
+        assert_eq!(told("[::]:7", None, all), Reach::Any { port: 7, v6: true });
+        assert_eq!(told("[::]:7", Some("n1.example:99"), all), Reach::At("n1.example:99".into()));
+    }
+
+    #[test]
+    fn a_node_keeps_what_it_was_made_with() {
+        let base = tempfile::tempdir().unwrap();
+        let dir = crate::data_dir::DataDir::open(base.path()).unwrap();
+        let args = |listen: Option<&str>| Settings {
+            data_dir: Some(base.path().to_owned()),
+            listen: listen.map(Into::into),
+            ..Settings::default()
+        };
+        let made = Settings { advertise: Some("n1:7".into()), ..args(Some("127.0.0.1:7")) };
+        let made = Settings { peers: Some(vec!["127.0.0.9:7".into()]), ..made };
+        Config::load(made, None).unwrap().1.keep(&dir).unwrap();
+        let load = |args: Settings| Config::load(args, None).unwrap().0;
+        assert_eq!(load(args(None)).listen, "0.0.0.0:50051", "the node was not made");
+        fs::write(dir.join("identity.toml"), "").unwrap();
+        let later = load(args(None));
+        assert_eq!((later.listen.as_str(), later.advertise.as_deref()), ("127.0.0.1:7", Some("n1:7")));
+        assert_eq!(later.http, Http::On("127.0.0.1:8080".into()));
+        assert!(later.peers.is_empty());
+        let moved = load(args(Some("127.0.0.2:7")));
+        assert_eq!((moved.listen.as_str(), moved.advertise), ("127.0.0.2:7", None), "the old address is not told");
+        let file = base.path().join("node.toml");
+        fs::write(&file, "http = \"off\"").unwrap();
+        let with_file = Config::load(args(None), Some(&file)).unwrap().0;
+        assert_eq!((with_file.listen.as_str(), with_file.http), ("127.0.0.1:7", Http::Off));
+    }
+}

@@ -1,0 +1,69 @@
+//! Settings that are periods of time.
+
+use std::{fmt, str::FromStr, time::Duration};
+
+use hodei_objects::jobfile::units;
+
+const ONE_DAY: Duration = Duration::from_secs(86_400);
+
+/// How long the files of the audit log are kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Keep(pub Duration);
+
+impl Default for Keep {
+    fn default() -> Self {
+        Self(400 * ONE_DAY)
+    }
+}
+
+impl FromStr for Keep {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let span = units::duration_ms(text).ok().map(Duration::from_millis).filter(|span| *span >= ONE_DAY);
+        span.map(Self).ok_or_else(|| format!("{text:?}: expected a day or more, for example 400d"))
+    }
+}
+
+impl fmt::Display for Keep {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}h", self.0.as_secs().div_ceil(3_600))
+    }
+}
+
+/// How long after its upgrade a node agrees to finalize it: the setting `finalize_after`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FinalizeAfter {
+    /// This long.
+    Span(Duration),
+    /// Only an administrator finalizes.
+    Never,
+}
+
+impl Default for FinalizeAfter {
+    fn default() -> Self {
+        Self::Span(Duration::from_secs(7 * 24 * 60 * 60))
+    }
+}
+
+impl FromStr for FinalizeAfter {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if text == "never" {
+            return Ok(Self::Never);
+        }
+        let span = units::duration_ms(text).map(|ms| Self::Span(Duration::from_millis(ms)));
+        span.map_err(|_| format!("{text:?}: expected `never` or {}", units::DURATION))
+    }
+}
+
+impl fmt::Display for FinalizeAfter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self::Span(span) = self else { return f.write_str("never") };
+        let ms = span.as_millis();
+        let units = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
+        let (unit, length) = units.into_iter().find(|(_, length)| ms.is_multiple_of(*length)).unwrap_or(("ms", 1));
+        write!(f, "{}{unit}", ms / length)
+    }
+}

@@ -1,0 +1,206 @@
+//! What the user has set for a node, by its source: flags and `HODEI_*` variables, the configuration file, and what the node
+//! was made with, which its data directory keeps. Each source overrides those after it.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use hodei_client::{failure::Failure, files::Files};
+use hodei_objects::bad_toml::tell;
+use serde::{Deserialize, Serialize};
+
+use super::{Alerts, backup::BackupSettings};
+
+/// What the node was made with, in its data directory.
+pub const KEPT: &str = "settings.toml";
+
+/// Settings, as the configuration file has them. Every key is optional, and an unknown key is an error.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Settings {
+    /// Where the node keeps everything.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub data_dir: Option<PathBuf>,
+    /// Address and port for peers, agents and clients.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub listen: Option<String>,
+    /// Where others reach the node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub advertise: Option<String>,
+    /// Address and port for HTTP, or `off`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub http: Option<String>,
+    /// Further hosts that the node's HTTP certificate names.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub http_names: Option<Vec<String>>,
+    /// Certificate chain for HTTP.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub http_cert: Option<PathBuf>,
+    /// Key of that certificate.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub http_key: Option<PathBuf>,
+    /// Origins whose pages may use the HTTP API.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub http_allow_origins: Option<Vec<String>>,
+    /// Members to ask first.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub peers: Option<Vec<String>>,
+    /// Time until this node agrees to finalize an upgrade, or `never`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub finalize_after: Option<String>,
+    /// How much of the disk logs may take.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub log_space: Option<String>,
+    /// Raft's timing.
+    #[serde(default)]
+    pub raft: RaftSettings,
+    /// The audit log.
+    #[serde(default, skip_serializing_if = "AuditSettings::is_default")]
+    pub audit: AuditSettings,
+    /// Backups.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backup: Option<BackupSettings>,
+    /// What is run when somebody has to act.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub alerts: Option<Alerts>,
+}
+
+/// The audit log, as far as it is set.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AuditSettings {
+    /// How long its files are kept.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keep: Option<String>,
+}
+
+impl AuditSettings {
+    fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+/// Raft's timing, as far as it is set.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RaftSettings {
+    /// Interval between a leader's heartbeats.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub heartbeat_ms: Option<u64>,
+    /// Shortest election timeout.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub election_min_ms: Option<u64>,
+    /// Longest election timeout.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub election_max_ms: Option<u64>,
+}
+
+/// The settings of one start of a node by their source. `settings.toml` has those with which it was made.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Sources {
+    /// Flags and variables.
+    #[serde(default)]
+    pub flags: Settings,
+    /// The configuration file.
+    #[serde(default)]
+    pub file: Settings,
+}
+
+impl Sources {
+    /// Reads the configuration file, if there is one.
+    pub fn read(flags: Settings, file: Option<&Path>) -> Result<Self, Failure> {
+        Ok(Self { flags, file: file.map(read).transpose()?.unwrap_or_default() })
+    }
+
+    /// The data directory, if somebody has named it.
+    pub fn data_dir(&self) -> Option<PathBuf> {
+        self.flags.data_dir.clone().or_else(|| self.file.data_dir.clone())
+    }
+
+    /// All settings, with those with which the node in `dir` was made. Of these, the ones from a file count only if there
+    /// is no file now: what somebody has taken out of the file is no longer set.
+    pub fn with_kept(&self, dir: &Path, has_file: bool) -> Result<Settings, Failure> {
+        let files = Files::new("data directory", dir);
+        let given = self.flags.clone().over(self.file.clone());
+        // A leftover of an attempt to make a node says nothing, and what may not be read is for the node's own user.
+        if !files.join("identity.toml").exists() || fs::File::open(files.join(KEPT)).is_err() {
+            return Ok(given);
+        }
+        let Self { flags, file } = files.read_toml(KEPT)?.unwrap_or_default();
+        let mut kept = if has_file { flags } else { flags.over(file) };
+        if given.listen.is_some() && given.listen != kept.listen {
+            // Whoever moves a node to another address does not want the old one to be told.
+            kept.advertise = None;
+        }
+        Ok(given.over(kept))
+    }
+
+    /// Keeps these settings in the data directory of a node that is being made.
+    ///
+    /// # Errors
+    /// The directory cannot be written.
+    pub fn keep(&self, dir: &Files) -> Result<(), Failure> {
+        dir.write_toml(KEPT, &Self { flags: self.flags.lasting(), file: self.file.lasting() })
+    }
+}
+
+impl Settings {
+    /// These settings, and for each that is not set that of `below`.
+    fn over(self, below: Self) -> Self {
+        let raft = RaftSettings {
+            heartbeat_ms: self.raft.heartbeat_ms.or(below.raft.heartbeat_ms),
+            election_min_ms: self.raft.election_min_ms.or(below.raft.election_min_ms),
+            election_max_ms: self.raft.election_max_ms.or(below.raft.election_max_ms),
+        };
+        Self {
+            data_dir: self.data_dir.or(below.data_dir),
+            listen: self.listen.or(below.listen),
+            advertise: self.advertise.or(below.advertise),
+            http: self.http.or(below.http),
+            http_names: self.http_names.or(below.http_names),
+            http_cert: self.http_cert.or(below.http_cert),
+            http_key: self.http_key.or(below.http_key),
+            http_allow_origins: self.http_allow_origins.or(below.http_allow_origins),
+            peers: self.peers.or(below.peers),
+            finalize_after: self.finalize_after.or(below.finalize_after),
+            log_space: self.log_space.or(below.log_space),
+            raft,
+            audit: AuditSettings { keep: self.audit.keep.or(below.audit.keep) },
+            backup: self.backup.or(below.backup),
+            alerts: self.alerts.or(below.alerts),
+        }
+    }
+
+    /// What also holds for later starts. The other members are in `peers.toml`. Earlier releases do not know the tables.
+    fn lasting(&self) -> Self {
+        let absolute = |path: &Option<PathBuf>| {
+            path.as_ref().map(|path| std::path::absolute(path).unwrap_or_else(|_| path.clone()))
+        };
+        let (http_cert, http_key) = (absolute(&self.http_cert), absolute(&self.http_key));
+        let audit = AuditSettings::default();
+        Self {
+            data_dir: None,
+            peers: None,
+            log_space: None,
+            http_cert,
+            http_key,
+            audit,
+            backup: None,
+            alerts: None,
+            ..self.clone()
+        }
+    }
+}
+
+fn read(path: &Path) -> Result<Settings, Failure> {
+    let at = path.display();
+    let text = fs::read_to_string(path).map_err(|error| Failure::bad_input(format!("cannot read {at}: {error}")))?;
+    let deserializer = toml::Deserializer::parse(&text)
+        .map_err(|error| Failure::bad_input(format!("{at}: {}", tell(&text, &error))))?;
+    serde_path_to_error::deserialize(deserializer).map_err(|error| {
+        let (place, why) = (error.path().to_string(), tell(&text, error.inner()));
+        Failure::bad_input(if place == "." { format!("{at}: {why}") } else { format!("{at}: {place}: {why}") })
+    })
+}

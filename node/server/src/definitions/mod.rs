@@ -1,0 +1,359 @@
+//! Validates the definitions that the cluster stores and runs later: schedules and templates.
+//!
+//! [`check`] finds the mistakes that a submission would find. `schedule put` and `template put` call it for new input.
+//! [`inspect`] calls it for everything that is stored. `doctor` shows the result, and [`warnings`] compares the results
+//! before and after a change, so that the caller learns what depends on a template, a secret, a pool or a user.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use hodei_objects::{
+    convert::{queueing, submissions::Submission},
+    cron::Times,
+    jobfile::{self, BadJobFile},
+    pipelinefile::{self, Run, add_env},
+};
+use hodei_proto::v1::{PipelineSource, Position, QueueJobRequest, ScheduledWork, SubmitJobRequest, TemplateParam};
+use hodei_raft::{Handle, NotDone};
+use hodei_state::{
+    State,
+    ids::{Caller, JobId, PipelineId},
+    needs::ANCESTRY_LEVEL,
+    pools,
+    schedule::Schedule,
+    template::TemplateVersion,
+};
+use prost::Message as _;
+use tokio::time::{Instant, timeout_at};
+use tonic::Status;
+
+use crate::error;
+
+pub mod image;
+pub mod templates;
+
+/// How long the answer to a change waits for its warnings.
+const WARNINGS_TIMEOUT: Duration = Duration::from_secs(3);
+/// The most warnings in one answer.
+const MAX_WARNINGS: usize = 100;
+
+/// Values of parameters, or environment variables.
+pub type Values = BTreeMap<String, String>;
+
+/// What a schedule starts, with its template looked up.
+pub struct Source {
+    /// The job file or pipeline file.
+    pub file: String,
+    /// The values of its parameters.
+    pub params: Values,
+    /// The template and version that the file is from.
+    pub template: Option<(String, u32)>,
+    /// Why that is not the newest version, although none is pinned.
+    pub held_back: Option<String>,
+}
+
+impl Source {
+    /// Whether the file is a pipeline file.
+    #[must_use]
+    pub fn is_pipeline(&self) -> bool {
+        self.template.is_some() || pipelinefile::is_pipeline(&self.file)
+    }
+
+    /// The source of a schedule that `owner` puts now.
+    ///
+    /// # Errors
+    /// Bad input, or the template has no version that may run for the owner.
+    pub async fn new(handle: &Handle, state: &State, owner: Caller, work: ScheduledWork) -> Result<Self, Status> {
+        Self::resolve(handle, state, work, |name, pinned| state.version_for(owner, name, pinned)).await
+    }
+
+    /// The source of a stored schedule.
+    ///
+    /// # Errors
+    /// The template has no version that may run for the owner.
+    pub async fn stored(handle: &Handle, state: &State, schedule: &Schedule) -> Result<Self, Status> {
+        let work = work(handle, state, &schedule.name).await?;
+        Self::resolve(handle, state, work, |name, pinned| state.scheduled_version(schedule, name, pinned)).await
+    }
+
+    async fn resolve<'a>(
+        handle: &Handle,
+        state: &'a State,
+        ScheduledWork { file, template, params }: ScheduledWork,
+        choose: impl FnOnce(&str, Option<u32>) -> Option<&'a TemplateVersion>,
+    ) -> Result<Self, Status> {
+        match (file.is_empty(), template.is_empty()) {
+            (true, true) => return Err(error::invalid("work", "a file or a template")),
+            (false, false) => return Err(error::invalid("work", "either a file or a template")),
+            (false, true) => return Ok(Self { file, params, template: None, held_back: None }),
+            (true, false) => {}
+        }
+        let (name, pinned) = queueing::template_and_version(&template)?;
+        let named = templates::find(state, &template)?;
+        let untrusted = format!(
+            "{name}@{0} was put by {1}, not by an administrator; to run it, put the schedule with --template {name}@{0}",
+            named.version, named.by
+        );
+        let Some(chosen) = choose(name, pinned) else { return Err(error::failed_precondition(untrusted)) };
+        let version = chosen.version;
+        let held_back = (version != named.version).then(|| format!("stays on {name}@{version}: {untrusted}"));
+        let file = templates::text(handle, chosen).await?;
+        Ok(Self { file, params, template: Some((name.to_owned(), version)), held_back })
+    }
+}
+
+/// What a schedule starts, as it was put.
+///
+/// # Errors
+/// It cannot be read.
+pub async fn work(handle: &Handle, state: &State, schedule: &str) -> Result<ScheduledWork, Status> {
+    let body = state.scheduled_work(schedule).ok_or_else(|| error::internal("a schedule without work"))?;
+    let bytes = handle.body(body).await.map_err(error::internal)?;
+    ScheduledWork::decode(bytes).map_err(error::internal)
+}
+
+/// The submission of a scheduled job file. A job without a name gets that of its schedule. The file's idempotency key
+/// is not used, because it would make all runs one job.
+///
+/// # Errors
+/// The first mistake in the file.
+pub fn job(id: JobId, schedule: &str, file: &str, env: &Values) -> Result<Submission, Status> {
+    let mut spec = jobfile::parse_stored(file).map_err(bad_file)?.into_spec();
+    if spec.name.is_empty() {
+        schedule.clone_into(&mut spec.name);
+    }
+    add_env(&mut spec, env);
+    let job = QueueJobRequest { id: id.to_string(), spec: Some(spec), ..QueueJobRequest::default() };
+    let request = SubmitJobRequest { job: Some(job), ..SubmitJobRequest::default() };
+    Ok(hodei_objects::convert::submissions::submission(request, None)?)
+}
+
+/// What a valid file names and the cluster does not have.
+#[derive(Debug, Default)]
+pub struct Missing {
+    /// Without these secrets, a run is refused.
+    pub secrets: BTreeSet<String>,
+    /// Without these pools, a run waits.
+    pub pools: BTreeSet<String>,
+}
+
+impl Missing {
+    /// A phrase for each missing object.
+    pub fn phrases(&self) -> impl Iterator<Item = String> {
+        let secrets = self.secrets.iter().map(|name| format!("needs the secret {name}, which does not exist"));
+        secrets.chain(self.pools.iter().map(|name| format!("needs the pool {name}, which does not exist")))
+    }
+}
+
+/// Validates a file as its submission would.
+///
+/// # Errors
+/// The first mistake in the file.
+pub async fn check(state: &State, source: Source) -> Result<Missing, Status> {
+    check_as(state, source, false).await
+}
+
+/// As [`check`], but accepts what an earlier release has stored.
+///
+/// # Errors
+/// The first mistake in the file.
+pub async fn check_stored(state: &State, source: Source) -> Result<Missing, Status> {
+    check_as(state, source, true).await
+}
+
+async fn check_as(state: &State, source: Source, is_stored: bool) -> Result<Missing, Status> {
+    let state = state.clone();
+    // A pipeline may have 100,000 jobs.
+    tokio::task::spawn_blocking(move || check_now(&state, &source, is_stored)).await.map_err(error::internal)?
+}
+
+fn check_now(state: &State, source: &Source, is_stored: bool) -> Result<Missing, Status> {
+    let mut needed = 0;
+    let jobs = if source.is_pipeline() {
+        let parse = if is_stored { pipelinefile::parse_stored } else { pipelinefile::parse };
+        let plan = parse(&source.file, &source.params).map_err(bad_file)?;
+        let run = Run::new(plan, PipelineSource::default()).map_err(bad_file)?;
+        // Any node may start a run, also one of the previous release.
+        if !run.plan.limits.is_empty() || (run.plan.has_compound_condition && !is_stored) {
+            needed = ANCESTRY_LEVEL;
+        }
+        run.submissions(PipelineId(1), state.feature_level())?
+    } else if source.params.is_empty() || is_stored {
+        if !is_stored {
+            jobfile::parse(&source.file).map_err(bad_file)?;
+        }
+        vec![job(JobId(1), "", &source.file, &Values::new())?]
+    } else {
+        return Err(error::invalid("params", "none for a job file; pipeline files have parameters"));
+    };
+    let (needed, level) =
+        (jobs.iter().map(|job| job.command.feature_level()).fold(needed, u32::max), state.feature_level());
+    if needed > level {
+        return Err(error::failed_precondition(NotDone::FeatureLevel { needed, level }.to_string()));
+    }
+    let mut missing = Missing::default();
+    for spec in jobs.iter().filter_map(Submission::spec) {
+        image::check_job(state, spec)?;
+        let secrets = spec.extras.iter().flat_map(|extras| &extras.secrets).map(|secret| &secret.name);
+        missing.secrets.extend(secrets.filter(|name| state.secret_named(name).is_none()).cloned());
+        missing.pools.extend(pools::missing(state, spec).map(str::to_owned));
+    }
+    Ok(missing)
+}
+
+/// Validates a template, and returns phrases for what may keep it from running.
+///
+/// Parameters without a default get sample values. A mistake that changes with these values may be theirs and is
+/// ignored. One that stays the same is only a warning, because other values may still be right.
+///
+/// # Errors
+/// The first mistake, if all parameters have known values.
+pub async fn check_template(state: &State, file: &str) -> Result<Vec<String>, Status> {
+    let params = pipelinefile::params(file).map_err(bad_file)?;
+    let known = |param: &TemplateParam| param.default.clone().or_else(|| param.one_of.first().cloned());
+    let check_with = async |string: &str| {
+        let value = |param: &TemplateParam| known(param).unwrap_or_else(|| sample(&param.r#type, string).to_owned());
+        let params = params.iter().map(|param| (param.name.clone(), value(param))).collect();
+        check(state, Source { file: file.to_owned(), params, template: Some(Default::default()), held_back: None })
+            .await
+    };
+    if params.iter().all(|param| known(param).is_some()) {
+        return Ok(check_with("").await?.phrases().collect());
+    }
+    let mut common: Option<BTreeSet<String>> = None;
+    for string in ["x", "1", "1s", "1GiB", "/x"] {
+        let found: BTreeSet<_> = match check_with(string).await {
+            Ok(missing) => missing.phrases().collect(),
+            Err(status) => [format!("is refused with sample values for its parameters: {}", status.message())].into(),
+        };
+        common = Some(common.map_or_else(|| found.clone(), |common| &common & &found));
+        if common.as_ref().is_some_and(BTreeSet::is_empty) {
+            break;
+        }
+    }
+    Ok(common.into_iter().flatten().collect())
+}
+
+/// A value of a parameter's type.
+fn sample<'a>(kind: &str, string: &'a str) -> &'a str {
+    match kind {
+        "int" => "1",
+        "bool" => "true",
+        "duration" => "1m",
+        "size" => "1GiB",
+        _ => string,
+    }
+}
+
+/// What [`inspect`] says about a schedule or a template.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Remark {
+    /// `schedule` or `template`.
+    pub noun: &'static str,
+    /// Its name.
+    pub name: String,
+    /// How much it matters.
+    pub kind: RemarkKind,
+    /// A sentence that names the object.
+    pub message: String,
+}
+
+/// See [`Remark`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RemarkKind {
+    /// It would be refused now, or it names something that does not exist.
+    Invalid,
+    /// A schedule does not follow the newest version of its template.
+    HeldBack,
+    /// Only a change of this is worth telling.
+    Fact,
+}
+
+/// Validates all stored schedules and the newest version of each template.
+pub async fn inspect(handle: &Handle, state: &State) -> BTreeSet<Remark> {
+    let mut remarks = BTreeSet::new();
+    let mut add = |noun, name: &str, (kind, phrase): (RemarkKind, String)| {
+        remarks.insert(Remark { noun, name: name.to_owned(), kind, message: format!("{noun} {name} {phrase}") });
+    };
+    for schedule in state.schedules().collect::<Vec<_>>() {
+        for phrase in schedule_phrases(handle, state, schedule).await {
+            add("schedule", &schedule.name, phrase);
+        }
+    }
+    for template in state.templates().collect::<Vec<_>>() {
+        let checked = async { check_template(state, &templates::file(handle, state, &template.name).await?).await };
+        for phrase in checked.await.unwrap_or_else(|status| vec![refused(&status)]) {
+            add("template", &template.name, (RemarkKind::Invalid, phrase));
+        }
+    }
+    remarks
+}
+
+fn refused(status: &Status) -> String {
+    format!("would be refused: {}", status.message())
+}
+
+/// What keeps a stored schedule from running as it was put.
+pub async fn schedule_warnings(handle: &Handle, state: &State, schedule: &Schedule) -> Vec<String> {
+    let phrases = schedule_phrases(handle, state, schedule).await.into_iter();
+    let warnings = phrases.filter(|(kind, _)| *kind != RemarkKind::Fact);
+    warnings.map(|(_, phrase)| format!("schedule {} {phrase}", schedule.name)).collect()
+}
+
+async fn schedule_phrases(handle: &Handle, state: &State, schedule: &Schedule) -> Vec<(RemarkKind, String)> {
+    let mut phrases = Vec::new();
+    if let Err(status) = inspect_schedule(handle, state, schedule, &mut phrases).await {
+        phrases.push((RemarkKind::Invalid, refused(&status)));
+    }
+    phrases
+}
+
+async fn inspect_schedule(
+    handle: &Handle,
+    state: &State,
+    schedule: &Schedule,
+    phrases: &mut Vec<(RemarkKind, String)>,
+) -> Result<(), Status> {
+    if state.is_revoked(schedule.owner) {
+        phrases.push((
+            RemarkKind::Fact,
+            "is paused, because its owner is revoked; put it again to take it over".to_owned(),
+        ));
+    }
+    let source = Source::stored(handle, state, schedule).await?;
+    phrases
+        .extend(source.template.iter().map(|(name, version)| (RemarkKind::Fact, format!("now runs {name}@{version}"))));
+    phrases.extend(source.held_back.clone().map(|phrase| (RemarkKind::HeldBack, phrase)));
+    phrases.extend(check(state, source).await?.phrases().map(|phrase| (RemarkKind::Invalid, phrase)));
+    Times::checked(&schedule.cron, &schedule.timezone)?;
+    Ok(())
+}
+
+/// What the change at `position` means for schedules and templates. `before` is a state without that change.
+pub async fn warnings(handle: &Handle, before: &State, position: &Position) -> Vec<String> {
+    let by = Instant::now() + WARNINGS_TIMEOUT;
+    let compared = timeout_at(by, async {
+        handle.wait_applied(position.index, by).await.ok()?;
+        let after = inspect(handle, &handle.view().state).await;
+        Some(if after.is_empty() { after } else { &after - &inspect(handle, before).await })
+    });
+    let Ok(Some(new)) = compared.await else {
+        return vec!["schedules and templates were not checked in time; run `hodei-node doctor`".to_owned()];
+    };
+    let rest = new.len().checked_sub(MAX_WARNINGS).filter(|rest| *rest > 0).map(|rest| format!("and {rest} more"));
+    new.into_iter().take(MAX_WARNINGS).map(|remark| remark.message).chain(rest).collect()
+}
+
+/// The error about a pipeline file or a job file.
+#[must_use]
+pub fn bad_file(bad: BadJobFile) -> Status {
+    match bad {
+        BadJobFile::Field { field, problem } => match problem.strip_prefix("expected ") {
+            Some(expected) => error::invalid(field, expected),
+            None => error::invalid(field, format!("another value: {problem}")),
+        },
+        BadJobFile::Syntax(problem) => error::invalid("file", format!("a pipeline: {problem}")),
+    }
+}

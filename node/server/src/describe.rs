@@ -1,0 +1,115 @@
+//! Jobs as clients see them: the rows of the state together with what the job executes, which is not in the state.
+
+use std::io;
+
+use hodei_objects::convert::{pipelines, to_proto};
+use hodei_proto::v1::{AttemptUsage, Job, JobEnd, JobSpec, JobState, Position, Reason, TaskOf};
+use hodei_raft::{Handle, View};
+use hodei_state::{
+    State,
+    array::{entry_at, split_entries},
+    ids::JobId,
+};
+
+/// The most bytes of entries that are shown with their array.
+const MAX_SHOWN_ENTRIES: u64 = 256 << 10;
+
+/// A job as clients see it. The command is absent if its payload is not on this node.
+pub async fn job(handle: &Handle, state: &State, job: JobId) -> Option<Job> {
+    let row = state.job(job)?;
+    let spec = state.spec(job);
+    let execution = match &spec {
+        Some(spec) => handle
+            .execution(spec)
+            .await
+            .inspect_err(|error| tracing::warn!(%job, %error, "cannot read what a job executes"))
+            .ok(),
+        None => None,
+    };
+    let spec = spec.as_ref().map(|spec| (spec, execution.as_ref()));
+    let mut wire = to_proto::job(row, state.attempts(job), spec);
+    for attempt in &mut wire.attempts {
+        let usage = state.attempt_usage(job, attempt.number);
+        attempt.usage =
+            usage.map(|usage| AttemptUsage { cpu_ms: usage.cpu_ms, peak_memory_kib: usage.peak_memory_kib });
+    }
+    pipelines::add_terms(&mut wire, state, row);
+    Some(wire)
+}
+
+/// As [`job`], with the entry of a task, or the entries of an array if they are few. Lists go without entries, which can be long.
+pub async fn job_with_entry(handle: &Handle, state: &State, id: JobId) -> Option<Job> {
+    let mut wire = job(handle, state, id).await?;
+    if let Some((array, number)) = state.task(id) {
+        wire.task = Some(task_of(handle, state, array, number).await);
+    }
+    if let Some(array) = wire.spec.as_mut().and_then(|spec| spec.array.as_mut())
+        && let Some(entries) = few_entries(handle, state, id).await
+    {
+        array.entries = entries;
+        wire.omitted.retain(|field| field != pipelines::ENTRIES);
+    }
+    Some(wire)
+}
+
+/// All entries of an array, unless there are none, or they exceed [`MAX_SHOWN_ENTRIES`] or cannot be read.
+async fn few_entries(handle: &Handle, state: &State, array: JobId) -> Option<Vec<String>> {
+    let (mut all, mut bytes) = (Vec::new(), 0);
+    while all.len() < state.array(array)?.tasks.all as usize {
+        let (part, _) = state.entries_at(array, u32::try_from(all.len()).ok()?)?;
+        bytes += part.bytes();
+        if bytes > MAX_SHOWN_ENTRIES {
+            return None;
+        }
+        all.extend(split_entries(&handle.body(&part.body).await.ok()?).take(part.count as usize));
+    }
+    Some(all)
+}
+
+/// A task that has not started. It has no job yet, so its id is the selector `ARRAY[NUMBER]`.
+pub async fn open_task(handle: &Handle, state: &State, array: JobId, number: u32) -> Option<Job> {
+    let whole = job(handle, state, array).await?;
+    let never_starts = state.job(array)?.state.is_terminal() || state.array(array)?.starts_no_more();
+    Some(Job {
+        id: format!("{array}[{number}]"),
+        name: whole.name,
+        state: if never_starts { JobState::Cancelled } else { JobState::Pending }.into(),
+        reason: never_starts.then(|| Reason { kind: "cancelled".into(), ..Reason::default() }),
+        spec: whole.spec.map(|spec| JobSpec { array: None, ..spec }),
+        submitted_by: whole.submitted_by,
+        submitted_at_ms: whole.submitted_at_ms,
+        task: Some(task_of(handle, state, array, number).await),
+        ..Job::default()
+    })
+}
+
+async fn task_of(handle: &Handle, state: &State, array: JobId, number: u32) -> TaskOf {
+    let entry = entry(handle, state, array, number).await;
+    let entry = entry.inspect_err(|error| tracing::warn!(%array, %error, "cannot read the entry of a task"));
+    TaskOf { array_id: array.to_string(), number, entry: entry.ok().flatten() }
+}
+
+/// The entry of a task; `None` if its array has no entries.
+///
+/// # Errors
+/// The entry cannot be read.
+pub async fn entry(handle: &Handle, state: &State, array: JobId, number: u32) -> io::Result<Option<String>> {
+    let position = state.array(array).and_then(|array| array.position(number));
+    let Some((entries, at)) = position.and_then(|position| state.entries_at(array, position)) else { return Ok(None) };
+    let body = handle.body(&entries.body).await?;
+    let missing = || io::Error::new(io::ErrorKind::InvalidData, format!("task {number} has no entry"));
+    Ok(Some(entry_at(&body, at).ok_or_else(missing)?.to_owned()))
+}
+
+/// The message at the end of a job's log stream, with the job as it is now.
+pub async fn job_end(handle: &Handle, id: JobId) -> Option<JobEnd> {
+    let View { state, position } = handle.view();
+    let job = job(handle, &state, id).await?;
+    Some(JobEnd { job: Some(job), position: Some(self::position(position)) })
+}
+
+/// The position of the state that an answer was read from.
+#[must_use]
+pub fn position(position: hodei_raft::Position) -> Position {
+    Position { term: position.term, index: position.index }
+}

@@ -1,0 +1,180 @@
+//! Counters and histograms that other modules write to. They belong to the process, which is one node, so that no
+//! module needs to be given them.
+
+use std::{
+    fmt::{self, Write as _},
+    sync::LazyLock,
+};
+
+use hodei_proto::v1::NodeMessage;
+use parking_lot::Mutex;
+use prometheus_client::{
+    encoding::{EncodeLabelSet, EncodeLabelValue, LabelValueEncoder},
+    metrics::{counter::Counter, family::Family, histogram::Histogram},
+};
+use tokio::sync::mpsc;
+use tonic::Status;
+
+/// Most pairs of route and code that have series of their own. Further ones count as [`OTHER`].
+const PAIRS: usize = 130;
+/// The HTTP statuses that clients get from a node.
+const STATUSES: [u16; 16] = [200, 201, 204, 400, 401, 403, 404, 405, 409, 410, 413, 415, 429, 500, 503, 504];
+/// The number of gRPC codes.
+const RPC_CODES: i32 = 17;
+/// The route of requests that have none, or none of their own.
+pub const OTHER: &str = "other";
+
+/// The label with the code of a request.
+const CODE: &str = "code";
+
+/// See the module.
+#[derive(Default)]
+pub struct Instruments {
+    /// Messages of agents, or to them, that were dropped.
+    pub dropped_messages: Counter,
+    /// Requests of all kinds.
+    pub requests: Requests,
+    /// The queues of messages to agents.
+    pub agents: Queues,
+}
+
+/// The instruments of this process.
+pub fn instruments() -> &'static Instruments {
+    static INSTRUMENTS: LazyLock<Instruments> = LazyLock::new(Instruments::default);
+    &INSTRUMENTS
+}
+
+/// How a request ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Code {
+    /// With this HTTP status.
+    Http(u16),
+    /// With this gRPC code.
+    Rpc(tonic::Code),
+}
+
+impl EncodeLabelValue for Code {
+    fn encode(&self, encoder: &mut LabelValueEncoder<'_>) -> fmt::Result {
+        match self {
+            Self::Http(status) => write!(encoder, "{status}"),
+            Self::Rpc(code) => write!(encoder, "{code:?}"),
+        }
+    }
+}
+
+/// The labels of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub struct Request {
+    route: &'static str,
+    code: Code,
+}
+
+/// Measures requests.
+pub struct Requests {
+    /// The number of requests by code. All codes are there from the start, so that a burst of a new one counts as an
+    /// increase; there are too many pairs of route and code for that.
+    pub answered: Family<[(&'static str, Code); 1], Counter>,
+    /// The histograms by route and code.
+    pub family: Family<Request, Histogram, fn() -> Histogram>,
+    /// How many pairs have series of their own.
+    pairs: Mutex<usize>,
+}
+
+impl Default for Requests {
+    fn default() -> Self {
+        // Few limits, because there are many pairs of route and code.
+        let family = Family::new_with_constructor((|| Histogram::new([0.005, 0.05, 0.5, 5.0])) as fn() -> Histogram);
+        let answered = Family::default();
+        let http = STATUSES.into_iter().map(Code::Http);
+        for code in http.chain((0..RPC_CODES).map(|code| Code::Rpc(code.into()))) {
+            drop(answered.get_or_create(&[(CODE, code)]));
+        }
+        Self { answered, family, pairs: Mutex::default() }
+    }
+}
+
+impl Requests {
+    /// Notes a request.
+    pub fn observe(&self, route: &'static str, code: Code, seconds: f64) {
+        self.answered.get_or_create(&[(CODE, code)]).inc();
+        let own = Request { route, code };
+        let labels = if self.has_series(&own) { own } else { Request { route: OTHER, code } };
+        self.family.get_or_create(&labels).observe(seconds);
+    }
+
+    /// Whether the pair has series of its own. It gets them if there are not too many yet.
+    fn has_series(&self, own: &Request) -> bool {
+        if self.family.get(own).is_some() {
+            return true;
+        }
+        let mut pairs = self.pairs.lock();
+        if self.family.get(own).is_none() {
+            if *pairs == PAIRS {
+                return false;
+            }
+            *pairs += 1;
+            drop(self.family.get_or_create(own));
+        }
+        true
+    }
+}
+
+type Queue = mpsc::WeakSender<Result<NodeMessage, Status>>;
+
+/// The queues of messages to the agents that are connected here.
+#[derive(Default)]
+pub struct Queues(Mutex<Vec<Queue>>);
+
+impl Queues {
+    /// Watches the queue until its stream ends.
+    pub fn watch(&self, queue: &mpsc::Sender<Result<NodeMessage, Status>>) {
+        let mut queues = self.0.lock();
+        queues.retain(|queue| queue.strong_count() > 0);
+        queues.push(queue.downgrade());
+    }
+
+    /// The free places of the fullest queue, and all its places; `None` without agents.
+    pub fn fullest(&self) -> Option<(usize, usize)> {
+        let queues = self.0.lock();
+        let open = queues.iter().filter_map(mpsc::WeakSender::upgrade);
+        open.map(|queue| (queue.capacity(), queue.max_capacity())).min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_number_of_series_has_a_limit() {
+        let requests = Requests::default();
+        for code in 0..1_000 {
+            requests.observe("/a", Code::Http(code), 0.1);
+        }
+        let has = |route, code| requests.family.get(&Request { route, code: Code::Http(code) }).is_some();
+        assert_eq!((0..1_000).filter(|&code| has("/a", code)).count(), PAIRS);
+        assert!(has(OTHER, 999));
+    }
+
+    #[test]
+    fn every_code_is_there_before_the_first_request_has_it() {
+        let requests = Requests::default();
+        let count = |code| requests.answered.get(&[(CODE, code)]).map(|count| count.get());
+        assert_eq!([Code::Http(503), Code::Rpc(tonic::Code::Unavailable)].map(count), [Some(0); 2]);
+        requests.observe("/a", Code::Http(503), 0.1);
+        assert_eq!(count(Code::Http(503)), Some(1));
+    }
+
+    #[tokio::test]
+    async fn the_fullest_queue_counts() {
+        let queues = Queues::default();
+        assert_eq!(queues.fullest(), None);
+        let ((one, _one), (other, _other)) = (mpsc::channel(8), mpsc::channel(8));
+        queues.watch(&one);
+        queues.watch(&other);
+        other.send(Ok(NodeMessage::default())).await.unwrap();
+        assert_eq!(queues.fullest(), Some((7, 8)));
+        drop(other);
+        assert_eq!(queues.fullest(), Some((8, 8)));
+    }
+}

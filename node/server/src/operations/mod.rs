@@ -1,0 +1,172 @@
+//! The operations of a node, and how a request finds its own. [`table`] is the one place that says who may call what at
+//! the ports. The core checks the caller of each command again, because a command can come from any node.
+
+mod table;
+
+use hodei_state::{ids::Role, key::Scope};
+use hodei_web::{error::Failed, page};
+use http::Method;
+
+use self::table::OPERATIONS;
+use crate::error;
+
+/// The prefix of the HTTP API's paths.
+pub const BASE: &str = "/api/v1";
+
+#[derive(Clone, Copy, Debug)]
+pub struct Operation {
+    /// `/package.Service/Method`. `None` if only the HTTP API has the operation.
+    pub rpc: Option<&'static str>,
+    pub access: Access,
+    /// Whether a user changes something with it, so that the audit log has a line for each call.
+    pub is_audited: bool,
+    /// Completes "role user may not …". Set for each operation that only administrators may call.
+    pub action: Option<&'static str>,
+    routes: &'static [Route],
+}
+
+impl Operation {
+    /// The least scope that a caller of its routes needs.
+    #[must_use]
+    pub fn scope(&self) -> Scope {
+        match self.access {
+            Access::Roles(roles) if roles.contains(&Role::User) => {
+                if self.is_audited {
+                    Scope::User
+                } else {
+                    Scope::Read
+                }
+            }
+            _ => Scope::Admin,
+        }
+    }
+
+    /// Who may use its routes with a certificate. The HTTP API is not for nodes and agents.
+    #[must_use]
+    pub fn http_access(&self) -> Access {
+        Access::Roles(if self.scope() == Scope::Admin { &[Role::Admin] } else { &[Role::User, Role::Admin] })
+    }
+}
+
+/// Who may call an operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    /// Everybody, with or without a certificate.
+    Anyone,
+    /// Callers in one of these roles that the state knows and that are not revoked.
+    Roles(&'static [Role]),
+    /// Nodes, by their certificate alone, unless this node knows that they were removed. The state need not know the
+    /// node: a node that lags behind has to accept a leader that it has not heard of yet.
+    Peers,
+    /// As [`Access::Peers`], and also removed nodes as long as Raft counts them as members. Raft may need a node for
+    /// the very change that removes it, even as the leader that makes the change.
+    Members,
+    /// Nodes, by their certificate alone, even if they were removed or replaced. The state decides what such a node may
+    /// still ask for.
+    AnyNode,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Route {
+    pub method: &'static str,
+    /// The path below [`BASE`], with parameters in braces.
+    pub path: &'static str,
+    /// Whether the path also works without [`BASE`].
+    is_short: bool,
+}
+
+/// An extension of a response that ends by itself soon after the node was told to stop, because it still has to answer
+/// what it took.
+#[derive(Clone, Copy, Debug)]
+pub struct EndsByItself;
+
+pub fn rpcs() -> impl Iterator<Item = (&'static str, &'static Operation)> {
+    OPERATIONS.iter().filter_map(|operation| Some((operation.rpc?, operation)))
+}
+
+pub fn routes() -> impl Iterator<Item = (&'static Route, &'static Operation)> {
+    OPERATIONS.iter().flat_map(|operation| operation.routes.iter().map(move |route| (route, operation)))
+}
+
+/// Whether a path is that of an RPC: `/package.Service/Method`.
+#[must_use]
+pub fn is_rpc(path: &str) -> bool {
+    let service = path.strip_prefix('/').and_then(|path| path.split_once('/'));
+    service.is_some_and(|(service, _)| service.contains('.'))
+}
+
+#[must_use]
+pub fn find_rpc(path: &str) -> Option<&'static Operation> {
+    OPERATIONS.iter().find(|operation| operation.rpc == Some(path))
+}
+
+/// The route of a request. `None` for the dashboard's files, which are public.
+///
+/// # Errors
+/// There is no such path, or not with this method.
+pub fn find_route(method: &Method, path: &str) -> Result<Option<(&'static Route, &'static Operation)>, Failed> {
+    let method = if method == Method::HEAD { "GET" } else { method.as_str() };
+    if page::has(path) && method == "GET" {
+        return Ok(None);
+    }
+    let mut found: Vec<_> = matching(path).collect();
+    // `/jobs/check` is not a job with this id.
+    let below = path.strip_prefix(BASE).unwrap_or(path);
+    if found.iter().any(|(route, _)| route.path == below) {
+        found.retain(|(route, _)| route.path == below);
+    }
+    if let Some(route) = found.iter().find(|(route, _)| route.method == method) {
+        return Ok(Some(*route));
+    }
+    if found.is_empty() {
+        return Err(error::not_found("unknown_path", format!("there is no {path}")).into());
+    }
+    let allowed = |method: &&str| found.iter().any(|(route, _)| route.method == *method);
+    Err(Failed::other_method(["GET", "POST", "PUT", "PATCH", "DELETE"].into_iter().filter(allowed).collect()))
+}
+
+/// The RPC or the route that a path belongs to, as a label for metrics and spans.
+#[must_use]
+pub fn label(path: &str) -> Option<&'static str> {
+    if is_rpc(path) {
+        return find_rpc(path)?.rpc;
+    }
+    matching(path).map(|(route, _)| route.path).min_by_key(|route| route.contains('{'))
+}
+
+fn matching(path: &str) -> impl Iterator<Item = (&'static Route, &'static Operation)> {
+    let (below, has_base) = path.strip_prefix(BASE).map_or((path, false), |below| (below, true));
+    routes().filter(move |(route, _)| (route.is_short || has_base) && fits(route.path, below))
+}
+
+/// Whether a path is one of a route. A name in braces stands for one part that is not empty.
+fn fits(route: &str, path: &str) -> bool {
+    let mut parts = path.split('/');
+    let same = route
+        .split('/')
+        .all(|wanted| parts.next().is_some_and(|part| part == wanted || (wanted.starts_with('{') && !part.is_empty())));
+    same && parts.next().is_none()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_has_one_answer() {
+        let ask = |method: &str, path: &str| {
+            find_route(&method.parse().unwrap(), path)
+                .map(|found| found.map(|(_, operation)| operation.scope()))
+                .map_err(|error| format!("{error:?}"))
+        };
+        assert_eq!(ask("GET", "/jobs/1"), Ok(Some(Scope::Read)));
+        assert_eq!(ask("HEAD", "/api/v1/jobs/1"), Ok(Some(Scope::Read)));
+        assert_eq!(ask("POST", "/api/v1/workers/1/drain"), Ok(Some(Scope::Admin)));
+        assert_eq!(ask("GET", "/"), Ok(None));
+        assert!(ask("DELETE", "/api/v1/jobs").unwrap_err().contains("GET or POST"));
+        assert!(ask("GET", "/api/v1/jobs/check").unwrap_err().contains("expected POST"));
+        for unknown in ["/workers", "/api/v1", "/api/v1/jobs/", "/api/v1/jobs/1/2", "/api/v1/nothing", "/api/v1jobs"] {
+            assert!(ask("GET", unknown).unwrap_err().contains("there is no"), "{unknown}");
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! Every operation of a node: its RPC, its routes in the HTTP API, and who may call it. What is not here, nobody may call.
+
+use hodei_state::ids::Role;
+
+use super::{
+    Access::{self, AnyNode, Anyone, Members, Peers, Roles},
+    Operation, Route,
+};
+
+const ALL: Access = Roles(&[Role::Node, Role::Agent, Role::User, Role::Admin]);
+const AGENTS: Access = Roles(&[Role::Agent]);
+const AGENTS_AND_USERS: Access = Roles(&[Role::Agent, Role::User, Role::Admin]);
+const USERS: Access = Roles(&[Role::User, Role::Admin]);
+const AGENTS_AND_ADMINS: Access = Roles(&[Role::Agent, Role::Admin]);
+const ADMINS: Access = Roles(&[Role::Admin]);
+const NODES_AND_ADMINS: Access = Roles(&[Role::Node, Role::Admin]);
+
+#[rustfmt::skip]
+pub const OPERATIONS: &[Operation] = &[
+    write("/hodei.v1.ClusterService/Enroll", Anyone),
+    internal("/hodei.v1.ClusterService/Replace", AnyNode),
+    read("/hodei.v1.ClusterService/Status", USERS).at(&[route("GET", "/cluster")]),
+    read("/hodei.v1.ClusterService/Members", USERS),
+    write("/hodei.v1.ClusterService/Remove", ADMINS).to("remove nodes"),
+    write("/hodei.v1.ClusterService/TransferLeader", ADMINS).to("say who leads"),
+    write("/hodei.v1.ClusterService/CreateToken", ADMINS).to("create tokens").at(&[short("POST", "/workers/register")]),
+    read("/hodei.v1.ClusterService/ListTokens", ADMINS).to("list tokens"),
+    write("/hodei.v1.ClusterService/RevokeToken", ADMINS).to("revoke tokens"),
+    write("/hodei.v1.ClusterService/Renew", AGENTS_AND_USERS),
+    read("/hodei.v1.ClusterService/ListUsers", NODES_AND_ADMINS).to("list users"),
+    write("/hodei.v1.ClusterService/RevokeUser", ADMINS).to("revoke users"),
+    write("/hodei.v1.ClusterService/FinalizeUpgrade", ADMINS).to("finalize upgrades"),
+    write("/hodei.v1.ClusterService/BackUp", ADMINS).to("make backups"),
+    read("/hodei.v1.ClusterService/ListBackups", ADMINS).to("list backups"),
+    read("/hodei.v1.ClusterService/ListFindings", USERS),
+    read("/hodei.v1.ClusterService/GetNodeReport", ADMINS).to("see the settings and the log of a node"),
+    write("/hodei.v1.SecretService/PutSecret", ADMINS).to("give secrets their values"),
+    read("/hodei.v1.SecretService/ListSecrets", ADMINS).to("list secrets"),
+    write("/hodei.v1.SecretService/RemoveSecret", ADMINS).to("remove secrets"),
+    read("/hodei.v1.SecretService/ListSecretUses", ADMINS).to("see what secrets were used for"),
+    write("/hodei.v1.ProviderManagementService/RegisterProvider", ADMINS).to("add providers").at(&[route("PUT", "/providers/{name}")]),
+    read("/hodei.v1.ProviderManagementService/ListProviders", USERS).at(&[route("GET", "/providers")]),
+    read("/hodei.v1.ProviderManagementService/GetProviderHealth", USERS).at(&[route("GET", "/providers/{name}")]),
+    write("/hodei.v1.ProviderManagementService/UpdateProvider", ADMINS).to("change providers").at(&[route("PATCH", "/providers/{name}")]),
+    write("/hodei.v1.ProviderManagementService/RemoveProvider", ADMINS).to("remove providers").at(&[route("DELETE", "/providers/{name}")]),
+    write("/hodei.v1.ProviderManagementService/SetPool", ADMINS).to("change pools").at(&[route("PUT", "/pools/{name}")]),
+    read("/hodei.v1.ProviderManagementService/ListPools", USERS).at(&[route("GET", "/pools")]),
+    write("/hodei.v1.ProviderManagementService/RemovePool", ADMINS).to("remove pools").at(&[route("DELETE", "/pools/{name}")]),
+    read("/hodei.v1.SchedulerService/GetQueueStatus", USERS).at(&[route("GET", "/queue")]),
+    read("/hodei.v1.SchedulerService/GetAvailableWorkers", USERS).at(&[route("GET", "/workers"), route("GET", "/workers/{id}")]),
+    read("/hodei.v1.SchedulerService/GetSchedulingDecision", USERS).at(&[route("GET", "/jobs/{id}/explain")]),
+    read("/hodei.v1.SchedulerService/SchedulingDecisionStream", USERS),
+    read("/hodei.v1.SchedulerService/GetSchedulerConfig", USERS),
+    write("/hodei.v1.SchedulerService/ConfigureScheduler", ADMINS).to("change how workers are chosen"),
+    write("/hodei.v1.JobExecutionService/QueueJob", USERS),
+    write("/hodei.v1.JobExecutionService/QueueJobs", USERS),
+    write("/hodei.v1.JobExecutionService/SubmitJob", USERS),
+    write("/hodei.v1.JobExecutionService/SetPriority", USERS).at(&[route("POST", "/jobs/{id}/priority")]),
+    read("/hodei.v1.JobExecutionService/GetJob", USERS).at(&[short("GET", "/jobs/{id}"), short("GET", "/executions/{id}")]),
+    read("/hodei.v1.JobExecutionService/ListJobs", USERS).at(&[short("GET", "/jobs")]),
+    read("/hodei.v1.JobExecutionService/ListTasks", USERS).at(&[route("GET", "/jobs/{id}/tasks")]),
+    write("/hodei.v1.JobExecutionService/AddEntries", USERS),
+    write("/hodei.v1.JobExecutionService/CancelJob", USERS).at(&[route("POST", "/jobs/{id}/cancel")]),
+    write("/hodei.v1.JobExecutionService/RetryJob", USERS).at(&[route("POST", "/jobs/{id}/retry")]),
+    read("/hodei.v1.JobExecutionService/WatchJobs", USERS),
+    read("/hodei.v1.JobExecutionService/ExecutionEventStream", USERS).at(&[route("GET", "/events"), route("GET", "/events/stream")]),
+    write("/hodei.v1.PipelineService/CreatePipeline", USERS).at(&[short("POST", "/pipelines")]),
+    read("/hodei.v1.PipelineService/ListPipelines", USERS).at(&[short("GET", "/pipelines")]),
+    read("/hodei.v1.PipelineService/GetPipeline", USERS).at(&[short("GET", "/pipelines/{id}"), route("GET", "/pipelines/{id}/jobs")]),
+    write("/hodei.v1.PipelineService/CancelPipeline", USERS).at(&[route("POST", "/pipelines/{id}/cancel")]),
+    write("/hodei.v1.PipelineService/RunPipeline", USERS).at(&[route("POST", "/pipelines/run")]),
+    write("/hodei.v1.PipelineService/RetryPipeline", USERS).at(&[route("POST", "/pipelines/{id}/retry")]),
+    write("/hodei.v1.PipelineService/SubmitJob", USERS).at(&[short("POST", "/jobs"), short("POST", "/execute")]),
+    write("/hodei.v1.PipelineService/HoldJob", USERS),
+    write("/hodei.v1.PipelineService/StartJob", USERS).at(&[short("POST", "/jobs/{id}/execute"), short("POST", "/assign-job")]),
+    write("/hodei.v1.PipelineService/StartRestored", USERS),
+    write("/hodei.v1.KeyService/CreateKey", USERS).at(&[route("POST", "/keys")]),
+    read("/hodei.v1.KeyService/ListKeys", USERS).at(&[route("GET", "/keys")]),
+    write("/hodei.v1.KeyService/RevokeKey", USERS).at(&[route("DELETE", "/keys/{id}")]),
+    write("/hodei.v1.LimitService/PutLimit", USERS).at(&[route("PUT", "/limits/{name}")]),
+    read("/hodei.v1.LimitService/ListLimits", USERS).at(&[route("GET", "/limits")]),
+    write("/hodei.v1.LimitService/RemoveLimit", USERS).at(&[route("DELETE", "/limits/{name}")]),
+    write("/hodei.v1.ScheduleService/PutSchedule", USERS).at(&[route("PUT", "/schedules/{name}")]),
+    read("/hodei.v1.ScheduleService/ListSchedules", USERS).at(&[route("GET", "/schedules")]),
+    read("/hodei.v1.ScheduleService/GetSchedule", USERS).at(&[route("GET", "/schedules/{name}")]),
+    write("/hodei.v1.ScheduleService/RunSchedule", USERS).at(&[route("POST", "/schedules/{name}/run")]),
+    write("/hodei.v1.ScheduleService/PauseSchedule", USERS)
+        .at(&[route("POST", "/schedules/{name}/pause"), route("POST", "/schedules/{name}/resume")]),
+    write("/hodei.v1.ScheduleService/RemoveSchedule", USERS).at(&[route("DELETE", "/schedules/{name}")]),
+    read("/hodei.v1.ScheduleService/TestSchedule", USERS).at(&[route("POST", "/schedules/test")]),
+    write("/hodei.v1.TemplateService/PutTemplate", USERS).at(&[route("PUT", "/templates/{name}")]),
+    read("/hodei.v1.TemplateService/ListTemplates", USERS).at(&[route("GET", "/templates")]),
+    read("/hodei.v1.TemplateService/GetTemplate", USERS).at(&[route("GET", "/templates/{name}")]),
+    write("/hodei.v1.TemplateService/RemoveTemplate", USERS).at(&[route("DELETE", "/templates/{name}")]),
+    read("/hodei.v1.LogStreamService/SubscribeLogs", USERS)
+        .at(&[short("GET", "/executions/{id}/logs/stream"), route("GET", "/jobs/{id}/logs/stream")]),
+    read("/hodei.v1.LogStreamService/MergeLogs", USERS).at(&[route("GET", "/logs")]),
+    read("/hodei.v1.LogStreamService/GetLogs", USERS).at(&[
+        short("GET", "/executions/{id}/logs"),
+        route("GET", "/executions/{id}/logs/lines"),
+        route("GET", "/executions/{id}/logs/search"),
+        route("GET", "/executions/{id}/logs/numbers"),
+        route("POST", "/executions/{id}/logs/download"),
+    ]),
+    read("/hodei.v1.MetricsService/StreamMetrics", USERS).at(&[route("GET", "/metrics/stream")]),
+    read("/hodei.v1.MetricsService/GetAggregatedMetrics", USERS).at(&[route("GET", "/metrics/aggregated")]),
+    read("/hodei.v1.MetricsService/GetTimeSeriesMetrics", USERS).at(&[route("GET", "/metrics/series")]),
+    internal("/hodei.v1.WorkerAgentService/Register", AGENTS),
+    internal("/hodei.v1.WorkerAgentService/WorkerStream", AGENTS),
+    write("/hodei.v1.WorkerAgentService/UpdateWorkerStatus", AGENTS_AND_ADMINS).to("drain workers or take that back")
+        .at(&[route("POST", "/workers/{id}/drain"), route("POST", "/workers/{id}/undrain")]),
+    write("/hodei.v1.WorkerAgentService/UnregisterWorker", AGENTS_AND_ADMINS).to("remove workers"),
+    internal("/hodei.v1.WorkerAgentService/Terminal", AGENTS),
+    internal("/hodei.v1.RaftService/Append", Members),
+    internal("/hodei.v1.RaftService/Vote", Members),
+    internal("/hodei.v1.RaftService/PreVote", Members),
+    internal("/hodei.v1.RaftService/TransferLeader", Members),
+    internal("/hodei.v1.RaftService/Snapshot", Members),
+    internal("/hodei.v1.RaftService/SnapshotOffset", Members),
+    internal("/hodei.v1.RaftService/Forward", Peers),
+    internal("/hodei.v1.RaftService/ReadIndex", Peers),
+    internal("/hodei.v1.RaftService/Probe", Peers),
+    internal("/hodei.v1.PeerService/Hello", Members),
+    internal("/hodei.v1.PeerService/Liveness", Peers),
+    internal("/hodei.v1.PeerService/Explain", Peers),
+    internal("/hodei.v1.PeerService/QueueStatus", Peers),
+    internal("/hodei.v1.PeerService/PullLog", Peers),
+    internal("/hodei.v1.PeerService/CopyLogs", Peers),
+    internal("/hodei.v1.PeerService/OpenTerminal", Peers),
+    internal("/hodei.v1.PeerService/CurrentMetrics", Peers),
+    internal("/hodei.v1.PeerService/MetricParts", Peers),
+    internal("/hodei.v1.PeerService/InspectProvider", Peers),
+    write("/hodei.v1.TerminalService/Open", USERS),
+    read("/grpc.health.v1.Health/Check", ALL),
+    read("/grpc.health.v1.Health/Watch", ALL),
+    read("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", USERS),
+    read("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", USERS),
+    Operation { rpc: None, ..read("", USERS) }
+        .at(&[route("POST", "/jobs/check"), route("POST", "/pipelines/check"), short("GET", "/metrics"), route("GET", "/openapi.json")]),
+];
+
+const fn read(rpc: &'static str, access: Access) -> Operation {
+    Operation { rpc: Some(rpc), access, is_audited: false, action: None, routes: &[] }
+}
+
+/// A change that a user asks for.
+const fn write(rpc: &'static str, access: Access) -> Operation {
+    Operation { is_audited: true, ..read(rpc, access) }
+}
+
+/// A call of a node or an agent.
+const fn internal(rpc: &'static str, access: Access) -> Operation {
+    read(rpc, access)
+}
+
+const fn route(method: &'static str, path: &'static str) -> Route {
+    Route { method, path, is_short: false }
+}
+
+const fn short(method: &'static str, path: &'static str) -> Route {
+    Route { method, path, is_short: true }
+}
+
+impl Operation {
+    const fn to(self, action: &'static str) -> Self {
+        Self { action: Some(action), ..self }
+    }
+
+    const fn at(self, routes: &'static [Route]) -> Self {
+        Self { routes, ..self }
+    }
+}

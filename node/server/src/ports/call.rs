@@ -1,0 +1,22 @@
+//! Gives the routes of the HTTP API their [`Call`].
+
+use axum::{extract::FromRequestParts, http::request::Parts};
+use hodei_state::key::Scope;
+use hodei_web::error::Failed;
+
+use super::auth::Peer;
+use crate::{
+    api::{Call, deadline},
+    error,
+};
+
+impl<S: Sync> FromRequestParts<S> for Call {
+    type Rejection = Failed;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Failed> {
+        let peer = parts.extensions.get::<Peer>();
+        let peer = peer.ok_or_else(|| error::unauthenticated("a client certificate is required"))?;
+        let limited = parts.extensions.get::<Scope>().copied() < Scope::widest(peer.caller);
+        Ok(Self { caller: peer.caller, by: deadline::of_headers(&parts.headers), limited })
+    }
+}

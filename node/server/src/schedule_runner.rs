@@ -1,0 +1,260 @@
+//! Starts what schedules say, when it is due.
+//!
+//! ```text
+//! next ≤ now ─ Fire, in this term ─ due ─ submit for the owner ─ Fired
+//! ```
+//!
+//! [`step()`] in the core decides; the loop carries it out. If the leader dies in between, the next one finds the time still due and submits
+//! the same run again, which changes nothing if it exists.
+//!
+//! The time is that of a majority's clocks. The log's own time never goes back, so a clock that was wrong for a moment could
+//! hold up all schedules for a year.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use hodei_objects::cron::Times;
+use hodei_raft::{Handle, Topic};
+use hodei_state::{
+    State,
+    ids::WallTime,
+    schedule::{Calendar, Run, RunResult, Schedule, Step, step},
+};
+use parking_lot::Mutex;
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep, timeout_at},
+};
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    api::{Call, schedules::Schedules},
+    error, leader,
+};
+
+/// How often live runs are checked for their end.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How often the clocks are read.
+const READ_CLOCKS: Duration = Duration::from_secs(60);
+/// How long to wait if no majority tells its time, or a run could not be submitted.
+const AGAIN: Duration = Duration::from_secs(1);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a submission may take.
+const SUBMIT_TIMEOUT: Duration = Duration::from_secs(120);
+/// The most runs that are submitted at once.
+const AT_ONCE: usize = 16;
+
+/// The times of a stored schedule. Every put has parsed them, so `None` does not occur.
+struct Cron(Option<Times>);
+
+impl Calendar for Cron {
+    fn after(&self, at: WallTime) -> Option<WallTime> {
+        self.0.as_ref()?.after(at)
+    }
+
+    fn last(&self, since: WallTime, until: WallTime) -> Option<WallTime> {
+        self.0.as_ref()?.last(since, until)
+    }
+}
+
+/// The time of a majority's clocks.
+struct Clock {
+    read: Option<(WallTime, Instant)>,
+}
+
+impl Clock {
+    /// Reads the clocks if that was long ago. `None`: no majority answers.
+    async fn now(&mut self, handle: &Handle) -> Option<WallTime> {
+        if self.read.is_none_or(|(_, at)| at.elapsed() >= READ_CLOCKS) {
+            self.read = handle.majority_clock().await.map(|now| (now, Instant::now()));
+        }
+        let (then, at) = self.read?;
+        Some(then.plus(u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX)))
+    }
+}
+
+/// Runs the loop whenever this node leads, until `stop`.
+pub async fn supervise(handle: Handle, schedules: Schedules, stop: CancellationToken) {
+    leader::while_leading(&handle, &stop, |term| run(handle.clone(), schedules.clone(), term), || ()).await;
+}
+
+async fn run(handle: Handle, schedules: Schedules, term: u64) {
+    let mut changes = handle.subscribe(Topic::Schedules);
+    let mut clock = Clock { read: None };
+    let mut tasks = Tasks { schedules, running: JoinSet::new(), under_way: Arc::default() };
+    loop {
+        changes.borrow_and_update();
+        while tasks.running.try_join_next().is_some() {}
+        let (wait, live) = match clock.now(&handle).await {
+            None => (AGAIN, Vec::new()),
+            Some(now) => tasks.pass(&handle, term, now).await,
+        };
+        // A change of a schedule, or the end of a run, ends the wait early.
+        let until = Instant::now() + wait;
+        let has_ended = |state: &State| live.iter().any(|(name, run)| state.run_end(name, *run).is_some());
+        loop {
+            let by = if live.is_empty() { until } else { until.min(Instant::now() + POLL_INTERVAL) };
+            if timeout_at(by, changes.changed()).await.is_ok() || by == until || has_ended(&handle.view().state) {
+                break;
+            }
+        }
+    }
+}
+
+/// The submissions and cancellations that are under way, at most one for each schedule.
+struct Tasks {
+    schedules: Schedules,
+    running: JoinSet<()>,
+    under_way: Arc<Mutex<BTreeSet<String>>>,
+}
+
+impl Tasks {
+    /// Takes one step for each schedule. Returns how long to wait, and the live runs with their schedules.
+    async fn pass(&mut self, handle: &Handle, term: u64, now: WallTime) -> (Duration, Vec<(String, Run)>) {
+        let state = handle.view().state;
+        let (mut next, mut commands, mut live) = (None, Vec::new(), Vec::new());
+        for schedule in state.schedules() {
+            live.extend(state.live_runs(schedule).into_iter().map(|run| (schedule.name.clone(), run)));
+            let cron = Cron(Times::new(&schedule.cron, &schedule.timezone).ok());
+            let (schedules, name) = (self.schedules.clone(), schedule.name.clone());
+            let call = Call { caller: schedule.owner, by: Instant::now() + SUBMIT_TIMEOUT, limited: false };
+            match step(&state, schedule, &cron, now) {
+                Step::Wait(at) => next = next.into_iter().chain(at).min(),
+                Step::Propose(command) => commands.push(command),
+                Step::Submit(at) => self.spawn(schedule, submit(schedules, call, state.clone(), name, at)),
+                Step::Cancel(runs) => self.spawn(schedule, cancel(schedules, call, state.clone(), name, runs)),
+            }
+        }
+        let is_busy = !commands.is_empty() || !self.running.is_empty();
+        if !commands.is_empty()
+            && let Err(error) = handle.propose_in_term(term, commands, Instant::now() + PROPOSE_TIMEOUT).await
+        {
+            tracing::debug!(%error, "schedules are not advanced yet");
+        }
+        let until = next.map_or(READ_CLOCKS, |next: WallTime| Duration::from_millis(next.0.saturating_sub(now.0)));
+        (until.min(if is_busy { AGAIN } else { READ_CLOCKS }), live)
+    }
+
+    fn spawn(&mut self, schedule: &Schedule, task: impl Future<Output = ()> + Send + 'static) {
+        let (name, under_way) = (schedule.name.clone(), self.under_way.clone());
+        if self.running.len() < AT_ONCE && under_way.lock().insert(name.clone()) {
+            self.running.spawn(async move {
+                task.await;
+                under_way.lock().remove(&name);
+            });
+        }
+    }
+}
+
+/// Submits a run for the owner of its schedule, and notes what became of it. If nobody knows that yet, the schedule stays due.
+async fn submit(schedules: Schedules, call: Call, state: State, name: String, at: WallTime) {
+    hodei_state::failpoint!("schedule::before-submit");
+    let (result, problem) = match schedules.start(call, &state, &name, at).await {
+        Ok(result) => (result, None),
+        Err(status) if error::is_lasting(&status) => (RunResult::Refused, Some(status.message().to_owned())),
+        Err(status) => {
+            tracing::warn!(schedule = name, %status, "a run is not submitted yet");
+            return sleep(AGAIN).await;
+        }
+    };
+    if let Err(error) = schedules.note(call, &name, Run { at, result }, problem).await {
+        tracing::warn!(schedule = name, %error, "what became of a run is not noted yet");
+        sleep(AGAIN).await;
+    }
+}
+
+/// Cancels the runs that a due run replaces, unless that one would be refused.
+async fn cancel(schedules: Schedules, call: Call, state: State, name: String, runs: Vec<Run>) {
+    if let Err(status) = schedules.check_run(&state, &name).await {
+        if let Some(at) = state.schedule(&name).and_then(|schedule| schedule.due).filter(|_| error::is_lasting(&status))
+        {
+            let refused = Run { at, result: RunResult::Refused };
+            // If this fails, the run is still due.
+            let _ = schedules.note(call, &name, refused, Some(status.message().to_owned())).await;
+        }
+        return sleep(AGAIN).await;
+    }
+    for run in runs {
+        if let Err(error) = schedules.cancel(call, &name, run).await {
+            tracing::warn!(schedule = name, %error, "an earlier run is not cancelled yet");
+            return sleep(AGAIN).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hodei_state::{
+        command::Command,
+        ids::Caller,
+        more::More,
+        schedule::{Due, MissedRuns, Overlap},
+    };
+
+    use super::*;
+
+    const MINUTE: u64 = 60_000;
+
+    /// A schedule for each hour, due next at this minute after an hour.
+    fn hourly(next: u64) -> Schedule {
+        Schedule {
+            name: "hourly".to_owned(),
+            owner: Caller::Node(1),
+            put_at: hodei_state::ids::Millis(0),
+            cron: "0 * * * *".to_owned(),
+            timezone: "UTC".to_owned(),
+            missed: MissedRuns::Latest,
+            overlap: Overlap::Skip,
+            paused: None,
+            next: Some(WallTime(next * MINUTE)),
+            due: None,
+            since: WallTime(1),
+            runs: Vec::new(),
+            problem: None,
+            more: More::default(),
+        }
+    }
+
+    fn step(schedule: &Schedule, now: WallTime) -> Step {
+        super::step(&State::new(), schedule, &Cron(Times::new(&schedule.cron, &schedule.timezone).ok()), now)
+    }
+
+    fn fire(schedule: &Schedule, now: u64) -> (Due, Option<u64>) {
+        match step(schedule, WallTime(now * MINUTE)) {
+            Step::Propose(Command::Fire(fire)) => {
+                assert_eq!(Some(fire.at), schedule.next);
+                (fire.due, fire.next.map(|next| next.0 / MINUTE))
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn a_schedule_is_due_at_its_time() {
+        assert_eq!(step(&hourly(60), WallTime(59 * MINUTE)), Step::Wait(Some(WallTime(60 * MINUTE))));
+        assert_eq!(fire(&hourly(60), 60), (Due::Run(WallTime(60 * MINUTE)), Some(120)));
+        let due = Schedule { due: Some(WallTime(60 * MINUTE)), ..hourly(120) };
+        assert_eq!(step(&due, WallTime(61 * MINUTE)), Step::Submit(WallTime(60 * MINUTE)));
+        let paused = Schedule { paused: Some(Caller::Node(1)), ..hourly(60) };
+        assert_eq!(step(&paused, WallTime(61 * MINUTE)), Step::Wait(None));
+    }
+
+    #[test]
+    fn only_the_last_missed_run_is_made_up_for() {
+        assert_eq!(fire(&hourly(60), 310), (Due::Run(WallTime(300 * MINUTE)), Some(360)));
+        let never = Schedule { missed: MissedRuns::Never, ..hourly(60) };
+        assert_eq!(fire(&never, 310), (Due::Missed, Some(360)));
+        // After a recovery or a pause, nothing from before counts.
+        let recovered = Schedule { since: WallTime(305 * MINUTE), ..hourly(60) };
+        assert_eq!(fire(&recovered, 310), (Due::Missed, Some(360)));
+        let has_run = Run { at: WallTime(300 * MINUTE), result: RunResult::Job };
+        assert_eq!(fire(&Schedule { runs: vec![has_run], ..hourly(60) }, 310), (Due::Missed, Some(360)));
+    }
+
+    #[test]
+    fn a_clock_that_was_a_year_ahead_holds_nothing_up() {
+        let year = 366 * 24 * 60;
+        let stamped = Schedule { since: WallTime(year * MINUTE), ..hourly(60) };
+        assert_eq!(fire(&stamped, 60), (Due::Run(WallTime(60 * MINUTE)), Some(120)));
+        assert_eq!(fire(&hourly(year), 61), (Due::Moved, Some(120)));
+    }
+}

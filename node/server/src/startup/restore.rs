@@ -1,0 +1,414 @@
+//! Makes the first node of a new cluster of a backup.
+//!
+//! Everything is first written to `recovering/`, as for `recover` ([`crate::startup::recovery`]), and `identity.toml` last. Until
+//! then the data directory is not prepared, and the next try begins anew.
+
+use std::{collections::BTreeMap, fs, io, path::Path, sync::Arc, time::Duration};
+
+use async_recursion::async_recursion as boxed;
+use hodei_client::{
+    failure::Failure,
+    net::tls,
+    pki::{book::Book, ca::Authority},
+};
+use hodei_common::{durable, request};
+use hodei_raft::{Backup, SalvagedReplica};
+use hodei_state::{
+    FEATURE_LEVEL, State,
+    command::ReplaceNode,
+    ids::{ClusterId, Millis, NodeId},
+};
+use hodei_store::{Place, Setting, Store, sealed};
+use rand::RngCore as _;
+use rcgen::KeyPair;
+use rustls::ClientConfig;
+use tokio::task::spawn_blocking;
+use uuid::Uuid;
+
+use crate::{
+    backup::{
+        about::{About, Alive, FORMAT},
+        names::{self, ALIVE, END, Name},
+        now,
+    },
+    data_dir::{DataDir, Identity},
+    pki::credentials::{self, SECRETS_KEY},
+    secrets,
+    startup::{
+        prepare,
+        recovery::{self, COMPLETE, RECOVERING},
+    },
+};
+
+/// Where the opened backup lies, below the directory for restoring.
+const OPENED: &str = "backup";
+/// A cluster that has said so lately lives.
+const LIVES: u64 = 180_000;
+/// By so much this machine's clock may be behind that of the lost cluster.
+const BEHIND: u64 = 60_000;
+/// The level from which on jobs can be held.
+const HOLD_LEVEL: u32 = 2;
+
+/// Where a backup is.
+pub enum Source {
+    /// A file on this machine.
+    File(std::path::PathBuf),
+    /// An object in a store.
+    Object {
+        /// The store.
+        store: Store,
+        /// The object.
+        name: Name,
+        /// The next older backup of the same cluster, as `restore` takes it.
+        older: Option<String>,
+    },
+}
+
+impl Source {
+    /// Finds the backup that `from` names: a file, an object, or the newest one of a place. Without `from`, that place is the
+    /// one of the configuration. `settings` override those of the configuration.
+    ///
+    /// # Errors
+    /// There is none, or the place has backups of several clusters.
+    #[boxed]
+    pub async fn find(
+        from: Option<&str>,
+        configured: Option<&Place>,
+        settings: BTreeMap<String, Setting>,
+    ) -> Result<Self, Failure> {
+        let Some(from) = from.or(configured.map(|place| place.to.as_str())) else {
+            return Err(Failure::bad_input(
+                "no backup is named, and the configuration has no [backup]: give s3://BUCKET/PREFIX, a directory or a file",
+            ));
+        };
+        let local = from.strip_prefix("file://").or_else(|| (!from.contains("://")).then_some(from));
+        let from = match local {
+            Some(path) => {
+                let path = std::path::absolute(path).map_err(|error| Failure::bad_input(format!("{path}: {error}")))?;
+                let address = format!("file://{}", path.display());
+                if path.is_file() && split(&address).is_none() {
+                    return Ok(Self::File(path));
+                }
+                address
+            }
+            None => from.trim_end_matches('/').to_owned(),
+        };
+        let (to, wanted) = split(&from).map_or((from, None), |(to, name)| (to, Some(name)));
+        let configured = configured.cloned().filter(|place| place.to.starts_with("s3://") == to.starts_with("s3://"));
+        let mut place = Place { to: to.clone(), ..configured.unwrap_or_default() };
+        place.settings.extend(settings);
+        let store = Store::open(&place).map_err(Failure::bad_input)?;
+        let (mut listed, unreachable) =
+            (Vec::new(), |error: hodei_store::StoreError| Failure::unreachable(error.to_string()));
+        for directory in store.directories().await.map_err(unreachable)? {
+            listed.extend(store.list(&directory).await.map_err(unreachable)?);
+        }
+        let mut found: Vec<_> = names::of(&listed).into_iter().map(|(name, _)| name).collect();
+        found.sort();
+        let name = match wanted {
+            Some(wanted) => wanted,
+            None => {
+                let alive = read_alive(&store, &newest(&found, &to)?.alive()).await?;
+                // A backup from the future was made with a wrong clock, unless the cluster's last clock agrees with it.
+                let present = now().max(Millis(alive.map_or(u64::MAX, |alive| alive.at_ms))).plus(LIVES);
+                let plausible = found.iter().rev().find(|name| name.taken_at <= present);
+                plausible.cloned().map_or_else(|| newest(&found, &to), Ok)?
+            }
+        };
+        let older = found.iter().rev().find(|other| other.cluster == name.cluster && **other < name);
+        let older = older.map(|older| format!("{to}/{older}"));
+        Ok(Self::Object { store, name, older })
+    }
+
+    /// Refuses if the cluster of this backup still lives, as far as its store knows.
+    ///
+    /// # Errors
+    /// It lives, or the store cannot be read.
+    #[boxed]
+    pub async fn check_dead(&self) -> Result<(), Failure> {
+        let Self::Object { store, name, .. } = self else { return Ok(()) };
+        read_alive(store, &name.alive()).await?.map_or(Ok(()), check_silent)
+    }
+
+    /// Fetches and opens the backup in `directory`, which must be empty, with the key in a file.
+    ///
+    /// # Errors
+    /// It cannot be read, is damaged, or is for another key or a later release.
+    #[boxed]
+    pub async fn open(&self, key: &Path, directory: &Path) -> Result<Opened, Failure> {
+        let unwritten =
+            |error: io::Error| Failure::bad_input(format!("cannot write to {}: {error}", directory.display()));
+        let (sealed, into) = (directory.join("sealed"), directory.join(OPENED));
+        fs::create_dir_all(&into).map_err(unwritten)?;
+        let file = match self {
+            Self::File(path) => path.clone(),
+            Self::Object { store, name, .. } => {
+                let fetched = store.get_file(&name.to_string(), Some(&sealed)).await;
+                fetched.map_err(|error| Failure::unreachable(error.to_string()))?;
+                sealed.clone()
+            }
+        };
+        let key = key.to_owned();
+        let opened = spawn_blocking(move || {
+            let keys = sealed::open(&file, &key, &into)?;
+            Opened::read(into, &keys)
+        });
+        let opened = opened.await.map_err(|error| Failure::other(error.to_string()))?;
+        let _ = fs::remove_file(sealed);
+        opened.map_err(|error| match error.kind() {
+            io::ErrorKind::InvalidData => {
+                let older = match self {
+                    Self::Object { older: Some(older), .. } => format!("; the next older one is {older}"),
+                    _ => String::new(),
+                };
+                Failure::other(format!("{self} is not intact: {error}{older}"))
+            }
+            _ => Failure::bad_input(error.to_string()),
+        })
+    }
+}
+
+impl std::fmt::Display for Source {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::File(path) => write!(f, "{}", path.display()),
+            Self::Object { name, .. } => write!(f, "{name}"),
+        }
+    }
+}
+
+async fn read_alive(store: &Store, name: &str) -> Result<Option<Alive>, Failure> {
+    let text = store.get(name).await.map_err(|error| Failure::unreachable(error.to_string()))?;
+    Ok(text.and_then(|text| Alive::read(&text)))
+}
+
+/// Refuses if a cluster has written this lately.
+fn check_silent(alive: Alive) -> Result<(), Failure> {
+    let ago = now().0.saturating_sub(alive.at_ms);
+    if ago >= LIVES {
+        return Ok(());
+    }
+    Err(Failure::bad_input(format!(
+        "this cluster was alive {} s ago: it has written so beside its backups. If a node is left, use `recover`. For a \
+         rehearsal, use --as-copy. If all nodes are lost, wait {} s, or use --force",
+        ago / 1_000,
+        (LIVES - ago).div_ceil(1_000)
+    )))
+}
+
+/// The place and the name of a backup whose address is given: the name has three parts.
+fn split(address: &str) -> Option<(String, Name)> {
+    let at = address.strip_suffix(END)?.rmatch_indices('/').nth(2)?.0;
+    Some((address[..at].to_owned(), Name::read(&address[at + 1..])?))
+}
+
+fn newest(found: &[Name], to: &str) -> Result<Name, Failure> {
+    let newest = found.last().ok_or_else(|| {
+        Failure::bad_input(format!("{to} has no backup below CLUSTER/N/; if files lie there directly, name one"))
+    })?;
+    let mut clusters: Vec<_> = found.iter().map(|name| name.cluster.as_str()).collect();
+    clusters.sort_unstable();
+    clusters.dedup();
+    if clusters.len() > 1 {
+        let named: Vec<_> = clusters.iter().map(|cluster| format!("{to}/{cluster}")).collect();
+        return Err(Failure::bad_input(format!(
+            "there are backups of several clusters; name one: {}",
+            named.join(", ")
+        )));
+    }
+    Ok(newest.clone())
+}
+
+/// An opened backup.
+pub struct Opened {
+    /// What it says of itself.
+    pub about: About,
+    directory: std::path::PathBuf,
+    remains: SalvagedReplica,
+    authority: Authority,
+    /// The content of the file with the key of the secrets.
+    secrets_key: String,
+}
+
+impl Opened {
+    /// Reads the files. Blocks.
+    fn read(directory: std::path::PathBuf, keys: &BTreeMap<std::path::PathBuf, String>) -> io::Result<Self> {
+        let damaged = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
+        let read =
+            |name: &str| fs::read_to_string(directory.join(name)).map_err(|error| damaged(format!("{name}: {error}")));
+        let about =
+            About::read(read("backup.toml")?.as_bytes()).ok_or_else(|| damaged("backup.toml cannot be read".into()))?;
+        if about.format > FORMAT || about.feature_level > FEATURE_LEVEL {
+            return Err(io::Error::other(format!(
+                "release {} made this backup, and this release cannot read it: use a newer hodei-node",
+                about.version
+            )));
+        }
+        let key = |name: &str| keys.get(Path::new(name)).ok_or_else(|| damaged(format!("{name} is missing")));
+        let authority =
+            Authority::load(key("pki/ca.pem")?, key("pki/ca.key")?).map_err(|error| damaged(error.to_string()))?;
+        let remains = SalvagedReplica::of_copy(&directory.join("state.snap"), &directory.join("payloads"));
+        let remains = remains.map_err(|error| damaged(error.to_string()))?;
+        if remains.state().cluster().is_none_or(|cluster| cluster.id.to_string() != about.cluster) {
+            return Err(damaged("the state is of another cluster".into()));
+        }
+        Ok(Self { about, directory, remains, authority, secrets_key: key(SECRETS_KEY)?.clone() })
+    }
+
+    /// The state in the backup.
+    #[must_use]
+    pub fn state(&self) -> &State {
+        self.remains.state()
+    }
+
+    /// How old the backup is. `None`: this machine's clock is behind it, so it cannot be right.
+    #[must_use]
+    pub fn age(&self) -> Option<Duration> {
+        let (now, then) = (now().0, self.about.taken_at_ms);
+        (now.saturating_add(BEHIND) >= then).then(|| Duration::from_millis(now.saturating_sub(then)))
+    }
+
+    /// Refuses if the cluster still writes to the place in which the restored one will keep its backups. A place that cannot
+    /// be read is no obstacle: it may be lost with the nodes.
+    ///
+    /// # Errors
+    /// The cluster lives.
+    #[boxed]
+    pub async fn check_dead_in(&self, place: &Place) -> Result<(), Failure> {
+        let Ok(store) = Store::open(place) else { return Ok(()) };
+        let alive = read_alive(&store, &format!("{}/{ALIVE}", self.about.cluster)).await;
+        alive.ok().flatten().map_or(Ok(()), check_silent)
+    }
+
+    /// The nodes of the cluster that still answer.
+    ///
+    /// # Errors
+    /// The authority in the backup cannot issue certificates.
+    #[boxed]
+    pub async fn alive(&self, dir: &DataDir) -> Result<Vec<recovery::Other>, Failure> {
+        let others = recovery::others(dir, &self.remains, 0)?;
+        let Some(first) = others.first() else { return Ok(Vec::new()) };
+        Ok(recovery::alive(&others, &self.dialing(first.node)?).await)
+    }
+
+    /// How to dial the lost nodes: as one of them, under a key of its own.
+    fn dialing(&self, node: NodeId) -> Result<Arc<ClientConfig>, Failure> {
+        let other = |error: String| Failure::other(error);
+        let key = KeyPair::generate().map_err(|error| other(error.to_string()))?;
+        let chain = self.authority.issue(credentials::node(self.cluster(), node), &key);
+        let (chain, key) = (chain.map_err(|error| other(error.to_string()))?, key.serialize_pem());
+        let config = tls::client_config(self.authority.pem().as_bytes(), Some((chain.as_bytes(), key.as_bytes())));
+        config.map(Arc::new).map_err(|error| other(error.to_string()))
+    }
+
+    fn cluster(&self) -> ClusterId {
+        self.state().cluster().map_or(ClusterId(0), |cluster| cluster.id)
+    }
+
+    /// The member in whose place the new node goes on: the one that had this address, or else the first.
+    #[must_use]
+    pub fn predecessor(&self, address: &str) -> Option<NodeId> {
+        let mut members: Vec<_> = self.state().members().filter(|member| member.removed_at.is_none()).collect();
+        members.sort_by_key(|member| (!member.address.eq_ignore_ascii_case(address), member.id));
+        members.first().map(|member| member.id)
+    }
+
+    /// Makes the directory that of the first node of the restored cluster, which others reach at `address`. A copy gets a
+    /// new id and new keys, so that it and the original reject each other's nodes, agents and users.
+    ///
+    /// # Errors
+    /// The state does not allow it, or the disk cannot be written.
+    #[boxed]
+    pub async fn write(mut self, dir: &DataDir, address: &str, as_copy: bool) -> Result<Identity, Failure> {
+        let lost = self.predecessor(address).ok_or_else(|| Failure::other("the backup has no node"))?;
+        let key = KeyPair::generate().map_err(|error| Failure::other(error.to_string()))?;
+        let mut nonce = [0; 16];
+        rand::rng().fill_bytes(&mut nonce);
+        let level = self.about.feature_level.max(HOLD_LEVEL);
+        let replace = ReplaceNode {
+            node: lost,
+            nonce,
+            key: request::key_hash(&key),
+            address: address.to_owned(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            feature_level: level,
+        };
+        let copy = as_copy.then(|| ClusterId::of_copy(Uuid::now_v7().as_u128()));
+        if let Some(copy) = copy {
+            self.authority = Authority::create(copy).map_err(|error| Failure::other(error.to_string()))?;
+            self.secrets_key = credentials::secrets_key_text(&secrets::new_key()).to_string();
+        }
+        let cluster_id = copy.unwrap_or_else(|| self.cluster());
+        let admin = prepare::new_admin(dir, &self.authority, cluster_id)?;
+        let backup = Backup { taken_at: Millis(self.about.taken_at_ms), replace, admin, copy };
+        let (remains, into, opened) = (self.remains, dir.join(RECOVERING), self.directory);
+        let restoring = into.clone();
+        let written = spawn_blocking(move || remains.write_restored(&restoring, &backup, now())).await;
+        let node_id = written
+            .map_err(|error| Failure::other(error.to_string()))?
+            .map_err(|error| Failure::other(error.to_string()))?;
+        let chain = self.authority.issue(credentials::node(cluster_id, node_id), &key);
+        let chain = chain.map_err(|error| Failure::other(error.to_string()))?;
+        let moved = || -> io::Result<()> {
+            let payloads = opened.join("payloads");
+            if payloads.exists() {
+                fs::rename(payloads, into.join("payloads"))?;
+            }
+            fs::remove_dir_all(&opened)?;
+            durable::sync_directory(&into)
+        };
+        moved().map_err(|error| dir.not_writable(&error))?;
+        hodei_state::failpoint!("restore::before-keys");
+        dir.write("pki/ca.key", self.authority.key_pem().as_bytes(), durable::SECRET)?;
+        dir.write("pki/ca.pem", self.authority.pem().as_bytes(), durable::PUBLIC)?;
+        dir.write(SECRETS_KEY, self.secrets_key.as_bytes(), durable::SECRET)?;
+        dir.write("pki/node.key", key.serialize_pem().as_bytes(), durable::SECRET)?;
+        dir.write("pki/node.pem", chain.as_bytes(), durable::PUBLIC)?;
+        dir.write_toml("peers.toml", &Book::default())?;
+        dir.write(COMPLETE, b"", durable::PUBLIC)?;
+        hodei_state::failpoint!("restore::before-identity");
+        let identity = Identity { cluster_id, node_id, start_counter: 0, log_begun: true, level, founder: None };
+        dir.write_identity(&identity)?;
+        Ok(identity)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_newest_backup_of_one_cluster_is_found() {
+        let dir = tempfile::tempdir().unwrap();
+        let place = Place { to: format!("file://{}", dir.path().display()), ..Place::default() };
+        let find = |from: Option<String>| {
+            let place = place.clone();
+            async move { Source::find(from.as_deref(), Some(&place), BTreeMap::new()).await }
+        };
+        let why = |found: Result<Source, Failure>| found.err().map(|failure| failure.message).unwrap_or_default();
+        assert!(why(find(None).await).contains("has no backup"));
+        let store = Store::open(&place).unwrap();
+        let [old, new] = ["c1/0/2020-12-21T09-30-00Z", "c1/9/2020-12-20T09-30-00Z"].map(|name| format!("{name}{END}"));
+        for name in [&old, &new, &format!(".snapshot/{old}"), &format!("lost+found/{old}")] {
+            store.put(name, vec![1].into()).await.unwrap();
+        }
+        let named = |source: &Source| match source {
+            Source::Object { name, older, .. } => (name.to_string(), older.clone()),
+            Source::File(path) => (path.display().to_string(), None),
+        };
+        let older = Some(format!("{}/{old}", place.to));
+        assert_eq!(named(&find(None).await.unwrap()), (new.clone(), older));
+        assert_eq!(named(&find(Some(format!("{}/{old}", place.to))).await.unwrap()), (old.clone(), None));
+        let future = format!("c1/9/2999-01-01T00-00-00Z{END}");
+        store.put(&future, vec![1].into()).await.unwrap();
+        for (at_ms, expected) in [(u64::MAX / 2, &future), (1, &new)] {
+            store.put("c1/alive", Alive { recovered_at_ms: 9, at_ms }.text().into()).await.unwrap();
+            assert_eq!(&named(&find(None).await.unwrap()).0, expected, "the cluster's last clock decides");
+        }
+        store.put(&format!("c2/0/2026-12-21T09-30-00Z{END}"), vec![1].into()).await.unwrap();
+        assert!(why(find(None).await).contains("name one"));
+        let of_one = find(Some(dir.path().join("c1").display().to_string())).await.unwrap();
+        assert_eq!(named(&of_one).0, new.trim_start_matches("c1/"));
+        assert!(why(Source::find(None, None, BTreeMap::new()).await).contains("no [backup]"));
+    }
+}
