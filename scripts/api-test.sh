@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Checks the HTTP API: random requests to a running node against docs/openapi.json, clients that are made of that document, and the
+# Checks the HTTP API: random requests to a running node against docs/openapi.json, clients generated from that document, and the
 # page and a followed log behind nginx.
 #
 # The random requests submit random commands and add random providers. So all of it runs in a network of its own that has only
@@ -16,7 +16,7 @@ case ${1:-all} in
   all | document | clients | nginx) ;;
   *) die "unknown argument $1; usage: scripts/api-test.sh [document|clients|nginx]" ;;
 esac
-[[ $(id -u) == 0 ]] || die "needs root, to make a network of its own"
+[[ $(id -u) == 0 ]] || die "needs root, to create a network namespace"
 need ip iproute2
 need unshare util-linux
 need curl curl
@@ -27,14 +27,7 @@ need_idle nginx nginx
 need chromium chromium
 
 target=${CARGO_TARGET_DIR:-$PWD/target}
-if [[ -n ${HODEI_BIN_DIR:-} ]]; then
-  bin=$HODEI_BIN_DIR
-else
-  need_rust
-  cargo build --locked -p hodei-node -p hodei-agent
-  bin=$target/debug
-fi
-[[ -x $bin/hodei-node && -x $bin/hodei-agent ]] || die "no hodei-node and hodei-agent in $bin"
+build_programs dev
 
 # The only steps that need the internet.
 readonly wanted=scripts/api-test/requirements.txt packages=scripts/api-test/package.json tools=$target/api-test

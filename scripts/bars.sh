@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Adds up what tests have counted, beside what there has to be of it before a release.
+# Sums the counts that tests print, and compares them with the minimum for a release.
 #
 #   scripts/bars.sh [--release] [LOG…]      logs of scripts/test.sh, soak.sh and mutants.sh, or standard input
 #

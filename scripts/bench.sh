@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Sets Hodei beside etcd on this machine and prints tables: durable writes per second at several numbers of clients,
+# Compares Hodei with etcd on this machine and prints tables: durable writes per second at several numbers of clients,
 # submission to process start on the idle cluster, no-op jobs per second beside HyperQueue and beside what the machine can
 # start at all, kill -9 of the leader to the next accepted write, and what machine this was and how busy. Last, jobs in
 # images beside `docker run`, the HTTP API beside gRPC, output beside a pipe, and backups.
@@ -26,7 +26,7 @@ case " $* " in
     ;;
 esac
 
-# Apart from each other: what is built together with the tests has failpoints.
+# Separately: binaries that are built together with the tests have failpoints.
 cargo build --profile dist --locked -p hodei-node -p hodei-agent
 cargo build --profile dist --locked -p cluster-tests --bin bench
 target=${CARGO_TARGET_DIR:-$PWD/target}

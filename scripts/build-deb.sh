@@ -9,9 +9,8 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib.sh
 
-target=${CARGO_TARGET_DIR:-$PWD/target}
-version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
-into=$target/debian
+version=$(workspace_version)
+into=${CARGO_TARGET_DIR:-$PWD/target}/debian
 quick=no
 while (($# > 0)); do
   case $1 in
@@ -25,21 +24,12 @@ need dpkg-deb dpkg
 need dpkg-shlibdeps dpkg-dev
 [[ $quick == yes ]] || need lintian lintian
 need strip binutils
-
-if [[ -n ${HODEI_BIN_DIR:-} ]]; then
-  bin=$HODEI_BIN_DIR
-else
-  need_rust
-  cargo build --profile dist --locked -p hodei-node -p hodei-agent
-  bin=$target/dist
-fi
-[[ -x $bin/hodei-node && -x $bin/hodei-agent ]] || die "no hodei-node and hodei-agent in $bin"
+build_programs dist
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 maintainer="${DEBFULLNAME:-Hodei maintainers} <${DEBEMAIL:-hodei@packages.invalid}>"
-# The same commit gives the same packages.
-SOURCE_DATE_EPOCH=$(git log -1 --format=%ct 2> /dev/null || date +%s)
+SOURCE_DATE_EPOCH=$(commit_time)
 export SOURCE_DATE_EPOCH
 
 # put MODE FILE…  DIRECTORY: into the package, whose root is $root.
@@ -55,8 +45,7 @@ pack() {
   local doc=usr/share/doc/$name
   put 755 "$bin/$name" usr/bin
   strip --strip-unneeded --remove-section=.comment --remove-section=.note "$root/usr/bin/$name"
-  put 644 deploy/systemd/README.md "$doc"
-  put 644 deploy/debian/copyright "$doc"
+  put 644 LICENSE deploy/debian/copyright deploy/systemd/README.md "$doc"
   printf 'hodei (%s) stable; urgency=medium\n\n  * See CHANGELOG.md of the source.\n\n -- %s  %s\n' \
     "$version" "$maintainer" "$(date --utc --rfc-email --date="@$SOURCE_DATE_EPOCH")" | gzip -9n > "$root/$doc/changelog.gz"
   install -d -m 755 "$root/usr/share/man/man1"

@@ -7,7 +7,7 @@ set -euo pipefail
 . "$(dirname "$0")/lib.sh"
 
 [[ $# == 1 && -f $1 ]] || die "usage: scripts/check-agent.sh FILE"
-[[ $(id -u) == 0 ]] || die "needs root, to run it where it finds nothing else"
+[[ $(id -u) == 0 ]] || die "needs root, to run the agent in a chroot"
 root=$(mktemp -d)
 trap 'rm -rf "$root"' EXIT
 libraries=lib/$(uname -m)-linux-gnu
@@ -22,4 +22,4 @@ END
 said=$(chroot "$root" /hodei-agent --server localhost:1 --data-dir /data --job-user nobody 2>&1) && status=0 || status=$?
 [[ $status == 2 && $said == *"user nobody: not known on this machine"* ]] ||
   die "the agent must look up users in /etc/passwd; it exited with $status: $said"
-say "$1 loads nothing of the machine"
+say "$1 loads no shared library"

@@ -9,7 +9,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib.sh
 
-[[ $(id -u) == 0 ]] || die "needs root, to make a system"
+[[ $(id -u) == 0 ]] || die "needs root, to bootstrap a Debian system"
 need debootstrap debootstrap
 target=${CARGO_TARGET_DIR:-$PWD/target}
 readonly cached=$target/debian-root.tar
@@ -18,10 +18,10 @@ readonly work root=$work/root
 trap 'rm -rf "$work"' EXIT
 
 if [[ ! -f $cached ]]; then
-  say "making a system (once)"
+  say "bootstrapping a Debian system (once)"
   unshare --mount --pid --fork --kill-child --mount-proc \
     debootstrap --variant=minbase --include=adduser bookworm "$root" "${HODEI_VM_MIRROR:-http://deb.debian.org/debian}" \
-    > "$work/log" 2>&1 || { tail -n 5 "$work/log" >&2; die "debootstrap has failed"; }
+    > "$work/log" 2>&1 || { tail -n 5 "$work/log" >&2; die "debootstrap failed"; }
   tar -c -f "$cached.new" -C "$root" .
   mv "$cached.new" "$cached"
 else
@@ -31,7 +31,7 @@ fi
 
 # in_root COMMAND…: ends with everything that it has started.
 in_root() { unshare --mount --pid --fork --kill-child chroot "$root" "$@"; }
-packages() { in_root dpkg "$@" > "$work/log" 2>&1 || { cat "$work/log"; die "dpkg has failed"; }; }
+packages() { in_root dpkg "$@" > "$work/log" 2>&1 || { cat "$work/log"; die "dpkg failed"; }; }
 install_packages() {
   local end
   end=$1_$(dpkg --print-architecture).deb
@@ -39,11 +39,11 @@ install_packages() {
 }
 expect() { [[ $2 == "$3" ]] || die "$1 is \"$2\", expected \"$3\""; }
 mode() { in_root stat -c '%a %U' "$1"; }
-# What there is of Hodei. Its user stays, as Debian's policy wants it.
+# The files of Hodei. Its user stays, as Debian's policy wants it.
 left() { in_root find / -xdev -path /proc -prune -o -path /root -prune -o -name '*hodei*' -print | grep -v '^/var/log' | sort; }
 
 for version in 0.0.1 0.0.2; do scripts/build-deb.sh --quick --version "$version" "$root/root"; done
-expect "what there is before" "$(left)" ""
+expect "the files before the installation" "$(left)" ""
 
 install_packages 0.0.1
 expect "the data directory" "$(mode /var/lib/hodei/node)" "700 hodei"

@@ -1,7 +1,7 @@
 # shellcheck shell=bash disable=SC1091
 # Shared by the scripts beside it; sourced, never executed.
 
-# Says one line on standard error and ends.
+# Prints one line to stderr and exits.
 die() {
   printf '%s: %s\n' "${0##*/}" "$*" >&2
   exit 1
@@ -68,9 +68,24 @@ need_all() {
   ((${#missing[@]} == 0)) || install_idle "${missing[@]}"
 }
 
-# Rust cannot be had from Debian in the version that is needed.
+# Debian's Rust is too old.
 need_rust() {
   [[ -f $HOME/.cargo/env ]] && ! command -v cargo > /dev/null && . "$HOME/.cargo/env"
   command -v cargo > /dev/null || die "cargo is missing: install Rust 1.95 or newer with rustup"
   need cc gcc
 }
+
+# build_programs PROFILE: sets $bin to the directory with hodei-node and hodei-agent. Builds them unless HODEI_BIN_DIR is set.
+build_programs() {
+  bin=${HODEI_BIN_DIR:-${CARGO_TARGET_DIR:-$PWD/target}/${1/dev/debug}}
+  if [[ -z ${HODEI_BIN_DIR:-} ]]; then
+    need_rust
+    cargo build --profile "$1" --locked
+  fi
+  [[ -x $bin/hodei-node && -x $bin/hodei-agent ]] || die "no hodei-node and hodei-agent in $bin"
+}
+
+workspace_version() { sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1; }
+
+# Archives and packages carry this time, so that the same commit and binaries give the same bytes.
+commit_time() { git log -1 --format=%ct 2> /dev/null || date +%s; }

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Checks deploy/monitoring: the rules and their tests, and a real Prometheus that scrapes a cluster. Every query of the board
+# Checks deploy/monitoring: the rules and their tests, and a real Prometheus that scrapes a cluster. Every query of the Grafana dashboard
 # has to return a number. Cluster and Prometheus have a network of their own, with nothing but loopback.
 #
 # HODEI_BIN_DIR: use the binaries in this directory instead of target/debug.
@@ -55,7 +55,7 @@ within() {
   local limit=$((SECONDS + $1)) what=$2
   shift 2
   until "$@"; do
-    ((SECONDS < limit)) || die "waited in vain: $what"
+    ((SECONDS < limit)) || die "timed out waiting: $what"
     sleep 0.2
   done
 }
@@ -107,4 +107,4 @@ while IFS= read -r query; do
   within 30 "$query" has_number_soon "${query//\$__rate_interval/10s}"
   count=$((count + 1))
 done < <(jq -r '.panels[].targets[].expr' "$files/grafana.json")
-say "all $count queries of the board return data"
+say "all $count queries of the Grafana dashboard return data"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Has the product show one deliberate bug after the other, and proves that a test notices each.
+# Enables one deliberate bug after the other, and checks that a test catches each.
 #
 #   scripts/mutants.sh [NAME…]             all of cluster-tests/mutants.txt, or these; as root, since some tests need it
 #   scripts/mutants.sh --runs [NAME…]      all of cluster-tests/mutants-in-runs.txt, or these: in whole runs under faults
@@ -46,7 +46,7 @@ runs() {
   [[ $total -gt 0 ]] || die "no such bug in cluster-tests/mutants-in-runs.txt: $*"
   say "bar: deliberate bugs caught in runs: $caught"
   say "$caught of $total deliberate bugs caught in runs"
-  [[ $caught == "$total" ]] || die "the suite is to notice each of them"
+  [[ $caught == "$total" ]] || die "the suite must catch all of them"
 }
 
 say "building"
@@ -103,4 +103,4 @@ done < "$list"
 say "bar: deliberate bugs caught: $caught"
 say "$caught of $total deliberate bugs caught"
 [[ $((total - caught)) -le $unnoticed ]] || die "more than $unnoticed went unnoticed"
-[[ $# -gt 0 || $total -ge $least ]] || die "there have to be $least"
+[[ $# -gt 0 || $total -ge $least ]] || die "expected at least $least deliberate bugs"

@@ -54,7 +54,7 @@ say "==> types"
 say "==> lints"
 "$modules/.bin/oxlint" -c "$tests/.oxlintrc.json" node/page
 say "==> tests"
-wait "$filling" || die "the jobs for the tests could not be made"
+wait "$filling" || die "cannot create the jobs for the tests"
 HODEI_THINGS=$(< "$home/things")
 export HODEI_THINGS HODEI_NODE=$bin/hodei-node HOME=$home
 # Those that measure, and the one that ends with a node less, come last and one at a time.

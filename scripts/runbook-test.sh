@@ -50,7 +50,7 @@ systemctl() {
 eventually() {
   local deadline=$((SECONDS + 60))
   until "$@" > /dev/null 2>&1; do
-    ((SECONDS < deadline)) || die "not in time: $*; $(tail -n 5 /run/log)"
+    ((SECONDS < deadline)) || die "timed out: $*; $(tail -n 5 /run/log)"
     sleep 0.2
   done
 }
@@ -71,7 +71,7 @@ follow() { eval "$(printed "$@")"; }
 
 # These only show what would be lost, and say so with exit code 2.
 preview() {
-  (follow "$@") > /run/said 2>&1 && die "$1: it has not asked"
+  (follow "$@") > /run/said 2>&1 && die "$1: the command did not ask for confirmation"
   grep -q -- --accept-data-loss /run/said || die "$1: $(cat /run/said)"
 }
 

@@ -88,7 +88,7 @@ need mkfs.ext4 e2fsprogs
 need mount mount
 need ip iproute2
 need_library libfaketime
-[[ $(id -u) == 0 ]] || die "making networks and disks needs root"
+[[ $(id -u) == 0 ]] || die "creating networks and disks needs root"
 
 if [[ ${1-} == --power ]]; then
   shift

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Every test of the workspace: formatting, lints, documentation, unit tests, storage under faults, clusters of real processes,
-# the dashboard, the systemd units, the Compose file, and the quickstart. Ends with the runners' closing lines and one line per step.
+# the dashboard, the systemd units, the Compose file, the quickstart, the examples and the release files. Ends with the runners'
+# closing lines and one line per step.
 #
 # usage: scripts/test.sh [STEP…]      for example: scripts/test.sh tests api; without a step, all of them
 set -euo pipefail
@@ -14,7 +15,7 @@ readonly order=(
   "docs"
   "build"
   "tests"
-  "agent units doctests monitoring api quickstart runbooks"
+  "agent units doctests monitoring api quickstart examples release runbooks"
   "page"
   "compose"
 )
@@ -32,7 +33,8 @@ run_scripts() {
 run_packages() {
   need_all mkfs.ext4:e2fsprogs mount:mount unshare:util-linux ip:iproute2 :libfaketime :busybox-static curl:curl jq:jq pgrep:procps \
     dockerd:docker.io docker-registry:docker-registry kubectl:kubernetes-client nginx:nginx prometheus:prometheus \
-    :python3-venv docker-compose:docker-compose strip:binutils systemd-analyze:systemd "${HODEI_CHROMIUM:-chromium}:chromium"
+    :python3-venv docker-compose:docker-compose strip:binutils dpkg-shlibdeps:dpkg-dev systemd-analyze:systemd \
+    "${HODEI_CHROMIUM:-chromium}:chromium"
   need docker docker-cli # a part of docker.io before Debian 13
 }
 
@@ -69,6 +71,10 @@ run_page() { HODEI_BIN_DIR=$bin scripts/page-test.sh; }
 run_compose() { scripts/compose-test.sh; }
 
 run_quickstart() { HODEI_BIN_DIR=$bin scripts/quickstart.sh; }
+
+run_examples() { HODEI_BIN_DIR=$bin scripts/examples-test.sh; }
+
+run_release() { HODEI_BIN_DIR=$bin scripts/release-test.sh; }
 
 # The units name the installed binaries; verify them against what was just built.
 run_units() {

@@ -1,5 +1,5 @@
 # shellcheck shell=bash disable=SC2016
-# What scripts/vm-guest.sh says its checks with. Sourced inside the machine.
+# Helpers for the checks of scripts/vm-guest.sh. Sourced inside the machine.
 
 tell() { printf '%s\n' "$*" > /dev/ttyS1; }
 
@@ -29,7 +29,7 @@ within() {
   local limit=$((SECONDS + $1 * patience))
   shift
   until ("$@"); do
-    ((SECONDS < limit)) || { printf 'waited in vain: %s\n' "$*"; exit 1; }
+    ((SECONDS < limit)) || { printf 'timed out waiting: %s\n' "$*"; exit 1; }
     sleep 0.1
   done
 }

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # The part of scripts/vm-test.sh that runs inside its machine, as a service of systemd, in the directory of the product.
-# Says on the second serial line what it finds: PASS, FAIL and INFO for people, the rest for the script outside.
+# Reports on the second serial port: PASS, FAIL and INFO for people, the rest for the script outside.
 # shellcheck disable=SC2016
 set -uo pipefail
 

@@ -27,12 +27,12 @@ for argument in "$@"; do
   esac
 done
 
-[[ $(id -u) == 0 ]] || die "needs root, to make the image of a system"
+[[ $(id -u) == 0 ]] || die "needs root, to build a system image"
 # A /dev/kvm that is not the processor's own runs only kernels that were made for it.
 if [[ -w /dev/kvm ]] && compgen -G '/sys/module/kvm_[ia]*' > /dev/null; then
   processor=(-accel kvm -cpu host) patience=1
 else
-  say "no KVM of Intel's or AMD's kind: the machine is emulated, which takes a quarter of an hour and more"
+  say "no hardware-backed KVM: the machine is emulated, which takes a quarter of an hour and more"
   processor=(-accel "tcg,thread=multi" -cpu max) patience=4
 fi
 readonly silence=$((300 * patience)) # seconds that may pass without a new result; a busy machine is slow, and not stuck
@@ -69,12 +69,12 @@ trap 'exit 130' INT TERM
 # A Debian of the packages above, as a file system of its own, with its kernel beside it. The product is not in it.
 make_image() {
   local root=$work/root into=$work/image
-  say "making the image of a system (once)"
+  say "building the system image (once)"
   # What it mounts and starts ends with it, also when this is interrupted.
   unshare --mount --pid --fork --kill-child --mount-proc \
     debootstrap --variant=minbase --include="$packages" "$suite" "$root" "$mirror" > "$work/debootstrap.log" 2>&1 &
   machine=$!
-  wait "$machine" || { tail -n 5 "$work/debootstrap.log" >&2; die "debootstrap has failed"; }
+  wait "$machine" || { tail -n 5 "$work/debootstrap.log" >&2; die "debootstrap failed"; }
   machine=""
   echo vm > "$root/etc/hostname"
   printf '127.0.0.1 localhost\n10.77.0.10 vm\n' > "$root/etc/hosts"
@@ -153,7 +153,7 @@ runs() { kill -0 "$machine" 2> /dev/null; }
 until_it() {
   until "$@"; do
     show
-    ((SECONDS < limit)) || { show; tail -n 20 "$work"/console.* >&2; die "waited $silence s in vain: $*"; }
+    ((SECONDS < limit)) || { show; tail -n 20 "$work"/console.* >&2; die "timed out after $silence s: $*"; }
     sleep 0.2
   done
   show
@@ -170,7 +170,7 @@ show() {
 }
 
 has_said() {
-  runs || grep -qs "^$1" <(said) || { tail -n 20 "$work"/console.* >&2; die "the machine ended before it said $1"; }
+  runs || grep -qs "^$1" <(said) || { tail -n 20 "$work"/console.* >&2; die "the machine exited before it reported $1"; }
   grep -qs "^$1" <(said)
 }
 has_ended() { ! runs; }

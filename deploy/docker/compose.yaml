@@ -33,7 +33,7 @@ x-agent: &agent
   security_opt: ["no-new-privileges:true"]
 
 services:
-  # Makes the cluster's authority and the first tokens, once.
+  # Creates the cluster's CA and the first tokens, once.
   bootstrap:
     image: hodei-node
     command: bootstrap --dir /bootstrap

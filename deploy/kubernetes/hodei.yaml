@@ -43,7 +43,7 @@ spec:
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
-      # One machine should not take the majority with it.
+      # The loss of one machine must not cost the majority.
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -114,7 +114,7 @@ spec:
   selector:
     matchLabels: {app.kubernetes.io/name: hodei, app.kubernetes.io/component: node}
 ---
-# Nodes, agents and clients of this namespace reach the nodes, and so do the workers that the nodes make in other namespaces. Port
+# Nodes, agents and clients of this namespace reach the nodes, and so do the workers that the nodes create in other namespaces. Port
 # 8080 is for the kubelet, which no policy keeps out.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -132,7 +132,7 @@ spec:
           podSelector: {matchLabels: {hodei.worker: "true"}}
       ports: [{port: 50051, protocol: TCP}]
 ---
-# The nodes make workers as Pods, and a Secret with a token for each, in this namespace. docs/kubernetes.md says how to use another
+# The nodes create workers as Pods, and a Secret with a token for each, in this namespace. docs/kubernetes.md says how to use another
 # one. Without a provider of the kind kubernetes, the Role and the RoleBinding are not needed.
 apiVersion: v1
 kind: ServiceAccount

@@ -6,7 +6,7 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: No node leads. Running jobs go on, new ones do not start.
+          summary: No node leads. Running jobs continue, new ones do not start.
 
       - alert: HodeiNodeDown
         expr: up{job="hodei"} == 0
@@ -73,4 +73,4 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "The certificate of kind {{ $labels.kind }} on {{ $labels.instance }} ends in {{ $value | humanizeDuration }}."
+          summary: "The certificate of kind {{ $labels.kind }} on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."

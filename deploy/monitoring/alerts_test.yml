@@ -57,7 +57,7 @@ tests:
         alertname: HodeiNoLeader
         exp_alerts:
           - exp_labels: {severity: critical}
-            exp_annotations: {summary: 'No node leads. Running jobs go on, new ones do not start.'}
+            exp_annotations: {summary: 'No node leads. Running jobs continue, new ones do not start.'}
 
   - name: no node answers at all
     interval: 15s
@@ -67,7 +67,7 @@ tests:
         alertname: HodeiNoLeader
         exp_alerts:
           - exp_labels: {severity: critical}
-            exp_annotations: {summary: 'No node leads. Running jobs go on, new ones do not start.'}
+            exp_annotations: {summary: 'No node leads. Running jobs continue, new ones do not start.'}
 
   - name: a sick cluster
     interval: 1m
@@ -123,7 +123,7 @@ tests:
         alertname: HodeiCertificateEnds
         exp_alerts:
           - exp_labels: {severity: warning, instance: n1, kind: node}
-            exp_annotations: {summary: The certificate of kind node on n1 ends in 10d 0h 0m 0s.}
+            exp_annotations: {summary: The certificate of kind node on n1 expires in 10d 0h 0m 0s.}
 
   - name: schedules
     interval: 1m

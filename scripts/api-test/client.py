@@ -1,4 +1,4 @@
-"""Uses a Python client that openapi-python-client has made of docs/openapi.json, against a node with a worker.
+"""Uses a Python client that openapi-python-client generated from docs/openapi.json, against a node with a worker.
 
 usage: client.py URL KEY DOCUMENT, with the folder of the client in PYTHONPATH
 """

@@ -1,4 +1,4 @@
-// Uses a TypeScript client that openapi-typescript and openapi-fetch make of docs/openapi.json, against a node with a worker.
+// Uses a TypeScript client that openapi-typescript and openapi-fetch generate from docs/openapi.json, against a node with a worker.
 // The compiler checks the names and types.
 //
 // usage: node client.js URL KEY

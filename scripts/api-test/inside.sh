@@ -8,7 +8,7 @@ cd "$(dirname "$0")/../.."
 readonly part=$1 bin=$2 tools=$3 work=/run/api-test
 
 ip link set lo up
-[[ $(ip -brief link | wc -l) == 1 ]] || die "this is no network of its own: run scripts/api-test.sh"
+[[ $(ip -brief link | wc -l) == 1 ]] || die "not in a private network namespace: run scripts/api-test.sh"
 # Hides the sockets of services such as Docker, and has the cluster in memory.
 mount -t tmpfs none /run
 for name in $(compgen -e HODEI_ || true); do unset "$name"; done
@@ -22,7 +22,7 @@ within() {
   local limit=$((SECONDS + $1)) what=$2
   shift 2
   until "$@"; do
-    ((SECONDS < limit)) || die "waited in vain: $what"
+    ((SECONDS < limit)) || die "timed out waiting: $what"
     sleep 0.05
   done
 }

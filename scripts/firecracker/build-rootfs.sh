@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Makes the root file system of Firecracker workers from a Docker image, with the static agent and an init.
+# Builds the root file system of Firecracker workers from a Docker image, with the static agent and an init.
 #
 # usage: scripts/firecracker/build-rootfs.sh IMAGE [DIRECTORY]      default: /var/lib/hodei/images
 #

@@ -29,7 +29,6 @@ pub trait Provider:
 /// What a provider gets from its node.
 #[derive(Clone, Debug)]
 pub struct Kit {
-    /// Whose workers it makes.
     pub owner: Owner,
     /// The agent for workers, unless the setting `agent` names another.
     pub agent: PathBuf,
@@ -37,10 +36,9 @@ pub struct Kit {
     pub directory: PathBuf,
 }
 
-/// A provider, or why its settings are of no use.
+/// A provider, or why its settings are invalid.
 pub type Made = Result<Arc<dyn Provider>, Failure>;
 
-/// A kind of provider.
 pub struct Kind {
     /// The name that users give, such as `docker`.
     pub name: &'static str,
@@ -55,7 +53,6 @@ pub struct Kind {
 /// A setting that users can give a provider.
 #[derive(Clone, Copy, Debug)]
 pub struct Setting {
-    /// Its name.
     pub name: &'static str,
     /// What it means, for people.
     pub about: &'static str,
@@ -63,7 +60,6 @@ pub struct Setting {
     pub is_secret: bool,
 }
 
-/// All kinds of providers.
 pub const KINDS: &[Kind] = &[docker::KIND, kubernetes::KIND, process::KIND, custom::KIND, firecracker::KIND];
 
 /// The values of a provider's settings.
@@ -76,7 +72,6 @@ pub struct Settings {
 }
 
 impl Kind {
-    /// The kind with this name.
     #[must_use]
     pub fn named(name: &str) -> Option<&'static Self> {
         KINDS.iter().find(|kind| kind.name == name)
@@ -111,7 +106,7 @@ impl Settings {
     }
 }
 
-/// A failure that names a setting which is of no use.
+/// A failure for an invalid setting.
 pub(crate) fn refused(words: impl AsRef<str>) -> Failure {
     Failure::new(FailureKind::Refused, words)
 }

@@ -33,7 +33,6 @@ pub enum FailureKind {
 }
 
 impl FailureKind {
-    /// All kinds.
     pub const ALL: [Self; 12] = [
         Self::ImageMissing,
         Self::ImageDenied,
@@ -82,11 +81,9 @@ impl fmt::Display for FailureKind {
     }
 }
 
-/// A failed call.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{kind}: {words}")]
 pub struct Failure {
-    /// What is wrong.
     pub kind: FailureKind,
     /// The engine's own words, in one line.
     pub words: String,

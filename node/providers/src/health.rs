@@ -4,12 +4,9 @@ use std::time::Duration;
 
 use crate::Answer;
 
-/// An engine that answers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Health {
-    /// The engine's version.
     pub version: String,
-    /// How long the answer took.
     pub took: Duration,
 }
 

@@ -1,4 +1,4 @@
-//! What a provider is.
+//! A provider's owner, kind and capabilities.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,6 @@ use crate::Answer;
 /// Whose workers a provider makes. Engines can be shared: what belongs to another owner is never touched.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Owner {
-    /// The cluster's id.
     pub cluster: String,
     /// The provider's name, which is unique in the cluster.
     pub provider: String,
@@ -20,11 +19,10 @@ pub struct Capabilities {
     pub cpu_millis: Option<u64>,
     /// The most memory, in bytes.
     pub memory: Option<u64>,
-    /// The most GPUs.
     pub gpus: Option<u32>,
     /// How containers can be run, such as `runc` or `nvidia`.
     pub runtimes: BTreeSet<String>,
-    /// Processors, as images call them: `amd64`, `arm64`.
+    /// As images name them: `amd64`, `arm64`.
     pub architectures: BTreeSet<String>,
     /// How many workers can run at a time.
     pub workers: Option<u32>,
@@ -35,7 +33,6 @@ pub trait WorkerProviderIdentity: Send + Sync {
     /// The kind of engine, such as `docker`.
     fn kind(&self) -> &'static str;
 
-    /// The provider's own name.
     fn name(&self) -> &str;
 
     /// Asks the engine what it can offer.

@@ -1,4 +1,4 @@
-//! Providers make and end workers on an engine. They know nothing of the replicated state: the node decides which workers
+//! Providers create and destroy workers on an engine. They know nothing of the replicated state: the node decides which workers
 //! exist, and calls these traits.
 //!
 //! | trait | says or does |
@@ -16,8 +16,8 @@
 //! ```
 //!
 //! Every call has a deadline and may be repeated. A worker is found by its name, which is made from the worker's id. It is
-//! stopped and destroyed by the engine's own id, so that a node that stood still cannot end a successor of the same name. A
-//! failed call returns a [`Failure`]: its kind decides what to do, its words are the engine's own.
+//! stopped and destroyed by the engine's own id, so that a node that was paused cannot stop a successor of the same name. A
+//! failed call returns a [`Failure`]: its kind decides what to do, and `words` is the engine's message.
 //!
 //! A new provider implements the traits, passes the suite in `tests/conformance`, and gets a row in [`KINDS`].
 

@@ -1,4 +1,4 @@
-//! Making and ending workers.
+//! Creating, stopping and destroying workers.
 
 use crate::{Answer, Listed, Observed, WorkerSpec};
 
@@ -11,16 +11,16 @@ pub enum Step {
     Created,
     /// The worker's agent runs.
     Started,
-    /// The worker waits for something, such as a machine with room. The engine says so in these words. Without words, that is over.
+    /// The worker waits for something, such as a machine with capacity. Holds the engine's message, which is empty once the wait is over.
     Waits(String),
 }
 
-/// Is told of each step at once.
+/// A callback for each step.
 pub type Steps<'a> = &'a (dyn Fn(Step) + Send + Sync);
 
 /// The five verbs. Each may be repeated, also by another node, and also while an earlier call still runs.
 pub trait WorkerLifecycle: Send + Sync {
-    /// Makes a worker and starts it. If the engine has the worker already, the call goes on from there: it starts one that was
+    /// Makes a worker and starts it. If the engine has the worker already, the call resumes from there: it starts one that was
     /// only created, and returns one that runs or has ended as it is.
     fn create<'a>(&'a self, spec: &'a WorkerSpec, steps: Steps<'a>) -> Answer<'a, Observed>;
 

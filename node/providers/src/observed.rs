@@ -7,15 +7,12 @@ use crate::{Failure, FailureKind};
 pub struct Observed {
     /// The engine's own id. It is never used again for another worker.
     pub id: String,
-    /// The worker's id.
     pub worker: String,
-    /// How far the worker is.
     pub phase: Phase,
     /// What the engine says of it, or the last line of an agent that has failed; often nothing.
     pub words: String,
 }
 
-/// How far a worker is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
     /// It was never started.
@@ -40,7 +37,6 @@ pub struct Exit {
 pub struct Listed {
     /// The engine's own id.
     pub id: String,
-    /// The worker's id.
     pub worker: String,
 }
 
@@ -50,8 +46,8 @@ impl Observed {
     pub fn failure(&self) -> Option<Failure> {
         match self.phase {
             Phase::Exited(exit) if exit.code != 0 => {
-                let memory = if exit.out_of_memory { ", memory ran out" } else { "" };
-                let words = format!("the agent ended with exit code {}{memory}: {}", exit.code, self.words);
+                let memory = if exit.out_of_memory { ", out of memory" } else { "" };
+                let words = format!("the agent exited with code {}{memory}: {}", exit.code, self.words);
                 Some(Failure::new(FailureKind::AgentFailed, words.trim_end_matches(": ")))
             }
             _ => None,
@@ -74,7 +70,7 @@ mod tests {
         assert_eq!(ended(0, false, "bye").failure(), None);
         assert_eq!(Observed { phase: Phase::Running, ..ended(0, false, "") }.failure(), None);
         let said = |observed: Observed| observed.failure().map(|failure| failure.to_string()).unwrap_or_default();
-        assert_eq!(said(ended(2, false, "no token")), "agent_failed: the agent ended with exit code 2: no token");
-        assert_eq!(said(ended(137, true, "")), "agent_failed: the agent ended with exit code 137, memory ran out");
+        assert_eq!(said(ended(2, false, "no token")), "agent_failed: the agent exited with code 2: no token");
+        assert_eq!(said(ended(137, true, "")), "agent_failed: the agent exited with code 137, out of memory");
     }
 }

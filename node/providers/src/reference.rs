@@ -1,4 +1,4 @@
-//! Names of images, as container engines take them.
+//! Validates image references as container engines do.
 //!
 //! ```text
 //! registry.example:5000/team/tool:1.2@sha256:…
@@ -7,10 +7,7 @@
 //!
 //! All but the path may be missing.
 
-/// What is expected in place of an image's name that no engine takes.
-///
-/// # Errors
-/// The name is of no use: what it should be like.
+/// Checks an image reference. The error says what was expected instead.
 pub fn check_image(image: &str) -> Result<(), String> {
     const SCHEMES: [&str; 4] = ["http://", "https://", "docker://", "oci://"];
     let lower = image.to_lowercase();

@@ -1,4 +1,4 @@
-//! What a worker is to be.
+//! The specification of a worker to create.
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
@@ -14,7 +14,6 @@ pub struct WorkerSpec {
     pub worker: String,
     /// The image, such as `debian:12`. The agent runs in place of its entrypoint, as the image's user.
     pub image: String,
-    /// When to pull the image.
     pub pull: PullPolicy,
     /// For the image's registry.
     pub credential: Option<Credential>,
@@ -22,7 +21,7 @@ pub struct WorkerSpec {
     pub size: Size,
     /// What a machine must have free for the worker. It is less than the size if nobody has said what the jobs need.
     pub least: Size,
-    /// Whether the worker may wait until the engine has room. Otherwise another engine is asked instead.
+    /// Whether the worker may wait until the engine has capacity. Otherwise another engine is asked instead.
     pub may_wait: bool,
     /// How many jobs may run in the worker at a time.
     pub capacity: u32,
@@ -36,7 +35,6 @@ pub struct WorkerSpec {
     pub token: Secret,
 }
 
-/// When to pull an image.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PullPolicy {
     /// If the engine does not have it.
@@ -48,10 +46,8 @@ pub enum PullPolicy {
     Never,
 }
 
-/// Who pulls.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Credential {
-    /// The user's name at the registry.
     pub user: String,
     /// The password or access token.
     pub password: Secret,
@@ -66,14 +62,12 @@ pub fn registry(image: &str) -> &str {
     }
 }
 
-/// Resources of a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Size {
     /// Cores, in thousandths.
     pub cpu_millis: u64,
     /// Bytes of memory, without the agent's.
     pub memory: u64,
-    /// GPUs.
     pub gpus: u32,
 }
 
@@ -101,7 +95,6 @@ impl WorkerSpec {
         variables
     }
 
-    /// The agent's arguments.
     #[must_use]
     pub fn arguments(&self) -> Vec<String> {
         self.labels.iter().flat_map(|(key, value)| ["--label".to_owned(), format!("{key}={value}")]).collect()

@@ -1,8 +1,8 @@
-//! What engines say when something fails. They have codes for little of it, so their words decide whose fault it is.
+//! Classifies the error messages of engines, which have error codes for few failures.
 
 use crate::FailureKind;
 
-/// What these words mean on every engine, if they are known.
+/// The kind of a message that means the same on every engine.
 pub(crate) fn known(words: &str) -> Option<FailureKind> {
     const KNOWN: [(&str, FailureKind); 14] = [
         ("no space left on device", FailureKind::DiskFull),

@@ -132,14 +132,14 @@ async fn failures_name_the_verb_and_quote_the_last_words() {
         ("echo first >&2; echo last >&2; exit 3", "refused: mine list: last"),
         ("echo 'quota: no machines are left' >&2; exit 1", "quota: mine list: no machines are left"),
         ("exit 3", "refused: mine list: exit status: 3, and no message"),
-        ("exit 0", "refused: mine list: it has printed no answer"),
+        ("exit 0", "refused: mine list: no response on stdout"),
         ("echo 'no machine for private key' >&2; exit 1", "refused: mine list: no machine for ***"),
         ("kill -9 $$", "refused: mine list: signal: 9 (SIGKILL), and no message"),
         (
             "echo '{}'",
-            "refused: mine list: the answer is not as agreed: invalid type: map, expected a sequence at line 1 column 0: {}",
+            "refused: mine list: invalid response: invalid type: map, expected a sequence at line 1 column 0: {}",
         ),
-        ("yes", "refused: mine list: it has printed more than 4194304 bytes"),
+        ("yes", "refused: mine list: the output exceeds 4194304 bytes"),
         ("yes >&2 & sleep 0.1; kill $!; wait; echo 'disk_full: x' >&2; exit 1", "disk_full: mine list: x"),
     ] {
         assert_eq!(failure_of(script).await.to_string(), said, "{script}");
@@ -156,7 +156,7 @@ async fn an_executable_that_hangs_is_killed_with_its_processes() {
     let custom = custom("c", directory.path(), "mine");
     // The clock stands still until nothing else is left to do, and then jumps to the deadline.
     let failure = custom.list().await.expect_err("it hangs");
-    assert_eq!(failure.to_string(), "unreachable: mine list: not done within 30s");
+    assert_eq!(failure.to_string(), "unreachable: mine list: timed out after 30s");
     // It was killed before or after it had started its process.
     let Ok(pid) = fs::read_to_string(pid) else { return };
     let stat = format!("/proc/{}/stat", pid.trim());

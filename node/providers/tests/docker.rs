@@ -134,6 +134,25 @@ fn static_agent() -> Agent {
 }
 
 #[tokio::test]
+async fn a_dynamically_linked_agent_fails_with_advice_and_leaves_nothing() {
+    const WORKER: &str = "019b0000-0000-7000-8000-000000000001";
+    if !permitted() {
+        return;
+    }
+    let machine = Machine::start();
+    let agent = Agent::read("/bin/bash".as_ref()).expect("bash can be read");
+    let provider = provider(Endpoint::Socket(machine.engine.socket()), "c1", agent);
+    let failure = provider.create(&spec(&machine, WORKER, ""), &quietly).await.expect_err("the agent is not static");
+    // With this kind, the cluster fails the job. With `Refused`, the job would wait for the engine to recover.
+    assert_eq!(failure.kind, FailureKind::AgentFailed);
+    assert!(failure.words.starts_with("/bin/bash is linked dynamically"), "{failure}");
+    assert!(failure.words.contains("+crt-static cargo install"), "{failure}");
+    assert_eq!(provider.check().await, Err(failure));
+    // A failed worker occupies its pool until the engine confirms this.
+    assert_eq!(provider.status(WORKER).await, Ok(None));
+}
+
+#[tokio::test]
 async fn the_real_agent_runs_as_any_user() {
     const ROOT: &str = "019b0000-0000-7000-8000-000000000001";
     const USER: &str = "019b0000-0000-7000-8000-000000000002";

@@ -152,7 +152,7 @@ async fn refusals_are_named_and_nothing_is_left() {
     });
     let second = second.expect("there is room now");
     let steps = steps.lock().expect("no test has failed").clone();
-    assert!(matches!(&steps[0], Step::Waits(why) if why.starts_with("waits for room: pods")), "{steps:?}");
+    assert!(matches!(&steps[0], Step::Waits(why) if why.starts_with("waits for quota: pods")), "{steps:?}");
     assert_eq!(steps[1..], [Step::Waits(String::new()), Step::Created, Step::Started]);
     machine.provider.destroy(&second.id).await.expect("it can be removed");
 }

@@ -1,4 +1,4 @@
-//! Runs an executable once. It has a deadline, and the memory for what it prints has a bound.
+//! Runs an executable once, with a timeout and a bound on its output.
 
 use std::{
     env,
@@ -23,21 +23,20 @@ use super::message::{Request, Verb};
 use crate::{Failure, FailureKind, factory::refused};
 
 /// The longest answer: a list of some ten thousand workers.
-const MOST_ANSWER: usize = 4 << 20;
-/// How much of the end of standard error is kept.
-const MOST_ERRORS: usize = 64 << 10;
-/// The longest line of standard error that a failure quotes, in characters.
+const MAX_RESPONSE_BYTES: usize = 4 << 20;
+/// How many of the last bytes of stderr are kept.
+const MAX_STDERR_BYTES: usize = 64 << 10;
+/// The longest line of stderr that a failure quotes, in characters.
 const LONGEST_LINE: usize = 1_000;
-/// How long to read on once the executable has ended. A process that it has left behind may keep its output open for ever.
-const REST: Duration = Duration::from_secs(1);
+/// How long to keep reading after the executable has exited. A process that it left behind may keep its output open forever.
+const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The executable's name, as users know it.
 pub(super) fn name(command: &Path) -> String {
     command.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
-/// Calls the executable with a verb, and returns what it has printed. If the caller does not wait any more, the executable is
-/// killed.
+/// Calls the executable with a verb, and returns its stdout. Dropping the future kills the executable.
 pub(super) async fn run(command: &Path, verb: Verb, request: &Request<'_>) -> Result<Vec<u8>, Failure> {
     let said = |kind, words: &str| Failure::new(kind, format!("{} {verb}: {words}", name(command)));
     let input = serde_json::to_vec(request).map_err(|error| refused(error.to_string()))?;
@@ -46,13 +45,13 @@ pub(super) async fn run(command: &Path, verb: Verb, request: &Request<'_>) -> Re
             if error.kind() == ErrorKind::PermissionDenied { FailureKind::NotAllowed } else { FailureKind::Refused };
         said(kind, &format!("cannot run {}: {error}", command.display()))
     })?;
-    let group = Group(child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw));
+    let group = ProcessGroup(child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw));
     let (mut answer, mut errors) = (BytesMut::new(), BytesMut::new());
-    let ended = timeout(verb.within(), talk(&mut child, &input, &mut answer, &mut errors)).await;
+    let ended = timeout(verb.timeout(), talk(&mut child, &input, &mut answer, &mut errors)).await;
     let last = last_line(&request.without_secrets(&errors));
     match ended {
         Err(_) => {
-            let words = format!("not done within {:?}{}", verb.within(), quoted(&last));
+            let words = format!("timed out after {:?}{}", verb.timeout(), quoted(&last));
             Err(said(FailureKind::Unreachable, &words))
         }
         Ok(ended) => {
@@ -80,7 +79,7 @@ fn start(command: &Path, verb: Verb) -> io::Result<Child> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()
 }
 
-/// Hands over the request and reads until the executable ends.
+/// Writes the request to stdin and reads until the executable exits.
 async fn talk(
     child: &mut Child,
     request: &[u8],
@@ -95,12 +94,12 @@ async fn talk(
         }
     };
     let read_answer = read(stdout, answer, |answer| {
-        let is_long = answer.len() > MOST_ANSWER;
-        if is_long { Err(io::Error::other(format!("it has printed more than {MOST_ANSWER} bytes"))) } else { Ok(()) }
+        let is_long = answer.len() > MAX_RESPONSE_BYTES;
+        if is_long { Err(io::Error::other(format!("the output exceeds {MAX_RESPONSE_BYTES} bytes"))) } else { Ok(()) }
     });
     let read_errors = read(stderr, errors, |errors| {
-        if errors.len() > 2 * MOST_ERRORS {
-            drop(errors.split_to(errors.len() - MOST_ERRORS));
+        if errors.len() > 2 * MAX_STDERR_BYTES {
+            drop(errors.split_to(errors.len() - MAX_STDERR_BYTES));
         }
         Ok(())
     });
@@ -111,7 +110,7 @@ async fn talk(
             child.wait().await
         }
         status = child.wait() => {
-            if let Ok(((), read_answer, read_errors)) = timeout(REST, &mut talk).await {
+            if let Ok(((), read_answer, read_errors)) = timeout(OUTPUT_DRAIN_TIMEOUT, &mut talk).await {
                 read_answer.and(read_errors)?;
             }
             status
@@ -132,16 +131,16 @@ async fn read(
     Ok(())
 }
 
-/// Kills the executable and the processes that it has started, unless it has ended in time.
-struct Group(Option<Pid>);
+/// Kills the executable's process group unless the executable has exited in time.
+struct ProcessGroup(Option<Pid>);
 
-impl Group {
+impl ProcessGroup {
     fn keep(mut self) {
         self.0 = None;
     }
 }
 
-impl Drop for Group {
+impl Drop for ProcessGroup {
     fn drop(&mut self) {
         if let Some(group) = self.0 {
             // The runtime has not reaped the executable yet, so the id is still its group's.
@@ -157,7 +156,7 @@ fn last_line(errors: &str) -> String {
 }
 
 fn quoted(last: &str) -> String {
-    if last.is_empty() { String::new() } else { format!("; its last words: {last}") }
+    if last.is_empty() { String::new() } else { format!("; last line of stderr: {last}") }
 }
 
 /// A line may begin with the name of a kind of failure, such as `quota: no machines are left`.

@@ -20,7 +20,7 @@ pub const KIND: Kind = Kind {
     is_local: |settings| settings.get("nodes") != Some(ALL),
     settings: &[
         plain("command", "the name of an executable in /etc/hodei/providers"),
-        plain("config", "text for the executable"),
+        plain("config", "a string that is passed to the executable"),
         Setting { name: "secret", about: "secret whose content the executable gets", is_secret: true },
         plain(
             "address",

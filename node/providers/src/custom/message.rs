@@ -1,4 +1,4 @@
-//! What an executable is told, and what it answers. New fields can be added; executables ignore those that they do not know.
+//! Requests to an executable, and its responses. New fields can be added; executables ignore those that they do not know.
 
 use std::{cmp::Reverse, collections::BTreeMap, fmt, path::Path, time::Duration};
 
@@ -9,7 +9,6 @@ use crate::{Exit, Observed, Phase, PullPolicy, WorkerSpec, worker_name};
 /// Shorter lines of secrets are not hidden: they would be found everywhere.
 const SHORTEST: usize = 4;
 
-/// What to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verb {
     Create,
@@ -21,7 +20,7 @@ pub(super) enum Verb {
 
 impl Verb {
     /// How long the executable may take. A worker that takes five minutes for a step counts as failed.
-    pub(super) const fn within(self) -> Duration {
+    pub(super) const fn timeout(self) -> Duration {
         Duration::from_secs(match self {
             Self::Create => 270,
             Self::Status | Self::List => 30,
@@ -42,7 +41,7 @@ impl fmt::Display for Verb {
     }
 }
 
-/// The object on standard input.
+/// The JSON object on stdin.
 #[derive(Serialize)]
 pub(super) struct Request<'a> {
     pub(super) cluster: &'a str,
@@ -54,8 +53,7 @@ pub(super) struct Request<'a> {
 }
 
 impl Request<'_> {
-    /// What the executable has printed, without the secrets that it was told. The state keeps the words of a failure, and users
-    /// read them.
+    /// The executable's output with the request's secrets masked. The state stores the message of a failure, and users read it.
     pub(super) fn without_secrets(&self, printed: &[u8]) -> String {
         let new = if let Subject::New(new) = &self.subject { Some(new) } else { None };
         let token = new.and_then(|new| new.environment.get("HODEI_TOKEN")).map(String::as_str);
@@ -77,7 +75,7 @@ impl Request<'_> {
 #[serde(untagged)]
 pub(super) enum Subject<'a> {
     /// A worker to make.
-    New(Box<New<'a>>),
+    New(Box<NewWorker<'a>>),
     /// A worker by its own id.
     Worker { worker: &'a str, name: String },
     /// A worker by the id that the executable has given it.
@@ -86,9 +84,8 @@ pub(super) enum Subject<'a> {
     All {},
 }
 
-/// A worker to make.
 #[derive(Serialize)]
-pub(super) struct New<'a> {
+pub(super) struct NewWorker<'a> {
     worker: &'a str,
     name: String,
     image: &'a str,
@@ -97,7 +94,7 @@ pub(super) struct New<'a> {
     cpu_millis: u64,
     memory_bytes: u64,
     gpus: u32,
-    /// Where the agent lies on this machine.
+    /// The agent's path on this machine.
     agent: &'a Path,
     arguments: Vec<String>,
     environment: BTreeMap<String, String>,
@@ -112,7 +109,7 @@ struct Registry<'a> {
 impl<'a> Subject<'a> {
     pub(super) fn of_spec(spec: &'a WorkerSpec, agent: &'a Path) -> Self {
         let credential = spec.credential.as_ref();
-        Self::New(Box::new(New {
+        Self::New(Box::new(NewWorker {
             worker: &spec.worker,
             name: worker_name(&spec.worker),
             image: &spec.image,
@@ -136,28 +133,27 @@ impl<'a> Subject<'a> {
 #[derive(Deserialize)]
 pub(super) struct State {
     pub(super) id: String,
-    phase: Named,
+    phase: ReportedPhase,
     exit_code: Option<i64>,
     #[serde(default)]
     out_of_memory: bool,
     #[serde(default)]
     message: String,
-    /// The last lines that the agent has printed.
     #[serde(default)]
     pub(super) output: Vec<String>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Named {
+enum ReportedPhase {
     Created,
     Running,
     Exited,
 }
 
-/// One of the answer to `list`.
+/// An entry of the response to `list`.
 #[derive(Deserialize)]
-pub(super) struct Listing {
+pub(super) struct ListEntry {
     pub(super) id: String,
     pub(super) worker: String,
 }
@@ -165,10 +161,10 @@ pub(super) struct Listing {
 impl State {
     pub(super) fn observed(self, worker: &str) -> Observed {
         let phase = match (self.phase, self.exit_code) {
-            (Named::Created, _) => Phase::Created,
-            (Named::Exited, Some(code)) => Phase::Exited(Exit { code, out_of_memory: self.out_of_memory }),
+            (ReportedPhase::Created, _) => Phase::Created,
+            (ReportedPhase::Exited, Some(code)) => Phase::Exited(Exit { code, out_of_memory: self.out_of_memory }),
             // Without an exit code, nothing proves that its processes have ended.
-            (Named::Running | Named::Exited, _) => Phase::Running,
+            (ReportedPhase::Running | ReportedPhase::Exited, _) => Phase::Running,
         };
         let mut observed = Observed { id: self.id, worker: worker.to_owned(), phase, words: self.message };
         if observed.words.is_empty() && observed.failure().is_some() {

@@ -16,7 +16,7 @@ use futures::FutureExt as _;
 use serde::de::DeserializeOwned;
 
 pub use self::kind::{DIRECTORY, KIND};
-use self::message::{Listing, Request, State, Subject, Verb};
+use self::message::{ListEntry, Request, State, Subject, Verb};
 use crate::{
     Answer, Capabilities, Failure, Health, Listed, Observed, Owner, Phase, Provider, Secret, Step, Steps, WorkerHealth,
     WorkerLifecycle, WorkerLogs, WorkerNetwork, WorkerProviderIdentity, WorkerSpec, factory::refused, worker_name,
@@ -30,9 +30,7 @@ const SHOWN: usize = 100;
 /// An executable as a provider.
 #[derive(Clone, Debug)]
 pub struct Custom {
-    /// Whose workers it makes.
     pub owner: Owner,
-    /// The executable.
     pub command: PathBuf,
     /// The agent that it may copy to its workers.
     pub agent: PathBuf,
@@ -55,7 +53,6 @@ impl Custom {
         }
     }
 
-    /// Calls the executable.
     async fn run(&self, verb: Verb, subject: Subject<'_>) -> Result<(), Failure> {
         call::run(&self.command, verb, &self.request(subject)).await.map(drop)
     }
@@ -65,11 +62,11 @@ impl Custom {
         let request = self.request(subject);
         let printed = call::run(&self.command, verb, &request).await?;
         if printed.trim_ascii().is_empty() {
-            return Err(self.refuse(verb, "it has printed no answer"));
+            return Err(self.refuse(verb, "no response on stdout"));
         }
         serde_json::from_slice(&printed).map_err(|error| {
             let begin: String = request.without_secrets(&printed).chars().take(SHOWN).collect();
-            self.refuse(verb, &format!("the answer is not as agreed: {error}: {begin}"))
+            self.refuse(verb, &format!("invalid response: {error}: {begin}"))
         })
     }
 
@@ -88,7 +85,7 @@ impl Custom {
         let state = self.ask(Verb::Create, Subject::of_spec(spec, &self.agent)).await?;
         let observed = self.observe(Verb::Create, &spec.worker, state)?;
         if observed.phase == Phase::Created {
-            return Err(self.refuse(Verb::Create, "it has made the worker but not started it"));
+            return Err(self.refuse(Verb::Create, "the worker was created but not started"));
         }
         steps(Step::Created);
         steps(Step::Started);
@@ -100,8 +97,8 @@ impl Custom {
     }
 
     async fn find_all(&self) -> Result<Vec<Listed>, Failure> {
-        let listed: Vec<Listing> = self.ask(Verb::List, Subject::All {}).await?;
-        Ok(listed.into_iter().map(|Listing { id, worker }| Listed { id, worker }).collect())
+        let listed: Vec<ListEntry> = self.ask(Verb::List, Subject::All {}).await?;
+        Ok(listed.into_iter().map(|ListEntry { id, worker }| Listed { id, worker }).collect())
     }
 }
 

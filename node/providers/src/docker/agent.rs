@@ -2,12 +2,12 @@
 //!
 //! All workers share the volume, which is named after the binary's hash. It is filled by an archive that is uploaded to a
 //! *loader*: a container that has the volume writable and is never started. The loader's name is the volume's, and an engine
-//! has each name once, so only one call at a time fills the volume; the others wait. What a node has left that died, its next life
-//! removes. The archive ends with the file `complete`.
-//! A volume without this file is filled again.
+//! has each name once, so only one call at a time fills the volume; the others wait. A restarted node removes the loader that it
+//! left behind. The archive ends with the file `complete`. A volume without this file is filled again.
 
 use std::{
     collections::HashMap,
+    env::consts::ARCH,
     fmt, io,
     path::Path,
     process,
@@ -27,11 +27,11 @@ use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
 
 use super::{
-    client::{CALL, Client, PAUSE, UPLOAD},
+    client::{CALL_TIMEOUT, Client, POLL_INTERVAL, UPLOAD_TIMEOUT},
     container::agent_mount,
     refusal::Refusal,
 };
-use crate::{Failure, Owner};
+use crate::{Failure, FailureKind, Owner};
 
 /// Where workers have the volume.
 pub(super) const DIRECTORY: &str = "/.hodei-agent";
@@ -45,37 +45,48 @@ pub(super) const LABEL: &str = "hodei.agent";
 const MAKER: &str = "hodei.agent.provider";
 const LIFE: &str = "hodei.agent.life";
 /// A loader that is older than an upload can take was left behind.
-const STALE: Duration = UPLOAD.saturating_add(CALL);
+const STALE_LOADER_AGE: Duration = UPLOAD_TIMEOUT.saturating_add(CALL_TIMEOUT);
 
-/// A static agent for the engine's processors.
+/// A static agent for the engine's architecture.
 #[derive(Clone)]
 pub struct Agent {
     binary: Bytes,
     volume: String,
+    /// Why it cannot run in images.
+    defect: Option<Failure>,
 }
 
 impl Agent {
-    /// An agent from its bytes.
     #[must_use]
     pub fn new(binary: impl Into<Bytes>) -> Self {
         let binary = binary.into();
         let hash: String = Sha256::digest(&binary).iter().take(8).map(|byte| format!("{byte:02x}")).collect();
-        Self { binary, volume: format!("hodei-agent-{hash}") }
+        Self { binary, volume: format!("hodei-agent-{hash}"), defect: None }
     }
 
-    /// An agent from a file, as `scripts/build-agent.sh` builds it. Blocking.
+    /// Reads an agent from a file. Blocking.
     ///
-    /// # Errors
-    /// If the file cannot be read, or if the program needs libraries, which images may lack.
+    /// A dynamically linked agent fails [`Agent::check`] instead of this call: its provider must still be able to remove workers, or
+    /// the failed ones would fill the pool.
     pub fn read(path: &Path) -> io::Result<Self> {
         let binary = std::fs::read(path)?;
-        if needs_libraries(&binary) {
-            return Err(io::Error::other("it is not a static binary; scripts/build-agent.sh builds one"));
+        if !needs_libraries(&binary) {
+            return Ok(Self::new(binary));
         }
-        Ok(Self::new(binary))
+        let advice = format!(
+            "{} is linked dynamically, but images need a static agent. Take the agent from a release, or install it with \
+             `RUSTFLAGS=-Ctarget-feature=+crt-static cargo install --force --locked --target {ARCH}-unknown-linux-gnu --git URL \
+             hodei-agent`. Then restart the node",
+            path.display()
+        );
+        Ok(Self { defect: Some(Failure::new(FailureKind::AgentFailed, advice)), ..Self::new(Bytes::new()) })
     }
 
-    /// The volume that holds it.
+    /// Fails with [`FailureKind::AgentFailed`] if the agent cannot run in images. Jobs then fail instead of waiting for the engine.
+    pub fn check(&self) -> Result<(), Failure> {
+        self.defect.clone().map_or(Ok(()), Err)
+    }
+
     pub(super) fn volume(&self) -> &str {
         &self.volume
     }
@@ -113,14 +124,14 @@ impl fmt::Debug for Agent {
     }
 }
 
-/// Who makes a loader: a provider, in one life of its node.
+/// The creator of a loader: a provider, in one run of its node.
 #[derive(Clone, Debug)]
-pub(super) struct Maker {
+pub(super) struct LoaderOwner {
     provider: String,
     life: String,
 }
 
-impl Maker {
+impl LoaderOwner {
     pub(super) fn new(owner: &Owner) -> Self {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Self {
@@ -146,7 +157,7 @@ impl Maker {
 pub(super) async fn install(
     client: &Client,
     agent: &Agent,
-    maker: &Maker,
+    maker: &LoaderOwner,
     container: &str,
     image: &str,
 ) -> Result<(), Failure> {
@@ -160,7 +171,7 @@ pub(super) async fn install(
             ..ContainerCreateBody::default()
         };
         let options = CreateContainerOptionsBuilder::default().name(&agent.volume).build();
-        match client.call(CALL, client.docker.create_container(Some(options), body)).await {
+        match client.call(CALL_TIMEOUT, client.docker.create_container(Some(options), body)).await {
             Ok(loader) => {
                 let filled = fill(client, agent, &loader.id).await;
                 remove(client, &loader.id).await?;
@@ -178,10 +189,10 @@ pub(super) async fn install(
                 }
                 if loader != seen {
                     (seen, since) = (loader, Instant::now());
-                } else if let Some(left) = seen.take_if(|_| since.elapsed() > STALE) {
+                } else if let Some(left) = seen.take_if(|_| since.elapsed() > STALE_LOADER_AGE) {
                     remove(client, &left).await?;
                 }
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             Err(refusal) => return Err(refusal.into()),
         }
@@ -206,7 +217,7 @@ async fn fill(client: &Client, agent: &Agent, loader: &str) -> Result<(), Refusa
 async fn is_installed(client: &Client, agent: &Agent, container: &str) -> Result<bool, Refusal> {
     for (name, size) in [(COMPLETE, 0), (BINARY, agent.binary.len())] {
         let options = ContainerArchiveInfoOptionsBuilder::default().path(&format!("{DIRECTORY}/{name}")).build();
-        match client.call(CALL, client.docker.get_container_archive_info(container, Some(options))).await {
+        match client.call(CALL_TIMEOUT, client.docker.get_container_archive_info(container, Some(options))).await {
             Ok(file) if usize::try_from(file.size) == Ok(size) => {}
             Ok(_) => return Ok(false),
             Err(refusal) if refusal.is_missing() => return Ok(false),
@@ -218,7 +229,7 @@ async fn is_installed(client: &Client, agent: &Agent, container: &str) -> Result
 
 async fn remove(client: &Client, loader: &str) -> Result<(), Failure> {
     let options = RemoveContainerOptionsBuilder::default().v(true).build();
-    let removed = client.call(CALL, client.docker.remove_container(loader, Some(options))).await;
+    let removed = client.call(CALL_TIMEOUT, client.docker.remove_container(loader, Some(options))).await;
     match removed {
         // Another call is removing it.
         Err(refusal) if !refusal.is_missing() && !refusal.is_conflict() => Err(refusal.into()),
@@ -230,7 +241,7 @@ async fn remove(client: &Client, loader: &str) -> Result<(), Failure> {
 async fn remove_unused(client: &Client, agent: &Agent) {
     let filters = HashMap::from([("label", vec![LABEL]), ("dangling", vec!["true"])]);
     let options = ListVolumesOptionsBuilder::default().filters(&filters).build();
-    let Ok(unused) = client.call(CALL, client.docker.list_volumes(Some(options))).await else { return };
+    let Ok(unused) = client.call(CALL_TIMEOUT, client.docker.list_volumes(Some(options))).await else { return };
     for volume in unused.volumes.into_iter().flatten().filter(|volume| volume.name != agent.volume) {
         remove_volume(client, &volume.name).await;
     }
@@ -238,7 +249,9 @@ async fn remove_unused(client: &Client, agent: &Agent) {
 
 /// Removes a volume that no container uses.
 pub(super) async fn remove_volume(client: &Client, name: &str) {
-    if let Err(refusal) = client.call(CALL, client.docker.remove_volume(name, None::<RemoveVolumeOptions>)).await {
-        tracing::debug!(volume = name, error = %Failure::from(refusal), "an agent stays");
+    if let Err(refusal) =
+        client.call(CALL_TIMEOUT, client.docker.remove_volume(name, None::<RemoveVolumeOptions>)).await
+    {
+        tracing::debug!(volume = name, error = %Failure::from(refusal), "cannot remove an agent volume");
     }
 }

@@ -15,14 +15,14 @@ use tokio::time::timeout;
 use super::{endpoint::Endpoint, refusal::Refusal};
 use crate::{Failure, FailureKind};
 
-/// For calls that an engine answers at once.
-pub(super) const CALL: Duration = Duration::from_secs(10);
+/// For calls that an engine answers immediately.
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// For an archive to be sent and unpacked.
-pub(super) const UPLOAD: Duration = Duration::from_secs(60);
-/// Between two looks at something that another call is doing.
-pub(super) const PAUSE: Duration = Duration::from_millis(100);
-/// The library's own deadline for the head of a response. Ours are shorter.
-const HEAD: u64 = 600;
+pub(super) const UPLOAD_TIMEOUT: Duration = Duration::from_secs(60);
+/// While another call is working on the same object.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The library's own timeout for response headers. Ours are shorter.
+const HEADER_TIMEOUT_SECS: u64 = 600;
 /// The API of Docker 20.10.
 const OLDEST: (usize, usize) = (1, 41);
 
@@ -36,13 +36,14 @@ impl Client {
     pub(super) async fn connect(engine: &Endpoint) -> Result<Self, Failure> {
         let docker = match engine {
             Endpoint::Socket(path) => {
-                bollard::Docker::connect_with_unix(&path.to_string_lossy(), HEAD, API_DEFAULT_VERSION)
+                bollard::Docker::connect_with_unix(&path.to_string_lossy(), HEADER_TIMEOUT_SECS, API_DEFAULT_VERSION)
                     .map_err(|error| engine.explain(error.into()))?
             }
-            Endpoint::Remote(remote) => remote.client(HEAD)?,
+            Endpoint::Remote(remote) => remote.client(HEADER_TIMEOUT_SECS)?,
         };
         let docker = docker.with_request_modifier(encode_for_urls);
-        let docker = in_time(CALL, docker.negotiate_version()).await.map_err(|refusal| engine.explain(refusal))?;
+        let docker =
+            in_time(CALL_TIMEOUT, docker.negotiate_version()).await.map_err(|refusal| engine.explain(refusal))?;
         let version = docker.client_version();
         if (version.major_version, version.minor_version) < OLDEST {
             return Err(Failure::new(FailureKind::Refused, "the engine is older than Docker 20.10"));
@@ -50,7 +51,6 @@ impl Client {
         Ok(Self { docker })
     }
 
-    /// Waits for an answer, but not longer than `within`.
     pub(super) async fn call<T>(
         &self,
         within: Duration,
@@ -61,23 +61,23 @@ impl Client {
 
     /// A container by name or id.
     pub(super) async fn inspect(&self, id: &str) -> Result<Option<ContainerInspectResponse>, Failure> {
-        found(self.call(CALL, self.docker.inspect_container(id, None)).await)
+        found(self.call(CALL_TIMEOUT, self.docker.inspect_container(id, None)).await)
     }
 
     /// An image that the engine has.
     pub(super) async fn image(&self, name: &str) -> Result<Option<ImageInspect>, Failure> {
-        found(self.call(CALL, self.docker.inspect_image(name)).await)
+        found(self.call(CALL_TIMEOUT, self.docker.inspect_image(name)).await)
     }
 
-    /// The engine's processors, as images call them.
+    /// The engine's architecture, as images name it.
     pub(super) async fn architecture(&self) -> Result<Option<String>, Failure> {
-        Ok(self.call(CALL, self.docker.version()).await?.arch)
+        Ok(self.call(CALL_TIMEOUT, self.docker.version()).await?.arch)
     }
 
     /// Unpacks an archive in a container's directory. The container need not run.
     pub(super) async fn upload(&self, id: &str, directory: &str, archive: Bytes) -> Result<(), Refusal> {
         let options = UploadToContainerOptionsBuilder::default().path(directory).build();
-        self.call(UPLOAD, self.docker.upload_to_container(id, Some(options), bollard::body_full(archive))).await
+        self.call(UPLOAD_TIMEOUT, self.docker.upload_to_container(id, Some(options), bollard::body_full(archive))).await
     }
 
     /// The last lines that a container has printed.
@@ -87,12 +87,12 @@ impl Client {
             printed.extend_from_slice(piece.as_ref());
             Ok(printed)
         });
-        let printed = found(self.call(CALL, printed).await)?.unwrap_or_default();
+        let printed = found(self.call(CALL_TIMEOUT, printed).await)?.unwrap_or_default();
         Ok(String::from_utf8_lossy(&printed).lines().map(str::to_owned).collect())
     }
 }
 
-/// What the engine does not have is `None`.
+/// Turns "not found" into `None`.
 fn found<T>(answer: Result<T, Refusal>) -> Result<Option<T>, Failure> {
     match answer {
         Ok(value) => Ok(Some(value)),

@@ -1,4 +1,4 @@
-//! The container of a worker: labels, limits and rights.
+//! The container of a worker: labels, limits and privileges.
 
 use std::collections::HashMap;
 
@@ -14,7 +14,6 @@ use super::{
 };
 use crate::{AGENT_MEMORY, Owner, WorkerSpec};
 
-/// The label with the worker's id.
 pub(super) const WORKER_ID: &str = "hodei.worker.id";
 /// Where the agent keeps its data: a directory below one that every user may write to, because the agent is the image's user.
 pub(super) const DATA: &str = ".hodei-data";
@@ -22,9 +21,9 @@ pub(super) const DATA: &str = ".hodei-data";
 const PROCESSES: i64 = 4_096;
 /// The label with the GPUs that the container has, as `0,1`.
 pub(super) const GPUS: &str = "hodei.gpus";
-/// The label of a pool whose workers get no new rights by setuid programs such as `sudo`.
+/// The label of a pool whose workers gain no privileges from setuid programs such as `sudo`.
 pub const NO_NEW_PRIVILEGES: &str = "hodei.no-new-privileges";
-/// What root has in workers without new rights. Without these, it could not `chown`, `su` or end the processes of other users.
+/// What root keeps under `no-new-privileges`. Without these, it could not `chown`, `su` or kill the processes of other users.
 const CAPABILITIES: [&str; 6] = ["CHOWN", "DAC_OVERRIDE", "FOWNER", "KILL", "SETGID", "SETUID"];
 
 /// What all containers of an owner carry.

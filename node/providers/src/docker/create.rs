@@ -1,7 +1,7 @@
-//! From a specification to a worker that runs.
+//! Creates and starts the container of a worker.
 //!
-//! What an engine refuses here is the image's fault only if its program cannot be started. Anything else passes, and concerns
-//! no other image: a container that somebody removes, a network without free addresses.
+//! An error here is the image's fault only if its program cannot be started. Any other error is transient and affects no other
+//! image: a container that was removed, a network without free addresses.
 
 use std::{io, time::Duration};
 
@@ -11,7 +11,7 @@ use tokio::{sync::Mutex, time::Instant};
 
 use super::{
     Docker, agent,
-    client::{CALL, Client, PAUSE},
+    client::{CALL_TIMEOUT, Client, POLL_INTERVAL},
     container::{self, DATA},
     image,
     machine::free_gpus,
@@ -19,13 +19,13 @@ use super::{
 };
 use crate::{Failure, FailureKind, Observed, Phase, PullPolicy, Step, Steps, WorkerSpec, worker_name};
 
-/// For the engine to start a container.
-const START: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Held from the choice of GPUs until the engine knows the container that has them.
 static CHOOSING: Mutex<()> = Mutex::const_new(());
 
 impl Docker {
     pub(super) async fn make(&self, spec: &WorkerSpec, steps: Steps<'_>) -> Result<Observed, Failure> {
+        self.settings.agent.check()?;
         let client = self.connect().await?;
         self.make_with(&client, spec, steps).await.map_err(|failure| match failure.kind {
             FailureKind::Refused => Failure { kind: FailureKind::StartTimeout, ..failure },
@@ -54,15 +54,15 @@ impl Docker {
 
     /// Waits for a container that must be there: engines take its name some time before they show it.
     async fn find(&self, client: &Client, id: &str) -> Result<Observed, Failure> {
-        let by = Instant::now() + CALL;
+        let by = Instant::now() + CALL_TIMEOUT;
         loop {
             if let Some(found) = self.own(client, id).await? {
                 return Ok(found);
             }
             if Instant::now() >= by {
-                return Err(Failure::new(FailureKind::Refused, "somebody removed the container while it was made"));
+                return Err(Failure::new(FailureKind::Refused, "the container was removed while it was being created"));
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -72,7 +72,7 @@ impl Docker {
         let _choosing = if spec.size.gpus > 0 { Some(CHOOSING.lock().await) } else { None };
         let gpus = if spec.size.gpus > 0 { free_gpus(client, spec.size.gpus).await? } else { Vec::new() };
         let body = container::body(&self.settings, spec, limits, &gpus);
-        match client.call(START, client.docker.create_container(Some(options), body)).await {
+        match client.call(START_TIMEOUT, client.docker.create_container(Some(options), body)).await {
             Ok(_) => Ok(()),
             // Another call for the same worker was faster.
             Err(refusal) if refusal.is_conflict() => Ok(()),
@@ -89,21 +89,23 @@ impl Docker {
         agent::install(client, &self.settings.agent, &self.maker, id, image).await?;
         let data = data_directory().map_err(|error| Failure::new(FailureKind::Refused, error.to_string()))?;
         client.upload(id, "/", data).await?;
-        let Err(refusal) = client.call(START, client.docker.start_container(id, None)).await else { return Ok(()) };
+        let Err(refusal) = client.call(START_TIMEOUT, client.docker.start_container(id, None)).await else {
+            return Ok(());
+        };
         if refusal.is_late() {
             return Err(late("started"));
         }
         // It will never start. Without force, the engine refuses to remove one that another call has started.
         let options = RemoveContainerOptionsBuilder::default().v(true).build();
-        if let Err(kept) = client.call(CALL, client.docker.remove_container(id, Some(options))).await {
-            tracing::debug!(container = id, error = %Failure::from(kept), "a container that cannot start stays");
+        if let Err(kept) = client.call(CALL_TIMEOUT, client.docker.remove_container(id, Some(options))).await {
+            tracing::debug!(container = id, error = %Failure::from(kept), "cannot remove a container that failed to start");
         }
         Err(blame(refusal))
     }
 }
 
 fn late(what: &str) -> Failure {
-    Failure::new(FailureKind::StartTimeout, format!("the container was not {what} within {START:?}"))
+    Failure::new(FailureKind::StartTimeout, format!("the container was not {what} within {START_TIMEOUT:?}"))
 }
 
 /// Whether the image's program cannot be started, or something else was wrong.

@@ -7,7 +7,6 @@ use nix::unistd::{Gid, Group, User, geteuid};
 use super::{kind::is_loopback, refusal::Refusal, remote::Remote};
 use crate::{Failure, FailureKind};
 
-/// Where an engine is.
 #[derive(Clone, Debug)]
 pub enum Endpoint {
     /// On this machine, at a Unix socket.
@@ -17,7 +16,6 @@ pub enum Endpoint {
 }
 
 impl Endpoint {
-    /// Whether the engine runs on this machine.
     #[must_use]
     pub fn is_local(&self) -> bool {
         match self {
@@ -45,7 +43,7 @@ fn forbidden(socket: &Path) -> Failure {
     let user = User::from_uid(geteuid()).ok().flatten().map_or_else(|| geteuid().to_string(), |user| user.name);
     let advice = match group {
         Ok(group) => format!(
-            "add the user {user} to the group {group} and restart the node; whoever is in that group can become root on \
+            "add the user {user} to the group {group} and restart the node; any member of that group can become root on \
              this machine"
         ),
         Err(error) => error.to_string(),

@@ -31,14 +31,13 @@ use crate::{Failure, factory::refused};
 pub struct Found {
     /// The value for a provider's setting `host`.
     pub host: String,
-    /// The certificates, if it wants some.
+    /// The certificates, if the engine requires TLS.
     pub tls: Option<Tls>,
-    /// What names it, for people: `DOCKER_HOST` or `the Docker context NAME`.
+    /// The source of the address, for messages: `DOCKER_HOST` or `the Docker context NAME`.
     pub by: String,
 }
 
 impl Found {
-    /// Where the engine is.
     #[must_use]
     pub fn endpoint(&self) -> Endpoint {
         match self.host.strip_prefix("tcp://") {
@@ -63,19 +62,16 @@ struct Context {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Endpoints {
-    docker: Named,
+    docker: ContextEndpoint,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct Named {
+struct ContextEndpoint {
     host: String,
 }
 
-/// Looks for the engine. `None`: nothing names one, so it is that of this machine. `variable` reads the environment. Blocking.
-///
-/// # Errors
-/// If the settings name an engine that cannot be used, or a context that does not exist.
+/// Finds the configured engine. `None`: none is configured, so the default socket applies. `variable` reads the environment. Blocking.
 pub fn find(variable: impl Fn(&str) -> Option<String>) -> Result<Option<Found>, Failure> {
     let variable = |name: &str| variable(name).filter(|value| !value.is_empty());
     let home = || variable("HOME").map(|home| Path::new(&home).join(".docker"));
@@ -116,7 +112,7 @@ fn named(host: &str, files: Option<&Path>, by: String) -> Result<Found, Failure>
         Some(("tcp" | "http" | "https", address)) => address,
         Some(("ssh", _)) => {
             return Err(refuse(
-                "workers cannot be made over SSH: run a node on that machine, or let the engine listen with TLS",
+                "engines over SSH are not supported: run a node on that machine, or let the engine listen with TLS",
             ));
         }
         None if !host.starts_with('/') => host,
@@ -138,7 +134,7 @@ fn named(host: &str, files: Option<&Path>, by: String) -> Result<Found, Failure>
     Ok(Found { host: format!("tcp://{address}"), tls, by })
 }
 
-/// The engine of this user, if that of the machine does not answer.
+/// The user's rootless engine, if the system's engine does not answer.
 fn rootless(directory: Option<String>) -> Option<Found> {
     let directory = directory.map_or_else(|| Path::new("/run/user").join(getuid().to_string()), PathBuf::from);
     let socket = directory.join("docker.sock");

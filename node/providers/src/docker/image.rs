@@ -1,4 +1,4 @@
-//! The image must be there before a container can be made from it.
+//! Pulls a worker's image and checks its architecture.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -9,12 +9,11 @@ use tokio::time::{Instant, timeout_at};
 use super::{client::Client, refusal::Refusal};
 use crate::{Failure, FailureKind, PullPolicy, Step, Steps, WorkerSpec, check_image, words::blamed_image};
 
-/// How long a pull may stand still while something is downloaded. Each progress gives it this time again.
-const DOWNLOAD: Duration = Duration::from_secs(120);
+/// How long a download may make no progress.
+const DOWNLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// The same for unpacking, of which engines report little.
-const UNPACK: Duration = Duration::from_secs(1_800);
+const UNPACK_STALL_TIMEOUT: Duration = Duration::from_secs(1_800);
 
-/// Makes sure that the engine has the image, and that the image is for the engine's processors.
 pub(super) async fn ensure(client: &Client, spec: &WorkerSpec, steps: Steps<'_>) -> Result<(), Failure> {
     let missing = |why: &str| Failure::new(FailureKind::ImageMissing, format!("{}: {why}", spec.image));
     check_image(&spec.image).map_err(|expected| missing(&format!("expected {expected}")))?;
@@ -27,7 +26,9 @@ pub(super) async fn ensure(client: &Client, spec: &WorkerSpec, steps: Steps<'_>)
         None => {
             steps(Step::Pulling);
             pull(client, spec).await?;
-            let removed = || Failure::new(FailureKind::StartTimeout, format!("somebody has removed {}", spec.image));
+            let removed = || {
+                Failure::new(FailureKind::StartTimeout, format!("the image {} was removed after the pull", spec.image))
+            };
             client.image(&spec.image).await?.ok_or_else(removed)?
         }
     };
@@ -36,7 +37,7 @@ pub(super) async fn ensure(client: &Client, spec: &WorkerSpec, steps: Steps<'_>)
     if runs_on(&image, &engine) {
         return Ok(());
     }
-    let words = format!("{} is for {image}, and the engine's processors are {engine}", spec.image);
+    let words = format!("{} is for {image}, but the engine's architecture is {engine}", spec.image);
     Err(Failure::new(FailureKind::WrongArchitecture, words))
 }
 
@@ -49,26 +50,25 @@ async fn pull(client: &Client, spec: &WorkerSpec) -> Result<(), Failure> {
         ..DockerCredentials::default()
     });
     let mut news = client.docker.create_image(Some(options), None, credentials);
-    let (mut layers, mut by) = (Layers::default(), Instant::now() + DOWNLOAD);
+    let (mut layers, mut by) = (Layers::default(), Instant::now() + DOWNLOAD_STALL_TIMEOUT);
     loop {
         match timeout_at(by, news.next()).await {
             Ok(None) => return Ok(()),
             Ok(Some(Ok(news))) => {
                 if layers.note(news) {
-                    by = Instant::now() + layers.patience();
+                    by = Instant::now() + layers.stall_timeout();
                 }
             }
             Ok(Some(Err(error))) => return Err(blame(&spec.image, error.into())),
             Err(_) => {
-                let words = format!("the pull of {} made no progress for {:?}", spec.image, layers.patience());
+                let words = format!("the pull of {} made no progress for {:?}", spec.image, layers.stall_timeout());
                 return Err(Failure::new(FailureKind::StartTimeout, words));
             }
         }
     }
 }
 
-/// How far the layers of an image are, in the engine's words. Some engines repeat what they have said, so only a change is
-/// progress.
+/// The last reported status of each layer. Some engines repeat a status, so only a change counts as progress.
 #[derive(Default)]
 struct Layers(HashMap<String, (String, Option<i64>)>);
 
@@ -80,15 +80,15 @@ impl Layers {
         self.0.insert(layer, at.clone()) != Some(at)
     }
 
-    fn patience(&self) -> Duration {
+    fn stall_timeout(&self) -> Duration {
         let is = |words: &[&str]| self.0.values().any(|(status, _)| words.iter().any(|word| status.starts_with(word)));
         let downloads = is(&["Pulling fs layer", "Waiting", "Downloading", "Retrying"]);
         let unpacks = is(&["Verifying", "Download complete", "Extracting"]);
-        if unpacks && !downloads { UNPACK } else { DOWNLOAD }
+        if unpacks && !downloads { UNPACK_STALL_TIMEOUT } else { DOWNLOAD_STALL_TIMEOUT }
     }
 }
 
-/// Whose fault it is that an image could not be pulled.
+/// Classifies a failed pull: the image's fault, or transient.
 fn blame(image: &str, refusal: Refusal) -> Failure {
     let failure = refusal.or_kind(FailureKind::StartTimeout);
     match (failure.kind, blamed_image(&failure.words)) {
@@ -113,7 +113,7 @@ fn split(image: &str) -> (&str, &str) {
     }
 }
 
-/// Processors also run the programs of their 32-bit predecessors. An image that names none is for all.
+/// An architecture also runs the programs of its 32-bit predecessor. An image that names none runs on all.
 fn runs_on(image: &str, engine: &str) -> bool {
     image.is_empty()
         || engine.is_empty()
@@ -199,12 +199,12 @@ mod tests {
         };
         let mut layers = Layers::default();
         assert!(layers.note(said("12", "Pulling from debian", None)));
-        assert_eq!(layers.patience(), DOWNLOAD);
+        assert_eq!(layers.stall_timeout(), DOWNLOAD_STALL_TIMEOUT);
         assert!(layers.note(said("a", "Downloading", Some(1))) && layers.note(said("b", "Download complete", None)));
         assert!(!layers.note(said("a", "Downloading", Some(1))));
         assert!(layers.note(said("a", "Downloading", Some(2))));
-        assert_eq!(layers.patience(), DOWNLOAD);
+        assert_eq!(layers.stall_timeout(), DOWNLOAD_STALL_TIMEOUT);
         assert!(layers.note(said("a", "Extracting", Some(1))));
-        assert_eq!(layers.patience(), UNPACK);
+        assert_eq!(layers.stall_timeout(), UNPACK_STALL_TIMEOUT);
     }
 }

@@ -21,9 +21,9 @@ pub const KIND: Kind = Kind {
         plain("agent", "the static agent for workers; default: hodei-agent beside hodei-node"),
         secret(
             "ca",
-            "tcp only: secret with the authority of the engine's certificate; without one, the engine is asked without TLS",
+            "tcp only: secret with the CA of the engine's certificate; without one, the connection has no TLS",
         ),
-        secret("certificate", "tcp only: secret with the certificate to show the engine"),
+        secret("certificate", "tcp only: secret with the client certificate"),
         secret("key", "tcp only: secret with this certificate's private key"),
     ],
     make,

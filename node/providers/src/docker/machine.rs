@@ -8,19 +8,18 @@ use bollard::{
 };
 
 use super::{
-    client::{CALL, Client},
+    client::{CALL_TIMEOUT, Client},
     container::GPUS,
 };
 use crate::{Capabilities, Failure};
 
-/// An engine's machine.
 #[derive(Clone, Debug)]
 pub(super) struct Machine {
     pub(super) offer: Capabilities,
     pub(super) limits: Limits,
 }
 
-/// Which limits the engine can set. One without root often lacks some, and refuses containers that ask for them.
+/// Which limits the engine can set. A rootless engine often lacks some, and rejects containers that ask for them.
 #[derive(Clone, Debug)]
 #[allow(clippy::struct_excessive_bools, reason = "each is a limit of its own")]
 pub(super) struct Limits {
@@ -44,7 +43,7 @@ impl Limits {
             let limits = lacking.join(", ");
             tracing::warn!(
                 limits,
-                "the Docker engine cannot set these limits: workers may use all that its machine has"
+                "the Docker engine cannot set these limits: workers may use all resources of its machine"
             );
         }
         limits
@@ -53,7 +52,7 @@ impl Limits {
 
 impl Machine {
     pub(super) async fn ask(client: &Client) -> Result<Self, Failure> {
-        let info = client.call(CALL, client.docker.info()).await?;
+        let info = client.call(CALL_TIMEOUT, client.docker.info()).await?;
         let architecture = client.architecture().await?;
         let limits = Limits::of(&info);
         let offer = Capabilities {
@@ -73,7 +72,7 @@ impl Machine {
 pub(super) async fn free_gpus(client: &Client, wanted: u32) -> Result<Vec<String>, Failure> {
     let filters = HashMap::from([("label", vec![GPUS])]);
     let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
-    let containers = client.call(CALL, client.docker.list_containers(Some(options))).await?;
+    let containers = client.call(CALL_TIMEOUT, client.docker.list_containers(Some(options))).await?;
     let has_ended = |state: Option<State>| matches!(state, Some(State::EXITED | State::DEAD));
     let taken: BTreeSet<u32> = containers
         .into_iter()

@@ -49,7 +49,7 @@ pub use self::{
     remote::{Remote, Tls},
 };
 use self::{
-    client::{CALL, Client},
+    client::{CALL_TIMEOUT, Client},
     machine::Machine,
     refusal::Refusal,
 };
@@ -59,9 +59,9 @@ use crate::{
 };
 
 /// How long an agent may take to end before it is killed.
-const GRACE: Duration = Duration::from_secs(30);
+const STOP_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// For the engine to remove a container. Large ones take time.
-const REMOVE: Duration = Duration::from_secs(60);
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The network of containers that name none.
 const BRIDGE: &str = "bridge";
 
@@ -69,17 +69,14 @@ const BRIDGE: &str = "bridge";
 #[derive(Clone, Debug)]
 pub struct Docker {
     settings: Settings,
-    maker: agent::Maker,
+    maker: agent::LoaderOwner,
     /// What the engine's machine has, once it was asked.
     machine: Arc<OnceCell<Machine>>,
 }
 
-/// What a provider of the kind `docker` needs.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Whose workers it makes.
     pub owner: Owner,
-    /// Where the engine is.
     pub engine: Endpoint,
     /// The engine's network that workers join; `None`: the engine's default.
     pub network: Option<String>,
@@ -88,10 +85,9 @@ pub struct Settings {
 }
 
 impl Docker {
-    /// A provider with these settings.
     #[must_use]
     pub fn new(settings: Settings) -> Self {
-        Self { maker: agent::Maker::new(&settings.owner), settings, machine: Arc::default() }
+        Self { maker: agent::LoaderOwner::new(&settings.owner), settings, machine: Arc::default() }
     }
 
     /// The address of the engine's machine on the workers' network. Workers of a local engine reach a node there, if the node
@@ -102,7 +98,7 @@ impl Docker {
     pub async fn gateway(&self) -> Result<IpAddr, Failure> {
         let name = self.settings.network.as_deref().unwrap_or(BRIDGE);
         let client = self.connect().await?;
-        let network = client.call(CALL, client.docker.inspect_network(name, None)).await?;
+        let network = client.call(CALL_TIMEOUT, client.docker.inspect_network(name, None)).await?;
         let ranges = network.ipam.and_then(|ipam| ipam.config).unwrap_or_default();
         let gateway = ranges.into_iter().find_map(|range| match range.gateway {
             Some(gateway) => gateway.parse().ok(),
@@ -144,20 +140,23 @@ impl Docker {
         if self.own(&client, id).await?.is_none() {
             return Ok(());
         }
-        let grace = i32::try_from(GRACE.as_secs()).unwrap_or(i32::MAX);
+        let grace = i32::try_from(STOP_GRACE_PERIOD.as_secs()).unwrap_or(i32::MAX);
         let options = StopContainerOptionsBuilder::default().t(grace).build();
-        let stopped = client.call(GRACE + CALL, client.docker.stop_container(id, Some(options))).await;
+        let stopped =
+            client.call(STOP_GRACE_PERIOD + CALL_TIMEOUT, client.docker.stop_container(id, Some(options))).await;
         stopped.or_else(Refusal::unless_gone).map_err(Failure::from)
     }
 
     async fn remove(&self, id: &str) -> Result<(), Failure> {
         let client = self.connect().await?;
-        let by = Instant::now() + REMOVE;
+        let by = Instant::now() + REMOVE_TIMEOUT;
         while self.own(&client, id).await?.is_some() {
             let options = RemoveContainerOptionsBuilder::default().force(true).v(true).build();
-            match client.call(REMOVE, client.docker.remove_container(id, Some(options))).await {
+            match client.call(REMOVE_TIMEOUT, client.docker.remove_container(id, Some(options))).await {
                 // Somebody else is removing it: wait until it is gone.
-                Err(refusal) if refusal.is_conflict() && Instant::now() < by => tokio::time::sleep(client::PAUSE).await,
+                Err(refusal) if refusal.is_conflict() && Instant::now() < by => {
+                    tokio::time::sleep(client::POLL_INTERVAL).await;
+                }
                 removed => return removed.or_else(Refusal::unless_gone).map_err(Failure::from),
             }
         }
@@ -169,7 +168,7 @@ impl Docker {
         let labels = container::owner_labels(&self.settings.owner).map(|(key, value)| format!("{key}={value}"));
         let filters = HashMap::from([("label".to_owned(), labels.to_vec())]);
         let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
-        let containers = client.call(CALL, client.docker.list_containers(Some(options))).await?;
+        let containers = client.call(CALL_TIMEOUT, client.docker.list_containers(Some(options))).await?;
         let listed = containers.into_iter().filter_map(|container| {
             Some(Listed { id: container.id?, worker: container.labels?.remove(container::WORKER_ID)? })
         });
@@ -185,9 +184,10 @@ impl Docker {
     }
 
     async fn ask(&self) -> Result<Health, Failure> {
+        self.settings.agent.check()?;
         let begun = Instant::now();
         let client = self.connect().await?;
-        let version = client.call(CALL, client.docker.version()).await?;
+        let version = client.call(CALL_TIMEOUT, client.docker.version()).await?;
         Ok(Health { version: version.version.unwrap_or_default(), took: begun.elapsed() })
     }
 }

@@ -1,4 +1,4 @@
-//! What went wrong with one call, and what that means.
+//! Classifies the errors of calls to the engine.
 
 use std::{error::Error as _, io, time::Duration};
 
@@ -17,13 +17,11 @@ pub(super) struct Refusal {
 }
 
 impl Refusal {
-    /// No answer in time.
     pub(super) fn late(within: Duration) -> Self {
         let failure = Failure::new(FailureKind::Unreachable, format!("no answer within {within:?}"));
         Self { status: None, cause: Some(io::ErrorKind::TimedOut), failure }
     }
 
-    /// The engine does not have what the call was about.
     pub(super) fn is_missing(&self) -> bool {
         self.status == Some(404)
     }
@@ -38,7 +36,7 @@ impl Refusal {
         self.cause == Some(io::ErrorKind::TimedOut)
     }
 
-    /// To end or remove what is gone is no failure.
+    /// Stopping or removing an object that is gone is not a failure.
     pub(super) fn unless_gone(self) -> Result<(), Self> {
         if self.is_missing() { Ok(()) } else { Err(self) }
     }
@@ -84,7 +82,7 @@ impl From<Error> for Refusal {
     }
 }
 
-/// The last cause of an error says most. The others only repeat that a request has failed.
+/// The root cause of an error is the informative one. The others only repeat that a request has failed.
 fn causes(error: &Error) -> (String, Option<io::ErrorKind>) {
     let (mut words, mut kind, mut next) = (error.to_string(), None, error.source());
     while let Some(cause) = next {

@@ -1,4 +1,4 @@
-//! An engine behind a port: over mutual TLS, or as it comes.
+//! An engine on a TCP port, with or without mTLS.
 
 use std::{io, sync::Arc};
 
@@ -15,7 +15,6 @@ use tokio_rustls::TlsConnector;
 
 use crate::{Failure, FailureKind, Secret};
 
-/// An engine that listens on a port.
 #[derive(Clone, Debug)]
 pub struct Remote {
     /// `host:port`. The engine's certificate must be for this host.
@@ -24,12 +23,12 @@ pub struct Remote {
     pub tls: Option<Tls>,
 }
 
-/// What an engine wants to see. Whoever has the key can become root on the engine's machine.
+/// The client's credentials. Anyone with the key can become root on the engine's machine.
 #[derive(Clone, Debug)]
 pub struct Tls {
-    /// The authority of the engine's certificate, in PEM.
+    /// The CA of the engine's certificate, in PEM.
     pub authority: String,
-    /// The certificate to show the engine, in PEM.
+    /// The client certificate, in PEM.
     pub certificate: String,
     /// Its private key, in PEM.
     pub key: Secret,
@@ -37,7 +36,7 @@ pub struct Tls {
 
 impl Remote {
     /// Nothing is connected yet: each request gets a connection of its own, as the library does with Unix sockets.
-    pub(super) fn client(&self, head_within: u64) -> Result<Docker, Failure> {
+    pub(super) fn client(&self, header_timeout: u64) -> Result<Docker, Failure> {
         let unusable =
             |why: String| Failure::new(FailureKind::NotAllowed, format!("the engine at {}: {why}", self.address));
         let host = self.address.rsplit_once(':').map_or(&*self.address, |(host, _)| host);
@@ -52,7 +51,7 @@ impl Remote {
         let engine = format!("{}://{}", if tls.is_some() { "https" } else { "http" }, self.address);
         let address = self.address.clone();
         let transport = move |request| connect(tls.clone(), address.clone(), request);
-        Docker::connect_with_custom_transport(transport, Some(engine), head_within, API_DEFAULT_VERSION)
+        Docker::connect_with_custom_transport(transport, Some(engine), header_timeout, API_DEFAULT_VERSION)
             .map_err(|error| unusable(error.to_string()))
     }
 }
@@ -70,8 +69,8 @@ impl Tls {
             read.map_err(|error| format!("{what}: {error}"))
         };
         let mut authorities = RootCertStore::empty();
-        for authority in certificates("the authority", &self.authority)? {
-            authorities.add(authority).map_err(|error| format!("the authority: {error}"))?;
+        for authority in certificates("the CA certificate", &self.authority)? {
+            authorities.add(authority).map_err(|error| format!("the CA certificate: {error}"))?;
         }
         let certificate = certificates("the certificate", &self.certificate)?;
         let key = PrivateKeyDer::from_pem_slice(self.key.reveal().as_bytes());

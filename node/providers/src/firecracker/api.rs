@@ -17,19 +17,16 @@ use crate::{Failure, FailureKind, factory::refused};
 /// The socket's name in the jail.
 pub(super) const SOCKET: &str = "api.socket";
 /// Firecracker answers at once.
-const CALL: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Whether Firecracker listens.
 pub(super) async fn answers(jail: &Path) -> bool {
     connect(jail).await.is_ok()
 }
 
-/// Asks for an action.
 pub(super) async fn act(jail: &Path, action: &str) -> Result<(), Failure> {
     put(jail, "actions", &json!({ "action_type": action })).await
 }
 
-/// Sends one request.
 pub(super) async fn put(jail: &Path, path: &str, body: &Value) -> Result<(), Failure> {
     let broken = |error: hyper::Error| Failure::new(FailureKind::Unreachable, format!("Firecracker: {error}"));
     let called = async {
@@ -44,7 +41,7 @@ pub(super) async fn put(jail: &Path, path: &str, body: &Value) -> Result<(), Fai
         if response.status() == StatusCode::NO_CONTENT { Ok(()) } else { Err(fault(path, response).await) }
     };
     let late = |_| Err(Failure::new(FailureKind::Unreachable, format!("Firecracker does not answer {path}")));
-    timeout(CALL, called).await.unwrap_or_else(late)
+    timeout(CALL_TIMEOUT, called).await.unwrap_or_else(late)
 }
 
 /// The path of a socket may have 107 bytes, and that of a jail is longer. So the jail is named by its descriptor.

@@ -1,4 +1,4 @@
-//! From an empty directory to a machine that runs.
+//! Prepares the jail of a virtual machine and boots it.
 
 use std::{
     ffi::OsString,
@@ -21,20 +21,19 @@ use crate::{
     AGENT_MEMORY, Failure, FailureKind, WorkerSpec,
     docker::needs_libraries,
     factory::refused,
-    process::{PAUSE, WorkerDirectory, blocking, failed, launch},
+    process::{POLL_INTERVAL, WorkerDirectory, blocking, failed, launch},
 };
 
-/// The most virtual processors of a machine.
-pub(super) const MOST_CORES: u64 = 32;
+/// Firecracker's limit of vCPUs.
+pub(super) const MAX_CORES: u64 = 32;
 /// Memory for the guest's kernel and init.
 const KERNEL_MEMORY: u64 = 64 << 20;
-/// For Firecracker to listen.
-const LISTEN: Duration = Duration::from_secs(10);
+const LISTEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The directory that Firecracker sees as its root, or as its working directory if there is no jailer.
 const JAIL: &str = "root";
-/// There once the machine has been told everything.
+/// A marker file: the machine is fully configured and started.
 const BOOTED: &str = "booted";
-/// Little output, an end instead of a reboot, and the init of `scripts/firecracker/build-rootfs.sh`.
+/// Little output, exit instead of reboot, and the init of `scripts/firecracker/build-rootfs.sh`.
 const ARGUMENTS: &str = "console=ttyS0 reboot=k panic=1 pci=off quiet loglevel=1 init=/.hodei/init";
 
 /// The directory with all that Firecracker may open.
@@ -71,15 +70,15 @@ impl Firecracker {
         while !api::answers(&jail).await {
             if !directory.is_held()? {
                 let last = directory.tail(1).pop().unwrap_or_default();
-                return Err(refused(format!("Firecracker has ended at once: {last}")));
+                return Err(refused(format!("Firecracker exited at startup: {last}")));
             }
-            if begun.elapsed() > LISTEN {
+            if begun.elapsed() > LISTEN_TIMEOUT {
                 return Err(Failure::new(
                     FailureKind::StartTimeout,
                     format!("Firecracker does not listen in {}", jail.display()),
                 ));
             }
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
         // Firecracker and the guest write into the same file, and the last words there must be the guest's. Old releases refuse this
         // without a file for the log.
@@ -94,7 +93,7 @@ impl Firecracker {
     }
 }
 
-/// What a machine is. Paths are relative to the jail.
+/// The API requests that configure a machine. Paths are relative to the jail.
 fn requests(spec: &WorkerSpec, tap: &Tap) -> [(&'static str, Value); 5] {
     let memory = spec.size.memory.saturating_add(AGENT_MEMORY + KERNEL_MEMORY);
     [
@@ -130,7 +129,7 @@ fn fill(jail: &Path, options: &Options, image: &Path, settings: &[u8], user: u32
     Ok(())
 }
 
-/// Root file systems are mostly holes, and some disks can share what files have in common.
+/// Root file systems are sparse, and some file systems support reflinks.
 fn copy(from: &Path, to: &Path) -> io::Result<()> {
     let mut command = Command::new("cp");
     command.args(["--sparse=always", "--reflink=auto", "--"]).arg(from).arg(to).stdin(Stdio::null());
@@ -161,7 +160,7 @@ impl Options {
         command.into_iter().chain(api).collect()
     }
 
-    /// Looks whether machines can be made at all, and returns Firecracker's version.
+    /// Checks the prerequisites of machines, and returns Firecracker's version.
     pub(super) async fn check(&self) -> Result<String, Failure> {
         let options = self.clone();
         blocking(move || {
@@ -173,7 +172,7 @@ impl Options {
             let program = fs::read(&options.binary).map_err(|error| failed(&options.binary, &error))?;
             if options.jailer.is_some() && needs_libraries(&program) {
                 let words =
-                    format!("{} is not a static program, and its jail has no libraries", options.binary.display());
+                    format!("{} is not linked statically, and its jail has no libraries", options.binary.display());
                 return Err(refused(words));
             }
             let kvm = Path::new("/dev/kvm");

@@ -7,14 +7,12 @@ use std::{fmt::Write as _, fs, net::Ipv4Addr};
 
 use crate::{WorkerSpec, worker_name};
 
-/// Where a machine's name servers stand. The first file may name only a service of the machine's own, which guests cannot ask;
-/// the others have the servers that systemd-resolved and NetworkManager ask.
+/// The files that list name servers. The first may name only a local stub resolver, which guests cannot reach; the others have the
+/// upstream servers of systemd-resolved and NetworkManager.
 const RESOLVERS: [&str; 3] =
     ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf", "/run/NetworkManager/no-stub-resolv.conf"];
-/// Drives consist of sectors.
 const SECTOR: usize = 512;
 
-/// The content of the drive.
 pub(super) fn content(spec: &WorkerSpec, address: Ipv4Addr, gateway: Ipv4Addr) -> Vec<u8> {
     let mut script = String::new();
     let name = worker_name(&spec.worker);
@@ -24,7 +22,7 @@ pub(super) fn content(spec: &WorkerSpec, address: Ipv4Addr, gateway: Ipv4Addr) -
         ("gateway", &gateway.to_string()),
         ("nameservers", &first_nameservers(RESOLVERS.iter().flat_map(fs::read_to_string))),
     ] {
-        // A String takes everything.
+        // Writing to a String cannot fail.
         let _ = writeln!(script, "{variable}={}", quote(value));
     }
     for (variable, value) in spec.variables() {
@@ -41,12 +39,12 @@ fn quote(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }
 
-/// The name servers of the first file that has some for others.
+/// The name servers of the first file that has some that guests can reach.
 fn first_nameservers(files: impl Iterator<Item = String>) -> String {
     files.map(|file| nameservers(&file)).find(|servers| !servers.is_empty()).unwrap_or_default()
 }
 
-/// The name servers in a file, as far as others can ask them.
+/// The name servers in a file that guests can reach.
 fn nameservers(resolv: &str) -> String {
     let named = resolv.lines().filter_map(|line| line.strip_prefix("nameserver")?.split_whitespace().next());
     named.filter(|server| !server.starts_with("127.") && *server != "::1").collect::<Vec<_>>().join(" ")

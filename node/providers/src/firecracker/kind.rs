@@ -32,8 +32,8 @@ const fn plain(name: &'static str, about: &'static str) -> Setting {
 }
 
 fn make(settings: &Settings, kit: Kit) -> Result<Arc<dyn Provider>, Failure> {
-    let path = |name| settings.get(name).map(PathBuf::from).ok_or_else(|| refused(format!("{name}: name a path")));
-    let binary = binary().ok_or_else(|| refused(format!("install firecracker, or name it in {BINARY}")))?;
+    let path = |name| settings.get(name).map(PathBuf::from).ok_or_else(|| refused(format!("{name}: expected a path")));
+    let binary = binary().ok_or_else(|| refused(format!("install firecracker, or set {BINARY} to its path")))?;
     let jailer = match settings.get("jailer") {
         Some("no") => None,
         None | Some("yes") => Some(binary.with_file_name("jailer")),

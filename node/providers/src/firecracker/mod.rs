@@ -31,11 +31,11 @@ use crate::{
     Answer, Capabilities, Exit, Failure, FailureKind, Health, Listed, Observed, Owner, Phase, Provider, Step, Steps,
     WorkerHealth, WorkerLifecycle, WorkerLogs, WorkerNetwork, WorkerProviderIdentity, WorkerSpec,
     factory::refused,
-    process::{GRACE, PAUSE, Processes, WorkerDirectory, blocking, kill},
+    process::{POLL_INTERVAL, Processes, STOP_GRACE_PERIOD, WorkerDirectory, blocking, kill},
 };
 
-/// How long another call may take to start a machine. Then its node has died while it did so.
-const BUSY: Duration = Duration::from_secs(30);
+/// How long another call may take to start a machine. After that, its node is taken to have died meanwhile.
+const BOOT_TIMEOUT: Duration = Duration::from_secs(30);
 /// What init prints once the agent has ended, before the exit code.
 const ENDED: &str = "hodei-init: exit code ";
 /// What the kernel prints if it cannot go on, before less important lines.
@@ -51,12 +51,9 @@ pub struct Firecracker {
     processes: Processes,
 }
 
-/// What a provider of the kind `firecracker` needs.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Whose workers it makes.
     pub owner: Owner,
-    /// The program `firecracker`.
     pub binary: PathBuf,
     /// The program `jailer`; `None`: machines run as the node's user, with all that this user may do.
     pub jailer: Option<PathBuf>,
@@ -71,7 +68,7 @@ pub struct Options {
 }
 
 impl Firecracker {
-    /// A provider with these options. Nothing is started before the first worker.
+    /// Nothing is started before the first worker.
     #[must_use]
     pub fn new(options: Options) -> Self {
         // The jailer wants the program's name between its base directory and the machine's.
@@ -102,27 +99,27 @@ impl Firecracker {
                 steps(Step::Started);
                 return observe(&directory);
             }
-            if begun.elapsed() > BUSY {
+            if begun.elapsed() > BOOT_TIMEOUT {
                 self.remove(&directory.record.id).await?;
-                return Err(refused("the machine was started, and its node has died before it was told what to do"));
+                return Err(refused("the machine was started, but its node died before configuring it"));
             }
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     async fn end(&self, id: &str) -> Result<(), Failure> {
         let (directories, id) = (self.processes.directories.clone(), id.to_owned());
         let Some(directory) = blocking(move || directories.with_id(&id)).await? else { return Ok(()) };
-        // Init takes this for a request to end the agent. If nobody listens, the machine has ended or will be killed.
+        // Init then stops the agent. If nothing listens, the machine has exited or will be killed.
         if let Err(failure) = api::act(&boot::jail(&directory), "SendCtrlAltDel").await {
-            tracing::debug!(%failure, "a machine cannot be asked to end");
+            tracing::debug!(%failure, "cannot ask a machine to shut down");
         }
         let begun = Instant::now();
         while directory.is_held()? {
-            if begun.elapsed() > GRACE {
+            if begun.elapsed() > STOP_GRACE_PERIOD {
                 return blocking(move || kill(&directory).map(drop)).await;
             }
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -139,12 +136,12 @@ impl Firecracker {
     }
 }
 
-/// How far a machine is. Only a machine that has been told everything runs.
+/// Only a fully configured machine counts as running.
 fn observe(directory: &WorkerDirectory) -> Result<Observed, Failure> {
     let mut observed = directory.observe()?;
     match observed.phase {
         Phase::Running if !boot::is_booted(directory) => observed.phase = Phase::Created,
-        // Firecracker itself has ended in order, so the guest has.
+        // Firecracker exited cleanly, so the guest has shut down.
         Phase::Exited(Exit { code: 0, .. }) => {
             let said = directory.tail(AFTER);
             let ended = said.iter().rposition(|line| line.contains(ENDED));
@@ -237,8 +234,8 @@ impl Options {
         if spec.size.gpus > 0 {
             return Err(Failure::new(FailureKind::NoGpu, "Firecracker's machines have no GPUs"));
         }
-        if spec.size.cpu_millis > boot::MOST_CORES * 1_000 {
-            let words = format!("Firecracker's machines have at most {} cores", boot::MOST_CORES);
+        if spec.size.cpu_millis > boot::MAX_CORES * 1_000 {
+            let words = format!("Firecracker's machines have at most {} cores", boot::MAX_CORES);
             return Err(Failure::new(FailureKind::Unschedulable, words));
         }
         match (self.rootfs.is_dir(), &*spec.image) {

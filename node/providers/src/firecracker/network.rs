@@ -17,10 +17,9 @@ const ADDRESSES: u32 = (1 << 16) - FIRST - 1;
 /// User ids of jailed machines begin here, far from those of people and containers.
 const FIRST_USER: u32 = 2_000_000_000;
 
-/// How often to look whether a device is gone, and the pause between.
-const GOING: (u32, std::time::Duration) = (20, std::time::Duration::from_millis(50));
+/// How often to check whether a device is gone, and the interval.
+const REMOVAL_POLLING: (u32, std::time::Duration) = (20, std::time::Duration::from_millis(50));
 
-/// The network device of one machine.
 #[derive(Debug)]
 pub(super) struct Tap {
     pub(super) name: String,
@@ -28,7 +27,7 @@ pub(super) struct Tap {
 }
 
 impl Tap {
-    /// A hardware address that no other machine on the bridge has.
+    /// A MAC address that is unique on the bridge.
     pub(super) fn mac(&self) -> String {
         let [a, b, c, d] = self.address.octets();
         format!("06:00:{a:02x}:{b:02x}:{c:02x}:{d:02x}")
@@ -79,7 +78,6 @@ pub(super) fn add(id: &str, gateway: Ipv4Addr, user: u32) -> Result<Tap, Failure
     Ok(Tap { name, address: Ipv4Addr::from_bits(network + FIRST + index % ADDRESSES) })
 }
 
-/// Removes the device of a worker.
 pub(super) fn remove(id: &str) -> Result<(), Failure> {
     let name = tap_name(id);
     if index(&name).is_none() {
@@ -87,11 +85,11 @@ pub(super) fn remove(id: &str) -> Result<(), Failure> {
     }
     let Err(failure) = ip(&["link", "delete", &name]) else { return Ok(()) };
     // Another call may be removing the device, which takes the kernel a moment.
-    for _ in 0..GOING.0 {
+    for _ in 0..REMOVAL_POLLING.0 {
         if index(&name).is_none() {
             return Ok(());
         }
-        std::thread::sleep(GOING.1);
+        std::thread::sleep(REMOVAL_POLLING.1);
     }
     Err(failure)
 }

@@ -10,18 +10,16 @@ use kube::{
 };
 use tower::{buffer::BufferLayer, retry::RetryLayer};
 
-use super::again::Again;
+use super::retry::Backoff;
 use crate::{Failure, Secret, factory::refused};
 
 /// How many requests may wait to be sent.
 const QUEUE: usize = 1_024;
 
-/// Who the provider is for the API server.
+/// The provider's credentials for the API server.
 #[derive(Clone, Debug)]
 pub enum Access {
-    /// The text of a kubeconfig.
     Kubeconfig {
-        /// The text.
         text: Secret,
         /// Which of its contexts to use; `None`: its current one.
         context: Option<String>,
@@ -36,10 +34,12 @@ impl Access {
         let mut config = match self {
             Self::Kubeconfig { text, context } => read(text, context.as_deref())?,
             Self::ServiceAccount => Config::incluster().map_err(|error| {
-                refused(format!("this node runs in no Pod, so the setting kubeconfig must name a secret: {error}"))
+                refused(format!(
+                    "this node does not run in a Pod, so the setting kubeconfig must name a secret: {error}"
+                ))
             })?,
         };
-        // It may go on for longer than a call may take, and the server's words are lost then. `Again` does this.
+        // The client's own retries can outlast a call's timeout, which would lose the server's message. `Backoff` retries instead.
         config.default_retry = false;
         Ok(config)
     }
@@ -49,7 +49,7 @@ impl Access {
         let config = self.config()?;
         let namespace = config.default_namespace.clone();
         let client = ClientBuilder::try_from(config).map_err(|error| refused(format!("kubeconfig: {error}")))?;
-        let client = client.with_layer(&BufferLayer::new(QUEUE)).with_layer(&RetryLayer::new(Again::default()));
+        let client = client.with_layer(&BufferLayer::new(QUEUE)).with_layer(&RetryLayer::new(Backoff::default()));
         Ok((client.build(), namespace))
     }
 }
@@ -65,7 +65,7 @@ fn read(text: &Secret, context: Option<&str>) -> Result<Config, Failure> {
     let clusters = kubeconfig.clusters.iter().filter_map(|cluster| cluster.cluster.as_ref());
     if let Some(field) = users.filter_map(foreign_to_users).chain(clusters.filter_map(foreign_to_clusters)).next() {
         let words = format!(
-            "kubeconfig: {field} names something on one machine, but any node can lead: use a token, or certificates as data \
+            "kubeconfig: {field} refers to a file or program on one machine, but any node can lead: use a token, or certificates as data \
              (`kubectl config view --raw --flatten`)"
         );
         return Err(refused(words));

@@ -12,15 +12,15 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use super::{
+    events::PodEvents,
     id::Id,
-    news::News,
     pod::{CONTAINER, owner_labels},
     refusal::Refusal,
 };
 use crate::{Failure, Owner};
 
-/// For calls that a server answers at once.
-pub(super) const CALL: Duration = Duration::from_secs(10);
+/// For calls that a server answers immediately.
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A namespace of a cluster.
 pub(super) struct Cluster {
@@ -49,7 +49,7 @@ impl Cluster {
         Ok(call(self.secrets.get_metadata_opt(name)).await?)
     }
 
-    /// Selects what belongs to an owner.
+    /// The label selector for an owner's objects.
     pub(super) fn of(owner: &Owner) -> ListParams {
         let labels = owner_labels(owner).map(|(key, value)| format!("{key}={value}"));
         ListParams::default().labels(&labels.join(","))
@@ -69,10 +69,10 @@ impl Cluster {
         call(self.pods.patch(&pod.name, &PatchParams::default(), &patch)).await.map(drop)
     }
 
-    /// The events about a Pod. Without the right to read them there are none.
-    pub(super) async fn news(&self, pod: &Id) -> News {
+    /// The Pod's events; none without the permission to read them.
+    pub(super) async fn events(&self, pod: &Id) -> PodEvents {
         let about = ListParams::default().fields(&format!("involvedObject.uid={}", pod.uid));
-        News::new(call(self.events.list(&about)).await.map(|events| events.items).unwrap_or_default())
+        PodEvents::new(call(self.events.list(&about)).await.map(|events| events.items).unwrap_or_default())
     }
 
     /// The last lines of the agent; none if it was never started or is gone.
@@ -93,10 +93,9 @@ pub(super) fn exactly(id: &Id) -> DeleteParams {
     DeleteParams::background().grace_period(0).preconditions(preconditions)
 }
 
-/// Waits for an answer, but not longer than [`CALL`].
 pub(super) async fn call<T>(answer: impl Future<Output = Result<T, kube::Error>>) -> Result<T, Refusal> {
-    match timeout(CALL, answer).await {
+    match timeout(CALL_TIMEOUT, answer).await {
         Ok(answer) => answer.map_err(Refusal::from),
-        Err(_) => Err(Refusal::late(CALL)),
+        Err(_) => Err(Refusal::late(CALL_TIMEOUT)),
     }
 }

@@ -1,4 +1,4 @@
-//! From a specification to a worker that runs.
+//! Creates and deletes the Secret and the Pod of a worker.
 
 use std::time::Duration;
 
@@ -8,26 +8,26 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     Kubernetes,
-    cluster::{CALL, Cluster, call, exactly},
+    cluster::{CALL_TIMEOUT, Cluster, call, exactly},
     id::{Id, Resource},
     observe, pod,
-    start::Words,
+    start::WaitReporter,
 };
 use crate::{Failure, FailureKind, Observed, Phase, Steps, WorkerSpec, worker_name};
 
-/// Between two looks at a Pod that starts. The longer it takes, the less often it is looked at.
-pub(super) const LOOK: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(2));
+/// The first and the longest interval at which a starting Pod is polled.
+pub(super) const POLL_INTERVAL_RANGE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(2));
 /// How often to create an object that the server refuses because others change the same quota.
 const TRIES: u32 = 5;
 
 impl Kubernetes {
     pub(super) async fn make(&self, spec: &WorkerSpec, steps: Steps<'_>) -> Result<Observed, Failure> {
-        let (begun, mut words) = (Instant::now(), Words::new(steps));
+        let (begun, mut words) = (Instant::now(), WaitReporter::new(steps));
         let cluster = self.connect().await?;
         let name = worker_name(&spec.worker);
         let known = match self.own_pod(&cluster, &name).await? {
             Some(known) => known,
-            None => self.begin(&cluster, spec, begun + self.patience(spec), &mut words).await?,
+            None => self.begin(&cluster, spec, begun + self.wait_limit(spec), &mut words).await?,
         };
         if known.phase != Phase::Created {
             return Ok(known);
@@ -53,7 +53,7 @@ impl Kubernetes {
         cluster: &Cluster,
         spec: &WorkerSpec,
         by: Instant,
-        words: &mut Words<'_>,
+        words: &mut WaitReporter<'_>,
     ) -> Result<Observed, Failure> {
         let (secret, name) = (pod::secret(&self.settings, spec)?, worker_name(&spec.worker));
         // Known if this call has made it.
@@ -91,7 +91,7 @@ impl Kubernetes {
         cluster: &Cluster,
         spec: &WorkerSpec,
         by: Instant,
-        words: &mut Words<'_>,
+        words: &mut WaitReporter<'_>,
     ) -> Result<Pod, Failure> {
         let (pod, name) = (pod::pod(&self.settings, spec)?, worker_name(&spec.worker));
         create(
@@ -120,14 +120,14 @@ impl Kubernetes {
     }
 }
 
-/// Creates an object, or finds the one that another call for the same worker has made. While a quota is full, waits for room.
+/// Creates an object, or finds the one that another call for the same worker has created. Waits while a quota is exhausted.
 async fn create<T, C: Future<Output = Result<T, kube::Error>>, F: Future<Output = Result<Option<T>, Failure>>>(
     create: impl Fn() -> C,
     find: impl Fn() -> F,
     by: Instant,
-    words: &mut Words<'_>,
+    words: &mut WaitReporter<'_>,
 ) -> Result<T, Failure> {
-    let (mut tries, mut pause) = (0, LOOK.0);
+    let (mut tries, mut pause) = (0, POLL_INTERVAL_RANGE.0);
     loop {
         let refusal = match call(create()).await {
             Ok(made) => return Ok(made),
@@ -145,10 +145,10 @@ async fn create<T, C: Future<Output = Result<T, kube::Error>>, F: Future<Output 
             return Err(refusal.into());
         }
         if waits {
-            words.say(format!("waits for room: {}", Failure::from(refusal).words));
+            words.say(format!("waits for quota: {}", Failure::from(refusal).words));
         }
         sleep(pause).await;
-        pause = pause.mul_f64(1.15).min(LOOK.1);
+        pause = pause.mul_f64(1.15).min(POLL_INTERVAL_RANGE.1);
     }
 }
 
@@ -164,7 +164,7 @@ async fn delete<T, S: Future<Output = Result<bool, Failure>>>(
     deleted: impl Future<Output = Result<T, kube::Error>>,
     is_there: impl Fn() -> S,
 ) -> Result<(), Failure> {
-    let by = Instant::now() + CALL;
+    let by = Instant::now() + CALL_TIMEOUT;
     match call(deleted).await {
         Err(refusal) if refusal.is_missing() || refusal.is_of_another() => return Ok(()),
         Err(refusal) => return Err(refusal.into()),
@@ -172,10 +172,10 @@ async fn delete<T, S: Future<Output = Result<bool, Failure>>>(
     }
     while is_there().await? {
         if Instant::now() >= by {
-            let words = format!("{id} is still there {CALL:?} after it was deleted; does it have finalizers?");
+            let words = format!("{id} is still there {CALL_TIMEOUT:?} after it was deleted; does it have finalizers?");
             return Err(Failure::new(FailureKind::Refused, words));
         }
-        sleep(LOOK.0).await;
+        sleep(POLL_INTERVAL_RANGE.0).await;
     }
     Ok(())
 }

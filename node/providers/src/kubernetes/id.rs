@@ -8,14 +8,13 @@ use std::fmt;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-/// What an id is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Resource {
     Pod,
     Secret,
 }
 
-/// One object, now and for ever.
+/// Identifies one object, even if its name is reused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Id {
     pub(super) resource: Resource,
@@ -24,7 +23,7 @@ pub(super) struct Id {
 }
 
 impl Id {
-    /// Reads an id. What is none names a Pod that never exists.
+    /// Parses an id. An invalid one names a Pod that never exists.
     pub(super) fn read(text: &str) -> Self {
         let (resource, rest) = match text.split_once('/') {
             Some(("secret", rest)) => (Resource::Secret, rest),

@@ -2,13 +2,12 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{Access, Kubernetes, LONGEST_WAIT, Settings as Cluster, Template};
+use super::{Access, Kubernetes, MAX_NODE_WAIT, Settings as Cluster, Template};
 use crate::{
     Failure,
     factory::{Kind, Kit, Provider, Setting, Settings, refused},
 };
 
-/// Kubernetes clusters.
 pub const KIND: Kind = Kind {
     name: "kubernetes",
     is_local: |_| false,
@@ -16,13 +15,16 @@ pub const KIND: Kind = Kind {
         plain("agent_image", "an image with `cp` and the static agent as /hodei-agent; required"),
         secret("kubeconfig", "secret with a kubeconfig; default: the service account of the node's own Pod"),
         plain("context", "which context of the kubeconfig to use; default: its current one"),
-        plain("namespace", "where to make workers; default: the context's namespace"),
+        plain("namespace", "the namespace of workers; default: the context's namespace"),
         plain("template", "a Pod template in YAML that is merged into each Pod, for tolerations and the like"),
         secret("template_secret", "secret with a template that is too long for a setting"),
-        plain("restricted", "true: keep to the Pod security standard `restricted`; images must name a user by number"),
+        plain(
+            "restricted",
+            "true: comply with the Pod security standard `restricted`; images must name a user by number",
+        ),
         plain(
             "node_wait",
-            "seconds that a Pod may wait for room, up to 240; default: 240, or 0 if another provider can make the worker",
+            "seconds that a Pod may wait for capacity, up to 240; default: 240, or 0 if another provider can create the worker",
         ),
     ],
     make,
@@ -57,8 +59,8 @@ fn make(settings: &Settings, kit: Kit) -> Result<Arc<dyn Provider>, Failure> {
         Some(other) => return Err(refused(format!("restricted: expected true or false, not {other}"))),
     };
     let node_wait = settings.get("node_wait").map(|text| {
-        let wait = text.parse().map(Duration::from_secs).ok().filter(|wait| *wait <= LONGEST_WAIT);
-        wait.ok_or_else(|| refused(format!("node_wait: expected seconds, up to {}", LONGEST_WAIT.as_secs())))
+        let wait = text.parse().map(Duration::from_secs).ok().filter(|wait| *wait <= MAX_NODE_WAIT);
+        wait.ok_or_else(|| refused(format!("node_wait: expected seconds, up to {}", MAX_NODE_WAIT.as_secs())))
     });
     Ok(Arc::new(Kubernetes::new(Cluster {
         owner: kit.owner,

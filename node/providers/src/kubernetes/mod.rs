@@ -8,22 +8,22 @@
 //! 3. It makes the Pod the owner of the Secret.
 //! 4. It waits until the agent runs (`start`), or until it is known that it will not (`trouble`).
 //!
-//! A node can die between any two steps. Then another node goes on from there, or removes what is left: a Secret without a
-//! Pod is listed as a worker too, with an id of its own (`id`).
+//! A node can die between any two steps. Another node then resumes from there, or removes what is left: a Secret without a Pod is
+//! listed as a worker too, with its own id (`id`).
 //!
 //! A worker is stopped by a deadline on its Pod, because a deleted Pod takes its exit code with it. Only a terminated container
 //! is proof of an end: a Pod that was deleted by force can still run on a machine that is cut off.
 
 mod access;
-mod again;
 mod cluster;
 mod create;
+mod events;
 mod id;
 mod kind;
-mod news;
 mod observe;
 mod pod;
 mod refusal;
+mod retry;
 mod start;
 mod template;
 mod trouble;
@@ -48,11 +48,10 @@ use crate::{
 };
 
 /// How long a kubelet may take to end a worker: the agent's grace period, and some time to notice.
-const STOP: Duration = Duration::from_secs(pod::GRACE as u64 + 15);
-/// The longest time that a Pod may wait for room. The state gives up a worker that comes no further for five minutes.
-const LONGEST_WAIT: Duration = Duration::from_secs(240);
-/// Between two looks at a worker that ends.
-const LOOK: Duration = Duration::from_millis(200);
+const STOP_TIMEOUT: Duration = Duration::from_secs(pod::STOP_GRACE_PERIOD_SECS as u64 + 15);
+/// The longest time that a Pod may wait for capacity. The state abandons a worker that makes no progress for five minutes.
+const MAX_NODE_WAIT: Duration = Duration::from_secs(240);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A Kubernetes cluster as a provider. Nothing is connected before the first call.
 #[derive(Clone)]
@@ -62,23 +61,18 @@ pub struct Kubernetes {
     client: Arc<OnceCell<(Client, String)>>,
 }
 
-/// What a provider of the kind `kubernetes` needs.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Whose workers it makes.
     pub owner: Owner,
-    /// How to reach the API server.
     pub access: Access,
     /// Where to make workers; `None`: where the kubeconfig or service account says.
     pub namespace: Option<String>,
     /// An image with `cp`, and with the static agent as `/hodei-agent`.
     pub agent_image: String,
-    /// What users want in each Pod.
     pub template: Template,
-    /// Whether Pods keep to the Pod security standard `restricted`.
+    /// Whether Pods comply with the Pod security standard `restricted`.
     pub restricted: bool,
-    /// How long a Pod may wait for a machine with room, and for room in a quota. `None`: `LONGEST_WAIT`, unless another
-    /// engine can make the worker.
+    /// How long a Pod may wait for a machine or for quota. `None`: `MAX_NODE_WAIT`, unless another engine can create the worker.
     pub node_wait: Option<Duration>,
 }
 
@@ -89,7 +83,6 @@ impl std::fmt::Debug for Kubernetes {
 }
 
 impl Kubernetes {
-    /// A provider with these settings.
     #[must_use]
     pub fn new(settings: Settings) -> Self {
         Self { settings, client: Arc::default() }
@@ -128,7 +121,7 @@ impl Kubernetes {
 
     async fn end(&self, id: &Id) -> Result<(), Failure> {
         let cluster = self.connect().await?;
-        let by = Instant::now() + STOP;
+        let by = Instant::now() + STOP_TIMEOUT;
         let mut is_told = false;
         while let Some(observed) = self.this_pod(&cluster, id).await? {
             match observed.phase {
@@ -144,7 +137,7 @@ impl Kubernetes {
                 }
                 is_told = true;
             }
-            sleep(LOOK).await;
+            sleep(STOP_POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -182,7 +175,7 @@ impl Kubernetes {
         Ok(listed.collect())
     }
 
-    /// Asks for the version, and for Pods: a server tells its version also to those who have no rights.
+    /// Also lists Pods, because a server reports its version even to callers without permissions.
     async fn ask(&self) -> Result<Health, Failure> {
         let begun = Instant::now();
         let cluster = self.connect().await?;
@@ -201,7 +194,7 @@ impl WorkerProviderIdentity for Kubernetes {
         &self.settings.owner.provider
     }
 
-    /// Rights in one namespace do not show what the cluster's machines have.
+    /// Permissions in one namespace do not reveal the capacity of the cluster's machines.
     fn capabilities(&self) -> Answer<'_, Capabilities> {
         async move { self.ask().await.map(|_| Capabilities::default()) }.boxed()
     }

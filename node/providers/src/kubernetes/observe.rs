@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{Exit, Failure, FailureKind, Observed, Owner, Phase};
 
-/// Reasons for an end that the kubelet has not seen: it gives a code because it must.
+/// The reason of a termination that the kubelet has not observed. Its exit code is made up.
 const UNSEEN: &str = "ContainerStatusUnknown";
 
 /// The worker's id of an object of this owner; an object of another owner is an error.
@@ -30,7 +30,7 @@ pub(super) fn observe(owner: &Owner, pod: &Pod) -> Result<Observed, Failure> {
     Ok(Observed { id, worker, phase: phase(pod), words: words(pod) })
 }
 
-/// Whether the kubelet or the cluster has finished with the Pod. That is no proof: a machine that is cut off goes on.
+/// Whether the kubelet or the cluster has finished with the Pod. That is no proof: a partitioned machine keeps running it.
 pub(super) fn is_over(pod: &Pod) -> bool {
     matches!(pod_phase(pod), "Succeeded" | "Failed")
 }

@@ -8,14 +8,13 @@ use serde_json::{Value, json};
 use super::Settings;
 use crate::{AGENT_MEMORY, Failure, Owner, PullPolicy, Size, WorkerSpec, factory::refused, worker_name};
 
-/// The label with the worker's id.
 pub(super) const WORKER_ID: &str = "hodei.worker.id";
 /// The container in which the agent runs.
 pub(super) const CONTAINER: &str = "worker";
 /// The resource that NVIDIA's device plugin offers.
 pub(super) const GPU: &str = "nvidia.com/gpu";
-/// How long an agent may take to end before it is killed.
-pub(super) const GRACE: u32 = 30;
+/// Between SIGTERM and SIGKILL.
+pub(super) const STOP_GRACE_PERIOD_SECS: u32 = 30;
 /// Where the agent is in `agent_image`.
 const SOURCE: &str = "/hodei-agent";
 /// Where workers have the agent.
@@ -26,7 +25,7 @@ const DATA: &str = "/.hodei-data";
 const TOKEN: &str = "token";
 /// Without these, root in the container could not `chown`, `su` or end the processes of other users.
 const CAPABILITIES: [&str; 6] = ["CHOWN", "DAC_OVERRIDE", "FOWNER", "KILL", "SETGID", "SETUID"];
-/// Whoever copies the agent if root may not.
+/// The user that copies the agent if root is not allowed.
 const NOBODY: u32 = 65_534;
 
 /// What all objects of an owner carry.
@@ -113,7 +112,7 @@ fn suggested(settings: &Settings) -> Value {
         "spec": {
             "automountServiceAccountToken": false,
             "enableServiceLinks": false,
-            "terminationGracePeriodSeconds": GRACE,
+            "terminationGracePeriodSeconds": STOP_GRACE_PERIOD_SECS,
             "securityContext": {"seccompProfile": {"type": "RuntimeDefault"}},
             "initContainers": [{
                 "name": "hodei-agent",
@@ -155,7 +154,7 @@ fn literal(text: &str) -> String {
     text.replace('$', "$$")
 }
 
-/// The registry of an image, as files with passwords name it.
+/// The registry of an image, as Docker's `config.json` names it.
 fn registry(image: &str) -> &str {
     match image.split_once('/') {
         Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => host,

@@ -1,10 +1,10 @@
-//! What went wrong with one call, and what that means.
+//! Classifies the errors of calls to the API server.
 
 use std::{error::Error as _, time::Duration};
 
 use kube::{Error, core::Status};
 
-use super::again::is_busy;
+use super::retry::is_busy;
 use crate::{Failure, FailureKind};
 
 /// A call that the API server has refused or not answered.
@@ -18,13 +18,11 @@ pub(super) struct Refusal {
 }
 
 impl Refusal {
-    /// No answer in time.
     pub(super) fn late(within: Duration) -> Self {
         let failure = Failure::new(FailureKind::Unreachable, format!("no answer within {within:?}"));
         Self { code: None, reason: String::new(), failure }
     }
 
-    /// The object does not exist.
     pub(super) fn is_missing(&self) -> bool {
         self.code == Some(404)
     }
@@ -44,7 +42,7 @@ impl Refusal {
         self.is_conflict() || (self.code == Some(422) && self.failure.words.contains("metadata.uid"))
     }
 
-    /// A quota has no room for the object. The server says so before it looks whether it has the object already.
+    /// The object would exceed a quota. The server checks that before it checks whether the object exists.
     pub(super) fn is_full(&self) -> bool {
         self.code == Some(403) && self.failure.kind == FailureKind::Quota
     }
@@ -77,7 +75,7 @@ impl From<Error> for Refusal {
             Error::HyperError(_) | Error::Service(_) | Error::ReadEvents(_) => {
                 let mut words = error.to_string();
                 let mut next = error.source();
-                // The last cause says most. The others only repeat that a request has failed.
+                // The root cause is the informative one. The others only repeat that a request has failed.
                 while let Some(cause) = next {
                     words = cause.to_string();
                     next = cause.source();
@@ -95,7 +93,7 @@ impl Refusal {
     }
 }
 
-/// Quotas, limits and policies all answer with 403. Only the server's words tell them from a missing right.
+/// Quotas, limits and policies all answer with 403. Only the message tells them from a missing permission.
 fn kind_of(status: &Status) -> FailureKind {
     let words = &status.message;
     match status.code {

@@ -1,8 +1,7 @@
 //! Waits until a Pod's agent runs, or until it is known that it will not.
 //!
-//! Only what the cluster knows for certain ends the wait at once, such as an image that does not exist. A cluster without room,
-//! a registry that fails, a volume that is not there yet: all this can pass, and the cluster goes on by itself. Meanwhile users
-//! are told its words ([`Step::Waits`]).
+//! Only a permanent failure, such as a missing image, ends the wait at once. Kubernetes itself retries after transient ones: no
+//! capacity, a failing registry, a volume that is not ready. Meanwhile users see its message ([`Step::Waits`]).
 
 use std::time::Duration;
 
@@ -11,30 +10,30 @@ use tokio::time::{Instant, sleep};
 use super::{
     Kubernetes,
     cluster::Cluster,
-    create::LOOK,
+    create::POLL_INTERVAL_RANGE,
     id::Id,
     observe,
     trouble::{Trouble, lacks, trouble},
 };
 use crate::{Failure, FailureKind, Observed, Phase, Step, Steps, WorkerSpec};
 
-/// How long something that can pass may keep a Pod from starting once it has a machine. Kubelets try again after 10 and 30
-/// seconds. Later, the cluster makes new Pods, one at a time.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// How long a transient failure may keep a scheduled Pod from starting. Kubelets retry after 10 and 30 seconds. Later, the cluster
+/// creates new Pods, one at a time.
+const TRANSIENT_FAILURE_TIMEOUT: Duration = Duration::from_secs(60);
 /// For a Pod to start, while no image is pulled. After five minutes without a step, the state gives the worker up.
-const START: Duration = Duration::from_secs(285);
-/// For a pull. Kubelets do not say how it progresses, but their engines end one that stands still.
-const PULL: Duration = Duration::from_secs(3_600);
-/// How long the API server may be away. Pods start without it.
-const SILENCE: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(285);
+/// Kubelets do not report the progress of a pull, but their runtimes abort one that stalls.
+const PULL_TIMEOUT: Duration = Duration::from_secs(3_600);
+/// How long the API server may be unreachable. Pods start without it.
+const API_OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Tells users what a worker waits for, whenever that changes.
-pub(super) struct Words<'a> {
+pub(super) struct WaitReporter<'a> {
     steps: Steps<'a>,
     last: String,
 }
 
-impl<'a> Words<'a> {
+impl<'a> WaitReporter<'a> {
     pub(super) const fn new(steps: Steps<'a>) -> Self {
         Self { steps, last: String::new() }
     }
@@ -59,63 +58,69 @@ impl Kubernetes {
         spec: &WorkerSpec,
         id: &Id,
         begun: Instant,
-        words: &mut Words<'_>,
+        words: &mut WaitReporter<'_>,
     ) -> Result<Observed, Failure> {
-        let (mut has_pulled, mut is_pulling, mut pause) = (false, false, LOOK.0);
+        let (mut has_pulled, mut is_pulling, mut pause) = (false, false, POLL_INTERVAL_RANGE.0);
         let (mut heard, mut moved, mut troubled) = (begun, begun, None);
         loop {
             let pod = match cluster.pod(&id.name).await {
-                Err(refusal) if refusal.is_passing() && heard.elapsed() < SILENCE => {
-                    sleep(LOOK.1).await;
+                Err(refusal) if refusal.is_passing() && heard.elapsed() < API_OUTAGE_TIMEOUT => {
+                    sleep(POLL_INTERVAL_RANGE.1).await;
                     continue;
                 }
                 answer => answer?,
             };
             heard = Instant::now();
-            let gone = || Failure::new(FailureKind::StartTimeout, "somebody deleted the Pod while it started");
+            let gone = || Failure::new(FailureKind::StartTimeout, "the Pod was deleted while it was starting");
             let pod = pod.filter(|pod| id.is_of(&pod.metadata)).ok_or_else(gone)?;
             // Also at the end, because a short pull may be over by then.
-            let news = cluster.news(id).await;
-            if !has_pulled && news.has_pulled(&spec.image) {
+            let events = cluster.events(id).await;
+            if !has_pulled && events.has_pulled(&spec.image) {
                 words.step(Step::Pulling);
                 has_pulled = true;
             }
-            if is_pulling != news.is_pulling() {
+            if is_pulling != events.is_pulling() {
                 (is_pulling, moved) = (!is_pulling, heard);
             }
             let observed = observe::observe(&self.settings.owner, &pod)?;
             let is_coming = observed.phase == Phase::Created;
-            words.say(match trouble(&pod, &news).filter(|trouble| is_coming || matches!(trouble, Trouble::Final(_))) {
-                None => String::new(),
-                Some(Trouble::Final(failure)) => return Err(failure),
-                Some(Trouble::Room(failure)) if begun.elapsed() >= self.patience(spec) => return Err(failure),
-                Some(Trouble::Room(failure)) => lacks(&failure.words),
-                Some(Trouble::Passing(failure)) if troubled.get_or_insert(heard).elapsed() >= PATIENCE => {
-                    return Err(failure);
-                }
-                Some(Trouble::Passing(failure)) => failure.words,
-                Some(Trouble::Preempting) => "waits for a machine: others make room for it there".to_owned(),
-            });
+            words.say(
+                match trouble(&pod, &events).filter(|trouble| is_coming || matches!(trouble, Trouble::Final(_))) {
+                    None => String::new(),
+                    Some(Trouble::Final(failure)) => return Err(failure),
+                    Some(Trouble::Room(failure)) if begun.elapsed() >= self.wait_limit(spec) => return Err(failure),
+                    Some(Trouble::Room(failure)) => lacks(&failure.words),
+                    Some(Trouble::Passing(failure))
+                        if troubled.get_or_insert(heard).elapsed() >= TRANSIENT_FAILURE_TIMEOUT =>
+                    {
+                        return Err(failure);
+                    }
+                    Some(Trouble::Passing(failure)) => failure.words,
+                    Some(Trouble::Preempting) => {
+                        "waits for a machine: other Pods are being preempted for it".to_owned()
+                    }
+                },
+            );
             if !is_coming {
                 // The kubelet does not say when a pull ends, only that the container runs.
                 words.step(Step::Created);
                 words.step(Step::Started);
                 return Ok(observed);
             }
-            let limit = if is_pulling { PULL } else { START };
+            let limit = if is_pulling { PULL_TIMEOUT } else { START_TIMEOUT };
             if moved.elapsed() >= limit {
                 let why = if words.last.is_empty() { &observed.words } else { &words.last };
                 let words = format!("the Pod did not start within {limit:?}: {why}");
                 return Err(Failure::new(FailureKind::StartTimeout, words.trim_end_matches(": ")));
             }
             sleep(pause).await;
-            pause = pause.mul_f64(1.15).min(LOOK.1);
+            pause = pause.mul_f64(1.15).min(POLL_INTERVAL_RANGE.1);
         }
     }
 
-    /// How long a worker may wait for room.
-    pub(super) fn patience(&self, spec: &WorkerSpec) -> Duration {
-        let usual = if spec.may_wait { super::LONGEST_WAIT } else { Duration::ZERO };
+    /// How long a worker may wait for capacity.
+    pub(super) fn wait_limit(&self, spec: &WorkerSpec) -> Duration {
+        let usual = if spec.may_wait { super::MAX_NODE_WAIT } else { Duration::ZERO };
         self.settings.node_wait.unwrap_or(usual)
     }
 }

@@ -26,10 +26,7 @@ impl Default for Template {
 }
 
 impl Template {
-    /// Reads a template in YAML or JSON.
-    ///
-    /// # Errors
-    /// If it is none, or has a field that Kubernetes does not know.
+    /// Parses a template in YAML or JSON. Fields that Kubernetes does not know are errors.
     pub fn read(text: &str) -> Result<Self, Failure> {
         let unusable = |why: String| refused(format!("template: {why}"));
         let template: Value = serde_saphyr::from_str(text).map_err(|error| unusable(error.to_string()))?;
@@ -94,7 +91,7 @@ fn merge(below: &mut Value, above: Value) {
     }
 }
 
-/// What tells an entry of a list from others: mounts have a path, and containers, variables and volumes have a name.
+/// The merge key of a list entry: mounts have a path, and containers, variables and volumes have a name.
 fn identity(entry: &Value) -> Option<&str> {
     entry.get("mountPath").or_else(|| entry.get("name"))?.as_str()
 }

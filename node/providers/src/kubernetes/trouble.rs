@@ -1,12 +1,12 @@
-//! What keeps a Pod from starting, and whether that can pass.
+//! Classifies what keeps a Pod from starting.
 //!
-//! An image is to blame only if its registry does not know it or refuses it, or if its program cannot be started. Everything else
-//! can pass, or is somebody else's fault.
+//! The image is at fault only if its registry does not know it or denies access, or if its program cannot be started. Every other
+//! failure is transient or has another cause.
 
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 
 use super::{
-    news::News,
+    events::PodEvents,
     observe::{condition, is_over, said, terminated, words},
     pod::{CONTAINER, GPU},
 };
@@ -15,21 +15,20 @@ use crate::{
     words::{blamed_image, known},
 };
 
-/// What is in a Pod's way.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Trouble {
     /// The Pod will never start.
     Final(Failure),
-    /// No machine has room for it.
+    /// No machine has capacity for it.
     Room(Failure),
-    /// Other Pods are being ended to make room for it.
+    /// Other Pods are being preempted for it.
     Preempting,
-    /// The kubelet goes on trying.
+    /// The kubelet keeps retrying.
     Passing(Failure),
 }
 
 /// What is in the way of a Pod whose agent does not run yet.
-pub(super) fn trouble(pod: &Pod, news: &News) -> Option<Trouble> {
+pub(super) fn trouble(pod: &Pod, events: &PodEvents) -> Option<Trouble> {
     let status = pod.status.clone().unwrap_or_default();
     if let Some(end) = terminated(pod) {
         let message = end.message.clone().unwrap_or_default();
@@ -42,11 +41,11 @@ pub(super) fn trouble(pod: &Pod, news: &News) -> Option<Trouble> {
         return Some(Trouble::Final(Failure::new(FailureKind::Unschedulable, said(disruption))));
     }
     if pod.metadata.deletion_timestamp.is_some() {
-        let words = "somebody deleted the Pod while it started";
+        let words = "the Pod was deleted while it was starting";
         return Some(Trouble::Final(Failure::new(FailureKind::StartTimeout, words)));
     }
     let mut containers = status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
-    if let Some(trouble) = containers.find_map(|container| of_container(container, news)) {
+    if let Some(trouble) = containers.find_map(|container| of_container(container, events)) {
         return Some(trouble);
     }
     let of_room = |words: &str| {
@@ -62,28 +61,28 @@ pub(super) fn trouble(pod: &Pod, news: &News) -> Option<Trouble> {
         let failure = of_room(why.message.as_deref().unwrap_or_default());
         return Some(if is_next { Trouble::Preempting } else { Trouble::Room(failure) });
     }
-    news.complaint().map(|words| Trouble::Passing(Failure::new(FailureKind::StartTimeout, words)))
+    events.complaint().map(|words| Trouble::Passing(Failure::new(FailureKind::StartTimeout, words)))
 }
 
-fn of_container(container: &ContainerStatus, news: &News) -> Option<Trouble> {
+fn of_container(container: &ContainerStatus, events: &PodEvents) -> Option<Trouble> {
     let state = container.state.as_ref()?;
     let is_worker = container.name == CONTAINER;
     if let Some(end) = state.terminated.as_ref().filter(|end| end.exit_code != 0 && !is_worker) {
         let why = end.message.as_deref().or(end.reason.as_deref()).unwrap_or_default();
-        let words = format!("the container {} ended with exit code {}: {why}", container.name, end.exit_code);
+        let words = format!("the container {} exited with code {}: {why}", container.name, end.exit_code);
         // The worker's image has no part in this.
         return Some(Trouble::Final(Failure::new(FailureKind::Refused, words)));
     }
     let waiting = state.waiting.as_ref()?;
     let mut reason = waiting.reason.as_deref().unwrap_or_default();
     let mut message = waiting.message.as_deref().unwrap_or_default();
-    if let Some(why) = news.failed_pull(&container.image) {
+    if let Some(why) = events.failed_pull(&container.image) {
         (reason, message) = ("ErrImagePull", why);
     }
     let (verdict, otherwise) = match reason {
         "InvalidImageName" | "ErrImageNeverPull" => (Some(FailureKind::ImageMissing), FailureKind::ImageMissing),
         "ErrImagePull" | "ImagePullBackOff" | "RegistryUnavailable" | "ImageInspectError" => {
-            // The kubelet asks a registry again that has had enough.
+            // The kubelet retries after a registry's rate limit.
             let of_engine = known(message).filter(|kind| *kind != FailureKind::Quota);
             (of_engine.or_else(|| blamed_image(message)), FailureKind::StartTimeout)
         }
@@ -145,7 +144,7 @@ mod tests {
     }
 
     fn trouble(status: &Value) -> Option<Trouble> {
-        super::trouble(&pod(status), &News::default())
+        super::trouble(&pod(status), &PodEvents::default())
     }
 
     fn waiting(name: &str, reason: &str, message: &str) -> Option<Trouble> {
@@ -202,26 +201,26 @@ mod tests {
 
     #[test]
     fn events_say_what_the_status_does_not() {
-        let news = |kind: &str, reason: &str, message: &str| {
+        let events = |kind: &str, reason: &str, message: &str| {
             let event =
                 json!({"metadata": {}, "involvedObject": {}, "type": kind, "reason": reason, "message": message});
-            News::new(vec![serde_json::from_value(event).expect("it is an event")])
+            PodEvents::new(vec![serde_json::from_value(event).expect("it is an event")])
         };
         let back_off = json!({"waiting": {"reason": "ImagePullBackOff", "message": "Back-off pulling image \"a:1\""}});
         for state in [back_off, json!({"waiting": {"reason": "PodInitializing"}})] {
             let late = pod(&json!({"containerStatuses": [container(CONTAINER, &state)]}));
             let words = "Failed to pull image \"a:1\": manifest unknown";
             let failure = Failure::new(FailureKind::ImageMissing, "ErrImagePull: manifest unknown");
-            assert_eq!(super::trouble(&late, &news("Warning", "Failed", words)), Some(Trouble::Final(failure)));
+            assert_eq!(super::trouble(&late, &events("Warning", "Failed", words)), Some(Trouble::Final(failure)));
         }
 
         let creating = json!({"waiting": {"reason": "ContainerCreating"}});
         let creating = pod(&json!({"containerStatuses": [container(CONTAINER, &creating)]}));
         let sandbox = "Failed to create pod sandbox: plugin type=\"bridge\" failed";
         let failure = Failure::new(FailureKind::StartTimeout, format!("FailedCreatePodSandBox: {sandbox}"));
-        let found = super::trouble(&creating, &news("Warning", "FailedCreatePodSandBox", sandbox));
+        let found = super::trouble(&creating, &events("Warning", "FailedCreatePodSandBox", sandbox));
         assert_eq!(found, Some(Trouble::Passing(failure)));
-        assert_eq!(super::trouble(&creating, &news("Normal", "Scheduled", "to a machine")), None);
+        assert_eq!(super::trouble(&creating, &events("Normal", "Scheduled", "to a machine")), None);
     }
 
     #[test]

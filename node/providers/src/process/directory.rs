@@ -2,9 +2,9 @@
 //!
 //! | file | what it is |
 //! | --- | --- |
-//! | `worker.json` | whose worker this is ([`Record`]) |
+//! | `worker.json` | the worker's owner ([`Record`]) |
 //! | `output` | what the agent has printed; locked while a process of the worker lives |
-//! | `started` | there once the agent was to be started |
+//! | `started` | a marker, written just before the agent is started |
 //! | `exit` | the agent's exit code |
 //! | `data/` | the agent's data directory |
 //!
@@ -34,30 +34,27 @@ const DATA: &str = "data";
 const NEW: &str = ".new-";
 /// … and those that are being removed with this.
 const GONE: &str = ".gone-";
-/// It takes less time to make a directory. An older one was left by a node that died.
-const STALE: Duration = Duration::from_secs(60);
+/// Creating a directory takes less time. An older incomplete one was left by a node that died.
+const STALE_DIRECTORY_AGE: Duration = Duration::from_secs(60);
 /// What an agent has printed is cut to [`KEPT`] once it is longer than this.
-const MOST_OUTPUT: u64 = 1 << 20;
+const MAX_OUTPUT_BYTES: u64 = 1 << 20;
 /// The end of the output that is kept and shown.
 const KEPT: u64 = 64 << 10;
 /// The exit code of an agent that was killed together with its shell, or by the end of the machine.
 const KILLED: i64 = 137;
 
-/// The directories of all workers.
 #[derive(Clone, Debug)]
 pub(crate) struct WorkerDirectories {
     pub(crate) owner: Owner,
     pub(crate) directory: PathBuf,
 }
 
-/// The directory of one worker.
 #[derive(Debug)]
 pub(crate) struct WorkerDirectory {
     pub(crate) path: PathBuf,
     pub(crate) record: Record,
 }
 
-/// Whose worker it is.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Record {
     cluster: String,
@@ -105,7 +102,7 @@ impl WorkerDirectories {
     pub(crate) fn named(&self, worker: &str) -> Result<Option<WorkerDirectory>, Failure> {
         let name = worker_name(worker);
         if name.contains('/') {
-            return Err(refused(format!("{worker} is no worker's id")));
+            return Err(refused(format!("invalid worker id {worker}")));
         }
         self.own(WorkerDirectory::read(self.directory.join(name))?)
     }
@@ -157,11 +154,11 @@ impl WorkerDirectories {
         }
     }
 
-    /// Removes what a node has left that died while it made or removed a worker.
+    /// Removes the leftovers of a node that died while it created or removed a worker.
     pub(crate) fn clean(&self) {
         let is_old = |path: &Path| {
             let changed = path.metadata().and_then(|directory| directory.modified());
-            changed.is_ok_and(|changed| changed.elapsed().is_ok_and(|age| age > STALE))
+            changed.is_ok_and(|changed| changed.elapsed().is_ok_and(|age| age > STALE_DIRECTORY_AGE))
         };
         for name in self.entries().unwrap_or_default() {
             let path = self.directory.join(&name);
@@ -232,7 +229,7 @@ impl WorkerDirectory {
 
     /// Whether a process of the worker lives, or another call is about to start one.
     pub(crate) fn is_held(&self) -> Result<bool, Failure> {
-        // Two that only look do not take each other for the worker.
+        // A shared lock, so that two concurrent checks do not mistake each other for the worker.
         Ok(self.try_lock(File::try_lock_shared)?.is_none())
     }
 
@@ -252,7 +249,6 @@ impl WorkerDirectory {
         if started { fs::write(path, "") } else { fs::remove_file(path) }
     }
 
-    /// How far the worker is.
     pub(crate) fn observe(&self) -> Result<Observed, Failure> {
         let (phase, words) = if !self.path.join(STARTED).exists() {
             (Phase::Created, String::new())
@@ -275,7 +271,6 @@ impl WorkerDirectory {
         File::options().read(true).append(true).open(self.output())
     }
 
-    /// The last lines that the agent has printed.
     pub(crate) fn tail(&self, lines: u32) -> Vec<String> {
         let Ok(end) = self.open_output().and_then(|mut output| read_end(&mut output)) else { return Vec::new() };
         let text = String::from_utf8_lossy(&end);
@@ -284,11 +279,11 @@ impl WorkerDirectory {
         last
     }
 
-    /// Removes old output of an agent that has printed much. The agent only appends, so it goes on after what is left.
+    /// Truncates old output. The agent only appends, so it continues after what is left.
     fn shorten_output(&self) {
         let shorten = || {
             let mut output = self.open_output()?;
-            if output.metadata()?.len() > MOST_OUTPUT {
+            if output.metadata()?.len() > MAX_OUTPUT_BYTES {
                 let end = read_end(&mut output)?;
                 output.set_len(0)?;
                 output.write_all(&end)?;
@@ -296,7 +291,7 @@ impl WorkerDirectory {
             io::Result::Ok(())
         };
         if let Err(error) = shorten() {
-            tracing::debug!(worker = self.record.worker, %error, "the agent's output stays as long as it is");
+            tracing::debug!(worker = self.record.worker, %error, "cannot truncate the agent's output");
         }
     }
 }
@@ -351,7 +346,7 @@ mod tests {
             fs::create_dir_all(path.join("a/b")).unwrap();
             fs::set_permissions(path.join("a"), fs::Permissions::from_mode(0o500)).unwrap();
         }
-        File::open(&stale).unwrap().set_modified(SystemTime::now() - 2 * STALE).unwrap();
+        File::open(&stale).unwrap().set_modified(SystemTime::now() - 2 * STALE_DIRECTORY_AGE).unwrap();
         directories.clean();
         assert_eq!([&gone, &stale, &new, &directory.path].map(|path| path.exists()), [false, false, true, true]);
     }

@@ -10,8 +10,8 @@
 //!         └─► exit
 //! ```
 //!
-//! What a process cannot have is refused: an image, GPUs of its own. Workers share the machine's memory, and the agent limits
-//! its jobs as on every other machine.
+//! Specs with an image or GPUs are rejected. Workers share the machine's memory, and the agent limits its jobs as on any other
+//! machine.
 //!
 //! Workers and their jobs run as the node's user, so jobs can read what the node keeps, even its keys. This kind is for machines
 //! where everybody who submits jobs is trusted.
@@ -41,14 +41,13 @@ use crate::{
     WorkerHealth, WorkerLifecycle, WorkerLogs, WorkerNetwork, WorkerProviderIdentity, WorkerSpec, factory::refused,
 };
 
-/// How long an agent may take to end before it is killed.
-pub(crate) const GRACE: Duration = Duration::from_secs(30);
+/// Between SIGTERM and SIGKILL.
+pub(crate) const STOP_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// For killed processes to be gone.
-const KILL: Duration = Duration::from_secs(30);
+const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 /// For another call to finish what it is doing with a worker.
-const BUSY: Duration = Duration::from_secs(10);
-/// Between two looks at something that is about to change.
-pub(crate) const PAUSE: Duration = Duration::from_millis(10);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The node's own machine as a provider.
 #[derive(Clone, Debug)]
@@ -58,13 +57,11 @@ pub struct Processes {
 }
 
 impl Processes {
-    /// A provider that keeps its workers in `directory` and runs them with this agent.
     #[must_use]
     pub const fn new(owner: Owner, agent: PathBuf, directory: PathBuf) -> Self {
         Self { directories: WorkerDirectories { owner, directory }, agent }
     }
 
-    /// Does blocking work with this provider.
     async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self) -> Result<T, Failure> + Send + 'static,
@@ -89,7 +86,7 @@ impl Processes {
     }
 }
 
-/// Does blocking work on a thread for it. It goes on if nobody waits for it any more.
+/// Runs blocking work on the blocking pool. The work continues if the future is dropped.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
@@ -97,17 +94,16 @@ pub(crate) async fn blocking<T: Send + 'static>(
     done.unwrap_or_else(|error| Err(refused(error.to_string())))
 }
 
-/// Refuses what only an engine with containers or machines of its own could give.
+/// Rejects specs that need a container or a virtual machine.
 fn suits(spec: &WorkerSpec) -> Result<(), Failure> {
     if !spec.image.is_empty() {
         return Err(refused(format!(
-            "workers that are processes on a node's machine have no image, and this one needs {}: use another provider for it",
+            "process workers have no image, but this one needs {}: use another provider for it",
             spec.image
         )));
     }
     if spec.size.gpus > 0 {
-        let words =
-            "workers that are processes on a node's machine have no GPUs: run an agent on this machine for them";
+        let words = "process workers have no GPUs: run an agent on this machine for them";
         return Err(Failure::new(FailureKind::NoGpu, words));
     }
     let cores = cores();
@@ -118,9 +114,9 @@ fn suits(spec: &WorkerSpec) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Starts the agent, unless somebody has done so. Says whether this call has. Blocking.
+/// Starts the agent unless another call has. Returns whether this call did. Blocking.
 fn begin(directory: &WorkerDirectory, agent: &Path, spec: &WorkerSpec) -> Result<(Observed, bool), Failure> {
-    let by = Instant::now() + BUSY;
+    let by = Instant::now() + LOCK_TIMEOUT;
     loop {
         let observed = directory.observe()?;
         if observed.phase != Phase::Created {
@@ -135,19 +131,19 @@ fn begin(directory: &WorkerDirectory, agent: &Path, spec: &WorkerSpec) -> Result
         } else if Instant::now() >= by {
             return Err(refused(format!("{} is locked, and no agent runs in it", directory.path.display())));
         }
-        thread::sleep(PAUSE);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
-/// Asks the agent to end, and kills it if it does not. Blocking.
+/// Sends SIGTERM to the agent, and SIGKILL after the grace period. Blocking.
 fn end(directory: &WorkerDirectory) -> Result<(), Failure> {
     holders::signal(directory, Signal::SIGTERM);
-    let by = Instant::now() + GRACE;
+    let by = Instant::now() + STOP_GRACE_PERIOD;
     while directory.is_held()? {
         if Instant::now() >= by {
             return kill(directory).map(drop);
         }
-        thread::sleep(PAUSE);
+        thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }
@@ -155,18 +151,18 @@ fn end(directory: &WorkerDirectory) -> Result<(), Failure> {
 /// Kills all processes of a worker, and returns the lock so that no new one can start. `None`: another call has removed the
 /// worker. Blocking.
 pub(crate) fn kill(directory: &WorkerDirectory) -> Result<Option<fs::File>, Failure> {
-    let by = Instant::now() + KILL;
+    let by = Instant::now() + KILL_TIMEOUT;
     loop {
         match directory.lock() {
             Ok(Some(lock)) => return Ok(Some(lock)),
             Ok(None) if Instant::now() >= by => {
-                return Err(refused(format!("processes of {} do not end", directory.path.display())));
+                return Err(refused(format!("processes of {} still run after SIGKILL", directory.path.display())));
             }
             Ok(None) => holders::signal(directory, Signal::SIGKILL),
             Err(_) if !directory.path.exists() => return Ok(None),
             Err(failure) => return Err(failure),
         }
-        thread::sleep(PAUSE);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 

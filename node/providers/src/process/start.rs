@@ -9,8 +9,8 @@ use crate::{Failure, WorkerSpec, factory::refused};
 
 /// Runs the agent and writes down its exit code, with or without the node.
 ///
-/// The locked file comes as standard input too. It becomes descriptor 9, which all processes of the worker inherit, also those
-/// that print elsewhere. The shell ignores the signals that end the agent, because it still has to write.
+/// The locked file is also stdin. It becomes descriptor 9, which all processes of the worker inherit, even those that print
+/// elsewhere. The shell ignores the signals that stop the agent, because it still has to write the exit code.
 const SHELL: &str = r#"
 exec 9<&0 </dev/null
 trap '' HUP INT TERM
@@ -20,13 +20,12 @@ echo "$?" > exit.new && mv exit.new exit
 /// What agents get of the node's own environment. The node's settings and secrets are not for them.
 const INHERITED: [&str; 9] = ["PATH", "HOME", "USER", "LOGNAME", "SHELL", "LANG", "LC_ALL", "TZ", "TMPDIR"];
 
-/// Makes sure that there is an agent to start.
 pub(super) fn find(agent: &Path) -> Result<(), Failure> {
     let file = agent.metadata().map_err(|error| failed(agent, &error))?;
     if file.is_file() && file.permissions().mode() & 0o111 != 0 {
         return Ok(());
     }
-    Err(refused(format!("the agent for workers, {}, is not a program", agent.display())))
+    Err(refused(format!("the agent for workers, {}, is not an executable file", agent.display())))
 }
 
 /// Starts the agent of a worker, whose lock the caller has. Blocking.
@@ -56,7 +55,7 @@ pub(crate) fn launch(
         command.env_clear().envs(INHERITED.iter().filter_map(|name| Some((name, env::var_os(name)?))));
         command.envs(variables.iter().map(|(name, value)| (name, value)));
         command.stdin(lock.try_clone()?).stdout(lock.try_clone()?).stderr(lock);
-        // Whoever ends the node from a terminal does not end its workers.
+        // Ctrl-C in the node's terminal must not reach its workers.
         command.process_group(0);
         directory.set_started(true)?;
         // The runtime reaps the shell once it has ended, though nobody waits for it.

@@ -21,9 +21,9 @@ use hodei_providers::{
 /// The stand-in for the agent: a script for the image's shell.
 pub const AGENT: &str = "#!/bin/sh\neval \"$DO\"\n";
 /// For something to happen on a busy machine.
-pub const LONG: Duration = Duration::from_secs(60);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// A wrong image or password is known within this time.
-const SOON: Duration = Duration::from_secs(5);
+const BAD_IMAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// All traits that the suite needs.
 pub trait Provider: WorkerProviderIdentity + WorkerLifecycle + WorkerHealth + WorkerLogs {}
@@ -31,7 +31,6 @@ impl<T: WorkerProviderIdentity + WorkerLifecycle + WorkerHealth + WorkerLogs> Pr
 
 /// An engine with an image that has a shell, and providers of two clusters on it.
 pub trait Bench {
-    /// The provider to test.
     fn provider(&self) -> &dyn Provider;
     /// One of another cluster, with the same name and engine.
     fn neighbour(&self) -> &dyn Provider;
@@ -77,7 +76,7 @@ pub async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut ask: impl F
         if let Some(answer) = ask().await {
             return answer;
         }
-        assert!(begun.elapsed() < LONG, "waited in vain: {what}");
+        assert!(begun.elapsed() < WAIT_TIMEOUT, "timed out waiting: {what}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -131,7 +130,7 @@ pub async fn a_worker_lives_and_ends(bench: &dyn Bench) {
     let (observed, exit) = ended(provider, "w1").await;
     assert_eq!((observed.id.as_str(), exit), (made.id.as_str(), Exit { code: 7, out_of_memory: false }));
     let failure = observed.failure().expect("it has failed");
-    assert_eq!(failure.to_string(), "agent_failed: the agent ended with exit code 7: no");
+    assert_eq!(failure.to_string(), "agent_failed: the agent exited with code 7: no");
     let said = provider.tail(&made.id, 10).await.expect("there is a log");
     assert_eq!(said, ["w1 w1 172.17.0.1:50051 1 --label zone=a b", "no"]);
     // One that has ended is not started again.
@@ -235,7 +234,7 @@ pub async fn bad_images_are_named_soon(bench: &dyn Bench) {
         let failure = provider.create(&spec, &quietly).await.expect_err("there is no such image");
         assert_eq!(failure.kind, kind, "{failure}");
         assert!(kind.is_of_image() && !failure.words.is_empty());
-        assert!(begun.elapsed() < SOON, "{failure} took {:?}", begun.elapsed());
+        assert!(begun.elapsed() < BAD_IMAGE_TIMEOUT, "{failure} took {:?}", begun.elapsed());
         assert_eq!(provider.status("w6").await, Ok(None));
     }
     let steps = Mutex::new(Vec::new());

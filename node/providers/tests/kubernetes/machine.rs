@@ -28,7 +28,6 @@ pub struct Machine {
     pub engine: Engine,
 }
 
-/// A provider with these settings.
 pub fn provider(settings: Settings) -> Kubernetes {
     Kubernetes::new(settings)
 }

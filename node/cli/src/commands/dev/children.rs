@@ -30,10 +30,9 @@ use tokio::{
 use super::directory::ClusterDirectory;
 use crate::{exit::Failure, output};
 
-/// How long agents may take to end their jobs and themselves.
-const PATIENCE: Duration = Duration::from_secs(8);
-/// How often the processes are checked.
-const LOOK: Duration = Duration::from_millis(100);
+/// How long agents may take to stop their jobs and exit.
+const STOP_GRACE_PERIOD: Duration = Duration::from_secs(8);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How many lines of a log are shown if its process failed.
 const TAIL: usize = 15;
 
@@ -57,7 +56,6 @@ impl Running {
 }
 
 impl Children {
-    /// A set without processes. Their logs will be in `directory`.
     pub fn new(directory: &ClusterDirectory) -> Self {
         Self { logs: directory.path().to_owned(), lock: directory.lock().as_raw_fd(), running: Vec::new() }
     }
@@ -98,10 +96,10 @@ impl Children {
     }
 
     /// Waits until a process prints `ready`.
-    pub async fn ready(&mut self, name: &str, patience: Duration) -> Result<(), Failure> {
+    pub async fn ready(&mut self, name: &str, limit: Duration) -> Result<(), Failure> {
         let stdout = self.running.iter_mut().find(|running| running.name == name);
         let Some(stdout) = stdout.and_then(|running| running.child.stdout.take()) else {
-            return Err(Failure::other(format!("{name} does not run")));
+            return Err(Failure::other(format!("{name} is not running")));
         };
         let mut lines = BufReader::new(stdout).lines();
         let ready = async {
@@ -112,10 +110,10 @@ impl Children {
             }
             false
         };
-        match timeout(patience, ready).await {
+        match timeout(limit, ready).await {
             Ok(true) => Ok(()),
-            Ok(false) => Err(self.failure(name, "has ended")),
-            Err(_) => Err(self.failure(name, "does not become ready")),
+            Ok(false) => Err(self.failure(name, "exited")),
+            Err(_) => Err(self.failure(name, "did not become ready in time")),
         }
     }
 
@@ -126,10 +124,10 @@ impl Children {
             Some((index, status))
         })?;
         let name = self.running.remove(index).name;
-        Some(self.failure(&name, &format!("has ended: {}", told(status))))
+        Some(self.failure(&name, &format!("exited: {}", told(status))))
     }
 
-    /// Returns when the nodes that still run are no majority any more. Until then, prints which processes end.
+    /// Returns when the running nodes have lost their majority. Until then, reports each process that exits.
     pub async fn outlived(&mut self) -> Failure {
         let majority = self.nodes() / 2 + 1;
         loop {
@@ -139,7 +137,7 @@ impl Children {
                 }
                 output::note(format_args!("{failure}\nThe others go on."));
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -161,7 +159,7 @@ impl Children {
                 let _ = agent.child.wait().await;
             }
         };
-        let _ = timeout(PATIENCE, gone).await;
+        let _ = timeout(STOP_GRACE_PERIOD, gone).await;
         for mut running in agents.into_iter().chain(self.running) {
             // This fails only if the process has ended already.
             let _ = running.child.kill().await;

@@ -24,7 +24,6 @@ use crate::{
     output,
 };
 
-/// How the names of temporary directories begin.
 const PREFIX: &str = "hodei-dev-";
 /// This file is locked as long as any process of the cluster runs.
 const LOCK: &str = "dev.lock";
@@ -59,7 +58,6 @@ impl ClusterDirectory {
         Ok(Self { path, made, lock })
     }
 
-    /// The directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -103,7 +101,7 @@ fn reclaim_below(base: &Path) {
         let own = fs::symlink_metadata(&path)
             .is_ok_and(|meta| meta.is_dir() && meta.uid() == nix::unistd::geteuid().as_raw());
         if own && reclaim(&path) && fs::remove_dir(&path).is_ok() {
-            output::note(format_args!("removed {}, which a `dev` that was killed had left", path.display()));
+            output::note(format_args!("removed {}, left by a `dev` that was killed", path.display()));
         }
     }
 }

@@ -18,8 +18,8 @@ const SOCKET: &str = "/var/run/docker.sock";
 const PROVIDER: &str = "docker-1";
 
 /// How long the first node may take to make its pool.
-const POOL: Duration = Duration::from_secs(10);
-const LOOK: Duration = Duration::from_millis(50);
+const POOL_CREATION_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The engine that the first node will find, if there is one that this user may use.
 pub(super) fn engine() -> Option<Endpoint> {
@@ -31,8 +31,11 @@ pub(super) fn engine() -> Option<Endpoint> {
     }
 }
 
-/// Waits until jobs may name images.
-pub(super) async fn ready(client: &Client) {
+/// Waits until jobs may name images, and warns if they would fail.
+pub(super) async fn ready(client: &Client, agent: &Path) {
+    if let Ok(Err(failure)) = Agent::read(agent).map(|agent| agent.check()) {
+        output::note(format_args!("warning: jobs in images will fail: {}", failure.words));
+    }
     let has_pool = || async {
         let pools = client.read(|conn| {
             let request = conn.request(ListPoolsRequest {});
@@ -42,11 +45,11 @@ pub(super) async fn ready(client: &Client) {
     };
     let made = async {
         while !has_pool().await {
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
-    if timeout(POOL, made).await.is_err() {
-        output::note("jobs in images will wait: the first node has made no pool yet");
+    if timeout(POOL_CREATION_TIMEOUT, made).await.is_err() {
+        output::note("jobs in images will wait: the first node has not created its pool yet");
     }
 }
 

@@ -32,23 +32,21 @@ use crate::{
 };
 
 /// How long one process may take to become ready.
-const START: Duration = Duration::from_secs(60);
-/// The timeout of one request to the new cluster.
-const REQUEST: Duration = Duration::from_secs(20);
-/// How often the workers are checked.
-const LOOK: Duration = Duration::from_millis(50);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The variable that gives a token to a process. Other users of the machine can read arguments but not this.
 const TOKEN: &str = "HODEI_TOKEN";
 /// How long a token is valid. It is used at once.
-const TOKEN_LIFE: Duration = Duration::from_secs(300);
+const TOKEN_TTL: Duration = Duration::from_secs(300);
 
 /// Run a whole cluster on this machine until Ctrl-C, which removes it.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example:\n  hodei-node dev --nodes 3 --agents 2\n\nPrints `ready` once jobs are taken; then, in another terminal:\n  hodei-node job run -- echo hello"
+    after_help = "Example:\n  hodei-node dev --nodes 3 --agents 2\n\nPrints `ready` once it accepts jobs; then, in another terminal:\n  hodei-node job run -- echo hello"
 )]
 pub struct Args {
-    /// Number of nodes; of three nodes one may fail, of two none
+    /// Number of nodes; three tolerate one failure, two tolerate none
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=7))]
     nodes: u16,
     /// Number of agents
@@ -105,7 +103,7 @@ impl Args {
             let mut variables = Vec::new();
             if index > 0 {
                 let client = client(directory, &addresses[..index])?;
-                let token = token::make(&client, Role::Node, TOKEN_LIFE, 1).await?;
+                let token = token::make(&client, Role::Node, TOKEN_TTL, 1).await?;
                 let known = addresses[..index].join(",");
                 arguments = vec!["join".into(), known];
                 variables.push((TOKEN, token.reveal()));
@@ -116,12 +114,12 @@ impl Args {
                 variables.push(("HODEI_DOCKER_ENABLED", "true".to_owned()));
             }
             children.start(&name, &programs.node, &arguments, &variables)?;
-            children.ready(&name, START).await?;
+            children.ready(&name, START_TIMEOUT).await?;
         }
         let client = client(directory, &addresses)?;
         self.start_agents(programs, directory, children, &client, &addresses).await?;
         if has_images {
-            images::ready(&client).await;
+            images::ready(&client, &programs.agent).await;
         }
         *default = ClientDefault::set(&addresses, &directory.path().join("node1/admin")).await;
         output::note(format_args!(
@@ -150,7 +148,7 @@ impl Args {
     ) -> Result<(), Failure> {
         for index in 0..usize::from(self.agents) {
             let name = format!("agent{}", index + 1);
-            let token = token::make(client, Role::Agent, TOKEN_LIFE, 1).await?;
+            let token = token::make(client, Role::Agent, TOKEN_TTL, 1).await?;
             // Each agent begins with another node.
             let mut servers = addresses.to_vec();
             servers.rotate_left(index % addresses.len());
@@ -159,15 +157,15 @@ impl Args {
             let arguments: Vec<_> = arguments.into_iter().map(str::to_owned).collect();
             children.start(&name, &programs.agent, &arguments, &[(TOKEN, token.reveal())])?;
         }
-        let deadline = Instant::now() + START;
+        let deadline = Instant::now() + START_TIMEOUT;
         while self.agents > 0 && workers(client).await? < usize::from(self.agents) {
             if let Some(failure) = children.failed() {
                 return Err(failure);
             }
             if Instant::now() >= deadline {
-                return Err(Failure::unreachable("the agents do not become ready"));
+                return Err(Failure::unreachable("the agents did not become ready in time"));
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -182,7 +180,7 @@ struct Programs {
 impl Programs {
     fn find(agents: bool) -> Result<Self, Failure> {
         let node = std::env::current_exe()
-            .map_err(|error| Failure::other(format!("cannot find this program's own file: {error}")))?;
+            .map_err(|error| Failure::other(format!("cannot find the path of this executable: {error}")))?;
         let agent = node.with_file_name("hodei-agent");
         if agents && !agent.is_file() {
             return Err(Failure::other(format!("{} is missing: agents need it (or use --agents 0)", agent.display())));
@@ -194,7 +192,7 @@ impl Programs {
 /// An administrator's client of the cluster that is being made.
 fn client(directory: &ClusterDirectory, addresses: &[String]) -> Result<Client, Failure> {
     let tls = hodei_client::pki::person_files::read_identity(&directory.path().join("node1/admin"))?;
-    Ok(Client::to(addresses.to_vec(), Arc::clone(&tls), REQUEST))
+    Ok(Client::to(addresses.to_vec(), Arc::clone(&tls), REQUEST_TIMEOUT))
 }
 
 /// How many workers take jobs.
@@ -217,5 +215,5 @@ fn free_addresses(count: u16) -> Result<Vec<String>, Failure> {
 }
 
 fn text(path: &Path) -> Result<String, Failure> {
-    path.to_str().map(str::to_owned).ok_or_else(|| Failure::bad_input(format!("{} is not text", path.display())))
+    path.to_str().map(str::to_owned).ok_or_else(|| Failure::bad_input(format!("{} is not valid UTF-8", path.display())))
 }

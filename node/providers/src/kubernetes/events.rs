@@ -1,13 +1,13 @@
-//! What the events about a Pod say. Some reasons are nowhere else: why a volume or the network is missing. Why an image cannot be
-//! pulled comes to the Pod's status too, but up to ten seconds later, and not with older kubelets.
+//! Reads a Pod's events. Only they say why a volume or the network is missing. A failed pull also shows in the Pod's status, but up
+//! to ten seconds later, and not with older kubelets.
 
 use k8s_openapi::api::core::v1::Event;
 
-/// The events about one Pod, oldest first. Empty without the right to read them.
+/// Oldest first. Empty without the permission to read them.
 #[derive(Debug, Default)]
-pub(super) struct News(Vec<Event>);
+pub(super) struct PodEvents(Vec<Event>);
 
-impl News {
+impl PodEvents {
     pub(super) fn new(mut events: Vec<Event>) -> Self {
         // Repeated events are one object with a new time. Times have seconds, and versions the order in between.
         events.sort_by_key(|event| {
@@ -56,7 +56,7 @@ mod tests {
 
     use super::*;
 
-    fn news(events: &[(&str, &str, &str, &str)]) -> News {
+    fn events(events: &[(&str, &str, &str, &str)]) -> PodEvents {
         let read = |(at, (kind, last, reason, message)): (usize, &(&str, &str, &str, &str))| {
             // As kubelets and schedulers write them.
             let time = if *reason == "Scheduled" { "eventTime" } else { "lastTimestamp" };
@@ -71,23 +71,23 @@ mod tests {
             }))
             .expect("it is an event")
         };
-        News::new(events.iter().enumerate().map(read).collect())
+        PodEvents::new(events.iter().enumerate().map(read).collect())
     }
 
     #[test]
     fn only_the_newest_event_is_a_complaint() {
         let mount = "MountVolume.SetUp failed for volume \"a\" : secret \"b\" not found";
-        let late = news(&[("Warning", "09", "FailedMount", mount), ("Normal", "01", "Scheduled", "to a")]);
+        let late = events(&[("Warning", "09", "FailedMount", mount), ("Normal", "01", "Scheduled", "to a")]);
         assert_eq!(late.complaint(), Some(format!("FailedMount: {mount}")));
         let mounted =
-            news(&[("Warning", "01", "FailedMount", mount), ("Normal", "01", "Pulling", "Pulling image \"a:1\"")]);
+            events(&[("Warning", "01", "FailedMount", mount), ("Normal", "01", "Pulling", "Pulling image \"a:1\"")]);
         assert_eq!(mounted.complaint(), None);
         assert!(mounted.is_pulling() && mounted.has_pulled("a:1") && !mounted.has_pulled("a"));
     }
 
     #[test]
     fn a_failed_pull_says_why() {
-        let failed = news(&[
+        let failed = events(&[
             ("Normal", "01", "Pulling", "Pulling image \"a:1\""),
             ("Warning", "02", "Failed", "Failed to pull image \"a:1\": 502 Bad Gateway"),
             ("Warning", "02", "Failed", "Error: ErrImagePull"),
@@ -95,7 +95,7 @@ mod tests {
         ]);
         assert_eq!((failed.failed_pull("a:1"), failed.failed_pull("b")), (Some("502 Bad Gateway"), None));
         assert!(!failed.is_pulling() && failed.complaint().is_none());
-        let pulled = news(&[
+        let pulled = events(&[
             ("Warning", "02", "Failed", "Failed to pull image \"a:1\": 502 Bad Gateway"),
             ("Normal", "12", "Pulled", "Successfully pulled image \"a:1\" in 1s"),
         ]);

@@ -1,4 +1,4 @@
-//! Asks an API server again that has too much to do or is starting. Such an answer says nothing about the request.
+//! Retries requests to an API server that is overloaded or starting. Such a response says nothing about the request.
 
 use std::time::Duration;
 
@@ -7,38 +7,37 @@ use kube::client::Body;
 use tokio::time::{Instant, Sleep, sleep_until};
 use tower::{BoxError, retry::Policy};
 
-/// For all further tries of one call. Each call has two seconds more, so that the server's last words are not lost.
-const TRIES: Duration = Duration::from_secs(8);
-/// The first and the longest pause, unless the server asks for another one.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(2));
+/// For all retries of one call. A call's timeout is two seconds longer, so that the server's last message is not lost.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(8);
+/// The first and the longest delay, unless the server sends `Retry-After`.
+const RETRY_DELAY_RANGE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(2));
 
-/// Whether an answer with this status says that the server cannot answer now.
 pub(super) const fn is_busy(status: u16) -> bool {
     matches!(status, 429 | 502..=504)
 }
 
-/// Each call has a copy of its own from its first refusal on.
+/// The retry policy. Each call gets its own copy at its first rejection.
 #[derive(Clone, Debug)]
-pub(super) struct Again {
+pub(super) struct Backoff {
     by: Option<Instant>,
     pause: Duration,
 }
 
-impl Default for Again {
+impl Default for Backoff {
     fn default() -> Self {
-        Self { by: None, pause: PAUSE.0 }
+        Self { by: None, pause: RETRY_DELAY_RANGE.0 }
     }
 }
 
-impl<B> Policy<Request<Body>, Response<B>, BoxError> for Again {
+impl<B> Policy<Request<Body>, Response<B>, BoxError> for Backoff {
     type Future = Sleep;
 
     fn retry(&mut self, _: &mut Request<Body>, answer: &mut Result<Response<B>, BoxError>) -> Option<Sleep> {
         let answer = answer.as_ref().ok().filter(|answer| is_busy(answer.status().as_u16()))?;
         let wanted = answer.headers().get(RETRY_AFTER).and_then(|wanted| wanted.to_str().ok()?.parse().ok());
-        let at = Instant::now() + wanted.map_or(self.pause, Duration::from_secs).max(PAUSE.0);
-        self.pause = (self.pause * 2).min(PAUSE.1);
-        let by = *self.by.get_or_insert_with(|| Instant::now() + TRIES);
+        let at = Instant::now() + wanted.map_or(self.pause, Duration::from_secs).max(RETRY_DELAY_RANGE.0);
+        self.pause = (self.pause * 2).min(RETRY_DELAY_RANGE.1);
+        let by = *self.by.get_or_insert_with(|| Instant::now() + RETRY_TIMEOUT);
         (at <= by).then(|| sleep_until(at))
     }
 
@@ -61,7 +60,7 @@ mod tests {
 
     /// The pauses before each further try, in milliseconds.
     async fn pauses(status: u16, wanted: Option<&str>) -> Vec<u128> {
-        let mut policy = Again::default();
+        let mut policy = Backoff::default();
         let mut request = Request::new(Body::empty());
         let mut pauses = Vec::new();
         loop {
