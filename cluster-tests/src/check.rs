@@ -22,7 +22,7 @@
 //! | [`hash`] | S12: nodes that have applied the same entries have the same state |
 //! | [`placement`] | S7, S14: an attempt runs on the worker to which it was scheduled, and all nodes say so |
 //! | [`residue`] | S13: nothing is left over of attempts that have ended |
-//! | [`overcommit`] | S14: no worker gets more jobs than it has room for |
+//! | [`overcommit`] | S14: no worker gets more jobs than its capacity allows |
 //! | [`identity`] | S15: a removed identity is never served again |
 //! | [`planned`] | S18: a job starts after those that it needs, and no limit is exceeded |
 //! | [`damage`] | S16: a node with damaged files repairs them, is replaced or ends; it never serves wrong data |
@@ -95,10 +95,8 @@ pub struct Finding {
     pub text: String,
 }
 
-/// The result of one checker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// The checker's name.
     pub name: &'static str,
     /// The promises that the checker stands for.
     pub promises: &'static str,
@@ -177,7 +175,6 @@ pub struct Checker {
 }
 
 impl Checker {
-    /// Judges a history.
     #[must_use]
     pub fn check(&self, evidence: &Evidence) -> Report {
         let mut judge =

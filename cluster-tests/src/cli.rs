@@ -15,8 +15,7 @@ use crate::{
     proc::{self, Proc},
 };
 
-/// The longest time that a command may take.
-const LONGEST: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Where `hodei-node` is called, and with which servers and identity.
 #[derive(Clone, Debug)]
@@ -29,16 +28,12 @@ pub struct Cli {
     binaries: Option<PathBuf>,
 }
 
-/// The output of a command.
 #[derive(Clone, Debug)]
 pub struct Output {
     /// The exit code; 128+n after signal n.
     pub code: i32,
-    /// Bytes on standard output.
     pub stdout: Vec<u8>,
-    /// Text on standard error.
     pub stderr: String,
-    /// How long the command took.
     pub took: Duration,
 }
 
@@ -80,28 +75,24 @@ impl Cli {
         }
     }
 
-    /// Uses this identity.
     #[must_use]
     pub fn with_identity(mut self, dir: impl Into<PathBuf>) -> Self {
         self.identity = Some(dir.into());
         self
     }
 
-    /// Uses these servers.
     #[must_use]
     pub fn at<S: Into<String>>(mut self, servers: impl IntoIterator<Item = S>) -> Self {
         self.servers = servers.into_iter().map(Into::into).collect();
         self
     }
 
-    /// Sets the timeout of each request.
     #[must_use]
     pub fn request_timeout(mut self, bound: Duration) -> Self {
         self.request_timeout = Some(bound);
         self
     }
 
-    /// Adds environment variables.
     #[must_use]
     pub fn env(mut self, variables: &[(String, String)]) -> Self {
         self.env = variables.to_vec();
@@ -161,8 +152,8 @@ impl Cli {
             // If the program does not read its input, it closes the pipe early. Its exit code tells what happened.
             let _ = pipe.write_all(input.as_bytes()).await;
         }
-        let done = tokio::time::timeout(LONGEST, child.wait_with_output()).await;
-        let output = done.unwrap_or_else(|_| panic!("hodei-node {args:?} took longer than {LONGEST:?}"));
+        let done = tokio::time::timeout(COMMAND_TIMEOUT, child.wait_with_output()).await;
+        let output = done.unwrap_or_else(|_| panic!("hodei-node {args:?} took longer than {COMMAND_TIMEOUT:?}"));
         let output = output.expect("a child can be waited for");
         Output {
             code: exit_code(output.status),

@@ -66,19 +66,16 @@ impl Client {
         self.channel.clone()
     }
 
-    /// The client for jobs.
     #[must_use]
     pub fn jobs(&self) -> JobExecutionServiceClient<Channel> {
         JobExecutionServiceClient::new(self.channel.clone())
     }
 
-    /// The client for logs.
     #[must_use]
     pub fn logs(&self) -> LogStreamServiceClient<Channel> {
         LogStreamServiceClient::new(self.channel.clone()).max_decoding_message_size(64 << 20)
     }
 
-    /// The client for membership and status.
     #[must_use]
     pub fn cluster(&self) -> ClusterServiceClient<Channel> {
         ClusterServiceClient::new(self.channel.clone())
@@ -150,7 +147,6 @@ pub struct Entry {
     pub sequence: u64,
     /// [`STDOUT`], [`STDERR`] or [`GAP`].
     pub kind: u32,
-    /// Its bytes.
     pub data: Vec<u8>,
 }
 

@@ -25,9 +25,9 @@ use crate::{
 
 /// How long a node or an agent may take to become ready. This is generous, because several clusters may share two
 /// cores.
-pub const START: Duration = Duration::from_secs(30);
+pub const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the cluster may take to settle after a change.
-pub const SETTLE: Duration = Duration::from_secs(30);
+pub const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Nodes and agents on loopback, and the directory that contains all their files.
 #[derive(Debug)]
@@ -181,7 +181,7 @@ impl Cluster {
             self.token("user").await;
             tokens().await.iter().any(|token| token.created_at_ms >= newest.expires_at_ms)
         };
-        wait::until_true("the token has expired", SETTLE, expired).await;
+        wait::until_true("the token has expired", SETTLE_TIMEOUT, expired).await;
     }
 
     /// Starts an agent that connects to the nodes `gateways`, and waits until it accepts jobs.
@@ -303,7 +303,7 @@ impl Cluster {
 
     /// Like [`Cluster::status`], but waits until the node answers.
     pub async fn wait_status(&self, node: usize) -> Value {
-        wait::until("the node answers `cluster status`", SETTLE, || self.status(node)).await
+        wait::until("the node answers `cluster status`", SETTLE_TIMEOUT, || self.status(node)).await
     }
 
     /// Waits until every running node reports the same leader and `nodes` healthy voters.
@@ -312,12 +312,16 @@ impl Cluster {
             if node.process.is_none() {
                 continue;
             }
-            wait::until_true(&format!("{nodes} healthy voters as {} sees it", node.name), SETTLE, || async move {
-                let Some(status) = self.status(index).await else { return false };
-                let members = status["nodes"].as_array().cloned().unwrap_or_default();
-                let good = |member: &Value| member["role"] == "voter" && member["healthy"] == true;
-                !status["leader"].is_null() && members.len() == nodes && members.iter().all(good)
-            })
+            wait::until_true(
+                &format!("{nodes} healthy voters as {} sees it", node.name),
+                SETTLE_TIMEOUT,
+                || async move {
+                    let Some(status) = self.status(index).await else { return false };
+                    let members = status["nodes"].as_array().cloned().unwrap_or_default();
+                    let good = |member: &Value| member["role"] == "voter" && member["healthy"] == true;
+                    !status["leader"].is_null() && members.len() == nodes && members.iter().all(good)
+                },
+            )
             .await;
         }
     }
@@ -329,7 +333,7 @@ impl Cluster {
 
     /// Waits for a leader that is not `old`, and returns its index.
     pub async fn leader_other_than(&self, old: Option<usize>) -> usize {
-        wait::until("a running node leads", SETTLE, || async move {
+        wait::until("a running node leads", SETTLE_TIMEOUT, || async move {
             for index in self.running() {
                 let leader = self.status(index).await.and_then(|status| self.index_of(&status, &status["leader"]));
                 match leader {
@@ -357,7 +361,7 @@ impl Cluster {
     /// If no running node knows it.
     pub async fn id_of(&self, node: usize) -> u64 {
         let address = self.nodes[node].address.to_string();
-        wait::until("the node is a member", SETTLE, || {
+        wait::until("the node is a member", SETTLE_TIMEOUT, || {
             let address = address.clone();
             async move {
                 let status = self.status(*self.running().first()?).await?;
@@ -372,7 +376,7 @@ impl Cluster {
     pub async fn lead(&self, node: usize) {
         let id = self.id_of(node).await.to_string();
         // On a busy machine another node may be elected instead.
-        wait::until_true("the leadership was transferred", SETTLE, || async {
+        wait::until_true("the leadership was transferred", SETTLE_TIMEOUT, || async {
             let leads = self.leader().await == node;
             if !leads {
                 let _ = self.cli().run(&["cluster", "transfer-leader", &id]).await;
@@ -384,7 +388,7 @@ impl Cluster {
 
     /// Waits until `worker list` shows the worker as `wanted`, and returns its row.
     pub async fn wait_worker(&self, worker: &str, wanted: impl Fn(&Value) -> bool) -> Value {
-        wait::until("`worker list` shows the expected row", SETTLE, || async {
+        wait::until("`worker list` shows the expected row", SETTLE_TIMEOUT, || async {
             let output = self.cli().run(&["worker", "list", "--output", "json"]).await;
             let workers: Value = serde_json::from_slice(&output.stdout).ok()?;
             workers.as_array()?.iter().find(|row| row["id"] == worker).filter(|row| wanted(row)).cloned()
@@ -405,7 +409,7 @@ impl Cluster {
 
     /// Waits until the job is as `wanted`.
     pub async fn wait_job(&self, id: &str, what: &str, wanted: impl Fn(&Value) -> bool) -> Value {
-        wait::until(&format!("job {id}: {what}"), SETTLE, || async {
+        wait::until(&format!("job {id}: {what}"), SETTLE_TIMEOUT, || async {
             let output = self.cli().run(&["job", "get", id, "--output", "json"]).await;
             serde_json::from_slice(&output.stdout).ok().filter(|job| wanted(job))
         })
@@ -465,7 +469,7 @@ impl Cluster {
         }
         // Watchdogs end after their jobs and write into the directory until then, so wait until no process is left.
         let begun = Instant::now();
-        while begun.elapsed() < SETTLE {
+        while begun.elapsed() < SETTLE_TIMEOUT {
             let left = [self.job_processes(), self.watchdogs(), self.guardians()].concat();
             if left.is_empty() {
                 break;

@@ -127,7 +127,6 @@ impl Disk {
         self.restore_power();
     }
 
-    /// The mount point.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.at
@@ -194,22 +193,22 @@ impl Disk {
 /// If the file system refuses.
 #[must_use]
 #[allow(unsafe_code)]
-pub fn freeze(at: &Path) -> Frozen {
+pub fn freeze(at: &Path) -> FreezeGuard {
     let root = File::open(at).expect("the mount point can be opened");
     let mut unused = 0;
     // SAFETY: the descriptor is open, and the kernel does not look at what the pointer points to.
     let frozen = unsafe { freeze_file_system(root.as_raw_fd(), &raw mut unused) };
     frozen.expect("ext4 can be frozen");
-    Frozen { root }
+    FreezeGuard { root }
 }
 
 /// A frozen file system. Dropping this value thaws it.
 #[derive(Debug)]
-pub struct Frozen {
+pub struct FreezeGuard {
     root: File,
 }
 
-impl Drop for Frozen {
+impl Drop for FreezeGuard {
     #[allow(unsafe_code)]
     fn drop(&mut self) {
         let mut unused = 0;

@@ -16,9 +16,8 @@ const ROOT: &str = "/sys/fs/cgroup";
 /// The prefix of the names of groups. The owner's process id and a number follow.
 const PREFIX: &str = "hodei-test-";
 /// How long a group may take to become empty. A process may have created another one while it was moved out.
-const EMPTY: Duration = Duration::from_secs(1);
-/// The pause between two tries.
-const AGAIN: Duration = Duration::from_millis(10);
+const CGROUP_EMPTY_TIMEOUT: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// What a group limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +40,6 @@ impl Controller {
         Path::new(ROOT).join(name)
     }
 
-    /// Whether this machine has the controller.
     #[must_use]
     pub fn is_there(self) -> bool {
         // The hierarchy of version 2 has neither this file nor these directories.
@@ -111,7 +109,6 @@ impl Group {
         Self::around(process, Controller::Memory, ("memory.limit_in_bytes", "0"))
     }
 
-    /// Whether the group has no process.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.processes().is_empty()
@@ -133,7 +130,7 @@ impl Drop for Group {
             let _ = self.write("freezer.state", "THAWED");
         }
         let outside = self.controller.dir().join("cgroup.procs");
-        let by = Instant::now() + EMPTY;
+        let by = Instant::now() + CGROUP_EMPTY_TIMEOUT;
         loop {
             for pid in self.processes().lines() {
                 // The process may have ended in the meantime.
@@ -145,7 +142,7 @@ impl Drop for Group {
                     eprintln!("{}: {error}", self.at.display());
                     return;
                 }
-                Err(_) => thread::sleep(AGAIN),
+                Err(_) => thread::sleep(RETRY_DELAY),
             }
         }
     }
@@ -171,9 +168,9 @@ mod tests {
     }
 
     /// A shell with a script. It does not outlive its test.
-    struct Running(Child);
+    struct ShellProcess(Child);
 
-    impl Running {
+    impl ShellProcess {
         fn sh(script: &str, args: &[&Path]) -> Self {
             Self(Command::new("sh").args(["-c", script]).args(args).spawn().expect("sh runs"))
         }
@@ -187,7 +184,7 @@ mod tests {
         }
     }
 
-    impl Drop for Running {
+    impl Drop for ShellProcess {
         fn drop(&mut self) {
             let _ = self.0.kill();
             let _ = self.0.wait();
@@ -211,7 +208,7 @@ mod tests {
         let disk = Disk::new(dir.path(), "disk", 16);
         let script = r#"while [ ! -e "$1" ]; do sleep 0.01; done; for i in 1 2 3 4 5; do dd if=/dev/zero of="$0" bs=512 count=1 oflag=sync 2>&1; done"#;
         let [file, go] = [disk.path().join("file"), dir.path().join("go")];
-        let mut writer = Running::sh(script, &[&file, &go]);
+        let mut writer = ShellProcess::sh(script, &[&file, &go]);
         let device = fs::metadata(disk.path()).expect("it is mounted").dev();
         let slow = Group::slow(writer.pid(), device, 5);
         let begun = Instant::now();
@@ -231,7 +228,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory can be made");
         let [ticks, others] = ["ticks", "others"].map(|name| dir.path().join(name));
         let script = r#"while :; do echo >> "$0"; sleep 0.01; done"#;
-        let [child, _other] = [&ticks, &others].map(|file| Running::sh(script, &[file]));
+        let [child, _other] = [&ticks, &others].map(|file| ShellProcess::sh(script, &[file]));
         let count_of = |file: &Path| fs::metadata(file).map_or(0, |file| file.len());
         let count = || count_of(&ticks);
         until("it begins", || count() > 0);
@@ -251,13 +248,13 @@ mod tests {
             return;
         }
         // The owner lives until the group has a process, because other tests sweep too.
-        let mut owner = Running::sh("exec sleep 60", &[]);
+        let mut owner = ShellProcess::sh("exec sleep 60", &[]);
         let dir = Controller::Freezer.dir();
         let [left, held] = [owner.0.id(), std::process::id()].map(|pid| dir.join(format!("{PREFIX}{pid}-sweep")));
         for group in [&left, &held] {
             fs::create_dir(group).expect("a group can be made");
         }
-        let mut child = Running::sh("exec sleep 60", &[]);
+        let mut child = ShellProcess::sh("exec sleep 60", &[]);
         fs::write(left.join("cgroup.procs"), child.pid().to_string()).expect("a process can be moved");
         fs::write(left.join("freezer.state"), "FROZEN").expect("a group can be frozen");
         let _ = owner.0.kill();
@@ -279,7 +276,7 @@ mod tests {
         if !can(Controller::Freezer) {
             return;
         }
-        let child = Running::sh("while :; do sleep 0.05 & wait; done", &[]);
+        let child = ShellProcess::sh("while :; do sleep 0.05 & wait; done", &[]);
         for _ in 0..20 {
             let group = Group::around(child.pid(), Controller::Freezer, ("freezer.state", "THAWED"));
             let at = group.at.clone();
@@ -294,7 +291,7 @@ mod tests {
         if !can(Controller::Memory) {
             return;
         }
-        let mut child = Running::sh("x=y; while :; do x=$x$x; sleep 0.01; done", &[]);
+        let mut child = ShellProcess::sh("x=y; while :; do x=$x$x; sleep 0.01; done", &[]);
         let group = Group::starved(child.pid());
         assert_eq!(child.wait().signal(), Some(9));
         assert!(group.is_empty());

@@ -27,6 +27,7 @@ pub mod clock;
 pub mod cluster;
 pub mod damage;
 pub mod disk;
+pub mod docker_cluster;
 pub mod failpoints;
 pub mod groups;
 pub mod history;
@@ -43,7 +44,6 @@ pub mod terminal;
 pub mod wait;
 pub mod witness;
 pub mod workload;
-pub mod workshop;
 
 pub use cli::{Cli, Output};
 pub use client::Client;

@@ -20,14 +20,13 @@ use std::{ops::RangeInclusive, path::PathBuf, thread::JoinHandle};
 use rand::{Rng as _, rngs::SmallRng, seq::IndexedRandom as _};
 
 use crate::{
-    disk::{self, Frozen},
+    disk::{self, FreezeGuard},
     failpoints::Failpoints,
     groups::Group,
     history::{Fault, Phase},
     run::world::World,
 };
 
-/// A kind of fault.
 pub struct Kind {
     /// The name in histories and schedules.
     pub name: &'static str,
@@ -37,7 +36,6 @@ pub struct Kind {
     pub nodes: usize,
     /// Whether no other fault may happen at the same time, because its effect is judged by itself.
     pub alone: bool,
-    /// How long it lasts, in milliseconds.
     pub lasts_ms: RangeInclusive<u64>,
     begin: fn(&mut World, &mut SmallRng) -> Option<Active>,
 }
@@ -98,7 +96,6 @@ pub const KINDS: &[&[Kind]] = &[
     points::KINDS,
 ];
 
-/// All kinds of fault.
 pub fn kinds() -> impl Iterator<Item = &'static Kind> {
     KINDS.iter().copied().flatten()
 }
@@ -123,7 +120,7 @@ enum Undo {
     /// Release a process from its control group, if the kernel has not killed it there.
     Feed(Group),
     /// Thaw a node's disk.
-    ThawDisk(Frozen),
+    ThawDisk(FreezeGuard),
     /// Remove the file that fills a disk.
     Empty(PathBuf),
     /// Kill a node and mount its disk again, with free space below it.
@@ -203,7 +200,7 @@ pub fn begin(world: &mut World, kind: &Kind, rng: &mut SmallRng) -> Option<Activ
     active.fault.kind = kind.name.to_owned();
     world.reserve(&active.nodes, &active.agents, true);
     if !active.fault.minority.is_empty() {
-        world.field.part(&active.fault.minority);
+        world.context.part(&active.fault.minority);
     }
     Some(active)
 }
@@ -264,7 +261,7 @@ pub fn heal(world: &mut World, mut active: Active) {
     }
     world.reserve(&active.nodes, &active.agents, false);
     if !active.fault.minority.is_empty() {
-        world.field.join(&active.fault.minority);
+        world.context.join(&active.fault.minority);
     }
 }
 

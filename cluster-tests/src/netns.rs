@@ -30,7 +30,7 @@ use std::{
 
 use nix::sched::{CloneFlags, setns, unshare};
 
-pub use self::switch::{Link, Links, Way};
+pub use self::switch::{Direction, Link, Links};
 use self::switch::{Switch, tap};
 pub use crate::disk::permitted;
 
@@ -150,7 +150,7 @@ impl Net {
 
     /// Adds faults to links. [`Net::remove_faults`] removes them by the returned number. If faults overlap, the
     /// worst value counts.
-    pub fn add_faults(&self, ways: Vec<(Way, Link)>) -> u64 {
+    pub fn add_faults(&self, ways: Vec<(Direction, Link)>) -> u64 {
         self.switch.links().add_faults(ways)
     }
 
@@ -192,7 +192,6 @@ impl Net {
         }
     }
 
-    /// The host of the calling thread.
     #[must_use]
     pub fn here(&self) -> Host {
         self.here.clone()
@@ -224,14 +223,13 @@ impl Host {
         Ipv4Addr::new(10, 94, subnet, self.number)
     }
 
-    /// Adds or deletes the host's address.
     fn change_address(&self, how: &str) {
         self.ip(&["address", how, &format!("{}/16", self.address()), "dev", DEVICE]);
     }
 
     /// The direction from this host to another one.
     #[must_use]
-    pub fn to(&self, other: &Self) -> Way {
+    pub fn to(&self, other: &Self) -> Direction {
         (self.number, other.number)
     }
 
@@ -309,9 +307,9 @@ mod tests {
     use super::*;
 
     const PORT: u16 = 7;
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const DELIVERY_TIMEOUT: Duration = Duration::from_secs(20);
     /// How long to wait before a link counts as cut. Packets on a working link arrive sooner.
-    const SILENCE: Duration = Duration::from_millis(300);
+    const CUT_LINK_TIMEOUT: Duration = Duration::from_millis(300);
 
     fn on<T: Send + 'static>(host: &Host, act: impl FnOnce() -> T + Send + 'static) -> T {
         let namespace = Arc::clone(&host.namespace);
@@ -328,11 +326,11 @@ mod tests {
     }
 
     fn reaches(from: &Host, to: &Host) -> bool {
-        connects(from, to, PATIENCE)
+        connects(from, to, DELIVERY_TIMEOUT)
     }
 
     fn is_cut(from: &Host, to: &Host) -> bool {
-        !connects(from, to, SILENCE)
+        !connects(from, to, CUT_LINK_TIMEOUT)
     }
 
     /// How long it takes to send `bytes` and to get an answer that they have arrived.
@@ -355,7 +353,7 @@ mod tests {
         on(from, move || {
             let sent: Vec<u8> = (0..bytes).map(|at| (at % 251) as u8).collect();
             let begun = Instant::now();
-            let mut stream = TcpStream::connect_timeout(&to, PATIENCE).unwrap();
+            let mut stream = TcpStream::connect_timeout(&to, DELIVERY_TIMEOUT).unwrap();
             stream.write_all(&sent).unwrap();
             stream.shutdown(Shutdown::Write).unwrap();
             let mut arrived = [0; 8];
@@ -411,21 +409,21 @@ mod tests {
                 let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
                 [at_b, at_c].map(|to| socket.send_to(what.as_bytes(), to).unwrap())
             });
-            assert_eq!(hear_at(&c_hears, PATIENCE).as_deref(), Some(what));
+            assert_eq!(hear_at(&c_hears, DELIVERY_TIMEOUT).as_deref(), Some(what));
         };
         let jam = net.add_faults(vec![(a.to(&b), Link { jammed: true, ..Link::GOOD })]);
         say("one");
         say("two");
-        assert_eq!(hear(SILENCE), None);
+        assert_eq!(hear(CUT_LINK_TIMEOUT), None);
         net.remove_faults(jam);
-        assert_eq!([hear(PATIENCE), hear(PATIENCE)].map(Option::unwrap), ["one", "two"]);
+        assert_eq!([hear(DELIVERY_TIMEOUT), hear(DELIVERY_TIMEOUT)].map(Option::unwrap), ["one", "two"]);
         let [first, second] = [0, 0].map(|_| net.add_faults(vec![(a.to(&b), Link::CUT)]));
         net.remove_faults(first);
         say("three");
-        assert_eq!(hear(SILENCE), None);
+        assert_eq!(hear(CUT_LINK_TIMEOUT), None);
         net.remove_faults(second);
         say("four");
-        assert_eq!(hear(PATIENCE).as_deref(), Some("four"));
+        assert_eq!(hear(DELIVERY_TIMEOUT).as_deref(), Some("four"));
     }
 
     #[test]
@@ -441,7 +439,7 @@ mod tests {
         net.readdress(&b);
         assert!(b.address() != before.ip() && reaches(&a, &b) && reaches(&net.here(), &b));
         assert!(
-            on(&a, move || TcpStream::connect_timeout(&before, SILENCE).is_err()),
+            on(&a, move || TcpStream::connect_timeout(&before, CUT_LINK_TIMEOUT).is_err()),
             "nothing answers at the old address"
         );
         net.cut(&a, &b);

@@ -44,7 +44,6 @@ impl Proc {
         Self { name: name.to_owned(), child, stdout, stderr }
     }
 
-    /// The process id.
     #[must_use]
     pub fn pid(&self) -> Pid {
         Pid::from_raw(self.child.id().cast_signed())
@@ -93,12 +92,10 @@ impl Proc {
         .await
     }
 
-    /// Whether the process has ended.
     pub fn is_gone(&mut self) -> bool {
         self.child.try_wait().expect("a child can be waited for").is_some()
     }
 
-    /// The standard output so far.
     #[must_use]
     pub fn stdout(&self) -> Vec<u8> {
         fs::read(&self.stdout).unwrap_or_default()

@@ -27,7 +27,6 @@ pub fn within(dir: &Path) -> Vec<Pid> {
     all().into_iter().filter(is).map(Pid::from_raw).collect()
 }
 
-/// The ids of all processes.
 #[must_use]
 pub fn all() -> Vec<i32> {
     let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };

@@ -36,7 +36,6 @@ use crate::{Cli, Cluster, cluster::Node, run::clock};
 pub struct Record {
     /// When the processes stopped, in Unix seconds.
     pub left_at: u64,
-    /// The number of nodes.
     pub nodes: usize,
     /// The worker id of the agent whose directory is in the archive.
     pub worker: String,

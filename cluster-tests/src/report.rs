@@ -16,9 +16,8 @@ use crate::{
 
 const SECOND: u64 = 1_000_000_000;
 /// How long after the end of a fault the lack of accepted writes still counts as an effect of the fault.
-const AFTERMATH: u64 = 5 * SECOND;
+const AFTER_FAULT_WINDOW_NS: u64 = 5 * SECOND;
 
-/// The figures of one run.
 #[derive(Debug)]
 pub struct Summary {
     seed: u64,
@@ -121,7 +120,7 @@ impl Summary {
         let seconds = |t_ns: u64| (t_ns.saturating_sub(start)) as f64 / SECOND as f64;
         let span = |period: &timeline::FaultPeriod<'_>| {
             let to = period.to_ns.unwrap_or(end);
-            let pause_ms = pause(&acks, period.from_ns, (to + AFTERMATH).min(end)) / 1_000_000;
+            let pause_ms = pause(&acks, period.from_ns, (to + AFTER_FAULT_WINDOW_NS).min(end)) / 1_000_000;
             let healed = period.to_ns.and_then(|to| acks.get(acks.partition_point(|at| *at < to)).map(|at| at - to));
             let back_ms = healed.map(|ns| ns / 1_000_000);
             let (from, to) = (seconds(period.from_ns), seconds(to));
@@ -163,7 +162,6 @@ fn is_further(note: &Note) -> bool {
     matches!(note, Note::Witness(Mark { mark: MarkKind::Start, attempt: 2.., .. }))
 }
 
-/// All kinds of fault that occurred.
 #[must_use]
 pub fn kinds(summaries: &[Summary]) -> BTreeSet<&str> {
     summaries.iter().flat_map(|run| &run.faults).map(|span| span.kind.as_str()).collect()

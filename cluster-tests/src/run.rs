@@ -12,7 +12,7 @@
 //! is written and judged all the same.
 
 pub(crate) mod clock;
-pub mod field;
+pub mod context;
 mod folder;
 mod inventory;
 mod ready;
@@ -32,7 +32,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use uuid::Uuid;
 
 use self::{
-    field::{Field, Pace, Seat},
+    context::{NodeEndpoint, Pace, RunContext},
     task::Task,
     world::{DRIVER, World},
 };
@@ -45,23 +45,22 @@ use crate::{
     workload::{events, identities, jobs, keys, late, planned, polls, tokens, waits, witnessed},
 };
 
-const WARM_UP: Duration = Duration::from_secs(3);
+const WARM_UP_PERIOD: Duration = Duration::from_secs(3);
 /// How long to wait until an inventory shows running jobs.
-const INVENTORY_BY: Duration = Duration::from_secs(10);
+const INVENTORY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the driver looks for something to do.
-const TICK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a fault waits until there is a node or an agent that it can affect.
-const PATIENCE: Duration = Duration::from_secs(30);
+const FAULT_TARGET_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long clients go on as before after faults are healed.
-const CLIENTS_GO_ON: Duration = Duration::from_secs(2);
+const COOL_DOWN_PERIOD: Duration = Duration::from_secs(2);
 /// How long all nodes may take to have the same state and to serve a new write and a new read.
-const SETTLED: Duration = Duration::from_secs(10);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long all jobs may take to end after clients have begun the last one.
-const JOBS_END: Duration = Duration::from_secs(45);
+const JOBS_END_TIMEOUT: Duration = Duration::from_secs(45);
 /// How often a node is asked for its list of jobs until it answers.
 const LISTS: u32 = 3;
-/// How long each client may take to end.
-const CLIENTS_END: Duration = Duration::from_secs(20);
+const CLIENT_STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often each node must be polled after everything has ended.
 const POLLS: u32 = 5;
 /// How many clients submit jobs.
@@ -76,7 +75,7 @@ const LOGS: usize = 10;
 ///
 /// # Panics
 /// If the process is not root, or the cluster does not start.
-pub async fn run(plan: &Plan, keep: Option<&Path>) -> Judged {
+pub async fn run(plan: &Plan, keep: Option<&Path>) -> RunResult {
     run_in(World::new(plan).await, plan, keep).await
 }
 
@@ -84,25 +83,25 @@ pub async fn run(plan: &Plan, keep: Option<&Path>) -> Judged {
 ///
 /// # Panics
 /// If the folder cannot be written, or a checker panics. What was written is kept then.
-pub async fn run_in(mut world: World, plan: &Plan, keep: Option<&Path>) -> Judged {
-    let field = world.field.clone();
-    field.history().note(DRIVER, "", Note::Run(describe(plan)));
+pub async fn run_in(mut world: World, plan: &Plan, keep: Option<&Path>) -> RunResult {
+    let context = world.context.clone();
+    context.history().note(DRIVER, "", Note::Run(describe(plan)));
     if let Err(words) = caught(run_plan(&mut world, plan)).await {
-        field.violation(format!("the run panicked: {words}"));
+        context.violation(format!("the run panicked: {words}"));
     }
     world.check_processes();
     // If the run panicked, some clients may still be running.
-    field.quieten();
-    field.end();
+    context.quieten();
+    context.end();
     world.keep(true);
     let folder = keep.map_or_else(|| world.dir().join("run"), Path::to_path_buf);
-    folder::write(&folder, plan, field.history(), [field.dir(), world.cluster.dir()])
+    folder::write(&folder, plan, context.history(), [context.dir(), world.cluster.dir()])
         .expect("the folder of the run can be written");
     let evidence =
         Evidence::read(&folder).unwrap_or_else(|e| panic!("the folder that was written has no valid history: {e}"));
     let reports = check::check_all(&evidence);
     world.keep(reports.verdict() != check::Verdict::Valid && keep.is_none());
-    Judged { evidence, reports, folder }
+    RunResult { evidence, reports, folder }
 }
 
 /// Runs the clients and the faults of the plan.
@@ -118,24 +117,22 @@ async fn run_plan(world: &mut World, plan: &Plan) {
 async fn warm_up(world: &World) {
     let begun = Instant::now();
     let mut has_inventory = false;
-    while begun.elapsed() < WARM_UP || !has_inventory && begun.elapsed() < INVENTORY_BY {
+    while begun.elapsed() < WARM_UP_PERIOD || !has_inventory && begun.elapsed() < INVENTORY_TIMEOUT {
         has_inventory = has_inventory || world.busy_inventory();
-        sleep(TICK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// A run that has ended, with its verdict.
 #[derive(Debug)]
-pub struct Judged {
-    /// The history of the run.
+pub struct RunResult {
     pub evidence: Evidence,
-    /// What the checkers say.
     pub reports: Reports,
     /// The folder of the run. It exists if the caller wanted to keep it or the run is not valid.
     pub folder: PathBuf,
 }
 
-impl Judged {
+impl RunResult {
     /// Whether all promises were kept.
     #[must_use]
     pub fn is_valid(&self) -> bool {
@@ -152,7 +149,7 @@ fn describe(plan: &Plan) -> Run {
         scenario: plan.scenario.clone(),
         seed: plan.seed,
         promises: plan.promises().map(str::to_owned).collect(),
-        deadline_ms: u64::try_from(field::DEADLINE.as_millis()).unwrap_or(u64::MAX),
+        deadline_ms: u64::try_from(context::REQUEST_TIMEOUT.as_millis()).unwrap_or(u64::MAX),
         least_operations: plan.least_operations(),
         least_faults,
         hits_leader: plan.hits_leader(),
@@ -176,31 +173,31 @@ struct Clients {
 
 impl Clients {
     fn start(world: &World, plan: &Plan) -> Self {
-        let field = &world.field;
+        let context = &world.context;
         Self {
             polls: (0..plan.nodes)
-                .map(|index| Task::spawn(format!("poll {index}"), polls::poll(field.clone(), index)))
+                .map(|index| Task::spawn(format!("poll {index}"), polls::poll(context.clone(), index)))
                 .collect(),
             events: (STREAMS.into_iter().map(|pace| (pace, [].as_slice())).chain([(Pace::Steady, events::SOME)]))
                 .enumerate()
                 .map(|(index, (pace, kinds))| {
                     let who = format!("reader {index} of events");
-                    Task::spawn(who, events::follow(field.clone(), index, pace, kinds))
+                    Task::spawn(who, events::follow(context.clone(), index, pace, kinds))
                 })
                 .collect(),
             submitters: (0..SUBMITTERS)
-                .map(|index| Task::spawn(format!("submitter {index}"), jobs::submit(field.clone())))
+                .map(|index| Task::spawn(format!("submitter {index}"), jobs::submit(context.clone())))
                 .chain([
-                    Task::spawn("the race for tokens", tokens::race(field.clone())),
-                    Task::spawn("the race for tokens across cuts", tokens::race_across_cuts(field.clone())),
-                    Task::spawn("the race for keys", keys::race(field.clone())),
-                    Task::spawn("the submitter of planned jobs", planned::submit(field.clone())),
+                    Task::spawn("the race for tokens", tokens::race(context.clone())),
+                    Task::spawn("the race for tokens across cuts", tokens::race_across_cuts(context.clone())),
+                    Task::spawn("the race for keys", keys::race(context.clone())),
+                    Task::spawn("the submitter of planned jobs", planned::submit(context.clone())),
                 ])
                 .collect(),
-            witnessed: Task::spawn("the submitter of witnessed jobs", witnessed::submit(field.clone())),
-            identities: Task::spawn("the client that removes agents", identities::enroll_and_remove(field.clone())),
-            late: Task::spawn("the client that reports results too late", late::report(field.clone())),
-            waiter: Task::spawn("the client that waits for jobs", waits::for_ends(field.clone())),
+            witnessed: Task::spawn("the submitter of witnessed jobs", witnessed::submit(context.clone())),
+            identities: Task::spawn("the client that removes agents", identities::enroll_and_remove(context.clone())),
+            late: Task::spawn("the client that reports results too late", late::report(context.clone())),
+            waiter: Task::spawn("the client that waits for jobs", waits::for_ends(context.clone())),
         }
     }
 }
@@ -236,16 +233,16 @@ async fn drive(world: &mut World, steps: &[Step]) {
             // Beginning a fault may take a while, and it may have effects from the first moment on.
             let begun_ns = now_ns();
             let Some(fault) = begin(world, step, active.is_empty()) else {
-                return now < at.max(busy_until) + PATIENCE;
+                return now < at.max(busy_until) + FAULT_TARGET_TIMEOUT;
             };
             let key = number.to_string();
             let note = Body::Note(Note::Fault(fault.begun()));
-            world.field.history().extend([Record::new(begun_ns, DRIVER, &key, note)]);
+            world.context.history().extend([Record::new(begun_ns, DRIVER, &key, note)]);
             active.push((now + Duration::from_millis(step.for_ms), key, fault));
             false
         });
         world.supervise();
-        sleep(TICK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -260,60 +257,67 @@ fn end(world: &mut World, key: &str, fault: Active) {
     let ended = fault.ended();
     nemesis::heal(world, fault);
     world.supervise();
-    world.field.history().note(DRIVER, key, Note::Fault(ended));
+    world.context.history().note(DRIVER, key, Note::Fault(ended));
 }
 
 /// After the last fault: waits until the cluster has settled, and looks at everything.
 async fn settle(world: &mut World, plan: &Plan, clients: Clients) {
-    let field = world.field.clone();
+    let context = world.context.clone();
     let healed = Instant::now();
-    field.reset_polls();
+    context.reset_polls();
     let calm = async {
-        sleep_until(healed + CLIENTS_GO_ON).await;
-        field.quieten();
+        sleep_until(healed + COOL_DOWN_PERIOD).await;
+        context.quieten();
     };
     let back = async {
         // A node that did not come back is asked, too, because its answers are evidence.
         let _ = world.wait_for_nodes().await;
-        join_all(field.seats().into_iter().map(|seat| write_and_read(&field, seat, healed + SETTLED))).await;
+        join_all(
+            context.endpoints().into_iter().map(|endpoint| write_and_read(&context, endpoint, healed + SETTLE_TIMEOUT)),
+        )
+        .await;
     };
     tokio::join!(calm, back);
     // Polls can find equal states only if no client changes the state. So nothing else is requested before.
-    until(healed + SETTLED, || field.have_same_state()).await;
+    until(healed + SETTLE_TIMEOUT, || context.have_same_state()).await;
     for client in clients.submitters {
-        client.joined(&field, CLIENTS_END).await;
+        client.joined(&context, CLIENT_STOP_TIMEOUT).await;
     }
-    let (auditor, _) = field.process();
-    let found = jobs_end(world, &field, auditor).await;
-    let witnessed = clients.witnessed.joined(&field, witnessed::READERS_END + CLIENTS_END).await.unwrap_or_default();
-    clients.late.joined(&field, late::ROUNDS_END).await;
-    clients.waiter.joined(&field, CLIENTS_END).await;
-    let mut removed = clients.identities.joined(&field, CLIENTS_END).await.unwrap_or_default();
+    let (auditor, _) = context.process();
+    let found = jobs_end(world, &context, auditor).await;
+    let witnessed = clients
+        .witnessed
+        .joined(&context, witnessed::READERS_END_TIMEOUT + CLIENT_STOP_TIMEOUT)
+        .await
+        .unwrap_or_default();
+    clients.late.joined(&context, late::LAST_ROUNDS_TIMEOUT).await;
+    clients.waiter.joined(&context, CLIENT_STOP_TIMEOUT).await;
+    let mut removed = clients.identities.joined(&context, CLIENT_STOP_TIMEOUT).await.unwrap_or_default();
     // Before this time, a node need not be able to deliver all logs.
-    sleep_until(healed + SETTLED).await;
-    audit(&field, auditor, &found, &witnessed).await;
-    identities::try_again(&field, auditor, &mut removed).await;
+    sleep_until(healed + SETTLE_TIMEOUT).await;
+    audit(&context, auditor, &found, &witnessed).await;
+    identities::try_again(&context, auditor, &mut removed).await;
     for (id, identity) in &world.removed {
-        identities::try_as_node(&field, auditor, *id, identity).await;
+        identities::try_as_node(&context, auditor, *id, identity).await;
     }
     // Nothing changes any more. Polls and streams must see this last state, too.
-    field.reset_polls();
-    until(Instant::now() + SETTLED, || field.was_polled(POLLS) && field.streams_agree(STREAMS.len())).await;
+    context.reset_polls();
+    until(Instant::now() + SETTLE_TIMEOUT, || context.was_polled(POLLS) && context.streams_agree(STREAMS.len())).await;
     let live = found.values().filter(|job| !is_over(job)).map(|job| format!("{}/{}", job.id, job.attempt));
     if plan.small_logs {
         world.require_snapshots();
     }
     world.inventory(&found.keys().map(String::as_str).collect(), live.collect());
-    field.end();
+    context.end();
     for client in clients.polls.into_iter().chain(clients.events) {
-        client.joined(&field, CLIENTS_END).await;
+        client.joined(&context, CLIENT_STOP_TIMEOUT).await;
     }
 }
 
 /// Waits until `holds` is true, but not longer than until `by`.
 async fn until(by: Instant, holds: impl Fn() -> bool) {
     while Instant::now() < by && !holds() {
-        sleep(TICK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -322,12 +326,12 @@ fn is_over(job: &Job) -> bool {
 }
 
 /// Submits and reads a job at a node, and repeats this until both have succeeded.
-async fn write_and_read(field: &Field, seat: Seat, by: Instant) {
-    let (proc, _) = field.process();
+async fn write_and_read(context: &RunContext, endpoint: NodeEndpoint, by: Instant) {
+    let (proc, _) = context.process();
     while Instant::now() < by {
         let id = Uuid::now_v7().to_string();
-        let accepted = jobs::queue(field, proc, seat, &id, None, jobs::nothing(), ("true", Some(0))).await;
-        if accepted.is_ok() && jobs::get(field, proc, seat, &id, false).await.is_ok() {
+        let accepted = jobs::queue(context, proc, endpoint, &id, None, jobs::nothing(), ("true", Some(0))).await;
+        if accepted.is_ok() && jobs::get(context, proc, endpoint, &id, false).await.is_ok() {
             return;
         }
         sleep(Duration::from_millis(100)).await;
@@ -335,16 +339,16 @@ async fn write_and_read(field: &Field, seat: Seat, by: Instant) {
 }
 
 /// Waits until every job has ended, but not too long. Returns all jobs.
-async fn jobs_end(world: &World, field: &Field, proc: u32) -> BTreeMap<String, Job> {
-    let by = Instant::now() + JOBS_END;
+async fn jobs_end(world: &World, context: &RunContext, proc: u32) -> BTreeMap<String, Job> {
+    let by = Instant::now() + JOBS_END_TIMEOUT;
     let mut seen = BTreeMap::new();
     loop {
-        for seat in field.seats() {
-            let Ok((jobs, _)) = jobs::pages(&world.cluster.client_at(seat.address)).await else { continue };
+        for endpoint in context.endpoints() {
+            let Ok((jobs, _)) = jobs::pages(&world.cluster.client_at(endpoint.address)).await else { continue };
             for job in jobs {
                 // Reads each job once when it is first seen to have ended, so that the history shows when that was.
                 if is_over(&job) && !seen.get(&job.id).is_some_and(is_over) {
-                    let _ = jobs::get(field, proc, seat, &job.id, false).await;
+                    let _ = jobs::get(context, proc, endpoint, &job.id, false).await;
                 }
                 seen.insert(job.id.clone(), job);
             }
@@ -358,10 +362,10 @@ async fn jobs_end(world: &World, field: &Field, proc: u32) -> BTreeMap<String, J
 }
 
 /// Asks every node which jobs there are, and reads some logs whole from every node.
-async fn audit(field: &Field, auditor: u32, found: &BTreeMap<String, Job>, witnessed: &[String]) {
-    for seat in field.seats() {
+async fn audit(context: &RunContext, auditor: u32, found: &BTreeMap<String, Job>, witnessed: &[String]) {
+    for endpoint in context.endpoints() {
         for _ in 0..LISTS {
-            if jobs::list(field, auditor, seat).await.is_ok() {
+            if jobs::list(context, auditor, endpoint).await.is_ok() {
                 break;
             }
         }
@@ -369,7 +373,7 @@ async fn audit(field: &Field, auditor: u32, found: &BTreeMap<String, Job>, witne
         let over = || witnessed.iter().rev().filter_map(|id| found.get(id)).filter(|job| is_over(job));
         let (again, once) = (over().filter(|job| job.attempt > 1), over().filter(|job| job.attempt <= 1));
         for job in again.chain(once).take(LOGS) {
-            witnessed::read_at(field, seat, &job.id, job.attempt).await;
+            witnessed::read_at(context, endpoint, &job.id, job.attempt).await;
         }
     }
 }

@@ -12,11 +12,11 @@ use crate::nemesis::{self, Class, Kind};
 
 /// How long there are no faults between two rounds, in milliseconds. Checkers then judge whether the cluster recovers
 /// in time.
-const CALM_MS: u64 = 12_000;
+const CALM_PERIOD_MS: u64 = 12_000;
 /// The shortest time between two faults that kill a process at a failpoint.
-const POINTS_APART_MS: u64 = 3_000;
+const MIN_FAILPOINT_INTERVAL_MS: u64 = 3_000;
 /// The time between the beginnings of two faults of a round.
-const APART_MS: std::ops::RangeInclusive<u64> = 1_500..=5_000;
+const FAULT_INTERVAL_MS: std::ops::RangeInclusive<u64> = 1_500..=5_000;
 
 /// The promises that every run allows checkers to judge.
 const ALWAYS: &[&str] = &[
@@ -46,26 +46,19 @@ const OPERATIONS: usize = 50;
 /// A planned fault.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Step {
-    /// The kind of fault.
     pub kind: String,
     /// When it begins, in milliseconds after the warm-up.
     pub at_ms: u64,
-    /// How long it lasts, in milliseconds.
     pub for_ms: u64,
     /// The seed of its random choices, such as that of a node.
     pub seed: u64,
 }
 
-/// A plan of a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
-    /// The name of the scenario.
     pub scenario: String,
-    /// The seed of all random choices.
     pub seed: u64,
-    /// How many nodes.
     pub nodes: usize,
-    /// How many agents.
     pub agents: usize,
     /// Whether nodes make snapshots every few kilobytes of log, so that followers that lag behind get snapshots.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -97,16 +90,16 @@ impl Plan {
                 // Such a fault ends as soon as a process has died. The next one waits for that.
                 let (kind, for_ms) = (round[0].name.to_owned(), *round[0].lasts_ms.end());
                 steps.push(Step { kind, at_ms, for_ms, seed: rng.random() });
-                at_ms += POINTS_APART_MS;
+                at_ms += MIN_FAILPOINT_INTERVAL_MS;
                 continue;
             }
             for kind in round {
                 let for_ms = rng.random_range(kind.lasts_ms.clone());
                 steps.push(Step { kind: kind.name.to_owned(), at_ms, for_ms, seed: rng.random() });
                 end = end.max(at_ms + for_ms);
-                at_ms += rng.random_range(APART_MS);
+                at_ms += rng.random_range(FAULT_INTERVAL_MS);
             }
-            at_ms = end + CALM_MS;
+            at_ms = end + CALM_PERIOD_MS;
         }
         let small_logs = seed.is_multiple_of(2) || kinds.iter().any(|kind| kind.class == Class::Points);
         Self { scenario: scenario.to_owned(), seed, nodes, agents: 2, small_logs, steps }
@@ -153,7 +146,6 @@ impl Plan {
         self.steps.iter().any(names)
     }
 
-    /// Whether a fault affects the leader.
     #[must_use]
     pub fn hits_leader(&self) -> bool {
         let names = |step: &Step| step.kind.ends_with("_leader") || step.kind.starts_with("leader_");
@@ -210,7 +202,7 @@ impl Plan {
         let mut rng = SmallRng::seed_from_u64(self.seed ^ salt);
         let fits = |kind: &&Kind| DEPOSING.contains(&kind.name);
         let kind = nemesis::kinds().filter(fits).choose(&mut rng).expect("some kinds depose the leader");
-        let at_ms = self.steps.iter().map(|step| step.at_ms + step.for_ms + CALM_MS).max().unwrap_or(0);
+        let at_ms = self.steps.iter().map(|step| step.at_ms + step.for_ms + CALM_PERIOD_MS).max().unwrap_or(0);
         let for_ms = rng.random_range(kind.lasts_ms.clone());
         self.steps.push(Step { kind: kind.name.to_owned(), at_ms, for_ms, seed: rng.random() });
         self

@@ -20,7 +20,7 @@ use tokio::{
 use crate::proc::die_with_parent;
 
 /// How long a text may take to be shown.
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Both sides of a pseudo-terminal. Its functions panic if it fails.
 pub struct Terminal {
@@ -29,7 +29,6 @@ pub struct Terminal {
 }
 
 impl Terminal {
-    /// Opens a new one.
     #[must_use]
     pub fn open() -> Self {
         let outside = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).expect("a terminal");
@@ -55,7 +54,7 @@ impl Terminal {
     pub async fn until(&mut self, text: &str) {
         let (mut shown, mut buffer) = (String::new(), [0; 4096]);
         while !shown.contains(text) {
-            let len = timeout(SOON, self.outside.read(&mut buffer)).await;
+            let len = timeout(WAIT_TIMEOUT, self.outside.read(&mut buffer)).await;
             let len = len.unwrap_or_else(|_| panic!("{text:?} does not come after {shown:?}"));
             shown.push_str(&String::from_utf8_lossy(&buffer[..len.expect("an open terminal can be read")]));
         }

@@ -5,8 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The pause between two checks of a condition.
-const PAUSE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Calls `probe` until it returns `Some`, for at most `within`.
 ///
@@ -22,7 +21,7 @@ where
             return value;
         }
         assert!(start.elapsed() < within, "not within {within:?}: {what}");
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -15,7 +15,7 @@ use crate::wait;
 
 /// How long a test waits for a job to write something. An attempt may have to wait until the lease of an earlier one
 /// expires.
-const SOON: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The file and the lock of one job.
 #[derive(Debug)]
@@ -28,9 +28,7 @@ pub struct Witness {
 pub struct Mark {
     /// `START`, `BEAT`, `END` or `OVERLAP`.
     pub what: String,
-    /// The number of the attempt.
     pub attempt: u32,
-    /// The fence of the attempt.
     pub fence: u64,
     /// Seconds since the epoch.
     pub at: f64,
@@ -100,13 +98,13 @@ impl Witness {
     /// Waits until this number of attempts have started.
     pub async fn attempts(&self, count: usize) {
         let what = format!("attempt {count} begins");
-        wait::until_true(&what, SOON, || async { self.starts() >= count }).await;
+        wait::until_true(&what, WAIT_TIMEOUT, || async { self.starts() >= count }).await;
     }
 
     /// Waits until the job writes a new mark.
     pub async fn beats(&self) {
         let before = self.last();
-        wait::until_true("the job goes on", SOON, || async { self.last() > before }).await;
+        wait::until_true("the job goes on", WAIT_TIMEOUT, || async { self.last() > before }).await;
     }
 
     /// Checks that no two attempts ran at the same time, and that fences grow.

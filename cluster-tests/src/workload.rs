@@ -24,18 +24,18 @@ use crate::{
     Cluster, check,
     client::shell,
     history::{Capacity, History, Kind, Members, Note, Run},
-    run::field::{Field, Seat},
+    run::context::{NodeEndpoint, RunContext},
     wait,
 };
 
 /// The pause between two submissions of a client. A node that is down refuses requests at once, and clients must not
 /// retry in a busy loop.
-const PAUSE: Duration = Duration::from_millis(5);
+const RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// Clients that submit one job after the other, with the history of their requests.
 #[derive(Debug)]
 pub struct Submitters {
-    field: Field,
+    context: RunContext,
     tasks: Vec<JoinHandle<()>>,
 }
 
@@ -43,13 +43,13 @@ impl Submitters {
     /// Starts `count` clients, spread over the nodes.
     #[must_use]
     pub fn start(cluster: &Cluster, count: usize) -> Self {
-        let field = Field::new(0, cluster.admin(), cluster.dir().to_path_buf(), Capacity::default());
+        let context = RunContext::new(0, cluster.admin(), cluster.dir().to_path_buf(), Capacity::default());
         let requires = ["set", "order"].map(str::to_owned).to_vec();
         let run = Run { scenario: "submissions".to_owned(), requires, ..Run::default() };
-        field.history().note(0, "", Note::Run(run));
-        let seats = (0..cluster.nodes.len()).map(|node| seat(cluster, node)).cycle();
-        let tasks = seats.take(count).map(|seat| tokio::spawn(submit(field.clone(), seat))).collect();
-        Self { field, tasks }
+        context.history().note(0, "", Note::Run(run));
+        let endpoints = (0..cluster.nodes.len()).map(|node| endpoint(cluster, node)).cycle();
+        let tasks = endpoints.take(count).map(|endpoint| tokio::spawn(submit(context.clone(), endpoint))).collect();
+        Self { context, tasks }
     }
 
     /// Waits until `more` further submissions are acknowledged.
@@ -70,33 +70,33 @@ impl Submitters {
     /// The history of the requests and answers.
     #[must_use]
     pub fn history(&self) -> &History {
-        self.field.history()
+        self.context.history()
     }
 
     /// Ends the clients after they have got their last answers.
     ///
     /// # Panics
     /// If a client panicked.
-    pub async fn stop(self) -> Field {
-        self.field.quieten();
+    pub async fn stop(self) -> RunContext {
+        self.context.quieten();
         for task in self.tasks {
             task.await.expect("a client does not panic");
         }
-        self.field
+        self.context
     }
 }
 
 /// A node with its index in place of its Raft id, which does not matter in these tests.
-fn seat(cluster: &Cluster, node: usize) -> Seat {
-    Seat { id: Some(node as u64), address: cluster.nodes[node].address, starts: 0 }
+fn endpoint(cluster: &Cluster, node: usize) -> NodeEndpoint {
+    NodeEndpoint { id: Some(node as u64), address: cluster.nodes[node].address, starts: 0 }
 }
 
-async fn submit(field: Field, seat: Seat) {
-    let (proc, _) = field.process();
-    while !field.is_quiet() {
+async fn submit(context: RunContext, endpoint: NodeEndpoint) {
+    let (proc, _) = context.process();
+    while !context.is_quiet() {
         let id = Uuid::now_v7().to_string();
-        let _ = jobs::queue(&field, proc, seat, &id, None, shell("true", &[]), ("true", None)).await;
-        tokio::time::sleep(PAUSE).await;
+        let _ = jobs::queue(&context, proc, endpoint, &id, None, shell("true", &[]), ("true", None)).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
@@ -105,18 +105,18 @@ async fn submit(field: Field, seat: Seat) {
 ///
 /// # Panics
 /// If the history is not valid. It is then written to the cluster's directory.
-pub async fn check_submissions(cluster: &Cluster, field: &Field) {
-    let (auditor, _) = field.process();
+pub async fn check_submissions(cluster: &Cluster, context: &RunContext) {
+    let (auditor, _) = context.process();
     let nodes: Vec<_> = cluster.running().into_iter().map(|node| node as u64).collect();
-    field.history().note(auditor, "", Note::Cluster(Members { nodes }));
+    context.history().note(auditor, "", Note::Cluster(Members { nodes }));
     for node in cluster.running() {
-        let seat = seat(cluster, node);
-        let lists = || async { jobs::list(field, auditor, seat).await.is_ok() };
+        let endpoint = endpoint(cluster, node);
+        let lists = || async { jobs::list(context, auditor, endpoint).await.is_ok() };
         wait::until_true("a node lists its jobs", Duration::from_secs(30), lists).await;
     }
-    if let Err(reports) = check::require_valid(field.history().evidence()) {
+    if let Err(reports) = check::require_valid(context.history().evidence()) {
         let file = cluster.dir().join("history.jsonl");
-        field.history().write(&file).expect("the cluster's directory is writable");
+        context.history().write(&file).expect("the cluster's directory is writable");
         panic!("{reports}\n{}", file.display());
     }
 }

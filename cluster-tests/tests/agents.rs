@@ -6,7 +6,7 @@ use cluster_tests::{Cluster, client::STDOUT, wait};
 use hodei_proto::v1::{GetJobRequest, JobSelector};
 use nix::sys::signal::Signal;
 
-const SOON: Duration = Duration::from_secs(40);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 
 #[tokio::test]
 async fn a_dead_agents_job_is_run_again_by_another_under_a_larger_fence() {
@@ -21,7 +21,7 @@ async fn a_dead_agents_job_is_run_again_by_another_under_a_larger_fence() {
         let (client, job) = (cluster.client(2), job.clone());
         tokio::spawn(async move { client.follow(&job).await })
     };
-    wait::until_true("the cluster has the first attempt's output", SOON, || async {
+    wait::until_true("the cluster has the first attempt's output", WAIT_TIMEOUT, || async {
         cluster.cli().run(&["job", "logs", &job]).await.stdout == b"attempt 1\n"
     })
     .await;
@@ -29,8 +29,10 @@ async fn a_dead_agents_job_is_run_again_by_another_under_a_larger_fence() {
 
     let worker = cluster.agents[first].worker.clone();
     cluster.wait_worker(&worker, |row| row["state"] == "Disconnected").await;
-    wait::until_true("the second attempt succeeds", SOON, || async { cluster.job(&job).await["state"] == "Succeeded" })
-        .await;
+    wait::until_true("the second attempt succeeds", WAIT_TIMEOUT, || async {
+        cluster.job(&job).await["state"] == "Succeeded"
+    })
+    .await;
     let end = cluster.job(&job).await;
     assert_eq!(end["attempt"], 2);
     assert_eq!(end["worker_id"], cluster.agents[second].worker.as_str());
@@ -71,7 +73,7 @@ async fn a_job_outlives_an_outage_of_all_nodes() {
     }
     // The job ends while no node runs. The result waits on the agent's disk.
     fs::write(&gate, "").unwrap();
-    wait::until_true("the job's process ends", SOON, || async { cluster.job_processes().is_empty() }).await;
+    wait::until_true("the job's process ends", WAIT_TIMEOUT, || async { cluster.job_processes().is_empty() }).await;
     for node in &mut cluster.nodes {
         node.launch(&["run"]);
     }
@@ -118,7 +120,7 @@ async fn sigterm_drains_an_agent() {
     assert!(drain["deadline"].is_string() && drain["by"].as_str().unwrap().contains(&worker), "{row} {shown}");
     let late = cluster.submit(&[], &["true"]).await;
     fs::write(&gate, "").unwrap();
-    assert!(cluster.agents[agent].process().exit(SOON).await.success());
+    assert!(cluster.agents[agent].process().exit(WAIT_TIMEOUT).await.success());
     assert_eq!(cluster.job(&job).await["state"], "Succeeded");
     assert_eq!(cluster.cli().ok(&["job", "logs", &job]).await, "on\ndone");
     assert_eq!(cluster.job(&late).await["state"], "Pending");
@@ -173,7 +175,7 @@ async fn no_gpu_is_given_to_two_jobs_and_a_restarted_agent_knows_whose_they_are(
     let submit = async |cluster: &Cluster, script: &str| cluster.submit(&one, &["bash", "-c", script]).await;
     let lines = async |cluster: &Cluster, job: &str| {
         let shows = async || cluster.cli().run(&["job", "logs", job]).await.stdout.ends_with(b"\n");
-        wait::until_true("the job has printed its GPUs", SOON, shows).await;
+        wait::until_true("the job has printed its GPUs", WAIT_TIMEOUT, shows).await;
         cluster.cli().ok(&["job", "logs", job]).await
     };
     let first = submit(&cluster, &first).await;

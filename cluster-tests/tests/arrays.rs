@@ -8,7 +8,7 @@ use std::{
 
 use cluster_tests::{Cluster, wait};
 
-const SOON: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How often each task wrote its number to the file.
 fn runs(file: &std::path::Path) -> BTreeMap<u32, u32> {
@@ -28,10 +28,10 @@ async fn every_task_succeeds_once_although_the_leader_and_an_agent_die() {
     let script = format!("sleep 0.2; echo $HODEI_TASK_ID >> {}", file.display());
     let options = ["--array", "0-590:10", "--max-parallel", "6", "--lost-after", "5s"];
     let array = cluster.submit(&options, &["sh", "-c", &script]).await;
-    wait::until_true("some tasks have run", SOON, async || runs(&file).len() > 8).await;
+    wait::until_true("some tasks have run", WAIT_TIMEOUT, async || runs(&file).len() > 8).await;
     let leader = cluster.leader().await;
     cluster.nodes[leader].kill();
-    wait::until_true("the next leader goes on", SOON, async || runs(&file).len() > 20).await;
+    wait::until_true("the next leader goes on", WAIT_TIMEOUT, async || runs(&file).len() > 20).await;
     cluster.agents[first].kill();
     cluster.wait_state(&array, "Succeeded").await;
 
@@ -122,13 +122,13 @@ async fn a_pipeline_goes_on_after_its_leader_died_and_runs_again_from_where_it_f
         let jobs = cli.json(&["pipeline", "get", "release"]).await["jobs"].clone();
         jobs.as_array().is_some_and(|jobs| jobs.iter().any(|job| job["name"] == "build" && job["state"] == "Running"))
     };
-    wait::until_true("the first job runs", SOON, || async {
+    wait::until_true("the first job runs", WAIT_TIMEOUT, || async {
         run.stderr_text().contains("pipeline") && running().await
     })
     .await;
     cluster.nodes[leader].kill();
     fs::write(&gate, "").unwrap();
-    assert_eq!(run.exit(SOON).await.code(), Some(1), "{}", run.stderr_text());
+    assert_eq!(run.exit(WAIT_TIMEOUT).await.code(), Some(1), "{}", run.stderr_text());
     let printed = run.stdout_text();
     for line in ["test/a[1] | checked on nothing", "publish | version 1.2", "tell | release: publish: exit code 1"] {
         assert!(printed.contains(line), "{line} is missing: {printed}");

@@ -1,4 +1,4 @@
-//! Jobs in which a person takes part.
+//! Interactive jobs.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use tokio::{
     time::timeout,
 };
 
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::test]
 async fn each_byte_of_input_arrives_once_although_the_gateway_and_the_agent_are_killed() {
@@ -37,11 +37,11 @@ async fn each_byte_of_input_arrives_once_although_the_gateway_and_the_agent_are_
         }
         to_job.write_all(text.as_bytes()).await.unwrap();
         let mut line = String::new();
-        timeout(SOON, from_job.read_line(&mut line)).await.expect("the line comes back").unwrap();
+        timeout(WAIT_TIMEOUT, from_job.read_line(&mut line)).await.expect("the line comes back").unwrap();
         assert_eq!(line, text);
     }
     drop(to_job);
-    assert!(timeout(SOON, client.wait()).await.expect("the job ends").unwrap().success());
+    assert!(timeout(WAIT_TIMEOUT, client.wait()).await.expect("the job ends").unwrap().success());
     assert_eq!(from_job.read_u8().await.ok(), None, "nothing comes twice");
 }
 
@@ -56,13 +56,13 @@ async fn a_shell_stays_when_its_client_leaves_and_another_one_attaches() {
     terminal.press("X=4; echo $((X + 1))1\r").await;
     terminal.until("\n51").await;
     terminal.press("\r~d").await;
-    assert!(timeout(SOON, first.wait()).await.expect("it leaves").unwrap().success());
+    assert!(timeout(WAIT_TIMEOUT, first.wait()).await.expect("it leaves").unwrap().success());
 
     let mut second = terminal.run(cluster.cli().command(&["job", "attach", "last"]));
     terminal.until("ready$ ").await;
     terminal.press("echo $((X + 2))2; exit $X\r").await;
     terminal.until("\n62").await;
-    let status = timeout(SOON, second.wait()).await.expect("the shell ends").unwrap();
+    let status = timeout(WAIT_TIMEOUT, second.wait()).await.expect("the shell ends").unwrap();
     assert_eq!(status.code(), Some(4));
 }
 
@@ -76,7 +76,7 @@ async fn half_an_input_never_looks_whole() {
     for verb in [["job", "run", "-i"].as_slice(), &["job", "exec", "-i", "last"]] {
         let mut client = piped(cluster.cli().command(&[verb, &["--", "sh", "-c", &script]].concat()));
         client.stdin.as_mut().unwrap().write_all(b"half\n").await.unwrap();
-        timeout(SOON, client.stdout.as_mut().unwrap().read_u8()).await.expect("the line comes back").unwrap();
+        timeout(WAIT_TIMEOUT, client.stdout.as_mut().unwrap().read_u8()).await.expect("the line comes back").unwrap();
         client.kill().await.unwrap();
     }
     cluster.cli().run(&["job", "wait", "last"]).await.expect(125);
@@ -89,11 +89,11 @@ async fn a_failed_job_stays_until_somebody_has_looked_into_it() {
     cluster.agent(&[0], &[]).await;
     let run = ["job", "run", "--keep-on-failure", "10m", "--", "sh", "-c", "echo 7 > made; exit 3"];
     let mut client = cluster.cli().spawn("kept", &run);
-    wait::until_true("the job stays", SOON, async || client.stderr_text().contains("stays for 10 min")).await;
+    wait::until_true("the job stays", WAIT_TIMEOUT, async || client.stderr_text().contains("stays for 10 min")).await;
     assert_eq!(cluster.cli().ok(&["job", "exec", "last", "--", "cat", "made"]).await, "7");
     assert_eq!(cluster.job("last").await["state"], "Running");
     cluster.cli().ok(&["job", "cancel", "last"]).await;
-    assert_eq!(client.exit(SOON).await.code(), Some(3));
+    assert_eq!(client.exit(WAIT_TIMEOUT).await.code(), Some(3));
     assert_eq!(cluster.job("last").await["state"], "Failed");
     cluster.cli().run(&["job", "run", "--keep-on-failure", "10m", "--", "true"]).await.expect(0);
 }
@@ -119,11 +119,11 @@ async fn the_modes_of_a_terminal_go_with_its_window_and_a_cancelled_shell_is_hun
     terminal.until(" iutf8").await;
     terminal.press("~d").await;
     terminal.until("\x1b[?1049l").await;
-    assert!(timeout(SOON, first.wait()).await.expect("it leaves").unwrap().success());
+    assert!(timeout(WAIT_TIMEOUT, first.wait()).await.expect("it leaves").unwrap().success());
 
     let mut second = terminal.run(cluster.cli().command(&["job", "attach", "last"]));
     terminal.until("\x1b[?1049h").await;
     terminal.press("\r~.").await;
-    assert_eq!(timeout(SOON, second.wait()).await.expect("the shell ends").unwrap().code(), Some(130));
+    assert_eq!(timeout(WAIT_TIMEOUT, second.wait()).await.expect("the shell ends").unwrap().code(), Some(130));
     assert_eq!(cluster.job("last").await["reason"]["signal"], 1);
 }

@@ -5,7 +5,7 @@ use std::{fs, time::Duration};
 use cluster_tests::{Cluster, wait};
 use serde_json::Value;
 
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// All lines of all nodes, in the order of their times.
 fn lines(cluster: &Cluster) -> Vec<Value> {
@@ -33,7 +33,7 @@ async fn the_log_names_who_changed_what_and_shows_no_value() {
     cluster.cli().ok(&["job", "cancel", &job]).await;
 
     let told = |did: &str| lines(&cluster).into_iter().find(|line| line["did"] == did);
-    wait::until_true("the last line", SOON, async || told("JobExecutionService/CancelJob").is_some()).await;
+    wait::until_true("the last line", WAIT_TIMEOUT, async || told("JobExecutionService/CancelJob").is_some()).await;
     let all = lines(&cluster);
     assert!(!format!("{all:?}").contains(value), "{all:?}");
     assert!(all.iter().all(|line| !line["did"].as_str().unwrap().contains("List")), "{all:?}");
@@ -48,5 +48,5 @@ async fn the_log_names_who_changed_what_and_shows_no_value() {
     cluster.cli().run(&["job", "exec", &job, "--", "true"]).await.expect(1);
     let names_job =
         |line: &Value| line["did"] == "TerminalService/Open" && line["result"] != "done" && line["on"] == job;
-    wait::until_true("the refusal names the job", SOON, async || lines(&cluster).iter().any(names_job)).await;
+    wait::until_true("the refusal names the job", WAIT_TIMEOUT, async || lines(&cluster).iter().any(names_job)).await;
 }

@@ -11,9 +11,9 @@ use cluster_tests::{Cluster, processes, wait};
 use nix::sys::signal::{Signal, kill};
 use tempfile::TempDir;
 
-const SOON: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How soon a user must see why there is no worker.
-const TOLD: Duration = Duration::from_secs(5);
+const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A fake ssh, in which each machine is a directory.
 const SSH: &str = r#"#!/bin/sh
@@ -51,7 +51,6 @@ async fn offer(cluster: &Cluster, name: &str, more: &[&str]) {
 struct Machines(TempDir);
 
 impl Machines {
-    /// The directories of all workers.
     fn workers(&self) -> Vec<PathBuf> {
         let list = |path: &Path| fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
         let of = |machine: PathBuf| list(&machine.join(".hodei-workers")).filter(|path| path.is_dir());
@@ -91,8 +90,8 @@ async fn a_job_runs_on_a_worker_of_an_executable_and_nothing_is_left() {
     assert_eq!(ended["attempt"], 1, "the job was not started again: {ended}");
     assert_eq!(cluster.cli().ok(&["job", "logs", &job]).await.trim(), "through");
 
-    wait::until_true("the provider has removed all workers", SOON, || async { machines.are_empty() }).await;
-    let made = wait::until("the node shows that no worker is left", SOON, || async {
+    wait::until_true("the provider has removed all workers", WAIT_TIMEOUT, || async { machines.are_empty() }).await;
+    let made = wait::until("the node shows that no worker is left", WAIT_TIMEOUT, || async {
         let made = cluster.cli().json(&["provider", "get", "farm"]).await["made"].clone();
         made.as_array().unwrap().iter().all(|made| made["phase"] == "gone").then_some(made)
     })
@@ -118,7 +117,7 @@ async fn each_executable_that_fails_is_named_in_one_line_and_other_jobs_go_on() 
         offer(&cluster, name, &[]).await;
         let submitted = Instant::now();
         let job = cluster.submit(&["--pool", name], &["true"]).await;
-        wait::until_true(&format!("explain says {said}"), TOLD, || async {
+        wait::until_true(&format!("explain says {said}"), EXPLAIN_TIMEOUT, || async {
             cluster.cli().ok(&["job", "explain", &job]).await.lines().any(|line| line.contains(said))
         })
         .await;

@@ -16,10 +16,10 @@ use cluster_tests::{
 };
 
 /// The shortest lease.
-const LEASE: Duration = Duration::from_secs(5);
+const SHORT_LEASE: Duration = Duration::from_secs(5);
 /// A lease that does not expire during a test, however slow the machine is.
 const LONG_LEASE: Duration = Duration::from_secs(60);
-const SOON: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A job whose attempts each run until a file of their own appears.
 struct Job {
@@ -57,8 +57,8 @@ async fn cut_off_together(leads: bool) {
     let mut cluster = Cluster::start_at(&[near.clone(), other.clone(), far.clone()]).await;
     cluster.lead(if leads { 2 } else { 0 }).await;
     let first = cluster.agent_at(Some(&beyond), &[2], &["--capacity", "2"]).await;
-    let lasting = Job::start(&cluster, "lasting", LEASE).await;
-    let ending = Job::start(&cluster, "ending", LEASE).await;
+    let lasting = Job::start(&cluster, "lasting", SHORT_LEASE).await;
+    let ending = Job::start(&cluster, "ending", SHORT_LEASE).await;
     let second = cluster.agent_at(Some(&near), &[0, 1], &["--capacity", "2"]).await;
     let [first, second] = [first, second].map(|agent| cluster.agents[agent].worker.clone());
     lasting.witness.beats().await;
@@ -68,19 +68,21 @@ async fn cut_off_together(leads: bool) {
     // One job ends by itself, but its agent reaches nobody who could record the result.
     ending.witness.beats().await;
     ending.open_gate(1);
-    wait::until_true("the first attempt ends", SOON, || async {
+    wait::until_true("the first attempt ends", WAIT_TIMEOUT, || async {
         ending.witness.marks().iter().any(|mark| mark.what == "END")
     })
     .await;
     assert!(
-        ending.witness.last_of(1) - cut < LEASE.as_secs_f64(),
+        ending.witness.last_of(1) - cut < SHORT_LEASE.as_secs_f64(),
         "this machine is too slow to distinguish the two ends"
     );
     // The other job is killed when its lease expires. The agent reaches its gateway, but nothing extends the lease.
-    wait::until_true("all processes of the job are dead", SOON, || async { cluster.job_processes_of(0).is_empty() })
-        .await;
+    wait::until_true("all processes of the job are dead", WAIT_TIMEOUT, || async {
+        cluster.job_processes_of(0).is_empty()
+    })
+    .await;
     let lived = lasting.witness.last_of(1) - cut;
-    assert!(lived < LEASE.as_secs_f64() + 0.5, "the job ran for {lived} s");
+    assert!(lived < SHORT_LEASE.as_secs_f64() + 0.5, "the job ran for {lived} s");
     let asked = cluster.cli_at(2).request_timeout(Duration::from_secs(3)).run(&["job", "get", &lasting.id]).await;
     assert!(asked.expect(69).stderr.contains("no quorum"));
 
@@ -98,7 +100,8 @@ async fn cut_off_together(leads: bool) {
     let back = cluster.wait_worker(&first, |row| row["state"] == "Ready" && !row["gateway"].is_null()).await;
     assert_eq!(back["gateway"], cluster.id_of(2).await, "{back}");
     let attempts = cluster.agents[0].data.join("attempts");
-    wait::until_true("the first agent has forgotten its attempts", SOON, || async { is_empty(&attempts) }).await;
+    wait::until_true("the first agent has forgotten its attempts", WAIT_TIMEOUT, || async { is_empty(&attempts) })
+        .await;
     for job in [&lasting, &ending] {
         let row = cluster.job(&job.id).await;
         assert_eq!((&row["state"], &row["attempt"]), (&"Running".into(), &2.into()), "{row}");
@@ -152,7 +155,7 @@ async fn read_at_one_cut_off(leader: usize, is_alone: bool, within: f64) {
     let mut tries = 0;
     let mut reader = loop {
         let mut reader = cluster.cli().at(servers.clone()).spawn("reader", &["job", "logs", "-f", &job.id]);
-        wait::until_true("it reads", SOON, || async { !reader.stdout().is_empty() }).await;
+        wait::until_true("it reads", WAIT_TIMEOUT, || async { !reader.stdout().is_empty() }).await;
         if is_connected(&reader, cluster.nodes[2].address) {
             break reader;
         }
@@ -166,14 +169,16 @@ async fn read_at_one_cut_off(leader: usize, is_alone: bool, within: f64) {
     let cut = now();
     job.witness.beats().await;
     // Wait until everything that was sent before the cut has arrived.
-    wait::until_true("the reader tries another node", SOON, || async { reader.stderr_text().contains("trying again") })
-        .await;
+    wait::until_true("the reader tries another node", WAIT_TIMEOUT, || async {
+        reader.stderr_text().contains("trying again")
+    })
+    .await;
     let there = reader.stdout().len();
-    wait::until_true("the reader gets more lines", SOON, || async { reader.stdout().len() > there }).await;
+    wait::until_true("the reader gets more lines", WAIT_TIMEOUT, || async { reader.stdout().len() > there }).await;
     let after = now() - cut;
     assert!(after < within, "the reader continued after {after} s");
     job.open_gate(1);
-    assert!(reader.exit(SOON).await.success());
+    assert!(reader.exit(WAIT_TIMEOUT).await.success());
     check_lines(&reader.stdout());
 }
 

@@ -19,7 +19,7 @@ use k8s_openapi::api::{
 };
 use serde_json::Value;
 
-const SOON: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn deploy(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy").join(name)
@@ -51,7 +51,7 @@ impl Fleet {
 
     async fn healthy(&self, ids: &[u64]) {
         let ids: BTreeSet<_> = ids.iter().copied().collect();
-        wait::until_true(&format!("the nodes {ids:?} are healthy"), SOON, || async {
+        wait::until_true(&format!("the nodes {ids:?} are healthy"), WAIT_TIMEOUT, || async {
             let status = self.admin().run(&["cluster", "status", "--output", "json"]).await;
             let status: Value = serde_json::from_slice(&status.stdout).unwrap_or_default();
             let nodes = status["nodes"].as_array().into_iter().flatten();
@@ -75,7 +75,7 @@ async fn nodes_with_the_same_files_form_one_cluster() {
     // Start the founding node last.
     let mut nodes: Vec<_> = [2, 1, 0].into_iter().map(|index| fleet.start(index)).collect();
     for node in &mut nodes {
-        node.ready(SOON).await;
+        node.ready(WAIT_TIMEOUT).await;
     }
     fleet.healthy(&[1, 2, 3]).await;
     let mut agent = cli::clean("hodei-agent", fleet.dir.path());
@@ -87,7 +87,7 @@ async fn nodes_with_the_same_files_form_one_cluster() {
     nodes[2].kill();
     fs::remove_dir_all(fleet.path("n0")).unwrap();
     nodes[2] = fleet.start(0);
-    nodes[2].ready(SOON).await;
+    nodes[2].ready(WAIT_TIMEOUT).await;
     fleet.healthy(&[2, 3, 4]).await;
 }
 
@@ -108,12 +108,12 @@ async fn without_a_home_directory_init_says_what_commands_need() {
 // --- containers ------------------------------------------------------------------------------------------------------
 
 /// The compose file, on an engine of the test's own.
-struct Composed {
+struct ComposeStack {
     engine: Engine,
     dir: tempfile::TempDir,
 }
 
-impl Composed {
+impl ComposeStack {
     /// Builds the images with the test binaries. Unlike released binaries, these need the machine's shared libraries.
     fn new() -> Self {
         let composed = Self { engine: Engine::start(), dir: tempfile::tempdir().unwrap() };
@@ -193,7 +193,7 @@ impl Composed {
 
     /// Waits for three healthy nodes and two workers.
     async fn is_whole(&self) {
-        wait::until_true("three nodes and two workers", SOON, || async {
+        wait::until_true("three nodes and two workers", WAIT_TIMEOUT, || async {
             // While a container starts, it has no address.
             if ["node1", "node2", "node3"].iter().any(|node| self.address(node).is_empty()) {
                 return false;
@@ -214,7 +214,7 @@ impl Composed {
 
     async fn runs(&self, job: &str) {
         let running = || self.json(&["job", "get", job])["state"] == "Running";
-        wait::until_true("the job runs", SOON, || async { running() }).await;
+        wait::until_true("the job runs", WAIT_TIMEOUT, || async { running() }).await;
     }
 
     /// Kills the first process of a container, as a crash would. The engine starts the container again.
@@ -224,7 +224,7 @@ impl Composed {
         let pid = before.split_whitespace().next().unwrap();
         assert!(self.engine.inside("kill").args(["-KILL", pid]).status().unwrap().success());
         let again = || self.inspect(service, "{{.State.Running}} {{.RestartCount}}") == "true 1";
-        wait::until_true(&format!("{service} is started again"), SOON, || async { again() }).await;
+        wait::until_true(&format!("{service} is started again"), WAIT_TIMEOUT, || async { again() }).await;
     }
 }
 
@@ -234,7 +234,7 @@ async fn the_compose_file_makes_a_cluster_that_survives() {
     if !hodei_engine::permitted() {
         return;
     }
-    let composed = Composed::new();
+    let composed = ComposeStack::new();
     composed.compose(&["up", "--detach"]);
     composed.is_whole().await;
     let said = composed.compose(&["run", "--rm", "cli", "job", "run", "--", "sh", "-c", "id -u; hostname"]);

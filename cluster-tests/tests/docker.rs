@@ -6,127 +6,127 @@ use std::{
 };
 
 use cluster_tests::{
+    docker_cluster::{DockerCluster, SITES, WAIT_TIMEOUT},
     wait,
-    workshop::{SITES, SOON, Workshop},
 };
 use hodei_engine::BUSYBOX;
 
 #[tokio::test]
 async fn a_job_runs_in_its_image_and_leaves_nothing() {
-    let Some(shop) = Workshop::start().await else { return };
-    let said = shop.ok(&["job", "run", "--image", BUSYBOX, "--", "sh", "-c", "busybox | head -c 7; hostname"]);
+    let Some(docker) = DockerCluster::start().await else { return };
+    let said = docker.ok(&["job", "run", "--image", BUSYBOX, "--", "sh", "-c", "busybox | head -c 7; hostname"]);
     assert!(said.starts_with("BusyBox"), "{said}");
     // Each job gets a new worker.
-    let other = shop.ok(&["job", "run", "--image", BUSYBOX, "--", "sh", "-c", "hostname"]);
+    let other = docker.ok(&["job", "run", "--image", BUSYBOX, "--", "sh", "-c", "hostname"]);
     assert!(!said.ends_with(&other), "{said} {other}");
-    shop.nothing_is_left().await;
+    docker.nothing_is_left().await;
     // The engine is cleaned while the agent of a worker starts. With so little CPU, the start takes long.
-    let job = shop.ok(&["job", "submit", "--output", "quiet", "--image", BUSYBOX, "--cpu", "0.02", "--", "true"]);
-    let container = wait::until("a container runs", SOON, || async {
-        Some(shop.engine.docker(&["ps", "--quiet"])).filter(|containers| containers.lines().count() == 1)
+    let job = docker.ok(&["job", "submit", "--output", "quiet", "--image", BUSYBOX, "--cpu", "0.02", "--", "true"]);
+    let container = wait::until("a container runs", WAIT_TIMEOUT, || async {
+        Some(docker.engine.docker(&["ps", "--quiet"])).filter(|containers| containers.lines().count() == 1)
     })
     .await;
-    shop.engine.docker(&["rm", "--force", &container]);
-    assert_eq!(shop.run(&["job", "wait", &job, "--timeout", "60s"]).status.code(), Some(0));
-    shop.nothing_is_left().await;
+    docker.engine.docker(&["rm", "--force", &container]);
+    assert_eq!(docker.run(&["job", "wait", &job, "--timeout", "60s"]).status.code(), Some(0));
+    docker.nothing_is_left().await;
 }
 
 #[tokio::test]
 async fn a_missing_image_is_reported_and_other_jobs_run() {
-    let Some(shop) = Workshop::start().await else { return };
-    shop.ok(&["pool", "set", "airtight", "--provider", "docker", "--pull", "never"]);
+    let Some(docker) = DockerCluster::start().await else { return };
+    docker.ok(&["pool", "set", "airtight", "--provider", "docker", "--pull", "never"]);
     let missing = ["--pool", "airtight", "--image", "nothing:here", "--", "true"];
-    let job = shop.ok(&[["job", "submit", "--output", "quiet"].as_slice(), &missing].concat());
-    wait::until_true("the reason is told", SOON, || async {
-        let answer = shop.json(&["job", "explain", &job]);
+    let job = docker.ok(&[["job", "submit", "--output", "quiet"].as_slice(), &missing].concat());
+    wait::until_true("the reason is told", WAIT_TIMEOUT, || async {
+        let answer = docker.json(&["job", "explain", &job]);
         answer["blocker"] == "not_made" && answer["pools"][0]["failure"] == "image_missing"
     })
     .await;
-    shop.ok(&["job", "run", "--image", BUSYBOX, "--", "true"]);
-    let ended = shop.run(&["job", "wait", &job]);
+    docker.ok(&["job", "run", "--image", BUSYBOX, "--", "true"]);
+    let ended = docker.run(&["job", "wait", &job]);
     assert_eq!(ended.status.code(), Some(125), "{}", String::from_utf8_lossy(&ended.stderr));
-    assert_eq!(shop.json(&["job", "get", &job])["reason"]["kind"], "not_provisioned");
-    shop.nothing_is_left().await;
+    assert_eq!(docker.json(&["job", "get", &job])["reason"]["kind"], "not_provisioned");
+    docker.nothing_is_left().await;
 }
 
 #[tokio::test]
 async fn a_job_outlives_its_node_and_the_end_of_its_engine_is_noticed() {
-    let Some(mut shop) = Workshop::start().await else { return };
+    let Some(mut docker) = DockerCluster::start().await else { return };
     let gate = "while [ ! -e /gate ]; do sleep 0.05; done; echo through";
-    let job = shop.submit(BUSYBOX, gate);
-    shop.runs(&job).await;
-    shop.restart(0).await;
-    let inside = async || shop.run(&["job", "exec", &job, "--", "busybox"]).stdout.starts_with(b"BusyBox");
-    wait::until_true("the agent is back, and runs commands inside the image", SOON, inside).await;
-    let container = shop.engine.docker(&["ps", "--quiet"]);
-    shop.engine.docker(&["exec", &container, "touch", "/gate"]);
-    assert_eq!(shop.run(&["job", "wait", &job]).status.code(), Some(0));
-    assert_eq!(shop.ok(&["job", "logs", &job]), "through");
-    let ended = shop.json(&["job", "get", &job]);
+    let job = docker.submit(BUSYBOX, gate);
+    docker.runs(&job).await;
+    docker.restart(0).await;
+    let inside = async || docker.run(&["job", "exec", &job, "--", "busybox"]).stdout.starts_with(b"BusyBox");
+    wait::until_true("the agent is back, and runs commands inside the image", WAIT_TIMEOUT, inside).await;
+    let container = docker.engine.docker(&["ps", "--quiet"]);
+    docker.engine.docker(&["exec", &container, "touch", "/gate"]);
+    assert_eq!(docker.run(&["job", "wait", &job]).status.code(), Some(0));
+    assert_eq!(docker.ok(&["job", "logs", &job]), "through");
+    let ended = docker.json(&["job", "get", &job]);
     assert_eq!(ended["attempt"], 1, "it was not started again: {ended}");
-    shop.nothing_is_left().await;
+    docker.nothing_is_left().await;
 
     // When a container has provably ended, its attempt ends at once, long before the lease expires. This holds if the
     // container dies, and if somebody removes a busy worker.
-    let job = shop.submit(BUSYBOX, "sleep 600");
-    shop.runs(&job).await;
-    let attempt = || shop.json(&["job", "get", &job])["attempt"].as_u64();
-    let container = shop.engine.docker(&["ps", "--quiet"]);
-    shop.engine.docker(&["kill", &container]);
-    wait::until_true("the job is tried again", SOON, || async { attempt() == Some(2) }).await;
-    shop.runs(&job).await;
-    let workers = shop.json(&["worker", "list"]);
+    let job = docker.submit(BUSYBOX, "sleep 600");
+    docker.runs(&job).await;
+    let attempt = || docker.json(&["job", "get", &job])["attempt"].as_u64();
+    let container = docker.engine.docker(&["ps", "--quiet"]);
+    docker.engine.docker(&["kill", &container]);
+    wait::until_true("the job is tried again", WAIT_TIMEOUT, || async { attempt() == Some(2) }).await;
+    docker.runs(&job).await;
+    let workers = docker.json(&["worker", "list"]);
     let busy = workers.as_array().unwrap().iter().find(|worker| worker["state"] == "Busy").unwrap();
-    shop.ok(&["worker", "remove", "--force", busy["id"].as_str().unwrap()]);
-    wait::until_true("the job is tried again", SOON, || async { attempt() == Some(3) }).await;
-    shop.ok(&["job", "cancel", &job]);
-    shop.nothing_is_left().await;
+    docker.ok(&["worker", "remove", "--force", busy["id"].as_str().unwrap()]);
+    wait::until_true("the job is tried again", WAIT_TIMEOUT, || async { attempt() == Some(3) }).await;
+    docker.ok(&["job", "cancel", &job]);
+    docker.nothing_is_left().await;
 }
 
 /// The node that manages the workers dies at each step of making, releasing and removing workers. In every other round,
 /// the leader dies with it. `HODEI_KILLS` sets the number of rounds.
 #[tokio::test]
 async fn whenever_nodes_die_each_job_runs_once_and_nothing_is_left() {
-    let Some(mut shop) = Workshop::of(3, true).await else { return };
+    let Some(mut docker) = DockerCluster::of(3, true).await else { return };
     let rounds =
         std::env::var("HODEI_KILLS").map_or(SITES.len(), |kills| kills.parse().expect("HODEI_KILLS: a number"));
     let mut jobs = Vec::new();
     for round in 0..rounds {
         let site = SITES[round % SITES.len()];
-        let leader = shop.leader().await;
-        shop.arm(site);
-        let job = shop.submit(BUSYBOX, "sleep 0.3; echo once");
+        let leader = docker.leader().await;
+        docker.arm(site);
+        let job = docker.submit(BUSYBOX, "sleep 0.3; echo once");
         if site.ends_with("sweep") {
-            leave_a_stray(&shop, round);
+            leave_a_stray(&docker, round);
         }
-        let dead = shop.dead_at(site).await;
-        let workers = shop.engine.docker(&["ps", "--all", "--format", r#"{{.Label "hodei.worker.id"}}"#]);
+        let dead = docker.dead_at(site).await;
+        let workers = docker.engine.docker(&["ps", "--all", "--format", r#"{{.Label "hodei.worker.id"}}"#]);
         let workers: Vec<&str> = workers.lines().filter(|worker| !worker.is_empty()).collect();
         let different = workers.iter().collect::<BTreeSet<_>>().len();
         assert_eq!(different, workers.len(), "{site}: a worker was made twice: {workers:?}");
         if round % 2 == 1 && leader != dead {
-            shop.restart(leader).await;
+            docker.restart(leader).await;
         }
-        shop.restart(dead).await;
+        docker.restart(dead).await;
         jobs.push(job);
     }
     for job in jobs {
-        assert_eq!(shop.run(&["job", "wait", &job]).status.code(), Some(0));
-        assert_eq!(shop.ok(&["job", "logs", &job]), "once");
-        assert_eq!(shop.json(&["job", "get", &job])["attempt"], 1, "a busy worker was ended");
+        assert_eq!(docker.run(&["job", "wait", &job]).status.code(), Some(0));
+        assert_eq!(docker.ok(&["job", "logs", &job]), "once");
+        assert_eq!(docker.json(&["job", "get", &job])["attempt"], 1, "a busy worker was ended");
     }
     let begun = Instant::now();
-    shop.nothing_is_left().await;
+    docker.nothing_is_left().await;
     assert!(begun.elapsed() < Duration::from_secs(30), "containers were left for {:?}", begun.elapsed());
     println!("bar: nodes killed while they made workers: {rounds}");
 }
 
 /// Creates a container that the cluster has made but does not know any more. Then changes the provider's settings, so
 /// that the node looks for such containers at once.
-fn leave_a_stray(shop: &Workshop, round: usize) {
-    let cluster = format!("hodei.cluster={}", shop.json(&["cluster", "status"])["cluster_id"].as_str().unwrap());
+fn leave_a_stray(docker: &DockerCluster, round: usize) {
+    let cluster = format!("hodei.cluster={}", docker.json(&["cluster", "status"])["cluster_id"].as_str().unwrap());
     let worker = format!("hodei.worker.id=01890000-0000-7000-8000-{round:012}");
     let labels = ["--label", "hodei.worker=true", "--label", "hodei.provider=docker", "--label", &cluster];
-    shop.engine.docker(&[&["create", "--label", &worker], labels.as_slice(), &[BUSYBOX, "true"]].concat());
-    shop.offer(if round.is_multiple_of(2) { &["--set", "network=bridge"] } else { &[] });
+    docker.engine.docker(&[&["create", "--label", &worker], labels.as_slice(), &[BUSYBOX, "true"]].concat());
+    docker.offer(if round.is_multiple_of(2) { &["--set", "network=bridge"] } else { &[] });
 }

@@ -3,8 +3,8 @@
 use std::{os::unix::net::UnixListener, time::Instant};
 
 use cluster_tests::{
+    docker_cluster::{DockerCluster, WAIT_TIMEOUT, agent_setting},
     wait,
-    workshop::{SOON, Workshop, agent_setting},
 };
 use hodei_engine::{BUSYBOX, Registry};
 use serde_json::Value;
@@ -14,17 +14,17 @@ type Row = (&'static str, Vec<String>, &'static str);
 
 #[tokio::test]
 async fn each_failure_is_named_in_one_line_and_other_jobs_go_on() {
-    let Some(shop) = Workshop::start().await else { return };
-    let registry = Registry::start(&shop.engine, BUSYBOX);
-    let password = shop.dir().join("password");
+    let Some(docker) = DockerCluster::start().await else { return };
+    let registry = Registry::start(&docker.engine, BUSYBOX);
+    let password = docker.dir().join("password");
     std::fs::write(&password, "puller:wrong").unwrap();
-    shop.ok(&["secret", "put", "registry/127.0.0.1_5000", "-f", password.to_str().unwrap()]);
-    let socket = shop.dir().join("dead");
+    docker.ok(&["secret", "put", "registry/127.0.0.1_5000", "-f", password.to_str().unwrap()]);
+    let socket = docker.dir().join("dead");
     drop(UnixListener::bind(&socket).unwrap());
-    let engines = [("nothing", shop.dir().join("nothing")), ("dead", socket)];
+    let engines = [("nothing", docker.dir().join("nothing")), ("dead", socket)];
     for (name, socket) in &engines {
         let host = format!("host=unix://{}", socket.display());
-        shop.ok(&[
+        docker.ok(&[
             "provider",
             "add",
             name,
@@ -37,9 +37,9 @@ async fn each_failure_is_named_in_one_line_and_other_jobs_go_on() {
             "--set",
             &agent_setting(),
         ]);
-        shop.ok(&["pool", "set", name, "--provider", name]);
+        docker.ok(&["pool", "set", name, "--provider", name]);
     }
-    shop.ok(&["pool", "set", "airtight", "--provider", "docker", "--pull", "never"]);
+    docker.ok(&["pool", "set", "airtight", "--provider", "docker", "--pull", "never"]);
     let on = |pool: &str, image: &str, more: &[&str]| -> Vec<String> {
         ["--pool", pool, "--image", image].iter().chain(more).map(|&word| word.to_owned()).collect()
     };
@@ -56,33 +56,33 @@ async fn each_failure_is_named_in_one_line_and_other_jobs_go_on() {
     let jobs = rows.each_ref().map(|(what, options, kind)| {
         let options: Vec<_> = options.iter().map(String::as_str).collect();
         let submitted = Instant::now();
-        let job = shop.ok(&[&["job", "submit", "--output", "quiet"], options.as_slice(), &["--", "true"]].concat());
+        let job = docker.ok(&[&["job", "submit", "--output", "quiet"], options.as_slice(), &["--", "true"]].concat());
         (*what, *kind, job, submitted)
     });
     for (what, kind, job, submitted) in &jobs {
-        let line = told(&shop, job, kind).await;
+        let line = told(&docker, job, kind).await;
         println!("{what}: {:.1} s: {line}", submitted.elapsed().as_secs_f64());
     }
-    shop.ok(&["job", "run", "--image", BUSYBOX, "--", "true"]);
+    docker.ok(&["job", "run", "--image", BUSYBOX, "--", "true"]);
 
-    shop.engine.fill_disk();
-    let job = shop.submit(BUSYBOX, "echo at last");
-    println!("full disk: {}", told(&shop, &job, "disk_full").await);
-    shop.engine.free_disk();
-    assert_eq!(shop.run(&["job", "wait", &job]).status.code(), Some(0));
+    docker.engine.fill_disk();
+    let job = docker.submit(BUSYBOX, "echo at last");
+    println!("full disk: {}", told(&docker, &job, "disk_full").await);
+    docker.engine.free_disk();
+    assert_eq!(docker.run(&["job", "wait", &job]).status.code(), Some(0));
     for (.., job, _) in &jobs {
         // Jobs that have failed cannot be cancelled.
-        let _ = shop.run(&["job", "cancel", job]);
+        let _ = docker.run(&["job", "cancel", job]);
     }
-    shop.nothing_is_left().await;
+    docker.nothing_is_left().await;
 }
 
 /// The line of `explain` that names the failure. Waits until there is one.
-async fn told(shop: &Workshop, job: &str, kind: &str) -> String {
-    wait::until(&format!("explain says {kind}"), SOON, || async {
+async fn told(docker: &DockerCluster, job: &str, kind: &str) -> String {
+    wait::until(&format!("explain says {kind}"), WAIT_TIMEOUT, || async {
         // Read the state first, because the job may end between the two commands.
-        let before: Value = shop.json(&["job", "get", job]);
-        let said = shop.ok(&["job", "explain", job]);
+        let before: Value = docker.json(&["job", "get", job]);
+        let said = docker.ok(&["job", "explain", job]);
         let mut lines = said.lines().filter(|line| line.contains(kind)).map(ToOwned::to_owned);
         let line = lines.next();
         assert!(line.is_some() || before["state"] == "Pending", "the job has ended before it was told why:\n{said}");

@@ -1,11 +1,11 @@
-//! Findings on their way from a node to those who have to act.
+//! How findings reach operators.
 
 use std::{fs, os::unix::fs::PermissionsExt as _, time::Duration};
 
 use cluster_tests::{Cluster, clock::Clock, wait};
 use serde_json::Value;
 
-const SOON: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The nodes whose clocks are wrong, by a list of findings.
 fn wrong_clocks(findings: &[Value]) -> Vec<&str> {
@@ -31,7 +31,7 @@ async fn a_late_clock_is_named_everywhere_until_it_is_set() {
     let alerts = || -> Vec<Value> {
         fs::read_to_string(&told).unwrap_or_default().lines().flat_map(serde_json::from_str).collect()
     };
-    wait::until_true("the command for alerts is run", SOON, async || !wrong_clocks(&alerts()).is_empty()).await;
+    wait::until_true("the command for alerts is run", WAIT_TIMEOUT, async || !wrong_clocks(&alerts()).is_empty()).await;
     assert_eq!(wrong_clocks(&alerts())[0], late);
     let findings = async |node| cluster.wait_status(node).await["findings"].as_array().cloned().unwrap_or_default();
     for node in 0..3 {
@@ -41,5 +41,5 @@ async fn a_late_clock_is_named_everywhere_until_it_is_set() {
     assert!(said.contains("behind") && said.contains("timedatectl set-ntp true"), "{said}");
 
     clock.set_ahead(0);
-    wait::until_true("the finding ends", SOON, async || wrong_clocks(&findings(0).await).is_empty()).await;
+    wait::until_true("the finding ends", WAIT_TIMEOUT, async || wrong_clocks(&findings(0).await).is_empty()).await;
 }

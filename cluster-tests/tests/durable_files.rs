@@ -17,9 +17,9 @@ use cluster_tests::{Cluster, wait};
 use hodei_damage::{FILES, How, Of, Shown, row};
 use nix::sys::signal::{Signal, kill};
 
-const SOON: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause between two looks. Many files exist for a moment only.
-const LOOK_EVERY: Duration = Duration::from_millis(2);
+const SCAN_INTERVAL: Duration = Duration::from_millis(2);
 /// These files exist so briefly that the test may miss them.
 const FLEETING: [&str; 4] = ["pki/nonce", "pki/enrolment.toml", "pki/replacement.key", "pki/replacement.toml"];
 /// Files that do not appear here. Snapshots need a much longer log: `raft/tests/state_damage.rs` checks their files.
@@ -29,13 +29,13 @@ const RARE: [&str; 5] =
     ["snapshots/*.snap", "snapshots/*.partial", "attempts/*/process", "attempts/*/intent", "attempts/*/result"];
 
 /// The number of a directory, and a path in it.
-type Seen = BTreeSet<(usize, PathBuf)>;
+type SeenPaths = BTreeSet<(usize, PathBuf)>;
 
 /// A thread that records every file that ever exists below some directories.
 struct Watcher {
     stop: Arc<AtomicBool>,
     dirs: Vec<PathBuf>,
-    thread: thread::JoinHandle<Seen>,
+    thread: thread::JoinHandle<SeenPaths>,
 }
 
 impl Watcher {
@@ -43,17 +43,17 @@ impl Watcher {
         let stop = Arc::new(AtomicBool::new(false));
         let (stopped, looked) = (stop.clone(), dirs.clone());
         let thread = thread::spawn(move || {
-            let mut seen = Seen::new();
+            let mut seen = SeenPaths::new();
             while !stopped.load(Ordering::Relaxed) {
                 look_at(&looked, &mut seen);
-                thread::sleep(LOOK_EVERY);
+                thread::sleep(SCAN_INTERVAL);
             }
             seen
         });
         Self { stop, dirs, thread }
     }
 
-    fn end(self, mut seen: Seen) -> Seen {
+    fn end(self, mut seen: SeenPaths) -> SeenPaths {
         self.stop.store(true, Ordering::Relaxed);
         seen.extend(self.thread.join().expect("the thread that collects files does not panic"));
         look_at(&self.dirs, &mut seen);
@@ -61,13 +61,13 @@ impl Watcher {
     }
 }
 
-fn look_at(dirs: &[PathBuf], seen: &mut Seen) {
+fn look_at(dirs: &[PathBuf], seen: &mut SeenPaths) {
     for (at, dir) in dirs.iter().enumerate() {
         look(dir, dir, at, seen);
     }
 }
 
-fn look(root: &Path, dir: &Path, at: usize, seen: &mut Seen) {
+fn look(root: &Path, dir: &Path, at: usize, seen: &mut SeenPaths) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let path = entry.path();
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
@@ -80,8 +80,8 @@ fn look(root: &Path, dir: &Path, at: usize, seen: &mut Seen) {
 
 /// Lets a cluster of three nodes and an agent do everything that creates files: enrol, run small and large jobs, die,
 /// and be replaced. Returns the files that exist while no process runs.
-async fn live(cluster: &mut Cluster, dirs: &[PathBuf]) -> Seen {
-    let mut seen = Seen::new();
+async fn live(cluster: &mut Cluster, dirs: &[PathBuf]) -> SeenPaths {
+    let mut seen = SeenPaths::new();
     while cluster.nodes.len() < 3 {
         cluster.join().await;
     }
@@ -105,8 +105,8 @@ async fn live(cluster: &mut Cluster, dirs: &[PathBuf]) -> Seen {
     let waits = format!("echo begun; while [ ! -e {} ]; do sleep 0.02; done; seq 100; seq 100 >&2", gate.display());
     let left = cluster.submit(&["--lost-after", "60s"], &["bash", "-c", &waits]).await;
     cluster.wait_state(&left, "Running").await;
-    wait::until_true("the job's output is in a spool", SOON, || async {
-        let mut there = Seen::new();
+    wait::until_true("the job's output is in a spool", WAIT_TIMEOUT, || async {
+        let mut there = SeenPaths::new();
         look_at(dirs, &mut there);
         there.iter().any(|(_, path)| path.to_string_lossy().contains("/spool-"))
     })
@@ -114,7 +114,7 @@ async fn live(cluster: &mut Cluster, dirs: &[PathBuf]) -> Seen {
     look_at(dirs, &mut seen);
     cluster.agents[agent].kill();
     fs::write(&gate, "").expect("the same");
-    wait::until_true("the job has ended", SOON, || async { cluster.watchdogs().is_empty() }).await;
+    wait::until_true("the job has ended", WAIT_TIMEOUT, || async { cluster.watchdogs().is_empty() }).await;
     look_at(dirs, &mut seen);
     cluster.agents[agent].start();
     cluster.wait_job(&left, "ended", |job| job["finished_at"].is_string()).await;
@@ -124,7 +124,7 @@ async fn live(cluster: &mut Cluster, dirs: &[PathBuf]) -> Seen {
     for watchdog in cluster.watchdogs() {
         kill(watchdog, Signal::SIGKILL).expect("it lives");
     }
-    wait::until_true("all guardians have ended", SOON, || async { cluster.guardians().is_empty() }).await;
+    wait::until_true("all guardians have ended", WAIT_TIMEOUT, || async { cluster.guardians().is_empty() }).await;
     cluster.agents[agent].start();
 
     // The node has lost its log.
@@ -196,7 +196,7 @@ async fn a_process_with_a_damaged_file_names_it_and_ends() {
         let node = &mut cluster.nodes[0];
         with_damaged(&path, async || {
             node.launch(&["run"]);
-            let status = node.process().exit(SOON).await;
+            let status = node.process().exit(WAIT_TIMEOUT).await;
             assert!(!status.success(), "{}: {status}", path.display());
             node.kill();
         })
@@ -210,7 +210,7 @@ async fn a_process_with_a_damaged_file_names_it_and_ends() {
         let agent = &mut cluster.agents[agent];
         with_damaged(&path, async || {
             agent.start();
-            let status = agent.process().exit(SOON).await;
+            let status = agent.process().exit(WAIT_TIMEOUT).await;
             assert!(!status.success(), "{}: {status}", path.display());
         })
         .await;

@@ -1,4 +1,4 @@
-//! People enrol with a token and get an identity. Each role has its own rights.
+//! Users enroll with a token and get an identity. Each role has its own permissions.
 
 use std::{
     fs,

@@ -13,7 +13,7 @@ use tokio::{
 };
 use tonic::transport::Channel;
 
-const SOON: Duration = Duration::from_secs(40);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 
 fn place(event: &ExecutionEvent) -> (u64, u32) {
     event.position.map_or((0, 0), |position| (position.index, position.offset))
@@ -27,14 +27,14 @@ async fn follow(
 ) -> Vec<ExecutionEvent> {
     let mut seen = Vec::new();
     let request = ExecutionEventStreamRequest { after, follow: true, ..Default::default() };
-    let mut stream = wait::until("the node serves", SOON, || {
+    let mut stream = wait::until("the node serves", WAIT_TIMEOUT, || {
         let (mut client, request) = (client.clone(), request.clone());
         async move { client.execution_event_stream(request).await.ok() }
     })
     .await
     .into_inner();
     while !enough(&seen) {
-        match timeout(SOON, stream.message()).await.expect("events come") {
+        match timeout(WAIT_TIMEOUT, stream.message()).await.expect("events come") {
             Ok(Some(answer)) => seen.extend(answer.events),
             _ => break,
         }
@@ -62,7 +62,7 @@ async fn events_are_resumed_on_another_node_without_a_gap_or_a_repetition() {
     let first = tokio::spawn(follow(jobs(&cluster.client(followed)), None, |_| false));
     let mut submitted = submit_many(&cluster, 8).await;
     cluster.nodes[followed].kill();
-    let before = timeout(SOON, first).await.expect("the stream breaks").unwrap();
+    let before = timeout(WAIT_TIMEOUT, first).await.expect("the stream breaks").unwrap();
     assert!(!before.is_empty());
     submitted.extend(submit_many(&cluster, 8).await);
     for job in &submitted {
@@ -121,7 +121,7 @@ async fn the_events_command_filters_and_follows() {
     assert_eq!(rest, of_job[3]["position"].as_str().unwrap());
 
     // The events say who drained the worker, who was let in, and with which token.
-    wait::until_true("the follower has begun", SOON, || async {
+    wait::until_true("the follower has begun", WAIT_TIMEOUT, || async {
         cli.run(&["worker", "drain", &worker]).await.expect(0);
         cli.run(&["worker", "undrain", &worker]).await.expect(0);
         follower.stdout_text().contains("worker_drained")
@@ -158,10 +158,12 @@ async fn ends_with_its_reader(cluster: &Cluster, args: &[&str], expected: &str) 
     // Close the pipe after the first line, as `head -1` does. No further event comes that the command could fail to
     // write.
     let mut output = BufReader::new(following.stdout.take().expect("it is piped")).lines();
-    let first =
-        timeout(SOON, output.next_line()).await.expect("the command prints a line").expect("the output can be read");
+    let first = timeout(WAIT_TIMEOUT, output.next_line())
+        .await
+        .expect("the command prints a line")
+        .expect("the output can be read");
     assert!(first.is_some_and(|line| line.contains(expected)));
     drop(output);
-    let status = timeout(SOON, following.wait()).await.expect("it ends").expect("a child can be waited for");
+    let status = timeout(WAIT_TIMEOUT, following.wait()).await.expect("it ends").expect("a child can be waited for");
     assert!(status.success(), "{status}");
 }

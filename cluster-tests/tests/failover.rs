@@ -27,7 +27,7 @@ use nix::{
     unistd::mkfifo,
 };
 
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A script that prints `line 1` … `line n`, about a hundred a second.
 fn counting(lines: u32) -> String {
@@ -62,12 +62,12 @@ async fn the_leader_dies_while_it_is_the_jobs_gateway() {
     let (client, id) = (cluster.client(others[0]), job.clone());
     let followed = tokio::spawn(async move { client.follow(&id).await });
     let mut shown = cluster.cli_at(others[1]).spawn("logs", &["job", "logs", "-f", &job]);
-    wait::until_true("some of the job's lines", SOON, || async { shown.stdout().len() > 1000 }).await;
+    wait::until_true("some of the job's lines", WAIT_TIMEOUT, || async { shown.stdout().len() > 1000 }).await;
     assert_eq!(cluster.job(&job).await["state"], "Running");
     std::fs::write(&gate, "").unwrap();
     cluster.nodes[gateway].kill();
 
-    let status = shown.exit(SOON).await;
+    let status = shown.exit(WAIT_TIMEOUT).await;
     assert!(status.success(), "{}", shown.stderr_text());
     assert_eq!(shown.stdout_text(), counted(500));
     // The client follows the log at a node that lives, so its stream never breaks.
@@ -99,11 +99,13 @@ async fn a_former_gateway_hides_no_line_of_a_lost_attempt() {
     cluster.lead(gateway).await;
 
     let read = cluster.cli_at(others[0]).spawn("logs", &["job", "logs", "-f", &job]);
-    wait::until_true("some of the job's lines", SOON, || async { read.stdout().len() > 1_000 }).await;
+    wait::until_true("some of the job's lines", WAIT_TIMEOUT, || async { read.stdout().len() > 1_000 }).await;
     cluster.nodes[gateway].freeze();
     let before = read.stdout().len();
-    wait::until_true("lines that another gateway forwards", SOON, || async { read.stdout().len() > before + 3_000 })
-        .await;
+    wait::until_true("lines that another gateway forwards", WAIT_TIMEOUT, || async {
+        read.stdout().len() > before + 3_000
+    })
+    .await;
     // Neither the agent nor its watchdog can report the end of the job.
     cluster.agents[agent].freeze();
     for watchdog in cluster.watchdogs() {
@@ -155,7 +157,7 @@ async fn a_restart_of_all_nodes_keeps_everything() {
         node.launch(&["run"]);
     }
     for node in &mut cluster.nodes {
-        node.process().ready(SOON).await;
+        node.process().ready(WAIT_TIMEOUT).await;
     }
     cluster.wait_healthy(3).await;
     for node in 0..3 {
@@ -217,14 +219,16 @@ async fn a_stream_of_submissions_survives_the_leader_and_creates_no_job_twice() 
     let submit = ["job", "submit", "--each", pipe.to_str().unwrap(), "--output", "quiet"];
     let mut command = cli.spawn("submit", &submit);
     let printed = || command.stdout().iter().filter(|byte| **byte == b'\n').count();
-    wait::until_true("some jobs are submitted", SOON, || async { printed() > 1_000 }).await;
+    wait::until_true("some jobs are submitted", WAIT_TIMEOUT, || async { printed() > 1_000 }).await;
     cluster.nodes[leader].kill();
     let before = printed();
-    wait::until_true("more jobs are submitted than were in flight", SOON, || async { printed() > before + 2_000 })
-        .await;
+    wait::until_true("more jobs are submitted than were in flight", WAIT_TIMEOUT, || async {
+        printed() > before + 2_000
+    })
+    .await;
     stop.store(true, Ordering::Relaxed);
     let lines = writing.await.unwrap();
-    let status = command.exit(SOON).await;
+    let status = command.exit(WAIT_TIMEOUT).await;
     assert!(status.success(), "{}", command.stderr_text());
 
     let ids = command.stdout_text();

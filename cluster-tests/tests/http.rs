@@ -9,7 +9,7 @@ use tokio::{
     net::TcpStream,
 };
 
-const SOON: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const LINES: u64 = 60;
 
 /// A running `hodei-node ui`: its address and its key.
@@ -22,7 +22,7 @@ struct Ui {
 impl Ui {
     async fn start(cluster: &Cluster) -> Self {
         let process = Proc::spawn("ui", &mut cluster.cli().command(&["ui", "--no-open"]), cluster.dir());
-        let url = wait::until("the address is printed", SOON, || {
+        let url = wait::until("the address is printed", WAIT_TIMEOUT, || {
             let text = process.stdout_text();
             async move { text.lines().next().map(ToOwned::to_owned) }
         })
@@ -53,7 +53,7 @@ async fn a_followed_log_has_each_line_once_though_a_node_dies() {
     let path = format!("/jobs/{job}/logs/stream");
 
     let (mut seen, mut last, mut deaths) = (Vec::new(), String::new(), 0);
-    let by = tokio::time::Instant::now() + SOON;
+    let by = tokio::time::Instant::now() + WAIT_TIMEOUT;
     while !last.ends_with(".end") {
         assert!(tokio::time::Instant::now() < by, "the log did not end: {seen:?}");
         let resume = if last.is_empty() { String::new() } else { format!("Last-Event-ID: {last}\r\n") };

@@ -1,4 +1,4 @@
-//! The cluster continues when certificates expire, clocks are wrong, and people are removed.
+//! The cluster continues when certificates expire, clocks are wrong, and users are revoked.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -10,8 +10,8 @@ use tonic::Code;
 
 const DAY: i64 = 24 * 3600;
 /// How long a renewal may take. Certificates are checked every ten seconds.
-const RENEWED: Duration = Duration::from_secs(30);
-const SOON: Duration = Duration::from_secs(15);
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Three nodes and an agent that use a clock of the test.
 async fn start(clock: &impl Fn(&Path) -> Clock) -> (Cluster, Clock) {
@@ -49,7 +49,7 @@ async fn a_cluster_renews_its_certificates_by_itself() {
         clock.set_ahead(days);
         runs_jobs(&cluster).await;
         let read = reader.stdout().len();
-        wait::until_true("the open stream continues", SOON, || async { reader.stdout().len() > read }).await;
+        wait::until_true("the open stream continues", WAIT_TIMEOUT, || async { reader.stdout().len() > read }).await;
         if days == 100 {
             cluster.nodes[1].stop().await;
             cluster.nodes[1].restart().await;
@@ -61,7 +61,7 @@ async fn a_cluster_renews_its_certificates_by_itself() {
     cluster.start_agent(0).await;
     let files = [cluster.nodes[0].data.join("pki/node.pem"), cluster.agents[0].data.join("pki/cert.pem")];
     for file in files.iter().chain([&cluster.admin().join("cert.pem")]) {
-        wait::until_true("certificates are renewed", RENEWED, || async { age(file, 400) <= 30 }).await;
+        wait::until_true("certificates are renewed", RENEWAL_TIMEOUT, || async { age(file, 400) <= 30 }).await;
     }
     let now = cluster.job(&job).await;
     assert_eq!((&now["state"], &now["attempts"].as_array().unwrap().len()), (&"Running".into(), &1), "{now}");
@@ -82,11 +82,12 @@ async fn a_wrong_clock_refuses_only_people_whose_certificate_has_ended() {
     cluster.nodes[0].restart().await;
     cluster.wait_healthy(3).await;
     let own = cluster.nodes[0].data.join("pki/node.pem");
-    wait::until_true("the node has a certificate from the future", RENEWED, || async { age(&own, 0) < -20 }).await;
+    wait::until_true("the node has a certificate from the future", RENEWAL_TIMEOUT, || async { age(&own, 0) < -20 })
+        .await;
     let job = cluster.cli_at(0).ok(&["-o", "quiet", "job", "submit", "--", "true"]).await;
     cluster.wait_state(&job, "Succeeded").await;
     wrong.set_ahead(0);
-    wait::until_true("the node replaces this certificate when the clock is right", RENEWED, || async {
+    wait::until_true("the node replaces this certificate when the clock is right", RENEWAL_TIMEOUT, || async {
         age(&own, 0) == 0
     })
     .await;
@@ -106,7 +107,7 @@ async fn a_wrong_clock_refuses_only_people_whose_certificate_has_ended() {
     runs_jobs(&cluster).await;
     clock.set_ahead(0);
     wrong.set_ahead(0);
-    wait::until_true("a command replaces a certificate that is dated ahead", RENEWED, || async {
+    wait::until_true("a command replaces a certificate that is dated ahead", RENEWAL_TIMEOUT, || async {
         cluster.cli().ok(&["job", "list"]).await;
         age(&cluster.admin().join("cert.pem"), 0) == 0
     })
@@ -125,7 +126,7 @@ async fn a_revoked_user_is_refused_at_once_and_an_administrator_can_regain_acces
     cluster.wait_state(&job, "Running").await;
     let mut reader = user.spawn("reader", &["job", "logs", "--follow", &job]);
     let mut watcher = user.spawn("watcher", &["events", "--follow"]);
-    wait::until_true("the stream is open", SOON, || async { !watcher.stdout().is_empty() }).await;
+    wait::until_true("the stream is open", WAIT_TIMEOUT, || async { !watcher.stdout().is_empty() }).await;
 
     renewal_wants_the_same_key(&cluster).await;
     user.ok(&["renew"]).await;
@@ -133,7 +134,7 @@ async fn a_revoked_user_is_refused_at_once_and_an_administrator_can_regain_acces
     let id = |role| users.as_array().unwrap().iter().find(|row| row["role"] == role).unwrap()["id"].as_str().unwrap();
     cluster.cli().ok(&["user", "revoke", id("user")]).await;
     for stream in [&mut reader, &mut watcher] {
-        let ended = stream.exit(SOON).await;
+        let ended = stream.exit(WAIT_TIMEOUT).await;
         assert_eq!(ended.code(), Some(77), "{}", stream.stderr_text());
     }
     user.run(&["renew"]).await.expect(77);

@@ -9,7 +9,7 @@ use serde_json::Value;
 use tonic::Code;
 use uuid::Uuid;
 
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::test]
 async fn cancel_ends_pending_and_running_jobs_and_their_whole_group() {
@@ -24,15 +24,16 @@ async fn cancel_ends_pending_and_running_jobs_and_their_whole_group() {
     // A grandchild ignores SIGTERM, and its parent waits for it.
     let script = "(trap '' TERM; exec sleep 300) & echo started; wait";
     let mut run = cluster.cli_at(2).spawn("run", &["job", "run", "--", "bash", "-c", script]);
-    wait::until_true("the job has started", SOON, || async { run.stdout() == b"started\n" }).await;
+    wait::until_true("the job has started", WAIT_TIMEOUT, || async { run.stdout() == b"started\n" }).await;
     assert!(!cluster.job_processes().is_empty());
     // Ctrl-C cancels the job, even if a second signal follows at once, as `timeout` sends it.
     run.signal(Signal::SIGINT);
     run.signal(Signal::SIGTERM);
-    assert_eq!(run.exit(SOON).await.code(), Some(130), "{}", run.stderr_text());
+    assert_eq!(run.exit(WAIT_TIMEOUT).await.code(), Some(130), "{}", run.stderr_text());
     let job = cluster.wait_state("last", "Cancelled").await;
     assert_eq!(job["reason"]["kind"], "cancelled");
-    wait::until_true("no process of the job is left", SOON, || async { cluster.job_processes().is_empty() }).await;
+    wait::until_true("no process of the job is left", WAIT_TIMEOUT, || async { cluster.job_processes().is_empty() })
+        .await;
 
     // A job that has ended cannot be cancelled. Its state never changes.
     let done = cluster.submit(&[], &["true"]).await;
@@ -50,7 +51,8 @@ async fn a_timeout_ends_the_whole_group() {
     assert_eq!(output.text(), "begun", "the output of the cancelled job is kept");
     let job = cluster.wait_state("last", "Timeout").await;
     assert_eq!(job["reason"]["kind"], "timeout");
-    wait::until_true("no process of the job is left", SOON, || async { cluster.job_processes().is_empty() }).await;
+    wait::until_true("no process of the job is left", WAIT_TIMEOUT, || async { cluster.job_processes().is_empty() })
+        .await;
 }
 
 #[tokio::test]
@@ -97,11 +99,11 @@ async fn the_server_refuses_what_the_command_line_would() {
         (JobSpec { lost_after_ms: 4_999, ..shell("true", &[]) }, "lost_after"),
     ];
     for (spec, field) in cases {
-        let status = client.submit(spec, SOON).await.expect_err(field);
+        let status = client.submit(spec, WAIT_TIMEOUT).await.expect_err(field);
         assert_eq!(status.code(), Code::InvalidArgument, "{field}: {status:?}");
         assert!(status.message().contains(field), "{field} is not named: {status:?}");
     }
-    let id = client.submit_as("not an id", shell("true", &[]), SOON).await.unwrap_err();
+    let id = client.submit_as("not an id", shell("true", &[]), WAIT_TIMEOUT).await.unwrap_err();
     assert_eq!(id.code(), Code::InvalidArgument);
     let listed = client.jobs().list_jobs(ListJobsRequest::default()).await.unwrap().into_inner();
     assert!(listed.jobs.is_empty(), "a refused command created a job");
@@ -147,9 +149,9 @@ async fn the_same_submission_twice_is_one_job() {
     let cluster = Cluster::start(3).await;
     let id = Uuid::now_v7().to_string();
     for node in 0..3 {
-        assert_eq!(cluster.client(node).submit_as(&id, shell("true", &["x"]), SOON).await.unwrap(), id);
+        assert_eq!(cluster.client(node).submit_as(&id, shell("true", &["x"]), WAIT_TIMEOUT).await.unwrap(), id);
     }
-    let other = cluster.client(1).submit_as(&id, shell("true", &["y"]), SOON).await.unwrap_err();
+    let other = cluster.client(1).submit_as(&id, shell("true", &["y"]), WAIT_TIMEOUT).await.unwrap_err();
     assert_eq!(other.code(), Code::AlreadyExists);
 
     let with_key = |spec| QueueJobRequest {

@@ -3,8 +3,9 @@
 use std::fs;
 
 use cluster_tests::{
-    binaries, wait,
-    workshop::{SOON, Workshop},
+    binaries,
+    docker_cluster::{DockerCluster, WAIT_TIMEOUT},
+    wait,
 };
 use hodei_engine::{BUSYBOX, Engine};
 use hodei_kube::Cluster;
@@ -13,18 +14,18 @@ const AGENT_IMAGE: &str = "agent:test";
 
 #[tokio::test]
 async fn a_job_runs_in_a_pod_whoever_leads_and_nothing_is_left() {
-    let Some(mut shop) = Workshop::of(3, false).await else { return };
-    let socket = shop.engine.socket();
-    let cluster = Cluster::start_at(shop.engine.listen(), &socket, socket.parent().unwrap());
-    make_agent_image(&shop.engine);
-    let kubeconfig = shop.dir().join("kubeconfig");
+    let Some(mut docker) = DockerCluster::of(3, false).await else { return };
+    let socket = docker.engine.socket();
+    let cluster = Cluster::start_at(docker.engine.listen(), &socket, socket.parent().unwrap());
+    make_agent_image(&docker.engine);
+    let kubeconfig = docker.dir().join("kubeconfig");
     fs::write(&kubeconfig, cluster.kubeconfig("")).unwrap();
-    shop.ok(&["secret", "put", "kubeconfig", "-f", kubeconfig.to_str().unwrap()]);
+    docker.ok(&["secret", "put", "kubeconfig", "-f", kubeconfig.to_str().unwrap()]);
     let settings = ["--set", "kubeconfig=kubeconfig", "--set", &format!("agent_image={AGENT_IMAGE}")];
-    shop.ok(&[&["provider", "add", "cloud", "--kind", "kubernetes"], settings.as_slice()].concat());
-    shop.ok(&["pool", "set", "cloud", "--provider", "cloud", "--idle", "1s"]);
+    docker.ok(&[&["provider", "add", "cloud", "--kind", "kubernetes"], settings.as_slice()].concat());
+    docker.ok(&["pool", "set", "cloud", "--provider", "cloud", "--idle", "1s"]);
 
-    let job = shop.ok(&[
+    let job = docker.ok(&[
         "job",
         "submit",
         "--output",
@@ -38,23 +39,23 @@ async fn a_job_runs_in_a_pod_whoever_leads_and_nothing_is_left() {
         "-c",
         "while [ ! -e /gate ]; do sleep 0.05; done; echo through",
     ]);
-    shop.runs(&job).await;
+    docker.runs(&job).await;
     let pods = || cluster.list("pods");
     assert_eq!(pods().len(), 1);
-    let leader = shop.leader().await;
-    shop.restart(leader).await;
-    let inside = async || shop.run(&["job", "exec", &job, "--", "busybox"]).stdout.starts_with(b"BusyBox");
-    wait::until_true("the agent is back, and runs commands inside the image", SOON, inside).await;
-    let container = shop.engine.docker(&["ps", "--quiet"]);
-    shop.engine.docker(&["exec", &container, "touch", "/gate"]);
-    assert_eq!(shop.run(&["job", "wait", &job]).status.code(), Some(0));
-    assert_eq!(shop.ok(&["job", "logs", &job]), "through");
-    assert_eq!(shop.json(&["job", "get", &job])["attempt"], 1, "a busy worker was ended");
-    wait::until_true("no Pod and no Secret is left", SOON, || async {
+    let leader = docker.leader().await;
+    docker.restart(leader).await;
+    let inside = async || docker.run(&["job", "exec", &job, "--", "busybox"]).stdout.starts_with(b"BusyBox");
+    wait::until_true("the agent is back, and runs commands inside the image", WAIT_TIMEOUT, inside).await;
+    let container = docker.engine.docker(&["ps", "--quiet"]);
+    docker.engine.docker(&["exec", &container, "touch", "/gate"]);
+    assert_eq!(docker.run(&["job", "wait", &job]).status.code(), Some(0));
+    assert_eq!(docker.ok(&["job", "logs", &job]), "through");
+    assert_eq!(docker.json(&["job", "get", &job])["attempt"], 1, "a busy worker was ended");
+    wait::until_true("no Pod and no Secret is left", WAIT_TIMEOUT, || async {
         pods().is_empty() && cluster.list("secrets").is_empty()
     })
     .await;
-    shop.nothing_is_left().await;
+    docker.nothing_is_left().await;
 }
 
 /// Builds the image that the manual describes: busybox and the agent.

@@ -13,9 +13,9 @@ use cluster_tests::{
 use nix::sys::signal::{Signal, kill};
 
 /// The shortest lease in seconds, and how much later a job may end: the leader's margin, and time for a busy machine.
-const LEASE: f64 = 5.0;
-const LATE: f64 = 2.5;
-const SOON: Duration = Duration::from_secs(60);
+const LEASE_SECS: f64 = 5.0;
+const LEASE_MARGIN_SECS: f64 = 2.5;
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A job that runs until a file appears.
 struct Job {
@@ -66,8 +66,10 @@ async fn nothing_is_left(cluster: &Cluster) {
 
 /// Waits until no process of this agent's jobs is left. Another agent may already run the next attempt.
 async fn nothing_is_left_of(cluster: &Cluster, agent: usize) {
-    wait::until_true("no process of this agent's jobs is left", SOON, || async { cluster.left_of(agent).is_empty() })
-        .await;
+    wait::until_true("no process of this agent's jobs is left", WAIT_TIMEOUT, || async {
+        cluster.left_of(agent).is_empty()
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -80,9 +82,9 @@ async fn a_stopped_agents_job_dies_at_its_deadline_and_only_then_runs_elsewhere(
     let stopped = now();
     cluster.agents[first].freeze();
     let is_dead = || async { cluster.job_processes_of(first).is_empty() };
-    wait::until_true("all processes of the job are dead while the agent is stopped", SOON, is_dead).await;
+    wait::until_true("all processes of the job are dead while the agent is stopped", WAIT_TIMEOUT, is_dead).await;
     let died = job.witness.last_of(1);
-    assert!(died - stopped < LEASE + 0.5, "the job ran for {} s", died - stopped);
+    assert!(died - stopped < LEASE_SECS + 0.5, "the job ran for {} s", died - stopped);
     job.witness.attempts(2).await;
     assert!(job.witness.first_of(2) > died, "the second attempt starts after the end of the first");
     job.witness.beats().await;
@@ -112,7 +114,10 @@ async fn a_restarted_agent_adopts_its_jobs_and_not_a_line_is_lost() {
     }
     // Wait for longer than the lease, so that the new session must have extended it.
     let begun = now();
-    wait::until_true("the time of a lease has passed", SOON, || async { now() - begun > LEASE + LATE }).await;
+    wait::until_true("the time of a lease has passed", WAIT_TIMEOUT, || async {
+        now() - begun > LEASE_SECS + LEASE_MARGIN_SECS
+    })
+    .await;
     job.open_gate();
     job.ends(&cluster, "Succeeded", 1).await;
     job.log_is_whole(&cluster).await;
@@ -146,7 +151,7 @@ async fn a_dead_agents_job_dies_at_its_deadline_and_runs_elsewhere() {
     // The job continues until its lease expires, because an agent that came back in time would adopt it.
     job.witness.beats().await;
     nothing_is_left_of(&cluster, first).await;
-    assert!(job.witness.last_of(1) - killed < LEASE + 0.5);
+    assert!(job.witness.last_of(1) - killed < LEASE_SECS + 0.5);
     job.witness.attempts(2).await;
     job.open_gate();
     job.ends(&cluster, "Succeeded", 2).await;
@@ -155,7 +160,7 @@ async fn a_dead_agents_job_dies_at_its_deadline_and_runs_elsewhere() {
     let worker = cluster.agents[first].worker.clone();
     cluster.wait_worker(&worker, |row| row["state"] == "Ready").await;
     let attempts = cluster.agents[first].data.join("attempts");
-    wait::until_true("the agent has forgotten the attempt", SOON, || async {
+    wait::until_true("the agent has forgotten the attempt", WAIT_TIMEOUT, || async {
         fs::read_dir(&attempts).unwrap().next().is_none()
     })
     .await;
@@ -257,10 +262,12 @@ async fn an_outage_of_all_nodes_kills_no_job_and_loses_no_line_and_no_result() {
     let ending = Job::start(&cluster, "ending", &["--lost-after", "45s"], 5).await;
     cluster.nodes.iter_mut().for_each(cluster_tests::Node::freeze);
     let begun = Instant::now();
-    wait::until_true("half of the outage has passed", SOON, || async { begun.elapsed() > Duration::from_secs(10) })
-        .await;
+    wait::until_true("half of the outage has passed", WAIT_TIMEOUT, || async {
+        begun.elapsed() > Duration::from_secs(10)
+    })
+    .await;
     ending.open_gate();
-    wait::until_true("all of it", SOON, || async { begun.elapsed() > Duration::from_secs(20) }).await;
+    wait::until_true("all of it", WAIT_TIMEOUT, || async { begun.elapsed() > Duration::from_secs(20) }).await;
     lasting.witness.beats().await;
     cluster.nodes.iter_mut().for_each(cluster_tests::Node::thaw);
     ending.ends(&cluster, "Failed", 1).await;
@@ -284,8 +291,11 @@ async fn an_agent_that_reaches_only_a_node_without_a_majority_gives_its_job_up_i
     for node in [0, 1] {
         cluster.nodes[node].freeze();
     }
-    wait::until_true("all processes of the job are dead", SOON, || async { cluster.job_processes().is_empty() }).await;
-    assert!(job.witness.last_of(1) - cut < LEASE + 0.5, "{} s", job.witness.last_of(1) - cut);
+    wait::until_true("all processes of the job are dead", WAIT_TIMEOUT, || async {
+        cluster.job_processes().is_empty()
+    })
+    .await;
+    assert!(job.witness.last_of(1) - cut < LEASE_SECS + 0.5, "{} s", job.witness.last_of(1) - cut);
     for node in [0, 1] {
         cluster.nodes[node].thaw();
     }
@@ -313,7 +323,10 @@ async fn a_job_survives_dead_leaders_and_a_stopped_leader_extends_no_lease() {
     // leads.
     cluster.nodes[stopped].freeze();
     let begun = now();
-    wait::until_true("the time of a lease has passed", SOON, || async { now() - begun > 15.0 + LATE }).await;
+    wait::until_true("the time of a lease has passed", WAIT_TIMEOUT, || async {
+        now() - begun > 15.0 + LEASE_MARGIN_SECS
+    })
+    .await;
     cluster.nodes[stopped].thaw();
     cluster.wait_healthy(3).await;
     job.witness.beats().await;
@@ -337,7 +350,7 @@ async fn a_gateway_that_was_stopped_cannot_extend_a_lease_when_it_continues() {
     assert_eq!(at, gateway);
     cluster.nodes[gateway].freeze();
     let moved = |new: &serde_json::Value| !new["gateway"].is_null() && new["gateway"] != row["gateway"];
-    wait::until("the agent has another gateway", SOON, || async {
+    wait::until("the agent has another gateway", WAIT_TIMEOUT, || async {
         let rows = cluster.cli_at((gateway + 1) % 3).run(&["worker", "list", "--output", "json"]).await;
         let rows: serde_json::Value = serde_json::from_slice(&rows.stdout).ok()?;
         rows.as_array()?.iter().find(|row| row["id"] == worker.as_str()).filter(|row| moved(row)).cloned()

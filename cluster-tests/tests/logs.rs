@@ -11,7 +11,7 @@ use cluster_tests::{
     wait,
 };
 
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Bytes that are easily damaged on the way: every value, NUL, CR, invalid UTF-8, a line far longer than 64 KiB, empty
 /// lines, and no newline at the end.
@@ -139,7 +139,7 @@ async fn output_survives_a_node_and_is_reported_as_missing_without_its_second_co
     // Until the end of the attempt is acknowledged, the agent also has the log, and would send it to another node.
     let attempts = cluster.agents[0].data.join("attempts");
     let forgotten = || async { fs::read_dir(&attempts).is_ok_and(|mut left| left.next().is_none()) };
-    wait::until_true("the agent forgets the attempt", SOON, forgotten).await;
+    wait::until_true("the agent forgets the attempt", WAIT_TIMEOUT, forgotten).await;
     cluster.nodes[2].kill();
     cluster.leader_other_than(Some(2)).await;
     for node in [0, 1] {
@@ -155,12 +155,12 @@ async fn output_survives_a_node_and_is_reported_as_missing_without_its_second_co
     assert!(output.stdout.is_empty(), "{}", output.text());
 
     let mut following = cluster.cli_at(0).spawn("follow", &["job", "logs", "-f", &job]);
-    wait::until_true("the command says which nodes are missing", SOON, || async {
+    wait::until_true("the command says which nodes are missing", WAIT_TIMEOUT, || async {
         following.stderr_text().contains("do not answer")
     })
     .await;
     cluster.nodes[2].restart().await;
-    let status = following.exit(SOON).await;
+    let status = following.exit(WAIT_TIMEOUT).await;
     assert_eq!((cli::exit_code(status), following.stdout_text().as_str()), (3, "kept\n"));
     cluster.cli_at(0).run(&["job", "logs", &job]).await.expect(0);
 }
@@ -180,7 +180,7 @@ async fn a_busy_cluster_loses_a_node_for_good_and_no_line() {
 
     let (cli, id) = (cluster.cli_at((lost + 2) % 3), worker["gateway"].to_string());
     let is_removed = async || cli.run(&["cluster", "remove", &id]).await.code == 0;
-    wait::until_true("the others know that they have all of its logs", SOON, is_removed).await;
+    wait::until_true("the others know that they have all of its logs", WAIT_TIMEOUT, is_removed).await;
     assert_eq!(cluster.job(&array).await["state"], "Running");
     let whole = (1..=100).map(|line| line.to_string()).collect::<Vec<_>>().join("\n");
     for task in 1..=cluster.job(&array).await["array"]["succeeded"].as_u64().unwrap() {
@@ -202,7 +202,7 @@ async fn nobody_waits_long_for_the_second_copy() {
         let job = cluster.submit(&[], &["echo", "kept"]).await;
         cluster.wait_state(&job, "Succeeded").await;
         let ended = Instant::now();
-        wait::until_true("the agent forgets the attempt", SOON, forgotten).await;
+        wait::until_true("the agent forgets the attempt", WAIT_TIMEOUT, forgotten).await;
         took.push(ended.elapsed());
     }
     assert!(took[0] < Duration::from_secs(12) && took[2] < Duration::from_secs(2), "{took:?}");

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use cluster_tests::{Cluster, cluster::START, net, wait};
+use cluster_tests::{Cluster, cluster::START_TIMEOUT, net, wait};
 use serde_json::Value;
 
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::test]
 async fn a_node_that_joins_becomes_a_voter_and_holds_everything() {
@@ -65,7 +65,7 @@ async fn a_removed_node_is_refused_for_good() {
     cluster.cli().ok(&["cluster", "remove", &id.to_string()]).await;
     let stays: Vec<_> = (0..3).filter(|&node| node != gone).collect();
     for &node in &stays {
-        wait::until_true("two members are left", SOON, || async {
+        wait::until_true("two members are left", WAIT_TIMEOUT, || async {
             let Some(status) = cluster.status(node).await else { return false };
             let members = status["nodes"].as_array().unwrap();
             !status["leader"].is_null() && members.len() == 2 && members.iter().all(|member| member["id"] != id)
@@ -76,13 +76,13 @@ async fn a_removed_node_is_refused_for_good() {
 
     // The removed node learns of its removal, or is refused when it starts again. It never serves as a member.
     let cli = cluster.cli_at(gone).request_timeout(Duration::from_secs(2));
-    wait::until_true("the removed node answers no requests", SOON, || async {
+    wait::until_true("the removed node answers no requests", WAIT_TIMEOUT, || async {
         cli.run(&["job", "list"]).await.code != 0
     })
     .await;
     cluster.nodes[gone].kill();
     cluster.nodes[gone].launch(&["run"]);
-    wait::until_true("the removed node answers no requests after a restart", SOON, || async {
+    wait::until_true("the removed node answers no requests after a restart", WAIT_TIMEOUT, || async {
         cli.run(&["job", "submit", "--", "true"]).await.code != 0
     })
     .await;
@@ -98,7 +98,7 @@ async fn a_removed_node_is_refused_for_good() {
 /// Removes a node as soon as another one has its logs.
 async fn remove_when_copied(cluster: &Cluster, by: usize, id: &str) {
     let removed = async || cluster.cli_at(by).run(&["cluster", "remove", id]).await.code == 0;
-    wait::until_true("another node has the logs", SOON, removed).await;
+    wait::until_true("another node has the logs", WAIT_TIMEOUT, removed).await;
 }
 
 #[tokio::test]
@@ -136,7 +136,7 @@ async fn a_node_that_was_a_gateway_for_a_while_does_not_count_as_a_copy_of_the_l
     let go = cluster.dir().join("go");
     let script = format!("echo first; until [[ -e {} ]]; do sleep 0.05; done; echo last", go.display());
     let job = cluster.submit(&[], &["bash", "-c", &script]).await;
-    wait::until_true("the first line is there", SOON, || async {
+    wait::until_true("the first line is there", WAIT_TIMEOUT, || async {
         cluster.cli().run(&["job", "logs", &job]).await.stdout == b"first\n"
     })
     .await;
@@ -225,7 +225,7 @@ async fn a_node_that_is_only_prepared_does_not_serve() {
     let output = cluster.nodes[first].command(&["init", "--prepare-only"]).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     cluster.nodes[first].start(&["run"]).await;
-    wait::until_true("the node leads a cluster of one node", START, || async {
+    wait::until_true("the node leads a cluster of one node", START_TIMEOUT, || async {
         cluster.cli().run(&["job", "submit", "--", "true"]).await.code == 0
     })
     .await;

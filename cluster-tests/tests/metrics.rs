@@ -9,7 +9,7 @@ use hodei_proto::v1::{
 };
 
 /// Samples are taken every ten seconds.
-const SOON: Duration = Duration::from_secs(40);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 
 async fn ask(cluster: &Cluster, node: usize, metric: &str, by: &str) -> GetAggregatedMetricsResponse {
     let query = MetricQuery { metric: metric.to_owned(), by: vec![by.to_owned()], ..MetricQuery::default() };
@@ -25,7 +25,7 @@ async fn any_node_returns_the_metrics_of_all_and_names_those_that_do_not_answer(
     cli.run(&["job", "run", "--", "true"]).await.expect(0);
     cli.run(&["job", "run", "--", "false"]).await.expect(1);
     for node in 0..3 {
-        wait::until_true("both jobs are counted, once", SOON, || async {
+        wait::until_true("both jobs are counted, once", WAIT_TIMEOUT, || async {
             let answer = ask(&cluster, node, "hodei_jobs_ended_total", "state").await;
             // The other final states also have a series, whose value is 0.
             let counted = answer.items.iter().filter(|item| item.value != Some(0.0));
@@ -34,7 +34,7 @@ async fn any_node_returns_the_metrics_of_all_and_names_those_that_do_not_answer(
         })
         .await;
     }
-    wait::until_true("all nodes have samples", SOON, || async {
+    wait::until_true("all nodes have samples", WAIT_TIMEOUT, || async {
         ask(&cluster, 1, "hodei_raft_applied_index", "node").await.items.len() == 3
     })
     .await;

@@ -8,13 +8,13 @@ use nix::{
     unistd::Pid,
 };
 
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::test]
 async fn dev_in_one_terminal_and_job_run_in_another() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = Proc::spawn("dev", cli::clean("hodei-node", dir.path()).arg("dev"), dir.path());
-    dev.ready(SOON).await;
+    dev.ready(WAIT_TIMEOUT).await;
 
     // The second terminal needs no server, no identity and no environment.
     let user = Cli::nobody(dir.path());
@@ -26,10 +26,10 @@ async fn dev_in_one_terminal_and_job_run_in_another() {
     let script = format!("echo 1; echo 2; while [ ! -e {} ]; do sleep 0.02; done; echo 3; exit 7", gate.display());
     let mut run = user.spawn("run", &["job", "run", "--", "bash", "-c", &script]);
     // The lines arrive while the job runs. The job cannot end before the gate opens.
-    wait::until_true("the first lines arrive", SOON, || async { run.stdout() == b"1\n2\n" }).await;
+    wait::until_true("the first lines arrive", WAIT_TIMEOUT, || async { run.stdout() == b"1\n2\n" }).await;
     assert!(!run.is_gone());
     fs::write(&gate, "").unwrap();
-    let status = run.exit(SOON).await;
+    let status = run.exit(WAIT_TIMEOUT).await;
     assert_eq!((cli::exit_code(status), run.stdout_text().as_str()), (7, "1\n2\n3\n"));
 
     if nix::unistd::geteuid().is_root() {
@@ -41,12 +41,12 @@ async fn dev_in_one_terminal_and_job_run_in_another() {
 
     // One of three nodes may die.
     kill(children(&dev)[0], Signal::SIGKILL).unwrap();
-    wait::until_true("it says so", SOON, || async { dev.stderr_text().contains("The others go on.") }).await;
+    wait::until_true("it says so", WAIT_TIMEOUT, || async { dev.stderr_text().contains("The others go on.") }).await;
     user.run(&["job", "run", "--", "true"]).await.expect(0);
 
     // Ctrl-C ends the cluster and removes the default settings from the user's home.
     dev.signal(Signal::SIGINT);
-    assert!(dev.exit(SOON).await.success(), "{}", dev.stderr_text());
+    assert!(dev.exit(WAIT_TIMEOUT).await.success(), "{}", dev.stderr_text());
     user.run(&["job", "list"]).await.expect(2);
 }
 
@@ -74,31 +74,33 @@ async fn dev_takes_over_from_one_that_was_killed_but_not_from_one_that_lives() {
     let user = Cli::nobody(dir.path());
     let default = dir.path().join("home/.config/hodei/client.toml");
     let mut killed = start("killed");
-    killed.ready(SOON).await;
+    killed.ready(WAIT_TIMEOUT).await;
     let first = fs::read_to_string(&default).unwrap();
     let mut other = start("other");
-    other.ready(SOON).await;
+    other.ready(WAIT_TIMEOUT).await;
     assert_eq!(fs::read_to_string(&default).unwrap(), first);
     other.signal(Signal::SIGINT);
-    other.exit(SOON).await;
+    other.exit(WAIT_TIMEOUT).await;
 
     killed.signal(Signal::SIGKILL);
-    killed.exit(SOON).await;
+    killed.exit(WAIT_TIMEOUT).await;
     let left = fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path());
     let left: Vec<_> = left.filter(|path| path.join("dev.lock").exists()).collect();
     assert_eq!(left.len(), 1);
     let lock = fs::File::open(left[0].join("dev.lock")).unwrap();
-    wait::until_true("the processes of the killed `dev` are gone, too", SOON, || async { lock.try_lock().is_ok() })
-        .await;
+    wait::until_true("the processes of the killed `dev` are gone, too", WAIT_TIMEOUT, || async {
+        lock.try_lock().is_ok()
+    })
+    .await;
     lock.unlock().unwrap();
     let mut next = start("next");
-    next.ready(SOON).await;
+    next.ready(WAIT_TIMEOUT).await;
     assert_ne!(fs::read_to_string(&default).unwrap(), first);
     assert!(!left[0].exists(), "the next `dev` removes the files of the killed one");
     user.run(&["job", "list"]).await.expect(0);
     // Without its only node, `dev` ends.
     kill(children(&next)[0], Signal::SIGKILL).unwrap();
-    assert_eq!(cli::exit_code(next.exit(SOON).await), 1, "{}", next.stderr_text());
+    assert_eq!(cli::exit_code(next.exit(WAIT_TIMEOUT).await), 1, "{}", next.stderr_text());
 }
 
 #[tokio::test]

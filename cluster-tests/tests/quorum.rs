@@ -5,7 +5,7 @@ use std::time::Duration;
 use cluster_tests::{Cluster, cli as shell, wait};
 use nix::sys::signal::Signal;
 
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::test]
 async fn a_lone_node_answers_with_a_clear_error_inside_the_deadline() {
@@ -26,7 +26,7 @@ async fn a_lone_node_answers_with_a_clear_error_inside_the_deadline() {
     let first = cli.run(&["job", "submit", "--name", "first", "--", "true"]).await;
     assert!([69, 75].contains(&first.code), "exit code {}: {}", first.code, first.stderr);
     assert!(first.took < Duration::from_secs(4), "took {:?}", first.took);
-    wait::until_true("status sees no leader", SOON, || async {
+    wait::until_true("status sees no leader", WAIT_TIMEOUT, || async {
         cluster.status(0).await.is_some_and(|status| status["leader"].is_null())
     })
     .await;
@@ -55,7 +55,7 @@ async fn a_lone_node_answers_with_a_clear_error_inside_the_deadline() {
     assert!(said.contains("quorum"), "{said}");
 
     cluster.nodes[1].restart().await;
-    wait::until_true("the majority writes again", SOON, || async {
+    wait::until_true("the majority writes again", WAIT_TIMEOUT, || async {
         cluster.cli_at(0).run(&["job", "submit", "--", "true"]).await.code == 0
     })
     .await;
@@ -98,7 +98,7 @@ async fn an_unreachable_cluster_has_the_exit_code_of_a_missing_quorum() {
     let mut cluster = Cluster::one().await;
     let cli = cluster.cli().request_timeout(Duration::from_secs(2));
     cluster.nodes[0].process().signal(Signal::SIGTERM);
-    assert!(cluster.nodes[0].process().exit(SOON).await.success());
+    assert!(cluster.nodes[0].process().exit(WAIT_TIMEOUT).await.success());
     for args in [&["job", "list"][..], &["cluster", "status"], &["token", "list"]] {
         let output = cli.run(args).await.expect(69);
         assert!(output.took < Duration::from_secs(4), "{args:?} took {:?}", output.took);
@@ -121,7 +121,7 @@ async fn commands_that_wait_continue_after_an_outage() {
         cli.spawn("unknown", &["job", "wait", "no-such-job"]),
     ];
     for process in &waiting {
-        wait::until_true("the command says that it tries again", SOON, || async {
+        wait::until_true("the command says that it tries again", WAIT_TIMEOUT, || async {
             process.stderr_text().contains("trying again")
         })
         .await;
@@ -133,7 +133,7 @@ async fn commands_that_wait_continue_after_an_outage() {
     assert!(asked.took >= Duration::from_secs(1), "took {:?}", asked.took);
     cluster.nodes[1].restart().await;
     for (process, code) in waiting.iter_mut().zip([3, 3, 1]) {
-        let status = process.exit(SOON).await;
+        let status = process.exit(WAIT_TIMEOUT).await;
         assert_eq!(shell::exit_code(status), code, "{}", process.stderr_text());
         assert_eq!(process.stderr_text().matches("trying again").count(), 1, "{}", process.stderr_text());
     }

@@ -7,7 +7,7 @@ use cluster_tests::{Cluster, wait};
 
 use crate::log_damage::{end_of_the_log, flip_a_bit_behind};
 
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs `recover` on a node that does not run. Returns the exit code and standard error.
 fn recover(cluster: &Cluster, node: usize, flags: &[&str]) -> (Option<i32>, String) {
@@ -54,7 +54,7 @@ async fn a_recovered_node_continues_alone_and_ignores_the_others() {
     // A lost node that comes back is no member, and cannot do anything.
     cluster.nodes[1].launch(&["run"]);
     let cli = cluster.cli_at(1).request_timeout(Duration::from_secs(2));
-    wait::until_true("the lost node answers no requests", SOON, || async {
+    wait::until_true("the lost node answers no requests", WAIT_TIMEOUT, || async {
         cli.run(&["job", "submit", "--", "true"]).await.code != 0
     })
     .await;

@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::log_damage::flip_a_bit_of_the_log;
 
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn members(cluster: &Cluster, node: usize) -> Vec<Value> {
     let status = cluster.status(node).await;
@@ -98,11 +98,11 @@ async fn a_voter_whose_log_is_not_mounted_waits_for_a_quorum_and_makes_one_new_m
     let note = cluster.nodes[2].data.join("pki/replacement.toml");
     for _ in 0..3 {
         cluster.nodes[2].launch(&["run"]);
-        wait::until_true("the request is on disk", SOON, || async { note.exists() }).await;
+        wait::until_true("the request is on disk", WAIT_TIMEOUT, || async { note.exists() }).await;
         cluster.nodes[2].kill();
     }
     cluster.nodes[2].launch(&["run"]);
-    wait::until_true("the node waits for a quorum", SOON, || async {
+    wait::until_true("the node waits for a quorum", WAIT_TIMEOUT, || async {
         cluster.nodes[2].stderr().contains("no quorum answers yet")
     })
     .await;
@@ -142,7 +142,7 @@ async fn a_removed_node_cannot_be_replaced() {
     flip_a_bit_of_the_log(&cluster.nodes[2].data);
     cluster.nodes[2].launch(&["run"]);
     let process = cluster.nodes[2].process();
-    assert!(!process.exit(SOON).await.success());
+    assert!(!process.exit(WAIT_TIMEOUT).await.success());
     let output = process.stderr_text();
     assert!(output.contains("HODEI-STORAGE-01") && output.contains("is not, or no longer, a party"), "{output}");
 }

@@ -1,4 +1,4 @@
-//! Backups in a real S3 store and in a directory, and the way back from them after all disks are lost.
+//! Backups in a real S3 store and in a directory, and the restore after all disks are lost.
 
 use std::{
     fs,
@@ -16,7 +16,7 @@ use s3s::{auth::SimpleAuth, service::S3ServiceBuilder};
 use s3s_fs::FileSystem;
 use tokio::net::TcpListener;
 
-const SOON: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Places at which `restore` ends here before the directory is that of a node, and one at which a backup does.
 pub const SITES: [&str; 3] = ["restore::before-keys", "restore::before-identity", "backup::before-upload"];
 
@@ -40,12 +40,12 @@ async fn store(root: &Path) -> String {
 }
 
 /// A cluster with backups, and the key that opens them.
-struct Kept {
+struct BackedUpCluster {
     cluster: Cluster,
     key: PathBuf,
 }
 
-impl Kept {
+impl BackedUpCluster {
     /// `to` is what the configuration says of the place.
     async fn start(nodes: usize, to: impl Fn(&Path) -> String) -> Self {
         let dir = tempfile::tempdir().unwrap().keep();
@@ -73,7 +73,7 @@ impl Kept {
     }
 }
 
-impl Drop for Kept {
+impl Drop for BackedUpCluster {
     fn drop(&mut self) {
         if let Some(dir) = self.key.parent() {
             let _ = fs::remove_dir_all(dir);
@@ -86,13 +86,13 @@ async fn a_cluster_that_lost_all_nodes_comes_back_while_its_agents_go_on() {
     let buckets = tempfile::tempdir().unwrap();
     let endpoint = store(buckets.path()).await;
     let to = format!("to = \"s3://acme-backup/hodei\"\nsettings = {{endpoint = \"{endpoint}\", allow_http = true}}\n");
-    let mut kept = Kept::start(3, |_| to.clone()).await;
+    let mut kept = BackedUpCluster::start(3, |_| to.clone()).await;
     let cluster = &mut kept.cluster;
     cluster.agent(&[0], &["--capacity", "1"]).await;
     cluster.cli().ok(&["job", "run", "--name", "ended", "--", "echo", "lost"]).await;
     let attempts = cluster.agents[0].data.join("attempts");
     let forgotten = async || fs::read_dir(&attempts).is_ok_and(|mut left| left.next().is_none());
-    wait::until_true("only nodes have the output", SOON, forgotten).await;
+    wait::until_true("only nodes have the output", WAIT_TIMEOUT, forgotten).await;
     cluster.cli().run_with_input(&["secret", "put", "db/password", "-f", "-"], Some("wonder")).await.expect(0);
     let running = cluster.submit(&["--lost-after", "10m"], &["sleep", "600"]).await;
     cluster.wait_state(&running, "Running").await;
@@ -147,7 +147,7 @@ async fn a_cluster_that_lost_all_nodes_comes_back_while_its_agents_go_on() {
             cluster.cli().at([cluster.nodes[1].address.to_string()]).run(&["doctor", "--output", "quiet"]).await;
         String::from_utf8_lossy(&found.stdout).lines().any(|code| code == "replaced")
     };
-    wait::until_true("the old cluster knows that it was replaced", SOON, replaced).await;
+    wait::until_true("the old cluster knows that it was replaced", WAIT_TIMEOUT, replaced).await;
     let refused = cluster.cli().at([cluster.nodes[1].address.to_string()]).run(&["backup", "now"]).await;
     assert!(refused.stderr.contains("restored elsewhere"), "{}", refused.stderr);
     let row = cluster.cli_at(0).json(&["worker", "get", &worker]).await;
@@ -169,7 +169,7 @@ async fn a_cluster_that_lost_all_nodes_comes_back_while_its_agents_go_on() {
 
 #[tokio::test]
 async fn a_damaged_backup_names_the_older_one_and_a_killed_restore_is_repeated() {
-    let mut kept = Kept::start(1, |dir| {
+    let mut kept = BackedUpCluster::start(1, |dir| {
         let place = dir.join("backups");
         fs::create_dir(&place).unwrap();
         format!("to = \"file://{}\"\n", place.display())
@@ -178,7 +178,7 @@ async fn a_damaged_backup_names_the_older_one_and_a_killed_restore_is_repeated()
     let now = ["backup", "now", "--output", "quiet"];
     let older = kept.cluster.cli().ok(&now).await;
     // Names have whole seconds.
-    let newer = wait::until("a backup of a later second", SOON, || async {
+    let newer = wait::until("a backup of a later second", WAIT_TIMEOUT, || async {
         Some(kept.cluster.cli().ok(&now).await).filter(|newer| *newer != older)
     });
     let newer = newer.await;
@@ -223,14 +223,14 @@ async fn a_damaged_backup_names_the_older_one_and_a_killed_restore_is_repeated()
 async fn a_leader_that_dies_while_it_sends_a_backup_leaves_none() {
     let buckets = tempfile::tempdir().unwrap();
     let place = buckets.path().to_owned();
-    let mut kept = Kept::start(1, |_| format!("to = \"file://{}\"\n", place.display())).await;
+    let mut kept = BackedUpCluster::start(1, |_| format!("to = \"file://{}\"\n", place.display())).await;
     let cluster = &mut kept.cluster;
     let orders = cluster.dir().join("orders");
     fs::create_dir(&orders).unwrap();
     // Without any, the cluster makes one by itself.
     let listed = ["backup", "list", "--output", "quiet"];
     let cli = cluster.cli();
-    wait::until_true("a first backup", SOON, || async { !cli.ok(&listed).await.is_empty() }).await;
+    wait::until_true("a first backup", WAIT_TIMEOUT, || async { !cli.ok(&listed).await.is_empty() }).await;
     cluster.nodes[0].stop().await;
     cluster.nodes[0].die_by(Some(&orders));
     cluster.nodes[0].restart().await;

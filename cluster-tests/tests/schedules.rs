@@ -5,7 +5,7 @@ use std::{fs, path::Path, time::Duration};
 use cluster_tests::{Cluster, clock::Clock, wait};
 use serde_json::Value;
 
-const SOON: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// A leader that dies here has noted that a run is due, and has not submitted it.
 pub const BETWEEN: &str = "schedule::before-submit";
 
@@ -51,8 +51,10 @@ async fn a_missed_run_is_made_up_for_once_although_its_leader_dies_and_clocks_go
     clock.set_ahead(3);
     let leader = cluster.leader().await;
     cluster.nodes[leader].kill();
-    wait::until_true("the next leader dies before the submission", SOON, async || controls[0].ended_at(BETWEEN) == 1)
-        .await;
+    wait::until_true("the next leader dies before the submission", WAIT_TIMEOUT, async || {
+        controls[0].ended_at(BETWEEN) == 1
+    })
+    .await;
     controls.iter().for_each(|control| control.disarm(BETWEEN));
     assert_eq!(lines(&runs), 0);
     for node in &mut cluster.nodes {
@@ -62,17 +64,20 @@ async fn a_missed_run_is_made_up_for_once_although_its_leader_dies_and_clocks_go
         }
     }
     cluster.wait_healthy(3).await;
-    wait::until_true("the run is submitted", SOON, async || lines(&runs) == 1).await;
+    wait::until_true("the run is submitted", WAIT_TIMEOUT, async || lines(&runs) == 1).await;
     let schedule = async |cluster: &Cluster| cluster.cli().json(&["schedule", "get", "nightly"]).await;
     let ran = |schedule: &Value| schedule["runs"].as_array().map_or(0, Vec::len);
-    wait::until_true("the run is noted", SOON, async || ran(&schedule(&cluster).await) == 1).await;
+    wait::until_true("the run is noted", WAIT_TIMEOUT, async || ran(&schedule(&cluster).await) == 1).await;
     let told = schedule(&cluster).await;
     cluster.wait_state(told["runs"][0]["id"].as_str().unwrap(), "Succeeded").await;
 
     // The clocks were wrong. What is next is moved back, and nothing runs for a time that has had its run.
     clock.set_ahead(0);
     depose(&mut cluster).await;
-    wait::until_true("the next time is what it was", SOON, async || schedule(&cluster).await["next_at"] == next).await;
+    wait::until_true("the next time is what it was", WAIT_TIMEOUT, async || {
+        schedule(&cluster).await["next_at"] == next
+    })
+    .await;
     assert_eq!((ran(&schedule(&cluster).await), lines(&runs)), (1, 1));
 }
 
@@ -86,12 +91,12 @@ async fn a_limit_holds_while_leaders_change() {
     cluster.cli().ok(&["limit", "put", "licences", "--running", "2"]).await;
     let submit = ["--limit", "licences", "--array", "1-20"];
     let array = cluster.submit(&submit, &["sh", "-c", &script]).await;
-    wait::until_true("two run", SOON, async || lines(&log) == 2).await;
+    wait::until_true("two run", WAIT_TIMEOUT, async || lines(&log) == 2).await;
     let waits = cluster.submit(&["--limit", "licences", "--priority", "-1"], &["true"]).await;
     let explained = cluster.cli().json(&["job", "explain", &waits]).await;
     assert_eq!((&explained["blocker"], &explained["limit"]["running"]), (&"limit".into(), &2.into()), "{explained}");
     fs::write(log.with_extension("go"), "").unwrap();
-    wait::until_true("some have run", SOON, async || lines(&log) > 8).await;
+    wait::until_true("some have run", WAIT_TIMEOUT, async || lines(&log) > 8).await;
     depose(&mut cluster).await;
     cluster.wait_state(&array, "Succeeded").await;
     cluster.wait_state(&waits, "Succeeded").await;

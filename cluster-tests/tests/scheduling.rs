@@ -6,12 +6,12 @@ use cluster_tests::{Cluster, wait};
 use nix::sys::signal::{Signal, kill};
 use serde_json::Value;
 
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Asks until the answer is as wanted, because heartbeats and streams take their time.
 async fn explained(cluster: &Cluster, node: usize, job: &str, what: &str, wanted: impl Fn(&Value) -> bool) -> Value {
     let found = std::cell::RefCell::new(Value::Null);
-    wait::until_true(what, SOON, || async {
+    wait::until_true(what, WAIT_TIMEOUT, || async {
         let answer = cluster.cli_at(node).json(&["job", "explain", job]).await;
         let fits = wanted(&answer);
         *found.borrow_mut() = answer;
@@ -97,7 +97,7 @@ async fn preferences_apply_with_short_leases_and_do_not_wait_for_silent_workers(
         answer["blocker"] == "awaits_better"
     };
     for _ in 0..6 {
-        wait::until_true("the heartbeat of the better worker is too old", SOON, would_wait).await;
+        wait::until_true("the heartbeat of the better worker is too old", WAIT_TIMEOUT, would_wait).await;
         let begun = Instant::now();
         let job = cluster.submit(&options, &["true"]).await;
         let job = cluster.wait_state(&job, "Succeeded").await;
@@ -109,7 +109,7 @@ async fn preferences_apply_with_short_leases_and_do_not_wait_for_silent_workers(
     // If the preferred worker is gone, the leader asks it and waits in vain.
     let frozen = cluster.agents[agents[1]].pid().expect("it runs");
     kill(frozen, Signal::SIGSTOP).unwrap();
-    wait::until_true("the heartbeat of the better worker is too old", SOON, would_wait).await;
+    wait::until_true("the heartbeat of the better worker is too old", WAIT_TIMEOUT, would_wait).await;
     for _ in 0..3 {
         let term = cluster.wait_status(0).await["term"].clone();
         let job = cluster.submit(&options, &["true"]).await;
@@ -127,7 +127,7 @@ async fn preferences_apply_with_short_leases_and_do_not_wait_for_silent_workers(
         let job = cluster.submit(&options, &["true"]).await;
         cluster.wait_state(&job, "Succeeded").await["worker_id"] == preferred.as_str()
     };
-    wait::until_true("the worker is preferred again", SOON, preferred_again).await;
+    wait::until_true("the worker is preferred again", WAIT_TIMEOUT, preferred_again).await;
 }
 
 #[tokio::test]
@@ -141,7 +141,7 @@ async fn a_higher_priority_takes_the_room_of_a_job_that_allows_it() {
         format!("trap 'rmdir {0}; exit 3' TERM; mkdir {0} || exit 9; echo up; sleep 300 & wait", lock.display());
     let victim = cluster.submit(&["--preemptible", "--retry-preemption", "1"], &["bash", "-c", &script]).await;
     cluster.wait_state(&victim, "Running").await;
-    wait::until_true("the job handles SIGTERM", SOON, || async { lock.exists() }).await;
+    wait::until_true("the job handles SIGTERM", WAIT_TIMEOUT, || async { lock.exists() }).await;
 
     let brief = format!("mkdir {0} || exit 9; sleep 1; rmdir {0}", lock.display());
     let urgent = cluster.submit(&["--priority", "1"], &["bash", "-c", &brief]).await;
@@ -223,7 +223,7 @@ async fn a_dry_run_checks_and_shows_and_submits_nothing() {
     let fits =
         "name: x\ncommand: {shell: {cmd: 'true'}}\nconstraints: [{attribute: label.zone, operator: '=', value: a}]\n";
     let worker = Value::from(worker);
-    wait::until_true("the leader has a heartbeat of the worker", SOON, async || {
+    wait::until_true("the leader has a heartbeat of the worker", WAIT_TIMEOUT, async || {
         let answer: Value = serde_json::from_slice(&dry_run(fits).await.expect(0).stdout).unwrap();
         assert_eq!(answer["standing"], "not_submitted", "{answer}");
         answer["chosen_worker_id"] == worker
@@ -250,7 +250,7 @@ async fn every_node_shows_what_blocks_the_queue() {
     assert_eq!(answer["classes"][0]["first_name"], "first");
     cluster.agent(&[0], &["--capacity", "1"]).await;
     let queue = async |node: usize| cluster.cli_at(node).json(&["queue"]).await;
-    wait::until_true("it is done", SOON, async || queue(0).await["pending"] == 0).await;
+    wait::until_true("it is done", WAIT_TIMEOUT, async || queue(0).await["pending"] == 0).await;
 
     let holder = cluster.submit(&["--timeout", "10m"], &["sleep", "300"]).await;
     cluster.wait_state(&holder, "Running").await;

@@ -15,7 +15,7 @@ use cluster_tests::{
 };
 use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
 fn a_power_cut_takes_what_was_not_synced_and_nothing_else() {
@@ -63,7 +63,7 @@ async fn a_power_cut_of_all_nodes_at_once_loses_nothing_that_was_acknowledged() 
             node.launch(&["run"]);
         }
         for node in &mut cluster.nodes {
-            node.process().ready(SOON).await;
+            node.process().ready(WAIT_TIMEOUT).await;
         }
         cluster.wait_healthy(3).await;
     }
@@ -72,14 +72,14 @@ async fn a_power_cut_of_all_nodes_at_once_loses_nothing_that_was_acknowledged() 
 }
 
 /// A job whose last lines do not fit on the disk of its gateway, which is the second node.
-struct Short {
+struct OverflowingJob {
     agent: usize,
     job: String,
     filler: PathBuf,
     log: String,
 }
 
-impl Short {
+impl OverflowingJob {
     async fn of(cluster: &mut Cluster, gateways: &[usize], dir: &Path, disk: &Disk) -> Self {
         let agent = cluster.agent(gateways, &[]).await;
         let (gate, filler) = (dir.join("gate"), disk.path().join("filler"));
@@ -87,7 +87,7 @@ impl Short {
         let job = cluster.submit(&[], &["bash", "-c", &script]).await;
         // The next lines are one batch, which does not fit into the first block of the file.
         let began = || async { cluster.cli().run(&["job", "logs", &job]).await.text() == "0" };
-        wait::until_true("the first line is there", SOON, began).await;
+        wait::until_true("the first line is there", WAIT_TIMEOUT, began).await;
         disk::fill(&filler).expect("a disk can be filled");
         fs::write(&gate, "").expect("a gate can be opened");
         cluster.wait_state(&job, "Succeeded").await;
@@ -97,24 +97,25 @@ impl Short {
 
     /// Waits until the third node has the whole log, and the agent has forgotten the attempt.
     async fn is_whole_in_the_end(&self, cluster: &Cluster) {
-        let log = tokio::time::timeout(SOON, cluster.client(2).follow(&self.job)).await;
+        let log = tokio::time::timeout(WAIT_TIMEOUT, cluster.client(2).follow(&self.job)).await;
         let log = log.expect("the log ends in time").expect("a log can be followed");
         let lines = log.bytes(STDOUT);
         assert!(lines == self.log.as_bytes(), "{} of {} bytes", lines.len(), self.log.len());
         let attempts = cluster.agents[self.agent].data.join("attempts");
         let forgotten = || async { fs::read_dir(&attempts).expect("an agent has attempts").next().is_none() };
-        wait::until_true("the agent has forgotten the attempt, because the log is durable", SOON, forgotten).await;
+        wait::until_true("the agent has forgotten the attempt, because the log is durable", WAIT_TIMEOUT, forgotten)
+            .await;
     }
 }
 
 /// Three nodes. The second one has a small disk of its own. Fields are dropped in this order: processes first.
-struct Small {
+struct SmallDiskCluster {
     cluster: Cluster,
     disk: Disk,
     dir: tempfile::TempDir,
 }
 
-impl Small {
+impl SmallDiskCluster {
     async fn new() -> Self {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let disk = Disk::new(dir.path(), "disk", 256);
@@ -122,8 +123,8 @@ impl Small {
         Self { cluster: Cluster::start_on(places.to_vec()).await, disk, dir }
     }
 
-    async fn short(&mut self, gateways: &[usize]) -> Short {
-        Short::of(&mut self.cluster, gateways, self.dir.path(), &self.disk).await
+    async fn short(&mut self, gateways: &[usize]) -> OverflowingJob {
+        OverflowingJob::of(&mut self.cluster, gateways, self.dir.path(), &self.disk).await
     }
 }
 
@@ -133,7 +134,7 @@ async fn the_last_lines_of_a_log_are_stored_when_a_full_disk_has_space_again() {
         return;
     }
     disk::mount_apart();
-    let mut small = Small::new().await;
+    let mut small = SmallDiskCluster::new().await;
     let short = small.short(&[1]).await;
     fs::remove_file(&short.filler).unwrap();
     short.is_whole_in_the_end(&small.cluster).await;
@@ -146,19 +147,21 @@ async fn an_agent_leaves_a_gateway_whose_disk_is_full() {
         return;
     }
     disk::mount_apart();
-    let mut small = Small::new().await;
+    let mut small = SmallDiskCluster::new().await;
     small.cluster.lead(0).await;
     let agent = small.cluster.agent(&[1, 0], &[]).await;
     let cluster = &small.cluster;
     let counting = "for ((i = 1; ; i++)); do echo line $i; sleep 0.01; done";
     let job = cluster.submit(&["--lost-after", "10s"], &["bash", "-c", counting]).await;
     let read = cluster.cli_at(2).spawn("logs", &["job", "logs", "-f", &job]);
-    wait::until_true("some of the job's lines", SOON, || async { read.stdout().len() > 1_000 }).await;
+    wait::until_true("some of the job's lines", WAIT_TIMEOUT, || async { read.stdout().len() > 1_000 }).await;
     disk::fill(&small.disk.path().join("filler")).expect("a disk can be filled");
     let before = read.stdout().len();
     // More lines than can have been on their way.
-    wait::until_true("lines that another gateway forwards", SOON, || async { read.stdout().len() > before + 5_000 })
-        .await;
+    wait::until_true("lines that another gateway forwards", WAIT_TIMEOUT, || async {
+        read.stdout().len() > before + 5_000
+    })
+    .await;
     let row = cluster.wait_worker(&cluster.agents[agent].worker, |row| !row["gateway"].is_null()).await;
     assert_ne!(row["gateway"], cluster.id_of(1).await, "{row}");
     assert_eq!(cluster.job(&job).await["attempt"], 1);
@@ -195,7 +198,7 @@ async fn the_last_lines_of_a_log_go_to_another_node_if_the_disk_is_full() {
         return;
     }
     disk::mount_apart();
-    let mut small = Small::new().await;
+    let mut small = SmallDiskCluster::new().await;
     small.cluster.lead(0).await;
     let short = small.short(&[1, 0]).await;
     let cluster = &mut small.cluster;
@@ -210,7 +213,6 @@ async fn the_last_lines_of_a_log_go_to_another_node_if_the_disk_is_full() {
     short.is_whole_in_the_end(cluster).await;
 }
 
-/// All files below `dir`.
 fn files(dir: &Path) -> Vec<PathBuf> {
     let Ok(entries) = fs::read_dir(dir) else { return Vec::new() };
     let mut found = Vec::new();
@@ -244,7 +246,7 @@ async fn a_damaged_log_is_repaired_or_refused_and_the_others_go_on() {
     let cli = cluster.cli_at(victim).request_timeout(Duration::from_secs(2));
     let refused = {
         let process = cluster.nodes[victim].process();
-        wait::until("the damaged node ends or answers", SOON, || {
+        wait::until("the damaged node ends or answers", WAIT_TIMEOUT, || {
             let gone = process.is_gone();
             let cli = cli.clone();
             async move { if gone { Some(true) } else { (cli.run(&["job", "list"]).await.code == 0).then_some(false) } }

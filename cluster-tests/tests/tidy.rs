@@ -7,8 +7,8 @@ use std::{
 };
 
 use cluster_tests::{
+    docker_cluster,
     nemesis::{self, Class},
-    workshop,
 };
 
 fn root() -> PathBuf {
@@ -172,13 +172,13 @@ fn every_failpoint_is_tried() {
     let kinds = nemesis::kinds().filter(|kind| kind.class == Class::Points);
     let tried: BTreeSet<_> = kinds.map(|kind| kind.name.to_owned()).collect();
     assert!(tried.len() >= 30, "{} failpoints", tried.len());
-    let beside_an_engine = workshop::SITES.iter().map(|site| (*site).to_owned());
+    let beside_an_engine = docker_cluster::SITES.iter().map(|site| (*site).to_owned());
     let in_tests = crate::restore::SITES.iter().chain([&crate::schedules::BETWEEN]).map(|site| (*site).to_owned());
     let tried = tried.into_iter().chain(beside_an_engine).chain(in_tests).collect();
     assert_eq!(
         named("failpoint", ""),
         tried,
-        "left: failpoints in the sources; right: nemesis/points.rs, workshop.rs, tests/schedules.rs and tests/restore.rs"
+        "left: failpoints in the sources; right: nemesis/points.rs, docker_cluster.rs, tests/schedules.rs and tests/restore.rs"
     );
 }
 

@@ -5,7 +5,7 @@ use std::{fs, path::Path, process::Stdio, time::Duration};
 
 use cluster_tests::{Cluster, wait};
 
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Changes a prepared directory to that of a release with level 1: `identity.toml` has no level.
 fn make_level_1(data: &Path) {
@@ -40,7 +40,7 @@ async fn an_upgrade_is_finalized_once_every_node_is_there() {
     // The upgrade waits for a node that is off, and names it.
     let off = cluster.id_of(2).await;
     cluster.nodes[2].stop().await;
-    wait::until_true("the leader sees that the node is gone", SOON, || async {
+    wait::until_true("the leader sees that the node is gone", WAIT_TIMEOUT, || async {
         cluster.wait_status(0).await["upgrade"]["off"] == serde_json::json!([off])
     })
     .await;

@@ -6,7 +6,7 @@ use cluster_tests::{Cluster, wait};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
-const SOON: Duration = Duration::from_secs(40);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// A script that ends when `gate` exists, or by SIGTERM.
 fn until(gate: &Path) -> String {
@@ -23,7 +23,7 @@ async fn a_drained_worker_finishes_and_takes_nothing_until_it_is_undrained() {
     cluster.wait_state(&job, "Running").await;
 
     let mut drain = cluster.cli_at(2).spawn("drain", &["worker", "drain", &worker, "--output", "quiet"]);
-    wait::until_true("the drain says what it waits for", SOON, || async {
+    wait::until_true("the drain says what it waits for", WAIT_TIMEOUT, || async {
         drain.stderr_text().contains("waiting for 1 job") && drain.stderr_text().contains("(slow)")
     })
     .await;
@@ -32,7 +32,7 @@ async fn a_drained_worker_finishes_and_takes_nothing_until_it_is_undrained() {
     assert_eq!((&row["attempts"][0]["job_id"], &row["drain"]["requeue"]), (&job.as_str().into(), &false.into()));
     let late = cluster.submit(&[], &["true"]).await;
     fs::write(&gate, "").unwrap();
-    assert!(drain.exit(SOON).await.success());
+    assert!(drain.exit(WAIT_TIMEOUT).await.success());
     assert_eq!(cluster.job(&job).await["state"], "Succeeded");
 
     // The drain also holds for the next process of the agent, on another stream, and under another leader.
@@ -104,12 +104,12 @@ async fn a_removed_worker_never_comes_back() {
     let other = cluster.agent(&[0], &[]).await;
     let end = cluster.wait_state(&job, "Succeeded").await;
     assert_eq!((&end["attempt"], &end["worker_id"]), (&2.into(), &cluster.agents[other].worker.as_str().into()));
-    let status = cluster.agents[agent].process().exit(SOON).await;
+    let status = cluster.agents[agent].process().exit(WAIT_TIMEOUT).await;
     assert_eq!(status.code(), Some(77));
     cluster.agents[agent].kill();
     cluster.agents[agent].start();
     assert_eq!(
-        cluster.agents[agent].process().exit(SOON).await.code(),
+        cluster.agents[agent].process().exit(WAIT_TIMEOUT).await.code(),
         Some(77),
         "the removed agent's identity is refused"
     );
@@ -133,7 +133,7 @@ async fn a_worker_whose_agent_keeps_dying_is_set_aside_and_says_so() {
     for orderly in [true, true, true, true, false, false, false] {
         if orderly {
             cluster.agents[agent].process().signal(Signal::SIGTERM);
-            assert!(cluster.agents[agent].process().exit(SOON).await.success());
+            assert!(cluster.agents[agent].process().exit(WAIT_TIMEOUT).await.success());
         }
         cluster.agents[agent].kill();
         let row = cluster.cli().json(&["worker", "get", &worker]).await;
@@ -161,7 +161,7 @@ async fn a_worker_whose_agent_keeps_dying_is_set_aside_and_says_so() {
     cluster.agents[agent].kill();
     cluster.agents[agent].start();
     let ended = "worker_set_aside_ended";
-    wait::until_true("the worker is used again", SOON, || async {
+    wait::until_true("the worker is used again", WAIT_TIMEOUT, || async {
         let events = cluster.cli().ok(&["events", "--worker", &worker, "--output", "json"]).await;
         let kinds = events.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()["kind"].clone());
         let kinds: Vec<_> = kinds.filter(|kind| kind.as_str().unwrap().starts_with("worker_set_aside")).collect();

@@ -40,7 +40,6 @@ pub struct Row {
     pub path: &'static str,
     /// What the file holds, and how damage is noticed.
     pub what: &'static str,
-    /// The test that damages the file.
     pub shown: Shown,
     /// What happens with an older copy.
     pub stale: Stale,
@@ -361,7 +360,6 @@ pub const DIRECTORIES: &[Row] = &[
     agent("attempts", "the cluster knows to which worker each attempt belongs", AGENT, NOT_READ),
 ];
 
-/// The row of a directory.
 #[must_use]
 pub fn directory(of: Of, path: &str) -> Option<&'static Row> {
     DIRECTORIES.iter().find(|row| row.of == of && row.path == path)

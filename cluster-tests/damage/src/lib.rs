@@ -31,7 +31,6 @@ pub const ALL_PLACES: usize = 8192;
 /// A kind of damage to a file's content, at one place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum How {
-    /// One bit is flipped.
     Flip,
     /// The file ends at the place.
     Truncate,
@@ -168,7 +167,6 @@ pub struct Case {
     pub how: &'static str,
     /// The place, or the number of the older copy.
     pub at: usize,
-    /// The content of the damaged file.
     pub bytes: Vec<u8>,
 }
 

@@ -13,10 +13,8 @@ use std::{
     time::Duration,
 };
 
-/// The pause between two polls.
-const PAUSE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How a registry fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// It answers each request with this status. 401 and 429 come with the JSON errors of a registry, other statuses as
@@ -53,7 +51,7 @@ impl Proxy {
                         // If a connection breaks, the client handles that.
                         thread::spawn(move || drop(serve(client, registry, &fault, &stop)));
                     }
-                    Err(_) => thread::sleep(PAUSE),
+                    Err(_) => thread::sleep(POLL_INTERVAL),
                 }
             }
         });
@@ -77,7 +75,7 @@ fn serve(mut client: TcpStream, registry: &str, fault: &Mutex<Option<Fault>>, st
     let head = read_head(&mut client)?;
     let current = || *fault.lock().unwrap_or_else(PoisonError::into_inner);
     while current() == Some(Fault::Silent) && !stop.load(Ordering::Relaxed) {
-        thread::sleep(PAUSE);
+        thread::sleep(POLL_INTERVAL);
     }
     let piece = match current() {
         Some(Fault::Status(status)) => return client.write_all(answer(status).as_bytes()),
@@ -123,7 +121,7 @@ fn trickle(from: &mut TcpStream, to: &mut TcpStream, piece: usize) -> io::Result
             return Ok(());
         }
         to.write_all(&bytes[..read])?;
-        thread::sleep(PAUSE);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 

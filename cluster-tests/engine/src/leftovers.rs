@@ -12,7 +12,7 @@ pub(crate) const PREFIX: &str = "hodei-engine-";
 /// Where the kernel has control groups. Version 1 has a hierarchy for each controller below.
 const GROUPS: &str = "/sys/fs/cgroup";
 /// How long the kernel may take to empty a group whose processes were killed.
-const EMPTY: Duration = Duration::from_secs(5);
+const CGROUP_EMPTY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Removes what killed tests have left.
 pub(crate) fn sweep() {
@@ -30,7 +30,7 @@ pub(crate) fn sweep() {
 
 /// Removes the control groups of an engine that has ended.
 pub(crate) fn remove_groups(name: &str) {
-    let by = Instant::now() + EMPTY;
+    let by = Instant::now() + CGROUP_EMPTY_TIMEOUT;
     for group in hierarchies().map(|hierarchy| hierarchy.join(name)).filter(|group| group.exists()) {
         while let Err(error) = remove(&group) {
             if Instant::now() >= by {

@@ -42,9 +42,8 @@ pub const BRIDGE: Ipv4Addr = Ipv4Addr::new(172, 17, 0, 1);
 /// The image that every engine has: busybox with its commands in `/bin`.
 pub const BUSYBOX: &str = "busybox:test";
 /// How long the engine may take to answer. It usually takes some seconds.
-const START: Duration = Duration::from_secs(90);
-/// The pause between two polls.
-const PAUSE: Duration = Duration::from_millis(50);
+const START_TIMEOUT: Duration = Duration::from_secs(90);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The script that runs first in the engine's namespaces; `$1` is the engine's directory, `$2` its control group.
 const FIRST: &str = r#"
@@ -135,12 +134,12 @@ impl Engine {
         let errors = log.try_clone().expect("a descriptor can be copied");
         let running = command.stdin(Stdio::piped()).stdout(log).stderr(errors).spawn();
         self.running = Some(running.expect("unshare runs: install util-linux"));
-        let by = Instant::now() + START;
+        let by = Instant::now() + START_TIMEOUT;
         while !self.answers() {
             let ended = self.running.as_mut().and_then(|running| running.try_wait().ok().flatten());
             let is_late = Instant::now() >= by;
             assert!(ended.is_none() && !is_late, "no Docker engine can run here ({ended:?}): {}", self.last_words());
-            thread::sleep(PAUSE);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 
@@ -274,7 +273,6 @@ impl Engine {
         lines[lines.len().saturating_sub(10)..].join("\n")
     }
 
-    /// The engine's own directory.
     fn dir(&self) -> &Path {
         &self.dir
     }

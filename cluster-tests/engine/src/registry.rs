@@ -24,7 +24,7 @@ const PASSWORD: &str = "a???~~~>>>b";
 /// `user:hash` as `htpasswd -B` writes it.
 const PASSWORDS: &str = "puller:$2y$05$abcdefghijklmnopqrstuu38ZkS1C.HGryvH1pRHQoJc9TItBhYSK\n";
 /// How long the registry may take to answer.
-const START: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A registry that asks for a password. It ends with the engine.
 #[derive(Debug)]
@@ -55,7 +55,7 @@ impl Registry {
         command.arg("serve").arg(dir.join("config.yml")).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         let running = command.spawn().expect("nsenter runs: install util-linux");
         let registry = Self { running, proxy: Proxy::start(engine.listen_at(ADDRESS), BEHIND, engine.entrance()) };
-        let by = Instant::now() + START;
+        let by = Instant::now() + START_TIMEOUT;
         let log_in = ["login", "--username", USER, "--password", PASSWORD, ADDRESS];
         while !engine.client().args(log_in).output().is_ok_and(|output| output.status.success()) {
             let log = || fs::read_to_string(dir.join("log")).unwrap_or_default();

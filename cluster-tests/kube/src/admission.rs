@@ -4,7 +4,6 @@ use serde_json::Value;
 
 use crate::{refusal::Refusal, store::Store};
 
-/// Checks a new object.
 pub(crate) fn admit(resource: &str, object: &Value) -> Result<(), Refusal> {
     let name = object["metadata"]["name"].as_str().unwrap_or_default();
     let kind = object["kind"].as_str().unwrap_or(resource);

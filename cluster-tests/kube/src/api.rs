@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use crate::{
     admission, discovery,
     refusal::Refusal,
-    rights::{self, Users, Wish},
+    rights::{self, AccessRequest, Users},
     runtime::Runtime,
     select::Selector,
     store::{Deletion, Key, Store},
@@ -80,7 +80,6 @@ impl Target {
     }
 }
 
-/// Answers a request.
 pub(crate) async fn handle(
     State(server): State<Arc<Server>>,
     method: Method,
@@ -120,7 +119,7 @@ impl Server {
         };
         let verb = target.verb(method, watches);
         let namespace = target.namespace.as_deref().unwrap_or_default();
-        rights::check(&users, token, Some(&Wish { verb, resource: &resource, namespace }))?;
+        rights::check(&users, token, Some(&AccessRequest { verb, resource: &resource, namespace }))?;
         if !matches!(verb, "get" | "list" | "watch") {
             self.count_write().await;
         }

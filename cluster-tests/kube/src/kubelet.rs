@@ -25,11 +25,11 @@ use crate::{
 };
 
 /// How long the engine may take to end containers after their grace period.
-const STOP: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Real kubelets poll their containers, so they report the start of a container late.
-const REPORT: Duration = Duration::from_millis(50);
+const REPORT_DELAY: Duration = Duration::from_millis(50);
 /// The pause before the next try to pull an image.
-const BACK_OFF: Duration = Duration::from_secs(2);
+const PULL_BACKOFF: Duration = Duration::from_secs(2);
 
 /// Starts a worker for each new Pod of this machine.
 pub(crate) async fn run(server: Arc<Server>) {
@@ -93,7 +93,7 @@ impl Worker {
                         }
                     };
                     // A container that starts in the meantime is not among those that are stopped.
-                    let longest = Duration::from_secs(grace) + STOP;
+                    let longest = Duration::from_secs(grace) + STOP_TIMEOUT;
                     let _ = timeout(longest, async { tokio::join!(runtime.stop(&self.pod, grace), ended) }).await;
                 }
             }
@@ -281,7 +281,7 @@ impl Worker {
     /// Reports that a container runs, unless it ends at once. Then waits for its end and returns its exit code.
     async fn wait(&self, list: &str, at: usize, spec: &Value, id: &str) -> i64 {
         let mut ended = pin!(self.server.runtime.wait(id));
-        let state = match timeout(REPORT, &mut ended).await {
+        let state = match timeout(REPORT_DELAY, &mut ended).await {
             Ok(state) => state,
             Err(_) => {
                 self.report(list, at, spec, &json!({"running": {"startedAt": now()}}), Some(id));
@@ -308,9 +308,8 @@ impl Worker {
         self.pause().await;
     }
 
-    /// The pause before the next try.
     async fn pause(&self) {
-        let _ = timeout(BACK_OFF, self.ending.subscribe().wait_for(|ending| *ending)).await;
+        let _ = timeout(PULL_BACKOFF, self.ending.subscribe().wait_for(|ending| *ending)).await;
         self.go_on().await;
     }
 

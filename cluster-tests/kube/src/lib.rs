@@ -152,7 +152,6 @@ impl Cluster {
         changed.expect("the Pod is there");
     }
 
-    /// All objects of a resource.
     #[must_use]
     pub fn list(&self, resource: &str) -> Vec<Value> {
         self.server.store.list(resource, None).0
@@ -175,7 +174,6 @@ impl Cluster {
         self.server.writes.store(count, Ordering::Relaxed);
     }
 
-    /// Answers all writes again.
     pub fn answer_all_writes(&self) {
         self.server.writes.store(-1, Ordering::Relaxed);
     }

@@ -11,14 +11,14 @@ use crate::refusal::Refusal;
 pub(crate) type Users = BTreeMap<String, Value>;
 
 /// The part of a request that rules are compared with.
-pub(crate) struct Wish<'a> {
+pub(crate) struct AccessRequest<'a> {
     pub(crate) verb: &'a str,
     /// With the subresource, such as `pods/log`.
     pub(crate) resource: &'a str,
     pub(crate) namespace: &'a str,
 }
 
-pub(crate) fn check(users: &Users, token: Option<&str>, wish: Option<&Wish<'_>>) -> Result<(), Refusal> {
+pub(crate) fn check(users: &Users, token: Option<&str>, wish: Option<&AccessRequest<'_>>) -> Result<(), Refusal> {
     let Some(user) = token else { return Ok(()) };
     let rules = users.get(user).ok_or_else(|| Refusal::new(401, "Unauthorized", "Unauthorized"))?;
     let Some(wish) = wish else { return Ok(()) };

@@ -44,7 +44,6 @@ impl Runtime {
         Err(String::from_utf8_lossy(&output.stderr).trim().to_owned())
     }
 
-    /// The files of a Pod.
     pub(crate) fn dir_of(&self, pod: &Value) -> PathBuf {
         self.dir.join(uid(pod))
     }
@@ -143,14 +142,12 @@ impl Runtime {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    /// The containers of a Pod.
     async fn all_of(&self, pod: &Value) -> Vec<String> {
         let of = format!("label={POD}={}", uid(pod));
         let found = self.docker(&texts(&["ps", "--all", "--quiet", "--filter", &of]), None).await;
         found.unwrap_or_default().lines().map(str::to_owned).collect()
     }
 
-    /// Ends the containers of a Pod.
     pub(crate) async fn stop(&self, pod: &Value, grace: u64) {
         let all = self.all_of(pod).await;
         if !all.is_empty() {
@@ -159,7 +156,6 @@ impl Runtime {
         }
     }
 
-    /// Removes everything of a Pod.
     pub(crate) async fn remove(&self, pod: &Value) {
         let all = self.all_of(pod).await;
         if !all.is_empty() {

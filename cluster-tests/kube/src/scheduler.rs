@@ -1,4 +1,4 @@
-//! Assigns Pods to the cluster's only machine while there is room.
+//! Assigns Pods to the cluster's only machine while it has capacity.
 
 use std::sync::Arc;
 

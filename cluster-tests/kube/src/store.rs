@@ -38,13 +38,11 @@ struct Inner {
     forgotten: u64,
 }
 
-/// All objects.
 pub(crate) struct Store {
     inner: Mutex<Inner>,
     changed: watch::Sender<u64>,
 }
 
-/// The preconditions of a delete.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Deletion {
     pub(crate) uid: Option<String>,
@@ -80,7 +78,6 @@ impl Store {
         (found.collect(), inner.version)
     }
 
-    /// The changes after a version.
     pub(crate) fn since(&self, version: u64) -> Result<Vec<Change>, Refusal> {
         let inner = self.lock();
         if version < inner.forgotten {

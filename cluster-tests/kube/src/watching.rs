@@ -10,9 +10,9 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::{api::Server, discovery, refusal::Refusal, select::Selector, store::Change};
 
 /// If nothing happens for this long, a bookmark tells the client the current version.
-const BOOKMARK: Duration = Duration::from_secs(1);
+const BOOKMARK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a watch lasts if the client does not say.
-const LONGEST: Duration = Duration::from_secs(300);
+const DEFAULT_WATCH_TIMEOUT: Duration = Duration::from_secs(300);
 
 struct Watch {
     server: Arc<Server>,
@@ -21,7 +21,6 @@ struct Watch {
     selector: Selector,
     /// The version of the last change that was examined.
     seen: u64,
-    /// Whether the client wants bookmarks.
     bookmarks: bool,
     until: Instant,
     is_over: bool,
@@ -44,7 +43,7 @@ pub(crate) fn answer(
             .extend(objects.into_iter().filter(|object| selector.selects(object)).map(|object| line("ADDED", &object)));
         version
     });
-    let until = Instant::now() + number("timeoutSeconds").map_or(LONGEST, Duration::from_secs);
+    let until = Instant::now() + number("timeoutSeconds").map_or(DEFAULT_WATCH_TIMEOUT, Duration::from_secs);
     let bookmarks = query.get("allowWatchBookmarks").is_some_and(|wanted| wanted == "true");
     let watch = Watch { server, about, selector, seen, bookmarks, until, is_over: false };
     let later = stream::unfold(watch, |mut watch| async move { watch.next().await.map(|lines| (lines, watch)) });
@@ -75,7 +74,7 @@ impl Watch {
             if !lines.is_empty() {
                 return Some(lines);
             }
-            if self.bookmarks && timeout(BOOKMARK, changed.changed()).await.is_err() {
+            if self.bookmarks && timeout(BOOKMARK_INTERVAL, changed.changed()).await.is_err() {
                 let kind = discovery::kind(&self.about.0);
                 let metadata = json!({"resourceVersion": self.seen.to_string()});
                 return Some(line("BOOKMARK", &json!({"kind": kind, "apiVersion": "v1", "metadata": metadata})));

@@ -1,4 +1,4 @@
-//! Measures a backup of many waiting jobs to a directory, what it costs others, and the way back from it.
+//! Measures a backup of many waiting jobs to a directory, its effect on other requests, and the restore.
 
 use std::{
     fs,
@@ -13,14 +13,12 @@ use tokio::time::sleep;
 use super::load::{self, histogram, micros};
 use crate::{Cli, Client, Cluster, client::shell, wait};
 
-/// How long a step may take.
-const PATIENCE: Duration = Duration::from_secs(300);
+const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 /// The pause between two timed submissions.
-const PAUSE: Duration = Duration::from_millis(2);
+const SUBMIT_INTERVAL: Duration = Duration::from_millis(2);
 /// How long the node gets to store what has filled it, before anything is timed.
-const SETTLE: Duration = Duration::from_secs(20);
+const SETTLE_DELAY: Duration = Duration::from_secs(20);
 
-/// What was measured.
 pub struct Figures {
     /// The seconds of each `backup now`.
     pub backups: Vec<f64>,
@@ -40,9 +38,9 @@ pub async fn run(jobs: u64, rounds: usize) -> Figures {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let key = dir.path().join("operator.key").display().to_string();
     let mut cluster = start(dir.path(), &key).await;
-    let (client, cli) = (cluster.client(0), cluster.cli().request_timeout(PATIENCE));
+    let (client, cli) = (cluster.client(0), cluster.cli().request_timeout(STEP_TIMEOUT));
     load::fill(&client, jobs).await;
-    sleep(SETTLE).await;
+    sleep(SETTLE_DELAY).await;
     let (mut backups, mut during, mut after) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..rounds {
         let (output, meanwhile) = submit_during(cli.run(&["backup", "now"]), &client).await;
@@ -74,9 +72,9 @@ async fn submit_during<T>(work: impl Future<Output = T>, client: &Client) -> (T,
             return (done, took);
         }
         let sent = Instant::now();
-        client.submit(shell("true", &[]), PATIENCE).await.expect("a job is taken");
+        client.submit(shell("true", &[]), STEP_TIMEOUT).await.expect("a job is taken");
         took.saturating_record(micros(sent.elapsed()));
-        sleep(PAUSE).await;
+        sleep(SUBMIT_INTERVAL).await;
     }
 }
 
@@ -88,7 +86,7 @@ async fn restore(cluster: &mut Cluster, key: &str) -> Duration {
     let restored = node.command(&["restore", "--key", key, "--force", "--accept-data-loss"]).output();
     assert!(restored.as_ref().is_ok_and(|output| output.status.success()), "{restored:?}");
     node.launch(&["run"]);
-    let is_taken = async || cluster.client(0).submit(shell("true", &[]), PATIENCE).await.is_ok();
-    wait::until_true("the new node takes a job", PATIENCE, is_taken).await;
+    let is_taken = async || cluster.client(0).submit(shell("true", &[]), STEP_TIMEOUT).await.is_ok();
+    wait::until_true("the new node takes a job", STEP_TIMEOUT, is_taken).await;
     begun.elapsed()
 }

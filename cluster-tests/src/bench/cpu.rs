@@ -12,7 +12,7 @@ pub struct Meter {
 
 /// Processor time in seconds, user and system together.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Spent {
+pub struct CpuTime {
     /// Of all servers.
     pub servers: f64,
     /// Of this process.
@@ -28,13 +28,13 @@ impl Meter {
 
     /// The processor time since the servers were started.
     #[must_use]
-    pub fn read(&self) -> Spent {
+    pub fn read(&self) -> CpuTime {
         let servers = self.servers.iter().map(|pid| own(&pid.to_string())).sum();
-        Spent { servers, clients: own("self") }
+        CpuTime { servers, clients: own("self") }
     }
 }
 
-impl std::ops::Sub for Spent {
+impl std::ops::Sub for CpuTime {
     type Output = Self;
 
     fn sub(self, earlier: Self) -> Self {

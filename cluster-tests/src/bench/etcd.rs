@@ -18,7 +18,6 @@ pub mod wire {
     tonic::include_proto!("etcdserverpb");
 }
 
-/// A running cluster.
 #[derive(Debug)]
 pub struct Etcd {
     members: Vec<Proc>,

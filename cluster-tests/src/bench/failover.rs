@@ -6,10 +6,9 @@ use tokio::sync::mpsc;
 
 use crate::{Client, Cluster, client::shell};
 
-/// How long a write may take.
-const DEADLINE: Duration = Duration::from_secs(10);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time between two writes to the same surviving node.
-const EVERY: Duration = Duration::from_millis(20);
+const WRITE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Kills the leader `kills` times, each time after the cluster has recovered. Returns a duration for each kill: from
 /// just before the signal to the first answer to a write that was sent after it, on any surviving node.
@@ -24,7 +23,7 @@ pub async fn run(kills: usize) -> Vec<Duration> {
         cluster.wait_healthy(3).await;
         for client in &clients {
             // This opens the connection and lets the node find the leader.
-            client.submit(shell("true", &[]), DEADLINE).await.expect("a whole cluster takes writes");
+            client.submit(shell("true", &[]), WRITE_TIMEOUT).await.expect("a whole cluster takes writes");
         }
         let leader = cluster.leader().await;
         let survivors = clients.iter().enumerate().filter(|&(node, _)| node != leader);
@@ -49,16 +48,16 @@ async fn first_answer(survivors: Vec<Client>, begin: Instant) -> Duration {
                 loop {
                     let (client, answered) = (client.clone(), answered.clone());
                     tokio::spawn(async move {
-                        if client.submit(shell("true", &[]), DEADLINE).await.is_ok() {
+                        if client.submit(shell("true", &[]), WRITE_TIMEOUT).await.is_ok() {
                             let _ = answered.try_send(begin.elapsed());
                         }
                     });
-                    tokio::time::sleep(EVERY).await;
+                    tokio::time::sleep(WRITE_INTERVAL).await;
                 }
             })
         })
         .collect();
-    let first = tokio::time::timeout(2 * DEADLINE, answers.recv()).await;
+    let first = tokio::time::timeout(2 * WRITE_TIMEOUT, answers.recv()).await;
     for writer in writers {
         writer.abort();
     }

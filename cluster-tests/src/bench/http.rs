@@ -29,13 +29,12 @@ const MEMBERS: usize = 3;
 /// Clients that submit at the same time.
 const CLIENTS: usize = 64;
 /// A request that takes longer counts as an error.
-const DEADLINE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Milliseconds between two lines whose latency is measured.
-const PAUSE_MS: &str = "5";
+const LINE_INTERVAL_MS: &str = "5";
 /// The first lines are not counted, because connections are made and caches are filled.
 const WARM_UP: usize = 50;
 
-/// What was measured.
 #[derive(Clone, Debug, Default)]
 pub struct Http {
     /// Submissions over gRPC, one per round.
@@ -51,7 +50,6 @@ pub struct Http {
     pub lines_per_second: f64,
 }
 
-/// How much to measure.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
     /// How often gRPC and HTTP take turns.
@@ -85,7 +83,7 @@ async fn submissions(plan: Plan, figures: &mut Http) {
     let meter = Meter::new(cluster.nodes.iter_mut().map(|node| node.process().pid()).collect());
     let warm_up = Duration::from_secs(1);
     for _ in 0..plan.rounds {
-        let clients = (0..CLIENTS).map(|i| OverGrpc(cluster.client(i % MEMBERS))).collect();
+        let clients = (0..CLIENTS).map(|i| GrpcSubmitter(cluster.client(i % MEMBERS))).collect();
         figures.grpc.push(load::run(clients, meter.clone(), warm_up, plan.measured).await);
         let clients = (0..CLIENTS).map(|i| Api::new(&cluster.client(i % MEMBERS))).collect();
         figures.http.push(load::run(clients, meter.clone(), warm_up, plan.measured).await);
@@ -113,7 +111,7 @@ async fn logs(plan: Plan, figures: &mut Http) {
     let [near, mut api] = [0, 1].map(|node| Api::new(&cluster.client(node)));
     let program = env::current_exe().expect("a running process has an executable");
     let lines = plan.samples + WARM_UP;
-    let job = cluster.submit(&[], &[&program.to_string_lossy(), "ticker", &lines.to_string(), PAUSE_MS]).await;
+    let job = cluster.submit(&[], &[&program.to_string_lossy(), "ticker", &lines.to_string(), LINE_INTERVAL_MS]).await;
     let (near, far) = tokio::join!(tokio::spawn(arrivals(near, job.clone())), arrivals(api.clone(), job));
     let near = near.expect("a reader does not panic");
     assert_eq!([near.len(), far.len()], [lines; 2], "each line arrives once");
@@ -161,11 +159,11 @@ pub fn ticker(lines: u64, pause: Duration) -> std::io::Result<()> {
     Ok(())
 }
 
-struct OverGrpc(Client);
+struct GrpcSubmitter(Client);
 
-impl Put for OverGrpc {
+impl Put for GrpcSubmitter {
     async fn put(&mut self) -> Result<(), Status> {
-        self.0.submit(shell("/bin/sh", &["-c", "true"]), DEADLINE).await.map(drop)
+        self.0.submit(shell("/bin/sh", &["-c", "true"]), REQUEST_TIMEOUT).await.map(drop)
     }
 }
 

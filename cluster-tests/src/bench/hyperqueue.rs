@@ -21,9 +21,8 @@ const HQ: &str = "hq";
 /// The script that runs the tasks with the Python package.
 const TASKS: &str = include_str!("tasks.py");
 /// How long the server may take to answer.
-const DEADLINE: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How HyperQueue is installed.
 #[derive(Clone, Copy, Debug)]
 pub enum HyperQueue {
     /// The command is on the PATH.
@@ -33,7 +32,6 @@ pub enum HyperQueue {
 }
 
 impl HyperQueue {
-    /// Finds out how HyperQueue is installed.
     #[must_use]
     pub fn find() -> Option<Self> {
         let works = |command: &mut Command| command.output().is_ok_and(|output| output.status.success());
@@ -64,10 +62,10 @@ async fn by_command(&Plan { jobs, is_array, ref program, .. }: &Plan) -> Round {
         command
     };
     let server = Proc::spawn("server", &mut of(&["server", "start", "--host", "127.0.0.1"]), dir.path());
-    wait::until_true("the server answers", DEADLINE, || async { ok(&mut of(&["server", "info"])).is_ok() }).await;
+    wait::until_true("the server answers", START_TIMEOUT, || async { ok(&mut of(&["server", "info"])).is_ok() }).await;
     let worker = Proc::spawn("worker", &mut of(&["worker", "start", "--cpus", &SLOTS.to_string()]), dir.path());
     let connected = async || ok(&mut of(&["worker", "list"])).is_ok_and(|list| list.contains("RUNNING"));
-    wait::until_true("the worker is there", DEADLINE, connected).await;
+    wait::until_true("the worker is there", START_TIMEOUT, connected).await;
     let mut submit = if is_array {
         of(&["submit", "--array", &format!("1-{jobs}"), "--stdout", "none", "--stderr", "none", program])
     } else {

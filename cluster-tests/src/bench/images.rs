@@ -5,7 +5,7 @@ use std::fs;
 use hodei_engine::BUSYBOX;
 
 use super::{load::millis, started::now};
-use crate::workshop::Workshop;
+use crate::docker_cluster::DockerCluster;
 
 /// The first workers are not counted, because they bring the agent to the engine.
 const WARM_UP: usize = 2;
@@ -30,26 +30,27 @@ pub struct Images {
 /// # Panics
 /// If a job fails.
 pub async fn run(samples: usize) -> Option<Images> {
-    let mut shop = Workshop::start().await?;
+    let mut docker = DockerCluster::start().await?;
     let mut figures = Images::default();
     let read = || fs::read_to_string("/proc/uptime").expect("the kernel tells its uptime");
     for sample in 0..samples + WARM_UP {
-        shop.nothing_is_left().await;
+        docker.nothing_is_left().await;
         let begun = uptime(&read());
-        let docker = uptime(&shop.engine.docker(&[&["run", "--rm", BUSYBOX], UPTIME.as_slice()].concat())) - begun;
-        shop.nothing_is_left().await;
+        let plain = uptime(&docker.engine.docker(&[&["run", "--rm", BUSYBOX], UPTIME.as_slice()].concat())) - begun;
+        docker.nothing_is_left().await;
         let begun = uptime(&read());
-        let made = uptime(&shop.ok(&[&["job", "run", "--image", BUSYBOX, "--"], UPTIME.as_slice()].concat())) - begun;
+        let made = uptime(&docker.ok(&[&["job", "run", "--image", BUSYBOX, "--"], UPTIME.as_slice()].concat())) - begun;
         if sample >= WARM_UP {
-            figures.docker_ms.push(docker);
+            figures.docker_ms.push(plain);
             figures.made_ms.push(made);
         }
     }
     let kept = ["--image", BUSYBOX, "--warm", "1", "--jobs-per-worker", "0"];
-    shop.ok(&[&["pool", "set", "builders", "--provider", "docker"], kept.as_slice()].concat());
-    shop.agent(&["--label", "made=no"]);
+    docker.ok(&[&["pool", "set", "builders", "--provider", "docker"], kept.as_slice()].concat());
+    docker.agent(&["--label", "made=no"]);
     for sample in 0..samples + WARM_UP {
-        let (warm, plain) = (whole(&shop, &["--pool", "builders"]), whole(&shop, &["--constraint", "label.made=no"]));
+        let (warm, plain) =
+            (whole(&docker, &["--pool", "builders"]), whole(&docker, &["--constraint", "label.made=no"]));
         if sample >= WARM_UP {
             figures.warm_ms.push(warm);
             figures.plain_ms.push(plain);
@@ -59,9 +60,9 @@ pub async fn run(samples: usize) -> Option<Images> {
 }
 
 /// The duration of `job run` with a job that does nothing.
-fn whole(shop: &Workshop, options: &[&str]) -> f64 {
+fn whole(docker: &DockerCluster, options: &[&str]) -> f64 {
     let begun = now();
-    shop.ok(&[&["job", "run"], options, &["--", "true"]].concat());
+    docker.ok(&[&["job", "run"], options, &["--", "true"]].concat());
     millis(u64::try_from(now().saturating_sub(begun).as_micros()).unwrap_or(u64::MAX))
 }
 

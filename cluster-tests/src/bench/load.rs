@@ -9,13 +9,12 @@ use std::{
 use hdrhistogram::Histogram;
 use tonic::Status;
 
-use super::cpu::{Meter, Spent};
+use super::cpu::{CpuTime, Meter};
 use crate::{Client, client::shell};
 
 /// The number of clients that fill a queue.
 const FILLING: u64 = 512;
-/// How long each of their submissions may take.
-const DEADLINE: Duration = Duration::from_secs(10);
+const SUBMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// One client with a connection of its own.
 pub trait Put: Send + 'static {
@@ -23,14 +22,11 @@ pub trait Put: Send + 'static {
     fn put(&mut self) -> impl Future<Output = Result<(), Status>> + Send;
 }
 
-/// The results of one measurement.
 #[derive(Clone, Debug)]
 pub struct Figures {
     /// Acknowledged writes per second.
     pub per_second: f64,
-    /// Median latency in milliseconds.
     pub p50_ms: f64,
-    /// 99th percentile in milliseconds.
     pub p99_ms: f64,
     /// Processor time of all servers per acknowledged write, in microseconds.
     pub servers_us: f64,
@@ -38,7 +34,6 @@ pub struct Figures {
     pub clients_us: f64,
     /// Writes that were not acknowledged.
     pub errors: u64,
-    /// The first of these errors.
     pub first_error: Option<String>,
 }
 
@@ -87,7 +82,7 @@ pub async fn run<P: Put>(clients: Vec<P>, meter: Meter, warm_up: Duration, measu
     }
 }
 
-async fn spent(meter: Meter, begin: Instant, end: Instant) -> Spent {
+async fn spent(meter: Meter, begin: Instant, end: Instant) -> CpuTime {
     tokio::time::sleep_until(begin.into()).await;
     let before = meter.read();
     tokio::time::sleep_until(end.into()).await;
@@ -137,7 +132,7 @@ pub async fn fill(client: &Client, jobs: u64) {
         let client = client.clone();
         tokio::spawn(async move {
             for _ in 0..jobs / FILLING + u64::from(task < jobs % FILLING) {
-                client.submit(shell("true", &[]), DEADLINE).await.expect("a job is taken");
+                client.submit(shell("true", &[]), SUBMIT_TIMEOUT).await.expect("a job is taken");
             }
         })
     });
@@ -156,20 +151,17 @@ pub fn both(took: &Histogram<u64>) -> [f64; 2] {
     [0.5, 0.99].map(|quantile| millis(took.value_at_quantile(quantile)))
 }
 
-/// A duration in microseconds.
 #[must_use]
 pub fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// Microseconds as milliseconds.
 #[allow(clippy::cast_precision_loss, reason = "a figure for people")]
 #[must_use]
 pub fn millis(micros: u64) -> f64 {
     micros as f64 / 1000.0
 }
 
-/// A count as a figure.
 #[allow(clippy::cast_precision_loss, reason = "a figure for people")]
 #[must_use]
 pub fn to_f64(count: u64) -> f64 {

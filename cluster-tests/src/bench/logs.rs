@@ -1,4 +1,4 @@
-//! Measures the output of jobs and their terminals, as somebody at the command line gets them.
+//! Measures the output of jobs and their terminals, as the command line receives them.
 //!
 //! A rate counts from the start of the command to its end. Of three nodes, the first is the agent's gateway, the second
 //! keeps the copy, and the reader asks the third.
@@ -24,7 +24,7 @@ use crate::{
 /// Bytes of a line, with its end.
 pub const LINE: usize = 100;
 /// Milliseconds between two timed lines. An agent gathers lines that follow each other within 100 ms.
-const PAUSE_MS: &str = "120";
+const LINE_INTERVAL_MS: &str = "120";
 /// The first lines and keys are not counted, because connections are made.
 const WARM_UP: usize = 5;
 
@@ -100,7 +100,7 @@ pub async fn delays(samples: usize) -> Vec<(&'static str, [f64; 2])> {
 async fn line(cli: &Cli, samples: usize) -> [f64; 2] {
     let program = env::current_exe().expect("a running process has an executable");
     let (program, count) = (program.to_string_lossy(), (samples + WARM_UP).to_string());
-    let mut child = terminal::piped(cli.command(&["job", "run", "--", &program, "ticker", &count, PAUSE_MS]));
+    let mut child = terminal::piped(cli.command(&["job", "run", "--", &program, "ticker", &count, LINE_INTERVAL_MS]));
     let (mut lines, mut took) = (BufReader::new(child.stdout.take().expect("a pipe")).lines(), histogram());
     for at in 0..samples + WARM_UP {
         let line = lines.next_line().await.ok().flatten().expect("each line arrives");

@@ -31,19 +31,15 @@ use crate::{Client, Cluster};
 /// How many jobs run at the same time, in every system.
 pub const SLOTS: u32 = 2;
 const NODES: usize = 3;
-/// How long all jobs of a round may take.
-const PATIENCE: Duration = Duration::from_secs(1800);
-/// The pause between two looks at the queue.
-const LOOK: Duration = Duration::from_millis(100);
+const ROUND_TIMEOUT: Duration = Duration::from_secs(1800);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The program that does nothing.
 pub const PROGRAM: &str = "/bin/true";
 
-/// What to measure.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// The number of jobs of a round.
     pub jobs: u32,
-    /// The number of rounds.
     pub rounds: usize,
     /// The program of each job.
     pub program: String,
@@ -56,7 +52,6 @@ pub struct Plan {
 /// One round of one system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Round {
-    /// Jobs per second.
     pub per_second: f64,
     /// Submissions per second while jobs are submitted. Submitted jobs already run at that time. 0 if not measured.
     pub submitted_per_second: f64,
@@ -69,7 +64,6 @@ pub struct Round {
     pub cpu_us: [f64; 3],
 }
 
-/// All rounds.
 #[derive(Clone, Debug, Default)]
 pub struct Figures {
     /// The machine without any system.
@@ -196,8 +190,8 @@ async fn until_idle(client: &Client) {
         if status.pending + status.scheduled + status.running == 0 {
             return;
         }
-        assert!(begun.elapsed() < PATIENCE, "jobs are left after {PATIENCE:?}: {status:?}");
-        tokio::time::sleep(LOOK).await;
+        assert!(begun.elapsed() < ROUND_TIMEOUT, "jobs are left after {ROUND_TIMEOUT:?}: {status:?}");
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

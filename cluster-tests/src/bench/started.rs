@@ -14,22 +14,18 @@ use tokio::process::Command;
 use super::load::{histogram, micros, millis};
 use crate::{Client, Cluster, client::shell};
 
-const DEADLINE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The first jobs are not counted, because connections are made and caches are filled.
 const WARM_UP: usize = 20;
 
 /// What was measured, in milliseconds.
 #[derive(Clone, Debug)]
-pub struct Started {
+pub struct StartLatency {
     /// Median of the same process when it is started directly.
     pub alone_ms: f64,
-    /// The number of jobs.
     pub samples: u64,
-    /// Median.
     pub p50_ms: f64,
-    /// 99th percentile.
     pub p99_ms: f64,
-    /// The slowest.
     pub max_ms: f64,
 }
 
@@ -37,7 +33,7 @@ pub struct Started {
 ///
 /// # Panics
 /// If a job does not run.
-pub async fn run(samples: usize) -> Started {
+pub async fn run(samples: usize) -> StartLatency {
     let mut cluster = Cluster::start(3).await;
     cluster.agent(&[0, 1, 2], &[]).await;
     let clients: Vec<_> = (0..3).map(|node| cluster.client(node)).collect();
@@ -54,7 +50,7 @@ pub async fn run(samples: usize) -> Started {
         let pause = rand::rng().random_range(20..60);
         tokio::time::sleep(Duration::from_millis(pause)).await;
     }
-    Started {
+    StartLatency {
         alone_ms: millis(alone.value_at_quantile(0.5)),
         samples: latencies.len(),
         p50_ms: millis(latencies.value_at_quantile(0.5)),
@@ -67,7 +63,7 @@ async fn one(client: &Client, path: &Path) -> Duration {
     let program = env::current_exe().expect("a running process has an executable");
     let spec = shell(&program.to_string_lossy(), &["witness", &path.to_string_lossy()]);
     let sent = now();
-    let job = client.submit(spec, DEADLINE).await.expect("an idle cluster takes a job");
+    let job = client.submit(spec, REQUEST_TIMEOUT).await.expect("an idle cluster takes a job");
     let end = end_of(client, &job).await;
     assert_eq!(end, JobState::Succeeded, "the witness failed");
     since(sent, path)

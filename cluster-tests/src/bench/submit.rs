@@ -29,9 +29,8 @@ pub const SIZE: usize = 512;
 /// Members of each cluster.
 const MEMBERS: usize = 3;
 /// A request that takes longer counts as an error.
-const DEADLINE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What to measure.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// The numbers of clients to measure with.
@@ -40,15 +39,12 @@ pub struct Plan {
     pub rounds: usize,
     /// The time before each measurement.
     pub warm_up: Duration,
-    /// The duration of each measurement.
     pub measured: Duration,
-    /// Leave etcd out.
     pub without_etcd: bool,
     /// The directory with the binaries of another build, which is measured too.
     pub beside: Option<PathBuf>,
 }
 
-/// A system to measure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum System {
     /// Puts of etcd; the clients are spread over its members.
@@ -78,9 +74,7 @@ impl fmt::Display for System {
 /// All measurements of one system with one number of clients.
 #[derive(Clone, Debug)]
 pub struct Row {
-    /// How many clients.
     pub clients: usize,
-    /// What was measured.
     pub system: System,
     /// One per round.
     pub rounds: Vec<Figures>,
@@ -162,7 +156,7 @@ struct Submitter {
 
 impl Put for Submitter {
     async fn put(&mut self) -> Result<(), Status> {
-        self.client.submit(self.spec.clone(), DEADLINE).await.map(|_| ())
+        self.client.submit(self.spec.clone(), REQUEST_TIMEOUT).await.map(|_| ())
     }
 }
 
@@ -178,7 +172,7 @@ impl Streamer {
         let (requests, sent) = mpsc::channel(1);
         let answers = client.jobs().queue_jobs(ReceiverStream::new(sent)).await.expect("the leader takes submissions");
         let job = QueueJobRequest { spec: Some(spec(SIZE)), ..QueueJobRequest::default() };
-        let timeout_ms = u64::try_from(DEADLINE.as_millis()).expect("the deadline is short");
+        let timeout_ms = u64::try_from(REQUEST_TIMEOUT.as_millis()).expect("the deadline is short");
         Self {
             requests,
             answers: answers.into_inner(),

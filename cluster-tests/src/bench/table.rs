@@ -11,7 +11,7 @@ use super::{
     load::{Figures, both, millis},
     median,
     noop::{self, Round},
-    started::Started,
+    started::StartLatency,
     submit::{Row, System},
 };
 
@@ -36,7 +36,6 @@ pub fn render(header: &[&str], rows: &[Vec<String>]) -> String {
     text
 }
 
-/// Writes per second, compared with etcd.
 #[must_use]
 pub fn submissions(rows: &[Row]) -> String {
     let of = |row: &Row, get: fn(&Figures) -> f64| median(&row.rounds.iter().map(get).collect::<Vec<_>>());
@@ -61,14 +60,13 @@ pub fn submissions(rows: &[Row]) -> String {
 
 /// The time from submission to the start of the process.
 #[must_use]
-pub fn started(figures: &Started) -> String {
-    let Started { alone_ms, samples, p50_ms, p99_ms, max_ms } = figures;
+pub fn started(figures: &StartLatency) -> String {
+    let StartLatency { alone_ms, samples, p50_ms, p99_ms, max_ms } = figures;
     let times = [p50_ms, p99_ms, max_ms, alone_ms].map(|ms| format!("{ms:.2}"));
     let row = std::iter::once(samples.to_string()).chain(times).collect();
     render(&["jobs", "median ms", "p99 ms", "max ms", "started directly ms"], &[row])
 }
 
-/// Jobs that do nothing.
 #[must_use]
 pub fn noop(figures: &noop::Figures) -> String {
     let of = |rounds: &[Round], get: fn(&Round) -> f64| median(&rounds.iter().map(get).collect::<Vec<_>>());
@@ -94,7 +92,6 @@ pub fn noop(figures: &noop::Figures) -> String {
     render(&["", "jobs/s", "ms of a slot", "overhead ms", "start + end + rest ms", "submitted/s", "CPU us"], &rows)
 }
 
-/// Jobs in images.
 #[must_use]
 pub fn images(figures: &Images) -> String {
     let base = |peer: &[f64]| median(peer).max(f64::MIN_POSITIVE);
@@ -114,7 +111,6 @@ pub fn images(figures: &Images) -> String {
     render(&["", "median ms", "p99 ms", "ratio"], &rows)
 }
 
-/// The HTTP API.
 #[must_use]
 pub fn http(figures: &Http) -> String {
     let rate = |rounds: &[Figures]| median(&rounds.iter().map(|round| round.per_second).collect::<Vec<_>>());
@@ -147,7 +143,6 @@ pub fn delays(delays: &[(&str, [f64; 2])]) -> String {
     render(&["delay", "median ms", "p99 ms"], &rows.collect::<Vec<_>>())
 }
 
-/// Backup and restore.
 #[must_use]
 pub fn backup(figures: &backup::Figures) -> String {
     let submission = |rounds: &[Histogram<u64>]| {

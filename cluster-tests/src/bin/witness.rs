@@ -19,8 +19,7 @@ use cluster_tests::{
 };
 use nix::fcntl::{Flock, FlockArg};
 
-/// The time between two beats.
-const BEAT: Duration = Duration::from_millis(10);
+const BEAT_INTERVAL: Duration = Duration::from_millis(10);
 /// The exit code if another attempt has the lock.
 const REFUSED: u8 = 99;
 
@@ -64,7 +63,7 @@ fn main() -> anyhow::Result<ExitCode> {
     while begun.elapsed() < Duration::from_millis(options.for_ms) {
         witness.mark(MarkKind::Beat)?;
         is_heard = is_heard && witness.print(options.lines).is_ok();
-        std::thread::sleep(BEAT);
+        std::thread::sleep(BEAT_INTERVAL);
     }
     witness.mark(MarkKind::End)?;
     Ok(ExitCode::from(options.code))

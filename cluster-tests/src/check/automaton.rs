@@ -20,12 +20,12 @@ use crate::history::{Body, Evidence, JobState, Note, Op, RecordIndex, Reply, Req
 
 /// How long after a job's end a client that waits for the job may go without being told. The client may have to try
 /// several nodes.
-const END_REPORTED_NS: u64 = 10_000_000_000;
+const END_REPORT_TIMEOUT_NS: u64 = 10_000_000_000;
 /// The same if there are no faults. This is shorter than the silence after which a waiting client asks another node.
-const END_REPORTED_WITHOUT_FAULTS_NS: u64 = 3_000_000_000;
+const FAULT_FREE_REPORT_TIMEOUT_NS: u64 = 3_000_000_000;
 /// How long before a job's end the last fault must be over for the shorter bound. Open streams are then on nodes that
 /// work.
-const WITHOUT_FAULTS_NS: u64 = 8_000_000_000;
+const FAULT_FREE_PERIOD_NS: u64 = 8_000_000_000;
 
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     let observations = observations::observations(evidence);
@@ -166,7 +166,7 @@ fn waiters(evidence: &Evidence, judge: &mut Judge<'_>, observations: &Observatio
     let is_without_faults = |from_ns: u64, to_ns: u64| {
         !faults
             .iter()
-            .any(|fault| fault.from_ns <= to_ns && fault.to_ns.is_none_or(|end| from_ns <= end + WITHOUT_FAULTS_NS))
+            .any(|fault| fault.from_ns <= to_ns && fault.to_ns.is_none_or(|end| from_ns <= end + FAULT_FREE_PERIOD_NS))
     };
     for ((proc, job), (at, _)) in last.iter().filter(|(_, (_, status))| status.state.is_terminal()) {
         let is_end = |observation: &&Observation| {
@@ -174,7 +174,7 @@ fn waiters(evidence: &Evidence, judge: &mut Judge<'_>, observations: &Observatio
         };
         let Some(end) = observations.get(job).into_iter().flatten().find(is_end) else { continue };
         let (ended, reported) = (evidence.record(end.at).t_ns, evidence.record(*at).t_ns);
-        if ended + END_REPORTED_WITHOUT_FAULTS_NS < reported && is_without_faults(ended, reported) {
+        if ended + FAULT_FREE_REPORT_TIMEOUT_NS < reported && is_without_faults(ended, reported) {
             let lines = (judge.line(end.at), judge.line(*at));
             let text =
                 format!("job {job} had ended for {} ms when who waits for it was told", (reported - ended) / 1_000_000);
@@ -185,7 +185,7 @@ fn waiters(evidence: &Evidence, judge: &mut Judge<'_>, observations: &Observatio
     for ((_, job), (at, status)) in last.into_iter().filter(|(_, (_, status))| !status.state.is_terminal()) {
         let end =
             observations.get(job).into_iter().flatten().find(|observation| observation.status.state.is_terminal());
-        if let Some(end) = end.filter(|end| evidence.record(end.at).t_ns + END_REPORTED_NS < over) {
+        if let Some(end) = end.filter(|end| evidence.record(end.at).t_ns + END_REPORT_TIMEOUT_NS < over) {
             let lines = (judge.line(at), judge.line(end.at));
             let text = format!("job {job} has ended, and the last that was told to who waits for it is {status}");
             judge.invalid(format!("{}, {}: {text}", lines.0, lines.1));

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use super::{
     CHECKERS, Judge,
-    timeline::{self, FaultPeriod, Polled},
+    timeline::{self, FaultPeriod, PollRecord},
 };
 use crate::{
     history::{Evidence, Note, Outcome, Run},
@@ -17,7 +17,7 @@ use crate::{
 
 /// How long after a fault a node may still end because of it. If a disk has failed, the node may notice only at its
 /// next write.
-const AFTERMATH_NS: u64 = 2_000_000_000;
+const FAULT_GRACE_PERIOD_NS: u64 = 2_000_000_000;
 
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     let run = evidence.run();
@@ -62,13 +62,14 @@ fn unexplained_exits(evidence: &Evidence, judge: &mut Judge<'_>, faults: &[Fault
     // A fault at a failpoint (`area::what`) ends whichever process comes there first.
     let affects =
         |period: &FaultPeriod<'_>, node| period.fault.nodes.contains(&node) || period.fault.kind.contains("::");
-    let mut last: HashMap<u64, Polled<'_>> = HashMap::new();
+    let mut last: HashMap<u64, PollRecord<'_>> = HashMap::new();
     for polled in timeline::polls(evidence) {
         let Some(before) = last.insert(polled.node, polled).filter(|last| last.poll.start != polled.poll.start) else {
             continue;
         };
         let near = |period: &FaultPeriod<'_>| {
-            period.from_ns <= polled.t_ns && period.to_ns.is_none_or(|to_ns| to_ns + AFTERMATH_NS >= before.t_ns)
+            period.from_ns <= polled.t_ns
+                && period.to_ns.is_none_or(|to_ns| to_ns + FAULT_GRACE_PERIOD_NS >= before.t_ns)
         };
         let of_node: Vec<_> = faults.iter().filter(|period| near(period) && affects(period, polled.node)).collect();
         if of_node.iter().any(|period| may_end(period)) {

@@ -19,7 +19,7 @@ use crate::{
 
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     let seen = NodeObservations::of(evidence);
-    let mut open: HashMap<&str, Injected<'_>> = HashMap::new();
+    let mut open: HashMap<&str, InjectedDamage<'_>> = HashMap::new();
     let mut counts = [0_usize; 4];
     for (at, note) in evidence.notes() {
         let record = evidence.record(at);
@@ -27,7 +27,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
             Note::Damage(damage) => {
                 judge.judged(1);
                 let node = record.node.unwrap_or(0);
-                open.insert(&record.key, Injected { at, t_ns: record.t_ns, node, damage });
+                open.insert(&record.key, InjectedDamage { at, t_ns: record.t_ns, node, damage });
             }
             Note::DamageEnd(end) => match open.remove(record.key.as_str()) {
                 Some(injected) => {
@@ -62,15 +62,14 @@ fn every_fault_damaged(evidence: &Evidence, judge: &mut Judge<'_>) {
     }
 }
 
-/// A damage to a file.
-struct Injected<'a> {
+struct InjectedDamage<'a> {
     at: RecordIndex,
     t_ns: u64,
     node: u64,
     damage: &'a Damage,
 }
 
-impl Injected<'_> {
+impl InjectedDamage<'_> {
     fn what(&self) -> String {
         let Damage { file, how, offset } = self.damage;
         format!("{how} of {file} at {offset} on node {}", self.node)

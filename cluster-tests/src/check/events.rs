@@ -5,12 +5,10 @@ use std::collections::{BTreeMap, HashMap};
 use crate::history::{Event, EventPosition, Evidence, Note, RecordIndex, Subscribe};
 
 /// How far a stream may lag behind the cluster.
-pub const LAG_NS: u64 = 5_000_000_000;
+pub const MAX_STREAM_LAG_NS: u64 = 5_000_000_000;
 
-/// An event that a stream delivered.
 #[derive(Clone, Copy, Debug)]
 pub struct ReceivedEvent<'a> {
-    /// The record of the event.
     pub at: RecordIndex,
     /// The id of the job that the event is about; empty if it is about none.
     pub job: &'a str,
@@ -20,7 +18,6 @@ pub struct ReceivedEvent<'a> {
 /// What one subscription delivered until its stream broke.
 #[derive(Debug)]
 pub struct Subscription<'a> {
-    /// The record of the subscription.
     pub at: RecordIndex,
     pub filter: &'a Subscribe,
     /// The subscription asked for events after this position.

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::{
     Judge,
-    events::{EventLog, LAG_NS, ReceivedEvent},
+    events::{EventLog, MAX_STREAM_LAG_NS, ReceivedEvent},
     observations,
     overlap::{self, Marks},
     timeline,
@@ -74,7 +74,7 @@ fn scheduled(evidence: &Evidence, judge: &mut Judge<'_>, marks: &BTreeMap<&str, 
     let covered = log.covered();
     // Streams stay open until the history ends, so the event must have arrived by then.
     let must_be_received = |t_ns: u64, mark: &Mark| match covered[..] {
-        [((0, 0), to)] => (mark.fence, u32::MAX) <= to || t_ns.saturating_add(LAG_NS) <= over,
+        [((0, 0), to)] => (mark.fence, u32::MAX) <= to || t_ns.saturating_add(MAX_STREAM_LAG_NS) <= over,
         _ => false,
     };
     let mut judged = 0;

@@ -6,13 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     Judge,
-    timeline::{self, Polled},
+    timeline::{self, PollRecord},
 };
 use crate::history::Evidence;
 
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     // For each index and feature level: the first poll of each node.
-    let mut hashes: BTreeMap<(u64, u32), Vec<Polled<'_>>> = BTreeMap::new();
+    let mut hashes: BTreeMap<(u64, u32), Vec<PollRecord<'_>>> = BTreeMap::new();
     for polled in timeline::polls(evidence).filter(|polled| !polled.poll.hash.is_empty()) {
         let alike = hashes.entry((polled.poll.applied, polled.poll.feature_level)).or_default();
         judge.judged(usize::from(!alike.is_empty()));

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::{Judge, observations};
-use crate::history::{Body, Evidence, Op, Outcome, RecordIndex, Reply, Request, Submit, Submitted};
+use crate::history::{Body, Evidence, Op, Outcome, RecordIndex, Reply, Request, Submit, SubmitReply};
 
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     let mut by_key: BTreeMap<(&str, &str), Vec<(Op<'_>, &Submit)>> = BTreeMap::new();
@@ -88,7 +88,6 @@ fn refusal_has_reason<'a>(
     }
 }
 
-/// Whether two submissions overlap in time.
 fn is_race(submits: &[(Op<'_>, &Submit)]) -> bool {
     // Submissions are in the order of their requests, and each client waits for an answer before it asks again.
     let meets = |one: &Op<'_>, two: &Op<'_>| one.to_ns.is_none_or(|to| two.from_ns < to);
@@ -112,7 +111,7 @@ fn first_seen(evidence: &Evidence) -> HashMap<&str, RecordIndex> {
 
 /// All acknowledged submissions name one job with one payload, and at most one of them created the job.
 fn same_job(judge: &mut Judge<'_>, what: &str, submits: &[(Op<'_>, &Submit)]) {
-    let mut first: Option<(RecordIndex, &Submit, &Submitted)> = None;
+    let mut first: Option<(RecordIndex, &Submit, &SubmitReply)> = None;
     let mut maker: Option<RecordIndex> = None;
     for (op, submit) in submits {
         let Some(Reply::Submit(done)) = op.reply() else { continue };

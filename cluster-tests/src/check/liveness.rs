@@ -24,17 +24,17 @@ use std::collections::HashMap;
 use super::{
     Judge,
     observations::{self, Observations},
-    timeline::{self, FaultPeriod, Polled},
+    timeline::{self, FaultPeriod, PollRecord},
 };
 use crate::history::{Effect, Evidence, JobState, Op, Reply, Request, Submit};
 
 pub(super) const SECOND: u64 = 1_000_000_000;
 /// The bound of L1.
-const LEADER: u64 = 3 * SECOND;
+const ELECTION_TIMEOUT_NS: u64 = 3 * SECOND;
 /// The bound of L2, L3 and L4.
-const SETTLED: u64 = 10 * SECOND;
+const SETTLE_TIMEOUT_NS: u64 = 10 * SECOND;
 /// The bound of L6.
-const ONE_WAY: u64 = 30 * SECOND;
+const ONE_WAY_WINDOW_NS: u64 = 30 * SECOND;
 
 /// The history, and facts that several of the checks need.
 pub(super) struct Context<'a> {
@@ -42,10 +42,9 @@ pub(super) struct Context<'a> {
     pub(super) faults: Vec<FaultPeriod<'a>>,
     /// Each time at which faults were healed, and when the next fault began (`u64::MAX` if there was none).
     heals: Vec<(u64, u64)>,
-    polls: Vec<Polled<'a>>,
+    polls: Vec<PollRecord<'a>>,
     /// The nodes that must serve at the end.
     members: &'a [u64],
-    /// The time of the last record.
     end_ns: u64,
 }
 
@@ -67,7 +66,7 @@ impl<'a> Context<'a> {
         self.heals.last().filter(|(_, until)| *until == u64::MAX).map(|(at, _)| *at)
     }
 
-    fn polls_within(&self, from_ns: u64, to_ns: u64) -> impl Iterator<Item = &Polled<'a>> {
+    fn polls_within(&self, from_ns: u64, to_ns: u64) -> impl Iterator<Item = &PollRecord<'a>> {
         let first = self.polls.partition_point(|polled| polled.t_ns < from_ns);
         self.polls[first..].iter().take_while(move |polled| polled.t_ns <= to_ns)
     }
@@ -127,8 +126,8 @@ const CHECKS: [(&str, Check); 8] = [
 
 /// L1.
 fn leader(context: &Context<'_>, judge: &mut Judge<'_>) {
-    for &(healed, until) in context.heals.iter().filter(|(healed, until)| until - healed >= LEADER) {
-        if context.members.is_empty() || context.end_ns < healed + LEADER {
+    for &(healed, until) in context.heals.iter().filter(|(healed, until)| until - healed >= ELECTION_TIMEOUT_NS) {
+        if context.members.is_empty() || context.end_ns < healed + ELECTION_TIMEOUT_NS {
             judge.unknown(format!(
                 "L1: the history ends, or names no members, within 3 s after faults were healed at {healed}"
             ));
@@ -136,15 +135,16 @@ fn leader(context: &Context<'_>, judge: &mut Judge<'_>) {
         }
         judge.judged(1);
         let mut says: HashMap<u64, (u64, u64)> = HashMap::new();
-        let agreed = context.polls_within(healed, healed + LEADER).any(|Polled { node, poll, .. }| {
-            match poll.leader {
-                Some(leader) => says.insert(*node, (poll.term, leader)),
-                None => says.remove(node),
-            };
-            let own_answer = says.get(node);
-            let agree = says.values().filter(|other| Some(*other) == own_answer && own_answer.is_some()).count();
-            agree * 2 > context.members.len()
-        });
+        let agreed =
+            context.polls_within(healed, healed + ELECTION_TIMEOUT_NS).any(|PollRecord { node, poll, .. }| {
+                match poll.leader {
+                    Some(leader) => says.insert(*node, (poll.term, leader)),
+                    None => says.remove(node),
+                };
+                let own_answer = says.get(node);
+                let agree = says.values().filter(|other| Some(*other) == own_answer && own_answer.is_some()).count();
+                agree * 2 > context.members.len()
+            });
         if !agreed {
             let until = if until == u64::MAX { "nothing happened since".to_owned() } else { format!("until {until}") };
             judge.invalid(format!("L1: 3 s after faults were healed at {healed} no majority names a leader ({until})"));
@@ -182,7 +182,7 @@ fn schedules_without(
         // A permanent fault that ends is the only fault of its time. One that does not end may have had others before
         // it, which must be healed.
         let healed = context.healed().filter(|_| dead.to_ns.is_none()).unwrap_or(0);
-        let by = acknowledged.max(healed) + SETTLED;
+        let by = acknowledged.max(healed) + SETTLE_TIMEOUT_NS;
         if dead.to_ns.is_some_and(|to| to < by) {
             continue;
         }
@@ -208,7 +208,7 @@ fn one_way(context: &Context<'_>, judge: &mut Judge<'_>) {
     let leaders = timeline::leaders(context.evidence);
     for period in context.faults.iter().filter(|period| period.fault.effect == Effect::OneWay) {
         judge.judged(1);
-        let until = period.to_ns.unwrap_or(u64::MAX).min(period.from_ns + ONE_WAY);
+        let until = period.to_ns.unwrap_or(u64::MAX).min(period.from_ns + ONE_WAY_WINDOW_NS);
         let changes = leaders.iter().filter(|(t_ns, ..)| period.from_ns < *t_ns && *t_ns <= until).count();
         if changes > 2 {
             let line = judge.line(period.at);

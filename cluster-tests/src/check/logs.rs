@@ -113,11 +113,9 @@ fn problem(before: RecordIndex, text: impl Into<String>) -> Option<Problem> {
 /// What a reader has received of an attempt's log.
 #[derive(Default)]
 struct Reader {
-    /// The reader's last record.
     last: Option<RecordIndex>,
     /// Whether the reader was told that the log ends here.
     ended: bool,
-    /// The next sequence number.
     next: u64,
     /// The reader began in the middle, so the first line numbers are unknown.
     partial: bool,

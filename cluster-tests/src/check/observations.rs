@@ -10,9 +10,7 @@ use crate::history::{
 /// A job's status as a client saw it.
 #[derive(Clone, Copy, Debug)]
 pub struct Observation {
-    /// The record of the observation.
     pub at: RecordIndex,
-    /// The job's status.
     pub status: JobStatus,
     /// The log position after which the job had this status, if known.
     pub position: Option<EventPosition>,
@@ -23,7 +21,6 @@ pub struct Observation {
 /// Stands for the last event of a log entry: a read at an index sees the whole entry.
 const END_OF_ENTRY: u32 = u32::MAX;
 
-/// The observations of each job.
 pub type Observations<'a> = BTreeMap<&'a str, Vec<Observation>>;
 
 /// All observations of each job, in the order of time.

@@ -65,7 +65,6 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     }
 }
 
-/// The resources that each job needs.
 fn needs(evidence: &Evidence) -> HashMap<&str, Capacity> {
     let submits = evidence.ops().filter_map(|op| match op.request {
         Request::Submit(submit) => Some((op.key, Capacity { slots: 1, ..submit.needs })),

@@ -25,7 +25,6 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     }
 }
 
-/// The marks of each job.
 pub(super) fn marks(evidence: &Evidence) -> BTreeMap<&str, Marks<'_>> {
     let mut jobs: BTreeMap<&str, Marks<'_>> = BTreeMap::new();
     for (at, note) in evidence.notes() {

@@ -10,7 +10,7 @@ use crate::history::{Evidence, MarkKind, RecordIndex, Request};
 
 /// The time for which an attempt ran.
 #[derive(Clone, Copy)]
-struct Life {
+struct RunPeriod {
     start: RecordIndex,
     from_ns: u64,
     last: RecordIndex,
@@ -39,7 +39,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
             }
         }
     }
-    let mut limits: BTreeMap<&str, Vec<(&str, Life)>> = BTreeMap::new();
+    let mut limits: BTreeMap<&str, Vec<(&str, RunPeriod)>> = BTreeMap::new();
     for (job, submit) in submits.iter().filter(|(_, submit)| !submit.limit.is_empty()) {
         let of_job = lives.get(job).into_iter().flatten().map(|life| (*job, *life));
         limits.entry(&submit.limit).or_default().extend(of_job);
@@ -47,7 +47,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     for (limit, mut lives) in limits {
         lives.sort_by_key(|(_, life)| life.from_ns);
         judge.judged(lives.len());
-        let mut longest: Option<(&str, Life)> = None;
+        let mut longest: Option<(&str, RunPeriod)> = None;
         for (job, life) in lives {
             if let Some((other, before)) =
                 longest.filter(|(other, before)| *other != job && life.from_ns < before.to_ns)
@@ -61,13 +61,13 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
 }
 
 /// The attempts of each job that had a process, in the order of time.
-fn lives(evidence: &Evidence) -> HashMap<&str, Vec<Life>> {
+fn lives(evidence: &Evidence) -> HashMap<&str, Vec<RunPeriod>> {
     let wakes = timeline::wakes(evidence);
     let of_job = |(job, marks): (_, overlap::Marks<'_>)| {
-        let mut lives: BTreeMap<u32, Life> = BTreeMap::new();
+        let mut lives: BTreeMap<u32, RunPeriod> = BTreeMap::new();
         for (at, t_ns, mark) in marks {
             if mark.mark == MarkKind::Start {
-                lives.insert(mark.attempt, Life { start: at, from_ns: t_ns, last: at, to_ns: t_ns });
+                lives.insert(mark.attempt, RunPeriod { start: at, from_ns: t_ns, last: at, to_ns: t_ns });
             } else if let Some(life) = lives.get_mut(&mark.attempt)
                 && mark.mark != MarkKind::Refused
                 && !timeline::within(&wakes, &mark.worker, t_ns)

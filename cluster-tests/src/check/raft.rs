@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use super::{
     Judge,
-    timeline::{self, Polled},
+    timeline::{self, PollRecord},
 };
 use crate::history::{Body, Evidence, Note, RecordIndex};
 
@@ -29,7 +29,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
 }
 
 /// A new term needs an election, and an election needs the consent of a majority.
-fn term_jumps(judge: &mut Judge<'_>, polls: &[Polled<'_>]) {
+fn term_jumps(judge: &mut Judge<'_>, polls: &[PollRecord<'_>]) {
     let led = polls.iter().filter(|polled| polled.poll.leader.is_some());
     let mut terms: Vec<(u64, RecordIndex)> = led.map(|polled| (polled.poll.term, polled.at)).collect();
     terms.sort_unstable();
@@ -43,9 +43,9 @@ fn term_jumps(judge: &mut Judge<'_>, polls: &[Polled<'_>]) {
 }
 
 /// Each term has one leader.
-fn election_safety(judge: &mut Judge<'_>, polls: &[Polled<'_>]) {
+fn election_safety(judge: &mut Judge<'_>, polls: &[PollRecord<'_>]) {
     let mut leaders: HashMap<u64, (u64, RecordIndex)> = HashMap::new();
-    for Polled { at, poll, .. } in polls {
+    for PollRecord { at, poll, .. } in polls {
         let Some(leader) = poll.leader else { continue };
         let (known, first) = *leaders.entry(poll.term).or_insert((leader, *at));
         if known != leader {
@@ -56,9 +56,9 @@ fn election_safety(judge: &mut Judge<'_>, polls: &[Polled<'_>]) {
 }
 
 /// Each committed index has one entry, and clients are told committed positions only.
-fn log_matching(evidence: &Evidence, judge: &mut Judge<'_>, polls: &[Polled<'_>]) {
+fn log_matching(evidence: &Evidence, judge: &mut Judge<'_>, polls: &[PollRecord<'_>]) {
     let mut terms: BTreeMap<u64, (u64, RecordIndex)> = BTreeMap::new();
-    for Polled { at, node, poll, .. } in polls {
+    for PollRecord { at, node, poll, .. } in polls {
         let applied = poll.applied_term.map(|term| (term, poll.applied));
         for (term, index) in poll.committed.into_iter().chain(applied) {
             let (known, first) = *terms.entry(index).or_insert((term, *at));
@@ -94,10 +94,10 @@ fn log_matching(evidence: &Evidence, judge: &mut Judge<'_>, polls: &[Polled<'_>]
 }
 
 /// When a leader is first polled in its term, its log has everything that was seen to be committed before.
-fn leader_completeness(judge: &mut Judge<'_>, polls: &[Polled<'_>]) {
+fn leader_completeness(judge: &mut Judge<'_>, polls: &[PollRecord<'_>]) {
     let mut committed: Option<((u64, u64), RecordIndex)> = None;
     let mut newest_term = 0;
-    for Polled { at, node, poll, .. } in polls {
+    for PollRecord { at, node, poll, .. } in polls {
         if poll.leader == Some(*node)
             && poll.term > newest_term
             && let Some(last) = poll.last_log
@@ -116,8 +116,8 @@ fn leader_completeness(judge: &mut Judge<'_>, polls: &[Polled<'_>]) {
 }
 
 /// A node keeps its term over restarts. It learns anew what is committed and applied.
-fn monotonic(judge: &mut Judge<'_>, polls: &[Polled<'_>]) {
-    let mut last: HashMap<u64, &Polled<'_>> = HashMap::new();
+fn monotonic(judge: &mut Judge<'_>, polls: &[PollRecord<'_>]) {
+    let mut last: HashMap<u64, &PollRecord<'_>> = HashMap::new();
     for polled in polls {
         let Some(before) = last.insert(polled.node, polled) else { continue };
         let (old, new) = (before.poll, polled.poll);

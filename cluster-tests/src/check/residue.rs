@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, HashSet};
 
 use super::{Judge, observations};
-use crate::history::{Evidence, Found, Note, Request};
+use crate::history::{Evidence, InventoryItem, Note, Request};
 
 /// The kinds of thing that every running attempt has. Histories that do not name their kinds have inventories of the
 /// first two.
@@ -21,7 +21,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     for (at, note) in evidence.notes() {
         match note {
             Note::Inventory(inventory) if inventory.busy => {
-                let is_ours = |found: &&Found| observations.keys().any(|job| found.owner.starts_with(job));
+                let is_ours = |found: &&InventoryItem| observations.keys().any(|job| found.owner.starts_with(job));
                 let ours = inventory.found.iter().filter(|found| latest.is_none() && is_ours(found));
                 ours.for_each(|found| *seen.entry(&found.what).or_default() += 1);
             }
@@ -40,7 +40,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
                         judge.invalid(format!("{}, {}: {attempt} is said to live, and has ended", lines.0, lines.1));
                     }
                 }
-                for Found { what, id, owner } in
+                for InventoryItem { what, id, owner } in
                     inventory.found.iter().filter(|found| !live.contains(found.owner.as_str()))
                 {
                     let of =

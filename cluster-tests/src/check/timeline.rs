@@ -5,16 +5,14 @@ use std::collections::{BTreeMap, HashMap};
 use crate::history::{Effect, Evidence, Fault, Note, Phase, Poll, RecordIndex};
 
 /// How long processes may live on after their frozen machine wakes up.
-const WAKE_NS: u64 = 100_000_000;
+const WAKE_GRACE_PERIOD_NS: u64 = 100_000_000;
 /// How long after a machine wakes up the end of the freeze may be recorded.
-const RECORDED_NS: u64 = 1_000_000_000;
+const MAX_THAW_RECORD_LAG_NS: u64 = 1_000_000_000;
 
 /// A fault from its beginning to its end.
 #[derive(Clone, Copy, Debug)]
 pub struct FaultPeriod<'a> {
-    /// The record of the beginning.
     pub at: RecordIndex,
-    /// The note of the beginning.
     pub fault: &'a Fault,
     pub from_ns: u64,
     /// Absent if the fault did not end.
@@ -70,7 +68,7 @@ pub fn wakes(evidence: &Evidence) -> HashMap<&str, Vec<(u64, u64)>> {
         let Note::Witness(mark) = note else { continue };
         let t_ns = evidence.record(at).t_ns;
         for (number, (from, to)) in wakes.get(mark.worker.as_str()).into_iter().flatten().enumerate() {
-            if (to.saturating_sub(RECORDED_NS).max(*from)..=*to).contains(&t_ns) {
+            if (to.saturating_sub(MAX_THAW_RECORD_LAG_NS).max(*from)..=*to).contains(&t_ns) {
                 woken.entry((&mark.worker, number)).or_insert(t_ns);
             }
         }
@@ -78,7 +76,7 @@ pub fn wakes(evidence: &Evidence) -> HashMap<&str, Vec<(u64, u64)>> {
     for (worker, periods) in &mut wakes {
         for (number, (from, to)) in periods.iter_mut().enumerate() {
             *from = woken.get(&(*worker, number)).copied().unwrap_or(*to);
-            *to = from.saturating_add(WAKE_NS);
+            *to = from.saturating_add(WAKE_GRACE_PERIOD_NS);
         }
     }
     wakes
@@ -90,10 +88,8 @@ pub fn within(periods: &HashMap<&str, Vec<(u64, u64)>>, worker: &str, t_ns: u64)
     periods.into_iter().any(|(from, to)| (from..=to).contains(&&t_ns))
 }
 
-/// A poll of a node.
 #[derive(Clone, Copy, Debug)]
-pub struct Polled<'a> {
-    /// The record of the poll.
+pub struct PollRecord<'a> {
     pub at: RecordIndex,
     pub t_ns: u64,
     pub node: u64,
@@ -101,11 +97,11 @@ pub struct Polled<'a> {
 }
 
 /// All polls in the order of time.
-pub fn polls(evidence: &Evidence) -> impl Iterator<Item = Polled<'_>> {
+pub fn polls(evidence: &Evidence) -> impl Iterator<Item = PollRecord<'_>> {
     evidence.notes().filter_map(|(at, note)| match note {
         Note::Poll(poll) => {
             let record = evidence.record(at);
-            Some(Polled { at, t_ns: record.t_ns, node: record.node?, poll })
+            Some(PollRecord { at, t_ns: record.t_ns, node: record.node?, poll })
         }
         _ => None,
     })
@@ -124,16 +120,15 @@ pub fn leaders(evidence: &Evidence) -> Vec<(u64, u64, u64)> {
 
 /// The members at the end of the history.
 pub fn members(evidence: &Evidence) -> Option<&[u64]> {
-    members_at(evidence, u64::MAX - MEMBERS_RECORDED_NS)
+    members_at(evidence, u64::MAX - MAX_MEMBERS_RECORD_LAG_NS)
 }
 
 /// How late a change of members may be recorded. A node that gets a new id in a fault tells it when it answers again.
-const MEMBERS_RECORDED_NS: u64 = 2_000_000_000;
+const MAX_MEMBERS_RECORD_LAG_NS: u64 = 2_000_000_000;
 
-/// The members at a certain time.
 pub fn members_at(evidence: &Evidence, t_ns: u64) -> Option<&[u64]> {
     evidence.notes().rev().find_map(|(at, note)| match note {
-        Note::Cluster(members) if evidence.record(at).t_ns <= t_ns + MEMBERS_RECORDED_NS => {
+        Note::Cluster(members) if evidence.record(at).t_ns <= t_ns + MAX_MEMBERS_RECORD_LAG_NS => {
             Some(members.nodes.as_slice())
         }
         _ => None,

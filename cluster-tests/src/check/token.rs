@@ -10,16 +10,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Judge, timeline};
-use crate::history::{Enroll, Enrolled, Evidence, Fault, Note, Op, Outcome, Reply, Request};
+use crate::history::{Enroll, EnrollReply, Evidence, Fault, Note, Op, Outcome, Reply, Request};
 
 /// Error codes of nodes that cannot decide about an enrolment.
 const UNDECIDED: [&str; 2] = ["no_quorum", "not_ready"];
 
 /// How far the cluster's time may be behind while all clocks are right. A new leader asks other nodes for the time.
-const CLOCK_LAG_NS: u64 = 1_000_000_000;
+const MAX_CLOCK_LAG_NS: u64 = 1_000_000_000;
 
 /// How long the cluster's time may have stood still after a clock went back. This is longer than any outage.
-const STANDSTILL_NS: u64 = 60_000_000_000;
+const MAX_CLOCK_STALL_NS: u64 = 60_000_000_000;
 
 /// What the history says about a token.
 #[derive(Default)]
@@ -28,9 +28,7 @@ struct Token<'a> {
     ttl_ns: Option<u64>,
     /// The first acknowledged revocation.
     revoked: Option<Op<'a>>,
-    /// All requests to make the token.
     made: Vec<Op<'a>>,
-    /// All requests to revoke the token.
     revocations: Vec<Op<'a>>,
     enrolments: Vec<(Op<'a>, &'a Enroll)>,
 }
@@ -97,17 +95,18 @@ impl Clocks {
         let back =
             clock_faults.iter().filter(|jump| !jump.fault.kind.ends_with("_ahead")).map(|jump| jump.from_ns).min();
         // A fault may be recorded shortly before or after it happens.
-        let end =
-            |jump: &timeline::FaultPeriod<'_>| jump.to_ns.map_or(u64::MAX, |to_ns| to_ns.saturating_add(CLOCK_LAG_NS));
+        let end = |jump: &timeline::FaultPeriod<'_>| {
+            jump.to_ns.map_or(u64::MAX, |to_ns| to_ns.saturating_add(MAX_CLOCK_LAG_NS))
+        };
         let time_jump = |at_ns: u64| {
             let there = || clock_faults.iter().filter(move |jump| jump.from_ns <= at_ns && at_ns < end(jump));
             let wrong: BTreeSet<u64> = there().flat_map(|jump| jump.fault.nodes.iter().copied()).collect();
             let majority = timeline::members_at(evidence, at_ns).unwrap_or_default().len() / 2 + 1;
             let to_ns = there().map(|jump| end(jump)).max().unwrap_or(u64::MAX);
-            (wrong.len() >= majority - (majority - 1) / 2).then_some((at_ns.saturating_sub(CLOCK_LAG_NS), to_ns))
+            (wrong.len() >= majority - (majority - 1) / 2).then_some((at_ns.saturating_sub(MAX_CLOCK_LAG_NS), to_ns))
         };
         Self {
-            back_ns: back.map_or(u64::MAX, |at_ns| at_ns.saturating_sub(CLOCK_LAG_NS)),
+            back_ns: back.map_or(u64::MAX, |at_ns| at_ns.saturating_sub(MAX_CLOCK_LAG_NS)),
             jumps: clock_faults.iter().filter_map(|jump| time_jump(jump.from_ns)).collect(),
         }
     }
@@ -124,7 +123,7 @@ fn expired(judge: &mut Judge<'_>, (id, token): (&str, &Token<'_>), op: &Op<'_>, 
     let (Some(made_ns), Some(ttl_ns), Some(to_ns), Some(_)) = (made_ns, token.ttl_ns, op.to_ns, let_in(op)) else {
         return;
     };
-    let over_ns = made_ns.saturating_add(ttl_ns).saturating_add(CLOCK_LAG_NS);
+    let over_ns = made_ns.saturating_add(ttl_ns).saturating_add(MAX_CLOCK_LAG_NS);
     let mut same = token.enrolments.iter().filter(|(_, other)| other.nonce == asked.nonce);
     // A party whose first answer was lost may have been admitted in time.
     let is_again =
@@ -175,7 +174,7 @@ fn separate_identities(judge: &mut Judge<'_>, tokens: &BTreeMap<&str, Token<'_>>
     let mut of: BTreeMap<&str, (&str, String)> = BTreeMap::new();
     for (id, token) in tokens {
         for (op, _) in &token.enrolments {
-            let Some(Enrolled { identity }) = let_in(op) else { continue };
+            let Some(EnrollReply { identity }) = let_in(op) else { continue };
             let line = at(judge, op);
             let (other, before) = of.entry(identity).or_insert_with(|| (id, line.clone()));
             if other != id {
@@ -206,10 +205,10 @@ fn unexplained_revocations(evidence: &Evidence, judge: &mut Judge<'_>, tokens: &
 /// A request that certainly failed has no effect on its token.
 fn failures(judge: &mut Judge<'_>, id: &str, token: &Token<'_>, clocks: &Clocks) {
     let made_ns = token.made.iter().map(|made| made.from_ns).min().unwrap_or_default();
-    let ages_ns = token.ttl_ns.map_or(u64::MAX, |ttl| made_ns.saturating_add(ttl).saturating_sub(CLOCK_LAG_NS));
+    let ages_ns = token.ttl_ns.map_or(u64::MAX, |ttl| made_ns.saturating_add(ttl).saturating_sub(MAX_CLOCK_LAG_NS));
     // When the cluster's time has stood still, it catches up by as much later. Only short-lived tokens can then expire
     // too early.
-    let is_brief = token.ttl_ns.is_some_and(|ttl| ttl < STANDSTILL_NS);
+    let is_brief = token.ttl_ns.is_some_and(|ttl| ttl < MAX_CLOCK_STALL_NS);
     let never_made = token.made.first().filter(|_| token.made.iter().all(Op::failed));
     for (op, _) in &token.enrolments {
         if let (Some(made), Some(_)) = (never_made, let_in(op)) {
@@ -240,7 +239,7 @@ fn at(judge: &Judge<'_>, op: &Op<'_>) -> String {
 }
 
 /// The identity that an enrolment gave out, if it succeeded.
-fn let_in<'a>(op: &Op<'a>) -> Option<&'a Enrolled> {
+fn let_in<'a>(op: &Op<'a>) -> Option<&'a EnrollReply> {
     match op.reply() {
         Some(Reply::Enroll(enrolled)) => Some(enrolled),
         _ => None,
@@ -252,7 +251,7 @@ fn parties(judge: &mut Judge<'_>, id: &str, token: &Token<'_>) {
     let mut identities: BTreeMap<&str, (&Op<'_>, &Enroll)> = BTreeMap::new();
     let mut parties = BTreeSet::new();
     for (op, enroll) in &token.enrolments {
-        let Some(Enrolled { identity }) = let_in(op) else { continue };
+        let Some(EnrollReply { identity }) = let_in(op) else { continue };
         parties.insert((&enroll.nonce, &enroll.public_key));
         let (before, other) = *identities.entry(identity).or_insert((op, enroll));
         if (&other.nonce, &other.public_key) != (&enroll.nonce, &enroll.public_key) {

@@ -4,7 +4,7 @@
 //! The checker puts the log of events together from all streams. Up to the position for which a stream claims to be
 //! complete, it must have delivered every event of that log that matches its filter, and nothing else.
 //!
-//! Streams stay open until the history ends. So each event that is known `LAG_NS` before the end must have arrived by
+//! Streams stay open until the history ends. So each event that is known `MAX_STREAM_LAG_NS` before the end must have arrived by
 //! then. An event is known if
 //!
 //! - another stream delivered it;
@@ -19,12 +19,11 @@ use std::{
 
 use super::{
     Judge,
-    events::{EventLog, LAG_NS, ReceivedEvent, Subscription},
+    events::{EventLog, MAX_STREAM_LAG_NS, ReceivedEvent, Subscription},
     observations,
 };
 use crate::history::{Body, Event, EventPosition, Evidence, JobState, JobView, Reply, Request, Subscribe};
 
-/// Events by position.
 type Events<'a> = BTreeMap<EventPosition, ReceivedEvent<'a>>;
 
 pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
@@ -40,7 +39,7 @@ pub(super) fn check(evidence: &Evidence, judge: &mut Judge<'_>) {
     let last: HashMap<u32, _> =
         log.subscriptions.iter().map(|subscription| (evidence.record(subscription.at).proc, subscription.at)).collect();
     let over = evidence.records().next_back().map_or(0, |(_, record)| record.t_ns);
-    let in_time = |t_ns: u64| t_ns.saturating_add(LAG_NS) <= over;
+    let in_time = |t_ns: u64| t_ns.saturating_add(MAX_STREAM_LAG_NS) <= over;
     let received = log
         .events
         .iter()
@@ -200,7 +199,7 @@ fn cancels(
     for op in evidence.ops().filter(|op| matches!(op.request, Request::Cancel)) {
         let events = by_job.get(op.key).into_iter().flatten();
         let mut kinds = events.map(|(position, received)| (position.0, received.event.kind.as_str()));
-        let in_time = op.to_ns.is_some_and(|received| received.saturating_add(LAG_NS) <= over);
+        let in_time = op.to_ns.is_some_and(|received| received.saturating_add(MAX_STREAM_LAG_NS) <= over);
         let text = match (op.reply(), op.position) {
             (Some(_), Some((_, index))) if (index, u32::MAX) <= to => {
                 let tells = |(at, kind)| at <= index && ["job_cancel_requested", "job_ended"].contains(&kind);

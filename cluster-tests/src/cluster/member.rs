@@ -9,7 +9,7 @@ use std::{
 
 use nix::{sys::signal::Signal, unistd::Pid};
 
-use super::START;
+use super::START_TIMEOUT;
 use crate::{
     cli,
     failpoints::Failpoints,
@@ -23,16 +23,13 @@ use crate::{
 pub struct Node {
     /// The address at which the node listens, and which it advertises.
     pub address: SocketAddr,
-    /// Its data directory.
     pub data: PathBuf,
     /// The directory for its output.
     pub(super) dir: PathBuf,
     pub(super) name: String,
     /// The host on which it runs; `None`: loopback.
     pub(super) host: Option<Host>,
-    /// Additional environment variables.
     pub env: Vec<(String, String)>,
-    /// Its failpoints, if it has any.
     pub failpoints: Option<Failpoints>,
     /// The directory with its binary. `None`: this build's.
     pub binaries: Option<PathBuf>,
@@ -45,7 +42,6 @@ pub struct Node {
 pub struct Agent {
     /// The worker id that it asked for when it enrolled.
     pub worker: String,
-    /// Its data directory.
     pub data: PathBuf,
     /// The capacity with which it registered first.
     pub capacity: Capacity,
@@ -54,7 +50,6 @@ pub struct Agent {
     pub(super) host: Option<Host>,
     pub(super) starts: u32,
     pub(super) flags: Vec<String>,
-    /// Additional environment variables.
     pub env: Vec<(String, String)>,
     /// The failpoints of the agent and of the processes that it starts, if there are any.
     pub failpoints: Option<Failpoints>,
@@ -81,7 +76,7 @@ impl Node {
     /// If the node already runs, or does not become ready.
     pub async fn start(&mut self, verb: &[&str]) {
         self.launch(verb);
-        self.process().ready(START).await;
+        self.process().ready(START_TIMEOUT).await;
     }
 
     /// Starts the node without waiting.
@@ -122,7 +117,7 @@ impl Node {
     /// If the node does not end with success.
     pub async fn stop(&mut self) {
         self.process().signal(Signal::SIGTERM);
-        let status = self.process().exit(START).await;
+        let status = self.process().exit(START_TIMEOUT).await;
         let stderr = self.process.take().map(|process| process.stderr_text()).unwrap_or_default();
         assert!(status.success(), "{} ended with {status}:\n{stderr}", self.name);
     }
@@ -137,7 +132,6 @@ impl Node {
         self.process().signal(Signal::SIGCONT);
     }
 
-    /// How often the node was started.
     #[must_use]
     pub fn starts(&self) -> u32 {
         self.starts
@@ -207,7 +201,7 @@ impl Agent {
     /// If the agent does not end in time.
     pub async fn stop(&mut self) {
         self.process().signal(Signal::SIGTERM);
-        self.process().exit(START).await;
+        self.process().exit(START_TIMEOUT).await;
         self.process = None;
     }
 

@@ -37,7 +37,6 @@ struct Line {
 /// The index of a record in [`Evidence`], whose records are in the order of time.
 pub type RecordIndex = usize;
 
-/// The records of an operation.
 #[derive(Clone, Copy, Debug)]
 struct Operation {
     invoked: RecordIndex,
@@ -49,11 +48,8 @@ struct Operation {
 pub struct Op<'a> {
     /// The key of its records: mostly the id of a job.
     pub key: &'a str,
-    /// The request.
     pub request: &'a Request,
-    /// How it ended.
     pub outcome: Outcome<'a>,
-    /// The record of the request.
     pub invoked: RecordIndex,
     /// The record of the answer, if there is one.
     pub returned: Option<RecordIndex>,
@@ -67,7 +63,6 @@ pub struct Op<'a> {
     pub position: Option<(u64, u64)>,
 }
 
-/// How an operation ended.
 #[derive(Clone, Copy, Debug)]
 pub enum Outcome<'a> {
     /// The operation took effect before it was answered.
@@ -236,7 +231,6 @@ impl Evidence {
         self.lines.iter().map(|line| &line.record).enumerate()
     }
 
-    /// The record with this index.
     #[must_use]
     pub fn record(&self, at: RecordIndex) -> &Record {
         &self.lines[at].record
@@ -284,13 +278,11 @@ impl Evidence {
         self.files.get(file).map_or_else(|| format!("line {number}"), |name| format!("{name}:{number}"))
     }
 
-    /// How many records there are.
     #[must_use]
     pub fn len(&self) -> usize {
         self.lines.len()
     }
 
-    /// Whether there are no records.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.lines.is_empty()

@@ -31,7 +31,7 @@ pub enum Note {
     /// An event that the process's stream delivered; the key is the job, if the event is about one.
     Event(Event),
     /// The process's stream has delivered all matching events up to this position.
-    Through(Through),
+    Through(StreamProgress),
     /// A mark that a witnessed job wrote; the key is the job, and the time is that of the mark.
     Witness(Mark),
     /// The process begins to read the log of an attempt, or resumes it, perhaps on another node; the key is the job.
@@ -54,9 +54,7 @@ pub enum Note {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Run {
-    /// The name of the scenario.
     pub scenario: String,
-    /// The seed of all random choices.
     pub seed: u64,
     /// Names of checkers that must find something to judge.
     pub requires: Vec<String>,
@@ -70,7 +68,6 @@ pub struct Run {
     pub least_faults: Vec<String>,
     /// Whether a fault must hit the leader.
     pub hits_leader: bool,
-    /// Whether the leader must change.
     pub changes_leader: bool,
     /// The kinds of thing that an inventory must find while jobs run. Histories without this field have inventories of
     /// processes and directories only.
@@ -85,7 +82,6 @@ pub struct Run {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Members {
-    /// The ids of the nodes.
     pub nodes: Vec<u64>,
 }
 
@@ -98,12 +94,9 @@ pub struct Fault {
     /// The kind that was done instead, if this machine does not support the planned kind.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub instead: String,
-    /// Whether the fault begins or ends.
     pub phase: Phase,
-    /// Nodes that the fault affects.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<u64>,
-    /// Workers that the fault affects.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub workers: Vec<String>,
     /// Nodes that have no majority while the fault lasts.
@@ -134,7 +127,6 @@ impl Fault {
     }
 }
 
-/// Whether a fault begins or ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
@@ -200,7 +192,6 @@ pub enum DamageClass {
     Repaired,
     /// The node runs, but neither votes nor serves.
     Quarantined,
-    /// The node ended.
     Exited,
     /// The node serves, and may serve wrong data.
     Silent,
@@ -212,7 +203,6 @@ pub enum DamageClass {
 pub struct Poll {
     /// How often the node's process was started.
     pub start: u64,
-    /// The node's current term.
     pub term: u64,
     /// The node that it takes for the leader.
     pub leader: Option<u64>,
@@ -238,13 +228,10 @@ pub type EventPosition = (u64, u32);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Subscribe {
-    /// Only events after this position.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub after: Option<EventPosition>,
-    /// Only events of this job.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub job: Option<String>,
-    /// Only events of this worker.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub worker: Option<String>,
     /// Only events of these kinds or groups of kinds, such as `job`.
@@ -279,7 +266,7 @@ fn is_zero(value: &u32) -> bool {
 /// See [`Note::Through`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Through {
+pub struct StreamProgress {
     /// The position up to which the stream is complete.
     pub at: EventPosition,
 }
@@ -288,13 +275,10 @@ pub struct Through {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Mark {
-    /// The kind of mark.
     pub mark: MarkKind,
     /// The number of the attempt that wrote it.
     pub attempt: u32,
-    /// The fence of the attempt.
     pub fence: u64,
-    /// The worker that runs the attempt.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub worker: String,
     /// How many lines the attempt had printed before.
@@ -320,7 +304,6 @@ pub enum MarkKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LogFrom {
-    /// The number of the attempt.
     pub attempt: u32,
     /// The first sequence number that the reader asked for.
     pub sequence: u64,
@@ -333,11 +316,9 @@ pub struct LogFrom {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LogPart {
-    /// The number of the attempt.
     pub attempt: u32,
     /// The sequence number of the first entry.
     pub sequence: u64,
-    /// The content.
     pub part: Part,
 }
 
@@ -351,7 +332,6 @@ pub enum Part {
         stream: u32,
         /// The number of the first line. Each stream counts from 0.
         first: u64,
-        /// How many lines there are.
         count: u64,
     },
     /// A gap record, which stands for lost lines.
@@ -370,7 +350,6 @@ pub enum Part {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LogEnd {
-    /// The number of the attempt.
     pub attempt: u32,
     /// Whether the reader was told that the log is complete.
     pub complete: bool,
@@ -392,7 +371,6 @@ pub struct LogEnd {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LogRead {
-    /// The number of the attempt.
     pub attempt: u32,
     /// Why the log could not be read to its end. Absent if it could.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -403,8 +381,7 @@ pub struct LogRead {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Inventory {
-    /// Everything that was found.
-    pub found: Vec<Found>,
+    pub found: Vec<InventoryItem>,
     /// Attempts (`job/attempt`) that still run, according to the cluster.
     pub live: Vec<String>,
     /// The inventory was taken while jobs ran. What it found is not left over; it shows that inventories work.
@@ -415,7 +392,7 @@ pub struct Inventory {
 /// Something on the machine that belongs to an attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Found {
+pub struct InventoryItem {
     /// `process`, `directory`, `watchdog`, `guardian`, `cgroup` or `container`.
     pub what: String,
     /// Its process id or name.
@@ -429,7 +406,6 @@ pub struct Found {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Violation {
-    /// What went wrong.
     pub what: String,
 }
 

@@ -33,11 +33,11 @@ pub enum Request {
 #[serde(tag = "f", content = "val", rename_all = "snake_case")]
 pub enum Reply {
     /// The job is accepted.
-    Submit(Submitted),
+    Submit(SubmitReply),
     /// The state of the job. Without a state, there is no such job.
     Get(JobView),
     /// All jobs.
-    List(Listed),
+    List(JobList),
     /// The state of the job after the cancel.
     Cancel(CancelAccepted),
     /// The result is acknowledged.
@@ -47,21 +47,19 @@ pub enum Reply {
     /// The token is revoked.
     RevokeToken,
     /// The identity that the party got.
-    Enroll(Enrolled),
+    Enroll(EnrollReply),
     /// The identity is removed.
     Revoke,
     /// The RPC was served.
     Call,
 }
 
-/// Why an operation did not succeed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     /// The name of the operation, as [`Request::name`] gives it.
     pub f: String,
     /// The error code, such as `no_quorum`. Empty if the error has none.
     pub code: String,
-    /// The error message.
     pub message: String,
 }
 
@@ -74,7 +72,6 @@ pub const WITNESS_PREFIX: &str = "witness ";
 pub struct Submit {
     /// Stands for the job's specification: two submissions have the same payload if they ask for the same job.
     pub payload: String,
-    /// The user's idempotency key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idempotency_key: Option<String>,
     /// Who submits. Idempotency keys of different callers are independent. Empty stands for the identity that most
@@ -103,7 +100,6 @@ pub struct Capacity {
     pub slots: u64,
     /// Thousandths of a CPU core.
     pub cpu_millis: u64,
-    /// MiB.
     pub memory_mb: u64,
     /// For a worker: it takes only jobs that are made for it. For a job: it runs only on such a worker.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -127,7 +123,7 @@ pub struct Get {
 /// See [`Reply::Submit`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Submitted {
+pub struct SubmitReply {
     /// The job's id. If the idempotency key was used before, this is the id of the earlier job.
     pub job: String,
     /// Whether the job existed before this submission.
@@ -161,7 +157,6 @@ pub struct CancelAccepted {
     pub state: JobState,
 }
 
-/// One attempt of a job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AttemptView {
@@ -169,7 +164,6 @@ pub struct AttemptView {
     pub number: u32,
     /// The log index of the entry that assigned the attempt.
     pub fence: u64,
-    /// The worker that runs it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub worker: String,
 }
@@ -198,8 +192,7 @@ impl JobState {
 /// See [`Reply::List`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Listed {
-    /// The ids of the jobs.
+pub struct JobList {
     pub jobs: Vec<String>,
 }
 
@@ -207,9 +200,7 @@ pub struct Listed {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AttemptResult {
-    /// The number of the attempt.
     pub attempt: u32,
-    /// The fence of the attempt.
     pub fence: u64,
     /// The exit code that the agent reports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -233,14 +224,13 @@ pub struct CreateToken {
 pub struct Enroll {
     /// Chosen by the party, which repeats it in each try.
     pub nonce: String,
-    /// The party's public key.
     pub public_key: String,
 }
 
 /// See [`Reply::Enroll`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Enrolled {
+pub struct EnrollReply {
     /// `role/id`.
     pub identity: String,
 }

@@ -21,7 +21,6 @@ pub struct Record {
     pub proc: u32,
     /// What the record is about: mostly the id of a job.
     pub key: String,
-    /// What happened.
     pub body: Body,
     /// The node that was asked or observed.
     pub node: Option<u64>,
@@ -31,7 +30,6 @@ pub struct Record {
     pub index: Option<u64>,
 }
 
-/// What a record says.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Body {
     /// A client sent a request.
@@ -144,11 +142,11 @@ fn untagged<T: DeserializeOwned>(f: String, val: Value) -> Result<T, serde_json:
 fn failure(f: String, val: Value) -> Result<Failure, serde_json::Error> {
     #[derive(Default, Deserialize)]
     #[serde(default, deny_unknown_fields)]
-    struct Why {
+    struct RawFailure {
         code: String,
         message: String,
     }
-    let why: Why = if val.is_null() { Why::default() } else { serde_json::from_value(val)? };
+    let why: RawFailure = if val.is_null() { RawFailure::default() } else { serde_json::from_value(val)? };
     Ok(Failure { f, code: why.code, message: why.message })
 }
 

@@ -8,7 +8,7 @@ use rand::{rngs::SmallRng, seq::IndexedRandom as _};
 use super::{Active, Class, Kind, Undo, agent, leader, of_nodes};
 use crate::{
     history::Effect,
-    netns::{Link, Way},
+    netns::{Direction, Link},
     run::world::World,
 };
 
@@ -63,7 +63,7 @@ pub(super) const KINDS: &[Kind] = &[
         // The agent reaches only a node that is cut off from the others.
         let (leader, agent) = (leader(world)?, agent(world, rng)?);
         let others: Vec<usize> = (0..world.nodes.len()).filter(|&node| node != leader).collect();
-        let mut ways: Vec<Way> = Vec::new();
+        let mut ways: Vec<Direction> = Vec::new();
         for &other in &others {
             for host in [&world.nodes[leader], &world.agents[agent]] {
                 ways.extend([host.to(&world.nodes[other]), world.nodes[other].to(host)]);

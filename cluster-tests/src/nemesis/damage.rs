@@ -19,7 +19,7 @@ use crate::{
 
 /// The part of the data that is damaged.
 #[derive(Clone, Copy, Debug)]
-enum Of {
+enum DataPart {
     /// The write-ahead log with its mark.
     Log,
     /// The stored state: the database and the snapshots.
@@ -28,7 +28,7 @@ enum Of {
 
 /// Which files of that part may be chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Which {
+enum FileFilter {
     /// Any.
     Any,
     /// Files that the node rewrites while it runs. An older copy of any other file would be identical.
@@ -50,14 +50,14 @@ const fn lasting(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Opt
 }
 
 pub(super) const KINDS: &[Kind] = &[
-    kind("flip_in_log", |world, rng| spoil(world, rng, Of::Log, How::Flip)),
-    kind("truncate_log", |world, rng| spoil(world, rng, Of::Log, How::Truncate)),
-    kind("zero_in_log", |world, rng| spoil(world, rng, Of::Log, How::Zero)),
-    lasting("stale_log", |world, rng| turn_back(world, rng, Of::Log)),
-    kind("flip_in_state", |world, rng| spoil(world, rng, Of::State, How::Flip)),
-    kind("truncate_state", |world, rng| spoil(world, rng, Of::State, How::Truncate)),
-    kind("zero_in_state", |world, rng| spoil(world, rng, Of::State, How::Zero)),
-    lasting("stale_state", |world, rng| turn_back(world, rng, Of::State)),
+    kind("flip_in_log", |world, rng| spoil(world, rng, DataPart::Log, How::Flip)),
+    kind("truncate_log", |world, rng| spoil(world, rng, DataPart::Log, How::Truncate)),
+    kind("zero_in_log", |world, rng| spoil(world, rng, DataPart::Log, How::Zero)),
+    lasting("stale_log", |world, rng| turn_back(world, rng, DataPart::Log)),
+    kind("flip_in_state", |world, rng| spoil(world, rng, DataPart::State, How::Flip)),
+    kind("truncate_state", |world, rng| spoil(world, rng, DataPart::State, How::Truncate)),
+    kind("zero_in_state", |world, rng| spoil(world, rng, DataPart::State, How::Zero)),
+    lasting("stale_state", |world, rng| turn_back(world, rng, DataPart::State)),
 ];
 
 /// A random node that no fault affects.
@@ -66,11 +66,11 @@ fn anyone(world: &World, rng: &mut SmallRng) -> Option<usize> {
 }
 
 /// A random file of a node, as a path below its data directory.
-fn choose(data: &Path, rng: &mut SmallRng, of: Of, which: Which) -> Option<PathBuf> {
+fn choose(data: &Path, rng: &mut SmallRng, of: DataPart, which: FileFilter) -> Option<PathBuf> {
     let places: &[&str] = match (of, which) {
-        (Of::Log, _) => &["wal"],
-        (Of::State, Which::Any) => &["db", "snapshots"],
-        (Of::State, Which::Changing) => &["db"],
+        (DataPart::Log, _) => &["wal"],
+        (DataPart::State, FileFilter::Any) => &["db", "snapshots"],
+        (DataPart::State, FileFilter::Changing) => &["db"],
     };
     let files = places.iter().flat_map(|place| fs::read_dir(data.join(place)).into_iter().flatten().flatten());
     // Leave out temporary files, which hold no data yet. Prefer large files, because they hold more data.
@@ -81,7 +81,7 @@ fn choose(data: &Path, rng: &mut SmallRng, of: Of, which: Which) -> Option<PathB
     };
     let mut files: Vec<(PathBuf, u32)> = files.filter_map(weighed).collect();
     files.sort();
-    if which == Which::Changing {
+    if which == FileFilter::Changing {
         let newest = files.iter().map(|(path, _)| path.clone()).filter(|path| is_segment(path)).max();
         files.retain(|(path, _)| Some(path) == newest.as_ref() || CHANGING.iter().any(|name| path.ends_with(name)));
     }
@@ -94,13 +94,13 @@ fn is_segment(path: &Path) -> bool {
 }
 
 /// Kills a node and damages one of its files while it is down.
-fn spoil(world: &mut World, rng: &mut SmallRng, of: Of, how: How) -> Option<Active> {
+fn spoil(world: &mut World, rng: &mut SmallRng, of: DataPart, how: How) -> Option<Active> {
     let node = anyone(world, rng)?;
     world.hold(node);
     let data = world.cluster.nodes[node].data.clone();
     // Some files have no bytes that could become zero, so try several.
     let spoiled = (0..TRIES).find_map(|_| {
-        let file = choose(&data, rng, of, Which::Any)?;
+        let file = choose(&data, rng, of, FileFilter::Any)?;
         Some((harm(&data.join(&file), how, rng).ok()?, file))
     });
     let (offset, file) = spoiled.unwrap_or_else(|| panic!("no file below {} can be damaged", data.display()));
@@ -115,10 +115,10 @@ fn spoil(world: &mut World, rng: &mut SmallRng, of: Of, how: How) -> Option<Acti
 
 /// Remembers the content of a file now, and restores it at the end of the fault. By then the node's other files are
 /// newer.
-fn turn_back(world: &mut World, rng: &mut SmallRng, of: Of) -> Option<Active> {
+fn turn_back(world: &mut World, rng: &mut SmallRng, of: DataPart) -> Option<Active> {
     let node = anyone(world, rng)?;
     let data = &world.cluster.nodes[node].data;
-    let file = choose(data, rng, of, Which::Changing)?;
+    let file = choose(data, rng, of, FileFilter::Changing)?;
     let old = fs::read(data.join(&file)).ok()?;
     Some(Active {
         fault: of_nodes(world, &[node]),

@@ -13,16 +13,16 @@ use nix::{
 
 use super::Undo;
 use crate::{
-    netns::{Link, Links, Way},
-    run::{field::Field, world::World},
+    netns::{Direction, Link, Links},
+    run::{context::RunContext, world::World},
 };
 
 /// How long messages that were sent before the cut may take to be answered.
-const ANSWERED: Duration = Duration::from_millis(200);
+const IN_FLIGHT_DELAY: Duration = Duration::from_millis(200);
 /// How long a leader stays cut off at most, and how long its successor then has to replace its entries.
-const LASTS: Duration = Duration::from_secs(5);
+const DEPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause between two looks for a successor.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Deposes one leader after the other until the fault is undone.
 pub(super) fn depose(world: &mut World) -> Undo {
@@ -33,7 +33,7 @@ pub(super) fn depose(world: &mut World) -> Undo {
         back: world.nodes.iter().map(|other| other.to(&world.nodes[node])).collect(),
     });
     let (stop, stopped) = mpsc::channel::<()>();
-    let fault = Deposing { nodes: nodes.collect(), field: world.field.clone(), links: world.net.links(), stopped };
+    let fault = Deposer { nodes: nodes.collect(), context: world.context.clone(), links: world.net.links(), stopped };
     let run = move || while fault.once().is_ok() {};
     let thread = thread::Builder::new().name("depose".to_owned()).spawn(run).expect("a thread can be made");
     Undo::Flap(stop, Some(thread))
@@ -43,13 +43,13 @@ struct Node {
     id: u64,
     pid: Pid,
     /// The links to the other nodes, and from them.
-    out: Vec<Way>,
-    back: Vec<Way>,
+    out: Vec<Direction>,
+    back: Vec<Direction>,
 }
 
-struct Deposing {
+struct Deposer {
     nodes: Vec<Node>,
-    field: Field,
+    context: RunContext,
     links: Links,
     stopped: mpsc::Receiver<()>,
 }
@@ -57,7 +57,7 @@ struct Deposing {
 /// The fault was undone.
 struct Stopped;
 
-impl Deposing {
+impl Deposer {
     /// Deposes the leader once.
     ///
     /// 1. The leader can receive but not send. Answers to earlier messages still commit entries, so clients go on, and
@@ -67,10 +67,10 @@ impl Deposing {
     ///    leader, so it must truncate the old leader's log. If it could go on without the old leader, it would later
     ///    send a snapshot instead, and nothing would be truncated.
     fn once(&self) -> Result<(), Stopped> {
-        let Some(leader) = self.leader() else { return self.pause(LOOK) };
-        let cut = |ways: &[Way]| self.links.add_faults(ways.iter().map(|&way| (way, Link::CUT)).collect());
+        let Some(leader) = self.leader() else { return self.pause(POLL_INTERVAL) };
+        let cut = |ways: &[Direction]| self.links.add_faults(ways.iter().map(|&way| (way, Link::CUT)).collect());
         let mute = cut(&leader.out);
-        let answered = self.pause(ANSWERED);
+        let answered = self.pause(IN_FLIGHT_DELAY);
         let deaf = cut(&leader.back);
         let successor = answered.and_then(|()| self.successor(leader.id));
         let idle: Vec<Pid> = match &successor {
@@ -83,7 +83,7 @@ impl Deposing {
         signal(&idle, Signal::SIGSTOP);
         self.links.remove_faults(deaf);
         self.links.remove_faults(mute);
-        let over = successor.and_then(|_| self.pause(LASTS));
+        let over = successor.and_then(|_| self.pause(DEPOSE_TIMEOUT));
         signal(&idle, Signal::SIGCONT);
         over
     }
@@ -91,17 +91,17 @@ impl Deposing {
     /// Waits for another leader than `of`; `None` if there is none in time.
     fn successor(&self, of: u64) -> Result<Option<&Node>, Stopped> {
         let since = Instant::now();
-        while since.elapsed() < LASTS {
+        while since.elapsed() < DEPOSE_TIMEOUT {
             if let Some(new) = self.leader().filter(|leader| leader.id != of) {
                 return Ok(Some(new));
             }
-            self.pause(LOOK)?;
+            self.pause(POLL_INTERVAL)?;
         }
         Ok(None)
     }
 
     fn leader(&self) -> Option<&Node> {
-        let leader = self.field.leader()?;
+        let leader = self.context.leader()?;
         self.nodes.iter().find(|node| node.id == leader)
     }
 

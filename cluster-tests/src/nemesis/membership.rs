@@ -9,13 +9,13 @@ use super::{Active, Class, Kind, Undo, everyone, follower, leader, of_nodes};
 use crate::{
     history::{Reply, Request},
     run::{
-        field::{Field, within},
+        context::{RunContext, within},
         world::World,
     },
 };
 
 /// The pause between two requests to remove a node.
-const AGAIN: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 const fn kind(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option<Active>) -> Kind {
     Kind { name, class: Class::Membership, nodes: 3, alone: false, lasts_ms: super::BRIEF, begin }
@@ -62,21 +62,21 @@ fn moved(world: &mut World, nodes: &[usize]) -> Active {
 
 /// Removes a node from the cluster. It joins again as a new node with an empty disk.
 fn gone(world: &World, node: usize) -> Active {
-    let (id, field) = (world.id(node), world.field.clone());
-    let (proc, _) = field.process();
+    let (id, context) = (world.id(node), world.context.clone());
+    let (proc, _) = context.process();
     tokio::spawn(async move {
-        while !field.is_quiet() {
-            for seat in field.seats().into_iter().filter(|seat| seat.id != Some(id)) {
-                let open = field.history().invoke(proc, seat.id, &format!("node/{id}"), Request::Revoke);
-                let mut client = field.client(seat, proc).cluster();
-                let asked = client.remove(Field::ask(RemoveRequest { node_id: id, lose_logs: true }));
+        while !context.is_quiet() {
+            for endpoint in context.endpoints().into_iter().filter(|endpoint| endpoint.id != Some(id)) {
+                let open = context.history().invoke(proc, endpoint.id, &format!("node/{id}"), Request::Revoke);
+                let mut client = context.client(endpoint, proc).cluster();
+                let asked = client.remove(RunContext::ask(RemoveRequest { node_id: id, lose_logs: true }));
                 let answer = within(asked).await.map(tonic::Response::into_inner);
                 open.answer(&answer, |done| (Reply::Revoke, done.position));
                 // The node is removed now, or an earlier request has removed it.
                 match answer {
                     Ok(_) => return,
                     Err(status) if status.code() == tonic::Code::NotFound => return,
-                    Err(_) => tokio::time::sleep(AGAIN).await,
+                    Err(_) => tokio::time::sleep(RETRY_DELAY).await,
                 }
             }
         }

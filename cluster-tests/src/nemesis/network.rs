@@ -7,7 +7,7 @@ use rand::{Rng as _, rngs::SmallRng, seq::IndexedRandom as _};
 use super::{Active, Class, Kind, Undo, everyone, follower, leader, majority, moment, of_nodes};
 use crate::{
     history::Effect,
-    netns::{Link, Way},
+    netns::{Direction, Link},
     run::world::World,
 };
 
@@ -62,7 +62,7 @@ pub(super) const KINDS: &[Kind] = &[
 ];
 
 /// The links between `these` and `those` nodes, in both directions. A node has no link to itself.
-pub(super) fn ways(world: &World, these: &[usize], those: &[usize]) -> Vec<Way> {
+pub(super) fn ways(world: &World, these: &[usize], those: &[usize]) -> Vec<Direction> {
     let host = |node: usize| &world.nodes[node];
     let pairs = these.iter().flat_map(|&one| those.iter().map(move |&other| (one, other)));
     pairs
@@ -75,14 +75,14 @@ pub(super) fn others(world: &World, than: usize) -> Vec<usize> {
     (0..world.nodes.len()).filter(|&node| node != than).collect()
 }
 
-fn add_faults(world: &World, nodes: Vec<usize>, ways: Vec<Way>, link: Link) -> Active {
+fn add_faults(world: &World, nodes: Vec<usize>, ways: Vec<Direction>, link: Link) -> Active {
     let faults = world.net.add_faults(ways.into_iter().map(|way| (way, link)).collect());
     let mut fault = of_nodes(world, &nodes);
     fault.detail = format!("{link:?}");
     Active { fault, nodes, agents: Vec::new(), undo: vec![Undo::LinkFaults(faults)] }
 }
 
-fn cut(world: &World, nodes: Vec<usize>, ways: Vec<Way>) -> Active {
+fn cut(world: &World, nodes: Vec<usize>, ways: Vec<Direction>) -> Active {
     add_faults(world, nodes, ways, Link::CUT)
 }
 

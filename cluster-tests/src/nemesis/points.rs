@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// How long a follower is stopped, so that the other nodes purge entries that it does not have yet.
-const LAGS: Duration = Duration::from_secs(5);
+const FOLLOWER_STOP_DURATION: Duration = Duration::from_secs(5);
 
 /// How long a process may take to come to the place, in milliseconds.
 const PATIENCE: RangeInclusive<u64> = 30_000..=30_000;
@@ -27,7 +27,7 @@ const SCRIPTS: usize = 5;
 
 /// Which process is to die.
 #[derive(Clone, Copy)]
-enum Who {
+enum Victim {
     /// A random node.
     Node,
     /// The first node that comes to the place.
@@ -38,7 +38,7 @@ enum Who {
 
 /// What is done so that a process comes to the place. Requests of clients may not be enough.
 #[derive(Clone, Copy)]
-enum Prompt {
+enum Trigger {
     Nothing,
     /// Kill the leader.
     Election,
@@ -68,7 +68,7 @@ macro_rules! point {
             nodes: 3,
             alone: true,
             lasts_ms: PATIENCE,
-            begin: |world, rng| at(world, rng, $site, Who::$who, Prompt::$prompt, $passages),
+            begin: |world, rng| at(world, rng, $site, Victim::$who, Trigger::$prompt, $passages),
         }
     };
 }
@@ -167,8 +167,8 @@ fn at(
     world: &mut World,
     rng: &mut SmallRng,
     site: &'static str,
-    who: Who,
-    prompt: Prompt,
+    who: Victim,
+    prompt: Trigger,
     most: u32,
 ) -> Option<Active> {
     // Reserve all nodes, because the prompt may affect any of them.
@@ -179,9 +179,9 @@ fn at(
     }
     let agents = world.free_agents();
     let (nodes, of): (Vec<usize>, Vec<usize>) = match who {
-        Who::Node => (vec![*all.choose(rng)?], Vec::new()),
-        Who::First => (all.clone(), Vec::new()),
-        Who::Agent => (Vec::new(), agents.clone()),
+        Victim::Node => (vec![*all.choose(rng)?], Vec::new()),
+        Victim::First => (all.clone(), Vec::new()),
+        Victim::Agent => (Vec::new(), agents.clone()),
     };
     let passages = rng.random_range(0..=most);
     let controls: Vec<Failpoints> = (nodes.iter().filter_map(|&node| world.cluster.nodes[node].failpoints.clone()))
@@ -199,37 +199,37 @@ fn at(
 }
 
 /// Does what the prompt says. Returns how to undo that, if it has to be undone.
-fn urge(world: &mut World, rng: &mut SmallRng, prompt: Prompt) -> Option<Option<Undo>> {
+fn urge(world: &mut World, rng: &mut SmallRng, prompt: Trigger) -> Option<Option<Undo>> {
     match prompt {
-        Prompt::Nothing => {}
-        Prompt::Election => {
+        Trigger::Nothing => {}
+        Trigger::Election => {
             let leader = leader(world)?;
             world.cluster.nodes[leader].kill();
         }
-        Prompt::Blink => {
+        Trigger::Blink => {
             let node = follower(world, rng)?;
             world.cluster.nodes[node].kill();
             world.supervise();
         }
-        Prompt::Depose => return Some(Some(depose(world))),
-        Prompt::Lag => return Some(lag(world, follower(world, rng)?)),
-        Prompt::AgentsBlink => {
+        Trigger::Depose => return Some(Some(depose(world))),
+        Trigger::Lag => return Some(lag(world, follower(world, rng)?)),
+        Trigger::AgentsBlink => {
             kill_agents(world);
             world.cluster.agents.iter_mut().for_each(Agent::start);
         }
-        Prompt::AgentsPause => kill_agents(world),
-        Prompt::AgentsLate => {
+        Trigger::AgentsPause => kill_agents(world),
+        Trigger::AgentsLate => {
             kill_agents(world);
             world.agents_are_late = true;
         }
-        Prompt::WatchdogsDie => {
+        Trigger::WatchdogsDie => {
             for agent in &world.cluster.agents {
                 for pid in crate::processes::named_within("hodei-watchdog", &agent.data) {
                     let _ = kill(pid, Signal::SIGKILL);
                 }
             }
         }
-        Prompt::Scripts => scripts(world),
+        Trigger::Scripts => scripts(world),
     }
     Some(None)
 }
@@ -240,7 +240,7 @@ fn lag(world: &mut World, node: usize) -> Option<Undo> {
     kill(pid, Signal::SIGSTOP).ok()?;
     let (stop, stopped) = mpsc::channel::<()>();
     let wait = move || {
-        let _ = stopped.recv_timeout(LAGS);
+        let _ = stopped.recv_timeout(FOLLOWER_STOP_DURATION);
         let _ = kill(pid, Signal::SIGCONT);
     };
     Some(Undo::Flap(stop, thread::Builder::new().name("lag".to_owned()).spawn(wait).ok()))
@@ -256,15 +256,15 @@ fn scripts(world: &World) {
     let script = Script { interpreter: "/bin/sh".to_owned(), content };
     let command = Some(Command { kind: Some(command::Kind::Script(script)) });
     let spec = patient(JobSpec { command, ..jobs::nothing() });
-    for seat in world.field.seats() {
-        let (field, spec) = (world.field.clone(), spec.clone());
+    for endpoint in world.context.endpoints() {
+        let (context, spec) = (world.context.clone(), spec.clone());
         tokio::spawn(async move {
             // The first submissions may be lost with a node, or come before there is a leader.
             for _ in 0..SCRIPTS {
-                let (proc, _) = field.process();
+                let (proc, _) = context.process();
                 let id = Uuid::now_v7().to_string();
-                let queued = jobs::queue(&field, proc, seat, &id, None, spec.clone(), ("script", Some(0)));
-                if queued.await.is_ok() || field.is_quiet() {
+                let queued = jobs::queue(&context, proc, endpoint, &id, None, spec.clone(), ("script", Some(0)));
+                if queued.await.is_ok() || context.is_quiet() {
                     break;
                 }
             }

@@ -11,13 +11,13 @@ use super::{Active, Class, Kind, Undo, everyone, follower, leader, majority, of_
 use crate::{
     groups::{Controller, Group},
     run::{
-        field::{Field, Seat, within},
+        context::{NodeEndpoint, RunContext, within},
         world::World,
     },
 };
 
 /// How often a rolling restart checks whether a node is back.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const fn kind(name: &'static str, begin: fn(&mut World, &mut SmallRng) -> Option<Active>) -> Kind {
     Kind { name, class: Class::Process, nodes: 3, alone: false, lasts_ms: super::BRIEF, begin }
@@ -105,15 +105,15 @@ fn stop(world: &mut World, node: usize) -> Active {
 fn rolling(world: &mut World, _: &mut SmallRng) -> Option<Active> {
     let nodes = everyone(world)?;
     let restarts: Vec<(Pid, usize)> = nodes.iter().filter_map(|&node| Some((process_of(world, node)?, node))).collect();
-    let (field, before) = (world.field.clone(), world.field.seats());
+    let (context, before) = (world.context.clone(), world.context.endpoints());
     let restarting = tokio::spawn(async move {
         for (process, node) in restarts {
             // No other fault ends processes meanwhile. If the node has ended by itself, it has another process now.
-            if field.seats()[node].starts == before[node].starts {
+            if context.endpoints()[node].starts == before[node].starts {
                 let _ = nix::sys::signal::kill(process, nix::sys::signal::Signal::SIGTERM);
             }
-            while !is_back(&field, before[node], node).await {
-                sleep(LOOK_EVERY).await;
+            while !is_back(&context, before[node], node).await {
+                sleep(POLL_INTERVAL).await;
             }
         }
     });
@@ -121,11 +121,11 @@ fn rolling(world: &mut World, _: &mut SmallRng) -> Option<Active> {
     Some(Active { fault: of_nodes(world, &nodes), nodes, agents: Vec::new(), undo })
 }
 
-async fn is_back(field: &Field, before: Seat, node: usize) -> bool {
-    let seat = field.seats()[node];
-    let mut client = field.client(seat, 0).jobs();
+async fn is_back(context: &RunContext, before: NodeEndpoint, node: usize) -> bool {
+    let endpoint = context.endpoints()[node];
+    let mut client = context.client(endpoint, 0).jobs();
     let newest = ListJobsRequest { limit: 1, ..ListJobsRequest::default() };
-    seat.starts > before.starts && within(client.list_jobs(Field::ask(newest))).await.is_ok()
+    endpoint.starts > before.starts && within(client.list_jobs(RunContext::ask(newest))).await.is_ok()
 }
 
 fn pause(world: &mut World, nodes: &[usize], alone: &[usize]) -> Active {
@@ -168,6 +168,6 @@ fn transfer(world: &mut World, _: &mut SmallRng) -> Option<Active> {
     let leader = leader(world)?;
     let mut client = world.cluster.client(leader).cluster();
     // The leader may end before it answers. Only the effect matters.
-    tokio::spawn(async move { within(client.transfer_leader(Field::ask(TransferLeaderRequest { to: 0 }))).await });
+    tokio::spawn(async move { within(client.transfer_leader(RunContext::ask(TransferLeaderRequest { to: 0 }))).await });
     Some(Active { fault: of_nodes(world, &[leader]), nodes: vec![leader], agents: Vec::new(), undo: Vec::new() })
 }

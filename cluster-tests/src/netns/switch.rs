@@ -23,7 +23,7 @@ use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 use super::MTU;
 
 /// A direction between two hosts, by their numbers: from, to.
-pub type Way = (u8, u8);
+pub type Direction = (u8, u8);
 
 /// What happens to frames in one direction. Probabilities are in thousandths.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -104,12 +104,11 @@ struct Shared {
 struct Rules {
     over: bool,
     ports: HashMap<u8, Arc<File>>,
-    /// The setting of each link.
-    links: HashMap<Way, Link>,
+    links: HashMap<Direction, Link>,
     /// Additional faults, by the numbers that [`Links::add_faults`] has returned.
-    added: BTreeMap<u64, Vec<(Way, Link)>>,
+    added: BTreeMap<u64, Vec<(Direction, Link)>>,
     /// Both combined. Links without faults are left out.
-    now: HashMap<Way, Link>,
+    now: HashMap<Direction, Link>,
     next: u64,
 }
 
@@ -138,7 +137,7 @@ impl Switch {
         self.links.change(|rules| drop(rules.ports.insert(number, Arc::new(port))));
     }
 
-    pub(super) fn set(&self, way: Way, link: Link) {
+    pub(super) fn set(&self, way: Direction, link: Link) {
         self.links.change(|rules| {
             rules.links.insert(way, link);
         });
@@ -152,7 +151,7 @@ impl Switch {
 impl Links {
     /// Adds faults to links. [`Links::remove_faults`] removes them by the returned number.
     #[must_use]
-    pub fn add_faults(&self, ways: Vec<(Way, Link)>) -> u64 {
+    pub fn add_faults(&self, ways: Vec<(Direction, Link)>) -> u64 {
         self.change(|rules| {
             rules.next += 1;
             rules.added.insert(rules.next, ways);
@@ -195,7 +194,7 @@ impl Shared {
 
 /// A frame that waits until it is due. Frames that are due at the same time keep their order of arrival.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Waiting {
+struct DelayedFrame {
     due: Instant,
     arrived: u64,
     to: u8,
@@ -206,12 +205,12 @@ struct Forwarder {
     shared: Arc<Shared>,
     woken: File,
     rng: SmallRng,
-    waiting: BinaryHeap<Reverse<Waiting>>,
-    jammed: HashMap<Way, VecDeque<Vec<u8>>>,
+    waiting: BinaryHeap<Reverse<DelayedFrame>>,
+    jammed: HashMap<Direction, VecDeque<Vec<u8>>>,
     /// When each slow link is free again, and when the last frame of each direction is due. Frames that are only
     /// delayed keep their order.
-    free: HashMap<Way, Instant>,
-    last: HashMap<Way, Instant>,
+    free: HashMap<Direction, Instant>,
+    last: HashMap<Direction, Instant>,
     arrived: u64,
 }
 
@@ -220,7 +219,7 @@ const KEPT: usize = 10_000;
 /// How many frames of one port are read before the other ports get their turn.
 const TURN: usize = 64;
 /// The longest time that a frame may wait for a slow link.
-const QUEUE: Duration = Duration::from_secs(1);
+const MAX_QUEUE_DELAY: Duration = Duration::from_secs(1);
 
 impl Forwarder {
     fn new(shared: Arc<Shared>, woken: File) -> Self {
@@ -287,7 +286,7 @@ impl Forwarder {
         readable
     }
 
-    fn drain(&mut self, from: u8, ports: &HashMap<u8, Arc<File>>, links: &HashMap<Way, Link>, buffer: &mut [u8]) {
+    fn drain(&mut self, from: u8, ports: &HashMap<u8, Arc<File>>, links: &HashMap<Direction, Link>, buffer: &mut [u8]) {
         for _ in 0..TURN {
             // A device that is down has no frames. Reading fails if its host is gone.
             let Ok(read) = (&*ports[&from]).read(buffer) else { return };
@@ -305,7 +304,7 @@ impl Forwarder {
         }
     }
 
-    fn pass(&mut self, way: Way, link: &Link, frame: &[u8], ports: &HashMap<u8, Arc<File>>) {
+    fn pass(&mut self, way: Direction, link: &Link, frame: &[u8], ports: &HashMap<u8, Arc<File>>) {
         if link.cut || self.chance(link.loss) {
             return;
         }
@@ -333,20 +332,20 @@ impl Forwarder {
                 send(ports, way.1, frame);
             } else {
                 self.arrived += 1;
-                let waiting = Waiting { due, arrived: self.arrived, to: way.1, frame: frame.to_vec() };
+                let waiting = DelayedFrame { due, arrived: self.arrived, to: way.1, frame: frame.to_vec() };
                 self.waiting.push(Reverse(waiting));
             }
         }
     }
 
     /// When the last byte of a frame has passed a slow link.
-    fn through(&mut self, way: Way, link: &Link, bytes: usize, at: Instant) -> Option<Instant> {
+    fn through(&mut self, way: Direction, link: &Link, bytes: usize, at: Instant) -> Option<Instant> {
         if link.bytes_per_s == 0 {
             return Some(at);
         }
         let free = self.free.entry(way).or_insert(at);
         let begins = (*free).max(at);
-        if begins - at > QUEUE {
+        if begins - at > MAX_QUEUE_DELAY {
             return None;
         }
         *free = begins + Duration::from_nanos(bytes as u64 * 1_000_000_000 / link.bytes_per_s);
@@ -354,8 +353,8 @@ impl Forwarder {
     }
 
     /// Sends the frames of links that are no longer jammed.
-    fn release(&mut self, links: &HashMap<Way, Link>, ports: &HashMap<u8, Arc<File>>) {
-        let free = |way: &Way| !links.get(way).is_some_and(|link| link.jammed);
+    fn release(&mut self, links: &HashMap<Direction, Link>, ports: &HashMap<u8, Arc<File>>) {
+        let free = |way: &Direction| !links.get(way).is_some_and(|link| link.jammed);
         for (way, frames) in self.jammed.extract_if(|way, _| free(way)) {
             if !links.get(&way).is_some_and(|link| link.cut) {
                 frames.iter().for_each(|frame| send(ports, way.1, frame));

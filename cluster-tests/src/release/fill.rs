@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::{PASSWORD, Record, groups, queueing};
 use crate::{Cli, Cluster, wait};
 
-pub(super) const SOON: Duration = Duration::from_secs(30);
+pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Adds workers, users, tokens, secrets, settings and jobs: some ended, each in another way, one waits and one runs.
 /// [`groups`] adds the rest.
@@ -38,14 +38,14 @@ pub(super) async fn fill(cluster: &mut Cluster) -> Record {
     // has expired. The lease must last until a test has compared all answers.
     let options = ["--name", "interrupted", "--lost-after", "20s"];
     let interrupted = cluster.submit(&options, &["bash", "-c", script]).await;
-    wait::until_true("the job has printed its line", SOON, || async {
+    wait::until_true("the job has printed its line", WAIT_TIMEOUT, || async {
         cli.run(&["job", "logs", &interrupted]).await.text() == "attempt 1"
     })
     .await;
     // An agent deletes an attempt's directory as soon as a node has stored the attempt's log.
     let attempts = cluster.agents[0].data.join("attempts");
     let kept = || async { fs::read_dir(&attempts).expect("an agent has attempts").count() };
-    wait::until_true("the nodes have the logs of all ended jobs", SOON, || async { kept().await == 1 }).await;
+    wait::until_true("the nodes have the logs of all ended jobs", WAIT_TIMEOUT, || async { kept().await == 1 }).await;
 
     let unused = [cluster.token("user").await, cluster.token("agent").await, cluster.token("node").await];
     let revoked = revoked_token(cluster).await;
@@ -61,7 +61,6 @@ async fn enroll(cluster: &Cluster) -> Cli {
     user
 }
 
-/// Makes a token and revokes it.
 async fn revoked_token(cluster: &Cluster) -> String {
     let token = cluster.token("user").await;
     let listed = cluster.cli().json(&["token", "list"]).await;

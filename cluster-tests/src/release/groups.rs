@@ -1,8 +1,8 @@
-//! Gives a cluster people, API keys, pipelines, held jobs, and workers that it makes itself.
+//! Fills a cluster with users, API keys, pipelines, held jobs and provisioned workers.
 
 use serde_json::Value;
 
-use super::fill::SOON;
+use super::fill::WAIT_TIMEOUT;
 use crate::{Cli, Cluster, wait};
 
 /// Adds some of each, and runs a job on a worker of a pool. Returns a held job of a pipeline.
@@ -39,7 +39,7 @@ async fn workers_of_a_pool(cluster: &Cluster) {
     cli.ok(&[&pool[..], &looks].concat()).await;
     let job = cluster.submit(&["--name", "in-pool", "--pool", "builders"], &["echo", "made"]).await;
     cluster.wait_state(&job, "Succeeded").await;
-    wait::until_true("the worker is gone", SOON, || async {
+    wait::until_true("the worker is gone", WAIT_TIMEOUT, || async {
         let made = cli.json(&["provider", "get", "machine"]).await["made"].clone();
         made.as_array().expect("a list").iter().all(|worker| worker["phase"] == "gone")
     })

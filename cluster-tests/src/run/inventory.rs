@@ -2,17 +2,17 @@
 
 use std::{collections::BTreeSet, fs, path::Path};
 
-use crate::{cluster::Agent, history::Found, processes};
+use crate::{cluster::Agent, history::InventoryItem, processes};
 
 /// Everything of attempts that ran on these agents, and the control groups of the jobs that `is_ours` accepts.
-pub(super) fn of(agents: &[Agent], is_ours: impl Fn(&str) -> bool) -> Vec<Found> {
+pub(super) fn of(agents: &[Agent], is_ours: impl Fn(&str) -> bool) -> Vec<InventoryItem> {
     let mut all = of_agents(agents);
     all.extend(groups(is_ours));
     all
 }
 
 /// Everything of attempts that run on these agents, and the control groups of their jobs.
-pub(super) fn of_running(agents: &[Agent]) -> Vec<Found> {
+pub(super) fn of_running(agents: &[Agent]) -> Vec<InventoryItem> {
     let mut all = of_agents(agents);
     let jobs: BTreeSet<String> =
         all.iter().filter_map(|found| Some(found.owner.split_once('/')?.0.to_owned())).collect();
@@ -20,11 +20,11 @@ pub(super) fn of_running(agents: &[Agent]) -> Vec<Found> {
     all
 }
 
-fn found(what: &str, id: String, owner: String) -> Found {
-    Found { what: what.to_owned(), id, owner }
+fn found(what: &str, id: String, owner: String) -> InventoryItem {
+    InventoryItem { what: what.to_owned(), id, owner }
 }
 
-fn of_agents(agents: &[Agent]) -> Vec<Found> {
+fn of_agents(agents: &[Agent]) -> Vec<InventoryItem> {
     let owned = processes::all().into_iter().filter_map(|pid| Some((pid, owner(pid, agents)?)));
     let processes = owned.map(|(pid, owner)| found("process", pid.to_string(), owner));
     let names = agents.iter().flat_map(|agent| attempts_below(&agent.data.join("attempts")));
@@ -34,7 +34,7 @@ fn of_agents(agents: &[Agent]) -> Vec<Found> {
 
 /// Watchdogs and guardians that watch over an attempt or have lost their parent. Others wait for their next attempt and
 /// are not leftovers.
-fn watchers(agent: &Agent, agents: &[Agent]) -> Vec<Found> {
+fn watchers(agent: &Agent, agents: &[Agent]) -> Vec<InventoryItem> {
     let dir = agent.data.join("slots");
     let of = |what: &'static str| {
         processes::named_within(&format!("hodei-{what}"), &dir).into_iter().map(move |pid| (what, pid.as_raw()))
@@ -68,7 +68,7 @@ fn attempt_of_directory(directory: &str) -> String {
 }
 
 /// The control groups of the jobs that `is_ours` accepts.
-fn groups(is_ours: impl Fn(&str) -> bool) -> Vec<Found> {
+fn groups(is_ours: impl Fn(&str) -> bool) -> Vec<InventoryItem> {
     let groups = groups_below(Path::new("/sys/fs/cgroup")).into_iter();
     let ours = groups.filter_map(|group| {
         let (job, attempt) = attempt_of_group(&group).filter(|(job, _)| is_ours(job))?;
@@ -98,7 +98,6 @@ fn attempts_below(dir: &Path) -> Vec<String> {
     entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok()).collect()
 }
 
-/// The names of all control groups.
 fn groups_below(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).into_iter().flatten().filter_map(Result::ok);
     let groups = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));

@@ -5,7 +5,7 @@ use std::{any::Any, panic::AssertUnwindSafe, time::Duration};
 use futures::FutureExt as _;
 use tokio::{task::JoinHandle, time::timeout};
 
-use super::field::Field;
+use super::context::RunContext;
 
 /// A client that runs in a task of its own. Dropping this ends the task.
 #[derive(Debug)]
@@ -17,26 +17,25 @@ pub struct Task<T> {
 }
 
 impl<T: Send + 'static> Task<T> {
-    /// Starts a client.
     pub fn spawn(name: impl Into<String>, client: impl Future<Output = T> + Send + 'static) -> Self {
         Self { name: name.into(), handle: tokio::spawn(client), is_over: false }
     }
 
-    /// Waits for the result of the client, but not longer than `patience`. A panic is recorded as a violation.
-    pub async fn end(&mut self, field: &Field, patience: Duration) -> Option<T> {
+    /// Waits for the result of the client, but not longer than `limit`. A panic is recorded as a violation.
+    pub async fn end(&mut self, context: &RunContext, limit: Duration) -> Option<T> {
         if self.is_over {
             return None;
         }
-        let end = timeout(patience, &mut self.handle).await.ok()?;
+        let end = timeout(limit, &mut self.handle).await.ok()?;
         self.is_over = true;
-        end.inspect_err(|error| field.violation(format!("{} panicked: {error}", self.name))).ok()
+        end.inspect_err(|error| context.violation(format!("{} panicked: {error}", self.name))).ok()
     }
 
     /// The same, but a client that does not end in time is a violation, too.
-    pub async fn joined(mut self, field: &Field, patience: Duration) -> Option<T> {
-        let end = self.end(field, patience).await;
+    pub async fn joined(mut self, context: &RunContext, limit: Duration) -> Option<T> {
+        let end = self.end(context, limit).await;
         if !self.is_over {
-            field.violation(format!("{} does not end within {patience:?}", self.name));
+            context.violation(format!("{} does not end within {limit:?}", self.name));
         }
         end
     }
@@ -69,38 +68,38 @@ mod tests {
     use super::*;
     use crate::history::{Capacity, Note};
 
-    const SHORT: Duration = Duration::from_millis(10);
+    const SHORT_TIMEOUT: Duration = Duration::from_millis(10);
 
-    fn field() -> Field {
-        Field::new(1, PathBuf::new(), PathBuf::new(), Capacity::default())
+    fn context() -> RunContext {
+        RunContext::new(1, PathBuf::new(), PathBuf::new(), Capacity::default())
     }
 
-    fn violations(field: &Field) -> Vec<String> {
-        let evidence = field.history().evidence().unwrap();
+    fn violations(context: &RunContext) -> Vec<String> {
+        let evidence = context.history().evidence().unwrap();
         let of = |note: &Note| if let Note::Violation(violation) = note { Some(violation.what.clone()) } else { None };
         evidence.notes().filter_map(|(_, note)| of(note)).collect()
     }
 
     #[tokio::test]
     async fn a_panic_and_a_delay_are_recorded() {
-        let field = field();
-        assert_eq!(Task::spawn("one", async { 7 }).joined(&field, SHORT).await, Some(7));
-        assert_eq!(violations(&field), [""; 0]);
-        assert_eq!(Task::spawn("one", pending::<u32>()).joined(&field, SHORT).await, None);
-        assert_eq!(Task::spawn("two", async { panic!("no luck") }).joined(&field, SHORT).await, None::<u32>);
-        let said = violations(&field);
+        let context = context();
+        assert_eq!(Task::spawn("one", async { 7 }).joined(&context, SHORT_TIMEOUT).await, Some(7));
+        assert_eq!(violations(&context), [""; 0]);
+        assert_eq!(Task::spawn("one", pending::<u32>()).joined(&context, SHORT_TIMEOUT).await, None);
+        assert_eq!(Task::spawn("two", async { panic!("no luck") }).joined(&context, SHORT_TIMEOUT).await, None::<u32>);
+        let said = violations(&context);
         assert!(said[0].starts_with("one does not end") && said[1].contains("no luck") && said.len() == 2, "{said:?}");
     }
 
     #[tokio::test]
     async fn a_task_that_is_late_can_be_awaited_again() {
-        let field = field();
+        let context = context();
         let (done, wait) = tokio::sync::oneshot::channel::<()>();
         let mut task = Task::spawn("one", wait);
-        assert!(task.end(&field, SHORT).await.is_none());
+        assert!(task.end(&context, SHORT_TIMEOUT).await.is_none());
         drop(done);
-        assert!(task.joined(&field, SHORT).await.is_some());
-        assert_eq!(violations(&field), [""; 0]);
+        assert!(task.joined(&context, SHORT_TIMEOUT).await.is_some());
+        assert_eq!(violations(&context), [""; 0]);
     }
 
     #[tokio::test]

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 
 use super::{
     clock,
-    field::{Field, Seat},
+    context::{NodeEndpoint, RunContext},
     inventory,
 };
 use crate::{
@@ -36,11 +36,11 @@ const DISK_MIB: u64 = 256;
 /// How many jobs an agent runs at once.
 const SLOTS: u64 = 4;
 /// How often nodes are asked until all of them answer.
-const ASK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long nodes may take to answer with their ids.
-const NODES_ANSWER: Duration = Duration::from_secs(30);
+const NODE_ID_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a node stays down after it has ended by itself, as in deploy/systemd.
-const RESTART: Duration = Duration::from_secs(1);
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// An address at which nobody listens.
 const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
 /// The process number of the driver in histories.
@@ -50,18 +50,12 @@ pub const DRIVER: u32 = 0;
 #[derive(Debug)]
 pub struct World {
     // Fields are dropped in this order: processes first, then their disks, then the network.
-    /// Nodes and agents.
     pub cluster: Cluster,
-    /// The disk of each node.
     pub disks: Vec<Disk>,
-    /// The network between all hosts.
     pub net: Net,
-    /// The host of each node.
     pub nodes: Vec<Host>,
-    /// The host of each agent.
     pub agents: Vec<Host>,
-    /// What clients share.
-    pub field: Field,
+    pub context: RunContext,
     /// How many faults affect each node, and each agent. Other faults choose others.
     reserved: [Vec<u32>; 2],
     /// How many faults keep each node down.
@@ -115,14 +109,14 @@ impl World {
         // Keeps a copy of the identity, because the first node's disk may lose its power or be wiped.
         cluster.keep_admin(&dir.path().join("admin"));
         let offered = cluster.agents.first().map(|agent| agent.capacity).unwrap_or_default();
-        let field = Field::new(plan.seed, cluster.admin(), marks, offered);
+        let context = RunContext::new(plan.seed, cluster.admin(), marks, offered);
         let mut world = Self {
             cluster,
             disks,
             net,
             nodes: hosts,
             agents: agent_hosts,
-            field,
+            context,
             reserved: [vec![0; nodes], vec![0; agents]],
             held: vec![0; nodes],
             clocks: plan.needs_clocks(),
@@ -140,8 +134,8 @@ impl World {
         for index in 0..nodes {
             world.ids.push(world.cluster.id_of(index).await);
         }
-        world.update_seats();
-        let history = world.field.history();
+        world.update_endpoints();
+        let history = world.context.history();
         for agent in &world.cluster.agents {
             history.note(DRIVER, &agent.worker, Note::Worker(agent.capacity));
         }
@@ -162,19 +156,19 @@ impl World {
 
     /// Records which nodes must serve.
     pub fn members(&self) {
-        self.field.history().note(DRIVER, "", Note::Cluster(Members { nodes: self.ids.clone() }));
+        self.context.history().note(DRIVER, "", Note::Cluster(Members { nodes: self.ids.clone() }));
     }
 
     /// Tells clients the nodes' addresses, and how often the nodes were started.
-    fn update_seats(&self) {
-        let seat = |(index, id): (usize, &u64)| {
+    fn update_endpoints(&self) {
+        let endpoint = |(index, id): (usize, &u64)| {
             let node = &self.cluster.nodes[index];
             // The node may get a new id. Nobody knows the id until the node answers.
             let is_known = self.damaged.iter().all(|(damaged, ..)| *damaged != index);
             let address = if is_known { node.address } else { NOWHERE };
-            Seat { id: Some(*id), address, starts: node.starts() }
+            NodeEndpoint { id: Some(*id), address, starts: node.starts() }
         };
-        self.field.set_seats(self.ids.iter().enumerate().map(seat).collect());
+        self.context.set_endpoints(self.ids.iter().enumerate().map(endpoint).collect());
     }
 
     /// Records that a file of a stopped node was damaged. Until the node's id is known again, only [`damaged::ask`]
@@ -183,10 +177,10 @@ impl World {
         self.damages += 1;
         let (key, id) = (format!("damage-{}", self.damages), self.ids[node]);
         self.damaged.push((node, id, key.clone()));
-        self.update_seats();
+        self.update_endpoints();
         let damage = Damage { file: file.display().to_string(), how: how.to_owned(), offset };
         let note = Body::Note(Note::Damage(damage));
-        self.field.history().push(|t_ns| Record { node: Some(id), ..Record::new(t_ns, DRIVER, &key, note) });
+        self.context.history().push(|t_ns| Record { node: Some(id), ..Record::new(t_ns, DRIVER, &key, note) });
     }
 
     /// A node's Raft id.
@@ -195,13 +189,11 @@ impl World {
         self.ids[node]
     }
 
-    /// The Raft ids of nodes.
     #[must_use]
     pub fn ids(&self, nodes: &[usize]) -> Vec<u64> {
         nodes.iter().map(|&node| self.ids[node]).collect()
     }
 
-    /// The ids of workers.
     #[must_use]
     pub fn workers(&self, agents: &[usize]) -> Vec<String> {
         agents.iter().map(|&agent| self.cluster.agents[agent].worker.clone()).collect()
@@ -210,7 +202,7 @@ impl World {
     /// The leader, as far as polls have shown it.
     #[must_use]
     pub fn leader(&self) -> Option<usize> {
-        let leader = self.field.leader()?;
+        let leader = self.context.leader()?;
         self.ids.iter().position(|&id| id == leader)
     }
 
@@ -227,7 +219,6 @@ impl World {
         (0..self.agents.len()).filter(|&agent| self.reserved[1][agent] == 0).collect()
     }
 
-    /// How many nodes are a majority.
     #[must_use]
     pub fn majority(&self) -> usize {
         self.nodes.len() / 2 + 1
@@ -278,7 +269,7 @@ impl World {
         of.kill();
         self.net.readdress(host);
         of.address = SocketAddr::from((host.address(), of.address.port() + 1));
-        self.update_seats();
+        self.update_endpoints();
         for index in 0..self.nodes.len() {
             let others = self.others(index);
             match self.start_arguments[index][0].as_str() {
@@ -328,7 +319,7 @@ impl World {
             if node.is_started() && node.process().is_gone() {
                 if self.held[index] == 0 {
                     eprintln!("node {} ended by itself: {}", self.ids[index], last_line(&node.stderr()));
-                    self.restart_at[index] = Some(Instant::now() + RESTART);
+                    self.restart_at[index] = Some(Instant::now() + RESTART_DELAY);
                 }
                 node.kill();
             }
@@ -340,7 +331,7 @@ impl World {
             }
         }
         if changed {
-            self.update_seats();
+            self.update_endpoints();
         }
         if self.agents_are_late && self.cluster.agents.iter().any(Agent::has_left) {
             self.agents_are_late = false;
@@ -350,7 +341,7 @@ impl World {
             if agent.process().is_gone() {
                 if !self.agents_may_end {
                     let stderr = agent.process().stderr_text();
-                    self.field.violation(format!("agent {} ended by itself: {}", agent.worker, last_line(&stderr)));
+                    self.context.violation(format!("agent {} ended by itself: {}", agent.worker, last_line(&stderr)));
                 }
                 agent.kill();
                 agent.start();
@@ -362,7 +353,7 @@ impl World {
     /// data. If a node does not answer in time, this records a violation and returns `false`.
     #[must_use]
     pub async fn wait_for_nodes(&mut self) -> bool {
-        let by = Instant::now() + NODES_ANSWER;
+        let by = Instant::now() + NODE_ID_TIMEOUT;
         let mut asked: JoinSet<()> = self.damaged.iter().map(|(node, ..)| self.ask(*node, by)).collect();
         let new_ids = loop {
             // A process that was told to end may have ended only now.
@@ -372,7 +363,7 @@ impl World {
             if new_ids.iter().all(Option::is_some) || Instant::now() >= by {
                 break new_ids;
             }
-            tokio::time::sleep(ASK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         };
         let silent: Vec<u64> =
             self.ids.iter().zip(&new_ids).filter(|(_, new_id)| new_id.is_none()).map(|(id, _)| *id).collect();
@@ -382,7 +373,7 @@ impl World {
         }
         let known: Vec<_> = self.damaged.extract_if(.., |(node, ..)| new_ids[*node].is_some()).collect();
         // Other clients may use these nodes from now on, however long `damaged::ask` takes.
-        self.update_seats();
+        self.update_endpoints();
         self.members();
         let answers = async {
             while let Some(answer) = asked.join_next().await {
@@ -394,10 +385,10 @@ impl World {
             // If the node still has its id, it has repaired the damage. If not, a new member has taken its place.
             let class = if self.ids[node] == before { DamageClass::Repaired } else { DamageClass::Quarantined };
             let end = DamageEnd { class, exit_code: None, code: String::new() };
-            self.field.history().note(DRIVER, &key, Note::DamageEnd(end));
+            self.context.history().note(DRIVER, &key, Note::DamageEnd(end));
         }
         if !silent.is_empty() {
-            self.field.violation(format!("nodes {silent:?} do not answer within {NODES_ANSWER:?}"));
+            self.context.violation(format!("nodes {silent:?} do not answer within {NODE_ID_TIMEOUT:?}"));
         }
         silent.is_empty()
     }
@@ -405,7 +396,7 @@ impl World {
     /// Asks a damaged node for its data, whatever its id is now.
     fn ask(&self, node: usize, by: Instant) -> impl Future<Output = ()> + use<> {
         let address = self.cluster.nodes[node].address;
-        damaged::ask(self.field.clone(), Seat { id: None, address, starts: 0 }, by.into())
+        damaged::ask(self.context.clone(), NodeEndpoint { id: None, address, starts: 0 }, by.into())
     }
 
     /// The id with which a node answers.
@@ -421,14 +412,14 @@ impl World {
         let gone = |(node, id): (&mut Node, &u64)| (node.is_started() && node.process().is_gone()).then_some(*id);
         let gone: Vec<u64> = self.cluster.nodes.iter_mut().zip(&self.ids).filter_map(gone).collect();
         if !gone.is_empty() {
-            self.field.violation(format!("nodes {gone:?} have ended by themselves at the end"));
+            self.context.violation(format!("nodes {gone:?} have ended by themselves at the end"));
         }
         let files = fs::read_dir(self.cluster.dir()).into_iter().flatten().flatten().map(|entry| entry.path());
         for file in files.filter(|path| path.extension().is_some_and(|of| of == "err")) {
             let stderr = fs::read(&file).unwrap_or_default();
             let stderr = String::from_utf8_lossy(&stderr);
             for line in stderr.lines().filter(|line| line.contains("panicked at") && !line.contains("/sled-")) {
-                self.field.violation(format!("{}: {line}", file.display()));
+                self.context.violation(format!("{}: {line}", file.display()));
             }
         }
     }
@@ -438,7 +429,7 @@ impl World {
         for (node, id) in self.cluster.nodes.iter().zip(&self.ids) {
             let names = fs::read_dir(node.data.join("snapshots")).into_iter().flatten().flatten();
             if !names.into_iter().any(|entry| entry.path().extension().is_some_and(|of| of == "snap")) {
-                self.field.violation(format!("node {id} has no snapshot, although logs are small"));
+                self.context.violation(format!("node {id} has no snapshot, although logs are small"));
             }
         }
     }
@@ -446,7 +437,7 @@ impl World {
     /// Records what attempts of these jobs have left on this machine. `live` lists the attempts that still run.
     pub fn inventory(&self, jobs: &BTreeSet<&str>, live: Vec<String>) {
         let found = inventory::of(&self.cluster.agents, |job| jobs.contains(job));
-        self.field.history().note(DRIVER, "", Note::Inventory(Inventory { found, live, busy: false }));
+        self.context.history().note(DRIVER, "", Note::Inventory(Inventory { found, live, busy: false }));
     }
 
     /// Records what running attempts have on this machine, if things of each kind are found. Returns whether they are.
@@ -455,7 +446,7 @@ impl World {
         let has = |what: &&str| found.iter().any(|found| found.what == **what);
         let shows_all = residue::KINDS.iter().all(has);
         if shows_all {
-            self.field.history().note(DRIVER, "", Note::Inventory(Inventory { found, live: Vec::new(), busy: true }));
+            self.context.history().note(DRIVER, "", Note::Inventory(Inventory { found, live: Vec::new(), busy: true }));
         }
         shows_all
     }

@@ -6,26 +6,26 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::jobs;
-use crate::run::field::{Field, Seat};
+use crate::run::context::{NodeEndpoint, RunContext};
 
 /// The pause between two tries. It is short, to catch the moment at which the node begins to serve.
-const PAUSE: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Asks for the state that the node itself has, and then for the newest state. Repeats this until the node has given
 /// the newest state, or until `by`.
-pub async fn ask(field: Field, seat: Seat, by: Instant) {
-    let (proc, _) = field.process();
+pub async fn ask(context: RunContext, endpoint: NodeEndpoint, by: Instant) {
+    let (proc, _) = context.process();
     while Instant::now() < by {
-        let job = field.last_accepted();
+        let job = context.last_accepted();
         if let Some(job) = &job {
-            let _ = jobs::get(&field, proc, seat, job, true).await;
+            let _ = jobs::get(&context, proc, endpoint, job, true).await;
         }
-        if jobs::list(&field, proc, seat).await.is_ok() {
+        if jobs::list(&context, proc, endpoint).await.is_ok() {
             if let Some(job) = &job {
-                let _ = jobs::get(&field, proc, seat, job, false).await;
+                let _ = jobs::get(&context, proc, endpoint, job, false).await;
             }
             return;
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
 }

@@ -21,11 +21,11 @@ use super::tokens::{self, NewToken, Party, Token};
 use crate::{
     Client,
     history::{Call, Reply, Request},
-    run::field::{Field, Seat, within},
+    run::context::{NodeEndpoint, RunContext, within},
 };
 
 /// The pause between two agents.
-const PAUSE: Duration = Duration::from_millis(3_000);
+const ENROLL_INTERVAL: Duration = Duration::from_millis(3_000);
 /// How often a client asks until it has an answer.
 const REPEATS: u32 = 3;
 /// How many of the removed agents try again at the end, at each node.
@@ -75,66 +75,68 @@ pub struct Agent {
 
 /// Enrolls, uses and removes one agent after the other, until clients must begin nothing new and at least one was
 /// removed. Returns the removed agents.
-pub async fn enroll_and_remove(field: Field) -> Vec<Agent> {
-    let (proc, mut rng) = field.process();
-    let (remover, _) = field.process();
+pub async fn enroll_and_remove(context: RunContext) -> Vec<Agent> {
+    let (proc, mut rng) = context.process();
+    let (remover, _) = context.process();
     let mut removed: Vec<Agent> = Vec::new();
-    while !field.is_quiet() || removed.is_empty() {
-        if let Some(mut agent) = enroll_agent(&field, proc, &mut rng).await {
+    while !context.is_quiet() || removed.is_empty() {
+        if let Some(mut agent) = enroll_agent(&context, proc, &mut rng).await {
             for wanted in [AgentRequest::Register, BEFORE_REMOVAL[rng.random_range(0..BEFORE_REMOVAL.len())]] {
-                agent.call(&field, proc, field.any_node(&mut rng), wanted).await;
+                agent.call(&context, proc, context.any_node(&mut rng), wanted).await;
             }
             let key = agent.key.clone();
             // The agent sends a request while it is being removed.
-            let busy = agent.call(&field, proc, field.any_node(&mut rng), AgentRequest::Register);
+            let busy = agent.call(&context, proc, context.any_node(&mut rng), AgentRequest::Register);
             let mut choices = SmallRng::from_rng(&mut rng);
-            let (gone, ()) = tokio::join!(remove(&field, remover, &key, &mut choices), busy);
+            let (gone, ()) = tokio::join!(remove(&context, remover, &key, &mut choices), busy);
             if gone {
-                for seat in field.seats() {
-                    agent.call(&field, proc, seat, ALL[rng.random_range(0..ALL.len())]).await;
+                for endpoint in context.endpoints() {
+                    agent.call(&context, proc, endpoint, ALL[rng.random_range(0..ALL.len())]).await;
                 }
                 removed.push(agent);
             }
         }
         if let Some(before) = (!removed.is_empty()).then(|| rng.random_range(0..removed.len())) {
-            removed[before].call(&field, proc, field.any_node(&mut rng), ALL[rng.random_range(0..ALL.len())]).await;
+            removed[before].call(&context, proc, context.any_node(&mut rng), ALL[rng.random_range(0..ALL.len())]).await;
         }
-        Field::pause(&mut rng, PAUSE).await;
+        RunContext::pause(&mut rng, ENROLL_INTERVAL).await;
     }
     removed
 }
 
 /// The agents that were removed last send every request to every node once more.
-pub async fn try_again(field: &Field, proc: u32, removed: &mut [Agent]) {
+pub async fn try_again(context: &RunContext, proc: u32, removed: &mut [Agent]) {
     for agent in removed.iter_mut().rev().take(LATE) {
-        for (seat, wanted) in field.seats().into_iter().flat_map(|seat| ALL.map(|wanted| (seat, wanted))) {
-            agent.call(field, proc, seat, wanted).await;
+        for (endpoint, wanted) in
+            context.endpoints().into_iter().flat_map(|endpoint| ALL.map(|wanted| (endpoint, wanted)))
+        {
+            agent.call(context, proc, endpoint, wanted).await;
         }
     }
 }
 
 /// Uses the identity of a removed node to read a log at every node. All nodes must know of the removal by then.
-pub async fn try_as_node(field: &Field, proc: u32, id: u64, [ca, certificate, key]: &[String; 3]) {
-    for seat in field.seats() {
-        let client = Client::with_identity(seat.address, ca, certificate, key).expect("the identity is usable");
+pub async fn try_as_node(context: &RunContext, proc: u32, id: u64, [ca, certificate, key]: &[String; 3]) {
+    for endpoint in context.endpoints() {
+        let client = Client::with_identity(endpoint.address, ca, certificate, key).expect("the identity is usable");
         let call = Call { rpc: "PeerService/PullLog".to_owned() };
-        let open = field.history().invoke(proc, seat.id, &format!("node/{id}"), Request::Call(call));
+        let open = context.history().invoke(proc, endpoint.id, &format!("node/{id}"), Request::Call(call));
         let wanted =
             PullLogRequest { job_id: Uuid::now_v7().to_string(), attempt: 1, from_sequence: 1, ..Default::default() };
         let mut service = PeerServiceClient::new(client.channel());
-        let answer = within(service.pull_log(Field::ask(wanted))).await;
+        let answer = within(service.pull_log(RunContext::ask(wanted))).await;
         open.answer(&answer, |_| (Reply::Call, None));
     }
 }
 
 /// Enrolls an agent. `None` if there was no answer.
-pub(super) async fn enroll_agent(field: &Field, proc: u32, rng: &mut SmallRng) -> Option<Agent> {
+pub(super) async fn enroll_agent(context: &RunContext, proc: u32, rng: &mut SmallRng) -> Option<Agent> {
     // One of the two uses is left for `EnrollAnew`.
-    let wanted = NewToken { role: Role::Agent, uses: 2, ttl: tokens::LONG };
-    let token = tokens::create(field, proc, field.any_node(rng), wanted, rng).await.ok()?;
+    let wanted = NewToken { role: Role::Agent, uses: 2, ttl: tokens::LONG_TTL };
+    let token = tokens::create(context, proc, context.any_node(rng), wanted, rng).await.ok()?;
     let party = Party::new(rng);
     for _ in 0..REPEATS {
-        if let Ok(done) = tokens::enroll(field, proc, field.any_node(rng), &token, &party).await {
+        if let Ok(done) = tokens::enroll(context, proc, context.any_node(rng), &token, &party).await {
             return Some(Agent {
                 key: tokens::identity(&done),
                 session: Uuid::now_v7().to_string(),
@@ -150,14 +152,14 @@ pub(super) async fn enroll_agent(field: &Field, proc: u32, rng: &mut SmallRng) -
 }
 
 /// Removes an agent, as an administrator. Returns whether the removal was acknowledged.
-pub(super) async fn remove(field: &Field, proc: u32, key: &str, rng: &mut SmallRng) -> bool {
+pub(super) async fn remove(context: &RunContext, proc: u32, key: &str, rng: &mut SmallRng) -> bool {
     for _ in 0..REPEATS {
-        let seat = field.any_node(rng);
-        let open = field.history().invoke(proc, seat.id, key, Request::Revoke);
+        let endpoint = context.any_node(rng);
+        let open = context.history().invoke(proc, endpoint.id, key, Request::Revoke);
         let worker_id = key.rsplit('/').next().unwrap_or_default().to_owned();
         let wish = UnregisterWorkerRequest { worker_id, force: true, ..UnregisterWorkerRequest::default() };
-        let mut client = WorkerAgentServiceClient::new(field.client(seat, proc).channel());
-        let answer = within(client.unregister_worker(Field::ask(wish))).await.map(tonic::Response::into_inner);
+        let mut client = WorkerAgentServiceClient::new(context.client(endpoint, proc).channel());
+        let answer = within(client.unregister_worker(RunContext::ask(wish))).await.map(tonic::Response::into_inner);
         open.answer(&answer, |done| (Reply::Revoke, done.position));
         if answer.is_ok() {
             return true;
@@ -172,7 +174,6 @@ impl Agent {
         &self.key
     }
 
-    /// The worker's id.
     pub(super) fn id(&self) -> &str {
         self.key.rsplit('/').next().unwrap_or_default()
     }
@@ -180,30 +181,31 @@ impl Agent {
     /// Opens a session.
     pub(super) async fn register(
         &mut self,
-        field: &Field,
+        context: &RunContext,
         proc: u32,
-        seat: Seat,
+        endpoint: NodeEndpoint,
         wish: RegisterRequest,
     ) -> Result<(), Status> {
         let call = Call { rpc: rpc(AgentRequest::Register).to_owned() };
-        let open = field.history().invoke(proc, seat.id, &self.key, Request::Call(call));
-        let answer = within(self.client_at(seat).register(Field::ask(wish))).await.map(tonic::Response::into_inner);
+        let open = context.history().invoke(proc, endpoint.id, &self.key, Request::Call(call));
+        let answer =
+            within(self.client_at(endpoint).register(RunContext::ask(wish))).await.map(tonic::Response::into_inner);
         open.answer(&answer, |done| (Reply::Call, done.position));
         answer.map(drop)
     }
 
-    async fn call(&mut self, field: &Field, proc: u32, seat: Seat, wanted: AgentRequest) {
+    async fn call(&mut self, context: &RunContext, proc: u32, endpoint: NodeEndpoint, wanted: AgentRequest) {
         let open =
-            field.history().invoke(proc, seat.id, &self.key, Request::Call(Call { rpc: rpc(wanted).to_owned() }));
-        let mut client = self.client_at(seat);
+            context.history().invoke(proc, endpoint.id, &self.key, Request::Call(Call { rpc: rpc(wanted).to_owned() }));
+        let mut client = self.client_at(endpoint);
         let answer = match wanted {
             AgentRequest::Register => {
-                let asked = client.register(Field::ask(registration(&self.session)));
+                let asked = client.register(RunContext::ask(registration(&self.session)));
                 within(asked).await.map(|done| done.into_inner().position)
             }
             AgentRequest::RegisterAnew => {
                 self.session = Uuid::now_v7().to_string();
-                let asked = client.register(Field::ask(registration(&self.session)));
+                let asked = client.register(RunContext::ask(registration(&self.session)));
                 within(asked).await.map(|done| done.into_inner().position)
             }
             AgentRequest::Drain => {
@@ -211,32 +213,33 @@ impl Agent {
                 let wish = Some(Wish::Drain(DrainWorker { request_id, ..DrainWorker::default() }));
                 let session_id = self.session.clone();
                 let wish = UpdateWorkerStatusRequest { wish, session_id, ..UpdateWorkerStatusRequest::default() };
-                within(client.update_worker_status(Field::ask(wish))).await.map(|done| done.into_inner().position)
+                within(client.update_worker_status(RunContext::ask(wish))).await.map(|done| done.into_inner().position)
             }
             AgentRequest::Unregister => {
                 let session_id = self.session.clone();
                 let wish = UnregisterWorkerRequest { session_id, ..UnregisterWorkerRequest::default() };
-                within(client.unregister_worker(Field::ask(wish))).await.map(|done| done.into_inner().position)
+                within(client.unregister_worker(RunContext::ask(wish))).await.map(|done| done.into_inner().position)
             }
             AgentRequest::Enroll | AgentRequest::EnrollAnew => {
                 let mut request = self.party.request(&self.token);
                 if matches!(wanted, AgentRequest::EnrollAnew) {
                     request.nonce = Uuid::new_v4().as_bytes().to_vec();
                 }
-                let mut stranger = field.client_without_identity(seat).cluster();
-                within(stranger.enroll(Field::ask(request))).await.map(|done| done.into_inner().position)
+                let mut stranger = context.client_without_identity(endpoint).cluster();
+                within(stranger.enroll(RunContext::ask(request))).await.map(|done| done.into_inner().position)
             }
         };
         open.answer(&answer, |position| (Reply::Call, *position));
     }
 
     /// A client with the agent's identity. Its connection stays open after the agent's removal.
-    pub(super) fn client_at(&mut self, seat: Seat) -> WorkerAgentServiceClient<Channel> {
+    pub(super) fn client_at(&mut self, endpoint: NodeEndpoint) -> WorkerAgentServiceClient<Channel> {
         let Self { ca, certificate, party, .. } = self;
         let made = || {
-            Client::with_identity(seat.address, &*ca, &*certificate, &party.key).expect("what was given is an identity")
+            Client::with_identity(endpoint.address, &*ca, &*certificate, &party.key)
+                .expect("what was given is an identity")
         };
-        WorkerAgentServiceClient::new(self.connections.entry(seat.address).or_insert_with(made).channel())
+        WorkerAgentServiceClient::new(self.connections.entry(endpoint.address).or_insert_with(made).channel())
     }
 }
 

@@ -14,12 +14,12 @@ use super::late;
 use crate::{
     Client,
     client::shell,
-    history::{AttemptView, CancelAccepted, Get, JobState, JobView, Listed, Reply, Request, Submit, Submitted},
-    run::field::{Field, Seat, within},
+    history::{AttemptView, CancelAccepted, Get, JobList, JobState, JobView, Reply, Request, Submit, SubmitReply},
+    run::context::{NodeEndpoint, RunContext, within},
 };
 
 /// The pause between two jobs of a client.
-const PAUSE: Duration = Duration::from_millis(250);
+const SUBMIT_INTERVAL: Duration = Duration::from_millis(250);
 /// How often a client submits a job until it has an answer.
 const REPEATS: u32 = 3;
 /// How often a client reads its own job at most. With the reads of other clients, a job must stay below the number of
@@ -49,21 +49,21 @@ pub fn patient(spec: JobSpec) -> JobSpec {
 }
 
 /// Submits and reads one job after the other, until clients must begin nothing new.
-pub async fn submit(field: Field) {
-    let (proc, mut rng) = field.process();
-    while !field.is_quiet() {
-        let client = Submitter { field: &field, proc };
+pub async fn submit(context: RunContext) {
+    let (proc, mut rng) = context.process();
+    while !context.is_quiet() {
+        let client = Submitter { context: &context, proc };
         let id = Uuid::now_v7().to_string();
         let key = rng.random_bool(0.2).then(|| format!("key-{proc}-{}", rng.random_range(0..1_000_000)));
         if client.submit(&mut rng, &id, key.as_deref()).await {
             client.read(&mut rng, &id).await;
         }
-        Field::pause(&mut rng, PAUSE).await;
+        RunContext::pause(&mut rng, SUBMIT_INTERVAL).await;
     }
 }
 
 struct Submitter<'a> {
-    field: &'a Field,
+    context: &'a RunContext,
     proc: u32,
 }
 
@@ -73,11 +73,11 @@ impl Submitter<'_> {
     async fn submit(&self, rng: &mut SmallRng, id: &str, key: Option<&str>) -> bool {
         let mut accepted = false;
         for _ in 0..REPEATS {
-            let seat = self.field.any_node(rng);
-            match queue(self.field, self.proc, seat, id, key, nothing(), ("true", Some(0))).await {
+            let endpoint = self.context.any_node(rng);
+            match queue(self.context, self.proc, endpoint, id, key, nothing(), ("true", Some(0))).await {
                 Ok(_) if accepted || !rng.random_bool(0.1) => return true,
                 Ok(_) => accepted = true,
-                Err(_) => Field::pause(rng, PAUSE).await,
+                Err(_) => RunContext::pause(rng, SUBMIT_INTERVAL).await,
             }
         }
         accepted
@@ -87,16 +87,16 @@ impl Submitter<'_> {
     async fn read(&self, rng: &mut SmallRng, id: &str) {
         let cancels = rng.random_bool(0.15);
         for read in 0..rng.random_range(0..READS) {
-            let seat = self.field.any_node(rng);
+            let endpoint = self.context.any_node(rng);
             if cancels && read == 1 {
-                let _ = cancel(self.field, self.proc, seat, id).await;
+                let _ = cancel(self.context, self.proc, endpoint, id).await;
                 continue;
             }
-            let view = get(self.field, self.proc, seat, id, rng.random_bool(0.1)).await;
+            let view = get(self.context, self.proc, endpoint, id, rng.random_bool(0.1)).await;
             if view.is_ok_and(|view| view.state.is_some_and(JobState::is_terminal)) && rng.random_bool(0.7) {
                 return;
             }
-            Field::pause(rng, PAUSE / 2).await;
+            RunContext::pause(rng, SUBMIT_INTERVAL / 2).await;
         }
     }
 }
@@ -109,11 +109,11 @@ fn selector(id: &str) -> JobSelector {
 ///
 /// # Errors
 /// The error of the answer.
-pub async fn cancel(field: &Field, proc: u32, seat: Seat, id: &str) -> Result<(), Status> {
-    let open = field.history().invoke(proc, seat.id, id, Request::Cancel);
+pub async fn cancel(context: &RunContext, proc: u32, endpoint: NodeEndpoint, id: &str) -> Result<(), Status> {
+    let open = context.history().invoke(proc, endpoint.id, id, Request::Cancel);
     let request = CancelJobRequest { job: Some(selector(id)), reason: "cancelled by a test".to_owned() };
-    let mut client = field.client(seat, proc).jobs();
-    let answer = within(client.cancel_job(Field::ask(request))).await.map(tonic::Response::into_inner);
+    let mut client = context.client(endpoint, proc).jobs();
+    let answer = within(client.cancel_job(RunContext::ask(request))).await.map(tonic::Response::into_inner);
     open.answer(&answer, |done| {
         let state = state(done.state).unwrap_or(JobState::Pending);
         (Reply::Cancel(CancelAccepted { state }), done.position)
@@ -127,9 +127,9 @@ pub async fn cancel(field: &Field, proc: u32, seat: Seat, id: &str) -> Result<()
 /// # Errors
 /// The error of the answer.
 pub async fn queue(
-    field: &Field,
+    context: &RunContext,
     proc: u32,
-    seat: Seat,
+    endpoint: NodeEndpoint,
     id: &str,
     key: Option<&str>,
     spec: JobSpec,
@@ -137,7 +137,7 @@ pub async fn queue(
 ) -> Result<String, Status> {
     let idempotency_key = key.map(str::to_owned);
     let asked = Submit { payload: payload.to_owned(), idempotency_key, run_ms, ..Submit::default() };
-    queue_as(field, proc, seat, id, spec, asked).await
+    queue_as(context, proc, endpoint, id, spec, asked).await
 }
 
 /// Submits a job. `asked` is what the history shows of the request.
@@ -145,33 +145,39 @@ pub async fn queue(
 /// # Errors
 /// The error of the answer.
 pub async fn queue_as(
-    field: &Field,
+    context: &RunContext,
     proc: u32,
-    seat: Seat,
+    endpoint: NodeEndpoint,
     id: &str,
     spec: JobSpec,
     asked: Submit,
 ) -> Result<String, Status> {
     let idempotency_key = asked.idempotency_key.clone().unwrap_or_default();
-    let open = field.history().invoke(proc, seat.id, id, Request::Submit(asked));
+    let open = context.history().invoke(proc, endpoint.id, id, Request::Submit(asked));
     let message = QueueJobRequest { id: id.to_owned(), spec: Some(spec), idempotency_key };
-    let mut client = field.client(seat, proc).jobs();
-    let answer = within(client.queue_job(Field::ask(message))).await.map(tonic::Response::into_inner);
+    let mut client = context.client(endpoint, proc).jobs();
+    let answer = within(client.queue_job(RunContext::ask(message))).await.map(tonic::Response::into_inner);
     open.answer(&answer, |done| {
-        (Reply::Submit(Submitted { job: done.id.clone(), existing: done.existing }), done.position)
+        (Reply::Submit(SubmitReply { job: done.id.clone(), existing: done.existing }), done.position)
     });
-    answer.map(|done| done.id).inspect(|id| field.record_accepted(id))
+    answer.map(|done| done.id).inspect(|id| context.record_accepted(id))
 }
 
 /// Reads a job.
 ///
 /// # Errors
 /// The error of the answer. A job that does not exist is not an error: the result has no state.
-pub async fn get(field: &Field, proc: u32, seat: Seat, id: &str, stale: bool) -> Result<JobView, Status> {
-    let open = field.history().invoke(proc, seat.id, id, Request::Get(Get { stale }));
+pub async fn get(
+    context: &RunContext,
+    proc: u32,
+    endpoint: NodeEndpoint,
+    id: &str,
+    stale: bool,
+) -> Result<JobView, Status> {
+    let open = context.history().invoke(proc, endpoint.id, id, Request::Get(Get { stale }));
     let request = GetJobRequest { job: Some(selector(id)), stale };
-    let mut client = field.client(seat, proc).jobs();
-    let answer = within(client.get_job(Field::ask(request))).await.map(tonic::Response::into_inner);
+    let mut client = context.client(endpoint, proc).jobs();
+    let answer = within(client.get_job(RunContext::ask(request))).await.map(tonic::Response::into_inner);
     let answer = match answer {
         // This answer does not say at which log position the node has looked.
         Err(status) if status.code() == tonic::Code::NotFound => Ok((JobView::default(), None)),
@@ -185,11 +191,11 @@ pub async fn get(field: &Field, proc: u32, seat: Seat, id: &str, stale: bool) ->
 ///
 /// # Errors
 /// The error of the answer.
-pub async fn list(field: &Field, proc: u32, seat: Seat) -> Result<Vec<wire::Job>, Status> {
-    let open = field.history().invoke(proc, seat.id, "", Request::List(Get::default()));
-    let answer = pages(&field.client(seat, proc)).await;
+pub async fn list(context: &RunContext, proc: u32, endpoint: NodeEndpoint) -> Result<Vec<wire::Job>, Status> {
+    let open = context.history().invoke(proc, endpoint.id, "", Request::List(Get::default()));
+    let answer = pages(&context.client(endpoint, proc)).await;
     open.answer(&answer, |(jobs, position)| {
-        (Reply::List(Listed { jobs: jobs.iter().map(|job| job.id.clone()).collect() }), *position)
+        (Reply::List(JobList { jobs: jobs.iter().map(|job| job.id.clone()).collect() }), *position)
     });
     answer.map(|(jobs, _)| jobs)
 }
@@ -204,7 +210,7 @@ pub async fn pages(client: &Client) -> Result<(Vec<wire::Job>, Option<Position>)
     loop {
         let request = ListJobsRequest { limit: 10_000, page_token, ..ListJobsRequest::default() };
         let mut client = client.jobs().max_decoding_message_size(64 << 20);
-        let page = within(client.list_jobs(Field::ask(request))).await?.into_inner();
+        let page = within(client.list_jobs(RunContext::ask(request))).await?.into_inner();
         let ListJobsResponse { jobs: of_page, position, next_page_token } = page;
         jobs.extend(of_page);
         if next_page_token.is_empty() {

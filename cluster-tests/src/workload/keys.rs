@@ -8,10 +8,9 @@ use rand::Rng as _;
 use uuid::Uuid;
 
 use super::jobs::{self, patient};
-use crate::{client::shell, run::field::Field};
+use crate::{client::shell, run::context::RunContext};
 
-/// The pause between two races.
-const PAUSE: Duration = Duration::from_millis(1_500);
+const RACE_INTERVAL: Duration = Duration::from_millis(1_500);
 /// How often a client submits at most, until it has an answer and does not want to ask again.
 const REPEATS: u32 = 3;
 /// The same if all clients use one id. A submission without an answer stays open, and the checker `wgl` can judge only
@@ -27,23 +26,23 @@ enum Name {
 }
 
 /// Holds one race after the other, until clients must begin nothing new.
-pub async fn race(field: Field) {
-    let (proc, mut rng) = field.process();
+pub async fn race(context: RunContext) {
+    let (proc, mut rng) = context.process();
     let mut races = 0_u32;
-    while !field.is_quiet() {
+    while !context.is_quiet() {
         races += 1;
         let by_id = rng.random_bool(0.3);
         let name = if by_id { Name::Id(Uuid::now_v7().to_string()) } else { Name::Key(format!("race-{proc}-{races}")) };
         // With more clients at once, the checker `wgl` could not judge the job.
         let parties = rng.random_range(2..=3);
-        join_all((0..parties).map(|_| party(&field, &name))).await;
-        Field::pause(&mut rng, PAUSE).await;
+        join_all((0..parties).map(|_| party(&context, &name))).await;
+        RunContext::pause(&mut rng, RACE_INTERVAL).await;
     }
 }
 
 /// Submits until there is an answer, and sometimes again. Every node must give the same answer.
-async fn party(field: &Field, name: &Name) {
-    let (proc, mut rng) = field.process();
+async fn party(context: &RunContext, name: &Name) {
+    let (proc, mut rng) = context.process();
     let payload = if rng.random_bool(0.3) { "another" } else { "one" };
     let own = Uuid::now_v7().to_string();
     let (id, key, repeats) = match name {
@@ -51,11 +50,11 @@ async fn party(field: &Field, name: &Name) {
         Name::Id(id) => (id, None, REPEATS_BY_ID),
     };
     for _ in 0..repeats {
-        let (seat, spec) = (field.any_node(&mut rng), patient(shell("true", &[payload])));
-        let answered = jobs::queue(field, proc, seat, id, key, spec, (payload, Some(0))).await.is_ok();
+        let (endpoint, spec) = (context.any_node(&mut rng), patient(shell("true", &[payload])));
+        let answered = jobs::queue(context, proc, endpoint, id, key, spec, (payload, Some(0))).await.is_ok();
         if answered && rng.random_bool(0.7) {
             return;
         }
-        Field::pause(&mut rng, PAUSE / 10).await;
+        RunContext::pause(&mut rng, RACE_INTERVAL / 10).await;
     }
 }

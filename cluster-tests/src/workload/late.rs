@@ -28,31 +28,30 @@ use super::{
 };
 use crate::{
     history::{AttemptResult, Capacity, Note, Reply, Request, Submit},
-    run::field::{DEADLINE, Field, Seat, within},
+    run::context::{NodeEndpoint, REQUEST_TIMEOUT, RunContext, within},
 };
 
 /// How long the last rounds may take: the sum of the limits below, for each round that may still begin.
-pub const ROUNDS_END: Duration = Duration::from_secs(90 * (1 + FURTHER as u64));
+pub const LAST_ROUNDS_TIMEOUT: Duration = Duration::from_secs(90 * (1 + FURTHER as u64));
 /// The label of the agents of a round. Its value is the name of the round.
 const LABEL: &str = "label.round";
 /// How many jobs a round has.
 const JOBS: usize = 3;
 /// How long the first agent may take to get the jobs.
-const TAKES: Duration = Duration::from_secs(6);
+const ASSIGN_TIMEOUT: Duration = Duration::from_secs(6);
 /// How long it may take until the leases of the jobs have expired and the second agent has them.
-const LOST: Duration = Duration::from_secs(20);
+const REASSIGN_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long both agents may take to report results.
-const REPORTS_END: Duration = Duration::from_secs(8);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(8);
 /// The pause between two rounds, and before an agent tries another node.
-const PAUSE: Duration = Duration::from_millis(500);
-/// The time between two heartbeats.
-const BEAT: Duration = Duration::from_millis(400);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(400);
 /// How long a node may leave heartbeats unanswered before an agent tries another node.
-const SILENCE: Duration = Duration::from_millis(2_500);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// How often the cancel of a job is tried that no agent will run.
 const CANCELS: u32 = 4;
 /// The first pause between two such cancels. Each further pause is twice as long.
-const CANCEL_AGAIN: Duration = Duration::from_secs(2);
+const FIRST_CANCEL_BACKOFF: Duration = Duration::from_secs(2);
 /// How many rounds may follow after clients must begin nothing new, if no result was refused as late before.
 const FURTHER: u32 = 2;
 /// How often the first agent reports its lost attempts.
@@ -70,27 +69,27 @@ pub fn avoid_manual_agents() -> Constraint {
 
 /// Runs one round after the other, until clients must begin nothing new and a late result was refused. Gives up after
 /// `FURTHER` more rounds.
-pub async fn report(field: Field) {
-    let (proc, mut rng) = field.process();
+pub async fn report(context: RunContext) {
+    let (proc, mut rng) = context.process();
     let (mut was_late, mut further) = (false, 0);
-    while !field.is_quiet() || !was_late && further < FURTHER {
-        further += u32::from(field.is_quiet());
+    while !context.is_quiet() || !was_late && further < FURTHER {
+        further += u32::from(context.is_quiet());
         let name = Uuid::now_v7().to_string();
-        let first = ManualAgent::new(&field, proc, &name, &mut rng).await;
-        let second = ManualAgent::new(&field, proc, &name, &mut rng).await;
+        let first = ManualAgent::new(&context, proc, &name, &mut rng).await;
+        let second = ManualAgent::new(&context, proc, &name, &mut rng).await;
         if let (Some(mut first), Some(mut second)) = (first, second) {
-            was_late |= round(&field, proc, &mut rng, &name, [&mut first, &mut second]).await;
+            was_late |= round(&context, proc, &mut rng, &name, [&mut first, &mut second]).await;
             for manual_agent in [first, second] {
-                identities::remove(&field, proc, manual_agent.agent.key(), &mut rng).await;
+                identities::remove(&context, proc, manual_agent.agent.key(), &mut rng).await;
             }
         }
-        Field::pause(&mut rng, PAUSE).await;
+        RunContext::pause(&mut rng, RETRY_DELAY).await;
     }
 }
 
 /// Runs a round. Returns whether a late result was refused.
 async fn round(
-    field: &Field,
+    context: &RunContext,
     proc: u32,
     rng: &mut SmallRng,
     name: &str,
@@ -101,34 +100,35 @@ async fn round(
         let mut ids = Vec::new();
         for _ in 0..JOBS {
             let id = Uuid::now_v7().to_string();
-            let _ = submit(field, proc, field.any_node(&mut rng), &id, name).await;
+            let _ = submit(context, proc, context.any_node(&mut rng), &id, name).await;
             ids.push(id);
         }
         ids
     };
     let begun = Instant::now();
-    let (ids, connection) = tokio::join!(submitting, first.hold(field, begun + TAKES, |held| held.len() == JOBS));
+    let (ids, connection) =
+        tokio::join!(submitting, first.hold(context, begun + ASSIGN_TIMEOUT, |held| held.len() == JOBS));
     // Closes the stream: the first agent falls silent.
     drop(connection);
     let late = std::mem::take(&mut first.held);
     let has = |held: &[AttemptRef]| late.iter().all(|old| held.iter().any(|new| is_newer(new, old)));
-    let connection = second.hold(field, Instant::now() + LOST, has).await;
+    let connection = second.hold(context, Instant::now() + REASSIGN_TIMEOUT, has).await;
     for attempt in &late {
         // Reads the job, so that the history shows the new fence.
-        let _ = jobs::get(field, proc, field.any_node(rng), &attempt.job_id, false).await;
+        let _ = jobs::get(context, proc, context.any_node(rng), &attempt.job_id, false).await;
     }
     let mut was_late = false;
     if !late.is_empty() && connection.is_some() {
-        (was_late, ()) = tokio::join!(first.repeat(field, &late), second.finish(field, connection));
+        (was_late, ()) = tokio::join!(first.repeat(context, &late), second.finish(context, connection));
     }
     let mut left = Vec::new();
     for id in ids {
-        let view = jobs::get(field, proc, field.any_node(rng), &id, false).await;
+        let view = jobs::get(context, proc, context.any_node(rng), &id, false).await;
         if !view.is_ok_and(|view| view.state.is_some_and(crate::history::JobState::is_terminal)) {
             left.push(id);
         }
     }
-    give_up(field, proc, rng, left).await;
+    give_up(context, proc, rng, left).await;
     was_late
 }
 
@@ -136,19 +136,26 @@ fn is_newer(new: &AttemptRef, old: &AttemptRef) -> bool {
     new.job_id == old.job_id && new.attempt > old.attempt
 }
 
-async fn submit(field: &Field, proc: u32, seat: Seat, id: &str, name: &str) -> Result<String, Status> {
+async fn submit(
+    context: &RunContext,
+    proc: u32,
+    endpoint: NodeEndpoint,
+    id: &str,
+    name: &str,
+) -> Result<String, Status> {
     let constraint = Constraint { attribute: LABEL.to_owned(), operator: "=".to_owned(), value: name.to_owned() };
     let spec = JobSpec { constraints: vec![constraint], ..jobs::nothing() };
     let needs = Capacity { reserved: true, ..Capacity::default() };
-    jobs::queue_as(field, proc, seat, id, spec, Submit { payload: name.to_owned(), needs, ..Submit::default() }).await
+    jobs::queue_as(context, proc, endpoint, id, spec, Submit { payload: name.to_owned(), needs, ..Submit::default() })
+        .await
 }
 
 /// Cancels jobs that no agent will run. It does not try often, because the checker `wgl` can judge only a few
 /// operations with unknown outcomes on one job.
-async fn give_up(field: &Field, proc: u32, rng: &mut SmallRng, mut left: Vec<String>) {
+async fn give_up(context: &RunContext, proc: u32, rng: &mut SmallRng, mut left: Vec<String>) {
     for time in 0..CANCELS {
         for id in std::mem::take(&mut left) {
-            match jobs::cancel(field, proc, field.any_node(rng), &id).await {
+            match jobs::cancel(context, proc, context.any_node(rng), &id).await {
                 Err(status) if status.code() != Code::NotFound => left.push(id),
                 _ => {}
             }
@@ -156,7 +163,7 @@ async fn give_up(field: &Field, proc: u32, rng: &mut SmallRng, mut left: Vec<Str
         if left.is_empty() {
             return;
         }
-        sleep(CANCEL_AGAIN * 2_u32.pow(time)).await;
+        sleep(FIRST_CANCEL_BACKOFF * 2_u32.pow(time)).await;
     }
 }
 
@@ -174,7 +181,7 @@ struct ManualAgent {
 
 /// An open stream to a node.
 struct Connection {
-    seat: Seat,
+    endpoint: NodeEndpoint,
     outbound: mpsc::Sender<WorkerMessage>,
     inbound: Streaming<NodeMessage>,
     heartbeat_timer: Interval,
@@ -191,11 +198,11 @@ impl Connection {
 
 impl ManualAgent {
     /// Enrolls an agent and opens its session.
-    async fn new(field: &Field, proc: u32, name: &str, rng: &mut SmallRng) -> Option<Self> {
-        let mut agent = identities::enroll_agent(field, proc, rng).await?;
+    async fn new(context: &RunContext, proc: u32, name: &str, rng: &mut SmallRng) -> Option<Self> {
+        let mut agent = identities::enroll_agent(context, proc, rng).await?;
         let session = Uuid::now_v7().to_string();
         let slots = Capacity { slots: JOBS as u64, cpu_millis: u64::MAX, memory_mb: u64::MAX, reserved: true };
-        field.history().note(proc, agent.id(), Note::Worker(slots));
+        context.history().note(proc, agent.id(), Note::Worker(slots));
         let registration = RegisterRequest {
             session_id: session.clone(),
             capacity: Some(wire::Capacity { slots: JOBS as u32, ..wire::Capacity::default() }),
@@ -203,8 +210,8 @@ impl ManualAgent {
             ..RegisterRequest::default()
         };
         for _ in 0..3 {
-            if agent.register(field, proc, field.any_node(rng), registration.clone()).await.is_ok() {
-                let (proc, rng) = field.process();
+            if agent.register(context, proc, context.any_node(rng), registration.clone()).await.is_ok() {
+                let (proc, rng) = context.process();
                 return Some(Self { agent, proc, rng, session, stream: 0, sequence: 0, held: Vec::new() });
             }
         }
@@ -212,9 +219,14 @@ impl ManualAgent {
     }
 
     /// Opens streams to one node after the other until the agent has enough attempts. Returns the open stream.
-    async fn hold(&mut self, field: &Field, by: Instant, enough: impl Fn(&[AttemptRef]) -> bool) -> Option<Connection> {
+    async fn hold(
+        &mut self,
+        context: &RunContext,
+        by: Instant,
+        enough: impl Fn(&[AttemptRef]) -> bool,
+    ) -> Option<Connection> {
         while Instant::now() < by {
-            if let Ok(mut connection) = self.attach(field).await {
+            if let Ok(mut connection) = self.attach(context).await {
                 let serving = async {
                     while !enough(&self.held) {
                         self.step(&mut connection).await?;
@@ -225,24 +237,24 @@ impl ManualAgent {
                     return Some(connection);
                 }
             }
-            Field::pause(&mut self.rng, PAUSE).await;
+            RunContext::pause(&mut self.rng, RETRY_DELAY).await;
         }
         None
     }
 
     /// Reports attempts that the agent has lost, several times and each time on a new stream. Returns whether a report
     /// was refused.
-    async fn repeat(&mut self, field: &Field, late: &[AttemptRef]) -> bool {
-        let by = Instant::now() + REPORTS_END;
+    async fn repeat(&mut self, context: &RunContext, late: &[AttemptRef]) -> bool {
+        let by = Instant::now() + REPORT_TIMEOUT;
         let mut was_refused = false;
         for time in 0..TIMES {
-            if time > 0 && field.is_quiet() && was_refused {
+            if time > 0 && context.is_quiet() && was_refused {
                 break;
             }
             sleep(Duration::from_millis(self.rng.random_range(0..600))).await;
-            let Ok(Ok(mut connection)) = timeout_at(by, self.attach(field)).await else { continue };
+            let Ok(Ok(mut connection)) = timeout_at(by, self.attach(context)).await else { continue };
             for attempt in late {
-                match self.report(field, &mut connection, attempt, WRONG).await {
+                match self.report(context, &mut connection, attempt, WRONG).await {
                     Ok(counts) => was_refused |= !counts,
                     Err(_) => break,
                 }
@@ -252,18 +264,18 @@ impl ManualAgent {
     }
 
     /// Reports the results of all attempts that the agent holds.
-    async fn finish(&mut self, field: &Field, mut connection: Option<Connection>) {
-        let by = Instant::now() + REPORTS_END;
+    async fn finish(&mut self, context: &RunContext, mut connection: Option<Connection>) {
+        let by = Instant::now() + REPORT_TIMEOUT;
         let until = Instant::now() + Duration::from_millis(self.rng.random_range(0..900));
         while let Some(on) = connection.as_mut()
             && let Ok(Ok(_)) = timeout_at(until, self.step(on)).await
         {}
         while let Some(attempt) = self.held.first().cloned().filter(|_| Instant::now() < by) {
             let Some(mut on) = connection.take() else {
-                connection = timeout_at(by, self.attach(field)).await.ok().and_then(Result::ok);
+                connection = timeout_at(by, self.attach(context)).await.ok().and_then(Result::ok);
                 continue;
             };
-            if self.report(field, &mut on, &attempt, RIGHT).await.is_ok() {
+            if self.report(context, &mut on, &attempt, RIGHT).await.is_ok() {
                 self.held.retain(|held| *held != attempt);
                 connection = Some(on);
             }
@@ -271,8 +283,8 @@ impl ManualAgent {
     }
 
     /// Opens a stream to any node.
-    async fn attach(&mut self, field: &Field) -> Result<Connection, Status> {
-        let seat = field.any_node(&mut self.rng);
+    async fn attach(&mut self, context: &RunContext) -> Result<Connection, Status> {
+        let endpoint = context.any_node(&mut self.rng);
         self.stream += 1;
         let status = |attempt: &AttemptRef| AttemptStatus {
             attempt: Some(attempt.clone()),
@@ -282,18 +294,18 @@ impl ManualAgent {
         let attempts = self.held.iter().map(status).collect();
         let attach = Attach { session_id: self.session.clone(), stream: self.stream, attempts };
         let (outbound, receiver) = mpsc::channel(64);
-        let mut client = self.agent.client_at(seat);
+        let mut client = self.agent.client_at(endpoint);
         let opening = client.worker_stream(ReceiverStream::new(receiver));
         let (inbound, heartbeat_timer, last_message) =
-            (async { within(opening).await }, interval(BEAT), Instant::now());
+            (async { within(opening).await }, interval(HEARTBEAT_INTERVAL), Instant::now());
         let _ = outbound.try_send(WorkerMessage { kind: Some(WorkerKind::Attach(attach)) });
         let inbound = inbound.await?.into_inner();
-        let mut connection = Connection { seat, outbound, inbound, heartbeat_timer, last_message };
+        let mut connection = Connection { endpoint, outbound, inbound, heartbeat_timer, last_message };
         let attached = async {
             while !matches!(self.step(&mut connection).await?, Some(Kind::Attached(_))) {}
             Ok::<_, Status>(())
         };
-        timeout(DEADLINE, attached).await.map_err(|_| Status::deadline_exceeded("not attached"))??;
+        timeout(REQUEST_TIMEOUT, attached).await.map_err(|_| Status::deadline_exceeded("not attached"))??;
         Ok(connection)
     }
 
@@ -301,7 +313,7 @@ impl ManualAgent {
     async fn step(&mut self, connection: &mut Connection) -> Result<Option<Kind>, Status> {
         let message = tokio::select! {
             _ = connection.heartbeat_timer.tick() => {
-                if !self.held.is_empty() && connection.last_message.elapsed() > SILENCE {
+                if !self.held.is_empty() && connection.last_message.elapsed() > HEARTBEAT_TIMEOUT {
                     return Err(Status::unavailable("heartbeats are not answered"));
                 }
                 self.heartbeat(connection)?;
@@ -345,13 +357,13 @@ impl ManualAgent {
     /// the answers could not be told apart.
     async fn report(
         &mut self,
-        field: &Field,
+        context: &RunContext,
         connection: &mut Connection,
         attempt: &AttemptRef,
         exit_code: i32,
     ) -> Result<bool, Status> {
         let asked = AttemptResult { attempt: attempt.attempt, fence: attempt.fence, exit_code: Some(exit_code) };
-        let open = field.history().invoke(self.proc, connection.seat.id, &attempt.job_id, Request::Result(asked));
+        let open = context.history().invoke(self.proc, connection.endpoint.id, &attempt.job_id, Request::Result(asked));
         match self.tell(connection, attempt, exit_code).await {
             Ok(None) => {
                 open.ok(Reply::Result, None);
@@ -386,7 +398,7 @@ impl ManualAgent {
             log,
             ..JobResult::default()
         }))?;
-        let by = Instant::now() + DEADLINE;
+        let by = Instant::now() + REQUEST_TIMEOUT;
         let mut released = None;
         loop {
             let message =

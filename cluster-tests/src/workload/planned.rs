@@ -11,41 +11,41 @@ use crate::{
     binaries,
     client::shell,
     history::{Submit, WITNESS_PREFIX},
-    run::field::Field,
+    run::context::RunContext,
 };
 
 /// The pause between two groups of jobs: longer than a group runs, because the limit lets one job after the other run.
-const PAUSE: Duration = Duration::from_millis(3_000);
+const GROUP_INTERVAL: Duration = Duration::from_millis(3_000);
 /// Nobody sets this limit, so it allows one job at a time.
 const LIMIT: &str = "one";
 /// How long a job runs, in milliseconds.
 const RUNS: std::ops::Range<u64> = 100..700;
 
 /// Submits groups of jobs until clients must begin nothing new: two that share a limit, and one that needs both.
-pub async fn submit(field: Field) {
-    let (proc, mut rng) = field.process();
-    while !field.is_quiet() {
+pub async fn submit(context: RunContext) {
+    let (proc, mut rng) = context.process();
+    while !context.is_quiet() {
         let mut after = Vec::new();
         for _ in 0..2 {
             let limited = Submit { limit: LIMIT.to_owned(), ..Submit::default() };
-            after.extend(submit_one(&field, proc, rng.random_range(RUNS), limited).await);
+            after.extend(submit_one(&context, proc, rng.random_range(RUNS), limited).await);
         }
         if !after.is_empty() {
-            submit_one(&field, proc, rng.random_range(RUNS), Submit { after, ..Submit::default() }).await;
+            submit_one(&context, proc, rng.random_range(RUNS), Submit { after, ..Submit::default() }).await;
         }
-        Field::pause(&mut rng, PAUSE).await;
+        RunContext::pause(&mut rng, GROUP_INTERVAL).await;
     }
 }
 
 /// Submits a job with a witness. `None`: it is not known to be accepted.
-async fn submit_one(field: &Field, proc: u32, run_ms: u64, asked: Submit) -> Option<String> {
+async fn submit_one(context: &RunContext, proc: u32, run_ms: u64, asked: Submit) -> Option<String> {
     let (id, run) = (Uuid::now_v7().to_string(), run_ms.to_string());
     let program = binaries::locate("witness").display().to_string();
-    let command = shell(&program, &[&field.dir().display().to_string(), "--for-ms", &run, "--lines", "0"]);
+    let command = shell(&program, &[&context.dir().display().to_string(), "--for-ms", &run, "--lines", "0"]);
     let limits = Some(asked.limit.clone()).filter(|limit| !limit.is_empty()).into_iter().collect();
     let run_if = if asked.after.is_empty() { String::new() } else { "always".to_owned() };
     let spec = JobSpec { limits, depends_on: asked.after.clone(), run_if, ..jobs::patient(command) };
     let asked = Submit { payload: format!("{WITNESS_PREFIX}{run_ms}"), ..asked };
-    let (_, mut rng) = field.process();
-    jobs::queue_as(field, proc, field.any_node(&mut rng), &id, spec, asked).await.ok()
+    let (_, mut rng) = context.process();
+    jobs::queue_as(context, proc, context.any_node(&mut rng), &id, spec, asked).await.ok()
 }

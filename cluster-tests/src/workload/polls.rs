@@ -6,40 +6,40 @@ use hodei_proto::v1::{Position, StatusRequest, StatusResponse};
 
 use crate::{
     history::{Body, Note, Poll, Record},
-    run::field::{Field, Seat},
+    run::context::{NodeEndpoint, RunContext},
 };
 
-const EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a node may take to answer before it is asked again.
-const PATIENCE: Duration = Duration::from_secs(1);
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Polls the node with this index until the run is over, also after the node has moved.
-pub async fn poll(field: Field, index: usize) {
-    let (proc, _) = field.process();
-    let mut every = tokio::time::interval(EVERY);
+pub async fn poll(context: RunContext, index: usize) {
+    let (proc, _) = context.process();
+    let mut every = tokio::time::interval(POLL_INTERVAL);
     every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    while !field.is_over() {
+    while !context.is_over() {
         every.tick().await;
-        let Some(seat) = field.seats().get(index).copied() else { return };
-        let mut client = field.client(seat, proc).cluster();
-        if let Ok(Ok(status)) = tokio::time::timeout(PATIENCE, client.status(StatusRequest {})).await {
+        let Some(endpoint) = context.endpoints().get(index).copied() else { return };
+        let mut client = context.client(endpoint, proc).cluster();
+        if let Ok(Ok(status)) = tokio::time::timeout(POLL_TIMEOUT, client.status(StatusRequest {})).await {
             // If the node was started again meanwhile, the answer would count for the wrong start.
-            if field.seats().get(index) == Some(&seat) {
+            if context.endpoints().get(index) == Some(&endpoint) {
                 let status = status.into_inner();
                 if let Some(leader) = status.leader {
-                    field.record_leader(status.term, leader);
+                    context.record_leader(status.term, leader);
                 }
-                field.history().push(|t_ns| record(t_ns, proc, seat, &status));
-                field.record_poll(status.answered_by, status.applied_index, &status.state_hash);
+                context.history().push(|t_ns| record(t_ns, proc, endpoint, &status));
+                context.record_poll(status.answered_by, status.applied_index, &status.state_hash);
             }
         }
     }
 }
 
-fn record(t_ns: u64, proc: u32, seat: Seat, status: &StatusResponse) -> Record {
+fn record(t_ns: u64, proc: u32, endpoint: NodeEndpoint, status: &StatusResponse) -> Record {
     let id = |position: &Option<Position>| position.as_ref().map(|at| (at.term, at.index));
     let poll = Poll {
-        start: u64::from(seat.starts),
+        start: u64::from(endpoint.starts),
         term: status.term,
         leader: status.leader,
         last_log: id(&status.last_log),

@@ -13,20 +13,19 @@ use tonic::Status;
 use uuid::Uuid;
 
 use crate::{
-    history::{CreateToken, Enroll, Enrolled, Reply, Request},
-    run::field::{Field, Seat, within},
+    history::{CreateToken, Enroll, EnrollReply, Reply, Request},
+    run::context::{NodeEndpoint, RunContext, within},
 };
 
-/// The pause between two tokens.
-const PAUSE: Duration = Duration::from_millis(1_500);
+const TOKEN_INTERVAL: Duration = Duration::from_millis(1_500);
 /// How often a party asks until it has an answer.
 const REPEATS: u32 = 3;
 /// How long most tokens are valid: longer than a run, and shorter than most jumps of a clock.
-pub(super) const LONG: Duration = Duration::from_secs(900);
+pub(super) const LONG_TTL: Duration = Duration::from_secs(900);
 /// How long a token is valid that is to expire during the run.
-const BRIEF: Duration = Duration::from_secs(4);
+const SHORT_TTL: Duration = Duration::from_secs(4);
 /// After how long such a token has certainly expired. The clocks of leaders may differ a little.
-const OVER: Duration = Duration::from_secs(6);
+const EXPIRY_DELAY: Duration = Duration::from_secs(6);
 /// How many tokens are kept for later.
 const KEPT: usize = 3;
 
@@ -73,7 +72,6 @@ pub(super) struct NewToken {
     pub(super) ttl: Duration,
 }
 
-/// A token that was made.
 #[derive(Debug)]
 pub(super) struct Token {
     /// The token's id, which is not secret.
@@ -83,16 +81,16 @@ pub(super) struct Token {
 }
 
 /// Makes and uses one token after the other, until clients must begin nothing new.
-pub async fn race(field: Field) {
-    let (proc, mut rng) = field.process();
+pub async fn race(context: RunContext) {
+    let (proc, mut rng) = context.process();
     // The parties ask at the same time, so each needs a process number of its own.
-    let procs = [field.process().0, field.process().0, field.process().0];
+    let procs = [context.process().0, context.process().0, context.process().0];
     let mut kept = VecDeque::new();
-    while !field.is_quiet() {
+    while !context.is_quiet() {
         let uses = if rng.random_bool(0.2) { 2 } else { 1 };
-        let ttl = if rng.random_bool(0.15) { BRIEF } else { LONG };
-        let seat = field.any_node(&mut rng);
-        if let Ok(token) = create(&field, proc, seat, NewToken { role: Role::User, uses, ttl }, &mut rng).await {
+        let ttl = if rng.random_bool(0.15) { SHORT_TTL } else { LONG_TTL };
+        let endpoint = context.any_node(&mut rng);
+        if let Ok(token) = create(&context, proc, endpoint, NewToken { role: Role::User, uses, ttl }, &mut rng).await {
             let made = Instant::now();
             let parties: Vec<Party> = (0..rng.random_range(1..=3)).map(|_| Party::new(&mut rng)).collect();
             let seeds: Vec<SmallRng> = parties.iter().map(|_| rand::SeedableRng::from_rng(&mut rng)).collect();
@@ -100,82 +98,89 @@ pub async fn race(field: Field) {
                 .iter()
                 .zip(procs)
                 .zip(seeds)
-                .map(|((party, proc), rng)| enter(&field, proc, &token, party, None, rng));
+                .map(|((party, proc), rng)| enter(&context, proc, &token, party, None, rng));
             join_all(entering).await;
-            if ttl == BRIEF {
-                sleep_until(made + OVER).await;
+            if ttl == SHORT_TTL {
+                sleep_until(made + EXPIRY_DELAY).await;
                 // A party that was admitted in time is admitted again. A new party must be refused.
                 for party in [&parties[0], &Party::new(&mut rng)] {
-                    let _ = enroll(&field, proc, field.any_node(&mut rng), &token, party).await;
+                    let _ = enroll(&context, proc, context.any_node(&mut rng), &token, party).await;
                 }
             } else if rng.random_bool(0.25) {
-                revoke(&field, proc, field.any_node(&mut rng), &token.id).await;
-                let _ = enroll(&field, proc, field.any_node(&mut rng), &token, &Party::new(&mut rng)).await;
+                revoke(&context, proc, context.any_node(&mut rng), &token.id).await;
+                let _ = enroll(&context, proc, context.any_node(&mut rng), &token, &Party::new(&mut rng)).await;
             }
         }
-        keep(&field, proc, &mut kept, &mut rng).await;
-        Field::pause(&mut rng, PAUSE).await;
+        keep(&context, proc, &mut kept, &mut rng).await;
+        RunContext::pause(&mut rng, TOKEN_INTERVAL).await;
     }
 }
 
 /// Makes one more token for later, and uses the oldest one. No clock that has jumped meanwhile may have made it expire.
-async fn keep(field: &Field, proc: u32, kept: &mut VecDeque<Token>, rng: &mut SmallRng) {
-    let wanted = NewToken { role: Role::User, uses: 1, ttl: LONG };
-    kept.extend(create(field, proc, field.any_node(rng), wanted, rng).await.ok());
+async fn keep(context: &RunContext, proc: u32, kept: &mut VecDeque<Token>, rng: &mut SmallRng) {
+    let wanted = NewToken { role: Role::User, uses: 1, ttl: LONG_TTL };
+    kept.extend(create(context, proc, context.any_node(rng), wanted, rng).await.ok());
     if kept.len() > KEPT
         && let Some(token) = kept.pop_front()
     {
-        let _ = enroll(field, proc, field.any_node(rng), &token, &Party::new(rng)).await;
+        let _ = enroll(context, proc, context.any_node(rng), &token, &Party::new(rng)).await;
     }
 }
 
 /// Makes tokens before each network cut, and lets parties on both sides of the cut race for them.
-pub async fn race_across_cuts(field: Field) {
-    let (proc, mut rng) = field.process();
-    let procs = [proc, field.process().0];
-    let wanted = NewToken { role: Role::User, uses: 1, ttl: LONG };
+pub async fn race_across_cuts(context: RunContext) {
+    let (proc, mut rng) = context.process();
+    let procs = [proc, context.process().0];
+    let wanted = NewToken { role: Role::User, uses: 1, ttl: LONG_TTL };
     let mut kept: Vec<Token> = Vec::new();
-    while !field.is_quiet() {
-        match (field.cut_sides(), kept.pop()) {
+    while !context.is_quiet() {
+        match (context.cut_sides(), kept.pop()) {
             (Some(sides), Some(token)) => {
                 let parties = [Party::new(&mut rng), Party::new(&mut rng)];
                 let seeds: Vec<SmallRng> = parties.iter().map(|_| rand::SeedableRng::from_rng(&mut rng)).collect();
                 let entering = parties.iter().zip(&sides).zip(procs).zip(seeds);
-                let entering = entering
-                    .map(|(((party, side), proc), rng)| enter(&field, proc, &token, party, Some(side.as_slice()), rng));
+                let entering = entering.map(|(((party, side), proc), rng)| {
+                    enter(&context, proc, &token, party, Some(side.as_slice()), rng)
+                });
                 join_all(entering).await;
             }
             (Some(_), None) => {}
             (None, token) => {
                 kept.extend(token);
                 if kept.len() < KEPT {
-                    kept.extend(create(&field, proc, field.any_node(&mut rng), wanted, &mut rng).await.ok());
+                    kept.extend(create(&context, proc, context.any_node(&mut rng), wanted, &mut rng).await.ok());
                 }
             }
         }
-        Field::pause(&mut rng, PAUSE / 6).await;
+        RunContext::pause(&mut rng, TOKEN_INTERVAL / 6).await;
     }
 }
 
 /// Enrolls a party until there is an answer, and sometimes once more. Each try goes to any node, or to any of the nodes
 /// in `side`.
-async fn enter(field: &Field, proc: u32, token: &Token, party: &Party, side: Option<&[Seat]>, mut rng: SmallRng) {
+async fn enter(
+    context: &RunContext,
+    proc: u32,
+    token: &Token,
+    party: &Party,
+    side: Option<&[NodeEndpoint]>,
+    mut rng: SmallRng,
+) {
     for _ in 0..REPEATS {
-        let of_side = side.and_then(|seats| seats.choose(&mut rng)).copied();
-        let seat = of_side.unwrap_or_else(|| field.any_node(&mut rng));
-        let answer = enroll(field, proc, seat, token, party).await;
+        let of_side = side.and_then(|endpoints| endpoints.choose(&mut rng)).copied();
+        let endpoint = of_side.unwrap_or_else(|| context.any_node(&mut rng));
+        let answer = enroll(context, proc, endpoint, token, party).await;
         if answer.is_ok() && rng.random_bool(0.6) {
             return;
         }
-        Field::pause(&mut rng, PAUSE / 8).await;
+        RunContext::pause(&mut rng, TOKEN_INTERVAL / 8).await;
     }
 }
 
-/// Makes a token.
 pub(super) async fn create(
-    field: &Field,
+    context: &RunContext,
     proc: u32,
-    seat: Seat,
+    endpoint: NodeEndpoint,
     NewToken { role, uses, ttl }: NewToken,
     rng: &mut SmallRng,
 ) -> Result<Token, Status> {
@@ -183,38 +188,40 @@ pub(super) async fn create(
     let mut secret = [0; 32];
     rng.fill_bytes(&mut secret);
     let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-    let open =
-        field.history().invoke(proc, seat.id, &id, Request::CreateToken(CreateToken { uses, ttl_ms: Some(ttl_ms) }));
+    let open = context.history().invoke(
+        proc,
+        endpoint.id,
+        &id,
+        Request::CreateToken(CreateToken { uses, ttl_ms: Some(ttl_ms) }),
+    );
     let secret_sha256 = Sha256::digest(secret).to_vec();
     let request = CreateTokenRequest { role: role.into(), ttl_ms, uses, id: id.clone(), secret_sha256 };
-    let mut client = field.client(seat, proc).cluster();
-    let answer = within(client.create_token(Field::ask(request))).await.map(tonic::Response::into_inner);
+    let mut client = context.client(endpoint, proc).cluster();
+    let answer = within(client.create_token(RunContext::ask(request))).await.map(tonic::Response::into_inner);
     open.answer(&answer, |_| (Reply::CreateToken, None));
     answer.map(|made| Token { text: format!("hodei1.{}.{}.{}", named(role), made.ca_hash, base32(&secret)), id })
 }
 
-/// Revokes a token.
-async fn revoke(field: &Field, proc: u32, seat: Seat, id: &str) {
-    let open = field.history().invoke(proc, seat.id, id, Request::RevokeToken);
+async fn revoke(context: &RunContext, proc: u32, endpoint: NodeEndpoint, id: &str) {
+    let open = context.history().invoke(proc, endpoint.id, id, Request::RevokeToken);
     let request = RevokeTokenRequest { id: id.to_owned() };
-    let mut client = field.client(seat, proc).cluster();
-    let answer = within(client.revoke_token(Field::ask(request))).await.map(tonic::Response::into_inner);
+    let mut client = context.client(endpoint, proc).cluster();
+    let answer = within(client.revoke_token(RunContext::ask(request))).await.map(tonic::Response::into_inner);
     open.answer(&answer, |done| (Reply::RevokeToken, done.position));
 }
 
-/// Enrolls a party with a token.
 pub(super) async fn enroll(
-    field: &Field,
+    context: &RunContext,
     proc: u32,
-    seat: Seat,
+    endpoint: NodeEndpoint,
     token: &Token,
     party: &Party,
 ) -> Result<EnrollResponse, Status> {
     let asked = Enroll { nonce: hex(&party.nonce), public_key: party.public_key.clone() };
-    let open = field.history().invoke(proc, seat.id, &token.id, Request::Enroll(asked));
-    let mut client = field.client_without_identity(seat).cluster();
-    let answer = within(client.enroll(Field::ask(party.request(token)))).await.map(tonic::Response::into_inner);
-    open.answer(&answer, |done| (Reply::Enroll(Enrolled { identity: identity(done) }), done.position));
+    let open = context.history().invoke(proc, endpoint.id, &token.id, Request::Enroll(asked));
+    let mut client = context.client_without_identity(endpoint).cluster();
+    let answer = within(client.enroll(RunContext::ask(party.request(token)))).await.map(tonic::Response::into_inner);
+    open.answer(&answer, |done| (Reply::Enroll(EnrollReply { identity: identity(done) }), done.position));
     answer
 }
 

@@ -11,46 +11,47 @@ use super::jobs;
 use crate::{
     client::shell,
     history::{Body, JobState, Note, Record},
-    run::field::{Field, Seat},
+    run::context::{NodeEndpoint, RunContext},
 };
 
 /// The pause between two jobs, and before a stream is opened again.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How long a stream may be silent. It may be dead, or its job may be waiting; the client asks another node in both
 /// cases.
-const SILENCE: Duration = Duration::from_secs(4);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a job runs, in milliseconds. It must be long enough for the stream to show more than the end.
-const RUNS_MS: u64 = 300;
+const JOB_DURATION_MS: u64 = 300;
 
 /// Submits one job after the other, until clients must begin nothing new, and waits for the end of each.
-pub async fn for_ends(field: Field) {
-    let (proc, mut rng) = field.process();
-    while !field.is_quiet() {
+pub async fn for_ends(context: RunContext) {
+    let (proc, mut rng) = context.process();
+    while !context.is_quiet() {
         let id = Uuid::now_v7().to_string();
         let spec = jobs::patient(shell("sleep", &["0.3"]));
-        let mut seat = field.any_node(&mut rng);
-        if jobs::queue(&field, proc, seat, &id, None, spec, ("wait", Some(RUNS_MS))).await.is_ok() {
-            while !field.is_over() && !matches!(watch(&field, proc, seat, &id).await, Ok(true)) {
-                Field::pause(&mut rng, PAUSE).await;
-                seat = field.another_node(seat.id, &mut rng);
+        let mut endpoint = context.any_node(&mut rng);
+        if jobs::queue(&context, proc, endpoint, &id, None, spec, ("wait", Some(JOB_DURATION_MS))).await.is_ok() {
+            while !context.is_over() && !matches!(watch(&context, proc, endpoint, &id).await, Ok(true)) {
+                RunContext::pause(&mut rng, RETRY_DELAY).await;
+                endpoint = context.another_node(endpoint.id, &mut rng);
             }
         }
-        Field::pause(&mut rng, PAUSE).await;
+        RunContext::pause(&mut rng, RETRY_DELAY).await;
     }
 }
 
 /// Watches a job. Returns whether the stream has shown the job's end.
-async fn watch(field: &Field, proc: u32, seat: Seat, id: &str) -> Result<bool, Status> {
+async fn watch(context: &RunContext, proc: u32, endpoint: NodeEndpoint, id: &str) -> Result<bool, Status> {
     let request = WatchJobsRequest { jobs: vec![JobSelector { text: id.to_owned() }] };
-    let mut client = field.client(seat, proc).jobs();
+    let mut client = context.client(endpoint, proc).jobs();
     let silent = |_| Status::deadline_exceeded("the stream is silent");
-    let mut stream = tokio::time::timeout(SILENCE, client.watch_jobs(request)).await.map_err(silent)??.into_inner();
-    while let Some(told) = tokio::time::timeout(SILENCE, stream.message()).await.map_err(silent)?? {
+    let mut stream =
+        tokio::time::timeout(IDLE_TIMEOUT, client.watch_jobs(request)).await.map_err(silent)??.into_inner();
+    while let Some(told) = tokio::time::timeout(IDLE_TIMEOUT, stream.message()).await.map_err(silent)?? {
         let Some(job) = &told.job else { continue };
         let (view, position) = (jobs::view(job), told.position);
         let is_over = view.state.is_some_and(JobState::is_terminal);
-        field.history().push(|t_ns| Record {
-            node: seat.id,
+        context.history().push(|t_ns| Record {
+            node: endpoint.id,
             term: position.as_ref().map(|at| at.term),
             index: position.as_ref().map(|at| at.index),
             ..Record::new(t_ns, proc, id, Body::Note(Note::Watched(view)))

@@ -21,18 +21,17 @@ use crate::{
     check::logs::seeded::{Entry, Lines, PartBuilder},
     client::{GAP, shell},
     history::{Body, Capacity, LogEnd, LogFrom, LogRead, Note, Record, Submit, WITNESS_PREFIX},
-    run::field::{Field, Pace, Seat},
+    run::context::{NodeEndpoint, Pace, RunContext},
 };
 
-/// The pause between two jobs.
-const PAUSE: Duration = Duration::from_millis(1_200);
+const SUBMIT_INTERVAL: Duration = Duration::from_millis(1_200);
 /// The pause before a reader continues at another node.
-const AGAIN: Duration = Duration::from_millis(200);
+const RESUME_DELAY: Duration = Duration::from_millis(200);
 /// How long a node may be silent before a reader continues at another node.
-const SILENCE: Duration = Duration::from_secs(3);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The same for a reader of a single attempt. A node takes three seconds to report that parts of a log are missing,
 /// because it waits for the nodes that may have them.
-const SILENCE_ONCE: Duration = Duration::from_secs(8);
+const ATTEMPT_IDLE_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long a job runs, in milliseconds: usually, and one time in [`LONG`]. Readers of long jobs see the leader change.
 const RUNS: [std::ops::Range<u64>; 2] = [300..5_000, 8_000..18_000];
 /// See [`RUNS`].
@@ -41,7 +40,7 @@ const LONG: u32 = 4;
 /// long outages has one.
 const CANCELLED: u32 = 5;
 /// How long after its submission a job is cancelled at most, in milliseconds.
-const CANCEL_WITHIN: u64 = 2_000;
+const MAX_CANCEL_DELAY_MS: u64 = 2_000;
 /// How often a cancel is tried.
 const CANCELS: u32 = 3;
 /// One job in this many needs two fifths of a worker's CPU or memory besides its slot, so that not only slots run out.
@@ -55,9 +54,9 @@ const LINES: u64 = 3;
 /// One log in this many has a slow reader, too.
 const SLOW: u32 = 3;
 /// How long readers may go on after the last job was submitted: longer than jobs may.
-pub const READERS_END: Duration = Duration::from_secs(70);
+pub const READERS_END_TIMEOUT: Duration = Duration::from_secs(70);
 /// How long it may take to read a whole log from one node.
-const WHOLE: Duration = Duration::from_secs(20);
+const FULL_READ_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often a reader tries to read a whole log from one node.
 const TRIES: u32 = 3;
 
@@ -66,20 +65,20 @@ const TRIES: u32 = 3;
 ///
 /// # Panics
 /// If a reader panics.
-pub async fn submit(field: Field) -> Vec<String> {
-    let (proc, mut rng) = field.process();
+pub async fn submit(context: RunContext) -> Vec<String> {
+    let (proc, mut rng) = context.process();
     let program = binaries::locate("witness").display().to_string();
     let mut accepted = Vec::new();
     let mut readers = JoinSet::new();
     let mut of: HashMap<task::Id, String> = HashMap::new();
-    while !field.is_quiet() {
+    while !context.is_quiet() {
         let id = Uuid::now_v7().to_string();
         let runs = RUNS[usize::from(rng.random_ratio(1, LONG))].clone();
         let run_ms = rng.random_range(runs);
         let lines = if rng.random_ratio(1, SILENT) { 0 } else { LINES };
         let [run, lines] = [run_ms, lines].map(|number| number.to_string());
-        let args = [&field.dir().display().to_string(), "--for-ms", &run, "--lines", &lines];
-        let needs = needs(&field, &mut rng);
+        let args = [&context.dir().display().to_string(), "--for-ms", &run, "--lines", &lines];
+        let needs = needs(&context, &mut rng);
         let Capacity { cpu_millis, memory_mb, .. } = needs;
         let resources = Some(Resources { cpu_millis, memory_mb, ..Resources::default() });
         let command = if rng.random_ratio(1, CHILDREN) {
@@ -88,36 +87,36 @@ pub async fn submit(field: Field) -> Vec<String> {
             shell(&program, &args)
         };
         let spec = JobSpec { resources, ..jobs::patient(command) };
-        let (seat, payload) = (field.any_node(&mut rng), format!("{WITNESS_PREFIX}{run_ms}"));
+        let (endpoint, payload) = (context.any_node(&mut rng), format!("{WITNESS_PREFIX}{run_ms}"));
         let asked = Submit { payload, run_ms: Some(run_ms), needs, ..Submit::default() };
-        if jobs::queue_as(&field, proc, seat, &id, spec, asked).await.is_ok() {
+        if jobs::queue_as(&context, proc, endpoint, &id, spec, asked).await.is_ok() {
             let slow = rng.random_ratio(1, SLOW).then_some(Pace::Slow);
             for pace in [Pace::Steady].into_iter().chain(slow) {
-                of.insert(readers.spawn(read(field.clone(), id.clone(), pace)).id(), id.clone());
+                of.insert(readers.spawn(read(context.clone(), id.clone(), pace)).id(), id.clone());
             }
-            if rng.random_ratio(1, CANCELLED) || !field.has_cancelled() {
-                readers.spawn(cancel(field.clone(), id.clone()));
+            if rng.random_ratio(1, CANCELLED) || !context.has_cancelled() {
+                readers.spawn(cancel(context.clone(), id.clone()));
             }
             accepted.push(id);
         }
-        Field::pause(&mut rng, PAUSE).await;
+        RunContext::pause(&mut rng, SUBMIT_INTERVAL).await;
     }
-    let by = Instant::now() + READERS_END;
+    let by = Instant::now() + READERS_END_TIMEOUT;
     while let Ok(Some(ended)) = timeout_at(by, readers.join_next_with_id()).await {
         let (reader, ()) = ended.unwrap_or_else(|panicked| panic!("a reader panicked: {panicked}"));
         of.remove(&reader);
     }
     for job in of.into_values() {
         let failure = Some("its reader does not end".to_owned());
-        field.history().note(proc, &job, Note::LogRead(LogRead { attempt: 1, failure }));
+        context.history().note(proc, &job, Note::LogRead(LogRead { attempt: 1, failure }));
     }
     accepted
 }
 
 /// The resources that a job needs besides its slot.
-fn needs(field: &Field, rng: &mut SmallRng) -> Capacity {
+fn needs(context: &RunContext, rng: &mut SmallRng) -> Capacity {
     let share = |all: u64| all * 2 / 5;
-    let offered = field.offered();
+    let offered = context.offered();
     match (rng.random_ratio(1, NEEDY), rng.random()) {
         (false, _) => Capacity::default(),
         (true, false) => Capacity { cpu_millis: share(offered.cpu_millis), ..Capacity::default() },
@@ -126,52 +125,52 @@ fn needs(field: &Field, rng: &mut SmallRng) -> Capacity {
 }
 
 /// Cancels a job while it waits or runs, or after it has just ended.
-async fn cancel(field: Field, job: String) {
-    let (proc, mut rng) = field.process();
-    sleep(Duration::from_millis(rng.random_range(0..CANCEL_WITHIN))).await;
+async fn cancel(context: RunContext, job: String) {
+    let (proc, mut rng) = context.process();
+    sleep(Duration::from_millis(rng.random_range(0..MAX_CANCEL_DELAY_MS))).await;
     for _ in 0..CANCELS {
-        if jobs::cancel(&field, proc, field.any_node(&mut rng), &job).await.is_ok() {
-            field.record_cancel();
+        if jobs::cancel(&context, proc, context.any_node(&mut rng), &job).await.is_ok() {
+            context.record_cancel();
             return;
         }
-        Field::pause(&mut rng, AGAIN).await;
+        RunContext::pause(&mut rng, RESUME_DELAY).await;
     }
 }
 
 /// Reads a job's log until the job has ended. If a node fails, continues at another node from the same place.
-pub async fn read(field: Field, job: String, pace: Pace) {
-    let (proc, mut rng) = field.process();
+pub async fn read(context: RunContext, job: String, pace: Pace) {
+    let (proc, mut rng) = context.process();
     let rests = SmallRng::from_rng(&mut rng);
-    let mut reader = Reader { field: &field, proc, job, attempts: BTreeMap::new(), current: 1, pace, rests };
+    let mut reader = Reader { context: &context, proc, job, attempts: BTreeMap::new(), current: 1, pace, rests };
     let mut failed = None;
     // A job that no agent can run any more never ends, so the reader ends with the run. What the job has printed is
     // read at the end of the run.
-    while !field.is_over() {
-        let seat = field.another_node(failed, &mut rng);
-        failed = seat.id;
-        if reader.follow(seat, true).await.is_ok_and(|ended| ended) {
+    while !context.is_over() {
+        let endpoint = context.another_node(failed, &mut rng);
+        failed = endpoint.id;
+        if reader.follow(endpoint, true).await.is_ok_and(|ended| ended) {
             return;
         }
-        Field::pause(&mut rng, AGAIN).await;
+        RunContext::pause(&mut rng, RESUME_DELAY).await;
     }
 }
 
 /// Reads the whole log of each attempt from one node, and records whether that worked.
-pub async fn read_at(field: &Field, seat: Seat, job: &str, attempts: u32) {
-    let (proc, rests) = field.process();
+pub async fn read_at(context: &RunContext, endpoint: NodeEndpoint, job: &str, attempts: u32) {
+    let (proc, rests) = context.process();
     let pace = Pace::Steady;
-    let mut reader = Reader { field, proc, job: job.to_owned(), attempts: BTreeMap::new(), current: 1, pace, rests };
+    let mut reader = Reader { context, proc, job: job.to_owned(), attempts: BTreeMap::new(), current: 1, pace, rests };
     for attempt in 1..=attempts {
         reader.current = attempt;
-        let read = timeout(WHOLE, reader.whole(seat)).await;
+        let read = timeout(FULL_READ_TIMEOUT, reader.whole(endpoint)).await;
         let failure = read.unwrap_or_else(|_| Err(Status::deadline_exceeded("it takes too long"))).err();
         let failure = failure.map(|status| format!("{:?}: {}", status.code(), status.message()));
-        reader.note(seat, &Note::LogRead(LogRead { attempt, failure }));
+        reader.note(endpoint, &Note::LogRead(LogRead { attempt, failure }));
     }
 }
 
 struct Reader<'a> {
-    field: &'a Field,
+    context: &'a RunContext,
     proc: u32,
     job: String,
     /// For each attempt: the next sequence number, and lines that are not recorded yet.
@@ -189,56 +188,61 @@ impl Reader<'_> {
     }
 
     /// Reads the current attempt to its end. If the stream breaks, continues from the same place.
-    async fn whole(&mut self, seat: Seat) -> Result<(), Status> {
+    async fn whole(&mut self, endpoint: NodeEndpoint) -> Result<(), Status> {
         let mut failure = Status::unavailable("the stream broke off");
         for _ in 0..TRIES {
-            match self.follow(seat, false).await {
+            match self.follow(endpoint, false).await {
                 Ok(true) => return Ok(()),
                 Ok(false) => {}
                 Err(status) => failure = status,
             }
-            sleep(AGAIN).await;
+            sleep(RESUME_DELAY).await;
         }
         Err(failure)
     }
 
     /// Reads one stream. Returns whether it came to the end of the job, or of the attempt if `follow` is false.
-    async fn follow(&mut self, seat: Seat, follow: bool) -> Result<bool, Status> {
+    async fn follow(&mut self, endpoint: NodeEndpoint, follow: bool) -> Result<bool, Status> {
         let (attempt, proc) = (self.current, self.proc);
         let sequence = self.attempt(attempt).0;
-        self.begin(seat, attempt, sequence);
+        self.begin(endpoint, attempt, sequence);
         let job = Some(JobSelector { text: self.job.clone() });
         let request =
             SubscribeLogsRequest { job, attempt, follow, from_sequence: sequence, ..SubscribeLogsRequest::default() };
-        let mut client = self.field.client(seat, proc).logs();
-        let answer = timeout(SILENCE, client.subscribe_logs(request)).await;
+        let mut client = self.context.client(endpoint, proc).logs();
+        let answer = timeout(IDLE_TIMEOUT, client.subscribe_logs(request)).await;
         let stream = answer.map_err(|_| Status::deadline_exceeded("no answer"))??.into_inner();
-        let ended = self.take(seat, stream, !follow).await;
+        let ended = self.take(endpoint, stream, !follow).await;
         for number in self.attempts.keys().copied().collect::<Vec<_>>() {
-            self.flush(seat, number);
+            self.flush(endpoint, number);
         }
         ended
     }
 
     /// Records everything that a stream delivers. With `one`, ends at the end of the attempt.
-    async fn take(&mut self, seat: Seat, mut stream: Streaming<LogEvent>, one: bool) -> Result<bool, Status> {
+    async fn take(
+        &mut self,
+        endpoint: NodeEndpoint,
+        mut stream: Streaming<LogEvent>,
+        one: bool,
+    ) -> Result<bool, Status> {
         // A silent stream may be dead, or its job may be waiting. The caller opens a new one in both cases.
         loop {
-            self.field.rest(&mut self.rests, self.pace).await;
-            let silence = if one { SILENCE_ONCE } else { SILENCE };
+            self.context.rest(&mut self.rests, self.pace).await;
+            let silence = if one { ATTEMPT_IDLE_TIMEOUT } else { IDLE_TIMEOUT };
             let Ok(event) = timeout(silence, stream.message()).await else { return Ok(false) };
             match event?.and_then(|event| event.kind) {
-                Some(Kind::Batch(batch)) => self.batch(seat, &batch),
+                Some(Kind::Batch(batch)) => self.batch(endpoint, &batch),
                 Some(Kind::AttemptEnd(end)) => {
                     let number = end.attempt.as_ref().map_or(0, |attempt| attempt.attempt);
-                    self.enter(seat, number);
-                    self.flush(seat, number);
+                    self.enter(endpoint, number);
+                    self.flush(endpoint, number);
                     let missing = end.missing_holders.iter().filter_map(|id| id.parse().ok()).collect();
                     let lost = end.log.is_none();
                     let entries_lost = (end.gone && !lost).then_some(end.lost);
                     let (complete, gone) = (end.complete, end.gone);
                     let end = LogEnd { attempt: number, complete, lost, missing, gone, entries_lost };
-                    self.note(seat, &Note::LogEnd(end));
+                    self.note(endpoint, &Note::LogEnd(end));
                     self.current = number + 1;
                     if one {
                         return Ok(true);
@@ -251,10 +255,9 @@ impl Reader<'_> {
         }
     }
 
-    /// Records a batch of output.
-    fn batch(&mut self, seat: Seat, batch: &LogBatch) {
+    fn batch(&mut self, endpoint: NodeEndpoint, batch: &LogBatch) {
         let number = batch.attempt.as_ref().map_or(0, |attempt| attempt.attempt);
-        self.enter(seat, number);
+        self.enter(endpoint, number);
         let mut parts = Vec::new();
         let (next, builder) = self.attempt(number);
         let mut at = 0;
@@ -269,33 +272,33 @@ impl Reader<'_> {
             parts.extend(builder.push(sequence, &entry));
             *next = sequence + 1;
         }
-        parts.into_iter().for_each(|part| self.note(seat, &Note::Log(part)));
-        self.flush(seat, number);
+        parts.into_iter().for_each(|part| self.note(endpoint, &Note::Log(part)));
+        self.flush(endpoint, number);
     }
 
     /// Notes that the stream has gone on to a further attempt, which the reader has not asked for.
-    fn enter(&mut self, seat: Seat, number: u32) {
+    fn enter(&mut self, endpoint: NodeEndpoint, number: u32) {
         if number > self.current {
             self.current = number;
-            self.begin(seat, number, 1);
+            self.begin(endpoint, number, 1);
         }
     }
 
-    fn begin(&self, seat: Seat, attempt: u32, sequence: u64) {
-        self.note(seat, &Note::LogFrom(LogFrom { attempt, sequence, slow: self.pace == Pace::Slow }));
+    fn begin(&self, endpoint: NodeEndpoint, attempt: u32, sequence: u64) {
+        self.note(endpoint, &Note::LogFrom(LogFrom { attempt, sequence, slow: self.pace == Pace::Slow }));
     }
 
     /// Records lines that are not recorded yet.
-    fn flush(&mut self, seat: Seat, number: u32) {
+    fn flush(&mut self, endpoint: NodeEndpoint, number: u32) {
         if let Some(part) = self.attempt(number).1.finish() {
-            self.note(seat, &Note::Log(part));
+            self.note(endpoint, &Note::Log(part));
         }
     }
 
-    fn note(&self, seat: Seat, note: &Note) {
+    fn note(&self, endpoint: NodeEndpoint, note: &Note) {
         let record =
-            |t_ns| Record { node: seat.id, ..Record::new(t_ns, self.proc, &self.job, Body::Note(note.clone())) };
-        self.field.history().push(record);
+            |t_ns| Record { node: endpoint.id, ..Record::new(t_ns, self.proc, &self.job, Body::Note(note.clone())) };
+        self.context.history().push(record);
     }
 }
 

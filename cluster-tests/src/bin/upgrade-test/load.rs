@@ -5,13 +5,13 @@
 
 use std::{fs, path::PathBuf, time::Duration};
 
-use cluster_tests::{Cli, Cluster, cluster::SETTLE, proc::Proc};
+use cluster_tests::{Cli, Cluster, cluster::SETTLE_TIMEOUT, proc::Proc};
 use tokio::{task::JoinHandle, time::sleep};
 
 /// The number of lines that a short job prints.
 const SHORT: usize = 20;
 /// The time between two short jobs.
-const PAUSE: Duration = Duration::from_millis(300);
+const SUBMIT_INTERVAL: Duration = Duration::from_millis(300);
 
 /// The jobs of one upgrade.
 pub struct Load {
@@ -56,7 +56,7 @@ impl Load {
             if output != format!("{}\nlast {printed}", numbered(printed)) {
                 wrong.push(format!("the output of job {job} is wrong after {} lines", right_lines(&output)));
             }
-            let followed = follower.exit(SETTLE).await;
+            let followed = follower.exit(SETTLE_TIMEOUT).await;
             if !followed.success() || follower.stdout_text().trim_end() != output {
                 wrong.push(format!(
                     "the command line that followed job {job} printed other output: {followed}, {}",
@@ -84,7 +84,7 @@ async fn submit_short(cli: Cli, end: PathBuf) -> Vec<String> {
         // If an agent is killed before it starts a job that it has accepted, the job waits for the end of its lease.
         let options = ["job", "submit", "--output", "quiet", "--lost-after", "15s"];
         jobs.push(cli.ok(&[&options[..], &["--", "bash", "-c", &script]].concat()).await);
-        sleep(PAUSE).await;
+        sleep(SUBMIT_INTERVAL).await;
     }
     jobs
 }

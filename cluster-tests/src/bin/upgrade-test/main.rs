@@ -18,7 +18,7 @@ use std::{
 use cluster_tests::{
     Cluster,
     client::Client,
-    cluster::{SETTLE, START},
+    cluster::{SETTLE_TIMEOUT, START_TIMEOUT},
     wait,
 };
 use futures::FutureExt as _;
@@ -144,7 +144,7 @@ async fn upgrade(released: &Path, report: &mut Report) {
     cluster.nodes[0].stop().await;
     cluster.nodes[0].binaries = Some(released.to_owned());
     cluster.nodes[0].launch(&["run"]);
-    let refused = cluster.nodes[0].process().exit(START).await;
+    let refused = cluster.nodes[0].process().exit(START_TIMEOUT).await;
     assert!(!refused.success(), "the released binary ended with {refused}");
     cluster.nodes[0].kill();
     cluster.nodes[0].binaries = None;
@@ -198,7 +198,7 @@ async fn check(cluster: &Cluster, released: &Path) {
     let clients = [0, 1, 2].map(|node| cluster.client(node));
     // The load changes the state all the time. Hashes are comparable only at the same index.
     let seen: RefCell<[BTreeMap<u64, String>; NODES]> = RefCell::default();
-    let hashes = wait::until("all nodes are seen at the same index", SETTLE, || async {
+    let hashes = wait::until("all nodes are seen at the same index", SETTLE_TIMEOUT, || async {
         let ask = |client: &Client| {
             let mut cluster = client.cluster();
             async move { cluster.status(StatusRequest {}).await }

@@ -7,13 +7,13 @@ use crate::{
 };
 
 /// How long a client may take to notice that its deadline is over.
-const SLACK: u64 = SECOND / 2;
+const DEADLINE_MARGIN_NS: u64 = SECOND / 2;
 /// How long clients may keep using a connection that broke when a node was unplugged. TCP repeats lost packets ever
 /// more rarely.
-const DETECTED: u64 = 10 * SECOND;
+const DETECTION_TIMEOUT_NS: u64 = 10 * SECOND;
 /// A node that has just been cut off may still have the consent of its majority. A node that is reconnected has a
 /// majority shortly before the end of the fault is recorded.
-const EDGE: u64 = SECOND;
+const FAULT_MARGIN_NS: u64 = SECOND;
 
 pub(super) fn check(context: &Context<'_>, judge: &mut Judge<'_>) {
     let within = context.evidence.run().deadline_ms * 1_000_000;
@@ -28,7 +28,7 @@ pub(super) fn check(context: &Context<'_>, judge: &mut Judge<'_>) {
                 && has_deadline
                 && !is_starting(context, op)
                 && period.from_ns < op.from_ns
-                && op.from_ns.saturating_add(within + SLACK) < to_ns
+                && op.from_ns.saturating_add(within + DEADLINE_MARGIN_NS) < to_ns
         };
         served(context, period, judge);
         for op in context.evidence.ops().filter(asked) {
@@ -36,7 +36,7 @@ pub(super) fn check(context: &Context<'_>, judge: &mut Judge<'_>) {
             judge.judged(1);
             let line = judge.line(op.returned.unwrap_or(op.invoked));
             let took = op.to_ns.map(|to| to - op.from_ns);
-            if took.is_none_or(|took| took > within + SLACK) {
+            if took.is_none_or(|took| took > within + DEADLINE_MARGIN_NS) {
                 judge.invalid(format!(
                     "L7: {line}: {} on a node without a majority was not answered in time",
                     op.request.name()
@@ -48,7 +48,7 @@ pub(super) fn check(context: &Context<'_>, judge: &mut Judge<'_>) {
                 ));
             }
         }
-        if !any && to_ns.saturating_sub(period.from_ns) > 2 * (within + SLACK) {
+        if !any && to_ns.saturating_sub(period.from_ns) > 2 * (within + DEADLINE_MARGIN_NS) {
             judge.unknown(format!("L7: {}: nobody asked a node without a majority", judge.line(period.at)));
         }
     }
@@ -58,7 +58,8 @@ pub(super) fn check(context: &Context<'_>, judge: &mut Judge<'_>) {
 fn served(context: &Context<'_>, cut_off: &FaultPeriod<'_>, judge: &mut Judge<'_>) {
     let until = cut_off.to_ns.unwrap_or(u64::MAX);
     let within = |op: &Op<'_>| {
-        cut_off.from_ns + EDGE < op.from_ns && op.to_ns.is_some_and(|to_ns| to_ns.saturating_add(EDGE) < until)
+        cut_off.from_ns + FAULT_MARGIN_NS < op.from_ns
+            && op.to_ns.is_some_and(|to_ns| to_ns.saturating_add(FAULT_MARGIN_NS) < until)
     };
     let there = |op: &Op<'_>| op.node.is_some_and(|node| cut_off.fault.minority.contains(&node));
     // A node may answer calls of agents and of removed parties from its own knowledge.
@@ -84,7 +85,8 @@ fn was_unplugged(context: &Context<'_>, op: &Op<'_>) -> bool {
     let breaks = |period: &&FaultPeriod<'_>| {
         period.fault.effect == Effect::Unplugged && op.node.is_some_and(|node| period.fault.nodes.contains(&node))
     };
-    let detected = |period: FaultPeriod<'_>| period.to_ns.map_or(u64::MAX, |to| to.saturating_add(DETECTED));
+    let detected =
+        |period: FaultPeriod<'_>| period.to_ns.map_or(u64::MAX, |to| to.saturating_add(DETECTION_TIMEOUT_NS));
     context.faults.iter().filter(breaks).any(|period| period.from_ns < op.from_ns && op.from_ns < detected(*period))
 }
 

@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// How long after a fault waiting jobs are not judged. A leader must be elected first, and workers must reconnect.
-const SETTLED_AFTER: u64 = 10 * SECOND;
+const SETTLE_PERIOD_NS: u64 = 10 * SECOND;
 
 /// Waiting jobs and free slots at one moment of the replay.
 #[derive(Default)]
@@ -117,7 +117,7 @@ fn check_waiting_time(context: &Context<'_>, judge: &mut Judge<'_>, queue: &Queu
     // Counts only the time without faults: after the last fault has settled, and before the next one.
     let first_fault = context.faults.iter().map(|period| period.from_ns).filter(|t_ns| *t_ns >= from).min();
     let settled = context.faults.iter().filter(|period| period.from_ns < from);
-    let settled = settled.map(|period| period.to_ns.unwrap_or(period.from_ns) + SETTLED_AFTER).max().unwrap_or(0);
+    let settled = settled.map(|period| period.to_ns.unwrap_or(period.from_ns) + SETTLE_PERIOD_NS).max().unwrap_or(0);
     let (from, to) = (from.max(settled), first_fault.unwrap_or(u64::MAX).min(now));
     if to.saturating_sub(from) > SECOND {
         let ms = (to - from) / 1_000_000;
@@ -126,7 +126,6 @@ fn check_waiting_time(context: &Context<'_>, judge: &mut Judge<'_>, queue: &Queu
 }
 
 impl<'a> Queue<'a> {
-    /// Applies an event.
     fn apply(&mut self, job: &'a str, event: &'a crate::history::Event) {
         let worker = event.worker.as_str();
         match event.kind.as_str() {

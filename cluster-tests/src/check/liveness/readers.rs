@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// How long after a change of leader a reader may wait for more.
-const RESUMED: u64 = 5 * SECOND;
+const RESUME_TIMEOUT_NS: u64 = 5 * SECOND;
 
 pub(super) fn check(context: &Context<'_>, judge: &mut Judge<'_>) {
     let mut readers: BTreeMap<(u32, &str), Vec<(u64, RecordIndex)>> = BTreeMap::new();
@@ -50,20 +50,20 @@ pub(super) fn check(context: &Context<'_>, judge: &mut Judge<'_>) {
     let marks = marks(context);
     for (reader, got) in readers.iter().filter(|(reader, _)| !slow.contains(*reader)) {
         let marks = marks.get(reader.1).map(Vec::as_slice).unwrap_or_default();
-        let lasts = |change: &&u64| marks.last().is_some_and(|(t_ns, _)| **change + RESUMED <= *t_ns);
+        let lasts = |change: &&u64| marks.last().is_some_and(|(t_ns, _)| **change + RESUME_TIMEOUT_NS <= *t_ns);
         for &change in changes.iter().filter(lasts) {
             let next = got.partition_point(|(t_ns, _)| *t_ns <= change);
             // Only readers that got something shortly before the change.
             let Some((before, at)) = next.checked_sub(1).map(|last| got[last]) else { continue };
-            if before + RESUMED < change || (next == got.len() && ended.contains(reader)) {
+            if before + RESUME_TIMEOUT_NS < change || (next == got.len() && ended.contains(reader)) {
                 continue;
             }
-            let is_misled = |t_ns: &u64| change < *t_ns && *t_ns <= change + RESUMED;
+            let is_misled = |t_ns: &u64| change < *t_ns && *t_ns <= change + RESUME_TIMEOUT_NS;
             if !log_grows(context, marks, change) || misled.get(reader).into_iter().flatten().any(is_misled) {
                 continue;
             }
             judge.judged(1);
-            if got.get(next).is_none_or(|(t_ns, _)| *t_ns > change + RESUMED) {
+            if got.get(next).is_none_or(|(t_ns, _)| *t_ns > change + RESUME_TIMEOUT_NS) {
                 let text = format!("the reader of job {} got nothing for 5 s after the leader changed", reader.1);
                 judge.invalid(format!("L8: {}: {text} at {change}", judge.line(at)));
             }
@@ -93,7 +93,7 @@ fn is_cut_off(context: &Context<'_>, node: u64, at_ns: u64) -> bool {
 
 /// Whether a fault hits the new leader right after the change, or leaves no majority of unaffected nodes.
 fn is_followed_by_fault(context: &Context<'_>, change: u64, leader: u64) -> bool {
-    let soon = context.faults.iter().filter(|period| period.from_ns < change + RESUMED);
+    let soon = context.faults.iter().filter(|period| period.from_ns < change + RESUME_TIMEOUT_NS);
     soon.into_iter().any(|period| {
         // Polls show a new leader only some time after its election.
         let hits_leader = period.from_ns + SECOND > change && period.fault.nodes.contains(&leader);
@@ -113,11 +113,11 @@ fn leaves_majority(context: &Context<'_>, at_ns: u64) -> bool {
 
 /// Whether a job printed something soon after the change, on a worker that no fault affected.
 fn log_grows(context: &Context<'_>, marks: &[(u64, &str)], change: u64) -> bool {
-    let soon = marks.iter().filter(|(t_ns, _)| change < *t_ns && *t_ns < change + RESUMED - SECOND);
+    let soon = marks.iter().filter(|(t_ns, _)| change < *t_ns && *t_ns < change + RESUME_TIMEOUT_NS - SECOND);
     let untouched = |worker: &str| {
         let acted_upon = context.faults.iter().filter(|period| period.fault.workers.iter().any(|of| of == worker));
         let over = |to_ns: Option<u64>| to_ns.is_some_and(|to_ns| to_ns < change);
-        acted_upon.into_iter().all(|period| over(period.to_ns) || change + RESUMED < period.from_ns)
+        acted_upon.into_iter().all(|period| over(period.to_ns) || change + RESUME_TIMEOUT_NS < period.from_ns)
     };
     soon.into_iter().any(|(_, worker)| untouched(worker))
 }

@@ -5,12 +5,12 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use super::{Context, SETTLED, queue, runnable};
+use super::{Context, SETTLE_TIMEOUT_NS, queue, runnable};
 use crate::{
     check::{
         Judge,
         observations::{self, Observations},
-        timeline::{self, Polled},
+        timeline::{self, PollRecord},
     },
     history::{JobState, Note, Op, Request},
 };
@@ -28,7 +28,7 @@ pub(super) fn jobs_end(context: &Context<'_>, judge: &mut Judge<'_>) {
     for (op, submit, acknowledged) in runnable(context.evidence) {
         let from = acknowledged.max(healed.unwrap_or(0));
         let waits = had_to_wait(context, &observations, &full, op.key, from);
-        let deadline = from + waits + SETTLED + submit.run_ms.unwrap_or(0) * 1_000_000;
+        let deadline = from + waits + SETTLE_TIMEOUT_NS + submit.run_ms.unwrap_or(0) * 1_000_000;
         let line = judge.line(op.invoked);
         let ended =
             observations.get(op.key).into_iter().flatten().find(|observation| observation.status.state.is_terminal());
@@ -77,7 +77,7 @@ fn jobs_end_between_faults(
         let by = |healed: u64| {
             let from = acknowledged.max(healed);
             from + had_to_wait(context, observations, full, op.key, from)
-                + SETTLED
+                + SETTLE_TIMEOUT_NS
                 + submit.run_ms.unwrap_or(0) * 1_000_000
         };
         let is_long_enough = |&&(healed, until): &&(u64, u64)| until != u64::MAX && by(healed) < until;
@@ -112,11 +112,12 @@ fn all_ended(context: &Context<'_>, observations: &Observations<'_>, judge: &mut
 /// L3.
 pub(super) fn same_state(context: &Context<'_>, judge: &mut Judge<'_>) {
     let Some(healed) = context.healed() else { return };
-    let by = healed + SETTLED;
+    let by = healed + SETTLE_TIMEOUT_NS;
     judge.judged(1);
     let mut having: BTreeMap<(u64, u32, &str), HashSet<u64>> = BTreeMap::new();
     let mut polled = false;
-    for Polled { node, poll, .. } in context.polls_within(healed, by).filter(|polled| !polled.poll.hash.is_empty()) {
+    for PollRecord { node, poll, .. } in context.polls_within(healed, by).filter(|polled| !polled.poll.hash.is_empty())
+    {
         polled = true;
         having.entry((poll.applied, poll.feature_level, &poll.hash)).or_default().insert(*node);
     }
@@ -126,13 +127,13 @@ pub(super) fn same_state(context: &Context<'_>, judge: &mut Judge<'_>) {
         judge.invalid(format!("L3: 10 s after faults were healed at {healed} the nodes never had one state"));
     }
     let until = context.evidence.run().deadline_ms * 1_000_000;
-    for &(healed, next) in context.heals.iter().filter(|(healed, next)| next - healed > SETTLED) {
+    for &(healed, next) in context.heals.iter().filter(|(healed, next)| next - healed > SETTLE_TIMEOUT_NS) {
         // Between two faults, clients need not have tried. A request that came too late for an answer within the bound
         // does not count.
         let is_last = next == u64::MAX;
-        let asked_by = healed + if is_last { SETTLED } else { SETTLED.saturating_sub(until) };
+        let asked_by = healed + if is_last { SETTLE_TIMEOUT_NS } else { SETTLE_TIMEOUT_NS.saturating_sub(until) };
         // By then, a node that got a new id is recorded as a member under that id.
-        for &node in timeline::members_at(context.evidence, healed + SETTLED).unwrap_or_default() {
+        for &node in timeline::members_at(context.evidence, healed + SETTLE_TIMEOUT_NS).unwrap_or_default() {
             served(context, judge, node, (healed, asked_by), is_last);
         }
     }
@@ -141,7 +142,7 @@ pub(super) fn same_state(context: &Context<'_>, judge: &mut Judge<'_>) {
 /// A new write and a new read succeed on a node, if a client tried them in time.
 fn served(context: &Context<'_>, judge: &mut Judge<'_>, node: u64, (healed, asked_by): (u64, u64), is_last: bool) {
     let here = |op: &Op<'_>| op.node == Some(node) && healed <= op.from_ns && op.from_ns <= asked_by;
-    let in_time = |op: &Op<'_>| op.reply().is_some() && op.to_ns.is_some_and(|to| to <= healed + SETTLED);
+    let in_time = |op: &Op<'_>| op.reply().is_some() && op.to_ns.is_some_and(|to| to <= healed + SETTLE_TIMEOUT_NS);
     let is_write = |op: &Op<'_>| matches!(op.request, Request::Submit(_));
     let is_read = |op: &Op<'_>| matches!(op.request, Request::Get(how) | Request::List(how) if !how.stale);
     for (what, wanted) in [("write", &is_write as &dyn Fn(&Op<'_>) -> bool), ("read", &is_read)] {

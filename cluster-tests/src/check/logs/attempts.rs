@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::{
     super::{
-        events::{EventLog, LAG_NS},
+        events::{EventLog, MAX_STREAM_LAG_NS},
         timeline::{self, FaultPeriod},
     },
     AttemptId,
@@ -18,9 +18,9 @@ use crate::history::{Event, Evidence, MarkKind, Note, Record, RecordIndex};
 
 /// How long after an attempt's end its agent may still have lines that no node has. The product waits that long for
 /// them.
-const SAFE_NS: u64 = 60_000_000_000;
+const LOG_UPLOAD_TIMEOUT_NS: u64 = 60_000_000_000;
 /// How long nodes may take after a fault until they serve each other again.
-const RECOVERED_NS: u64 = 10_000_000_000;
+const RECOVERY_TIMEOUT_NS: u64 = 10_000_000_000;
 
 /// Where and when an attempt ran.
 struct Lifetime<'a> {
@@ -95,7 +95,7 @@ impl<'a> Attempts<'a> {
         let Some(lifetime) = self.lifetimes.get(&attempt).filter(|lifetime| !lifetime.worker.is_empty()) else {
             return true;
         };
-        let safe_ns = lifetime.to_ns.map_or(u64::MAX, |to| to.saturating_add(SAFE_NS)).min(by_ns);
+        let safe_ns = lifetime.to_ns.map_or(u64::MAX, |to| to.saturating_add(LOG_UPLOAD_TIMEOUT_NS)).min(by_ns);
         let harms = |period: &FaultPeriod<'_>| {
             let of_worker = period.fault.workers.iter().any(|worker| worker == lifetime.worker);
             of_worker && overlaps(period, lifetime.from_ns, safe_ns)
@@ -107,7 +107,7 @@ impl<'a> Attempts<'a> {
     /// that has left, or another fault, which may have kept the second copy from being made or read.
     pub(super) fn may_lose_both_copies(&self, attempt: AttemptId<'_>, by_ns: u64) -> bool {
         let lifetime = self.lifetimes.get(&attempt);
-        let from_ns = lifetime.map_or(0, |lifetime| lifetime.from_ns.saturating_sub(RECOVERED_NS));
+        let from_ns = lifetime.map_or(0, |lifetime| lifetime.from_ns.saturating_sub(RECOVERY_TIMEOUT_NS));
         let mut gone = self.gone.iter().filter(|(_, gone)| gone.may_have(lifetime, by_ns));
         let Some((node, first)) = gone.next() else { return false };
         let made_it_leave = |period: &FaultPeriod<'_>| period.from_ns == first.from_ns && period.fault.nodes == [*node];
@@ -128,7 +128,7 @@ impl<'a> Attempts<'a> {
             let named = || period.fault.nodes.iter().chain(&period.fault.minority);
             named().any(|node| *node == missing || Some(*node) == asked)
         };
-        let from = from.saturating_sub(RECOVERED_NS);
+        let from = from.saturating_sub(RECOVERY_TIMEOUT_NS);
         let gone = self.gone.get(&missing).is_some_and(|gone| gone.may_have(self.lifetimes.get(&attempt), to));
         gone || self.faults.iter().any(|period| names(period) && overlaps(period, from, to))
     }
@@ -196,7 +196,7 @@ fn gone(evidence: &Evidence, faults: &[FaultPeriod<'_>]) -> BTreeMap<u64, Depart
     // A node is recorded as no member shortly after the end of the fault that made it leave.
     let gone = left.map(|(node, left_ns)| {
         let own = faults.iter().filter(|period| period.fault.nodes.contains(&node));
-        let from = own.filter(|period| overlaps(period, left_ns.saturating_sub(RECOVERED_NS), left_ns));
+        let from = own.filter(|period| overlaps(period, left_ns.saturating_sub(RECOVERY_TIMEOUT_NS), left_ns));
         (node, DepartedNode { from_ns: from.map(|period| period.from_ns).min().unwrap_or(left_ns), left_ns })
     });
     gone.collect()
@@ -246,7 +246,7 @@ impl<'a> EventFacts<'a> {
         let over = evidence.records().next_back().map_or(0, |(_, record)| record.t_ns);
         let registered: BTreeSet<(&str, u64)> =
             log.events.values().map(|received| received.event).filter_map(registered).collect();
-        let mut all = Self { by_ns: over.checked_sub(LAG_NS), ..Self::default() };
+        let mut all = Self { by_ns: over.checked_sub(MAX_STREAM_LAG_NS), ..Self::default() };
         for received in log.events.values() {
             let attempt = (received.job, received.event.attempt);
             match received.event.kind.as_str() {

@@ -25,9 +25,9 @@ use super::{
 use crate::history::{Evidence, JobState, LogEnd, LogFrom, LogPart, MarkKind, Note, Part, Record, RecordIndex};
 
 /// How long after the last fault all nodes serve everything that they have.
-const SETTLED_NS: u64 = 10_000_000_000;
+const SETTLE_TIMEOUT_NS: u64 = 10_000_000_000;
 /// How long after a job's end its readers must have got to the end of the log.
-const READ_NS: u64 = 10_000_000_000;
+const READ_TIMEOUT_NS: u64 = 10_000_000_000;
 
 /// What is known about attempts, workers, nodes and readers.
 pub(super) struct Losses<'a> {
@@ -49,7 +49,6 @@ pub(super) struct Losses<'a> {
     reached: HashMap<AttemptId<'a>, Vec<(RecordIndex, u64)>>,
 }
 
-/// A reader's request.
 struct ReaderRequest {
     t_ns: u64,
     node: Option<u64>,
@@ -65,7 +64,7 @@ impl<'a> Losses<'a> {
             printed: HashMap::new(),
             succeeded: HashMap::new(),
             attempts: Attempts::of(evidence),
-            settled: over.map(|times| times.into_iter().max().unwrap_or(0) + SETTLED_NS),
+            settled: over.map(|times| times.into_iter().max().unwrap_or(0) + SETTLE_TIMEOUT_NS),
             asked: HashMap::new(),
             told_gone: HashMap::new(),
             reached: HashMap::new(),
@@ -97,7 +96,6 @@ impl<'a> Losses<'a> {
         }
     }
 
-    /// A reader asks for a log.
     pub(super) fn reader_asks(&mut self, record: &Record, from: &LogFrom) {
         self.asked.insert(record.proc, ReaderRequest { t_ns: record.t_ns, node: record.node, slow: from.slow });
     }
@@ -277,7 +275,7 @@ pub(super) fn check_readers(
     for ((reader, (job, attempt)), state) in readers.iter().filter(|(_, state)| !state.ended) {
         let Some(&(end_ns, attempts)) = ended.get(job) else { continue };
         // A reader may have asked for an attempt after the last one. There is none, so its log has no end.
-        if *attempt <= attempts && end_ns + READ_NS < over {
+        if *attempt <= attempts && end_ns + READ_TIMEOUT_NS < over {
             let line = state.last.map(|at| judge.line(at)).unwrap_or_default();
             let text = format!("reader {reader} never came to the end of attempt {attempt} of job {job}");
             judge.invalid(format!("{line}: {text}, which has ended"));
@@ -289,7 +287,7 @@ pub(super) fn check_readers(
     let followers: BTreeSet<(u32, &str)> = readers.keys().map(|(reader, (job, _))| (*reader, *job)).collect();
     for (reader, job) in followers.into_iter().filter(|(reader, _)| !single.contains(reader)) {
         let Some(&(end_ns, attempts)) = ended.get(job) else { continue };
-        if attempts > 0 && end_ns + READ_NS < over && !readers.contains_key(&(reader, (job, attempts))) {
+        if attempts > 0 && end_ns + READ_TIMEOUT_NS < over && !readers.contains_key(&(reader, (job, attempts))) {
             judge.invalid(format!("reader {reader} of job {job}, which has ended, never came to attempt {attempts}"));
         }
     }

@@ -54,7 +54,6 @@ pub struct PartBuilder {
 }
 
 impl PartBuilder {
-    /// Begins with an empty part.
     #[must_use]
     pub fn new(lines: Lines) -> Self {
         Self { lines, open: None }

@@ -14,7 +14,6 @@ use crate::{
 /// An operation on a job, with its answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// The job was submitted.
     Submit {
         /// Whether the answer says that the job existed before.
         existing: bool,

@@ -4,9 +4,7 @@ use std::{collections::HashSet, hash::Hash};
 
 /// A sequential object, such as a job.
 pub trait Model {
-    /// The state of the object.
     type State: Clone + Eq + Hash;
-    /// An operation with its answer.
     type Op;
 
     /// The state before all operations.
@@ -16,7 +14,6 @@ pub trait Model {
     fn step(&self, state: &Self::State, op: &Self::Op) -> Option<Self::State>;
 }
 
-/// An operation with its times.
 #[derive(Clone, Debug)]
 pub struct Concurrent<O> {
     /// When it was requested.
@@ -24,11 +21,9 @@ pub struct Concurrent<O> {
     /// When it was answered. `None` if the outcome is unknown: the operation may take effect at any time after its
     /// request, or never.
     pub to: Option<u64>,
-    /// The operation with its answer.
     pub op: O,
 }
 
-/// The result of a search.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SearchResult {
     /// There is an order.
@@ -45,7 +40,6 @@ pub enum SearchResult {
 /// A set of operations, with a bit for each.
 type Set = u64;
 
-/// The state of a search.
 struct Search<'a, M: Model> {
     model: &'a M,
     ops: &'a [Concurrent<M::Op>],
@@ -53,7 +47,6 @@ struct Search<'a, M: Model> {
     required: Set,
     /// Combinations that the search has already visited.
     seen: HashSet<(Set, M::State)>,
-    /// How many steps are left.
     steps: usize,
     /// The largest number of answered operations that could be ordered, and those that had to come next.
     best: (u32, Vec<usize>),

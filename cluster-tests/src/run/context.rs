@@ -19,8 +19,7 @@ use crate::{
     history::{Capacity, EventPosition, History, Note, Violation},
 };
 
-/// How long a client waits for an answer.
-pub const DEADLINE: Duration = Duration::from_secs(3);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How fast a client reads a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,16 +37,14 @@ const LONG_RESTS: u32 = 20;
 
 /// A node, as clients know it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Seat {
+pub struct NodeEndpoint {
     /// Its Raft id. Absent while a damaged node may be about to get a new one.
     pub id: Option<u64>,
-    /// The address at which it listens.
     pub address: SocketAddr,
-    /// How often its process was started.
     pub starts: u32,
 }
 
-/// What polls have shown of a node since [`Field::reset_polls`].
+/// What polls have shown of a node since [`RunContext::reset_polls`].
 #[derive(Clone, Debug, Default)]
 struct NodePolls {
     /// How often the node was polled.
@@ -58,21 +55,21 @@ struct NodePolls {
 
 /// See the module. All clones share the same data.
 #[derive(Clone, Debug)]
-pub struct Field {
+pub struct RunContext {
     inner: Arc<Inner>,
 }
 
 #[derive(Debug)]
 struct Inner {
     history: History,
-    seats: Mutex<Vec<Seat>>,
+    endpoints: Mutex<Vec<NodeEndpoint>>,
     clients: Mutex<HashMap<(SocketAddr, u32), Client>>,
     /// The directory of the identity that clients use.
     identity: PathBuf,
     /// The directory to which witnesses write.
     dir: PathBuf,
     seed: u64,
-    /// The next number for [`Field::process`].
+    /// The next number for [`RunContext::process`].
     processes: AtomicU32,
     /// The highest term whose leader is known, and that leader.
     leader: Mutex<Option<(u64, u64)>>,
@@ -93,14 +90,14 @@ struct Inner {
     offered: Capacity,
 }
 
-impl Field {
+impl RunContext {
     /// `identity` is the directory of the identity that clients use, `dir` that to which witnesses write. `offered` is
     /// what an agent offers to jobs.
     #[must_use]
     pub fn new(seed: u64, identity: PathBuf, dir: PathBuf, offered: Capacity) -> Self {
         let inner = Inner {
             history: History::default(),
-            seats: Mutex::default(),
+            endpoints: Mutex::default(),
             clients: Mutex::default(),
             identity,
             dir,
@@ -119,7 +116,6 @@ impl Field {
         Self { inner: Arc::new(inner) }
     }
 
-    /// The history of the run.
     #[must_use]
     pub fn history(&self) -> &History {
         &self.inner.history
@@ -142,35 +138,34 @@ impl Field {
         &self.inner.dir
     }
 
-    /// Replaces the list of nodes.
-    pub fn set_seats(&self, seats: Vec<Seat>) {
-        *self.lock_seats() = seats;
+    pub fn set_endpoints(&self, endpoints: Vec<NodeEndpoint>) {
+        *self.lock_endpoints() = endpoints;
     }
 
-    /// All nodes.
     #[must_use]
-    pub fn seats(&self) -> Vec<Seat> {
-        self.lock_seats().clone()
+    pub fn endpoints(&self) -> Vec<NodeEndpoint> {
+        self.lock_endpoints().clone()
     }
 
-    fn lock_seats(&self) -> MutexGuard<'_, Vec<Seat>> {
-        self.inner.seats.lock().expect("no holder of this lock panics")
+    fn lock_endpoints(&self) -> MutexGuard<'_, Vec<NodeEndpoint>> {
+        self.inner.endpoints.lock().expect("no holder of this lock panics")
     }
 
     /// A random node.
     ///
     /// # Panics
     /// If there are no nodes.
-    pub fn any_node(&self, rng: &mut SmallRng) -> Seat {
-        *self.seats().choose(rng).expect("there are nodes")
+    pub fn any_node(&self, rng: &mut SmallRng) -> NodeEndpoint {
+        *self.endpoints().choose(rng).expect("there are nodes")
     }
 
     /// A random node other than `than`, for a client that had no success there.
     ///
     /// # Panics
     /// If there is no other node.
-    pub fn another_node(&self, than: Option<u64>, rng: &mut SmallRng) -> Seat {
-        let others: Vec<Seat> = self.seats().into_iter().filter(|seat| than.is_none() || seat.id != than).collect();
+    pub fn another_node(&self, than: Option<u64>, rng: &mut SmallRng) -> NodeEndpoint {
+        let others: Vec<NodeEndpoint> =
+            self.endpoints().into_iter().filter(|endpoint| than.is_none() || endpoint.id != than).collect();
         *others.choose(rng).expect("there are other nodes")
     }
 
@@ -195,14 +190,13 @@ impl Field {
     /// # Panics
     /// Never: changing a list does not.
     #[must_use]
-    pub fn cut_sides(&self) -> Option<[Vec<Seat>; 2]> {
+    pub fn cut_sides(&self) -> Option<[Vec<NodeEndpoint>; 2]> {
         let minority = self.inner.minority.lock().expect("changing a list does not panic").clone();
         let (these, those): (Vec<_>, Vec<_>) =
-            self.seats().into_iter().partition(|seat| seat.id.is_some_and(|id| minority.contains(&id)));
+            self.endpoints().into_iter().partition(|endpoint| endpoint.id.is_some_and(|id| minority.contains(&id)));
         (!these.is_empty() && !those.is_empty()).then_some([these, those])
     }
 
-    /// Notes the leader of a term.
     pub fn record_leader(&self, term: u64, leader: u64) {
         let mut known = self.inner.leader.lock().expect("comparing terms does not panic");
         *known = (*known).max(Some((term, leader)));
@@ -222,24 +216,23 @@ impl Field {
         polls.state = (applied, hash.to_owned());
     }
 
-    /// Forgets the results of all polls.
     pub fn reset_polls(&self) {
         self.node_polls().clear();
     }
 
-    /// Whether every node was polled this often since [`Field::reset_polls`].
+    /// Whether every node was polled this often since [`RunContext::reset_polls`].
     #[must_use]
     pub fn was_polled(&self, times: u32) -> bool {
         let node_polls = self.node_polls();
-        self.seats().iter().all(|seat| polls(&node_polls, *seat).is_some_and(|polls| polls.times >= times))
+        self.endpoints().iter().all(|endpoint| polls(&node_polls, *endpoint).is_some_and(|polls| polls.times >= times))
     }
 
-    /// Whether all nodes had the same state at their last polls since [`Field::reset_polls`].
+    /// Whether all nodes had the same state at their last polls since [`RunContext::reset_polls`].
     #[must_use]
     pub fn have_same_state(&self) -> bool {
         let node_polls = self.node_polls();
         let states: Vec<_> =
-            self.seats().iter().map(|seat| polls(&node_polls, *seat).map(|polls| &polls.state)).collect();
+            self.endpoints().iter().map(|endpoint| polls(&node_polls, *endpoint).map(|polls| &polls.state)).collect();
         states.iter().all(|state| state.is_some() && *state == states[0])
     }
 
@@ -288,10 +281,10 @@ impl Field {
     /// # Panics
     /// If the identity cannot be used.
     #[must_use]
-    pub fn client(&self, seat: Seat, lane: u32) -> Client {
+    pub fn client(&self, endpoint: NodeEndpoint, lane: u32) -> Client {
         let mut clients = self.inner.clients.lock().expect("making a client does not panic");
-        let made = || Client::new(seat.address, &self.inner.identity).expect("the identity is usable");
-        clients.entry((seat.address, lane % 16)).or_insert_with(made).clone()
+        let made = || Client::new(endpoint.address, &self.inner.identity).expect("the identity is usable");
+        clients.entry((endpoint.address, lane % 16)).or_insert_with(made).clone()
     }
 
     /// A client without an identity, for a node.
@@ -299,8 +292,8 @@ impl Field {
     /// # Panics
     /// If the certificate of the cluster's CA is missing.
     #[must_use]
-    pub fn client_without_identity(&self, seat: Seat) -> Client {
-        Client::without_identity(seat.address, &self.inner.identity).expect("there is a CA to trust")
+    pub fn client_without_identity(&self, endpoint: NodeEndpoint) -> Client {
+        Client::without_identity(endpoint.address, &self.inner.identity).expect("there is a CA to trust")
     }
 
     /// A new process number for the history, and random numbers for that process.
@@ -332,12 +325,10 @@ impl Field {
         self.inner.over.store(true, Ordering::Relaxed);
     }
 
-    /// Notes that a cancel was acknowledged.
     pub fn record_cancel(&self) {
         self.inner.cancelled.store(true, Ordering::Relaxed);
     }
 
-    /// Whether any cancel was acknowledged.
     #[must_use]
     pub fn has_cancelled(&self) -> bool {
         self.inner.cancelled.load(Ordering::Relaxed)
@@ -346,7 +337,7 @@ impl Field {
     /// A request with the usual deadline. Use [`within`], too, because a stopped node does not enforce deadlines.
     pub fn ask<T>(message: T) -> tonic::Request<T> {
         let mut request = tonic::Request::new(message);
-        request.set_timeout(DEADLINE);
+        request.set_timeout(REQUEST_TIMEOUT);
         request
     }
 
@@ -366,8 +357,8 @@ impl Field {
     }
 }
 
-fn polls(node_polls: &HashMap<u64, NodePolls>, seat: Seat) -> Option<&NodePolls> {
-    node_polls.get(&seat.id?)
+fn polls(node_polls: &HashMap<u64, NodePolls>, endpoint: NodeEndpoint) -> Option<&NodePolls> {
+    node_polls.get(&endpoint.id?)
 }
 
 /// Waits for an answer, but only a little longer than its deadline.
@@ -375,8 +366,8 @@ fn polls(node_polls: &HashMap<u64, NodePolls>, seat: Seat) -> Option<&NodePolls>
 /// # Errors
 /// The error of the answer, or `DeadlineExceeded` if there is none.
 pub async fn within<T>(answer: impl Future<Output = Result<T, tonic::Status>>) -> Result<T, tonic::Status> {
-    let patience = DEADLINE + Duration::from_millis(300);
-    tokio::time::timeout(patience, answer)
+    let limit = REQUEST_TIMEOUT + Duration::from_millis(300);
+    tokio::time::timeout(limit, answer)
         .await
         .unwrap_or_else(|_| Err(tonic::Status::deadline_exceeded("no answer at all")))
 }

@@ -14,10 +14,10 @@ use std::{
 use hodei_engine::{BRIDGE, Engine};
 use serde_json::Value;
 
-use crate::{Proc, binaries, cluster::START, failpoints::Failpoints, wait};
+use crate::{Proc, binaries, cluster::START_TIMEOUT, failpoints::Failpoints, wait};
 
 /// Long enough for anything that happens without further action.
-pub const SOON: Duration = Duration::from_secs(60);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The failpoints at which a node can die while it makes or removes a worker.
 pub const SITES: &[&str] = &[
@@ -32,7 +32,7 @@ pub const SITES: &[&str] = &[
 
 /// The nodes, the engine and the user's directory. Dropping this value ends and removes all of them.
 #[derive(Debug)]
-pub struct Workshop {
+pub struct DockerCluster {
     // Fields are dropped in this order: processes end before the engine whose network they use.
     agents: Vec<Proc>,
     nodes: Vec<Node>,
@@ -52,14 +52,14 @@ struct Node {
     process: Option<Proc>,
 }
 
-impl Workshop {
+impl DockerCluster {
     /// A node with the provider `docker` and the pool `builders`, whose workers may be idle for a second. `None` if the
     /// environment says to skip tests that need root.
     pub async fn start() -> Option<Self> {
         Self::of(1, false).await
     }
 
-    /// Like [`Workshop::start`], with several nodes. With `failpoints`, they can die at the [`SITES`].
+    /// Like [`DockerCluster::start`], with several nodes. With `failpoints`, they can die at the [`SITES`].
     ///
     /// # Panics
     /// If something does not start.
@@ -68,13 +68,14 @@ impl Workshop {
             return None;
         }
         let dir = tempfile::Builder::new().prefix("hodei-test-").tempdir().expect("a temporary directory");
-        let mut workshop = Self { agents: Vec::new(), nodes: Vec::new(), engine: Engine::start(), failpoints, dir };
+        let mut docker_cluster =
+            Self { agents: Vec::new(), nodes: Vec::new(), engine: Engine::start(), failpoints, dir };
         for index in 0..nodes {
-            workshop.add(index, nodes > 1).await;
+            docker_cluster.add(index, nodes > 1).await;
         }
-        workshop.offer(&[]);
-        workshop.ok(&["pool", "set", "builders", "--provider", "docker", "--idle", "1s"]);
-        Some(workshop)
+        docker_cluster.offer(&[]);
+        docker_cluster.ok(&["pool", "set", "builders", "--provider", "docker", "--idle", "1s"]);
+        Some(docker_cluster)
     }
 
     /// Adds the provider `docker` with these settings and the required ones.
@@ -115,7 +116,7 @@ impl Workshop {
         node.starts += 1;
         let name = node.data.file_name().map(|name| name.to_string_lossy()).unwrap_or_default();
         let process = node.process.insert(Proc::spawn(&format!("{name}.{}", node.starts), &mut command, dir));
-        process.ready(START).await;
+        process.ready(START_TIMEOUT).await;
     }
 
     /// Kills a node, if it still runs, and starts it again.
@@ -132,7 +133,7 @@ impl Workshop {
     /// Waits until a node has died at `site`, and lets the other nodes pass it again. Returns the node's index.
     pub async fn dead_at(&mut self, site: &str) -> usize {
         let nodes = &mut self.nodes;
-        let dead = wait::until(&format!("a node dies at {site}"), SOON, || {
+        let dead = wait::until(&format!("a node dies at {site}"), WAIT_TIMEOUT, || {
             let dead = nodes.iter_mut().position(|node| node.process.as_mut().is_some_and(Proc::is_gone));
             async move { dead }
         })
@@ -155,7 +156,7 @@ impl Workshop {
 
     /// The index of the node that leads.
     pub async fn leader(&self) -> usize {
-        wait::until("a node leads", SOON, || async {
+        wait::until("a node leads", WAIT_TIMEOUT, || async {
             let said = self.run(&["cluster", "status", "--output", "json"]);
             let status: Value = serde_json::from_slice(&said.stdout).ok()?;
             usize::try_from(status["leader"].as_u64()?).ok()?.checked_sub(1)
@@ -197,16 +198,15 @@ impl Workshop {
         self.ok(&["job", "submit", "--output", "quiet", "--image", image, "--", "sh", "-c", script])
     }
 
-    /// Waits until the job runs.
     pub async fn runs(&self, job: &str) {
         let running = || self.json(&["job", "get", job])["state"] == "Running";
-        wait::until_true("the job runs", SOON, || async { running() }).await;
+        wait::until_true("the job runs", WAIT_TIMEOUT, || async { running() }).await;
     }
 
     /// Waits until the engine has no containers.
     pub async fn nothing_is_left(&self) {
         let left = || self.engine.docker(&["ps", "--all", "--quiet"]);
-        wait::until_true("no container is left", SOON, || async { left().is_empty() }).await;
+        wait::until_true("no container is left", WAIT_TIMEOUT, || async { left().is_empty() }).await;
     }
 
     /// A command of the product on the engine's network, with the user's home directory.

@@ -1,0 +1,50 @@
+# Checks a branch of a Git repository with `make lint` and `make test`. If `main` passes, the branch `stable` moves to its commit.
+name: ci
+
+params:
+  repository: {type: string, description: a URL or path that every worker can clone}
+  branch: {type: string, default: main}
+
+defaults:
+  timeout: 30m
+  env:
+    REPOSITORY: ${params.repository}
+
+jobs:
+  # All later jobs use this commit, even if the branch moves during the run.
+  resolve:
+    env:
+      BRANCH: ${params.branch}
+    run: |
+      commit=$(git ls-remote --exit-code -- "$REPOSITORY" "refs/heads/$BRANCH" | cut -f 1)
+      echo "$BRANCH is at $commit"
+      echo "commit=$commit" >> "$HODEI_VALUES"
+
+  # Jobs share no files, so each one clones the repository.
+  check:
+    depends_on: [resolve]
+    matrix:
+      target: [lint, test]
+    env:
+      COMMIT: ${resolve.commit}
+      TARGET: ${matrix.target}
+    run: |
+      git clone --quiet --no-checkout -- "$REPOSITORY" source
+      git -C source checkout --quiet --detach "$COMMIT"
+      make -C source "$TARGET"
+
+  promote:
+    depends_on: [resolve, check]
+    if: ${params.branch} == main
+    limits: [promote] # one at a time, over all runs
+    env:
+      COMMIT: ${resolve.commit}
+    run: |
+      git clone --quiet --bare -- "$REPOSITORY" source
+      git -C source push origin "$COMMIT:refs/heads/stable"
+
+  # Replace `echo` with a message to your chat.
+  report:
+    depends_on: ["*"]
+    if: failure
+    run: 'echo "CI failed: $HODEI_FAILURES"'
