@@ -1,6 +1,6 @@
 //! Compiles `proto/hodei/v1/*.proto` without a system protoc and keeps the descriptor set for reflection.
 
-use std::{env, error::Error, fs, path::PathBuf};
+use std::{env, error::Error, fs, io::Write as _, path::PathBuf};
 
 use prost::Message as _;
 
@@ -31,6 +31,19 @@ fn main() -> Result<(), Box<dyn Error>> {
     let set = compiler.file_descriptor_set();
     let out = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out.join("hodei_descriptor.bin"), set.encode_to_vec())?;
+    let mut rpcs = fs::File::create(out.join("rpcs.rs"))?;
+    // Nodes call each other with some of the clients' request types.
+    for service in set.file.iter().filter(|file| file.name() != "hodei/v1/peer.proto").flat_map(|file| &file.service) {
+        for rpc in service.method.iter().filter(|rpc| !rpc.client_streaming() && !rpc.server_streaming()) {
+            let [request, response] =
+                [rpc.input_type(), rpc.output_type()].map(|name| name.replace(".hodei.v1.", "v1::"));
+            let path = format!("/hodei.v1.{}/{}", service.name(), rpc.name());
+            writeln!(
+                rpcs,
+                "impl Rpc for {request} {{ type Response = {response}; const PATH: &'static str = {path:?}; }}"
+            )?;
+        }
+    }
     tonic_prost_build::configure()
         .extern_path(".hodei.v1.LogBatch", "crate::v1::LogBatch")
         .bytes(".hodei.v1.LogEntry.data")

@@ -17,12 +17,12 @@ use crate::{
     capacity::Needs,
     executor::notes,
     key::AttemptKey,
-    log::{Log, SpoolRange, Taken, addressed, mask::Mask},
+    log::{Log, NextOutput, SpoolRange, addressed, mask::Mask},
     watchdog::handle::OrderSender,
 };
 
 /// How long a released attempt is kept if no node takes its remaining log lines.
-const KEEP_RELEASED: Duration = Duration::from_secs(600);
+const RELEASED_RETENTION_PERIOD: Duration = Duration::from_secs(600);
 
 /// How far an attempt has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +33,6 @@ pub enum Phase {
     Queued,
     /// The attempt has a place. The agent writes the intent, and the watchdog starts the process.
     Starting,
-    /// The process runs.
     Running,
     /// No process is left, and the result is being written. Another attempt may already use the place.
     Ending,
@@ -81,16 +80,12 @@ struct State {
 
 /// One attempt, as this process knows it.
 pub struct Attempt {
-    /// Its key.
     pub key: AttemptKey,
     /// The same key, as it is sent to nodes.
     pub wire: AttemptRef,
-    /// The output of the job.
     pub log: Arc<Log>,
-    /// The resources that the attempt asks for.
     pub needs: Needs,
     gpus: OnceLock<Vec<String>>,
-    /// The private directory of the job.
     private: OnceLock<PathBuf>,
     /// The secrets of the job, once its output is read.
     mask: OnceLock<Mask>,
@@ -107,7 +102,6 @@ pub enum Next {
     Message(WorkerMessage),
     /// Read a part of the log from disk first.
     Read(SpoolRange),
-    /// Nothing for now.
     Nothing,
 }
 
@@ -161,7 +155,6 @@ impl Attempt {
         }
     }
 
-    /// Notes the private directory of the job.
     pub fn works_in(&self, private: &Path) {
         self.private.get_or_init(|| private.to_owned());
     }
@@ -177,13 +170,11 @@ impl Attempt {
         self.state.lock().orders = orders;
     }
 
-    /// The way to the watchdog that has the job.
     #[must_use]
     pub fn orders(&self) -> Option<OrderSender> {
         self.state.lock().orders.clone()
     }
 
-    /// Notes the secrets of the job.
     pub fn set_mask(&self, mask: Mask) {
         self.mask.get_or_init(|| mask);
     }
@@ -213,7 +204,6 @@ impl Attempt {
         self.go(Phase::Starting, place);
     }
 
-    /// Queues the attempt at a place.
     pub fn queue_at(&self, place: usize) {
         self.go(Phase::Queued, place);
     }
@@ -271,13 +261,11 @@ impl Attempt {
         }
     }
 
-    /// The phase.
     #[must_use]
     pub fn phase(&self) -> Phase {
         self.state.lock().phase
     }
 
-    /// Whether the result of the attempt is known.
     #[must_use]
     pub fn has_result(&self) -> bool {
         self.state.lock().result.is_some()
@@ -304,7 +292,6 @@ impl Attempt {
         self.state.lock().has_record
     }
 
-    /// Notes that no process of the attempt is left.
     pub fn processes_gone(&self) {
         self.state.lock().phase = Phase::Ending;
     }
@@ -369,7 +356,7 @@ impl Attempt {
     pub fn is_done_for(&self) -> bool {
         let state = self.state.lock();
         let Some(released) = state.released else { return false };
-        state.phase == Phase::Ended && (self.log.all_durable() || released.elapsed() > KEEP_RELEASED)
+        state.phase == Phase::Ended && (self.log.all_durable() || released.elapsed() > RELEASED_RETENTION_PERIOD)
     }
 
     /// Asks the executor to stop the attempt. The first request counts, except that `HandBack` replaces a `Cancel`.
@@ -412,10 +399,10 @@ impl Attempt {
         }
         let attempt = Some(self.wire.clone());
         let kind = match self.log.take() {
-            Taken::Batch(batch) => Kind::LogBatch(addressed(batch, &self.wire)),
-            Taken::Resume(first_available) => Kind::LogResume(LogResume { attempt, first_available }),
-            Taken::Read(wanted) => return Next::Read(wanted),
-            Taken::Nothing => return Next::Nothing,
+            NextOutput::Batch(batch) => Kind::LogBatch(addressed(batch, &self.wire)),
+            NextOutput::Resume(first_available) => Kind::LogResume(LogResume { attempt, first_available }),
+            NextOutput::Read(wanted) => return Next::Read(wanted),
+            NextOutput::Nothing => return Next::Nothing,
         };
         Next::Message(WorkerMessage { kind: Some(kind) })
     }

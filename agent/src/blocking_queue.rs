@@ -5,6 +5,7 @@ use std::{collections::VecDeque, sync::Arc};
 
 use parking_lot::Mutex;
 use tokio::{sync::oneshot, task::spawn_blocking};
+use tracing::Span;
 
 type Task = Box<dyn FnOnce() + Send>;
 
@@ -23,8 +24,8 @@ impl BlockingQueue {
     /// If `act` panics.
     pub async fn run<T: Send + 'static>(&self, act: impl FnOnce() -> T + Send + 'static) -> T {
         let (done, result) = oneshot::channel();
-        let task = Box::new(move || drop(done.send(act())));
-        self.push(task);
+        let span = Span::current();
+        self.push(Box::new(move || drop(done.send(span.in_scope(act)))));
         result.await.expect("blocking tasks do not panic")
     }
 
@@ -38,6 +39,16 @@ impl BlockingQueue {
         let tasks = Arc::clone(&self.0);
         drop(spawn_blocking(move || run_all(&tasks)));
     }
+}
+
+/// Runs `act` outside the queue, on a thread of the blocking pool and in the caller's span.
+///
+/// # Panics
+/// If `act` panics.
+pub async fn blocking<T: Send + 'static>(act: impl FnOnce() -> T + Send + 'static) -> T {
+    let span = Span::current();
+    let result = spawn_blocking(move || span.in_scope(act)).await;
+    result.expect("the runtime outlives its jobs, and blocking work does not panic")
 }
 
 fn run_all(tasks: &Arc<Tasks>) {

@@ -25,7 +25,6 @@ pub struct Needs {
 }
 
 impl Needs {
-    /// The resources that a job asks for.
     #[must_use]
     pub fn of(resources: Option<&Resources>) -> Self {
         let Some(Resources { cpu_millis, memory_mb, storage_mb, gpu, .. }) = resources else { return Self::default() };
@@ -34,7 +33,6 @@ impl Needs {
         Self { cpu_millis, memory_mb, storage_mb, gpu, has_secrets: false }
     }
 
-    /// Sets whether the job has secrets.
     #[must_use]
     pub fn with_secrets(self, has_secrets: bool) -> Self {
         Self { has_secrets, ..self }
@@ -67,7 +65,6 @@ impl Needs {
 pub struct WorkerCapacity {
     slots: usize,
     total: Needs,
-    /// All GPUs that this machine has for jobs.
     gpus: Vec<String>,
 }
 

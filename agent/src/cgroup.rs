@@ -26,11 +26,11 @@ use rustix::fs::{XattrFlags, getxattr, setxattr};
 use crate::kernel_file::KernelFile;
 
 /// How long a killed group may take to become empty.
-const EMPTY_WITHIN: Duration = Duration::from_secs(2);
+const EMPTY_GROUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An empty group that is older than this is abandoned. An agent needs only moments between creating a group and
 /// starting its first process, and between the end of its last process and removing it.
-const ABANDONED_AFTER: Duration = Duration::from_secs(600);
+const ABANDONED_GROUP_AGE: Duration = Duration::from_secs(600);
 /// The names of groups begin with this.
 const GROUP: &str = "hodei-";
 /// The group that the agent's own processes move to if the agent's group must not have any. The groups of attempts lie
@@ -68,13 +68,11 @@ impl CgroupRoot {
         mounts.candidates().into_iter().map(Self::at).filter(Self::usable)
     }
 
-    /// Uses this directory without a check.
     #[must_use]
     pub fn at(dir: PathBuf) -> Self {
         Self { dir }
     }
 
-    /// The directory.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
@@ -98,7 +96,7 @@ impl CgroupRoot {
             let is_unbegun =
                 unbegun.iter().any(|of| attempt.strip_prefix(of).is_some_and(|rest| rest.starts_with('-')));
             let made = entry.metadata().and_then(|meta| meta.modified()).ok();
-            let is_old = made.zip(now).is_some_and(|(made, now)| made + ABANDONED_AFTER < now);
+            let is_old = made.zip(now).is_some_and(|(made, now)| made + ABANDONED_GROUP_AGE < now);
             let group = Cgroup::at(entry.path());
             if (is_unbegun || is_old) && group.is_empty() == Some(true) {
                 group.remove();
@@ -180,8 +178,7 @@ impl Mounts {
         self.given = Some(given.trim_start_matches('/').to_owned());
         let exists =
             ["", "freezer", "memory", "name=systemd"].into_iter().any(|wanted| self.given_in(wanted).is_some());
-        let missing =
-            || io::Error::new(io::ErrorKind::NotFound, format!("--cgroup {given}: there is no such control group"));
+        let missing = || io::Error::new(io::ErrorKind::NotFound, format!("--cgroup {given}: no such cgroup"));
         if exists { Ok(self) } else { Err(missing()) }
     }
 
@@ -254,7 +251,6 @@ struct Shared {
 }
 
 impl Cgroup {
-    /// The group in this directory.
     #[must_use]
     pub fn at(dir: PathBuf) -> Self {
         Self { dir, shared: Arc::default() }
@@ -267,7 +263,6 @@ impl Cgroup {
         self.shared.was_killed.load(Ordering::Relaxed)
     }
 
-    /// The directory of the group.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
@@ -294,14 +289,14 @@ impl Cgroup {
             let _ = kill(pid, Signal::SIGKILL);
         }
         if frozen && let Err(error) = fs::write(&freezer, "THAWED") {
-            tracing::error!(%error, "cannot thaw a frozen control group");
+            tracing::error!(%error, "cannot thaw a frozen cgroup");
         }
     }
 
     /// Kills processes until the group is empty. False if the group was not seen to be empty in time.
     #[must_use]
     pub fn kill_until_empty(&self) -> bool {
-        let deadline = Instant::now() + EMPTY_WITHIN;
+        let deadline = Instant::now() + EMPTY_GROUP_TIMEOUT;
         loop {
             match self.is_empty() {
                 Some(true) => return true,
@@ -357,7 +352,7 @@ impl Cgroup {
             if let Err(error) = fs::remove_dir(dir)
                 && error.kind() != io::ErrorKind::NotFound
             {
-                tracing::debug!(dir = %dir.display(), %error, "cannot remove a control group");
+                tracing::debug!(dir = %dir.display(), %error, "cannot remove a cgroup");
             }
         }
     }
@@ -371,7 +366,6 @@ const KNOWN: usize = 16;
 pub struct KnownGroups(BTreeMap<PathBuf, Cgroup>);
 
 impl KnownGroups {
-    /// The group in this directory.
     pub fn at(&mut self, dir: PathBuf) -> Cgroup {
         if self.0.len() >= KNOWN && !self.0.contains_key(&dir) {
             self.0.clear();

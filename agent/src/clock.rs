@@ -17,14 +17,12 @@ impl Boot {
     /// Later than any other moment.
     pub const MAX: Self = Self(Duration::MAX);
 
-    /// The current moment.
     #[must_use]
     pub fn now() -> Self {
         let now = clock_gettime(ClockId::CLOCK_BOOTTIME).expect("every Linux since 2.6.39 has CLOCK_BOOTTIME");
         Self(Duration::from(now))
     }
 
-    /// This moment plus `by`.
     #[must_use]
     pub fn plus(self, by: Duration) -> Self {
         Self(self.0.saturating_add(by))
@@ -46,7 +44,7 @@ pub struct Jumps {
 }
 
 /// A smaller jump is a normal adjustment of the wall clock.
-const JUMP_MS: i64 = 2_000;
+const MIN_JUMP_MS: i64 = 2_000;
 
 impl Jumps {
     /// Watches from now on.
@@ -62,7 +60,7 @@ impl Jumps {
 
     fn moved_to(&mut self, ahead_ms: i64) -> bool {
         let before = std::mem::replace(&mut self.ahead_ms, ahead_ms);
-        ahead_ms - before > JUMP_MS
+        ahead_ms - before > MIN_JUMP_MS
     }
 }
 

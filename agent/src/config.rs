@@ -27,31 +27,31 @@ const PROVIDED: &str = "WORKER_ID";
 #[derive(Clone, Debug, Parser)]
 #[command(version, verbatim_doc_comment)]
 pub struct Config {
-    /// Nodes, comma-separated: host or host:port
+    /// Node addresses, comma-separated: host or host:port
     #[arg(long, env = "HODEI_SERVER", value_delimiter = ',', value_parser = server, default_value = "127.0.0.1:50051")]
     pub server: Vec<String>,
-    /// Enrolment token, or @ and a file with it; needed once
+    /// Enrolment token, or @FILE to read it from a file; needed only for the first start
     #[arg(long, env = "HODEI_TOKEN", hide_env_values = true)]
     pub token: Option<String>,
-    /// The worker id to ask for when enrolling (a UUID); default: chosen by the cluster
+    /// The worker id to request when enrolling (a UUID); default: chosen by the cluster
     #[arg(long, env = "HODEI_WORKER_ID")]
     pub worker_id: Option<uuid::Uuid>,
     /// The directory for the agent's identity and its jobs
     #[arg(long, env = "HODEI_DATA_DIR", default_value_os_t = default_data_dir())]
     pub data_dir: PathBuf,
-    /// How many jobs may run at a time; default: the number of cores
+    /// Maximum number of concurrent jobs; default: the number of cores
     #[arg(long, env = "HODEI_CAPACITY", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub capacity: Option<u32>,
-    /// GPUs for jobs: auto (NVIDIA's), how many, or a list (0,1 or GPU-…); a list of one ends with a comma: 1,
+    /// GPUs for jobs: auto (detect NVIDIA GPUs), a count, or a list (0,1 or GPU-…); a list of one ends with a comma: 1,
     #[arg(long, env = "HODEI_GPUS", value_parser = gpu::parse, default_value = "auto", value_name = "GPUS")]
     pub gpus: gpu::Choice,
-    /// A label, key=value; may be repeated
+    /// A worker label, key=value; may be repeated
     #[arg(long = "label", value_parser = label, value_name = "K=V")]
     pub labels: Vec<(String, String)>,
-    /// The user for jobs that name no user; default: the agent's own user
+    /// The user that jobs run as unless they name one; default: the agent's own user
     #[arg(long, env = "HODEI_JOB_USER", value_name = "NAME")]
     pub job_user: Option<String>,
-    /// Another user that jobs may name, even root; may be repeated. Without --job-user, jobs may name any user
+    /// Another user that jobs may run as, even root; may be repeated. Without --job-user, any user is allowed
     #[arg(
         long = "allow-user",
         env = "HODEI_ALLOW_USER",
@@ -60,10 +60,10 @@ pub struct Config {
         requires = "job_user"
     )]
     pub allow_users: Vec<String>,
-    /// The control group in which jobs get theirs, such as /system.slice/hodei-jobs.service; default: the agent's
+    /// The parent cgroup of jobs, such as /system.slice/hodei-jobs.service; default: the agent's cgroup
     #[arg(long, env = "HODEI_CGROUP", value_parser = cgroup, value_name = "PATH")]
     pub cgroup: Option<String>,
-    /// Let nobody run commands inside jobs
+    /// Reject `hodei-node job exec` on this worker
     #[arg(long, env = "HODEI_NO_EXEC")]
     pub no_exec: bool,
     /// How long running jobs may continue after SIGTERM
@@ -196,7 +196,7 @@ fn cgroup(text: &str) -> Result<String, String> {
     if text.strip_prefix('/').is_some_and(is_plain) {
         return Ok(text.to_owned());
     }
-    Err("expected a path from the top of the hierarchy of control groups, such as /a/b".to_owned())
+    Err("expected a path from the root of the cgroup hierarchy, such as /a/b".to_owned())
 }
 
 #[cfg(test)]

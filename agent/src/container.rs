@@ -29,9 +29,7 @@ const OWN_PREFIX: &str = "HODEI_";
 /// What the image of the agent's container sets for its processes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Container {
-    /// The environment.
     pub environment: BTreeMap<String, String>,
-    /// The working directory.
     pub directory: Option<PathBuf>,
 }
 

@@ -43,14 +43,13 @@ pub struct DataDir {
 pub struct AttemptDirs {
     /// The stored output of the attempt, and the final report of its watchdog.
     pub record: PathBuf,
-    /// The job's private directory.
     pub private: PathBuf,
 }
 
 /// What an agent process remembers for the next one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Remembered {
+pub struct KnownCluster {
     /// Addresses of all nodes, as the last gateway named them.
     pub peers: Vec<String>,
     /// When the cluster was recovered or restored, in Unix milliseconds; 0: never.
@@ -107,7 +106,6 @@ impl DataDir {
         &self.journal
     }
 
-    /// One directory per slot.
     #[must_use]
     pub fn slots(&self) -> PathBuf {
         self.root.join("slots")
@@ -155,16 +153,16 @@ impl DataDir {
 
     /// What an earlier process remembered of the cluster.
     #[must_use]
-    pub fn remembered(&self) -> Remembered {
-        let remembered = disk::read_json::<Remembered>(&self.root.join("state")).unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot read the remembered addresses of the nodes; the agent tries those of --server");
+    pub fn remembered(&self) -> KnownCluster {
+        let remembered = disk::read_json::<KnownCluster>(&self.root.join("state")).unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot read the saved node addresses; using those of --server");
             None
         });
         remembered.unwrap_or_default()
     }
 
     /// Remembers the cluster for the next process. Blocking.
-    pub fn remember(&self, cluster: &Remembered) -> io::Result<()> {
+    pub fn remember(&self, cluster: &KnownCluster) -> io::Result<()> {
         let text = serde_json::to_vec(cluster).map_err(io::Error::other)?;
         disk::write_durably(&self.root.join("state"), &text)
     }
@@ -278,7 +276,7 @@ mod tests {
         let first = DataDir::open(dir.path()).unwrap();
         let refused = DataDir::open(dir.path()).err().unwrap();
         assert!(refused.message.contains("in use"), "{refused}");
-        let cluster = Remembered { peers: vec!["a:1".into()], recovered_at_ms: 7 };
+        let cluster = KnownCluster { peers: vec!["a:1".into()], recovered_at_ms: 7 };
         first.remember(&cluster).unwrap();
         drop(first);
         assert_eq!(DataDir::open(dir.path()).unwrap().remembered(), cluster);

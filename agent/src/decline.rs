@@ -2,7 +2,6 @@
 
 use crate::watchdog::wire::{NotStarted, Obstacle};
 
-/// Why an attempt is declined.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Decline {
     /// The reason, for people.

@@ -12,7 +12,6 @@ pub const NOT_ALLOWED: u8 = 77;
 /// Why the process ends, and with which code.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Exit {
-    /// The process' exit code.
     pub code: u8,
     /// One line, without a full stop.
     pub message: String,
@@ -34,7 +33,6 @@ impl Exit {
         Self { code: UNREACHABLE, message: message.into() }
     }
 
-    /// Anything else.
     pub fn other(message: impl Into<String>) -> Self {
         Self { code: 1, message: message.into() }
     }

@@ -20,13 +20,16 @@ const VISIBLE: &str = "CUDA_VISIBLE_DEVICES";
 pub enum Choice {
     /// The GPUs that the agent finds.
     Auto,
-    /// These GPUs, by the names that CUDA has for them.
     These(Vec<String>),
 }
 
 /// Parses `auto`, a number of GPUs, or a list of GPUs.
 pub fn parse(text: &str) -> Result<Choice, String> {
-    let expected = || format!("expected auto, how many (at most {MOST}), or which: 0,1 or GPU-…; a single one: 1,");
+    let expected = || {
+        format!(
+            "expected auto, a count (at most {MOST}), or a list such as 0,1 or GPU-…; a list of one ends with a comma: 1,"
+        )
+    };
     if text == "auto" {
         return Ok(Choice::Auto);
     }
@@ -86,7 +89,7 @@ fn detect(root: &Path, visible: Option<&str>) -> Vec<String> {
     }
     let known = names("proc/driver/nvidia/gpus").len();
     if count == 0 && known > 0 {
-        tracing::warn!(known, "the driver knows GPUs, but there is no /dev/nvidia0 yet: name them with --gpus");
+        tracing::warn!(known, "the driver reports GPUs, but /dev/nvidia0 does not exist yet: name them with --gpus");
     }
     first(count)
 }

@@ -31,7 +31,6 @@ pub struct Intent {
     job: uuid::Uuid,
     attempt: u32,
     fence: u64,
-    /// The session that the attempt belonged to.
     pub session: String,
     boot_id: String,
     cgroup: Option<PathBuf>,
@@ -39,7 +38,6 @@ pub struct Intent {
     limits: Vec<PathBuf>,
     /// The settings that the next agent process needs for the job.
     pub terms: Terms,
-    /// The attempt's GPUs.
     #[serde(default)]
     pub gpus: Vec<String>,
     /// The other resources that the attempt asks for.
@@ -63,16 +61,13 @@ pub struct Terms {
     pub lost_after: Duration,
     /// What happens to output when the spool is full.
     pub when_full: WhenFull,
-    /// Whether the job runs in a terminal.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_terminal: bool,
-    /// Whether the job gets secrets.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_secrets: bool,
 }
 
 impl Intent {
-    /// The intent of an attempt that this process starts.
     #[must_use]
     pub fn new(key: AttemptKey, session: &str, terms: Terms, cgroup: Option<&Cgroup>, limits: &[Cgroup]) -> Self {
         Self {
@@ -98,7 +93,6 @@ impl Intent {
         Self { needs, gpus: gpus.to_owned(), ..self }
     }
 
-    /// Names the slot with the attempt's watchdog.
     #[must_use]
     pub fn in_slot(self, id: &str) -> Self {
         Self { slot: Some(id.to_owned()), ..self }
@@ -111,7 +105,6 @@ impl Intent {
         Self { private: name.filter(|name| *name != self.key().dir_name()), ..self }
     }
 
-    /// The name of the private directory.
     #[must_use]
     pub fn private(&self) -> String {
         self.private.clone().unwrap_or_else(|| self.key().dir_name())
@@ -132,7 +125,6 @@ impl Intent {
         }
     }
 
-    /// The attempt.
     #[must_use]
     pub fn key(&self) -> AttemptKey {
         AttemptKey { job: self.job, attempt: self.attempt, fence: self.fence }
@@ -207,7 +199,7 @@ impl ProcessMark {
     #[must_use]
     pub fn read(record: &Path) -> Option<Self> {
         disk::read_json(&record.join(PROCESS)).unwrap_or_else(|error| {
-            tracing::error!(%error, "cannot read which process an attempt has had");
+            tracing::error!(%error, "cannot read the recorded pid of an attempt");
             None
         })
     }
@@ -225,7 +217,6 @@ impl ProcessMark {
     }
 }
 
-/// The id of the machine's current boot.
 #[must_use]
 pub fn boot_id() -> String {
     static ID: OnceLock<String> = OnceLock::new();

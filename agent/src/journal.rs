@@ -54,7 +54,7 @@ const ROOM: usize = 4;
 const HEAD: usize = 8;
 
 /// The time between two syncs while records keep coming.
-const APART: Duration = Duration::from_millis(2);
+const MIN_SYNC_INTERVAL: Duration = Duration::from_millis(2);
 
 const INTENT: u8 = 1;
 const RESULT: u8 = 2;
@@ -72,7 +72,6 @@ struct Output {
 /// The records of all attempts that are not forgotten.
 pub struct Journal {
     shared: Arc<Shared>,
-    /// The session of this process.
     session: Uuid,
     /// The session whose attempts are all in the journal that was found.
     previous: Option<Uuid>,
@@ -130,7 +129,7 @@ impl Journal {
         let previous = named.filter(|(_, own)| inode.is_ok_and(|inode| inode == *own)).map(|(session, _)| session);
         if let Some(at) = damage {
             let error = disk::damaged(&path, &format!("the records from byte {at} on cannot be read"));
-            tracing::error!(%error, "the agent forgets the attempts that are named only there");
+            tracing::error!(%error, "the journal is damaged; attempts that are recorded only in the damaged part are lost");
             // The intent of a waiting attempt may be lost, so the attempt may have had a process.
             live.retain(|_, records| records.waits.is_none());
         }
@@ -159,7 +158,6 @@ impl Journal {
         Output::decode(&state.live.get(&key)?.result.as_ref()?[1..]).ok()?.short
     }
 
-    /// The session of this process.
     #[must_use]
     pub fn session(&self) -> Uuid {
         self.session
@@ -303,7 +301,7 @@ impl Shared {
             drop(state);
             let begun = Instant::now();
             self.sync();
-            thread::sleep(APART.saturating_sub(begun.elapsed()));
+            thread::sleep(MIN_SYNC_INTERVAL.saturating_sub(begun.elapsed()));
         }
     }
 

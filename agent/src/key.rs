@@ -3,12 +3,12 @@
 use std::fmt;
 
 use hodei_proto::v1::AttemptRef;
+use tracing::Span;
 use uuid::Uuid;
 
 /// One attempt of one job, with its fence. It is an [`AttemptRef`] that has been checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AttemptKey {
-    /// The job.
     pub job: Uuid,
     /// The number of the attempt: 1, 2, 3 …
     pub attempt: u32,
@@ -25,10 +25,16 @@ impl AttemptKey {
         (wire.attempt > 0).then_some(Self { job, attempt: wire.attempt, fence: wire.fence })
     }
 
-    /// The key, as it is sent to nodes.
     #[must_use]
     pub fn to_wire(self) -> AttemptRef {
         AttemptRef { job_id: self.job.to_string(), attempt: self.attempt, fence: self.fence }
+    }
+
+    /// A span for log lines about the attempt. It has no parent, because an attempt outlives connections. Its level is
+    /// `ERROR`, so that warnings name the attempt even if `INFO` is filtered out.
+    #[must_use]
+    pub fn span(self) -> Span {
+        tracing::error_span!(parent: None, "attempt", job = %self.job, attempt = self.attempt, fence = self.fence)
     }
 
     /// The name of the attempt's directories: `<job>-<attempt>`.

@@ -16,7 +16,7 @@ use crate::{clock::Boot, key::AttemptKey};
 /// `lost_after / 3` old.
 const SENT_KEPT: usize = 65_536;
 /// How long send times are kept at least, unless there are too many.
-const SENT_KEPT_FOR: Duration = Duration::from_secs(600);
+const SEND_TIME_RETENTION_PERIOD: Duration = Duration::from_secs(600);
 
 /// Why an attempt may not be started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -24,7 +24,6 @@ pub enum NotAdmitted {
     /// The lease counts from a heartbeat whose send time is not known, or not known any more.
     #[error("the agent does not know the heartbeat from which its lease counts")]
     UnknownHeartbeat,
-    /// The lease ran out before the attempt was started.
     #[error("its lease had already run out")]
     TooLate,
 }
@@ -33,11 +32,11 @@ pub enum NotAdmitted {
 struct Lease {
     lost_after: Duration,
     deadline: Boot,
-    state: Holding,
+    state: LeaseState,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Holding {
+enum LeaseState {
     Running,
     /// Refused by the leader or past its deadline: the attempt must not run.
     Over,
@@ -57,7 +56,8 @@ impl LeaseTable {
     pub fn sent(&mut self, sequence: u64, now: Boot) {
         debug_assert!(self.sent.back().is_none_or(|(last, _)| *last < sequence), "heartbeat sequences grow");
         self.sent.push_back((sequence, now));
-        let keep = self.held.values().map(|lease| lease.lost_after).max().unwrap_or_default().max(SENT_KEPT_FOR);
+        let keep =
+            self.held.values().map(|lease| lease.lost_after).max().unwrap_or_default().max(SEND_TIME_RETENTION_PERIOD);
         while self.sent.len() > SENT_KEPT || self.sent.front().is_some_and(|(_, at)| at.plus(keep) < now) {
             self.sent.pop_front();
         }
@@ -75,14 +75,14 @@ impl LeaseTable {
         if deadline <= now {
             return Err(NotAdmitted::TooLate);
         }
-        self.held.insert(key, Lease { lost_after, deadline, state: Holding::Running });
+        self.held.insert(key, Lease { lost_after, deadline, state: LeaseState::Running });
         Ok(deadline)
     }
 
     /// Adds an attempt that an earlier process has started. It may run until `deadline`, which that process was
     /// granted.
     pub fn adopt(&mut self, key: AttemptKey, lost_after: Duration, deadline: Boot) {
-        self.held.insert(key, Lease { lost_after, deadline, state: Holding::Running });
+        self.held.insert(key, Lease { lost_after, deadline, state: LeaseState::Running });
     }
 
     /// The leader has extended the lease of `key` for heartbeat `sequence`. Returns the new deadline if it has moved.
@@ -90,7 +90,7 @@ impl LeaseTable {
         let sent = if crate::armed!("bug::lease-counts-from-the-answer") { now } else { self.send_time(sequence)? };
         let lease = self.held.get_mut(&key)?;
         let deadline = sent.plus(lease.lost_after);
-        let over = lease.state != Holding::Running || lease.deadline <= now;
+        let over = lease.state != LeaseState::Running || lease.deadline <= now;
         if (over && !crate::armed!("bug::lease-revived")) || deadline <= lease.deadline {
             return None;
         }
@@ -102,40 +102,39 @@ impl LeaseTable {
     #[must_use]
     pub fn deadline(&self, key: AttemptKey, now: Boot) -> Option<Boot> {
         let lease = self.held.get(&key)?;
-        (lease.state == Holding::Running && lease.deadline > now).then_some(lease.deadline)
+        (lease.state == LeaseState::Running && lease.deadline > now).then_some(lease.deadline)
     }
 
     /// The leader has refused `key`, which must not run any more.
     pub fn refuse(&mut self, key: AttemptKey) {
         if let Some(lease) = self.held.get_mut(&key)
-            && lease.state == Holding::Running
+            && lease.state == LeaseState::Running
         {
-            lease.state = Holding::Over;
+            lease.state = LeaseState::Over;
         }
     }
 
     /// Marks every lease whose deadline has passed.
     pub fn expire(&mut self, now: Boot) {
         for lease in self.held.values_mut() {
-            if lease.state == Holding::Running && lease.deadline <= now {
-                lease.state = Holding::Over;
+            if lease.state == LeaseState::Running && lease.deadline <= now {
+                lease.state = LeaseState::Over;
             }
         }
     }
 
     /// The attempts to kill: their lease is over, and they have not ended yet.
     pub fn over(&self) -> impl Iterator<Item = AttemptKey> + '_ {
-        self.held.iter().filter(|(_, lease)| lease.state == Holding::Over).map(|(key, _)| *key)
+        self.held.iter().filter(|(_, lease)| lease.state == LeaseState::Over).map(|(key, _)| *key)
     }
 
     /// Notes that no process of `key` is left. Returns whether the attempt had lost its lease before.
     pub fn ended(&mut self, key: AttemptKey) -> bool {
         self.held
             .get_mut(&key)
-            .is_some_and(|lease| std::mem::replace(&mut lease.state, Holding::Ended) == Holding::Over)
+            .is_some_and(|lease| std::mem::replace(&mut lease.state, LeaseState::Ended) == LeaseState::Over)
     }
 
-    /// Forgets the attempt.
     pub fn forget(&mut self, key: AttemptKey) {
         self.held.remove(&key);
     }
@@ -143,7 +142,7 @@ impl LeaseTable {
     /// The earliest deadline of the running attempts.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Boot> {
-        self.held.values().filter(|lease| lease.state == Holding::Running).map(|lease| lease.deadline).min()
+        self.held.values().filter(|lease| lease.state == LeaseState::Running).map(|lease| lease.deadline).min()
     }
 
     /// The shortest `lost_after` of all attempts. Ended attempts count too: the leader must not declare them lost
@@ -178,7 +177,7 @@ mod tests {
         Boot(Duration::from_secs(seconds))
     }
 
-    const LOST_AFTER: Duration = Duration::from_secs(10);
+    const LEASE_DURATION: Duration = Duration::from_secs(10);
 
     fn table() -> LeaseTable {
         let mut table = LeaseTable::default();
@@ -190,7 +189,7 @@ mod tests {
     #[test]
     fn an_attempt_runs_until_the_send_time_of_its_heartbeat_plus_lost_after() {
         let mut table = table();
-        assert_eq!(table.admit(key(1), 1, LOST_AFTER, at(105)), Ok(at(110)));
+        assert_eq!(table.admit(key(1), 1, LEASE_DURATION, at(105)), Ok(at(110)));
         assert_eq!(table.deadline(key(1), at(109)), Some(at(110)));
         assert_eq!(table.deadline(key(1), at(110)), None);
         table.expire(at(109));
@@ -202,7 +201,7 @@ mod tests {
     #[test]
     fn a_grant_counts_from_when_its_heartbeat_was_sent_not_from_when_it_arrives() {
         let mut table = table();
-        table.admit(key(1), 1, LOST_AFTER, at(104)).unwrap();
+        table.admit(key(1), 1, LEASE_DURATION, at(104)).unwrap();
         table.extend(key(1), 2, at(109));
         assert_eq!(table.next_deadline(), Some(at(113)));
         // An older extension that arrives late does not move the deadline back.
@@ -216,11 +215,11 @@ mod tests {
     #[test]
     fn an_adopted_attempt_keeps_its_deadline_until_the_new_session_extends_it() {
         let mut table = table();
-        table.adopt(key(1), LOST_AFTER, at(106));
+        table.adopt(key(1), LEASE_DURATION, at(106));
         assert_eq!(table.deadline(key(1), at(105)), Some(at(106)));
         assert_eq!(table.extend(key(1), 2, at(105)), Some(at(113)));
         assert_eq!(table.extend(key(1), 2, at(105)), None, "it has not moved");
-        table.adopt(key(2), LOST_AFTER, at(104));
+        table.adopt(key(2), LEASE_DURATION, at(104));
         assert_eq!(table.extend(key(2), 2, at(104)), None, "too late");
         table.expire(at(104));
         assert_eq!(table.over().collect::<Vec<_>>(), [key(2)]);
@@ -229,12 +228,12 @@ mod tests {
     #[test]
     fn an_expired_lease_is_never_revived() {
         let mut table = table();
-        table.admit(key(1), 1, LOST_AFTER, at(104)).unwrap();
+        table.admit(key(1), 1, LEASE_DURATION, at(104)).unwrap();
         // The extension arrives after the deadline, but before the expiry was noticed.
         table.extend(key(1), 2, at(111));
         table.expire(at(111));
         assert_eq!(table.deadline(key(1), at(111)), None);
-        table.admit(key(2), 2, LOST_AFTER, at(104)).unwrap();
+        table.admit(key(2), 2, LEASE_DURATION, at(104)).unwrap();
         table.refuse(key(2));
         table.extend(key(2), 2, at(104));
         assert_eq!(table.deadline(key(2), at(104)), None);
@@ -244,20 +243,20 @@ mod tests {
     #[test]
     fn too_late_and_unknown_heartbeats_are_not_admitted() {
         let mut table = table();
-        assert_eq!(table.admit(key(1), 1, LOST_AFTER, at(110)), Err(NotAdmitted::TooLate));
-        assert_eq!(table.admit(key(1), 3, LOST_AFTER, at(104)), Err(NotAdmitted::UnknownHeartbeat));
+        assert_eq!(table.admit(key(1), 1, LEASE_DURATION, at(110)), Err(NotAdmitted::TooLate));
+        assert_eq!(table.admit(key(1), 3, LEASE_DURATION, at(104)), Err(NotAdmitted::UnknownHeartbeat));
         assert_eq!(table.shortest(), None);
     }
 
     #[test]
     fn an_ended_attempt_is_not_killed_but_still_limits_the_heartbeat_interval() {
         let mut table = table();
-        table.admit(key(1), 1, LOST_AFTER, at(104)).unwrap();
+        table.admit(key(1), 1, LEASE_DURATION, at(104)).unwrap();
         assert!(!table.ended(key(1)));
         table.expire(at(200));
         table.refuse(key(1));
         assert_eq!(table.over().count(), 0);
-        assert_eq!(table.shortest(), Some(LOST_AFTER));
+        assert_eq!(table.shortest(), Some(LEASE_DURATION));
         table.forget(key(1));
         assert_eq!(table.shortest(), None);
     }

@@ -27,9 +27,9 @@ use crate::{
 };
 
 /// How often the thread reads the boot-time clock at least. Its own timer stands still while the machine is suspended.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const CLOCK_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause before a tree that has not ended yet is killed again.
-const KILL_AGAIN: Duration = Duration::from_millis(50);
+const KILL_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The process tree of an attempt. The agent reaches it through the watchdog, and also through the control group,
 /// because the watchdog may be stopped.
@@ -99,7 +99,6 @@ pub struct LeaseKeeper {
 }
 
 impl LeaseKeeper {
-    /// Starts the thread.
     pub fn start() -> io::Result<Self> {
         let leases = Leases { shared: Arc::default() };
         let shared = Arc::clone(&leases.shared);
@@ -107,7 +106,6 @@ impl LeaseKeeper {
         Ok(Self { leases, thread: Some(thread) })
     }
 
-    /// A handle to the leases.
     #[must_use]
     pub fn leases(&self) -> Leases {
         self.leases.clone()
@@ -194,7 +192,6 @@ impl Leases {
         was_over
     }
 
-    /// Forgets the attempt.
     pub fn forget(&self, key: AttemptKey) {
         self.change(|state| state.table.forget(key));
     }
@@ -239,7 +236,7 @@ fn watch(shared: &Shared) {
             match state.table.next_deadline() {
                 Some(deadline) => {
                     let now = Boot::now();
-                    let wait = deadline.until(now).min(LOOK_EVERY);
+                    let wait = deadline.until(now).min(CLOCK_POLL_INTERVAL);
                     state.looks_at = now.plus(wait);
                     shared.changed.wait_for(&mut state, wait);
                 }
@@ -252,10 +249,11 @@ fn watch(shared: &Shared) {
         }
         drop(state);
         for (key, tree) in doomed {
-            tracing::warn!(attempt = %key, "lease lost, killing the process tree");
+            let _span = key.span().entered();
+            tracing::warn!("lease lost, killing the process tree");
             tree.kill(Cause::LeaseLost);
         }
-        thread::sleep(KILL_AGAIN);
+        thread::sleep(KILL_RETRY_DELAY);
         state = shared.state.lock();
     }
 }

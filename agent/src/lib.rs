@@ -96,6 +96,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 use tokio_util::task::TaskTracker;
+use tracing::Instrument as _;
 
 use crate::{
     blocking_queue::BlockingQueue,
@@ -119,14 +120,14 @@ use crate::{
     trust::{
         enrol,
         identity::Identity,
-        renewal::{self, Issued, Renewal},
+        renewal::{self, IssueTime, Renewal},
         tls,
     },
     watchdog::handle::Program,
 };
 
 /// How long tasks that write to disk may take when the process ends.
-const FINISH_WITHIN: Duration = Duration::from_secs(2);
+const TASK_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The label that says how the agent keeps the processes of a job together: `cgroup2`, `cgroup1` or `process-tree`.
 pub const ISOLATION: &str = "hodei.isolation";
@@ -141,7 +142,7 @@ pub const KIND: (&str, &str) = ("hodei.agent", "2");
 const LONGEST_LABEL: usize = 256;
 
 /// How long an agent that a provider has started continues without a job and without a node.
-const ABANDONED_AFTER: Duration = Duration::from_secs(600);
+const ABANDONED_AGENT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Runs the agent, from its configuration to the end of the process.
 pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), Exit> {
@@ -178,7 +179,7 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), Exit> {
         .map_err(|error| Exit::other(format!("cannot look for GPUs: {error}")))?;
     let certificate = identity.certificate.clone();
     let (renewed, tls) = watch::channel(tls::client_config(identity)?);
-    let issued = Issued::of(&certificate);
+    let issued = IssueTime::of(&certificate);
     let renewal = Renewal::new(Arc::clone(&dir), servers.clone(), certificate, renewed, issued.clone());
     let options = Options {
         worker_id,
@@ -193,7 +194,7 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), Exit> {
         cgroup: config.cgroup.clone(),
         watchdog: Program::default(),
         container,
-        abandoned_after: config.is_provisioned().then_some(ABANDONED_AFTER),
+        abandoned_after: config.is_provisioned().then_some(ABANDONED_AGENT_TIMEOUT),
     };
     tokio::select! {
         ended = serve(dir, tls::TlsDialer::new(tls), options, shutdown) => ended,
@@ -242,12 +243,11 @@ async fn identify(config: &Config, dir: &Arc<DataDir>, servers: &[String]) -> Re
     Ok(identity)
 }
 
-/// The settings of [`serve`].
 pub struct Options {
     /// The worker's id, from the certificate.
     pub worker_id: String,
     /// When the certificate in use was issued.
-    pub issued: Issued,
+    pub issued: IssueTime,
     /// The addresses of the nodes to connect to first.
     pub servers: Vec<String>,
     /// How many jobs may run at the same time.
@@ -258,13 +258,10 @@ pub struct Options {
     pub labels: BTreeMap<String, String>,
     /// How long running jobs may continue after the agent is asked to stop.
     pub drain_timeout: Duration,
-    /// Whether people may run commands inside jobs.
     pub allows_exec: bool,
-    /// The users that jobs may run as.
     pub accounts: Accounts,
     /// The control group below which jobs get theirs, as a path from the top of the hierarchy; `None`: the agent's own.
     pub cgroup: Option<String>,
-    /// The program to start as a job's watchdog.
     pub watchdog: Program,
     /// The settings of the agent's container for jobs. `None` if the agent is not the first process of a container.
     pub container: Option<Container>,
@@ -283,7 +280,7 @@ pub async fn serve<D: Dial>(dir: Arc<DataDir>, dialer: D, options: Options, shut
         .map_err(failed)?;
     if cgroups.is_none() {
         tracing::warn!(
-            "control groups are not permitted here: if a job's watchdog and guardian both die, some of its processes may live on"
+            "cannot create cgroups: if a job's watchdog and guardian both die, some of its processes may survive"
         );
     }
     let id = dir.journal().session().to_string();
@@ -312,7 +309,7 @@ pub async fn serve<D: Dial>(dir: Arc<DataDir>, dialer: D, options: Options, shut
     let unused = shared.executor.slots.unused(Duration::ZERO);
     shared.tasks.spawn_blocking(move || unused.iter().for_each(|slot| slot.end()));
     shared.tasks.close();
-    let _ = timeout(FINISH_WITHIN, shared.tasks.wait()).await;
+    let _ = timeout(TASK_SHUTDOWN_TIMEOUT, shared.tasks.wait()).await;
     ended.map(|_| ())
 }
 
@@ -333,8 +330,8 @@ fn take_over(shared: &Arc<Shared>, alive: LiveAttempt) {
     let attempt = Arc::new(attempt);
     shared.leases.adopt(attempt.key, intent.terms.lost_after, deadline);
     shared.roster.insert(Arc::clone(&attempt));
-    let executor = Arc::clone(&shared.executor);
-    shared.tasks.spawn(async move { executor.adopt(attempt, live_job, intent).await });
+    let (executor, span) = (Arc::clone(&shared.executor), attempt.key.span());
+    shared.tasks.spawn(async move { executor.adopt(attempt, live_job, intent).await }.instrument(span));
 }
 
 fn share(

@@ -14,10 +14,10 @@ use parking_lot::Mutex;
 
 use crate::clock::wall_ms;
 
-const KEPT_FOR: Duration = Duration::from_secs(35);
+const SAMPLE_MAX_AGE: Duration = Duration::from_secs(35);
 
 #[derive(Default)]
-struct Cached {
+struct StatsCache {
     stats: Option<WorkerStats>,
     asked: Option<Instant>,
     cpu: Option<(Instant, u64)>,
@@ -26,7 +26,7 @@ struct Cached {
 /// What the machine uses. Cheap to clone.
 #[derive(Clone)]
 pub struct Metrics {
-    cached: Arc<Mutex<Cached>>,
+    cached: Arc<Mutex<StatsCache>>,
     dir: PathBuf,
 }
 
@@ -41,7 +41,7 @@ impl Metrics {
     #[must_use]
     pub fn current(&self) -> Option<WorkerStats> {
         let mut cached = self.cached.lock();
-        if cached.asked.is_none_or(|asked| asked.elapsed() >= KEPT_FOR) {
+        if cached.asked.is_none_or(|asked| asked.elapsed() >= SAMPLE_MAX_AGE) {
             cached.asked = Some(Instant::now());
             let this = self.clone();
             drop(tokio::task::spawn_blocking(move || this.refresh()));

@@ -58,7 +58,6 @@ const UNBEGUN: &str = "its agent was killed before it started the job";
 /// What an earlier process has left.
 #[derive(Default)]
 pub struct Recovered {
-    /// Attempts that have ended.
     pub ended: Vec<Attempt>,
     /// Attempts whose processes still run.
     pub alive: Vec<LiveAttempt>,
@@ -80,13 +79,10 @@ pub struct Recovered {
 
 /// An attempt whose watchdog lives.
 pub struct LiveAttempt {
-    /// The attempt. As far as is known, its process runs.
     pub attempt: Attempt,
-    /// Its watchdog.
     pub live_job: LiveJob,
     /// Until when the attempt may run.
     pub deadline: Boot,
-    /// The intent of the attempt.
     pub intent: Intent,
 }
 
@@ -174,10 +170,10 @@ pub fn recover(dir: &DataDir) -> io::Result<Recovered> {
 /// Recovers the attempts of all watchdogs at the same time, so that healthy jobs do not wait for a stuck watchdog. Each
 /// watchdog gets a thread. There are at most as many as the agent has places, plus those with unacknowledged results.
 fn side_by_side(dir: &DataDir, records: Vec<(PathBuf, Intent)>) -> io::Result<Recovered> {
-    let mut watchdogs: BTreeMap<PathBuf, Vec<Unfinished>> = BTreeMap::new();
+    let mut watchdogs: BTreeMap<PathBuf, Vec<UnfinishedAttempt>> = BTreeMap::new();
     for (record, intent) in records {
         let watchdog = intent.watchdog(&dir.slots(), &record);
-        watchdogs.entry(watchdog.dir.clone()).or_default().push(Unfinished { record, intent, watchdog });
+        watchdogs.entry(watchdog.dir.clone()).or_default().push(UnfinishedAttempt { record, intent, watchdog });
     }
     let patience = RecoveryTimeout::new();
     thread::scope(|scope| {
@@ -190,14 +186,14 @@ fn side_by_side(dir: &DataDir, records: Vec<(PathBuf, Intent)>) -> io::Result<Re
             .collect();
         let mut found = Recovered::default();
         for look in looks? {
-            found.add(look.join().map_err(|_| io::Error::other("the recovery of an attempt has failed"))??);
+            found.add(look.join().map_err(|_| io::Error::other("the thread that recovers an attempt panicked"))??);
         }
         Ok(found)
     })
 }
 
 /// An attempt without a result in the journal.
-struct Unfinished {
+struct UnfinishedAttempt {
     record: PathBuf,
     intent: Intent,
     watchdog: WatchdogAddress,
@@ -266,7 +262,7 @@ fn remove(dir: &Path) {
 fn recover_watchdog(
     dir: &DataDir,
     watchdog: &Path,
-    attempts: &[Unfinished],
+    attempts: &[UnfinishedAttempt],
     patience: &RecoveryTimeout,
 ) -> io::Result<Recovered> {
     let mut found = Recovered::default();
@@ -312,9 +308,15 @@ fn recover_watchdog(
 
 /// Recovers an attempt that does not run any more. With `lives`, its watchdog still runs with another attempt, so no
 /// process of this one is left.
-fn recover_ended(dir: &DataDir, left: &Unfinished, lives: bool, patience: &RecoveryTimeout) -> io::Result<Recovered> {
-    let Unfinished { record, intent, watchdog } = left;
+fn recover_ended(
+    dir: &DataDir,
+    left: &UnfinishedAttempt,
+    lives: bool,
+    patience: &RecoveryTimeout,
+) -> io::Result<Recovered> {
+    let UnfinishedAttempt { record, intent, watchdog } = left;
     let key = intent.key();
+    let _span = key.span().entered();
     let noted = || watchdog.attempt.as_ref().map_or(Ok(None), |attempt| Note::read(&watchdog.dir, attempt));
     let report = FinalReport::read(record).and_then(|report| report.map_or_else(noted, |report| Ok(Some(report))));
     if let Ok(Some(FinalReport { outcome: AttemptOutcome::NotStarted(why), .. })) = &report
@@ -333,7 +335,7 @@ fn recover_ended(dir: &DataDir, left: &Unfinished, lives: bool, patience: &Recov
         }
         Ok(None) => {}
         Err(error) => {
-            tracing::error!(attempt = %key, %error, "cannot read the final report of its watchdog");
+            tracing::error!(%error, "cannot read the final report of its watchdog");
             is_traceless = false;
         }
     }
@@ -349,7 +351,7 @@ fn recover_ended(dir: &DataDir, left: &Unfinished, lives: bool, patience: &Recov
 }
 
 /// Makes the result of an attempt that ended without an agent, and writes it durably.
-fn inherit(dir: &DataDir, left: &Unfinished, final_report: FinalReport) -> io::Result<JobResult> {
+fn inherit(dir: &DataDir, left: &UnfinishedAttempt, final_report: FinalReport) -> io::Result<JobResult> {
     let (record, key) = (left.record.as_path(), left.intent.key());
     crate::failpoint!("recover::before-inherit");
     let complete = |upto| final_report.rest(record).and_then(|rest| rest::complete(record, &upto, rest));
@@ -359,7 +361,7 @@ fn inherit(dir: &DataDir, left: &Unfinished, final_report: FinalReport) -> io::R
         Err(error) if error.kind() != io::ErrorKind::InvalidData => return Err(error),
         lacking => {
             if let Err(error) = lacking {
-                tracing::error!(attempt = %key, %error, "its log is not complete");
+                tracing::error!(%error, "the job's log is incomplete");
             }
             rest::incomplete(record)?.1
         }
@@ -398,7 +400,7 @@ impl Recovered {
 fn delivers(record: &Path, key: AttemptKey, result: JobResult) -> io::Result<Recovered> {
     let (index, last) = spool::recover(record, u64::MAX)?;
     let promised = result.log.as_ref().map_or(0, |log| log.last_sequence);
-    tracing::info!(attempt = %key, last, "found an attempt that has ended");
+    tracing::info!(parent: &key.span(), last, "found an attempt that has ended");
     let ended = vec![Attempt::recovered(key, Log::recovered(index, last, promised), Some(result))];
     Ok(Recovered { ended, adopted: vec![key.to_wire()], ..Recovered::default() })
 }
@@ -406,13 +408,13 @@ fn delivers(record: &Path, key: AttemptKey, result: JobResult) -> io::Result<Rec
 /// Declines an attempt that certainly never had a process. The files that prove this stay until the cluster knows the
 /// session, because this agent may be killed, too.
 fn declines(key: AttemptKey, slot: Option<&str>, why: impl Into<Decline>) -> Recovered {
-    tracing::info!(attempt = %key, "found an attempt that never began");
+    tracing::info!(parent: &key.span(), "found an attempt that never started");
     let slots = slot.map(str::to_owned).into_iter().collect();
     Recovered { declined: vec![(key, why.into())], adopted: vec![key.to_wire()], slots, ..Recovered::default() }
 }
 
 fn leaves(record: &Path, intent: &Intent, dead: bool) -> io::Result<Recovered> {
-    tracing::warn!(attempt = %intent.key(), "found an attempt that has no watchdog any more");
+    tracing::warn!(parent: &intent.key().span(), "found an attempt whose watchdog is gone");
     let slots = intent.slot().map(str::to_owned).into_iter().collect();
     Ok(Recovered { slots, ..ends(record, intent.key(), dead)? })
 }
@@ -434,7 +436,7 @@ fn goes_on(record: &Path, intent: &Intent, live_job: LiveJob, deadline: Boot) ->
     let key = intent.key();
     let progress = Progress::read(&live_job.output.progress)?;
     let (index, last) = spool::recover(record, progress.last_sequence)?;
-    tracing::info!(attempt = %key, pid = live_job.pid, last, "adopted a running attempt");
+    tracing::info!(parent: &key.span(), pid = live_job.pid, last, "adopted a running attempt");
     // The gateway records a gap for the entries that a damaged spool has lost.
     let log = Log::recovered(index, progress.last_sequence, 0);
     let attempt = Attempt::adopted(key, log, live_job.pid, intent.needs, intent.gpus.clone());

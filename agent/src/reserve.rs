@@ -34,7 +34,6 @@ pub struct Reserve {
 }
 
 impl Reserve {
-    /// The reserve of the agent with this data directory.
     #[must_use]
     pub fn of(root: &Path) -> Self {
         Self { dir: root.join(NAME) }

@@ -93,11 +93,9 @@ impl Heartbeat {
 /// What to do next when the stream has room.
 #[allow(clippy::large_enum_variant, reason = "it is returned and used at once")]
 pub enum Outgoing {
-    /// Send this message.
     Message(WorkerMessage),
     /// Read a part of an attempt's log from disk first.
     Read(Arc<Attempt>, crate::log::SpoolRange),
-    /// Nothing for now.
     Nothing,
 }
 
@@ -210,7 +208,6 @@ impl Roster {
         self.inner.lock().attempts.get(&key).cloned()
     }
 
-    /// All attempts.
     #[must_use]
     pub fn all(&self) -> Vec<Arc<Attempt>> {
         self.inner.lock().attempts.values().cloned().collect()
@@ -289,7 +286,6 @@ impl Roster {
         self.inner.lock().assign_places();
     }
 
-    /// Asks for a heartbeat before its regular time.
     pub fn heartbeat(&self, why: Heartbeat) {
         let at = Instant::now() + why.patience();
         let mut inner = self.inner.lock();

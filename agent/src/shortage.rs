@@ -31,10 +31,10 @@ use crate::{
 };
 
 /// How often the stocks are read at most.
-const EVERY: Duration = Duration::from_secs(1);
+const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the agent takes no jobs after one could not be started because the machine lacks something, even if no
 /// stock is short.
-const AFTER_FAILURE: Duration = Duration::from_secs(10);
+const START_FAILURE_BACKOFF: Duration = Duration::from_secs(10);
 
 /// The amount that is left of one resource.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,7 +73,7 @@ const WRITABLE: &str = "a writable disk";
 const PROBE: &str = ".writable";
 
 #[derive(Default)]
-struct Known {
+struct ShortageState {
     /// The names of the stocks that are short, and a message about them.
     short: BTreeSet<&'static str>,
     text: String,
@@ -86,7 +86,7 @@ struct Known {
 /// What the machine lacks. Cheap to clone.
 #[derive(Clone)]
 pub struct Shortage {
-    known: Arc<Mutex<Known>>,
+    known: Arc<Mutex<ShortageState>>,
     /// Where jobs work.
     dir: PathBuf,
     reserve: Reserve,
@@ -107,12 +107,12 @@ impl Shortage {
     #[must_use]
     pub fn current(&self) -> String {
         let mut known = self.known.lock();
-        if !known.looking && known.looked.is_none_or(|looked| looked.elapsed() >= EVERY) {
+        if !known.looking && known.looked.is_none_or(|looked| looked.elapsed() >= MIN_CHECK_INTERVAL) {
             known.looking = true;
             let this = self.clone();
             drop(tokio::task::spawn_blocking(move || this.look()));
         }
-        let failed = known.failed.as_ref().filter(|(_, at)| at.elapsed() < AFTER_FAILURE);
+        let failed = known.failed.as_ref().filter(|(_, at)| at.elapsed() < START_FAILURE_BACKOFF);
         if known.text.is_empty() { failed.map(|(why, _)| why.clone()).unwrap_or_default() } else { known.text.clone() }
     }
 
@@ -142,7 +142,7 @@ impl Shortage {
         let stocks = stocks(&self.dir);
         let unwritable = if self.is_doubtful() { try_to_write(&self.dir).err() } else { None };
         let mut known = self.known.lock();
-        known.failed.take_if(|(_, at)| at.elapsed() >= AFTER_FAILURE);
+        known.failed.take_if(|(_, at)| at.elapsed() >= START_FAILURE_BACKOFF);
         let short: Vec<_> = stocks.iter().filter(|stock| stock.is_short(known.short.contains(stock.what))).collect();
         let unwritable = unwritable.map(|error| (WRITABLE, format!("{WRITABLE}: {}: {error}", self.dir.display())));
         let lacks = || short.iter().map(|stock| (stock.what, stock.text(&self.dir))).chain(unwritable.clone());
@@ -158,7 +158,7 @@ impl Shortage {
         }
         if changed {
             if text.is_empty() {
-                tracing::info!("nothing is short any more: the agent takes jobs again");
+                tracing::info!("resources are available again: the agent takes jobs again");
             } else {
                 tracing::warn!(lacks = text, "the agent takes no jobs");
             }
@@ -290,7 +290,7 @@ mod tests {
         let shortage = Shortage::new(dir.path().to_owned(), Reserve::of(dir.path()), || {});
         shortage.failed("cannot start jobs: no space");
         assert!(shortage.current().contains(':'));
-        let long_ago = Instant::now().checked_sub(AFTER_FAILURE).unwrap();
+        let long_ago = Instant::now().checked_sub(START_FAILURE_BACKOFF).unwrap();
         shortage.known.lock().failed = Some((String::new(), long_ago));
         assert_eq!(shortage.current(), shortage.known.lock().text);
     }

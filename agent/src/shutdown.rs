@@ -10,9 +10,9 @@ use tokio::{
 use crate::{attempt::Stop, roster::Roster};
 
 /// The longest grace period of jobs that are handed back. Whoever stops the agent has to wait for it.
-pub const GRACE_AT_MOST: Duration = Duration::from_secs(30);
+pub const MAX_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// How long the nodes may take to acknowledge the results of jobs that were killed.
-const HAND_BACK_WITHIN: Duration = Duration::from_secs(5);
+const HAND_BACK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How the process ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +37,6 @@ impl Shutdown {
         (sender, Self { requests })
     }
 
-    /// Waits until the process is asked to end.
     pub async fn requested(&self) {
         self.at_least(1).await;
     }
@@ -60,7 +59,7 @@ impl Shutdown {
         tokio::select! {
             () = drained => Ending::Drained,
             () = self.at_least(2) => {
-                tracing::warn!("asked to stop again: ending at once");
+                tracing::warn!("asked to stop again: exiting immediately");
                 Ending::AtOnce
             }
         }
@@ -79,8 +78,8 @@ async fn hand_back(roster: &Roster, patience: Duration) {
         return;
     }
     tracing::warn!("jobs still run: they get SIGTERM, their grace period and SIGKILL, and are handed back");
-    roster.all().iter().for_each(|attempt| attempt.stop(Stop::HandBack { within: GRACE_AT_MOST }));
-    if timeout(GRACE_AT_MOST + HAND_BACK_WITHIN, roster.empty()).await.is_err() {
+    roster.all().iter().for_each(|attempt| attempt.stop(Stop::HandBack { within: MAX_GRACE_PERIOD }));
+    if timeout(MAX_GRACE_PERIOD + HAND_BACK_TIMEOUT, roster.empty()).await.is_err() {
         tracing::warn!("the nodes have not acknowledged everything; the rest stays on disk for the next start");
     }
 }

@@ -35,7 +35,6 @@ pub struct Socket(OwnedFd);
 /// A message, and the descriptors that came with it.
 #[derive(Debug)]
 pub struct Received {
-    /// The text.
     pub bytes: Vec<u8>,
     /// In the order in which they were sent.
     pub descriptors: Vec<OwnedFd>,

@@ -24,7 +24,7 @@ fn is_static() -> bool {
 }
 
 /// How long `getent` and `id` may take. A directory may be far away.
-const PATIENCE: Duration = Duration::from_secs(10);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Makes a static glibc load no shared library when it looks up a user or a host. Call this before the first such
 /// lookup. Does nothing in a dynamic build.
@@ -106,7 +106,7 @@ fn ask(program: &str, arguments: &[&str]) -> io::Result<Option<String>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         child => child?,
     };
-    let by = Instant::now() + PATIENCE;
+    let by = Instant::now() + LOOKUP_TIMEOUT;
     let ended = loop {
         if let Some(ended) = child.try_wait()? {
             break ended;

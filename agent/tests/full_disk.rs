@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::fake::{self, Agent, COOPERATIVE, Cluster, Dir, Node, TIMEOUT, script, shell, text};
+use crate::fake::{self, Agent, COOPERATIVE, Cluster, Dir, Node, WAIT_TIMEOUT, script, shell, text};
 use nix::mount::{MntFlags, MsFlags, mount, umount, umount2};
 
 /// A small tmpfs, mounted until this is dropped.
@@ -32,7 +32,7 @@ impl Disk {
 impl Drop for Disk {
     fn drop(&mut self) {
         // The last watchdog may still be running.
-        let deadline = Instant::now() + TIMEOUT;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while umount(&self.0).is_err() {
             if Instant::now() >= deadline {
                 let _ = umount2(&self.0, MntFlags::MNT_DETACH);

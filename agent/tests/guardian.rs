@@ -15,7 +15,7 @@ use hodei_agent::{cgroup::CgroupRoot, key::AttemptKey};
 use nix::sys::signal::Signal;
 
 /// How soon all processes must be gone. This is far shorter than every lease here.
-const SOON: Duration = Duration::from_secs(5);
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The job's last process has another parent, session and process group than the main process. It prints its own
 /// number.
@@ -70,7 +70,7 @@ impl Scene {
         for pid in [self.main, self.child, self.watchdog, self.guardian] {
             until_gone(pid).await;
         }
-        assert!(begun.elapsed() < SOON, "{:?}", begun.elapsed());
+        assert!(begun.elapsed() < KILL_TIMEOUT, "{:?}", begun.elapsed());
     }
 
     /// Checks that the end of the attempt is reported exactly once. An agent that still runs sends a result. A new

@@ -6,7 +6,7 @@ use crate::fake::{Agent, COOPERATIVE, Cluster, Dir, Node, printed_pid, script, t
 use hodei_proto::v1::{CancelAttempt, node_message::Kind};
 
 /// How long the remaining processes may continue to write output.
-const LONGEST: Duration = Duration::from_secs(5);
+const MAX_LINGER_TIME: Duration = Duration::from_secs(5);
 
 #[tokio::test]
 async fn an_output_filter_can_write_the_last_lines() {
@@ -31,7 +31,7 @@ async fn remaining_processes_that_keep_writing_are_killed_after_a_limit_or_by_a_
     let key = cluster.run(script(talks)).await;
     let child = printed_pid(&cluster, key).await;
     assert_eq!(cluster.result(key).await.reason.unwrap().exit_code, Some(0));
-    assert!(begun.elapsed() >= LONGEST, "{:?}", begun.elapsed());
+    assert!(begun.elapsed() >= MAX_LINGER_TIME, "{:?}", begun.elapsed());
     until_gone(child).await;
 
     let begun = Instant::now();
@@ -43,6 +43,6 @@ async fn remaining_processes_that_keep_writing_are_killed_after_a_limit_or_by_a_
         CancelAttempt { attempt: Some(key.to_wire()), session_id, reason: "enough".into(), grace_period_ms: 50 };
     cluster.send(Kind::Cancel(cancel)).await;
     assert_eq!(cluster.result(key).await.reason.unwrap().kind, "exited", "the main process had already ended");
-    assert!(begun.elapsed() < LONGEST, "{:?}", begun.elapsed());
+    assert!(begun.elapsed() < MAX_LINGER_TIME, "{:?}", begun.elapsed());
     until_gone(child).await;
 }

@@ -14,5 +14,6 @@ mod nodes;
 mod process;
 mod renewal;
 mod slots;
+mod spans;
 mod victim;
 mod watchdog;

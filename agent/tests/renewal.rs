@@ -8,7 +8,7 @@ use hodei_agent::{
     data_dir::DataDir,
     trust::{
         identity::Identity,
-        renewal::{Issued, Renewal},
+        renewal::{IssueTime, Renewal},
         tls,
     },
 };
@@ -18,7 +18,7 @@ use tokio::{sync::watch, time::timeout};
 
 const WORKER: &str = "w-7";
 /// How long the renewal may take. It begins at once.
-const SOON: Duration = Duration::from_secs(3);
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 struct Agent {
     ca: Arc<Ca>,
@@ -49,13 +49,13 @@ impl Agent {
         Identity::load(&self.dir.pki()).unwrap().unwrap()
     }
 
-    /// Runs the renewal until the agent has a certificate that need not be renewed, for [`SOON`] at most.
+    /// Runs the renewal until the agent has a certificate that need not be renewed, for [`RENEWAL_TIMEOUT`] at most.
     async fn renew(&self, nodes: &[&Node]) {
         let identity = self.identity();
         let certificate = identity.certificate.clone();
         let (renewed, mut config) = watch::channel(tls::client_config(identity).unwrap());
         let servers = nodes.iter().map(|node| node.address.clone()).collect();
-        let renewal = Renewal::new(self.dir.clone(), servers, certificate, renewed, Issued::default());
+        let renewal = Renewal::new(self.dir.clone(), servers, certificate, renewed, IssueTime::default());
         let good = async {
             while config.changed().await.is_ok() {
                 if !self.is_due() {
@@ -64,7 +64,7 @@ impl Agent {
             }
         };
         tokio::select! {
-            _ = timeout(SOON, good) => {}
+            _ = timeout(RENEWAL_TIMEOUT, good) => {}
             () = renewal.run() => unreachable!(),
         }
     }

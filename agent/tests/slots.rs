@@ -31,7 +31,7 @@ use hodei_proto::v1::{CancelAttempt, SecretValue, node_message::Kind};
 use nix::sys::signal::Signal;
 
 /// The lease of a job that is not extended.
-const LEASE: Duration = Duration::from_millis(300);
+const SHORT_LEASE_DURATION: Duration = Duration::from_millis(300);
 
 fn sleeps(seconds: &str) -> Launch {
     let image = Image {
@@ -41,8 +41,17 @@ fn sleeps(seconds: &str) -> Launch {
         directory: c_string("/").unwrap(),
         user: None,
     };
-    let (deadline, limits, masked) = (Boot::now().plus(LEASE), Vec::new(), Vec::new());
-    Launch { image, cgroup: None, limits, is_alone: false, deadline, timeout: None, grace: LEASE, masked }
+    let (deadline, limits, masked) = (Boot::now().plus(SHORT_LEASE_DURATION), Vec::new(), Vec::new());
+    Launch {
+        image,
+        cgroup: None,
+        limits,
+        is_alone: false,
+        deadline,
+        timeout: None,
+        grace: SHORT_LEASE_DURATION,
+        masked,
+    }
 }
 
 async fn end(reports: &mut Reports) -> End {

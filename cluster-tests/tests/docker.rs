@@ -50,6 +50,18 @@ async fn a_missing_image_is_reported_and_other_jobs_run() {
 }
 
 #[tokio::test]
+async fn a_job_fails_with_advice_if_the_agent_is_linked_dynamically() {
+    let Some(docker) = DockerCluster::start().await else { return };
+    docker.offer(&["--set", "agent=/bin/bash"]);
+    let provider = docker.ok(&["provider", "get", "docker"]);
+    assert!(provider.contains("/bin/bash is linked dynamically"), "{provider}");
+    let job = docker.submit(BUSYBOX, "true");
+    assert_eq!(docker.run(&["job", "wait", &job, "--timeout", "60s"]).status.code(), Some(125));
+    let reason = &docker.json(&["job", "get", &job])["reason"];
+    assert!(reason["kind"] == "not_provisioned" && reason.to_string().contains("+crt-static"), "{reason}");
+}
+
+#[tokio::test]
 async fn a_job_outlives_its_node_and_the_end_of_its_engine_is_noticed() {
     let Some(mut docker) = DockerCluster::start().await else { return };
     let gate = "while [ ! -e /gate ]; do sleep 0.05; done; echo through";

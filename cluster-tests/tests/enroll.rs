@@ -177,7 +177,7 @@ async fn a_refused_enrolment_says_why_and_leaves_nothing() {
     let key = person.config().join("hodei/identity/key.pem");
     let before = fs::read(&key).unwrap();
     let output = person.enroll(address, &cluster.token("user").await).await.expect(2);
-    assert_one_line(&output, "is there already");
+    assert_one_line(&output, "already exists");
     assert_eq!(fs::read(&key).unwrap(), before);
     Person::new(&cluster, "erin").refused(address, &token, 77, "used").await;
 

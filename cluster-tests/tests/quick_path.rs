@@ -130,7 +130,10 @@ async fn job_run_ends_as_the_job_does() {
     let full = fs::OpenOptions::new().write(true).open("/dev/full").unwrap();
     let output = tokio::task::spawn_blocking(move || run.stdout(full).output().unwrap()).await.unwrap();
     let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.code() == Some(1) && said.contains("goes on") && said.contains("cannot write"), "{said}");
+    assert!(
+        output.status.code() == Some(1) && said.contains("keeps running") && said.contains("cannot write"),
+        "{said}"
+    );
     cluster.wait_state("shown", "Running").await;
 }
 

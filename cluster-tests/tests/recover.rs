@@ -31,12 +31,12 @@ async fn a_recovered_node_continues_alone_and_ignores_the_others() {
     assert!(code == Some(2) && said.contains("in use"), "{code:?} {said}");
     cluster.nodes[0].kill();
     let (code, said) = recover(&cluster, 0, &["--accept-data-loss"]);
-    assert!(code == Some(2) && said.contains("node 2") && said.contains("still there"), "{code:?} {said}");
+    assert!(code == Some(2) && said.contains("node 2") && said.contains("still running"), "{code:?} {said}");
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();
     let (code, said) = recover(&cluster, 0, &[]);
     assert!(
-        code == Some(2) && said.contains("--accept-data-loss") && said.contains("1 jobs that wait"),
+        code == Some(2) && said.contains("--accept-data-loss") && said.contains("1 pending jobs"),
         "{code:?} {said}"
     );
 
@@ -67,7 +67,7 @@ async fn a_recovered_node_continues_alone_and_ignores_the_others() {
     cluster.wait_healthy(2).await;
     let (code, said) = recover(&cluster, 2, &["--accept-data-loss"]);
     assert!(
-        code == Some(2) && said.contains("still there"),
+        code == Some(2) && said.contains("still running"),
         "a lost node cannot recover beside the first one: {code:?} {said}"
     );
 }

@@ -144,5 +144,8 @@ async fn a_removed_node_cannot_be_replaced() {
     let process = cluster.nodes[2].process();
     assert!(!process.exit(WAIT_TIMEOUT).await.success());
     let output = process.stderr_text();
-    assert!(output.contains("HODEI-STORAGE-01") && output.contains("is not, or no longer, a party"), "{output}");
+    assert!(
+        output.contains("HODEI-STORAGE-01") && output.contains("is unknown to this cluster, or was revoked"),
+        "{output}"
+    );
 }

@@ -1,4 +1,4 @@
-//! The flags with which a node is made and started.
+//! The flags of the commands that create or start a node.
 
 use std::path::PathBuf;
 
@@ -12,28 +12,27 @@ use hodei_server::{
 /// Flags, and their environment variables, of the commands that open a node's data directory.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct NodeArgs {
-    /// Directory where the node keeps everything [default: /var/lib/hodei, or ~/.local/share/hodei if not root]
+    /// Data directory of the node [default: /var/lib/hodei, or ~/.local/share/hodei if not root]
     #[arg(long, env = "HODEI_DATA_DIR", value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
     /// Address and port for peers, agents and clients [default: 0.0.0.0:50051]
     #[arg(long, env = "HODEI_LISTEN", value_name = "A")]
     pub listen: Option<String>,
-    /// Address where others reach this node [default: the listening one; the default route's for 0.0.0.0]
+    /// Address to advertise to other nodes and agents [default: that of --listen; for 0.0.0.0, that of the default route]
     #[arg(long, env = "HODEI_ADVERTISE", value_name = "A")]
     pub advertise: Option<String>,
     /// Address and port for HTTP, or off [default: the same host, port 8080]
     #[arg(long, env = "HODEI_HTTP", value_name = "A|off")]
     pub http: Option<Http>,
-    #[allow(missing_docs, reason = "clap would show the text as the command's own")]
     #[command(flatten)]
     pub web: WebArgs,
-    /// Time after an upgrade until this node agrees to finalize it, which cannot be undone [default: 7d]
+    /// Delay before this node agrees to finalize an upgrade, which cannot be undone [default: 7d]
     #[arg(long, env = "HODEI_FINALIZE_AFTER", value_name = "SPAN|never")]
     pub finalize_after: Option<FinalizeAfter>,
     /// Configuration file (TOML)
     #[arg(long, env = "HODEI_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Print the resulting configuration and stop
+    /// Print the effective configuration and exit
     #[arg(long)]
     pub dump_config: bool,
 }
@@ -41,10 +40,10 @@ pub struct NodeArgs {
 /// Flags for the port for HTTP.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct WebArgs {
-    /// Another name or address of this node for browsers, which its HTTP certificate names; may be repeated
+    /// Additional host name or address for the node's HTTP certificate; may be repeated
     #[arg(long = "http-name", env = "HODEI_HTTP_NAME", value_delimiter = ',', value_name = "HOST")]
     pub http_names: Vec<String>,
-    /// Certificate chain (PEM) for HTTP, in place of the cluster's own
+    /// Certificate chain (PEM) for HTTP, instead of one from the cluster's CA
     #[arg(long, env = "HODEI_HTTP_CERT", value_name = "FILE")]
     pub http_cert: Option<PathBuf>,
     /// Private key (PEM) of --http-cert
@@ -56,7 +55,7 @@ pub struct WebArgs {
         env = "HODEI_HTTP_ALLOW_ORIGIN",
         value_delimiter = ',',
         value_name = "ORIGIN",
-        help = "Origin whose pages may use the HTTP API, such as https://ci.example.com; may be repeated"
+        help = "Origin that may call the HTTP API (CORS), such as https://ci.example.com; may be repeated"
     )]
     pub http_allow_origins: Vec<String>,
 }

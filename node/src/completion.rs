@@ -6,16 +6,15 @@ use hodei_cli::{Cli, exit::CommandResult, output};
 
 use crate::Command;
 
-/// Print a script that completes commands and options in a shell.
+/// Print a shell completion script.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  source <(hodei-node completion bash)")]
 pub struct Args {
-    /// Which shell
+    /// The shell to complete for
     shell: Shell,
 }
 
 impl Args {
-    /// Prints the script.
     pub fn run(self) -> CommandResult {
         let mut script = Vec::new();
         clap_complete::generate(self.shell, &mut Cli::<Command>::command(), "hodei-node", &mut script);

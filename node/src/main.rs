@@ -1,4 +1,4 @@
-//! `hodei-node`: a node of a Hodei cluster, and the command line for all that people do with the cluster.
+//! `hodei-node`: a node of a Hodei cluster, and the command line for users and operators.
 
 mod args;
 mod commands;
@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use clap::Subcommand;
 use hodei_cli::{
     Cli, Global,
-    exit::{self, CommandResult, Failure},
+    exit::{self, CommandFuture, Failure},
     output::Format,
 };
 
@@ -27,16 +27,16 @@ enum Command {
     Node(commands::Command),
     #[command(flatten)]
     Cluster(hodei_cli::Command),
-    /// Print a script that completes commands and options in a shell
+    /// Print a shell completion script
     Completion(completion::Args),
 }
 
 impl Command {
-    async fn run(self, global: Global) -> CommandResult {
+    fn run(self, global: &Global) -> CommandFuture<'_> {
         match self {
-            Self::Node(command) => command.run(&global).await,
-            Self::Cluster(command) => command.run(global).await,
-            Self::Completion(args) => args.run(),
+            Self::Node(command) => command.run(global),
+            Self::Cluster(command) => command.run(global),
+            Self::Completion(args) => Box::pin(async move { args.run() }),
         }
     }
 }
@@ -49,7 +49,7 @@ fn main() -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return end(&Failure::other(format!("cannot start the runtime: {error}")), format),
     };
-    match runtime.block_on(cli.command.run(cli.global)) {
+    match runtime.block_on(cli.command.run(&cli.global)) {
         Ok(code) => ExitCode::from(code),
         Err(failure) => end(&failure, format),
     }

@@ -30,7 +30,7 @@ use tokio::{
 };
 use tokio_rustls::TlsConnector;
 
-const SOON: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Sends a request, and returns the status and the JSON of the answer.
 async fn ask(mut stream: impl AsyncRead + AsyncWrite + Unpin, line: &str, headers: &str, body: &str) -> (u16, Value) {
@@ -42,7 +42,7 @@ async fn ask(mut stream: impl AsyncRead + AsyncWrite + Unpin, line: &str, header
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut answer = Vec::new();
     // A server may close a TLS connection without saying so.
-    let _ = timeout(SOON, stream.read_to_end(&mut answer)).await.expect("an answer in time");
+    let _ = timeout(RESPONSE_TIMEOUT, stream.read_to_end(&mut answer)).await.expect("an answer in time");
     let answer = String::from_utf8(answer).unwrap();
     let (head, body) = answer.split_once("\r\n\r\n").unwrap_or_else(|| panic!("{answer:?}"));
     let json = body.find('{').zip(body.rfind('}')).and_then(|(from, to)| serde_json::from_str(&body[from..=to]).ok());
@@ -80,7 +80,7 @@ async fn the_api_is_served_on_all_ways() {
     let node = tokio::spawn(app::serve(node, identity, Ready::Accepts, hodei_http::router));
 
     // Through the proxy, over HTTP/2. The first server of the list does not exist.
-    let client = Client::to(vec!["127.0.0.1:1".to_owned(), secure.to_string()], tls.clone(), SOON);
+    let client = Client::to(vec!["127.0.0.1:1".to_owned(), secure.to_string()], tls.clone(), RESPONSE_TIMEOUT);
     let proxy = Proxy::open(client, 0).await.unwrap();
     let (address, key) = proxy.url().strip_prefix("http://").unwrap().split_once("/#key=").unwrap();
     let (address, key) = (address.to_owned(), format!("Authorization: Bearer {key}\r\n"));
@@ -88,7 +88,7 @@ async fn the_api_is_served_on_all_ways() {
     let through = async |line: &str, key: &str, body: &str| {
         ask(TcpStream::connect(&address).await.unwrap(), line, key, body).await
     };
-    let until = Instant::now() + SOON;
+    let until = Instant::now() + RESPONSE_TIMEOUT;
     let job = loop {
         match through("POST /jobs", &key, r#"{"command": "make"}"#).await {
             (201, job) => break job,
@@ -143,7 +143,7 @@ async fn the_api_is_served_on_all_ways() {
     stream.write_all(follow.as_bytes()).await.unwrap();
     // What happens after the stream has begun arrives in it.
     let (mut head, mut told) = ([0; 15], BufReader::new(stream));
-    timeout(SOON, told.read_exact(&mut head)).await.unwrap().unwrap();
+    timeout(RESPONSE_TIMEOUT, told.read_exact(&mut head)).await.unwrap().unwrap();
     assert_eq!(through("POST /jobs", &key, r#"{"command": "make"}"#).await.0, 201);
     let submitted = async {
         let mut line = String::new();
@@ -152,7 +152,7 @@ async fn the_api_is_served_on_all_ways() {
             assert!(told.read_line(&mut line).await.unwrap() > 0, "the stream goes on");
         }
     };
-    timeout(SOON, submitted).await.unwrap();
+    timeout(RESPONSE_TIMEOUT, submitted).await.unwrap();
     let revoke = format!("DELETE /api/v1/keys/{}", made["id"].as_str().unwrap());
     assert_eq!(through(&revoke, &key, "").await.0, 204);
     let ended = timeout(Duration::from_secs(10), told.read_to_end(&mut Vec::new())).await;

@@ -1,4 +1,4 @@
-//! Lists the files of the page, which the binary holds. Needs nothing but the files.
+//! Lists the dashboard's files, which are embedded in the binary. Needs nothing but the files.
 
 use std::{
     borrow::Cow,

@@ -31,6 +31,16 @@ pub mod v1 {
     }
 }
 
+/// The request of a unary RPC. No two RPCs for clients share a request type, so the type selects the RPC.
+pub trait Rpc: prost::Message {
+    /// The message that answers the request.
+    type Response: prost::Message + Default + 'static;
+    /// `/hodei.v1.SERVICE/METHOD`.
+    const PATH: &'static str;
+}
+
+include!(concat!(env!("OUT_DIR"), "/rpcs.rs"));
+
 /// The encoded `FileDescriptorSet` of all files, for gRPC reflection and for the test that checks every RPC.
 pub const DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/hodei_descriptor.bin"));
 

@@ -68,7 +68,6 @@ pub fn encode_long<T: Serialize>(value: &T, bytes: usize) -> Vec<u8> {
     out
 }
 
-/// The inverse of [`encode`].
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     let (&version, rest) = bytes.split_first().ok_or(DecodeError::Empty)?;
     if version != VERSION {
@@ -87,7 +86,6 @@ pub fn encode_command(envelope: &Envelope) -> Bytes {
     hodei_state::command::encode_batch(std::slice::from_ref(envelope)).into()
 }
 
-/// The inverse of [`encode_command`].
 pub fn decode_command(bytes: &[u8]) -> Result<Envelope, DecodeError> {
     let mut batch =
         hodei_state::command::decode_batch(bytes).map_err(|error| DecodeError::Malformed(error.to_string()))?;
@@ -108,7 +106,6 @@ pub fn encode_batch<'a>(commands: impl Iterator<Item = &'a Bytes>, bytes: usize,
     out.freeze()
 }
 
-/// The inverse of [`encode_batch`].
 pub fn decode_batch(bytes: &[u8]) -> Result<Vec<Envelope>, DecodeError> {
     let (&version, mut rest) = bytes.split_first().ok_or(DecodeError::Empty)?;
     if version != VERSION {
@@ -135,12 +132,10 @@ fn count(mut rest: &[u8]) -> usize {
     count
 }
 
-/// Term and index of a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct LogIdV1 {
     /// The term of the leader that proposed it.
     pub term: u64,
-    /// The index of the entry.
     pub index: u64,
 }
 
@@ -156,12 +151,9 @@ impl From<LogIdV1> for LogId {
     }
 }
 
-/// A vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoteV1 {
-    /// The term of the vote.
     pub term: u64,
-    /// The node voted for.
     pub node: u64,
     /// Whether a quorum granted it.
     pub committed: bool,
@@ -205,12 +197,10 @@ impl MembershipV1 {
     }
 }
 
-/// A membership and the log entry that contains it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredMembershipV1 {
     /// `None` before the first membership.
     pub log_id: Option<LogIdV1>,
-    /// The membership.
     pub membership: MembershipV1,
 }
 
@@ -227,16 +217,12 @@ impl StoredMembershipV1 {
     }
 }
 
-/// A log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EntryV1 {
-    /// Term and index.
     pub id: LogIdV1,
-    /// Content of the entry.
     pub payload: PayloadV1,
 }
 
-/// Content of a log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PayloadV1 {
     /// The first entry of a term.
@@ -248,7 +234,6 @@ pub enum PayloadV1 {
         /// See [`encode_batch`].
         commands: Bytes,
     },
-    /// A change of membership.
     Membership(MembershipV1),
 }
 

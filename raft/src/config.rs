@@ -36,9 +36,7 @@ pub struct Config {
     pub founding: Founding,
     /// `wal/`, `db/`, `snapshots/` and `payloads/` lie below it.
     pub dir: PathBuf,
-    /// Heartbeats and elections.
     pub timing: Timing,
-    /// Sizes and intervals on disk.
     pub storage: Storage,
     /// Source of time stamps. A node's wall time is only one voice in a majority.
     pub clock: Arc<dyn Clock>,
@@ -106,10 +104,8 @@ impl Default for Timing {
     }
 }
 
-/// Sizes and intervals on disk.
 #[derive(Clone, Copy, Debug)]
 pub struct Storage {
-    /// Options of the log itself.
     pub log: log_store::Options,
     /// A snapshot is due after this many bytes of log, or after the size of the last snapshot if that is larger.
     pub snapshot_log_bytes: u64,

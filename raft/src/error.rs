@@ -20,13 +20,11 @@ pub enum ProposeError {
     Unknown(String),
 }
 
-/// Why a command was certainly not carried out.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotDone {
     /// The leader has not heard from a majority lately, or this node cannot reach the leader.
     #[error("no quorum: {0}")]
     NoQuorum(String),
-    /// This node knows no leader.
     #[error("no quorum: no leader is known")]
     NoLeader,
     /// The leadership in which the command was decided is over.
@@ -35,7 +33,6 @@ pub enum NotDone {
         /// The term of that leadership.
         term: u64,
     },
-    /// Too many commands are waiting on this node.
     #[error("overloaded: too many commands are waiting")]
     Overloaded,
     /// The command is larger than an entry may be.
@@ -57,7 +54,6 @@ pub enum NotDone {
         /// Level of the cluster.
         level: u32,
     },
-    /// The node is shutting down.
     #[error("the node is stopping")]
     Stopped,
 }
@@ -69,7 +65,6 @@ pub enum ReadError {
     /// the read index.
     #[error("no quorum: {0}")]
     NoQuorum(String),
-    /// The node is shutting down.
     #[error("the node is stopping")]
     Stopped,
 }
@@ -103,7 +98,6 @@ pub enum MembershipError {
     /// No majority confirmed the change in time; it may still take effect.
     #[error("{0}")]
     Unknown(String),
-    /// The node is shutting down.
     #[error("the node is stopping")]
     Stopped,
 }
@@ -113,12 +107,7 @@ pub enum MembershipError {
 pub enum StartError {
     /// A directory or file could not be created or read.
     #[error("HODEI-STORAGE-004: {what}: {source}")]
-    Io {
-        /// The operation that failed.
-        what: String,
-        /// The cause.
-        source: std::io::Error,
-    },
+    Io { what: String, source: std::io::Error },
     /// The write-ahead log cannot be opened. A quarantined replica must neither vote nor serve.
     #[error(transparent)]
     Log(#[from] OpenError),
@@ -165,7 +154,6 @@ impl StartError {
 pub struct Fatal {
     /// For example `HODEI-STATE-001`, which has a page under `docs/errors/`.
     pub code: &'static str,
-    /// What happened.
     pub message: String,
 }
 

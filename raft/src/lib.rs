@@ -65,7 +65,7 @@ pub mod wal;
 
 pub use config::{Config, Dialer, Founding, Storage, Timing};
 pub use error::{Fatal, MembershipError, NotDone, ProposeError, ReadError, StartError};
-pub use handle::{Handle, Leadership, Led, PeerStatus, Reply, Status, Upcoming, View, start, start_simulated};
+pub use handle::{Handle, LeaderTerm, Leadership, PeerStatus, Reply, Status, Upcoming, View, start, start_simulated};
 pub use machine::{
     INLINE_LIMIT, Topic,
     copy::Copied,

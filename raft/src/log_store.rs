@@ -41,7 +41,6 @@ const READ_BYTES: u64 = 4 << 20;
 /// Options of the log store.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// Options of the write-ahead log.
     pub wal: wal::Options,
     /// Approximate size of the cache of recent entries, in bytes.
     pub cache_bytes: usize,

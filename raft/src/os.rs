@@ -92,7 +92,6 @@ pub trait File: Send + Sync + 'static {
     fn size(&self) -> io::Result<u64>;
 }
 
-/// The machine's file system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealFs;
 
@@ -164,7 +163,6 @@ impl File for std::fs::File {
     }
 }
 
-/// Source of time.
 pub trait Clock: Send + Sync + 'static {
     /// Monotonic time of this process.
     fn mono(&self) -> Mono;
@@ -172,7 +170,6 @@ pub trait Clock: Send + Sync + 'static {
     fn wall(&self) -> Millis;
 }
 
-/// The machine's clocks.
 #[derive(Clone, Copy, Debug)]
 pub struct SystemClock {
     origin: Instant,
@@ -195,7 +192,6 @@ impl Clock for SystemClock {
     }
 }
 
-/// Source of random numbers.
 pub trait Entropy: Send + Sync + 'static {
     /// The next 64 random bits.
     fn next_u64(&self) -> u64;

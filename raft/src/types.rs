@@ -31,17 +31,13 @@ openraft::declare_raft_types!(
 
 /// A log id: term and index.
 pub type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
-/// A vote.
 pub type Vote = openraft::type_config::alias::VoteOf<TypeConfig>;
-/// A log entry.
 pub type Entry = openraft::type_config::alias::EntryOf<TypeConfig>;
 
 /// The position of an entry in the log, or the last entry that a view contains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position {
-    /// The term of the entry.
     pub term: u64,
-    /// The index of the entry.
     pub index: u64,
 }
 

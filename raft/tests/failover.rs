@@ -5,7 +5,8 @@ use hodei_raft::Config;
 
 /// The election time-outs are longer than the test, so they elect nobody.
 fn slow_elections(config: &mut Config) {
-    (config.timing.election_min, config.timing.election_max) = (2 * nodes::LONGEST_WAIT, 3 * nodes::LONGEST_WAIT);
+    (config.timing.election_min, config.timing.election_max) =
+        (2 * nodes::OPERATION_TIMEOUT, 3 * nodes::OPERATION_TIMEOUT);
 }
 
 #[tokio::test]

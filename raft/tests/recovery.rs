@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use crate::nodes::{ADMIN, CLUSTER, Cluster, LONGEST_WAIT, execution, soon, submission, until};
+use crate::nodes::{ADMIN, CLUSTER, Cluster, OPERATION_TIMEOUT, execution, soon, submission, until};
 use hodei_damage::copy_dir;
 use hodei_proto::v1::{RaftMessage, raft_service_client::RaftServiceClient};
 use hodei_raft::{
@@ -43,7 +43,7 @@ async fn stored(handle: &Handle) {
 
 async fn restart(cluster: &mut Cluster, id: u64) {
     cluster.run(id).await;
-    assert!(cluster.node(id).recovered(Some(LONGEST_WAIT)).await);
+    assert!(cluster.node(id).recovered(Some(OPERATION_TIMEOUT)).await);
 }
 
 /// Submits jobs with scripts of this size until node 1 has a new snapshot and has purged its log. Returns the number of
@@ -80,7 +80,7 @@ async fn a_restarted_node_has_the_same_state() {
         assert_eq!((status.applied, status.hash), (before.applied, before.hash), "node {id} read its store");
     }
     for id in 1..=3 {
-        assert!(cluster.node(id).recovered(Some(LONGEST_WAIT)).await);
+        assert!(cluster.node(id).recovered(Some(OPERATION_TIMEOUT)).await);
     }
     cluster.submit(2, 1000).await;
     assert_eq!(cluster.read(3).await.state.counts().pending, 51);
@@ -288,7 +288,7 @@ async fn a_node_that_lacks_purged_entries_gets_a_snapshot() {
     })
     .await;
     assert!(cluster.node(behind).status().snapshot_index > 0, "by a snapshot");
-    tokio::time::timeout(LONGEST_WAIT, woken.changed()).await.unwrap().unwrap();
+    tokio::time::timeout(OPERATION_TIMEOUT, woken.changed()).await.unwrap().unwrap();
     let view = cluster.read(behind).await;
     let spec = view.state.spec(JobId(2)).unwrap();
     assert_eq!(cluster.node(behind).execution(&spec).await.unwrap(), execution(2, 5000), "the payload came with it");
@@ -453,7 +453,7 @@ async fn a_node_that_differs_from_the_majority_stops_itself() {
     for job in 2..=140 {
         cluster.submit(1, job).await;
     }
-    let fatal = tokio::time::timeout(LONGEST_WAIT, cluster.node(odd).fatal()).await.unwrap();
+    let fatal = tokio::time::timeout(OPERATION_TIMEOUT, cluster.node(odd).fatal()).await.unwrap();
     assert_eq!(fatal.code, "HODEI-STATE-001");
     let others = cluster.nodes.iter().filter(|(id, _)| **id != odd);
     for (_, node) in others {

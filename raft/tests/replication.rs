@@ -94,7 +94,7 @@ async fn no_acknowledged_write_is_lost_with_the_leader() {
     }
     // The old leader comes back and follows.
     cluster.run(old).await;
-    assert!(cluster.node(old).recovered(Some(nodes::LONGEST_WAIT)).await);
+    assert!(cluster.node(old).recovered(Some(nodes::OPERATION_TIMEOUT)).await);
     cluster.submit(old, 1_000_000).await;
     cluster.converged().await;
     cluster.shutdown().await;

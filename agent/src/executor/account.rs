@@ -23,9 +23,7 @@ pub struct Account {
 /// What a login shell tells its programs about the user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Login {
-    /// The user's name.
     pub name: String,
-    /// The user's shell.
     pub shell: String,
 }
 

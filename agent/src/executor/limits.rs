@@ -19,10 +19,10 @@ use crate::{
 };
 
 /// The usual and the longest period over which CPU time is counted, in microseconds.
-const PERIOD: u64 = 100_000;
-const LONGEST_PERIOD: u64 = 1_000_000;
+const CPU_PERIOD_US: u64 = 100_000;
+const MAX_CPU_PERIOD_US: u64 = 1_000_000;
 /// The least CPU time per period that the kernel accepts, in microseconds.
-const LEAST: u64 = 1_000;
+const MIN_CPU_QUOTA_US: u64 = 1_000;
 
 /// The groups in which the limits of a resource are set.
 #[derive(Clone, Debug, Default)]
@@ -131,7 +131,11 @@ fn bound_cpu(dir: &Path, unified: bool, millis: u64) -> io::Result<()> {
 /// Converts thousandths of a core to CPU time per period. Both results are in microseconds.
 fn share(millis: u64) -> (u64, u64) {
     let of = |period: u64| millis.saturating_mul(period) / 1_000;
-    if of(PERIOD) >= LEAST { (of(PERIOD), PERIOD) } else { (of(LONGEST_PERIOD).max(LEAST), LONGEST_PERIOD) }
+    if of(CPU_PERIOD_US) >= MIN_CPU_QUOTA_US {
+        (of(CPU_PERIOD_US), CPU_PERIOD_US)
+    } else {
+        (of(MAX_CPU_PERIOD_US).max(MIN_CPU_QUOTA_US), MAX_CPU_PERIOD_US)
+    }
 }
 
 /// Whether the groups below `root` have the controller. Enables the controller for them if necessary. `given` says that
@@ -179,10 +183,10 @@ mod tests {
 
     #[test]
     fn a_cpu_quota_is_at_least_the_kernels_minimum() {
-        assert_eq!(share(1_500), (150_000, PERIOD));
-        assert_eq!(share(10), (1_000, PERIOD));
-        assert_eq!(share(5), (5_000, LONGEST_PERIOD));
-        assert_eq!(share(1), (1_000, LONGEST_PERIOD));
+        assert_eq!(share(1_500), (150_000, CPU_PERIOD_US));
+        assert_eq!(share(10), (1_000, CPU_PERIOD_US));
+        assert_eq!(share(5), (5_000, MAX_CPU_PERIOD_US));
+        assert_eq!(share(1), (1_000, MAX_CPU_PERIOD_US));
     }
 
     /// The files that are written on a machine with cgroup v2 only.

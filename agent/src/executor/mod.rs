@@ -42,7 +42,7 @@ use self::{
 };
 use crate::{
     attempt::{Attempt, Stop},
-    blocking_queue::BlockingQueue,
+    blocking_queue::{BlockingQueue, blocking},
     container::Container,
     data_dir::{AttemptDirs, DataDir, discard},
     decline::Decline,
@@ -55,7 +55,7 @@ use crate::{
     terminal::attend,
     watchdog::{
         final_report::AttemptOutcome,
-        handle::{LiveJob, OrderSender, START_WITHIN, WatchdogHandle},
+        handle::{LiveJob, OrderSender, WATCHDOG_START_TIMEOUT, WatchdogHandle},
         recovery_timeout::RecoveryTimeout,
         reports::Reports,
         wire::{Cause, NotStarted, Obstacle, Order, Report},
@@ -63,34 +63,27 @@ use crate::{
 };
 
 /// If a result cannot be written to disk, the agent tries again after this …
-const DISK_RETRY: Duration = Duration::from_secs(1);
+const DISK_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// … and for this long. Then it reports the result without having it on disk.
-const DISK_PATIENCE: Duration = Duration::from_secs(30);
+const DISK_RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a queued attempt waits for its start before it looks for another place. The job before it then takes
 /// longer than expected.
-const LONGEST_IN_QUEUE: Duration = Duration::from_millis(50);
+const QUEUE_TIMEOUT: Duration = Duration::from_millis(50);
 /// The CPU time below which a job that ends at once reports no usage.
-const BRIEF_MS: u64 = 20;
+const MIN_REPORTED_CPU_MS: u64 = 20;
 
 /// Runs the attempts of one session.
 pub struct Executor {
-    /// The agent's data directory.
     pub dir: Arc<DataDir>,
-    /// The id of the session.
     pub session: String,
     /// The id of the worker, which jobs find in their environment.
     pub worker_id: String,
     /// Where jobs run.
     pub slots: Arc<Slots>,
-    /// Where the resources of jobs can be limited.
     pub limiter: Limiter,
-    /// The leases of the attempts.
     pub leases: Leases,
-    /// All attempts.
     pub roster: Arc<Roster>,
-    /// The users that jobs may run as.
     pub accounts: Accounts,
-    /// Whether this machine has GPUs for jobs.
     pub has_gpus: bool,
     /// What the agent's container sets for jobs.
     pub container: Option<Container>,
@@ -108,7 +101,6 @@ struct Running {
     intent: Intent,
     /// The slot of the job. If an earlier process has started the job, only its watchdog.
     supervisor: Supervisor,
-    /// Sends orders about the job to the watchdog.
     orders: OrderSender,
     /// Whether the control group cannot be used for another job, because it may have limits or was killed.
     changed: bool,
@@ -167,7 +159,7 @@ impl Executor {
             return self.step_back(attempt, job, why.obstacle == Obstacle::NoWatchdog).await;
         }
         reader.iter().for_each(Reader::job_ended);
-        let gone = outcome.is_some() || self.end_orphans(attempt, &job).await;
+        let gone = outcome.is_some() || self.end_orphans(&job).await;
         if outcome.is_none() && reader.is_none() && self.never_began(&job).await {
             return self.step_back(attempt, job, true).await;
         }
@@ -183,8 +175,10 @@ impl Executor {
             self.roster.place_freed();
         }
         // The usage of a job that ends at once says nothing, and storing it would slow such jobs down by a twentieth.
-        let usage =
-            outcome.as_ref().and_then(outcome::usage).filter(|usage| reader.is_some() || usage.cpu_ms >= BRIEF_MS);
+        let usage = outcome
+            .as_ref()
+            .and_then(outcome::usage)
+            .filter(|usage| reader.is_some() || usage.cpu_ms >= MIN_REPORTED_CPU_MS);
         let Captured { end: log, short } = match reader {
             Some(reader) => reader.drain().await,
             None => Captured::default(),
@@ -224,7 +218,7 @@ impl Executor {
         reader: &mut Option<Reader>,
     ) -> Option<AttemptOutcome> {
         let mut stops = attempt.stops();
-        let mut answers_by = reader.is_none().then(|| Instant::now() + LONGEST_IN_QUEUE);
+        let mut answers_by = reader.is_none().then(|| Instant::now() + QUEUE_TIMEOUT);
         let mut is_withdrawn = false;
         loop {
             tokio::select! {
@@ -233,13 +227,13 @@ impl Executor {
                     (Report::Launched { pid }, along) => {
                         answers_by = None;
                         if job.intent.cgroup().is_none() {
-                            self.mark(attempt, job, pid).await;
+                            self.mark(job, pid).await;
                         }
                         attempt.started(pid);
                         self.roster.changed(attempt);
                         match Output::received(along) {
                             Some(output) => *reader = Some(self.read(attempt, job, output, true)),
-                            None => tracing::error!(attempt = %attempt.key, "the watchdog's message came without the job's output"),
+                            None => tracing::error!("the watchdog sent no file descriptors for the job's output"),
                         }
                     }
                     (Report::Ended(end), _) => return Some(AttemptOutcome::Ended(end)),
@@ -260,10 +254,10 @@ impl Executor {
                     if !std::mem::replace(&mut is_withdrawn, true) {
                         // The watchdog ignores this order if the process has started.
                         job.orders.send(&Order::Withdraw);
-                        answers_by = Some(Instant::now() + START_WITHIN);
+                        answers_by = Some(Instant::now() + WATCHDOG_START_TIMEOUT);
                         continue;
                     }
-                    tracing::error!(attempt = %attempt.key, "its watchdog does not answer and is killed");
+                    tracing::error!("the watchdog does not answer; killing it");
                     answers_by = None;
                     job.watchdog().kill();
                 }
@@ -272,7 +266,7 @@ impl Executor {
     }
 
     /// Records which process the job has. This is needed only where there are no control groups.
-    async fn mark(&self, attempt: &Attempt, job: &Running, pid: u32) {
+    async fn mark(&self, job: &Running, pid: u32) {
         let record = job.dirs.record.clone();
         let written = blocking(move || {
             make_dir(&record, 0o700)?;
@@ -280,14 +274,14 @@ impl Executor {
         })
         .await;
         if let Err(error) = written {
-            tracing::warn!(attempt = %attempt.key, %error, "cannot write the record of the process");
+            tracing::warn!(%error, "cannot record the job's pid");
         }
     }
 
     /// The watchdog has died. The kernel has killed the main process, and the guardian kills the rest. If the guardian
     /// has died too, the agent kills the rest. Returns whether it is proven that nothing is left.
-    async fn end_orphans(&self, attempt: &Attempt, job: &Running) -> bool {
-        tracing::error!(attempt = %attempt.key, "its watchdog has died");
+    async fn end_orphans(&self, job: &Running) -> bool {
+        tracing::error!("the watchdog died");
         let (intent, record, slots) = (job.intent.clone(), job.dirs.record.clone(), self.dir.slots());
         blocking(move || kill_orphans(&intent, &intent.watchdog(&slots, &record), &record, &RecoveryTimeout::new()))
             .await
@@ -317,7 +311,7 @@ impl Executor {
 
     /// Processes of the attempt may be left, so the agent does not report an end. The lease expires.
     fn give_up(&self, attempt: &Arc<Attempt>) {
-        tracing::error!(attempt = %attempt.key, "some of its processes may be left: its lease is no longer extended");
+        tracing::error!("some processes may still run; letting the lease expire");
         self.leases.ended(attempt.key);
         attempt.given_up();
         self.roster.place_freed();
@@ -338,14 +332,14 @@ impl Executor {
         mut job: Option<Running>,
     ) {
         crate::failpoint!("agent::before-result");
-        let patience = Instant::now() + DISK_PATIENCE;
+        let patience = Instant::now() + DISK_RETRY_TIMEOUT;
         while let Err(error) = self.record(attempt, &mut result, short.clone(), &mut job).await {
             if Instant::now() >= patience {
-                tracing::error!(attempt = %attempt.key, %error, "cannot write a result to disk; reporting it all the same");
+                tracing::error!(%error, "cannot write the result to disk; reporting it anyway");
                 break;
             }
-            tracing::error!(attempt = %attempt.key, %error, "cannot write a result to disk; trying again");
-            tokio::time::sleep(DISK_RETRY).await;
+            tracing::error!(%error, "cannot write the result to disk; retrying");
+            tokio::time::sleep(DISK_RETRY_DELAY).await;
         }
         short.into_iter().for_each(|short| attempt.log.keep(short));
         if attempt.ended(result) {
@@ -467,8 +461,4 @@ impl Running {
 /// Ends a slot in the background, because its guardian may be stopped.
 fn end(slot: Arc<Slot>) {
     drop(spawn_blocking(move || slot.end()));
-}
-
-async fn blocking<T: Send + 'static>(act: impl FnOnce() -> T + Send + 'static) -> T {
-    spawn_blocking(act).await.expect("the runtime outlives its jobs, and blocking work does not panic")
 }

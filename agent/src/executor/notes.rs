@@ -41,7 +41,6 @@ const LONGEST_PROGRESS: usize = 128;
 #[derive(Debug, Default)]
 pub struct Values {
     accepted: BTreeMap<String, String>,
-    /// The first reason why something was refused.
     refusal: Option<String>,
 }
 

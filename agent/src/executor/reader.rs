@@ -4,6 +4,7 @@ use std::{io, sync::Arc, time::Duration};
 
 use tokio::{task::JoinHandle, time::timeout};
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
 
 use super::{Executor, Running};
 use crate::{
@@ -17,9 +18,8 @@ use crate::{
 };
 
 /// How long the pipes are read after the process tree has ended, if a process outside the tree still holds them.
-const DRAIN_PIPES: Duration = Duration::from_secs(2);
+const PIPE_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The task that reads a job's output.
 pub(super) struct Reader {
     task: JoinHandle<io::Result<Captured>>,
     ended: CancellationToken,
@@ -48,7 +48,7 @@ impl Executor {
             give_up: give_up.clone(),
             reserve: self.dir.reserve(),
         };
-        Reader { task: tokio::spawn(capture.run(output)), ended, give_up }
+        Reader { task: tokio::spawn(capture.run(output).in_current_span()), ended, give_up }
     }
 }
 
@@ -60,7 +60,7 @@ impl Reader {
 
     /// Waits for the rest of the output, for a limited time.
     pub(super) async fn drain(mut self) -> Captured {
-        let captured = match timeout(DRAIN_PIPES, &mut self.task).await {
+        let captured = match timeout(PIPE_DRAIN_TIMEOUT, &mut self.task).await {
             Ok(captured) => captured,
             Err(_) => {
                 self.give_up.cancel();
@@ -74,7 +74,7 @@ impl Reader {
                 Captured::default()
             }
             Err(error) => {
-                tracing::error!(%error, "the capture of a job's output has failed");
+                tracing::error!(%error, "the task that captures the job's output failed");
                 Captured::default()
             }
         }

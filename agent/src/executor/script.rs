@@ -72,7 +72,6 @@ pub fn without_env(words: &[String]) -> Option<&[String]> {
     (env.ends_with("/env") && rest.first().is_some_and(is_plain)).then_some(rest)
 }
 
-/// Writes the file.
 pub fn write(dir: &Path, text: &str) -> io::Result<PathBuf> {
     let path = dir.join(NAME);
     let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o700).open(&path)?;

@@ -20,7 +20,6 @@ use crate::{
     },
 };
 
-/// The secrets of one job.
 #[derive(Debug, Default)]
 pub struct Secrets {
     values: Vec<SecretValue>,

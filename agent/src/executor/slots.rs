@@ -39,11 +39,11 @@ use crate::{
 };
 
 /// How long a slot waits for its next job before it ends.
-pub const IDLE_FOR: Duration = Duration::from_secs(3);
+pub const SLOT_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A control group gets no new job after this. Other agents remove empty groups that are much older.
-const GROUP_USED_FOR: Duration = Duration::from_secs(300);
+const MAX_GROUP_AGE: Duration = Duration::from_secs(300);
 /// A file system may date a change too early, but by less than this.
-const TIMES_DIFFER: Duration = Duration::from_secs(1);
+const FILE_TIME_TOLERANCE: Duration = Duration::from_secs(1);
 /// The mode of a job's private directory.
 const MODE: u32 = 0o700;
 
@@ -63,7 +63,6 @@ type CurrentSlot = Arc<Mutex<Option<Arc<Slot>>>>;
 pub struct Slot {
     /// The name of its directory.
     pub id: String,
-    /// The watchdog.
     pub watchdog: WatchdogHandle,
     dir: PathBuf,
     state: Mutex<State>,
@@ -75,11 +74,8 @@ struct State {
     /// How many workspaces jobs use.
     used: usize,
     since: Instant,
-    /// How many directories the slot has created for jobs.
     dirs: u32,
-    /// How many control groups the slot has created.
     groups: u32,
-    /// Whether the slot gets no further job.
     is_closed: bool,
     /// Whether the slot's directory must stay for the next agent process.
     is_kept: bool,
@@ -88,7 +84,6 @@ struct State {
 /// A control group and an empty directory for one job.
 #[derive(Default)]
 pub struct Workspace {
-    /// The control group for the job.
     pub cgroup: Option<Cgroup>,
     /// When the workspace got the control group.
     grouped: Option<Instant>,
@@ -137,7 +132,7 @@ impl Slots {
         let slot = Arc::new(Slot { id, watchdog, dir, state: Mutex::new(state) });
         *current = Some(Arc::clone(&slot));
         let workspace = slot.workspace(&self.work, self.cgroups.as_ref());
-        Ok((slot, workspace.ok_or_else(|| io::Error::other("the watchdog has died at once"))?))
+        Ok((slot, workspace.ok_or_else(|| io::Error::other("the watchdog exited right after its start"))?))
     }
 
     /// Like [`Slots::take`], but returns `None` if the slot does not exist or takes no jobs.
@@ -175,7 +170,7 @@ impl Slot {
             state.dirs += 1;
             workspace.spare = work.join(format!("{}-{}", self.id, state.dirs));
         }
-        if workspace.cgroup.is_none() || workspace.grouped.is_none_or(|at| at.elapsed() > GROUP_USED_FOR) {
+        if workspace.cgroup.is_none() || workspace.grouped.is_none_or(|at| at.elapsed() > MAX_GROUP_AGE) {
             state.groups += 1;
             let name = format!("{}-{}", group_name(&self.id), state.groups);
             drop(state);
@@ -246,7 +241,7 @@ impl Workspace {
         let Some(root) = root else { return };
         match root.create(name) {
             Ok(cgroup) => self.cgroup = Some(cgroup),
-            Err(error) => tracing::warn!(%error, "cannot create a control group for a job"),
+            Err(error) => tracing::warn!(%error, "cannot create a cgroup for a job"),
         }
     }
 
@@ -298,7 +293,7 @@ impl Workspace {
 
 fn is_long_before((seconds, _): (i64, i64), moment: SystemTime) -> bool {
     let since = moment.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(seconds).is_ok_and(|seconds| Duration::from_secs(seconds + 1) + TIMES_DIFFER < since)
+    u64::try_from(seconds).is_ok_and(|seconds| Duration::from_secs(seconds + 1) + FILE_TIME_TOLERANCE < since)
 }
 
 /// The prefix of the names of a slot's control groups.

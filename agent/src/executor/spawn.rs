@@ -47,13 +47,11 @@ use crate::{
 
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// The time between SIGTERM and SIGKILL if the job does not name one.
-const GRACE_PERIOD: Duration = Duration::from_secs(10);
+const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// A job as the node has sent it.
 pub struct Job {
-    /// The job.
     pub spec: JobSpec,
-    /// Its secrets.
     pub secrets: Secrets,
     /// Why the job cannot be started; empty: it can.
     pub cannot_start: String,
@@ -63,19 +61,13 @@ pub struct Job {
 
 /// Everything that is needed to start an attempt.
 pub struct Plan {
-    /// The attempt.
     pub key: AttemptKey,
-    /// The job.
     pub job: Arc<Job>,
-    /// The attempt's directories.
     pub dirs: AttemptDirs,
-    /// The id of this process' session.
     pub session: String,
-    /// The worker's id.
     pub worker_id: String,
     /// Where the job's resources can be limited.
     pub limiter: Limiter,
-    /// The users that jobs may run as.
     pub accounts: Accounts,
     /// The attempt's GPUs; `None` if this machine has no GPUs for jobs.
     pub gpus: Option<Vec<String>>,
@@ -99,7 +91,6 @@ pub struct Allocation {
 pub struct Prepared {
     /// Where it will run.
     pub allocation: Allocation,
-    /// The intent.
     pub intent: Intent,
     /// The input for the watchdog, or why the process cannot be started.
     pub ready: Result<Ready, NotStarted>,
@@ -183,7 +174,7 @@ impl Plan {
             is_alone: self.is_alone,
             deadline,
             timeout: ms(self.job.spec.timeout_ms),
-            grace: ms(self.job.spec.grace_period_ms).unwrap_or(GRACE_PERIOD),
+            grace: ms(self.job.spec.grace_period_ms).unwrap_or(DEFAULT_GRACE_PERIOD),
             masked: ready.masked,
         };
         let (name, watchdog) = (self.key.full_name(), &allocation.slot.watchdog);
@@ -221,7 +212,7 @@ impl Plan {
     fn bounds(&self, name: &str, cgroup: Option<&Cgroup>) -> Vec<Cgroup> {
         let Some(wanted) = &self.job.spec.resources else { return Vec::new() };
         self.limiter.apply(name, cgroup, wanted).unwrap_or_else(|error| {
-            tracing::warn!(attempt = %self.key, %error, "cannot limit the resources of this attempt");
+            tracing::warn!(%error, "cannot limit the resources of this attempt");
             Vec::new()
         })
     }

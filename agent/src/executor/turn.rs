@@ -9,18 +9,19 @@ use std::{io, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    Executor, Running, Supervisor, blocking,
+    Executor, Running, Supervisor,
     spawn::{Job, Plan, Prepared},
 };
 use crate::{
     attempt::{Attempt, Phase, Stop},
+    blocking_queue::blocking,
     decline::Decline,
     roster::{DRAINING, UNSTARTED},
     watchdog::wire::Obstacle,
 };
 
 /// How long an attempt waits for free capacity before the agent gives it back.
-const WAIT_FOR_ROOM: Duration = Duration::from_secs(1);
+const CAPACITY_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The attempt was not started, and waits again.
 pub(super) struct SteppedBack;
@@ -28,7 +29,7 @@ pub(super) struct SteppedBack;
 impl Executor {
     /// Runs an admitted attempt to its end, once there is free capacity for it. If that takes too long, gives it back.
     pub async fn run(&self, attempt: Arc<Attempt>, job: Job) {
-        let (until, job) = (Instant::now() + WAIT_FOR_ROOM, Arc::new(job));
+        let (until, job) = (Instant::now() + CAPACITY_WAIT_TIMEOUT, Arc::new(job));
         loop {
             match timeout_at(until, attempt.turn()).await {
                 Ok(Some(place)) => {
@@ -79,7 +80,7 @@ impl Executor {
             Ok(Some(prepared)) => prepared,
             Ok(None) => return Err(SteppedBack),
             Err(error) => {
-                tracing::error!(attempt = %attempt.key, %error, "cannot write the record of an attempt to disk; the attempt is declined");
+                tracing::error!(%error, "cannot write the record of an attempt to disk; the attempt is declined");
                 let why = format!("the agent cannot write its record to disk: {error}");
                 self.decline(attempt, self.lacks(&why)).await;
                 return Ok(());
@@ -90,9 +91,9 @@ impl Executor {
                 if attempt.ordered() {
                     // Other attempts can be queued behind this one.
                     self.roster.place_freed();
-                    tracing::info!(attempt = %attempt.key, name = job.spec.name, "starting");
+                    tracing::info!(name = job.spec.name, "starting");
                 } else {
-                    tracing::debug!(attempt = %attempt.key, name = job.spec.name, "next in line");
+                    tracing::debug!(name = job.spec.name, "queued behind another job");
                 }
                 if !job.spec.secrets.is_empty() {
                     // The slot cannot end yet, because this job uses it.

@@ -12,7 +12,7 @@ use std::{
 
 use hodei_proto::v1::{LogBatch, LogEnd};
 use serde::{Deserialize, Serialize};
-use tokio::{task::spawn_blocking, time::Instant};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -26,16 +26,16 @@ use super::{
     spool::Writer,
     stream_buffer::StreamBuffer,
 };
-use crate::{clock::wall_ms, reserve::Reserve};
+use crate::{blocking_queue::blocking, clock::wall_ms, reserve::Reserve};
 
 /// An unfinished line, such as a prompt, is sent after this.
-const UNFINISHED: Duration = Duration::from_millis(500);
+const PARTIAL_LINE_DELAY: Duration = Duration::from_millis(500);
 /// The same for a terminal, where somebody types.
-const ECHO: Duration = Duration::from_millis(2);
+const TERMINAL_PARTIAL_LINE_DELAY: Duration = Duration::from_millis(2);
 /// The pause before the next try if the disk refuses output.
-const DISK_RETRY: Duration = Duration::from_secs(1);
+const DISK_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long the disk may refuse output after the job's end. Then the rest of the output is lost.
-const DISK_PATIENCE: Duration = Duration::from_secs(10);
+const DISK_RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The most bytes of a log that needs no spool.
 const SHORT: u64 = 4 << 10;
@@ -61,13 +61,9 @@ pub enum WhenFull {
 
 /// Captures the output of one attempt. `published` is called after each batch that the session may take.
 pub struct Capture<F> {
-    /// The log that gets the output.
     pub log: Arc<Log>,
-    /// Writes the spool.
     pub writer: Writer,
-    /// See [`WhenFull`].
     pub when_full: WhenFull,
-    /// Whether the output is that of a terminal.
     pub has_terminal: bool,
     /// Wakes the session.
     pub published: F,
@@ -82,7 +78,7 @@ pub struct Capture<F> {
 
 /// What happened to the closed batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Written {
+enum WriteOutcome {
     /// There were none.
     Nothing,
     /// They are in the spool.
@@ -149,7 +145,7 @@ impl<F: Fn() + Send> Capture<F> {
         let begun = if crate::armed!("bug::handed-over-lines-doubled") { Progress::default() } else { begun };
         let stream = |kind: u32, store: io::Result<StreamBuffer>| {
             let (masker, splitter) = (Masker::new(mask.clone()), Splitter::default());
-            let patience = if self.has_terminal { ECHO } else { UNFINISHED };
+            let patience = if self.has_terminal { TERMINAL_PARTIAL_LINE_DELAY } else { PARTIAL_LINE_DELAY };
             io::Result::Ok(Stream {
                 kind,
                 store: store?,
@@ -178,13 +174,13 @@ impl<F: Fn() + Send> Capture<F> {
                 () = self.give_up.cancelled() => break,
             }
             match self.write(&mut batcher, &file).await? {
-                Written::Nothing => {}
-                Written::Kept => {
+                WriteOutcome::Nothing => {}
+                WriteOutcome::Kept => {
                     pace.sent(Instant::now());
                     out.store.taken(batcher.progress().taken[0]);
                     err.store.taken(batcher.progress().taken[1]);
                 }
-                Written::Lost => return Ok(self.lose_rest(batcher)),
+                WriteOutcome::Lost => return Ok(self.lose_rest(batcher)),
             }
             if batcher.is_open() {
                 pace.gathered(Instant::now(), self.ended.is_cancelled());
@@ -207,7 +203,7 @@ impl<F: Fn() + Send> Capture<F> {
         {
             return Ok(Captured { end, short: Some(whole) });
         }
-        if self.write(&mut batcher, progress).await? == Written::Lost {
+        if self.write(&mut batcher, progress).await? == WriteOutcome::Lost {
             return Ok(self.lose_rest(batcher));
         }
         crate::failpoint!("spool::before-fsync");
@@ -251,10 +247,10 @@ impl<F: Fn() + Send> Capture<F> {
 
     /// Writes the closed batches to disk, records how far they go, and then offers them to the session. This order must
     /// hold.
-    async fn write(&mut self, batcher: &mut Batcher, progress: &File) -> io::Result<Written> {
+    async fn write(&mut self, batcher: &mut Batcher, progress: &File) -> io::Result<WriteOutcome> {
         let batches = batcher.take_full();
         if batches.is_empty() {
-            return Ok(Written::Nothing);
+            return Ok(WriteOutcome::Nothing);
         }
         crate::failpoint!("spool::before-write");
         let batches = Arc::new(batches);
@@ -277,13 +273,15 @@ impl<F: Fn() + Send> Capture<F> {
             match result {
                 Ok(placed) => break placed,
                 Err(error) => {
-                    if has_ended && *patience.get_or_insert_with(|| Instant::now() + DISK_PATIENCE) <= Instant::now() {
+                    if has_ended
+                        && *patience.get_or_insert_with(|| Instant::now() + DISK_RETRY_TIMEOUT) <= Instant::now()
+                    {
                         tracing::error!(%error, "cannot write the end of a job's output to disk; it is lost");
-                        return Ok(Written::Lost);
+                        return Ok(WriteOutcome::Lost);
                     }
-                    tracing::error!(%error, "cannot write a job's output to disk; trying again");
+                    tracing::error!(%error, "cannot write a job's output to disk; retrying");
                     tokio::select! {
-                        () = tokio::time::sleep(DISK_RETRY) => {}
+                        () = tokio::time::sleep(DISK_RETRY_DELAY) => {}
                         () = self.ended.cancelled(), if !has_ended => {}
                     }
                 }
@@ -298,10 +296,6 @@ impl<F: Fn() + Send> Capture<F> {
         if !gone.is_empty() {
             blocking(move || gone.iter().for_each(|path| drop(fs::remove_file(path)))).await;
         }
-        Ok(Written::Kept)
+        Ok(WriteOutcome::Kept)
     }
-}
-
-async fn blocking<T: Send + 'static>(act: impl FnOnce() -> T + Send + 'static) -> T {
-    spawn_blocking(act).await.expect("the runtime outlives its jobs, and file work does not panic")
 }

@@ -6,7 +6,6 @@ use hodei_proto::v1::{AttemptRef, LogBatch, LogEnd};
 
 use super::batch::{GAP, STDERR};
 
-/// The sequence of the last entry of a batch.
 #[must_use]
 pub fn last_of(batch: &LogBatch) -> u64 {
     batch.first_sequence + batch.lens.len() as u64 - 1
@@ -49,7 +48,6 @@ pub fn addressed(mut batch: LogBatch, attempt: &AttemptRef) -> LogBatch {
 /// One entry of a batch.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Its sequence.
     pub sequence: u64,
     /// 1: standard output, 2: standard error, 3: gap record.
     pub kind: u32,
@@ -85,7 +83,6 @@ pub struct Figures {
 }
 
 impl Figures {
-    /// Adds an entry.
     pub fn add(&mut self, sequence: u64, kind: u32, data: &[u8]) {
         let Self { end, unfinished } = self;
         end.checksum = checksum::add(end.checksum, sequence, u8::try_from(kind).unwrap_or(u8::MAX), data);

@@ -22,7 +22,6 @@ use super::{split::MAX_ENTRY, stream_buffer::memory};
 /// Shorter texts are not masked.
 pub const SHORTEST: usize = 4;
 
-/// The texts to mask.
 #[derive(Clone, Debug, Default)]
 pub struct Mask(Option<Arc<Needles>>);
 

@@ -41,7 +41,7 @@ pub use self::entries::{Entry, Figures, addressed, entries, last_of};
 use self::{
     entries::{starting_at, weight},
     pending_bytes::PendingBytes,
-    spool::{Index, Placed},
+    spool::{FramePosition, Index},
 };
 
 /// How many bytes may wait to become durable on the nodes. With more than that the spool is full.
@@ -86,21 +86,17 @@ struct Inner {
 
 /// What [`Log::take`] found.
 #[derive(Debug)]
-pub enum Taken {
-    /// Send this batch.
+pub enum NextOutput {
     Batch(LogBatch),
     /// The agent no longer has the entries that the gateway wants. The log continues at this sequence.
     Resume(u64),
     /// Read this part of the spool and pass it to [`Log::replayed`].
     Read(SpoolRange),
-    /// There is nothing to send now.
     Nothing,
 }
 
-/// A part of the spool to read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SpoolRange {
-    /// The first sequence to read.
     pub from: u64,
     place: spool::Location,
 }
@@ -145,7 +141,6 @@ impl Log {
         Self { inner: Mutex::new(inner), space: Notify::new() }
     }
 
-    /// Sets the index of a new spool.
     pub fn begin(&self, index: Index) {
         self.inner.lock().index = index;
     }
@@ -169,7 +164,6 @@ impl Log {
         inner.durable >= inner.last
     }
 
-    /// Whether the spool has room.
     #[must_use]
     pub fn has_space(&self) -> bool {
         self.inner.lock().undurable.total() < SPOOL_BOUND
@@ -187,7 +181,7 @@ impl Log {
     }
 
     /// Adds batches that have been written to the spool. Returns spool files that are no longer needed, to be removed.
-    pub fn publish(&self, batches: Vec<LogBatch>, placed: Vec<Placed>) -> Vec<PathBuf> {
+    pub fn publish(&self, batches: Vec<LogBatch>, placed: Vec<FramePosition>) -> Vec<PathBuf> {
         let mut inner = self.inner.lock();
         for (batch, place) in batches.into_iter().zip(placed) {
             debug_assert_eq!(batch.first_sequence, inner.last + 1, "batches are contiguous");
@@ -235,11 +229,11 @@ impl Log {
     }
 
     /// What to send next on the current stream.
-    pub fn take(&self) -> Taken {
+    pub fn take(&self) -> NextOutput {
         self.inner.lock().take()
     }
 
-    /// Takes the answer to [`Taken::Read`]. Batches that do not fit the cursor any more are thrown away.
+    /// Takes the answer to [`NextOutput::Read`]. Batches that do not fit the cursor any more are thrown away.
     pub fn replayed(&self, from: u64, batches: Vec<LogBatch>) {
         let mut inner = self.inner.lock();
         inner.reading = false;
@@ -288,36 +282,36 @@ impl Inner {
         }
     }
 
-    fn take(&mut self) -> Taken {
-        let Some(cursor) = self.cursor else { return Taken::Nothing };
+    fn take(&mut self) -> NextOutput {
+        let Some(cursor) = self.cursor else { return NextOutput::Nothing };
         if let Some(next) = self.skip.take() {
             self.cursor = Some(next);
-            return Taken::Resume(next);
+            return NextOutput::Resume(next);
         }
         if cursor > self.last {
             return self.take_past_the_end(cursor);
         }
         if self.flight.total() >= WINDOW {
-            return Taken::Nothing;
+            return NextOutput::Nothing;
         }
         let found = self.take_from_replay(cursor).or_else(|| self.take_from_recent(cursor));
         if let Some(batch) = found {
             let next = last_of(&batch) + 1;
             self.flight.add(next - 1, weight(&batch));
             self.cursor = Some(next);
-            return Taken::Batch(batch);
+            return NextOutput::Batch(batch);
         }
         self.take_from_disk(cursor)
     }
 
     /// A crash may have taken the end of a spool after the result has named its last entry. The gateway then records a
     /// gap.
-    fn take_past_the_end(&mut self, cursor: u64) -> Taken {
+    fn take_past_the_end(&mut self, cursor: u64) -> NextOutput {
         if cursor > self.promised {
-            return Taken::Nothing;
+            return NextOutput::Nothing;
         }
         self.cursor = Some(self.promised + 1);
-        Taken::Resume(self.promised + 1)
+        NextOutput::Resume(self.promised + 1)
     }
 
     fn take_from_replay(&mut self, cursor: u64) -> Option<LogBatch> {
@@ -334,21 +328,21 @@ impl Inner {
         starting_at(self.recent.get(at).or(self.short.as_ref())?.clone(), cursor)
     }
 
-    fn take_from_disk(&mut self, cursor: u64) -> Taken {
+    fn take_from_disk(&mut self, cursor: u64) -> NextOutput {
         let first = self.index.first_available().unwrap_or(self.last + 1);
         if cursor < first {
             self.cursor = Some(first);
-            return Taken::Resume(first);
+            return NextOutput::Resume(first);
         }
         if self.reading {
-            return Taken::Nothing;
+            return NextOutput::Nothing;
         }
         match self.index.locate(cursor) {
             Some(place) => {
                 self.reading = true;
-                Taken::Read(SpoolRange { from: cursor, place })
+                NextOutput::Read(SpoolRange { from: cursor, place })
             }
-            None => Taken::Nothing,
+            None => NextOutput::Nothing,
         }
     }
 }
@@ -392,10 +386,10 @@ mod tests {
             let mut ranges = Vec::new();
             loop {
                 match self.log.take() {
-                    Taken::Batch(batch) => ranges.push((batch.first_sequence, last_of(&batch))),
-                    Taken::Read(wanted) => self.log.replayed(wanted.from, wanted.read().unwrap()),
-                    Taken::Resume(_) => panic!("nothing is missing"),
-                    Taken::Nothing => return ranges,
+                    NextOutput::Batch(batch) => ranges.push((batch.first_sequence, last_of(&batch))),
+                    NextOutput::Read(wanted) => self.log.replayed(wanted.from, wanted.read().unwrap()),
+                    NextOutput::Resume(_) => panic!("nothing is missing"),
+                    NextOutput::Nothing => return ranges,
                 }
             }
         }
@@ -475,7 +469,7 @@ mod tests {
     fn a_tail_lost_in_a_crash_is_reported_as_a_gap() {
         let log = Log::recovered(Index::default(), 0, 12);
         log.wanted(1);
-        assert!(matches!(log.take(), Taken::Resume(13)));
-        assert!(matches!(log.take(), Taken::Nothing));
+        assert!(matches!(log.take(), NextOutput::Resume(13)));
+        assert!(matches!(log.take(), NextOutput::Nothing));
     }
 }

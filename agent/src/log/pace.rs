@@ -6,10 +6,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// A line waits at most this long for others to share its batch.
-const GATHER: Duration = Duration::from_millis(100);
+const BATCH_DELAY: Duration = Duration::from_millis(100);
 /// The same for a terminal, and for the rest of what is printed right after a pause. Also for the first line of all: a
 /// short job ends meanwhile, and needs no spool then.
-const QUICK: Duration = Duration::from_millis(2);
+const SHORT_BATCH_DELAY: Duration = Duration::from_millis(2);
 
 /// The times of one log.
 pub struct Pace {
@@ -24,7 +24,6 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// For a log without lines.
     pub fn new(has_terminal: bool) -> Self {
         Self { has_terminal, sent: None, heard: None, due: None, was_hasty: false }
     }
@@ -41,20 +40,20 @@ impl Pace {
 
     /// Lines have come, and wait in the open batch. If the job has ended, the end of its output is about to close it.
     pub fn gathered(&mut self, now: Instant, has_ended: bool) {
-        let is_long_ago = |at: Option<Instant>| at.is_none_or(|at| now >= at + GATHER);
+        let is_long_ago = |at: Option<Instant>| at.is_none_or(|at| now >= at + BATCH_DELAY);
         // The time of the last batch alone does not show a pause: that batch may have waited for most of it.
         let is_after_pause = is_long_ago(self.heard.replace(now)) || is_long_ago(self.sent);
         if self.due.is_some() {
             return;
         }
         let wait = if has_ended {
-            GATHER
+            BATCH_DELAY
         } else if is_after_pause && self.sent.is_some() {
             Duration::ZERO
         } else if is_after_pause || self.was_hasty || self.has_terminal {
-            QUICK
+            SHORT_BATCH_DELAY
         } else {
-            GATHER
+            BATCH_DELAY
         };
         (self.due, self.was_hasty) = (Some(now + wait), wait.is_zero());
     }

@@ -21,13 +21,11 @@ const OLD_LEN: usize = 64;
 pub struct Progress {
     /// The newest entry in the spool.
     pub last_sequence: u64,
-    /// The number of lines so far.
     pub lines: u64,
     /// The number of lines that gap records stand for.
     pub dropped: u64,
     /// The number of bytes of output in the spool.
     pub bytes: u64,
-    /// The running checksum.
     pub checksum: u32,
     /// The number of dropped lines that have no gap record yet.
     pub owed: u64,
@@ -39,14 +37,12 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// The figures of the log so far.
     #[must_use]
     pub fn figures(&self) -> Figures {
         let Self { last_sequence, lines, dropped, bytes, checksum, unfinished, .. } = *self;
         Figures { end: LogEnd { last_sequence, lines, dropped, bytes, checksum }, unfinished }
     }
 
-    /// A record with the figures of a log.
     #[must_use]
     pub fn of(figures: &Figures, owed: u64, taken: [u64; 2]) -> Self {
         let LogEnd { last_sequence, lines, dropped, bytes, checksum } = figures.end;

@@ -36,11 +36,11 @@ const KEEP_BYTES: u64 = 1 << 30;
 /// So many full files stay in the kernel's cache. The nodes have all before them, which are read only after a failover.
 const CACHED_FILES: usize = (SPOOL_BOUND / CHUNK_BYTES) as usize;
 /// The index has a point at least this many bytes after the one before.
-const POINT_EVERY: u64 = 256 << 10;
+const INDEX_SPACING_BYTES: u64 = 256 << 10;
 
 /// Where a frame was put.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Placed {
+pub struct FramePosition {
     /// The file, by its first sequence.
     chunk: u64,
     first: u64,
@@ -77,15 +77,14 @@ impl Index {
         self.chunks.front().map(|chunk| chunk.first)
     }
 
-    /// Notes a frame that has been written.
-    pub fn note(&mut self, placed: Placed) {
-        let Placed { chunk, first, offset, len } = placed;
+    pub fn note(&mut self, placed: FramePosition) {
+        let FramePosition { chunk, first, offset, len } = placed;
         if self.chunks.back().is_none_or(|last| last.first != chunk) {
             self.chunks.push_back(Chunk { first: chunk, len: 0, points: Vec::new() });
         }
         let Some(last) = self.chunks.back_mut() else { return };
         last.len = offset + len;
-        if last.points.last().is_none_or(|(_, point)| offset >= point + POINT_EVERY) {
+        if last.points.last().is_none_or(|(_, point)| offset >= point + INDEX_SPACING_BYTES) {
             last.points.push((first, offset));
         }
     }
@@ -147,7 +146,7 @@ impl Writer {
     }
 
     /// Appends whole batches. After an error none of them is in the spool, and the call may be repeated.
-    pub fn append(&mut self, batches: &[LogBatch]) -> io::Result<Vec<Placed>> {
+    pub fn append(&mut self, batches: &[LogBatch]) -> io::Result<Vec<FramePosition>> {
         let Some(first) = batches.first() else { return Ok(Vec::new()) };
         if self.file.is_none() || self.len >= CHUNK_BYTES {
             self.begin(first.first_sequence)?;
@@ -157,7 +156,7 @@ impl Writer {
         for batch in batches {
             let offset = self.len + self.buffer.len() as u64;
             let len = frame(batch, &mut self.buffer);
-            placed.push(Placed { chunk: self.chunk, first: batch.first_sequence, offset, len });
+            placed.push(FramePosition { chunk: self.chunk, first: batch.first_sequence, offset, len });
         }
         let file = self.file.as_mut().expect("begun above");
         if let Err(error) = file.write_all(&self.buffer) {
@@ -299,7 +298,7 @@ fn recover_chunk(dir: &Path, chunk: u64, mut last: u64, upto: u64, index: &mut I
             break;
         }
         last = last_of(&batch);
-        index.note(Placed { chunk, first: batch.first_sequence, offset, len });
+        index.note(FramePosition { chunk, first: batch.first_sequence, offset, len });
         offset += len;
     }
     file.set_len(offset)?;

@@ -31,7 +31,6 @@ const FULL: u64 = 64 << 10;
 /// The memory of bytes that are in the spool is released in pieces of this size.
 const GIVE_UP: u64 = 1 << 20;
 
-/// Creates a file in memory.
 pub fn memory() -> io::Result<File> {
     Ok(File::from(memfd_create(c"hodei-output", MFdFlags::MFD_CLOEXEC)?))
 }

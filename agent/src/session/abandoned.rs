@@ -5,7 +5,7 @@ use std::{future::pending, time::Duration};
 
 use tokio::time::{Instant, sleep};
 
-use super::{LOOK_EVERY, Session, link::Dial};
+use super::{STREAM_CHECK_INTERVAL, Session, link::Dial};
 use crate::{attempt::Phase, error::Exit};
 
 impl<D: Dial> Session<D> {
@@ -17,7 +17,7 @@ impl<D: Dial> Session<D> {
         let Some(patience) = patience else { return pending().await };
         let mut had_job = Instant::now();
         loop {
-            sleep(LOOK_EVERY).await;
+            sleep(STREAM_CHECK_INTERVAL).await;
             if self.runs_jobs() {
                 had_job = Instant::now();
             }
@@ -30,7 +30,6 @@ impl<D: Dial> Session<D> {
         }
     }
 
-    /// Whether an attempt has not ended yet.
     pub(super) fn runs_jobs(&self) -> bool {
         self.shared.roster.all().iter().any(|attempt| attempt.phase() != Phase::Ended)
     }

@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use hodei_proto::v1::{Ack, AttemptRef, CancelAttempt, LeaseExtended, LogWanted, Release, RunJob, node_message::Kind};
 use tokio::time::Instant;
+use tracing::Instrument as _;
 
 use super::Shared;
 use crate::{
@@ -11,15 +12,15 @@ use crate::{
     capacity::Needs,
     data_dir::discard,
     decline::Decline,
-    executor::{secrets::Secrets, slots::IDLE_FOR, spawn::Job},
+    executor::{secrets::Secrets, slots::SLOT_IDLE_TIMEOUT, spawn::Job},
     key::AttemptKey,
     roster::{Admission, Heartbeat, UNSTARTED},
 };
 
 /// The `lost_after` of an attempt if `RunJob` does not name one.
-const LOST_AFTER: Duration = Duration::from_secs(120);
+const DEFAULT_LEASE_DURATION: Duration = Duration::from_secs(120);
 /// The grace period if `CancelAttempt` does not name one.
-const GRACE_PERIOD: Duration = Duration::from_secs(10);
+const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Acts on a message of the newest stream.
 pub fn obey(shared: &Arc<Shared>, kind: Kind) {
@@ -50,7 +51,7 @@ fn run_job(shared: &Arc<Shared>, run: RunJob) {
     let Some(spec) = run.spec else {
         return shared.roster.decline(key, "the request contains no job");
     };
-    let lost_after = duration_or(run.lost_after_ms, LOST_AFTER);
+    let lost_after = duration_or(run.lost_after_ms, DEFAULT_LEASE_DURATION);
     if let Err(why) = shared.leases.admit(key, run.heartbeat, lost_after) {
         return shared.roster.decline(key, why.to_string());
     }
@@ -63,7 +64,7 @@ fn run_job(shared: &Arc<Shared>, run: RunJob) {
     let executor = Arc::clone(&shared.executor);
     let secrets = Secrets::new(run.secrets, run.missing_secret);
     let job = Job { spec, secrets, cannot_start: run.cannot_start, lost_after };
-    shared.tasks.spawn(async move { executor.run(attempt, job).await });
+    shared.tasks.spawn(async move { executor.run(attempt, job).await }.instrument(key.span()));
 }
 
 fn cancel_attempt(shared: &Shared, cancel: CancelAttempt) {
@@ -76,7 +77,7 @@ fn cancel_attempt(shared: &Shared, cancel: CancelAttempt) {
     }
     match shared.roster.get(key) {
         Some(attempt) => {
-            let grace = duration_or(cancel.grace_period_ms, GRACE_PERIOD);
+            let grace = duration_or(cancel.grace_period_ms, DEFAULT_GRACE_PERIOD);
             attempt.stop(Stop::Cancel { reason: cancel.reason, grace });
         }
         // `RunJob` may still come. The attempt is then declined again.
@@ -126,7 +127,7 @@ fn released(shared: &Shared, release: &Release) {
         return;
     }
     if let Some(attempt) = shared.roster.get(key) {
-        tracing::info!(attempt = %key, reason = release.reason, "released");
+        tracing::info!(parent: &key.span(), reason = release.reason, "released");
         attempt.release();
         if attempt.is_done_for() {
             forget(shared, key);
@@ -137,7 +138,7 @@ fn released(shared: &Shared, release: &Release) {
 /// Ends slots that nobody uses, forgets released attempts that have nothing more to deliver, and declines those whose
 /// lease has run out while they waited for free capacity.
 pub fn sweep(shared: &Shared) {
-    let unused = shared.executor.slots.unused(IDLE_FOR);
+    let unused = shared.executor.slots.unused(SLOT_IDLE_TIMEOUT);
     if !unused.is_empty() {
         shared.tasks.spawn_blocking(move || unused.iter().for_each(|slot| slot.end()));
     }

@@ -8,8 +8,8 @@ use tonic::transport::Channel;
 /// This binary's version.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(50);
+const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(2);
 
 /// Connects to a node. The agent uses TLS; tests may use something else.
 pub trait Dial: Send + Sync + 'static {
@@ -25,7 +25,7 @@ pub struct Backoff {
 
 impl Default for Backoff {
     fn default() -> Self {
-        Self { pause: FIRST_PAUSE }
+        Self { pause: MIN_RECONNECT_DELAY }
     }
 }
 
@@ -34,7 +34,7 @@ impl Backoff {
     /// in step.
     pub fn pause(&mut self) -> Duration {
         let pause = self.pause;
-        self.pause = (pause * 2).min(LONGEST_PAUSE);
+        self.pause = (pause * 2).min(MAX_RECONNECT_DELAY);
         pause.mul_f64(rand::rng().random_range(0.5..1.0))
     }
 }
@@ -94,7 +94,6 @@ impl Servers {
         self.failed + 1 < self.all.len()
     }
 
-    /// The node to try now.
     #[must_use]
     pub fn current(&self) -> Option<String> {
         self.all.get(self.at).cloned()
@@ -141,7 +140,9 @@ mod tests {
             (vec!["a".into(), "b".into(), "c".into(), "a".into()], vec![true, true, false, false])
         );
         assert_eq!(pauses[..2], [Duration::ZERO; 2]);
-        assert!(pauses[2] >= FIRST_PAUSE / 2 && pauses[2] < FIRST_PAUSE && pauses[3] >= FIRST_PAUSE);
+        assert!(
+            pauses[2] >= MIN_RECONNECT_DELAY / 2 && pauses[2] < MIN_RECONNECT_DELAY && pauses[3] >= MIN_RECONNECT_DELAY
+        );
         assert_eq!(servers.current().unwrap(), "b");
         assert!(servers.learn(&["b".into(), "d".into()]));
         assert_eq!(servers.current().unwrap(), "b", "learning does not move the agent");

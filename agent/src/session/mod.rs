@@ -32,11 +32,12 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::TaskTracker;
 use tonic::{Code, Status, Streaming, transport::Channel};
+use tracing::{Instrument as _, Span};
 
 use self::link::{Dial, Servers};
 use crate::{
     clock::Jumps,
-    data_dir::{DataDir, Remembered, discard},
+    data_dir::{DataDir, KnownCluster, discard},
     error::{Exit, NOT_ALLOWED},
     executor::Executor,
     lease_keeper::Leases,
@@ -44,7 +45,7 @@ use crate::{
     roster::Heartbeat,
     roster::Roster,
     terminal,
-    trust::renewal::Issued,
+    trust::renewal::IssueTime,
 };
 
 /// The largest message that the agent takes from its node, in bytes. An answer about all attempts of a worker grows
@@ -55,35 +56,30 @@ const LARGEST_MESSAGE: usize = 64 << 20;
 /// The first duration applies while there are other nodes to try. It is just longer than an election, because this node
 /// may be cut off, and the agent's leases run out while it waits. The second duration applies once all nodes have been
 /// tried. It is as long as a slow node may need.
-const SERVE_WITHIN: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(5)];
+const ATTACH_TIMEOUTS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(5)];
 /// How long `UpdateWorkerStatus` may take. A node that cannot be reached delays the end of the agent by no more than
 /// this.
-const ANNOUNCE_WITHIN: Duration = Duration::from_secs(2);
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest deadline that nodes accept. A longer drain timeout is announced as this one.
-const LONGEST_DRAIN: Duration = Duration::from_secs(366 * 24 * 3_600);
+const MAX_DRAIN_TIMEOUT: Duration = Duration::from_secs(366 * 24 * 3_600);
 /// How long `UnregisterWorker` may take.
-const UNREGISTER_WITHIN: Duration = Duration::from_secs(2);
+const UNREGISTER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many messages the connection takes before it has sent them.
 const AHEAD: usize = 8;
 /// How often the agent checks its stream.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const STREAM_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long nodes must refuse the agent before it gives up. One refusal is not enough: a node may not know this agent
 /// yet.
-const REFUSED_FOR: Duration = Duration::from_secs(10);
+const REFUSAL_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// What the parts of a session share.
 pub struct Shared {
-    /// The session's id.
     pub id: String,
     /// When the agent's certificate was issued.
-    pub issued: Issued,
-    /// The agent's data directory.
+    pub issued: IssueTime,
     pub dir: Arc<DataDir>,
-    /// The leases of the attempts.
     pub leases: Leases,
-    /// All attempts.
     pub roster: Arc<Roster>,
-    /// Runs the attempts.
     pub executor: Arc<Executor>,
     /// What the machine uses, for heartbeats.
     pub metrics: Metrics,
@@ -91,7 +87,6 @@ pub struct Shared {
     pub sequence: AtomicU64,
     /// When the leader last answered a heartbeat.
     pub answered: Mutex<Instant>,
-    /// Whether people may run commands inside jobs.
     pub allows_exec: bool,
     /// Owns every task that this session spawns.
     pub tasks: TaskTracker,
@@ -103,23 +98,24 @@ pub struct Session<D> {
     dialer: Arc<D>,
     servers: Mutex<Servers>,
     registration: RegisterRequest,
-    connected: Mutex<Option<Channel>>,
+    /// The connection to the current node, and the span of its log lines.
+    connected: Mutex<Option<(Channel, Span)>>,
     /// When the last connection to a node ended, or when the session began.
     left: Mutex<Instant>,
     /// What the nodes have said of their cluster.
-    cluster: Mutex<Remembered>,
+    cluster: Mutex<KnownCluster>,
 }
 
 /// Why a stream has ended.
 #[derive(Debug)]
-enum Lost {
+enum StreamEnd {
     /// The connection or the node failed.
     Broken(String),
     /// The node refuses this agent.
     Refused(Exit),
 }
 
-impl From<Status> for Lost {
+impl From<Status> for StreamEnd {
     fn from(status: Status) -> Self {
         match status.code() {
             Code::PermissionDenied | Code::Unauthenticated => Self::Refused(Exit::not_allowed(status.message())),
@@ -139,7 +135,6 @@ struct Progress {
 }
 
 impl<D: Dial> Session<D> {
-    /// A session that has not been opened yet.
     #[must_use]
     pub fn new(shared: Arc<Shared>, dialer: D, servers: Servers, registration: RegisterRequest) -> Self {
         let (connected, left) = (Mutex::new(None), Mutex::new(Instant::now()));
@@ -154,11 +149,13 @@ impl<D: Dial> Session<D> {
             let Some(server) = self.servers.lock().current() else {
                 return Exit::bad_input("no server to connect to");
             };
-            let lost = self.stream(&server, &mut progress).await;
+            // At level `ERROR`, so that warnings name the node even if `INFO` is filtered out.
+            let span = tracing::error_span!("session", worker = %self.shared.executor.worker_id, %server);
+            let lost = self.stream(&server, &mut progress).instrument(span.clone()).await;
             if self.connected.lock().take().is_some() {
                 *self.left.lock() = Instant::now();
             }
-            if let Some(exit) = self.judge(&server, &lost, &mut progress) {
+            if let Some(exit) = span.in_scope(|| self.judge(&server, &lost, &mut progress)) {
                 return exit;
             }
             let pause = self.servers.lock().failed();
@@ -169,59 +166,59 @@ impl<D: Dial> Session<D> {
     /// Tells the cluster, if a node is connected, that this session takes no more jobs, and that jobs that still run
     /// after `patience` are handed back. The drain ends with the session: the next session takes jobs again.
     pub async fn announce_drain(&self, patience: Duration) {
-        let Some(channel) = self.connected.lock().clone() else { return };
-        let deadline_ms = u64::try_from(patience.min(LONGEST_DRAIN).as_millis()).unwrap_or(u64::MAX).max(1);
+        let Some((channel, span)) = self.connected.lock().clone() else { return };
+        let deadline_ms = u64::try_from(patience.min(MAX_DRAIN_TIMEOUT).as_millis()).unwrap_or(u64::MAX).max(1);
         let drain = DrainWorker { request_id: uuid::Uuid::now_v7().to_string(), deadline_ms, requeue: false };
         let (session_id, wish) = (self.shared.id.clone(), Some(Wish::Drain(drain)));
         let request = UpdateWorkerStatusRequest { session_id, wish, ..Default::default() };
         let mut client = WorkerAgentServiceClient::new(channel);
-        match timeout(ANNOUNCE_WITHIN, client.update_worker_status(request)).await {
-            Ok(Ok(_)) => tracing::info!("the cluster knows of the drain"),
-            Ok(Err(status)) => tracing::warn!(%status, "could not announce the drain"),
-            Err(_) => tracing::warn!("no answer to the announcement of the drain"),
+        match timeout(ANNOUNCE_TIMEOUT, client.update_worker_status(request)).await {
+            Ok(Ok(_)) => tracing::info!(parent: &span, "announced the drain to the cluster"),
+            Ok(Err(status)) => tracing::warn!(parent: &span, %status, "could not announce the drain"),
+            Err(_) => tracing::warn!(parent: &span, "timed out announcing the drain"),
         }
     }
 
     /// Ends the session for good and tells the cluster, if a node is connected.
     pub async fn unregister(&self) {
-        let Some(channel) = self.connected.lock().take() else { return };
+        let Some((channel, span)) = self.connected.lock().take() else { return };
         let request = UnregisterWorkerRequest { session_id: self.shared.id.clone(), ..Default::default() };
         let mut client = WorkerAgentServiceClient::new(channel);
-        match timeout(UNREGISTER_WITHIN, client.unregister_worker(request)).await {
-            Ok(Ok(_)) => tracing::info!("unregistered"),
-            Ok(Err(status)) => tracing::warn!(%status, "could not unregister"),
-            Err(_) => tracing::warn!("no answer to unregistering"),
+        match timeout(UNREGISTER_TIMEOUT, client.unregister_worker(request)).await {
+            Ok(Ok(_)) => tracing::info!(parent: &span, "unregistered"),
+            Ok(Err(status)) => tracing::warn!(parent: &span, %status, "could not unregister"),
+            Err(_) => tracing::warn!(parent: &span, "timed out unregistering"),
         }
     }
 
-    fn judge(&self, server: &str, lost: &Lost, progress: &mut Progress) -> Option<Exit> {
+    fn judge(&self, server: &str, lost: &StreamEnd, progress: &mut Progress) -> Option<Exit> {
         match lost {
-            Lost::Broken(why) => {
-                tracing::info!(server, why, "no stream to this node");
+            StreamEnd::Broken(why) => {
+                tracing::info!(why, "not connected to this node");
                 None
             }
-            Lost::Refused(exit) => {
-                tracing::warn!(server, why = exit.message, "this node refuses the agent");
+            StreamEnd::Refused(exit) => {
+                tracing::warn!(why = exit.message, "this node refuses the agent");
                 let since = *progress.refused_since.get_or_insert_with(Instant::now);
                 // Without a session no lease is extended. So running jobs end soon, and the agent waits for that.
                 let runs = self.runs_jobs();
                 let again = match exit.code {
-                    NOT_ALLOWED => "; to let this machine in again, start the agent with a new --token",
+                    NOT_ALLOWED => "; to enrol this machine again, start the agent with a new --token",
                     _ => "",
                 };
                 let message = format!("refused by {server}: {}{again}", exit.message);
-                (!runs && since.elapsed() >= REFUSED_FOR).then_some(Exit { code: exit.code, message })
+                (!runs && since.elapsed() >= REFUSAL_GRACE_PERIOD).then_some(Exit { code: exit.code, message })
             }
         }
     }
 
     /// Opens a stream and serves it until it is lost.
-    async fn stream(&self, server: &str, progress: &mut Progress) -> Lost {
+    async fn stream(&self, server: &str, progress: &mut Progress) -> StreamEnd {
         let channel = match self.dialer.dial(server).await {
             Ok(channel) => channel,
-            Err(error) => return Lost::Broken(error.to_string()),
+            Err(error) => return StreamEnd::Broken(error.to_string()),
         };
-        *self.connected.lock() = Some(channel.clone());
+        *self.connected.lock() = Some((channel.clone(), Span::current()));
         let mut client = WorkerAgentServiceClient::new(channel).max_decoding_message_size(LARGEST_MESSAGE);
         if !progress.registered {
             if let Err(lost) = self.register(&mut client).await {
@@ -234,17 +231,17 @@ impl<D: Dial> Session<D> {
         let (messages, incoming) = match timeout_at(deadline, self.attach(&mut client, progress.stream)).await {
             Ok(Ok(opened)) => opened,
             Ok(Err(lost)) => return lost,
-            Err(_) => return Lost::Broken("the node did not attach in time".to_owned()),
+            Err(_) => return StreamEnd::Broken("the node did not attach in time".to_owned()),
         };
-        self.serve(server, messages, incoming, progress, deadline).await
+        self.serve(messages, incoming, progress, deadline).await
     }
 
     fn patience(&self) -> Duration {
-        let [haste, patience] = SERVE_WITHIN;
+        let [haste, patience] = ATTACH_TIMEOUTS;
         if self.servers.lock().has_untried() { haste } else { patience }
     }
 
-    async fn register(&self, client: &mut WorkerAgentServiceClient<Channel>) -> Result<(), Lost> {
+    async fn register(&self, client: &mut WorkerAgentServiceClient<Channel>) -> Result<(), StreamEnd> {
         crate::failpoint!("agent::before-register");
         match timeout(self.patience(), client.register(self.registration.clone())).await {
             Ok(Ok(_)) => {
@@ -256,13 +253,13 @@ impl<D: Dial> Session<D> {
                             dir.journal().forget(key);
                             discard(&dir.of(key).record);
                         }),
-                        Err(error) => tracing::warn!(%error, "cannot begin a new journal yet"),
+                        Err(error) => tracing::warn!(%error, "cannot start a new journal yet"),
                     }
                 });
                 Ok(())
             }
             Ok(Err(status)) => Err(status.into()),
-            Err(_) => Err(Lost::Broken("no answer to Register in time".to_owned())),
+            Err(_) => Err(StreamEnd::Broken("no answer to Register in time".to_owned())),
         }
     }
 
@@ -270,37 +267,38 @@ impl<D: Dial> Session<D> {
         &self,
         client: &mut WorkerAgentServiceClient<Channel>,
         stream: u64,
-    ) -> Result<(mpsc::Sender<WorkerMessage>, Streaming<NodeMessage>), Lost> {
+    ) -> Result<(mpsc::Sender<WorkerMessage>, Streaming<NodeMessage>), StreamEnd> {
         let attempts = self.shared.roster.attach();
         let attach = Attach { session_id: self.shared.id.clone(), stream, attempts };
         let (messages, outgoing) = mpsc::channel(AHEAD);
         let first = WorkerMessage { kind: Some(Kind::Attach(attach)) };
-        messages.try_send(first).map_err(|_| Lost::Broken("cannot send a message on the new stream".to_owned()))?;
+        messages
+            .try_send(first)
+            .map_err(|_| StreamEnd::Broken("cannot send a message on the new stream".to_owned()))?;
         let incoming = client.worker_stream(ReceiverStream::new(outgoing)).await?.into_inner();
         Ok((messages, incoming))
     }
 
     async fn serve(
         &self,
-        server: &str,
         messages: mpsc::Sender<WorkerMessage>,
         mut incoming: Streaming<NodeMessage>,
         progress: &mut Progress,
         deadline: Instant,
-    ) -> Lost {
+    ) -> StreamEnd {
         match timeout_at(deadline, self.attached(&mut incoming)).await {
             Ok(Ok(())) => {}
             Ok(Err(lost)) => return lost,
-            Err(_) => return Lost::Broken("the node did not attach in time".to_owned()),
+            Err(_) => return StreamEnd::Broken("the node did not attach in time".to_owned()),
         }
-        tracing::info!(server, stream = progress.stream, "attached");
+        tracing::info!(stream = progress.stream, "attached");
         progress.refused_since = None;
         self.servers.lock().succeeded();
         *self.shared.answered.lock() = Instant::now();
         self.shared.roster.heartbeat(Heartbeat::Asked);
         let pump = outbound::pump(Arc::clone(&self.shared), messages);
         tokio::pin!(pump);
-        let mut look = interval(LOOK_EVERY);
+        let mut look = interval(STREAM_CHECK_INTERVAL);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut jumps = Jumps::new();
         loop {
@@ -312,10 +310,10 @@ impl<D: Dial> Session<D> {
                         }
                         self.obey(message);
                     }
-                    Ok(None) => return Lost::Broken("the node closed the stream".to_owned()),
+                    Ok(None) => return StreamEnd::Broken("the node closed the stream".to_owned()),
                     Err(status) => return status.into(),
                 },
-                () = &mut pump => return Lost::Broken("cannot send messages on this connection any more".to_owned()),
+                () = &mut pump => return StreamEnd::Broken("cannot send messages on this connection any more".to_owned()),
                 _ = look.tick() => {
                     inbound::sweep(&self.shared);
                     if jumps.has_jumped() {
@@ -324,7 +322,7 @@ impl<D: Dial> Session<D> {
                         self.shared.roster.heartbeat(Heartbeat::Asked);
                     }
                     if self.is_cut_off() {
-                        return Lost::Broken("the leader does not answer heartbeats through this node".to_owned());
+                        return StreamEnd::Broken("the leader does not answer heartbeats through this node".to_owned());
                     }
                 }
             }
@@ -332,10 +330,10 @@ impl<D: Dial> Session<D> {
     }
 
     /// Waits for `Attached`. Messages that come earlier are obeyed too.
-    async fn attached(&self, incoming: &mut Streaming<NodeMessage>) -> Result<(), Lost> {
+    async fn attached(&self, incoming: &mut Streaming<NodeMessage>) -> Result<(), StreamEnd> {
         loop {
             let Some(message) = incoming.message().await? else {
-                return Err(Lost::Broken("the node closed the stream".to_owned()));
+                return Err(StreamEnd::Broken("the node closed the stream".to_owned()));
             };
             self.check_cluster(&message)?;
             let done = matches!(message.kind, Some(node_message::Kind::Attached(_)));
@@ -352,7 +350,8 @@ impl<D: Dial> Session<D> {
             Some(node_message::Kind::OpenTerminal(order)) => {
                 let Some(server) = self.servers.lock().current() else { return };
                 let (dialer, roster) = (Arc::clone(&self.dialer), Arc::clone(&self.shared.roster));
-                self.shared.tasks.spawn(terminal::serve(dialer, server, roster, order, self.shared.allows_exec));
+                let terminal = terminal::serve(dialer, server, roster, order, self.shared.allows_exec);
+                self.shared.tasks.spawn(terminal.in_current_span());
             }
             Some(kind) => inbound::obey(&self.shared, kind),
             None => {}
@@ -360,12 +359,14 @@ impl<D: Dial> Session<D> {
     }
 
     /// Refuses a node whose cluster was restored from a backup since, and goes on elsewhere. It would order what is done there.
-    fn check_cluster(&self, message: &NodeMessage) -> Result<(), Lost> {
+    fn check_cluster(&self, message: &NodeMessage) -> Result<(), StreamEnd> {
         match &message.kind {
             Some(node_message::Kind::Attached(attached))
                 if attached.recovered_at_ms < self.cluster.lock().recovered_at_ms =>
             {
-                Err(Lost::Broken("its cluster was restored from a backup, and goes on at other nodes".to_owned()))
+                Err(StreamEnd::Broken(
+                    "this node is outdated: its cluster was restored from a backup on other nodes".to_owned(),
+                ))
             }
             _ => Ok(()),
         }
@@ -381,7 +382,7 @@ impl<D: Dial> Session<D> {
             servers.go_on_at(next);
             servers.learn(&peers)
         };
-        let now = Remembered { peers, recovered_at_ms };
+        let now = KnownCluster { peers, recovered_at_ms };
         let mut cluster = self.cluster.lock();
         if !changed && cluster.recovered_at_ms == recovered_at_ms {
             return;
@@ -391,7 +392,7 @@ impl<D: Dial> Session<D> {
         let dir = Arc::clone(&self.shared.dir);
         self.shared.tasks.spawn_blocking(move || {
             if let Err(error) = dir.remember(&now) {
-                tracing::warn!(%error, "cannot remember the nodes' addresses");
+                tracing::warn!(%error, "cannot save the node addresses");
             }
         });
     }
@@ -406,7 +407,6 @@ impl<D: Dial> Session<D> {
 }
 
 impl Shared {
-    /// The number of the next heartbeat.
     pub fn next_sequence(&self) -> u64 {
         self.sequence.fetch_add(1, Ordering::Relaxed) + 1
     }

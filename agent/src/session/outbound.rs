@@ -14,12 +14,12 @@ use super::Shared;
 use crate::{attempt::Attempt, capacity::MAX_WAITING, log::SpoolRange, roster::Outgoing};
 
 /// The time between two heartbeats if nothing happens and no lease needs them more often.
-const INTERVAL: Duration = Duration::from_secs(3);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
 /// While attempts wait for free capacity, messages wait this long for others, so that many short jobs share few
 /// packets.
-const GATHER: Duration = Duration::from_millis(5);
+const COALESCE_DELAY: Duration = Duration::from_millis(5);
 /// The pause before a spool that could not be read is read again.
-const DISK_RETRY: Duration = Duration::from_secs(1);
+const DISK_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Sends messages until the stream takes no more.
 pub async fn pump(shared: Arc<Shared>, messages: mpsc::Sender<WorkerMessage>) {
@@ -42,7 +42,7 @@ async fn next(shared: &Arc<Shared>, last: &mut Option<Instant>) -> WorkerMessage
             Outgoing::Nothing => {
                 tokio::select! {
                     () = shared.roster.woken() => if shared.roster.is_busy() {
-                        sleep(GATHER).await;
+                        sleep(COALESCE_DELAY).await;
                     },
                     () = sleep_until(due) => {}
                 }
@@ -53,7 +53,8 @@ async fn next(shared: &Arc<Shared>, last: &mut Option<Instant>) -> WorkerMessage
 
 fn heartbeat_at(shared: &Shared, last: Option<Instant>) -> Instant {
     let Some(last) = last else { return Instant::now() };
-    let regular = last + shared.leases.shortest().map_or(INTERVAL, |shortest| (shortest / 6).min(INTERVAL));
+    let regular =
+        last + shared.leases.shortest().map_or(HEARTBEAT_INTERVAL, |shortest| (shortest / 6).min(HEARTBEAT_INTERVAL));
     shared.roster.heartbeat_at().map_or(regular, |at| at.min(regular))
 }
 
@@ -89,10 +90,10 @@ fn read_back(shared: &Arc<Shared>, attempt: Arc<Attempt>, wanted: SpoolRange) {
                     // The spool file was given up in the meantime, or the attempt is forgotten.
                     break attempt.log.replayed(from, Vec::new());
                 }
-                Ok(Err(error)) => tracing::error!(attempt = %attempt.key, %error, "cannot read a spool"),
+                Ok(Err(error)) => tracing::error!(parent: &attempt.key.span(), %error, "cannot read a spool"),
                 Err(_) => return,
             }
-            sleep(DISK_RETRY).await;
+            sleep(DISK_RETRY_DELAY).await;
         }
         roster.ready(&attempt);
     });

@@ -1,10 +1,10 @@
-//! The main process of a job in which a person takes part. It runs the job's program, and ends as the program does.
+//! The main process of an interactive job. It runs the job's program, and exits as the program does.
 //!
 //! ```text
-//! watchdog ─ attend ─ program          client ⇄ nodes ⇄ agent ⇄ door ⇄ attend ⇄ program
+//! watchdog ─ attend ─ program          client ⇄ nodes ⇄ agent ⇄ socket ⇄ attend ⇄ program
 //! ```
 //!
-//! The output goes where that of every job goes. Input comes through the [`Door`].
+//! The output goes where that of every job goes. Input comes through the [`InputServer`].
 
 use std::{
     env,
@@ -33,7 +33,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     NOT_RUN,
-    door::{self, AWAY, Door, Screen},
+    input::{self, CLIENT_RECONNECT_TIMEOUT, InputServer, Screen},
     output::Output,
     program::{self, Input, Session},
     pty::Terminal,
@@ -46,12 +46,11 @@ pub const COMMAND: &str = "attend-job";
 /// The file in the job's private directory that says that the program has failed by itself, and the job stays.
 const KEPT: &str = ".hodei-kept";
 /// A kept job ends so long before its time-out, so that its exit code counts.
-const BEFORE_TIMEOUT: Duration = Duration::from_secs(1);
+const TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 
 /// What the agent says of the job.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Settings {
-    /// The job's private directory.
     pub private: PathBuf,
     /// The user of the agent. Nobody else may bring input.
     pub agent: u32,
@@ -71,7 +70,6 @@ pub fn was_kept(private: &Path) -> bool {
     fs::symlink_metadata(private.join(KEPT)).is_ok()
 }
 
-/// Attends a job.
 #[must_use]
 pub fn main() -> ExitCode {
     let mut words = env::args_os().skip(2);
@@ -97,7 +95,7 @@ async fn attend(settings: &Settings, command: Vec<OsString>) -> io::Result<ExitS
     let (begun, job) = (Instant::now(), env::var("HODEI_JOB_ID").unwrap_or_default());
     let mut terminate = signal(SignalKind::terminate())?;
     let takes_input = settings.input || settings.terminal.is_some();
-    let listener = takes_input.then(|| UnixListener::bind(door::address(process::id(), &job))).transpose()?;
+    let listener = takes_input.then(|| UnixListener::bind(input::address(process::id(), &job))).transpose()?;
     let terminal = settings.terminal.as_ref().map(|(_, rows, columns)| Terminal::open(*rows, *columns));
     let screen = terminal.transpose()?.map(Screen::new);
     let screen = screen.as_ref();
@@ -108,10 +106,10 @@ async fn attend(settings: &Settings, command: Vec<OsString>) -> io::Result<ExitS
         _ => child.stdin.take().map(|pipe| Box::new(pipe) as _),
     };
     let (exited, mut is_told, mut has_all) = (CancellationToken::new(), false, false);
-    let (showing, mut door) = (show(screen, &exited), Door::new(screen, input));
+    let (showing, mut server) = (show(screen, &exited), InputServer::new(screen, input));
     tokio::pin!(showing);
     let status = {
-        let serving = door.serve(listener, settings.agent);
+        let serving = server.serve(listener, settings.agent);
         tokio::pin!(serving);
         loop {
             tokio::select! {
@@ -123,14 +121,14 @@ async fn attend(settings: &Settings, command: Vec<OsString>) -> io::Result<ExitS
                 }
                 status = child.wait() => break status?,
                 () = &mut serving => {
-                    eprintln!("hodei: the client was away for {} s, and the rest of the input is lost", AWAY.as_secs());
+                    eprintln!("hodei: the client was away for {} s, and the rest of the input is lost", CLIENT_RECONNECT_TIMEOUT.as_secs());
                     break ExitStatus::from_raw(i32::from(NOT_RUN) << 8);
                 }
                 shown = &mut showing, if !has_all => { shown?; has_all = true }
             }
         }
     };
-    if screen.is_none() && door.input.is_some() && (is_told || child.id().is_some()) {
+    if screen.is_none() && server.input.is_some() && (is_told || child.id().is_some()) {
         // This process leads the job's session. The input is still open, so no other process sees its end.
         session::end(Pid::this().as_raw());
     }
@@ -140,7 +138,7 @@ async fn attend(settings: &Settings, command: Vec<OsString>) -> io::Result<ExitS
         showing.await?;
     }
     if !status.success() && !is_told && !settings.keep.is_zero() {
-        let left = settings.timeout.map(|timeout| timeout.saturating_sub(begun.elapsed() + BEFORE_TIMEOUT));
+        let left = settings.timeout.map(|timeout| timeout.saturating_sub(begun.elapsed() + TIMEOUT_MARGIN));
         let keep = left.map_or(settings.keep, |left| left.min(settings.keep));
         let note = || fs::write(settings.private.join(KEPT), "");
         let _ = note();

@@ -54,7 +54,7 @@ use crate::watchdog::{
 /// The command that starts this binary as such a process.
 pub const COMMAND: &str = "enter-job";
 /// How long a command may take to end after its client is gone.
-const HANG_UP: Duration = Duration::from_secs(5);
+const HANGUP_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// The `oom_score_adj` with which the command goes before the job if memory runs out.
 const FIRST_TO_GO: &str = "1000";
 
@@ -159,7 +159,7 @@ fn spawn(order: &OpenTerminal, terminal: Option<&Terminal>) -> io::Result<Child>
 
 async fn hang_up(child: &mut Child, leader: Pid, has_half_an_input: bool) -> io::Result<std::process::ExitStatus> {
     let _ = killpg(leader, Signal::SIGHUP);
-    let is_stubborn = timeout(HANG_UP, child.wait()).await.is_err();
+    let is_stubborn = timeout(HANGUP_GRACE_PERIOD, child.wait()).await.is_err();
     if has_half_an_input {
         session::end(leader.as_raw());
     } else if is_stubborn {

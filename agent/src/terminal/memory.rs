@@ -33,7 +33,7 @@ impl KillsBefore {
             if since > 0
                 && let Err(error) = group.excuse_oom_kills(if was_killed { 1 } else { since })
             {
-                tracing::debug!(%error, "a command's lack of memory counts for its job");
+                tracing::debug!(%error, "cannot exclude a command's OOM kill from those of its job");
             }
         }
         were_any
@@ -46,10 +46,10 @@ pub fn groups_of(pid: u32) -> impl Iterator<Item = PathBuf> {
     entrances.into_iter().filter_map(|entrance| Some(entrance.parent()?.to_owned()))
 }
 
-/// Switched on again with the last command.
-pub struct Spared(Vec<PathBuf>);
+/// Keeps `memory.oom.group` off until the last command in the job has ended.
+pub struct GroupOomKillPause(Vec<PathBuf>);
 
-impl Spared {
+impl GroupOomKillPause {
     /// Spares the job of this process.
     #[must_use]
     pub fn job_of(pid: u32) -> Self {
@@ -71,7 +71,7 @@ impl Spared {
     }
 }
 
-impl Drop for Spared {
+impl Drop for GroupOomKillPause {
     fn drop(&mut self) {
         let mut off = OFF.lock();
         for switch in &self.0 {
@@ -98,7 +98,7 @@ mod tests {
         fs::write(&other, "0\n").unwrap();
         let switches = || [limited.clone(), other.clone(), dir.path().join("none")].into_iter();
         let is = |text: &str| fs::read_to_string(&limited).unwrap().trim() == text;
-        let (first, second) = (Spared::switch(switches()), Spared::switch(switches()));
+        let (first, second) = (GroupOomKillPause::switch(switches()), GroupOomKillPause::switch(switches()));
         assert!(is("0"));
         drop(first);
         assert!(is("0"), "the second one still runs");

@@ -1,11 +1,11 @@
-//! People in running jobs: they run a command inside one ([`command`]), or type into one ([`attend`]).
+//! Interactive access to running jobs: a user runs a command inside one ([`command`]), or types into one ([`attend`]).
 //!
 //! Either way, a process inside the job does the work, and the agent only passes messages on between it and a client.
 //! For each client the agent connects to its node once more, so that a reader who stands still holds up nothing else.
 
 pub mod attend;
 pub mod command;
-mod door;
+mod input;
 mod memory;
 mod output;
 pub mod program;
@@ -30,7 +30,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
 use tonic::Streaming;
 
-use self::memory::{KillsBefore, Spared};
+use self::memory::{GroupOomKillPause, KillsBefore};
 use crate::{
     attempt::{Attempt, Phase},
     key::AttemptKey,
@@ -43,13 +43,13 @@ const NOT_RUN: u8 = 125;
 /// The exit code of a program that was killed.
 const KILLED: i32 = 128 + 9;
 /// How long it may take to connect to the node.
-const CONNECT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the last output may wait for a slow reader.
-const LAST_OUTPUT: Duration = Duration::from_secs(24 * 3_600);
+const FINAL_OUTPUT_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 /// The end of a job is noted so much later than the end of its processes, at most.
-const NOTED_WITHIN: Duration = Duration::from_secs(1);
+const JOB_END_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often to look whether it has been noted.
-const LOOK: Duration = Duration::from_millis(20);
+const JOB_END_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A connection between the agent and a process inside a job: [`TerminalInput`] goes in, [`TerminalOutput`] comes out.
 type Connection = Framed<UnixStream, LengthDelimitedCodec>;
@@ -76,15 +76,15 @@ fn job_has_ended() -> io::Error {
 
 /// Serves a client that a node has announced.
 pub async fn serve(dialer: Arc<impl Dial>, server: String, roster: Arc<Roster>, order: OpenTerminal, allowed: bool) {
-    let Ok(Ok(channel)) = timeout(CONNECT, dialer.dial(&server)).await else {
-        return tracing::warn!(server, "cannot connect for a command inside a job");
+    let Ok(Ok(channel)) = timeout(CONNECT_TIMEOUT, dialer.dial(&server)).await else {
+        return tracing::warn!("cannot connect to the node for `job exec` or `job attach`");
     };
     let (outputs, body) = mpsc::channel(64);
     let ticket = TerminalOutput { kind: Some(Kind::Ticket(order.ticket.clone())) };
     let _ = outputs.try_send(ticket);
     let mut inputs = match WorkerAgentServiceClient::new(channel).terminal(ReceiverStream::new(body)).await {
         Ok(inputs) => inputs.into_inner(),
-        Err(status) => return tracing::warn!(%status, "the node does not take a command's output"),
+        Err(status) => return tracing::warn!(%status, "the node rejected the terminal stream"),
     };
     let ran = match AttemptKey::from_wire(order.attempt.as_ref()).and_then(|key| roster.get(key)) {
         _ if !allowed && !order.attach => {
@@ -98,7 +98,7 @@ pub async fn serve(dialer: Arc<impl Dial>, server: String, roster: Arc<Roster>, 
     let _ = outputs.send(TerminalOutput { kind: Some(Kind::End(end)) }).await;
     drop(outputs);
     // The connection ends with this function, so wait until the node has everything.
-    let _ = timeout(LAST_OUTPUT, async { while let Ok(Some(_)) = inputs.message().await {} }).await;
+    let _ = timeout(FINAL_OUTPUT_TIMEOUT, async { while let Ok(Some(_)) = inputs.message().await {} }).await;
 }
 
 async fn attach(
@@ -117,7 +117,7 @@ async fn run(
 ) -> io::Result<TerminalEnd> {
     let is_running = || attempt.phase() == Phase::Running;
     let pid = attempt.pid().filter(|_| is_running()).ok_or_else(job_has_ended)?;
-    let (_spared, kills) = (Spared::job_of(pid), KillsBefore::job_of(pid));
+    let (_spared, kills) = (GroupOomKillPause::job_of(pid), KillsBefore::job_of(pid));
     let (mut connection, _own_child) = reach::command(attempt, pid).await?;
     let order = OpenTerminal { ticket: String::new(), ..order };
     send(&mut connection, TerminalInput { kind: Some(terminal_input::Kind::Open(order)) }).await;
@@ -127,10 +127,10 @@ async fn run(
     if was_killed {
         let noted = async {
             while is_running() {
-                sleep(LOOK).await;
+                sleep(JOB_END_POLL_INTERVAL).await;
             }
         };
-        let _ = timeout(NOTED_WITHIN, noted).await;
+        let _ = timeout(JOB_END_TIMEOUT, noted).await;
     }
     if !is_running() {
         end.message = job_has_ended().to_string();

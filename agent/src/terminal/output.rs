@@ -9,11 +9,10 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 /// How long output may pause after the command's end. A process that has left its session may still have it open.
-const REST: Duration = Duration::from_millis(500);
+const OUTPUT_IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The most output after its end. A pipe holds less.
 const LAST_BYTES: usize = 1 << 20;
 
-/// One of a command's outputs.
 pub struct Output<'a> {
     from: Box<dyn AsyncRead + Send + Unpin>,
     /// Whether the command has ended. Then little more can come.
@@ -37,7 +36,7 @@ impl<'a> Output<'a> {
     pub async fn next(&mut self) -> Option<&[u8]> {
         let pause = async {
             self.exited.cancelled().await;
-            sleep(REST).await;
+            sleep(OUTPUT_IDLE_TIMEOUT).await;
         };
         let read = tokio::select! {
             biased;

@@ -55,7 +55,6 @@ pub(super) fn command(session: Session<'_>, words: impl IntoIterator<Item: AsRef
     Ok(command)
 }
 
-/// Becomes the program.
 #[must_use]
 pub fn main() -> ExitCode {
     let words: Vec<OsString> = env::args_os().skip(2).collect();

@@ -17,7 +17,6 @@ pub struct Terminal {
 }
 
 impl Terminal {
-    /// Opens a terminal of this size.
     pub fn open(rows: u32, columns: u32) -> io::Result<Self> {
         let side = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?;
         grantpt(&side)?;

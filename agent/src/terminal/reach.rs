@@ -19,7 +19,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{Connection, command, door, framed, job_has_ended, memory};
+use super::{Connection, command, framed, input, job_has_ended, memory};
 use crate::{
     attempt::{Attempt, Phase},
     cgroup::Cgroup,
@@ -28,9 +28,9 @@ use crate::{
 };
 
 /// How long the process may take to answer.
-const BEGIN: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause before the next try.
-const AGAIN: Duration = Duration::from_millis(10);
+const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// Where a job that version 0.3.0 has started listens, in its private directory.
 const DOOR_OF_0_3: &str = ".hodei-input";
 
@@ -45,15 +45,15 @@ pub async fn input(attempt: &Attempt) -> io::Result<Connection> {
             {
                 return Ok(framed(stream));
             }
-            sleep(AGAIN).await;
+            sleep(CONNECT_RETRY_DELAY).await;
         }
         Err(job_has_ended())
     };
-    timeout(BEGIN, connecting).await.map_err(|_| io::Error::other("the job takes no input"))?
+    timeout(CONNECT_TIMEOUT, connecting).await.map_err(|_| io::Error::other("the job takes no input"))?
 }
 
 async fn knock(pid: u32, attempt: &Attempt, private: &Path) -> io::Result<UnixStream> {
-    if let Ok(stream) = UnixStream::connect(door::address(pid, &attempt.key.job.to_string())).await {
+    if let Ok(stream) = UnixStream::connect(input::address(pid, &attempt.key.job.to_string())).await {
         return Ok(stream);
     }
     // The path of a socket has a limit, and that of the directory has none.
@@ -69,7 +69,7 @@ pub async fn command(attempt: &Attempt, pid: u32) -> io::Result<(Connection, Opt
     // The process says nothing until it has its command, so the reader takes no more than this line.
     let (mut reader, mut answer) = (BufReader::new(ours), String::new());
     let silent = |_| io::Error::other("the job's watchdog does not answer");
-    timeout(BEGIN, reader.read_line(&mut answer)).await.map_err(silent)??;
+    timeout(CONNECT_TIMEOUT, reader.read_line(&mut answer)).await.map_err(silent)??;
     match answer.as_str() {
         "\n" => Ok((framed(reader.into_inner()), None)),
         "" => without_watchdog(attempt, pid).await,

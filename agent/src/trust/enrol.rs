@@ -28,9 +28,9 @@ const NONCE: &str = "nonce";
 /// again.
 const TOKEN: &str = "token";
 /// How long the agent asks the nodes before it gives up.
-const ENROL_WITHIN: Duration = Duration::from_secs(60);
+const ENROL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long one request may take.
-const REQUEST_WITHIN: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The highest feature level that this binary speaks.
 const FEATURE_LEVEL: u32 = 1;
 
@@ -73,7 +73,7 @@ pub fn parse_token(text: &str) -> Result<Token, Exit> {
         Role::Agent => Ok(token),
         // The token is valid, but for another role.
         role => Err(Exit::not_allowed(format!(
-            "token: this one is for the role {role}; an agent needs one made with `token create --role agent`"
+            "the token is for the role {role}; create one for an agent with `token create --role agent`"
         ))),
     }
 }
@@ -113,50 +113,50 @@ fn prepare(pki: &Path, token: &Token, worker_id: &str) -> std::io::Result<Pendin
 }
 
 async fn ask_all(token: &Token, request: &EnrollRequest, servers: &[String]) -> Result<EnrollResponse, Exit> {
-    let until = Instant::now() + ENROL_WITHIN;
+    let until = Instant::now() + ENROL_TIMEOUT;
     let mut backoff = Backoff::default();
     let mut last = "no server named".to_owned();
     while !servers.is_empty() && Instant::now() < until {
         for server in servers {
             match ask(token, request, server).await {
                 Ok(response) => return Ok(response),
-                Err(Refused::Definitely(exit)) => return Err(exit),
-                Err(Refused::TryAgain(why)) => last = format!("{server}: {why}"),
+                Err(EnrolError::Definitely(exit)) => return Err(exit),
+                Err(EnrolError::TryAgain(why)) => last = format!("{server}: {why}"),
             }
         }
-        tracing::info!(reason = last, "not enrolled yet, trying again");
+        tracing::info!(reason = last, "not enrolled yet; retrying");
         tokio::time::sleep(backoff.pause()).await;
     }
     Err(Exit::unreachable(format!("no node could enrol this agent: {last}")))
 }
 
-enum Refused {
+enum EnrolError {
     Definitely(Exit),
     TryAgain(String),
 }
 
-async fn ask(token: &Token, request: &EnrollRequest, server: &str) -> Result<EnrollResponse, Refused> {
-    let (config, verifier) = tls::enrolling_config(token).map_err(Refused::Definitely)?;
+async fn ask(token: &Token, request: &EnrollRequest, server: &str) -> Result<EnrollResponse, EnrolError> {
+    let (config, verifier) = tls::enrolling_config(token).map_err(EnrolError::Definitely)?;
     let channel = tls::connect(server, config).await.map_err(|error| match verifier.mismatched() {
-        true => Refused::Definitely(Exit::bad_input(format!("{server}: {OtherAuthority}"))),
-        false => Refused::TryAgain(error.to_string()),
+        true => EnrolError::Definitely(Exit::bad_input(format!("{server}: {OtherAuthority}"))),
+        false => EnrolError::TryAgain(error.to_string()),
     })?;
     let mut client = ClusterServiceClient::new(channel);
-    let answer = timeout(REQUEST_WITHIN, client.enroll(request.clone())).await;
-    let answer = answer.map_err(|_| Refused::TryAgain("no answer in time".to_owned()))?;
+    let answer = timeout(REQUEST_TIMEOUT, client.enroll(request.clone())).await;
+    let answer = answer.map_err(|_| EnrolError::TryAgain("no answer in time".to_owned()))?;
     answer.map(tonic::Response::into_inner).map_err(|status| judge(&status))
 }
 
 /// What a refusal means. If the outcome is unknown or may change, the agent asks again.
-fn judge(status: &Status) -> Refused {
+fn judge(status: &Status) -> EnrolError {
     let message = format!("enrolment refused: {}", status.message());
     match status.code() {
-        Code::PermissionDenied | Code::Unauthenticated => Refused::Definitely(Exit::not_allowed(message)),
-        Code::InvalidArgument => Refused::Definitely(Exit::bad_input(message)),
+        Code::PermissionDenied | Code::Unauthenticated => EnrolError::Definitely(Exit::not_allowed(message)),
+        Code::InvalidArgument => EnrolError::Definitely(Exit::bad_input(message)),
         Code::NotFound | Code::AlreadyExists | Code::FailedPrecondition | Code::OutOfRange | Code::Unimplemented => {
-            Refused::Definitely(Exit::other(message))
+            EnrolError::Definitely(Exit::other(message))
         }
-        _ => Refused::TryAgain(status.message().to_owned()),
+        _ => EnrolError::TryAgain(status.message().to_owned()),
     }
 }
 

@@ -23,11 +23,8 @@ pub struct Identity {
     pub ca: Vec<CertificateDer<'static>>,
     /// The agent's certificate and those above it, leaf first.
     pub chain: Vec<CertificateDer<'static>>,
-    /// Its key.
     pub key: PrivateKeyDer<'static>,
-    /// What the certificate says.
     pub certificate: Certificate,
-    /// The worker's id, from the certificate.
     pub worker_id: String,
 }
 
@@ -91,7 +88,7 @@ impl Identity {
         let verifier = verifier.map_err(|_| "no CA certificate in ca.pem")?;
         match verifier.verify_client_cert(&self.chain[0], &self.chain[1..], self.certificate.dates.within()) {
             Err(Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature)) => {
-                Err("ca.pem does not hold the authority of cert.pem; put the right one there")
+                Err("ca.pem does not hold the CA of cert.pem; put the right one there")
             }
             // The nodes check everything else.
             _ => Ok(()),
@@ -103,7 +100,7 @@ impl Identity {
     pub fn check_token(&self, text: &str) -> Result<(), Exit> {
         match text.parse::<Token>() {
             Ok(token) if !self.ca.iter().any(|der| sha256(der) == token.authority) => {
-                Err(Exit::bad_input("the token names another CA than the one in the data directory"))
+                Err(Exit::bad_input("the token's CA differs from the CA in the data directory"))
             }
             _ => Ok(()),
         }

@@ -30,29 +30,28 @@ use super::{
 use crate::{data_dir::DataDir, disk};
 
 /// How often the dates are compared. The agent does not sleep until a date, because the wall clock may jump.
-const LOOK: Duration = Duration::from_secs(10);
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long one node may take to answer.
-const ANSWER_WITHIN: Duration = Duration::from_secs(10);
-/// The first pause after a try that did not help. It doubles up to [`LONGEST_PAUSE`].
-const FIRST_PAUSE: Duration = Duration::from_secs(10);
-const LONGEST_PAUSE: Duration = Duration::from_secs(3600);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The first pause after a try that did not help. It doubles up to [`MAX_RETRY_DELAY`].
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(10);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(3600);
 
-/// Renews the certificate in use.
 pub struct Renewal {
     dir: Arc<DataDir>,
     /// Nodes that the operator named. The others are remembered in the directory.
     servers: Vec<String>,
     current: Certificate,
     config: watch::Sender<Arc<ClientConfig>>,
-    issued: Issued,
+    issued: IssueTime,
     pause: Duration,
 }
 
 /// When the certificate in use was issued: heartbeats tell its age.
 #[derive(Clone, Debug, Default)]
-pub struct Issued(Arc<AtomicI64>);
+pub struct IssueTime(Arc<AtomicI64>);
 
-impl Issued {
+impl IssueTime {
     /// The moment at which the certificate's validity starts.
     #[must_use]
     pub fn of(certificate: &Certificate) -> Self {
@@ -77,14 +76,14 @@ impl Renewal {
         servers: Vec<String>,
         current: Certificate,
         config: watch::Sender<Arc<ClientConfig>>,
-        issued: Issued,
+        issued: IssueTime,
     ) -> Self {
-        Self { dir, servers, current, config, issued, pause: FIRST_PAUSE }
+        Self { dir, servers, current, config, issued, pause: MIN_RETRY_DELAY }
     }
 
     /// Renews the certificate whenever that is due, for ever.
     pub async fn run(mut self) {
-        let mut look = interval(LOOK);
+        let mut look = interval(EXPIRY_CHECK_INTERVAL);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut not_before = Instant::now();
         loop {
@@ -94,12 +93,12 @@ impl Renewal {
             }
             let Err(why) = self.renew().await else {
                 tracing::info!("renewed this agent's certificate");
-                self.pause = FIRST_PAUSE;
+                self.pause = MIN_RETRY_DELAY;
                 continue;
             };
             tracing::warn!(why, again_in = ?self.pause, "cannot renew this agent's certificate");
             not_before = Instant::now() + self.pause;
-            self.pause = (self.pause * 2).min(LONGEST_PAUSE);
+            self.pause = (self.pause * 2).min(MAX_RETRY_DELAY);
         }
     }
 
@@ -138,7 +137,7 @@ impl Renewal {
                 _ => status.message().to_owned(),
             })
         };
-        timeout(ANSWER_WITHIN, asking).await.unwrap_or_else(|_| Err("no answer in time".to_owned()))
+        timeout(REQUEST_TIMEOUT, asking).await.unwrap_or_else(|_| Err("no answer in time".to_owned()))
     }
 
     /// Checks, stores and uses an answer.
@@ -147,7 +146,7 @@ impl Renewal {
         let identity = Identity::from_pem(&ca, &cert, key).map_err(str::to_owned)?;
         let renewed = identity.certificate.clone();
         if (&renewed.uri, renewed.key) != (&self.current.uri, self.current.key) {
-            return Err("the node's answer is another agent's certificate".to_owned());
+            return Err("the node returned another agent's certificate".to_owned());
         }
         if renewed.dates.is_due(now()) {
             // Keep the old certificate, which is as good. Nodes of version 0.1.0 would refuse one that is dated in the
@@ -183,7 +182,7 @@ pub async fn is_removed(dir: &Arc<DataDir>, identity: &Identity, servers: &[Stri
             let channel = tls::connect(server, config.clone()).await.ok()?;
             Some(ClusterServiceClient::new(channel).renew(RenewRequest { csr_der: csr_der.clone() }).await)
         };
-        match timeout(ANSWER_WITHIN, asking).await {
+        match timeout(REQUEST_TIMEOUT, asking).await {
             Ok(Some(Err(status))) if status.code() == Code::Unauthenticated => return true,
             Ok(Some(Ok(_))) => return false,
             _ => {}

@@ -21,7 +21,7 @@ use crate::{error::Exit, session::link::Dial};
 /// How long it may take to reach a node, for the handshake, and until the node has let the agent in.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a node is pinged. If a node does not answer a ping within [`PING_TIMEOUT`], the connection is closed.
-const PING_EVERY: Duration = Duration::from_secs(1);
+const PING_INTERVAL: Duration = Duration::from_secs(1);
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// TLS with the agent's identity. The newest configuration is used for each new connection, so that a renewed
@@ -78,7 +78,7 @@ where
     let mut once = Some(stream);
     let endpoint = Endpoint::from_shared(format!("http://{ANY_NODE}"))
         .map_err(io::Error::other)?
-        .http2_keep_alive_interval(PING_EVERY)
+        .http2_keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT)
         .keep_alive_while_idle(true);
     let connector = service_fn(move |_| {

@@ -16,11 +16,11 @@ use super::{
 use crate::{cgroup::Cgroup, clock::Boot, disk, reserve::Reserve};
 
 /// How long an agent usually needs at most to confirm the end of a job. After this, the note is made durable.
-const NOTE_HOLDS: Duration = Duration::from_secs(1);
+const NOTE_SYNC_DELAY: Duration = Duration::from_secs(1);
 /// The pause before the next try if the disk refuses a final report. The watchdog tries until the lease has expired,
-/// and for at least [`DISK_PATIENCE`].
-const DISK_RETRY: Duration = Duration::from_secs(1);
-const DISK_PATIENCE: Duration = Duration::from_secs(60);
+/// and for at least [`DISK_RETRY_TIMEOUT`].
+const DISK_RETRY_DELAY: Duration = Duration::from_secs(1);
+const DISK_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The working directory of this process. The watchdog shares it with the guardian.
 const HERE: &str = ".";
 /// The agent's data directory, relative to the working directory.
@@ -32,7 +32,6 @@ const ATTEMPTS: &str = "../../attempts";
 pub struct EndedAttempt {
     /// The full name of the attempt.
     pub attempt: String,
-    /// How it ended.
     pub outcome: AttemptOutcome,
     /// The job, if its output must be kept because an agent has it or has to get it.
     pub job: Option<Box<Job>>,
@@ -71,7 +70,7 @@ impl UnconfirmedEnds {
             Note::numbered(self.notes)
         });
         let noted = note.write(Path::new(HERE), &end.attempt, &end.outcome);
-        self.ends.push(UnconfirmedEnd { attempt: end, note, sync_at: Some(now.plus(NOTE_HOLDS)) });
+        self.ends.push(UnconfirmedEnd { attempt: end, note, sync_at: Some(now.plus(NOTE_SYNC_DELAY)) });
         noted
     }
 
@@ -136,7 +135,7 @@ impl EndedAttempt {
     /// Writes the final report, then removes the control groups, because the report says that they were empty. Gives up
     /// if the data directory is gone, or if the disk refuses the report for so long that nobody needs it any more.
     fn leave(&self) {
-        let patience = self.until.max(Boot::now().plus(DISK_PATIENCE));
+        let patience = self.until.max(Boot::now().plus(DISK_RETRY_TIMEOUT));
         let reserve = Reserve::of(Path::new(DATA_DIR));
         // The fence is not part of the name.
         let record: PathBuf = Path::new(ATTEMPTS).join(self.attempt.rsplit_once('-').map_or("", |(name, _)| name));
@@ -147,10 +146,10 @@ impl EndedAttempt {
             disk::sync_dir(Path::new(ATTEMPTS))
         }) {
             if error.kind() == io::ErrorKind::NotFound || Boot::now() >= patience {
-                complain(format_args!("cannot write the final report, so nobody will know how the job ended: {error}"));
+                complain(format_args!("cannot write the final report, so the job's result is lost: {error}"));
                 break;
             }
-            thread::sleep(DISK_RETRY);
+            thread::sleep(DISK_RETRY_DELAY);
         }
         self.groups.iter().for_each(Cgroup::remove);
     }

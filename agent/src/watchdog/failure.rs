@@ -13,15 +13,10 @@ use nix::{fcntl::OFlag, unistd::pipe2};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Step {
-    /// Anything else.
     Other,
-    /// Joining the control groups.
     Groups,
-    /// Becoming the job's user.
     User,
-    /// Entering the working directory.
     Directory,
-    /// Executing the program.
     Exec,
 }
 

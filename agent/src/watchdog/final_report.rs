@@ -29,7 +29,6 @@ const NOTE: &str = "note";
 /// short write is never half done.
 const NOTE_LEN: usize = 480;
 
-/// How an attempt ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AttemptOutcome {
     /// The job ran, and no process of it is left.
@@ -38,10 +37,8 @@ pub enum AttemptOutcome {
     NotStarted(NotStarted),
 }
 
-/// The final report of a watchdog.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FinalReport {
-    /// How the attempt ended.
     #[serde(rename = "fallen")]
     pub outcome: AttemptOutcome,
     /// How far the spool goes. The output after that is in the files that [`output::left`] reads. `None` if an agent

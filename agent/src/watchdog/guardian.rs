@@ -64,7 +64,7 @@ const LOCK: &str = "guardian";
 const NOTHING_LEFT: &str = "nothing-left";
 /// The file with the attempt that the watchdog started last.
 const LAST_STARTED: &str = "last-started";
-const LOOK_EVERY: Duration = Duration::from_millis(1);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// How much sooner the kernel kills a job than its agent when memory runs out, as an addition to `oom_score_adj`.
 const SOONER: i32 = 500;
 
@@ -179,7 +179,7 @@ fn watch(watchdog: Pid, current_job: &CurrentJob) -> ExitCode {
     }
     current_job.leave(Path::new("."));
     crate::failpoint!("guardian::before-end");
-    complain(format_args!("the watchdog has died: the rest of the job is killed"));
+    complain(format_args!("the watchdog died; killing the job's remaining processes"));
     if crate::armed!("bug::guardian-kills-nothing") {
         return ExitCode::SUCCESS;
     }
@@ -235,13 +235,13 @@ pub fn outlast(dir: &Path, patience: &RecoveryTimeout) -> bool {
         let mut found = whole_file();
         match fcntl(&file, FcntlArg::F_GETLK(&mut found)) {
             Ok(_) if i32::from(found.l_type) == libc::F_UNLCK => return true,
-            Ok(_) if !patience.left().is_zero() => thread::sleep(LOOK_EVERY),
+            Ok(_) if !patience.left().is_zero() => thread::sleep(EXIT_POLL_INTERVAL),
             Ok(_) => {
-                tracing::warn!(pid = found.l_pid, "a guardian does not end");
+                tracing::warn!(pid = found.l_pid, "a guardian does not exit");
                 return false;
             }
             Err(error) => {
-                tracing::error!(%error, "cannot find out whether a guardian lives");
+                tracing::error!(%error, "cannot check whether a guardian is running");
                 return false;
             }
         }

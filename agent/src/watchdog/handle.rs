@@ -30,13 +30,13 @@ use super::{
 use crate::{clock::Boot, log::output::Output, socket::Socket};
 
 /// How long a watchdog may take to get ready, and to start a process. Only a very busy machine needs so long.
-pub const START_WITHIN: Duration = Duration::from_secs(30);
+pub const WATCHDOG_START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often the agent checks the time limit while it waits for a watchdog's answer.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const ANSWER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a killed watchdog may take to end.
-const KILLED_WITHIN: Duration = Duration::from_secs(1);
+const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a guardian may take to end after its watchdog. After that it is stopped or stuck, and is killed.
-const GUARDIAN_WITHIN: Duration = Duration::from_secs(5);
+const GUARDIAN_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A longer launch is sent as a file.
 const LONGEST_INLINE: usize = 12 << 10;
 
@@ -45,7 +45,6 @@ pub struct WatchdogHandle {
     socket: Arc<Socket>,
     /// Created when somebody first asks for reports.
     report_reader: Mutex<Option<ReportReader>>,
-    /// The pid of the watchdog.
     pid: i32,
     /// `None` if an earlier process has started it, or if it was reaped.
     guardian: Mutex<Option<Own>>,
@@ -74,7 +73,6 @@ impl OrderSender {
         self.send_with(&Order::Enter, &[connection])
     }
 
-    /// Sends any order.
     pub fn send(&self, order: &Order) {
         if let Err(error) = self.send_with(order, &[]) {
             tracing::debug!(%error, ?order, "cannot send an order to a watchdog");
@@ -105,7 +103,7 @@ impl WatchdogHandle {
         };
         drop(command);
         let guardian = Own(spawned);
-        match socket.receive_within(START_WITHIN).map(|received| received.and_then(parse_report)) {
+        match socket.receive_within(WATCHDOG_START_TIMEOUT).map(|received| received.and_then(parse_report)) {
             Ok(Some((_, Report::Ready { pid }, _))) => {
                 Ok(Self::new(Arc::new(socket), pid.cast_signed(), Some(guardian)))
             }
@@ -150,7 +148,7 @@ impl WatchdogHandle {
         };
         let along: Vec<BorrowedFd<'_>> = file.iter().chain(stdin).map(OwnedFd::as_fd).collect();
         self.socket.send(&message, &along).map_err(|error| {
-            tracing::error!(%error, "a watchdog does not take its order");
+            tracing::error!(%error, "a watchdog does not accept an order");
             NotStarted::closed()
         })
     }
@@ -163,7 +161,7 @@ impl WatchdogHandle {
         if report_reader.is_none() {
             match ReportReader::start(Arc::clone(&self.socket)) {
                 Ok(begun) => *report_reader = Some(begun),
-                Err(error) => tracing::error!(%error, "cannot listen to a watchdog"),
+                Err(error) => tracing::error!(%error, "cannot read from a watchdog"),
             }
         }
         report_reader
@@ -171,7 +169,6 @@ impl WatchdogHandle {
             .map_or_else(Reports::none, |report_reader| report_reader.reports(attempt.unwrap_or_default()))
     }
 
-    /// Whether the watchdog lives.
     #[must_use]
     pub fn is_alive(&self) -> bool {
         self.socket.is_open()
@@ -197,7 +194,7 @@ impl WatchdogHandle {
 impl Own {
     /// Waits for the end of the guardian, and kills it if that takes too long. Blocking.
     fn reap(mut self) {
-        let deadline = Instant::now() + GUARDIAN_WITHIN;
+        let deadline = Instant::now() + GUARDIAN_EXIT_TIMEOUT;
         while matches!(self.0.try_wait(), Ok(None)) && Instant::now() < deadline {
             thread::sleep(Duration::from_millis(1));
         }
@@ -226,13 +223,11 @@ pub struct WatchdogAddress {
 
 /// A job that an earlier agent process has started, with its watchdog.
 pub struct LiveJob {
-    /// The watchdog.
     pub watchdog: WatchdogHandle,
     /// The name of the attempt in orders; `None`: the watchdog is of version 0.1.0.
     pub attempt: Option<String>,
     /// The job's main process.
     pub pid: u32,
-    /// The job's output.
     pub output: Output,
 }
 
@@ -267,10 +262,10 @@ pub fn find(dir: &Path, is_old: bool, patience: &RecoveryTimeout) -> io::Result<
         }
         if patience.left().is_zero() {
             let peer = socket.peer()?.pid();
-            tracing::warn!(pid = peer, "a watchdog does not answer and is killed");
+            tracing::warn!(pid = peer, "a watchdog does not answer; killing it");
             kill_watchdog(peer);
             // The connection closes when the watchdog is gone.
-            while socket.receive_within(KILLED_WITHIN)?.is_some() {}
+            while socket.receive_within(KILL_TIMEOUT)?.is_some() {}
         }
         // The watchdog may be about to exit. Look again.
         thread::sleep(Duration::from_millis(1));
@@ -293,14 +288,14 @@ fn ask(socket: &Arc<Socket>, is_old: bool, patience: &RecoveryTimeout) -> io::Re
         return Ok(None);
     }
     loop {
-        let received = match socket.receive_within(LOOK_EVERY.min(patience.left())) {
+        let received = match socket.receive_within(ANSWER_POLL_INTERVAL.min(patience.left())) {
             Ok(Some(received)) => received,
             Err(error) if error.kind() == io::ErrorKind::TimedOut && !patience.left().is_zero() => continue,
             Ok(None) | Err(_) => return Ok(None),
         };
         if let Some((attempt, Report::Standing { pid, deadline }, along)) = parse_report(received) {
-            let output =
-                Output::received(along).ok_or_else(|| io::Error::other("its message came without the job's output"))?;
+            let output = Output::received(along)
+                .ok_or_else(|| io::Error::other("it sent no file descriptors for the job's output"))?;
             return Ok(Some((AdoptReply { attempt, pid, deadline }, output)));
         }
     }

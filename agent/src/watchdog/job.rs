@@ -26,13 +26,11 @@ use crate::{
 };
 
 /// After this time, the start of a job is reported if the job still runs. Most short jobs have only their end reported.
-const REPORT_AFTER: Duration = Duration::from_millis(20);
+const START_REPORT_DELAY: Duration = Duration::from_millis(20);
 
 /// A job that runs, or whose processes have not all ended.
 pub struct Job {
-    /// Its processes.
     pub tree: Tree,
-    /// The job's output.
     pub output: Output,
     /// The control groups that limit its resources.
     pub limits: Vec<Cgroup>,
@@ -48,7 +46,6 @@ pub struct Job {
 }
 
 impl Job {
-    /// Starts the process.
     pub fn start(
         image: Image,
         options: SpawnOptions,
@@ -68,7 +65,7 @@ impl Job {
             output,
             limits,
             oom_kills,
-            report_at: Some(now.plus(REPORT_AFTER)),
+            report_at: Some(now.plus(START_REPORT_DELAY)),
             image,
             has_secrets,
             private,
@@ -110,13 +107,11 @@ impl Job {
         left.try_into().ok()
     }
 
-    /// All its control groups.
     #[must_use]
     pub fn groups(&self) -> Vec<Cgroup> {
         self.tree.cgroup().into_iter().chain(&self.limits).cloned().collect()
     }
 
-    /// Whether the pipes contain output.
     #[must_use]
     pub fn has_output(&self) -> bool {
         self.output.pipes.iter().any(|pipe| process::readable(pipe) > 0)

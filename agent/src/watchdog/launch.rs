@@ -22,7 +22,6 @@ use crate::clock::Boot;
 /// A process to start, and the limits under which it runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Launch {
-    /// The process.
     pub image: Image,
     /// The control group through which the process is killed.
     pub cgroup: Option<PathBuf>,
@@ -83,7 +82,6 @@ impl Launch {
         Ok(bytes)
     }
 
-    /// Decodes a launch.
     pub fn read(bytes: &[u8]) -> io::Result<Self> {
         let mut strings = bytes.split_inclusive(|byte| *byte == 0);
         let mut next = || {
@@ -110,7 +108,6 @@ pub fn to_file(bytes: &[u8]) -> io::Result<OwnedFd> {
     Ok(file.into())
 }
 
-/// Reads a launch from its memory file.
 pub fn from_file(file: OwnedFd) -> io::Result<Vec<u8>> {
     let (mut file, mut bytes) = (File::from(file), Vec::new());
     file.rewind()?;

@@ -10,22 +10,16 @@ use crate::cgroup::Cgroup;
 
 /// A job that waits for its start.
 pub struct QueuedLaunch {
-    /// The full name of the attempt.
     pub attempt: String,
-    /// What to start.
     pub launch: Launch,
     /// The standard input of the process, if it has one.
     pub stdin: Option<OwnedFd>,
 }
 
-/// The effect of an order on the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OrderEffect {
-    /// The order is about a job that is not in the queue.
     NotQueued,
-    /// The job stays in the queue.
     StillQueued,
-    /// The job was removed from the queue.
     Removed,
 }
 
@@ -60,20 +54,17 @@ impl LaunchQueue {
         OrderEffect::Removed
     }
 
-    /// Whether this job is the next one.
     #[must_use]
     pub fn is_next(&self, attempt: &str) -> bool {
         self.0.front().is_some_and(|queued| queued.attempt == attempt)
     }
 
-    /// Removes the next job.
     pub fn next(&mut self) -> Option<QueuedLaunch> {
         self.0.pop_front()
     }
 }
 
 impl QueuedLaunch {
-    /// All control groups of the job.
     #[must_use]
     pub fn groups(&self) -> Vec<Cgroup> {
         self.launch.cgroup.iter().chain(&self.launch.limits).cloned().map(Cgroup::at).collect()

@@ -8,13 +8,18 @@ use crate::clock::Boot;
 pub enum Phase {
     /// There is no job.
     Idle,
-    /// The process runs.
     Running(Box<Job>, Termination),
     /// The main process has ended by itself, but other processes may still write its last output. The main process is
     /// not reaped yet, so that no other process group gets its number.
     Lingering(Box<Job>, Termination, Silence),
     /// The main process has ended, but other processes of the job have not.
-    Ending { job: Box<Job>, end: End, until: Boot, look: Duration, look_at: Boot },
+    Ending {
+        job: Box<Job>,
+        end: End,
+        until: Boot,
+        look: Duration,
+        look_at: Boot,
+    },
 }
 
 impl Phase {

@@ -77,7 +77,6 @@ pub struct Image {
     pub arguments: Vec<CString>,
     /// `NAME=value`, each name once.
     pub environment: Vec<CString>,
-    /// Its working directory.
     pub directory: CString,
     /// The user that the process runs as; `None`: the agent's user.
     pub user: Option<User>,
@@ -86,9 +85,7 @@ pub struct Image {
 /// The user that a process runs as.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
-    /// The id of the user.
     pub uid: libc::uid_t,
-    /// The id of the group.
     pub gid: libc::gid_t,
     /// Further groups.
     pub groups: Vec<libc::gid_t>,
@@ -115,9 +112,7 @@ pub struct SpawnOptions {
 pub struct Spawned {
     /// The pid. No other process gets it before this one is reaped.
     pub pid: Pid,
-    /// Its standard output.
     pub stdout: OwnedFd,
-    /// Its standard error.
     pub stderr: OwnedFd,
 }
 

@@ -12,9 +12,9 @@ use parking_lot::Mutex;
 use crate::clock::Boot;
 
 /// The longest wait. A process that takes longer to answer is stopped or stuck.
-const MOST: Duration = Duration::from_secs(5);
+const MAX_TIMEOUT: Duration = Duration::from_secs(5);
 /// The shortest wait, however short a lease is: a process that is only slow must not be killed.
-const LEAST: Duration = Duration::from_millis(500);
+const MIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A time limit that all attempts share while they are recovered.
 #[derive(Debug)]
@@ -28,14 +28,14 @@ impl RecoveryTimeout {
     #[must_use]
     pub fn new() -> Self {
         let begun = Instant::now();
-        Self { begun, until: Mutex::new(begun + MOST) }
+        Self { begun, until: Mutex::new(begun + MAX_TIMEOUT) }
     }
 
     /// Shortens the time limit for a running job, which is killed at `deadline` unless its lease is extended.
     pub fn limit_to_lease(&self, deadline: Boot) {
         let half = Instant::now() + deadline.until(Boot::now()) / 2;
         let mut until = self.until.lock();
-        *until = half.max(self.begun + LEAST).min(*until);
+        *until = half.max(self.begun + MIN_TIMEOUT).min(*until);
     }
 
     /// How much time is left.
@@ -67,7 +67,7 @@ mod tests {
         timeout.limit_to_lease(Boot::now().plus(Duration::from_secs(60)));
         assert!(timeout.left() <= Duration::from_secs(2), "it never grows");
         timeout.limit_to_lease(Boot::now());
-        assert!(timeout.left() <= LEAST);
+        assert!(timeout.left() <= MIN_TIMEOUT);
         let timeout = RecoveryTimeout::new();
         timeout.limit_to_lease(Boot::now());
         assert!(timeout.left() > Duration::ZERO, "what is only slow has its moment");

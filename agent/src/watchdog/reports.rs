@@ -14,7 +14,7 @@ use crate::socket::{self, Received, Socket};
 const UNREAD: usize = 4;
 
 /// While more jobs are queued, the reader waits this long for further reports, so that it wakes less often.
-const GATHER: Duration = Duration::from_millis(4);
+const COALESCE_DELAY: Duration = Duration::from_millis(4);
 
 /// A report, and the file descriptors that came with it.
 pub type ReceivedReport = (Report, Vec<OwnedFd>);
@@ -29,7 +29,6 @@ pub struct ReportReader {
     _task: AbortOnDropHandle<()>,
 }
 
-/// The reports about one attempt.
 pub struct Reports(mpsc::Receiver<ReceivedReport>);
 
 impl ReportReader {
@@ -73,7 +72,7 @@ async fn read_reports(socket: AsyncFd<Arc<Socket>>, subscribers: Arc<Subscribers
             Ok(Ok(None) | Err(_)) => break,
             Err(_would_block) => {
                 if subscribers.lock().as_ref().is_some_and(|subscribers| subscribers.len() > 1) {
-                    sleep(GATHER).await;
+                    sleep(COALESCE_DELAY).await;
                 }
             }
         }

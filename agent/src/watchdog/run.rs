@@ -31,9 +31,9 @@ use super::{
     phase::Phase,
     process::SpawnOptions,
     silence::Silence,
-    termination::{Due, Termination},
+    termination::{DueSignal, Termination},
     timer::Timer,
-    tree::{self, FIRST_LOOK, LAST_LOOK},
+    tree::{self, MAX_POLL_INTERVAL, MIN_POLL_INTERVAL},
     wire::{Addressed, Cause, End, NotStarted, Obstacle, Order, Report, send_message},
 };
 use crate::{
@@ -44,9 +44,9 @@ use crate::{
 };
 
 /// How long a new agent waits for the final reports of other jobs. If they take longer, it finds the notes.
-const REPORTS_WITHIN: Duration = Duration::from_millis(300);
+const FINAL_REPORTS_TIMEOUT: Duration = Duration::from_millis(300);
 /// The pause before the watchdog checks again whether the final reports are written.
-const LOOK_AGAIN: Duration = Duration::from_millis(5);
+const REPORTS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The main function of the watchdog. The process has one thread, and all signals are blocked.
 #[must_use]
@@ -57,7 +57,7 @@ pub fn main(inherited: Inherited) -> ExitCode {
         Ok(()) if tree::no_child_is_left() => ExitCode::SUCCESS,
         Ok(()) => ExitCode::FAILURE,
         Err(error) => {
-            complain(format_args!("the watchdog cannot go on: {error}"));
+            complain(format_args!("the watchdog cannot continue: {error}"));
             ExitCode::FAILURE
         }
     }
@@ -79,7 +79,6 @@ struct Watchdog {
     /// The full name of the current or the last attempt.
     attempt: String,
     phase: Phase,
-    /// The jobs that are started next.
     queue: LaunchQueue,
     /// The ended attempts that the agent has not confirmed yet.
     ends: UnconfirmedEnds,
@@ -189,7 +188,7 @@ impl Watchdog {
             Phase::Ending { look_at, .. } => Some(*look_at),
             Phase::Idle => self.ends.next(),
         };
-        let asked = self.asked.map(|_| Boot::now().plus(LOOK_AGAIN));
+        let asked = self.asked.map(|_| Boot::now().plus(REPORTS_POLL_INTERVAL));
         due.into_iter().chain(asked).min()
     }
 
@@ -216,7 +215,7 @@ impl Watchdog {
     fn guardian_is_gone(&mut self) {
         self.guardian = None;
         self.is_closed = true;
-        complain(format_args!("the guardian has died: the job is ended"));
+        complain(format_args!("the guardian died; stopping the job"));
         if let Some(termination) = self.phase.termination() {
             termination.kill(Cause::Unguarded, Boot::now());
         }
@@ -252,7 +251,7 @@ impl Watchdog {
                     self.told(EndedAttempt { attempt, outcome, job: None, groups, until });
                 }
             }
-            Order::Adopt => self.asked = Some(Boot::now().plus(REPORTS_WITHIN)),
+            Order::Adopt => self.asked = Some(Boot::now().plus(FINAL_REPORTS_TIMEOUT)),
             Order::Enter => self.phase.enter(descriptors, attempt == self.attempt),
             Order::Forget => self.ends.forget(&attempt),
             // The job is started now anyway.
@@ -297,7 +296,7 @@ impl Watchdog {
             && let Some(queued) = self.queue.next()
         {
             if !self.is_closed && !tree::no_child_is_left() {
-                complain(format_args!("a process has come from elsewhere: the guardian ends it"));
+                complain(format_args!("found a child process that belongs to no job; the guardian will kill it"));
                 self.is_closed = true;
             }
             if self.is_closed {
@@ -330,7 +329,7 @@ impl Watchdog {
     fn start(&mut self, launch: Launch, stdin: Option<OwnedFd>) -> Result<(Job, Termination), NotStarted> {
         // The guardian must know the group before there is a process in it.
         let written = self.current_job.write(&self.attempt, launch.cgroup.as_deref());
-        written.map_err(|error| NotStarted::lacking("cannot tell the guardian", &error))?;
+        written.map_err(|error| NotStarted::lacking("cannot notify the guardian", &error))?;
         let cgroup = launch.cgroup.map(|dir| self.groups.at(dir));
         let Launch { limits, is_alone, .. } = launch;
         let options = SpawnOptions { cgroup, limits, is_alone, stdin, oom_score: self.oom_score.clone() };
@@ -385,8 +384,8 @@ impl Watchdog {
     fn look_at_running(&mut self, mut job: Box<Job>, mut termination: Termination, now: Boot) {
         if !job.tree.main_has_ended() {
             match termination.due(now) {
-                Some(Due::Terminate) => job.tree.terminate(),
-                Some(Due::Kill) => job.tree.kill(),
+                Some(DueSignal::Terminate) => job.tree.terminate(),
+                Some(DueSignal::Kill) => job.tree.kill(),
                 None => {}
             }
             if job.report_at.is_some_and(|at| now >= at) {
@@ -422,7 +421,7 @@ impl Watchdog {
     fn end(&mut self, mut job: Box<Job>, cause: Cause, until: Boot, now: Boot) {
         job.tree.kill();
         let end = Self::reap(&mut job, cause);
-        self.look_at_rest(job, end, until, (FIRST_LOOK, now), now);
+        self.look_at_rest(job, end, until, (MIN_POLL_INTERVAL, now), now);
     }
 
     fn reap(job: &mut Job, cause: Cause) -> End {
@@ -437,7 +436,8 @@ impl Watchdog {
     fn look_at_rest(&mut self, job: Box<Job>, end: End, until: Boot, (look, at): (Duration, Boot), now: Boot) {
         if !job.tree.is_empty() {
             job.tree.kill();
-            let (look, look_at) = if now >= at { ((look * 2).min(LAST_LOOK), now.plus(look)) } else { (look, at) };
+            let (look, look_at) =
+                if now >= at { ((look * 2).min(MAX_POLL_INTERVAL), now.plus(look)) } else { (look, at) };
             self.phase = Phase::Ending { job, end, until, look, look_at };
             return;
         }
@@ -480,7 +480,7 @@ impl Watchdog {
 
     fn note(&mut self, end: EndedAttempt) {
         if let Err(error) = self.ends.add(end, Boot::now()) {
-            complain(format_args!("cannot write a preliminary report, so this was the last job here: {error}"));
+            complain(format_args!("cannot write a preliminary report, so this watchdog takes no more jobs: {error}"));
             self.is_closed = true;
         }
     }

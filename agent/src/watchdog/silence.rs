@@ -12,7 +12,7 @@ use super::process;
 use crate::{clock::Boot, log::output::Output};
 
 /// The pause between two looks at the output.
-const LOOK: Duration = Duration::from_millis(20);
+const OUTPUT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How many looks in a row must find no new output before the rest is killed. This takes 200 ms, or more on a machine
 /// that is too busy to look.
 const QUIET_LOOKS: u32 = 10;
@@ -20,7 +20,7 @@ const QUIET_LOOKS: u32 = 10;
 /// counts as full.
 const PIPE_BUF: u64 = 4096;
 /// The remaining processes are killed after this, even if they still write.
-const LONGEST: Duration = Duration::from_secs(5);
+const MAX_LINGER_TIME: Duration = Duration::from_secs(5);
 
 /// Notices when the remaining processes of a job have written nothing for a while.
 pub struct Silence {
@@ -34,7 +34,12 @@ impl Silence {
     /// Starts when the main process has ended.
     #[must_use]
     pub fn new(output: &Output, now: Boot) -> Self {
-        Self { written: written(output), quiet: 0, look_at: now.plus(LOOK), until: now.plus(LONGEST) }
+        Self {
+            written: written(output),
+            quiet: 0,
+            look_at: now.plus(OUTPUT_POLL_INTERVAL),
+            until: now.plus(MAX_LINGER_TIME),
+        }
     }
 
     /// Whether the remaining processes must be killed now.
@@ -43,7 +48,7 @@ impl Silence {
             let written = written(output);
             self.quiet = if written.is_some() && written == self.written { self.quiet + 1 } else { 0 };
             self.written = written;
-            self.look_at = now.plus(LOOK);
+            self.look_at = now.plus(OUTPUT_POLL_INTERVAL);
         }
         self.quiet >= QUIET_LOOKS || now >= self.until
     }

@@ -6,12 +6,10 @@ use super::wire::Cause;
 use crate::clock::Boot;
 
 /// The pause before a process tree that still exists is killed again.
-const KILL_AGAIN: Duration = Duration::from_secs(1);
+const KILL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The signal that is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Due {
-    /// SIGTERM.
+pub enum DueSignal {
     Terminate,
     /// SIGKILL, to the whole tree.
     Kill,
@@ -30,7 +28,6 @@ pub struct Termination {
 }
 
 impl Termination {
-    /// The rules for a process that starts now.
     #[must_use]
     pub fn new(deadline: Boot, timeout: Option<Duration>, grace: Duration, now: Boot) -> Self {
         let timeout = timeout.map(|timeout| now.plus(timeout));
@@ -55,7 +52,6 @@ impl Termination {
         self.deadline = self.deadline.max(to);
     }
 
-    /// Somebody has cancelled the job.
     pub fn cancel(&mut self, reason: String, grace: Duration, now: Boot) {
         if self.cause == Cause::Itself {
             self.cause = Cause::Cancelled(reason);
@@ -83,7 +79,7 @@ impl Termination {
     }
 
     /// What has to be done now.
-    pub fn due(&mut self, now: Boot) -> Option<Due> {
+    pub fn due(&mut self, now: Boot) -> Option<DueSignal> {
         if now >= self.deadline && self.cause != Cause::LeaseLost && !crate::armed!("bug::deadline-passed-over") {
             self.kill(Cause::LeaseLost, now);
         }
@@ -93,11 +89,11 @@ impl Termination {
             self.kill_at = Some(now.plus(self.grace));
         }
         if self.kill_at.is_some_and(|at| now >= at) {
-            self.kill_at = Some(now.plus(KILL_AGAIN));
+            self.kill_at = Some(now.plus(KILL_RETRY_DELAY));
             self.terminate = false;
-            return Some(Due::Kill);
+            return Some(DueSignal::Kill);
         }
-        std::mem::take(&mut self.terminate).then_some(Due::Terminate)
+        std::mem::take(&mut self.terminate).then_some(DueSignal::Terminate)
     }
 
     /// When something is due next.
@@ -117,19 +113,19 @@ mod tests {
         Boot(Duration::from_secs(seconds))
     }
 
-    const GRACE: Duration = Duration::from_secs(10);
+    const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
     fn termination(timeout: Option<u64>) -> Termination {
-        Termination::new(at(100), timeout.map(Duration::from_secs), GRACE, at(0))
+        Termination::new(at(100), timeout.map(Duration::from_secs), GRACE_PERIOD, at(0))
     }
 
     #[test]
     fn a_job_is_killed_at_its_deadline_and_again_until_it_is_gone() {
         let mut termination = termination(None);
         assert_eq!((termination.due(at(99)), termination.next()), (None, at(100)));
-        assert_eq!(termination.due(at(100)), Some(Due::Kill));
+        assert_eq!(termination.due(at(100)), Some(DueSignal::Kill));
         assert_eq!((termination.due(at(100)), termination.next()), (None, at(101)));
-        assert_eq!(termination.due(at(101)), Some(Due::Kill));
+        assert_eq!(termination.due(at(101)), Some(DueSignal::Kill));
         assert_eq!(*termination.cause(), Cause::LeaseLost);
     }
 
@@ -139,68 +135,71 @@ mod tests {
         termination.extend(at(120));
         termination.extend(at(110));
         assert_eq!((termination.due(at(119)), termination.next()), (None, at(120)));
-        assert_eq!(termination.due(at(120)), Some(Due::Kill));
+        assert_eq!(termination.due(at(120)), Some(DueSignal::Kill));
         termination.extend(at(200));
-        assert_eq!(termination.due(at(121)), Some(Due::Kill));
+        assert_eq!(termination.due(at(121)), Some(DueSignal::Kill));
     }
 
     #[test]
     fn a_cancellation_sends_sigterm_first_and_outranks_a_timeout() {
         let mut termination = termination(Some(5));
-        termination.cancel("enough".into(), GRACE, at(1));
-        assert_eq!((termination.due(at(1)), termination.next()), (Some(Due::Terminate), at(11)));
+        termination.cancel("enough".into(), GRACE_PERIOD, at(1));
+        assert_eq!((termination.due(at(1)), termination.next()), (Some(DueSignal::Terminate), at(11)));
         assert_eq!(termination.due(at(6)), None);
         termination.cancel("again".into(), Duration::ZERO, at(7));
         assert_eq!(termination.due(at(7)), None);
-        assert_eq!(termination.due(at(11)), Some(Due::Kill));
+        assert_eq!(termination.due(at(11)), Some(DueSignal::Kill));
         assert_eq!(*termination.cause(), Cause::Cancelled("enough".into()));
     }
 
     #[test]
     fn a_timeout_sends_sigterm_first_and_the_lease_can_end_its_grace_period() {
         let mut termination = termination(Some(95));
-        assert_eq!((termination.due(at(95)), termination.cause()), (Some(Due::Terminate), &Cause::Timeout));
+        assert_eq!((termination.due(at(95)), termination.cause()), (Some(DueSignal::Terminate), &Cause::Timeout));
         assert_eq!(termination.next(), at(100));
-        assert_eq!((termination.due(at(100)), termination.cause()), (Some(Due::Kill), &Cause::LeaseLost));
+        assert_eq!((termination.due(at(100)), termination.cause()), (Some(DueSignal::Kill), &Cause::LeaseLost));
     }
 
     #[test]
     fn a_job_that_is_killed_to_be_handed_back_ends_at_once() {
         let mut termination = termination(None);
-        termination.cancel("enough".into(), GRACE, at(1));
+        termination.cancel("enough".into(), GRACE_PERIOD, at(1));
         termination.kill(Cause::HandedBack, at(2));
-        assert_eq!((termination.due(at(2)), termination.cause()), (Some(Due::Kill), &Cause::HandedBack));
+        assert_eq!((termination.due(at(2)), termination.cause()), (Some(DueSignal::Kill), &Cause::HandedBack));
         termination.kill(Cause::LeaseLost, at(3));
         termination.kill(Cause::HandedBack, at(3));
-        assert_eq!((termination.due(at(3)), termination.cause()), (Some(Due::Kill), &Cause::LeaseLost));
+        assert_eq!((termination.due(at(3)), termination.cause()), (Some(DueSignal::Kill), &Cause::LeaseLost));
     }
 
     #[test]
     fn a_job_that_loses_its_guardian_is_killed_and_keeps_an_earlier_cause() {
         let mut lost = termination(None);
         lost.kill(Cause::Unguarded, at(1));
-        assert_eq!((lost.due(at(1)), lost.cause()), (Some(Due::Kill), &Cause::Unguarded));
+        assert_eq!((lost.due(at(1)), lost.cause()), (Some(DueSignal::Kill), &Cause::Unguarded));
         let mut cancelled = termination(None);
-        cancelled.cancel("enough".into(), GRACE, at(1));
+        cancelled.cancel("enough".into(), GRACE_PERIOD, at(1));
         cancelled.kill(Cause::Unguarded, at(2));
-        assert_eq!((cancelled.due(at(2)), cancelled.cause()), (Some(Due::Kill), &Cause::Cancelled("enough".into())));
+        assert_eq!(
+            (cancelled.due(at(2)), cancelled.cause()),
+            (Some(DueSignal::Kill), &Cause::Cancelled("enough".into()))
+        );
     }
 
     #[test]
     fn a_job_that_is_handed_back_gets_its_grace_period_up_to_the_agents_limit() {
         for (within, killed) in [(30, 12), (4, 6)] {
-            let mut termination = Termination::new(at(60), None, GRACE, at(0));
+            let mut termination = Termination::new(at(60), None, GRACE_PERIOD, at(0));
             termination.hand_back(Duration::from_secs(within), at(2));
-            assert_eq!((termination.due(at(2)), termination.cause()), (Some(Due::Terminate), &Cause::HandedBack));
-            assert_eq!((termination.due(at(killed - 1)), termination.due(at(killed))), (None, Some(Due::Kill)));
+            assert_eq!((termination.due(at(2)), termination.cause()), (Some(DueSignal::Terminate), &Cause::HandedBack));
+            assert_eq!((termination.due(at(killed - 1)), termination.due(at(killed))), (None, Some(DueSignal::Kill)));
         }
-        let mut termination = Termination::new(at(60), None, GRACE, at(0));
+        let mut termination = Termination::new(at(60), None, GRACE_PERIOD, at(0));
         termination.cancel("wished".to_owned(), Duration::from_secs(5), at(1));
         termination.hand_back(Duration::from_secs(1), at(2));
         assert_eq!(
             (termination.due(at(2)), termination.cause()),
-            (Some(Due::Terminate), &Cause::Cancelled("wished".to_owned()))
+            (Some(DueSignal::Terminate), &Cause::Cancelled("wished".to_owned()))
         );
-        assert_eq!((termination.due(at(5)), termination.due(at(6))), (None, Some(Due::Kill)));
+        assert_eq!((termination.due(at(5)), termination.due(at(6))), (None, Some(DueSignal::Kill)));
     }
 }

@@ -33,7 +33,6 @@ impl Timer {
         Ok(())
     }
 
-    /// Clears the timer. Call this after it has fired.
     pub fn stop(&mut self) -> io::Result<()> {
         self.set = None;
         Ok(self.fd.unset()?)

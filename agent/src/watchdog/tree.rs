@@ -21,9 +21,9 @@ use super::{process, wire::Usage};
 use crate::{cgroup::Cgroup, kernel_file::KernelFile};
 
 /// The first pause before the rest of a tree is checked again. Each further pause is twice as long …
-pub const FIRST_LOOK: Duration = Duration::from_millis(1);
+pub const MIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// … but no longer than this.
-pub const LAST_LOOK: Duration = Duration::from_millis(100);
+pub const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// All children of this process, which is their subreaper, and their control group. The process must have no other
 /// children.
@@ -67,7 +67,7 @@ impl Descendants {
     /// because another process has killed and removed it. Blocking.
     #[must_use]
     pub fn end(&self) -> bool {
-        let mut look = FIRST_LOOK;
+        let mut look = MIN_POLL_INTERVAL;
         loop {
             if no_child_is_left() {
                 match self.cgroup.as_ref().map(Cgroup::is_empty) {
@@ -78,7 +78,7 @@ impl Descendants {
             }
             self.kill();
             thread::sleep(look);
-            look = (look * 2).min(LAST_LOOK);
+            look = (look * 2).min(MAX_POLL_INTERVAL);
         }
     }
 }
@@ -98,7 +98,6 @@ impl Tree {
         Self { main, ended: None, descendants: Descendants::new(cgroup) }
     }
 
-    /// The pid of the main process.
     #[must_use]
     pub fn main(&self) -> u32 {
         self.main.as_raw().unsigned_abs()
@@ -166,7 +165,6 @@ impl Tree {
         self.descendants.are_gone()
     }
 
-    /// The control group.
     #[must_use]
     pub fn cgroup(&self) -> Option<&Cgroup> {
         self.descendants.cgroup.as_ref()

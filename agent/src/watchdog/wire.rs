@@ -29,7 +29,6 @@ pub struct Addressed<Name, Message> {
     /// The [full name](crate::key::AttemptKey::full_name) of the attempt. [`Order::Adopt`] and [`Report::Ready`] have
     /// none.
     pub attempt: Name,
-    /// The message.
     pub message: Message,
 }
 
@@ -72,19 +71,12 @@ pub enum Order {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Report {
     /// The watchdog listens. It can now be told to start the process.
-    Ready {
-        /// The pid of the watchdog.
-        pid: u32,
-    },
+    Ready { pid: u32 },
     /// The process runs. The message comes with its [`Output`](crate::log::output::Output). It is not sent if the
     /// process ends at once and without output.
-    Launched {
-        /// The pid of the process.
-        pid: u32,
-    },
+    Launched { pid: u32 },
     /// The answer to [`Order::Adopt`]. The message comes with the [`Output`](crate::log::output::Output).
     Standing {
-        /// The pid of the process.
         pid: u32,
         /// Until when it may run.
         deadline: Boot,
@@ -100,9 +92,7 @@ pub enum Report {
 pub enum Cause {
     /// Its main process ended by itself.
     Itself,
-    /// Somebody cancelled it, for this reason.
     Cancelled(String),
-    /// Its own timeout passed.
     Timeout,
     /// The agent had to end before the job did.
     HandedBack,
@@ -115,13 +105,11 @@ pub enum Cause {
 /// How a job ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct End {
-    /// The cause of the end.
     pub cause: Cause,
     /// The status, as wait(2) returns it.
     pub status: i32,
     /// Whether the kernel has killed a process of the job because memory had run out.
     pub out_of_memory: bool,
-    /// The resources that the job used.
     pub usage: Usage,
     /// Whether its control group [was killed](crate::cgroup::Cgroup::was_killed).
     #[serde(default)]
@@ -129,7 +117,6 @@ pub struct End {
 }
 
 impl End {
-    /// The status as a type of the standard library.
     #[must_use]
     pub fn status(&self) -> ExitStatus {
         ExitStatus::from_raw(self.status)
@@ -168,9 +155,7 @@ impl Usage {
 /// Why a process could not be started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NotStarted {
-    /// The kind of the obstacle.
     pub obstacle: Obstacle,
-    /// The message for people.
     pub message: String,
 }
 
@@ -181,7 +166,6 @@ pub enum Obstacle {
     NotFound,
     /// Not executable, no permission, no such user.
     NotPermitted,
-    /// Anything else.
     Other,
     /// The lease ran out before the start.
     TooLate,
@@ -203,19 +187,16 @@ pub enum Obstacle {
 }
 
 impl NotStarted {
-    /// The program or file does not exist.
     #[must_use]
     pub fn not_found(message: impl Into<String>) -> Self {
         Self { obstacle: Obstacle::NotFound, message: message.into() }
     }
 
-    /// The thing exists, but must not be used.
     #[must_use]
     pub fn not_permitted(message: impl Into<String>) -> Self {
         Self { obstacle: Obstacle::NotPermitted, message: message.into() }
     }
 
-    /// The process has no directory to work in.
     #[must_use]
     pub fn no_directory(message: impl Into<String>) -> Self {
         Self { obstacle: Obstacle::NoDirectory, message: message.into() }
@@ -224,16 +205,14 @@ impl NotStarted {
     /// The order was withdrawn before it was the job's turn.
     #[must_use]
     pub fn withdrawn() -> Self {
-        Self { obstacle: Obstacle::Withdrawn, message: "its watchdog did not come to start it".to_owned() }
+        Self { obstacle: Obstacle::Withdrawn, message: "its watchdog did not start it in time".to_owned() }
     }
 
-    /// The watchdog takes no further job.
     #[must_use]
     pub fn closed() -> Self {
         Self { obstacle: Obstacle::NoWatchdog, message: "its watchdog takes no further job".to_owned() }
     }
 
-    /// Anything else.
     #[must_use]
     pub fn other(message: impl Into<String>) -> Self {
         Self { obstacle: Obstacle::Other, message: message.into() }

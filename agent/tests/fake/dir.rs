@@ -11,7 +11,7 @@ use nix::{
     unistd::Pid,
 };
 
-use super::TIMEOUT;
+use super::WAIT_TIMEOUT;
 
 /// When this is dropped, it kills all processes that work below the directory, such as watchdogs, guardians and jobs.
 /// Then it removes the directory. A process that still ran could create files there again.
@@ -29,7 +29,7 @@ impl Dir {
 
 impl Drop for Dir {
     fn drop(&mut self) {
-        let deadline = Instant::now() + TIMEOUT;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             let left = living_below(&self.path().canonicalize().unwrap());
             if left.is_empty() || Instant::now() >= deadline {

@@ -6,7 +6,7 @@ use hodei_agent::key::AttemptKey;
 use hodei_proto::v1::{Command, JobSpec, Script, Shell, command};
 use tokio::time::timeout;
 
-use super::{Cluster, Seen, TIMEOUT};
+use super::{Cluster, Seen, WAIT_TIMEOUT};
 
 pub fn shell(cmd: &str, args: &[&str]) -> JobSpec {
     let args = args.iter().map(|arg| (*arg).to_owned()).collect();
@@ -36,7 +36,7 @@ pub async fn until_true(what: &str, so: impl Fn() -> bool) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(TIMEOUT, wait).await.unwrap_or_else(|_| panic!("not within {TIMEOUT:?}: {what}"));
+    timeout(WAIT_TIMEOUT, wait).await.unwrap_or_else(|_| panic!("not within {WAIT_TIMEOUT:?}: {what}"));
 }
 
 /// Waits until a process is gone. A zombie counts as gone.

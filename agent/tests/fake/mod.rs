@@ -29,7 +29,7 @@ use hodei_agent::{
     log::{Figures, entries},
     session::link::Dial,
     shutdown::Shutdown,
-    trust::renewal::Issued,
+    trust::renewal::IssueTime,
     trust::tls,
     watchdog::handle::Program,
 };
@@ -57,7 +57,7 @@ pub use dir::Dir;
 pub use jobs::*;
 
 /// The timeout for everything that a test waits for. It is long enough for a busy machine.
-pub const TIMEOUT: Duration = Duration::from_secs(30);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Behaviour {
@@ -132,7 +132,7 @@ impl Cluster {
 
     /// Waits until `look` returns something.
     pub async fn until<T>(&self, what: &str, mut look: impl FnMut(&Seen) -> Option<T>) -> T {
-        let found = timeout(TIMEOUT, async {
+        let found = timeout(WAIT_TIMEOUT, async {
             loop {
                 let changed = self.changed.notified();
                 tokio::pin!(changed);
@@ -148,7 +148,7 @@ impl Cluster {
             Err(_) => {
                 let seen = self.seen.lock();
                 let ends: Vec<_> = seen.results.values().filter_map(|result| result.reason.as_ref()).collect();
-                panic!("not within {TIMEOUT:?}: {what}; declined {:?}; ended {ends:?}", seen.declined)
+                panic!("not within {WAIT_TIMEOUT:?}: {what}; declined {:?}; ended {ends:?}", seen.declined)
             }
         }
     }
@@ -424,7 +424,7 @@ impl Agent {
         let dir = dir.to_owned();
         let mut options = Options {
             worker_id: "w-1".to_owned(),
-            issued: Issued::default(),
+            issued: IssueTime::default(),
             servers,
             capacity: 4,
             gpus: Vec::new(),
@@ -452,7 +452,7 @@ impl Agent {
     }
 
     pub async fn ended(&mut self) -> Result<(), Exit> {
-        timeout(TIMEOUT, self.ended.take().unwrap()).await.expect("the agent ends").unwrap()
+        timeout(WAIT_TIMEOUT, self.ended.take().unwrap()).await.expect("the agent ends").unwrap()
     }
 }
 
@@ -460,7 +460,7 @@ impl Drop for Agent {
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
             // Blocking tasks cannot be aborted, and a test's runtime must not be blocked by waiting for them.
-            let ended = std::thread::spawn(move || runtime.shutdown_timeout(TIMEOUT));
+            let ended = std::thread::spawn(move || runtime.shutdown_timeout(WAIT_TIMEOUT));
             let _ = ended.join();
         }
     }

@@ -15,7 +15,7 @@ use std::{
 };
 
 use hodei_agent::{
-    data_dir::{DataDir, Remembered},
+    data_dir::{DataDir, KnownCluster},
     disk,
     executor::outcome,
     intent::{INTENT, Intent, Terms},
@@ -150,7 +150,7 @@ impl Victim {
         let mut older: BTreeMap<String, Vec<Vec<u8>>> = BTreeMap::new();
         let remember = |peers: &[&str]| {
             let peers = peers.iter().map(|peer| (*peer).to_owned()).collect();
-            dir.remember(&Remembered { peers, ..Remembered::default() }).unwrap();
+            dir.remember(&KnownCluster { peers, ..KnownCluster::default() }).unwrap();
         };
         remember(&["10.0.0.1:1", "10.0.0.2:1"]);
         older.insert("state".into(), vec![fs::read(root.path().join("state")).unwrap()]);

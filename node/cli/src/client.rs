@@ -6,9 +6,6 @@ use super::{Global, exit::Failure, identity::Target};
 
 impl Global {
     /// Reads the identity and the servers. Does not connect yet.
-    ///
-    /// # Errors
-    /// Bad input.
     pub fn client(&self) -> Result<Client, Failure> {
         let Target { servers, known, tls, .. } = Target::resolve(self)?;
         Ok(Client::to(servers, tls, self.request_timeout).with_known(known))

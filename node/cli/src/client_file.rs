@@ -13,6 +13,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use futures::future::BoxFuture;
 use hodei_client::net::{connector, tls};
 use hodei_common::durable;
 use serde::{Deserialize, Serialize};
@@ -22,7 +23,6 @@ use super::exit::Failure;
 /// The first line of a file that `dev` wrote.
 pub const DEV: &str = "# Made by `hodei-node dev`, which takes it away again.\n";
 
-/// The content of the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClientFile {
@@ -34,12 +34,10 @@ pub struct ClientFile {
     pub identity: Option<PathBuf>,
 }
 
-/// The result of [`make_default`].
 #[derive(Debug)]
 pub enum Made {
     /// The cluster is the default now.
     Default {
-        /// The path of the file.
         path: PathBuf,
         /// All of its text.
         text: String,
@@ -84,27 +82,29 @@ pub fn read(path: &Path) -> Result<ClientFile, Failure> {
 }
 
 /// Makes a cluster this user's default if there is none. `head` is the file's first line, or empty.
-pub async fn make_default(head: &str, servers: &[String], identity: &Path) -> Made {
-    let Some(path) = path() else {
-        return Made::Impossible("no home directory: no default is written".into());
-    };
-    if !is_free(&path).await {
-        return Made::Taken;
-    }
-    let former = fs::read_to_string(&path).ok().and_then(|text| identity_in(&text));
-    let file = ClientFile { servers: servers.to_vec(), identity: Some(identity.to_owned()) };
-    let written = toml::to_string(&file).map_err(io::Error::other).and_then(|body| {
-        let text = format!("{head}{body}");
-        path.parent().map_or(Ok(Vec::new()), durable::make_directory)?;
-        durable::write(&path, text.as_bytes(), durable::PUBLIC)?;
-        // Commands do without the link. Only examples and scripts need it.
-        let _ = link(&place_of_identity(&path), identity, former.as_deref());
-        Ok(text)
-    });
-    match written {
-        Ok(text) => Made::Default { path, text },
-        Err(error) => Made::Impossible(format!("cannot write {}: {error}", path.display())),
-    }
+pub fn make_default<'a>(head: &'a str, servers: &'a [String], identity: &'a Path) -> BoxFuture<'a, Made> {
+    Box::pin(async move {
+        let Some(path) = path() else {
+            return Made::Impossible("no home directory for the client configuration".into());
+        };
+        if !is_free(&path).await {
+            return Made::Taken;
+        }
+        let former = fs::read_to_string(&path).ok().and_then(|text| identity_in(&text));
+        let file = ClientFile { servers: servers.to_vec(), identity: Some(identity.to_owned()) };
+        let written = toml::to_string(&file).map_err(io::Error::other).and_then(|body| {
+            let text = format!("{head}{body}");
+            path.parent().map_or(Ok(Vec::new()), durable::make_directory)?;
+            durable::write(&path, text.as_bytes(), durable::PUBLIC)?;
+            // Commands do without the link. Only examples and scripts need it.
+            let _ = link(&place_of_identity(&path), identity, former.as_deref());
+            Ok(text)
+        });
+        match written {
+            Ok(text) => Made::Default { path, text },
+            Err(error) => Made::Impossible(format!("cannot write {}: {error}", path.display())),
+        }
+    })
 }
 
 /// Where an identity is looked for by people and scripts: beside the user's file.
@@ -136,12 +136,12 @@ pub fn unlink(client_file: &Path, text: &str) {
 
 /// The link to the default identity, while another identity is to be stored in its place. It comes back when this is
 /// dropped, unless something is there.
-pub struct LinkAside {
+pub struct SuspendedLink {
     place: PathBuf,
     identity: PathBuf,
 }
 
-impl LinkAside {
+impl SuspendedLink {
     /// `None` if there is no such link.
     #[must_use]
     pub fn take() -> Option<Self> {
@@ -156,7 +156,7 @@ impl LinkAside {
     }
 }
 
-impl Drop for LinkAside {
+impl Drop for SuspendedLink {
     fn drop(&mut self) {
         let _ = symlink(&self.identity, &self.place);
     }
@@ -224,15 +224,15 @@ mod tests {
 
         let text = format!("identity = {admin:?}\n");
         fs::write(&file, &text).unwrap();
-        let aside = LinkAside::take_beside(&file).unwrap();
+        let aside = SuspendedLink::take_beside(&file).unwrap();
         assert!(fs::symlink_metadata(&place).is_err());
         drop(aside);
         assert!(is_linked_to(&admin));
-        let aside = LinkAside::take_beside(&file);
+        let aside = SuspendedLink::take_beside(&file);
         fs::create_dir(&place).unwrap();
         drop(aside);
         unlink(&file, &text);
-        assert!(place.is_dir() && LinkAside::take_beside(&file).is_none(), "what was stored there stays");
+        assert!(place.is_dir() && SuspendedLink::take_beside(&file).is_none(), "what was stored there stays");
         fs::remove_dir(&place).unwrap();
         link(&place, &admin, None).unwrap();
         unlink(&file, &text);

@@ -19,7 +19,6 @@ pub struct Target {
     pub servers: Vec<String>,
     /// Present if the servers and the identity are this user's default.
     pub known: Option<KnownServers>,
-    /// The identity's directory.
     pub identity: PathBuf,
     /// Trusts the cluster's authorities and shows the client's certificate.
     pub tls: Arc<ClientConfig>,

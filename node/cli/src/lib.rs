@@ -1,5 +1,5 @@
 //! The command line of Hodei, for operators and users. Most commands are a noun and a verb: `hodei-node job run`.
-//! The binary adds those that are a node, or work on its files.
+//! The binary adds those that run a node or work on its data directory.
 //!
 //! `commands/<noun>/<verb>.rs` has a command's arguments and its `run`. This module has what the commands share: the
 //! global options, the connection to the cluster ([`client`]), the user's identity ([`identity`]), the printing of
@@ -27,7 +27,7 @@ use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 pub use self::commands::{Command, signals::Signals, ui::proxy::Proxy};
 use self::output::Format;
 
-/// Hodei runs jobs on a fleet of machines. Its nodes need no other server.
+/// Hodei runs jobs on a fleet of machines. It needs no external database or coordinator.
 #[derive(Debug, Parser)]
 #[command(
     name = "hodei-node",
@@ -51,7 +51,7 @@ pub struct Cli<C: Subcommand> {
 /// Options of every command.
 #[derive(Clone, Debug, Args)]
 pub struct Global {
-    /// Nodes to ask, HOST:PORT, separated by commas
+    /// Nodes to connect to, as comma-separated HOST:PORT
     #[arg(
         long,
         global = true,
@@ -64,7 +64,7 @@ pub struct Global {
     /// Directory with ca.pem, cert.pem and key.pem
     #[arg(long, global = true, env = "HODEI_IDENTITY", value_name = "DIR", help_heading = "Global options")]
     pub identity: Option<PathBuf>,
-    /// How results are printed
+    /// Output format
     #[arg(
         long,
         short,
@@ -75,7 +75,7 @@ pub struct Global {
         help_heading = "Global options"
     )]
     pub output: Format,
-    /// Time limit of one request, over all servers
+    /// Timeout of one request, including retries on other nodes
     #[arg(long, global = true, default_value = "10s", value_parser = duration, value_name = "TIME", help_heading = "Global options")]
     pub request_timeout: Duration,
 }
@@ -157,9 +157,6 @@ fn is_empty(variable: &OsStr) -> bool {
 }
 
 /// A duration as `500ms`, `4s`, `1h30m`; not zero.
-///
-/// # Errors
-/// The text that clap shows.
 pub fn duration(text: &str) -> Result<Duration, String> {
     match humantime::parse_duration(text) {
         Ok(duration) if !duration.is_zero() => Ok(duration),

@@ -7,7 +7,7 @@
 use std::path::Path;
 
 use hodei_client::{pki::node_files::NodeFiles, with_default_port};
-use hodei_proto::v1::{ListUsersRequest, Role, User, cluster_service_client::ClusterServiceClient};
+use hodei_proto::v1::{ListUsersRequest, Role, User};
 
 use super::{
     Global,
@@ -30,23 +30,15 @@ pub async fn client(global: &Global, data_dir: &Path) -> Result<Client, Failure>
         Failure::other("the cluster has no administrator")
     })?;
     let subject = format!("spiffe://{}/admin/{}", node.cluster, admin.id).parse();
-    let subject = subject.map_err(|_| Failure::other("the node's answer is damaged"))?;
+    let subject = subject.map_err(|_| Failure::other("invalid response from the node"))?;
     Ok(Client::to(servers, node.as_other(subject)?, global.request_timeout))
 }
 
 /// All users and administrators.
-///
-/// # Errors
-/// As for [`Client::read`].
 pub async fn users(client: &Client) -> Result<Vec<User>, Failure> {
     let (mut users, mut message) = (Vec::new(), ListUsersRequest::default());
     loop {
-        let page = client
-            .read(|conn| {
-                let request = conn.request(message.clone());
-                async move { ClusterServiceClient::new(conn.channel).list_users(request).await }
-            })
-            .await?;
+        let page = client.read(&message).await?;
         users.extend(page.users);
         if page.next_page_token.is_empty() {
             return Ok(users);

@@ -14,25 +14,25 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use serde::Serialize;
 use tokio::time::sleep;
 
-use super::exit::Failure;
+use super::exit::{CommandResult, Failure};
 
 pub use hodei_client::stdio::{line, line_to_reader};
 pub use hodei_objects::json::{party, role, time as time_text};
 
 /// How often [`reader_gone`] looks whether there is still a reader.
-const LOOK: Duration = Duration::from_millis(500);
+const READER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How results are printed.
+/// Output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Format {
-    /// For people.
+    /// Human-readable tables.
     #[default]
     Table,
-    /// For programs: stable and documented.
+    /// Stable, documented JSON.
     Json,
-    /// The bare value: an id, a token.
+    /// Only the value, such as an id or a token.
     Quiet,
-    /// For spreadsheets; only `job tasks` has it.
+    /// CSV; only for `job tasks`.
     Csv,
 }
 
@@ -46,20 +46,58 @@ pub trait Output {
     fn quiet(&self) -> String;
 }
 
-/// Prints a result to standard output.
+/// Prints a result to stdout.
 ///
 /// # Errors
-/// When standard output cannot be written. A reader that went away (`| head`) is no error.
+/// When stdout cannot be written. A reader that went away (`| head`) is no error.
 pub fn print(format: Format, output: &impl Output) -> Result<(), Failure> {
-    let text = match format {
-        Format::Table | Format::Csv => output.table(),
-        Format::Json => format!("{:#}", json::value(output.json())),
-        Format::Quiet => output.quiet(),
-    };
-    if text.is_empty() { Ok(()) } else { line(&text) }
+    match format {
+        Format::Table | Format::Csv => text(&output.table()),
+        Format::Json => pretty(&json::value(output.json())),
+        Format::Quiet => text(&output.quiet()),
+    }
 }
 
-/// Returns when nobody reads standard output any more: it is a pipe, and its other end is closed. A file always has a
+/// As [`print()`], for a result whose three forms are at hand.
+pub fn print_value(format: Format, table: &str, json: impl Serialize, quiet: &str) -> CommandResult {
+    match format {
+        Format::Table | Format::Csv => text(table)?,
+        Format::Json => pretty(&json::value(json))?,
+        Format::Quiet => text(quiet)?,
+    }
+    Ok(0)
+}
+
+/// Prints what a command did to a named object, such as `builders is removed`.
+pub fn print_done(format: Format, name: &str, what: &str) -> CommandResult {
+    print_value(format, &format!("{name} {what}"), json::Named { name: name.to_owned() }, name)
+}
+
+/// Prints the result of a `list` command: a [`table`] with a `row` for each item, a JSON array, or the `id` of each item.
+pub fn print_list<T: Serialize, const N: usize>(
+    format: Format,
+    items: &[T],
+    header: [&str; N],
+    row: fn(&T) -> [String; N],
+    id: fn(&T) -> &str,
+) -> CommandResult {
+    match format {
+        Format::Table | Format::Csv => text(&table(header, items.iter().map(row)))?,
+        Format::Json => pretty(&json::value(items))?,
+        Format::Quiet => text(&items.iter().map(id).collect::<Vec<_>>().join("\n"))?,
+    }
+    Ok(0)
+}
+
+fn text(text: &str) -> Result<(), Failure> {
+    if text.is_empty() { Ok(()) } else { line(text) }
+}
+
+fn pretty(value: &serde_json::Value) -> Result<(), Failure> {
+    line(&format!("{value:#}"))
+}
+
+/// Returns when nobody reads stdout any more: it is a pipe, and its other end is closed. A file always has a
 /// reader.
 pub async fn reader_gone() {
     loop {
@@ -70,7 +108,7 @@ pub async fn reader_gone() {
         if gone {
             return;
         }
-        sleep(LOOK).await;
+        sleep(READER_POLL_INTERVAL).await;
     }
 }
 
@@ -92,21 +130,28 @@ pub fn clear_status() {
     }
 }
 
-/// Prints a line on standard error, for a message that is no result.
+/// Prints a line on stderr, for a message that is no result.
 pub fn note(text: impl std::fmt::Display) {
     clear_status();
-    // If standard error is gone, too, nobody is left to tell.
+    // If stderr is gone, too, nobody is left to tell.
     let _ = writeln!(io::stderr().lock(), "{text}");
 }
 
-/// Prints the warnings of an answer on standard error.
+/// Prints the warnings of an answer on stderr.
 pub fn warn(warnings: &[String]) {
     warnings.iter().for_each(|warning| note(format_args!("warning: {warning}")));
 }
 
+/// Reports a lost connection once for each outage. The caller resets `is_reported` when the cluster answers again.
+pub fn note_reconnect(is_reported: &mut bool, why: &str) {
+    if !std::mem::replace(is_reported, true) {
+        note(format_args!("hodei: lost the connection ({why}); trying again"));
+    }
+}
+
 /// Says that a list is longer than what was printed.
 pub fn note_more(shown: usize, what: &str) {
-    note(format_args!("hodei: there are more {what} than these {shown}; `--limit` sets how many are shown"));
+    note(format_args!("hodei: there are more {what} than the {shown} shown; raise `--limit` to see them"));
 }
 
 /// A record of CSV (RFC 4180), without its line end. A cell that a spreadsheet would run as a formula gets a `'` before it.
@@ -130,6 +175,11 @@ pub fn csv_record<T: AsRef<str>>(cells: impl IntoIterator<Item = T>) -> String {
 /// A table without lines: a header and rows.
 #[must_use]
 pub fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
+    render_table(&header, &mut rows.into_iter().map(Vec::from))
+}
+
+/// Not generic, so that it is compiled once and not for each table.
+fn render_table(header: &[&str], rows: &mut dyn Iterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_header(header);
     for row in rows {

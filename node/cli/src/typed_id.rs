@@ -1,4 +1,4 @@
-//! The ids that people type: whole ones, or their last digits. What has a name can be called by it.
+//! Resolves what a user typed to an id: a full id, its last digits, or a name.
 
 use std::str::FromStr;
 
@@ -24,9 +24,6 @@ fn is_end(typed: &str) -> bool {
 }
 
 /// The same for what has names: `all` lists ids and names. An exact name goes before the end of an id.
-///
-/// # Errors
-/// As for [`find`].
 pub async fn find_named<Id: FromStr>(
     what: &str,
     typed: &str,
@@ -48,7 +45,7 @@ pub async fn find_named<Id: FromStr>(
         [one] => Ok(one.clone()),
         [] if is_end(typed) => Err(Failure::other(format!("no {what}'s id ends in {typed}"))),
         [] => Err(Failure::other(format!("no {what} has the name {typed:?}"))),
-        many => Err(Failure::other(format!("{typed} fits several {what}s: {}", many.join(", ")))),
+        many => Err(Failure::other(format!("{typed} matches several {what}s: {}", many.join(", ")))),
     }
 }
 
@@ -66,7 +63,7 @@ mod tests {
         };
         assert_eq!(ask(&ids[0]).await, Ok(ids[0].clone()));
         assert_eq!(ask("00BC").await, Ok(ids[2].clone()));
-        assert_eq!(ask("000a").await, Err(format!("000a fits several tokens: {}, {}", ids[0], ids[1])));
+        assert_eq!(ask("000a").await, Err(format!("000a matches several tokens: {}, {}", ids[0], ids[1])));
         assert_eq!(ask("ffff").await, Err("no token's id ends in ffff".to_owned()));
         assert!(ask("0a").await.unwrap_err().contains("at least its last four digits"));
     }
@@ -82,7 +79,7 @@ mod tests {
         assert_eq!(ask("e2e").await, Ok(id(1)));
         assert_eq!(ask("00bc").await, Ok(id(2)), "the name of one, the end of another");
         assert_eq!(ask("00BC").await, Ok(id(1)));
-        assert_eq!(ask("ci").await, Err(format!("ci fits several keys: {}, {}", id(0), id(3))));
+        assert_eq!(ask("ci").await, Err(format!("ci matches several keys: {}, {}", id(0), id(3))));
         assert_eq!(ask("db").await, Err("no key has the name \"db\"".to_owned()));
     }
 }

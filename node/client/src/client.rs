@@ -11,11 +11,13 @@
 //! A server that does not accept a connection at once is not waited for ([`race`]), and the one that answered is asked
 //! first the next time ([`crate::known_servers`]).
 
+mod call;
 pub mod submitter;
 
 use std::{future::Future, sync::Arc, time::Duration};
 
 use hodei_objects::error;
+use hodei_proto::Rpc;
 use parking_lot::Mutex;
 use rustls::{AlertDescription, ClientConfig};
 use tokio::{
@@ -24,6 +26,7 @@ use tokio::{
 };
 use tonic::{Code, Response, Status, metadata::MetadataMap, transport::Channel};
 
+use self::call::{AnyCall, AnyResponse, Reply, erased, typed, unary};
 use crate::{
     failure::Failure,
     known_servers::KnownServers,
@@ -36,13 +39,13 @@ use crate::{
 };
 
 /// The pause after each round over all servers.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The shortest time for one try, unless the deadline comes first.
-const SHORTEST_TRY: Duration = Duration::from_secs(1);
+const MIN_TRY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// If less time than this is left, no further try begins. A try that is cut off before its answer would turn "not done"
 /// into "unknown".
-const TOO_SHORT: Duration = Duration::from_millis(500);
+const MIN_RETRY_TIME: Duration = Duration::from_millis(500);
 
 /// A connection to one server, with the time that a call on it may take.
 #[derive(Clone)]
@@ -150,25 +153,28 @@ impl Client {
     ///
     /// # Errors
     /// A definite refusal, or no answer within the request timeout (exit code 69).
-    pub async fn read<T, F, Fut>(&self, call: F) -> Result<T, Failure>
-    where
-        F: FnMut(Conn) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
-    {
-        self.call(Kind::Read, Instant::now() + self.request_timeout, call).await
+    pub fn read<R: Rpc>(&self, request: &R) -> Reply<'_, R::Response> {
+        typed(self.call(Kind::Read, self.request_timeout, unary(request)))
     }
 
-    /// Sends a request for a change. `call` may run several times. It must send the same message with the same ids each
-    /// time.
+    /// Sends a request for a change. The request may be sent several times, so it must be idempotent.
     ///
     /// # Errors
     /// A definite refusal, not done within the request timeout (exit code 69), or outcome unknown (exit code 75).
-    pub async fn write<T, F, Fut>(&self, call: F) -> Result<T, Failure>
+    pub fn write<R: Rpc>(&self, request: &R) -> Reply<'_, R::Response> {
+        typed(self.call(Kind::Write, self.request_timeout, unary(request)))
+    }
+
+    /// As [`Client::write`], but `call` makes each try with a generated client, and can change the error of that try.
+    ///
+    /// # Errors
+    /// As [`Client::write`].
+    pub fn write_with<'a, T, Fut>(&'a self, call: impl FnMut(Conn) -> Fut + Send + 'a) -> Reply<'a, T>
     where
-        F: FnMut(Conn) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
+        T: Send + 'static,
+        Fut: Future<Output = Result<Response<T>, Status>> + Send + 'a,
     {
-        self.call(Kind::Write, Instant::now() + self.request_timeout, call).await
+        typed(self.call(Kind::Write, self.request_timeout, erased(call)))
     }
 
     /// Sends a request for a change that is not idempotent. It is repeated only if the last try certainly had no
@@ -176,12 +182,8 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::write`].
-    pub async fn write_once<T, F, Fut>(&self, call: F) -> Result<T, Failure>
-    where
-        F: FnMut(Conn) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
-    {
-        self.call(Kind::WriteOnce, Instant::now() + self.request_timeout, call).await
+    pub fn write_once<R: Rpc>(&self, request: &R) -> Reply<'_, R::Response> {
+        typed(self.call(Kind::WriteOnce, self.request_timeout, unary(request)))
     }
 
     /// Opens a stream on the first server that answers. `within` limits the wait for the head of the response; by
@@ -189,13 +191,17 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::read`].
-    pub async fn open<T, F, Fut>(&self, within: Option<Duration>, mut call: F) -> Result<T, Failure>
+    pub fn open<'a, T, Fut>(
+        &'a self,
+        within: Option<Duration>,
+        mut call: impl FnMut(Conn) -> Fut + Send + 'a,
+    ) -> Reply<'a, T>
     where
-        F: FnMut(Conn) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
+        T: Send + 'static,
+        Fut: Future<Output = Result<Response<T>, Status>> + Send + 'a,
     {
-        let deadline = Instant::now() + within.unwrap_or(self.request_timeout);
-        self.call(Kind::Read, deadline, |conn| call(Conn { timeout: None, ..conn })).await
+        let without_deadline = erased(move |conn| call(Conn { timeout: None, ..conn }));
+        typed(self.call(Kind::Read, within.unwrap_or(self.request_timeout), without_deadline))
     }
 
     /// Goes on to the next server, for example after a stream from the current one broke.
@@ -221,35 +227,36 @@ impl Client {
         self.servers.lock()[at].clone()
     }
 
-    async fn call<T, F, Fut>(&self, kind: Kind, deadline: Instant, mut call: F) -> Result<T, Failure>
-    where
-        F: FnMut(Conn) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
-    {
-        let mut open = Open::default();
+    fn call<'a>(&'a self, kind: Kind, timeout: Duration, call: AnyCall<'a>) -> Reply<'a, AnyResponse> {
+        Box::pin(self.retry(kind, timeout, call))
+    }
+
+    async fn retry(&self, kind: Kind, timeout: Duration, mut call: AnyCall<'_>) -> Result<AnyResponse, Failure> {
+        let deadline = Instant::now() + timeout;
+        let mut open = FailedTries::default();
         let mut tries = 0;
         // How many servers in a row have refused the request although another one may accept it.
         let mut refused = 0;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() || (tries > 0 && left < TOO_SHORT) {
+            if left.is_zero() || (tries > 0 && left < MIN_RETRY_TIME) {
                 return Err(open.failure(kind));
             }
-            let share = if self.count() > 1 { (left / 2).max(SHORTEST_TRY).min(left) } else { left };
+            let share = if self.count() > 1 { (left / 2).max(MIN_TRY_TIMEOUT).min(left) } else { left };
             match self.attempt(share, &mut call).await {
                 Ok(answer) => {
                     *self.trouble.lock() = None;
                     return Ok(answer);
                 }
-                Err(Tried::Definite(failure)) => return Err(failure),
-                Err(Tried::AskAnother(failure)) => {
+                Err(TryError::Definite(failure)) => return Err(failure),
+                Err(TryError::AskAnother(failure)) => {
                     refused += 1;
                     if refused >= self.count() && !open.may_have_had_effect {
                         return Err(failure);
                     }
                     open.add(false, None, failure.message);
                 }
-                Err(Tried::Open { sent, code, why }) => {
+                Err(TryError::Retryable { sent, code, why }) => {
                     refused = 0;
                     *self.trouble.lock() = Some(why.clone());
                     open.add(sent, code, why);
@@ -261,22 +268,18 @@ impl Client {
             self.next_server();
             tries += 1;
             if tries % self.count() == 0 {
-                sleep(PAUSE.min(deadline.saturating_duration_since(Instant::now()))).await;
+                sleep(RETRY_DELAY.min(deadline.saturating_duration_since(Instant::now()))).await;
             }
         }
     }
 
     /// One try on the current server.
-    async fn attempt<T, F, Fut>(&self, share: Duration, call: &mut F) -> Result<T, Tried>
-    where
-        F: FnMut(Conn) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
-    {
+    async fn attempt(&self, share: Duration, call: &mut AnyCall<'_>) -> Result<AnyResponse, TryError> {
         let until = Instant::now() + share;
         let (server, channel) = self.connected(until).await?;
         let timeout = until.saturating_duration_since(Instant::now());
         let conn = Conn { channel, timeout: Some(timeout) };
-        match timeout_at(until, call(conn)).await {
+        match timeout_at(until, call.send(conn)).await {
             Ok(Ok(response)) => {
                 if let Some(known) = self.learn(&server, response.metadata()) {
                     // If this cannot be written, the next command hears of it again.
@@ -285,18 +288,18 @@ impl Client {
                 Ok(response.into_inner())
             }
             Ok(Err(status)) => Err(classify(&server, &status)),
-            Err(_) => Err(Tried::Open { sent: true, code: None, why: format!("{server}: no answer in time") }),
+            Err(_) => Err(TryError::Retryable { sent: true, code: None, why: format!("{server}: no answer in time") }),
         }
     }
 
     /// The present channel. If there is none, connects to the present server, or to the next one that is faster.
-    async fn connected(&self, until: Instant) -> Result<(String, Channel), Tried> {
+    async fn connected(&self, until: Instant) -> Result<(String, Channel), TryError> {
         if let Some(open) = self.open_channel() {
             return Ok(open);
         }
         let Ok(_turn) = timeout_at(until, self.connecting.lock()).await else {
             let why = format!("{}: no connection in time", self.server());
-            return Err(Tried::Open { sent: false, code: None, why });
+            return Err(TryError::Retryable { sent: false, code: None, why });
         };
         if let Some(open) = self.open_channel() {
             return Ok(open);
@@ -312,7 +315,7 @@ impl Client {
                 }
             }
         });
-        let connected = race::first(ways, |tried| matches!(tried, Tried::Definite(_))).await;
+        let connected = race::first(ways, |tried| matches!(tried, TryError::Definite(_))).await;
         let (at, server, channel) = connected.expect("a client has at least one server")?;
         *self.current.lock() = (at, Some(channel.clone()));
         Ok((server, channel))
@@ -325,66 +328,69 @@ impl Client {
 }
 
 /// What it means for a request that there is no connection to a server.
-fn unconnected(server: &str, error: ConnectError) -> Tried {
+fn unconnected(server: &str, error: ConnectError) -> TryError {
     match error {
         ConnectError::Identity(AlertDescription::CertificateExpired) => {
-            Tried::AskAnother(Failure::not_allowed(format!("{server}: {error}")).coded(error::code::EXPIRED))
+            TryError::AskAnother(Failure::not_allowed(format!("{server}: {error}")).coded(error::code::EXPIRED))
         }
-        ConnectError::Identity(_) => Tried::Definite(Failure::not_allowed(format!("{server}: {error}"))),
+        ConnectError::Identity(_) => TryError::Definite(Failure::not_allowed(format!("{server}: {error}"))),
         ConnectError::Foreign => {
             let message = format!("{server} belongs to another cluster than this identity");
-            Tried::AskAnother(Failure::not_allowed(message))
+            TryError::AskAnother(Failure::not_allowed(message))
         }
-        error => Tried::Open { sent: false, code: None, why: format!("{server}: {error}") },
+        error => TryError::Retryable { sent: false, code: None, why: format!("{server}: {error}") },
     }
 }
 
-/// Why a try has no result.
-enum Tried {
+enum TryError {
     /// A definite refusal.
     Definite(Failure),
     /// This server refused, but another one may accept: one of the right cluster, with the right clock or of a newer
     /// release.
     AskAnother(Failure),
     /// Another try may help. `sent` says whether this one may have had an effect.
-    Open { sent: bool, code: Option<String>, why: String },
+    Retryable { sent: bool, code: Option<String>, why: String },
 }
 
-fn classify(server: &str, status: &Status) -> Tried {
-    // `Open::failure` adds these words again.
+fn classify(server: &str, status: &Status) -> TryError {
+    // `FailedTries::failure` adds these words again.
     let message = status.message().strip_prefix("outcome unknown: ").unwrap_or(status.message());
     let why = || format!("{server}: {message}");
     match error::detail(status) {
         Some(detail) if status.code() == Code::Unavailable => {
-            Tried::Open { sent: !detail.not_done, code: Some(detail.code), why: why() }
+            TryError::Retryable { sent: !detail.not_done, code: Some(detail.code), why: why() }
         }
         Some(detail) if detail.code == error::code::OUTCOME_UNKNOWN => {
-            Tried::Open { sent: true, code: Some(detail.code), why: why() }
+            TryError::Retryable { sent: true, code: Some(detail.code), why: why() }
         }
-        Some(detail) if detail.code == error::code::EXPIRED => Tried::AskAnother(Failure::from_status(status)),
-        Some(_) => Tried::Definite(Failure::from_status(status)),
+        Some(detail) if detail.code == error::code::EXPIRED => TryError::AskAnother(Failure::from_status(status)),
+        Some(_) => TryError::Definite(Failure::from_status(status)),
         // Such an error comes from the transport on either side: connection lost, deadline passed, stream reset.
         None => match status.code() {
-            Code::Unimplemented => {
-                Tried::AskAnother(Failure::other(format!("{server} runs an older version, which cannot do this")))
-            }
+            Code::Unimplemented => TryError::AskAnother(Failure::other(format!(
+                "{server} runs an older version that does not support this request"
+            ))),
             Code::Unavailable | Code::Unknown | Code::Cancelled | Code::DeadlineExceeded | Code::Internal => {
-                Tried::Open { sent: true, code: None, why: format!("{server}: {}", connector::root_cause(status)) }
+                TryError::Retryable {
+                    sent: true,
+                    code: None,
+                    why: format!("{server}: {}", connector::root_cause(status)),
+                }
             }
-            _ => Tried::Definite(Failure::from_status(status)),
+            _ => TryError::Definite(Failure::from_status(status)),
         },
     }
 }
 
 /// The tries without a definite answer, taken together.
 #[derive(Default)]
-struct Open {
+struct FailedTries {
     may_have_had_effect: bool,
     last: String,
     code: Option<String>,
 }
 
-impl Open {
+impl FailedTries {
     fn add(&mut self, sent: bool, code: Option<String>, why: String) {
         // If a try may have had an effect, the message must be about that one.
         if sent || !self.may_have_had_effect {
@@ -446,8 +452,8 @@ mod tests {
 
     fn sent(status: &Status) -> Option<bool> {
         match classify("n1:1", status) {
-            Tried::Definite(_) | Tried::AskAnother(_) => None,
-            Tried::Open { sent, .. } => Some(sent),
+            TryError::Definite(_) | TryError::AskAnother(_) => None,
+            TryError::Retryable { sent, .. } => Some(sent),
         }
     }
 
@@ -465,7 +471,7 @@ mod tests {
     #[test]
     fn a_read_is_never_unknown() {
         let open = |sent| {
-            let mut open = Open::default();
+            let mut open = FailedTries::default();
             open.add(sent, None, "n1: gone".into());
             open
         };

@@ -7,9 +7,10 @@
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
+use futures::future::BoxFuture;
 use hodei_common::{base32, durable, request, token::Token, verify::NodeVerifier};
 use hodei_objects::error;
-use hodei_proto::v1::{EnrollRequest, EnrollResponse, cluster_service_client::ClusterServiceClient};
+use hodei_proto::v1::{EnrollRequest, EnrollResponse};
 use hodei_state::{FEATURE_LEVEL, level::FIRST_LEVEL};
 use rand::RngCore as _;
 use rcgen::KeyPair;
@@ -26,9 +27,8 @@ use crate::{
 };
 
 /// How long to wait between rounds over the addresses while no node can be reached.
-const PAUSE: Duration = Duration::from_millis(100);
-/// How often to say what is missing.
-const REMIND: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The files of an attempt until it is answered, as names below the directory.
 #[derive(Clone, Copy, Debug)]
@@ -42,7 +42,6 @@ pub struct EnrolmentFiles {
 /// Why the party was not let in.
 #[derive(Debug)]
 pub struct Refused {
-    /// The error to report.
     pub failure: Failure,
     /// Whether the key and the nonce must be kept. The cluster may have let the party in, with this attempt or with an
     /// earlier one that used the same files.
@@ -55,20 +54,18 @@ impl From<Failure> for Refused {
     }
 }
 
-/// A party that was let in.
 pub struct Admitted {
     /// Who it is, by its certificate, which was checked against the key.
     pub subject: Subject,
     /// What the cluster answered. The authorities in it include the one that the token names.
     pub answer: EnrollResponse,
-    /// The feature level of the cluster.
     pub level: u32,
 }
 
 /// What is kept of an attempt in addition to its key.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Memo {
+struct NonceFile {
     /// The hash of the token's authority, in base 32.
     authority: String,
     /// In base 32.
@@ -85,7 +82,7 @@ struct Attempt {
 
 /// The error for a key or a request that cannot be made.
 pub fn broken(error: impl std::fmt::Display) -> Failure {
-    Failure::other(format!("cannot make a certificate: {error}"))
+    Failure::other(format!("cannot create a certificate: {error}"))
 }
 
 /// Enrols with `token` through any of `addresses` within `timeout`. `address` is what a node advertises, and empty for
@@ -94,52 +91,51 @@ pub fn broken(error: impl std::fmt::Display) -> Failure {
 /// # Errors
 /// Bad input (an address of another cluster, a directory that is not writable), not allowed (the token is refused),
 /// unreachable, or unknown. The files with these `names` are of no further use then, unless [`Refused::keep`] is set.
-pub async fn exchange(
-    files: &Files,
+pub fn exchange<'a>(
+    files: &'a Files,
     names: EnrolmentFiles,
-    addresses: &[String],
-    token: &Token,
-    address: &str,
+    addresses: &'a [String],
+    token: &'a Token,
+    address: &'a str,
     timeout: Duration,
-) -> Result<Admitted, Refused> {
-    let attempt = Attempt::begin_or_resume(files, names, token)?;
-    // That nobody can be reached now says nothing about an earlier try, which may have succeeded.
-    let earlier = |failure: Failure| Refused {
-        keep: failure.exit == failure::code::UNKNOWN || (attempt.resumed && failure.exit == failure::code::UNREACHABLE),
-        failure,
-    };
-    let pin = NodeVerifier::pinned(token.authority);
-    reach(addresses, &pin, timeout).await.map_err(earlier)?;
-    let mut message = EnrollRequest {
-        token: token.reveal(),
-        nonce: attempt.nonce.to_vec(),
-        csr_der: request::create(&attempt.key).map_err(broken)?,
-        address: address.to_owned(),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-        worker_id: String::new(),
-        // Begin with the lowest level. The loop below raises it until the cluster accepts it, which is the cluster's
-        // own.
-        feature_level: FIRST_LEVEL,
-    };
-    attempt.keep(files, names, token)?;
-    let client = Client::to(addresses.to_vec(), pinning(&pin)?, timeout);
-    let answer = loop {
-        let asked = client.write(|conn| {
-            let request = conn.request(message.clone());
-            async move { ClusterServiceClient::new(conn.channel).enroll(request).await }
-        });
-        match reminding(asked).await {
-            Err(failure) if failure.code == error::code::FEATURE_LEVEL && message.feature_level < FEATURE_LEVEL => {
-                message.feature_level += 1;
+) -> BoxFuture<'a, Result<Admitted, Refused>> {
+    Box::pin(async move {
+        let attempt = Attempt::begin_or_resume(files, names, token)?;
+        // That nobody can be reached now says nothing about an earlier try, which may have succeeded.
+        let earlier = |failure: Failure| Refused {
+            keep: failure.exit == failure::code::UNKNOWN
+                || (attempt.resumed && failure.exit == failure::code::UNREACHABLE),
+            failure,
+        };
+        let pin = NodeVerifier::pinned(token.authority);
+        reach(addresses, &pin, timeout).await.map_err(earlier)?;
+        let mut message = EnrollRequest {
+            token: token.reveal(),
+            nonce: attempt.nonce.to_vec(),
+            csr_der: request::create(&attempt.key).map_err(broken)?,
+            address: address.to_owned(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            worker_id: String::new(),
+            // Begin with the lowest level. The loop below raises it until the cluster accepts it, which is the cluster's
+            // own.
+            feature_level: FIRST_LEVEL,
+        };
+        attempt.keep(files, names, token)?;
+        let client = Client::to(addresses.to_vec(), pinning(&pin)?, timeout);
+        let answer = loop {
+            match reminding(client.write(&message)).await {
+                Err(failure) if failure.code == error::code::FEATURE_LEVEL && message.feature_level < FEATURE_LEVEL => {
+                    message.feature_level += 1;
+                }
+                answer => break answer.map_err(earlier)?,
             }
-            answer => break answer.map_err(earlier)?,
-        }
-    };
-    let subject = check(token, &attempt, &answer).map_err(|why| Refused {
-        failure: Failure::other(format!("the cluster's answer cannot be right: {why}")),
-        keep: true,
-    })?;
-    Ok(Admitted { subject, answer, level: message.feature_level })
+        };
+        let subject = check(token, &attempt, &answer).map_err(|why| Refused {
+            failure: Failure::other(format!("invalid enrollment response from the cluster: {why}")),
+            keep: true,
+        })?;
+        Ok(Admitted { subject, answer, level: message.feature_level })
+    })
 }
 
 fn pinning(pin: &Arc<NodeVerifier>) -> Result<Arc<ClientConfig>, Failure> {
@@ -149,7 +145,7 @@ fn pinning(pin: &Arc<NodeVerifier>) -> Result<Arc<ClientConfig>, Failure> {
 /// Verifies one of the nodes, before anything is written to disk or sent.
 async fn reach(addresses: &[String], pin: &Arc<NodeVerifier>, timeout: Duration) -> Result<(), Failure> {
     let (deadline, tls) = (Instant::now() + timeout, pinning(pin)?);
-    let (mut last, mut remind) = (String::new(), Instant::now() + REMIND);
+    let (mut last, mut remind) = (String::new(), Instant::now() + REMINDER_INTERVAL);
     loop {
         for address in addresses {
             match connector::connect(address, tls::ANY_NODE, tls.clone()).await {
@@ -166,10 +162,10 @@ async fn reach(addresses: &[String], pin: &Arc<NodeVerifier>, timeout: Duration)
             return Err(Failure::unreachable(format!("no node of the cluster can be reached: {last}")));
         }
         if Instant::now() >= remind {
-            remind += REMIND;
+            remind += REMINDER_INTERVAL;
             tracing::info!("waiting: no node of the cluster can be reached yet: {last}");
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
@@ -177,9 +173,9 @@ async fn reach(addresses: &[String], pin: &Arc<NodeVerifier>, timeout: Duration)
 async fn reminding<T>(asked: impl Future<Output = T>) -> T {
     let mut asked = pin!(asked);
     loop {
-        match time::timeout(REMIND, &mut asked).await {
+        match time::timeout(REMINDER_INTERVAL, &mut asked).await {
             Ok(answer) => return answer,
-            Err(_) => tracing::info!("waiting: the cluster lets nobody in until a majority of its voters is there"),
+            Err(_) => tracing::info!("waiting: enrollment needs a quorum, and the cluster has none yet"),
         }
     }
 }
@@ -187,7 +183,7 @@ async fn reminding<T>(asked: impl Future<Output = T>) -> T {
 impl Attempt {
     /// Continues an attempt whose answer was lost, or makes a new key and nonce.
     fn begin_or_resume(files: &Files, names: EnrolmentFiles, token: &Token) -> Result<Self, Failure> {
-        let before = files.read_toml::<Memo>(names.memo)?;
+        let before = files.read_toml::<NonceFile>(names.memo)?;
         let nonce = before
             .filter(|before| before.authority == base32::encode(&token.authority))
             .and_then(|before| base32::decode(&before.nonce));
@@ -205,7 +201,7 @@ impl Attempt {
             return Ok(());
         }
         files.write(names.key, self.key.serialize_pem().as_bytes(), durable::SECRET)?;
-        let memo = Memo { authority: base32::encode(&token.authority), nonce: base32::encode(&self.nonce) };
+        let memo = NonceFile { authority: base32::encode(&token.authority), nonce: base32::encode(&self.nonce) };
         files.write_toml(names.memo, &memo)
     }
 }
@@ -215,12 +211,12 @@ fn check(token: &Token, attempt: &Attempt, answer: &EnrollResponse) -> Result<Su
     let certificates = |what, pem: &str| tls::certificates(what, pem.as_bytes()).map_err(|error| error.to_string());
     let authorities = certificates("authorities", &answer.ca_bundle_pem)?;
     if !authorities.iter().any(|authority| hodei_common::sha256(authority) == token.authority) {
-        return Err("its authority is another one".into());
+        return Err("its CA does not match the token".into());
     }
     let chain = certificates("certificate", &answer.certificate_pem)?;
     let certified = Certified::read(&chain[0]).map_err(|error| error.to_string())?;
     if certified.key != request::key_hash(&attempt.key) {
-        return Err("the certificate is for another key".into());
+        return Err("the certificate is for a different key".into());
     }
     let role = crate::pki::subject::role(certified.subject.caller);
     if role != token.role {

@@ -9,13 +9,11 @@ use tonic::{Code, Status};
 pub mod code {
     /// Any failure without a code of its own, such as an unknown id.
     pub const FAILURE: u8 = 1;
-    /// Bad usage or bad input.
     pub const BAD_INPUT: u8 = 2;
     /// No quorum, or no server reachable, within the deadline.
     pub const UNREACHABLE: u8 = 69;
     /// The request may or may not have taken effect.
     pub const UNKNOWN: u8 = 75;
-    /// Not allowed.
     pub const NOT_ALLOWED: u8 = 77;
     /// `job …`: the infrastructure made the job fail.
     pub const INFRASTRUCTURE: u8 = 125;
@@ -41,12 +39,10 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// A failure of any kind.
     pub fn new(exit: u8, code: impl Into<String>, message: impl Into<String>) -> Self {
         Self { exit, message: readable(message.into()), code: code.into(), field: None }
     }
 
-    /// Sets the code.
     #[must_use]
     pub fn coded(self, code: impl Into<String>) -> Self {
         Self { code: code.into(), ..self }
@@ -78,7 +74,6 @@ impl Failure {
         Self::new(code::UNKNOWN, error::code::OUTCOME_UNKNOWN, message)
     }
 
-    /// Not allowed.
     pub fn not_allowed(message: impl Into<String>) -> Self {
         Self::new(code::NOT_ALLOWED, error::code::NOT_ALLOWED, message)
     }

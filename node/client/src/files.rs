@@ -11,7 +11,6 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::failure::Failure;
 
-/// The files below one directory.
 #[derive(Clone, Debug)]
 pub struct Files {
     /// What the directory is called in errors, for example `data directory`.
@@ -26,13 +25,11 @@ impl Files {
         Self { what, path: path.to_owned() }
     }
 
-    /// A path below the directory.
     #[must_use]
     pub fn join(&self, name: impl AsRef<Path>) -> PathBuf {
         self.path.join(name)
     }
 
-    /// The directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
@@ -81,9 +78,6 @@ impl Files {
     }
 
     /// Reads one TOML file; `None` if it does not exist.
-    ///
-    /// # Errors
-    /// The file cannot be read or understood.
     pub fn read_toml<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, Failure> {
         let Some(text) = self.read(name)? else { return Ok(None) };
         toml::from_str(&text)

@@ -16,17 +16,17 @@ use hodei_common::durable;
 use serde::{Deserialize, Serialize};
 
 /// The most servers that are taken from an answer. A cluster has fewer.
-const MOST: usize = 16;
+const MAX_SERVERS: usize = 16;
 
 /// The members that answers named, and the file that keeps them.
 #[derive(Clone, Debug)]
 pub struct KnownServers {
     path: PathBuf,
-    kept: Kept,
+    kept: ServersFile,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Kept {
+struct ServersFile {
     /// The servers in the user's file when the members were heard of. If the file has others now, it is about another
     /// cluster.
     of: Vec<String>,
@@ -42,9 +42,9 @@ impl KnownServers {
     #[must_use]
     pub fn beside(client_file: &Path, configured: &[String]) -> Self {
         let path = path(client_file);
-        let kept = fs::read_to_string(&path).ok().and_then(|text| toml::from_str::<Kept>(&text).ok());
+        let kept = fs::read_to_string(&path).ok().and_then(|text| toml::from_str::<ServersFile>(&text).ok());
         let kept = kept.filter(|kept| kept.of == configured);
-        let fresh = || Kept { of: configured.to_vec(), ..Kept::default() };
+        let fresh = || ServersFile { of: configured.to_vec(), ..ServersFile::default() };
         Self { path, kept: kept.unwrap_or_else(fresh) }
     }
 
@@ -71,7 +71,8 @@ impl KnownServers {
 
     /// Takes over the members that an answer names. Returns whether they are new and must be [kept](Self::keep).
     pub fn learn(&mut self, named: &str) -> bool {
-        let named: Vec<_> = named.split(',').take(MOST).filter_map(|one| super::with_default_port(one).ok()).collect();
+        let named: Vec<_> =
+            named.split(',').take(MAX_SERVERS).filter_map(|one| super::with_default_port(one).ok()).collect();
         if named.is_empty() || named == self.kept.servers {
             return false;
         }

@@ -1,8 +1,7 @@
 //! Connects to the first of several servers that answers.
 //!
-//! A server that is off does not refuse a connection, it is silent. So the next server gets its turn a moment later, and the
-//! first connection that stands is used. Only connections are made side by side: a request is sent on the one that was
-//! first.
+//! A machine that is off does not refuse a connection; it times out. So connection attempts start at staggered times, and the
+//! first that succeeds is used. Only connections race: a request is sent once, on the winner.
 
 use std::{future::Future, time::Duration};
 
@@ -10,7 +9,7 @@ use futures::{StreamExt as _, stream::FuturesUnordered};
 use tokio::time::{Instant, sleep_until};
 
 /// How long a server may take to accept a connection before the next one is tried, too.
-const HEAD_START: Duration = Duration::from_millis(200);
+const STAGGER_DELAY: Duration = Duration::from_millis(200);
 
 /// The first success. `ways` begin one after the other: each a moment after the one before, or when one has failed while
 /// others are still silent. If one fails and no other is under way, that failure is the result, and so is a failure that
@@ -24,7 +23,7 @@ where
 {
     let mut ways = ways.into_iter().fuse();
     let mut begun: FuturesUnordered<Way> = ways.next().into_iter().collect();
-    let mut turn = Some(Instant::now() + HEAD_START);
+    let mut turn = Some(Instant::now() + STAGGER_DELAY);
     loop {
         tokio::select! {
             ended = begun.next() => match ended? {
@@ -35,7 +34,7 @@ where
             },
             () = sleep_until(turn.unwrap_or_else(Instant::now)), if turn.is_some() => {
                 let next = ways.next();
-                turn = next.is_some().then(|| Instant::now() + HEAD_START);
+                turn = next.is_some().then(|| Instant::now() + STAGGER_DELAY);
                 begun.extend(next);
             }
         }

@@ -14,30 +14,24 @@ use nix::{
 
 use crate::failure::Failure;
 
-/// Prints one line to standard output and flushes it.
+/// Prints one line to stdout and flushes it.
 ///
 /// # Errors
-/// When standard output cannot be written. A reader that went away (`| head`) is no error.
+/// When stdout cannot be written. A reader that went away (`| head`) is no error.
 pub fn line(text: &str) -> Result<(), Failure> {
     line_to_reader(text).map(drop)
 }
 
 /// As [`line()`], for a command that has more lines to print. Returns whether anybody still reads them.
-///
-/// # Errors
-/// As for [`line()`].
 pub fn line_to_reader(text: &str) -> Result<bool, Failure> {
     match write(io::stdout().lock(), format!("{text}\n").as_bytes()) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
-        Err(error) => Err(Failure::other(format!("cannot write to standard output: {error}"))),
+        Err(error) => Err(Failure::other(format!("cannot write to stdout: {error}"))),
     }
 }
 
 /// Writes all bytes, without a buffer. Blocking.
-///
-/// # Errors
-/// The stream cannot be written.
 pub fn write(to: impl AsFd, mut bytes: &[u8]) -> io::Result<()> {
     while !bytes.is_empty() {
         bytes = &bytes[when_ready(to.as_fd(), PollFlags::POLLOUT, || unistd::write(&to, bytes))?..];
@@ -46,9 +40,6 @@ pub fn write(to: impl AsFd, mut bytes: &[u8]) -> io::Result<()> {
 }
 
 /// Reads some bytes, without a buffer; none at the end. Blocking.
-///
-/// # Errors
-/// The stream cannot be read.
 pub fn read(from: impl AsFd, buffer: &mut [u8]) -> io::Result<usize> {
     when_ready(from.as_fd(), PollFlags::POLLIN, || unistd::read(&from, buffer))
 }

@@ -1,4 +1,4 @@
-//! Errors in TOML files that people write.
+//! Error messages for hand-written TOML files.
 
 /// Describes a TOML error in one line, with its line and column.
 #[must_use]

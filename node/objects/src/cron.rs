@@ -1,4 +1,4 @@
-//! The times at which a schedule is due: a cron expression, read on the clock of a time zone.
+//! The times at which a schedule is due: a cron expression, evaluated in a time zone.
 //!
 //! If a clock change skips a time, the schedule is due at the end of the gap. A time that comes twice counts once. This does not
 //! hold for expressions with `*` or a step for the hour or the minute: they follow the clock.
@@ -25,7 +25,6 @@ const PARTS: [&str; 5] = [
 /// The lowest and the highest value of each part.
 const RANGES: [(u32, u32); 5] = [(0, 59), (0, 23), (1, 31), (1, 12), (0, 6)];
 
-/// The times of a schedule.
 #[derive(Clone, Debug)]
 pub struct Times {
     cron: Cron,

@@ -2,7 +2,7 @@
 //!
 //! An error made here carries an [`ErrorDetail`] in the binary metadata entry [`DETAIL_KEY`]. It has a stable code, and
 //! `not_done` says that the request certainly had no effect. If an error has no such entry, for example because the
-//! transport made it, nobody knows whether the request had an effect.
+//! transport produced it, it is unknown whether the request had an effect.
 //!
 //! The same detail also travels in `grpc-status-details-bin`, where gRPC's libraries expect it: in a
 //! `google.rpc.Status` that holds the [`ErrorDetail`].
@@ -45,27 +45,18 @@ pub mod code {
     pub const REVOKED: &str = "revoked";
     /// The calling node was removed from the cluster.
     pub const REMOVED: &str = "removed";
-    /// No such job.
     pub const UNKNOWN_JOB: &str = "unknown_job";
-    /// The job has no such attempt.
     pub const UNKNOWN_ATTEMPT: &str = "unknown_attempt";
-    /// No such worker.
     pub const UNKNOWN_WORKER: &str = "unknown_worker";
-    /// No such secret.
     pub const UNKNOWN_SECRET: &str = "unknown_secret";
     /// No such provider or pool.
     pub const UNKNOWN_PROVIDER: &str = "unknown_provider";
-    /// No such pipeline.
     pub const UNKNOWN_PIPELINE: &str = "unknown_pipeline";
-    /// No such limit.
     pub const UNKNOWN_LIMIT: &str = "unknown_limit";
-    /// No such schedule.
     pub const UNKNOWN_SCHEDULE: &str = "unknown_schedule";
     /// No such template, or not in this version.
     pub const UNKNOWN_TEMPLATE: &str = "unknown_template";
-    /// No such API key.
     pub const UNKNOWN_KEY: &str = "unknown_key";
-    /// No such user or administrator.
     pub const UNKNOWN_USER: &str = "unknown_user";
     /// The caller's feature level is below that of the cluster.
     pub const FEATURE_LEVEL: &str = "feature_level";
@@ -73,7 +64,6 @@ pub mod code {
     pub const OTHER_FOUNDING: &str = "other_founding";
     /// No such gRPC service.
     pub const UNKNOWN_SERVICE: &str = "unknown_service";
-    /// No such node.
     pub const UNKNOWN_NODE: &str = "unknown_node";
     /// A selector fits several jobs; `candidates` lists them.
     pub const AMBIGUOUS: &str = "ambiguous";
@@ -106,7 +96,6 @@ struct RpcStatus {
     details: Vec<prost_types::Any>,
 }
 
-/// A status with details.
 #[must_use]
 pub fn with_detail(code: Code, message: impl Into<String>, detail: &ErrorDetail) -> Status {
     let mut metadata = MetadataMap::new();
@@ -229,7 +218,7 @@ pub fn expired() -> Status {
 /// The caller's identity was revoked or removed, or never belonged to this cluster.
 #[must_use]
 pub fn revoked(caller: Caller) -> Status {
-    let message = format!("{caller} is not, or no longer, a party of this cluster");
+    let message = format!("{caller} is unknown to this cluster, or was revoked");
     let code = if matches!(caller, Caller::Node(_)) { code::REMOVED } else { code::REVOKED };
     refused(Code::Unauthenticated, code, message)
 }
@@ -289,7 +278,7 @@ pub fn outcome_unknown(why: impl std::fmt::Display) -> Status {
 pub fn internal(what: impl std::fmt::Display) -> Status {
     tracing::error!(%what, "internal error while serving a request");
     let detail = ErrorDetail { code: code::INTERNAL.into(), not_done: false, ..Default::default() };
-    with_detail(Code::Internal, "internal error; the node's log says more", &detail)
+    with_detail(Code::Internal, "internal error; see the node's log", &detail)
 }
 
 /// The idempotency key was used before, for a job with other content.
@@ -343,7 +332,7 @@ pub fn refusal(refusal: &Refusal) -> Status {
         }
         R::QueueFull { .. } => refused(Code::ResourceExhausted, code::REFUSED, message),
         R::WorkerBusy { .. } => {
-            failed_precondition(format!("{message}; drain it first, or remove it all the same with --force"))
+            failed_precondition(format!("{message}; drain it first, or remove it anyway with --force"))
         }
         _ => failed_precondition(message),
     }

@@ -1,5 +1,5 @@
-//! What people see and write: objects as JSON, job files, sizes and times, errors. And the way from each of these forms to
-//! the messages of gRPC and to the types of the core.
+//! The user-facing formats (JSON objects, job and pipeline files, units, errors), and their conversion to and from the gRPC
+//! messages and the types of the core.
 
 pub mod bad_toml;
 pub mod clock;

@@ -8,9 +8,7 @@
 use bytes::Bytes;
 use hodei_proto::v1::LogBatch;
 
-/// Standard output.
 pub const STDOUT: u32 = 1;
-/// Standard error.
 pub const STDERR: u32 = 2;
 /// Lines that are lost; the data is their number, u64 LE.
 pub const GAP: u32 = 3;
@@ -18,7 +16,6 @@ pub const GAP: u32 = 3;
 /// Largest batch in bytes. Agents stay far below: they send at 64 KiB, and one part of a line has at most 64 KiB.
 pub const MAX_BATCH_BYTES: usize = 1 << 20;
 
-/// Why a batch is malformed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed log batch: {0}")]
 pub struct Malformed(pub &'static str);
@@ -145,14 +142,11 @@ pub fn gap(from: u64, before: u64, now_ms: i64) -> LogBatch {
     }
 }
 
-/// An entry of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry<'a> {
-    /// Its sequence.
     pub sequence: u64,
     /// [`STDOUT`], [`STDERR`] or [`GAP`].
     pub kind: u32,
-    /// Its bytes.
     pub data: &'a [u8],
 }
 

@@ -1,5 +1,5 @@
-//! Pools in all their forms: as people write them for the HTTP API, as JSON for people and programs, as messages, and as the
-//! core keeps them. A new field of a pool is added here, in `provider.proto`, in the core's `provider.rs` and in the commands
+//! Pools in all their forms: the input of the HTTP API, the JSON output, the gRPC messages and the rows of the
+//! core. A new field of a pool is added here, in `provider.proto`, in the core's `provider.rs` and in the commands
 //! `pool set` and `pool get`.
 
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use crate::json::text;
 
 /// For pools that do not say how many workers there may be, and how long these may be idle.
 const MAX: u32 = 10;
-const IDLE_MS: u64 = 60_000;
+const DEFAULT_IDLE_TIMEOUT_MS: u64 = 60_000;
 
 /// What the workers look like that the cluster makes.
 #[derive(Debug, Serialize, ToSchema)]
@@ -169,7 +169,7 @@ pub fn put(pool: v1::Pool) -> PutPool {
         labels: pool.labels,
         max: if pool.max == 0 { MAX } else { pool.max },
         warm: pool.warm,
-        idle_ms: u64::try_from(pool.idle_ms).ok().filter(|ms| *ms > 0).unwrap_or(IDLE_MS),
+        idle_ms: u64::try_from(pool.idle_ms).ok().filter(|ms| *ms > 0).unwrap_or(DEFAULT_IDLE_TIMEOUT_MS),
         jobs_per_worker: pool.jobs_per_worker.unwrap_or(1),
         pull,
         more: More::default(),

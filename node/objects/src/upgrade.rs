@@ -1,4 +1,4 @@
-//! What people are told about an upgrade.
+//! Describes the progress of an upgrade to the user.
 
 /// The nodes that finalization waits for, in words; `None`: there is none.
 #[must_use]

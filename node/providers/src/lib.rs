@@ -47,7 +47,7 @@ pub use self::{
     identity::{Capabilities, Owner, WorkerProviderIdentity},
     lifecycle::{Step, Steps, WorkerLifecycle},
     logs::WorkerLogs,
-    observed::{Exit, Listed, Observed, Phase},
+    observed::{Exit, Observed, Phase, WorkerEntry},
     reference::check_image,
     secret::Secret,
     spec::{AGENT_MEMORY, Credential, PullPolicy, Size, WorkerSpec, registry, worker_name},

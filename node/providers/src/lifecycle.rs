@@ -1,6 +1,6 @@
 //! Creating, stopping and destroying workers.
 
-use crate::{Answer, Listed, Observed, WorkerSpec};
+use crate::{Answer, Observed, WorkerEntry, WorkerSpec};
 
 /// What [`WorkerLifecycle::create`] is about to do or has done.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,5 +34,5 @@ pub trait WorkerLifecycle: Send + Sync {
     fn destroy<'a>(&'a self, id: &'a str) -> Answer<'a, ()>;
 
     /// All workers of this provider that the engine has, whatever their phase.
-    fn list(&self) -> Answer<'_, Vec<Listed>>;
+    fn list(&self) -> Answer<'_, Vec<WorkerEntry>>;
 }

@@ -34,7 +34,7 @@ pub struct Exit {
 
 /// A worker in a list.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Listed {
+pub struct WorkerEntry {
     /// The engine's own id.
     pub id: String,
     pub worker: String,

@@ -114,7 +114,7 @@ impl Tasks {
         let (mut next, mut commands, mut live) = (None, Vec::new(), Vec::new());
         for schedule in state.schedules() {
             live.extend(state.live_runs(schedule).into_iter().map(|run| (schedule.name.clone(), run)));
-            let cron = Cron(Times::new(&schedule.cron, &schedule.timezone).ok());
+            let cron = Cron(Times::new(&schedule.timing.cron, &schedule.timing.timezone).ok());
             let (schedules, name) = (self.schedules.clone(), schedule.name.clone());
             let call = Call { caller: schedule.owner, by: Instant::now() + SUBMIT_TIMEOUT, limited: false };
             match step(&state, schedule, &cron, now) {
@@ -187,7 +187,7 @@ mod tests {
         command::Command,
         ids::Caller,
         more::More,
-        schedule::{Due, MissedRuns, Overlap},
+        schedule::{Due, MissedRuns, Overlap, Timing},
     };
 
     use super::*;
@@ -200,10 +200,12 @@ mod tests {
             name: "hourly".to_owned(),
             owner: Caller::Node(1),
             put_at: hodei_state::ids::Millis(0),
-            cron: "0 * * * *".to_owned(),
-            timezone: "UTC".to_owned(),
-            missed: MissedRuns::Latest,
-            overlap: Overlap::Skip,
+            timing: Timing {
+                cron: "0 * * * *".to_owned(),
+                timezone: "UTC".to_owned(),
+                missed: MissedRuns::Latest,
+                overlap: Overlap::Skip,
+            },
             paused: None,
             next: Some(WallTime(next * MINUTE)),
             due: None,
@@ -215,7 +217,12 @@ mod tests {
     }
 
     fn step(schedule: &Schedule, now: WallTime) -> Step {
-        super::step(&State::new(), schedule, &Cron(Times::new(&schedule.cron, &schedule.timezone).ok()), now)
+        super::step(
+            &State::new(),
+            schedule,
+            &Cron(Times::new(&schedule.timing.cron, &schedule.timing.timezone).ok()),
+            now,
+        )
     }
 
     fn fire(schedule: &Schedule, now: u64) -> (Due, Option<u64>) {
@@ -241,7 +248,8 @@ mod tests {
     #[test]
     fn only_the_last_missed_run_is_made_up_for() {
         assert_eq!(fire(&hourly(60), 310), (Due::Run(WallTime(300 * MINUTE)), Some(360)));
-        let never = Schedule { missed: MissedRuns::Never, ..hourly(60) };
+        let mut never = hourly(60);
+        never.timing.missed = MissedRuns::Never;
         assert_eq!(fire(&never, 310), (Due::Missed, Some(360)));
         // After a recovery or a pause, nothing from before counts.
         let recovered = Schedule { since: WallTime(305 * MINUTE), ..hourly(60) };

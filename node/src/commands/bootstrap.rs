@@ -5,16 +5,16 @@ use std::{path::PathBuf, time::Duration};
 use hodei_cli::{duration, exit::CommandResult, output};
 use hodei_server::startup::bootstrap;
 
-/// Make the files with which nodes that start at the same time form one cluster.
+/// Generate the files that let nodes start at the same time and form one cluster.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example:\n  hodei-node bootstrap --dir cluster\n\nThen start every node with the files in cluster/nodes and the same list of nodes:\n  hodei-node run --bootstrap cluster/nodes --peer a:50051,b:50051,c:50051 --advertise a:50051\n\nagents/token is for `hodei-agent --token @FILE`, and admin/ is the identity of the first administrator. If the files\nare there already, nothing is changed."
+    after_help = "Example:\n  hodei-node bootstrap --dir cluster\n\nThen start every node with the files in cluster/nodes and the same list of nodes:\n  hodei-node run --bootstrap cluster/nodes --peer a:50051,b:50051,c:50051 --advertise a:50051\n\nagents/token is for `hodei-agent --token @FILE`, and admin/ is the identity of the first administrator. If the files\nalready exist, nothing is changed."
 )]
 pub struct Args {
     /// Directory for the files
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// How long the files can make a cluster and let in nodes and agents
+    /// How long the files stay valid for forming the cluster and enrolling nodes and agents
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = duration)]
     ttl: Duration,
 }
@@ -24,9 +24,9 @@ impl Args {
         let dir = self.dir.display();
         if bootstrap::make(&self.dir, self.ttl)? {
             let ttl = humantime::format_duration(self.ttl);
-            output::note(format_args!("made a new cluster's files in {dir}: start its nodes within {ttl}"));
+            output::note(format_args!("created the bootstrap files in {dir}: start the nodes within {ttl}"));
         } else {
-            output::note(format_args!("{dir} has a cluster's files already; nothing was changed"));
+            output::note(format_args!("{dir} already contains bootstrap files; nothing was changed"));
         }
         Ok(0)
     }

@@ -1,4 +1,4 @@
-//! `init`: makes the first node of a new cluster.
+//! `init`: creates the first node of a new cluster.
 
 use std::{fs, slice, time::Duration};
 
@@ -16,7 +16,7 @@ use hodei_server::{
 use super::serve::{self, Listen, Node};
 use crate::args::NodeArgs;
 
-/// Make a new cluster with this node as its first member, and serve.
+/// Create a cluster with this node as its first member, and run the node.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example:\n  hodei-node init --data-dir /var/lib/hodei --listen 0.0.0.0:50051\n\nIf the data directory is already prepared, the node just runs."
@@ -24,7 +24,7 @@ use crate::args::NodeArgs;
 pub struct Args {
     #[command(flatten)]
     node: NodeArgs,
-    /// Stop after preparing the data directory
+    /// Exit after preparing the data directory
     #[arg(long)]
     prepare_only: bool,
 }
@@ -62,8 +62,8 @@ pub async fn make_default(node: &Node) {
     let Ok(address) = node.reachable(&[], Duration::ZERO).await else { return };
     let why = match client_file::make_default("", slice::from_ref(&address), &identity).await {
         Made::Default { .. } => return,
-        Made::Taken => "you have a default cluster already".to_owned(),
-        Made::Impossible(why) => format!("there is no default: {why}"),
+        Made::Taken => "you already have a default cluster".to_owned(),
+        Made::Impossible(why) => format!("no default cluster was saved: {why}"),
     };
     output::note(format_args!(
         "commands need HODEI_SERVER={address} HODEI_IDENTITY={}, because {why}",

@@ -11,21 +11,21 @@ use hodei_server::startup::{app::Ready, prepare};
 use super::serve::{self, Listen};
 use crate::args::NodeArgs;
 
-/// Become a member of a cluster, and serve.
+/// Join a cluster, and run the node.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example:\n  hodei-node join 10.0.0.1:50051 --token \"$(cat token)\"\n\nIf the data directory is already prepared, the node just runs and ignores the token."
 )]
 pub struct Args {
-    /// Nodes of the cluster, HOST:PORT, separated by commas
+    /// Nodes of the cluster, as comma-separated HOST:PORT
     #[arg(value_name = "ADDR[,ADDR]", value_delimiter = ',', required = true)]
     addresses: Vec<String>,
-    /// What `hodei-node token create --role node` printed
+    /// Token from `hodei-node token create --role node`
     #[arg(long, value_name = "T", env = "HODEI_TOKEN", hide_env_values = true)]
     token: String,
     #[command(flatten)]
     node: NodeArgs,
-    /// Stop after preparing the data directory
+    /// Exit after preparing the data directory
     #[arg(long)]
     prepare_only: bool,
 }

@@ -1,4 +1,4 @@
-//! The commands that are a node, or work on its files.
+//! The commands that run a node or work on its data directory.
 
 mod backup;
 mod bootstrap;
@@ -10,38 +10,38 @@ mod run;
 mod serve;
 
 use clap::Subcommand;
-use hodei_cli::{Global, exit::CommandResult};
+use hodei_cli::{Global, exit::CommandFuture};
 
-/// See the module.
+/// The commands that run a node or work on its data directory.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Make a new cluster with this node as its first member, and serve
+    /// Create a cluster with this node as its first member, and run the node
     Init(init::Args),
-    /// Become a member of a cluster, and serve
+    /// Join a cluster, and run the node
     Join(join::Args),
-    /// Make the files with which nodes that start at the same time form one cluster
+    /// Generate the files that let nodes start at the same time and form one cluster
     Bootstrap(bootstrap::Args),
-    /// Serve from a data directory that `init` or `join` has prepared
+    /// Run a node whose data directory `init` or `join` has prepared
     Run(run::Args),
-    /// Go on with this node alone after a majority was lost for good
+    /// Recover the cluster from this node after a permanent loss of quorum
     Recover(recover::Args),
-    /// Make a new first node of a backup, after all nodes were lost
+    /// Restore a cluster from a backup, after all nodes were lost
     Restore(restore::Args),
-    /// Copies of the cluster's state in a place outside of it
+    /// Manage backups
     #[command(subcommand)]
     Backup(backup::Command),
 }
 
 impl Command {
-    pub async fn run(self, global: &Global) -> CommandResult {
+    pub fn run(self, global: &Global) -> CommandFuture<'_> {
         match self {
-            Self::Init(args) => args.run(global).await,
-            Self::Join(args) => args.run(global).await,
-            Self::Bootstrap(args) => args.run(),
-            Self::Run(args) => args.run(global).await,
-            Self::Recover(args) => args.run(global).await,
-            Self::Restore(args) => args.run(global).await,
-            Self::Backup(command) => command.run(global).await,
+            Self::Init(args) => Box::pin(args.run(global)),
+            Self::Join(args) => Box::pin(args.run(global)),
+            Self::Bootstrap(args) => Box::pin(async move { args.run() }),
+            Self::Run(args) => Box::pin(args.run(global)),
+            Self::Recover(args) => Box::pin(args.run(global)),
+            Self::Restore(args) => Box::pin(args.run(global)),
+            Self::Backup(command) => command.run(global),
         }
     }
 }

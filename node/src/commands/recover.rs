@@ -1,4 +1,4 @@
-//! `recover`: goes on with one node after a majority was lost.
+//! `recover`: rebuilds the cluster from one node after a permanent loss of quorum.
 
 use std::{collections::BTreeMap, fmt::Write as _, time::Duration};
 
@@ -23,20 +23,20 @@ use super::serve::Listen;
 use crate::args::NodeArgs;
 
 /// How long to look for a newer backup.
-const ASK_STORE: Duration = Duration::from_secs(10);
+const BACKUP_LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Go on with this node alone after a majority was lost for good
+/// Recover the cluster from this node after a permanent loss of quorum
 ///
-/// What only the lost nodes knew is lost. The other nodes are removed from the cluster. Never start any of them again
-/// with the data on its disk. Without --accept-data-loss, this command changes nothing and shows what this node has.
+/// Changes that only the lost nodes had are lost. The other nodes are removed from the cluster; never restart them with
+/// their old data. Without --accept-data-loss, this command changes nothing and shows this node's state.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example:\n  hodei-node recover --data-dir /var/lib/hodei/node\n  hodei-node recover --data-dir /var/lib/hodei/node --accept-data-loss\n\nUse the remaining node with the newest last entry. docs/lost-majority.md says what can be lost."
+    after_help = "Example:\n  hodei-node recover --data-dir /var/lib/hodei/node\n  hodei-node recover --data-dir /var/lib/hodei/node --accept-data-loss\n\nUse the surviving node with the newest log entry. docs/lost-majority.md says what can be lost."
 )]
 pub struct Args {
     #[command(flatten)]
     node: NodeArgs,
-    /// Accept that what only the lost nodes knew is lost: jobs, results, and that jobs were cancelled
+    /// Accept the loss of changes that only the lost nodes had: jobs, results and cancellations
     #[arg(long)]
     accept_data_loss: bool,
 }
@@ -58,7 +58,7 @@ impl Args {
         let alive = recovery::alive(&others, &tls.into()).await;
         if !alive.is_empty() {
             return Err(Failure::bad_input(format!(
-                "{} still there: while a majority answers, nothing is lost; first stop the nodes that you give up",
+                "{} still running: recovery is not needed while a majority is reachable; first stop the nodes that you want to abandon",
                 list(&alive)
             )));
         }
@@ -66,22 +66,22 @@ impl Args {
         let found = async {
             let place = &node.config.backup.as_ref()?.place;
             let cluster = format!("{}/{}", place.to.trim_end_matches('/'), identity.cluster_id);
-            timeout(ASK_STORE, Source::find(Some(&cluster), Some(place), BTreeMap::new())).await.ok()?.ok()
+            timeout(BACKUP_LOOKUP_TIMEOUT, Source::find(Some(&cluster), Some(place), BTreeMap::new())).await.ok()?.ok()
         };
         match &found.await {
             Some(source @ Source::Object { name, .. }) if name.taken_at > remains.state().stamp() => {
                 output::note(format_args!(
-                    "{source} was made after the last change on this disk, and may have more: `hodei-node backup check` shows it"
+                    "{source} is newer than the last change on this disk and may contain more data: `hodei-node backup check` shows it"
                 ));
             }
             Some(_) => {}
             None => output::note(
-                "no backup was compared with this disk: that takes --config with [backup], and a store that answers",
+                "no backup was compared with this disk: that requires --config with a [backup] section and a reachable store",
             ),
         }
         if !self.accept_data_loss {
             return Err(Failure::bad_input(
-                "nothing was changed: what only the other nodes knew will be lost; --accept-data-loss accepts this",
+                "nothing was changed: changes that only the other nodes had will be lost; pass --accept-data-loss to continue",
             ));
         }
         recovery::go_on_alone(dir, &identity, remains).await?;
@@ -104,7 +104,7 @@ impl Args {
 fn check(identity: &Identity, remains: &SalvagedReplica, others: &[Other]) -> Result<(), Failure> {
     let me = identity.node_id;
     match remains.state().member(me) {
-        None => Err(Failure::bad_input(format!("the data on this disk knows no node {me}"))),
+        None => Err(Failure::bad_input(format!("node {me} is not a member in the state on this disk"))),
         Some(member) if member.removed_at.is_some() => {
             Err(Failure::bad_input(format!("node {me} was removed from the cluster: recover another node")))
         }
@@ -133,7 +133,7 @@ fn summary(identity: &Identity, remains: &SalvagedReplica, others: &[Other]) -> 
     let position = remains.position();
     let [waiting, running, ended] = count_jobs(remains.state());
     let mut text = format!(
-        "node {} of cluster {} has entries up to {} of term {}: {waiting} jobs that wait, {running} that run, {ended} that have ended",
+        "node {} of cluster {} has entries up to {} of term {}: {waiting} pending jobs, {running} running, {ended} finished",
         identity.node_id, identity.cluster_id, position.index, position.term
     );
     for damage in remains.damage() {

@@ -1,4 +1,4 @@
-//! `restore`: makes a node of a backup after all nodes were lost.
+//! `restore`: restores a cluster from a backup after all nodes were lost.
 
 use std::{fmt::Write as _, time::Duration};
 
@@ -25,13 +25,13 @@ pub struct Args {
     source: SourceArgs,
     #[command(flatten)]
     node: NodeArgs,
-    /// Accept that everything after the backup is lost
+    /// Accept the loss of all changes after the backup
     #[arg(long)]
     accept_data_loss: bool,
-    /// Restore although the cluster says that it was alive just now
+    /// Restore even if the backup location shows that the cluster was running recently
     #[arg(long)]
     force: bool,
-    /// Rehearse: restore a separate cluster without backups, alerts, providers or secrets, and with paused schedules
+    /// For a restore drill: create a separate cluster without backups, alerts, providers or secrets, and with paused schedules
     #[arg(long)]
     as_copy: bool,
 }
@@ -41,7 +41,7 @@ impl Args {
         let Some(node) = self.node.open(&[], Listen::Not).await? else { return Ok(0) };
         if node.dir.identity()?.is_some() {
             return Err(Failure::bad_input(format!(
-                "{} belongs to a node already: `recover` goes on with its data, which are usually newer than a backup; otherwise, name an \
+                "{} belongs to a node already: `recover` uses its data, which is usually newer than a backup; otherwise, specify an \
                  empty directory",
                 node.dir.path().display()
             )));
@@ -66,7 +66,7 @@ impl Args {
             let alive = if self.as_copy { Vec::new() } else { opened.alive(&node.dir).await? };
             if let Some(other) = alive.first() {
                 return Err(Failure::bad_input(format!(
-                    "node {} at {} is still there, so its cluster is not lost; stop it first if you give it up",
+                    "node {} at {} is still running, so its cluster is not lost; to abandon it, stop it first",
                     other.node, other.address
                 )));
             }
@@ -80,7 +80,7 @@ impl Args {
             }
             if !self.accept_data_loss && !self.as_copy {
                 return Err(Failure::bad_input(format!(
-                    "nothing was changed: what happened in the {} after the backup will be lost; --accept-data-loss accepts this",
+                    "nothing was changed: changes in the {} since the backup will be lost; pass --accept-data-loss to continue",
                     span(age)
                 )));
             }
@@ -104,8 +104,8 @@ impl Args {
             Ok((identity, address)) => {
                 output::note(format_args!(
                     "node {} at {address} is the only member now. Start it with `hodei-node run`, and let the other machines join \
-                     again with empty data directories.\nJobs that waited are held: `hodei-node job release --restored` starts them.\n\
-                     Schedules do not make up for the time since the backup: `hodei-node schedule list` shows missed runs.\n\
+                     again with empty data directories.\nPending jobs are held: `hodei-node job release --restored` starts them.\n\
+                     Schedules do not catch up on the time since the backup: `hodei-node schedule list` shows missed runs.\n\
                      {} is the identity of a new administrator.",
                     identity.node_id,
                     node.dir.join("admin").display()

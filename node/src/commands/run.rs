@@ -12,7 +12,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::serve::{self, Listen};
 use crate::args::NodeArgs;
 
-/// Serve from a data directory that `init` or `join` has prepared.
+/// Run a node whose data directory `init` or `join` has prepared.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example:\n  hodei-node run --config /etc/hodei/node.toml\n\nThe node prints `ready` when it accepts connections, with or without a quorum."
@@ -20,10 +20,10 @@ use crate::args::NodeArgs;
 pub struct Args {
     #[command(flatten)]
     node: NodeArgs,
-    /// Addresses of other members, for a node whose peers have all moved
+    /// Addresses of other members, if all their addresses have changed
     #[arg(long, env = "HODEI_PEER", value_delimiter = ',', value_name = "A[,A]")]
     peer: Vec<String>,
-    /// Files for nodes that `bootstrap` has made. With them, an unprepared directory founds or joins their cluster
+    /// The `nodes` directory from `bootstrap`. A node with an unprepared data directory uses it to create or join the cluster
     #[arg(long, env = "HODEI_BOOTSTRAP", value_name = "DIR")]
     bootstrap: Option<PathBuf>,
 }
@@ -34,7 +34,7 @@ impl Args {
         let listen = if self.bootstrap.is_some() { Listen::Later } else { Listen::Now };
         let opened = tokio::select! {
             opened = self.node.open(&self.peer, listen) => opened?,
-            () = told_to_stop() => return Ok(0),
+            () = sigterm_as_pid_1() => return Ok(0),
         };
         let Some(node) = opened else { return Ok(0) };
         match (node.dir.identity()?, &self.bootstrap) {
@@ -42,7 +42,7 @@ impl Args {
             (None, Some(files)) => {
                 let entered = tokio::select! {
                     entered = bootstrap::enter(&node, files) => entered,
-                    () = told_to_stop() => return Ok(0),
+                    () = sigterm_as_pid_1() => return Ok(0),
                 };
                 match entered {
                     Ok(identity) => serve::or_stop(node, identity, false, Ready::Accepts).await,
@@ -62,7 +62,7 @@ impl Args {
 
 /// Resolves at SIGTERM if this is the first process of a container, which the kernel does not end then. Any other process
 /// simply ends.
-async fn told_to_stop() {
+async fn sigterm_as_pid_1() {
     if process::id() == 1
         && let Ok(mut terminate) = signal(SignalKind::terminate())
     {

@@ -8,9 +8,6 @@ use hodei_server::{
 };
 
 /// Serves until a signal comes. With `prepare_only`, returns at once.
-///
-/// # Errors
-/// The failure that ends the node.
 pub async fn or_stop(node: Node, identity: Identity, prepare_only: bool, ready: Ready) -> CommandResult {
     if prepare_only {
         output::note(format_args!(

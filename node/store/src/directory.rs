@@ -9,7 +9,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::{Sum, Summing};
+use crate::{Checksummer, Sum};
 
 /// The bytes between two syncs.
 const PIECE: u64 = 512 << 10;
@@ -51,7 +51,7 @@ fn begin(to: &Path) -> io::Result<(PathBuf, File)> {
 }
 
 fn fill(from: &Path, mut file: File, progress: impl Fn()) -> io::Result<Sum> {
-    let (from, mut piece, mut sum) = (File::open(from)?, Vec::new(), Summing::default());
+    let (from, mut piece, mut sum) = (File::open(from)?, Vec::new(), Checksummer::default());
     let len = from.metadata()?.len();
     while (&from).take(PIECE).read_to_end(&mut piece)? > 0 {
         sum.add(&piece);

@@ -48,7 +48,7 @@ where
     F: Future<Output = Result<T, String>>,
 {
     let Ok(Ok(permit)) = timeout(idle, CALLS.acquire()).await else {
-        return Err("earlier calls of the store still hang".to_owned());
+        return Err("earlier requests to the store still hang".to_owned());
     };
     let deadline = Deadline { idle, at: Arc::new(Mutex::new(Instant::now() + idle)) };
     let (mut answer, mut answered) = oneshot::channel();
@@ -81,14 +81,14 @@ mod tests {
 
     use super::*;
 
-    const IDLE: Duration = Duration::from_secs(1);
+    const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
     #[tokio::test]
     async fn a_call_that_panics_or_blocks_only_fails() {
-        let panicked: Result<(), _> = run(IDLE, async |_| panic!("in a library")).await;
+        let panicked: Result<(), _> = run(IDLE_TIMEOUT, async |_| panic!("in a library")).await;
         assert_eq!(panicked.unwrap_err(), "the store's client has crashed");
         let (_release, blocked) = mpsc::channel::<()>();
-        let hung = run(IDLE, async move |_| blocked.recv().map_err(|error| error.to_string())).await;
+        let hung = run(IDLE_TIMEOUT, async move |_| blocked.recv().map_err(|error| error.to_string())).await;
         assert_eq!(hung.unwrap_err(), "no answer for 1 s");
     }
 
@@ -96,11 +96,11 @@ mod tests {
     async fn only_idle_time_counts() {
         let steady = async |deadline: Deadline| {
             for _ in 0..30 {
-                tokio::time::sleep(IDLE / 20).await;
+                tokio::time::sleep(IDLE_TIMEOUT / 20).await;
                 deadline.extend(0);
             }
             Ok(())
         };
-        assert_eq!(run(IDLE, steady).await, Ok(()));
+        assert_eq!(run(IDLE_TIMEOUT, steady).await, Ok(()));
     }
 }

@@ -16,7 +16,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream};
+use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use object_store::{ObjectStore, ObjectStoreExt as _, path::Path};
 use sha2::{Digest as _, Sha256};
 
@@ -34,7 +34,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a transfer may make no progress.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Why a store did not do what was asked.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{place}: {why}")]
 pub struct StoreError {
@@ -42,21 +41,21 @@ pub struct StoreError {
     why: String,
 }
 
+/// A call of a [`Store`]. It is boxed, so that its code is compiled here and not in each crate that awaits it.
+pub type Call<'a, T> = BoxFuture<'a, Result<T, StoreError>>;
+
 /// An object, as a list shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Object {
     /// Its name below the place.
     pub name: String,
-    /// Its size.
     pub bytes: u64,
 }
 
 /// Length and SHA-256 of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sum {
-    /// The length.
     pub bytes: u64,
-    /// SHA-256 of the content.
     pub sha256: [u8; 32],
 }
 
@@ -78,55 +77,47 @@ impl Store {
     }
 
     /// Writes a small object.
-    ///
-    /// # Errors
-    /// The store cannot be reached, or refuses.
-    pub async fn put(&self, name: &str, content: Bytes) -> Result<(), StoreError> {
+    pub fn put(&self, name: &str, content: Bytes) -> Call<'_, ()> {
         let path = self.place.path(name);
         self.call(REQUEST_TIMEOUT, async move |objects, _| {
             objects.put(&path, content.into()).await.map(drop).map_err(failed)
         })
-        .await
     }
 
     /// Writes a file as an object. Nobody sees the object before it is whole. Returns what was sent.
     ///
     /// # Errors
     /// The store cannot be reached, or refuses, or the file cannot be read.
-    pub async fn put_file(&self, name: &str, file: &FilePath) -> Result<Sum, StoreError> {
+    pub fn put_file(&self, name: &str, file: &FilePath) -> Call<'_, Sum> {
         let (path, file, root) = (self.place.path(name), file.to_owned(), self.place.directory());
         self.call(IDLE_TIMEOUT, async move |objects, deadline| match root {
             Some(root) => directory::copy(&file, &root, &root.join(path.as_ref()), || deadline.extend(0))
                 .map_err(|error| explained(&error)),
             None => upload(&*objects, &path, &file, &deadline).await,
         })
-        .await
     }
 
     /// Reads a small object; `None` if there is none.
-    ///
-    /// # Errors
-    /// The store cannot be reached, or refuses.
-    pub async fn get(&self, name: &str) -> Result<Option<Bytes>, StoreError> {
+    pub fn get(&self, name: &str) -> Call<'_, Option<Bytes>> {
         let path = self.place.path(name);
         self.call(REQUEST_TIMEOUT, async move |objects, _| match objects.get(&path).await {
             Ok(found) => found.bytes().await.map(Some).map_err(failed),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
             Err(error) => Err(failed(error)),
         })
-        .await
     }
 
     /// Reads an object, and writes it to a new file if one is named. Returns what was read.
     ///
     /// # Errors
     /// The store cannot be reached, or has no such object, or the file cannot be written.
-    pub async fn get_file(&self, name: &str, file: Option<&FilePath>) -> Result<Sum, StoreError> {
+    pub fn get_file(&self, name: &str, file: Option<&FilePath>) -> Call<'_, Sum> {
         let (path, file) = (self.place.path(name), file.map(FilePath::to_owned));
         self.call(IDLE_TIMEOUT, async move |objects, deadline| {
             let mut parts = objects.get(&path).await.map_err(failed)?.into_stream();
-            let unwritten = |error: io::Error| format!("cannot write what was read: {error}");
-            let (mut output, mut sum) = (file.map(File::create).transpose().map_err(unwritten)?, Summing::default());
+            let unwritten = |error: io::Error| format!("cannot write the downloaded file: {error}");
+            let (mut output, mut sum) =
+                (file.map(File::create).transpose().map_err(unwritten)?, Checksummer::default());
             while let Some(part) = parts.try_next().await.map_err(failed)? {
                 deadline.extend(0);
                 sum.add(&part);
@@ -134,14 +125,10 @@ impl Store {
             }
             Ok(sum.end())
         })
-        .await
     }
 
     /// All objects below a directory, in the order of their names.
-    ///
-    /// # Errors
-    /// The store cannot be reached, or refuses.
-    pub async fn list(&self, directory: &str) -> Result<Vec<Object>, StoreError> {
+    pub fn list(&self, directory: &str) -> Call<'_, Vec<Object>> {
         let (below, root) = (self.place.path(directory), self.place.path(""));
         self.call(REQUEST_TIMEOUT, async move |objects, deadline| {
             let listed = objects.list(Some(&below)).inspect_ok(|_| deadline.extend(0));
@@ -158,14 +145,10 @@ impl Store {
             found.sort_by(|one, other| one.name.cmp(&other.name));
             Ok(found)
         })
-        .await
     }
 
     /// The directories at the top of the place. Those that file systems keep for themselves are left out.
-    ///
-    /// # Errors
-    /// The store cannot be reached, or refuses.
-    pub async fn directories(&self) -> Result<Vec<String>, StoreError> {
+    pub fn directories(&self) -> Call<'_, Vec<String>> {
         let root = self.place.path("");
         self.call(REQUEST_TIMEOUT, async move |objects, _| {
             let found = match objects.list_with_delimiter(Some(&root)).await {
@@ -175,45 +158,43 @@ impl Store {
             let names = found.iter().filter_map(|path| path.filename().map(str::to_owned));
             Ok(names.filter(|name| name != "lost+found" && !name.starts_with('.')).collect())
         })
-        .await
     }
 
     /// Whether the place is a directory without this subdirectory, as a mount point is while nothing is mounted there.
     ///
     /// # Errors
     /// The directory cannot be read.
-    pub async fn lacks_directory(&self, name: &str) -> Result<bool, StoreError> {
-        let Some(path) = self.place.directory().map(|root| root.join(name)) else { return Ok(false) };
+    pub fn lacks_directory(&self, name: &str) -> Call<'_, bool> {
+        let Some(path) = self.place.directory().map(|root| root.join(name)) else {
+            return Box::pin(async { Ok(false) });
+        };
         self.call(REQUEST_TIMEOUT, async move |_, _| path.try_exists().map(|is| !is).map_err(|error| error.to_string()))
-            .await
     }
 
     /// Deletes an object. Succeeds if there is none.
-    ///
-    /// # Errors
-    /// The store cannot be reached, or refuses.
-    pub async fn delete(&self, name: &str) -> Result<(), StoreError> {
+    pub fn delete(&self, name: &str) -> Call<'_, ()> {
         let path = self.place.path(name);
         self.call(REQUEST_TIMEOUT, async move |objects, _| match objects.delete(&path).await {
             Err(object_store::Error::NotFound { .. }) | Ok(()) => Ok(()),
             Err(error) => Err(failed(error)),
         })
-        .await
     }
 
     /// Everything that touches the library or the store's file system goes through here.
-    async fn call<T, F>(
+    fn call<T, F>(
         &self,
         idle: Duration,
         call: impl FnOnce(Box<dyn ObjectStore>, Deadline) -> F + Send + 'static,
-    ) -> Result<T, StoreError>
+    ) -> Call<'_, T>
     where
         T: Send + 'static,
-        F: Future<Output = Result<T, String>>,
+        F: Future<Output = Result<T, String>> + 'static,
     {
         let place = self.place.clone();
-        let result = isolated::run(idle, move |deadline| async move { call(place.open()?, deadline).await }).await;
-        result.map_err(|why| StoreError { place: self.place.to.clone(), why: self.place.redact(&why) })
+        Box::pin(async move {
+            let result = isolated::run(idle, move |deadline| async move { call(place.open()?, deadline).await }).await;
+            result.map_err(|why| StoreError { place: self.place.to.clone(), why: self.place.redact(&why) })
+        })
     }
 }
 
@@ -221,7 +202,7 @@ async fn upload(objects: &dyn ObjectStore, path: &Path, file: &FilePath, deadlin
     let unread = |error: io::Error| format!("{}: {error}", file.display());
     let input = File::open(file).map_err(unread)?;
     let len = input.metadata().map_err(unread)?.len();
-    let (part, mut sum) = (PART.max(len.div_ceil(MOST_PARTS)), Summing::default());
+    let (part, mut sum) = (PART.max(len.div_ceil(MOST_PARTS)), Checksummer::default());
     let mut next = || -> Result<Bytes, String> {
         let mut content = Vec::new();
         (&input).take(part).read_to_end(&mut content).map_err(unread)?;
@@ -279,12 +260,12 @@ fn root_cause(error: &dyn std::error::Error) -> String {
 }
 
 #[derive(Default)]
-struct Summing {
+struct Checksummer {
     bytes: u64,
     hash: Sha256,
 }
 
-impl Summing {
+impl Checksummer {
     fn add(&mut self, part: &[u8]) {
         self.bytes += part.len() as u64;
         self.hash.update(part);

@@ -40,12 +40,10 @@ pub struct Place {
     /// Settings of the bucket.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<String, Setting>,
-    /// Where the credentials come from.
     #[serde(default, skip_serializing_if = "Credentials::is_default")]
     pub credentials: Credentials,
 }
 
-/// Where credentials come from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Credentials {
@@ -75,7 +73,7 @@ impl<'de> Deserialize<'de> for Setting {
             type Value = Setting;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a text, a number, true or false")
+                f.write_str("a string, a number, true or false")
             }
 
             fn visit_str<E>(self, text: &str) -> Result<Setting, E> {
@@ -223,7 +221,7 @@ fn check_value(name: &str, value: &str) -> Result<(), &'static str> {
         "endpoint" if !is_plain || !is_url() => Err("a URL such as https://s3.example.com:9000"),
         "region" if !value.is_empty() && !is_name(value) => Err("a region such as eu-west-1"),
         "checksum_algorithm" if !value.eq_ignore_ascii_case("sha256") => Err("sha256"),
-        _ if value.contains(char::is_control) => Err("a value without line ends"),
+        _ if value.contains(char::is_control) => Err("a value without line breaks"),
         _ => Ok(()),
     }
 }

@@ -146,7 +146,7 @@ pub fn open(path: &Path, key: &Path, into: &Path) -> io::Result<BTreeMap<PathBuf
         if entry.header().entry_type() != EntryType::Regular
             || !name.components().all(|part| matches!(part, Component::Normal(_)))
         {
-            return Err(damaged(&format!("it has {}", name.display())));
+            return Err(damaged(&format!("unexpected entry {}", name.display())));
         }
         if name.starts_with("pki") {
             in_memory.insert(name, io::read_to_string(entry.take(MAX_KEY_FILE)).map_err(|error| damaged(&error))?);

@@ -51,7 +51,6 @@ pub struct Details {
 #[derive(Clone, Debug)]
 pub struct ErrorCode(pub String);
 
-/// A failed request.
 #[derive(Debug)]
 pub struct Failed(Box<Inner>);
 
@@ -143,7 +142,7 @@ impl Failed {
     /// done, because the client would send the request again.
     #[must_use]
     pub fn though_done(self) -> Self {
-        let why = format!("this was done, but its result cannot be read now: {}", self.0.status.message());
+        let why = format!("the request succeeded, but its result cannot be read now: {}", self.0.status.message());
         let detail = ErrorDetail { code: error::code::OUTCOME_UNKNOWN.into(), ..ErrorDetail::default() };
         let mut failed = Self::from(error::with_detail(Code::DeadlineExceeded, why, &detail));
         failed.0.resource = self.0.resource;

@@ -1,4 +1,4 @@
-//! The page: static files that the binary holds. They are public, and get all data from the API.
+//! The dashboard: static files that are embedded in the binary. They are public, and get all data from the API.
 
 use axum::{
     Router,

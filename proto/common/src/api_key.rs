@@ -10,12 +10,10 @@ use crate::{base32, sha256};
 
 const PREFIX: &str = "hodei-key-";
 
-/// An API key with its secret.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ApiKey([u8; 32]);
 
 impl ApiKey {
-    /// Creates a key with a random secret.
     #[must_use]
     pub fn random() -> Self {
         let mut bytes = [0; 32];
@@ -42,7 +40,6 @@ impl fmt::Debug for ApiKey {
     }
 }
 
-/// The text is not an API key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected an API key such as `hodei-node key create` prints: {PREFIX}SECRET")]
 pub struct NotAnApiKey;

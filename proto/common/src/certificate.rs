@@ -23,9 +23,9 @@ use crate::{role::Role, sha256};
 
 const DAY: i64 = 24 * 3600;
 /// Age in seconds at which a machine's certificate is renewed.
-const RENEW_MACHINES: i64 = DAY;
+const MACHINE_RENEWAL_AGE: i64 = DAY;
 /// Age in seconds at which a person's certificate is renewed.
-const RENEW_PEOPLE: i64 = 30 * DAY;
+const USER_RENEWAL_AGE: i64 = 30 * DAY;
 
 /// The parts of a certificate that count, after its chain is verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,14 +34,12 @@ pub struct Certificate {
     pub uri: String,
     /// SHA-256 of the certificate's SubjectPublicKeyInfo.
     pub key: [u8; 32],
-    /// The dates of the certificate.
     pub dates: Dates,
 }
 
 /// The dates of a certificate, and the role that decides what they mean.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Dates {
-    /// Role of the holder.
     pub role: Role,
     /// Start date in Unix seconds, a little before the certificate was issued.
     pub not_before: i64,
@@ -62,13 +60,13 @@ impl Certificate {
     pub fn read(der: &[u8]) -> Result<Self, NotOurs> {
         let (_, certificate) = X509Certificate::from_der(der).map_err(|_| NotOurs("not a certificate"))?;
         let names = certificate.subject_alternative_name().ok().flatten();
-        let names = names.ok_or(NotOurs("a certificate without names"))?;
+        let names = names.ok_or(NotOurs("the certificate has no subject alternative names"))?;
         let mut uris = names.value.general_names.iter().filter_map(|name| match name {
             GeneralName::URI(uri) => Some(*uri),
             _ => None,
         });
         let (Some(uri), None) = (uris.next(), uris.next()) else {
-            return Err(NotOurs("a certificate that does not name exactly one identity"));
+            return Err(NotOurs("the certificate does not name exactly one identity"));
         };
         let [_, role, _] = parts(uri).ok_or(NotOurs("a certificate of another kind of identity"))?;
         let validity = certificate.validity();
@@ -83,7 +81,6 @@ impl Certificate {
         })
     }
 
-    /// The holder's id within its role.
     #[must_use]
     pub fn id(&self) -> &str {
         parts(&self.uri).map_or("", |[_, _, id]| id)
@@ -103,7 +100,7 @@ impl Dates {
     /// future, which means that the issuer's clock was wrong.
     #[must_use]
     pub fn is_due(&self, now: i64) -> bool {
-        let renew_after = if self.role.is_person() { RENEW_PEOPLE } else { RENEW_MACHINES };
+        let renew_after = if self.role.is_person() { USER_RENEWAL_AGE } else { MACHINE_RENEWAL_AGE };
         now.saturating_sub(self.not_before) > renew_after || now < self.not_before
     }
 

@@ -40,22 +40,21 @@ pub struct Connection<T> {
 ///
 /// # Errors
 /// If the node refuses, or if there is no connection in time. [`crate::refusal::ConnectError::of`] explains the error.
-pub async fn dial(
-    address: &str,
+pub fn dial<'a>(
+    address: &'a str,
     name: ServerName<'static>,
     config: Arc<ClientConfig>,
     within: Duration,
-) -> io::Result<Connection<()>> {
-    let connecting = async {
+) -> Pin<Box<dyn Future<Output = io::Result<Connection<()>>> + Send + 'a>> {
+    let connecting = async move {
         let tcp = TcpStream::connect(address).await?;
         tcp.set_nodelay(true)?;
         let tls = TlsConnector::from(config).connect(name, tcp).await?;
         Connection::new(tls, ()).accepted().await
     };
-    match time::timeout(within, connecting).await {
-        Ok(connected) => connected,
-        Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, format!("no connection within {within:?}"))),
-    }
+    let timed_out = move |_| io::Error::new(io::ErrorKind::TimedOut, format!("no connection within {within:?}"));
+    // Boxed, so that the TLS handshake is compiled here and not in each crate that dials.
+    Box::pin(async move { time::timeout(within, connecting).await.map_err(timed_out)? })
 }
 
 impl<T: Unpin> Connection<T> {

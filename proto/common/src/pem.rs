@@ -10,17 +10,11 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _};
 
 use crate::seal;
 
-/// Why a PEM text cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum PemError {
     /// The text is damaged or contains something else.
     #[error("{what}: {source}")]
-    Text {
-        /// The part of the text.
-        what: &'static str,
-        /// The error in that part.
-        source: rustls_pki_types::pem::Error,
-    },
+    Text { what: &'static str, source: rustls_pki_types::pem::Error },
     /// The text contains no certificate.
     #[error("{0}: no certificate in it")]
     Empty(&'static str),
@@ -57,7 +51,6 @@ pub fn key_pair(pem: &[u8]) -> Result<KeyPair, KeyError> {
     Ok(wrapped(P256).or_else(|_| wrapped(P384))?)
 }
 
-/// Why a key cannot be used for signing.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
     /// The text contains no key.
@@ -123,7 +116,7 @@ pub fn whole(bytes: &[u8]) -> Result<Vec<u8>, &'static str> {
                 sections += 1;
             }
             (None, None, _) => {}
-            _ => return Err("its sections do not begin and end in turn"),
+            _ => return Err("its BEGIN and END lines do not match"),
         }
     }
     match (open, sections) {
@@ -160,8 +153,8 @@ mod tests {
             ("hello\n", "no key"),
             (&TEXT[..TEXT.len() - 4], "end is missing"),
             (&twice[..twice.len() - 20], "end is missing"),
-            ("-----BEGIN X-----\nAAAA\n-----END Y-----\n", "in turn"),
-            ("-----END X-----\n", "in turn"),
+            ("-----BEGIN X-----\nAAAA\n-----END Y-----\n", "do not match"),
+            ("-----END X-----\n", "do not match"),
             ("-----BEGIN X-----\n-----END X-----\n\0\0", "end is missing"),
         ] {
             assert!(whole(text.as_bytes()).unwrap_err().contains(why), "{text:?}");

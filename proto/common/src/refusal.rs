@@ -47,7 +47,8 @@ fn not_accepted(alert: AlertDescription) -> String {
                 .to_owned()
         }
         A::UnknownCA | A::DecryptError => {
-            "the node does not accept this identity, which is of another cluster: enrol with a new token".to_owned()
+            "the node does not accept this identity, which belongs to another cluster: enrol with a new token"
+                .to_owned()
         }
         other => format!("the node does not accept this identity ({other:?}): enrol with a new token"),
     }

@@ -7,9 +7,7 @@ use serde::{Deserialize, Serialize};
 /// What an identity may do. A token grants exactly one role. The cluster stores roles, so add new ones at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Role {
-    /// A member of the cluster.
     Node,
-    /// An agent.
     Agent,
     /// A person who may work with jobs.
     User,
@@ -55,7 +53,6 @@ impl FromStr for Role {
     }
 }
 
-/// The text is not the name of a role.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected one of node, agent, user, admin")]
 pub struct UnknownRole;

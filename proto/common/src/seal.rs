@@ -18,7 +18,6 @@ const LEN: usize = MARK.len() + 8;
 /// Why a file is refused if its last line is missing or wrong.
 pub const BROKEN: &str = "its last line is not the checksum of the rest";
 
-/// Returns `content` with the checksum line after it.
 #[must_use]
 pub fn seal(content: &[u8]) -> Vec<u8> {
     [content, &line(content), b"\n"].concat()
@@ -56,7 +55,6 @@ pub fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
     }
 }
 
-/// Returns the error that a file is damaged.
 #[must_use]
 pub fn damaged(path: &Path, why: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("{} is damaged: {why}", path.display()))

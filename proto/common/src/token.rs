@@ -11,7 +11,6 @@ use crate::{base32, role::Role, sha256};
 /// Bytes of a secret. With this many, nobody can guess it.
 const SECRET_BYTES: usize = 32;
 
-/// A token with its secret.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token {
     /// The role that the token grants.
@@ -26,7 +25,6 @@ pub struct Token {
 pub struct Secret([u8; SECRET_BYTES]);
 
 impl Secret {
-    /// Creates a random secret.
     #[must_use]
     pub fn random() -> Self {
         let mut bytes = [0; SECRET_BYTES];
@@ -48,7 +46,6 @@ impl Secret {
 }
 
 impl Token {
-    /// Creates a token from its parts.
     #[must_use]
     pub fn new(role: Role, authority: [u8; 32], secret: Secret) -> Self {
         Self { role, authority, secret }
@@ -73,7 +70,6 @@ impl fmt::Debug for Token {
     }
 }
 
-/// The text is not a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected a token such as `hodei-node token create` prints: hodei1.ROLE.HASH.SECRET")]
 pub struct NotAToken;

@@ -37,12 +37,12 @@ pub const ANY_NODE: &str = "node.hodei.internal";
 
 /// The node belongs to another cluster than the token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the node's authority is not the one that the token names: another cluster, or somebody in between")]
+#[error("the node's CA is not the one that the token names: another cluster, or a man in the middle")]
 pub struct OtherAuthority;
 
 /// The certificate does not name a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the certificate shown is not a node's")]
+#[error("the peer's certificate is not a node certificate")]
 pub struct NotANode;
 
 /// How to find the trusted authority.

@@ -1,6 +1,6 @@
 //! The cluster's two clocks: the stamps of the log, and the voters' wall clocks, which one wrong clock does not change.
 
-use futures::{StreamExt as _, stream::FuturesUnordered};
+use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use hodei_state::ids::{Millis, WallTime};
 use openraft::async_runtime::WatchReceiver as _;
 
@@ -10,7 +10,7 @@ use super::{
 };
 
 /// Clocks agree if they differ by at most so many milliseconds.
-const AGREE: u64 = 1_000;
+const CLOCK_TOLERANCE_MS: u64 = 1_000;
 
 impl Handle {
     /// The stamp that a log entry proposed now would get. `None`: this node does not lead.
@@ -21,20 +21,24 @@ impl Handle {
 
     /// The lower median of the voters' wall clocks. Unlike the stamps of the log, it goes back with the clocks. `None`: no
     /// majority answers.
-    pub async fn majority_clock(&self) -> Option<WallTime> {
-        let (peers, clock) = (&self.inner.peers, &self.inner.config.clock);
-        let voters: Vec<_> = self.inner.raft.metrics().borrow_watched().membership_config.voter_ids().collect();
-        let needed = voters.len() / 2 + 1;
-        // How far each clock is ahead of this one, in order. Unlike a time, that stays true while others are awaited.
-        let mut ahead: Vec<i64> = if voters.contains(&peers.me) || voters.is_empty() { vec![0] } else { Vec::new() };
-        let others = voters.iter().copied().filter(|id| *id != peers.me);
-        let mut asked: FuturesUnordered<_> = others.map(|id| probe(peers, id, u64::MAX, PROBE_TIMEOUT)).collect();
-        // Once a majority agrees, the median is one of its clocks.
-        while !ahead.windows(needed).any(|most| most[0].abs_diff(most[needed - 1]) <= AGREE) {
-            let Some(answer) = asked.next().await else { break };
-            ahead.extend(answer.and_then(|answer| answer.wall_clock.checked_signed_diff(clock.wall().0)));
-            ahead.sort_unstable();
-        }
-        (ahead.len() >= needed).then(|| WallTime(clock.wall().0.saturating_add_signed(ahead[(ahead.len() - 1) / 2])))
+    pub fn majority_clock(&self) -> BoxFuture<'_, Option<WallTime>> {
+        Box::pin(async move {
+            let (peers, clock) = (&self.inner.peers, &self.inner.config.clock);
+            let voters: Vec<_> = self.inner.raft.metrics().borrow_watched().membership_config.voter_ids().collect();
+            let needed = voters.len() / 2 + 1;
+            // How far each clock is ahead of this one, in order. Unlike a time, that stays true while others are awaited.
+            let mut ahead: Vec<i64> =
+                if voters.contains(&peers.me) || voters.is_empty() { vec![0] } else { Vec::new() };
+            let others = voters.iter().copied().filter(|id| *id != peers.me);
+            let mut asked: FuturesUnordered<_> = others.map(|id| probe(peers, id, u64::MAX, PROBE_TIMEOUT)).collect();
+            // Once a majority agrees, the median is one of its clocks.
+            while !ahead.windows(needed).any(|most| most[0].abs_diff(most[needed - 1]) <= CLOCK_TOLERANCE_MS) {
+                let Some(answer) = asked.next().await else { break };
+                ahead.extend(answer.and_then(|answer| answer.wall_clock.checked_signed_diff(clock.wall().0)));
+                ahead.sort_unstable();
+            }
+            (ahead.len() >= needed)
+                .then(|| WallTime(clock.wall().0.saturating_add_signed(ahead[(ahead.len() - 1) / 2])))
+        })
     }
 }

@@ -81,7 +81,7 @@ async fn give_up(handle: &Handle, index: u64) {
     if handle.leader() == Some(handle.node_id())
         && let Err(error) = handle.hand_over(None).await
     {
-        tracing::warn!(%error, "leadership could not be handed over; it ends with this process");
+        tracing::warn!(%error, "cannot transfer leadership before exiting");
     }
     handle.inner.fatal.send_replace(Some(Fatal {
         code: STATE_DIVERGED,

@@ -17,11 +17,11 @@ use super::{Handle, leadership::probe_once};
 use crate::{network::peers::CallError, types::Vote};
 
 /// Time limit for the leader's answer to a probe.
-const ANSWER: Duration = Duration::from_millis(100);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 /// Pause between two probes, and between two requests for votes.
-const AGAIN: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// Time between the candidacies of two voters, so that they do not split the votes.
-const TURN: Duration = Duration::from_millis(100);
+const CANDIDACY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs until the node stops. One task.
 pub(crate) async fn run(handle: Handle) {
@@ -45,10 +45,10 @@ fn followed(handle: &Handle) -> Option<Vote> {
 /// Whether the leader refuses connections. The first probe may still use the connection that just broke.
 async fn is_dead(handle: &Handle, vote: Vote, deadline: Instant) -> bool {
     while Instant::now() < deadline && followed(handle) == Some(vote) {
-        match probe_once(&handle.inner.peers, vote.leader_id.voted_for, ANSWER).await {
+        match probe_once(&handle.inner.peers, vote.leader_id.voted_for, PROBE_TIMEOUT).await {
             Ok(_) => return false,
             Err(CallError::Status(status)) if refused(&*status) => return true,
-            Err(_) => sleep(AGAIN).await,
+            Err(_) => sleep(RETRY_DELAY).await,
         }
     }
     false
@@ -68,12 +68,12 @@ async fn replace_leader(handle: &Handle, vote: Vote, deadline: Instant) {
         let others = metrics.membership_config.voter_ids().filter(|id| *id != vote.leader_id.voted_for);
         others.take_while(|id| *id != handle.node_id()).count()
     };
-    sleep(TURN * u32::try_from(turn).unwrap_or(u32::MAX)).await;
+    sleep(CANDIDACY_INTERVAL * u32::try_from(turn).unwrap_or(u32::MAX)).await;
     while Instant::now() < deadline && followed(handle) == Some(vote) {
         if raft.trigger().elect(true).await.is_err() {
             return;
         }
-        sleep(AGAIN).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 

@@ -37,7 +37,7 @@ const MESSAGE_BYTES: usize = 1 << 20;
 /// Messages that wait for the connection.
 const OUTGOING: usize = 8;
 /// How long to wait for a connection to the leader before it counts as unreachable.
-const CONNECT: Duration = Duration::from_millis(500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 struct Forwarded {
     to: NodeId,
@@ -89,7 +89,6 @@ pub(crate) struct Link {
     next_id: u64,
 }
 
-/// Creates both ends of the queue.
 pub(crate) fn forwarder(peers: Peers) -> (Forwarder, Link) {
     let (queue, incoming) = mpsc::channel(QUEUE);
     (Forwarder { queue }, Link { peers, incoming, call: None, next_id: 0 })
@@ -152,7 +151,7 @@ impl Link {
         }
         let message = bare(codec::encode(&ForwardRequestV1 { commands }).into());
         hodei_state::failpoint!("forward::before-send");
-        let sent = tokio::time::timeout(CONNECT, call.outgoing.send(message)).await;
+        let sent = tokio::time::timeout(CONNECT_TIMEOUT, call.outgoing.send(message)).await;
         if !matches!(sent, Ok(Ok(()))) {
             self.call = None;
         }
@@ -167,7 +166,7 @@ impl Link {
         let (outgoing, body) = mpsc::channel(OUTGOING);
         let hello = codec::encode(&ForwardRequestV1 { commands: Vec::new() });
         outgoing.try_send(self.peers.envelope(to, hello.into())).expect("the channel is new");
-        let responses = tokio::time::timeout(CONNECT, client.forward(ReceiverStream::new(body)))
+        let responses = tokio::time::timeout(CONNECT_TIMEOUT, client.forward(ReceiverStream::new(body)))
             .await
             .map_err(|_| format!("leader {to} cannot be reached"))?
             .map_err(|status| format!("leader {to} cannot be reached: {}", status.message()))?

@@ -31,15 +31,9 @@ pub enum Leadership {
         leader: Option<NodeId>,
     },
     /// This node is elected, but not ready: commands wait.
-    Preparing {
-        /// The term in which this node is elected.
-        term: u64,
-    },
+    Preparing { term: u64 },
     /// This node takes commands. All decisions of the leader's loops are valid for this term only.
-    Leading {
-        /// The term of this leadership.
-        term: u64,
-    },
+    Leading { term: u64 },
 }
 
 /// The clock of a term in which this node takes commands. It gives log entries their time stamps.
@@ -60,7 +54,7 @@ impl TermClock {
 /// Time limit for one peer's answer with its clock.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Pause before the peers are asked again, if too few have answered.
-const PROBE_PAUSE: Duration = Duration::from_millis(20);
+const PROBE_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Watches openraft's metrics and publishes this node's [`Leadership`]. One task.
 pub(crate) struct Leader {
@@ -157,7 +151,7 @@ async fn prepare(replica: &Replica, peers: &Peers, clock: &dyn Clock, voters: &[
         if let Some(median) = majority_clock(peers, clock, voters).await {
             return replica.stamp().max(median);
         }
-        tokio::time::sleep(PROBE_PAUSE).await;
+        tokio::time::sleep(PROBE_RETRY_DELAY).await;
     }
 }
 

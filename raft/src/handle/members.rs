@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use super::{Handle, Leadership};
 use crate::{error::MembershipError, types::TypeConfig};
+use futures::future::BoxFuture;
 use hodei_state::ids::NodeId;
 use openraft::{
     ChangeMembers,
@@ -16,93 +17,103 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Handle {
     /// Makes this node the first and only voter. Succeeds also if that was done before.
-    pub async fn initialize(&self) -> Result<(), MembershipError> {
-        let members = BTreeSet::from([self.node_id()]);
-        match self.inner.raft.initialize(members).await {
-            Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
-            Err(RaftError::APIError(error)) => Err(MembershipError::Refused(error.to_string())),
-            Err(RaftError::Fatal(_)) => Err(MembershipError::Stopped),
-        }
+    pub fn initialize(&self) -> BoxFuture<'_, Result<(), MembershipError>> {
+        Box::pin(async move {
+            let members = BTreeSet::from([self.node_id()]);
+            match self.inner.raft.initialize(members).await {
+                Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
+                Err(RaftError::APIError(error)) => Err(MembershipError::Refused(error.to_string())),
+                Err(RaftError::Fatal(_)) => Err(MembershipError::Stopped),
+            }
+        })
     }
 
     /// Adds a node as a learner. Returns when the change is committed; [`Handle::status`] tells when the node has
     /// caught up.
-    pub async fn add_learner(&self, node: NodeId) -> Result<(), MembershipError> {
-        let changed = tokio::time::timeout(CHANGE_TIMEOUT, self.inner.raft.add_learner(node, (), false)).await;
-        self.changed(changed.map(|result| result.map(drop)))
+    pub fn add_learner(&self, node: NodeId) -> BoxFuture<'_, Result<(), MembershipError>> {
+        Box::pin(async move {
+            let changed = tokio::time::timeout(CHANGE_TIMEOUT, self.inner.raft.add_learner(node, (), false)).await;
+            self.changed(changed.map(|result| result.map(drop)))
+        })
     }
 
     /// Makes learners voters in one change. The caller must have checked that they have caught up.
-    pub async fn promote(&self, nodes: impl IntoIterator<Item = NodeId>) -> Result<(), MembershipError> {
-        self.change(ChangeMembers::AddVoterIds(nodes.into_iter().collect())).await
+    pub fn promote(&self, nodes: impl IntoIterator<Item = NodeId>) -> BoxFuture<'_, Result<(), MembershipError>> {
+        self.change(ChangeMembers::AddVoterIds(nodes.into_iter().collect()))
     }
 
     /// Removes a voter or learner. If it is this node itself, this node hands leadership over and leaves the change to
     /// its successor, which [`MembershipError::NotLeader`] names.
-    pub async fn remove_member(&self, node: NodeId) -> Result<(), MembershipError> {
-        let (voter, alone) = {
-            let metrics = self.inner.raft.server_metrics();
-            let metrics = metrics.borrow_watched();
-            let voters: BTreeSet<NodeId> = metrics.membership_config.voter_ids().collect();
-            if metrics.membership_config.get_node(&node).is_none() {
-                return Ok(());
+    pub fn remove_member(&self, node: NodeId) -> BoxFuture<'_, Result<(), MembershipError>> {
+        Box::pin(async move {
+            let (voter, alone) = {
+                let metrics = self.inner.raft.server_metrics();
+                let metrics = metrics.borrow_watched();
+                let voters: BTreeSet<NodeId> = metrics.membership_config.voter_ids().collect();
+                if metrics.membership_config.get_node(&node).is_none() {
+                    return Ok(());
+                }
+                (voters.contains(&node), voters.len() == 1)
+            };
+            if voter && alone {
+                return Err(MembershipError::Refused("the last voter cannot be removed".to_owned()));
             }
-            (voters.contains(&node), voters.len() == 1)
-        };
-        if voter && alone {
-            return Err(MembershipError::Refused("the last voter cannot be removed".to_owned()));
-        }
-        if voter && node == self.node_id() {
-            return self.leave_it_to(None).await;
-        }
-        if voter {
-            self.change(ChangeMembers::RemoveVoters(BTreeSet::from([node]))).await
-        } else {
-            self.change(ChangeMembers::RemoveNodes(BTreeSet::from([node]))).await
-        }
+            if voter && node == self.node_id() {
+                return self.leave_it_to(None).await;
+            }
+            if voter {
+                self.change(ChangeMembers::RemoveVoters(BTreeSet::from([node]))).await
+            } else {
+                self.change(ChangeMembers::RemoveNodes(BTreeSet::from([node]))).await
+            }
+        })
     }
 
     /// Replaces a voter by a learner in one change. The caller must have checked that the learner has caught up. If the
     /// voter is this node itself, see [`Handle::remove_member`].
-    pub async fn swap(&self, old: NodeId, new: NodeId) -> Result<(), MembershipError> {
-        if old == self.node_id() {
-            return self.leave_it_to(None).await;
-        }
-        let mut voters: BTreeSet<NodeId> = {
-            let metrics = self.inner.raft.server_metrics();
-            let metrics = metrics.borrow_watched();
-            metrics.membership_config.voter_ids().collect()
-        };
-        voters.remove(&old);
-        voters.insert(new);
-        self.change(ChangeMembers::ReplaceAllVoters(voters)).await
+    pub fn swap(&self, old: NodeId, new: NodeId) -> BoxFuture<'_, Result<(), MembershipError>> {
+        Box::pin(async move {
+            if old == self.node_id() {
+                return self.leave_it_to(None).await;
+            }
+            let mut voters: BTreeSet<NodeId> = {
+                let metrics = self.inner.raft.server_metrics();
+                let metrics = metrics.borrow_watched();
+                metrics.membership_config.voter_ids().collect()
+            };
+            voters.remove(&old);
+            voters.insert(new);
+            self.change(ChangeMembers::ReplaceAllVoters(voters)).await
+        })
     }
 
     /// Takes the second step of a change that an earlier leader began: without that step, the cluster could never
     /// change its members again. If this node is no voter after the change, it hands leadership over to one that is,
     /// and leaves the step to that node ([`MembershipError::NotLeader`]).
-    pub async fn finish_change(&self) -> Result<(), MembershipError> {
-        let next: BTreeSet<NodeId> = {
-            let metrics = self.inner.raft.server_metrics();
-            let metrics = metrics.borrow_watched();
-            metrics.membership_config.membership().get_joint_config().last().cloned().unwrap_or_default()
-        };
-        if !next.contains(&self.node_id()) {
-            let mut refused = MembershipError::Refused("no voter is left".to_owned());
-            for node in next {
-                // A node that does not answer cannot finish the change; try the next one.
-                match self.leave_it_to(Some(node)).await {
-                    Err(error @ MembershipError::Refused(_)) => refused = error,
-                    over => return over,
+    pub fn finish_change(&self) -> BoxFuture<'_, Result<(), MembershipError>> {
+        Box::pin(async move {
+            let next: BTreeSet<NodeId> = {
+                let metrics = self.inner.raft.server_metrics();
+                let metrics = metrics.borrow_watched();
+                metrics.membership_config.membership().get_joint_config().last().cloned().unwrap_or_default()
+            };
+            if !next.contains(&self.node_id()) {
+                let mut refused = MembershipError::Refused("no voter is left".to_owned());
+                for node in next {
+                    // A node that does not answer cannot finish the change; try the next one.
+                    match self.leave_it_to(Some(node)).await {
+                        Err(error @ MembershipError::Refused(_)) => refused = error,
+                        over => return over,
+                    }
+                    if self.leader() != Some(self.node_id()) {
+                        return Err(MembershipError::NotLeader { leader: self.leader() });
+                    }
                 }
-                if self.leader() != Some(self.node_id()) {
-                    return Err(MembershipError::NotLeader { leader: self.leader() });
-                }
+                return Err(refused);
             }
-            return Err(refused);
-        }
-        // Adding no voter takes the second step and changes nothing else.
-        self.change(ChangeMembers::AddVoterIds(BTreeSet::new())).await
+            // Adding no voter takes the second step and changes nothing else.
+            self.change(ChangeMembers::AddVoterIds(BTreeSet::new())).await
+        })
     }
 
     /// Hands leadership over, because this node will be no voter after the change. The successor makes the change.
@@ -111,9 +122,11 @@ impl Handle {
         Err(MembershipError::NotLeader { leader: self.leader() })
     }
 
-    async fn change(&self, change: ChangeMembers<NodeId, ()>) -> Result<(), MembershipError> {
-        let changed = tokio::time::timeout(CHANGE_TIMEOUT, self.inner.raft.change_membership(change, false)).await;
-        self.changed(changed.map(|result| result.map(drop)))
+    fn change(&self, change: ChangeMembers<NodeId, ()>) -> BoxFuture<'_, Result<(), MembershipError>> {
+        Box::pin(async move {
+            let changed = tokio::time::timeout(CHANGE_TIMEOUT, self.inner.raft.change_membership(change, false)).await;
+            self.changed(changed.map(|result| result.map(drop)))
+        })
     }
 
     fn changed<T>(
@@ -134,7 +147,7 @@ impl Handle {
                 ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
             ) => MembershipError::InProgress,
             ClientWriteError::LogEntryDiscarded(_) => {
-                MembershipError::NoQuorum("leadership changed in between".to_owned())
+                MembershipError::NoQuorum("leadership changed meanwhile".to_owned())
             }
             other => MembershipError::Refused(other.to_string()),
         })

@@ -8,6 +8,9 @@
 //!
 //! No call waits longer than its deadline. The handle owns every task; [`Handle::shutdown`] ends them.
 //!
+//! Public calls return boxed futures. An `async fn` is compiled in each crate that polls it, and would take much of
+//! openraft along.
+//!
 //! If the state of a replica differs from what a majority computed at the same index, the replica stops itself
 //! ([`Handle::fatal`], `HODEI-STATE-001`). It deletes nothing, so that operators can find out why the states differ. To
 //! bring the replica back, remove its `db/` and `snapshots/` if the log reaches far enough, or join it as a new member.
@@ -29,6 +32,7 @@ mod upcoming;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use hodei_state::{
     State,
     command::{Command, Envelope},
@@ -50,7 +54,7 @@ pub use self::{
     propose::MAX_COMMAND,
     start::{start, start_simulated},
     status::{PeerStatus, Status},
-    transfer::Led,
+    transfer::LeaderTerm,
     upcoming::Upcoming,
 };
 pub(crate) use self::{propose::Answer, read::confirm_here};
@@ -68,7 +72,6 @@ use crate::{
     types::Position,
 };
 
-/// The answer to a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reply {
     /// Result of the command; a refusal by the state is a result, too.
@@ -80,7 +83,6 @@ pub struct Reply {
 /// A cheap copy of the state as of a position.
 #[derive(Clone)]
 pub struct View {
-    /// The state.
     pub state: State,
     /// The last entry that this state contains.
     pub position: Position,
@@ -92,7 +94,6 @@ impl std::fmt::Debug for View {
     }
 }
 
-/// Access to the replicated state, see the module.
 #[derive(Clone)]
 pub struct Handle {
     pub(crate) inner: Arc<Inner>,
@@ -127,7 +128,6 @@ impl std::fmt::Debug for Handle {
 }
 
 impl Handle {
-    /// This node.
     #[must_use]
     pub fn node_id(&self) -> NodeId {
         self.inner.config.node_id
@@ -137,15 +137,11 @@ impl Handle {
     ///
     /// Retries until `deadline`, even if an earlier attempt may have taken effect: commands are idempotent by id, nonce
     /// or fence. The error says whether the command is certainly not done or of unknown outcome.
-    pub fn propose(
-        &self,
-        envelope: Envelope,
-        deadline: Instant,
-    ) -> impl Future<Output = Result<Reply, ProposeError>> + Send {
+    pub fn propose(&self, envelope: Envelope, deadline: Instant) -> BoxFuture<'_, Result<Reply, ProposeError>> {
         // The future has only what it needs: thousands of them may wait at once.
         let (needed, command) = (envelope.command.feature_level(), codec::encode_command(&envelope));
         drop(envelope);
-        self.propose_encoded(needed, command, deadline)
+        Box::pin(self.propose_encoded(needed, command, deadline))
     }
 
     /// The same for an encoded command that needs a feature level.
@@ -157,7 +153,7 @@ impl Handle {
         let mut leadership = self.inner.leadership.subscribe();
         let mut unknown = None;
         let mut not_done = NotDone::NoLeader;
-        let mut pause = propose::PAUSE;
+        let mut pause = propose::MIN_RETRY_DELAY;
         loop {
             let part = *leadership.borrow_and_update();
             match self.attempt(part, &command, deadline).await {
@@ -180,7 +176,7 @@ impl Handle {
             }
             let until = deadline.min(Instant::now() + pause);
             if tokio::time::timeout_at(until, leadership.changed()).await.is_err() {
-                pause = (pause * 2).min(propose::LONGEST_PAUSE);
+                pause = (pause * 2).min(propose::MAX_RETRY_DELAY);
             }
         }
     }
@@ -224,71 +220,78 @@ impl Handle {
     /// Carries out commands of the leader's own loops in the leadership of `term`, or not at all. The commands are
     /// never forwarded or repeated. They share entries as far as they fit, and the outcomes have the order of the
     /// commands. An error may mean that some of the commands were done, so the loop must look at the state again.
-    pub async fn propose_in_term(
+    pub fn propose_in_term(
         &self,
         term: u64,
         commands: Vec<Command>,
         deadline: Instant,
-    ) -> Result<Vec<Outcome>, ProposeError> {
-        commands.iter().try_for_each(|command| self.check_level(command))?;
-        let caller = Caller::Node(self.node_id());
-        let mut outcomes = Vec::with_capacity(commands.len());
-        let mut encoded =
-            commands.into_iter().map(|command| codec::encode_command(&Envelope { caller, command })).peekable();
-        while encoded.peek().is_some() {
-            let mut bytes = 0;
-            let mut group = Vec::new();
-            while let Some(command) = encoded.next_if(|next| {
-                group.is_empty() || (group.len() < propose::MAX_COMMANDS && bytes + next.len() <= propose::MAX_BYTES)
-            }) {
-                bytes += command.len();
-                group.push(command);
+    ) -> BoxFuture<'_, Result<Vec<Outcome>, ProposeError>> {
+        Box::pin(async move {
+            commands.iter().try_for_each(|command| self.check_level(command))?;
+            let caller = Caller::Node(self.node_id());
+            let mut outcomes = Vec::with_capacity(commands.len());
+            let mut encoded =
+                commands.into_iter().map(|command| codec::encode_command(&Envelope { caller, command })).peekable();
+            while encoded.peek().is_some() {
+                let mut bytes = 0;
+                let mut group = Vec::new();
+                while let Some(command) = encoded.next_if(|next| {
+                    group.is_empty()
+                        || (group.len() < propose::MAX_COMMANDS && bytes + next.len() <= propose::MAX_BYTES)
+                }) {
+                    bytes += command.len();
+                    group.push(command);
+                }
+                let over = self.over(Leadership::Leading { term });
+                match self.inner.proposer.submit(group, Some(term), deadline, over).await {
+                    Answer::Done(_, done) => outcomes.extend(done),
+                    Answer::NotDone(NotDone::NoLeader) => return Err(NotDone::LeadershipOver { term }.into()),
+                    Answer::NotDone(why) => return Err(why.into()),
+                    Answer::Unknown(why) => return Err(ProposeError::Unknown(why)),
+                }
             }
-            let over = self.over(Leadership::Leading { term });
-            match self.inner.proposer.submit(group, Some(term), deadline, over).await {
-                Answer::Done(_, done) => outcomes.extend(done),
-                Answer::NotDone(NotDone::NoLeader) => return Err(NotDone::LeadershipOver { term }.into()),
-                Answer::NotDone(why) => return Err(why.into()),
-                Answer::Unknown(why) => return Err(ProposeError::Unknown(why)),
-            }
-        }
-        Ok(outcomes)
+            Ok(outcomes)
+        })
     }
 
     /// Returns the state as of now or later. It contains every write that any node acknowledged before this call.
-    pub async fn read(&self, deadline: Instant) -> Result<View, ReadError> {
-        let mut leadership = self.inner.leadership.subscribe();
-        let mut pause = propose::PAUSE;
-        let position = loop {
-            leadership.borrow_and_update();
-            let why = match self.inner.reads.confirm(deadline).await {
-                Ok(position) => break position,
-                Err(why) => why,
+    pub fn read(&self, deadline: Instant) -> BoxFuture<'_, Result<View, ReadError>> {
+        Box::pin(async move {
+            let mut leadership = self.inner.leadership.subscribe();
+            let mut pause = propose::MIN_RETRY_DELAY;
+            let position = loop {
+                leadership.borrow_and_update();
+                let why = match self.inner.reads.confirm(deadline).await {
+                    Ok(position) => break position,
+                    Err(why) => why,
+                };
+                if self.is_stopping() {
+                    return Err(ReadError::Stopped);
+                }
+                if Instant::now() >= deadline {
+                    return Err(ReadError::NoQuorum(why));
+                }
+                let until = deadline.min(Instant::now() + pause);
+                if tokio::time::timeout_at(until, leadership.changed()).await.is_err() {
+                    pause = (pause * 2).min(propose::MAX_RETRY_DELAY);
+                }
             };
-            if self.is_stopping() {
-                return Err(ReadError::Stopped);
-            }
-            if Instant::now() >= deadline {
-                return Err(ReadError::NoQuorum(why));
-            }
-            let until = deadline.min(Instant::now() + pause);
-            if tokio::time::timeout_at(until, leadership.changed()).await.is_err() {
-                pause = (pause * 2).min(propose::LONGEST_PAUSE);
-            }
-        };
-        self.wait_applied(position.index, deadline).await?;
-        Ok(self.view())
+            self.wait_applied(position.index, deadline).await?;
+            Ok(self.view())
+        })
     }
 
     /// Waits until this node has applied the entry at `index`.
-    pub async fn wait_applied(&self, index: u64, deadline: Instant) -> Result<(), ReadError> {
-        let mut applied = self.inner.replica.applied();
-        let reached = applied.wait_for(|applied| applied.is_some_and(|id| id.index() >= index));
-        match tokio::time::timeout_at(deadline, reached).await {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(_)) => Err(ReadError::Stopped),
-            Err(_) => Err(ReadError::NoQuorum(format!("this node has not caught up with entry {index}"))),
-        }
+    pub fn wait_applied(&self, index: u64, deadline: Instant) -> BoxFuture<'_, Result<(), ReadError>> {
+        Box::pin(async move {
+            let mut applied = self.inner.replica.applied();
+            let reached = applied.wait_for(|applied| applied.is_some_and(|id| id.index() >= index));
+            match tokio::time::timeout_at(deadline, reached).await {
+                Ok(Ok(_)) => Ok(()),
+                Ok(Err(_)) => Err(ReadError::Stopped),
+                Err(_) => Err(ReadError::NoQuorum(format!("this node has not caught up with entry {index}"))),
+            }
+        })
     }
 
     /// Returns the state as this node has it, which may be behind.
@@ -330,62 +333,70 @@ impl Handle {
     ///
     /// # Errors
     /// The file cannot be written, or is not what was written.
-    pub async fn copy_to(&self, path: std::path::PathBuf) -> std::io::Result<Copied> {
+    pub fn copy_to(&self, path: std::path::PathBuf) -> BoxFuture<'_, std::io::Result<Copied>> {
         let Inner { replica, write_behind, snapshots, .. } = &*self.inner;
-        copy::copy(replica.clone(), write_behind.stage(), snapshots.token(), path).await
+        Box::pin(copy::copy(replica.clone(), write_behind.stage(), snapshots.token(), path))
     }
 
     /// Reads a body from its row or its payload file.
-    pub async fn body(&self, body: &Body) -> Result<Bytes, std::io::Error> {
-        match body {
-            Body::Inline(bytes) => Ok(Bytes::copy_from_slice(bytes)),
-            Body::Payload { digest, .. } => {
-                let (digest, replica) = (*digest, self.inner.replica.clone());
-                blocking(move || replica.payloads.read(&digest)).await?
+    pub fn body<'a>(&'a self, body: &'a Body) -> BoxFuture<'a, Result<Bytes, std::io::Error>> {
+        Box::pin(async move {
+            match body {
+                Body::Inline(bytes) => Ok(Bytes::copy_from_slice(bytes)),
+                Body::Payload { digest, .. } => {
+                    let (digest, replica) = (*digest, self.inner.replica.clone());
+                    blocking(move || replica.payloads.read(&digest)).await?
+                }
             }
-        }
+        })
     }
 
     /// Reads what the agent executes for a job, from the job's row or its payload file.
-    pub async fn execution(&self, spec: &JobSpec) -> Result<Execution, std::io::Error> {
-        let bytes = self.body(&spec.body).await?;
-        hodei_state::codec::decode_execution(&bytes)
-            .map_err(|error| std::io::Error::new(std::io::ErrorKind::InvalidData, error.to_string()))
+    pub fn execution<'a>(&'a self, spec: &'a JobSpec) -> BoxFuture<'a, Result<Execution, std::io::Error>> {
+        Box::pin(async move {
+            let bytes = self.body(&spec.body).await?;
+            hodei_state::codec::decode_execution(&bytes)
+                .map_err(|error| std::io::Error::new(std::io::ErrorKind::InvalidData, error.to_string()))
+        })
     }
 
     /// Waits until this node has applied everything that it may have acknowledged before its restart. Returns false if
     /// that takes longer than `time_limit`; `None` waits without a limit.
-    pub async fn recovered(&self, time_limit: Option<std::time::Duration>) -> bool {
-        self.inner.raft.wait_for_recovery(time_limit).await.is_ok()
+    pub fn recovered(&self, time_limit: Option<std::time::Duration>) -> BoxFuture<'_, bool> {
+        Box::pin(async move { self.inner.raft.wait_for_recovery(time_limit).await.is_ok() })
     }
 
     /// Resolves when this replica must not go on. The process must then log the code and exit with a non-zero status.
-    pub async fn fatal(&self) -> Fatal {
-        let mut fatal = self.inner.fatal.subscribe();
-        match fatal.wait_for(Option::is_some).await.map(|fatal| fatal.clone()) {
-            Ok(Some(fatal)) => fatal,
-            _ => std::future::pending().await,
-        }
+    pub fn fatal(&self) -> BoxFuture<'_, Fatal> {
+        Box::pin(async move {
+            let mut fatal = self.inner.fatal.subscribe();
+            match fatal.wait_for(Option::is_some).await.map(|fatal| fatal.clone()) {
+                Ok(Some(fatal)) => fatal,
+                _ => std::future::pending().await,
+            }
+        })
     }
 
     /// Stops all tasks and writes staged changes to disk. Callers that still wait get the error that the node is
     /// stopping.
-    pub async fn shutdown(&self) {
-        if self.inner.stopping.send_replace(true) {
-            return;
-        }
-        if let Err(error) = self.inner.raft.shutdown().await {
-            tracing::warn!(%error, "openraft did not end cleanly");
-        }
-        let mut tasks = std::mem::take(&mut *self.inner.tasks.lock());
-        tasks.shutdown().await;
-        let inner = self.inner.clone();
-        if blocking(move || inner.write_behind.stop()).await.is_err() {
-            tracing::error!("the write-behind thread did not end cleanly");
-        }
-        if let Err(error) = self.inner.log.close().await {
-            tracing::error!(%error, "the log did not close cleanly");
-        }
+    pub fn shutdown(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if self.inner.stopping.send_replace(true) {
+                return;
+            }
+            if let Err(error) = self.inner.raft.shutdown().await {
+                tracing::warn!(%error, "openraft did not end cleanly");
+            }
+            let mut tasks = std::mem::take(&mut *self.inner.tasks.lock());
+            tasks.shutdown().await;
+            let inner = self.inner.clone();
+            if blocking(move || inner.write_behind.stop()).await.is_err() {
+                tracing::error!("the write-behind thread did not end cleanly");
+            }
+            if let Err(error) = self.inner.log.close().await {
+                tracing::error!(%error, "the log did not close cleanly");
+            }
+        })
     }
 
     pub(crate) fn feature_level(&self) -> u32 {

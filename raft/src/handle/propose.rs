@@ -182,7 +182,6 @@ pub(crate) struct Coalescer {
     under_way: FuturesUnordered<BoxFuture<'static, ()>>,
 }
 
-/// Creates both ends of the queue.
 pub(crate) fn coalescer(
     raft: Raft,
     replica: Arc<Replica>,
@@ -367,6 +366,6 @@ fn answer(proposal: Proposal, what: Answer) {
 }
 
 /// Pause between two attempts of a command, unless the leadership changes earlier.
-pub(crate) const PAUSE: Duration = Duration::from_millis(20);
+pub(crate) const MIN_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Longest pause between two attempts; each pause is twice the one before.
-pub(crate) const LONGEST_PAUSE: Duration = Duration::from_millis(200);
+pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_millis(200);

@@ -30,17 +30,17 @@ const ROUNDS: usize = 2;
 const QUEUE: usize = 16 * 1024;
 const READERS: usize = 4096;
 
-type Confirmed = Result<Position, String>;
+type ReadIndexResult = Result<Position, String>;
 
 /// The readers' end of the queue.
 #[derive(Clone)]
 pub(crate) struct ReadIndex {
-    queue: mpsc::Sender<oneshot::Sender<Confirmed>>,
+    queue: mpsc::Sender<oneshot::Sender<ReadIndexResult>>,
 }
 
 impl ReadIndex {
     /// Returns a read index that was confirmed after this call began. The error says why there is none.
-    pub(crate) async fn confirm(&self, deadline: Instant) -> Confirmed {
+    pub(crate) async fn confirm(&self, deadline: Instant) -> ReadIndexResult {
         let (answer, answered) = oneshot::channel();
         let asked = async {
             self.queue.send(answer).await.map_err(|_| STOPPED.to_owned())?;
@@ -60,10 +60,9 @@ pub(crate) struct Rounds {
     peers: Peers,
     /// Time limit of one confirmation. A reader with more time asks again.
     time_limit: Duration,
-    incoming: mpsc::Receiver<oneshot::Sender<Confirmed>>,
+    incoming: mpsc::Receiver<oneshot::Sender<ReadIndexResult>>,
 }
 
-/// Creates both ends of the queue.
 pub(crate) fn read_index(raft: Raft, peers: Peers, time_limit: Duration) -> (ReadIndex, Rounds) {
     let (queue, incoming) = mpsc::channel(QUEUE);
     (ReadIndex { queue }, Rounds { raft, peers, time_limit, incoming })
@@ -95,7 +94,7 @@ impl Rounds {
     }
 }
 
-async fn ask(raft: Raft, peers: Peers, time_limit: Duration) -> Confirmed {
+async fn ask(raft: Raft, peers: Peers, time_limit: Duration) -> ReadIndexResult {
     let (leads, leader) = {
         let metrics = raft.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -132,7 +131,7 @@ async fn another_leads(raft: &Raft, leader: NodeId) {
 }
 
 /// Gets a read index on the leader itself.
-pub(crate) async fn confirm_here(raft: &Raft, time_limit: Duration) -> Confirmed {
+pub(crate) async fn confirm_here(raft: &Raft, time_limit: Duration) -> ReadIndexResult {
     if hodei_state::armed!("bug::read-not-confirmed")
         && let Some(applied) = raft.metrics().borrow_watched().last_applied
     {

@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use futures::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use tokio::{
@@ -24,10 +25,12 @@ use crate::{
 
 /// Opens the data under `config.dir` and takes part in the cluster. A node without a membership waits for
 /// [`Handle::initialize`], or for the leader to add it as a learner.
-pub async fn start(config: Config, dialer: Arc<dyn Dialer>) -> Result<Handle, StartError> {
-    let log = open_log(&config).await?;
-    let sled_cache = config.storage.sled_cache;
-    start_on(config, dialer, log, Some(sled_cache)).await
+pub fn start(config: Config, dialer: Arc<dyn Dialer>) -> BoxFuture<'static, Result<Handle, StartError>> {
+    Box::pin(async move {
+        let log = open_log(&config).await?;
+        let sled_cache = config.storage.sled_cache;
+        start_on(config, dialer, log, Some(sled_cache)).await
+    })
 }
 
 /// Like [`start`], but with an open log and without sled: each start rebuilds the state from snapshot and log. Under
@@ -170,7 +173,7 @@ async fn watch_over(handle: Handle) {
             return report(&handle, &error.to_string());
         }
         if metrics.changed().await.is_err() {
-            return report(&handle, "openraft ended without a word");
+            return report(&handle, "openraft stopped without an error");
         }
         // Metrics change with every entry, and looking less often loses nothing.
         sleep(handle.inner.config.timing.heartbeat).await;

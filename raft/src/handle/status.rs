@@ -11,17 +11,13 @@ use crate::types::Position;
 /// The status of a node, see [`Handle::status`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// This node.
     pub node_id: NodeId,
     /// The leader of this term, if known here. `None` if this node has not heard from it for two election time-outs.
     pub leader: Option<NodeId>,
-    /// The current term.
     pub term: u64,
-    /// The last entry that this node has applied.
     pub applied: Position,
     /// The last entry that this node knows to be committed; never before `applied`.
     pub committed: Position,
-    /// The last entry of this node's log.
     pub last_log: Position,
     /// Index of the last entry in this node's newest snapshot.
     pub snapshot_index: u64,
@@ -31,7 +27,6 @@ pub struct Status {
     pub purged_index: u64,
     /// Voters of the newest membership that this node knows.
     pub voters: Vec<NodeId>,
-    /// Learners of the same membership.
     pub learners: Vec<NodeId>,
     /// Whether a change of membership is under way: it has a second step to take, or this node does not know that it is
     /// committed.
@@ -58,7 +53,6 @@ impl Status {
 /// What the leader knows of another node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerStatus {
-    /// The other node.
     pub node: NodeId,
     /// Index up to which its log agrees with the leader's.
     pub matched_index: u64,
@@ -67,7 +61,6 @@ pub struct PeerStatus {
 }
 
 impl Handle {
-    /// Returns this node's [`Status`].
     #[must_use]
     pub fn status(&self) -> Status {
         let (applied, hash) = self.inner.replica.with(|replicated| (replicated.applied, replicated.state.hash()));

@@ -6,6 +6,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use futures::future::BoxFuture;
 use hodei_state::ids::NodeId;
 use openraft::{Instant as _, async_runtime::watch::WatchReceiver};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -20,16 +21,14 @@ use crate::{
 };
 
 /// How long to wait until another node leads.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which the leader and the answers of voters are checked.
-const LOOK: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A leader and its term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Led {
-    /// The leading node.
+pub struct LeaderTerm {
     pub leader: NodeId,
-    /// The term in which it leads.
     pub term: u64,
 }
 
@@ -52,36 +51,38 @@ impl Handle {
     /// - [`MembershipError::OtherLeads`] if another node was elected.
     /// - [`MembershipError::Unknown`] if the leader was asked and did not answer, or if no other node led within the
     ///   time limit.
-    pub async fn transfer_leader(&self, to: Option<NodeId>) -> Result<Led, MembershipError> {
-        let deadline = Instant::now() + TIMEOUT;
-        let term = self.inner.raft.server_metrics().borrow_watched().vote.leader_id.term;
-        let Some(old) = self.leader() else {
-            return Err(MembershipError::NoQuorum("no leader is known".to_owned()));
-        };
-        if Some(old) == to {
-            return Ok(Led { leader: old, term });
-        }
-        if old == self.node_id() {
-            self.hand_over(to).await?;
-        } else {
-            self.ask_to_hand_over(old, to).await?;
-        }
-        let led = timeout_at(deadline, self.led_after(term)).await;
-        let led = led.map_err(|_| MembershipError::Unknown("no other node has taken over yet".to_owned()))?;
-        match to {
-            Some(to) if to != led.leader => Err(MembershipError::OtherLeads { leader: led.leader, term: led.term }),
-            _ => Ok(led),
-        }
+    pub fn transfer_leader(&self, to: Option<NodeId>) -> BoxFuture<'_, Result<LeaderTerm, MembershipError>> {
+        Box::pin(async move {
+            let deadline = Instant::now() + TRANSFER_TIMEOUT;
+            let term = self.inner.raft.server_metrics().borrow_watched().vote.leader_id.term;
+            let Some(old) = self.leader() else {
+                return Err(MembershipError::NoQuorum("no leader is known".to_owned()));
+            };
+            if Some(old) == to {
+                return Ok(LeaderTerm { leader: old, term });
+            }
+            if old == self.node_id() {
+                self.hand_over(to).await?;
+            } else {
+                self.ask_to_hand_over(old, to).await?;
+            }
+            let led = timeout_at(deadline, self.led_after(term)).await;
+            let led = led.map_err(|_| MembershipError::Unknown("no other node has taken over yet".to_owned()))?;
+            match to {
+                Some(to) if to != led.leader => Err(MembershipError::OtherLeads { leader: led.leader, term: led.term }),
+                _ => Ok(led),
+            }
+        })
     }
 
     /// Waits for a leader in a later term than `term`, and until a majority seems to be there.
-    async fn led_after(&self, term: u64) -> Led {
+    async fn led_after(&self, term: u64) -> LeaderTerm {
         loop {
             let now = self.status();
             if let Some(leader) = now.leader.filter(|_| now.term > term) {
-                return Led { leader, term: now.term };
+                return LeaderTerm { leader, term: now.term };
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -94,7 +95,7 @@ impl Handle {
             match successor(&self.voters()?, to, silence_limit) {
                 Ok(successor) => break successor,
                 Err(error) if Instant::now() >= deadline => return Err(error),
-                Err(_) => sleep(LOOK).await,
+                Err(_) => sleep(POLL_INTERVAL).await,
             }
         };
         self.inner.raft.trigger().transfer_leader(successor).await.map_err(|_| MembershipError::Stopped)
@@ -122,25 +123,24 @@ impl Handle {
         let answer = self
             .inner
             .peers
-            .call(
-                leader,
-                TIMEOUT,
-                &question,
-                |mut client, request| async move { client.transfer_leader(request).await },
-            )
+            .call(leader, TRANSFER_TIMEOUT, &question, |mut client, request| async move {
+                client.transfer_leader(request).await
+            })
             .await
             .map_err(|error| match error {
                 CallError::NoAddress(_) => {
                     MembershipError::NoQuorum(format!("leader {leader} cannot be asked: {error}"))
                 }
-                error => MembershipError::Unknown(format!("leader {leader} did not answer whether it leaves: {error}")),
+                error => {
+                    MembershipError::Unknown(format!("leader {leader} did not answer the transfer request: {error}"))
+                }
             })?;
         match answer {
             TransferResponseV1::Accepted => Ok(()),
             TransferResponseV1::NotLeader { leader } => Err(MembershipError::NotLeader { leader }),
             TransferResponseV1::Refused(why) => Err(MembershipError::Refused(why)),
             TransferResponseV1::VoteChanged { .. } | TransferResponseV1::LogNotFlushed { .. } => {
-                Err(MembershipError::NoQuorum("leadership changed in between".to_owned()))
+                Err(MembershipError::NoQuorum("leadership changed meanwhile".to_owned()))
             }
         }
     }

@@ -16,7 +16,7 @@ use crate::{
 /// An entry with more bytes of commands does not wait.
 const MOST_BYTES: usize = 16 << 10;
 /// How long an entry waits.
-const LONGEST_WAIT: Duration = Duration::from_millis(1);
+const MAX_ENTRY_DELAY: Duration = Duration::from_millis(1);
 
 /// An entry with submissions that waits for the leader's loop.
 #[derive(Clone)]
@@ -52,7 +52,7 @@ impl Upcoming {
     /// Resolves when the entry should wait no longer.
     pub(super) async fn considered(&self) {
         // The loop is late only if this node is busy. Then what it adds makes an entry of its own.
-        let _ = tokio::time::timeout(LONGEST_WAIT, self.considered.notified()).await;
+        let _ = tokio::time::timeout(MAX_ENTRY_DELAY, self.considered.notified()).await;
     }
 }
 

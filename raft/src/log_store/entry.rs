@@ -40,7 +40,6 @@ enum PayloadV1<'a> {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("entry {id} {what}")]
 pub struct CorruptEntry {
-    /// Term and index of the entry.
     pub id: EntryId,
     /// What is wrong with the entry.
     pub what: String,
@@ -93,12 +92,12 @@ pub fn decode(id: EntryId, body: &Bytes) -> Result<Entry, CorruptEntry> {
     let corrupt = |what: &dyn std::fmt::Display| CorruptEntry { id, what: what.to_string() };
     let (version, bytes) = body.split_first().ok_or_else(|| corrupt(&"is empty"))?;
     if *version != VERSION {
-        return Err(corrupt(&format_args!("is of version {version}, this program knows {VERSION}")));
+        return Err(corrupt(&format_args!("has version {version}, but this program supports {VERSION}")));
     }
     let (payload, consumed): (PayloadV1<'_>, usize) =
         bincode::borrow_decode_from_slice(bytes, config::standard()).map_err(|error| corrupt(&error))?;
     if consumed != bytes.len() {
-        return Err(corrupt(&"has bytes behind its end"));
+        return Err(corrupt(&"has trailing bytes"));
     }
     let payload = match payload {
         PayloadV1::Blank => EntryPayload::Blank,

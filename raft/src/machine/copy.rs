@@ -9,9 +9,7 @@ use crate::{os::at_leisure, types::Position};
 
 /// A copy of the state in a file. The bodies of jobs to which it refers are kept on disk until this is dropped.
 pub struct Copied {
-    /// The last entry in the copy.
     pub position: Position,
-    /// The state that was copied.
     pub state: State,
     /// The files with the bodies of jobs. They are named by their digest.
     pub payloads: Vec<PathBuf>,

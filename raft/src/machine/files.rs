@@ -29,13 +29,13 @@ pub(crate) fn write_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
 
 /// A large file that becomes durable while it is written. If it was synced at its end only, the log's own syncs would
 /// wait for all of it.
-pub(crate) struct Steady {
+pub(crate) struct SyncingWriter {
     file: File,
     /// Bytes since the last sync.
     unsynced: usize,
 }
 
-impl Steady {
+impl SyncingWriter {
     /// A sync is due after this many bytes.
     const PIECE: usize = 2 << 20;
 
@@ -49,7 +49,7 @@ impl Steady {
     }
 }
 
-impl Write for Steady {
+impl Write for SyncingWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.file.write(bytes)?;
         self.unsynced += written;

@@ -41,7 +41,7 @@ use openraft::{
 };
 
 pub(crate) use self::{
-    files::{Steady, sync_dir},
+    files::{SyncingWriter, sync_dir},
     payloads::{PayloadDigest, digest_of, hex, write_payload},
     replica::{Replica, ReplicatedState},
     snapshot::{Builder, SnapshotFile, Snapshots},
@@ -245,7 +245,10 @@ impl RaftStateMachine<TypeConfig> for Machine {
         hodei_state::failpoint!("install::before-load");
         let (replicated, file) = self.load(snapshot).await?;
         if replicated.applied != meta.last_log_id {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "the snapshot is of another entry than announced"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "the snapshot's last entry differs from the announced one",
+            ));
         }
         hodei_state::failpoint!("install::before-replace");
         self.replica.replace(replicated, || self.stage.replaced());

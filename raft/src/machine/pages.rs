@@ -126,11 +126,10 @@ fn put(page: &mut Vec<u8>, key: RowKey, value: &[u8]) {
     page.extend_from_slice(value);
 }
 
-/// Decodes the rows of a page.
 pub(super) fn rows(mut page: &[u8]) -> io::Result<Vec<Row>> {
     let mut rows = Vec::new();
     while !page.is_empty() {
-        let row = take(&mut page).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "a page that is none"))?;
+        let row = take(&mut page).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "malformed page"))?;
         rows.push(row);
     }
     Ok(rows)

@@ -21,7 +21,6 @@ use crate::{
     types::{LogId, TypeConfig},
 };
 
-/// Options for the state machine's files.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Options {
     pub(crate) cluster: ClusterId,
@@ -99,7 +98,7 @@ impl Requirements {
     /// Returns the reason why a state must not be used, if there is one.
     fn wrong_cluster(&self, state: Option<ClusterId>) -> Option<String> {
         let other = state.filter(|cluster| *cluster != self.cluster)?;
-        Some(format!("it is of cluster {other}"))
+        Some(format!("it belongs to cluster {other}"))
     }
 
     /// Names a payload that the state refers to and that has no file, if there is one.
@@ -146,7 +145,7 @@ where
     };
     let refused = match &stored {
         Some((replicated, _)) if !log_knows(log, replicated.applied, snapshots.current_id()).await? => {
-            Some("it is not of this log".to_owned())
+            Some("it does not match this log".to_owned())
         }
         Some((replicated, _)) => required.wrong_cluster(replicated.state.cluster().map(|cluster| cluster.id)),
         None => None,
@@ -166,9 +165,9 @@ where
         let needed = last > applied || lacking.is_some();
         let why = match blocking(move || required.check(&file, needed)).await.flatten() {
             Err(error) => Some(error.to_string()),
-            Ok(_) if last < purged => Some("it is older than the log's beginning".to_owned()),
+            Ok(_) if last < purged => Some("it is older than the log's first entry".to_owned()),
             Ok(Some(why)) if needed => {
-                tracing::warn!(why, "the snapshot lacks what some jobs execute");
+                tracing::warn!(why, "the snapshot lacks the payloads of some jobs");
                 None
             }
             Ok(Some(why)) => Some(why),

@@ -17,7 +17,7 @@ use super::{payloads::Payloads, topics::Topics};
 use crate::types::{LogId, TypeConfig};
 
 /// Number of entries between two hashes of the state that are kept for comparison.
-pub(crate) const HASH_EVERY: u64 = 64;
+pub(crate) const HASH_INTERVAL_ENTRIES: u64 = 64;
 /// Number of hashes that are kept.
 const HASHES_KEPT: usize = 512;
 
@@ -41,7 +41,6 @@ pub(crate) struct Replica {
     /// A snapshot is due after this many bytes of log.
     threshold: AtomicU64,
     snapshot_floor: u64,
-    /// Notified when a snapshot becomes due.
     pub(crate) snapshot_due: Notify,
 }
 
@@ -83,7 +82,7 @@ impl Replica {
 
     /// Tells all subscribers that the entry at `log_id` is applied.
     pub(super) fn publish(&self, log_id: LogId, changed: &[RowKey], bytes: u64) {
-        if log_id.index().is_multiple_of(HASH_EVERY) {
+        if log_id.index().is_multiple_of(HASH_INTERVAL_ENTRIES) {
             let hash = self.with(|replicated| replicated.state.hash());
             let mut hashes = self.hashes.lock();
             if hashes.len() == HASHES_KEPT {

@@ -89,7 +89,7 @@ impl SalvagedReplica {
             }
         }
         if replicated.state.cluster().is_none() {
-            damage.push("nothing of a cluster's state is left".to_owned());
+            damage.push("no cluster state is left".to_owned());
             return Err(StartError::Unrebuildable(damage.join("; ")));
         }
         let missing = hodei_state::payload_digests(&replicated.state).filter(|digest| !payloads.holds(digest)).count();
@@ -122,7 +122,6 @@ impl SalvagedReplica {
         &self.replicated.state
     }
 
-    /// The last entry in the state.
     #[must_use]
     pub fn position(&self) -> Position {
         self.replicated.applied.map_or_else(Position::default, Position::from)
@@ -197,7 +196,7 @@ impl SalvagedReplica {
 fn newest(dir: &Path, storage: &Storage, damage: &mut Vec<String>) -> Result<Option<ReplicatedState>, StartError> {
     let stored = SledStore::read(&dir.join("db"), storage.sled_cache);
     let stored = stored.unwrap_or_else(|error| {
-        damage.push(format!("the stored state is in doubt: {error}"));
+        damage.push(format!("the stored state may be damaged: {error}"));
         None
     });
     let snapshots = dir.join("snapshots");

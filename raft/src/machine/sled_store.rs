@@ -33,7 +33,7 @@ const VALUE_VERSION: u8 = 1;
 /// Pages per batch when all rows are written after a snapshot.
 const FILL_PAGES: usize = 1_000;
 /// How long a store that was closed may stay locked.
-const CLOSING: Duration = Duration::from_secs(30);
+const UNLOCK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The position and the hash of the stored rows.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,7 +65,7 @@ impl SledStore {
             },
             Err(doubt) => doubt,
         };
-        tracing::warn!(%doubt, dir = %dir.display(), "the stored state is in doubt; it is rebuilt from snapshot and log");
+        tracing::warn!(%doubt, dir = %dir.display(), "the stored state may be damaged; it is rebuilt from snapshot and log");
         Ok((Self::recreate(dir, cache)?, None))
     }
 
@@ -79,7 +79,6 @@ impl SledStore {
         Ok(loaded.map(|(replicated, _)| replicated))
     }
 
-    /// Discards the store and creates an empty one.
     pub(crate) fn recreate(dir: &Path, cache: u64) -> io::Result<Self> {
         if dir.exists() {
             wait_until_closed(dir)?;
@@ -135,7 +134,7 @@ impl SledStore {
         }
         let state = state.map_err(|error| doubt(&error.to_string()))?;
         if state.hash() != meta.hash {
-            return Err(doubt("the rows do not add up to their hash"));
+            return Err(doubt("the rows do not match their hash"));
         }
         let membership = Arc::new(meta.membership.into_stored()?);
         let replicated = ReplicatedState { state, applied: meta.applied.map(Into::into), membership };
@@ -190,7 +189,7 @@ impl SledStore {
 /// and sled does not wait for the lock.
 fn wait_until_closed(dir: &Path) -> io::Result<()> {
     let Ok(file) = File::open(dir.join("db")) else { return Ok(()) };
-    let deadline = Instant::now() + CLOSING;
+    let deadline = Instant::now() + UNLOCK_TIMEOUT;
     loop {
         match file.try_lock() {
             Ok(()) => return Ok(()),
@@ -211,7 +210,7 @@ fn add(batch: &mut sled::Batch, Rewrite { bound, page }: &Rewrite) {
 
 fn open_page((key, value): (sled::IVec, sled::IVec)) -> io::Result<(RowKey, Vec<Row>)> {
     let rows = pages::rows(unseal(&key, &value)?)?;
-    let bound = RowKey::from_bytes(&key[1..]).ok_or_else(|| doubt("a key that is none"))?;
+    let bound = RowKey::from_bytes(&key[1..]).ok_or_else(|| doubt("malformed key"))?;
     Ok((bound, rows))
 }
 
@@ -224,7 +223,6 @@ pub(crate) fn seal(key: &[u8], value: &[u8]) -> Vec<u8> {
     out
 }
 
-/// The inverse of [`seal`].
 pub(crate) fn unseal<'a>(key: &[u8], sealed: &'a [u8]) -> Result<&'a [u8], DecodeError> {
     let (&version, rest) = sealed.split_first().ok_or(DecodeError::Empty)?;
     if version != VALUE_VERSION {

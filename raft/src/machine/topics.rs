@@ -63,24 +63,24 @@ impl Topics {
         for key in keys {
             any = true;
             match topics_of(key) {
-                Touched::Job(job) => {
+                ChangedItem::Job(job) => {
                     queue = true;
                     wake(&mut senders.by_topic, Topic::Job(job), index);
                 }
-                Touched::Worker(worker) => {
+                ChangedItem::Worker(worker) => {
                     queue = true;
                     wake(&mut senders.by_topic, Topic::Worker(worker), index);
                 }
-                Touched::Members => members = true,
-                Touched::Events => events = true,
-                Touched::MadeWorker(worker) => {
+                ChangedItem::Members => members = true,
+                ChangedItem::Events => events = true,
+                ChangedItem::MadeWorker(worker) => {
                     (queue, providers) = (true, true);
                     wake(&mut senders.by_topic, Topic::Worker(worker), index);
                 }
-                Touched::Providers => (queue, providers) = (true, true),
-                Touched::Queue => queue = true,
-                Touched::Schedules => schedules = true,
-                Touched::Nothing => {}
+                ChangedItem::Providers => (queue, providers) = (true, true),
+                ChangedItem::Queue => queue = true,
+                ChangedItem::Schedules => schedules = true,
+                ChangedItem::Nothing => {}
             }
         }
         let shared = [
@@ -103,7 +103,7 @@ impl Topics {
     }
 }
 
-enum Touched {
+enum ChangedItem {
     Job(JobId),
     Worker(WorkerId),
     Members,
@@ -115,7 +115,7 @@ enum Touched {
     Nothing,
 }
 
-fn topics_of(key: &RowKey) -> Touched {
+fn topics_of(key: &RowKey) -> ChangedItem {
     match key {
         RowKey::Job(job)
         | RowKey::Spec(job)
@@ -128,14 +128,14 @@ fn topics_of(key: &RowKey) -> Touched {
         | RowKey::Entries(job, _)
         | RowKey::Need(_, job)
         | RowKey::Values(job)
-        | RowKey::Tombstone(job) => Touched::Job(*job),
-        RowKey::Worker(worker) => Touched::Worker(*worker),
+        | RowKey::Tombstone(job) => ChangedItem::Job(*job),
+        RowKey::Worker(worker) => ChangedItem::Worker(*worker),
         RowKey::Cluster
         | RowKey::Member(_)
         | RowKey::Token(_)
         | RowKey::TokenUse(..)
         | RowKey::Identity(_)
-        | RowKey::ApiKey(_) => Touched::Members,
+        | RowKey::ApiKey(_) => ChangedItem::Members,
         RowKey::Meta
         | RowKey::Secret(_)
         | RowKey::SecretPart(..)
@@ -143,12 +143,12 @@ fn topics_of(key: &RowKey) -> Touched {
         | RowKey::Pipeline(_)
         | RowKey::PipelineFile(_)
         | RowKey::Template(_)
-        | RowKey::TemplateVersion(..) => Touched::Nothing,
-        RowKey::Limit(_) => Touched::Queue,
-        RowKey::Schedule(_) | RowKey::ScheduledWork(_) | RowKey::OpenRun(..) => Touched::Schedules,
-        RowKey::Events(..) => Touched::Events,
-        RowKey::MadeWorker(worker) => Touched::MadeWorker(*worker),
-        RowKey::Provider(_) | RowKey::Pool(_) => Touched::Providers,
+        | RowKey::TemplateVersion(..) => ChangedItem::Nothing,
+        RowKey::Limit(_) => ChangedItem::Queue,
+        RowKey::Schedule(_) | RowKey::ScheduledWork(_) | RowKey::OpenRun(..) => ChangedItem::Schedules,
+        RowKey::Events(..) => ChangedItem::Events,
+        RowKey::MadeWorker(worker) => ChangedItem::MadeWorker(*worker),
+        RowKey::Provider(_) | RowKey::Pool(_) => ChangedItem::Providers,
     }
 }
 

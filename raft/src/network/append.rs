@@ -65,7 +65,7 @@ where
     let (outgoing, body) = mpsc::channel::<RaftMessage>(OUTGOING);
     let mut last_empty = LastEmpty::default();
     last_empty.is_new(&first);
-    let unanswered = VecDeque::from([Unanswered::to(&first)]);
+    let unanswered = VecDeque::from([PendingRequest::to(&first)]);
     let first = peers.envelope(to, encode(first));
     outgoing.try_send(first).expect("the channel is new");
     let call = tokio::time::timeout(stall, client.append(ReceiverStream::new(body))).await;
@@ -100,14 +100,14 @@ struct Session {
     outgoing: Option<mpsc::Sender<RaftMessage>>,
     responses: Streaming<RaftMessage>,
     /// Requests that the follower has not answered, oldest first.
-    unanswered: VecDeque<Unanswered>,
+    unanswered: VecDeque<PendingRequest>,
     /// The content of the last request.
     last_empty: LastEmpty,
     stall: Duration,
 }
 
 /// A request without an answer.
-struct Unanswered {
+struct PendingRequest {
     /// When the request was sent, or when the answer to the request before it came: that answer was progress.
     since: Instant,
     /// The last entry up to which the follower's log matches if it accepts the request.
@@ -149,7 +149,7 @@ impl Session {
                     }
                 }
                 () = stalled => {
-                    let text = format!("the follower owes an answer for {:?}", self.stall);
+                    let text = format!("the follower has not answered for {:?}", self.stall);
                     return Some(Err(RPCError::Network(NetworkError::from_string(text))));
                 }
             }
@@ -169,7 +169,7 @@ impl Session {
                     return Err(RPCError::Network(NetworkError::from_string("the entries to send are purged")));
                 }
                 hodei_state::failpoint!("replicate::before-send");
-                self.unanswered.push_back(Unanswered::to(&request));
+                self.unanswered.push_back(PendingRequest::to(&request));
                 permit.send(bare(encode(request)));
             }
             None => (self.requests, self.outgoing) = (None, None),
@@ -208,7 +208,7 @@ impl Session {
     }
 }
 
-impl Unanswered {
+impl PendingRequest {
     fn to(request: &AppendEntriesRequest<TypeConfig>) -> Self {
         let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
         Self { since: Instant::now(), last }

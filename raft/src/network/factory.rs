@@ -24,7 +24,6 @@ use super::{
 };
 use crate::{machine::SnapshotFile, types::TypeConfig};
 
-/// Creates a [`Network`] for each peer.
 pub(crate) struct Factory {
     peers: Peers,
     stall: Duration,
@@ -150,7 +149,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
                 actual: actual.map(Into::into),
             })),
             TransferResponseV1::NotLeader { .. } | TransferResponseV1::Refused(_) => {
-                Err(RPCError::Network(NetworkError::from_string("an answer to another question")))
+                Err(RPCError::Network(NetworkError::from_string("unexpected response to a leadership transfer")))
             }
         }
     }

@@ -18,7 +18,6 @@ use crate::{
     types::TypeConfig,
 };
 
-/// Why a call failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CallError {
     #[error("the address of node {0} is not known")]
@@ -43,7 +42,6 @@ pub(super) fn rpc_error(error: CallError) -> RPCError<TypeConfig> {
     }
 }
 
-/// Access to all peers.
 #[derive(Clone)]
 pub(crate) struct Peers {
     pub(crate) me: NodeId,

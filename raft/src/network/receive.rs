@@ -20,13 +20,13 @@ use super::wire::{OffsetRequestV1, OffsetResponseV1, SnapshotIdV1, SnapshotPartV
 use crate::{
     codec,
     handle::Handle,
-    machine::{PayloadDigest, Pins, SnapshotFile, Steady, digest_of, hex},
+    machine::{PayloadDigest, Pins, SnapshotFile, SyncingWriter, digest_of, hex},
     os,
     types::{TypeConfig, Vote},
 };
 
 /// How long a sender may be silent before it counts as gone.
-const SILENCE: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Most bytes of a payload.
 const PAYLOAD_LIMIT: u64 = 64 << 20;
 
@@ -59,19 +59,19 @@ pub(super) async fn snapshot(
     mut parts: Streaming<RaftMessage>,
 ) -> Result<SnapshotResponseV1, Status> {
     let SnapshotPartV1::Begin { vote, id, .. } = decode(first)? else {
-        return Err(Status::invalid_argument("a snapshot begins with its description"));
+        return Err(Status::invalid_argument("the snapshot stream does not start with a header"));
     };
     let token = handle.inner.snapshots.token();
     let pins = Arc::new(Pins::new(handle.inner.replica.clone(), token));
     let path = partial(handle, &id);
     let mut receiver = Receiver::open(handle, path.clone(), &id).await?;
     loop {
-        let message = tokio::time::timeout(SILENCE, parts.message())
+        let message = tokio::time::timeout(IDLE_TIMEOUT, parts.message())
             .await
-            .map_err(|_| Status::deadline_exceeded("the sender is silent"))??;
+            .map_err(|_| Status::deadline_exceeded("timed out waiting for the sender"))??;
         let Some(message) = message else { break };
         receiver = match decode(&message)? {
-            SnapshotPartV1::Begin { .. } => return Err(Status::invalid_argument("a second beginning")),
+            SnapshotPartV1::Begin { .. } => return Err(Status::invalid_argument("duplicate snapshot header")),
             SnapshotPartV1::File { offset, crc, bytes } => blocking(move || receiver.file(offset, crc, &bytes)).await?,
             SnapshotPartV1::Payload { digest, offset, len, bytes } => {
                 let pins = pins.clone();
@@ -106,7 +106,7 @@ pub(super) async fn snapshot(
 }
 
 struct Receiver {
-    file: Steady,
+    file: SyncingWriter,
     path: PathBuf,
     at: u64,
     len: u64,
@@ -130,15 +130,15 @@ impl Receiver {
     fn resume(path: PathBuf, len: u64, payloads: PathBuf) -> io::Result<Self> {
         let file = OpenOptions::new().create(true).append(true).open(&path)?;
         let at = file.metadata()?.len();
-        Ok(Self { file: Steady::new(file), path, at, len, payloads, payload: None })
+        Ok(Self { file: SyncingWriter::new(file), path, at, len, payloads, payload: None })
     }
 
     fn file(mut self, offset: u64, crc: u32, bytes: &Bytes) -> io::Result<Self> {
         if offset != self.at || self.at + bytes.len() as u64 > self.len {
-            return Err(invalid("a piece that does not fit"));
+            return Err(invalid("snapshot chunk out of range"));
         }
         if crc32c::crc32c(bytes) != crc {
-            return Err(invalid("a damaged piece"));
+            return Err(invalid("damaged snapshot chunk"));
         }
         self.file.write_all(bytes)?;
         hodei_state::failpoint!("snapshot::receiving");
@@ -152,7 +152,7 @@ impl Receiver {
         }
         let (current, mut content) = self.payload.take().unwrap_or((digest, Vec::new()));
         if current != digest || offset != content.len() as u64 || offset + bytes.len() as u64 > len {
-            return Err(invalid("a payload's piece that does not fit"));
+            return Err(invalid("payload chunk out of range"));
         }
         content.extend_from_slice(bytes);
         if (content.len() as u64) < len {
@@ -160,7 +160,7 @@ impl Receiver {
             return Ok(self);
         }
         if digest_of(&content) != digest {
-            return Err(invalid("a payload that is not what it is named"));
+            return Err(invalid("a payload does not match its digest"));
         }
         crate::machine::write_payload(&self.payloads, &digest, &content)?;
         Ok(self)
@@ -170,7 +170,7 @@ impl Receiver {
     /// continuing the transfer could never repair it.
     fn finish(self) -> io::Result<(openraft::alias::SnapshotMetaOf<TypeConfig>, SnapshotFile)> {
         if self.at != self.len || self.payload.is_some() {
-            return Err(invalid("pieces are missing"));
+            return Err(invalid("snapshot chunks are missing"));
         }
         self.file.sync_all()?;
         crate::machine::sync_dir(&self.payloads)?;

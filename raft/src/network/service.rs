@@ -37,13 +37,13 @@ use crate::{
 };
 
 /// Time limit for the first message of a stream.
-const FIRST: Duration = Duration::from_secs(5);
+const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Most forwarded commands of one peer that are under way at once.
 const FORWARDED: usize = 16 * 1024;
 /// Most answers in one message.
 const ANSWERS: usize = 1024;
 /// Longest time that a forwarded command may wait.
-const LONGEST: Duration = Duration::from_secs(300);
+const MAX_FORWARD_TIMEOUT: Duration = Duration::from_secs(300);
 
 type Messages = Pin<Box<dyn Stream<Item = Result<RaftMessage, Status>> + Send>>;
 
@@ -75,9 +75,9 @@ impl Service {
 
     /// Reads and checks the first message of a stream.
     async fn first(&self, stream: &mut Streaming<RaftMessage>) -> Result<RaftMessage, Status> {
-        let first = tokio::time::timeout(FIRST, stream.message())
+        let first = tokio::time::timeout(FIRST_MESSAGE_TIMEOUT, stream.message())
             .await
-            .map_err(|_| Status::deadline_exceeded("the stream says nothing"))??
+            .map_err(|_| Status::deadline_exceeded("timed out waiting for the first message"))??
             .ok_or_else(|| Status::invalid_argument("the stream is empty"))?;
         self.handle.inner.peers.check(&first).map_err(|status| *status)?;
         Ok(first)
@@ -257,7 +257,7 @@ fn carry_out(handle: Handle, forwarded: ForwardedV1) -> BoxFuture<'static, (u64,
     if let Err(why) = allowed {
         return futures::future::ready((id, ForwardAnswerV1::NotDone(NotDoneV1::Malformed(why)))).boxed();
     }
-    let deadline = Instant::now() + Duration::from_millis(timeout_ms).min(LONGEST);
+    let deadline = Instant::now() + Duration::from_millis(timeout_ms).min(MAX_FORWARD_TIMEOUT);
     async move { (id, handle.submit_forwarded(command, deadline).await.into()) }.boxed()
 }
 

@@ -36,7 +36,7 @@ const AHEAD: usize = 4;
 const TAIL: u64 = 4096;
 
 /// How long to wait for the follower's reason after it has ended the transfer.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+const ABORT_REASON_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Sends `snapshot` to the follower `to`. `time_limit` is the time limit for each piece and for the answer.
 pub(super) async fn send(
@@ -69,7 +69,7 @@ pub(super) async fn send(
             answer = &mut answered => return answer,
             pumped = pump => if let Err(error) = pumped {
                 // If the follower gave a reason, return that: it says more than the end of the transfer.
-                let answer = tokio::time::timeout(LAST_WORDS, answered).await;
+                let answer = tokio::time::timeout(ABORT_REASON_TIMEOUT, answered).await;
                 return answer.unwrap_or_else(|_| Err(tonic::Status::aborted(error.to_string())));
             },
         }
@@ -103,7 +103,8 @@ async fn pump(
     }
     for position in missing {
         let digest = file.digests.get(*position as usize).copied();
-        let digest = digest.ok_or_else(|| std::io::Error::other("the follower lacks what was not offered"))?;
+        let digest =
+            digest.ok_or_else(|| std::io::Error::other("the follower requested a payload that was not offered"))?;
         let payload = read_payload(file, digest).await?;
         let len = payload.len() as u64;
         let mut at = 0;
@@ -121,7 +122,7 @@ async fn put(parts: &mpsc::Sender<RaftMessage>, message: RaftMessage, time_limit
     match tokio::time::timeout(time_limit, parts.send(message)).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(_)) => Err(std::io::Error::other("the follower ended the transfer")),
-        Err(_) => Err(std::io::Error::other("the follower does not take the snapshot")),
+        Err(_) => Err(std::io::Error::other("timed out sending the snapshot to the follower")),
     }
 }
 

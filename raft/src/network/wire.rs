@@ -30,7 +30,6 @@ pub enum AppendResponseV1 {
     HigherVote(VoteV1),
 }
 
-/// A request for a vote or a pre-vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoteRequestV1 {
     /// The candidate's vote.
@@ -41,18 +40,15 @@ pub struct VoteRequestV1 {
     pub transfer: bool,
 }
 
-/// The answer to a [`VoteRequestV1`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoteResponseV1 {
     /// The voter's vote after it saw the request.
     pub vote: VoteV1,
-    /// Whether the vote is granted.
     pub granted: bool,
     /// The last entry of the voter's log.
     pub last: Option<LogIdV1>,
 }
 
-/// A request to hand over leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TransferRequestV1 {
     /// The leader asks its successor to stand for election now.
@@ -71,7 +67,6 @@ pub enum TransferRequestV1 {
     },
 }
 
-/// The answer to a [`TransferRequestV1`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TransferResponseV1 {
     /// The transfer has begun.
@@ -113,13 +108,11 @@ pub struct SnapshotIdV1 {
 /// Asks the receiver how much of a snapshot it already has, and which payloads it lacks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OffsetRequestV1 {
-    /// The snapshot file.
     pub id: SnapshotIdV1,
     /// SHA-256 of each payload that the snapshot refers to.
     pub digests: Vec<[u8; 32]>,
 }
 
-/// The answer to an [`OffsetRequestV1`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OffsetResponseV1 {
     /// Offset in the file from which to send.
@@ -135,9 +128,7 @@ pub enum SnapshotPartV1 {
     Begin {
         /// The leader's vote.
         vote: VoteV1,
-        /// The snapshot file.
         id: SnapshotIdV1,
-        /// The membership in the snapshot.
         membership: StoredMembershipV1,
     },
     /// Bytes of the snapshot file.
@@ -176,7 +167,6 @@ pub struct ForwardRequestV1 {
     pub commands: Vec<ForwardedV1>,
 }
 
-/// A forwarded command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForwardedV1 {
     /// Id of the command, chosen by the sender.
@@ -187,21 +177,18 @@ pub struct ForwardedV1 {
     pub command: Bytes,
 }
 
-/// Answers to forwarded commands.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForwardResponseV1 {
     /// Pairs of the command's id and the answer.
     pub answers: Vec<(u64, ForwardAnswerV1)>,
 }
 
-/// The result of a forwarded command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ForwardAnswerV1 {
     /// The command was applied.
     Done {
         /// The log entry that contains the command.
         at: LogIdV1,
-        /// The outcome of the command.
         outcome: Outcome,
     },
     /// This node certainly did not append the command.
@@ -210,16 +197,13 @@ pub enum ForwardAnswerV1 {
     Unknown(String),
 }
 
-/// Why a command was not appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NotDoneV1 {
     /// The leader has not heard from a majority.
     NoQuorum(String),
     /// This node does not lead, or is not ready yet.
     NoLeader,
-    /// Too many commands are waiting.
     Overloaded,
-    /// This node is stopping.
     Stopped,
     /// This node cannot read the command.
     Malformed(String),
@@ -229,7 +213,6 @@ pub enum NotDoneV1 {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadRequestV1;
 
-/// The answer to a [`ReadRequestV1`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReadResponseV1 {
     /// The read index. A node that has applied this entry has every write that was acknowledged before the request.
@@ -238,7 +221,6 @@ pub enum ReadResponseV1 {
     NotConfirmed(String),
 }
 
-/// Asks a node about itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeRequestV1 {
     /// Lowest index of the hashes to return.

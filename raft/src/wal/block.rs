@@ -11,7 +11,6 @@ pub(crate) const BLOCK_BYTES: usize = 4096;
 
 const PREFIX: usize = 20;
 
-/// Why a block cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BlockError {
     /// The block is missing, torn or damaged.

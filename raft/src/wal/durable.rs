@@ -35,7 +35,6 @@ pub(super) fn closed() -> io::Error {
 }
 
 impl Durable {
-    /// The durable point now.
     #[must_use]
     pub fn now(&self) -> DurablePoint {
         self.shared.state.lock().0

@@ -16,17 +16,18 @@ pub const THREAD_PANICKED: &str = "HODEI-STORAGE-003";
 /// A failed operation on the log's files. Nothing may be acknowledged after it.
 #[derive(Debug)]
 pub struct Failure {
-    /// The error code for operators.
     pub code: &'static str,
-    /// The operation that failed.
     pub what: String,
-    /// The error of the operating system.
     pub source: io::Error,
 }
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}: {}; ending at once, nothing unconfirmed was acknowledged", self.code, self.what, self.source)
+        write!(
+            f,
+            "{} {}: {}; exiting immediately, nothing unconfirmed was acknowledged",
+            self.code, self.what, self.source
+        )
     }
 }
 

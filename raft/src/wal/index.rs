@@ -25,7 +25,6 @@ const GAP_BYTES: u64 = 4096;
 /// Most bytes in one read, unless one record is larger.
 const RUN_BYTES: u64 = 1 << 20;
 
-/// The index row of one entry.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct IndexEntry {
     pub(crate) term: u64,
@@ -35,7 +34,6 @@ pub(crate) struct IndexEntry {
     pub(crate) position: Option<RecordPosition>,
 }
 
-/// The position of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RecordPosition {
     /// Base of its segment.

@@ -131,7 +131,7 @@ fn read_slot(file: &impl File, number: u64) -> Result<Option<(u64, Mark)>, OpenE
         }
         Ok(_) | Err(BlockError::Damaged) => Ok(None),
         Err(BlockError::Newer(version)) => {
-            let what = format!("the high-water mark is of version {version}, this program knows {VERSION}");
+            let what = format!("the high-water mark has version {version}, but this program supports {VERSION}");
             Err(OpenError::quarantined(Quarantine::Newer, what))
         }
     }

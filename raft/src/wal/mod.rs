@@ -71,7 +71,6 @@ pub type Lsn = u64;
 pub struct EntryId {
     /// The term of the leader that proposed the entry.
     pub term: u64,
-    /// The index of the entry.
     pub index: u64,
 }
 
@@ -81,12 +80,9 @@ impl fmt::Display for EntryId {
     }
 }
 
-/// A vote for a node in a term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Vote {
-    /// The term.
     pub term: u64,
-    /// The node voted for.
     pub node: u64,
     /// Whether a quorum granted it.
     pub committed: bool,
@@ -141,26 +137,19 @@ impl Quarantine {
     }
 }
 
-/// Why a log cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// This replica has lost data that it acknowledged, or cannot tell whether it has. It must neither vote nor serve.
     /// A retry does not help.
     #[error("{}: {what}", reason.code())]
     Quarantined {
-        /// The kind of damage.
         reason: Quarantine,
         /// What is damaged and where, for the operator.
         what: String,
     },
     /// An operation on the disk failed. No data is known to be lost.
     #[error("{what}: {source}")]
-    Io {
-        /// The operation that failed.
-        what: String,
-        /// The error of the operating system.
-        source: io::Error,
-    },
+    Io { what: String, source: io::Error },
 }
 
 impl OpenError {

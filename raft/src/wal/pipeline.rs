@@ -145,13 +145,11 @@ impl<F: Fs> Wal<F> {
         Ok(lsn)
     }
 
-    /// The indexes of the entries in the log.
     #[must_use]
     pub fn range(&self) -> Range<u64> {
         self.index.lock().range()
     }
 
-    /// The last entry that was purged.
     #[must_use]
     pub fn purged(&self) -> Option<EntryId> {
         self.index.lock().purged

@@ -80,21 +80,17 @@ impl From<Bytes> for Body {
 pub enum Record {
     /// Adds an entry at the end of the log.
     Append {
-        /// Term and index of the entry.
         id: EntryId,
         /// The encoded content.
         body: Body,
     },
-    /// Replaces the vote.
     Vote(Vote),
     /// Removes the entries from this index on.
     Truncate {
-        /// The first index to remove.
         from: u64,
     },
     /// Removes the entries up to this one. The log then counts as reaching at least this entry.
     Purge {
-        /// The last entry to remove.
         upto: EntryId,
     },
 }
@@ -214,7 +210,6 @@ pub fn seal(record: &mut [u8], salt: u32) {
 pub struct Found {
     pub(crate) lsn: Lsn,
     pub(crate) chain: u128,
-    /// Which [`Record`] it is.
     pub kind: u8,
     /// What [`Record::decode`] takes.
     pub payload: Bytes,

@@ -27,9 +27,7 @@ pub struct Recovered {
     pub above_mark: u64,
     /// Whether other bytes followed the last valid record. They come from a torn write and were cut off.
     pub torn: bool,
-    /// The newest vote.
     pub vote: Option<Vote>,
-    /// The last entry that was purged.
     pub purged: Option<EntryId>,
     /// The last entry, or the last purged one if the log is empty.
     pub last: Option<EntryId>,
@@ -37,13 +35,9 @@ pub struct Recovered {
 
 /// An open log whose threads do not run yet.
 pub struct Opened<F: Fs> {
-    /// The writer at the end of the log.
     pub engine: Engine<F>,
-    /// The file of the high-water mark.
     pub mark: MarkFile<F::File>,
-    /// The index of the entries.
     pub index: Index<F::File>,
-    /// What the log contained.
     pub recovered: Recovered,
 }
 
@@ -240,7 +234,7 @@ impl<F: File> Replay<F> {
 
     fn record(&mut self, found: &Found, position: RecordPosition) -> Result<(), OpenError> {
         let Some(record) = Record::decode(found.kind, &found.payload) else {
-            let what = format!("record {} is of a kind or version that this program does not know", found.lsn);
+            let what = format!("record {} has a kind or version that this program does not support", found.lsn);
             return Err(OpenError::quarantined(Quarantine::Newer, what));
         };
         self.summary.accept(&record, found.chain).map_err(|violation| {

@@ -84,7 +84,7 @@ impl Reader {
                     self.meet(&summary);
                 }
                 _ => {
-                    self.salvaged.damage.push(format!("record {} makes no sense", found.lsn));
+                    self.salvaged.damage.push(format!("record {} is invalid", found.lsn));
                     break;
                 }
             }

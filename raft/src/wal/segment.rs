@@ -43,7 +43,6 @@ pub struct Segment<F> {
     pub(crate) salt: u32,
     /// Size in bytes.
     pub(crate) size: u64,
-    /// The file.
     pub(crate) file: F,
 }
 
@@ -154,7 +153,6 @@ impl<F: File> Prepared<F> {
         fs.remove(&self.path).map_err(Failure::write("remove an unused segment"))
     }
 
-    /// The salt of its records.
     pub(crate) fn salt(&self) -> u32 {
         self.salt
     }
@@ -216,7 +214,7 @@ pub(crate) fn load<D: Fs>(fs: &D, dir: &Path, base: Lsn) -> Result<Loaded<D::Fil
             Err(OpenError::quarantined(Quarantine::Damaged, format!("the header of segment {name} is damaged")))
         }
         Err(BlockError::Newer(version)) => {
-            let what = format!("segment {name} is of version {version}, this program knows {VERSION}");
+            let what = format!("segment {name} has version {version}, but this program supports {VERSION}");
             Err(OpenError::quarantined(Quarantine::Newer, what))
         }
     }

@@ -13,9 +13,7 @@ pub struct LogSummary {
     pub lsn: Lsn,
     /// Hash over the whole history up to that record. An empty log has a random number here, which no other log shares.
     pub chain: u128,
-    /// The newest vote.
     pub vote: Option<Vote>,
-    /// The last entry that was purged.
     pub purged: Option<EntryId>,
     /// The indexes of the entries that are present.
     pub live: Range<u64>,
@@ -25,21 +23,11 @@ pub struct LogSummary {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
     /// An entry that would leave a gap.
-    #[error("entry {found} where {expected} must follow")]
-    Hole {
-        /// The index that must come next.
-        expected: u64,
-        /// The entry that was found.
-        found: EntryId,
-    },
+    #[error("expected entry {expected}, found {found}")]
+    Hole { expected: u64, found: EntryId },
     /// A purge up to an earlier entry than the last purge.
     #[error("a purge up to {found} after one up to {purged}")]
-    Purged {
-        /// The entry of the last purge.
-        purged: EntryId,
-        /// The entry of the purge that was found.
-        found: EntryId,
-    },
+    Purged { purged: EntryId, found: EntryId },
 }
 
 impl LogSummary {

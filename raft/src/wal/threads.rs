@@ -216,7 +216,6 @@ impl<F: Fs> SegmentPreparer<F> {
     }
 }
 
-/// Removes segments without live entries.
 pub(super) struct SegmentRemover<F: Fs> {
     pub(super) store: Store<F>,
     pub(super) index: Arc<Mutex<Index<F::File>>>,

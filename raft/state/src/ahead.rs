@@ -1,4 +1,4 @@
-//! Assigns short jobs before their worker has room, so that it never waits for the scheduler.
+//! Assigns short jobs before their worker has a free slot, so that it never waits for the scheduler.
 //!
 //! Between the end of a job and the start of the next one on the same slot lie two log entries and several messages.
 //! For a job that takes a millisecond, that is most of the time. So a worker that has just ended many jobs gets as many

@@ -46,11 +46,9 @@ const MAX_WAITING: u32 = 10_000;
 /// The numbers `first`, `first + step`, … of `count` tasks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskNumbers {
-    /// The number of the first task.
     pub first: u32,
     /// The difference between two numbers.
     pub step: u32,
-    /// How many tasks there are.
     pub count: u32,
 }
 
@@ -72,11 +70,9 @@ pub struct TaskSet {
 pub struct Entries {
     /// The position of the first task that gets one of them.
     pub first: u32,
-    /// How many there are.
     pub count: u32,
     /// The entries ([`join_entries`]).
     pub body: Body,
-    /// For later fields.
     pub more: More,
 }
 
@@ -87,20 +83,15 @@ pub enum TaskState {
     Open,
     /// Its job waits for another attempt, or runs.
     Started,
-    /// It succeeded.
     Succeeded,
-    /// It failed.
     Failed,
-    /// It was cancelled.
     Cancelled,
-    /// It timed out.
     Timeout,
 }
 
 /// The row of an array.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Array {
-    /// Its job.
     pub job: JobId,
     /// The numbers of its tasks. They grow.
     pub numbers: Vec<TaskNumbers>,
@@ -122,14 +113,12 @@ pub struct Array {
     pub removed: u32,
     /// How the first task that did not succeed has ended. A failure goes before a cancelled task.
     pub failure: Option<Box<Reason>>,
-    /// For later fields.
     pub more: More,
 }
 
 /// The entries of an array that have come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArrivedEntries {
-    /// How many.
     pub count: u32,
     /// Their size.
     pub bytes: u64,
@@ -140,13 +129,11 @@ pub struct ArrivedEntries {
 /// Numbers of tasks. The rest of `all` was never started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskCounts {
-    /// All tasks.
     pub all: u32,
     /// Tasks that wait for another attempt.
     pub waiting: u32,
     /// Tasks with a live attempt.
     pub live: u32,
-    /// Tasks that succeeded.
     pub succeeded: u32,
     /// Tasks that failed or timed out.
     pub failed: u32,
@@ -338,7 +325,6 @@ pub fn join_entries<'a>(entries: impl IntoIterator<Item = &'a str>) -> Vec<u8> {
     entries.into_iter().flat_map(|entry| entry.bytes().chain([END_OF_ENTRY])).collect()
 }
 
-/// The entries in a body.
 pub fn split_entries(body: &[u8]) -> impl Iterator<Item = String> {
     body.split(|byte| *byte == END_OF_ENTRY).map(|entry| String::from_utf8_lossy(entry).into_owned())
 }
@@ -351,7 +337,6 @@ pub fn entry_at(body: &[u8], at: usize) -> Option<&str> {
 }
 
 impl Entries {
-    /// The size of these entries.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         match &self.body {
@@ -365,10 +350,10 @@ impl Entries {
 pub(crate) fn check_entries(array: &Array, come: ArrivedEntries, entries: &Entries) -> Result<(), Invalid> {
     let bytes = entries.bytes();
     let fits = bytes <= MAX_PART as u64 && entries.count > 0 && come.parts < MAX_PARTS;
-    check(fits, "array.entries", "parts of at most 64 KiB, and not too many of them")?;
+    check(fits, "array.entries", "non-empty parts of at most 64 KiB, within the limit on their number")?;
     check(come.bytes.saturating_add(bytes) <= MAX_ENTRY_BYTES, "array.entries", "at most 64 MiB")?;
     let all = come.count.checked_add(entries.count);
-    check(all.is_some_and(|all| all <= array.tasks.all), "array.entries", "as many as there are tasks")
+    check(all.is_some_and(|all| all <= array.tasks.all), "array.entries", "no more entries than tasks")
 }
 
 /// Checks the numbers of an array's tasks.

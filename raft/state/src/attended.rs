@@ -1,4 +1,4 @@
-//! Jobs in which a person takes part: they type into the job, or look at what is left of it after a failure.
+//! Interactive ("attended") jobs: a user types into the job, or inspects it after a failure.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,7 +8,7 @@ use crate::{
 };
 
 /// The longest time for which a failed job is kept.
-const LONGEST_KEEP_MS: u64 = 24 * 3_600 * 1_000;
+const MAX_KEEP_DURATION_MS: u64 = 24 * 3_600 * 1_000;
 /// The longest name of a kind of terminal, in bytes.
 const LONGEST_KIND: usize = 64;
 
@@ -21,7 +21,6 @@ pub struct Attended {
     pub terminal: Option<Terminal>,
     /// How long the job stays after a failure, so that somebody can look into it.
     pub keep_on_failure_ms: u64,
-    /// For later fields.
     pub more: More,
 }
 
@@ -30,9 +29,7 @@ pub struct Attended {
 pub struct Terminal {
     /// Its kind, for `TERM`.
     pub kind: String,
-    /// Its height.
     pub rows: u16,
-    /// Its width.
     pub columns: u16,
 }
 
@@ -44,6 +41,6 @@ impl Attended {
     pub fn check(&self) -> Result<(), Invalid> {
         let is_kind = |kind: &str| kind.len() <= LONGEST_KIND && kind.chars().all(|letter| letter.is_ascii_graphic());
         check(self.terminal.as_ref().is_none_or(|terminal| is_kind(&terminal.kind)), "term", "at most 64 letters")?;
-        check(self.keep_on_failure_ms <= LONGEST_KEEP_MS, "keep_on_failure", "at most 24h")
+        check(self.keep_on_failure_ms <= MAX_KEEP_DURATION_MS, "keep_on_failure", "at most 24h")
     }
 }

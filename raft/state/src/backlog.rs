@@ -34,7 +34,6 @@ const MAX_PROBES: usize = 200_000;
 /// Maximum number of priorities listed, from the highest on.
 const MAX_PRIORITIES: usize = 100;
 
-/// A summary of the whole queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Backlog {
     /// Number of jobs by state.
@@ -74,7 +73,6 @@ pub struct ClassStatus {
     pub priorities: (i32, i32),
     /// The first job of the class in the queue.
     pub first: JobId,
-    /// When the first job was submitted.
     pub first_submitted_at: Millis,
     /// What blocks the first job; `None`: nothing.
     pub blocker: Option<Blocker>,
@@ -89,11 +87,8 @@ pub struct ClassStatus {
 /// Number of workers, without those that are terminated or removed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WorkerCounts {
-    /// Workers that take jobs.
     pub ready: u64,
-    /// Workers that are being drained.
     pub draining: u64,
-    /// Workers that are set aside.
     pub set_aside: u64,
     /// Workers that lack something that every job needs, such as disk space.
     pub lacking: u64,

@@ -37,13 +37,12 @@ use crate::{
 };
 
 /// How long jobs of lower priority may pass a job that cannot start.
-const LOWER_MS: u64 = 2_000;
+const LOWER_PRIORITY_PASS_PERIOD_MS: u64 = 2_000;
 /// How long jobs of the same priority may.
-const SAME_MS: u64 = 60_000;
+const SAME_PRIORITY_PASS_PERIOD_MS: u64 = 60_000;
 /// How long a worker is kept before the choice is made again. This doubles each time.
-const KEPT_MS: u64 = 60_000;
+const INITIAL_HOLD_DURATION_MS: u64 = 60_000;
 
-/// See the module.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Blocked {
     waiting: OrdMap<Class, Waiting>,
@@ -87,14 +86,24 @@ pub(crate) struct Waiting {
 
 impl Waiting {
     fn new(order: Order, now: Mono) -> Self {
-        let (limits, choose_at) = (Vec::new(), now.plus(LOWER_MS));
-        Self { order, since: now, limits, needs_capacity: false, target: None, choose_at, holds_ms: KEPT_MS }
+        let (limits, choose_at) = (Vec::new(), now.plus(LOWER_PRIORITY_PASS_PERIOD_MS));
+        Self {
+            order,
+            since: now,
+            limits,
+            needs_capacity: false,
+            target: None,
+            choose_at,
+            holds_ms: INITIAL_HOLD_DURATION_MS,
+        }
     }
 
     fn meet(&mut self, obstacle: &Obstacle) {
         match obstacle {
             // A worker that was chosen while the job waited for a limit may no longer be the best.
-            Obstacle::Capacity if !self.needs_capacity => self.choose_at = self.since.plus(LOWER_MS),
+            Obstacle::Capacity if !self.needs_capacity => {
+                self.choose_at = self.since.plus(LOWER_PRIORITY_PASS_PERIOD_MS);
+            }
             Obstacle::Capacity => {}
             Obstacle::Limits(full) => match self.limits.iter().position(|limit| full.contains(limit)) {
                 Some(at) => self.limits.truncate(at + 1),
@@ -110,19 +119,23 @@ impl Waiting {
         self.target = target;
         self.choose_at = now.plus(match target {
             // The pool may fail at any time.
-            Some(Target::Pool) => LOWER_MS,
+            Some(Target::Pool) => LOWER_PRIORITY_PASS_PERIOD_MS,
             Some(Target::Worker(_)) if self.needs_capacity => {
                 let holds_ms = self.holds_ms;
                 self.holds_ms = holds_ms.saturating_mul(2);
                 holds_ms
             }
-            _ => KEPT_MS,
+            _ => INITIAL_HOLD_DURATION_MS,
         });
     }
 
     /// Jobs after this place in the queue may not use what is reserved.
     pub(crate) fn before(&self, now: Mono) -> Order {
-        if now >= self.since.plus(SAME_MS) { self.order } else { (self.order.0, u64::MAX, u32::MAX) }
+        if now >= self.since.plus(SAME_PRIORITY_PASS_PERIOD_MS) {
+            self.order
+        } else {
+            (self.order.0, u64::MAX, u32::MAX)
+        }
     }
 }
 

@@ -21,16 +21,13 @@ const MAX_BODY: usize = 8 * 1024 * 1024;
 /// Most rows and commands are shorter. To let a vector grow step by step would cost more than to encode them.
 const USUAL: usize = 1024;
 
-/// Why bytes could not be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
-    /// There are no bytes.
     #[error("the record is empty")]
     Empty,
     /// A later release wrote the record.
     #[error("record version {0} is not known to this build")]
     Version(u8),
-    /// Bytes remain after the record.
     #[error("{0} bytes remain after the record")]
     Trailing(usize),
     /// Any other error, as reported by bincode.
@@ -55,12 +52,10 @@ pub fn decode_execution(bytes: &[u8]) -> Result<Execution, CodecError> {
     decode::<_, MAX_BODY>(bytes)
 }
 
-/// Encodes the value of a row.
 pub(crate) fn encode_row<T: Serialize>(value: &T) -> Vec<u8> {
     encode(value)
 }
 
-/// The length of an encoded value.
 pub(crate) fn encoded_len<T: Serialize>(value: &T) -> usize {
     let mut writer = bincode::enc::write::SizeWriter::default();
     bincode::serde::encode_into_writer(value, &mut writer, bincode::config::standard())
@@ -103,7 +98,6 @@ pub(crate) fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> Result<T, CodecErro
     Ok(value)
 }
 
-/// Encodes one value as a record.
 pub(crate) fn encode<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(USUAL);
     bytes.push(VERSION);

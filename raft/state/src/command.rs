@@ -3,11 +3,14 @@
 
 mod batch;
 mod jobs;
+mod keys;
+mod limits;
 mod members;
 mod pipelines;
 mod providers;
-mod queueing;
+mod schedules;
 mod secrets;
+mod templates;
 mod workers;
 
 use serde::{Deserialize, Serialize};
@@ -23,20 +26,28 @@ use crate::{
 };
 
 pub use batch::{decode_batch, encode_batch};
-pub use jobs::SubmitJob;
+pub use jobs::{SetPriority, SubmitJob};
+pub use keys::CreateKey;
+pub use limits::PutLimit;
 pub use members::{CreateToken, Init, NodeHello, ReplaceNode, RetireNode, UseToken};
-pub use pipelines::{AddEntries, CreateKey, CreatePipeline, StartJob, StartPipeline, SubmitOnTerms};
+pub use pipelines::{AddEntries, CreatePipeline, StartJob, StartPipeline, SubmitOnTerms};
 pub use providers::{PutPool, PutProvider, WantWorker};
-pub use queueing::{Fire, Fired, Named, PauseSchedule, PutLimit, PutSchedule, PutTemplate, SetPriority, SettleRuns};
+pub use schedules::{Fire, Fired, PauseSchedule, PutSchedule, SettleRuns};
 pub use secrets::PutSecret;
+pub use templates::PutTemplate;
 pub use workers::{DrainWorker, JobFinished, OpenSession, PlacePart};
 
-/// A command and its caller.
+/// Removes a limit, a schedule or a template.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RemoveByName {
+    pub name: String,
+    pub more: More,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Envelope {
     /// The party that asks for the command. `apply` checks that it is not revoked and may give this command.
     pub caller: Caller,
-    /// The requested change.
     pub command: Command,
 }
 
@@ -50,19 +61,14 @@ pub enum Command {
     NodeHello(NodeHello),
     /// Removes a member for good. The reconcile loop then removes the node from the Raft membership.
     RemoveNode {
-        /// The node.
         node: NodeId,
     },
     /// Raises the feature level of the cluster: every member can now read commands of this level.
     SetFeatureLevel {
-        /// The level.
         level: u32,
     },
-    /// Creates an enrolment token.
     CreateToken(CreateToken),
-    /// Revokes a token.
     RevokeToken {
-        /// The token.
         token: TokenId,
     },
     /// Registers a party by a token.
@@ -70,9 +76,7 @@ pub enum Command {
 
     /// Submits a job and puts it in the queue.
     SubmitJob(Box<SubmitJob>),
-    /// Requests that a job be cancelled.
     CancelJob {
-        /// The job.
         job: JobId,
         /// At most 256 bytes.
         reason: String,
@@ -99,12 +103,10 @@ pub enum Command {
     },
     /// The leader reports that an attempt's lease has expired.
     AttemptLost {
-        /// The attempt.
         attempt: AttemptRef,
     },
     /// The leader reports that an attempt should have timed out long ago.
     AttemptOverdue {
-        /// The attempt.
         attempt: AttemptRef,
     },
 
@@ -133,7 +135,6 @@ pub enum Command {
     },
     /// The process of an attempt has started.
     JobStarted {
-        /// The attempt.
         attempt: AttemptRef,
         /// The session that reports it.
         by: SessionRef,
@@ -142,16 +143,13 @@ pub enum Command {
     },
     /// The session has not started the attempt and never will.
     JobDeclined {
-        /// The attempt.
         attempt: AttemptRef,
         /// The session that reports it.
         by: SessionRef,
         /// The reason given by the agent.
         reason: String,
     },
-    /// The attempt ended.
     JobResult {
-        /// The attempt.
         attempt: AttemptRef,
         /// The session that reports it.
         by: SessionRef,
@@ -164,7 +162,6 @@ pub enum Command {
     },
     /// Records where another part of an attempt's log is. Accepted for ended attempts too.
     PlaceLog {
-        /// The attempt.
         attempt: AttemptRef,
         /// Where this part of the log is.
         part: PlacePart,
@@ -174,19 +171,15 @@ pub enum Command {
     DrainWorker(DrainWorker),
     /// The leader reports that the deadline of a drain has passed.
     DrainOverdue {
-        /// The worker.
         worker: WorkerId,
-        /// The nonce of the drain.
         nonce: u128,
     },
     /// The worker gets jobs again, whether it was drained or set aside. Attempts that are already taken back stay so.
     UndrainWorker {
-        /// The worker.
         worker: WorkerId,
     },
     /// Removes a worker for good. Its identity is revoked, and its key cannot be registered again.
     RemoveWorker {
-        /// The worker.
         worker: WorkerId,
         /// Remove the worker even if it has live attempts. This does not end them: their leases are no longer extended,
         /// and they end when the leases expire.
@@ -210,21 +203,18 @@ pub enum Command {
     /// The scheduler's decision to end an attempt for a job of higher priority. `apply` checks the priorities and the
     /// budget again.
     Preempt {
-        /// The attempt.
         attempt: AttemptRef,
         /// The job that needs the capacity.
         for_job: JobId,
     },
     /// Creates a secret, or a new version of a secret.
     PutSecret(Box<PutSecret>),
-    /// Removes a secret.
     RemoveSecret {
         /// The id of its newest version.
         secret: SecretId,
     },
     /// The leader reports that a worker has been set aside for long enough.
     SetAsideOver {
-        /// The worker.
         worker: WorkerId,
     },
     /// A member may have lost Raft votes and log entries, so it continues under a new id. The old id is revoked at
@@ -241,17 +231,14 @@ pub enum Command {
     RevokePerson {
         /// Whom to revoke.
         person: UserId,
-        /// For later fields.
         more: More,
     },
     /// The session has not started the attempt and never will, because its worker lacks something that every job needs,
     /// such as disk space. This costs the job no retry. Level 2.
     JobTurnedAway {
-        /// The attempt.
         attempt: AttemptRef,
         /// The session that reports it.
         by: SessionRef,
-        /// For later fields.
         more: More,
     },
 
@@ -259,72 +246,56 @@ pub enum Command {
     PutProvider(Box<PutProvider>),
     /// An administrator says whether a provider may make workers.
     SetProviderState {
-        /// The provider.
         provider: String,
         /// Whether it may make workers.
         state: ProviderState,
-        /// For later fields.
         more: More,
     },
     /// The acting node reports that an engine fails, or that it works again.
     ProviderHealth {
-        /// The provider.
         provider: String,
         /// The kind of failure and the engine's own words; `None`: the engine works.
         failed: Option<(Failure, String)>,
-        /// For later fields.
         more: More,
     },
     /// Removes a provider that no pool uses.
     RemoveProvider {
-        /// The provider.
         provider: String,
-        /// For later fields.
         more: More,
     },
     /// Adds a pool, or changes it.
     PutPool(Box<PutPool>),
     /// Removes a pool. Its workers are released when they are idle.
     RemovePool {
-        /// The pool.
         pool: String,
-        /// For later fields.
         more: More,
     },
     /// The leader wants a worker. Nothing is created before this command is committed.
     WantWorker(Box<WantWorker>),
     /// The acting node reports how far a worker has come.
     WorkerStep {
-        /// The worker.
         worker: WorkerId,
         /// Pulling, Created, Started or Failed.
         phase: Phase,
         /// The engine's own id of the worker, once it is known.
         engine_id: Option<String>,
-        /// For later fields.
         more: More,
     },
     /// The engine has proved that the agent of a worker has ended, so its attempts have ended too.
     WorkerExited {
-        /// The worker.
         worker: WorkerId,
         /// How it ended, in the engine's own words.
         message: String,
-        /// For later fields.
         more: More,
     },
     /// The worker gets no more jobs, and its provider removes it. Refused while it has live attempts.
     ReleaseWorker {
-        /// The worker.
         worker: WorkerId,
-        /// For later fields.
         more: More,
     },
     /// The acting node has removed everything that the engine had of a worker.
     WorkerGone {
-        /// The worker.
         worker: WorkerId,
-        /// For later fields.
         more: More,
     },
     /// No worker can be made for these jobs, or they have not started in time.
@@ -333,7 +304,7 @@ pub enum Command {
         jobs: Vec<JobId>,
         /// Why, for people.
         message: String,
-        /// Field [`Command::TOO_LATE`] (`bool`).
+        /// Field [`Command::TOO_LATE`].
         more: More<1>,
     },
 
@@ -341,28 +312,23 @@ pub enum Command {
     CreatePipeline(Box<CreatePipeline>),
     /// Cancels a pipeline and its next 1,000 jobs. Nothing changes once all of them are cancelled or have ended.
     CancelPipeline {
-        /// The pipeline.
         pipeline: PipelineId,
         /// At most 256 bytes.
         reason: String,
-        /// Field 1 (`bool`): cancel also the jobs that always run.
+        /// Field [`Command::CANCEL_ALL`].
         more: More<1>,
     },
     /// Removes pipelines with their jobs (retention), at most 1,000 jobs at once. Pipelines with jobs that have not
     /// ended are skipped.
     RemovePipelines {
-        /// The pipelines.
         pipelines: Vec<PipelineId>,
-        /// For later fields.
         more: More,
     },
     /// Submits a job that belongs to a pipeline or is held.
     SubmitOnTerms(Box<SubmitOnTerms>),
     /// Takes a pending job out of the queue until it is started.
     HoldJob {
-        /// The job.
         job: JobId,
-        /// For later fields.
         more: More,
     },
     /// Starts a held job: it enters the queue. Can also run an ended job again.
@@ -371,9 +337,7 @@ pub enum Command {
     CreateKey(Box<CreateKey>),
     /// Revokes an API key. The caller is its owner or an administrator.
     RevokeKey {
-        /// The key.
         key: KeyId,
-        /// For later fields.
         more: More,
     },
     /// The scheduler's decision to assign a short job before its worker has room. The agent starts the attempt as soon
@@ -390,16 +354,13 @@ pub enum Command {
         heartbeat: u64,
         /// Why the scheduler chose this worker.
         choice: Choice,
-        /// For later fields.
         more: More,
     },
     /// The session gives an attempt back that it has not started, because there was no room for it in time.
     JobGivenBack {
-        /// The attempt.
         attempt: AttemptRef,
         /// The session that had it.
         by: SessionRef,
-        /// For later fields.
         more: More,
     },
     /// A member lost its disk and has joined again at the same address. Its old self is removed. Level 3, like all
@@ -418,14 +379,13 @@ pub enum Command {
         choice: Choice,
         /// Whether the worker need not have room for the task yet.
         ahead: bool,
-        /// For later fields.
         more: More,
     },
     /// An array is stopped: cancels its next 1,000 tasks.
     CancelTasks {
         /// The job of the array.
         array: JobId,
-        /// Field [`Command::ONE_TASK`] (`(u32, String)`).
+        /// Field [`Command::ONE_TASK`].
         more: More<1>,
     },
     /// Brings the next entries of an array.
@@ -434,7 +394,6 @@ pub enum Command {
     StartPipeline(Box<StartPipeline>),
     /// Settles the next 1,000 needs of jobs that have ended.
     SettleNeeds {
-        /// For later fields.
         more: More,
     },
     /// [`Command::JobResult`] of a job that wrote values for later jobs.
@@ -442,13 +401,11 @@ pub enum Command {
     /// Sets a limit, or changes it.
     PutLimit(Box<PutLimit>),
     /// Removes what was set of a limit.
-    RemoveLimit(Named),
-    /// Changes the priority of a job.
+    RemoveLimit(RemoveByName),
     SetPriority(SetPriority),
     /// Adds a schedule, or replaces it.
     PutSchedule(Box<PutSchedule>),
-    /// Removes a schedule.
-    RemoveSchedule(Named),
+    RemoveSchedule(RemoveByName),
     /// Pauses a schedule, or lets it go on.
     PauseSchedule(PauseSchedule),
     /// The leader says that a schedule is due, and when it is due next.
@@ -458,13 +415,11 @@ pub enum Command {
     /// Adds a version of a template.
     PutTemplate(Box<PutTemplate>),
     /// Removes a template with all versions.
-    RemoveTemplate(Named),
+    RemoveTemplate(RemoveByName),
 
     /// The leader reports the time on the majority's wall clock, because jobs wait for it ([`crate::start_time`]). Level 4.
     ReachTime {
-        /// The time.
         now: WallTime,
-        /// For later fields.
         more: More,
     },
     /// Records the ends of a schedule's runs. Level 4.

@@ -22,7 +22,6 @@ pub enum Condition<J = JobId> {
     Value {
         /// The job that writes the value. `None`: the job ran in an earlier run, and `default` has its value.
         job: Option<J>,
-        /// The name of the value.
         key: String,
         /// Used if the job wrote no such value. Without it, the dependent job fails.
         default: Option<String>,

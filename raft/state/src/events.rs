@@ -49,13 +49,11 @@ pub struct Occurred {
     pub position: EventPosition,
     /// The stamp of its entry.
     pub at: Millis,
-    /// What happened.
     pub event: Event,
 }
 
 /// The kinds of events. An event does not repeat what can be looked up in the state, so that it stays small. New kinds
 /// go to the end.
-#[allow(missing_docs, reason = "fields bear the names of what they hold")]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Event {
     /// The cluster was initialised.
@@ -268,7 +266,7 @@ impl Event {
 
 /// Some of the requested events were already dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("events up to {}.{} are not kept any more", newest_dropped.index, newest_dropped.offset)]
+#[error("events up to {}.{} are no longer retained", newest_dropped.index, newest_dropped.offset)]
 pub struct Compacted {
     /// The position of the newest dropped event. A reader that resumes after this position misses nothing.
     pub newest_dropped: EventPosition,
@@ -284,7 +282,7 @@ struct Row {
 
 /// The newest row, to which events are appended.
 #[derive(Clone, Debug)]
-struct Open {
+struct OpenRow {
     /// The position of its first event.
     key: EventPosition,
     bytes: Vec<u8>,
@@ -300,7 +298,7 @@ pub(crate) struct Events {
     rows: OrdMap<EventPosition, Arc<Row>>,
     sum: u128,
     /// The newest row. Clones of the state share it until an event is appended.
-    open: Option<Arc<Open>>,
+    open: Option<Arc<OpenRow>>,
     kept: u64,
     /// The entry that is being applied.
     index: u64,
@@ -323,7 +321,7 @@ impl Events {
             self.open = Some(open);
             return None;
         }
-        let mut next = Open::new(open.following(index));
+        let mut next = OpenRow::new(open.following(index));
         let fits = next.push(index, at, event);
         debug_assert!(fits, "an event fits a row of its own");
         self.seal(&open);
@@ -333,19 +331,18 @@ impl Events {
     }
 
     /// The row to which a rebuilt replica appends: its newest row, or a new one if there is none.
-    fn reopen(&mut self, index: u64) -> Open {
+    fn reopen(&mut self, index: u64) -> OpenRow {
         let Some((key, row)) = self.rows.get_max().map(|(key, row)| (*key, Arc::clone(row))) else {
-            return Open::new(EventPosition { index, offset: 0 });
+            return OpenRow::new(EventPosition { index, offset: 0 });
         };
         self.rows.remove(&key);
         self.sum = self.sum.wrapping_sub(row.hash);
-        let newest = decode(key, &row.bytes).ok().and_then(|events| Some((events.last()?.position, events.last()?.at)));
-        let newest = newest.expect("only rows that decode, and hold an event, are kept");
-        Open { key, bytes: row.bytes.to_vec(), count: row.count, newest }
+        let Occurred { position, at, .. } = row.newest(key);
+        OpenRow { key, bytes: row.bytes.to_vec(), count: row.count, newest: (position, at) }
     }
 
     /// Moves the open row to the full rows.
-    fn seal(&mut self, open: &Open) {
+    fn seal(&mut self, open: &OpenRow) {
         let hash = hash_row(row_key(open.key), &open.bytes);
         self.sum = self.sum.wrapping_add(hash);
         let row = Row { hash, bytes: open.bytes.as_slice().into(), count: open.count };
@@ -359,7 +356,7 @@ impl Events {
             if self.kept - u64::from(row.count) < KEPT {
                 break;
             }
-            dropped = decode(key, &row.bytes).ok().and_then(|events| Some(events.last()?.position));
+            dropped = Some(row.newest(key).position);
             self.sum = self.sum.wrapping_sub(row.hash);
             self.kept -= u64::from(row.count);
             self.rows.remove(&key);
@@ -410,7 +407,7 @@ impl Events {
             return Some(open.newest.0);
         }
         let (key, row) = self.rows.get_max()?;
-        Some(decode(*key, &row.bytes).ok()?.last()?.position)
+        Some(row.newest(*key).position)
     }
 
     pub(crate) fn kept(&self) -> u64 {
@@ -428,7 +425,14 @@ impl Events {
     }
 }
 
-impl Open {
+impl Row {
+    fn newest(&self, key: EventPosition) -> Occurred {
+        let mut events = decode(key, &self.bytes).expect("only rows that decode are kept");
+        events.pop().expect("a row holds an event")
+    }
+}
+
+impl OpenRow {
     fn new(key: EventPosition) -> Self {
         Self { key, bytes: codec::begin(), count: 0, newest: (key, Millis(0)) }
     }

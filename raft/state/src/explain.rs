@@ -31,10 +31,8 @@ use crate::{
 /// The number of jobs ahead in the queue is counted up to this.
 pub const MAX_AHEAD: u64 = 10_000;
 
-/// What to explain.
 #[derive(Clone, Copy, Debug)]
 pub enum Subject<'a> {
-    /// A submitted job.
     Job(JobId),
     /// A spec that is not submitted.
     Spec(&'a JobSpec),
@@ -72,13 +70,11 @@ pub struct Explanation {
 /// Whether a job waits, runs or has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JobStanding {
-    /// The spec is not submitted.
     NotSubmitted,
     /// The job waits.
     Pending,
     /// The job has a live attempt.
     Placed {
-        /// The attempt.
         attempt: AttemptRef,
         /// The worker that runs it.
         worker: WorkerId,
@@ -89,13 +85,10 @@ pub enum JobStanding {
         /// Why the scheduler chose this worker.
         choice: Choice,
     },
-    /// The job has ended.
     Ended {
         /// The terminal state.
         state: JobState,
-        /// The reason.
         reason: Reason,
-        /// When the job ended.
         at: Millis,
     },
 }
@@ -109,7 +102,6 @@ pub enum Start {
     AfterBackoff(Millis),
     /// When the attempts that hold the capacity have timed out, at the latest, unless a job of higher priority comes.
     ByTimeouts(Millis),
-    /// No time can be predicted.
     Unknown,
 }
 

@@ -69,18 +69,13 @@ impl SetAsidePolicy {
 /// A change of the policy. `None` keeps the current value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetAsideChange {
-    /// See [`SetAsidePolicy`].
     pub flaps: Option<u32>,
-    /// See [`SetAsidePolicy`].
     pub window_ms: Option<u64>,
-    /// See [`SetAsidePolicy`].
     pub first_ms: Option<u64>,
-    /// See [`SetAsidePolicy`].
     pub longest_ms: Option<u64>,
 }
 
 impl SetAsideChange {
-    /// Whether it changes anything.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
@@ -106,7 +101,6 @@ impl SetAsideChange {
     }
 }
 
-/// What was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Loss {
     /// An agent process was lost, and its session with it.
@@ -120,7 +114,6 @@ pub enum Loss {
 pub struct Flap {
     /// When the loss was committed.
     pub at: Millis,
-    /// What was lost.
     pub loss: Loss,
 }
 

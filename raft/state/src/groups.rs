@@ -11,13 +11,12 @@ use crate::{
     state::State,
 };
 
-/// See the module.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Groups {
     limits: OrdMap<Group, Bounds>,
     /// The groups that have a weight.
     weighted: OrdSet<Group>,
-    running: OrdMap<Group, Running>,
+    running: OrdMap<Group, GroupUsage>,
 }
 
 /// What the row of a limit says.
@@ -29,7 +28,7 @@ struct Bounds {
 
 /// The live attempts of a group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Running {
+struct GroupUsage {
     attempts: u32,
     used: Capacity,
 }
@@ -51,9 +50,9 @@ impl Groups {
         for group in groups {
             let old = self.running.get(&group).copied().unwrap_or_default();
             let new = if begins {
-                Running { attempts: old.attempts.saturating_add(1), used: old.used.plus(needed) }
+                GroupUsage { attempts: old.attempts.saturating_add(1), used: old.used.plus(needed) }
             } else {
-                Running { attempts: old.attempts.saturating_sub(1), used: old.used.minus(needed) }
+                GroupUsage { attempts: old.attempts.saturating_sub(1), used: old.used.minus(needed) }
             };
             if new.attempts == 0 {
                 self.running.remove(&group);
@@ -97,7 +96,6 @@ impl Groups {
         self.limits.get(&group).and_then(|bounds| bounds.weight).unwrap_or(1).max(1)
     }
 
-    /// Whether any group has a weight.
     pub(crate) fn has_weights(&self) -> bool {
         !self.weighted.is_empty()
     }

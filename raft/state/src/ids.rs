@@ -56,7 +56,6 @@ pub struct Now {
     pub stamp: Millis,
 }
 
-/// The text is not an id.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected a UUID such as 0199a1b2-c3d4-7e5f-8a9b-0c1d2e3f4a5b")]
 pub struct ParseIdError;
@@ -88,10 +87,7 @@ macro_rules! id {
     };
 }
 
-id!(
-    /// A cluster.
-    ClusterId
-);
+id!(ClusterId);
 
 impl ClusterId {
     /// The first 32 bits of the id of a copy. As a UUIDv7, such an id would be from the year 10889.
@@ -110,10 +106,7 @@ impl ClusterId {
     }
 }
 
-id!(
-    /// A job.
-    JobId
-);
+id!(JobId);
 id!(
     /// A worker: one installation of the agent. It stays the same when the agent process restarts.
     WorkerId
@@ -173,7 +166,6 @@ fn parse_uuid(text: &str) -> Result<u128, ParseIdError> {
 /// One attempt of a job, with its fence. Every message about an attempt must carry the fence.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct AttemptRef {
-    /// The job.
     pub job: JobId,
     /// 1, 2, 3 …
     pub attempt: u32,

@@ -52,7 +52,6 @@ enum JobIndex {
     Finished(Millis),
 }
 
-/// All indexes of the state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Indexes {
     /// Jobs by age.
@@ -129,13 +128,11 @@ pub(crate) struct Indexes {
     pub(crate) forgotten_keys: OrdSet<(Millis, KeyId)>,
     /// Tokens by the hash of their secret.
     pub(crate) secrets: OrdMap<[u8; 32], TokenId>,
-    /// Secrets by name.
     pub(crate) secret_names: OrdMap<Arc<str>, SecretId>,
     /// Tokens by the time when they are deleted.
     pub(crate) forgotten: OrdSet<(Millis, TokenId)>,
     /// Identities by the hash of their public key.
     pub(crate) party_keys: OrdSet<([u8; 32], Caller)>,
-    /// Numbers of jobs and attempts.
     pub(crate) counts: Counts,
     /// What limits say, and what they count.
     pub(crate) groups: Groups,
@@ -148,7 +145,6 @@ pub(crate) struct Indexes {
 }
 
 impl Indexes {
-    /// Adds a new job.
     pub(crate) fn add_job(&mut self, job: &Job, spec: &JobSpec, terms: Option<&Terms>, stamp: Millis) {
         let position = position(job);
         self.suffixes.insert(reverse_digits(job.id.0));

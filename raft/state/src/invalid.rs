@@ -6,7 +6,6 @@
 pub struct Invalid {
     /// The path of the field, as in a job file.
     pub field: String,
-    /// The expected value.
     pub expected: String,
 }
 

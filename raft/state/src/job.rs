@@ -20,7 +20,6 @@ pub enum JobState {
     Running,
     /// Terminal: exit code 0.
     Succeeded,
-    /// Terminal: the job failed.
     Failed,
     /// Terminal: a cancel was requested before the job ended.
     Cancelled,
@@ -39,7 +38,6 @@ impl JobState {
 /// The changing part of a job. Its spec never changes and is a row of its own.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
-    /// Its id.
     pub id: JobId,
     /// Who submitted it.
     pub owner: Caller,
@@ -51,9 +49,7 @@ pub struct Job {
     pub submitted_index: u64,
     /// Position of the submission within its log entry, which may hold many commands.
     pub submitted_offset: u32,
-    /// When the job was submitted.
     pub submitted_at: Millis,
-    /// The state of the job.
     pub state: JobState,
     /// Why the job ended; set only in terminal states. Boxed, because a million pending jobs have none.
     pub reason: Option<Box<Reason>>,
@@ -69,7 +65,6 @@ pub struct Job {
     pub avoid: Option<WorkerId>,
     /// When the first process of the job started.
     pub started_at: Option<Millis>,
-    /// When the job ended.
     pub finished_at: Option<Millis>,
     /// The ended job that this job runs again. Boxed, because few jobs have one.
     pub retry_of: Option<Box<JobId>>,
@@ -78,7 +73,6 @@ pub struct Job {
 /// A committed request to cancel.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CancelRequest {
-    /// Who asked for it.
     pub by: Caller,
     /// The reason given, at most 256 bytes.
     pub reason: String,
@@ -89,11 +83,8 @@ pub struct CancelRequest {
 /// How many retries of each budget a job has used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RetriesUsed {
-    /// For attempts that the infrastructure lost.
     pub infrastructure: u32,
-    /// For the job's own failures.
     pub failure: u32,
-    /// For time-outs.
     pub timeout: u32,
     /// For attempts that made room for a job of higher priority.
     pub preemption: u32,
@@ -102,11 +93,8 @@ pub struct RetriesUsed {
 /// The retry budget that pays for another attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Budget {
-    /// For attempts that the infrastructure lost.
     Infrastructure,
-    /// For the job's own failures.
     Failure,
-    /// For time-outs.
     Timeout,
     /// For attempts that made room for a job of higher priority.
     Preemption,
@@ -127,10 +115,7 @@ pub enum Next {
     /// The job gets another attempt, which costs no retry.
     PutBack,
     /// The job ended: the budget for another attempt was used up.
-    Spent {
-        /// The budget.
-        budget: Budget,
-    },
+    Spent { budget: Budget },
     /// The job ended: it has used the maximum number of attempts.
     MaxAttempts,
 }
@@ -149,7 +134,6 @@ pub struct Attempt {
     pub heartbeat: u64,
     /// Why the scheduler chose this worker.
     pub choice: Choice,
-    /// When the attempt was assigned.
     pub assigned_at: Millis,
     /// When the agent's first report about the process was committed. The process still runs or has already ended.
     pub started_at: Option<Millis>,
@@ -184,7 +168,6 @@ pub struct AttemptUsage {
     pub cpu_ms: u64,
     /// The peak resident set size of the largest process.
     pub peak_memory_kib: u64,
-    /// For later fields.
     pub more: More,
 }
 
@@ -220,14 +203,12 @@ pub enum EndedBy {
     Dead,
 }
 
-/// The end of an attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttemptEnd {
     /// When it was committed.
     pub at: Millis,
     /// What ended the attempt.
     pub by: EndedBy,
-    /// The reason.
     pub reason: Reason,
     /// The figures of the attempt's complete log; `None` if no result was reported.
     pub log: Option<LogEnd>,
@@ -238,14 +219,10 @@ pub struct AttemptEnd {
 /// Why a job or an attempt ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reason {
-    /// The process exited.
     Exited {
-        /// Its exit code.
         code: i32,
     },
-    /// A signal ended it.
     Signaled {
-        /// The signal's number.
         signal: i32,
     },
     /// The kernel killed the process because it used too much memory.
@@ -262,31 +239,23 @@ pub enum Reason {
     },
     /// The job was cancelled. Keeps how the process ended, if there was one.
     Cancelled {
-        /// Who asked for it.
         by: Caller,
-        /// The reason given.
         reason: String,
         /// The exit code, if the process exited.
         exit_code: Option<i32>,
         /// The signal, if one ended the process.
         signal: Option<i32>,
     },
-    /// A deadline passed.
     Timeout {
-        /// The deadline.
         deadline: Deadline,
     },
-    /// The process could not be started.
     CouldNotStart {
-        /// The kind of error.
         cause: StartFailure,
-        /// The error message of the system.
         message: String,
     },
     /// The attempt was taken back from its worker. Keeps how the process ended, if there was one. This ends the job
     /// only if the job may not be started again.
     TakenBack {
-        /// Why the attempt was taken back.
         why: TakenBack,
         /// The exit code, if the process exited.
         exit_code: Option<i32>,
@@ -295,7 +264,6 @@ pub enum Reason {
     },
     /// The process exited, after the kernel had killed another process of the job because memory had run out.
     ExitedAfterKill {
-        /// Its exit code.
         code: i32,
     },
     /// The job was not needed, or one that it needs has failed.
@@ -306,7 +274,6 @@ pub enum Reason {
 }
 
 impl Reason {
-    /// Whether the job has succeeded.
     #[must_use]
     pub fn is_success(&self) -> bool {
         matches!(self, Self::Exited { code: 0 } | Self::ExitedAfterKill { code: 0 } | Self::Skipped { failed: None })
@@ -343,7 +310,6 @@ impl Reason {
     }
 }
 
-/// Which deadline passed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Deadline {
     /// The job's own time-out, enforced by the agent.
@@ -387,11 +353,8 @@ pub struct LogEnd {
 /// Where one part of an attempt's log is. The parts are numbered 1, 2, 3 … within the attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogPart {
-    /// The job.
     pub job: JobId,
-    /// The attempt.
     pub attempt: u32,
-    /// The number of the part.
     pub number: u32,
     /// Sequence of the first log entry in this part.
     pub first_sequence: u64,

@@ -1,4 +1,4 @@
-//! The rows of API keys, by which programs without a client certificate act for a person.
+//! The rows of API keys, by which programs without a client certificate act on behalf of a user.
 //!
 //! The state holds only the hash of a key's secret. A key acts for its owner, can do at most what its scope says, and
 //! ends with its owner.
@@ -18,9 +18,7 @@ pub const MAX_KEYS: usize = 100;
 pub enum Scope {
     /// Look at everything that a user may see.
     Read,
-    /// Do what a user may do.
     User,
-    /// Do what an administrator may do.
     Admin,
 }
 
@@ -54,67 +52,47 @@ impl std::str::FromStr for Scope {
     }
 }
 
-/// The text is not a scope.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected read, user or admin")]
 pub struct UnknownScope;
 
-/// An API key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApiKey {
-    /// Its id.
     pub id: KeyId,
     /// SHA-256 of its secret.
     pub secret: [u8; 32],
     /// Its name, for people.
     pub name: String,
-    /// What it may do.
     pub scope: Scope,
     /// The person for whom it acts.
     pub owner: Caller,
-    /// When it was created.
     pub created_at: Millis,
-    /// When it expires.
     pub expires_at: Millis,
-    /// When it was revoked.
     pub revoked_at: Option<Millis>,
-    /// For later fields.
     pub more: More,
 }
 
 impl ApiKey {
     /// How long a key is kept after its end: seven days. During this time, whoever uses it learns why it is refused.
-    pub const KEPT_MS: u64 = 7 * 24 * 3_600_000;
+    pub const RETENTION_MS: u64 = 7 * 24 * 3_600_000;
 
     /// When the key is deleted.
     #[must_use]
     pub fn forgotten_at(&self) -> Millis {
-        self.revoked_at.map_or(self.expires_at, |revoked| revoked.min(self.expires_at)).plus(Self::KEPT_MS)
+        self.revoked_at.map_or(self.expires_at, |revoked| revoked.min(self.expires_at)).plus(Self::RETENTION_MS)
     }
 }
 
-/// Why an API key is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyRefusal {
     /// The cluster knows no such key, or has forgotten it.
-    #[error("this API key is not known to the cluster")]
+    #[error("this API key is unknown to the cluster")]
     Unknown,
-    /// The key has expired.
     #[error("this API key has expired")]
-    Expired {
-        /// When it expired.
-        at: Millis,
-    },
-    /// The key was revoked.
+    Expired { at: Millis },
     #[error("this API key was revoked")]
-    Revoked {
-        /// When it was revoked.
-        at: Millis,
-    },
+    Revoked { at: Millis },
     /// The person for whom the key acts was revoked.
     #[error("the owner of this API key, {owner}, was revoked")]
-    OwnerRevoked {
-        /// The owner.
-        owner: Caller,
-    },
+    OwnerRevoked { owner: Caller },
 }

@@ -21,11 +21,11 @@ use crate::{
 
 /// A job that could run elsewhere waits this long for a worker to answer a request for a heartbeat, and this long in
 /// total for any number of better workers. This bounds the delay that a dead worker causes.
-const ANSWER_MS: u64 = 500;
+const HEARTBEAT_REPLY_TIMEOUT_MS: u64 = 500;
 /// How long a node may take to connect to the leader again.
-const CONNECT_AGAIN_MS: u64 = 30_000;
+const RECONNECT_TIMEOUT_MS: u64 = 30_000;
 /// How long a job that avoids a worker waits for the heartbeat of another worker.
-const SILENCE_MS: u64 = 5_000;
+const OTHER_WORKER_MARGIN_MS: u64 = 5_000;
 
 /// The newest confirmed heartbeat of a worker's session.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -124,7 +124,7 @@ impl LeaderMemory {
     /// Whether a node is connected to the leader, or was so a moment ago.
     pub(crate) fn is_connected(&self, node: NodeId, now: Mono) -> bool {
         let last = self.nodes.get(&node).copied().unwrap_or(self.elected_at);
-        now < last.plus(CONNECT_AGAIN_MS)
+        now < last.plus(RECONNECT_TIMEOUT_MS)
     }
 
     /// The short jobs that each worker has ended lately.
@@ -137,7 +137,7 @@ impl LeaderMemory {
     /// heartbeat again.
     pub(crate) fn awaited_until(&self, on: SessionRef, now: Mono) -> Option<Mono> {
         let since = self.asked.get(&on.worker).filter(|(session, _)| *session == on.session).map(|(_, since)| *since);
-        Some(since.unwrap_or(now).plus(ANSWER_MS)).filter(|until| now < *until)
+        Some(since.unwrap_or(now).plus(HEARTBEAT_REPLY_TIMEOUT_MS)).filter(|until| now < *until)
     }
 
     /// Whether a worker may get jobs, apart from its capacity.
@@ -151,14 +151,14 @@ impl LeaderMemory {
     /// Whether a job should wait for a worker without a recent heartbeat, rather than return to the worker on which it
     /// has just failed. It should if the worker was silent only for a short time, because then it will probably answer.
     pub(crate) fn may_answer(&self, worker: &Worker, spec: &JobSpec, now: Mono) -> bool {
-        let limit = (spec.lost_after_ms / 3).saturating_add(SILENCE_MS);
+        let limit = (spec.lost_after_ms / 3).saturating_add(OTHER_WORKER_MARGIN_MS);
         self.silence(worker.session_ref(), now) <= limit
     }
 
     /// Until when a job may wait for better workers. `None`: it has waited long enough.
     pub(crate) fn may_await_better_until(&self, job: JobId, now: Mono) -> Option<Mono> {
         let since = self.awaiting_better.get(&job).copied();
-        Some(since.unwrap_or(now).plus(ANSWER_MS)).filter(|until| now < *until)
+        Some(since.unwrap_or(now).plus(HEARTBEAT_REPLY_TIMEOUT_MS)).filter(|until| now < *until)
     }
 
     pub(crate) fn of(&self, on: SessionRef) -> Option<&LatestHeartbeat> {

@@ -50,14 +50,15 @@ impl Command {
                     || submission.more.has(SubmitOnTerms::RESUMES)
                     || has_entries_with_gaps(submission) => 4,
             Self::CreatePipeline(create)
-                if (CreatePipeline::ANCESTRY..=CreatePipeline::JOB_LIMITS).any(|field| create.more.has(field)) => 4,
+                if create.more.has(CreatePipeline::ANCESTRY)
+                    || create.more.has(CreatePipeline::LIMITS)
+                    || create.more.has(CreatePipeline::JOB_LIMITS) => 4,
             Self::CancelTasks { more, .. } if more.has(Self::ONE_TASK) => 4,
             Self::SubmitOnTerms(submission) => {
-                let is_new = (1..=SubmitOnTerms::ATTENDED).any(|field| submission.more.has(field));
-                spec(&submission.job.spec).max(if is_new { 3 } else { 2 })
+                spec(&submission.job.spec).max(if submission.more == More::default() { 2 } else { 3 })
             }
             Self::CreatePipeline(create) => if create.more.has(CreatePipeline::PLANNED) { 3 } else { 2 },
-            Self::CancelPipeline { more, .. } => if more.has(1) { 3 } else { 2 },
+            Self::CancelPipeline { more, .. } => if more.has(Self::CANCEL_ALL) { 3 } else { 2 },
             Self::FailJobs { more, .. } => if more.has(Self::TOO_LATE) { 3 } else { 2 },
             Self::StartJob(start) => start.spec.as_ref().map_or(2, |changed| spec(changed).max(2)),
             Self::JobResult { reason, .. } => self::reason(reason),
@@ -147,8 +148,9 @@ fn spec(spec: &JobSpec) -> u32 {
 
 /// Below level 4, the tasks of an array with entries are numbered from 1 without gaps.
 fn has_entries_with_gaps(submission: &SubmitOnTerms) -> bool {
-    let tasks = submission.tasks().ok().flatten().filter(|tasks| tasks.has_entries);
-    tasks.is_some_and(|tasks| !matches!(tasks.numbers[..], [TaskNumbers { first: 1, step: 1, .. }]))
+    // `apply` rejects malformed tasks at every level.
+    let Ok(Some(tasks)) = submission.more.get(SubmitOnTerms::TASKS) else { return false };
+    tasks.has_entries && !matches!(tasks.numbers[..], [TaskNumbers { first: 1, step: 1, .. }])
 }
 
 fn role(role: Role) -> u32 {

@@ -10,7 +10,7 @@
 //! State::apply(index, offset, at, envelope) -> Outcome       the only way to change the state
 //! plan(state, liveness, now)                -> Plan          what the scheduler proposes
 //! explain(state, memory, now, subject)      -> Explanation   why a job waits, or why it runs where it does
-//! provision(state, memory, now, plan)       -> Provision     which workers the cluster makes and releases
+//! provision(state, memory, now, plan)       -> Provision     which workers the cluster creates and releases
 //! backlog(state, memory, now)               -> Backlog       the whole queue, grouped by what blocks the jobs
 //! Liveness::confirm, Liveness::expire                        which leases are extended, and which have expired
 //! retention(state, now, policy)             -> Command       which finished jobs are removed
@@ -27,13 +27,13 @@
 //! - **Job**: what a user wants to run. **Spec**: the description of a job; it never changes. **Attempt**: one
 //!   execution of a job on one worker. **Fence**: the log index of an attempt's Assign; every message about an attempt
 //!   carries it.
-//! - **Pipeline**: a named group of jobs. **Held job**: a pending job that is not in the queue until somebody starts it
+//! - **Pipeline**: a named group of jobs. **Held job**: a pending job that is not in the queue until a user starts it
 //!   (`pipeline.rs`).
-//! - **Array**: a job that stands for many tasks. Each becomes a job of its own when a worker has room (`array.rs`).
-//!   **Need**: a job that has to end before another one starts (`needs.rs`).
-//! - **Limit**: how many jobs of a group run at once (`limit.rs`). **Schedule**: work that starts again and again
+//! - **Array**: a job that stands for many tasks. Each becomes a job of its own when a worker has capacity (`array.rs`).
+//!   **Need**: a dependency on a job that has to end first (`needs.rs`).
+//! - **Limit**: the concurrency limit of a group of jobs (`limit.rs`). **Schedule**: a recurring job or pipeline
 //!   (`schedule.rs`). **Template**: a pipeline file with a name (`template.rs`).
-//! - **Provider**: an engine that makes workers. **Pool**: what its workers look like (`provider.rs`).
+//! - **Provider**: an engine that provisions workers. **Pool**: the size, image and number of such workers (`provider.rs`).
 //! - **Worker**: an installation of the agent. **Session**: one agent process; it owns attempts. **Stream**: the
 //!   connection of the agent to its **gateway**, the node that relays its messages.
 //! - **Row**: the value stored under one [`RowKey`]. **Index**: data derived from rows; it is never stored.
@@ -41,7 +41,7 @@
 //! # Flow of a job
 //!
 //! 1. `SubmitJob` creates a job and its spec, and puts the job into the queue (`apply/jobs.rs`, `queue.rs`).
-//! 2. [`plan()`] finds the best worker that has room and a recent confirmed heartbeat (`score.rs`), and proposes
+//! 2. [`plan()`] finds the best worker that has capacity and a recent confirmed heartbeat (`score.rs`), and proposes
 //!    `Assign`. If a better worker has no recent heartbeat, the plan first asks that worker for one.
 //! 3. `Assign` checks all of this again, reserves the capacity and creates the attempt (`apply/scheduling.rs`).
 //! 4. The worker's gateway sees the attempt in the state and tells the agent to run it. The session that owns the

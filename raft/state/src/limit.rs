@@ -25,21 +25,19 @@ use crate::{
 pub const MAX_LIMITS: usize = 10_000;
 /// Maximum number of limits that a job names.
 pub const MAX_PER_JOB: usize = 4;
-/// The largest weight.
 pub const MAX_WEIGHT: u32 = 1_000;
 /// The queue of jobs that name none.
 pub const DEFAULT_QUEUE: &str = "default";
 /// A job gets at least this time to start, because a worker may have to answer first.
-pub(crate) const LEAST_PATIENCE_MS: u64 = 1_000;
+pub(crate) const MIN_START_WITHIN_MS: u64 = 1_000;
 /// How long a job may be told to wait.
-const LONGEST_WAIT_MS: u64 = 366 * 24 * 3_600_000;
+const MAX_START_WITHIN_MS: u64 = 366 * 24 * 3_600_000;
 
 /// What jobs are counted by. Names are hashed, because keys have a fixed length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Group {
     /// A limit that jobs name.
     Named(u128),
-    /// A queue.
     Queue(u128),
     /// A user or an administrator.
     User(UserId),
@@ -95,7 +93,6 @@ pub(crate) fn queue_of(terms: Option<&Terms>) -> Group {
     Group::Queue(name_key(terms.and_then(|terms| terms.queue.as_deref()).unwrap_or(DEFAULT_QUEUE)))
 }
 
-/// The row of a limit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limit {
     /// Its name, see the module.
@@ -104,14 +101,12 @@ pub struct Limit {
     pub running: Option<u32>,
     /// For a queue or a user: how much it gets compared to others. Without a weight, it counts as 1.
     pub weight: Option<u32>,
-    /// For later fields.
     pub more: More,
 }
 
 /// A limit that keeps a job from starting.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FullLimit {
-    /// Its name.
     pub name: String,
     /// How many jobs it counts now.
     pub running: u32,
@@ -154,7 +149,7 @@ impl Queuing {
             check(is_name(limit), &format!("limits[{at}]"), NAME)?;
             check(!self.limits[..at].contains(limit), &format!("limits[{at}]"), "each limit once")?;
         }
-        check(self.start_within_ms.is_none_or(|ms| ms <= LONGEST_WAIT_MS), "start_within", "at most 366 days")
+        check(self.start_within_ms.is_none_or(|ms| ms <= MAX_START_WITHIN_MS), "start_within", "at most 366 days")
     }
 }
 

@@ -43,9 +43,9 @@ use crate::{
 /// and the time that a process takes to die.
 const MIN_MARGIN_MS: u64 = 2_000;
 /// If an agent does not enforce a job's time-out, the leader does so this long after the time-out and the grace period.
-const BACKSTOP_MS: u64 = 30_000;
+const BACKSTOP_DELAY_MS: u64 = 30_000;
 /// A command is repeated after this time if the state does not show it yet.
-const REPEAT_MS: u64 = 1_000;
+const REPROPOSE_INTERVAL_MS: u64 = 1_000;
 /// Maximum length of the text that says what a worker lacks, in bytes.
 const MAX_LACKS: usize = 512;
 /// Maximum number of commands per call.
@@ -248,10 +248,10 @@ impl Liveness {
                 lease.closing = true;
                 commands.push(Command::AttemptLost { attempt: lease.id });
             } else if lease.backstop.is_some_and(|at| now >= at) {
-                lease.backstop = Some(now.plus(REPEAT_MS));
+                lease.backstop = Some(now.plus(REPROPOSE_INTERVAL_MS));
                 commands.push(Command::AttemptOverdue { attempt: lease.id });
             }
-            let repeat = lease.closing.then(|| now.plus(REPEAT_MS));
+            let repeat = lease.closing.then(|| now.plus(REPROPOSE_INTERVAL_MS));
             self.reschedule_at((job, attempt), repeat);
         }
         commands
@@ -371,7 +371,7 @@ impl Lease {
 /// stamps. The newest stamp is now or a little earlier, so the result is never too early.
 fn backstop(spec: &JobSpec, live: Live, stamp: Millis, now: Mono) -> Option<Mono> {
     let started_at = live.started_at.filter(|_| !live.overdue)?;
-    let allowed = spec.timeout_ms?.saturating_add(spec.grace_period_ms).saturating_add(BACKSTOP_MS);
+    let allowed = spec.timeout_ms?.saturating_add(spec.grace_period_ms).saturating_add(BACKSTOP_DELAY_MS);
     let passed = stamp.0.saturating_sub(started_at.0);
     Some(now.plus(allowed.saturating_sub(passed)))
 }

@@ -24,7 +24,7 @@ use crate::{
     codec,
     ids::{JobId, PipelineId},
     invalid::{Invalid, check},
-    more::More,
+    more::{Field, More},
     spec::Body,
 };
 
@@ -56,13 +56,11 @@ pub enum When {
 pub struct Comparison {
     /// The earlier job.
     pub job: JobId,
-    /// The name of the value.
     pub key: String,
     /// What counts if the job wrote no such value; `None`: then this job fails.
     pub default: Option<String>,
     /// Whether both sides must be equal, or different.
     pub is_equal: bool,
-    /// The other side.
     pub other: String,
 }
 
@@ -105,13 +103,12 @@ pub struct Dependent {
 /// The row of a need that is not settled.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Need {
-    /// For later fields.
     pub more: More<1>,
 }
 
 impl Need {
     /// The row is no open need. It records a dependency for a retry, and its key is reversed: the later job comes first.
-    const RECORD: u16 = 1;
+    const RECORD: Field<()> = Field::new(1, "record");
 
     pub(crate) fn record() -> Self {
         Self { more: More::default().with(Self::RECORD, &()) }
@@ -125,9 +122,7 @@ impl Need {
 /// What an ended job wrote for later ones.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Values {
-    /// The values by name.
     pub values: BTreeMap<String, String>,
-    /// For later fields.
     pub more: More,
 }
 
@@ -136,7 +131,6 @@ pub struct Values {
 pub struct PipelineFile {
     /// The file with its parameters, as the node wrote it.
     pub body: Body,
-    /// For later fields.
     pub more: More,
 }
 

@@ -8,7 +8,6 @@ use crate::{
     job::JobState,
 };
 
-/// The result of a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
     /// The command was carried out.
@@ -23,22 +22,13 @@ pub enum Outcome {
         existing: bool,
     },
     /// A request to cancel the job is committed.
-    CancelAccepted {
-        /// The job.
-        job: JobId,
-        /// The job's state after the command.
-        state: JobState,
-    },
-    /// The attempt was created.
+    CancelAccepted { job: JobId, state: JobState },
     Assigned {
         /// The attempt with its fence.
         attempt: AttemptRef,
     },
     /// The token exists.
-    TokenCreated {
-        /// When the token expires.
-        expires_at: Millis,
-    },
+    TokenCreated { expires_at: Millis },
     /// The party is registered.
     Enrolled {
         /// The identity that the party got.
@@ -46,16 +36,12 @@ pub enum Outcome {
         /// The cluster that the party belongs to now.
         cluster: ClusterId,
     },
-    /// The session is open.
     SessionOpened {
         /// The live attempts that the session owns now.
         owned: Vec<AttemptRef>,
     },
     /// Ended jobs were removed.
-    Removed {
-        /// The number of removed jobs.
-        jobs: u32,
-    },
+    Removed { jobs: u32 },
     /// Refused; nothing changed.
     Refused(Refusal),
     /// The secret has a new version, or had it already.
@@ -71,83 +57,50 @@ pub enum Outcome {
         existing: bool,
     },
     /// The API key exists.
-    KeyCreated {
-        /// When the key expires.
-        expires_at: Millis,
-    },
+    KeyCreated { expires_at: Millis },
     /// The template has this version. Level 3.
     TemplatePut {
-        /// The number of the version.
         version: u32,
         /// Whether it was the newest one before.
         existing: bool,
     },
 }
 
-/// Why a command was refused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     /// The cluster is already initialised, or is not initialised yet.
-    #[error("the cluster is already initialised, or not yet")]
+    #[error("the cluster is already initialised, or is not initialised yet")]
     WrongClusterState,
     /// The caller's identity is unknown, removed or revoked.
-    #[error("{caller} is not, or no longer, a party of this cluster")]
-    CallerRevoked {
-        /// The caller.
-        caller: Caller,
-    },
-    /// The caller may not do this.
+    #[error("{caller} is unknown to this cluster, or was revoked")]
+    CallerRevoked { caller: Caller },
     #[error("{caller} may not do this")]
-    NotAllowed {
-        /// The caller.
-        caller: Caller,
-    },
+    NotAllowed { caller: Caller },
     /// A value is out of its bounds.
     #[error("{field}: expected {expected}")]
     Invalid {
         /// Path of the field, for example `resources.cpu_cores`.
         field: String,
-        /// The expected value.
         expected: String,
     },
-    /// No such job.
     #[error("no job {job}")]
-    UnknownJob {
-        /// The job.
-        job: JobId,
-    },
-    /// No such worker.
+    UnknownJob { job: JobId },
     #[error("no worker {worker}")]
-    UnknownWorker {
-        /// The worker.
-        worker: WorkerId,
-    },
-    /// No such member.
+    UnknownWorker { worker: WorkerId },
     #[error("no node {node}")]
-    UnknownNode {
-        /// The node.
-        node: NodeId,
-    },
+    UnknownNode { node: NodeId },
     /// The job id or the idempotency key was used before with another payload.
-    #[error("job {job} exists with another payload")]
+    #[error("job {job} already exists with different content")]
     PayloadMismatch {
         /// The existing job.
         job: JobId,
     },
     /// The job was removed. Its id stays reserved for an hour.
-    #[error("job {job} was finished and removed")]
-    JobRemoved {
-        /// The job.
-        job: JobId,
-    },
+    #[error("job {job} has finished and was removed")]
+    JobRemoved { job: JobId },
     /// The job has ended.
     #[error("job {job} has already ended: {state:?}")]
-    AlreadyTerminal {
-        /// The job.
-        job: JobId,
-        /// The job's terminal state.
-        state: JobState,
-    },
+    AlreadyTerminal { job: JobId, state: JobState },
     /// The state has changed since the decision was made: for example, the job is no longer pending or the worker not
     /// ready.
     #[error("the decision is out of date: {why}")]
@@ -157,30 +110,15 @@ pub enum Refusal {
     },
     /// The worker still runs jobs.
     #[error("worker {worker} still runs jobs: {live}")]
-    WorkerBusy {
-        /// The worker.
-        worker: WorkerId,
-        /// The number of live attempts.
-        live: u32,
-    },
-    /// The worker was removed.
+    WorkerBusy { worker: WorkerId, live: u32 },
     #[error("worker {worker} was removed")]
-    WorkerRemoved {
-        /// The worker.
-        worker: WorkerId,
-    },
+    WorkerRemoved { worker: WorkerId },
     /// The worker's agent drains the worker itself, because the agent is ending.
-    #[error("worker {worker} is drained by its own agent, which is ending")]
-    WorkerEnding {
-        /// The worker.
-        worker: WorkerId,
-    },
+    #[error("worker {worker} is being drained by its agent, which is shutting down")]
+    WorkerEnding { worker: WorkerId },
     /// The worker has not enough free capacity.
-    #[error("worker {worker} has no room")]
-    NoCapacity {
-        /// The worker.
-        worker: WorkerId,
-    },
+    #[error("worker {worker} has no free capacity")]
+    NoCapacity { worker: WorkerId },
     /// The attempt is not live, or does not have this fence.
     #[error("attempt {} of job {} is not live under fence {}", attempt.attempt, attempt.job, attempt.fence)]
     StaleFence {
@@ -188,7 +126,7 @@ pub enum Refusal {
         attempt: AttemptRef,
     },
     /// Another session owns the worker or the attempt.
-    #[error("session {session} does not own it")]
+    #[error("session {session} does not own the attempt")]
     StaleSession {
         /// The session that the message names.
         session: SessionId,
@@ -202,13 +140,11 @@ pub enum Refusal {
     /// No token has this secret.
     #[error("the token is not known to this cluster")]
     TokenUnknown,
-    /// The token has expired.
     #[error("the token has expired")]
     TokenExpired,
     /// The token has registered as many parties as it may.
     #[error("the token has been used")]
     TokenUsed,
-    /// The token was revoked.
     #[error("the token has been revoked")]
     TokenRevoked,
     /// The token grants another role.
@@ -225,29 +161,17 @@ pub enum Refusal {
         /// The level that the node would have to support.
         required: u32,
     },
-    /// The last member cannot be removed.
     #[error("the last member cannot be removed")]
     LastMember,
     /// The bodies of jobs that have not ended already take the maximum number of bytes.
     #[error("the queue is full: {queued_bytes} bytes are queued")]
-    QueueFull {
-        /// The number of queued bytes.
-        queued_bytes: u64,
-    },
+    QueueFull { queued_bytes: u64 },
     /// Only a job that has ended without success can be run again.
-    #[error("job {job} is {state:?}: only a job that failed, timed out or was cancelled is tried again")]
-    NothingToRetry {
-        /// The job.
-        job: JobId,
-        /// The job's state.
-        state: JobState,
-    },
+    #[error("job {job} is {state:?}: only a job that failed, timed out or was cancelled can be retried")]
+    NothingToRetry { job: JobId, state: JobState },
     /// No user or administrator has this id. Level 2, like all variants below.
     #[error("no user or administrator {person}")]
-    UnknownPerson {
-        /// The user or administrator.
-        person: UserId,
-    },
+    UnknownPerson { person: UserId },
     /// Without an administrator, nobody could create a token for another one.
     #[error("the last administrator cannot be revoked")]
     LastAdministrator,
@@ -266,43 +190,24 @@ pub enum Refusal {
         by: String,
     },
     /// The pipeline id or the idempotency key was used before with another payload.
-    #[error("pipeline {pipeline} exists with another payload")]
+    #[error("pipeline {pipeline} already exists with different content")]
     PipelineMismatch {
         /// The existing pipeline.
         pipeline: PipelineId,
     },
-    /// No such pipeline.
     #[error("no pipeline {pipeline}")]
-    UnknownPipeline {
-        /// The pipeline.
-        pipeline: PipelineId,
-    },
+    UnknownPipeline { pipeline: PipelineId },
     /// No such API key, or none of the caller.
     #[error("no API key {key}")]
-    UnknownKey {
-        /// The key.
-        key: KeyId,
-    },
-    /// The pipeline was cancelled.
+    UnknownKey { key: KeyId },
     #[error("pipeline {pipeline} was cancelled")]
-    PipelineCancelled {
-        /// The pipeline.
-        pipeline: PipelineId,
-    },
+    PipelineCancelled { pipeline: PipelineId },
     /// Only a job that waits can be held.
-    #[error("job {job} is {state:?}: only a job that waits can be held")]
-    NotWaiting {
-        /// The job.
-        job: JobId,
-        /// The job's state.
-        state: JobState,
-    },
+    #[error("job {job} is {state:?}: only a pending job can be held")]
+    NotWaiting { job: JobId, state: JobState },
     /// The pipeline was removed. Its idempotency key stays reserved for a week. Level 3.
     #[error("pipeline {pipeline} has ended and was removed")]
-    PipelineRemoved {
-        /// The pipeline.
-        pipeline: PipelineId,
-    },
+    PipelineRemoved { pipeline: PipelineId },
 }
 
 impl From<Invalid> for Refusal {

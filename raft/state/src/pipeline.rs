@@ -1,7 +1,7 @@
-//! The rows of pipelines, and of what single jobs are subject to besides their specs.
+//! The rows of pipelines, and the [`Terms`] of jobs: pipeline, hold, queue, limits and dependencies.
 //!
 //! A **pipeline** is a named group of jobs. It can be created empty and get jobs later. A **held** job is pending, but
-//! not in the queue: it waits until somebody starts it. Its place in the queue then counts from its release, and until
+//! not in the queue: it waits until a user starts it. Its place in the queue then counts from its release, and until
 //! its first release its spec can still be replaced.
 //!
 //! [`Terms`] hold both facts for a job. A plain job has no such row.
@@ -11,7 +11,7 @@
 //! submitted             ──► queued ──► held again ──► released ──► …
 //! ```
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::{
     attended::Attended,
@@ -19,7 +19,7 @@ use crate::{
     ids::{Caller, JobId, Millis, PipelineId, WallTime},
     job::JobState,
     limit::Group,
-    more::More,
+    more::{Field, More},
     needs::{Dependent, Planned, When},
     provider::name_key,
     queue::Position,
@@ -27,12 +27,10 @@ use crate::{
 
 /// Maximum number of jobs in a pipeline.
 pub const MAX_JOBS: u32 = 100_000;
-/// Maximum number of pipelines.
 pub const MAX_PIPELINES: usize = 100_000;
 /// What a job is subject to besides its spec.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Terms {
-    /// The job.
     pub job: JobId,
     /// The pipeline that the job belongs to.
     pub pipeline: Option<PipelineId>,
@@ -56,35 +54,41 @@ pub struct Terms {
     pub start_by: Option<Millis>,
     /// The priority, if it was changed after the submission.
     pub priority: Option<i32>,
-    /// For later fields.
+    #[serde(deserialize_with = "Terms::deserialize_more")]
     pub more: More<6>,
 }
 
 impl Terms {
     /// The field that makes a job a task: the array's job, and the task's position there.
-    const TASK: u16 = 1;
+    const TASK: Field<(JobId, u32)> = Field::new(1, "task");
     /// What the job needs.
-    const DEPENDENT: u16 = 2;
+    const DEPENDENT: Field<Dependent> = Field::new(2, "dependent");
     /// How a person takes part.
-    const ATTENDED: u16 = 3;
+    const ATTENDED: Field<Attended> = Field::new(3, "attended");
     /// What must hold of the values of upstream jobs.
-    const CONDITION: u16 = 4;
+    const CONDITION: Field<Condition> = Field::new(4, "condition");
     /// The job follows the rules of [`crate::needs::ANCESTRY_LEVEL`].
-    const ANCESTRY: u16 = 5;
+    const ANCESTRY: Field<()> = Field::new(5, "ancestry");
     /// `--start-within` in milliseconds, if it counts only while the job is in the queue ([`crate::start_time`]).
-    const START_WITHIN: u16 = 6;
+    const START_WITHIN: Field<u64> = Field::new(6, "start_within");
+
+    fn deserialize_more<'de, D: Deserializer<'de>>(deserializer: D) -> Result<More<6>, D::Error> {
+        More::deserialize_checked(
+            deserializer,
+            &[&Self::TASK, &Self::DEPENDENT, &Self::ATTENDED, &Self::CONDITION, &Self::ANCESTRY, &Self::START_WITHIN],
+        )
+    }
 
     /// How long the job may wait in the queue. `None` also for jobs from before level 4, which have only `start_by`.
     #[must_use]
     pub fn start_within(&self) -> Option<u64> {
-        self.more.get(Self::START_WITHIN).ok().flatten()
+        self.more.stored(Self::START_WITHIN)
     }
 
     pub(crate) fn with_start_within(self, ms: u64) -> Self {
         Self { more: self.more.with(Self::START_WITHIN, &ms), ..self }
     }
 
-    /// The terms of a task's job.
     pub(crate) fn of_task(job: JobId, array: JobId, position: u32) -> Self {
         Self { job, more: More::default().with(Self::TASK, &(array, position)), ..Self::default() }
     }
@@ -92,7 +96,7 @@ impl Terms {
     /// The array and the position of a task; `None` if the job is no task.
     #[must_use]
     pub fn task(&self) -> Option<(JobId, u32)> {
-        self.more.get(Self::TASK).ok().flatten()
+        self.more.stored(Self::TASK)
     }
 
     pub(crate) fn is_task(&self) -> bool {
@@ -102,7 +106,7 @@ impl Terms {
     /// What the job needs, and whether it then runs; `None` if it never needed anything.
     #[must_use]
     pub fn dependent(&self) -> Option<Dependent> {
-        self.more.get(Self::DEPENDENT).ok().flatten()
+        self.more.stored(Self::DEPENDENT)
     }
 
     pub(crate) fn with_dependent(self, dependent: &Dependent) -> Self {
@@ -110,7 +114,7 @@ impl Terms {
     }
 
     pub(crate) fn condition(&self) -> Option<Condition> {
-        self.more.get(Self::CONDITION).ok().flatten()
+        self.more.stored(Self::CONDITION)
     }
 
     pub(crate) fn with_condition(self, condition: Option<&Condition>) -> Self {
@@ -142,7 +146,7 @@ impl Terms {
     /// How a person takes part in the job, if one does.
     #[must_use]
     pub fn attended(&self) -> Option<Attended> {
-        self.more.get(Self::ATTENDED).ok().flatten()
+        self.more.stored(Self::ATTENDED)
     }
 
     pub(crate) fn with_attended(self, attended: Option<&Attended>) -> Self {
@@ -156,9 +160,7 @@ impl Terms {
 /// Why a job is not in the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hold {
-    /// Who held the job.
     pub by: Caller,
-    /// Since when it is held.
     pub since: Millis,
     /// Whether the job was never in the queue. Only then may its spec be replaced.
     pub fresh: bool,
@@ -184,7 +186,6 @@ pub struct Released {
     pub at: Millis,
 }
 
-/// The state of a pipeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum PipelineState {
     /// None of its jobs was started yet.
@@ -203,13 +204,11 @@ pub enum PipelineState {
 /// A named group of jobs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pipeline {
-    /// Its id.
     pub id: PipelineId,
     /// Its name. Several pipelines may have the same.
     pub name: String,
     /// Free text for people, at most 1,024 bytes.
     pub description: Option<String>,
-    /// Who created it.
     pub owner: Caller,
     /// The idempotency key that the owner chose, scoped to the owner.
     pub idempotency_key: Option<String>,
@@ -219,11 +218,8 @@ pub struct Pipeline {
     pub created_index: u64,
     /// Position of its creation within the log entry.
     pub created_offset: u32,
-    /// The state of the pipeline.
     pub state: PipelineState,
-    /// Its jobs.
     pub jobs: JobCounts,
-    /// When it was created.
     pub created_at: Millis,
     /// When it last changed: it got a job, or one of its jobs was started or ended.
     pub updated_at: Millis,
@@ -235,30 +231,25 @@ pub struct Pipeline {
     pub last: Option<JobId>,
     /// When its removal began. It takes several commands if there are many jobs.
     pub removed_at: Option<Millis>,
-    /// For later fields.
+    #[serde(deserialize_with = "Pipeline::deserialize_more")]
     pub more: More<5>,
 }
 
-/// Numbers of jobs of a pipeline.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobCounts {
-    /// All jobs.
     pub all: u32,
-    /// Jobs that have ended.
     pub ended: u32,
     /// Jobs that have ended without success.
     pub failed: u32,
 }
 
 impl JobCounts {
-    /// Adds a job.
     pub(crate) fn add(&mut self, state: JobState) {
         self.all = self.all.saturating_add(1);
         self.ended = self.ended.saturating_add(u32::from(state.is_terminal()));
         self.failed = self.failed.saturating_add(u32::from(is_failure(state)));
     }
 
-    /// Removes a job.
     pub(crate) fn sub(&mut self, state: JobState) {
         self.all = self.all.saturating_sub(1);
         self.ended = self.ended.saturating_sub(u32::from(state.is_terminal()));
@@ -272,15 +263,22 @@ pub(crate) fn is_failure(state: JobState) -> bool {
 
 impl Pipeline {
     /// The field of a pipeline with a file.
-    const PLANNED: u16 = 1;
+    const PLANNED: Field<Planned> = Field::new(1, "planned");
     /// Its jobs follow the rules of [`crate::needs::ANCESTRY_LEVEL`].
-    const ANCESTRY: u16 = 2;
+    const ANCESTRY: Field<()> = Field::new(2, "ancestry");
     /// The names of the limits that it holds as a whole.
-    const LIMITS: u16 = 3;
+    const LIMITS: Field<Vec<String>> = Field::new(3, "limits");
     /// It has acquired these limits.
-    const ADMITTED: u16 = 4;
+    const ADMITTED: Field<()> = Field::new(4, "admitted");
     /// The names of the other limits that its jobs need.
-    const JOB_LIMITS: u16 = 5;
+    const JOB_LIMITS: Field<Vec<String>> = Field::new(5, "job_limits");
+
+    fn deserialize_more<'de, D: Deserializer<'de>>(deserializer: D) -> Result<More<5>, D::Error> {
+        More::deserialize_checked(
+            deserializer,
+            &[&Self::PLANNED, &Self::ANCESTRY, &Self::LIMITS, &Self::ADMITTED, &Self::JOB_LIMITS],
+        )
+    }
 
     pub(crate) fn has_ancestry(&self) -> bool {
         self.more.has(Self::ANCESTRY)
@@ -293,18 +291,18 @@ impl Pipeline {
     /// The names of the limits that the pipeline holds from its start to its end.
     #[must_use]
     pub fn limits(&self) -> Vec<String> {
-        self.more.get(Self::LIMITS).ok().flatten().unwrap_or_default()
+        self.more.stored(Self::LIMITS).unwrap_or_default()
     }
 
     pub(crate) fn with_limits(self, limits: &[String], of_jobs: &[String]) -> Self {
-        Self { more: self.more.with(Self::LIMITS, &limits).with(Self::JOB_LIMITS, &of_jobs), ..self }
+        Self { more: self.more.with(Self::LIMITS, &limits.to_vec()).with(Self::JOB_LIMITS, &of_jobs.to_vec()), ..self }
     }
 
     /// The limits that must have a free slot before the pipeline acquires its own: these, and those of its jobs. So a
     /// pipeline that holds limits never waits for an older one, and no two of them deadlock.
     #[must_use]
     pub fn awaited_limits(&self) -> Vec<String> {
-        [self.limits(), self.more.get(Self::JOB_LIMITS).ok().flatten().unwrap_or_default()].concat()
+        [self.limits(), self.more.stored(Self::JOB_LIMITS).unwrap_or_default()].concat()
     }
 
     pub(crate) fn awaited_groups(&self) -> Vec<Group> {
@@ -350,7 +348,7 @@ impl Pipeline {
     /// How far a pipeline with a file is; `None` if it has none.
     #[must_use]
     pub fn planned(&self) -> Option<Planned> {
-        self.more.get(Self::PLANNED).ok().flatten()
+        self.more.stored(Self::PLANNED)
     }
 
     pub(crate) fn with_planned(self, planned: Planned) -> Self {

@@ -10,7 +10,6 @@ use crate::{
     usage::RecentUsage,
 };
 
-/// The decisions of the scheduler.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
     /// Commands to propose: assigns, preemptions, drains whose deadline has passed, and workers that are no longer set

@@ -15,13 +15,13 @@ use crate::{
 /// How often workers of an image are tried before its jobs fail.
 const IMAGE_TRIES: usize = 3;
 /// The time before the next try, by the number of failures so far.
-const RETRY_MS: [u64; 3] = [0, 2_000, 10_000];
+const IMAGE_RETRY_DELAYS_MS: [u64; 3] = [0, 2_000, 10_000];
 /// How long a failure of an image counts.
-const REMEMBERED_MS: u64 = 60_000;
+const IMAGE_FAILURE_WINDOW_MS: u64 = 60_000;
 /// The first and the longest time that an engine is left alone after a failure.
-const BACKOFF_MS: (u64, u64) = (1_000, 300_000);
+const PROVIDER_BACKOFF_RANGE_MS: (u64, u64) = (1_000, 300_000);
 /// The longest time before the next try with an image if something fails for the moment.
-const LONGEST_WAIT_MS: u64 = 60_000;
+const MAX_RETRY_DELAY_MS: u64 = 60_000;
 /// The most classes of waiting jobs that are compared with a worker.
 const MAX_WAITING: usize = 1_000;
 /// What a worker offers if neither the job nor the pool says it: two cores and 4 GiB.
@@ -48,9 +48,9 @@ pub fn verdict(state: &State, pool: &Pool, spec: &JobSpec, now: Millis) -> PoolV
         return PoolVerdict::Unsuitable;
     }
     match tries(state, pool, image, now) {
-        Tries::Now => PoolVerdict::Serves { provider: provider.name.clone(), size, one },
-        Tries::One => PoolVerdict::Serves { provider: provider.name.clone(), size, one: true },
-        Tries::Fails(verdict) => verdict,
+        RetryAllowance::Now => PoolVerdict::Serves { provider: provider.name.clone(), size, one },
+        RetryAllowance::One => PoolVerdict::Serves { provider: provider.name.clone(), size, one: true },
+        RetryAllowance::Fails(verdict) => verdict,
     }
 }
 
@@ -185,7 +185,7 @@ pub fn has_alternative(state: &State, made: &MadeWorker) -> bool {
 pub(crate) fn warm(state: &State, pool: &Pool, now: Millis) -> Option<(String, Capacity)> {
     let size = with_default(pool.size);
     let (provider, _) = provider_of(state, pool, None, size, now).ok()?;
-    let works = matches!(tries(state, pool, None, now), Tries::Now);
+    let works = matches!(tries(state, pool, None, now), RetryAllowance::Now);
     works.then(|| (provider.name.clone(), size))
 }
 
@@ -276,7 +276,7 @@ fn trouble_of(
         }
     }
     let at = newest.active_at;
-    let longest = if failure.is_of_size() { BACKOFF_MS.1 } else { LONGEST_WAIT_MS };
+    let longest = if failure.is_of_size() { PROVIDER_BACKOFF_RANGE_MS.1 } else { MAX_RETRY_DELAY_MS };
     let mut next_try = at.plus(backoff_ms(times).min(longest));
     if provider.lacked_room(failure) {
         // One that went while the newest try was under way may have been too late for it.
@@ -288,7 +288,7 @@ fn trouble_of(
     }
     if alike.iter().any(|made| made.is_coming()) {
         // The try that is under way decides.
-        next_try = next_try.max(now.plus(RETRY_MS[1]));
+        next_try = next_try.max(now.plus(IMAGE_RETRY_DELAYS_MS[1]));
     }
     Some(Trouble { failure, message: message.clone(), times, at, next_try })
 }
@@ -296,11 +296,11 @@ fn trouble_of(
 /// How long an engine is left alone after so many failures in a row: a second, then twice as long each time, up to five
 /// minutes.
 pub(crate) fn backoff_ms(times: u32) -> u64 {
-    BACKOFF_MS.0.saturating_mul(1 << times.saturating_sub(1).min(20)).min(BACKOFF_MS.1)
+    PROVIDER_BACKOFF_RANGE_MS.0.saturating_mul(1 << times.saturating_sub(1).min(20)).min(PROVIDER_BACKOFF_RANGE_MS.1)
 }
 
 /// Whether another worker of an image may be tried.
-enum Tries {
+enum RetryAllowance {
     /// As many as needed.
     Now,
     /// Only one, because others have failed.
@@ -309,30 +309,32 @@ enum Tries {
     Fails(PoolVerdict),
 }
 
-fn tries(state: &State, pool: &Pool, image: Option<&str>, now: Millis) -> Tries {
+fn tries(state: &State, pool: &Pool, image: Option<&str>, now: Millis) -> RetryAllowance {
     let of_image = || state.made_workers().filter(|made| made.pool == pool.name && made.image.as_deref() == image);
     let mut failed: Vec<_> = of_image()
         .filter_map(|made| match &made.phase {
             Phase::Failed { failure, message } if failure.is_of_image() => Some((made, *failure, message)),
             _ => None,
         })
-        .filter(|(made, ..)| made.active_at.plus(REMEMBERED_MS) > now)
+        .filter(|(made, ..)| made.active_at.plus(IMAGE_FAILURE_WINDOW_MS) > now)
         .collect();
     failed.sort_by_key(|(made, ..)| made.active_at);
     let (Some((oldest, ..)), Some((newest, failure, message))) = (failed.first(), failed.last()) else {
-        return Tries::Now;
+        return RetryAllowance::Now;
     };
     let fails = |next_try| {
         let (failure, message, first) = (*failure, (*message).clone(), oldest.wanted_at);
-        Tries::Fails(PoolVerdict::ImageFails { failure, message, next_try, first })
+        RetryAllowance::Fails(PoolVerdict::ImageFails { failure, message, next_try, first })
     };
-    let Some(pause) = RETRY_MS.get(failed.len()).filter(|_| failed.len() < IMAGE_TRIES) else { return fails(None) };
+    let Some(pause) = IMAGE_RETRY_DELAYS_MS.get(failed.len()).filter(|_| failed.len() < IMAGE_TRIES) else {
+        return fails(None);
+    };
     let next = newest.active_at.plus(*pause);
     if of_image().any(MadeWorker::is_coming) {
         // The try that is under way decides.
-        return fails(Some(next.max(now.plus(RETRY_MS[1]))));
+        return fails(Some(next.max(now.plus(IMAGE_RETRY_DELAYS_MS[1]))));
     }
-    if next > now { fails(Some(next)) } else { Tries::One }
+    if next > now { fails(Some(next)) } else { RetryAllowance::One }
 }
 
 /// A worker's size, with the default for what is zero.

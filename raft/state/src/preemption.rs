@@ -1,4 +1,4 @@
-//! Preemption: chooses which attempts of lower priority make room for a job that fits nowhere.
+//! Preemption: chooses which attempts of lower priority to stop for a job that fits nowhere.
 //!
 //! An attempt can be chosen only if its job allows preemption and has enough budget left, so that preemption never ends
 //! a job for good. The plan preempts only as many attempts as necessary, all on one worker, and only if the job then

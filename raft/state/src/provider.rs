@@ -1,4 +1,4 @@
-//! The rows by which the cluster makes its own workers: providers, pools, and the workers that it wants.
+//! The rows with which the cluster provisions workers: providers, pools, and the workers that it wants.
 //!
 //! A **provider** is one engine, such as a Docker daemon, with its settings. A **pool** says what its workers look
 //! like, how many there may be, and which providers may make them. A [`MadeWorker`] is a worker that the cluster wants
@@ -44,13 +44,10 @@ pub struct Provider {
     pub state: ProviderState,
     /// The newest failure that concerns the engine itself, until something works again.
     pub trouble: Option<Trouble>,
-    /// When it was added.
     pub added_at: Millis,
-    /// For later fields.
     pub more: More,
 }
 
-/// Whether a provider may make workers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProviderState {
     /// It makes workers.
@@ -65,7 +62,6 @@ pub enum ProviderState {
 /// Why an engine makes no workers now.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trouble {
-    /// The kind of failure.
     pub failure: Failure,
     /// The engine's own words.
     pub message: String,
@@ -88,13 +84,11 @@ pub enum Failure {
     WrongArchitecture,
     /// The agent ended before the worker was ready.
     AgentFailed,
-    /// The engine does not answer.
     Unreachable,
     /// The engine refuses the request.
     NotAllowed,
     /// A quota is used up.
     Quota,
-    /// The engine's disk is full.
     DiskFull,
     /// The engine has no GPU for the worker.
     NoGpu,
@@ -162,7 +156,6 @@ pub struct Pool {
     pub allowed_images: Vec<String>,
     /// The size of a worker, for what a job does not say itself. `slots` is how many jobs it runs at once.
     pub size: Capacity,
-    /// Labels of the workers.
     pub labels: BTreeMap<String, String>,
     /// The most workers at once.
     pub max: u32,
@@ -176,7 +169,6 @@ pub struct Pool {
     pub pull: Pull,
     /// The number of the next worker. It grows with each worker that is wanted.
     pub next: u64,
-    /// For later fields.
     pub more: PoolFields,
 }
 
@@ -188,7 +180,6 @@ pub enum Pull {
     Missing,
     /// Before each worker.
     Always,
-    /// Never.
     Never,
 }
 
@@ -197,7 +188,6 @@ pub enum Pull {
 pub struct MadeWorker {
     /// Its id. The engine knows the worker as `hodei-worker-<id>`.
     pub id: WorkerId,
-    /// The pool.
     pub pool: String,
     /// The provider that makes it.
     pub provider: String,
@@ -213,13 +203,11 @@ pub struct MadeWorker {
     pub phase: Phase,
     /// The engine's own id of the worker.
     pub engine_id: Option<String>,
-    /// When it was wanted.
     pub wanted_at: Millis,
     /// When it was last doing something: making progress, or running a job.
     pub active_at: Millis,
     /// When its provider had removed everything of it.
     pub gone_at: Option<Millis>,
-    /// For later fields.
     pub more: More,
 }
 
@@ -238,7 +226,6 @@ pub enum Phase {
     Enrolled,
     /// The worker could not be made, or ended before it was released.
     Failed {
-        /// The kind of failure.
         failure: Failure,
         /// The engine's own words.
         message: String,
@@ -249,9 +236,9 @@ pub enum Phase {
 
 impl MadeWorker {
     /// How long the row of a worker that is gone is kept, so that people can see what happened: ten minutes.
-    pub const KEPT_MS: u64 = 600_000;
+    pub const RETENTION_MS: u64 = 600_000;
     /// How long a worker may take from one step to the next before it counts as failed: five minutes.
-    pub const STEP_MS: u64 = 300_000;
+    pub const STEP_TIMEOUT_MS: u64 = 300_000;
 
     /// Whether the worker is being made and will take jobs.
     #[must_use]

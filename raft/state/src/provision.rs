@@ -1,4 +1,4 @@
-//! Decides which workers the cluster should make, and which it should release. It runs beside [`crate::plan()`], which
+//! Decides which workers the cluster should create, and which it should release. It runs beside [`crate::plan()`], which
 //! assigns jobs to the workers that exist.
 //!
 //! Jobs are never tied to workers. For each class of waiting jobs, in the order of the queue, the function subtracts
@@ -66,11 +66,9 @@ pub struct Provision {
 /// A worker to make.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Want {
-    /// The pool.
     pub pool: String,
     /// The number of the worker within the pool.
     pub number: u64,
-    /// The provider.
     pub provider: String,
     /// The image that its jobs name; `None`: the pool's own image.
     pub image: Option<String>,
@@ -173,7 +171,7 @@ impl<'a> Provisioner<'a> {
         };
         let coming = self.state.made_workers().filter(|made| made.is_coming() && !is_watched(made));
         for made in coming.collect::<Vec<_>>() {
-            let due = made.active_at.plus(MadeWorker::STEP_MS);
+            let due = made.active_at.plus(MadeWorker::STEP_TIMEOUT_MS);
             if due > self.now {
                 self.wake(due);
                 continue;

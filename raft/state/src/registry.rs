@@ -44,7 +44,6 @@ pub struct Capacity {
     pub memory_mb: u64,
     /// Disk space in MiB.
     pub storage_mb: u64,
-    /// Number of GPUs.
     pub gpu: u32,
 }
 
@@ -140,7 +139,6 @@ pub struct Drain {
     pub nonce: u128,
     /// Who asked for the drain. If it was the worker's own agent, the drain ends with the agent's session.
     pub by: Caller,
-    /// When the drain was committed.
     pub at: Millis,
     /// When attempts that still run are taken back; `None`: they may run to their end.
     pub deadline: Option<Millis>,
@@ -148,14 +146,10 @@ pub struct Drain {
     pub requeue: bool,
 }
 
-/// A worker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Worker {
-    /// Its id.
     pub id: WorkerId,
-    /// The state of the worker.
     pub state: WorkerState,
-    /// The current session.
     pub session: SessionId,
     /// Past sessions, newest last, at most 16. They prevent a late command from opening one of these sessions again.
     pub past_sessions: Vec<SessionId>,
@@ -169,13 +163,10 @@ pub struct Worker {
     pub used: Capacity,
     /// Labels, for constraints.
     pub labels: BTreeMap<String, String>,
-    /// The agent's version.
     pub version: String,
     /// For example `x86_64`.
     pub architecture: String,
-    /// Kernel release.
     pub kernel: String,
-    /// Host name.
     pub hostname: String,
     /// Boot id of its machine.
     pub boot_id: String,
@@ -202,7 +193,7 @@ pub struct Worker {
 impl Worker {
     /// How long the row of a removed worker is kept: seven days, as long as finished jobs are kept by default. Its
     /// identity stays revoked for ever.
-    pub const KEPT_MS: u64 = 7 * 24 * 3_600_000;
+    pub const RETENTION_MS: u64 = 7 * 24 * 3_600_000;
     /// Maximum number of removed workers whose rows are kept.
     pub const MAX_REMOVED: usize = 1_000;
 
@@ -233,7 +224,6 @@ impl Worker {
         Some(set_aside)
     }
 
-    /// The worker's current session.
     #[must_use]
     pub fn session_ref(&self) -> SessionRef {
         SessionRef { worker: self.id, session: self.session }
@@ -258,7 +248,6 @@ impl Worker {
     }
 }
 
-/// A member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     /// The node's id, which is never reused.
@@ -269,7 +258,6 @@ pub struct Member {
     pub start_counter: u64,
     /// SHA-256 of its public key (SubjectPublicKeyInfo).
     pub key: [u8; 32],
-    /// The version of the node's build.
     pub version: String,
     /// The feature level that the node last reported.
     pub feature_level: u32,
@@ -286,7 +274,6 @@ pub struct Member {
 /// The cluster itself: one row.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cluster {
-    /// Its id.
     pub id: ClusterId,
     /// DER certificates of the trusted authorities. The last one issues new certificates.
     pub ca_bundle: Vec<Vec<u8>>,
@@ -306,38 +293,30 @@ pub struct Cluster {
 /// An enrolment token. The state stores only the hash of its secret, never the secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
-    /// Its id.
     pub id: TokenId,
-    /// The role that the token grants.
     pub role: Role,
     /// SHA-256 of the secret.
     pub secret: [u8; 32],
-    /// Who created the token.
     pub created_by: Caller,
-    /// When the token was created.
     pub created_at: Millis,
-    /// When the token expires.
     pub expires_at: Millis,
     /// How many parties the token may register.
     pub uses: u32,
     /// How many parties the token has registered. Each has a [`TokenUse`] row.
     pub used: u32,
-    /// When the token was revoked.
     pub revoked_at: Option<Millis>,
-    /// When the token was used up.
     pub used_up_at: Option<Millis>,
 }
 
 impl Token {
     /// How long a token is kept after it has become invalid: seven days. During this time, a party that did not get the
     /// answer to its request may repeat it, and an administrator can see what happened to the token.
-    pub const KEPT_MS: u64 = 7 * 24 * 3_600_000;
+    pub const RETENTION_MS: u64 = 7 * 24 * 3_600_000;
 
-    /// When the token is deleted.
     #[must_use]
     pub fn forgotten_at(&self) -> Millis {
         let over = [self.revoked_at, self.used_up_at].into_iter().flatten().fold(self.expires_at, Millis::min);
-        over.plus(Self::KEPT_MS)
+        over.plus(Self::RETENTION_MS)
     }
 }
 
@@ -368,11 +347,8 @@ pub struct Identity {
 /// What is kept of a removed job for an hour, so that a repeated submission is recognised.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tombstone {
-    /// Who submitted the job.
     pub owner: Caller,
-    /// The idempotency key of the submission.
     pub idempotency_key: Option<String>,
-    /// The digest of the submission.
     pub digest: [u8; 32],
     /// When the tombstone expires.
     pub until: Millis,
@@ -385,13 +361,10 @@ pub struct AgentInfo {
     pub capacity: Capacity,
     /// Labels, for constraints.
     pub labels: BTreeMap<String, String>,
-    /// The agent's version.
     pub version: String,
     /// For example `x86_64`.
     pub architecture: String,
-    /// Kernel release.
     pub kernel: String,
-    /// Host name.
     pub hostname: String,
     /// Boot id of its machine.
     pub boot_id: String,
@@ -402,7 +375,6 @@ pub struct AgentInfo {
 /// A worker together with one of its sessions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SessionRef {
-    /// The worker.
     pub worker: WorkerId,
     /// The agent process.
     pub session: SessionId,

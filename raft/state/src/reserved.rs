@@ -167,7 +167,6 @@ impl Reserved {
         }
     }
 
-    /// Removes the reservation of a job.
     pub(crate) fn release(&mut self, job: JobId) {
         let Some((number, reservation)) = self.by_job.remove(&job).and_then(|at| self.all.remove_entry(&at)) else {
             return;
@@ -177,7 +176,6 @@ impl Reserved {
         }
     }
 
-    /// The reservation of a job.
     pub(crate) fn of(&self, job: JobId) -> Option<&Reservation> {
         self.all.get(self.by_job.get(&job)?)
     }
@@ -236,7 +234,6 @@ impl Reserved {
         self.ahead(Resource::Worker(worker), rank).next().is_some()
     }
 
-    /// Whether nothing is reserved.
     pub(crate) fn is_empty(&self) -> bool {
         self.all.is_empty()
     }

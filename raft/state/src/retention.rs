@@ -2,7 +2,7 @@
 //! pipeline are removed together with it, by `RemovePipelines`.
 
 use crate::{
-    apply::{KEY_MS, MAX_ALL_ENTRIES, MAX_REMOVALS},
+    apply::{IDEMPOTENCY_KEY_TTL_MS, MAX_ALL_ENTRIES, MAX_REMOVALS},
     command::Command,
     ids::{JobId, Millis, PipelineId},
     index::Counts,
@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// How long an array waits for its entries, and a pipeline for its jobs: one hour.
-const PATIENCE_MS: u64 = 3_600_000;
+const SUBMISSION_TIMEOUT_MS: u64 = 3_600_000;
 /// The feature level from which on there are such arrays and pipelines.
 const UNFINISHED_LEVEL: u32 = 3;
 
@@ -57,7 +57,7 @@ pub fn retention(state: &State, now: Millis, keep: Retention) -> Option<Command>
     let empty = at_rest.range((true, Millis(0), PipelineId(0))..).next().map(|&(_, at, id)| (at, id));
     // The row of a removed pipeline stays as long as its idempotency key counts.
     let shell = |id| state.pipelines.get(&id).is_some_and(Pipeline::is_empty_shell);
-    let empty = empty.filter(|(at, id)| !shell(*id) || at.plus(KEY_MS) <= now);
+    let empty = empty.filter(|(at, id)| !shell(*id) || at.plus(IDEMPOTENCY_KEY_TTL_MS) <= now);
     let task = [false, true].into_iter().filter_map(|failed| tasks(state, failed).next()).map(|(at, _)| at).min();
     let next_other = task.into_iter().chain(pipeline.map(|(at, _)| at)).min();
     let jobs: Vec<_> = state
@@ -114,7 +114,7 @@ fn crowded_out(state: &State, now: Millis) -> Option<Command> {
         let oldest = |empty| state.indexes.at_rest.range((empty, Millis(0), PipelineId(0))..).next();
         let oldest = oldest(false).into_iter().chain(oldest(true)).min_by_key(|(_, at, _)| *at);
         // A pipeline that is being submitted has no jobs at first.
-        if let Some((.., id)) = oldest.filter(|(empty, at, _)| !empty || at.plus(PATIENCE_MS) <= now) {
+        if let Some((.., id)) = oldest.filter(|(empty, at, _)| !empty || at.plus(SUBMISSION_TIMEOUT_MS) <= now) {
             return Some(remove_pipeline(*id));
         }
     }
@@ -137,7 +137,7 @@ fn unfinished(state: &State, now: Millis) -> Option<Command> {
     if state.feature_level() < UNFINISHED_LEVEL {
         return None;
     }
-    let is_late = |begun: Millis| begun.plus(PATIENCE_MS) <= now;
+    let is_late = |begun: Millis| begun.plus(SUBMISSION_TIMEOUT_MS) <= now;
     let waits = |job: &Job| !job.state.is_terminal() && job.cancel.is_none() && is_late(job.submitted_at);
     let arrays = state.arrays().filter(|array| array.missing_entries() > 0);
     if let Some(job) = arrays.filter_map(|array| state.job(array.job)).find(|job| waits(job)) {

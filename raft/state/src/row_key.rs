@@ -13,19 +13,14 @@ pub enum RowKey {
     Member(NodeId),
     /// The identity of a party to which a certificate was issued.
     Identity(Caller),
-    /// An enrolment token.
     Token(TokenId),
     /// One use of a token, by nonce.
     TokenUse(TokenId, [u8; 16]),
-    /// A job.
     Job(JobId),
-    /// The spec of a job.
     Spec(JobId),
-    /// An attempt of a job.
     Attempt(JobId, u32),
     /// Where a part of an attempt's log is.
     LogPart(JobId, u32, u32),
-    /// A worker.
     Worker(WorkerId),
     /// What is kept of a removed job.
     Tombstone(JobId),
@@ -45,9 +40,7 @@ pub enum RowKey {
     MadeWorker(WorkerId),
     /// What a job is subject to besides its spec. Plain jobs have no such row.
     Terms(JobId),
-    /// A pipeline.
     Pipeline(PipelineId),
-    /// An API key.
     ApiKey(KeyId),
     /// An array, by its job. Level 3, like all variants below.
     Array(JobId),
@@ -59,7 +52,6 @@ pub enum RowKey {
     Need(JobId, JobId),
     /// What an ended job wrote for later ones.
     Values(JobId),
-    /// The file of a pipeline.
     PipelineFile(PipelineId),
     /// A limit, by the hash of its name.
     Limit(u128),
@@ -69,7 +61,6 @@ pub enum RowKey {
     ScheduledWork(u128),
     /// A template, by the hash of its name.
     Template(u128),
-    /// A version of a template.
     TemplateVersion(u128, u32),
     /// An open run that is no longer in the history of its schedule, by its due time. Level 4.
     OpenRun(u128, WallTime),

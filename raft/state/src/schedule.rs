@@ -1,4 +1,4 @@
-//! Schedules: work that starts again and again. The core knows no calendar: the leader computes when a schedule is due next.
+//! Schedules: recurring jobs and pipelines. The core knows no calendar: the leader computes when a schedule is due next.
 //!
 //! ```text
 //! next ── Fire ──► due ── the leader submits the run, as the schedule's owner ── Fired ──► among the newest runs
@@ -12,7 +12,7 @@
 mod runs;
 mod step;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 pub use self::{
     runs::{Health, OpenRun, Outcomes, RunEnd},
@@ -21,14 +21,13 @@ pub use self::{
 use crate::{
     ids::{Caller, Millis, WallTime},
     invalid::{Invalid, check},
-    more::More,
+    more::{Field, More},
     needs::derived,
     provider::name_key,
     spec::Body,
     validate::plain_text,
 };
 
-/// Maximum number of schedules.
 pub const MAX_SCHEDULES: usize = 10_000;
 /// How many of its newest runs a schedule remembers.
 pub const MAX_RUNS: usize = 50;
@@ -60,23 +59,31 @@ pub enum Overlap {
     Allow,
 }
 
-/// The row of a schedule.
+/// When a schedule runs. bincode encodes these fields in place, as if the row and the command declared them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Timing {
+    pub cron: String,
+    /// The time zone of `cron`, for example `Europe/Madrid`.
+    pub timezone: String,
+    pub missed: MissedRuns,
+    pub overlap: Overlap,
+}
+
+impl Timing {
+    pub(crate) fn check(&self) -> Result<(), Invalid> {
+        check(plain_text(&self.cron, 256), "cron", "1 to 256 bytes")?;
+        check(plain_text(&self.timezone, 64), "timezone", "1 to 64 bytes, for example Europe/Madrid")
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schedule {
-    /// Its name.
     pub name: String,
     /// Who has put it. Its runs belong to this person.
     pub owner: Caller,
     /// When that was.
     pub put_at: Millis,
-    /// The times, as cron writes them.
-    pub cron: String,
-    /// Where these are read on the clock, for example `Europe/Madrid`.
-    pub timezone: String,
-    /// What happens to missed runs.
-    pub missed: MissedRuns,
-    /// What happens if the last run has not ended.
-    pub overlap: Overlap,
+    pub timing: Timing,
     /// Who has paused it; `None`: it goes on.
     pub paused: Option<Caller>,
     /// When it is due next; `None`: never.
@@ -89,7 +96,7 @@ pub struct Schedule {
     pub runs: Vec<Run>,
     /// Why the newest run could not be submitted.
     pub problem: Option<String>,
-    /// For later fields.
+    #[serde(deserialize_with = "Schedule::deserialize_more")]
     pub more: More<3>,
 }
 
@@ -113,13 +120,10 @@ impl Run {
 /// What became of a time at which a schedule was due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run {
-    /// The time.
     pub at: WallTime,
-    /// What became of it.
     pub result: RunResult,
 }
 
-/// See [`Run`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RunResult {
     /// A job was submitted. Its id is [`run_id`].
@@ -130,16 +134,13 @@ pub enum RunResult {
     Missed,
     /// The last run had not ended.
     Overlapped,
-    /// The submission was refused.
     Refused,
 }
 
 /// What a schedule starts: the node that makes a job or a pipeline of it has written this text.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduledWork {
-    /// The text.
     pub body: Body,
-    /// For later fields.
     pub more: More,
 }
 
@@ -156,11 +157,15 @@ pub enum Due {
 
 impl Schedule {
     /// The field with the [`Outcomes`] of the settled runs.
-    const SETTLED: u16 = 1;
+    const SETTLED: Field<Outcomes> = Field::new(1, "settled");
     /// The field that says whether `schedule pause` made the pause.
-    const PAUSED_ON_REQUEST: u16 = 2;
+    const PAUSED_ON_REQUEST: Field<bool> = Field::new(2, "paused_on_request");
     /// The field with an optional [`Expectation`]. Every put from [`TRACKING_LEVEL`] on writes it.
-    const EXPECTATION: u16 = 3;
+    const EXPECTATION: Field<Option<Expectation>> = Field::new(3, "expectation");
+
+    fn deserialize_more<'de, D: Deserializer<'de>>(deserializer: D) -> Result<More<3>, D::Error> {
+        More::deserialize_checked(deserializer, &[&Self::SETTLED, &Self::PAUSED_ON_REQUEST, &Self::EXPECTATION])
+    }
 
     /// What became of a time, if it is remembered.
     #[must_use]
@@ -171,7 +176,7 @@ impl Schedule {
     /// How often it is expected to succeed.
     #[must_use]
     pub fn expectation(&self) -> Option<Expectation> {
-        self.more.get(Self::EXPECTATION).ok().flatten().flatten()
+        self.more.stored(Self::EXPECTATION).flatten()
     }
 
     pub(crate) fn set_expectation(&mut self, expectation: Option<Expectation>) {
@@ -191,7 +196,7 @@ impl Schedule {
     }
 
     pub(crate) fn settled(&self) -> Outcomes {
-        self.more.get(Self::SETTLED).ok().flatten().unwrap_or_default()
+        self.more.stored(Self::SETTLED).unwrap_or_default()
     }
 
     pub(crate) fn set_settled(&mut self, outcomes: &Outcomes) {
@@ -199,14 +204,14 @@ impl Schedule {
     }
 
     pub(crate) fn is_paused_on_request(&self) -> bool {
-        self.more.get(Self::PAUSED_ON_REQUEST).ok().flatten().unwrap_or(false)
+        self.more.stored(Self::PAUSED_ON_REQUEST).unwrap_or(false)
     }
 
     pub(crate) fn set_paused_on_request(&mut self, on_request: bool) {
         self.set(Self::PAUSED_ON_REQUEST, &on_request);
     }
 
-    fn set(&mut self, field: u16, value: &impl Serialize) {
+    fn set<T: Serialize>(&mut self, field: Field<T>, value: &T) {
         self.more = std::mem::take(&mut self.more).with(field, value);
     }
 }
@@ -225,11 +230,6 @@ pub(crate) fn check_name(name: &str) -> Result<(), Invalid> {
     let known = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
     let good = (1..=63).contains(&name.len()) && name.bytes().all(known);
     check(good, "name", "1 to 63 letters, digits, _, . or -")
-}
-
-pub(crate) fn check_times(cron: &str, timezone: &str) -> Result<(), Invalid> {
-    check(plain_text(cron, 256), "cron", "1 to 256 bytes")?;
-    check(plain_text(timezone, 64), "timezone", "1 to 64 bytes, for example Europe/Madrid")
 }
 
 #[cfg(test)]

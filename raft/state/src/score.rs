@@ -20,7 +20,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::invalid::{Invalid, check};
 
-/// The largest weight.
 const MAX_WEIGHT: u32 = 1_000;
 
 /// The weight of each criterion, 0 to 1,000.
@@ -47,20 +46,14 @@ impl Default for Weights {
 /// A change of the weights. `None` keeps the current value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WeightsChange {
-    /// See [`Weights`].
     pub bin_packing: Option<u32>,
-    /// See [`Weights`].
     pub spread: Option<u32>,
-    /// See [`Weights`].
     pub load: Option<u32>,
-    /// See [`Weights`].
     pub affinity: Option<u32>,
-    /// See [`Weights`].
     pub reliability: Option<u32>,
 }
 
 impl WeightsChange {
-    /// Whether it changes anything.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
@@ -94,15 +87,10 @@ impl WeightsChange {
 /// A worker's score for a job: each criterion multiplied by its weight.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Score {
-    /// See [`Weights`].
     pub bin_packing: i32,
-    /// See [`Weights`].
     pub spread: i32,
-    /// See [`Weights`].
     pub load: i32,
-    /// See [`Weights`].
     pub affinity: i32,
-    /// See [`Weights`].
     pub reliability: i32,
 }
 
@@ -120,7 +108,6 @@ impl Score {
 pub struct Choice {
     /// Number of workers that the job could have been assigned to.
     pub candidates: u32,
-    /// The score of the chosen worker.
     pub score: Score,
 }
 

@@ -13,7 +13,6 @@ use crate::ids::{AttemptRef, Caller, Millis, SecretId, WorkerId};
 pub const MAX_VALUE: usize = 64 * 1024;
 /// Maximum number of bytes that sealing adds to a value.
 pub const MAX_SEAL: usize = 64;
-/// Maximum number of secrets.
 pub const MAX_SECRETS: usize = 1_000;
 /// Maximum size of all sealed values together, in bytes.
 pub const MAX_BYTES: u64 = 16 << 20;
@@ -37,17 +36,13 @@ pub struct Secret {
     pub key: [u8; 8],
     /// Size of the sealed value in bytes. The value itself is in the [`SecretPart`] rows.
     pub len: u32,
-    /// When the first version was put.
     pub created_at: Millis,
-    /// When this version was put.
     pub put_at: Millis,
-    /// Who put this version.
     pub put_by: Caller,
     /// Ids of past versions, newest last.
     pub past: Vec<SecretId>,
 }
 
-/// One part of a sealed value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretPart {
     /// The bytes of this part. All parts, in the order of their numbers, are the sealed value.
@@ -57,11 +52,9 @@ pub struct SecretPart {
 /// Records that an attempt was given secrets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretUse {
-    /// The attempt.
     pub attempt: AttemptRef,
     /// The worker that the attempt was assigned to.
     pub worker: WorkerId,
-    /// Who submitted the job.
     pub owner: Caller,
     /// When the attempt was assigned.
     pub at: Millis,

@@ -25,7 +25,7 @@ use crate::{
 const WHOLE: u128 = 1_000_000_000;
 /// Running jobs count as if they had run this much longer. So a plan divides free workers between groups with about
 /// the same usage, and does not give all to one.
-const LOOKAHEAD_MS: u128 = 5_000;
+const USAGE_LOOKAHEAD_MS: u128 = 5_000;
 /// Maximum number of classes that are compared at once.
 pub(crate) const MAX_CLASSES: usize = 10_000;
 
@@ -74,7 +74,7 @@ impl<'a> Shares<'a> {
     }
 
     fn without(&self, group: Group, without: &Capacity) -> u128 {
-        let usage = self.usage.of(group, self.now) + self.part(group, without) * LOOKAHEAD_MS;
+        let usage = self.usage.of(group, self.now) + self.part(group, without) * USAGE_LOOKAHEAD_MS;
         usage / u128::from(self.state.indexes.groups.weight(group))
     }
 
@@ -126,14 +126,14 @@ type ByShare<G> = BinaryHeap<Reverse<(u128, Item, G)>>;
 
 /// The waiting jobs in the order of fair share. Each step costs O(log n).
 #[derive(Default)]
-pub(crate) struct Turns {
+pub(crate) struct FairShareOrder {
     queues: ByShare<Group>,
     users: BTreeMap<Group, ByShare<Option<Group>>>,
     /// The next job of each class.
     jobs: BTreeMap<Party, BTreeSet<Item>>,
 }
 
-impl Turns {
+impl FairShareOrder {
     pub(crate) fn new(shares: &Shares<'_>, heads: impl Iterator<Item = Item>) -> Self {
         let (state, mut turns) = (shares.state, Self::default());
         for item in heads {
@@ -150,7 +150,7 @@ impl Turns {
         turns
     }
 
-    /// Takes the next job. Its queue has no further turn until [`Turns::resume`].
+    /// Takes the next job. Its queue has no further turn until [`FairShareOrder::resume`].
     pub(crate) fn next(&mut self, shares: &Shares<'_>) -> Option<(Party, Item)> {
         let Reverse((.., queue)) = self.queues.pop()?;
         let users = self.users.get_mut(&queue)?;

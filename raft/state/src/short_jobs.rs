@@ -7,9 +7,9 @@ use crate::{
 };
 
 /// The time over which ended jobs are counted.
-const WINDOW_MS: u64 = 100;
+const COUNTING_WINDOW_MS: u64 = 100;
 /// A job that ran for longer is not short.
-const SHORT_MS: u64 = 200;
+const MAX_SHORT_DURATION_MS: u64 = 200;
 
 /// How many short jobs a worker ended in this window and in the one before, one after the other and all with the same
 /// needs.
@@ -26,11 +26,11 @@ impl ShortJobs {
     /// Counts a job that has ended, or starts anew if it was long or asked for something else.
     pub(crate) fn count(&mut self, attempt: &Attempt, end: &AttemptEnd, needed: Capacity, now: Mono) {
         let began = attempt.started_at.unwrap_or(end.at);
-        if end.by != EndedBy::Result || end.at.0.saturating_sub(began.0) > SHORT_MS {
+        if end.by != EndedBy::Result || end.at.0.saturating_sub(began.0) > MAX_SHORT_DURATION_MS {
             *self = Self::default();
             return;
         }
-        let window = now.0 / WINDOW_MS;
+        let window = now.0 / COUNTING_WINDOW_MS;
         if needed != self.each || window > self.window + 1 {
             *self = Self { each: needed, window, ended: 0, before: 0 };
         } else if window > self.window {
@@ -41,7 +41,7 @@ impl ShortJobs {
 
     /// How many jobs the worker ended in the newest window.
     pub(crate) fn recent(&self, now: Mono) -> u32 {
-        match (now.0 / WINDOW_MS).checked_sub(self.window) {
+        match (now.0 / COUNTING_WINDOW_MS).checked_sub(self.window) {
             Some(0) => self.ended.max(self.before),
             Some(1) => self.ended,
             _ => 0,

@@ -1,7 +1,7 @@
 //! Finds workers that the state calls connected although their streams are gone.
 //!
 //! A gateway reports when the stream of an agent breaks. If both die together, nobody reports it. The leader then
-//! detaches the worker after it has received no heartbeat for [`SILENT_MS`]. The worker's attempts are not touched:
+//! detaches the worker after it has received no heartbeat for [`HEARTBEAT_TIMEOUT_MS`]. The worker's attempts are not touched:
 //! their leases decide.
 
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// Agents send a heartbeat every three seconds. A worker is disconnected after ten of them are missing.
-pub const SILENT_MS: u64 = 30_000;
+pub const HEARTBEAT_TIMEOUT_MS: u64 = 30_000;
 /// Maximum number of workers that one call detaches. The next calls detach the others.
 const MAX_DETACHED: usize = 1_024;
 
@@ -28,7 +28,7 @@ pub struct Streams {
 impl Streams {
     /// Commands that detach the silent workers. The cost is O(workers).
     pub fn silent(&mut self, state: &State, memory: &LeaderMemory, now: Mono) -> Vec<Command> {
-        if now.0.saturating_sub(self.looked_at.0) >= SILENT_MS {
+        if now.0.saturating_sub(self.looked_at.0) >= HEARTBEAT_TIMEOUT_MS {
             // The leader itself was stopped for a while. Heartbeats from that time may still be waiting to be
             // processed.
             self.seen.clear();
@@ -43,7 +43,7 @@ impl Streams {
             seen.insert(worker.id, (worker.session, worker.stream, since));
             let on = worker.session_ref();
             let silence = memory.silence(on, now).min(now.0.saturating_sub(since.0));
-            if silence >= SILENT_MS && commands.len() < MAX_DETACHED {
+            if silence >= HEARTBEAT_TIMEOUT_MS && commands.len() < MAX_DETACHED {
                 commands.push(Command::DetachWorker { worker: on, stream: worker.stream });
             }
         }

@@ -49,9 +49,7 @@ pub mod defaults {
     pub const INFRASTRUCTURE_RETRIES: u32 = 3;
     /// How often a preemptible job may be preempted.
     pub const PREEMPTIONS: u32 = 3;
-    /// First backoff.
     pub const BACKOFF_INITIAL_MS: u64 = 1_000;
-    /// Longest backoff.
     pub const BACKOFF_MAX_MS: u64 = 60_000;
 }
 
@@ -64,7 +62,6 @@ pub enum Body {
     Payload {
         /// SHA-256 of the bytes.
         digest: [u8; 32],
-        /// Number of bytes.
         len: u64,
     },
 }
@@ -78,7 +75,6 @@ impl Default for Body {
 /// What the agent executes. The scheduler does not read it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Execution {
-    /// The command.
     pub action: Action,
     /// Variables that are added to the clean environment.
     pub env: BTreeMap<String, String>,
@@ -100,7 +96,6 @@ pub enum Action {
     Script {
         /// An absolute path; `None`: `/bin/bash` with `set -euo pipefail`.
         interpreter: Option<String>,
-        /// The script.
         content: String,
     },
 }
@@ -114,7 +109,6 @@ pub struct Resources {
     pub memory_mb: u64,
     /// Disk space in MiB.
     pub storage_mb: u64,
-    /// Number of GPUs.
     pub gpu: u32,
     /// For example `x86_64`.
     pub architecture: Option<String>,
@@ -123,19 +117,14 @@ pub struct Resources {
 /// Retry budgets and backoff.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Retry {
-    /// For attempts that the infrastructure lost.
     pub infrastructure: u32,
-    /// For the job's own failures.
     pub failure: u32,
     /// Exit codes that use the `failure` budget. If empty, every exit code but 0 does.
     pub exit_codes: Vec<i32>,
-    /// For time-outs.
     pub timeout: u32,
     /// How often a preemptible job may make room for a job of higher priority.
     pub preemption: u32,
-    /// Backoff before the first retry.
     pub backoff_initial_ms: u64,
-    /// Longest backoff.
     pub backoff_max_ms: u64,
     /// Maximum number of attempts in total; 0: no maximum.
     pub max_attempts: u32,
@@ -177,7 +166,6 @@ pub struct Extras {
     pub depends_on: Vec<JobId>,
     /// Makes the job an array of equal jobs.
     pub array: Option<Array>,
-    /// A container image.
     pub image: Option<String>,
     /// Secrets that the job is given, by name. A spec never holds their values.
     pub secrets: Vec<SecretRef>,
@@ -199,13 +187,11 @@ pub struct Constraint {
 /// A constraint with a weight.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Preference {
-    /// The constraint that should hold.
     pub constraint: Constraint,
     /// How much it counts, relative to the job's other preferences. A negative weight means that it should not hold.
     pub weight: i32,
 }
 
-/// A job array.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Array {
     /// Number of elements.
@@ -217,7 +203,6 @@ pub struct Array {
 /// A secret that a job is given.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretRef {
-    /// The name of the secret.
     pub name: String,
     /// The environment variable that holds the value; `None`: the value is given in JSON on standard input.
     pub env: Option<String>,

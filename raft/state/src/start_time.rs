@@ -13,7 +13,7 @@
 use crate::{
     ids::{Millis, WallTime},
     job::{Job, JobState},
-    limit::LEAST_PATIENCE_MS,
+    limit::MIN_START_WITHIN_MS,
     outcome::Outcome,
     pipeline::Terms,
     state::State,
@@ -32,6 +32,12 @@ pub(crate) fn deferred_until(job: &Job, terms: Option<&Terms>) -> Option<WallTim
 }
 
 impl State {
+    /// Whether the time is over in which a job had to start, and it has not.
+    pub(crate) fn had_to_start(&self, job: &Job) -> bool {
+        let by = self.terms(job.id).and_then(|terms| terms.start_by).filter(|by| *by <= self.stamp());
+        by.is_some_and(|by| self.indexes.start_by.contains(&(by, job.id)))
+    }
+
     /// The earliest time that a deferred job waits for.
     #[must_use]
     pub fn next_start_time(&self) -> Option<WallTime> {
@@ -58,7 +64,7 @@ impl State {
             let elapsed = (now.0 - at.0).min(self.stamp().0.saturating_sub(job.submitted_at.0));
             self.update_job(Job { not_before: None, ..job });
             if let Some(within) = terms.start_within() {
-                let start_by = Some(self.stamp().plus(within.max(LEAST_PATIENCE_MS).saturating_sub(elapsed)));
+                let start_by = Some(self.stamp().plus(within.max(MIN_START_WITHIN_MS).saturating_sub(elapsed)));
                 self.update_terms(Terms { start_by, ..terms }, None);
             }
         }
@@ -73,14 +79,14 @@ impl State {
             return terms.with_start_within(within_ms);
         }
         let from = Millis(start_at.unwrap_or_default().0).max(self.stamp());
-        Terms { start_by: Some(from.plus(within_ms.max(LEAST_PATIENCE_MS))), ..terms }
+        Terms { start_by: Some(from.plus(within_ms.max(MIN_START_WITHIN_MS))), ..terms }
     }
 
     /// Sets the deadline of a job that enters the queue, and clears that of a job that leaves it before its first start.
     pub(crate) fn with_deadline(&self, job: &Job, terms: Terms) -> Terms {
         let Some(within) = terms.start_within().filter(|_| job.started_at.is_none()) else { return terms };
         let is_queued = terms.hold.is_none() && terms.open_needs == 0 && job.not_before != Some(DEFERRED);
-        let start_by = terms.start_by.unwrap_or(self.stamp().plus(within.max(LEAST_PATIENCE_MS)));
+        let start_by = terms.start_by.unwrap_or(self.stamp().plus(within.max(MIN_START_WITHIN_MS)));
         Terms { start_by: is_queued.then_some(start_by), ..terms }
     }
 }

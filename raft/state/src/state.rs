@@ -2,12 +2,14 @@
 
 mod api_keys;
 mod arrays;
+mod limits;
 mod needs;
 mod pipelines;
-mod queueing;
 mod restore;
+mod schedules;
 mod select;
 mod store;
+mod templates;
 
 use std::{collections::BTreeMap, iter};
 
@@ -45,9 +47,7 @@ const MAX_BACKOFF_ENDED: usize = 1_024;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("row {key:?}: {why}")]
 pub struct CorruptRow {
-    /// The key of the row.
     pub key: RowKey,
-    /// What is wrong with the row.
     pub why: String,
 }
 
@@ -81,7 +81,7 @@ macro_rules! tables {
                 $(if let Some(loaded) = self.$table.load(key, bytes) {
                     return loaded.map_err(|why| CorruptRow { key, why });
                 })*
-                Err(CorruptRow { key, why: "no table has such rows".to_owned() })
+                Err(CorruptRow { key, why: "unknown kind of row".to_owned() })
             }
         }
     };
@@ -187,7 +187,6 @@ impl State {
         self.cluster().map_or_else(SetAsidePolicy::default, |cluster| cluster.set_aside)
     }
 
-    /// A job.
     #[must_use]
     pub fn job(&self, job: JobId) -> Option<&Job> {
         self.jobs.get(&job)
@@ -197,10 +196,9 @@ impl State {
     #[must_use]
     pub fn spec(&self, job: JobId) -> Option<JobSpec> {
         let priority = self.terms.get(&job).and_then(|terms| terms.priority);
-        self.specs.get(&job).map(|spec| queueing::with_priority(spec, priority))
+        self.specs.get(&job).map(|spec| with_priority(spec, priority))
     }
 
-    /// One attempt of a job.
     #[must_use]
     pub fn attempt(&self, job: JobId, attempt: u32) -> Option<&Attempt> {
         self.attempts.get(&(job, attempt))
@@ -262,7 +260,6 @@ impl State {
         self.indexes.live.keys().filter_map(|&(_, job, attempt)| self.attempt(job, attempt))
     }
 
-    /// A worker.
     #[must_use]
     pub fn worker(&self, worker: WorkerId) -> Option<&Worker> {
         self.workers.get(&worker)
@@ -278,7 +275,6 @@ impl State {
         self.workers().filter(|worker| worker.state != WorkerState::Terminated && worker.removed_at.is_none())
     }
 
-    /// A provider.
     #[must_use]
     pub fn provider(&self, name: &str) -> Option<&Provider> {
         self.providers.get(&name_key(name))
@@ -289,7 +285,6 @@ impl State {
         self.providers.iter().map(|(_, provider)| provider)
     }
 
-    /// A pool.
     #[must_use]
     pub fn pool(&self, name: &str) -> Option<&Pool> {
         self.pools.get(&name_key(name))
@@ -311,7 +306,6 @@ impl State {
         self.made_workers.iter().map(|(_, made)| made)
     }
 
-    /// A token.
     #[must_use]
     pub fn token(&self, token: TokenId) -> Option<&Token> {
         self.tokens.get(&token)
@@ -333,7 +327,6 @@ impl State {
         self.secrets.get(&secret)
     }
 
-    /// A secret by its name.
     #[must_use]
     pub fn secret_named(&self, name: &str) -> Option<&Secret> {
         self.indexes.secret_names.get(name).and_then(|id| self.secret(*id))
@@ -344,7 +337,6 @@ impl State {
         self.indexes.secret_names.values().filter_map(|id| self.secret(*id))
     }
 
-    /// The sealed value of a secret.
     #[must_use]
     pub fn sealed(&self, secret: SecretId) -> Vec<u8> {
         let parts = self.secret_parts.range((secret, 0)..=(secret, u32::MAX));
@@ -464,4 +456,9 @@ pub fn payload_digests(state: &State) -> impl Iterator<Item = [u8; 32]> + '_ {
     let of_templates = state.template_versions.iter().filter_map(move |(_, version)| digest(&version.file));
     let of_pipelines = state.pipeline_files.iter().filter_map(move |(_, file)| digest(&file.body));
     of_specs.chain(of_entries).chain(of_pipelines).chain(of_schedules).chain(of_templates)
+}
+
+/// A spec with the priority that a job has now.
+fn with_priority(spec: JobSpec, priority: Option<i32>) -> JobSpec {
+    JobSpec { priority: priority.unwrap_or(spec.priority), ..spec }
 }

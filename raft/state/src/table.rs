@@ -30,21 +30,20 @@ pub(crate) trait RowValue: Clone + Serialize + DeserializeOwned {
 }
 
 /// What is wrong with a row whose key was loaded before.
-pub(crate) const TWICE: &str = "it is there twice";
+pub(crate) const TWICE: &str = "duplicate row";
 
 /// Keys of rows that were written or removed since the last [`crate::State::take_changes`].
 pub(crate) type Dirty = BTreeSet<RowKey>;
 
 #[derive(Debug)]
-struct Stored<V> {
+struct HashedRow<V> {
     hash: u128,
     value: V,
 }
 
-/// One table of the state.
 #[derive(Debug)]
 pub(crate) struct Table<V: RowValue> {
-    rows: OrdMap<V::Key, Arc<Stored<V>>>,
+    rows: OrdMap<V::Key, Arc<HashedRow<V>>>,
     sum: u128,
 }
 
@@ -73,7 +72,6 @@ impl<V: RowValue> Table<V> {
         self.rows.len()
     }
 
-    /// Inserts or replaces a row.
     pub(crate) fn put(&mut self, key: V::Key, value: V, dirty: &mut Dirty) {
         self.set(key, value);
         dirty.insert(V::row_key(key));
@@ -85,7 +83,7 @@ impl<V: RowValue> Table<V> {
         // Validation and splitting keep every row below this limit, and storage relies on it.
         debug_assert!(bytes.len() <= codec::MAX_ROW, "row {:?} has {} bytes", V::row_key(key), bytes.len());
         let hash = hash_row(V::row_key(key), &bytes);
-        let old = self.rows.insert(key, Arc::new(Stored { hash, value }));
+        let old = self.rows.insert(key, Arc::new(HashedRow { hash, value }));
         self.sum = self.sum.wrapping_sub(old.map_or(0, |row| row.hash)).wrapping_add(hash);
     }
 
@@ -104,7 +102,6 @@ impl<V: RowValue> Table<V> {
         })
     }
 
-    /// Removes a row if it exists.
     pub(crate) fn remove(&mut self, key: &V::Key, dirty: &mut Dirty) {
         if let Some(row) = self.rows.remove(key) {
             self.sum = self.sum.wrapping_sub(row.hash);

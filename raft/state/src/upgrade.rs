@@ -1,6 +1,6 @@
 //! Upgrades that can be undone until they are finalized: what a node does next.
 //!
-//! A node of a new release goes on saying the feature level of the cluster, so that every node can return to the
+//! A node of a new release keeps advertising the feature level of the cluster, so that every node can return to the
 //! previous release. **Finalization** ends that. It has three steps, and each follows from the state and from what the
 //! members say in their Hellos:
 //!

@@ -14,7 +14,7 @@ const HALF_LIFE_MS: u64 = 3_600_000;
 /// The half-life divided by ln 2. A constant part adds up to this many milliseconds of it.
 const MEAN_LIFE_MS: u128 = HALF_LIFE_MS as u128 * 1_000_000 / 693_147;
 /// An account is deleted when its group has run nothing for this long. Less than a thousandth is left of it then.
-const EXPIRY_MS: u64 = 10 * HALF_LIFE_MS;
+const IDLE_ACCOUNT_TTL_MS: u64 = 10 * HALF_LIFE_MS;
 /// 1 as a fixed-point number.
 const ONE: u128 = 1 << 48;
 
@@ -51,8 +51,9 @@ impl RecentUsage {
         if now >= self.expire_at {
             self.expire_at = now.plus(HALF_LIFE_MS);
             let accounts = std::mem::take(&mut self.accounts).into_iter();
-            self.accounts =
-                accounts.filter(|(group, (_, at))| parts.contains_key(group) || now < at.plus(EXPIRY_MS)).collect();
+            self.accounts = accounts
+                .filter(|(group, (_, at))| parts.contains_key(group) || now < at.plus(IDLE_ACCOUNT_TTL_MS))
+                .collect();
         }
     }
 }
@@ -84,7 +85,7 @@ mod tests {
             [0, HALF_LIFE_MS / 2, HALF_LIFE_MS, 3 * HALF_LIFE_MS].map(|ms| after(&usage, ms)),
             [1_000, 708, 500, 125]
         );
-        usage.record(&BTreeMap::new(), Mono(1_000 + EXPIRY_MS));
+        usage.record(&BTreeMap::new(), Mono(1_000 + IDLE_ACCOUNT_TTL_MS));
         assert!(usage.accounts.is_empty());
     }
 }

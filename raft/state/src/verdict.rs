@@ -18,7 +18,6 @@ pub enum Blocker {
         /// The end of the backoff.
         until: Millis,
     },
-    /// There is no worker at all.
     NoWorker,
     /// There are workers, but none has the architecture or meets the constraints that the job asks for.
     NoneSuits,
@@ -72,7 +71,6 @@ pub enum Blocker {
     Share,
     /// The job is not to start before a time.
     StartAt {
-        /// The time.
         at: WallTime,
     },
 }
@@ -153,7 +151,6 @@ pub enum WorkerVerdict {
     },
     /// One of the job's constraints does not hold.
     Constraint {
-        /// The constraint.
         constraint: Constraint,
         /// The worker's value of the constraint's attribute.
         actual: Option<String>,
@@ -197,12 +194,7 @@ pub enum PoolVerdict {
         max: u32,
     },
     /// Its providers fail, and are left alone until one of them is tried again. This is the one that comes first.
-    Trouble {
-        /// The provider.
-        provider: String,
-        /// What is wrong.
-        trouble: Trouble,
-    },
+    Trouble { provider: String, trouble: Trouble },
     /// Workers of the image fail because of the image.
     ImageFails {
         /// The kind of the newest failure.

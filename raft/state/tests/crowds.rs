@@ -219,7 +219,7 @@ fn workers_on_their_way_for_other_jobs_stay() {
 
 /// Returns how long a job that needs a whole worker waits, while small jobs take each part that becomes free.
 fn wait_of_large_job(workers: u128, priority: i32, longest_ms: u64, mut seed: u64) -> u64 {
-    const TICK: u64 = 100;
+    const TICK_INTERVAL_MS: u64 = 100;
     let mut dice = |sides: u64| {
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (seed >> 33) % sides
@@ -228,7 +228,7 @@ fn wait_of_large_job(workers: u128, priority: i32, longest_ms: u64, mut seed: u6
     let mut running: BTreeMap<AttemptRef, u64> = BTreeMap::new();
     let (begun, mut large, mut passed_at) = (world.now + 5_000, None, None);
     loop {
-        world.now += TICK;
+        world.now += TICK_INTERVAL_MS;
         world.hear();
         if large.is_none() && world.now >= begun {
             large = Some(world.submit(4_000, priority, Extras::default()));
@@ -245,7 +245,7 @@ fn wait_of_large_job(workers: u128, priority: i32, longest_ms: u64, mut seed: u6
             world.apply(NODE, Command::JobResult { attempt, by, reason, log: LogEnd::default(), part: None });
         }
         for attempt in world.schedule() {
-            running.insert(attempt, world.now + TICK + dice(longest_ms));
+            running.insert(attempt, world.now + TICK_INTERVAL_MS + dice(longest_ms));
             // While no part is free, no job can pass the large one.
             passed_at = passed_at.or(large.map(|_| world.now));
         }

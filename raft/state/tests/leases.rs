@@ -22,8 +22,8 @@ use hodei_state::{
 use proptest::prelude::*;
 
 const NODE: Caller = Caller::Node(1);
-const LOST_AFTER: u64 = 6_000;
-const TICK: u64 = 50;
+const LEASE_DURATION_MS: u64 = 6_000;
+const TICK_INTERVAL_MS: u64 = 50;
 const JOBS: u128 = 3;
 
 /// A message that will arrive.
@@ -141,7 +141,7 @@ impl World {
 
     fn submit(&mut self, job: u128) {
         let spec = JobSpec {
-            lost_after_ms: LOST_AFTER,
+            lost_after_ms: LEASE_DURATION_MS,
             retry: Retry { infrastructure: 1_000, backoff_initial_ms: 0, ..Retry::default() },
             body: Body::Inline(vec![1]),
             ..JobSpec::default()
@@ -167,7 +167,7 @@ impl World {
     }
 
     fn tick(&mut self) {
-        self.now += TICK;
+        self.now += TICK_INTERVAL_MS;
         let (due, later): (Vec<_>, Vec<_>) = self.under_way.drain(..).partition(|(at, _)| *at <= self.now);
         self.under_way = later;
         for (_, message) in due {
@@ -340,7 +340,7 @@ impl Agent {
     /// The real time until which an attempt may run after this heartbeat has extended its lease.
     fn deadline(&self, sequence: u64) -> u64 {
         let sent = usize::try_from(sequence).ok().and_then(|at| self.sent.get(at)).copied();
-        sent.map_or(0, |sent| sent + LOST_AFTER + LOST_AFTER * self.drift / 1000)
+        sent.map_or(0, |sent| sent + LEASE_DURATION_MS + LEASE_DURATION_MS * self.drift / 1000)
     }
 }
 

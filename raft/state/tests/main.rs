@@ -6,6 +6,7 @@ mod crowds;
 mod events;
 mod golden;
 mod leases;
+mod malformed;
 mod properties;
 mod random;
 mod replicas;

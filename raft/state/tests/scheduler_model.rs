@@ -25,7 +25,7 @@ use hodei_state::{
 
 use crate::crowds::{ADMIN, NODE, World};
 
-const TICK_MS: u64 = 3_000;
+const TICK_INTERVAL_MS: u64 = 3_000;
 const QUEUES: [&str; 3] = ["ci", "research", "batch"];
 const LIMITS: [&str; 2] = ["a", "b"];
 
@@ -133,7 +133,7 @@ impl Model {
 
     /// Lets time pass, ends attempts, and plans until nothing is left to decide.
     fn tick(&mut self) {
-        self.world.now += TICK_MS;
+        self.world.now += TICK_INTERVAL_MS;
         self.world.hear();
         let served = std::mem::take(&mut self.preempted);
         for (attempt, (id, until)) in self.running.clone() {
@@ -178,7 +178,7 @@ impl Model {
                     self.preempted.insert(attempt, id);
                 }
                 if let Outcome::Assigned { attempt } = self.world.apply(NODE, command) {
-                    let until = self.world.now + TICK_MS * u64::from(self.roll(5));
+                    let until = self.world.now + TICK_INTERVAL_MS * u64::from(self.roll(5));
                     self.running.insert(attempt, (id, until));
                     self.work.get_mut(&id).unwrap().waiting -= 1;
                     started.push(id);

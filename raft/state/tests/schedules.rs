@@ -11,19 +11,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use hodei_state::{
     State,
     command::{
-        Command, CreateToken, Envelope, Fired, Init, Named, OpenSession, PauseSchedule, PutSchedule, PutTemplate,
-        SubmitJob, UseToken,
+        Command, CreateToken, Envelope, Fired, Init, OpenSession, PauseSchedule, PutSchedule, PutTemplate,
+        RemoveByName, SubmitJob, UseToken,
     },
     ids::{AttemptRef, Caller, ClusterId, JobId, Millis, Role, SessionId, TokenId, UserId, WallTime, WorkerId},
     invariants,
     job::{LogEnd, Reason},
     level::FEATURE_LEVEL,
-    more::More,
+    more::{Field, More},
     outcome::Outcome,
     registry::{AgentInfo, Capacity, SessionRef},
     schedule::{
-        Calendar, Due, Health, MissedRuns, Overlap, Run, RunEnd, RunResult, Schedule, Step, TRACKING_LEVEL, run_id,
-        step,
+        Calendar, Due, Health, MissedRuns, Overlap, Run, RunEnd, RunResult, Schedule, Step, TRACKING_LEVEL, Timing,
+        run_id, step,
     },
     score::Choice,
     spec::{Body, JobSpec, defaults},
@@ -34,18 +34,18 @@ const ADMIN: Caller = Caller::Admin(UserId(1));
 const USER: Caller = Caller::User(UserId(2));
 const WORKER: SessionRef = SessionRef { worker: WorkerId(3), session: SessionId(1) };
 const NAME: &str = "sync";
-const MINUTE: u64 = 60_000;
-const PERIOD: u64 = 5 * MINUTE;
+const MINUTE_MS: u64 = 60_000;
+const RUN_INTERVAL_MS: u64 = 5 * MINUTE_MS;
 
 struct EveryPeriod;
 
 impl Calendar for EveryPeriod {
     fn after(&self, at: WallTime) -> Option<WallTime> {
-        Some(WallTime((at.0 / PERIOD + 1) * PERIOD))
+        Some(WallTime((at.0 / RUN_INTERVAL_MS + 1) * RUN_INTERVAL_MS))
     }
 
     fn last(&self, since: WallTime, until: WallTime) -> Option<WallTime> {
-        Some(WallTime(until.0 / PERIOD * PERIOD)).filter(|last| *last > since)
+        Some(WallTime(until.0 / RUN_INTERVAL_MS * RUN_INTERVAL_MS)).filter(|last| *last > since)
     }
 }
 
@@ -72,7 +72,7 @@ impl World {
             state: State::new(),
             index: 0,
             random: seed,
-            now: 10_000 * PERIOD + 1,
+            now: 10_000 * RUN_INTERVAL_MS + 1,
             overlap: Overlap::Skip,
             is_paused: false,
             owed: BTreeSet::new(),
@@ -85,7 +85,7 @@ impl World {
         world.apply(NODE, Command::Init(init));
         for (id, role) in [(2, Role::User), (3, Role::Agent)] {
             let (secret, nonce, key, id) = ([id; 32], [id; 16], [id + 10; 32], u128::from(id));
-            let token = CreateToken { token: TokenId(id), role, secret, ttl_ms: MINUTE, uses: 1 };
+            let token = CreateToken { token: TokenId(id), role, secret, ttl_ms: MINUTE_MS, uses: 1 };
             world.apply(ADMIN, Command::CreateToken(token));
             let (address, version) = (String::new(), String::new());
             let used = UseToken { secret, role, nonce, key, id, address, version, feature_level };
@@ -125,7 +125,7 @@ impl World {
         self.state.schedule_health(self.schedule(), WallTime(self.now))
     }
 
-    fn wall_clock<const KNOWN: u16>(&self, field: u16) -> More<KNOWN> {
+    fn wall_clock<const KNOWN: u16>(&self, field: Field<WallTime>) -> More<KNOWN> {
         let is_tracked = self.state.feature_level() >= TRACKING_LEVEL;
         if is_tracked { More::default().with(field, &WallTime(self.now)) } else { More::default() }
     }
@@ -133,10 +133,12 @@ impl World {
     fn definition(&self, missed: MissedRuns) -> PutSchedule {
         PutSchedule {
             name: NAME.to_string(),
-            cron: "*/5 * * * *".to_string(),
-            timezone: "UTC".to_string(),
-            missed,
-            overlap: self.overlap,
+            timing: Timing {
+                cron: "*/5 * * * *".to_string(),
+                timezone: "UTC".to_string(),
+                missed,
+                overlap: self.overlap,
+            },
             next: EveryPeriod.after(WallTime(self.now)),
             work: Body::Inline(vec![1]),
             more: self.wall_clock(PutSchedule::NOW),
@@ -158,7 +160,7 @@ impl World {
     }
 
     fn pass(&mut self, ms: u64) {
-        let times = (self.now / PERIOD + 1..=(self.now + ms) / PERIOD).map(|n| n * PERIOD);
+        let times = (self.now / RUN_INTERVAL_MS + 1..=(self.now + ms) / RUN_INTERVAL_MS).map(|n| n * RUN_INTERVAL_MS);
         self.owed.extend(times.filter(|at| !self.is_paused && !self.answered.contains(at)));
         self.now += ms;
     }
@@ -183,8 +185,9 @@ impl World {
 
     fn run_by_hand(&mut self) -> u64 {
         self.pass(1);
-        let is_free =
-            |at: &u64| !at.is_multiple_of(PERIOD) && !self.live.contains_key(at) && !self.ended.contains_key(at);
+        let is_free = |at: &u64| {
+            !at.is_multiple_of(RUN_INTERVAL_MS) && !self.live.contains_key(at) && !self.ended.contains_key(at)
+        };
         let at = (self.now..u64::MAX).find(is_free).unwrap();
         self.submit(at);
         self.note(at);
@@ -206,7 +209,7 @@ impl World {
     /// Records that the times from `first` to `last` have a run or a reason.
     fn answer(&mut self, first: u64, last: u64) {
         self.owed.retain(|at| !(first..=last).contains(at));
-        self.answered.extend((first..=last).step_by(PERIOD as usize));
+        self.answered.extend((first..=last).step_by(RUN_INTERVAL_MS as usize));
     }
 
     /// Carries out one step. With `dies`, the leader dies between a submission and its record. Returns whether there
@@ -243,8 +246,8 @@ impl World {
                 self.answer(fired.at.0, fired.at.0);
             }
             Command::Fire(fire) if fire.due == Due::Missed => {
-                let last = self.now / PERIOD * PERIOD;
-                let is_late = self.now - last > MINUTE && self.schedule().missed == MissedRuns::Never;
+                let last = self.now / RUN_INTERVAL_MS * RUN_INTERVAL_MS;
+                let is_late = self.now - last > MINUTE_MS && self.schedule().timing.missed == MissedRuns::Never;
                 assert!(is_late || !self.owed.contains(&last), "{last} is missed at {}", self.now);
                 assert!(self.schedule().run(fire.at).is_some(), "no reason for {fire:?}");
                 self.answer(fire.at.0, last);
@@ -252,7 +255,7 @@ impl World {
             Command::Fire(fire) => {
                 let outcomes = self.state.outcomes(self.schedule());
                 let stated = self.schedule().due.and_then(|due| Some((*outcomes.missed_since.get(&due)?, due)));
-                stated.into_iter().for_each(|(first, due)| self.answer(first.0, due.0 - PERIOD));
+                stated.into_iter().for_each(|(first, due)| self.answer(first.0, due.0 - RUN_INTERVAL_MS));
                 assert!(fire.due != Due::Moved || self.owed.is_empty(), "{:?} are dropped", self.owed);
             }
             _ => {}
@@ -298,22 +301,22 @@ impl World {
             }
             // An outage, or a clock that steps forward.
             19 => {
-                let ms = self.below(9 * PERIOD);
+                let ms = self.below(9 * RUN_INTERVAL_MS);
                 self.pass(ms);
             }
             // The clock steps back. The stamp stays ahead.
             20 => {
                 self.catch_up();
                 if self.schedule().due.is_none() {
-                    self.now -= self.below(9 * PERIOD);
+                    self.now -= self.below(9 * RUN_INTERVAL_MS);
                     self.catch_up();
                 }
             }
-            21..=24 => self.pass(PERIOD - self.now % PERIOD),
+            21..=24 => self.pass(RUN_INTERVAL_MS - self.now % RUN_INTERVAL_MS),
             _ => {
-                let delay = self.below(2 * MINUTE);
+                let delay = self.below(2 * MINUTE_MS);
                 self.catch_up();
-                self.pass(PERIOD - self.now % PERIOD + delay);
+                self.pass(RUN_INTERVAL_MS - self.now % RUN_INTERVAL_MS + delay);
                 self.catch_up();
             }
         }
@@ -349,7 +352,7 @@ fn the_model_catches_the_faults_of_level_3() {
 fn a_failure_outlives_its_job_and_lasts_until_a_success() {
     let mut world = World::new(FEATURE_LEVEL, 0);
     let put = world.definition(MissedRuns::Latest);
-    let more = put.more.clone().with(PutSchedule::EXPECT_SUCCESS_WITHIN, &MINUTE);
+    let more = put.more.clone().with(PutSchedule::EXPECT_SUCCESS_WITHIN, &MINUTE_MS);
     let put = Command::PutSchedule(Box::new(PutSchedule { more, ..put }));
     world.apply(ADMIN, put.clone());
     let at = world.run_by_hand();
@@ -362,10 +365,10 @@ fn a_failure_outlives_its_job_and_lasts_until_a_success() {
     assert_eq!(world.health(), failed);
 
     let at = world.run_by_hand();
-    world.pass(2 * MINUTE);
+    world.pass(2 * MINUTE_MS);
     world.end(at, 0);
     world.catch_up();
-    world.pass(MINUTE);
+    world.pass(MINUTE_MS);
     assert_eq!(world.health(), Health::Ok, "the time counts from the end of the run");
     world.pass(1);
     world.apply(ADMIN, put);
@@ -377,7 +380,7 @@ fn a_run_that_starts_after_its_time_was_given_up_is_tracked() {
     let mut world = World::new(FEATURE_LEVEL, 0);
     world.put(ADMIN, MissedRuns::Latest);
     world.run_by_hand();
-    world.pass(PERIOD - world.now % PERIOD);
+    world.pass(RUN_INTERVAL_MS - world.now % RUN_INTERVAL_MS);
     world.catch_up();
     assert_eq!(world.schedule().run(WallTime(world.now)), Some(RunResult::Overlapped));
     world.submit(world.now);
@@ -448,7 +451,7 @@ impl World {
     }
 
     fn remove_template(&mut self) {
-        self.apply(USER, Command::RemoveTemplate(Named { name: NAME.to_string(), more: More::default() }));
+        self.apply(USER, Command::RemoveTemplate(RemoveByName { name: NAME.to_string(), more: More::default() }));
     }
 
     fn version(&self, pinned: Option<u32>) -> Option<u32> {

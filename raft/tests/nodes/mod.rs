@@ -27,7 +27,7 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::Server;
 
 /// No successful operation takes longer than this.
-pub const LONGEST_WAIT: Duration = Duration::from_secs(30);
+pub const OPERATION_TIMEOUT: Duration = Duration::from_secs(30);
 pub const CLUSTER: ClusterId = ClusterId(0xC1);
 pub const ADMIN: Caller = Caller::Admin(UserId(1));
 
@@ -213,14 +213,14 @@ impl Cluster {
 }
 
 pub fn soon() -> Instant {
-    Instant::now() + LONGEST_WAIT
+    Instant::now() + OPERATION_TIMEOUT
 }
 
 /// Waits for a condition.
 pub async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = soon();
     while !condition() {
-        assert!(Instant::now() < deadline, "{what}: not within {LONGEST_WAIT:?}");
+        assert!(Instant::now() < deadline, "{what}: not within {OPERATION_TIMEOUT:?}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

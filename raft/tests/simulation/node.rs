@@ -208,14 +208,14 @@ async fn serve(handle: Handle, noise: bool) {
         Some((accepted, listener))
     });
     let server = Server::builder()
-        .http2_keepalive_interval(Some(KEEP_ALIVE))
-        .http2_keepalive_timeout(Some(KEEP_ALIVE))
+        .http2_keepalive_interval(Some(KEEP_ALIVE_INTERVAL))
+        .http2_keepalive_timeout(Some(KEEP_ALIVE_INTERVAL))
         .add_service(handle.service().into_server());
     server.serve_with_incoming(incoming).await.expect("a server ends only with its host");
 }
 
 /// A simulated connection that has lost a message never recovers, so it must be closed soon.
-const KEEP_ALIVE: Duration = Duration::from_millis(200);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The connections from one host to the others.
 struct Dial {
@@ -227,9 +227,9 @@ impl Dialer for Dial {
         let way = || {
             let endpoint = Endpoint::from_shared(format!("http://{}:{PORT}", name(node)))
                 .expect("a name is an address")
-                .connect_timeout(KEEP_ALIVE)
-                .http2_keep_alive_interval(KEEP_ALIVE)
-                .keep_alive_timeout(KEEP_ALIVE)
+                .connect_timeout(KEEP_ALIVE_INTERVAL)
+                .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
+                .keep_alive_timeout(KEEP_ALIVE_INTERVAL)
                 .keep_alive_while_idle(true);
             endpoint.connect_with_connector_lazy(tower::service_fn(move |_| async move {
                 TcpStream::connect((name(node), PORT)).await.map(TokioIo::new)

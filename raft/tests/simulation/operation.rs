@@ -37,13 +37,13 @@ pub enum Operation {
 }
 
 /// A client's patience.
-const LONGEST_WAIT: Duration = Duration::from_millis(1500);
+const CLIENT_TIMEOUT: Duration = Duration::from_millis(1500);
 
 impl Operation {
     /// Runs the operation on a node. If the host crashes meanwhile, the operation stays open.
     pub async fn run(self, world: Rc<RefCell<World>>, handle: Handle) {
         let node = handle.node_id();
-        let deadline = Instant::now() + LONGEST_WAIT;
+        let deadline = Instant::now() + CLIENT_TIMEOUT;
         let changed = match self {
             Self::Found => found(&handle).await,
             Self::Submit(job) => {

@@ -71,7 +71,7 @@ impl fmt::Display for Failed {
 }
 
 /// The most steps until the cluster has started, and until it has recovered after all faults have ended.
-const LONGEST_WAIT: u64 = 60_000;
+const MAX_WAIT_STEPS: u64 = 60_000;
 
 /// Number of panics. Nobody else would notice the panic of a task.
 static PANICS: AtomicU64 = AtomicU64::new(0);
@@ -201,7 +201,7 @@ impl Run<'_> {
 
     fn patiently(&mut self, what: &str) -> Result<(), String> {
         self.step()?;
-        if self.step > LONGEST_WAIT { Err(what.to_owned()) } else { Ok(()) }
+        if self.step > MAX_WAIT_STEPS { Err(what.to_owned()) } else { Ok(()) }
     }
 
     /// The leader and its status.
@@ -320,7 +320,7 @@ impl Run<'_> {
     }
 
     fn in_time(&self, begun: u64, what: &str) -> Result<(), String> {
-        if self.step > begun + LONGEST_WAIT { Err(format!("not healed: {what}")) } else { Ok(()) }
+        if self.step > begun + MAX_WAIT_STEPS { Err(format!("not healed: {what}")) } else { Ok(()) }
     }
 
     /// Checks that every member has what clients were told.

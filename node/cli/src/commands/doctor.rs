@@ -2,7 +2,7 @@
 
 use hodei_client::pki::person::Person;
 use hodei_objects::json::Finding;
-use hodei_proto::v1::{self, ListFindingsRequest, cluster_service_client::ClusterServiceClient};
+use hodei_proto::v1::{self, ListFindingsRequest};
 use serde::Serialize;
 
 use crate::{
@@ -12,25 +12,24 @@ use crate::{
     output::{self, Output},
 };
 
-/// Days before the end of an identity from which on its owner should act.
-const SOON: i64 = 30;
+/// An identity that expires in fewer days is a finding.
+const EXPIRY_WARNING_DAYS: i64 = 30;
 
-/// Show what somebody should do about the cluster, with the command that helps.
+/// Check the cluster for problems, and suggest a command for each.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example:\n  hodei-node doctor || mail -s 'hodei needs you' ops@acme.com\n\nExits with 1 if somebody has to act. docs/monitoring.md lists all findings."
+    after_help = "Example:\n  hodei-node doctor || mail -s 'hodei needs you' ops@acme.com\n\nExits with 1 if a finding needs action. docs/monitoring.md lists all findings."
 )]
 pub struct Args {}
 
-/// What one node has found.
-pub struct Found {
+pub struct Findings {
     /// The node that was asked.
     pub by: u64,
     /// The findings, the most important first.
     pub findings: Vec<Finding>,
 }
 
-impl Output for Found {
+impl Output for Findings {
     fn table(&self) -> String {
         if self.findings.is_empty() {
             return format!("node {} has found nothing to do", self.by);
@@ -51,26 +50,16 @@ impl Output for Found {
     }
 }
 
-impl Found {
-    /// Asks a node.
-    ///
-    /// # Errors
-    /// No node answers.
+impl Findings {
     pub async fn ask(global: &Global) -> Result<Self, Failure> {
-        let answer = global
-            .client()?
-            .read(|conn| {
-                let request = conn.request(ListFindingsRequest {});
-                async move { ClusterServiceClient::new(conn.channel).list_findings(request).await }
-            })
-            .await?;
+        let answer = global.client()?.read(&ListFindingsRequest {}).await?;
         Ok(Self { by: answer.answered_by, findings: answer.findings.iter().map(Finding::from).collect() })
     }
 }
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        let mut found = Found::ask(global).await?;
+        let mut found = Findings::ask(global).await?;
         found.findings.extend(own_identity(global));
         output::print(global.output, &found)?;
         let must_act = found.findings.iter().any(|finding| finding.severity != "notice");
@@ -82,7 +71,7 @@ impl Args {
 fn own_identity(global: &Global) -> Option<Finding> {
     let person = Person::read(&Target::resolve(global).ok()?.identity).ok()?;
     let days = person.seconds_left().div_euclid(86_400);
-    (days < SOON).then(|| {
+    (days < EXPIRY_WARNING_DAYS).then(|| {
         Finding::from(&v1::Finding {
             code: "person_ends".to_owned(),
             severity: "warning".to_owned(),

@@ -28,7 +28,7 @@ use serde::Serialize;
 
 use crate::{
     Global,
-    client_file::{self, LinkAside, Made},
+    client_file::{self, Made, SuspendedLink},
     exit::{CommandResult, Failure},
     output::{self, Output},
 };
@@ -37,16 +37,16 @@ const FILES: enrol::EnrolmentFiles = enrol::EnrolmentFiles { key: "key.pem", mem
 const CERTIFICATE: &str = "cert.pem";
 const AUTHORITIES: &str = "ca.pem";
 
-/// Get your own identity as a user or an administrator.
+/// Exchange a token for a user or administrator identity.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example:\n  hodei-node enroll 10.0.0.1:50051,10.0.0.2:50051 --token \"$(cat token)\"\n\nThe identity is stored in --identity, by default ~/.config/hodei/identity. Commands use it by default if you had no\ndefault identity before."
+    after_help = "Example:\n  hodei-node enroll 10.0.0.1:50051,10.0.0.2:50051 --token \"$(cat token)\"\n\nThe identity is stored in --identity, by default ~/.config/hodei/identity. It becomes your default identity unless you\nalready have one."
 )]
 pub struct Args {
-    /// Nodes of the cluster, HOST:PORT, separated by commas
+    /// Nodes of the cluster, as comma-separated HOST:PORT
     #[arg(value_name = "ADDR[,ADDR]", value_delimiter = ',', required = true)]
     addresses: Vec<String>,
-    /// What `hodei-node token create --role user` (or `admin`) printed
+    /// Token from `hodei-node token create --role user` (or `admin`)
     #[arg(long, value_name = "T", env = "HODEI_TOKEN", hide_env_values = true)]
     token: String,
 }
@@ -95,7 +95,7 @@ impl Args {
         let addresses: Vec<_> =
             self.addresses.iter().map(|address| hodei_client::with_default_port(address)).collect::<Result<_, _>>()?;
         // `init` and `dev` leave a link there.
-        let _link = if global.identity.is_none() { LinkAside::take() } else { None };
+        let _link = if global.identity.is_none() { SuspendedLink::take() } else { None };
         let place = match &global.identity {
             Some(dir) => dir.clone(),
             None => client_file::config_dir()
@@ -164,7 +164,7 @@ impl Directory {
         let parts = if files.join(FILES.memo).exists() { &[CERTIFICATE][..] } else { &[CERTIFICATE, FILES.key] };
         if let Some(part) = parts.iter().find(|part| files.join(part).exists()) {
             return Err(Failure::bad_input(format!(
-                "{} is there already: remove that identity, or give another directory with --identity",
+                "{} already exists: remove that identity, or specify another directory with --identity",
                 files.join(part).display()
             )));
         }

@@ -22,16 +22,15 @@ use crate::{
     output::{self, Format},
 };
 
-/// The pause before another server is asked.
-const RETRY: Duration = Duration::from_millis(100);
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
 /// Show events, oldest first; the newest 20,000 or more are kept.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Each event has a position, INDEX.OFFSET. With --since, any node goes on after it.\nWith --output json each line is one event.\n\nExample:\n  hodei-node events -f --since 1042.3 --kind worker"
+    after_help = "Each event has a position, INDEX.OFFSET. --since resumes after a position, on any node.\nWith --output json each line is one event.\n\nExample:\n  hodei-node events -f --since 1042.3 --kind worker"
 )]
 pub struct Args {
-    /// Also show new events until interrupted, through outages too
+    /// Follow new events until interrupted, reconnecting after outages
     #[arg(long, short)]
     follow: bool,
     /// Only events after this position: INDEX.OFFSET as printed, INDEX for the end of that log entry, or `now`
@@ -48,7 +47,6 @@ pub struct Args {
     kinds: Vec<String>,
 }
 
-/// Where to begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Since {
     After(EventPosition),
@@ -89,18 +87,14 @@ impl Args {
                 Err(failure) => Err(failure),
             };
             match read {
-                Ok(End::Unread) => return Ok(0),
-                Ok(End::OfStream) if !self.follow => return Ok(0),
-                Ok(End::OfStream) => {}
+                Ok(StreamEnd::StdoutClosed) => return Ok(0),
+                Ok(StreamEnd::Complete) if !self.follow => return Ok(0),
+                Ok(StreamEnd::Complete) => {}
                 Err(failure) if !self.follow || failure.exit != code::UNREACHABLE => return Err(failure),
-                Err(failure) => {
-                    if !std::mem::replace(&mut told, true) {
-                        output::note(format_args!("hodei: lost the connection ({failure}); trying again"));
-                    }
-                }
+                Err(failure) => output::note_reconnect(&mut told, &failure.message),
             }
             client.next_server();
-            sleep(RETRY).await;
+            sleep(RECONNECT_DELAY).await;
         }
     }
 
@@ -135,10 +129,10 @@ async fn open(
 }
 
 /// Why no more events come from a stream.
-enum End {
-    OfStream,
+enum StreamEnd {
+    Complete,
     /// Nobody reads the output any more.
-    Unread,
+    StdoutClosed,
 }
 
 /// Prints events until the stream ends. Keeps the position in `request`, from where the next stream goes on.
@@ -147,14 +141,14 @@ async fn read(
     request: &mut ExecutionEventStreamRequest,
     format: Format,
     told: &mut bool,
-) -> Result<End, Failure> {
+) -> Result<StreamEnd, Failure> {
     loop {
         match stream.message().await {
             Ok(Some(answer)) => {
                 *told = false;
                 for event in &answer.events {
                     if !output::line_to_reader(&line(event, format))? {
-                        return Ok(End::Unread);
+                        return Ok(StreamEnd::StdoutClosed);
                     }
                     (request.after, request.now) = (event.position, false);
                 }
@@ -162,7 +156,7 @@ async fn read(
                     (request.after, request.now) = (answer.through, false);
                 }
             }
-            Ok(None) => return Ok(End::OfStream),
+            Ok(None) => return Ok(StreamEnd::Complete),
             Err(status) => {
                 let definite = error::detail(&status).is_some_and(|detail| {
                     [error::code::COMPACTED, error::code::REVOKED].contains(&detail.code.as_str())

@@ -12,7 +12,7 @@ mod limit;
 mod pipeline;
 mod pool;
 pub mod progress;
-pub mod provider;
+mod provider;
 mod queue;
 mod renew;
 mod schedule;
@@ -29,7 +29,7 @@ use clap::Subcommand;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Global, exit::CommandResult, renewal};
+use super::{Global, exit::CommandFuture, renewal};
 
 /// All commands.
 #[derive(Debug, Subcommand)]
@@ -39,105 +39,103 @@ pub enum Command {
     Dev(dev::Args),
     /// Open the dashboard in a browser
     Ui(ui::Args),
-    /// Get your own identity as a user or an administrator
+    /// Exchange a token for a user or administrator identity
     #[command(visible_alias = "enrol")]
     Enroll(enroll::Args),
-    /// Jobs
+    /// Run and manage jobs
     #[command(subcommand)]
     Job(job::Command),
-    /// Named groups of jobs
+    /// Run and manage pipelines
     #[command(subcommand)]
     Pipeline(pipeline::Command),
-    /// Jobs and pipelines that start again and again
+    /// Manage cron schedules for jobs and pipelines
     #[command(subcommand)]
     Schedule(schedule::Command),
-    /// Pipeline files with a name and versions
+    /// Manage versioned pipeline templates
     #[command(subcommand)]
     Template(template::Command),
-    /// How many jobs of a group run at once
+    /// Manage concurrency limits and fair-share weights
     #[command(subcommand)]
     Limit(limit::Command),
-    /// The workers
+    /// Manage workers
     #[command(subcommand)]
     Worker(worker::Command),
-    /// Show how many jobs wait, and why
+    /// Show how many jobs are pending, and why
     Queue(queue::Args),
-    /// How workers are chosen for jobs
+    /// Configure the scheduler
     #[command(subcommand)]
     Scheduler(scheduler::Command),
     /// Show past events, and follow new ones
     Events(events::Args),
-    /// Tokens that let in nodes, agents and people
+    /// Manage enrollment tokens for nodes, agents and users
     #[command(subcommand)]
     Token(token::Command),
-    /// Users and administrators
+    /// Manage users and administrators
     #[command(subcommand)]
     User(user::Command),
-    /// API keys, by which programs act for you over HTTP
+    /// Manage API keys for the HTTP API
     #[command(subcommand)]
     Key(key::Command),
     /// Renew the certificate of a user or an administrator
     Renew(renew::Args),
-    /// Secrets that jobs are given
+    /// Manage secrets for jobs
     #[command(subcommand)]
     Secret(secret::Command),
-    /// Engines on which the cluster makes workers, such as Docker
+    /// Manage providers that create workers, such as Docker
     #[command(subcommand)]
     Provider(provider::Command),
-    /// What the workers look like that the cluster makes
+    /// Manage worker pools
     #[command(subcommand)]
     Pool(pool::Command),
-    /// The nodes of the cluster
+    /// Manage the nodes of the cluster
     #[command(subcommand)]
     Cluster(cluster::Command),
-    /// Show what somebody should do about the cluster
+    /// Check the cluster for problems
     Doctor(doctor::Args),
-    /// Collect what helps to find a fault
+    /// Collect diagnostics
     #[command(subcommand)]
     Debug(debug::Command),
 }
 
 impl Command {
-    /// Runs the command.
-    ///
-    /// # Errors
-    /// The failure that is printed on standard error and decides the exit code.
-    pub async fn run(self, global: Global) -> CommandResult {
-        let renewal = self.asks_the_cluster().then(|| {
-            let global = global.clone();
-            AbortOnDropHandle::new(tokio::spawn(async move { renewal::on_the_way(&global).await }))
-        });
-        let ended = self.carry_out(global).await;
-        if let Some(renewal) = renewal {
-            let _ = timeout(renewal::HOLD_UP, renewal).await;
-        }
-        ended
+    pub fn run(self, global: &Global) -> CommandFuture<'_> {
+        Box::pin(async move {
+            let renewal = self.asks_the_cluster().then(|| {
+                let global = global.clone();
+                AbortOnDropHandle::new(tokio::spawn(async move { renewal::renew_if_due(&global).await }))
+            });
+            let ended = self.dispatch(global).await;
+            if let Some(renewal) = renewal {
+                let _ = timeout(renewal::EXIT_GRACE_PERIOD, renewal).await;
+            }
+            ended
+        })
     }
 
-    async fn carry_out(self, global: Global) -> CommandResult {
+    fn dispatch(self, global: &Global) -> CommandFuture<'_> {
         match self {
-            Self::Dev(args) => args.run(&global).await,
-            Self::Ui(args) => args.run(&global).await,
-            Self::Enroll(args) => args.run(&global).await,
-            Self::Job(command) => command.run(&global).await,
-            Self::Pipeline(command) => command.run(&global).await,
-            Self::Schedule(command) => command.run(&global).await,
-            Self::Template(command) => command.run(&global).await,
-            Self::Limit(command) => command.run(&global).await,
-            Self::Worker(command) => command.run(&global).await,
-            Self::Queue(args) => args.run(&global).await,
-            Self::Scheduler(command) => command.run(&global).await,
-            Self::Events(args) => args.run(&global).await,
-            Self::Token(command) => command.run(&global).await,
-            Self::User(command) => command.run(&global).await,
-            Self::Key(command) => command.run(&global).await,
-            Self::Renew(args) => args.run(&global).await,
-            Self::Secret(command) => command.run(&global).await,
-            Self::Provider(command) => command.run(&global).await,
-            Self::Pool(command) => command.run(&global).await,
-            Self::Cluster(command) => command.run(&global).await,
-            Self::Doctor(args) => args.run(&global).await,
-            Self::Debug(command) => command.run(&global).await,
+            Self::Dev(args) => Box::pin(args.run(global)),
+            Self::Ui(args) => Box::pin(args.run(global)),
+            Self::Enroll(args) => Box::pin(args.run(global)),
+            Self::Job(command) => command.run(global),
+            Self::Pipeline(command) => command.run(global),
+            Self::Schedule(command) => command.run(global),
+            Self::Template(command) => command.run(global),
+            Self::Limit(command) => command.run(global),
+            Self::Worker(command) => command.run(global),
+            Self::Queue(args) => Box::pin(args.run(global)),
+            Self::Scheduler(command) => command.run(global),
+            Self::Events(args) => Box::pin(args.run(global)),
+            Self::Token(command) => command.run(global),
+            Self::User(command) => command.run(global),
+            Self::Key(command) => command.run(global),
+            Self::Renew(args) => Box::pin(args.run(global)),
+            Self::Secret(command) => command.run(global),
+            Self::Provider(command) => command.run(global),
+            Self::Pool(command) => command.run(global),
+            Self::Cluster(command) => command.run(global),
+            Self::Doctor(args) => Box::pin(args.run(global)),
+            Self::Debug(command) => command.run(global),
         }
     }
 

@@ -1,5 +1,4 @@
-//! Shows on standard error how far many jobs are: on a terminal in one line that changes, otherwise a line every ten
-//! seconds.
+//! Shows the progress of many jobs on stderr: in one updating line on a terminal, otherwise in a line every ten seconds.
 
 use std::{
     io::{self, IsTerminal as _},
@@ -10,10 +9,8 @@ use tokio::time::sleep;
 
 use crate::output;
 
-/// How often the line on a terminal changes.
-const LIVE: Duration = Duration::from_secs(1);
-/// How often there is a line elsewhere.
-const LOGGED: Duration = Duration::from_secs(10);
+const TTY_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
+const LOG_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Shows what `look` finds, again and again. `None`: nothing to show now. Never returns.
 pub async fn show<Fut>(look: impl Fn() -> Fut) -> std::convert::Infallible
@@ -23,7 +20,7 @@ where
     let is_live = io::stderr().is_terminal();
     let mut last = String::new();
     loop {
-        sleep(if is_live { LIVE } else { LOGGED }).await;
+        sleep(if is_live { TTY_UPDATE_INTERVAL } else { LOG_UPDATE_INTERVAL }).await;
         let Some(text) = look().await else { continue };
         if is_live {
             output::status(&text);
@@ -37,7 +34,6 @@ where
 /// How many of several jobs are in which state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// All.
     pub all: u32,
     /// Those that have ended, however.
     pub ended: u32,

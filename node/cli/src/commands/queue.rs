@@ -1,10 +1,7 @@
 //! `queue`: shows how many jobs wait, and why.
 
 use hodei_objects::{jobfile::Constraint, json};
-use hodei_proto::v1::{
-    BlockedCount, Capacity, GetQueueStatusRequest, GetQueueStatusResponse, QueueClass,
-    scheduler_service_client::SchedulerServiceClient,
-};
+use hodei_proto::v1::{BlockedCount, Capacity, GetQueueStatusRequest, GetQueueStatusResponse, QueueClass};
 use serde::Serialize;
 
 use super::{
@@ -17,30 +14,23 @@ use crate::{
     output::{self, Output},
 };
 
-/// Show how many jobs wait and why, how many run, and how much of the workers' capacity is taken.
+/// Show how many jobs are pending and why, how many are running, and how much capacity is in use.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Jobs with the same needs are one class. In JSON, each `blocker` is one of those of `job explain`, or\n`behind`: there is room for some jobs of the class, and the others come after them.\n\nExample:\n  hodei-node queue --output json"
+    after_help = "Jobs with the same requirements form a class. In JSON, `blocker` has the values of `job explain`, or\n`behind`: there is capacity for only some jobs of the class, and the rest wait behind them.\n\nExample:\n  hodei-node queue --output json"
 )]
 pub struct Args {
-    /// Read what one node knows, without asking the others
+    /// Allow a stale read from one node, without a quorum
     #[arg(long)]
     stale: bool,
 }
 
-/// The queue as it is printed.
 struct Queue(GetQueueStatusResponse);
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let message = GetQueueStatusRequest { stale: self.stale };
-        let answer = global
-            .client()?
-            .read(|conn| {
-                let request = conn.request(message);
-                async move { SchedulerServiceClient::new(conn.channel).get_queue_status(request).await }
-            })
-            .await?;
+        let answer = global.client()?.read(&message).await?;
         output::print(global.output, &Queue(answer))?;
         Ok(0)
     }

@@ -4,15 +4,13 @@ use std::path::PathBuf;
 
 use hodei_client::pki::{node_files::NodeFiles, person::Person};
 use hodei_objects::json;
-use serde::Serialize;
 use tokio::task::spawn_blocking;
 
 use crate::{
     Global,
     exit::{CommandResult, Failure},
     identity::Target,
-    output::{self, Output},
-    renewal,
+    output, renewal,
 };
 
 /// Renew the certificate of a user or an administrator.
@@ -21,32 +19,9 @@ use crate::{
     after_help = "Any command renews a certificate that is older than 30 days, so this one is for a certificate that has expired:\n  sudo hodei-node renew --identity ~/.config/hodei/identity --data-dir /var/lib/hodei/node"
 )]
 pub struct Args {
-    /// Renew with the authority in this node's data directory, not over the network; works after expiry, too
+    /// Renew offline with the CA key in this node's data directory; also works after expiry
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-}
-
-struct Renewed(Person);
-
-impl Renewed {
-    fn end(&self) -> i64 {
-        self.0.certificate.dates.not_after * 1000
-    }
-}
-
-impl Output for Renewed {
-    fn table(&self) -> String {
-        let end = output::time_text(self.end()).unwrap_or_default();
-        format!("renewed the identity in {}; it expires on {end}", self.0.dir.display())
-    }
-
-    fn json(&self) -> impl Serialize {
-        json::Renewed { identity: self.0.dir.display().to_string(), ends_at: output::time_text(self.end()) }
-    }
-
-    fn quiet(&self) -> String {
-        String::new()
-    }
 }
 
 impl Args {
@@ -68,7 +43,10 @@ impl Args {
                 person
             }
         };
-        output::print(global.output, &Renewed(person))?;
-        Ok(0)
+        let ends_at = output::time_text(person.certificate.dates.not_after * 1000);
+        let identity = person.dir.display().to_string();
+        let text =
+            format!("renewed the identity in {identity}; it expires on {}", ends_at.as_deref().unwrap_or_default());
+        output::print_value(global.output, &text, json::Renewed { identity, ends_at }, "")
     }
 }

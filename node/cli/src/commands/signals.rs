@@ -1,4 +1,4 @@
-//! The signals with which a person ends a command that follows something.
+//! SIGINT and SIGTERM, for commands that clean up before they exit.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use tokio::{
 use crate::exit::Failure;
 
 /// Programs such as `timeout` send a signal to the process, and once more to its group. Signals within this time count as one.
-const ECHO: Duration = Duration::from_millis(500);
+const DEBOUNCE_WINDOW: Duration = Duration::from_millis(500);
 
 /// The signals that cancel what is followed: Ctrl-C, and the one that a supervisor sends instead.
 pub struct Signals {
@@ -21,10 +21,6 @@ pub struct Signals {
 }
 
 impl Signals {
-    /// Begins to listen.
-    ///
-    /// # Errors
-    /// The system refuses it.
     pub fn listen() -> Result<Self, Failure> {
         let listen = |kind| signal(kind).map_err(|error| Failure::other(format!("cannot listen for signals: {error}")));
         Ok(Self {
@@ -41,7 +37,7 @@ impl Signals {
                 _ = self.interrupt.recv() => 2,
                 _ = self.terminate.recv() => 15,
             };
-            if self.came.is_none_or(|came| came.elapsed() >= ECHO) {
+            if self.came.is_none_or(|came| came.elapsed() >= DEBOUNCE_WINDOW) {
                 self.came = Some(Instant::now());
                 return number;
             }

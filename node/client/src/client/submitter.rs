@@ -28,19 +28,23 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Streaming, transport::Channel};
 
-use super::{Client, Kind, Open, PAUSE, SHORTEST_TRY, Tried, classify};
+use super::{
+    Client, FailedTries, Kind, MIN_TRY_TIMEOUT, RETRY_DELAY, TryError,
+    call::{downcast, erased},
+    classify,
+};
 use crate::{
     failure::Failure,
     net::{connector, tls},
 };
 
 /// The most submissions under way. A node takes as many from one stream.
-pub const MOST: usize = 1_024;
+pub const MAX_IN_FLIGHT: usize = 1_024;
 /// Nothing more is sent while the submissions under way have more bytes than this.
-const MOST_BYTES: usize = 8 << 20;
+const MAX_IN_FLIGHT_BYTES: usize = 8 << 20;
 
-/// At most so much of its time does a server not get, because its answer has to travel.
-const TRAVEL: Duration = Duration::from_millis(250);
+/// A server's deadline is earlier than the client's by at most this, so that its response arrives in time.
+const MAX_RESPONSE_MARGIN: Duration = Duration::from_millis(250);
 
 /// Submits jobs. Clones share the stream.
 #[derive(Clone)]
@@ -57,7 +61,7 @@ struct Submission {
 
 impl Submitter {
     /// A submitter, and the work behind it. The work ends when all clones of the submitter are gone.
-    pub fn new(client: &Client) -> (Self, impl Future<Output = ()> + '_) {
+    pub fn new(client: &Client) -> (Self, BoxFuture<'_, ()>) {
         let (queue, submissions) = mpsc::channel(1);
         let driver = Driver {
             client,
@@ -68,7 +72,7 @@ impl Submitter {
             visited: None,
             is_useful: false,
         };
-        (Self { queue, timeout: client.request_timeout }, driver.run())
+        (Self { queue, timeout: client.request_timeout }, driver.run().boxed())
     }
 
     /// Submits a job, once there is room for it. All tries have the id of the request, so that there is only one job.
@@ -76,7 +80,7 @@ impl Submitter {
     /// # Errors
     /// As [`Client::write`].
     pub async fn submit(&self, request: QueueJobRequest) -> Result<QueueJobResponse, Failure> {
-        let ended = || Failure::other("nobody submits any more");
+        let ended = || Failure::other("the submission stream is closed");
         let (answer, answered) = oneshot::channel();
         let room = self.queue.reserve().await.map_err(|_| ended())?;
         room.send(Submission { request, deadline: Instant::now() + self.timeout, answer });
@@ -85,11 +89,11 @@ impl Submitter {
 }
 
 /// A submission without a definite answer.
-struct UnderWay {
+struct PendingSubmission {
     submission: Submission,
     bytes: usize,
     /// The tries that came to nothing.
-    tries: Open,
+    tries: FailedTries,
     /// When the present server should have answered; `None` if it does not have the submission.
     due: Option<Instant>,
 }
@@ -99,7 +103,7 @@ struct Driver<'a> {
     /// `None` when there will be no more.
     submissions: Option<mpsc::Receiver<Submission>>,
     /// By number. The first one is the oldest, and has the first deadline.
-    under_way: BTreeMap<u64, UnderWay>,
+    under_way: BTreeMap<u64, PendingSubmission>,
     bytes: usize,
     /// The newest number.
     last: u64,
@@ -117,13 +121,13 @@ struct Stream {
 }
 
 /// Why a stream is not used any more.
-enum End {
+enum StreamEnd {
     /// There is nothing left to do.
     Done,
     /// Another server leads and can be reached.
     Leader(Leader, Channel),
     /// The stream broke, or its server cannot do it now.
-    Failed(Tried),
+    Failed(TryError),
 }
 
 impl Driver<'_> {
@@ -132,27 +136,27 @@ impl Driver<'_> {
         while self.has_work().await {
             let end = match self.open().await {
                 Ok(stream) => self.serve(stream).await,
-                Err(why) => End::Failed(why),
+                Err(why) => StreamEnd::Failed(why),
             };
             if std::mem::take(&mut self.is_useful) {
                 (failed, refused) = (0, 0);
             }
             match end {
-                End::Done => return,
-                End::Leader(leader, channel) => {
+                StreamEnd::Done => return,
+                StreamEnd::Leader(leader, channel) => {
                     self.client.stay_with(leader.address.clone(), channel);
                     self.visited = Some(leader);
                     continue;
                 }
-                End::Failed(Tried::Definite(failure)) => self.refuse_all(&failure),
-                End::Failed(Tried::AskAnother(failure)) => {
+                StreamEnd::Failed(TryError::Definite(failure)) => self.refuse_all(&failure),
+                StreamEnd::Failed(TryError::AskAnother(failure)) => {
                     refused += 1;
                     if refused >= self.client.count() {
                         self.refuse_all(&failure);
                     }
                     self.note(true, None, &failure.message);
                 }
-                End::Failed(Tried::Open { sent, code, why }) => {
+                StreamEnd::Failed(TryError::Retryable { sent, code, why }) => {
                     refused = 0;
                     *self.client.trouble.lock() = Some(why.clone());
                     self.note(sent, code.as_deref(), &why);
@@ -161,7 +165,7 @@ impl Driver<'_> {
             self.client.next_server();
             failed += 1;
             if failed % self.client.count() == 0 {
-                sleep(PAUSE).await;
+                sleep(RETRY_DELAY).await;
             }
         }
     }
@@ -186,34 +190,35 @@ impl Driver<'_> {
         let bytes = submission.request.encoded_len();
         self.bytes += bytes;
         self.last += 1;
-        self.under_way.insert(self.last, UnderWay { submission, bytes, tries: Open::default(), due: None });
+        self.under_way
+            .insert(self.last, PendingSubmission { submission, bytes, tries: FailedTries::default(), due: None });
         self.last
     }
 
     /// Opens a stream on the present server.
-    async fn open(&self) -> Result<Stream, Tried> {
+    async fn open(&self) -> Result<Stream, TryError> {
         let deadline = self.under_way.first_key_value().map(|(_, oldest)| oldest.submission.deadline);
-        let left = deadline.map_or(SHORTEST_TRY, |deadline| deadline.saturating_duration_since(Instant::now()));
-        let (requests, sent) = mpsc::channel(MOST);
+        let left = deadline.map_or(MIN_TRY_TIMEOUT, |deadline| deadline.saturating_duration_since(Instant::now()));
+        let (requests, sent) = mpsc::channel(MAX_IN_FLIGHT);
         let mut sent = Some(ReceiverStream::new(sent));
-        let mut call = |conn: super::Conn| {
+        let mut call = erased(move |conn| {
             let sent = sent.take().expect("a try makes one call");
             async move { JobExecutionServiceClient::new(conn.channel).queue_jobs(sent).await }
-        };
-        let answers = self.client.attempt(self.share(left), &mut call).await?;
+        });
+        let answers = downcast(self.client.attempt(self.share(left), &mut call).await?);
         // Only now is it known which server has accepted the connection.
         Ok(Stream { server: self.client.server(), requests, answers })
     }
 
     /// The time that one server gets.
     fn share(&self, left: Duration) -> Duration {
-        if self.client.count() > 1 { (left / 2).max(SHORTEST_TRY).min(left) } else { left }
+        if self.client.count() > 1 { (left / 2).max(MIN_TRY_TIMEOUT).min(left) } else { left }
     }
 
     /// Sends what is under way and whatever comes, until the stream is of no use any more.
-    async fn serve(&mut self, mut stream: Stream) -> End {
+    async fn serve(&mut self, mut stream: Stream) -> StreamEnd {
         let mut unsent: Vec<_> = self.under_way.keys().copied().collect();
-        let mut leader = Search::default();
+        let mut leader = LeaderConnection::default();
         loop {
             if !unsent.drain(..).all(|number| self.send(&stream, number)) {
                 return stream.is_silent();
@@ -221,26 +226,27 @@ impl Driver<'_> {
             let due = self.under_way.first_key_value().and_then(|(_, oldest)| oldest.due);
             if due.is_none() {
                 match leader.found.take() {
-                    Some((leader, channel)) => return End::Leader(leader, channel),
-                    None if self.submissions.is_none() => return End::Done,
+                    Some((leader, channel)) => return StreamEnd::Leader(leader, channel),
+                    None if self.submissions.is_none() => return StreamEnd::Done,
                     None => {}
                 }
             }
             // The answers to what is under way still come from this server, before the next one gets anything.
-            let has_room = leader.found.is_none() && self.under_way.len() < MOST && self.bytes < MOST_BYTES;
+            let has_room =
+                leader.found.is_none() && self.under_way.len() < MAX_IN_FLIGHT && self.bytes < MAX_IN_FLIGHT_BYTES;
             tokio::select! {
                 answer = stream.answers.message() => match answer {
                     Ok(Some(mut answer)) => {
                         let named = answer.leader.take().filter(|named| named.address != stream.server);
                         if let Err(why) = self.settle(&stream.server, answer) {
-                            return End::Failed(why);
+                            return StreamEnd::Failed(why);
                         }
                         if let Some(named) = named.filter(|named| self.visited.as_ref() != Some(named)) {
                             leader.begin(self.client, named);
                         }
                     }
                     Ok(None) => return stream.is_silent(),
-                    Err(status) => return End::Failed(classify(&stream.server, &status)),
+                    Err(status) => return StreamEnd::Failed(classify(&stream.server, &status)),
                 },
                 submission = next(&mut self.submissions), if has_room && self.submissions.is_some() => match submission {
                     Some(submission) => unsent.push(self.add(submission)),
@@ -264,7 +270,7 @@ impl Driver<'_> {
         };
         let share = self.share(left);
         // The node answers a little earlier than this side stops listening.
-        let timeout = share - (share / 10).min(TRAVEL);
+        let timeout = share - (share / 10).min(MAX_RESPONSE_MARGIN);
         let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX).max(1);
         let Some(one) = self.under_way.get_mut(&number) else { return true };
         one.due = Some(now + share);
@@ -277,23 +283,23 @@ impl Driver<'_> {
         &mut self,
         server: &str,
         QueueJobsResponse { number, result, .. }: QueueJobsResponse,
-    ) -> Result<(), Tried> {
+    ) -> Result<(), TryError> {
         let Some(one) = self.under_way.get_mut(&number) else { return Ok(()) };
         let answer = match result {
             Some(Answer::Job(job)) => Ok(job),
             Some(Answer::Error(error)) => match classify(server, &error::status(error)) {
-                Tried::Definite(failure) => Err(failure),
-                Tried::AskAnother(failure) => {
+                TryError::Definite(failure) => Err(failure),
+                TryError::AskAnother(failure) => {
                     one.due = None;
-                    return Err(Tried::AskAnother(failure));
+                    return Err(TryError::AskAnother(failure));
                 }
-                Tried::Open { sent, code, why } => {
+                TryError::Retryable { sent, code, why } => {
                     one.due = None;
                     one.tries.add(sent, code.clone(), why.clone());
-                    return Err(Tried::Open { sent: true, code, why });
+                    return Err(TryError::Retryable { sent: true, code, why });
                 }
             },
-            None => Err(Failure::other(format!("{server} runs a newer version, whose answer cannot be read"))),
+            None => Err(Failure::other(format!("{server} runs a newer version and sent an unknown response"))),
         };
         self.is_useful = true;
         *self.client.trouble.lock() = None;
@@ -328,8 +334,12 @@ impl Driver<'_> {
 }
 
 impl Stream {
-    fn is_silent(&self) -> End {
-        End::Failed(Tried::Open { sent: true, code: None, why: format!("{}: no answer in time", self.server) })
+    fn is_silent(&self) -> StreamEnd {
+        StreamEnd::Failed(TryError::Retryable {
+            sent: true,
+            code: None,
+            why: format!("{}: no answer in time", self.server),
+        })
     }
 }
 
@@ -338,18 +348,18 @@ async fn next(submissions: &mut Option<mpsc::Receiver<Submission>>) -> Option<Su
 }
 
 /// The way to a leader that an answer has named.
-struct Search {
+struct LeaderConnection {
     connecting: Fuse<BoxFuture<'static, Result<(Leader, Channel), Leader>>>,
     found: Option<(Leader, Channel)>,
 }
 
-impl Default for Search {
+impl Default for LeaderConnection {
     fn default() -> Self {
         Self { connecting: Fuse::terminated(), found: None }
     }
 }
 
-impl Search {
+impl LeaderConnection {
     /// Connects to the leader, unless this is done already.
     fn begin(&mut self, client: &Client, leader: Leader) {
         if self.found.is_some() || !self.connecting.is_terminated() {

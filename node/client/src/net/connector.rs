@@ -2,14 +2,13 @@
 //! certificate of the peer has to prove.
 
 use std::{
-    future::Future,
     io,
-    pin::Pin,
     sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
 
+use futures::future::BoxFuture;
 use hodei_common::connection::{self, Connection};
 pub use hodei_common::refusal::{ConnectError, root_cause};
 use hyper_util::rt::TokioIo;
@@ -50,7 +49,7 @@ impl Connector {
 impl Service<http::Uri> for Connector {
     type Response = TokioIo<Connection<()>>;
     type Error = io::Error;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, io::Error>> + Send>>;
+    type Future = BoxFuture<'static, io::Result<Self::Response>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
@@ -89,12 +88,15 @@ pub fn lazy_channel(address: &str, name: &str, config: watch::Receiver<Arc<Clien
 }
 
 /// Connects now, and returns the channel.
-///
-/// # Errors
-/// See [`ConnectError`].
-pub async fn connect(address: &str, name: &str, config: Arc<ClientConfig>) -> Result<Channel, ConnectError> {
-    let other = |error: io::Error| ConnectError::Other(error.to_string());
-    let connector = Connector::new(address, name, watch::channel(config).1).map_err(other)?;
-    let endpoint = endpoint(address).map_err(other)?;
-    endpoint.connect_with_connector(connector).await.map_err(|error| ConnectError::of(&error))
+pub fn connect<'a>(
+    address: &'a str,
+    name: &'a str,
+    config: Arc<ClientConfig>,
+) -> BoxFuture<'a, Result<Channel, ConnectError>> {
+    Box::pin(async move {
+        let other = |error: io::Error| ConnectError::Other(error.to_string());
+        let connector = Connector::new(address, name, watch::channel(config).1).map_err(other)?;
+        let endpoint = endpoint(address).map_err(other)?;
+        endpoint.connect_with_connector(connector).await.map_err(|error| ConnectError::of(&error))
+    })
 }

@@ -8,10 +8,8 @@ use std::{
 use futures::future::join_all;
 use tokio::{net::lookup_host, time::timeout};
 
-/// Time limit for finding out the addresses of a host name.
-const LOOKUP: Duration = Duration::from_secs(1);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Whether an address belongs to this machine.
 #[must_use]
 pub fn is_local(ip: IpAddr) -> bool {
     TcpListener::bind((ip, 0)).is_ok()
@@ -19,6 +17,6 @@ pub fn is_local(ip: IpAddr) -> bool {
 
 /// The IP addresses of `host:port` texts. Hosts that are not known now are left out.
 pub async fn addresses_of(hosts: &[String]) -> Vec<IpAddr> {
-    let found = join_all(hosts.iter().map(|host| timeout(LOOKUP, lookup_host(host)))).await;
+    let found = join_all(hosts.iter().map(|host| timeout(LOOKUP_TIMEOUT, lookup_host(host)))).await;
     found.into_iter().filter_map(|found| found.ok()?.ok()).flatten().map(|address| address.ip()).collect()
 }

@@ -30,9 +30,6 @@ pub enum TlsError {
 
 /// The configuration of a client that trusts exactly these authorities. `own` is the client's certificate chain and
 /// key, both PEM, if it has any.
-///
-/// # Errors
-/// See [`TlsError`].
 pub fn client_config(ca: &[u8], own: Option<(&[u8], &[u8])>) -> Result<ClientConfig, TlsError> {
     let own = own.map(|(chain, key)| Ok::<_, PemError>((certificates("cert.pem", chain)?, private_key(key)?)));
     let verifier = NodeVerifier::trusting(certificates("ca.pem", ca)?)?;

@@ -55,7 +55,6 @@ impl Book {
         self.members.remove(&node.to_string()).is_some()
     }
 
-    /// Where a node is.
     #[must_use]
     pub fn address(&self, node: NodeId) -> Option<&str> {
         self.members.get(&node.to_string()).map(|entry| entry.address.as_str())

@@ -1,4 +1,4 @@
-//! The certificate authority: how it is made, and how it issues certificates.
+//! The cluster's CA: creation and issuing of certificates.
 
 use hodei_common::{certificate::NotOurs, sha256};
 use hodei_state::ids::{Caller, ClusterId};
@@ -14,16 +14,14 @@ use super::{PkiError, host::Host, subject::Subject};
 use crate::net::tls;
 
 /// How far certificates are dated back, because a party's clock may be behind the issuer's.
-const BACKDATED: Duration = Duration::hours(2);
+const CLOCK_SKEW_MARGIN: Duration = Duration::hours(2);
 /// Lifetime of a node's or an agent's certificate. This release accepts it after its end too, but an earlier one does
 /// not.
-const MACHINE_LIFE: Duration = Duration::days(90);
-/// Lifetime of a user's or an administrator's certificate.
-const PERSON_LIFE: Duration = Duration::days(365);
+const MACHINE_LIFETIME: Duration = Duration::days(90);
+const USER_LIFETIME: Duration = Duration::days(365);
 /// Lifetime of the certificate that browsers see. Some of them accept none that lives longer than 398 days.
-const HTTP_LIFE: Duration = Duration::days(397);
-/// Lifetime of the authority's own certificate.
-const AUTHORITY_LIFE: Duration = Duration::days(3650);
+const HTTP_LIFETIME: Duration = Duration::days(397);
+const CA_LIFETIME: Duration = Duration::days(3650);
 
 /// The cluster's authority, with its key.
 pub struct Authority {
@@ -34,13 +32,9 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// Makes the authority of a new cluster.
-    ///
-    /// # Errors
-    /// No key can be made.
     pub fn create(cluster: ClusterId) -> Result<Self, PkiError> {
         let key = KeyPair::generate()?;
-        let mut params = fresh(OffsetDateTime::now_utc(), AUTHORITY_LIFE);
+        let mut params = fresh(OffsetDateTime::now_utc(), CA_LIFETIME);
         params.distinguished_name.push(DnType::CommonName, format!("Hodei authority of {cluster}"));
         // It only issues certificates for parties, not for further authorities.
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -60,7 +54,7 @@ impl Authority {
         let (_, parsed) =
             x509_parser::parse_x509_certificate(&certificate).map_err(|_| NotOurs("not a certificate"))?;
         if parsed.public_key().raw != key.subject_public_key_info() {
-            return Err(NotOurs("the authority's key does not belong to its certificate").into());
+            return Err(NotOurs("the CA key does not match the CA certificate").into());
         }
         Ok(Self {
             issuer: Issuer::from_ca_cert_der(&certificate, key)?,
@@ -72,26 +66,20 @@ impl Authority {
 
     /// Issues a certificate for `subject` and `public_key`. Returns it as PEM, followed by the authority's certificate.
     /// So a party that knows only the hash of the authority can verify the chain.
-    ///
-    /// # Errors
-    /// Signing fails.
     pub fn issue(&self, subject: Subject, public_key: &impl PublicKeyData) -> Result<String, PkiError> {
         let machine = matches!(subject.caller, Caller::Node(_) | Caller::Agent(_));
-        let life = if machine { MACHINE_LIFE } else { PERSON_LIFE };
+        let life = if machine { MACHINE_LIFETIME } else { USER_LIFETIME };
         self.issue_dated(subject, public_key, OffsetDateTime::now_utc(), life)
     }
 
     /// Issues a node's certificate, which also names the host at which clients reach the node.
-    ///
-    /// # Errors
-    /// Signing fails.
     pub fn issue_node(
         &self,
         subject: Subject,
         public_key: &impl PublicKeyData,
         host: Option<&Host>,
     ) -> Result<String, PkiError> {
-        let mut params = leaf(subject, fresh(OffsetDateTime::now_utc(), MACHINE_LIFE))?;
+        let mut params = leaf(subject, fresh(OffsetDateTime::now_utc(), MACHINE_LIFETIME))?;
         if let Some(host) = host {
             params.subject_alt_names.push(host.as_name()?);
         }
@@ -100,16 +88,13 @@ impl Authority {
 
     /// Issues a certificate with which a node serves the port for HTTP. It also names the node itself, because Hodei's own
     /// clients expect that. With it, nobody can call other nodes.
-    ///
-    /// # Errors
-    /// Signing fails.
     pub fn issue_http(
         &self,
         subject: Subject,
         names: &[Host],
         public_key: &impl PublicKeyData,
     ) -> Result<String, PkiError> {
-        let mut params = leaf(subject, fresh(OffsetDateTime::now_utc(), HTTP_LIFE))?;
+        let mut params = leaf(subject, fresh(OffsetDateTime::now_utc(), HTTP_LIFETIME))?;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         for name in names {
             params.subject_alt_names.push(name.as_name()?);
@@ -118,9 +103,6 @@ impl Authority {
     }
 
     /// Like [`Authority::issue`], but the certificate is valid for `life` from `now` on.
-    ///
-    /// # Errors
-    /// Signing fails.
     pub fn issue_dated(
         &self,
         subject: Subject,
@@ -142,7 +124,6 @@ impl Authority {
         sha256(&self.certificate)
     }
 
-    /// The certificate.
     #[must_use]
     pub fn der(&self) -> &CertificateDer<'static> {
         &self.certificate
@@ -155,7 +136,6 @@ impl Authority {
             .map_or(i64::MAX, |(_, certificate)| certificate.validity().not_after.timestamp())
     }
 
-    /// The certificate, PEM.
     #[must_use]
     pub fn pem(&self) -> &str {
         &self.certificate_pem
@@ -190,7 +170,7 @@ fn fresh(now: OffsetDateTime, life: Duration) -> CertificateParams {
     serial[0] = (serial[0] & 0x7f) | 0x40;
     let mut params = CertificateParams::default();
     params.serial_number = Some(SerialNumber::from_slice(&serial));
-    params.not_before = now - BACKDATED;
+    params.not_before = now - CLOCK_SKEW_MARGIN;
     params.not_after = now + life;
     params.distinguished_name = DistinguishedName::new();
     params.use_authority_key_identifier_extension = true;

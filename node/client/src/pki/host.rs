@@ -11,12 +11,10 @@ use x509_parser::extensions::GeneralName;
 
 use super::PkiError;
 
-/// A DNS name or an IP address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Host {
     /// In lower case.
     Name(String),
-    /// Version 4 or 6.
     Address(IpAddr),
 }
 

@@ -34,7 +34,6 @@ pub enum PkiError {
     /// Not a PEM text, or not of the expected kind.
     #[error(transparent)]
     Tls(#[from] crate::net::tls::TlsError),
-    /// A certificate that is none of ours.
     #[error(transparent)]
     Certificate(#[from] NotOurs),
 }

@@ -19,30 +19,25 @@ const ADDRESS: &str = "address.toml";
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Noted {
+struct AddressFile {
     address: String,
 }
 
 /// Notes where this node runs. Blocking.
-///
-/// # Errors
-/// The directory cannot be written.
 pub fn note_address(dir: &Files, address: &str) -> Result<(), Failure> {
-    dir.write_toml(ADDRESS, &Noted { address: address.to_owned() })
+    dir.write_toml(ADDRESS, &AddressFile { address: address.to_owned() })
 }
 
 /// Where this node ran last, as far as its directory says.
 #[must_use]
 pub fn noted_address(dir: &Files) -> Option<String> {
     // A damaged file is as good as none: the state has the address as well.
-    dir.read_toml::<Noted>(ADDRESS).ok().flatten().map(|noted| noted.address)
+    dir.read_toml::<AddressFile>(ADDRESS).ok().flatten().map(|noted| noted.address)
 }
 
 /// What is read from a node's data directory.
 pub struct NodeFiles {
-    /// The cluster's authority.
     pub authority: Authority,
-    /// The cluster's id.
     pub cluster: ClusterId,
     files: Files,
 }
@@ -79,11 +74,8 @@ impl NodeFiles {
     }
 
     /// The TLS configuration to connect as somebody else, with a certificate that ends after ten minutes.
-    ///
-    /// # Errors
-    /// If no certificate can be made.
     pub fn as_other(&self, subject: Subject) -> Result<Arc<ClientConfig>, Failure> {
-        let failed = |why: &dyn std::fmt::Display| Failure::other(format!("cannot make a certificate: {why}"));
+        let failed = |why: &dyn std::fmt::Display| Failure::other(format!("cannot create a certificate: {why}"));
         let key = KeyPair::generate().map_err(|error| failed(&error))?;
         let now = OffsetDateTime::now_utc();
         let chain = self.authority.issue_dated(subject, &key, now, Duration::minutes(10));
@@ -91,9 +83,6 @@ impl NodeFiles {
     }
 
     /// The last known addresses of the node itself and of the other members.
-    ///
-    /// # Errors
-    /// The file is damaged.
     pub fn addresses(&self) -> Result<Vec<String>, Failure> {
         addresses(&self.files)
     }

@@ -1,4 +1,4 @@
-//! Who a node is: `identity.toml` in its data directory.
+//! A node's identity: `identity.toml` in its data directory.
 
 use hodei_state::{
     ids::{ClusterId, NodeId, Role, TokenId, UserId},
@@ -6,14 +6,11 @@ use hodei_state::{
 };
 use serde::{Deserialize, Serialize};
 
-/// Who a node is: `identity.toml`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Identity {
-    /// Its cluster.
     #[serde(with = "text")]
     pub cluster_id: ClusterId,
-    /// Its id there.
     pub node_id: NodeId,
     /// Number of starts. If a node has told several addresses, the one with the highest number counts.
     #[serde(default)]
@@ -67,10 +64,8 @@ pub struct Founder {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FirstToken {
-    /// Its id.
     #[serde(with = "text")]
     pub id: TokenId,
-    /// The role that it grants.
     #[serde(with = "text")]
     pub role: Role,
     /// SHA-256 of its secret, in base 32.
@@ -87,18 +82,10 @@ pub mod text {
 
     use serde::{Deserialize as _, Deserializer, Serializer, de::Error as _};
 
-    /// For `#[serde(with)]`.
-    ///
-    /// # Errors
-    /// Those of the serializer.
     pub fn serialize<T: Display, S: Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(value)
     }
 
-    /// For `#[serde(with)]`.
-    ///
-    /// # Errors
-    /// The text is no such id.
     pub fn deserialize<'de, T, D>(deserializer: D) -> Result<T, D::Error>
     where
         T: FromStr<Err: Display>,

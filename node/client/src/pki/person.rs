@@ -14,9 +14,7 @@ use crate::{failure::Failure, net::tls, pki::subject::Subject};
 
 /// A user's or an administrator's certificate, with its key.
 pub struct Person {
-    /// The directory with the files.
     pub dir: PathBuf,
-    /// What the certificate says.
     pub certificate: Certificate,
     key: KeyPair,
 }
@@ -35,7 +33,7 @@ impl Person {
         let leaf = tls::certificates("certificate", &cert).map_err(|error| bad("cert.pem", &error))?.remove(0);
         let certificate = Certificate::read(&leaf).map_err(|error| bad("cert.pem", &error))?;
         if certificate.key != request::key_hash(&key) {
-            return Err(bad("cert.pem", &"it is the certificate of another key than the one in key.pem"));
+            return Err(bad("cert.pem", &"the certificate does not match the key in key.pem"));
         }
         if !certificate.dates.role.is_person() {
             let role = certificate.dates.role;
@@ -62,14 +60,10 @@ impl Person {
     /// Bad input: the certificate names no party of a cluster.
     pub fn subject(&self) -> Result<Subject, Failure> {
         let path = self.dir.join("cert.pem");
-        let bad = |_| Failure::bad_input(format!("{}: it names no party of a cluster", path.display()));
+        let bad = |_| Failure::bad_input(format!("{}: the certificate contains no Hodei identity", path.display()));
         self.certificate.uri.parse().map_err(bad)
     }
 
-    /// A request for a new certificate.
-    ///
-    /// # Errors
-    /// If signing fails.
     pub fn request(&self) -> Result<Vec<u8>, Failure> {
         request::create(&self.key).map_err(|error| Failure::other(error.to_string()))
     }
@@ -82,7 +76,7 @@ impl Person {
         let subject = self.subject()?;
         if subject.cluster != cluster {
             return Err(Failure::bad_input(format!(
-                "the identity in {} is of cluster {}, and the node is of cluster {cluster}",
+                "the identity in {} belongs to cluster {}, but the node belongs to cluster {cluster}",
                 self.dir.display(),
                 subject.cluster
             )));
@@ -97,13 +91,13 @@ impl Person {
     /// # Errors
     /// The certificate is somebody else's, or the directory is not writable.
     pub fn store(&mut self, ca_pem: &str, chain_pem: &str) -> Result<(), Failure> {
-        let of_no_use = |why: String| Failure::other(format!("the new certificate is of no use: {why}"));
+        let of_no_use = |why: String| Failure::other(format!("invalid renewed certificate: {why}"));
         tls::certificates("ca.pem", ca_pem.as_bytes()).map_err(|error| of_no_use(error.to_string()))?;
         let leaf = tls::certificates("certificate", chain_pem.as_bytes());
         let leaf = leaf.map_err(|error| of_no_use(error.to_string()))?.remove(0);
         let renewed = Certificate::read(&leaf).map_err(|error| of_no_use(error.to_string()))?;
         if (&renewed.uri, renewed.key) != (&self.certificate.uri, self.certificate.key) {
-            return Err(of_no_use("it is somebody else's".to_owned()));
+            return Err(of_no_use("it is for a different identity".to_owned()));
         }
         for (name, text) in [("ca.pem", ca_pem), ("cert.pem", chain_pem)] {
             let path = self.dir.join(name);
@@ -164,9 +158,9 @@ mod tests {
             authority.issue(Subject { cluster: CLUSTER, caller: Caller::User(UserId(2)) }, &key).unwrap(),
             authority.issue(Subject { cluster: CLUSTER, caller: Caller::User(UserId(1)) }, &other).unwrap(),
         ] {
-            assert!(person.store(authority.pem(), &wrong).unwrap_err().message.contains("somebody else's"));
+            assert!(person.store(authority.pem(), &wrong).unwrap_err().message.contains("different identity"));
         }
         fs::write(dir.path().join("key.pem"), other.serialize_pem()).unwrap();
-        assert!(Person::read(dir.path()).err().unwrap().message.contains("another key"));
+        assert!(Person::read(dir.path()).err().unwrap().message.contains("does not match the key"));
     }
 }

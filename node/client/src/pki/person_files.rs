@@ -13,7 +13,6 @@ pub struct Parts {
     pub ca: Vec<u8>,
     /// The certificate, followed by those of its authorities.
     pub cert: Vec<u8>,
-    /// The certificate's private key.
     pub key: Vec<u8>,
 }
 

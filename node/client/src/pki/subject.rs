@@ -1,16 +1,13 @@
-//! The party that a certificate is for.
+//! The subject of a certificate: a cluster, a role and an id.
 
 use std::{fmt, str::FromStr};
 
 use hodei_common::certificate::{self, Certificate, Dates, NotOurs};
 use hodei_state::ids::{Caller, ClusterId, Role, UserId, WorkerId};
 
-/// A party of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Subject {
-    /// Its cluster.
     pub cluster: ClusterId,
-    /// Its role and id.
     pub caller: Caller,
 }
 
@@ -49,11 +46,9 @@ fn node_id(text: &str) -> Result<u64, NotASubject> {
 /// What is trusted in a certificate, once its chain has been verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Certified {
-    /// The party that it is for.
     pub subject: Subject,
     /// SHA-256 of its SubjectPublicKeyInfo.
     pub key: [u8; 32],
-    /// Its dates.
     pub dates: Dates,
 }
 
@@ -64,7 +59,7 @@ impl Certified {
     /// The certificate does not have exactly one URI, or the URI is not an identity of Hodei.
     pub fn read(der: &[u8]) -> Result<Self, NotOurs> {
         let Certificate { uri, key, dates } = Certificate::read(der)?;
-        let subject = uri.parse().map_err(|_| NotOurs("a certificate of another kind of identity"))?;
+        let subject = uri.parse().map_err(|_| NotOurs("the certificate contains no Hodei identity"))?;
         Ok(Self { subject, key, dates })
     }
 }

@@ -1,4 +1,4 @@
-//! Converts how a person takes part in a job.
+//! Converts the settings of interactive jobs.
 
 use hodei_proto::v1;
 use hodei_state::{
@@ -28,16 +28,16 @@ pub fn prepare(spec: &mut v1::JobSpec) -> Result<Option<Attended>, Bad> {
     };
     attended.check()?;
     if spec.array.is_some() {
-        return Err(Bad::new("array", "none, because somebody takes part in the job"));
+        return Err(Bad::new("array", "no array, because the job is interactive"));
     }
     let takes_input = attended.input || attended.terminal.is_some();
     if let Some(at) = spec.secrets.iter().position(|secret| secret.env.is_empty()).filter(|_| takes_input) {
-        let why = "the name of a variable, because standard input is for somebody else";
+        let why = "the name of a variable, because stdin is reserved for the job's input";
         return Err(Bad::new(format!("secrets[{at}].env"), why));
     }
     let retry = spec.retry.get_or_insert_default();
     if attended.keep_on_failure_ms > 0 && retry.failure.unwrap_or(0) > 0 {
-        return Err(Bad::new("retry.failure", "0, because the job stays after a failure"));
+        return Err(Bad::new("retry.failure", "0, because the job is kept after a failure"));
     }
     if attended.input {
         if retry.max_attempts > 1 {
@@ -50,7 +50,6 @@ pub fn prepare(spec: &mut v1::JobSpec) -> Result<Option<Attended>, Bad> {
     Ok(Some(attended))
 }
 
-/// Converts it for agents and clients.
 #[must_use]
 pub fn to_wire(attended: &Attended) -> v1::Attended {
     let Terminal { kind, rows, columns } = attended.terminal.clone().unwrap_or_default();
@@ -90,7 +89,7 @@ mod tests {
         let secret = |spec: &mut v1::JobSpec| spec.secrets.push(v1::SecretRef::default());
         assert!(prepared(&input(), secret).unwrap_err().starts_with("secrets[0].env: expected the name"));
         let array = |spec: &mut v1::JobSpec| spec.array = Some(v1::Array::default());
-        assert!(prepared(&kept(), array).unwrap_err().starts_with("array: expected none"));
+        assert!(prepared(&kept(), array).unwrap_err().starts_with("array: expected no array"));
         let long = v1::Attended { keep_on_failure_ms: 86_400_001, ..v1::Attended::default() };
         assert_eq!(prepared(&long, |_| {}).unwrap_err(), "keep_on_failure: expected at most 24h");
     }

@@ -9,7 +9,6 @@ use hodei_state::{
 
 use super::{explanation, to_proto};
 
-/// The most classes in an answer.
 const MAX_CLASSES: usize = 100;
 
 /// The answer to `GetQueueStatus`.

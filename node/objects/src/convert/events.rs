@@ -9,7 +9,7 @@ use hodei_state::{
 };
 
 use super::{
-    queueing,
+    schedules,
     to_proto::{self, identity, ms, optional_ms, state},
 };
 
@@ -74,7 +74,6 @@ pub const KINDS: &[&str] = &[
     "template_removed",
 ];
 
-/// The spelling of an event's kind.
 #[must_use]
 pub fn kind(event: &Event) -> &'static str {
     match event {
@@ -151,13 +150,11 @@ fn group(kind: &str) -> &str {
     }
 }
 
-/// Converts a position.
 #[must_use]
 pub fn position(position: EventPosition) -> v1::EventPosition {
     v1::EventPosition { index: position.index, offset: position.offset }
 }
 
-/// Converts an event.
 #[must_use]
 pub fn event(occurred: &Occurred) -> v1::ExecutionEvent {
     let Occurred { position, at, event } = occurred;
@@ -292,7 +289,7 @@ fn fill(wire: &mut v1::ExecutionEvent, event: &Event) {
         }
         Event::ScheduleRan { name, at, result } => {
             wire.name.clone_from(name);
-            let run = queueing::run(name, Run { at: *at, result: *result }, None);
+            let run = schedules::run(name, Run { at: *at, result: *result }, None);
             // The event is about the submission, and may be read long after the run has ended.
             wire.run = Some(v1::ScheduleRun { outcome: String::new(), ..run });
         }

@@ -11,7 +11,6 @@ use hodei_state::{
 
 use super::{providers, to_proto};
 
-/// The most workers in an answer.
 const MAX_WORKERS: usize = 1_000;
 
 /// The answer about a job, or about a spec if `job` is absent.

@@ -30,7 +30,6 @@ use crate::error;
 pub struct Bad {
     /// Path of the field, for example `resources.cpu_cores`.
     pub field: String,
-    /// What was expected there.
     pub expected: String,
 }
 
@@ -220,7 +219,7 @@ pub fn reason(reason: v1::Reason, by: Caller) -> Result<Reason, Bad> {
             };
             Reason::CouldNotStart { cause, message: reason.message }
         }
-        _ => return Err(Bad::new("reason.kind", "a kind of end that this node knows")),
+        _ => return Err(Bad::new("reason.kind", "a kind of reason that this node supports")),
     })
 }
 
@@ -340,7 +339,7 @@ pub fn states(states: &[i32]) -> Result<Vec<JobState>, Bad> {
         Ok(Wire::Failed) => Ok(JobState::Failed),
         Ok(Wire::Cancelled) => Ok(JobState::Cancelled),
         Ok(Wire::Timeout) => Ok(JobState::Timeout),
-        Ok(Wire::Unspecified) | Err(_) => Err(Bad::new("states", "states of jobs")),
+        Ok(Wire::Unspecified) | Err(_) => Err(Bad::new("states", "valid job states")),
     };
     states.iter().map(one).collect()
 }

@@ -49,7 +49,6 @@ pub fn key(state: &State, key: &ApiKey) -> v1::ApiKey {
     }
 }
 
-/// Converts a scope.
 #[must_use]
 pub fn scope(scope: Scope) -> v1::KeyScope {
     match scope {

@@ -9,11 +9,14 @@ pub mod events;
 pub mod explanation;
 pub mod from_proto;
 pub mod keys;
+pub mod limits;
 pub mod pipelines;
 pub mod providers;
 pub mod queueing;
+pub mod schedules;
 pub mod secrets;
 pub mod submissions;
+pub mod templates;
 pub mod to_proto;
 
 #[cfg(test)]

@@ -57,7 +57,7 @@ pub fn start(request: v1::StartJobRequest, job: JobId) -> Result<StartJob, Bad> 
     let request: JobId = id(&request, "id")?;
     let is_plain = spec.as_ref().is_none_or(|spec| spec.array.is_none() && spec.depends_on.is_empty());
     if !is_plain {
-        return Err(Bad::new("spec", "one without array and depends_on, which cannot change any more"));
+        return Err(Bad::new("spec", "a spec without array and depends_on, which cannot be changed"));
     }
     let spec = spec.map(from_proto::spec).transpose()?;
     let constraints: Vec<_> = constraints.into_iter().map(from_proto::constraint).collect();
@@ -69,7 +69,6 @@ pub fn start(request: v1::StartJobRequest, job: JobId) -> Result<StartJob, Bad> 
     Ok(StartJob { job, request, again, spec, constraints, more: More::default() })
 }
 
-/// Converts a pipeline.
 #[must_use]
 pub fn pipeline(state: &State, pipeline: &Pipeline) -> v1::Pipeline {
     let wire = match state.pipeline_state(pipeline) {

@@ -1,4 +1,4 @@
-//! Converts providers and the workers that the cluster makes.
+//! Converts providers and the workers that they provision.
 
 use hodei_proto::v1;
 use hodei_state::{
@@ -55,7 +55,7 @@ pub fn provider(state: &State, provider: &Provider) -> v1::Provider {
     }
 }
 
-/// Converts a worker that the cluster makes.
+/// Converts a worker that they provision.
 #[must_use]
 pub fn made_worker(made: &MadeWorker) -> v1::MadeWorker {
     let (phase, failed) = match &made.phase {

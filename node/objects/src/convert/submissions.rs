@@ -40,7 +40,6 @@ pub struct Submission {
 }
 
 impl Submission {
-    /// The job's spec.
     #[must_use]
     pub fn spec(&self) -> Option<&JobSpec> {
         match &self.command {
@@ -151,7 +150,7 @@ fn needs(spec: &v1::JobSpec) -> Result<Option<Needs>, Bad> {
     };
     if spec.depends_on.is_empty() {
         let fits = when == When::Success;
-        return if fits { Ok(None) } else { Err(Bad::new("if", "depends_on beside it")) };
+        return if fits { Ok(None) } else { Err(Bad::new("if", "depends_on to be set as well")) };
     }
     let jobs = spec.depends_on.iter().enumerate().map(|(at, job)| id(job, &format!("depends_on[{at}]")));
     let mut jobs: Vec<JobId> = jobs.collect::<Result<_, _>>()?;
@@ -191,7 +190,7 @@ mod tests {
         let submitted = with(v1::Array { entries: entries.clone(), ..v1::Array::default() }).unwrap();
         assert_eq!(submitted.entries, entries);
         let Command::SubmitOnTerms(command) = submitted.command else { panic!("it has tasks") };
-        let tasks = command.tasks().unwrap().unwrap();
+        let tasks = command.more.get(SubmitOnTerms::TASKS).unwrap().unwrap();
         assert_eq!((tasks.has_entries, tasks.numbers), (true, vec![TaskNumbers { first: 1, step: 1, count: 2 }]));
         let error = |array| with(array).unwrap_err();
         let numbered = |step, count| {
@@ -216,7 +215,7 @@ mod tests {
     fn what_a_job_needs_is_checked() {
         let error = |change: fn(&mut v1::JobSpec)| submit(change).unwrap_err();
         assert!(error(|spec| spec.depends_on = vec!["x".into()]).starts_with("depends_on[0]: expected a UUID"));
-        assert_eq!(error(|spec| spec.run_if = "always".into()), "if: expected depends_on beside it");
+        assert_eq!(error(|spec| spec.run_if = "always".into()), "if: expected depends_on to be set as well");
         assert_eq!(error(|spec| spec.run_if = "allways".into()), "if: expected success, failure or always");
     }
 }

@@ -20,13 +20,11 @@ pub fn pending_upgrade(pending: Pending) -> v1::PendingUpgrade {
     v1::PendingUpgrade { feature_level: level, begun, off, old, never, due_in_ms }
 }
 
-/// An attempt and its fence.
 #[must_use]
 pub fn attempt_ref(attempt: &AttemptRef) -> v1::AttemptRef {
     v1::AttemptRef { job_id: attempt.job.to_string(), attempt: attempt.attempt, fence: attempt.fence }
 }
 
-/// The identity of a caller.
 #[must_use]
 pub fn identity(caller: &Caller) -> v1::Identity {
     let (role, id) = match caller {
@@ -38,7 +36,6 @@ pub fn identity(caller: &Caller) -> v1::Identity {
     v1::Identity { role: role.into(), id }
 }
 
-/// A role.
 #[must_use]
 pub fn role(role: Role) -> v1::Role {
     match role {
@@ -104,7 +101,6 @@ pub fn job<'a>(
     }
 }
 
-/// A job's state.
 #[must_use]
 pub fn state(state: JobState) -> v1::JobState {
     match state {
@@ -118,7 +114,6 @@ pub fn state(state: JobState) -> v1::JobState {
     }
 }
 
-/// One attempt.
 #[must_use]
 pub fn attempt(attempt: &Attempt) -> v1::Attempt {
     let end = attempt.end.as_ref();
@@ -350,7 +345,6 @@ pub(super) fn constraint(constraint: &Constraint) -> v1::Constraint {
     }
 }
 
-/// The scheduler's weights.
 #[must_use]
 pub fn weights(weights: &Weights) -> v1::SchedulerWeights {
     let Weights { bin_packing, spread, load, affinity, reliability } = *weights;
@@ -429,7 +423,6 @@ pub(super) fn worker_state(state: WorkerState) -> &'static str {
     }
 }
 
-/// A capacity.
 #[must_use]
 pub fn capacity(capacity: &Capacity) -> v1::Capacity {
     v1::Capacity {

@@ -70,13 +70,13 @@ impl Array {
         match (count, &self.ids, &self.entries) {
             (Some(0), None, None) => bad("array.count", "expected more than zero"),
             (Some(count), None, None) if count > MAX_TASKS => bad("array.count", TASKS),
-            (None, None, Some(entries)) if entries.is_empty() => bad("array.entries", "expected at least one text"),
+            (None, None, Some(entries)) if entries.is_empty() => bad("array.entries", "expected at least one string"),
             (None, None, Some(entries)) if entries.len() > MAX_TASKS as usize => bad("array.entries", TASKS),
             (None, Some(ids), Some(entries)) if ids.count() != entries.len() => {
                 bad("array.ids", "expected one number for each entry")
             }
             (None, Some(ids), Some(_)) if ids.were_unsorted => {
-                bad("array.ids", "expected ascending numbers beside entries")
+                bad("array.ids", "expected ascending numbers when entries are given")
             }
             (None, Some(ids), _) if ids.max_parallel.is_some() && self.max_parallel > 0 => {
                 bad("array.max_parallel", "expected either max_parallel or % in ids")
@@ -184,7 +184,7 @@ pub fn parse_ids(text: &str) -> Result<(Vec<v1::TaskNumbers>, Option<u32>), BadI
     }
     numbers.sort_unstable();
     if let Some(twice) = numbers.windows(2).find(|pair| pair[0] == pair[1]) {
-        return Err(BadIds(format!("expected each number once, but {} comes twice", twice[0])));
+        return Err(BadIds(format!("expected each number once, but {} appears twice", twice[0])));
     }
     Ok((Ids::of(&numbers)?.numbers, max_parallel))
 }
@@ -305,7 +305,7 @@ mod tests {
             (r#"{"ids": "1,3", "entries": ["a"]}"#, "array.ids: expected one number for each entry"),
             (r#"{"count": 0}"#, "array.count: expected more than zero"),
             (r#"{"count": 1000001}"#, "array.count: expected at most 1,000,000 tasks"),
-            (r#"{"entries": []}"#, "array.entries: expected at least one text"),
+            (r#"{"entries": []}"#, "array.entries: expected at least one string"),
             (r#"{"ids": "5-1"}"#, "array.ids: expected ranges such as 1-100 or 0-90:10"),
             (r#"{"ids": "1-9%2", "max_parallel": 3}"#, "array.max_parallel: expected either max_parallel or % in ids"),
         ] {

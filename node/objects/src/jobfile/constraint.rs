@@ -1,4 +1,4 @@
-//! Constraints and preferences as a person types them: `label.zone=a`, `kernel >= 5.10`, `label.zone in a,b`,
+//! Constraints and preferences on the command line: `label.zone=a`, `kernel >= 5.10`, `label.zone in a,b`,
 //! `label.ssd exists`. A preference ends with a colon and its weight: `label.zone=a:10`.
 
 use std::{fmt, str::FromStr};

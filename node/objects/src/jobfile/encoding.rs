@@ -34,7 +34,7 @@ fn utf8(bytes: &[u8]) -> Result<&str, BadJobFile> {
 }
 
 fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, BadJobFile> {
-    let damaged = || BadJobFile::Syntax("the file is UTF-16 and damaged: save it again, best as UTF-8".to_owned());
+    let damaged = || BadJobFile::Syntax("the file is malformed UTF-16: save it again, preferably as UTF-8".to_owned());
     let (pairs, rest) = bytes.as_chunks::<2>();
     if !rest.is_empty() {
         return Err(damaged());

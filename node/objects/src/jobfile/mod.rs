@@ -1,4 +1,4 @@
-//! Job files: a job's spec as a person writes it, in TOML, YAML or JSON.
+//! Job files: a job's spec as a user writes it, in TOML, YAML or JSON.
 //!
 //! All formats have the same fields, those of [`JobFile`]. [`parse`] finds out the format from the text. An error names
 //! the path of the wrong field and what was expected there, before anything is sent.
@@ -344,7 +344,7 @@ impl JobFile {
         }
         self.array.as_ref().map_or(Ok(()), Array::check)?;
         if let Some(at) = self.secrets.iter().position(|secret| secret.env.as_deref() == Some("")) {
-            let problem = "expected the name of a variable; without one, the secret comes on standard input";
+            let problem = "expected the name of a variable; without one, the secret is passed on stdin";
             return Err(BadJobFile::Field { field: format!("secrets[{at}].env"), problem: problem.to_owned() });
         }
         let zero = given.into_iter().find(|(_, value)| *value == Some(0));

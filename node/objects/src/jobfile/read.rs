@@ -15,7 +15,6 @@ use crate::bad_toml;
 /// The most tables in a text. Each takes over 1 KB while it is read, and `a.a.a` in TOML makes one of two bytes.
 pub(super) const MAX_TABLES: usize = 100_000;
 
-/// The format of a text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Format {
     Json,

@@ -44,12 +44,12 @@ pub(super) fn whole<'de, D: Deserializer<'de>, N: FromStr>(deserializer: D) -> R
 
 /// Reads a [`whole`] number that may be absent.
 pub(super) fn whole_if_given<'de, D: Deserializer<'de>, N: FromStr>(deserializer: D) -> Result<Option<N>, D::Error> {
-    Ok(Option::<Whole<N>>::deserialize(deserializer)?.map(|whole| whole.0))
+    Ok(Option::<WholeNumber<N>>::deserialize(deserializer)?.map(|whole| whole.0))
 }
 
 /// Reads a list of [`whole`] numbers.
 pub(super) fn wholes<'de, D: Deserializer<'de>, N: FromStr>(deserializer: D) -> Result<Vec<N>, D::Error> {
-    Ok(Vec::<Whole<N>>::deserialize(deserializer)?.into_iter().map(|whole| whole.0).collect())
+    Ok(Vec::<WholeNumber<N>>::deserialize(deserializer)?.into_iter().map(|whole| whole.0).collect())
 }
 
 /// One text or several, as they were written.
@@ -92,9 +92,9 @@ pub(super) fn texts<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<St
     })
 }
 
-struct Whole<N>(N);
+struct WholeNumber<N>(N);
 
-impl<'de, N: FromStr> Deserialize<'de> for Whole<N> {
+impl<'de, N: FromStr> Deserialize<'de> for WholeNumber<N> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         whole(deserializer).map(Self)
     }
@@ -132,7 +132,7 @@ impl<'de> de::Visitor<'de> for TextsVisitor {
     type Value = Texts;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a text or a list of texts")
+        f.write_str("a string or a list of strings")
     }
 
     fn visit_str<E: de::Error>(self, text: &str) -> Result<Texts, E> {

@@ -87,11 +87,7 @@ fn what_is_wrong_is_named_by_its_path() {
         (r#"{"constraints": ["a=b"]}"#, "constraints[0]", "expected a table with attribute, operator and value"),
         (r#"{"preemptible": "yes"}"#, "preemptible", "expected true or false"),
         (r#"{"retry": {"max_attempts": 0}}"#, "retry.max_attempts", "expected more than zero"),
-        (
-            r#"{"secrets": [{"name": "a", "env": ""}]}"#,
-            "secrets[0].env",
-            "without one, the secret comes on standard input",
-        ),
+        (r#"{"secrets": [{"name": "a", "env": ""}]}"#, "secrets[0].env", "without one, the secret is passed on stdin"),
         (r#"{"command": {"shell": {}}}"#, "command.shell.cmd", "missing field"),
         (r#"{"command": {"shel": {"cmd": "x"}}}"#, "command.shel", "expected `shell` or `script`"),
         (r#"{"command": {}}"#, "command", "expected shell or script"),

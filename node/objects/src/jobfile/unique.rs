@@ -40,7 +40,7 @@ impl<'de, V: Deserialize<'de>> de::Visitor<'de> for MapVisitor<V> {
         let mut map = BTreeMap::new();
         while let Some(key) = access.next_key::<String>()? {
             if map.contains_key(&key) {
-                match access.next_value_seed(Refused)? {}
+                match access.next_value_seed(DuplicateKey)? {}
             }
             let value = access.next_value()?;
             map.insert(key, value);
@@ -98,7 +98,7 @@ impl<'de> de::Visitor<'de> for TreeVisitor {
         let mut map = Map::new();
         while let Some(key) = access.next_key::<String>()? {
             if map.contains_key(&key) {
-                match access.next_value_seed(Refused)? {}
+                match access.next_value_seed(DuplicateKey)? {}
             }
             let Tree(value) = access.next_value()?;
             map.insert(key, value);
@@ -108,9 +108,9 @@ impl<'de> de::Visitor<'de> for TreeVisitor {
 }
 
 /// Fails when the value is read, not the key, so that the path in the error contains the key.
-struct Refused;
+struct DuplicateKey;
 
-impl<'de> de::DeserializeSeed<'de> for Refused {
+impl<'de> de::DeserializeSeed<'de> for DuplicateKey {
     type Value = std::convert::Infallible;
 
     fn deserialize<D: Deserializer<'de>>(self, _: D) -> Result<Self::Value, D::Error> {

@@ -1,4 +1,4 @@
-//! Backups, and what somebody should do about the cluster.
+//! Backups, and the findings of `doctor`.
 
 use hodei_proto::v1;
 use serde::Serialize;

@@ -7,7 +7,7 @@ use utoipa::ToSchema;
 use super::{
     attempt::Reason,
     job::state,
-    queueing::Run,
+    schedule::Run,
     text::{number, party, role, text, time},
 };
 

@@ -6,7 +6,7 @@ use utoipa::ToSchema;
 
 use super::{
     attempt::{Attempt, Reason, Score},
-    queueing::Limit,
+    limit::Limit,
     spec::Constraint,
     text::{text, time},
     worker::SetAside,

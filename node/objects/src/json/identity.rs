@@ -1,4 +1,4 @@
-//! A person's own identity: a directory with a key and a certificate.
+//! A user's identity: a directory with a key and a certificate.
 
 use serde::Serialize;
 

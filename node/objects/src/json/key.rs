@@ -1,4 +1,4 @@
-//! API keys, by which programs act for a person over HTTP.
+//! API keys, with which programs call the HTTP API on behalf of a user.
 
 use hodei_proto::v1::{self, KeyScope};
 use serde::Serialize;

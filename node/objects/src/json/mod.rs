@@ -20,13 +20,15 @@ mod explanation;
 mod identity;
 mod job;
 mod key;
+mod limit;
 mod pipeline;
 mod provider;
 mod queue;
-mod queueing;
+mod schedule;
 mod scheduler;
 mod secret;
 mod spec;
+mod template;
 #[cfg(test)]
 mod tests;
 mod text;
@@ -50,13 +52,15 @@ pub use self::{
         ArrayStatus, CancelledJob, Job, RefusedLine, RetriedJob, StartedJob, SubmittedJob, SubmittedLine, Task, state,
     },
     key::{ApiKey, CreatedKey},
+    limit::Limit,
     pipeline::{CreatedPipeline, Pipeline, PipelineAndJobs, StartedPipeline},
     provider::{Check, CheckStep, MadeWorker, Named, Provider, ProviderAndWorkers},
     queue::Queue,
-    queueing::{DueTime, Limit, PutTemplate, Removed, Run, Schedule, Template, TemplateFile},
+    schedule::{DueTime, Run, Schedule},
     scheduler::Scheduler,
     secret::{PutSecret, RemovedSecret, Secret, SecretUse},
     spec::Spec,
+    template::{PutTemplate, Removed, Template, TemplateFile},
     text::{party, role, text, time},
     token::{CreatedToken, Party, Token},
     user::User,

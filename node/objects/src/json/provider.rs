@@ -1,4 +1,4 @@
-//! Providers, pools, and the workers that the cluster makes.
+//! Providers, pools and provisioned workers.
 
 use std::collections::BTreeMap;
 

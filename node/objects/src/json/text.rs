@@ -1,4 +1,4 @@
-//! Spellings that the objects share. Tables use them, too.
+//! Formatting helpers that the objects share. Tables use them, too.
 
 use hodei_proto::v1::{Identity, Role};
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};

@@ -1,4 +1,4 @@
-//! Tokens, which let in nodes, agents and people.
+//! Enrolment tokens for nodes, agents and users.
 
 use hodei_proto::v1;
 use serde::Serialize;

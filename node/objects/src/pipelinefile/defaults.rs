@@ -16,7 +16,7 @@ const NO_KEYS: [(&str, &str); 2] = [
 
 /// What a job or `defaults` has.
 #[derive(Default)]
-pub(super) struct Written {
+pub(super) struct JobFields {
     /// Those of [`KEYS`].
     pub keys: Map<String, Value>,
     /// The keys of a job file.
@@ -27,7 +27,7 @@ pub(super) struct Written {
     pub matrix_cost: Cost,
 }
 
-impl Written {
+impl JobFields {
     /// `field` is where the value stands.
     pub(super) fn new(value: Value, field: &str) -> Result<Self, BadJobFile> {
         let Value::Object(table) = value else {
@@ -66,7 +66,7 @@ fn with_script(mut table: Map<String, Value>, field: &str) -> Result<Map<String,
         Some(Value::String(content)) => {
             table.insert("command".to_owned(), json!({ "script": { "content": content } }));
         }
-        Some(_) => return Err(bad(format!("{field}.run"), "expected a script: a text")),
+        Some(_) => return Err(bad(format!("{field}.run"), "expected a script as a string")),
     }
     Ok(table)
 }

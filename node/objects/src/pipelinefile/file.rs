@@ -74,10 +74,10 @@ pub(super) fn scalar(value: &Value) -> Result<String, String> {
         Value::Bool(value) => Ok(value.to_string()),
         Value::Number(number) if number.is_f64() => {
             // 3.10 is the same number as 3.1.
-            Err(format!("expected a text or a whole number; put {number} in quotes as it is meant"))
+            Err(format!("expected a string or a whole number; quote {number} to keep it as written"))
         }
         Value::Number(number) => Ok(number.to_string()),
-        _ => Err("expected a text, a whole number, true or false".to_owned()),
+        _ => Err("expected a string, a whole number, true or false".to_owned()),
     }
 }
 

@@ -10,7 +10,7 @@ use crate::jobfile::BadJobFile;
 const NAMED: usize = 10;
 
 /// A job uses a value of another one.
-pub(super) struct Use {
+pub(super) struct ValueUse {
     pub later: u32,
     pub earlier: u32,
 }
@@ -19,7 +19,11 @@ pub(super) struct Use {
 ///
 /// # Errors
 /// A cycle, or a value of a job that does not end before the job that uses it.
-pub(super) fn check(jobs: &[PlannedJob], uses: &[Use], field: impl Fn(&Use) -> String) -> Result<(), BadJobFile> {
+pub(super) fn check(
+    jobs: &[PlannedJob],
+    uses: &[ValueUse],
+    field: impl Fn(&ValueUse) -> String,
+) -> Result<(), BadJobFile> {
     let graph = Graph::new(jobs);
     let order = graph.order().map_err(|cycle| bad("jobs", format!("expected no cycle: {}", graph.path(&cycle))))?;
     match graph.too_early(&order, uses) {
@@ -61,33 +65,33 @@ impl<'a> Graph<'a> {
     /// All nodes, each after those that it needs. Or a cycle, whose first node is also its last.
     fn order(&self) -> Result<Vec<u32>, Vec<u32>> {
         #[derive(Clone, Copy, PartialEq)]
-        enum Seen {
+        enum VisitState {
             No,
             Begun,
             Done,
         }
-        let mut seen = vec![Seen::No; self.jobs.len() + 1];
+        let mut seen = vec![VisitState::No; self.jobs.len() + 1];
         let mut order = Vec::with_capacity(seen.len());
         for start in 0..=self.jobs.len() as u32 {
-            if seen[start as usize] != Seen::No {
+            if seen[start as usize] != VisitState::No {
                 continue;
             }
-            seen[start as usize] = Seen::Begun;
+            seen[start as usize] = VisitState::Begun;
             let mut way = vec![(start, self.needs(start))];
             while let Some((node, needs)) = way.last_mut() {
                 let node = *node;
                 match needs.next() {
-                    Some(next) if seen[next as usize] == Seen::Begun => {
+                    Some(next) if seen[next as usize] == VisitState::Begun => {
                         let nodes = way.iter().map(|(node, _)| *node).skip_while(|node| *node != next);
                         return Err(nodes.chain([next]).collect());
                     }
-                    Some(next) if seen[next as usize] == Seen::No => {
-                        seen[next as usize] = Seen::Begun;
+                    Some(next) if seen[next as usize] == VisitState::No => {
+                        seen[next as usize] = VisitState::Begun;
                         way.push((next, self.needs(next)));
                     }
                     Some(_) => {}
                     None => {
-                        seen[node as usize] = Seen::Done;
+                        seen[node as usize] = VisitState::Done;
                         order.push(node);
                         way.pop();
                     }
@@ -109,15 +113,15 @@ impl<'a> Graph<'a> {
     ///
     /// 64 used jobs are looked for at a time: each node gets a bit for each of them that it needs. Only the nodes between
     /// the used jobs and their users are looked at.
-    fn too_early<'u>(&self, order: &[u32], uses: &'u [Use]) -> Option<&'u Use> {
+    fn too_early<'u>(&self, order: &[u32], uses: &'u [ValueUse]) -> Option<&'u ValueUse> {
         let mut places = vec![0_usize; order.len()];
         (0..).zip(order).for_each(|(place, node)| places[*node as usize] = place);
         let place = |node: u32| places[node as usize];
-        let is_indirect = |one: &&Use| self.jobs[one.later as usize].needs.binary_search(&one.earlier).is_err();
+        let is_indirect = |one: &&ValueUse| self.jobs[one.later as usize].needs.binary_search(&one.earlier).is_err();
         let mut indirect: Vec<_> = uses.iter().filter(is_indirect).collect();
         indirect.sort_by_key(|one| place(one.earlier));
-        let mut wrong: Option<&Use> = None;
-        let same = |a: &&Use, b: &&Use| a.earlier == b.earlier;
+        let mut wrong: Option<&ValueUse> = None;
+        let same = |a: &&ValueUse, b: &&ValueUse| a.earlier == b.earlier;
         let used: Vec<_> = indirect.chunk_by(same).collect();
         for used in used.chunks(64) {
             let first = place(used[0][0].earlier);
@@ -133,7 +137,7 @@ impl<'a> Graph<'a> {
                 found[at] = needs.fold(found[at], |bits, need| bits | found[need]);
             }
             for (bit, uses) in used.iter().enumerate() {
-                let is_early = |one: &&&Use| {
+                let is_early = |one: &&&ValueUse| {
                     let found = place(one.later).checked_sub(first).map_or(0, |at| found[at]);
                     one.later == one.earlier || found & (1 << bit) == 0
                 };

@@ -1,4 +1,4 @@
-//! Makes the jobs that run from a job of the file: works in the defaults, takes each combination of the matrix, and
+//! Expands a job of the file into the jobs that run: applies the defaults, takes each combination of the matrix, and
 //! replaces `${…}`.
 
 use std::{
@@ -13,11 +13,11 @@ use super::{
     PlannedJob, When,
     budget::Cost,
     condition::{self, Part},
-    defaults::{Written, with_defaults},
+    defaults::{JobFields, with_defaults},
     file::{Keys, bad, scalar},
     matrix::{Combination, combinations},
     params::Params,
-    references::{self, Reference, Replaced},
+    references::{self, Reference, Replacement},
     scope::{Names, Scope},
 };
 use crate::jobfile::{BadJobFile, Ids, JobFile, read};
@@ -28,12 +28,11 @@ const IDS_PER_VALUE: usize = 64;
 /// The most bytes of a key that appear in the path of an error.
 const MAX_KEY_SHOWN: usize = 128;
 
-/// A job of the file.
 pub(super) struct Job<'a> {
     pub name: &'a str,
-    own: Written,
+    own: JobFields,
     /// They are worked in when they are needed: many jobs with long defaults would take much memory.
-    defaults: &'a Written,
+    defaults: &'a JobFields,
     params: &'a Params,
     /// If there are many combinations: what they share, without the matrix.
     shared: Option<Keys>,
@@ -49,14 +48,14 @@ impl<'a> Job<'a> {
     pub(super) fn new(
         name: &'a str,
         written: Value,
-        defaults: &'a Written,
+        defaults: &'a JobFields,
         params: &'a Params,
     ) -> Result<Self, BadJobFile> {
         let field = || format!("jobs.{}", name.escape_debug());
         if name.chars().any(|c| c.is_whitespace() || c.is_control() || "/.${}*".contains(c)) {
             return Err(bad(field(), "expected a name without spaces and / . $ { } *"));
         }
-        let own = Written::new(written, &field())?;
+        let own = JobFields::new(written, &field())?;
         let spend = |cost| params.budget.spend(cost).map_err(|problem| bad("jobs", problem));
         let cost = own.cost + defaults.cost;
         spend(cost + own.matrix_cost + defaults.matrix_cost)?;
@@ -108,7 +107,7 @@ impl<'a> Job<'a> {
         let mut compared = Vec::new();
         let (when, conditions) = self.condition(&keys, scope, names, &mut compared)?;
         let (comparisons, condition) = condition::stored(conditions);
-        let mut filler = Filler { scope, names, used: BTreeMap::new() };
+        let mut filler = ReferenceResolver { scope, names, used: BTreeMap::new() };
         let mut table = with_defaults(&self.own.table, &self.defaults.table);
         filler.fill(&mut table, &String::new, Area::Job).map_err(|bad| self.place(bad))?;
         if let Some(preemptible) = table.get_mut("preemptible") {
@@ -240,14 +239,14 @@ impl Area {
     }
 }
 
-struct Filler<'a> {
+struct ReferenceResolver<'a> {
     scope: Scope<'a>,
     names: &'a Names<'a>,
     /// The earlier jobs whose values are used, each with the first field that has one.
     used: BTreeMap<u32, String>,
 }
 
-impl Filler<'_> {
+impl ReferenceResolver<'_> {
     /// Replaces what is known. Texts that may have values of earlier jobs are left escaped.
     fn fill(&mut self, value: &mut Value, path: &dyn Fn() -> String, area: Area) -> Result<(), BadJobFile> {
         match value {
@@ -279,7 +278,7 @@ impl Filler<'_> {
         self.scope.params.budget.spend(Cost::references(text))?;
         references::replace(text, |inner| {
             let replaced = self.scope.value(inner)?;
-            if let Replaced::Later(inner) = &replaced {
+            if let Replacement::Later(inner) = &replaced {
                 self.used.entry(self.names.one(Reference::new(inner))?).or_insert_with(path);
             }
             Ok(replaced)

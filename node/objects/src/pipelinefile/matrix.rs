@@ -56,7 +56,7 @@ pub(super) fn combinations(job: &str, keys: &Keys, params: &Params) -> Result<Ve
     matrix.include(&mut all, &lists)?;
     let mut names = HashSet::new();
     if let Some(twice) = all.iter().find(|one| !names.insert(one.name.as_str())) {
-        return Err(matrix.bad("", format!("expected names that differ, but two jobs would be {}", twice.name)));
+        return Err(matrix.bad("", format!("expected distinct names, but two jobs would be named {}", twice.name)));
     }
     if all.is_empty() { Err(matrix.bad("", "expected at least one combination")) } else { Ok(all) }
 }

@@ -21,9 +21,9 @@ use serde_json::Value;
 
 use self::{
     budget::Budget,
-    defaults::Written,
+    defaults::JobFields,
     file::{File, bad},
-    graph::Use,
+    graph::ValueUse,
     job::Job,
     scope::Names,
 };
@@ -84,7 +84,6 @@ pub struct Plan {
     pub has_compound_condition: bool,
 }
 
-/// A job of a [`Plan`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct PlannedJob {
     /// No other job has it. A combination of a matrix is `image/x86_64`.
@@ -127,13 +126,11 @@ pub enum When {
 pub struct Comparison {
     /// The position of the earlier job.
     pub job: u32,
-    /// The name of the value.
     pub key: String,
     /// What counts if the job has not written it.
     pub default: Option<String>,
     /// `==`; otherwise `!=`.
     pub is_equal: bool,
-    /// The text.
     pub other: String,
 }
 
@@ -192,8 +189,8 @@ fn plan(
     let params = params::values(&file.params, params, dialect)?;
     let limits = limits::read(&file.limits, &params)?;
     let defaults = match file.defaults.0 {
-        Value::Null => Written::default(),
-        defaults => Written::new(defaults, "defaults")?,
+        Value::Null => JobFields::default(),
+        defaults => JobFields::new(defaults, "defaults")?,
     };
     let (mut jobs, mut count, mut dependencies) = (Vec::new(), 0, 0);
     let (names, written): (Vec<_>, Vec<_>) = file.jobs.into_iter().unzip();
@@ -247,7 +244,7 @@ fn planned(jobs: &[Job<'_>], budget: &Budget, checks_jobs: bool) -> Result<Vec<P
         if checks_jobs {
             one.check().map_err(|wrong| job.place(bad(wrong.field, format!("expected {}", wrong.expected))))?;
         }
-        uses.extend(used.into_keys().map(|earlier| Use { later, earlier }));
+        uses.extend(used.into_keys().map(|earlier| ValueUse { later, earlier }));
         needs += one.needs.len();
         if needs > MAX_NEEDS {
             return Err(bad("jobs", NEEDS));

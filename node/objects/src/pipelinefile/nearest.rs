@@ -1,4 +1,4 @@
-//! Finds the name that somebody probably meant.
+//! Suggests the closest known name for a misspelled one.
 
 /// Longer names get no hint, and no more names are compared, because each comparison takes quadratic time.
 const MAX_LENGTH: usize = 128;

@@ -1,4 +1,4 @@
-//! `${…}` in texts.
+//! Substitutes `${…}` references in strings.
 //!
 //! ```text
 //! ${params.x}  ${matrix.x}       filled in when the file is read
@@ -8,7 +8,7 @@
 //! $${                            stands for ${
 //! ```
 //!
-//! While a text has references that are filled in later, everything else in it is [escaped](Escaped). So a value that
+//! While a text has references that are filled in later, everything else in it is [escaped](EscapedText). So a value that
 //! contains `${` is never read as a reference.
 
 use std::convert::Infallible;
@@ -104,7 +104,7 @@ fn is_reference(inner: &str) -> bool {
 }
 
 /// What [`replace`] writes for a reference.
-pub(super) enum Replaced {
+pub(super) enum Replacement {
     Text(String),
     /// The reference stays, with these words between `${` and `}`.
     Later(String),
@@ -112,13 +112,13 @@ pub(super) enum Replaced {
 
 /// A text in which references are left.
 #[derive(Default)]
-struct Escaped {
+struct EscapedText {
     done: String,
     /// What follows `done`, without escapes.
     plain: String,
 }
 
-impl Escaped {
+impl EscapedText {
     fn reference(&mut self, inner: &str) {
         // A `$` directly before `${` would escape it, so it's written as `${$}`.
         let rest = self.plain.trim_end_matches('$');
@@ -133,14 +133,14 @@ impl Escaped {
 }
 
 /// Replaces references. If some are left, [`fill`] can read the result, because everything else is escaped.
-pub(super) fn replace<E>(text: &str, mut value: impl FnMut(&str) -> Result<Replaced, E>) -> Result<String, E> {
-    let mut escaped = Escaped::default();
+pub(super) fn replace<E>(text: &str, mut value: impl FnMut(&str) -> Result<Replacement, E>) -> Result<String, E> {
+    let mut escaped = EscapedText::default();
     for piece in pieces(text) {
         match piece {
             Piece::Text(text) => escaped.plain.push_str(text),
             Piece::Reference(inner) => match value(inner)? {
-                Replaced::Text(text) => escaped.plain.push_str(&text),
-                Replaced::Later(inner) => escaped.reference(&inner),
+                Replacement::Text(text) => escaped.plain.push_str(&text),
+                Replacement::Later(inner) => escaped.reference(&inner),
             },
         }
     }
@@ -227,8 +227,8 @@ mod tests {
 
     fn replaced(text: &str) -> String {
         let value = |inner: &str| match inner.strip_prefix("params.") {
-            Some(name) => Replaced::Text(format!("<{name}>")),
-            None => Replaced::Later(inner.to_owned()),
+            Some(name) => Replacement::Text(format!("<{name}>")),
+            None => Replacement::Later(inner.to_owned()),
         };
         replace(text, |inner| Ok::<_, ()>(value(inner))).unwrap()
     }
@@ -259,9 +259,9 @@ mod tests {
         #[test]
         fn a_value_is_never_read_as_a_reference(before in "[$\\{\\}ab.:-]{0,9}", after in "[$\\{\\}ab.:-]{0,9}") {
             let value = |inner: &str| Ok::<_, ()>(match inner {
-                "params.before" => Replaced::Text(before.clone()),
-                "params.after" => Replaced::Text(after.clone()),
-                inner => Replaced::Later(inner.to_owned()),
+                "params.before" => Replacement::Text(before.clone()),
+                "params.after" => Replacement::Text(after.clone()),
+                inner => Replacement::Later(inner.to_owned()),
             });
             let text = replace("${params.before}${job.key}${params.after}", value).unwrap();
             let filled = fill(&text, |reference| {

@@ -6,7 +6,7 @@ use hodei_state::condition::{Condition, Test};
 
 use super::{
     Comparison, Plan, PlannedJob, When,
-    references::{self, Reference, Replaced},
+    references::{self, Reference, Replacement},
 };
 
 impl Comparison {
@@ -81,12 +81,12 @@ fn rest_of(
             let Reference { job: earlier, key, default } = Reference::new(inner);
             let Some(values) = done.get(earlier) else {
                 is_left = true;
-                return Ok(Replaced::Later(inner.to_owned()));
+                return Ok(Replacement::Later(inner.to_owned()));
             };
             let value = values.get(key).cloned().or_else(|| default.map(str::to_owned));
             // Without it, only this job fails, and only when it is its turn.
             is_left |= value.is_none();
-            Ok(value.map_or_else(|| Replaced::Later(inner.to_owned()), Replaced::Text))
+            Ok(value.map_or_else(|| Replacement::Later(inner.to_owned()), Replacement::Text))
         })
     });
     job.uses_values = is_left;

@@ -27,7 +27,6 @@ use crate::{
     jobfile::BadJobFile,
 };
 
-/// See the module.
 #[derive(Clone, Debug)]
 pub struct Run {
     /// The jobs that run.

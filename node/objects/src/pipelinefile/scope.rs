@@ -11,7 +11,7 @@ use super::{
     matrix::Variable,
     nearest::hint,
     params::Params,
-    references::{self, Reference, Replaced},
+    references::{self, Reference, Replacement},
 };
 
 /// What is filled in when the file is read.
@@ -23,7 +23,7 @@ pub(super) struct Scope<'a> {
 
 impl Scope<'_> {
     /// The value for `params.x` and `matrix.x`. Values of earlier jobs come later.
-    pub(super) fn value(&self, inner: &str) -> Result<Replaced, String> {
+    pub(super) fn value(&self, inner: &str) -> Result<Replacement, String> {
         let mut inner = Cow::Borrowed(inner);
         if inner.contains("${") {
             inner = Cow::Owned(self.text(&inner)?);
@@ -43,10 +43,10 @@ impl Scope<'_> {
             let hint = || hint(name, self.matrix.iter().map(|variable| &*variable.0));
             value.or(default).ok_or_else(|| unknown("a list of this job's matrix", hint()))?
         } else {
-            return Ok(Replaced::Later(inner.into_owned()));
+            return Ok(Replacement::Later(inner.into_owned()));
         };
         self.params.budget.replace(value)?;
-        Ok(Replaced::Text(value.to_owned()))
+        Ok(Replacement::Text(value.to_owned()))
     }
 
     /// Replaces all references in a text that cannot have values of earlier jobs.
@@ -56,11 +56,11 @@ impl Scope<'_> {
         }
         self.params.budget.spend(Cost::references(text))?;
         let value = |inner: &str| match self.value(inner)? {
-            Replaced::Later(inner) => Err(format!(
+            Replacement::Later(inner) => Err(format!(
                 "expected no value of another job here, but ${{{inner}}}: only command.shell, env, working_directory and \
                  if can have one; write $${{ for a plain ${{"
             )),
-            text @ Replaced::Text(_) => Ok(text),
+            text @ Replacement::Text(_) => Ok(text),
         };
         Ok(references::plain(&references::replace(text, value)?))
     }
@@ -102,7 +102,7 @@ impl<'a> Names<'a> {
         match (self.jobs.get(job), self.matrices.get(job)) {
             _ if key.is_empty() => Err(format!("expected a key after {job}. in ${{{job}.}}")),
             (Some(_), _) if self.arrays.contains(job) => {
-                Err(format!("expected a job without tasks in ${{{job}.{key}}}: those of an array write no values"))
+                Err(format!("expected a job without tasks in ${{{job}.{key}}}: the tasks of an array write no values"))
             }
             (Some(at), _) => Ok(*at),
             (None, Some(_)) => Err(format!("expected one combination, such as {job}/…, in ${{{job}.{key}}}")),

@@ -1,4 +1,4 @@
-//! Makes the submission of a planned job. [`super::parse`] does the same to check a file, so both find the same mistakes.
+//! Builds the submission of a planned job. [`super::parse`] does the same to check a file, so both find the same mistakes.
 
 use hodei_proto::v1::{QueueJobRequest, SubmitJobRequest};
 use hodei_state::{

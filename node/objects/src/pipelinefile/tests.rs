@@ -200,7 +200,7 @@ fn parameters_are_checked() {
         (json!({ "one_of": ["beta", "stable"] }), "x", "params.x: expected beta or stable"),
         (json!({ "one_of": ["a", "b", "c"] }), "x", "params.x: expected a, b or c"),
         (json!({ "type": "int", "default": "a" }), "5", "params.x.default: expected a whole number"),
-        (json!({ "default": 3.1 }), "5", "params.x.default: expected a text or a whole number; put 3.1 in quotes"),
+        (json!({ "default": 3.1 }), "5", "params.x.default: expected a string or a whole number; quote 3.1"),
     ] {
         let said = params(param, &[("x", given)]).unwrap_or_else(|bad| bad.to_string());
         assert!(said.starts_with(result), "{said}");
@@ -272,7 +272,7 @@ fn conditions_compare_texts() {
         (json!("channel == stable"), "if: expected success, failure, always or a comparison such as ${params"),
         (json!("v${build.v} == v1"), "if: expected ${build.v} alone on its side"),
         (json!("${build.v} == ${build.w}"), "if: expected the value of an earlier job on one side only"),
-        (json!(true), "if: invalid type: boolean `true`, expected a text or a list of texts"),
+        (json!(true), "if: invalid type: boolean `true`, expected a string or a list of strings"),
     ] {
         let said = when(condition).unwrap_err();
         assert!(said.strip_prefix("jobs.test.").unwrap().starts_with(expected), "{said}");

@@ -2,7 +2,9 @@
 //! given a value here, and is then seen to be missing in the golden files.
 
 mod cluster_examples;
-mod queueing_examples;
+mod limit_examples;
+mod schedule_examples;
+mod template_examples;
 
 use hodei_proto::v1::{
     ApiKey, Array, ArrayStatus, Attempt, AttemptRef, BlockedCount, CancelRequest, Capacity, Choice, Command,
@@ -15,7 +17,9 @@ use hodei_proto::v1::{
 };
 
 pub use cluster_examples::{backup, cluster, finding, secret, secret_use, set_aside_policy, token, user, weights};
-pub use queueing_examples::{limit, run, schedule, template};
+pub use limit_examples::limit;
+pub use schedule_examples::{run, schedule};
+pub use template_examples::template;
 
 const JOB: &str = "0199a1b2-c3d4-7e5f-8a9b-0c1d2e3f4a5b";
 const EARLIER_JOB: &str = "0199a1b2-c3d4-7e5f-8a9b-0c1d2e3f4a00";

@@ -18,8 +18,9 @@ use serde::de::DeserializeOwned;
 pub use self::kind::{DIRECTORY, KIND};
 use self::message::{ListEntry, Request, State, Subject, Verb};
 use crate::{
-    Answer, Capabilities, Failure, Health, Listed, Observed, Owner, Phase, Provider, Secret, Step, Steps, WorkerHealth,
-    WorkerLifecycle, WorkerLogs, WorkerNetwork, WorkerProviderIdentity, WorkerSpec, factory::refused, worker_name,
+    Answer, Capabilities, Failure, Health, Observed, Owner, Phase, Provider, Secret, Step, Steps, WorkerEntry,
+    WorkerHealth, WorkerLifecycle, WorkerLogs, WorkerNetwork, WorkerProviderIdentity, WorkerSpec, factory::refused,
+    worker_name,
 };
 
 /// The longest id that an executable may give a worker.
@@ -96,9 +97,9 @@ impl Custom {
         self.ask(Verb::Status, Subject::Worker { worker, name: worker_name(worker) }).await
     }
 
-    async fn find_all(&self) -> Result<Vec<Listed>, Failure> {
+    async fn find_all(&self) -> Result<Vec<WorkerEntry>, Failure> {
         let listed: Vec<ListEntry> = self.ask(Verb::List, Subject::All {}).await?;
-        Ok(listed.into_iter().map(|ListEntry { id, worker }| Listed { id, worker }).collect())
+        Ok(listed.into_iter().map(|ListEntry { id, worker }| WorkerEntry { id, worker }).collect())
     }
 }
 
@@ -134,7 +135,7 @@ impl WorkerLifecycle for Custom {
         async move { self.run(Verb::Destroy, Subject::Made { id }).await }.boxed()
     }
 
-    fn list(&self) -> Answer<'_, Vec<Listed>> {
+    fn list(&self) -> Answer<'_, Vec<WorkerEntry>> {
         self.find_all().boxed()
     }
 }

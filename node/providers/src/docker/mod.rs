@@ -54,7 +54,7 @@ use self::{
     refusal::Refusal,
 };
 use crate::{
-    Answer, Capabilities, Failure, FailureKind, Health, Listed, Observed, Owner, Provider, Steps, WorkerHealth,
+    Answer, Capabilities, Failure, FailureKind, Health, Observed, Owner, Provider, Steps, WorkerEntry, WorkerHealth,
     WorkerLifecycle, WorkerLogs, WorkerNetwork, WorkerProviderIdentity, WorkerSpec, worker_name,
 };
 
@@ -163,14 +163,14 @@ impl Docker {
         Ok(())
     }
 
-    async fn find_all(&self) -> Result<Vec<Listed>, Failure> {
+    async fn find_all(&self) -> Result<Vec<WorkerEntry>, Failure> {
         let client = self.connect().await?;
         let labels = container::owner_labels(&self.settings.owner).map(|(key, value)| format!("{key}={value}"));
         let filters = HashMap::from([("label".to_owned(), labels.to_vec())]);
         let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
         let containers = client.call(CALL_TIMEOUT, client.docker.list_containers(Some(options))).await?;
         let listed = containers.into_iter().filter_map(|container| {
-            Some(Listed { id: container.id?, worker: container.labels?.remove(container::WORKER_ID)? })
+            Some(WorkerEntry { id: container.id?, worker: container.labels?.remove(container::WORKER_ID)? })
         });
         Ok(listed.collect())
     }
@@ -230,7 +230,7 @@ impl WorkerLifecycle for Docker {
         self.remove(id).boxed()
     }
 
-    fn list(&self) -> Answer<'_, Vec<Listed>> {
+    fn list(&self) -> Answer<'_, Vec<WorkerEntry>> {
         self.find_all().boxed()
     }
 }

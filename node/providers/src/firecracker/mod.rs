@@ -28,8 +28,8 @@ use tokio::time::sleep;
 
 pub use self::kind::KIND;
 use crate::{
-    Answer, Capabilities, Exit, Failure, FailureKind, Health, Listed, Observed, Owner, Phase, Provider, Step, Steps,
-    WorkerHealth, WorkerLifecycle, WorkerLogs, WorkerNetwork, WorkerProviderIdentity, WorkerSpec,
+    Answer, Capabilities, Exit, Failure, FailureKind, Health, Observed, Owner, Phase, Provider, Step, Steps,
+    WorkerEntry, WorkerHealth, WorkerLifecycle, WorkerLogs, WorkerNetwork, WorkerProviderIdentity, WorkerSpec,
     factory::refused,
     process::{POLL_INTERVAL, Processes, STOP_GRACE_PERIOD, WorkerDirectory, blocking, kill},
 };
@@ -190,7 +190,7 @@ impl WorkerLifecycle for Firecracker {
         self.remove(id).boxed()
     }
 
-    fn list(&self) -> Answer<'_, Vec<Listed>> {
+    fn list(&self) -> Answer<'_, Vec<WorkerEntry>> {
         self.processes.list()
     }
 }

@@ -43,7 +43,7 @@ use self::{
     id::{Id, Resource},
 };
 use crate::{
-    Answer, Capabilities, Failure, Health, Listed, Observed, Owner, Phase, Provider, Steps, WorkerHealth,
+    Answer, Capabilities, Failure, Health, Observed, Owner, Phase, Provider, Steps, WorkerEntry, WorkerHealth,
     WorkerLifecycle, WorkerLogs, WorkerNetwork, WorkerProviderIdentity, WorkerSpec, worker_name,
 };
 
@@ -158,7 +158,7 @@ impl Kubernetes {
     }
 
     /// Pods, and Secrets whose Pods do not exist. Secrets come first: the Pod of a worker that is being made now is seen then.
-    async fn find_all(&self) -> Result<Vec<Listed>, Failure> {
+    async fn find_all(&self) -> Result<Vec<WorkerEntry>, Failure> {
         let cluster = self.connect().await?;
         let ours = Cluster::of(&self.settings.owner);
         let secrets = call(cluster.secrets.list_metadata(&ours)).await.map_err(Failure::from)?;
@@ -170,7 +170,7 @@ impl Kubernetes {
         let listed = all.filter_map(|(resource, metadata)| {
             let (name, uid) = (metadata.name.clone()?, metadata.uid.clone()?);
             let worker = metadata.labels.as_ref()?.get(pod::WORKER_ID)?.clone();
-            Some(Listed { id: Id { resource, name, uid }.to_string(), worker })
+            Some(WorkerEntry { id: Id { resource, name, uid }.to_string(), worker })
         });
         Ok(listed.collect())
     }
@@ -222,7 +222,7 @@ impl WorkerLifecycle for Kubernetes {
         async move { self.remove(&Id::read(id)).await }.boxed()
     }
 
-    fn list(&self) -> Answer<'_, Vec<Listed>> {
+    fn list(&self) -> Answer<'_, Vec<WorkerEntry>> {
         self.find_all().boxed()
     }
 }

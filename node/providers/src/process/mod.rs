@@ -37,7 +37,7 @@ pub use self::kind::KIND;
 use self::{directory::WorkerDirectories, holders::Signal};
 pub(crate) use self::{directory::WorkerDirectory, start::launch};
 use crate::{
-    Answer, Capabilities, Failure, FailureKind, Health, Listed, Observed, Owner, Phase, Provider, Step, Steps,
+    Answer, Capabilities, Failure, FailureKind, Health, Observed, Owner, Phase, Provider, Step, Steps, WorkerEntry,
     WorkerHealth, WorkerLifecycle, WorkerLogs, WorkerNetwork, WorkerProviderIdentity, WorkerSpec, factory::refused,
 };
 
@@ -239,11 +239,11 @@ impl WorkerLifecycle for Processes {
         .boxed()
     }
 
-    fn list(&self) -> Answer<'_, Vec<Listed>> {
+    fn list(&self) -> Answer<'_, Vec<WorkerEntry>> {
         self.blocking(|this| {
             this.directories.clean();
             let own = this.directories.all()?.into_iter().filter(|directory| this.directories.owns(directory));
-            Ok(own.map(|directory| Listed { id: directory.record.id, worker: directory.record.worker }).collect())
+            Ok(own.map(|directory| WorkerEntry { id: directory.record.id, worker: directory.record.worker }).collect())
         })
         .boxed()
     }

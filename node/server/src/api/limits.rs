@@ -1,13 +1,13 @@
 //! `LimitService`: how many jobs of a group run at once.
 
 use async_recursion::async_recursion as boxed;
-use hodei_objects::convert::queueing;
+use hodei_objects::convert::limits;
 use hodei_proto::v1::{
     ListLimitsRequest, ListLimitsResponse, PutLimitRequest, PutLimitResponse, RemoveLimitRequest, RemoveLimitResponse,
 };
 use hodei_raft::Handle;
 use hodei_state::{
-    command::{Command, Named},
+    command::{Command, RemoveByName},
     ids::Caller,
     more::More,
 };
@@ -36,10 +36,10 @@ impl Limits {
     #[boxed]
     pub async fn put_limit(&self, call: Call, request: PutLimitRequest) -> Result<PutLimitResponse, Status> {
         let name = self.row_names(call, &request.name).await?.pop().unwrap_or_default();
-        let put = queueing::put_limit(PutLimitRequest { name: name.clone(), ..request });
+        let put = limits::put_limit(PutLimitRequest { name: name.clone(), ..request });
         let (_, position) = call.commit(&self.handle, Command::PutLimit(Box::new(put))).await?;
         self.handle.wait_applied(position.index, call.by).await.map_err(error::read)?;
-        let limit = self.handle.inspect(|state| state.limit(&name).map(|limit| queueing::limit(state, limit)));
+        let limit = self.handle.inspect(|state| state.limit(&name).map(|limit| limits::limit(state, limit)));
         Ok(PutLimitResponse { limit, position: Some(position) })
     }
 
@@ -50,7 +50,7 @@ impl Limits {
     #[boxed]
     pub async fn list_limits(&self, call: Call, _: ListLimitsRequest) -> Result<ListLimitsResponse, Status> {
         let view = call.view(&self.handle, false).await?;
-        let mut limits: Vec<_> = view.state.limits().map(|limit| queueing::limit(&view.state, limit)).collect();
+        let mut limits: Vec<_> = view.state.limits().map(|limit| limits::limit(&view.state, limit)).collect();
         limits.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(ListLimitsResponse { limits, position: Some(describe::position(view.position)) })
     }
@@ -63,7 +63,7 @@ impl Limits {
     pub async fn remove_limit(&self, call: Call, request: RemoveLimitRequest) -> Result<RemoveLimitResponse, Status> {
         let mut position = None;
         for name in self.row_names(call, &request.name).await? {
-            let command = Command::RemoveLimit(Named { name, more: More::default() });
+            let command = Command::RemoveLimit(RemoveByName { name, more: More::default() });
             position = Some(call.commit(&self.handle, command).await?.1);
         }
         Ok(RemoveLimitResponse { position })

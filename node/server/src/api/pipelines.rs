@@ -135,7 +135,7 @@ impl Pipelines {
         let mut begun = false;
         loop {
             // Each command cancels a part of the jobs, until nothing is left to do.
-            let more = if request.all { More::default().with(1, &true) } else { More::default() };
+            let more = if request.all { More::default().with(Command::CANCEL_ALL, &true) } else { More::default() };
             let command = Command::CancelPipeline { pipeline, reason: request.reason.clone(), more };
             match call.commit(&self.handle, command).await {
                 Ok((Outcome::Unchanged, position)) => {

@@ -4,7 +4,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use async_recursion::async_recursion as boxed;
-use hodei_objects::{convert::queueing, cron::Times, jobfile, json};
+use hodei_objects::{convert::schedules, cron::Times, jobfile, json};
 use hodei_proto::v1::{
     self, CancelPipelineRequest, GetScheduleRequest, GetScheduleResponse, ListSchedulesRequest, ListSchedulesResponse,
     PauseScheduleRequest, PutScheduleRequest, RemoveScheduleRequest, RemoveScheduleResponse, RunPipelineRequest,
@@ -13,10 +13,10 @@ use hodei_proto::v1::{
 use hodei_raft::{Handle, View};
 use hodei_state::{
     State,
-    command::{Command, Envelope, Fired, Named, PauseSchedule, PutSchedule},
+    command::{Command, Envelope, Fired, PauseSchedule, PutSchedule, RemoveByName},
     ids::{Caller, JobId, PipelineId, WallTime},
-    more::More,
-    schedule::{Run, RunResult, Schedule, TRACKING_LEVEL, run_id},
+    more::{Field, More},
+    schedule::{Run, RunResult, Schedule, TRACKING_LEVEL, Timing, run_id},
     spec::Body,
 };
 use prost::Message as _;
@@ -81,10 +81,12 @@ impl Schedules {
         }
         let put = PutSchedule {
             name: name.clone(),
-            cron,
-            timezone: if timezone.is_empty() { "UTC".to_owned() } else { timezone },
-            missed: queueing::missed(&missed)?,
-            overlap: queueing::overlap(&overlap)?,
+            timing: Timing {
+                cron,
+                timezone: if timezone.is_empty() { "UTC".to_owned() } else { timezone },
+                missed: schedules::missed(&missed)?,
+                overlap: schedules::overlap(&overlap)?,
+            },
             next,
             work: Body::Inline(work.encode_to_vec()),
             more,
@@ -100,7 +102,7 @@ impl Schedules {
     }
 
     /// The wall clock of a majority, and the field that carries it in a command if the cluster's level has that field.
-    async fn wall_clock<const KNOWN: u16>(&self, state: &State, field: u16) -> (WallTime, More<KNOWN>) {
+    async fn wall_clock<const KNOWN: u16>(&self, state: &State, field: Field<WallTime>) -> (WallTime, More<KNOWN>) {
         let now = self.handle.majority_clock().await.unwrap_or_else(now);
         let more = More::default();
         (now, if state.feature_level() >= TRACKING_LEVEL { more.with(field, &now) } else { more })
@@ -114,7 +116,7 @@ impl Schedules {
 
     async fn shown(&self, View { state, position }: View, name: &str) -> Result<GetScheduleResponse, Status> {
         let schedule = find(&state, name)?;
-        let mut shown = queueing::schedule(&state, schedule, now());
+        let mut shown = schedules::schedule(&state, schedule, now());
         shown.work = Some(definitions::work(&self.handle, &state, name).await?);
         shown.warnings = definitions::schedule_warnings(&self.handle, &state, schedule).await;
         Ok(GetScheduleResponse { schedule: Some(shown), position: Some(describe::position(position)) })
@@ -128,7 +130,7 @@ impl Schedules {
     pub async fn list_schedules(&self, call: Call, _: ListSchedulesRequest) -> Result<ListSchedulesResponse, Status> {
         let View { state, position } = call.view(&self.handle, false).await?;
         let mut schedules: Vec<_> =
-            state.schedules().map(|schedule| queueing::schedule(&state, schedule, now())).collect();
+            state.schedules().map(|schedule| schedules::schedule(&state, schedule, now())).collect();
         schedules.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(ListSchedulesResponse { schedules, position: Some(describe::position(position)) })
     }
@@ -159,7 +161,7 @@ impl Schedules {
         let at = u64::try_from(request.at_ms).ok().filter(|at| *at > 0).map_or_else(now, WallTime);
         let result = self.start(call, &state, &name, at).await?;
         let position = self.note(call, &name, Run { at, result }, None).await?;
-        Ok(RunScheduleResponse { run: Some(queueing::run(&name, Run { at, result }, None)), position: Some(position) })
+        Ok(RunScheduleResponse { run: Some(schedules::run(&name, Run { at, result }, None)), position: Some(position) })
     }
 
     /// Notes what became of a run.
@@ -255,7 +257,7 @@ impl Schedules {
             return Err(owner_is_revoked(&name));
         }
         let (now, more) = self.wall_clock(&state, PauseSchedule::NOW).await;
-        let next = Times::new(&schedule.cron, &schedule.timezone)?.after(now);
+        let next = Times::new(&schedule.timing.cron, &schedule.timing.timezone)?.after(now);
         let pause = PauseSchedule { name: name.clone(), paused, next, more };
         self.change(call, &name, Command::PauseSchedule(pause)).await
     }
@@ -270,7 +272,7 @@ impl Schedules {
         call: Call,
         request: RemoveScheduleRequest,
     ) -> Result<RemoveScheduleResponse, Status> {
-        let command = Command::RemoveSchedule(Named { name: request.name, more: More::default() });
+        let command = Command::RemoveSchedule(RemoveByName { name: request.name, more: More::default() });
         let (_, position) = call.commit(&self.handle, command).await?;
         Ok(RemoveScheduleResponse { position: Some(position) })
     }

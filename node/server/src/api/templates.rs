@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 
 use async_recursion::async_recursion as boxed;
-use hodei_objects::{convert::queueing, pipelinefile};
+use hodei_objects::{convert::templates, pipelinefile};
 use hodei_proto::v1::{
     GetTemplateRequest, GetTemplateResponse, ListTemplatesRequest, ListTemplatesResponse, PutTemplateRequest,
     PutTemplateResponse, RemoveTemplateRequest, RemoveTemplateResponse,
 };
 use hodei_raft::{Handle, View};
 use hodei_state::{
-    command::{Command, Named, PutTemplate},
+    command::{Command, PutTemplate, RemoveByName},
     more::More,
     outcome::Outcome,
     spec::Body,
@@ -73,7 +73,7 @@ impl Templates {
     #[boxed]
     pub async fn list_templates(&self, call: Call, _: ListTemplatesRequest) -> Result<ListTemplatesResponse, Status> {
         let View { state, position } = call.view(&self.handle, false).await?;
-        let newest = |name: &str| Some(queueing::template(name, state.template_versions(name).next_back()?));
+        let newest = |name: &str| Some(templates::template(name, state.template_versions(name).next_back()?));
         let mut templates: Vec<_> = state.templates().filter_map(|template| newest(&template.name)).collect();
         templates.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(ListTemplatesResponse { templates, position: Some(describe::position(position)) })
@@ -86,14 +86,14 @@ impl Templates {
     #[boxed]
     pub async fn get_template(&self, call: Call, request: GetTemplateRequest) -> Result<GetTemplateResponse, Status> {
         let View { state, position } = call.view(&self.handle, false).await?;
-        let (name, _) = queueing::template_and_version(&request.name)?;
-        let template = queueing::template(name, find(&state, &request.name)?);
+        let (name, _) = templates::template_and_version(&request.name)?;
+        let template = templates::template(name, find(&state, &request.name)?);
         let file = file(&self.handle, &state, &request.name).await?;
         Ok(GetTemplateResponse {
             template: Some(template),
             params: pipelinefile::params(&file).map_err(bad_file)?,
             file,
-            versions: state.template_versions(name).rev().map(|version| queueing::template(name, version)).collect(),
+            versions: state.template_versions(name).rev().map(|version| templates::template(name, version)).collect(),
             position: Some(describe::position(position)),
         })
     }
@@ -108,7 +108,7 @@ impl Templates {
         call: Call,
         request: RemoveTemplateRequest,
     ) -> Result<RemoveTemplateResponse, Status> {
-        let command = Command::RemoveTemplate(Named { name: request.name, more: More::default() });
+        let command = Command::RemoveTemplate(RemoveByName { name: request.name, more: More::default() });
         let View { state, .. } = call.view(&self.handle, false).await?;
         let (_, position) = call.commit(&self.handle, command).await?;
         let warnings = definitions::warnings(&self.handle, &state, &position).await;

@@ -10,7 +10,7 @@ use std::{
 };
 
 use hodei_objects::{
-    convert::{queueing, submissions::Submission},
+    convert::{submissions::Submission, templates::template_and_version},
     cron::Times,
     jobfile::{self, BadJobFile},
     pipelinefile::{self, Run, add_env},
@@ -90,7 +90,7 @@ impl Source {
             (false, true) => return Ok(Self { file, params, template: None, held_back: None }),
             (true, false) => {}
         }
-        let (name, pinned) = queueing::template_and_version(&template)?;
+        let (name, pinned) = template_and_version(&template)?;
         let named = templates::find(state, &template)?;
         let untrusted = format!(
             "{name}@{0} was put by {1}, not by an administrator; to run it, put the schedule with --template {name}@{0}",
@@ -327,7 +327,7 @@ async fn inspect_schedule(
         .extend(source.template.iter().map(|(name, version)| (RemarkKind::Fact, format!("now runs {name}@{version}"))));
     phrases.extend(source.held_back.clone().map(|phrase| (RemarkKind::HeldBack, phrase)));
     phrases.extend(check(state, source).await?.phrases().map(|phrase| (RemarkKind::Invalid, phrase)));
-    Times::checked(&schedule.cron, &schedule.timezone)?;
+    Times::checked(&schedule.timing.cron, &schedule.timing.timezone)?;
     Ok(())
 }
 

@@ -1,6 +1,6 @@
 //! Looks up stored templates.
 
-use hodei_objects::convert::queueing;
+use hodei_objects::convert::templates;
 use hodei_raft::Handle;
 use hodei_state::{State, template::TemplateVersion};
 use tonic::Status;
@@ -12,7 +12,7 @@ use crate::error;
 /// # Errors
 /// There is no such template or version.
 pub fn find<'a>(state: &'a State, text: &str) -> Result<&'a TemplateVersion, Status> {
-    let (name, version) = queueing::template_and_version(text)?;
+    let (name, version) = templates::template_and_version(text)?;
     let mut versions = state.template_versions(name).rev();
     let found = versions.find(|one| version.is_none_or(|version| version == one.version));
     found.ok_or_else(|| error::not_found(error::code::UNKNOWN_TEMPLATE, format!("no template {text}")))

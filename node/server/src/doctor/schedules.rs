@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hodei_logs::{filter::Filter, hub::Hub, output::Output};
-use hodei_objects::{convert::queueing, jobfile::units::DurationText, log_entries};
+use hodei_objects::{convert::schedules, jobfile::units::DurationText, log_entries};
 use hodei_proto::v1::{Finding, SubscribeLogsRequest};
 use hodei_raft::Handle;
 use hodei_state::{
@@ -45,7 +45,7 @@ pub fn examine(state: &State, schedule: &Schedule, now: WallTime) -> Option<Find
         }
         Health::Failed(run) => {
             let logs = state.failed_job(name, run).map(|job| format!("hodei-node job logs {}", job.id));
-            (FAILED, format!("failed: {}", queueing::failure(state, name, run)), logs.unwrap_or(get))
+            (FAILED, format!("failed: {}", schedules::failure(state, name, run)), logs.unwrap_or(get))
         }
         Health::Overdue => {
             let within = DurationText(schedule.expectation()?.within_ms);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hodei_providers::{Failure, Listed};
+use hodei_providers::{Failure, WorkerEntry};
 use hodei_state::ids::WorkerId;
 use tokio::time::{Instant, interval};
 
@@ -36,7 +36,7 @@ async fn sweep(acting: &Acting, engine: &Built) -> Result<bool, Failure> {
         return Ok(true);
     }
     let Ok(view) = acting.handle.read(Instant::now() + READ).await else { return Ok(false) };
-    let unwanted = |one: &Listed| {
+    let unwanted = |one: &WorkerEntry| {
         let id = one.worker.parse::<WorkerId>().ok();
         id.and_then(|id| view.state.made_worker(id)).is_none_or(|made| made.gone_at.is_some())
     };

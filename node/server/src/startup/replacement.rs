@@ -23,7 +23,7 @@ use hodei_client::{
     pki::{book::Book, subject::Certified},
 };
 use hodei_common::{base32, durable, request};
-use hodei_proto::v1::{EnrollResponse, ReplaceRequest, cluster_service_client::ClusterServiceClient};
+use hodei_proto::v1::{EnrollResponse, ReplaceRequest};
 use hodei_state::{
     FEATURE_LEVEL,
     ids::{Caller, NodeId},
@@ -112,10 +112,7 @@ pub async fn obtain(
     tracing::error!(node = identity.node_id, why, "quarantined: asking the cluster for a new id");
     let client = Client::to(addresses, tls, TRY);
     let answer = loop {
-        let asked = client.write(|conn| {
-            let request = conn.request(message.clone());
-            async move { ClusterServiceClient::new(conn.channel).replace(request).await }
-        });
+        let asked = client.write(&message);
         match asked.await {
             Ok(answer) => break answer,
             Err(failure) if [code::UNREACHABLE, code::UNKNOWN].contains(&failure.exit) => {

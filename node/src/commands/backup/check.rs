@@ -12,7 +12,7 @@ use hodei_server::config::{Config, sources::Settings};
 use super::source::SourceArgs;
 use crate::commands::restore::summary;
 
-/// Open a backup with its key and read all of it, as `restore` would. Changes nothing.
+/// Decrypt and verify a whole backup, as `restore` would. Changes nothing.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example:\n  hodei-node backup check --key operator.key --config /etc/hodei/node.toml\n  hodei-node backup check --key operator.key s3://acme-backup/hodei"
@@ -20,7 +20,7 @@ use crate::commands::restore::summary;
 pub struct Args {
     #[command(flatten)]
     source: SourceArgs,
-    /// Configuration file (TOML) with the settings of the place
+    /// Configuration file (TOML) with the backup location and its settings
     #[arg(long, env = "HODEI_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
 }
@@ -32,8 +32,8 @@ impl Args {
             None => None,
         };
         let source = self.source.find(place.as_ref()).await?;
-        let directory =
-            tempfile::tempdir().map_err(|error| Failure::other(format!("no temporary directory: {error}")))?;
+        let directory = tempfile::tempdir()
+            .map_err(|error| Failure::other(format!("cannot create a temporary directory: {error}")))?;
         // A signal must not leave the decrypted state behind.
         let mut signals = Signals::listen()?;
         let opened = tokio::select! {

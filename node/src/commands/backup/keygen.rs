@@ -8,13 +8,13 @@ use hodei_cli::{
 };
 use hodei_store::sealed;
 
-/// Make a key that opens backups, and print the recipient that belongs to it.
+/// Generate a key that decrypts backups, and print its recipient (public key).
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example:\n  hodei-node backup keygen operator.key\n\nPut the printed age1… into `recipients` of [backup] on every node. Keep the file outside of the cluster, twice: nothing else\nopens the backups."
+    after_help = "Example:\n  hodei-node backup keygen operator.key\n\nPut the printed age1… into `recipients` of [backup] on every node. Keep two copies of the file outside the cluster:\nbackups cannot be decrypted without it."
 )]
 pub struct Args {
-    /// File for the key. It must not exist yet
+    /// File to write the key to; it must not exist
     #[arg(value_name = "FILE")]
     file: PathBuf,
 }
@@ -25,7 +25,7 @@ impl Args {
         let file = File::options().write(true).create_new(true).mode(0o600).open(&self.file);
         let written = file.and_then(|mut file| file.write_all(key.as_bytes()).and_then(|()| file.sync_all()));
         written.map_err(|error| Failure::bad_input(format!("cannot write {}: {error}", self.file.display())))?;
-        output::note(format_args!("wrote {}: keep it outside of the cluster", self.file.display()));
+        output::note(format_args!("wrote {}: keep it outside the cluster", self.file.display()));
         output::line(&recipient)?;
         Ok(0)
     }

@@ -3,12 +3,9 @@
 use hodei_cli::{
     Global,
     exit::{CommandResult, Failure},
-    output,
 };
 use hodei_objects::json;
-use hodei_proto::v1::{ListBackupsRequest, cluster_service_client::ClusterServiceClient};
-
-use super::Listed;
+use hodei_proto::v1::ListBackupsRequest;
 
 /// List the backups of the cluster, newest first.
 #[derive(Debug, clap::Args)]
@@ -17,19 +14,12 @@ pub struct Args {}
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        output::print(global.output, &Listed(backups(global).await?))?;
-        Ok(0)
+        super::print(global.output, &backups(global).await?)
     }
 }
 
 /// The backups of the cluster, newest first.
 pub async fn backups(global: &Global) -> Result<Vec<json::Backup>, Failure> {
-    let answer = global
-        .client()?
-        .read(|conn| {
-            let request = conn.request(ListBackupsRequest {});
-            async move { ClusterServiceClient::new(conn.channel).list_backups(request).await }
-        })
-        .await?;
+    let answer = global.client()?.read(&ListBackupsRequest {}).await?;
     Ok(answer.backups.iter().map(json::Backup::from).collect())
 }

@@ -1,4 +1,4 @@
-//! `backup …`: copies of the cluster's state in a place outside of the cluster.
+//! `backup …`: encrypted copies of the cluster's state, stored outside the cluster.
 
 mod check;
 mod keygen;
@@ -9,58 +9,43 @@ pub mod source;
 use clap::Subcommand;
 use hodei_cli::{
     Global,
-    exit::CommandResult,
-    output::{self, Output},
+    exit::{CommandFuture, CommandResult},
+    output::{self, Format},
 };
 use hodei_objects::json;
-use serde::Serialize;
 
-/// See the module.
+/// Manage backups.
 #[derive(Debug, Subcommand)]
 #[command(
-    after_help = "Example:\n  hodei-node backup keygen operator.key      once; keep the file outside of the cluster\n  hodei-node backup now\n\ndocs/restore.md says how to set backups up, and how to come back from one."
+    after_help = "Example:\n  hodei-node backup keygen operator.key      once; keep the file outside the cluster\n  hodei-node backup now\n\ndocs/restore.md explains how to configure backups and how to restore one."
 )]
 pub enum Command {
-    /// Make a backup now
+    /// Create a backup now
     Now(now::Args),
     /// List the backups
     List(list::Args),
-    /// Open a backup and read all of it, as a drill
+    /// Decrypt and verify a backup without restoring it
     Check(check::Args),
-    /// Make a key that opens backups
+    /// Generate a key that decrypts backups
     Keygen(keygen::Args),
 }
 
 impl Command {
-    pub async fn run(self, global: &Global) -> CommandResult {
+    pub fn run(self, global: &Global) -> CommandFuture<'_> {
         match self {
-            Self::Now(args) => args.run(global).await,
-            Self::List(args) => args.run(global).await,
-            Self::Check(args) => args.run().await,
-            Self::Keygen(args) => args.run(),
+            Self::Now(args) => Box::pin(args.run(global)),
+            Self::List(args) => Box::pin(args.run(global)),
+            Self::Check(args) => Box::pin(args.run()),
+            Self::Keygen(args) => Box::pin(async move { args.run() }),
         }
     }
 }
 
-/// Backups as a table.
-struct Listed(Vec<json::Backup>);
-
-impl Output for Listed {
-    fn table(&self) -> String {
-        let rows = self
-            .0
-            .iter()
-            .map(|backup| [backup.taken_at.clone().unwrap_or_default(), size(backup.bytes), backup.address.clone()]);
-        output::table(["TAKEN", "SIZE", "ADDRESS"], rows)
-    }
-
-    fn json(&self) -> impl Serialize {
-        &self.0
-    }
-
-    fn quiet(&self) -> String {
-        self.0.iter().map(|backup| backup.address.as_str()).collect::<Vec<_>>().join("\n")
-    }
+fn print(format: Format, backups: &[json::Backup]) -> CommandResult {
+    let row = |backup: &json::Backup| {
+        [backup.taken_at.clone().unwrap_or_default(), size(backup.bytes), backup.address.clone()]
+    };
+    output::print_list(format, backups, ["TAKEN", "SIZE", "ADDRESS"], row, |backup| &backup.address)
 }
 
 fn size(bytes: u64) -> String {

@@ -6,19 +6,19 @@ use hodei_cli::exit::Failure;
 use hodei_server::startup::restore::Source;
 use hodei_store::{Place, Setting};
 
-/// See the module.
+/// The location and the key of a backup.
 #[derive(Debug, clap::Args)]
 pub struct SourceArgs {
-    /// Place of the backups, or a single one [default: that of the configuration file]
+    /// Backup location, or a single backup [default: from the configuration file]
     #[arg(value_name = "FROM")]
     from: Option<String>,
-    /// File with the key that opens the backup
+    /// File with the key that decrypts the backup
     #[arg(long, value_name = "FILE")]
     pub key: PathBuf,
-    /// Region of the bucket [default: that of the configuration file]
+    /// Region of the bucket [default: from the configuration file]
     #[arg(long, value_name = "NAME")]
     region: Option<String>,
-    /// URL of an S3 store other than AWS [default: that of the configuration file]
+    /// URL of an S3 store other than AWS [default: from the configuration file]
     #[arg(long, value_name = "URL")]
     endpoint: Option<String>,
 }

@@ -128,7 +128,7 @@ impl<R: Read> Reader<R> {
             digests.extend_from_slice(whole);
         }
         if digests.len() as u64 > header.payloads {
-            return Err(damaged("more payload digests than named"));
+            return Err(damaged("more payload digests than the header declares"));
         }
         Ok(digests)
     }
@@ -159,7 +159,7 @@ impl<R: Read> Reader<R> {
         }
         let read = read.map_err(|error| damaged(&error.to_string()))?;
         if hash(&read) != header.hash {
-            return Err(damaged("the rows do not add up to their hash"));
+            return Err(damaged("the rows do not match their hash"));
         }
         Ok(read)
     }
@@ -227,7 +227,7 @@ impl<R: Read> Rows<'_, R> {
             }
         }
         let key = self.part()?;
-        let key = RowKey::from_bytes(&key).ok_or_else(|| damaged("a key that is none"))?;
+        let key = RowKey::from_bytes(&key).ok_or_else(|| damaged("malformed key"))?;
         let value = self.part()?;
         self.count += 1;
         Ok(Some((key, value)))
@@ -332,7 +332,7 @@ mod tests {
         check(&bytes(&state, &[])).unwrap();
         let other = HeaderV1 { last: None, membership: StoredMembershipV1::default(), hash: 7, payloads: 0 };
         let refused = check(&write(Vec::new(), &other, &[], &state).unwrap()).unwrap_err();
-        assert!(refused.to_string().contains("do not add up"), "{refused}");
+        assert!(refused.to_string().contains("do not match their hash"), "{refused}");
     }
 
     #[test]

@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 pub(crate) use self::builder::Builder;
 use self::format::{HeaderV1, Reader};
 use super::{
-    files::{self, Steady},
+    files::{self, SyncingWriter},
     payloads::PayloadDigest,
     replica::ReplicatedState,
 };
@@ -97,7 +97,7 @@ impl Snapshots {
             match SnapshotFile::open(&path) {
                 Ok(snapshot) => found.push(snapshot),
                 Err(error) => {
-                    tracing::warn!(%error, path = %path.display(), "passing over a damaged snapshot");
+                    tracing::warn!(%error, path = %path.display(), "skipping a damaged snapshot");
                 }
             }
         }
@@ -168,7 +168,7 @@ impl Snapshots {
 /// Writes a state and the digests of its payloads to a new file, and syncs the file. The caller must sync the
 /// directory. Blocks.
 pub(super) fn write(path: &Path, replicated: &ReplicatedState, digests: Vec<PayloadDigest>) -> io::Result<()> {
-    write_to(Steady::new(File::create(path)?), replicated, digests)?.sync_all()
+    write_to(SyncingWriter::new(File::create(path)?), replicated, digests)?.sync_all()
 }
 
 /// Like [`write()`], but syncs nothing.

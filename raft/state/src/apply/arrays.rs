@@ -45,7 +45,7 @@ impl State {
         if job.owner != context.caller {
             return Err(Refusal::NotAllowed { caller: context.caller });
         }
-        check(array.entries.is_some(), "array.entries", "none, because the array was submitted without")?;
+        check(array.entries.is_some(), "array.entries", "no entries, because the array was submitted without entries")?;
         let come = array.entries.unwrap_or_default();
         if entries.first < come.count {
             return Ok(Outcome::Unchanged);
@@ -54,7 +54,11 @@ impl State {
         array::check_entries(array, come, entries)?;
         validate::stored_body(&entries.body, "array.entries")?;
         let bytes = entries.bytes();
-        check(self.indexes.entry_bytes.saturating_add(bytes) <= MAX_ALL_ENTRIES, "array.entries", "less, for now")?;
+        check(
+            self.indexes.entry_bytes.saturating_add(bytes) <= MAX_ALL_ENTRIES,
+            "array.entries",
+            "fewer entries, because the cluster's storage for entries is full; retry later",
+        )?;
         let come =
             ArrivedEntries { count: come.count + entries.count, bytes: come.bytes + bytes, parts: come.parts + 1 };
         let array = Array { entries: Some(come), ..array.clone() };

@@ -1,4 +1,4 @@
-//! Which caller may give which command.
+//! Authorization: which caller may propose which command.
 
 use super::Context;
 use crate::{
@@ -17,9 +17,7 @@ enum Right {
     Node,
     /// Only this member.
     ThisNode(u64),
-    /// An administrator.
     Admin,
-    /// A member or an administrator.
     NodeOrAdmin,
     /// A user or an administrator.
     User,

@@ -82,12 +82,12 @@ impl State {
     /// it again and again, it waits longer each time.
     fn hand_back(&self, job: &mut Job, taken_back: Option<TakenBack>, worker: WorkerId) -> Next {
         let wait = match taken_back {
-            Some(TakenBack::Lacking) => TURNED_AWAY_MS,
+            Some(TakenBack::Lacking) => TURNED_AWAY_BACKOFF_MS,
             Some(_) => 0,
             None => {
                 job.avoid = Some(worker);
                 let earlier = self.attempts(job.id).rev().skip(1).take_while(|attempt| attempt.was_declined());
-                [0, 1, 2, 4, 8, 16, 32][earlier.take(6).count()] * TURNED_AWAY_MS
+                [0, 1, 2, 4, 8, 16, 32][earlier.take(6).count()] * TURNED_AWAY_BACKOFF_MS
             }
         };
         job.state = JobState::Pending;
@@ -161,7 +161,7 @@ struct WorkerEffect {
 }
 
 /// How long a job waits after a worker has turned it away. By then the leader knows what the worker lacks.
-const TURNED_AWAY_MS: u64 = 2_000;
+const TURNED_AWAY_BACKOFF_MS: u64 = 2_000;
 
 /// Puts a job whose attempt was taken back into the queue again, or ends the job if it may not be started again. A job
 /// that was turned away may always go back, because its process was never started.
@@ -175,7 +175,7 @@ fn put_back(job: &mut Job, retry: &Retry, why: TakenBack, reason: Reason, (again
     match next {
         Next::PutBack | Next::Retry { .. } => {
             job.state = JobState::Pending;
-            job.not_before = (why == TakenBack::Lacking).then(|| now.plus(TURNED_AWAY_MS));
+            job.not_before = (why == TakenBack::Lacking).then(|| now.plus(TURNED_AWAY_BACKOFF_MS));
         }
         Next::End | Next::Spent { .. } | Next::MaxAttempts => finish(job, reason, now),
     }
@@ -203,7 +203,6 @@ fn settle(job: &mut Job, retry: &Retry, reason: Reason, worker: WorkerId, (again
     Next::Retry { budget, not_before: job.not_before }
 }
 
-/// Ends a job.
 pub(super) fn finish(job: &mut Job, reason: Reason, now: Millis) {
     job.state = match reason {
         ref reason if reason.is_success() => JobState::Succeeded,

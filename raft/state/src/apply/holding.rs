@@ -1,4 +1,4 @@
-//! Commands for jobs that are more than plain ones: submit, hold, and start.
+//! Commands for jobs with [`Terms`]: submit, hold and start.
 
 use super::{Context, Result, needs::NewJob};
 use crate::{
@@ -8,7 +8,7 @@ use crate::{
     condition::Condition,
     events::Event,
     ids::JobId,
-    invalid::{Invalid, check},
+    invalid::check,
     job::{Job, JobState},
     needs::{self, ANCESTRY_LEVEL},
     outcome::{Outcome, Refusal},
@@ -22,20 +22,19 @@ impl State {
     /// Submits a job that is more than a plain one: it belongs to a pipeline, is held, needs others or has tasks.
     /// Repetitions are recognised as for plain jobs.
     pub(super) fn submit_on_terms(&mut self, context: Context, submission: &SubmitOnTerms) -> Result {
-        let SubmitOnTerms { job: submitted, pipeline, description, hold, more: _ } = submission;
+        let SubmitOnTerms { job: submitted, pipeline, description, hold, more } = submission;
         let id = submitted.job;
         validate::stored(submitted)?;
         validate::description(description.as_deref())?;
-        let unreadable = |field: &str| Invalid { field: field.to_string(), expected: "what this version knows".into() };
-        let tasks = submission.tasks().map_err(|_| unreadable("array"))?;
-        let needs = submission.needs().map_err(|_| unreadable("depends_on"))?;
-        let queuing = submission.queuing().map_err(|_| unreadable("queue"))?.unwrap_or_default();
+        let tasks = more.get(SubmitOnTerms::TASKS)?;
+        let needs = more.get(SubmitOnTerms::NEEDS)?;
+        let queuing = more.get(SubmitOnTerms::QUEUING)?.unwrap_or_default();
         queuing.check()?;
-        let attended = submission.attended().map_err(|_| unreadable("attended"))?;
+        let attended = more.get(SubmitOnTerms::ATTENDED)?;
         attended.iter().try_for_each(Attended::check)?;
-        let condition = submission.more.get(SubmitOnTerms::CONDITION).map_err(|_| unreadable("if"))?;
+        let condition = more.get(SubmitOnTerms::CONDITION)?;
         condition.iter().try_for_each(Condition::check)?;
-        let resumes: Option<JobId> = submission.more.get(SubmitOnTerms::RESUMES).map_err(|_| unreadable("retry_of"))?;
+        let resumes = more.get(SubmitOnTerms::RESUMES)?;
         tasks.iter().try_for_each(|tasks| array::check_numbers(&tasks.numbers))?;
         needs.iter().try_for_each(|needs| needs::check_needs(needs, id))?;
         if let Some(known) = self.known_submission(context.caller, submitted) {
@@ -97,7 +96,7 @@ impl State {
     /// it does not run a job again that has ended in the meantime.
     pub(super) fn start_job(&mut self, context: Context, start: &StartJob) -> Result {
         let (id, request) = (start.job, start.request);
-        check(request != JobId(0) && request != id, "id", "a UUIDv7 of its own")?;
+        check(request != JobId(0) && request != id, "id", "a new UUIDv7 that differs from the job's id")?;
         if let Some(known) = self.known_retry(context, request, id) {
             return known;
         }
@@ -118,7 +117,7 @@ impl State {
         }
         let hold = self.hold(job);
         let replaceable = hold.is_some_and(|hold| hold.fresh);
-        check(spec.is_none() || replaceable, "spec", "none, because the job was in the queue before")?;
+        check(spec.is_none() || replaceable, "spec", "no new spec, because the job has already been queued")?;
         let mut terms = Terms { start: Some(request), ..self.terms_of(id) };
         // A new spec has its own priority.
         terms.priority = terms.priority.filter(|_| spec.is_none());

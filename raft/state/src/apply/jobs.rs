@@ -20,10 +20,10 @@ use crate::{
 /// Maximum size of the bodies of all jobs that have not ended, in bytes.
 const MAX_QUEUED_BYTES: u64 = 4 << 30;
 /// How long a removed job is still recognised by its id: one hour.
-const TOMBSTONE_MS: u64 = 3_600_000;
+const TOMBSTONE_TTL_MS: u64 = 3_600_000;
 /// How long it is still recognised by its idempotency key: seven days. The same holds for pipelines. Clusters below
 /// [`KEYS_LEVEL`] forget the key of a job after an hour, and that of a pipeline at once.
-pub(crate) const KEY_MS: u64 = 7 * 24 * 3_600_000;
+pub(crate) const IDEMPOTENCY_KEY_TTL_MS: u64 = 7 * 24 * 3_600_000;
 /// The feature level from which on every member keeps keys for so long.
 pub(super) const KEYS_LEVEL: u32 = 3;
 /// If the state has more keys than this, those of further jobs are forgotten after an hour. They take 300 MB.
@@ -210,7 +210,7 @@ impl State {
         let idempotency_key = job.idempotency_key.clone();
         let keeps_key =
             idempotency_key.is_some() && self.feature_level() >= KEYS_LEVEL && self.indexes.keys.len() <= MAX_KEYS;
-        let until = self.stamp().plus(if keeps_key { KEY_MS } else { TOMBSTONE_MS });
+        let until = self.stamp().plus(if keeps_key { IDEMPOTENCY_KEY_TTL_MS } else { TOMBSTONE_TTL_MS });
         let tombstone = Tombstone { owner: job.owner, idempotency_key, digest: job.digest, until };
         self.remove_job(id);
         self.put_tombstone(id, tombstone);

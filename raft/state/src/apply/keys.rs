@@ -33,13 +33,13 @@ impl State {
                 && key.name == create.name
                 && key.scope == create.scope
                 && key.owner == owner;
-            check(same, "id", "an id that is not taken")?;
+            check(same, "id", "an id that is not already in use")?;
             return Ok(Outcome::KeyCreated { expires_at: key.expires_at });
         }
-        check(!self.indexes.key_secrets.contains_key(&create.secret), "secret", "a secret of its own")?;
+        check(!self.indexes.key_secrets.contains_key(&create.secret), "secret", "a secret that is not already in use")?;
         let now = self.stamp();
         let valid = self.api_keys().filter(|key| key.owner == owner && self.check_key_use(key, now).is_ok());
-        check(valid.count() < MAX_KEYS, "key", "at most 100 keys of one person; revoke one first")?;
+        check(valid.count() < MAX_KEYS, "key", "at most 100 keys per user; revoke one first")?;
         let expires_at = now.plus(create.ttl_ms);
         self.put_api_key(ApiKey {
             id: create.key,

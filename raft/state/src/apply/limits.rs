@@ -2,7 +2,7 @@
 
 use super::{Context, Result};
 use crate::{
-    command::{Named, PutLimit, SetPriority},
+    command::{PutLimit, RemoveByName, SetPriority},
     events::Event,
     ids::Caller,
     invalid::check,
@@ -23,7 +23,7 @@ impl State {
         check(put.running.is_some() || put.weight.is_some(), "running", "a number of jobs, or a weight")?;
         check(put.weight.is_none_or(|weight| (1..=MAX_WEIGHT).contains(&weight)), "weight", "1 to 1,000")?;
         let is_named = matches!(group, Group::Named(_));
-        check(!is_named || put.weight.is_none(), "weight", "none: only queues and users have one")?;
+        check(!is_named || put.weight.is_none(), "weight", "no weight: only queues and users have weights")?;
         // Without a row, a limit that jobs name allows one of them.
         let before = known.map_or(is_named.then_some(1), |known| known.running);
         let limit = Limit {
@@ -41,7 +41,7 @@ impl State {
     }
 
     /// Removes what was set. A limit that jobs name then allows one of them.
-    pub(super) fn remove_limit(&mut self, context: Context, Named { name, more: _ }: &Named) -> Result {
+    pub(super) fn remove_limit(&mut self, context: Context, RemoveByName { name, more: _ }: &RemoveByName) -> Result {
         let group = limited_by(context, name)?;
         let name = self.row_name(name);
         if self.limit(&name).is_none() {

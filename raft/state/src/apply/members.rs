@@ -14,7 +14,6 @@ use crate::{
     validate,
 };
 
-/// The id of the first member.
 const FIRST_NODE: NodeId = 1;
 
 /// What a node reports when it joins.
@@ -108,7 +107,7 @@ impl State {
             };
         }
         // Two parties must not share a key.
-        check(!self.is_key_known(replace.key), "key", "a key of its own")?;
+        check(!self.is_key_known(replace.key), "key", "a key that is not already in use")?;
         let id = self.admit(&NewNode {
             key: replace.key,
             address: &replace.address,
@@ -135,7 +134,6 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Adds a member and its identity.
     pub(super) fn add_member(&mut self, member: Member) {
         self.put_identity(Identity {
             who: Caller::Node(member.id),

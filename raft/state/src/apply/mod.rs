@@ -22,19 +22,27 @@ mod schedules;
 mod scheduling;
 mod secrets;
 mod sessions;
+mod templates;
 mod tokens;
 mod workers;
+
+use serde::de::DeserializeOwned;
 
 use crate::{
     command::{Command, Envelope},
     ids::{Caller, Millis},
+    invalid::Invalid,
+    more::{Field, More},
     outcome::{Outcome, Refusal},
     state::State,
 };
 
 pub(crate) use arrays::MAX_ALL_ENTRIES;
-pub(crate) use jobs::{KEY_MS, MAX_REMOVALS};
+pub(crate) use jobs::{IDEMPOTENCY_KEY_TTL_MS, MAX_REMOVALS};
 pub(crate) use scheduling::MAX_AHEAD;
+
+/// From this feature level on, every command with a malformed field is rejected.
+const STRICT_FIELDS_LEVEL: u32 = 4;
 
 type Result = std::result::Result<Outcome, Refusal>;
 
@@ -65,6 +73,19 @@ impl State {
                 outcome
             }
             Err(refusal) => Outcome::Refused(refusal),
+        }
+    }
+
+    /// Reads a field that nodes of level 3 ignore if it is malformed. All replicas must agree, so it is rejected only from
+    /// [`STRICT_FIELDS_LEVEL`] on.
+    fn level_3_field<const KNOWN: u16, T: DeserializeOwned>(
+        &self,
+        more: &More<KNOWN>,
+        field: Field<T>,
+    ) -> std::result::Result<Option<T>, Invalid> {
+        match more.get(field) {
+            Err(_) if self.feature_level() < STRICT_FIELDS_LEVEL => Ok(None),
+            read => read,
         }
     }
 
@@ -146,7 +167,7 @@ impl State {
 
             Command::CreatePipeline(create) => self.create_pipeline(context, create),
             Command::CancelPipeline { pipeline, reason, more } => {
-                let all = more.get(1).ok().flatten().unwrap_or(false);
+                let all = self.level_3_field(more, Command::CANCEL_ALL)?.unwrap_or(false);
                 self.cancel_pipeline(context, *pipeline, reason, all)
             }
             Command::StartPipeline(start) => self.start_pipeline(start),
@@ -160,9 +181,9 @@ impl State {
             Command::StartTask { array, on, heartbeat, choice, ahead, more: _ } => {
                 self.start_task(context, *array, (*on, *heartbeat), *choice, *ahead)
             }
-            Command::CancelTasks { array, more } => match more.get::<(u32, String)>(Command::ONE_TASK) {
-                Ok(Some((number, reason))) => self.cancel_task(context, *array, number, &reason),
-                _ => self.cancel_tasks(*array),
+            Command::CancelTasks { array, more } => match more.get(Command::ONE_TASK)? {
+                Some((number, reason)) => self.cancel_task(context, *array, number, &reason),
+                None => self.cancel_tasks(*array),
             },
 
             Command::CreateKey(create) => self.create_key(context, create),

@@ -1,4 +1,4 @@
-//! What follows for a job when the jobs that it needs have ended. Also the start of a pipeline with a file.
+//! Settles a job's dependencies when its upstream jobs have ended, and starts pipelines that have a file.
 
 use super::{Context, Result, ending};
 use crate::{
@@ -41,7 +41,11 @@ impl State {
         match (self.planned(pipeline), needs) {
             (Some(planned), needs) => {
                 let is_part = needs.is_some() && !planned.started;
-                check(is_part, "pipeline", "one without a file, because others get no further jobs")?;
+                check(
+                    is_part,
+                    "pipeline",
+                    "a pipeline without a file; jobs cannot be added to a pipeline that has one",
+                )?;
             }
             (None, Some(needs)) => {
                 check(!needs.after_rest, "depends_on", "jobs")?;
@@ -195,7 +199,7 @@ impl State {
         self.check_not_cancelled(Some(id))?;
         let Some(pipeline) = self.pipeline(id).cloned() else { return Err(Refusal::UnknownPipeline { pipeline: id }) };
         let planned = pipeline.planned();
-        check(planned.is_some(), "pipeline", "one with a file")?;
+        check(planned.is_some(), "pipeline", "a pipeline with a file")?;
         validate::stored_body(&start.file, "file")?;
         let planned = planned.unwrap_or_default();
         if planned.started {
@@ -203,7 +207,7 @@ impl State {
         }
         let there = pipeline.jobs.all;
         if there != start.jobs {
-            return Err(Refusal::OutOfDate { why: format!("{there} of {} jobs are there", start.jobs) });
+            return Err(Refusal::OutOfDate { why: format!("{there} of {} jobs have been submitted", start.jobs) });
         }
         self.put_pipeline_file(id, PipelineFile { body: start.file.clone(), more: start.more.clone() });
         let (now, is_retry) = (self.stamp(), pipeline.has_ancestry() && planned.retry_of.is_some());

@@ -4,7 +4,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 
 use super::{
     Context, MAX_REMOVALS, Result,
-    jobs::{KEY_MS, KEYS_LEVEL},
+    jobs::{IDEMPOTENCY_KEY_TTL_MS, KEYS_LEVEL},
 };
 use crate::{
     command::CreatePipeline,
@@ -42,7 +42,7 @@ impl State {
             };
         }
         self.check_id(JobId(create.pipeline.0))?;
-        let planned: Option<Option<PipelineId>> = create.more.get(CreatePipeline::PLANNED).ok().flatten();
+        let planned = self.level_3_field(&create.more, CreatePipeline::PLANNED)?;
         let has_ancestry = create.more.has(CreatePipeline::ANCESTRY);
         if has_ancestry {
             // Of two requests to retry a pipeline, the second one joins the first.
@@ -53,10 +53,10 @@ impl State {
             let is_free = [start_of, rest_of].iter().all(|part| self.job(part(create.pipeline)).is_none());
             check(is_free, "id", "a new UUIDv7")?;
         }
-        let limits: Vec<String> = create.more.get(CreatePipeline::LIMITS).ok().flatten().unwrap_or_default();
+        let limits = create.more.get(CreatePipeline::LIMITS)?.unwrap_or_default();
         check(limits.is_empty() || (has_ancestry && planned.is_some()), "limits", "a pipeline with a file")?;
         Queuing { limits: limits.clone(), ..Queuing::default() }.check()?;
-        let of_jobs: Vec<String> = create.more.get(CreatePipeline::JOB_LIMITS).ok().flatten().unwrap_or_default();
+        let of_jobs = create.more.get(CreatePipeline::JOB_LIMITS)?.unwrap_or_default();
         check_job_limits(&of_jobs)?;
         check(self.pipelines.len() < MAX_PIPELINES, "pipeline", "at most 100,000 pipelines")?;
         let now = self.stamp();
@@ -186,7 +186,7 @@ impl State {
 
     /// Whether the row of a removed pipeline stays, so that its idempotency key makes no other one.
     fn keeps_key(&self, pipeline: &Pipeline) -> bool {
-        let until = pipeline.removed_at.unwrap_or(self.stamp()).plus(KEY_MS);
+        let until = pipeline.removed_at.unwrap_or(self.stamp()).plus(IDEMPOTENCY_KEY_TTL_MS);
         pipeline.idempotency_key.is_some()
             && self.feature_level() >= KEYS_LEVEL
             && self.pipelines.len() <= MAX_PIPELINES / 2
@@ -216,7 +216,7 @@ impl State {
         let Some(id) = pipeline else { return Ok(()) };
         self.check_not_cancelled(Some(id))?;
         let jobs = self.known_pipeline(id)?.jobs.all;
-        Ok(check(jobs < MAX_JOBS, "pipeline", "one with fewer than 100,000 jobs")?)
+        Ok(check(jobs < MAX_JOBS, "pipeline", "a pipeline with fewer than 100,000 jobs")?)
     }
 
     /// Checks that a job of a pipeline may be started.

@@ -1,4 +1,4 @@
-//! Commands for providers, pools, and the workers that the cluster makes.
+//! Commands for providers, pools and provisioned workers.
 
 use super::{Context, Result, ending};
 use crate::{
@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// How long a worker may take to enrol with its token: an hour, which includes the pull of its image.
-const TOKEN_MS: u64 = 3_600_000;
+const TOKEN_TTL_MS: u64 = 3_600_000;
 const MAX_PROVIDERS: usize = 100;
 const MAX_POOLS: usize = 100;
 const MAX_WORKERS: u32 = 10_000;
@@ -125,9 +125,13 @@ impl State {
         let labels = put.labels.iter().all(|(key, value)| plain_text(key, 64) && value.len() <= 64);
         check(labels && put.labels.len() <= 10, "label", "at most 10 labels of at most 64 bytes")?;
         check((1..=MAX_WORKERS).contains(&put.max), "max", "1 to 10,000")?;
-        check(put.warm <= put.max, "warm", "at most max")?;
+        check(put.warm <= put.max, "warm", "no more than the pool's max")?;
         let needs_image = put.providers.iter().filter_map(|name| self.provider(name)).any(Provider::needs_image);
-        check(put.warm == 0 || put.image.is_some() || !needs_image, "warm", "0 without an image for warm workers")?;
+        check(
+            put.warm == 0 || put.image.is_some() || !needs_image,
+            "warm",
+            "0, because warm workers need an image and the pool has none",
+        )?;
         check((1..=1_000).contains(&put.size.slots), "slots", "1 to 1,000")?;
         let pool = Pool {
             name: put.name.clone(),
@@ -169,18 +173,18 @@ impl State {
         }
         let provider = self.known_provider(&want.provider)?;
         if provider.state != ProviderState::Active || !pool.providers.contains(&want.provider) {
-            return Err(out_of_date("the provider makes no workers for the pool"));
+            return Err(out_of_date("the provider does not create workers for the pool"));
         }
         if !provider.serves(pool, want.image.as_deref()) {
             return Err(out_of_date("the pool has no workers of this image"));
         }
         if size_of(self, pool) >= pool.max as usize {
-            return Err(out_of_date("the pool has as many workers as it may"));
+            return Err(out_of_date("the pool has reached its maximum size"));
         }
         let token = TokenId(want.worker.0);
         let taken = self.identity(Caller::Agent(want.worker)).is_some() || self.token(token).is_some();
-        check(want.worker.0 != 0 && !taken, "worker", "an id that is not taken")?;
-        check(!self.indexes.secrets.contains_key(&want.secret), "secret", "a secret of its own")?;
+        check(want.worker.0 != 0 && !taken, "worker", "an id that is not already in use")?;
+        check(!self.indexes.secrets.contains_key(&want.secret), "secret", "a secret that is not already in use")?;
         let now = self.stamp();
         let (name, jobs) = (pool.name.clone(), pool.jobs_per_worker);
         let pool = Pool { next: pool.next.saturating_add(1), ..pool.clone() };
@@ -191,7 +195,7 @@ impl State {
             secret: want.secret,
             created_by: context.caller,
             created_at: now,
-            expires_at: now.plus(TOKEN_MS),
+            expires_at: now.plus(TOKEN_TTL_MS),
             uses: 1,
             used: 0,
             revoked_at: None,
@@ -221,7 +225,7 @@ impl State {
         let made = self.known_made(id)?;
         let engine_id = engine_id.cloned().or_else(|| made.engine_id.clone());
         let later = match phase {
-            Phase::Enrolled | Phase::Released => return Err(out_of_date("no provider reports this")),
+            Phase::Enrolled | Phase::Released => return Err(out_of_date("providers do not report this phase")),
             Phase::Failed { .. } => !made.is_over(),
             step => made.is_coming() && made.phase.order() < step.order(),
         };

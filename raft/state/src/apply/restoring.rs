@@ -1,4 +1,4 @@
-//! Makes the state of a backup that of a new cluster, in which one new node goes on.
+//! Turns the state of a backup into that of a new cluster with one new node.
 //!
 //! This is no command: the state changes before any node runs. Nobody is left who knows what happened after the backup. So
 //! no id that the lost nodes may have given out is given out again, and no job runs a second time before somebody wants it.

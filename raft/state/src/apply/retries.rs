@@ -49,20 +49,20 @@ impl State {
     pub(super) fn run_again(&mut self, context: Context, id: JobId, of: JobId, new_spec: Option<&JobSpec>) -> Result {
         let old = self.known_job(of)?;
         if let Some((array, _)) = self.task(of) {
-            check(false, "job", &format!("a whole job: a retry of {array} runs its tasks again that did not succeed"))?;
+            check(false, "job", &format!("a whole job, not a task: retry {array} to rerun its unsuccessful tasks"))?;
         }
         let Some(spec) = new_spec.cloned().or_else(|| self.spec(of)) else {
             return Err(Refusal::UnknownJob { job: of });
         };
         let job = Job { retry_of: Some(Box::new(of)), ..self.pending_job(context, id, old.digest) };
         let attended = self.terms(of).and_then(Terms::attended);
-        check(attended.as_ref().is_none_or(|it| !it.input), "job", "one whose input can be repeated")?;
+        check(attended.as_ref().is_none_or(|it| !it.input), "job", "a job whose input can be repeated")?;
         let terms = self.terms(of).map(|terms| self.retried_terms(id, old, terms).with_attended(attended.as_ref()));
         let pipeline = terms.as_ref().and_then(|terms| terms.pipeline);
         check(
             self.planned(pipeline).is_none(),
             "job",
-            "one without a pipeline file: `pipeline retry` runs what did not succeed",
+            "a job without a pipeline file: use `pipeline retry` to rerun unsuccessful jobs",
         )?;
         self.check_id(id)?;
         self.check_pipeline(pipeline)?;

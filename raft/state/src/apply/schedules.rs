@@ -1,45 +1,37 @@
-//! Commands for schedules and templates.
+//! Commands for schedules.
 
-use super::{Context, Result};
+use super::{Context, Result, templates::check_file};
 use crate::{
-    command::{Fire, Fired, Named, PauseSchedule, PutSchedule, PutTemplate, SettleRuns},
+    command::{Fire, Fired, PauseSchedule, PutSchedule, RemoveByName, SettleRuns},
     events::Event,
     ids::WallTime,
-    invalid::check,
-    more::More,
+    invalid::{Invalid, check},
+    more::{Field, More},
     outcome::{Outcome, Refusal},
-    provider::name_key,
     schedule::{
         Due, Expectation, LONGEST_PROBLEM, MAX_SCHEDULES, Run, RunEnd, RunResult, Schedule, ScheduledWork,
-        TRACKING_LEVEL, check_name, check_times,
+        TRACKING_LEVEL, check_name,
     },
-    spec::Body,
     state::State,
-    template::{MAX_TEMPLATES, MAX_VERSIONS, Template, TemplateVersion},
-    validate::{shorten, stored_body},
+    validate::shorten,
 };
-
-/// The size limit of a file, in bytes.
-const LONGEST_FILE: u64 = 3 << 19;
 
 impl State {
     /// Adds a schedule, or replaces it. Its runs stay, and from [`TRACKING_LEVEL`] on also its pause and a time that is due.
     pub(super) fn put_schedule(&mut self, context: Context, put: &PutSchedule) -> Result {
         check_name(&put.name)?;
-        check_times(&put.cron, &put.timezone)?;
+        put.timing.check()?;
         check_file(&put.work)?;
         let known = self.schedule(&put.name).cloned();
         check(known.is_some() || self.schedules.len() < MAX_SCHEDULES, "name", "at most 10,000 schedules")?;
-        let now = self.wall_clock(&put.more, PutSchedule::NOW);
+        let now = self.wall_clock(&put.more, PutSchedule::NOW)?;
+        let within_ms = put.more.get(PutSchedule::EXPECT_SUCCESS_WITHIN)?;
         let (due, runs) = known.as_ref().map_or((None, Vec::new()), |known| (known.due, known.runs.clone()));
         let mut schedule = Schedule {
             name: put.name.clone(),
             owner: context.caller,
             put_at: self.stamp(),
-            cron: put.cron.clone(),
-            timezone: put.timezone.clone(),
-            missed: put.missed,
-            overlap: put.overlap,
+            timing: put.timing.clone(),
             paused: None,
             next: put.next,
             due,
@@ -53,7 +45,6 @@ impl State {
                 self.carry_over(known, &mut schedule, now);
             }
             let since = schedule.expectation().map_or(now, |expected| expected.since);
-            let within_ms = put.more.get(PutSchedule::EXPECT_SUCCESS_WITHIN).ok().flatten();
             schedule.set_expectation(within_ms.map(|within_ms| Expectation { within_ms, since }));
         }
         self.write_schedule(schedule);
@@ -72,11 +63,19 @@ impl State {
     }
 
     /// The wall-clock time in a command. Commands of level 3 have none, and use the stamp.
-    fn wall_clock<const KNOWN: u16>(&self, more: &More<KNOWN>, field: u16) -> WallTime {
-        more.get(field).ok().flatten().unwrap_or(WallTime(self.stamp().0))
+    fn wall_clock<const KNOWN: u16>(
+        &self,
+        more: &More<KNOWN>,
+        field: Field<WallTime>,
+    ) -> std::result::Result<WallTime, Invalid> {
+        Ok(more.get(field)?.unwrap_or(WallTime(self.stamp().0)))
     }
 
-    pub(super) fn remove_schedule(&mut self, context: Context, Named { name, more: _ }: &Named) -> Result {
+    pub(super) fn remove_schedule(
+        &mut self,
+        context: Context,
+        RemoveByName { name, more: _ }: &RemoveByName,
+    ) -> Result {
         self.known_schedule(name)?;
         self.delete_schedule(name);
         self.emit(&Event::ScheduleRemoved { name: name.clone(), by: context.caller });
@@ -92,7 +91,7 @@ impl State {
         if is_paused == pause.paused {
             return Ok(Outcome::Unchanged);
         }
-        let now = self.wall_clock(&pause.more, PauseSchedule::NOW);
+        let now = self.wall_clock(&pause.more, PauseSchedule::NOW)?;
         if is_tracked {
             check(pause.paused || !self.is_revoked(schedule.owner), "name", "a schedule whose owner is not revoked")?;
             schedule.set_paused_on_request(pause.paused);
@@ -116,7 +115,7 @@ impl State {
             return out_of_date("the schedule is paused");
         }
         if schedule.next != Some(fire.at) {
-            return out_of_date("another time is next");
+            return out_of_date("the schedule is next due at a different time");
         }
         if matches!(fire.due, Due::Run(_)) && schedule.due.is_some() {
             return out_of_date("the last run is not submitted yet");
@@ -176,47 +175,6 @@ impl State {
     fn known_schedule(&self, name: &str) -> std::result::Result<&Schedule, Refusal> {
         self.schedule(name).ok_or_else(|| Refusal::Unknown { what: format!("schedule {name}") })
     }
-
-    /// Adds a version of a template, unless the newest one is the same.
-    pub(super) fn put_template(&mut self, context: Context, put: &PutTemplate) -> Result {
-        check_name(&put.name)?;
-        check_file(&put.file)?;
-        let newest = self.templates.get(&name_key(&put.name)).map_or(0, |template| template.newest);
-        let has_capacity = || self.templates.len() < MAX_TEMPLATES || self.templates().count() < MAX_TEMPLATES;
-        check(self.template(&put.name).is_some() || has_capacity(), "name", "at most 10,000 templates")?;
-        // An administrator adopts the file of a user by putting it again.
-        let last = self.template_versions(&put.name).next_back();
-        let is_followed = || self.version_for(context.caller, &put.name, None).is_some_and(|it| it.version == newest);
-        if last.is_some_and(|last| last.digest == put.digest)
-            && (self.feature_level() < TRACKING_LEVEL || is_followed())
-        {
-            return Ok(Outcome::TemplatePut { version: newest, existing: true });
-        }
-        let version = newest.saturating_add(1);
-        let file = TemplateVersion {
-            version,
-            by: context.caller,
-            at: self.stamp(),
-            digest: put.digest,
-            file: put.file.clone(),
-            more: More::default(),
-        };
-        self.write_template(Template { name: put.name.clone(), newest: version, more: More::default() }, file);
-        if let Some(old) = version.checked_sub(MAX_VERSIONS) {
-            self.delete_version(&put.name, old);
-        }
-        self.emit(&Event::TemplatePut { name: put.name.clone(), version, by: context.caller });
-        Ok(Outcome::TemplatePut { version, existing: false })
-    }
-
-    pub(super) fn remove_template(&mut self, context: Context, Named { name, more: _ }: &Named) -> Result {
-        if self.template(name).is_none() {
-            return Err(Refusal::Unknown { what: format!("template {name}") });
-        }
-        self.delete_template(name);
-        self.emit(&Event::TemplateRemoved { name: name.clone(), by: context.caller });
-        Ok(Outcome::Done)
-    }
 }
 
 /// Records which times a run makes up for, and corrects what a clock that was ahead left in the schedule.
@@ -237,13 +195,4 @@ fn track_fire(schedule: &mut Schedule, fire: &Fire) {
     if schedule.expectation().is_some_and(|expected| expected.since > next) {
         schedule.restart_expectation(next);
     }
-}
-
-fn check_file(file: &Body) -> std::result::Result<(), Refusal> {
-    stored_body(file, "file")?;
-    let len = match file {
-        Body::Inline(bytes) => bytes.len() as u64,
-        Body::Payload { len, .. } => *len,
-    };
-    Ok(check((1..=LONGEST_FILE).contains(&len), "file", "1 byte to 1.5 MiB")?)
 }

@@ -172,13 +172,13 @@ impl State {
             return Ok(Outcome::Unchanged);
         }
         if job.state != JobState::Pending || self.hold(job).is_some() {
-            return Err(out_of_date("the job that it should make room for is not pending"));
+            return Err(out_of_date("the preempting job is not pending"));
         }
         if wanted.priority <= spec.priority {
             return Err(out_of_date("its priority is not lower"));
         }
         if !self.may_be_preempted(victim, &spec) {
-            return Err(out_of_date("it may not be preempted, or not once more"));
+            return Err(out_of_date("it is not preemptible, or has reached its preemption limit"));
         }
         let attempt = Attempt { taken_back: Some(TakenBack::Preempted { for_job }), ..attempt.clone() };
         let AttemptRef { job, attempt: number, .. } = id;

@@ -29,7 +29,7 @@ impl State {
         {
             return Ok(Outcome::SecretPut { version: old.version });
         }
-        check(self.secret(put.secret).is_none(), "id", "an id that is not taken")?;
+        check(self.secret(put.secret).is_none(), "id", "an id that is not already in use")?;
         check(old.is_some() || self.secrets.len() < MAX_SECRETS, "name", "at most 1,000 secrets")?;
         let others = self.secrets().filter(|secret| secret.name != put.name);
         let bytes = others.map(|secret| u64::from(secret.len)).sum::<u64>() + len as u64;

@@ -309,9 +309,9 @@ impl State {
     pub(super) fn job_finished(&mut self, finished: &JobFinished) -> Result {
         let JobFinished { attempt, by, reason, log, part, values, more } = finished;
         check_values(values)?;
+        let usage = more.get(JobFinished::USAGE)?;
         let was_live = self.attempt(attempt.job, attempt.attempt).is_some_and(Attempt::is_live);
         let outcome = self.job_result(*attempt, *by, reason, *log, *part)?;
-        let usage = more.get(JobFinished::USAGE).ok().flatten();
         // Without usage, the command is sent only for its values.
         let has_values = usage.is_none() || !values.is_empty();
         if let Some(usage) = usage.filter(|_| was_live) {
@@ -441,7 +441,7 @@ fn as_reported(
     }
     Ok(match reason {
         Reason::NotProvisioned { .. } | Reason::TakenBack { .. } | Reason::Skipped { .. } => {
-            check(false, "reason", "how the attempt ended").map(|()| reason.clone())?
+            check(false, "reason", "a reason that an agent may report").map(|()| reason.clone())?
         }
         Reason::Cancelled { .. } if !cancel_requested => {
             Reason::WorkerLost { message: "given up by its worker".to_string() }

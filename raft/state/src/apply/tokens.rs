@@ -25,10 +25,10 @@ impl State {
                 && token.secret == create.secret
                 && token.uses == create.uses
                 && token.created_by == context.caller;
-            check(same, "token", "an id that is not taken")?;
+            check(same, "token", "an id that is not already in use")?;
             return Ok(Outcome::TokenCreated { expires_at: token.expires_at });
         }
-        check(!self.indexes.secrets.contains_key(&create.secret), "secret", "a secret of its own")?;
+        check(!self.indexes.secrets.contains_key(&create.secret), "secret", "a secret that is not already in use")?;
         let now = self.stamp();
         let expires_at = now.plus(create.ttl_ms);
         self.put_token(Token {
@@ -60,7 +60,7 @@ impl State {
 
     /// Registers a party by a token and records the nonce, the key and the issued id. If the same request is repeated,
     /// it gets the same answer, because the first answer may have been lost. This works even after the token is used up
-    /// or has expired, until the token is forgotten ([`Token::KEPT_MS`]).
+    /// or has expired, until the token is forgotten ([`Token::RETENTION_MS`]).
     pub(super) fn use_token(&mut self, used: &UseToken) -> Result {
         let cluster = self.cluster().ok_or(Refusal::WrongClusterState)?.id;
         let token = self.indexes.secrets.get(&used.secret).and_then(|id| self.token(*id));
@@ -127,7 +127,7 @@ impl State {
             Role::User => Caller::User(UserId(used.id)),
             Role::Admin => Caller::Admin(UserId(used.id)),
         };
-        check(used.id != 0 && self.identity(who).is_none(), "id", "an id that is not taken")?;
+        check(used.id != 0 && self.identity(who).is_none(), "id", "an id that is not already in use")?;
         self.put_identity(Identity { who, key: used.key, issued_at: self.stamp(), revoked_at: None });
         Ok(who)
     }

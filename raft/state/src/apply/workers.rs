@@ -60,7 +60,9 @@ impl State {
         let stamp = self.stamp();
         let passed = |drain: &Drain| drain.nonce == nonce && drain.deadline.is_some_and(|due| due <= stamp);
         let Some(drain) = worker.drain.filter(passed) else {
-            return Err(Refusal::OutOfDate { why: "the worker is drained otherwise, or not at all".to_string() });
+            return Err(Refusal::OutOfDate {
+                why: "the worker has no such drain, or its deadline has not passed".to_string(),
+            });
         };
         if drain.requeue {
             return Ok(Outcome::Unchanged);

@@ -1,18 +1,21 @@
-//! The submission of a job, and the large texts that commands bring.
+//! The larger commands about jobs, and the bodies that commands carry.
 
 use serde::{Deserialize, Serialize};
 
 use super::Command;
 use crate::{
     ids::JobId,
+    more::{Field, More},
     spec::{Body, JobSpec},
 };
 
 impl Command {
     /// The field of [`Command::FailJobs`] that says why: the jobs have not started in time.
-    pub const TOO_LATE: u16 = 1;
+    pub const TOO_LATE: Field<bool> = Field::new(1, "too_late");
     /// The field of [`Command::CancelTasks`] with which a user cancels one task, started or not: its number, and the reason.
-    pub const ONE_TASK: u16 = 1;
+    pub const ONE_TASK: Field<(u32, String)> = Field::new(1, "reason");
+    /// The field of [`Command::CancelPipeline`] that also cancels the jobs that always run.
+    pub const CANCEL_ALL: Field<bool> = Field::new(1, "all");
 
     /// The body that the command brings. It may be moved to a payload file before the command is applied.
     pub fn body_mut(&mut self) -> Option<&mut Body> {
@@ -29,7 +32,6 @@ impl Command {
     }
 }
 
-/// See [`Command::SubmitJob`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SubmitJob {
     /// The job's id, made by the client.
@@ -40,4 +42,11 @@ pub struct SubmitJob {
     pub idempotency_key: Option<String>,
     /// The spec, with defaults filled in.
     pub spec: JobSpec,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetPriority {
+    pub job: JobId,
+    pub priority: i32,
+    pub more: More,
 }

@@ -7,7 +7,6 @@ use crate::{
     more::More,
 };
 
-/// See [`super::Command::Init`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Init {
     /// The cluster's id, made by the first node.
@@ -18,7 +17,6 @@ pub struct Init {
     pub address: String,
     /// SHA-256 of its public key.
     pub key: [u8; 32],
-    /// Its version.
     pub version: String,
     /// The highest feature level that its build reads and writes.
     pub feature_level: u32,
@@ -26,7 +24,6 @@ pub struct Init {
     pub admin: (UserId, [u8; 32]),
 }
 
-/// See [`super::Command::NodeHello`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeHello {
     /// The node; it must be the caller.
@@ -35,7 +32,6 @@ pub struct NodeHello {
     pub address: String,
     /// Grows with each start of the node.
     pub start_counter: u64,
-    /// Its version.
     pub version: String,
     /// The highest feature level that its build reads and writes.
     pub feature_level: u32,
@@ -52,29 +48,24 @@ pub struct ReplaceNode {
     pub key: [u8; 32],
     /// host:port.
     pub address: String,
-    /// Its version.
     pub version: String,
     /// The highest feature level that its build reads and writes.
     pub feature_level: u32,
 }
 
-/// See [`super::Command::RetireNode`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RetireNode {
     /// The old id of the member.
     pub node: NodeId,
     /// The id under which it has joined again.
     pub newcomer: NodeId,
-    /// For later fields.
     pub more: More,
 }
 
-/// See [`super::Command::CreateToken`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CreateToken {
     /// The token's id, made by the client. A repeated request with the same content succeeds.
     pub token: TokenId,
-    /// The role that the token grants.
     pub role: Role,
     /// SHA-256 of the secret.
     pub secret: [u8; 32],
@@ -100,7 +91,6 @@ pub struct UseToken {
     pub id: u128,
     /// A node's address.
     pub address: String,
-    /// The party's version.
     pub version: String,
     /// The highest feature level that a node's build reads and writes. The node may not join if it is below the
     /// cluster's level.

@@ -1,4 +1,4 @@
-//! The larger commands about arrays, pipelines, held jobs and API keys.
+//! The larger commands about pipelines and their jobs: arrays, dependencies and holds.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,16 +6,14 @@ use super::SubmitJob;
 use crate::{
     array::{Entries, TaskSet},
     attended::Attended,
-    codec::CodecError,
-    ids::{JobId, KeyId, PipelineId},
-    key::Scope,
+    condition::Condition,
+    ids::{JobId, PipelineId},
     limit::Queuing,
-    more::More,
+    more::{Field, More},
     needs::Needs,
     spec::{Body, Constraint, JobSpec},
 };
 
-/// See [`super::Command::CreatePipeline`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CreatePipeline {
     /// The pipeline's id, made by the client.
@@ -28,23 +26,21 @@ pub struct CreatePipeline {
     pub idempotency_key: Option<String>,
     /// SHA-256 of the request as received.
     pub digest: [u8; 32],
-    /// For later fields.
     pub more: More<4>,
 }
 
 impl CreatePipeline {
     /// The pipeline has a file: its jobs start when all of them are there. The value is the pipeline of which it runs
     /// what did not succeed.
-    pub const PLANNED: u16 = 1;
-    /// The pipeline follows the rules of [`crate::needs::ANCESTRY_LEVEL`] for as long as it exists (`()`).
-    pub const ANCESTRY: u16 = 2;
-    /// The limits that a pipeline with a file holds from its start to its end (`Vec<String>`).
-    pub const LIMITS: u16 = 3;
+    pub const PLANNED: Field<Option<PipelineId>> = Field::new(1, "retry_of");
+    /// The pipeline follows the rules of [`crate::needs::ANCESTRY_LEVEL`] for as long as it exists.
+    pub const ANCESTRY: Field<()> = Field::new(2, "ancestry");
+    /// The limits that a pipeline with a file holds from its start to its end.
+    pub const LIMITS: Field<Vec<String>> = Field::new(3, "limits");
     /// Beside [`Self::LIMITS`]: the names of the other limits that its jobs need.
-    pub const JOB_LIMITS: u16 = 4;
+    pub const JOB_LIMITS: Field<Vec<String>> = Field::new(4, "limits");
 }
 
-/// See [`super::Command::SubmitOnTerms`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SubmitOnTerms {
     /// The submission. Its digest covers the fields below.
@@ -55,58 +51,24 @@ pub struct SubmitOnTerms {
     pub description: Option<String>,
     /// Whether the job waits until somebody starts it.
     pub hold: bool,
-    /// For later fields.
     pub more: More<6>,
 }
 
 impl SubmitOnTerms {
-    /// The job is an array of these tasks ([`TaskSet`]).
-    pub const TASKS: u16 = 1;
-    /// The job needs others ([`Needs`]).
-    pub const NEEDS: u16 = 2;
-    /// When the job may start ([`Queuing`]).
-    pub const QUEUING: u16 = 3;
-    /// How a person takes part in the job ([`Attended`]).
-    pub const ATTENDED: u16 = 4;
-    /// What must hold of the values of upstream jobs ([`crate::condition::Condition`]).
-    pub const CONDITION: u16 = 5;
-    /// The job is a retry of this ended array ([`JobId`]), and leaves out the tasks that succeeded there.
-    pub const RESUMES: u16 = 6;
-
-    /// The tasks, if the job is an array.
-    ///
-    /// # Errors
-    /// The field cannot be read.
-    pub fn tasks(&self) -> Result<Option<TaskSet>, CodecError> {
-        self.more.get(Self::TASKS)
-    }
-
-    /// What the job needs, if it says so.
-    ///
-    /// # Errors
-    /// The field cannot be read.
-    pub fn needs(&self) -> Result<Option<Needs>, CodecError> {
-        self.more.get(Self::NEEDS)
-    }
-
-    /// When the job may start, if it says so.
-    ///
-    /// # Errors
-    /// The field cannot be read.
-    pub fn queuing(&self) -> Result<Option<Queuing>, CodecError> {
-        self.more.get(Self::QUEUING)
-    }
-
-    /// How a person takes part in the job, if it says so.
-    ///
-    /// # Errors
-    /// The field cannot be read.
-    pub fn attended(&self) -> Result<Option<Attended>, CodecError> {
-        self.more.get(Self::ATTENDED)
-    }
+    /// The job is an array of these tasks.
+    pub const TASKS: Field<TaskSet> = Field::new(1, "array");
+    /// The job needs others.
+    pub const NEEDS: Field<Needs> = Field::new(2, "depends_on");
+    /// When the job may start.
+    pub const QUEUING: Field<Queuing> = Field::new(3, "queue");
+    /// How a person takes part in the job.
+    pub const ATTENDED: Field<Attended> = Field::new(4, "attended");
+    /// What must hold of the values of upstream jobs.
+    pub const CONDITION: Field<Condition> = Field::new(5, "if");
+    /// The job is a retry of this ended array, and leaves out the tasks that succeeded there.
+    pub const RESUMES: Field<JobId> = Field::new(6, "retry_of");
 }
 
-/// See [`super::Command::AddEntries`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddEntries {
     /// The job of the array.
@@ -115,23 +77,18 @@ pub struct AddEntries {
     pub entries: Entries,
 }
 
-/// See [`super::Command::StartPipeline`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StartPipeline {
-    /// The pipeline.
     pub pipeline: PipelineId,
     /// How many jobs it must have.
     pub jobs: u32,
     /// Its file with its parameters, as the node wrote it.
     pub file: Body,
-    /// For later fields.
     pub more: More,
 }
 
-/// See [`super::Command::StartJob`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StartJob {
-    /// The job.
     pub job: JobId,
     /// Made by the client for this request. A repeated request is recognised by it. If an ended job is run again, the
     /// new job has this id.
@@ -142,23 +99,5 @@ pub struct StartJob {
     pub spec: Option<JobSpec>,
     /// Further constraints that the worker must meet. They change the spec, too.
     pub constraints: Vec<Constraint>,
-    /// For later fields.
-    pub more: More,
-}
-
-/// See [`super::Command::CreateKey`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CreateKey {
-    /// The key's id, made by the client. A repeated request with the same content succeeds.
-    pub key: KeyId,
-    /// SHA-256 of the secret.
-    pub secret: [u8; 32],
-    /// Its name, at most 128 bytes.
-    pub name: String,
-    /// What the key may do: at most what its owner may do.
-    pub scope: Scope,
-    /// How long the key is valid, counted from the stamp of the command.
-    pub ttl_ms: u64,
-    /// For later fields.
     pub more: More,
 }

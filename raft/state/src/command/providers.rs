@@ -1,4 +1,4 @@
-//! The larger commands about providers, pools and the workers that the cluster makes.
+//! The larger commands about providers, pools and provisioned workers.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +11,8 @@ use crate::{
     registry::Capacity,
 };
 
-/// See [`super::Command::PutProvider`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PutProvider {
-    /// The name.
     pub name: String,
     /// The kind of engine.
     pub kind: String,
@@ -22,12 +20,10 @@ pub struct PutProvider {
     pub settings: BTreeMap<String, String>,
     /// The node on whose machine the engine runs; `None`: any node can reach it.
     pub node: Option<NodeId>,
-    /// For later fields.
     pub more: More,
 }
 
 /// See [`super::Command::PutPool`]. The fields are those of [`crate::provider::Pool`].
-#[allow(missing_docs, reason = "described where the pool is")]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PutPool {
     pub name: String,
@@ -44,23 +40,19 @@ pub struct PutPool {
     pub more: PoolFields,
 }
 
-/// See [`super::Command::WantWorker`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WantWorker {
     /// The worker's id, made by the leader.
     pub worker: WorkerId,
     /// SHA-256 of the secret by which it enrols.
     pub secret: [u8; 32],
-    /// The pool.
     pub pool: String,
     /// The number of the worker within the pool. It must be the next one.
     pub number: u64,
-    /// The provider.
     pub provider: String,
     /// The image that its jobs name; `None`: the pool's own image.
     pub image: Option<String>,
     /// What it offers to jobs.
     pub size: Capacity,
-    /// For later fields.
     pub more: More,
 }

@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::SecretId;
 
-/// See [`super::Command::PutSecret`].
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PutSecret {
     /// The id of this version, made by the client. The same id again succeeds and changes nothing.

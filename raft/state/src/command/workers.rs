@@ -6,12 +6,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     ids::{AttemptRef, NodeId, SessionId, WorkerId},
-    job::{LogEnd, Reason},
-    more::More,
+    job::{AttemptUsage, LogEnd, Reason},
+    more::{Field, More},
     registry::{AgentInfo, SessionRef},
 };
 
-/// See [`super::Command::OpenSession`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenSession {
     /// The worker, which must be the caller, and its new session.
@@ -27,10 +26,8 @@ pub struct OpenSession {
     pub dead: Vec<AttemptRef>,
 }
 
-/// See [`super::Command::DrainWorker`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrainWorker {
-    /// The worker.
     pub worker: WorkerId,
     /// Made by the requester. The same nonce again changes nothing.
     pub nonce: u128,
@@ -42,10 +39,8 @@ pub struct DrainWorker {
     pub session: Option<SessionId>,
 }
 
-/// See [`super::Command::JobFinished`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobFinished {
-    /// The attempt.
     pub attempt: AttemptRef,
     /// The session that reports it.
     pub by: SessionRef,
@@ -57,13 +52,12 @@ pub struct JobFinished {
     pub part: Option<PlacePart>,
     /// What the job wrote.
     pub values: BTreeMap<String, String>,
-    /// For later fields.
     pub more: More<1>,
 }
 
 impl JobFinished {
-    /// The field with the [`crate::job::AttemptUsage`]. Level 4.
-    pub const USAGE: u16 = 1;
+    /// Level 4.
+    pub const USAGE: Field<AttemptUsage> = Field::new(1, "usage");
 }
 
 /// Where a part of an attempt's log is.

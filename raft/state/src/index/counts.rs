@@ -22,7 +22,6 @@ pub struct Counts {
     pub cancelled: u64,
     /// Jobs that timed out and are still kept.
     pub timeout: u64,
-    /// Attempts that have not ended.
     pub live_attempts: u64,
     /// Bytes of the bodies of jobs that have not ended.
     pub queued_bytes: u64,

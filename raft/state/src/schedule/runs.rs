@@ -24,14 +24,11 @@ const MAX_TASKS_SEARCHED: u32 = 10_000;
 /// How far a chain of retries is followed back.
 const MAX_RETRIES_SEARCHED: usize = 1_000;
 
-/// How a run ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RunEnd {
-    /// Its job or pipeline succeeded.
     Succeeded,
     /// It failed or timed out.
     Failed,
-    /// It was cancelled.
     Cancelled,
     /// It was removed before its end was recorded.
     Unknown,
@@ -48,16 +45,13 @@ pub struct Outcomes {
     pub last_success: Option<Run>,
     /// The run that failed last, unless another one has succeeded since.
     pub failure: Option<Run>,
-    /// For later fields.
     pub more: More,
 }
 
 /// The row of an open run that is no longer in its schedule's history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenRun {
-    /// The run.
     pub run: Run,
-    /// For later fields.
     pub more: More,
 }
 
@@ -74,7 +68,6 @@ pub enum Health {
     Failed(Run),
     /// No run has succeeded within the expected time.
     Overdue,
-    /// Nothing is wrong.
     Ok,
 }
 

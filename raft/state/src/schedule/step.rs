@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// A run that starts later than this was missed.
-const LATE_MS: u64 = 60_000;
+const MAX_START_DELAY_MS: u64 = 60_000;
 
 /// The times at which a schedule is due.
 pub trait Calendar {
@@ -23,7 +23,6 @@ pub trait Calendar {
 /// What to do about a schedule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Propose this command.
     Propose(Command),
     /// Submit the run for this time, or complete its submission, and propose [`Fired`].
     Submit(WallTime),
@@ -52,10 +51,10 @@ fn start(state: &State, schedule: &Schedule, at: WallTime) -> Step {
     let id = run_id(&schedule.name, at);
     let has_begun = state.job(JobId(id)).is_some() || state.pipeline(PipelineId(id)).is_some();
     let mut live = state.live_runs(schedule);
-    if has_begun || live.is_empty() || schedule.overlap == Overlap::Allow {
+    if has_begun || live.is_empty() || schedule.timing.overlap == Overlap::Allow {
         return Step::Submit(at);
     }
-    if schedule.overlap == Overlap::Skip || schedule.paused.is_some() {
+    if schedule.timing.overlap == Overlap::Skip || schedule.paused.is_some() {
         let (name, result) = (schedule.name.clone(), RunResult::Overlapped);
         return Step::Propose(Command::Fired(Box::new(Fired {
             name,
@@ -85,12 +84,13 @@ fn advance(schedule: &Schedule, calendar: &impl Calendar, next: WallTime, now: W
         }
         // It was computed by a clock that was ahead.
         Due::Moved
-    } else if now.0 - next.0 <= LATE_MS && next > since && calendar.last(next, now).is_none() {
+    } else if now.0 - next.0 <= MAX_START_DELAY_MS && next > since && calendar.last(next, now).is_none() {
         Due::Run(next)
     } else {
         // After a put, `next` may be a time that the calendar no longer has.
         let last = calendar.last(since.max(next), now).or(Some(next).filter(|next| *next > since));
-        let is_wanted = |last: &WallTime| schedule.missed == MissedRuns::Latest || now.0 - last.0 <= LATE_MS;
+        let is_wanted =
+            |last: &WallTime| schedule.timing.missed == MissedRuns::Latest || now.0 - last.0 <= MAX_START_DELAY_MS;
         let is_new = |last: &WallTime| matches!(schedule.run(*last), None | Some(RunResult::Missed));
         last.filter(is_wanted).filter(is_new).map_or(Due::Missed, Due::Run)
     };

@@ -17,7 +17,7 @@ const MAX_STOPPING: usize = 4;
 /// Maximum number of jobs per call that end because they have not started in time.
 const MAX_LATE: usize = 1_000;
 /// How soon to plan again while jobs wait for a heartbeat, unless something else triggers a plan earlier.
-const ASK_AGAIN_MS: u64 = 1_000;
+const REPLAN_INTERVAL_MS: u64 = 1_000;
 
 impl Planner<'_> {
     /// Commands for drains whose deadline has passed.
@@ -85,7 +85,7 @@ impl Planner<'_> {
         let set_aside = indexes.set_aside.range((soon, WorkerId(0))..).next().map(|&(until, _)| until);
         let next = indexes.backoff.range((soon, (0, 0))..).next().map(|&(until, _)| until);
         let late = indexes.start_by.range((soon, JobId(0))..).next().map(|&(by, _)| by);
-        let ask_again = (!self.asked.is_empty()).then(|| now.stamp.plus(ASK_AGAIN_MS));
+        let ask_again = (!self.asked.is_empty()).then(|| now.stamp.plus(REPLAN_INTERVAL_MS));
         let awaiting = self.await_until.map(|until| now.stamp.plus(until.0.saturating_sub(now.mono.0)));
         let go_on = (early || self.has_released).then_some(now.stamp);
         [next, late, ask_again, awaiting, drained, set_aside, go_on].into_iter().flatten().min()

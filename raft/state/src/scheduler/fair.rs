@@ -1,7 +1,7 @@
 //! Takes jobs by fair share ([`crate::shares`]) in place of the order of the queue.
 
 use super::{Next, Planner};
-use crate::shares::{MAX_CLASSES, Turns};
+use crate::shares::{FairShareOrder, MAX_CLASSES};
 
 impl Planner<'_> {
     /// Gives one worker after the other to the queue and the user whose turn it is, as long as a job could be placed.
@@ -10,7 +10,7 @@ impl Planner<'_> {
         let (queue, memory) = (&self.state.indexes.queue, self.memory);
         let ended = self.state.backoff_ended(self.now.stamp);
         let mut heads = queue.heads().filter(|(_, class)| !memory.blocked.is_passed_over(*class));
-        let mut turns = Turns::new(shares, heads.by_ref().take(MAX_CLASSES).chain(ended));
+        let mut turns = FairShareOrder::new(shares, heads.by_ref().take(MAX_CLASSES).chain(ended));
         while self.may_go_on() {
             let Some((party, (order, class))) = self.shares.as_ref().and_then(|shares| turns.next(shares)) else {
                 self.has_more_classes = heads.next().is_some();

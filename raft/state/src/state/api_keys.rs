@@ -7,7 +7,6 @@ use crate::{
 };
 
 impl State {
-    /// An API key.
     #[must_use]
     pub fn api_key(&self, key: KeyId) -> Option<&ApiKey> {
         self.api_keys.get(&key)

@@ -31,7 +31,6 @@ impl State {
         self.arrays.get(&job)
     }
 
-    /// All arrays.
     pub fn arrays(&self) -> impl Iterator<Item = &Array> {
         self.arrays.iter().map(|(_, array)| array)
     }

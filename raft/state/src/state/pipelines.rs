@@ -1,4 +1,4 @@
-//! Reads pipelines, and what jobs are subject to besides their specs: holds and releases.
+//! Reads pipelines, and the terms of jobs, such as holds and releases.
 
 use std::{
     collections::BTreeSet,
@@ -33,7 +33,6 @@ impl State {
         self.terms(job.id).and_then(|terms| terms.hold).filter(|_| job.state == JobState::Pending)
     }
 
-    /// A pipeline.
     #[must_use]
     pub fn pipeline(&self, pipeline: PipelineId) -> Option<&Pipeline> {
         self.pipelines.get(&pipeline).filter(|pipeline| pipeline.removed_at.is_none())

@@ -1,6 +1,6 @@
 //! Rebuilds the state from its rows, after a restart or from a snapshot.
 
-use super::{CorruptRow, State, queueing::with_priority};
+use super::{CorruptRow, State, with_priority};
 use crate::{
     ids::WorkerId,
     job::{Attempt, JobState},
@@ -45,7 +45,7 @@ impl State {
         let stamp = self.stamp();
         let indexes = &mut self.indexes;
         if self.jobs.len() != self.specs.len() {
-            return Err(corrupt(RowKey::Meta, "there are not as many specs as jobs"));
+            return Err(corrupt(RowKey::Meta, "the numbers of specs and jobs differ"));
         }
         for (id, job) in self.jobs.iter() {
             let spec = self.specs.get(id).ok_or_else(|| corrupt(RowKey::Job(*id), "it has no spec"))?;
@@ -94,7 +94,7 @@ impl State {
         for (key, attempt) in self.attempts.iter() {
             if self.jobs.get(&key.0).is_none_or(|job| key.1 > job.attempt || (attempt.is_live() && key.1 < job.attempt))
             {
-                return Err(corrupt(RowKey::Attempt(key.0, key.1), "its job does not know it"));
+                return Err(corrupt(RowKey::Attempt(key.0, key.1), "its job does not refer to it"));
             }
             let terms = self.terms.get(&key.0);
             let priority = terms.and_then(|terms| terms.priority);
@@ -124,7 +124,7 @@ impl State {
         }
         for (id, secret) in self.secrets.iter() {
             if indexes.secret_names.insert(secret.name.as_str().into(), *id).is_some() {
-                return Err(corrupt(RowKey::Secret(*id), "another one has its name"));
+                return Err(corrupt(RowKey::Secret(*id), "duplicate name"));
             }
         }
         for (_, worker) in self.workers.iter() {
@@ -143,7 +143,7 @@ impl State {
     fn check_capacity(&self) -> Result<(), CorruptRow> {
         for (id, worker) in self.workers.iter() {
             if worker.used != self.taken(*id) {
-                return Err(corrupt(RowKey::Worker(*id), "its live attempts take another capacity"));
+                return Err(corrupt(RowKey::Worker(*id), "its used capacity does not match its live attempts"));
             }
         }
         match self.indexes.live.keys().find(|(worker, ..)| !self.workers.contains(worker)) {

@@ -1,4 +1,4 @@
-//! Finds the job or the worker that a person has named.
+//! Resolves a selector (an id, a name or the end of an id) to a job or a worker.
 
 use super::State;
 use crate::{
@@ -18,7 +18,7 @@ pub enum SelectWorkerError {
     #[error("no such worker")]
     Unknown,
     /// Several workers have this suffix or host name. Lists at most 20 of them.
-    #[error("{} or more workers are called this", .0.len())]
+    #[error("{} or more workers match this name", .0.len())]
     Ambiguous(Vec<WorkerId>),
     /// The text is neither an id nor another valid selector.
     #[error("expected a worker's id, at least four of its last hex digits, or its host's name")]
@@ -32,7 +32,7 @@ pub enum SelectError {
     #[error("no such job")]
     Unknown,
     /// Several jobs have this suffix. Lists at most 20 of them, newest id first.
-    #[error("{} or more jobs end like this", .0.len())]
+    #[error("{} or more job ids end with these digits", .0.len())]
     Ambiguous(Vec<JobId>),
     /// The text is neither an id nor another valid selector.
     #[error("expected a job's id, its name, at least four of its last hex digits, or `last`")]
@@ -40,7 +40,6 @@ pub enum SelectError {
     /// The text names a task without a job: it was not started yet, or its job was removed.
     #[error("task {number} has no job")]
     NoJob {
-        /// The array.
         array: JobId,
         /// The number of the task.
         number: u32,

@@ -70,13 +70,15 @@ impl State {
             let removed = &self.indexes.removed_workers;
             let too_many = removed.len() > Worker::MAX_REMOVED;
             match removed.get_min().copied() {
-                Some((since, worker)) if too_many || since.plus(Worker::KEPT_MS) <= stamp => self.forget_worker(worker),
+                Some((since, worker)) if too_many || since.plus(Worker::RETENTION_MS) <= stamp => {
+                    self.forget_worker(worker);
+                }
                 _ => break,
             }
         }
         for _ in 0..WORKERS_PER_COMMAND {
             match self.indexes.gone.get_min().copied() {
-                Some((at, worker)) if at.plus(MadeWorker::KEPT_MS) <= stamp => self.forget_made(at, worker),
+                Some((at, worker)) if at.plus(MadeWorker::RETENTION_MS) <= stamp => self.forget_made(at, worker),
                 _ => break,
             }
         }

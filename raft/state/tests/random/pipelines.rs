@@ -48,7 +48,13 @@ impl Dice {
             }
             6 if self.b.is_multiple_of(2) => {
                 let number = state.array(array).and_then(|array| array.number(u32::from(self.b % 5))).unwrap_or(1);
-                (ADMIN, Command::CancelTasks { array, more: More::default().with(Command::ONE_TASK, &(number, "no")) })
+                (
+                    ADMIN,
+                    Command::CancelTasks {
+                        array,
+                        more: More::default().with(Command::ONE_TASK, &(number, "no".into())),
+                    },
+                )
             }
             6 => (node, Command::CancelTasks { array, more: More::default() }),
             _ => (ADMIN, Command::RetryJob { job: JobId(40 + u128::from(self.a % 20)), of: array }),
@@ -65,7 +71,7 @@ impl Dice {
                     more = more.with(CreatePipeline::ANCESTRY, &());
                 }
                 if self.a % 3 == 1 {
-                    more = more.with(CreatePipeline::LIMITS, &vec!["a"]);
+                    more = more.with(CreatePipeline::LIMITS, &vec!["a".into()]);
                 }
                 let create = CreatePipeline {
                     pipeline,

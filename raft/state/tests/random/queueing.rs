@@ -2,13 +2,13 @@
 
 use hodei_state::{
     command::{
-        Command, Fire, Fired, Named, PauseSchedule, PutLimit, PutSchedule, PutTemplate, SetPriority, SettleRuns,
+        Command, Fire, Fired, PauseSchedule, PutLimit, PutSchedule, PutTemplate, RemoveByName, SetPriority, SettleRuns,
         SubmitOnTerms,
     },
     ids::{Caller, JobId, WallTime},
     limit::Queuing,
     more::More,
-    schedule::{Due, MissedRuns, Overlap, RunResult},
+    schedule::{Due, MissedRuns, Overlap, RunResult, Timing},
     spec::Body,
 };
 
@@ -39,7 +39,7 @@ impl Dice {
             }
             7 => {
                 let name = LIMITS[usize::from(self.c % 4)].to_string();
-                (ADMIN, Command::RemoveLimit(Named { name, more: more() }))
+                (ADMIN, Command::RemoveLimit(RemoveByName { name, more: more() }))
             }
             8 | 9 => (ADMIN, Command::SetPriority(SetPriority { job, priority: i32::from(self.c % 5), more: more() })),
             10 => (node, Command::FailJobs { jobs: vec![job], message: String::new(), more: late() }),
@@ -48,10 +48,12 @@ impl Dice {
                     More::default().with(PutSchedule::NOW, &at).with(PutSchedule::EXPECT_SUCCESS_WITHIN, &9_u64);
                 let put = PutSchedule {
                     name,
-                    cron: "* * * * *".to_string(),
-                    timezone: "UTC".to_string(),
-                    missed: MissedRuns::Latest,
-                    overlap: Overlap::Skip,
+                    timing: Timing {
+                        cron: "* * * * *".to_string(),
+                        timezone: "UTC".to_string(),
+                        missed: MissedRuns::Latest,
+                        overlap: Overlap::Skip,
+                    },
                     next,
                     work: Body::Inline(vec![1]),
                     more: if self.b % 20 == 11 { More::default() } else { expectation },
@@ -67,12 +69,12 @@ impl Dice {
                 (node, Command::Fired(Box::new(fired)))
             }
             15 => (node, Command::SettleRuns(SettleRuns { name, now: at, more: more() })),
-            16 => (ADMIN, Command::RemoveSchedule(Named { name, more: more() })),
+            16 => (ADMIN, Command::RemoveSchedule(RemoveByName { name, more: more() })),
             17 => {
                 let put = PutTemplate { name, digest: [self.c % 2; 32], file: Body::Inline(vec![1]), more: more() };
                 (ADMIN, Command::PutTemplate(Box::new(put)))
             }
-            18 => (ADMIN, Command::RemoveTemplate(Named { name, more: more() })),
+            18 => (ADMIN, Command::RemoveTemplate(RemoveByName { name, more: more() })),
             _ => {
                 let paused = self.c.is_multiple_of(3);
                 (ADMIN, Command::PauseSchedule(PauseSchedule { name, paused, next, more: More::default() }))

@@ -2,7 +2,7 @@
 
 use hodei_state::{
     State,
-    command::{Command, Envelope, JobFinished, Named, PutLimit, PutTemplate, ReplaceNode, UseToken},
+    command::{Command, Envelope, JobFinished, PutLimit, PutTemplate, RemoveByName, ReplaceNode, UseToken},
     ids::{Caller, JobId, PipelineId, Role, UserId, WallTime},
     job::AttemptUsage,
     job::LogEnd,
@@ -24,7 +24,7 @@ impl Dice {
     pub fn respelled_limit(&self) -> Envelope {
         let (name, more) = (USER_LIMITS[usize::from(self.a % 3)].to_string(), More::default());
         let command = match self.c % 4 {
-            0 => Command::RemoveLimit(Named { name, more }),
+            0 => Command::RemoveLimit(RemoveByName { name, more }),
             most => {
                 Command::PutLimit(Box::new(PutLimit { name, running: Some(Some(most.into())), weight: None, more }))
             }
@@ -41,8 +41,10 @@ impl Dice {
                     PutTemplate { name, digest: [self.c % 3; 32], file: Body::Inline(vec![1]), more: More::default() };
                 (ADMIN, Command::PutTemplate(Box::new(put)))
             }
-            1 if self.c.is_multiple_of(2) => (ADMIN, Command::RemoveTemplate(Named { name, more: More::default() })),
-            1 => (ADMIN, Command::RemoveSchedule(Named { name, more: More::default() })),
+            1 if self.c.is_multiple_of(2) => {
+                (ADMIN, Command::RemoveTemplate(RemoveByName { name, more: More::default() }))
+            }
+            1 => (ADMIN, Command::RemoveSchedule(RemoveByName { name, more: More::default() })),
             2 => {
                 let now = WallTime(self.number(9_000).saturating_add(1_000_000));
                 (node, Command::ReachTime { now, more: More::default() })

@@ -19,7 +19,6 @@ use super::{ADMIN, History, NODE};
 /// The rolling hash after the whole history.
 pub const HASH: &str = "a5e6a17bb381c150787a86221f3008e1";
 
-/// See [`super::history`].
 pub fn history() -> Vec<(u64, Envelope)> {
     let mut history = History { entries: Vec::new() };
     history.members();

@@ -5,15 +5,15 @@ use hodei_state::{
     array::{Entries, TaskNumbers, TaskSet, join_entries},
     attended::{Attended, Terminal},
     command::{
-        AddEntries, Command, CreatePipeline, Envelope, Fire, Fired, JobFinished, Named, PauseSchedule, PutLimit,
-        PutSchedule, PutTemplate, RetireNode, SetPriority, StartPipeline, SubmitJob, SubmitOnTerms, UseToken,
+        AddEntries, Command, CreatePipeline, Envelope, Fire, Fired, JobFinished, PauseSchedule, PutLimit, PutSchedule,
+        PutTemplate, RemoveByName, RetireNode, SetPriority, StartPipeline, SubmitJob, SubmitOnTerms, UseToken,
     },
     ids::{AttemptRef, JobId, PipelineId, Role, WallTime},
     job::{LogEnd, Reason},
     limit::Queuing,
     more::More,
     needs::{Comparison, Needs, When},
-    schedule::{Due, MissedRuns, Overlap, RunResult},
+    schedule::{Due, MissedRuns, Overlap, RunResult, Timing},
     score::Choice,
     spec::Body,
 };
@@ -23,7 +23,6 @@ use super::{History, NODE};
 /// The rolling hash after the whole history.
 pub const HASH: &str = "6d8d0d804ed9ef9559d3ed2cc95543a0";
 
-/// See [`super::history`].
 pub fn history() -> Vec<(u64, Envelope)> {
     let mut history = History { entries: Vec::new() };
     history.members();
@@ -100,7 +99,7 @@ fn pipeline(history: &mut History) {
         more: More::default(),
     };
     history.push(NODE, Command::JobFinished(Box::new(finished)));
-    let (more, reason) = (More::default().with(1, &true), "no longer wanted".to_string());
+    let (more, reason) = (More::default().with(Command::CANCEL_ALL, &true), "no longer wanted".to_string());
     history.push(super::ADMIN, Command::CancelPipeline { pipeline: id, reason, more });
     // One need stays open.
     submit(history, 60, None, More::default());
@@ -132,7 +131,7 @@ fn queueing(history: &mut History) {
         let put = PutLimit { name: name.to_string(), running, weight, more: more() };
         history.push(super::ADMIN, Command::PutLimit(Box::new(put)));
     }
-    let named = |name: &str| Named { name: name.to_string(), more: More::default() };
+    let named = |name: &str| RemoveByName { name: name.to_string(), more: More::default() };
     history.push(super::ADMIN, Command::RemoveLimit(named("a")));
     history.push(super::ADMIN, Command::SetPriority(SetPriority { job: JobId(70), priority: -7, more: more() }));
     for (name, missed, overlap) in
@@ -140,10 +139,7 @@ fn queueing(history: &mut History) {
     {
         let put = PutSchedule {
             name: name.to_string(),
-            cron: "30 2 * * *".to_string(),
-            timezone: "Europe/Madrid".to_string(),
-            missed,
-            overlap,
+            timing: Timing { cron: "30 2 * * *".to_string(), timezone: "Europe/Madrid".to_string(), missed, overlap },
             next: Some(WallTime(10)),
             work: Body::Inline(b"work".to_vec()),
             more: More::default(),

@@ -4,8 +4,8 @@
 use hodei_state::{
     array::{TaskNumbers, TaskSet},
     command::{
-        Command, CreatePipeline, Envelope, Fire, Fired, JobFinished, Named, NodeHello, PauseSchedule, PutSchedule,
-        PutTemplate, SettleRuns, StartPipeline, SubmitOnTerms,
+        Command, CreatePipeline, Envelope, Fire, Fired, JobFinished, NodeHello, PauseSchedule, PutSchedule,
+        PutTemplate, RemoveByName, SettleRuns, StartPipeline, SubmitOnTerms,
     },
     condition::{Condition, Test},
     ids::{Caller, JobId, PipelineId, WallTime},
@@ -13,7 +13,7 @@ use hodei_state::{
     limit::Queuing,
     more::More,
     needs::Needs,
-    schedule::{Due, MAX_RUNS, MissedRuns, Overlap, RunResult},
+    schedule::{Due, MAX_RUNS, MissedRuns, Overlap, RunResult, Timing},
     spec::Body,
 };
 
@@ -22,7 +22,6 @@ use super::{ADMIN, History, NODE, level_3::submit};
 /// The rolling hash after the whole history.
 pub const HASH: &str = "a3ba1fd39361af1c2adedf6cf77ef066";
 
-/// See [`super::history`].
 pub fn history() -> Vec<(u64, Envelope)> {
     let mut history = History { entries: Vec::new() };
     history.members();
@@ -31,7 +30,7 @@ pub fn history() -> Vec<(u64, Envelope)> {
     let (name, file) = ("old".to_string(), Body::Inline(b"file".to_vec()));
     let put = PutTemplate { name: name.clone(), digest: [6; 32], file, more: More::default() };
     history.push(ADMIN, Command::PutTemplate(Box::new(put)));
-    history.push(ADMIN, Command::RemoveTemplate(Named { name, more: More::default() }));
+    history.push(ADMIN, Command::RemoveTemplate(RemoveByName { name, more: More::default() }));
     history.push(NODE, Command::ReachTime { now: WallTime(5), more: More::default() });
     history.workers();
     pipeline(&mut history);
@@ -57,12 +56,12 @@ fn pipeline(history: &mut History) {
     let array = || More::default().with(SubmitOnTerms::TASKS, &tasks);
     submit(history, 40, None, array());
     for task in 1..=2_u32 {
-        let more = More::default().with(Command::ONE_TASK, &(task, "bad input"));
+        let more = More::default().with(Command::ONE_TASK, &(task, "bad input".into()));
         history.push(ADMIN, Command::CancelTasks { array: JobId(40), more });
     }
     let (pipeline, more) = (PipelineId(50), More::default().with(CreatePipeline::PLANNED, &None::<PipelineId>));
-    let more = more.with(CreatePipeline::ANCESTRY, &()).with(CreatePipeline::LIMITS, &vec!["etl"]);
-    let more = more.with(CreatePipeline::JOB_LIMITS, &vec!["db"]);
+    let more = more.with(CreatePipeline::ANCESTRY, &()).with(CreatePipeline::LIMITS, &vec!["etl".into()]);
+    let more = more.with(CreatePipeline::JOB_LIMITS, &vec!["db".into()]);
     let name = "etl".to_string();
     let create = CreatePipeline { pipeline, name, description: None, idempotency_key: None, digest: [5; 32], more };
     history.push(ADMIN, Command::CreatePipeline(Box::new(create)));
@@ -101,10 +100,12 @@ fn schedules(history: &mut History) {
     let name = || "backup".to_string();
     let put = PutSchedule {
         name: name(),
-        cron: "30 2 * * *".to_string(),
-        timezone: "UTC".to_string(),
-        missed: MissedRuns::Latest,
-        overlap: Overlap::Allow,
+        timing: Timing {
+            cron: "30 2 * * *".to_string(),
+            timezone: "UTC".to_string(),
+            missed: MissedRuns::Latest,
+            overlap: Overlap::Allow,
+        },
         next: Some(WallTime(100)),
         work: Body::Inline(b"work".to_vec()),
         more: More::default().with(PutSchedule::NOW, &WallTime(5)).with(PutSchedule::EXPECT_SUCCESS_WITHIN, &7_u64),

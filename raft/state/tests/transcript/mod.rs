@@ -1,11 +1,14 @@
 //! Runs the commands of one transcript and shows their outcomes.
 
+mod limits;
 mod names;
 mod parse;
 mod pipelines;
 mod providers;
 mod queueing;
+mod schedules;
 mod show;
+mod templates;
 
 use std::{error::Error, fmt::Write as _};
 
@@ -139,7 +142,7 @@ impl Runner {
             "many-keys" => {
                 self.many(arguments.number_at(0)?, |at| Ok(format!("key k{:x} secret={} by=a1", 0x100 + at, 100 + at)))
             }
-            name => match providers::query(&self.state, name).or_else(|| queueing::query(&self.state, name)) {
+            name => match query(&self.state, name) {
                 Some(shown) => Ok(shown),
                 None => match pipelines::query(&self.state, &arguments, self.now)? {
                     Some(shown) => Ok(shown),
@@ -406,5 +409,14 @@ impl Runner {
             Retention { age_ms: arguments.number("age", u64::MAX)?, count: arguments.number("count", u64::MAX)? };
         let command = retention(&self.state, Millis(self.now), keep);
         Ok(command.map_or("nothing to remove".to_string(), |command| self.apply_all(vec![command])))
+    }
+}
+
+fn query(state: &State, name: &str) -> Option<String> {
+    match name {
+        "limits" => limits::show(state),
+        "schedules" => schedules::show(state),
+        "templates" => templates::show(state),
+        _ => providers::query(state, name),
     }
 }

@@ -30,7 +30,7 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
         "cancel-pipeline" => {
             let pipeline = names::pipeline(arguments.word(0)?)?;
             let all: bool = arguments.number("all", false)?;
-            let more = if all { More::default().with(1, &true) } else { More::default() };
+            let more = if all { More::default().with(Command::CANCEL_ALL, &true) } else { More::default() };
             ("u1", Command::CancelPipeline { pipeline, reason: "no longer wanted".to_string(), more })
         }
         "remove-pipelines" => {
@@ -51,7 +51,7 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
             ("n1", Command::StartTask { array, on, heartbeat, choice, ahead, more: more() })
         }
         "cancel-task" => {
-            let task: (u32, _) = (arguments.word(1)?.parse()?, "bad input");
+            let task = (arguments.word(1)?.parse()?, "bad input".to_string());
             let more = More::default().with(Command::ONE_TASK, &task);
             ("u1", Command::CancelTasks { array: names::job(arguments.word(0)?)?, more })
         }
@@ -85,10 +85,10 @@ fn create(arguments: &Arguments<'_>) -> Parsed<Command> {
     if arguments.number("ancestry", false)? {
         more = more.with(CreatePipeline::ANCESTRY, &());
     }
-    let limits: Vec<_> = arguments.all("limit").collect();
+    let limits: Vec<_> = arguments.all("limit").map(str::to_string).collect();
     if !limits.is_empty() {
         more = more.with(CreatePipeline::LIMITS, &limits);
-        more = more.with(CreatePipeline::JOB_LIMITS, &arguments.all("job-limit").collect::<Vec<_>>());
+        more = more.with(CreatePipeline::JOB_LIMITS, &arguments.all("job-limit").map(str::to_string).collect());
     }
     let retry_of = arguments.text("retry-of").map(names::pipeline).transpose()?;
     Ok(Command::CreatePipeline(Box::new(CreatePipeline {

@@ -1,4 +1,4 @@
-//! `cluster …`: the nodes and who leads them.
+//! `cluster …`: membership, leadership and upgrades.
 
 mod members;
 mod remove;
@@ -9,17 +9,17 @@ mod upgrade;
 use clap::Subcommand;
 use hodei_proto::v1::NodeStatus;
 
-use crate::{Global, exit::CommandResult, output};
+use crate::{Global, exit::CommandFuture, output};
 
-/// The nodes of the cluster.
+/// Manage the nodes of the cluster.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Example:\n  hodei-node cluster status")]
 pub enum Command {
     /// Show the cluster as one node sees it, with or without a quorum
     Status(status::Args),
-    /// List the members as a majority knows them
+    /// List the members, as confirmed by a quorum
     Members(members::Args),
-    /// Remove a node for good
+    /// Remove a node permanently
     Remove(remove::Args),
     /// Transfer leadership to another node
     TransferLeader(transfer_leader::Args),
@@ -29,13 +29,13 @@ pub enum Command {
 }
 
 impl Command {
-    pub async fn run(self, global: &Global) -> CommandResult {
+    pub fn run(self, global: &Global) -> CommandFuture<'_> {
         match self {
-            Self::Status(args) => args.run(global).await,
-            Self::Members(args) => args.run(global).await,
-            Self::Remove(args) => args.run(global).await,
-            Self::TransferLeader(args) => args.run(global).await,
-            Self::Upgrade(command) => command.run(global).await,
+            Self::Status(args) => Box::pin(args.run(global)),
+            Self::Members(args) => Box::pin(args.run(global)),
+            Self::Remove(args) => Box::pin(args.run(global)),
+            Self::TransferLeader(args) => Box::pin(args.run(global)),
+            Self::Upgrade(command) => command.run(global),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! `cluster remove ID`.
 
-use hodei_proto::v1::{RemoveRequest, cluster_service_client::ClusterServiceClient};
+use hodei_proto::v1::RemoveRequest;
 
 use crate::{
     Global,
@@ -8,10 +8,10 @@ use crate::{
     output::{self, Format},
 };
 
-/// Remove a node for good. It hands over leadership first; its id is never used again.
+/// Remove a node permanently. It transfers leadership first; its id is never reused.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "The output of a job is on the node that its agent was connected to. If this node has the only copy of some output, the\ncommand changes nothing and ends with exit code 1.\n\nExample:\n  hodei-node cluster remove 3"
+    after_help = "The output of a job is on the node that its agent was connected to. If this node has the only copy of some output, the\ncommand changes nothing and exits with 1.\n\nExample:\n  hodei-node cluster remove 3"
 )]
 pub struct Args {
     /// The node's id, as `cluster status` shows it
@@ -24,16 +24,8 @@ pub struct Args {
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        let answer = global
-            .client()?
-            .write(|conn| {
-                let request = conn.request(RemoveRequest { node_id: self.id, lose_logs: self.lose_logs });
-                async move { ClusterServiceClient::new(conn.channel).remove(request).await }
-            })
-            .await?;
-        for warning in &answer.warnings {
-            output::note(format_args!("warning: {warning}"));
-        }
+        let answer = global.client()?.write(&RemoveRequest { node_id: self.id, lose_logs: self.lose_logs }).await?;
+        output::warn(&answer.warnings);
         if global.output != Format::Quiet {
             output::note(format_args!("node {} is removed", self.id));
         }

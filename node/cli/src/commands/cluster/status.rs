@@ -2,7 +2,7 @@
 
 use hodei_objects::json::Cluster;
 use hodei_objects::upgrade::waits_for;
-use hodei_proto::v1::{PendingUpgrade, StatusRequest, StatusResponse, cluster_service_client::ClusterServiceClient};
+use hodei_proto::v1::{PendingUpgrade, StatusRequest, StatusResponse};
 use serde::Serialize;
 
 use super::{nodes_quiet, nodes_table};
@@ -20,9 +20,9 @@ const FINALIZE: &str = "`hodei-node cluster upgrade finalize`";
 #[command(after_help = "Example:\n  hodei-node cluster status --output json")]
 pub struct Args {}
 
-struct Shown(StatusResponse);
+struct ClusterStatus(StatusResponse);
 
-impl Output for Shown {
+impl Output for ClusterStatus {
     fn table(&self) -> String {
         let status = &self.0;
         let leader = status.leader.map_or_else(|| "none known".to_owned(), |leader| format!("node {leader}"));
@@ -32,7 +32,7 @@ impl Output for Shown {
             status.term,
             status.answered_by,
             nodes_table(&status.nodes, status.leader),
-            status.upgrade.as_ref().map(|upgrade| format!("\n\n{}", told(upgrade))).unwrap_or_default(),
+            status.upgrade.as_ref().map(|upgrade| format!("\n\n{}", upgrade_text(upgrade))).unwrap_or_default(),
         )
     }
 
@@ -46,7 +46,7 @@ impl Output for Shown {
 }
 
 /// What an upgrade waits for.
-fn told(upgrade: &PendingUpgrade) -> String {
+fn upgrade_text(upgrade: &PendingUpgrade) -> String {
     let PendingUpgrade { feature_level, begun, off, old, never, due_in_ms } = upgrade;
     let waits = waits_for(off, old);
     if *begun {
@@ -55,7 +55,7 @@ fn told(upgrade: &PendingUpgrade) -> String {
     }
     let next = match (waits, due_in_ms) {
         (Some(waits), _) => format!("Finalization waits because {waits}."),
-        (None, Some(ms)) => format!("It will be finalized in {}, or now by {FINALIZE}.", about(*ms)),
+        (None, Some(ms)) => format!("It will be finalized in {}, or now by {FINALIZE}.", rounded_duration(*ms)),
         (None, None) => {
             let nodes: Vec<_> = never.iter().map(u64::to_string).collect();
             format!("Only {FINALIZE} finalizes it: `finalize_after` is `never` on node {}.", nodes.join(", "))
@@ -67,7 +67,7 @@ fn told(upgrade: &PendingUpgrade) -> String {
 }
 
 /// Rounded up, in the largest unit that fits.
-fn about(ms: u64) -> String {
+fn rounded_duration(ms: u64) -> String {
     let units = [("d", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1_000)];
     let (unit, length) = units.into_iter().find(|(_, length)| ms >= *length).unwrap_or(("s", 1_000));
     format!("{} {unit}", ms.div_ceil(length))
@@ -75,17 +75,9 @@ fn about(ms: u64) -> String {
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        let status = global
-            .client()?
-            .read(|conn| {
-                let request = conn.request(StatusRequest {});
-                async move { ClusterServiceClient::new(conn.channel).status(request).await }
-            })
-            .await?;
-        for warning in &status.warnings {
-            output::note(format_args!("warning: {warning}"));
-        }
-        output::print(global.output, &Shown(status))?;
+        let status = global.client()?.read(&StatusRequest {}).await?;
+        output::warn(&status.warnings);
+        output::print(global.output, &ClusterStatus(status))?;
         Ok(0)
     }
 }
@@ -114,7 +106,7 @@ mod tests {
                 "The upgrade to feature level 2 is being finalized. It waits because node 3 is off.".to_owned(),
             ),
         ] {
-            assert_eq!(told(&upgrade), expected);
+            assert_eq!(upgrade_text(&upgrade), expected);
         }
     }
 }

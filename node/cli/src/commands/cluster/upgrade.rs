@@ -4,20 +4,20 @@ mod finalize;
 
 use clap::Subcommand;
 
-use crate::{Global, exit::CommandResult};
+use crate::{Global, exit::CommandFuture};
 
 /// Upgrades of the cluster.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Example:\n  hodei-node cluster upgrade finalize")]
 pub enum Command {
-    /// Use the new release's features, and give up the way back to the previous release
+    /// Enable the new release's features; a downgrade is impossible afterwards
     Finalize(finalize::Args),
 }
 
 impl Command {
-    pub async fn run(self, global: &Global) -> CommandResult {
+    pub fn run(self, global: &Global) -> CommandFuture<'_> {
         match self {
-            Self::Finalize(args) => args.run(global).await,
+            Self::Finalize(args) => Box::pin(args.run(global)),
         }
     }
 }

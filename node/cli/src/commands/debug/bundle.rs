@@ -1,4 +1,4 @@
-//! `debug bundle`: asks each node for what it knows, and writes a tar file.
+//! `debug bundle`: collects a report from each node, and writes a tar file.
 
 use std::{
     fs::File,
@@ -8,27 +8,24 @@ use std::{
 };
 
 use hodei_objects::{clock, json};
-use hodei_proto::v1::{
-    GetNodeReportRequest, GetNodeReportResponse, GetQueueStatusRequest, StatusRequest, StatusResponse,
-    cluster_service_client::ClusterServiceClient, scheduler_service_client::SchedulerServiceClient,
-};
+use hodei_proto::v1::{GetNodeReportRequest, GetNodeReportResponse, GetQueueStatusRequest, StatusRequest};
 use tar::{Builder, Header};
 
 use crate::{
     Global,
-    commands::doctor::Found,
+    commands::doctor::Findings,
     exit::{CommandResult, Failure},
     output,
 };
 
-/// Write what helps to find a fault to one file.
+/// Write diagnostics to a tar file.
 ///
-/// It has the findings, the members, the queue and, of each node that answers, settings, metrics and the newest lines of the log.
-/// It has no keys, secrets, scripts or output of jobs. Names of jobs, people and machines are in it: read it before you send it.
+/// It contains the findings, the members, the queue, and the settings, metrics and recent log lines of each reachable node.
+/// It contains no keys, secrets, scripts or job output, but names of jobs, users and machines: read it before you share it.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  hodei-node debug bundle\n  hodei-node debug bundle fault.tar")]
 pub struct Args {
-    /// The file [default: hodei-debug-TIME.tar]
+    /// File to write [default: hodei-debug-TIME.tar]
     #[arg(value_name = "FILE")]
     file: Option<PathBuf>,
 }
@@ -36,20 +33,12 @@ pub struct Args {
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = global.client()?;
-        let status = client.read(|conn| {
-            let request = conn.request(StatusRequest {});
-            async move { ClusterServiceClient::new(conn.channel).status(request).await }
-        });
-        let status: StatusResponse = status.await?;
-        let queue = client.read(|conn| {
-            let request = conn.request(GetQueueStatusRequest { stale: true });
-            async move { SchedulerServiceClient::new(conn.channel).get_queue_status(request).await }
-        });
-        let queue = queue.await?;
+        let status = client.read(&StatusRequest {}).await?;
+        let queue = client.read(&GetQueueStatusRequest { stale: true }).await?;
         let mut parts = vec![
             ("cluster.json".to_owned(), pretty(json::Cluster::from(&status))),
             ("queue.json".to_owned(), pretty(json::Queue::from(&queue))),
-            ("findings.json".to_owned(), pretty(Found::ask(global).await?.findings)),
+            ("findings.json".to_owned(), pretty(Findings::ask(global).await?.findings)),
         ];
         for node in &status.nodes {
             match report(global, &node.address).await {
@@ -61,8 +50,8 @@ impl Args {
                         parts.push((format!("node-{}/{name}", node.id), text));
                     }
                 }
-                Ok(_) => output::note(format_args!("node {} is not at {}: it is left out", node.id, node.address)),
-                Err(failure) => output::note(format_args!("node {} is left out: {failure}", node.id)),
+                Ok(_) => output::note(format_args!("node {} was not found at {}: skipping it", node.id, node.address)),
+                Err(failure) => output::note(format_args!("skipping node {}: {failure}", node.id)),
             }
         }
         let name = || format!("hodei-debug-{}.tar", clock::unix_seconds()).into();
@@ -81,13 +70,7 @@ fn pretty(value: impl serde::Serialize) -> String {
 /// Asks the node at this address, and no other.
 async fn report(global: &Global, address: &str) -> Result<GetNodeReportResponse, Failure> {
     let one = Global { server: vec![address.to_owned()], ..with_identity(global)? };
-    let client = one.client()?;
-    client
-        .read(|conn| {
-            let request = conn.request(GetNodeReportRequest {});
-            async move { ClusterServiceClient::new(conn.channel).get_node_report(request).await }
-        })
-        .await
+    one.client()?.read(&GetNodeReportRequest {}).await
 }
 
 /// The same options with the identity that they lead to: other servers have no default.

@@ -1,23 +1,23 @@
-//! `debug …`: for those who look for a fault.
+//! `debug …`: diagnostics.
 
 mod bundle;
 
 use clap::Subcommand;
 
-use crate::{Global, exit::CommandResult};
+use crate::{Global, exit::CommandFuture};
 
-/// See the module.
+/// Collect diagnostics.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Example:\n  hodei-node debug bundle")]
 pub enum Command {
-    /// Write what helps to find a fault to one file, without secrets
+    /// Write diagnostics to a tar file, without secrets
     Bundle(bundle::Args),
 }
 
 impl Command {
-    pub async fn run(self, global: &Global) -> CommandResult {
+    pub fn run(self, global: &Global) -> CommandFuture<'_> {
         match self {
-            Self::Bundle(args) => args.run(global).await,
+            Self::Bundle(args) => Box::pin(args.run(global)),
         }
     }
 }

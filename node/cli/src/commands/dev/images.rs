@@ -3,7 +3,7 @@
 use std::{env, os::unix::net::UnixStream, path::Path, time::Duration};
 
 use hodei_client::{files::Files, pki::node_identity::Identity};
-use hodei_proto::v1::{ListPoolsRequest, provider_management_service_client::ProviderManagementServiceClient};
+use hodei_proto::v1::ListPoolsRequest;
 use hodei_providers::{
     Failure, Owner, WorkerLifecycle as _,
     docker::{self, Agent, Docker, Endpoint, Settings},
@@ -37,10 +37,7 @@ pub(super) async fn ready(client: &Client, agent: &Path) {
         output::note(format_args!("warning: jobs in images will fail: {}", failure.words));
     }
     let has_pool = || async {
-        let pools = client.read(|conn| {
-            let request = conn.request(ListPoolsRequest {});
-            async move { ProviderManagementServiceClient::new(conn.channel).list_pools(request).await }
-        });
+        let pools = client.read(&ListPoolsRequest {});
         pools.await.is_ok_and(|answer| !answer.pools.is_empty())
     };
     let made = async {

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use hodei_proto::v1::{GetAvailableWorkersRequest, scheduler_service_client::SchedulerServiceClient};
+use hodei_proto::v1::GetAvailableWorkersRequest;
 use hodei_state::ids::Role;
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -197,12 +197,7 @@ fn client(directory: &ClusterDirectory, addresses: &[String]) -> Result<Client, 
 
 /// How many workers take jobs.
 async fn workers(client: &Client) -> Result<usize, Failure> {
-    let answer = client
-        .read(|conn| {
-            let request = conn.request(GetAvailableWorkersRequest { stale: false, ..Default::default() });
-            async move { SchedulerServiceClient::new(conn.channel).get_available_workers(request).await }
-        })
-        .await?;
+    let answer = client.read(&GetAvailableWorkersRequest { stale: false, ..Default::default() }).await?;
     Ok(answer.workers.iter().filter(|worker| worker.state == "Ready" && worker.gateway.is_some()).count())
 }
 

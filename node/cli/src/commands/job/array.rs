@@ -1,14 +1,12 @@
-//! What the command line does for arrays beside what it does for any job.
+//! Job arrays: reading and sending their entries, and following their tasks.
 
 use std::{fs, io::Read as _, path::Path};
 
 use hodei_objects::jobfile::{Ids, encoding};
-use hodei_proto::v1::{
-    AddEntriesRequest, ArrayStatus, EntriesToCome, JobSpec, job_execution_service_client::JobExecutionServiceClient,
-};
+use hodei_proto::v1::{AddEntriesRequest, ArrayStatus, EntriesToCome, JobSpec};
 use sha2::{Digest as _, Sha256};
 
-use super::{get::get, merged::Merged, selector, wait::until_over};
+use super::{get::get, merged::MergedLogs, selector, wait::wait_until_ended};
 use crate::{
     client::Client,
     commands::progress::{self, Counts},
@@ -17,11 +15,11 @@ use crate::{
 };
 
 /// The most bytes of entries in one message.
-const MESSAGE: usize = 1 << 20;
+const MAX_MESSAGE_BYTES: usize = 1 << 20;
 /// The most bytes of a file with entries.
-const MOST: u64 = 64 << 20;
+const MAX_FILE_BYTES: u64 = 64 << 20;
 
-/// Reads the entries of an array: the lines of a file, or of standard input for `-`. Blank lines make no task. If
+/// Reads the entries of an array: the lines of a file, or of stdin for `-`. Blank lines make no task. If
 /// that leaves gaps, the ids are the numbers of the other lines.
 ///
 /// # Errors
@@ -31,9 +29,9 @@ pub fn read_entries(path: &Path) -> Result<(Vec<String>, Option<Ids>), Failure> 
     let cannot = |error: std::io::Error| Failure::bad_input(format!("cannot read {name}: {error}")).of("array.entries");
     let mut bytes = Vec::new();
     let read = if path.as_os_str() == "-" {
-        std::io::stdin().lock().take(MOST + 1).read_to_end(&mut bytes)
+        std::io::stdin().lock().take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)
     } else {
-        fs::File::open(path).and_then(|file| file.take(MOST + 1).read_to_end(&mut bytes))
+        fs::File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes))
     };
     read.map_err(cannot)?;
     let wrong = |problem: String| Failure::bad_input(format!("array.entries: {problem}")).of("array.entries");
@@ -44,7 +42,6 @@ pub fn read_entries(path: &Path) -> Result<(Vec<String>, Option<Ids>), Failure> 
     Ok((entries, ids))
 }
 
-/// The lines of a file with entries.
 struct Lines {
     entries: Vec<String>,
     ids: Option<Ids>,
@@ -53,7 +50,7 @@ struct Lines {
 
 impl Lines {
     fn of(bytes: &[u8]) -> Result<Self, String> {
-        if bytes.len() as u64 > MOST {
+        if bytes.len() as u64 > MAX_FILE_BYTES {
             return Err("expected at most 64 MiB".to_owned());
         }
         let mut text = encoding::decode(bytes).map_err(|bad| bad.to_string())?;
@@ -74,10 +71,10 @@ impl Lines {
     }
 }
 
-/// Takes the entries out of a spec if there are too many for one message. They follow with [`bring`].
+/// Takes the entries out of a spec if there are too many for one message. They follow with [`send_entries`].
 pub fn split_entries(spec: &mut JobSpec) -> Vec<String> {
     let Some(array) = &mut spec.array else { return Vec::new() };
-    if array.entries.iter().map(|entry| entry.len() + 4).sum::<usize>() <= MESSAGE {
+    if array.entries.iter().map(|entry| entry.len() + 4).sum::<usize>() <= MAX_MESSAGE_BYTES {
         return Vec::new();
     }
     let entries = std::mem::take(&mut array.entries);
@@ -89,22 +86,14 @@ pub fn split_entries(spec: &mut JobSpec) -> Vec<String> {
 }
 
 /// Brings the entries of a submitted array.
-///
-/// # Errors
-/// As for [`Client::write`].
-pub async fn bring(client: &Client, array: &str, entries: &[String]) -> Result<(), Failure> {
+pub async fn send_entries(client: &Client, array: &str, entries: &[String]) -> Result<(), Failure> {
     let (mut from, mut bytes) = (0, 0);
     for at in 0..=entries.len() {
-        let len = entries.get(at).map_or(MESSAGE, |entry| entry.len() + 4);
-        if bytes + len > MESSAGE && at > from {
+        let len = entries.get(at).map_or(MAX_MESSAGE_BYTES, |entry| entry.len() + 4);
+        if bytes + len > MAX_MESSAGE_BYTES && at > from {
             let first = u32::try_from(from).unwrap_or(u32::MAX);
             let message = AddEntriesRequest { array: selector(array), first, entries: entries[from..at].to_vec() };
-            client
-                .write(|conn| {
-                    let request = conn.request(message.clone());
-                    async move { JobExecutionServiceClient::new(conn.channel).add_entries(request).await }
-                })
-                .await?;
+            client.write(&message).await?;
             (from, bytes) = (at, 0);
         }
         bytes += len;
@@ -144,7 +133,7 @@ pub async fn progress(client: &Client, jobs: &[String]) -> Option<String> {
 /// A definite refusal, or the output cannot be written.
 pub async fn attend(client: &Client, id: &str) -> Result<hodei_proto::v1::Job, Failure> {
     let ids = [id.to_owned()];
-    let merged = Merged::following([id.to_owned()]);
+    let merged = MergedLogs::following([id.to_owned()]);
     let ended = tokio::select! {
         printed = merged.run(client) => printed,
         never = progress::show(|| progress(client, &ids)) => match never {},
@@ -152,8 +141,8 @@ pub async fn attend(client: &Client, id: &str) -> Result<hodei_proto::v1::Job, F
     output::clear_status();
     ended?;
     let job = get(client, id, false).await?;
-    let mut jobs = until_over(client, vec![job]).await?;
-    jobs.pop().ok_or_else(|| Failure::other("the node's answer names no job"))
+    let mut jobs = wait_until_ended(client, vec![job]).await?;
+    jobs.pop().ok_or_else(|| Failure::other("the node's response contains no job"))
 }
 
 #[cfg(test)]

@@ -6,8 +6,8 @@ use super::{
     follow::{Follower, OutputSelection},
     get::get,
     job_help,
-    run::{attend_output, stay},
-    session::{Part, Session, rules::Role, terminal},
+    run::{attend_output, run_session},
+    session::{InputMode, Session, rules::Role, terminal},
 };
 use crate::{
     Global,
@@ -15,10 +15,10 @@ use crate::{
     exit::{CommandResult, Failure},
 };
 
-/// Return to a job that has a terminal.
+/// Attach to the terminal of a running job.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Enter ~. cancels the job, and Enter ~d leaves it running.\n\nExample:\n  hodei-node job run -it -- bash\n  hodei-node job attach last"
+    after_help = "Enter ~. cancels the job, and Enter ~d detaches and leaves it running.\n\nExample:\n  hodei-node job run -it -- bash\n  hodei-node job attach last"
 )]
 pub struct Args {
     #[arg(value_name = "ID", help = job_help!())]
@@ -36,9 +36,9 @@ impl Args {
             return Err(Failure::bad_input(why).of("job"));
         };
         if std::env::var("HODEI_JOB_ID").is_ok_and(|own| own == id) {
-            return Err(Failure::bad_input("job: expected another one than that in which this command runs").of("job"));
+            return Err(Failure::bad_input("job: cannot attach to the job in which this command runs").of("job"));
         }
-        let mut session = Session::begin(Role::Guest, Part { input, tty: true }, Some(Signals::listen()?))?;
+        let mut session = Session::begin(Role::Guest, InputMode { input, tty: true }, Some(Signals::listen()?))?;
         // What the terminal showed last, such as a prompt.
         let tail = terminal::size().rows.max(1).into();
         let mut follower =
@@ -51,6 +51,6 @@ impl Args {
         }
         terminal::mute(!input);
         follower.follow();
-        stay(&client, &id, attend_output(&client, &mut follower, &id), session).await
+        run_session(&client, &id, attend_output(&client, &mut follower, &id), session).await
     }
 }

@@ -1,10 +1,10 @@
 //! `job cancel`.
 
 use hodei_objects::json::CancelledJob;
-use hodei_proto::v1::{CancelJobRequest, CancelJobResponse, job_execution_service_client::JobExecutionServiceClient};
+use hodei_proto::v1::{CancelJobRequest, CancelJobResponse};
 use serde::Serialize;
 
-use super::{selector, several::Jobs};
+use super::{selection::Jobs, selector};
 use crate::{
     Global,
     client::Client,
@@ -12,7 +12,7 @@ use crate::{
     output::Output,
 };
 
-/// Request that jobs be cancelled.
+/// Cancel jobs.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example:\n  hodei-node job cancel last --reason 'wrong branch'\n  hodei-node job list --label team=ci --state pending -o quiet | hodei-node job cancel -"
@@ -20,7 +20,7 @@ use crate::{
 pub struct Args {
     #[command(flatten)]
     jobs: Jobs,
-    /// The reason, which is kept with the job
+    /// Reason to record with the job
     #[arg(long, value_name = "TEXT", default_value = "")]
     reason: String,
 }
@@ -58,10 +58,5 @@ impl Args {
 /// As for [`Client::write`]; or the job has already ended.
 pub async fn cancel(client: &Client, job: &str, reason: &str) -> Result<CancelJobResponse, Failure> {
     let message = CancelJobRequest { job: selector(job), reason: reason.to_owned() };
-    client
-        .write(|conn| {
-            let request = conn.request(message.clone());
-            async move { JobExecutionServiceClient::new(conn.channel).cancel_job(request).await }
-        })
-        .await
+    client.write(&message).await
 }

@@ -1,4 +1,4 @@
-//! Says what is missing of the output that is printed, in the same way for every reader of logs.
+//! Reports missing output, in the same way for every log reader.
 
 use hodei_proto::v1::{AttemptLogEnd, LogNotice};
 
@@ -53,7 +53,7 @@ impl Completeness {
 /// Reports lines that the worker has lost. `front` names the job if there are several.
 pub fn tell_gap(front: &str, lost: u64) {
     match lost {
-        0 => output::note(format_args!("hodei: {front}output may be lost here; it is not known how much")),
+        0 => output::note(format_args!("hodei: {front}an unknown amount of output may be lost here")),
         1 => output::note(format_args!("hodei: {front}a line of output is lost here")),
         lines => output::note(format_args!("hodei: {front}{lines} lines of output are lost here")),
     }

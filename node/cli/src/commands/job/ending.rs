@@ -9,7 +9,6 @@ const COULD_NOT_START: u8 = 126;
 const NOT_FOUND: u8 = 127;
 pub const CANCELLED: u8 = 130;
 
-/// Whether the job has ended.
 pub fn is_over(job: &Job) -> bool {
     is_end(job.state())
 }

@@ -8,7 +8,7 @@ use tonic::Streaming;
 use super::{
     job_help, selector,
     session::{
-        Next, Part, Session, input,
+        InputMode, Session, SessionAction, input,
         rules::{Event, NOT_RUN, Role, Step},
         terminal,
     },
@@ -22,18 +22,18 @@ use crate::{
 };
 
 /// How many pieces of input may wait for the connection.
-const WAITING: usize = 64;
+const INPUT_QUEUE_LEN: usize = 64;
 
 /// Run a command inside a running job.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "The command has the job's user, directory, variables and limits, and ends with the job. The exit code is its own.\nWith -it, Enter ~. ends it.\n\nExample:\n  hodei-node job exec build -- ps aux\n  hodei-node job exec -it build -- bash"
+    after_help = "The command inherits the job's user, directory, environment and resource limits, and stops when the job ends.\n`job exec` exits with the command's exit code. With -it, Enter ~. stops the command.\n\nExample:\n  hodei-node job exec build -- ps aux\n  hodei-node job exec -it build -- bash"
 )]
 pub struct Args {
-    /// Pass standard input on
+    /// Forward stdin to the command
     #[arg(short, long)]
     interactive: bool,
-    /// With a terminal, as a shell needs it
+    /// Allocate a TTY, for example for a shell
     #[arg(short, long)]
     tty: bool,
     /// The number of a task, if the job is an array
@@ -62,7 +62,7 @@ impl Args {
         };
         let client = global.client()?;
         let (to_job, outputs) = input::open(&client, open).await?;
-        let part = Part { input: self.interactive, tty: self.tty };
+        let part = InputMode { input: self.interactive, tty: self.tty };
         let mut session = Session::begin(Role::Command, part, part.tty.then(Signals::listen).transpose()?)?;
         session.take_keys()?;
         let showing = show(outputs);
@@ -75,9 +75,9 @@ impl Args {
                     Err(why) => (session.on(Event::Lost), why),
                 },
                 Ok(place) = to_job.reserve(), if !waiting.is_empty() => place.send(TerminalInput { kind: waiting.pop_front() }),
-                next = session.next(waiting.len() < WAITING) => match next {
-                    Next::Send(message) => waiting.push_back(message),
-                    Next::Take(event, step) => {
+                next = session.next(waiting.len() < INPUT_QUEUE_LEN) => match next {
+                    SessionAction::Send(message) => waiting.push_back(message),
+                    SessionAction::Take(event, step) => {
                         if event == Event::Stop {
                             output::note("");
                         }

@@ -3,22 +3,18 @@
 mod follow;
 
 use hodei_objects::{jobfile::Constraint, json::Explanation};
-use hodei_proto::v1::{
-    GetSchedulingDecisionRequest, GetSchedulingDecisionResponse, PoolVerdict, Score, WorkerVerdict,
-    scheduler_service_client::SchedulerServiceClient,
-};
+use hodei_proto::v1::{GetSchedulingDecisionRequest, GetSchedulingDecisionResponse, PoolVerdict, Score, WorkerVerdict};
 use serde::Serialize;
 
 use super::{job_help, selector, show, task_of};
 use crate::{
     Global,
-    client::Client,
     commands::worker::set_aside_text,
-    exit::{CommandResult, Failure},
+    exit::CommandResult,
     output::{self, Output},
 };
 
-/// Show why a job waits, how each worker fits it and when it should start; or why it runs where it does.
+/// Explain why a job is pending, how each worker fits it and when it should start; or why its worker was chosen.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example:\n  hodei-node job explain nightly\n\nIn JSON, `standing` is pending, scheduled, running or ended; `blocker` is null or one of backoff, no_worker,\nnone_suits, too_small, draining, none_takes_jobs, set_aside, lacking, no_room, preempting, heartbeat, awaits_better,\navoids, making, not_made, held, needs,\ntasks_run, entries, limit, share, start_at; `start.kind` is now, after_backoff, by_timeouts or unknown; each worker has a `verdict`: fits, avoided,\nunheard, no_room, takes_none, set_aside, lacking, too_small, architecture or constraint."
@@ -29,7 +25,7 @@ pub struct Args {
     /// Only this task of an array, by its number
     #[arg(long, value_name = "N")]
     task: Option<u32>,
-    /// Explain it again whenever that changes, until the job has ended
+    /// Print each change of the explanation until the job ends
     #[arg(short, long)]
     follow: bool,
 }
@@ -44,35 +40,15 @@ impl Args {
                 () = output::reader_gone() => Ok(0),
             };
         }
-        let answer = explain(&client, request).await?;
-        output::print(global.output, &Explained(answer))?;
+        let answer = client.read(&request).await?;
+        output::print(global.output, &SchedulingDecision(answer))?;
         Ok(0)
     }
 }
 
-/// Asks the cluster about a job, or about a spec that is not submitted.
-///
-/// # Errors
-/// As for [`Client::read`].
-pub async fn explain(
-    client: &Client,
-    request: GetSchedulingDecisionRequest,
-) -> Result<GetSchedulingDecisionResponse, Failure> {
-    client
-        .read(|conn| {
-            let request = conn.request(request.clone());
-            async move {
-                let client = SchedulerServiceClient::new(conn.channel);
-                client.max_decoding_message_size(hodei_proto::MAX_MESSAGE).get_scheduling_decision(request).await
-            }
-        })
-        .await
-}
+pub struct SchedulingDecision(pub GetSchedulingDecisionResponse);
 
-/// An explanation as it is printed.
-pub struct Explained(pub GetSchedulingDecisionResponse);
-
-impl Output for Explained {
+impl Output for SchedulingDecision {
     fn table(&self) -> String {
         let answer = &self.0;
         let mut lines = Vec::new();
@@ -156,7 +132,6 @@ pub fn waits_for(answer: &GetSchedulingDecisionResponse) -> String {
     format!("{why} by {}{since}: {step}", made.provider)
 }
 
-/// A blocker in words.
 pub fn blocker_text(blocker: &str) -> &str {
     match blocker {
         "backoff" => "its next attempt is not due yet",
@@ -288,7 +263,7 @@ mod tests {
         let shown = |blocker: &str| {
             let mut answer = GetSchedulingDecisionResponse { blocker: blocker.to_owned(), ..Default::default() };
             answer.pools.push(pool.clone());
-            Explained(answer).table()
+            SchedulingDecision(answer).table()
         };
         assert!(shown("none_suits").contains("pool builders: has no workers for this image"));
         assert!(!shown("no_room").contains("builders"), "a worker suits");

@@ -5,10 +5,9 @@ use hodei_proto::v1::{Job, JobState};
 use super::{get::get, show, task_of, tasks};
 use crate::{client::Client, output};
 
-/// The most tasks that are named.
 const MAX_NAMED: usize = 5;
 
-/// Says on standard error which tasks have failed, with their entries. Says nothing for any other job.
+/// Says on stderr which tasks have failed, with their entries. Says nothing for any other job.
 pub async fn tell(client: &Client, job: &Job) {
     let Some(array) = job.array.as_ref().filter(|array| array.failed > 0) else { return };
     // The job has ended, so an outage must not change the exit code.

@@ -27,19 +27,16 @@ use crate::{
     output,
 };
 
-/// The pause before a broken stream is opened again.
-const RETRY: Duration = Duration::from_millis(100);
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 /// The pause before another server is asked for missing output.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const MISSING_OUTPUT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Without `follow`, so many streams may break in a row: enough for each node of a large cluster.
 const MAX_BREAKS: usize = 7;
 
 /// How many bytes to write at once.
-const AT_ONCE: usize = 256 << 10;
+const MAX_BUFFERED_BYTES: usize = 256 << 10;
 
-/// How following has ended.
-pub enum Followed {
-    /// The job has ended.
+pub enum FollowEnd {
     Ended(Box<Job>),
     /// Everything there is was printed; the job goes on.
     Printed,
@@ -50,11 +47,9 @@ pub enum Followed {
 /// Which part of a job's output to print.
 #[derive(Clone, Debug, Default)]
 pub struct OutputSelection {
-    /// The job's selector.
     pub job: String,
     /// The attempt; with `follow`, also the later ones. 0 means the newest attempt, and with `follow` all attempts.
     pub attempt: u32,
-    /// Go on until the job ends.
     pub follow: bool,
     /// Only the last entries of what there is, this many; 0: all.
     pub tail: u64,
@@ -103,32 +98,34 @@ impl<'a> Follower<'a> {
     ///
     /// # Errors
     /// A definite refusal; no server answers (only without `follow`); or the output cannot be written.
-    pub async fn run(&mut self) -> Result<Followed, Failure> {
+    pub async fn run(&mut self) -> Result<FollowEnd, Failure> {
         loop {
             let mut stream = match self.open().await {
                 Ok(stream) => stream,
                 Err(failure) if self.wanted.follow && failure.exit == code::UNREACHABLE => {
-                    self.tell(&failure.message);
-                    sleep(RETRY).await;
+                    output::note_reconnect(&mut self.told, &failure.message);
+                    sleep(RECONNECT_DELAY).await;
                     continue;
                 }
                 Err(failure) => return Err(failure),
             };
             match self.read(&mut stream).await? {
-                Step::Done(_) if self.completeness.is_lacking() && !self.wanted.follow => return Ok(Followed::Lacking),
+                Step::Done(_) if self.completeness.is_lacking() && !self.wanted.follow => {
+                    return Ok(FollowEnd::Lacking);
+                }
                 Step::Done(followed) => return Ok(followed),
                 Step::Missing => {
                     self.client.next_server();
-                    sleep(LOOK_AGAIN).await;
+                    sleep(MISSING_OUTPUT_RETRY_DELAY).await;
                 }
                 Step::Broken(why) => {
                     self.breaks += 1;
                     if self.breaks > MAX_BREAKS && !self.wanted.follow {
                         return Err(Failure::unreachable(why));
                     }
-                    self.tell(&why);
+                    output::note_reconnect(&mut self.told, &why);
                     self.client.next_server();
-                    sleep(RETRY).await;
+                    sleep(RECONNECT_DELAY).await;
                 }
             }
         }
@@ -172,7 +169,7 @@ impl<'a> Follower<'a> {
                 Ok(Some(LogEvent { kind: Some(kind) })) => kind,
                 Ok(Some(LogEvent { kind: None })) => continue,
                 Ok(None) if self.wanted.follow => return Ok(Step::Broken("the stream ended early".to_owned())),
-                Ok(None) => return Ok(Step::Done(Followed::Printed)),
+                Ok(None) => return Ok(Step::Done(FollowEnd::Printed)),
                 Err(status) if is_definite(&status) => return Err(Failure::from_status(&status)),
                 Err(status) => return Ok(Step::Broken(status.message().to_owned())),
             };
@@ -197,8 +194,8 @@ impl<'a> Follower<'a> {
                 }
                 Kind::Notice(notice) => self.completeness.notice("", &notice),
                 Kind::JobEnd(end) => {
-                    let job = end.job.ok_or_else(|| Failure::other("the node's answer is damaged"))?;
-                    return Ok(Step::Done(Followed::Ended(Box::new(job))));
+                    let job = end.job.ok_or_else(|| Failure::other("invalid response from the node"))?;
+                    return Ok(Step::Done(FollowEnd::Ended(Box::new(job))));
                 }
             }
         }
@@ -229,16 +226,10 @@ impl<'a> Follower<'a> {
         (self.next, self.breaks) = (self.next.max(log_entries::last_sequence(batch) + 1), 0);
         Ok(())
     }
-
-    fn tell(&mut self, why: &str) {
-        if !std::mem::replace(&mut self.told, true) {
-            output::note(format_args!("hodei: lost the connection ({why}); trying again"));
-        }
-    }
 }
 
 enum Step {
-    Done(Followed),
+    Done(FollowEnd),
     Broken(String),
     /// The next lines are on nodes that do not answer.
     Missing,
@@ -249,8 +240,7 @@ pub fn is_definite(status: &Status) -> bool {
     detail.is_some() && !matches!(status.code(), Code::Unavailable | Code::Internal | Code::DeadlineExceeded)
 }
 
-/// Standard output and standard error. If the reader of one of them is gone, its output is dropped, and the job goes
-/// on.
+/// stdout and stderr. If the reader of one of them is gone, its output is dropped, and the job keeps running.
 #[derive(Default)]
 struct Sinks {
     out: Vec<u8>,
@@ -272,7 +262,7 @@ impl Sinks {
     }
 
     fn are_full(&self) -> bool {
-        self.out.len() + self.err.len() >= AT_ONCE
+        self.out.len() + self.err.len() >= MAX_BUFFERED_BYTES
     }
 
     async fn flush(&mut self) -> Result<(), Failure> {

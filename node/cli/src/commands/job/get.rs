@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use hodei_proto::v1::{GetJobRequest, Job, job_execution_service_client::JobExecutionServiceClient};
+use hodei_proto::v1::{GetJobRequest, Job};
 use tokio::time::sleep;
 
-use super::{ending::is_over, selector, several::Jobs, show::One};
+use super::{ending::is_over, selection::Jobs, selector, show::JobDetails};
 use crate::{
     Global,
     client::Client,
@@ -13,12 +13,10 @@ use crate::{
     output,
 };
 
-/// The pause before another try.
-const RETRY: Duration = Duration::from_millis(100);
-/// How often to ask whether a task has started.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 const TASK_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Show jobs.
+/// Show the details of jobs.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example:\n  hodei-node job get last --output json\n\nEach of `attempts` has, in JSON: number, worker_id, session_id, fence, assigned_at, started_at, finished_at;\n`reason` {kind, …}; `ended_by` (result, declined, expiry, dead); `next` {kind, budget, not_before}, where kind is\nend, retry, put_back, spent or max_attempts; `taken_back` (drained, preempted, lacking) and `preempted_for`;\n`usage` {cpu_ms, peak_memory_mb}; and `choice`, why this worker was chosen."
@@ -26,7 +24,7 @@ const TASK_POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub struct Args {
     #[command(flatten)]
     jobs: Jobs,
-    /// Read what one node knows, without asking the others
+    /// Allow a stale read from one node, without a quorum
     #[arg(long)]
     stale: bool,
 }
@@ -35,26 +33,15 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = &global.client()?;
         let jobs = self.jobs.named(client).await?;
-        jobs.each(global.output, |job| async move { Ok(One(get(client, &job, self.stale).await?)) }).await
+        jobs.each(global.output, |job| async move { Ok(JobDetails(get(client, &job, self.stale).await?)) }).await
     }
 }
 
 /// The job that `text` names.
-///
-/// # Errors
-/// As for [`Client::read`]; or there is no such job.
 pub async fn get(client: &Client, text: &str, stale: bool) -> Result<Job, Failure> {
     let message = GetJobRequest { job: selector(text), stale };
-    let answer = client
-        .read(|conn| {
-            let request = conn.request(message.clone());
-            async move {
-                let limit = hodei_proto::MAX_MESSAGE;
-                JobExecutionServiceClient::new(conn.channel).max_decoding_message_size(limit).get_job(request).await
-            }
-        })
-        .await?;
-    answer.job.ok_or_else(|| Failure::other("the node's answer is damaged"))
+    let answer = client.read(&message).await?;
+    answer.job.ok_or_else(|| Failure::other("invalid response from the node"))
 }
 
 /// Whether this is a task without a job of its own. Its id is then `ARRAY[NUMBER]`.
@@ -64,10 +51,7 @@ pub fn is_unstarted_task(job: &Job) -> bool {
 
 /// The job that `text` names. Unlike [`get`], this waits through an outage, for commands that wait for the job anyway.
 /// It also waits until a task has a job.
-///
-/// # Errors
-/// A definite refusal; or there is no such job.
-pub async fn get_patiently(client: &Client, text: &str) -> Result<Job, Failure> {
+pub async fn get_with_retries(client: &Client, text: &str) -> Result<Job, Failure> {
     let (mut text, mut told) = (text.to_owned(), false);
     loop {
         match get(client, &text, false).await {
@@ -79,7 +63,7 @@ pub async fn get_patiently(client: &Client, text: &str) -> Result<Job, Failure> 
                 if !std::mem::replace(&mut told, true) {
                     output::note(format_args!("hodei: {failure}; trying again"));
                 }
-                sleep(RETRY).await;
+                sleep(RETRY_DELAY).await;
             }
             answer => return answer,
         }

@@ -1,10 +1,10 @@
 //! `job hold`.
 
 use hodei_objects::json::StartedJob;
-use hodei_proto::v1::{HoldJobRequest, pipeline_service_client::PipelineServiceClient};
+use hodei_proto::v1::HoldJobRequest;
 use serde::Serialize;
 
-use super::{selector, several::Jobs};
+use super::{selection::Jobs, selector};
 use crate::{
     Global,
     client::Client,
@@ -12,7 +12,7 @@ use crate::{
     output::Output,
 };
 
-/// Take jobs that wait out of the queue, until `job release` puts them back.
+/// Hold pending jobs: they do not start until `job release`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  hodei-node job hold nightly\n  hodei-node job release nightly")]
 pub struct Args {
@@ -49,11 +49,6 @@ impl Args {
 
 async fn hold(client: &Client, job: String) -> Result<StartedJob, Failure> {
     let message = HoldJobRequest { job: selector(&job) };
-    let answer = client
-        .write(|conn| {
-            let request = conn.request(message.clone());
-            async move { PipelineServiceClient::new(conn.channel).hold_job(request).await }
-        })
-        .await?;
+    let answer = client.write(&message).await?;
     Ok(StartedJob { id: answer.id, held: true })
 }

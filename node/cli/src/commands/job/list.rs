@@ -1,8 +1,8 @@
 //! `job list`.
 
-use hodei_proto::v1::{Job, JobState, ListJobsRequest, job_execution_service_client::JobExecutionServiceClient};
+use hodei_proto::v1::{Job, JobState, ListJobsRequest};
 
-use super::{options::Pair, show::Many};
+use super::{options::Pair, show::JobList};
 use crate::{
     Global,
     client::Client,
@@ -11,9 +11,9 @@ use crate::{
 };
 
 /// The most jobs that a node lists. A cluster keeps fewer.
-const MOST: u32 = 1_000_000;
+const MAX_JOBS: u32 = 1_000_000;
 
-/// Show jobs, newest first.
+/// List jobs, newest first.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  hodei-node job list --state running --label team=ci --limit 20")]
 pub struct Args {
@@ -24,9 +24,9 @@ pub struct Args {
     #[arg(long, value_name = "K=V")]
     label: Vec<Pair>,
     /// Show at most this many jobs
-    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=i64::from(MOST)))]
+    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_JOBS)))]
     limit: u32,
-    /// Read what one node knows, without asking the others
+    /// Allow a stale read from one node, without a quorum
     #[arg(long)]
     stale: bool,
 }
@@ -50,7 +50,7 @@ impl Args {
         let mut jobs = self.list(&global.client()?).await?;
         let are_more = jobs.len() > limit;
         jobs.truncate(limit);
-        output::print(global.output, &Many(jobs))?;
+        output::print(global.output, &JobList(jobs))?;
         if are_more {
             output::note_more(limit, "jobs");
         }
@@ -60,22 +60,13 @@ impl Args {
     /// Up to one job more than are shown: then there are more.
     async fn list(self, client: &Client) -> Result<Vec<Job>, Failure> {
         let states = self.state.iter().map(|state| (*state).into()).collect();
-        let limit = self.limit.saturating_add(1).min(MOST);
+        let limit = self.limit.saturating_add(1).min(MAX_JOBS);
         let mut message =
             ListJobsRequest { states, labels: Pair::map(self.label), limit, stale: self.stale, ..Default::default() };
         let limit = limit as usize;
         let mut jobs: Vec<Job> = Vec::new();
         loop {
-            let page = client
-                .read(|conn| {
-                    let request = conn.request(message.clone());
-                    async move {
-                        let limit = hodei_proto::MAX_MESSAGE;
-                        let client = JobExecutionServiceClient::new(conn.channel);
-                        client.max_decoding_message_size(limit).list_jobs(request).await
-                    }
-                })
-                .await?;
+            let page = client.read(&message).await?;
             jobs.extend(page.jobs);
             if page.next_page_token.is_empty() || jobs.len() >= limit {
                 jobs.truncate(limit);

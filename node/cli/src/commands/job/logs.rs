@@ -6,10 +6,10 @@ use hodei_proto::v1::{Job, MergeLogsRequest};
 use super::session::terminal::Window;
 use super::{
     ending::{exit_code, is_over},
-    follow::{Followed, Follower, OutputSelection},
-    get::{get, get_patiently, is_unstarted_task},
+    follow::{FollowEnd, Follower, OutputSelection},
+    get::{get, get_with_retries, is_unstarted_task},
     job_help,
-    merged::Merged,
+    merged::MergedLogs,
     selector, show, task_of,
 };
 use crate::{
@@ -23,7 +23,7 @@ use crate::{
 /// Show the output of a job's newest attempt, or with -f of all attempts until the job ends.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "With several jobs, whole lines have the name of their job in front. With -f, the exit code is that of the first job that fails.\n--output json prints one object a line: job_id, name, attempt, timestamp, stream, line.\n\nExample:\n  hodei-node job logs last -f --tail 100\n  hodei-node job logs last --attempt 1\n  hodei-node job logs -f build test lint\n  hodei-node job logs --pipeline nightly --since 1d --grep 'error.*disk'"
+    after_help = "With several jobs, each line is prefixed with its job's name. With -f, the exit code is that of the first job that fails.\n--output json prints one object per line: job_id, name, attempt, timestamp, stream, line.\n\nExample:\n  hodei-node job logs last -f --tail 100\n  hodei-node job logs last --attempt 1\n  hodei-node job logs -f build test lint\n  hodei-node job logs --pipeline nightly --since 1d --grep 'error.*disk'"
 )]
 pub struct Args {
     #[arg(value_name = "ID", help = job_help!(), required_unless_present_any = ["label", "pipeline"])]
@@ -34,25 +34,25 @@ pub struct Args {
     /// All jobs of this pipeline
     #[arg(long, value_name = "PIPELINE")]
     pipeline: Option<String>,
-    /// Only lines that match this regular expression. Of a line above 512 KiB, only the parts that match
+    /// Only lines that match this regular expression. Of a line longer than 512 KiB, only the matching parts
     #[arg(long, value_name = "REGEX")]
     grep: Option<String>,
-    /// Only standard output, or only standard error
+    /// Only this stream
     #[arg(long, value_name = "STREAM", value_parser = ["stdout", "stderr"])]
     stream: Option<String>,
     /// Show the time of each line
     #[arg(long)]
     timestamps: bool,
-    /// Only this task of an array, by its number. Without it, the output of all tasks is shown, with their numbers in front
+    /// Only this task of an array, by its number. By default, all tasks are shown, each line prefixed with the task's number
     #[arg(long, value_name = "N")]
     task: Option<u32>,
-    /// Go on until the job ends, and exit with its exit code
+    /// Follow the output until the job ends, and exit with its exit code
     #[arg(short, long)]
     follow: bool,
     /// Show this attempt (1, 2, 3 …) of one job; with -f, also the later ones
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     attempt: Option<u32>,
-    /// Begin with the last N lines of each job; with --grep or --stream, of those that match
+    /// Start with the last N lines of each job; with --grep or --stream, the last N matching lines
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     tail: Option<u64>,
     /// Only lines since this time: a duration ago (10m) or a date (RFC 3339)
@@ -91,7 +91,7 @@ impl Args {
         }
         // Find the job only once: after a reconnect, `last` or a name may mean another job.
         let named = task_of(job, self.task);
-        let job = if self.follow { get_patiently(&client, &named).await } else { get(&client, &named, false).await };
+        let job = if self.follow { get_with_retries(&client, &named).await } else { get(&client, &named, false).await };
         let job = job?;
         if job.array.is_some() {
             return self.merge(&client, is_json).await;
@@ -101,7 +101,7 @@ impl Args {
             return Ok(if self.follow { exit_code(&job) } else { 0 });
         }
         if self.follow && is_over(&job) && self.attempt > Some(job.attempt) {
-            return Err(never_comes(&job, self.attempt.unwrap_or_default()));
+            return Err(no_such_attempt(&job, self.attempt.unwrap_or_default()));
         }
         let wanted = OutputSelection {
             job: job.id.clone(),
@@ -114,16 +114,16 @@ impl Args {
         let followed = Follower::new(&client, wanted).run().await?;
         drop(window);
         let said = match &followed {
-            Followed::Ended(job) if self.follow => show::beside_output(job.reason.as_ref()),
+            FollowEnd::Ended(job) if self.follow => show::beside_output(job.reason.as_ref()),
             _ => beside(&job, self.attempt),
         };
         if let Some(said) = said {
             output::note(format_args!("hodei: {said}"));
         }
         match followed {
-            Followed::Ended(job) if self.follow => Ok(exit_code(&job)),
-            Followed::Ended(_) | Followed::Printed => Ok(0),
-            Followed::Lacking => Ok(code::UNREACHABLE),
+            FollowEnd::Ended(job) if self.follow => Ok(exit_code(&job)),
+            FollowEnd::Ended(_) | FollowEnd::Printed => Ok(0),
+            FollowEnd::Lacking => Ok(code::UNREACHABLE),
         }
     }
 }
@@ -154,11 +154,11 @@ impl Args {
                 return Err(Failure::bad_input("attempt: expected one job or task").of("attempt"));
             }
             (Some(attempt), Some(job)) if attempt > job.attempt && (!self.follow || is_over(job)) => {
-                return Err(never_comes(job, attempt));
+                return Err(no_such_attempt(job, attempt));
             }
             _ => {}
         }
-        if !(Merged { wanted, is_bare, timestamps: self.timestamps, is_json }).run(client).await? {
+        if !(MergedLogs { wanted, is_bare, timestamps: self.timestamps, is_json }).run(client).await? {
             return Ok(code::UNREACHABLE);
         }
         if !self.follow {
@@ -182,12 +182,14 @@ fn beside(job: &Job, attempt: Option<u32>) -> Option<String> {
     match job.attempts.iter().find(|one| one.number == number) {
         Some(attempt) => show::beside_output(attempt.reason.as_ref()),
         None if is_over(job) => show::beside_output(job.reason.as_ref()),
-        None => Some(format!("the job waits and has no output yet (`hodei-node job explain {}` says why)", job.id)),
+        None => {
+            Some(format!("the job is pending and has no output yet (`hodei-node job explain {}` says why)", job.id))
+        }
     }
 }
 
 /// The failure if the user wants a later attempt than there is or will be.
-fn never_comes(job: &Job, attempt: u32) -> Failure {
+fn no_such_attempt(job: &Job, attempt: u32) -> Failure {
     let message = format!("job {} has no attempt {attempt}: its newest is {}", job.id, job.attempt);
     Failure::other(message).coded(error::code::UNKNOWN_ATTEMPT)
 }

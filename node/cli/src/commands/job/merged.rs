@@ -23,12 +23,10 @@ use crate::{
     output,
 };
 
-/// The pause before a broken stream is opened again.
-const RETRY: Duration = Duration::from_millis(100);
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
-/// Prints the output of jobs.
 #[derive(Default)]
-pub struct Merged {
+pub struct MergedLogs {
     /// Whose output, and which lines of it.
     pub wanted: MergeLogsRequest,
     /// Whether lines have no name in front, because there is only one job.
@@ -39,14 +37,12 @@ pub struct Merged {
     pub is_json: bool,
 }
 
-/// What was printed of one job.
 #[derive(Default)]
-struct Printed {
+struct JobPrinter {
     job_id: String,
-    /// The name of the job.
     name: String,
     /// What stands before each line.
-    front: String,
+    prefix: String,
     timestamps: bool,
     is_json: bool,
     attempt: u32,
@@ -55,7 +51,7 @@ struct Printed {
     unfinished: [(Vec<u8>, i64); 2],
 }
 
-impl Merged {
+impl MergedLogs {
     /// The output of these jobs until they have ended.
     #[must_use]
     pub fn following(ids: impl IntoIterator<Item = String>) -> Self {
@@ -70,7 +66,7 @@ impl Merged {
     pub async fn run(self, client: &Client) -> Result<bool, Failure> {
         let (mut message, follow) = (self.wanted.clone(), self.wanted.follow);
         let mut completeness = Completeness::default();
-        let mut printed: BTreeMap<String, Printed> = BTreeMap::new();
+        let mut printed: BTreeMap<String, JobPrinter> = BTreeMap::new();
         let mut is_told = false;
         loop {
             let opened = client
@@ -92,7 +88,7 @@ impl Merged {
                             self.print(&mut printed, &mut completeness, log)?;
                         }
                         Ok(None) => {
-                            printed.values_mut().try_for_each(Printed::finish_lines)?;
+                            printed.values_mut().try_for_each(JobPrinter::finish_lines)?;
                             return Ok(!completeness.is_lacking());
                         }
                         Err(status) if is_definite(&status) || !follow => {
@@ -104,38 +100,36 @@ impl Merged {
                 Err(failure) if follow && failure.exit == code::UNREACHABLE => failure.message,
                 Err(failure) => return Err(failure),
             };
-            if !std::mem::replace(&mut is_told, true) {
-                output::note(format_args!("hodei: lost the connection ({why}); trying again"));
-            }
+            output::note_reconnect(&mut is_told, &why);
             client.next_server();
-            sleep(RETRY).await;
+            sleep(RECONNECT_DELAY).await;
         }
     }
 
     fn print(
         &self,
-        printed: &mut BTreeMap<String, Printed>,
+        printed: &mut BTreeMap<String, JobPrinter>,
         completeness: &mut Completeness,
         log: MergedLog,
     ) -> Result<(), Failure> {
         let MergedLog { job_id, name, event } = log;
         match event.and_then(|event| event.kind) {
             Some(Kind::Batch(batch)) => {
-                let front = if self.is_bare { String::new() } else { format!("{name} | ") };
+                let prefix = if self.is_bare { String::new() } else { format!("{name} | ") };
                 let (timestamps, is_json) = (self.timestamps, self.is_json);
-                let new = |id: &String| Printed {
+                let new = |id: &String| JobPrinter {
                     job_id: id.clone(),
                     name,
-                    front,
+                    prefix,
                     timestamps,
                     is_json,
-                    ..Printed::default()
+                    ..JobPrinter::default()
                 };
                 printed.entry(job_id).or_insert_with_key(new).add(&batch)
             }
             Some(Kind::AttemptEnd(end)) => {
                 completeness.attempt_end(&name, &end);
-                printed.get_mut(&job_id).map_or(Ok(()), Printed::finish_lines)
+                printed.get_mut(&job_id).map_or(Ok(()), JobPrinter::finish_lines)
             }
             Some(Kind::Notice(notice)) => {
                 completeness.notice(&format!("{name}: "), &notice);
@@ -153,7 +147,7 @@ fn time(at: i64) -> Option<String> {
     Some(format!("{second}.{part:0<3}Z"))
 }
 
-impl Printed {
+impl JobPrinter {
     /// Prints the lines that a batch completes, unless they were printed before.
     fn add(&mut self, batch: &LogBatch) -> Result<(), Failure> {
         let attempt = batch.attempt.as_ref().map_or(self.attempt, |attempt| attempt.attempt);
@@ -206,7 +200,7 @@ impl Printed {
             text.extend_from_slice(object.to_string().as_bytes());
         } else {
             let time = self.timestamps.then(|| time(*at)).flatten().map(|time| format!("{time} "));
-            for part in [time.unwrap_or_default().as_bytes(), self.front.as_bytes(), line] {
+            for part in [time.unwrap_or_default().as_bytes(), self.prefix.as_bytes(), line] {
                 text.extend_from_slice(part);
             }
         }

@@ -20,8 +20,8 @@ mod release;
 mod retry;
 pub mod run;
 mod schema;
+mod selection;
 mod session;
-mod several;
 pub mod show;
 pub mod submit;
 mod tasks;
@@ -33,9 +33,9 @@ pub use self::show::reason_text;
 
 use hodei_proto::v1::JobSelector;
 
-use crate::{Global, exit::CommandResult};
+use crate::{Global, exit::CommandFuture};
 
-/// Jobs.
+/// Run and manage jobs.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Example:\n  hodei-node job run -- echo hello")]
 pub enum Command {
@@ -43,29 +43,29 @@ pub enum Command {
     Run(Box<run::Args>),
     /// Submit a job
     Submit(Box<submit::Args>),
-    /// Show jobs, newest first
+    /// List jobs, newest first
     List(list::Args),
-    /// Show jobs
+    /// Show the details of jobs
     Get(get::Args),
-    /// Show the tasks of an array
+    /// List the tasks of an array
     Tasks(tasks::Args),
     /// Show a job's output
     Logs(logs::Args),
     /// Run a command inside a running job
     Exec(exec::Args),
-    /// Return to a job that has a terminal
+    /// Attach to the terminal of a running job
     Attach(attach::Args),
-    /// Request that jobs be cancelled
+    /// Cancel jobs
     Cancel(cancel::Args),
-    /// Show why a job waits, or why it runs where it does
+    /// Explain why a job is pending, or why its worker was chosen
     Explain(explain::Args),
-    /// Change the priority of a job that has not ended
+    /// Change the priority of an unfinished job
     Priority(priority::Args),
-    /// Take jobs that wait out of the queue
+    /// Hold pending jobs so that they do not start
     Hold(hold::Args),
-    /// Start held jobs
+    /// Release held jobs
     Release(release::Args),
-    /// Run jobs again that have ended, as new jobs
+    /// Retry finished jobs as new jobs
     Retry(retry::Args),
     /// Wait until jobs have ended
     Wait(wait::Args),
@@ -74,24 +74,24 @@ pub enum Command {
 }
 
 impl Command {
-    pub async fn run(self, global: &Global) -> CommandResult {
+    pub fn run(self, global: &Global) -> CommandFuture<'_> {
         match self {
-            Self::Run(args) => args.run(global).await,
-            Self::Submit(args) => args.run(global).await,
-            Self::List(args) => args.run(global).await,
-            Self::Get(args) => args.run(global).await,
-            Self::Tasks(args) => args.run(global).await,
-            Self::Logs(args) => args.run(global).await,
-            Self::Exec(args) => args.run(global).await,
-            Self::Attach(args) => args.run(global).await,
-            Self::Cancel(args) => args.run(global).await,
-            Self::Explain(args) => args.run(global).await,
-            Self::Priority(args) => args.run(global).await,
-            Self::Hold(args) => args.run(global).await,
-            Self::Release(args) => args.run(global).await,
-            Self::Retry(args) => args.run(global).await,
-            Self::Wait(args) => args.run(global).await,
-            Self::Schema(args) => args.run(),
+            Self::Run(args) => Box::pin(args.run(global)),
+            Self::Submit(args) => Box::pin(args.run(global)),
+            Self::List(args) => Box::pin(args.run(global)),
+            Self::Get(args) => Box::pin(args.run(global)),
+            Self::Tasks(args) => Box::pin(args.run(global)),
+            Self::Logs(args) => Box::pin(args.run(global)),
+            Self::Exec(args) => Box::pin(args.run(global)),
+            Self::Attach(args) => Box::pin(args.run(global)),
+            Self::Cancel(args) => Box::pin(args.run(global)),
+            Self::Explain(args) => Box::pin(args.run(global)),
+            Self::Priority(args) => Box::pin(args.run(global)),
+            Self::Hold(args) => Box::pin(args.run(global)),
+            Self::Release(args) => Box::pin(args.run(global)),
+            Self::Retry(args) => Box::pin(args.run(global)),
+            Self::Wait(args) => Box::pin(args.run(global)),
+            Self::Schema(args) => Box::pin(async move { args.run() }),
         }
     }
 }
@@ -109,7 +109,7 @@ fn task_of(job: &str, task: Option<u32>) -> String {
 /// The help of every argument that names a job.
 macro_rules! job_help {
     () => {
-        "A job's id, its name (the newest), at least four of its last hex digits, or `last`"
+        "Job id, at least its last four hex digits, job name (selects the newest), or `last`"
     };
 }
 use job_help;

@@ -1,4 +1,4 @@
-//! Makes the submission of a job from flags and a job file.
+//! Builds a job submission from flags and a job file.
 
 use std::{
     collections::BTreeMap,
@@ -52,7 +52,7 @@ impl Pair {
 /// The options of a job, beside its command.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// A name by which to find the job
+    /// Name of the job
     #[arg(long)]
     name: Option<String>,
     /// An environment variable of the job; may be repeated
@@ -73,19 +73,19 @@ pub struct Options {
     /// The worker's architecture, for example x86_64
     #[arg(long, value_name = "ARCH")]
     architecture: Option<String>,
-    /// Run in a container of this image, on a worker that the cluster makes for it
+    /// Run in a container of this image, on a worker that the cluster provisions for it
     #[arg(long, value_name = "IMAGE")]
     image: Option<String>,
     /// Run on a worker of this pool
     #[arg(long, value_name = "POOL")]
     pool: Option<String>,
-    /// A condition for the worker, for example label.zone=a, kernel>=5.10 or 'label.ssd exists'; may be repeated
+    /// A constraint on the worker, for example label.zone=a, kernel>=5.10 or 'label.ssd exists'; may be repeated
     #[arg(long, value_name = "CONSTRAINT")]
     constraint: Vec<Constraint>,
-    /// Prefer workers that meet this condition, with a weight: label.zone=a:10; may be repeated
+    /// Prefer workers that meet this constraint, with a weight: label.zone=a:10; may be repeated
     #[arg(long, value_name = "CONSTRAINT:WEIGHT", allow_hyphen_values = true)]
     prefer: Vec<Preference>,
-    /// End the job if it runs longer than this
+    /// Stop the job if it runs longer than this
     #[arg(long, value_name = "TIME", value_parser = duration)]
     timeout: Option<Duration>,
     /// Jobs with a higher priority start first
@@ -97,40 +97,40 @@ pub struct Options {
     /// How long its worker may be unreachable before the attempt counts as lost (default 2m, at least 5s)
     #[arg(long, value_name = "TIME", value_parser = duration)]
     lost_after: Option<Duration>,
-    /// If the same key is used again with the same content, no new job is made
+    /// Repeating a submission with the same key and content creates no second job
     #[arg(long, value_name = "KEY")]
     idempotency_key: Option<String>,
-    /// At most this many attempts, whatever the reasons
+    /// Maximum number of attempts, for all causes together
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     max_attempts: Option<u32>,
-    /// Try again this many times if the job itself fails (default 0)
+    /// Number of retries if the job itself fails (default 0)
     #[arg(long, visible_alias = "retries", value_name = "N")]
     retry_failure: Option<u32>,
-    /// Try a failed job again only after these exit codes (128+n for a signal); default: all but 0
+    /// Retry a failed job only after these exit codes (128+n for a signal); default: all but 0
     #[arg(long, value_name = "CODE[,CODE]", value_delimiter = ',', value_parser = exit_code)]
     retry_exit_codes: Vec<i32>,
-    /// Try again this many times if the job runs out of time (default 0)
+    /// Number of retries if the job times out (default 0)
     #[arg(long, value_name = "N")]
     retry_timeout: Option<u32>,
-    /// Try again this many times if the infrastructure loses the job (default 3)
+    /// Number of retries after infrastructure failures (default 3)
     #[arg(long, value_name = "N")]
     retry_infrastructure: Option<u32>,
-    /// Wait this long before the second attempt, and twice as long before each further one (default 1s)
+    /// Backoff before the first retry; it doubles for each further one (default 1s)
     #[arg(long, value_name = "TIME", value_parser = duration)]
     retry_backoff: Option<Duration>,
-    /// Never wait longer than this between two attempts (default 1m)
+    /// Maximum backoff between attempts (default 1m)
     #[arg(long, value_name = "TIME", value_parser = duration)]
     retry_backoff_max: Option<Duration>,
-    /// Allow the job to be ended, and tried again, to make room for a job of higher priority
+    /// Allow a job of higher priority to preempt this one, which is then retried
     #[arg(long)]
     preemptible: bool,
-    /// How often the job may be ended to make room (default 3)
+    /// How many times the job may be preempted (default 3)
     #[arg(long, value_name = "N", requires = "preemptible")]
     retry_preemption: Option<u32>,
     /// Time between SIGTERM and SIGKILL (default 10s)
     #[arg(long, value_name = "TIME", value_parser = duration)]
     grace_period: Option<Duration>,
-    /// A secret for the job: as JSON on its standard input, or in a variable; may be repeated
+    /// A secret for the job: as JSON on its stdin, or in an environment variable; may be repeated
     #[arg(long, value_name = "NAME[=VARIABLE]")]
     secret: Vec<String>,
     /// Directory in which the job runs (default: a private directory)
@@ -139,34 +139,34 @@ pub struct Options {
     /// Run as this user of the worker's machine; the agent must run as root
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
-    /// Run a task for each of these numbers, which it finds in HODEI_TASK_ID: 1-1000, 0-90:10, 1,5,7 or 1-1000%50
+    /// Run a task for each of these numbers, passed in HODEI_TASK_ID: 1-1000, 0-90:10, 1,5,7 or 1-1000%50
     #[arg(long, value_name = "IDS", value_parser = ids, conflicts_with = "entries")]
     array: Option<Ids>,
-    /// Run a task for each line of this file, which it finds in HODEI_ENTRY; `-` reads standard input
+    /// Run a task for each line of this file, passed in HODEI_ENTRY; `-` reads stdin
     #[arg(long, value_name = "FILE")]
     entries: Option<PathBuf>,
-    /// Run at most this many tasks at once
+    /// Maximum number of concurrent tasks
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     max_parallel: Option<u32>,
-    /// After so many failures, cancel the other tasks
+    /// Cancel the remaining tasks after this many failures
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     max_fails: Option<u32>,
     /// Start when this job has ended: its id, its name or its last digits; may be repeated
     #[arg(long, value_name = "JOB")]
     depends_on: Vec<String>,
-    /// How the jobs of --depends-on have to end; otherwise the new one is skipped
+    /// Required outcome of the --depends-on jobs; otherwise this job is skipped
     #[arg(long = "if", value_name = "HOW", value_parser = ["success", "failure", "always"])]
     run_if: Option<String>,
-    /// The queue that the job is in
+    /// Queue to submit the job to
     #[arg(long, value_name = "NAME")]
     queue: Option<String>,
-    /// Count the job by this limit: one at a time runs, unless `limit put` says otherwise; may be repeated
+    /// Apply this concurrency limit, which is 1 unless set by `limit put`; may be repeated
     #[arg(long, value_name = "NAME")]
     limit: Vec<String>,
     /// Do not start the job before this time: 2027-03-28T02:30:00+01:00, or 2h from now
     #[arg(long, value_name = "TIME", value_parser = start_at)]
     start_at: Option<Instant>,
-    /// End the job if it has not started so long after it could; 0s: it needs a free worker at once
+    /// End the job if it has not started this long after it became eligible; 0s requires a free worker immediately
     #[arg(long, value_name = "TIME", value_parser = duration)]
     start_within: Option<Duration>,
 }
@@ -187,17 +187,14 @@ fn exit_code(text: &str) -> Result<i32, &'static str> {
     text.trim().parse().map_err(|_| "expected exit codes from 1 to 255 with single commas between them, such as 75,100")
 }
 
-/// Reads a number of cores.
 pub fn cores(text: &str) -> Result<Cores, units::BadUnit> {
     units::cores_millis(text).map(Cores)
 }
 
-/// Reads a size.
 pub fn size(text: &str) -> Result<Size, units::BadUnit> {
     units::size_mb(text).map(Size)
 }
 
-/// Reads a duration.
 pub fn duration(text: &str) -> Result<Duration, units::BadUnit> {
     units::duration_ms(text).map(Duration)
 }
@@ -205,9 +202,6 @@ pub fn duration(text: &str) -> Result<Duration, units::BadUnit> {
 impl Options {
     /// Makes a submission from the file and the flags, which override the file. Checks it here already, so that bad
     /// input is reported even if no server can be reached.
-    ///
-    /// # Errors
-    /// Bad input.
     pub fn submission(self, file: JobFile, command: Vec<String>) -> Result<QueueJobRequest, Failure> {
         let run_if = self.run_if.clone();
         let mut file = self.apply(file)?;
@@ -294,16 +288,14 @@ impl Options {
             array.max_parallel = self.max_parallel.unwrap_or(array.max_parallel);
             array.max_fails = self.max_fails.unwrap_or(array.max_fails);
         } else if self.max_parallel.or(self.max_fails).is_some() {
-            return Err(Failure::bad_input(
-                "array: expected --array or --entries beside --max-parallel and --max-fails",
-            )
-            .of("array"));
+            return Err(Failure::bad_input("array: expected --array or --entries with --max-parallel or --max-fails")
+                .of("array"));
         }
         Ok(file)
     }
 }
 
-/// Reads a job file; `-` is standard input.
+/// Reads a job file; `-` is stdin.
 ///
 /// # Errors
 /// Bad input, named by file and field.
@@ -312,7 +304,7 @@ pub fn read_file(path: &PathBuf) -> Result<JobFile, Failure> {
     jobfile::parse(&text).map_err(|bad| bad_file(&bad, format!("{name}: {bad}")))
 }
 
-/// Reads the text of a file for a `what`, and returns it with the name of the file. `-` is standard input.
+/// Reads the text of a file for a `what`, and returns it with the name of the file. `-` is stdin.
 ///
 /// # Errors
 /// The file cannot be read, is too large or is no text.

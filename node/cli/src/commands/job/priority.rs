@@ -1,11 +1,11 @@
 //! `job priority`.
 
-use hodei_proto::v1::{SetPriorityRequest, job_execution_service_client::JobExecutionServiceClient};
+use hodei_proto::v1::SetPriorityRequest;
 
 use super::{job_help, selector};
-use crate::{Global, commands::provider::state::done, exit::CommandResult};
+use crate::{Global, exit::CommandResult, output};
 
-/// Change the priority of a job that has not ended. One that runs keeps its worker.
+/// Change the priority of an unfinished job. A running job keeps its worker.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  hodei-node job priority nightly 10")]
 pub struct Args {
@@ -18,13 +18,12 @@ pub struct Args {
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        let answer = global
-            .client()?
-            .write(|conn| {
-                let request = conn.request(SetPriorityRequest { job: selector(&self.job), priority: self.priority });
-                async move { JobExecutionServiceClient::new(conn.channel).set_priority(request).await }
-            })
-            .await?;
-        done(global, answer.id, if answer.changed { "has the new priority" } else { "had this priority already" })
+        let answer =
+            global.client()?.write(&SetPriorityRequest { job: selector(&self.job), priority: self.priority }).await?;
+        output::print_done(
+            global.output,
+            &answer.id,
+            if answer.changed { "has the new priority" } else { "had this priority already" },
+        )
     }
 }

@@ -1,10 +1,10 @@
 //! `job release`.
 
 use hodei_objects::json::StartedJob;
-use hodei_proto::v1::{StartJobRequest, StartRestoredRequest, pipeline_service_client::PipelineServiceClient};
+use hodei_proto::v1::{StartJobRequest, StartRestoredRequest};
 use uuid::Uuid;
 
-use super::{job_help, selector, several::Jobs};
+use super::{job_help, selection::Jobs, selector};
 use crate::{
     Global,
     client::Client,
@@ -12,7 +12,7 @@ use crate::{
     output,
 };
 
-/// Start held jobs: put them into the queue, behind the jobs that are there.
+/// Release held jobs to the end of the queue.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example:\n  hodei-node job submit --hold --name deploy -- /srv/deploy.sh\n  hodei-node job release deploy"
@@ -22,7 +22,7 @@ pub struct Args {
         value_name = "ID",
         required_unless_present = "restored",
         conflicts_with = "restored",
-        help = concat!(job_help!(), "; may be repeated. `-` reads ids from standard input, one a line")
+        help = concat!(job_help!(), "; may be repeated. `-` reads ids from stdin, one per line")
     )]
     jobs: Vec<String>,
     /// Only this task of an array, by its number
@@ -48,12 +48,7 @@ impl Args {
 async fn release_restored(client: &Client) -> CommandResult {
     let mut all = 0;
     loop {
-        let answer = client
-            .write(|conn| {
-                let request = conn.request(StartRestoredRequest {});
-                async move { PipelineServiceClient::new(conn.channel).start_restored(request).await }
-            })
-            .await?;
+        let answer = client.write(&StartRestoredRequest {}).await?;
         all += answer.started;
         if answer.left == 0 {
             output::note(format_args!("{all} jobs are started"));
@@ -66,11 +61,6 @@ async fn release_restored(client: &Client) -> CommandResult {
 async fn release(client: &Client, job: String) -> Result<StartedJob, Failure> {
     let id = Uuid::now_v7().to_string();
     let message = StartJobRequest { id, job: selector(&job), ..StartJobRequest::default() };
-    let answer = client
-        .write(|conn| {
-            let request = conn.request(message.clone());
-            async move { PipelineServiceClient::new(conn.channel).start_job(request).await }
-        })
-        .await?;
+    let answer = client.write(&message).await?;
     Ok(StartedJob { id: answer.id, held: false })
 }

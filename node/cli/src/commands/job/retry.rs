@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use hodei_objects::{jobfile::Size, json::RetriedJob};
-use hodei_proto::v1::{RetryJobRequest, job_execution_service_client::JobExecutionServiceClient};
+use hodei_proto::v1::RetryJobRequest;
 use serde::Serialize;
 use tokio::sync::{Mutex, RwLock};
 use uuid::Uuid;
 
-use super::{get::get, options::size, selector, several::Jobs};
+use super::{get::get, options::size, selection::Jobs, selector};
 use crate::{
     Global,
     client::Client,
@@ -16,10 +16,10 @@ use crate::{
     output::Output,
 };
 
-/// Run jobs again that failed, timed out or were cancelled: as new jobs with the same specs.
+/// Retry jobs that failed, timed out or were cancelled, as new jobs with the same specs.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "The ended job stays as it is. The new job names it in `retry_of`. It keeps --start-at, and depends on the newest\nretries of its dependencies. An array runs only the tasks that did not succeed.\n\nExample:\n  hodei-node job retry nightly --memory 8GiB\n  hodei-node job wait $(hodei-node job retry last --output quiet)"
+    after_help = "The original job is unchanged. The new job names it in `retry_of`. It keeps --start-at, and depends on the newest\nretries of its dependencies. An array runs only the tasks that did not succeed.\n\nExample:\n  hodei-node job retry nightly --memory 8GiB\n  hodei-node job wait $(hodei-node job retry last --output quiet)"
 )]
 pub struct Args {
     #[command(flatten)]
@@ -75,14 +75,12 @@ impl Args {
 
 async fn retry(client: &Client, of: String, memory_mb: Option<u64>) -> Result<RetriedJob, Failure> {
     let message = RetryJobRequest { id: Uuid::now_v7().to_string(), job: selector(&of), memory_mb };
-    let answer = client
-        .write(|conn| {
-            let request = conn.request(message.clone());
-            async move { JobExecutionServiceClient::new(conn.channel).retry_job(request).await }
-        })
-        .await?;
+    let answer = client.write(&message).await?;
     if answer.memory_mb != memory_mb {
-        return Err(Failure::other(format!("job {} has the old memory: the node runs an earlier release", answer.id)));
+        return Err(Failure::other(format!(
+            "job {} was created without the new --memory: the node runs an older release",
+            answer.id
+        )));
     }
     Ok(RetriedJob::from(&answer))
 }

@@ -14,19 +14,19 @@ use super::{
     array,
     cancel::cancel,
     ending::{self, exit_code},
-    explain::{explain, waits_for},
-    follow::{Followed, Follower, OutputSelection},
+    explain::waits_for,
+    follow::{FollowEnd, Follower, OutputSelection},
     options::{Options, duration},
     selector,
     session::{
-        Next, Part, Session,
-        input::{Link, News},
+        InputMode, Session, SessionAction,
+        input::{Link, LinkEvent},
         rules::{Event, Role, Step},
         terminal,
     },
     show,
     submit::submit,
-    wait::until_over,
+    wait::wait_until_ended,
 };
 use crate::{
     Global,
@@ -37,25 +37,25 @@ use crate::{
 };
 
 /// How long to try to cancel a job whose submission was interrupted.
-const LAST_WORD: time::Duration = time::Duration::from_secs(2);
+const CANCEL_TIMEOUT: time::Duration = time::Duration::from_secs(2);
 /// How long the keys before an escape may take to reach the job.
-const LAST_KEYS: time::Duration = time::Duration::from_millis(500);
+const INPUT_FLUSH_TIMEOUT: time::Duration = time::Duration::from_millis(500);
 /// After this time, the user is told why the job waits, if it does.
-const SILENCE: time::Duration = time::Duration::from_secs(2);
+const PENDING_NOTICE_DELAY: time::Duration = time::Duration::from_secs(2);
 
 /// Submit a job, follow its output, exit with its exit code; Ctrl-C cancels it.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "With -it, Enter ~. cancels the job, and Enter ~d leaves it running: `job attach` returns to it.\n\nExample:\n  hodei-node job run --timeout 10m -- make test\n  hodei-node job run -it --image debian:12 -- bash\n  gzip -dc dump.gz | hodei-node job run -i -- psql"
+    after_help = "With -it, Enter ~. cancels the job, and Enter ~d detaches from it; `job attach` reattaches.\n\nExample:\n  hodei-node job run --timeout 10m -- make test\n  hodei-node job run -it --image debian:12 -- bash\n  gzip -dc dump.gz | hodei-node job run -i -- psql"
 )]
 pub struct Args {
-    /// Pass standard input on to the job; it then has one attempt only
+    /// Forward stdin to the job; the job is then never retried
     #[arg(short, long)]
     interactive: bool,
-    /// Run the job in a terminal, as a shell needs it
+    /// Allocate a TTY, for example for a shell
     #[arg(short, long)]
     tty: bool,
-    /// If the command fails, keep the job for so long, so that `job exec` can look into it
+    /// If the command fails, keep the job for this long, to inspect it with `job exec`
     #[arg(long, value_name = "TIME", value_parser = duration)]
     keep_on_failure: Option<Duration>,
     #[command(flatten)]
@@ -67,7 +67,7 @@ pub struct Args {
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        let mut part = Part { input: self.interactive, tty: self.tty };
+        let mut part = InputMode { input: self.interactive, tty: self.tty };
         if part.tty {
             terminal::check()?;
         }
@@ -94,22 +94,26 @@ impl Args {
             output::note(format_args!("hodei: job {}", answer.id));
         }
         if answer.id != id && part.input && !part.tty {
-            output::note(
-                "hodei: warning: the job with this idempotency key has an input of its own; this one is not used",
-            );
-            part = Part::NONE;
+            output::note("hodei: warning: the job with this idempotency key already has its input; stdin is ignored");
+            part = InputMode::NONE;
         }
         if has_tasks {
             let tasks = async {
                 let ended = array::attend(&client, &answer.id).await?;
                 super::failed_tasks::tell(&client, &ended).await;
-                Ok(Followed::Ended(Box::new(ended)))
+                Ok(FollowEnd::Ended(Box::new(ended)))
             };
-            return stay(&client, &answer.id, tasks, Session::begin(Role::Owner, Part::NONE, Some(signals))?).await;
+            return run_session(
+                &client,
+                &answer.id,
+                tasks,
+                Session::begin(Role::Owner, InputMode::NONE, Some(signals))?,
+            )
+            .await;
         }
         let wanted = OutputSelection { job: answer.id.clone(), follow: true, ..OutputSelection::default() };
         let mut follower = Follower::new(&client, wanted);
-        stay(
+        run_session(
             &client,
             &answer.id,
             attend_output(&client, &mut follower, &answer.id),
@@ -120,21 +124,21 @@ impl Args {
 }
 
 /// What the job has to know of the person at this terminal.
-fn attended(part: Part, keep_on_failure_ms: u64) -> Attended {
+fn attended(part: InputMode, keep_on_failure_ms: u64) -> Attended {
     let TerminalSize { rows, columns } = if part.tty { terminal::size() } else { TerminalSize::default() };
     let term = if part.tty { std::env::var("TERM").unwrap_or_default() } else { String::new() };
     Attended { input: part.input, tty: part.tty, term, rows, columns, keep_on_failure_ms }
 }
 
 /// Stays with a job until its end, and exits as it does. Somebody may type into it meanwhile, cancel it or leave it.
-pub async fn stay(
+pub async fn run_session(
     client: &Client,
     job: &str,
-    following: impl Future<Output = Result<Followed, Failure>>,
+    following: impl Future<Output = Result<FollowEnd, Failure>>,
     mut session: Session,
 ) -> CommandResult {
     let part = session.part();
-    let mut link = Link::new(client, job, part != Part::NONE);
+    let mut link = Link::new(client, job, part != InputMode::NONE);
     let cancelling = Fuse::terminated();
     tokio::pin!(following, cancelling);
     let followed = loop {
@@ -145,20 +149,20 @@ pub async fn stay(
                 continue;
             }
             next = session.next(link.has_room()) => match next {
-                Next::Take(event, step) => (event, step),
-                Next::Send(message) => {
+                SessionAction::Take(event, step) => (event, step),
+                SessionAction::Send(message) => {
                     link.send(message);
                     continue;
                 }
             },
             news = link.next() => match news {
-                News::Taken => continue,
-                News::Connected => {
+                LinkEvent::Taken => continue,
+                LinkEvent::Connected => {
                     session.take_keys()?;
                     session.greeting().for_each(|message| link.send(message));
                     continue;
                 }
-                News::Ended(event, why) => {
+                LinkEvent::Ended(event, why) => {
                     let step = session.on(event);
                     if !why.is_empty() {
                         output::note(format_args!("hodei: {why}; this window only shows the output"));
@@ -171,7 +175,7 @@ pub async fn stay(
             Step::Stay | Step::Finish | Step::Watch => {}
             Step::Cancel => {
                 let (line, again) = if event == Event::Stop { ("\n", "") } else { ("", " again") };
-                output::note(format_args!("{line}hodei: cancelling the job; Ctrl-C{again} ends the waiting"));
+                output::note(format_args!("{line}hodei: cancelling the job; press Ctrl-C{again} to stop waiting"));
                 cancelling.set(cancel(client, job, "interrupted").fuse());
             }
             Step::Leave(code) if event == Event::Detach => {
@@ -180,25 +184,25 @@ pub async fn stay(
                         link.next().await;
                     }
                 };
-                let _ = timeout(LAST_KEYS, flushing).await;
-                output::note(format_args!("\nhodei: the job goes on; `hodei-node job attach {job}` returns to it"));
+                let _ = timeout(INPUT_FLUSH_TIMEOUT, flushing).await;
+                output::note(format_args!("\nhodei: the job keeps running; `hodei-node job attach {job}` reattaches"));
                 return Ok(code);
             }
             Step::Leave(code) => return Ok(code),
         }
     };
     drop(session);
-    let unless = if part.input && !part.tty { ", and fails unless it has its whole input" } else { "" };
-    let followed = followed.inspect_err(|_| output::note(format_args!("hodei: job {job} goes on{unless}")));
+    let unless = if part.input && !part.tty { ", and fails unless it has received all of its input" } else { "" };
+    let followed = followed.inspect_err(|_| output::note(format_args!("hodei: job {job} keeps running{unless}")));
     match followed? {
-        Followed::Ended(job) => {
+        FollowEnd::Ended(job) => {
             let exit = exit_code(&job);
             if let Some(reason) = show::beside_output(job.reason.as_ref()) {
                 output::note(format_args!("hodei: {reason}"));
             }
             Ok(exit)
         }
-        Followed::Printed | Followed::Lacking => Ok(code::FAILURE),
+        FollowEnd::Printed | FollowEnd::Lacking => Ok(code::FAILURE),
     }
 }
 
@@ -207,7 +211,7 @@ pub async fn give_up<T>(what: &str, cancelling: impl Future<Output = Result<T, F
     let cancelled = tokio::select! {
         cancelled = cancelling => cancelled,
         _ = signals.next() => Err(Failure::other("interrupted")),
-        () = sleep(LAST_WORD) => Err(Failure::other("the cluster does not answer")),
+        () = sleep(CANCEL_TIMEOUT) => Err(Failure::other("the cluster does not answer")),
     };
     match cancelled {
         Ok(_) => output::note(format_args!("hodei: {what} is cancelled")),
@@ -218,31 +222,31 @@ pub async fn give_up<T>(what: &str, cancelling: impl Future<Output = Result<T, F
     }
 }
 
-/// Prints the output, and says why the job waits if it does. If nobody reads standard output any more, the job goes on,
+/// Prints the output, and says why the job waits if it does. If nobody reads stdout any more, the job goes on,
 /// and this waits for its end without printing.
-pub async fn attend_output(client: &Client, follower: &mut Follower<'_>, job: &str) -> Result<Followed, Failure> {
+pub async fn attend_output(client: &Client, follower: &mut Follower<'_>, job: &str) -> Result<FollowEnd, Failure> {
     let telling = async {
         tell_why_it_waits(client, job).await;
-        pending::<Result<Followed, Failure>>().await
+        pending::<Result<FollowEnd, Failure>>().await
     };
     tokio::select! {
         followed = follower.run() => followed,
         never = telling => never,
         () = output::reader_gone() => {
-            output::note("hodei: nobody reads the output any more; waiting for the job's end, Ctrl-C cancels it");
-            let mut ended = until_over(client, vec![Job { id: job.to_owned(), ..Job::default() }]).await?;
-            let job = ended.pop().ok_or_else(|| Failure::other("the node's answer names no job"))?;
-            Ok(Followed::Ended(Box::new(job)))
+            output::note("hodei: stdout is closed; waiting for the job to end, Ctrl-C cancels it");
+            let mut ended = wait_until_ended(client, vec![Job { id: job.to_owned(), ..Job::default() }]).await?;
+            let job = ended.pop().ok_or_else(|| Failure::other("the node's response contains no job"))?;
+            Ok(FollowEnd::Ended(Box::new(job)))
         }
     }
 }
 
-/// Says once, after [`SILENCE`], why the job waits.
+/// Says once, after [`PENDING_NOTICE_DELAY`], why the job waits.
 async fn tell_why_it_waits(client: &Client, job: &str) {
-    sleep(SILENCE).await;
+    sleep(PENDING_NOTICE_DELAY).await;
     let request = GetSchedulingDecisionRequest { job: selector(job), spec: None };
     // Ignore errors: the follower reports an outage.
-    if let Ok(answer) = explain(client, request).await
+    if let Ok(answer) = client.read(&request).await
         && answer.standing == "pending"
     {
         let mut why = waits_for(&answer);

@@ -7,15 +7,13 @@ use serde::Serialize;
 
 use crate::output::{self, Output};
 
-mod story;
+mod attempts;
 
-/// One job.
-pub struct One(pub Job);
+pub struct JobDetails(pub Job);
 
-/// Several jobs.
-pub struct Many(pub Vec<Job>);
+pub struct JobList(pub Vec<Job>);
 
-impl Output for One {
+impl Output for JobDetails {
     fn table(&self) -> String {
         let job = &self.0;
         let attempt = if job.attempt == 0 { String::new() } else { job.attempt.to_string() };
@@ -35,12 +33,12 @@ impl Output for One {
             ("worker", job.worker_id.clone()),
             ("command", job.spec.as_ref().map(command_text).unwrap_or_default()),
             ("retry of", job.retry_of.clone()),
-            ("cancel", job.cancel.as_ref().map(story::cancel_text).unwrap_or_default()),
+            ("cancel", job.cancel.as_ref().map(attempts::cancel_text).unwrap_or_default()),
             ("waits till", time(job.not_before_ms)),
             ("start by", if job.started_at_ms == 0 { time(job.start_by_ms) } else { String::new() }),
             ("queue", job.spec.as_ref().map(|spec| spec.queue.clone()).unwrap_or_default()),
             ("limits", job.spec.as_ref().map(|spec| spec.limits.join(", ")).unwrap_or_default()),
-            ("held", job.hold.as_ref().map(story::hold_text).unwrap_or_default()),
+            ("held", job.hold.as_ref().map(attempts::hold_text).unwrap_or_default()),
             ("pipeline", job.pipeline_id.clone()),
             ("about", job.description.clone()),
             ("submitted", time(job.submitted_at_ms)),
@@ -54,7 +52,7 @@ impl Output for One {
         let mut lines: Vec<_> = shown.map(|(name, value)| format!("{name:<11}{value}")).collect();
         if !job.attempts.is_empty() {
             lines.push(String::new());
-            let rows = job.attempts.iter().map(story::row);
+            let rows = job.attempts.iter().map(attempts::row);
             lines.push(output::table(
                 ["ATTEMPT", "WORKER", "SESSION", "ASSIGNED", "STARTED", "ENDED", "HOW", "THEN"],
                 rows,
@@ -77,14 +75,14 @@ pub fn entry(job: &Job) -> Option<String> {
     Some(job.task.as_ref()?.entry.as_ref()?.replace(char::is_control, " "))
 }
 
-impl Output for Many {
+impl Output for JobList {
     fn table(&self) -> String {
         let rows = self.0.iter().map(|job| {
             [
                 output::short(&job.id),
                 job.name.clone(),
                 state(job.state()).to_owned(),
-                if job.hold.as_ref().is_some_and(story::is_of_restore) {
+                if job.hold.as_ref().is_some_and(attempts::is_of_restore) {
                     "held since the restore".to_owned()
                 } else {
                     job.reason.as_ref().map(reason_text).unwrap_or_default()

@@ -6,16 +6,13 @@ mod lines;
 use std::path::PathBuf;
 
 use hodei_objects::{convert::queueing::features, jobfile::JobFile, json::SubmittedJob};
-use hodei_proto::v1::{
-    GetSchedulingDecisionRequest, JobSubmission, QueueJobResponse, SubmitJobRequest,
-    job_execution_service_client::JobExecutionServiceClient, pipeline_service_client::PipelineServiceClient,
-};
+use hodei_proto::v1::{GetSchedulingDecisionRequest, JobSubmission, QueueJobResponse, SubmitJobRequest};
 use hodei_state::ids::JobId;
 use serde::Serialize;
 
 use super::{
-    array::{bring, split_entries},
-    explain::{Explained, explain},
+    array::{send_entries, split_entries},
+    explain::SchedulingDecision,
     get::get,
     options::{Options, read_file},
 };
@@ -37,7 +34,7 @@ const EXAMPLES: &str = r#"Example:
   hodei-node job submit --hold --name deploy -- /srv/deploy.sh
   hodei-node job submit --each jobs.jsonl --timeout 1h
   hodei-node job submit --name scan --array 1-1000 --max-parallel 50 -- sh -c './scan "$HODEI_TASK_ID"'
-  hodei-node job submit --depends-on nightly --if failure -- ./tell-somebody
+  hodei-node job submit --depends-on nightly --if failure -- ./notify
 
 A line of jobs.jsonl is a job file in JSON. With an idempotency_key, the command can be run again after it was interrupted:
   {"idempotency_key": "scan-17", "command": {"shell": {"cmd": "/srv/scan.sh", "args": ["17"]}}}"#;
@@ -46,17 +43,17 @@ A line of jobs.jsonl is a job file in JSON. With an idempotency_key, the command
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
-    /// A job file in TOML, YAML or JSON; `-` reads standard input
+    /// A job file in TOML, YAML or JSON; `-` reads stdin
     #[arg(short, long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// Submit a job for each line of this file: job files in JSON, one a line; `-` reads standard input. The ids are printed
-    /// in the order of the lines, and the options below hold for all jobs
+    /// Submit a job for each line of this file, each a job file in JSON; `-` reads stdin. The ids are printed
+    /// in the order of the lines, and the options below apply to all jobs
     #[arg(long, value_name = "FILE", conflicts_with_all = ["file", "dry_run", "hold", "pipeline", "idempotency_key", "command"])]
     each: Option<PathBuf>,
-    /// Check the job here and on the server and show where it would run, but do not submit it
+    /// Validate the job and show where it would run, without submitting it
     #[arg(long)]
     dry_run: bool,
-    /// Do not start the job before somebody runs `job release`; this is so for jobs of pipelines, unless --hold=false
+    /// Hold the job until `job release`; the default with --pipeline, unless --hold=false
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     hold: Option<bool>,
     /// The pipeline that the job belongs to: its id, name or last digits
@@ -97,7 +94,7 @@ impl Args {
         let client = global.client()?;
         if self.dry_run {
             let question = GetSchedulingDecisionRequest { job: None, spec: request.spec };
-            output::print(global.output, &Explained(explain(&client, question).await?))?;
+            output::print(global.output, &SchedulingDecision(client.read(&question).await?))?;
             return Ok(0);
         }
         let hold = self.hold.unwrap_or(self.pipeline.is_some());
@@ -127,36 +124,15 @@ pub async fn submit(client: &Client, mut message: SubmitJobRequest) -> Result<Qu
     }
     let is_plain = message.pipeline.is_empty() && !message.hold;
     let features = message.job.as_ref().and_then(|job| job.spec.as_ref()).map(features).unwrap_or_default();
-    if !features.is_empty() {
+    let answer = match message {
         // A node of an earlier release has no such request, and so does not ignore what it does not know.
-        let SubmitJobRequest { job, pipeline, description, hold } = message;
-        let message = JobSubmission { job, pipeline, description, hold, features };
-        let answer = client
-            .write(|conn| {
-                let request = conn.request(message.clone());
-                async move { JobExecutionServiceClient::new(conn.channel).submit_job(request).await }
-            })
-            .await?;
-        bring(client, &answer.id, &entries).await?;
-        return Ok(answer);
-    }
-    let answer = client
-        .write(|conn| {
-            let (message, conn) = (message.clone(), conn);
-            async move {
-                match message.job.clone().filter(|_| is_plain) {
-                    Some(job) => {
-                        let request = conn.request(job);
-                        JobExecutionServiceClient::new(conn.channel).queue_job(request).await
-                    }
-                    None => {
-                        let request = conn.request(message);
-                        PipelineServiceClient::new(conn.channel).submit_job(request).await
-                    }
-                }
-            }
-        })
-        .await?;
-    bring(client, &answer.id, &entries).await?;
+        SubmitJobRequest { job, pipeline, description, hold } if !features.is_empty() => {
+            client.write(&JobSubmission { job, pipeline, description, hold, features })
+        }
+        SubmitJobRequest { job: Some(job), .. } if is_plain => client.write(&job),
+        _ => client.write(&message),
+    };
+    let answer = answer.await?;
+    send_entries(client, &answer.id, &entries).await?;
     Ok(answer)
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use hodei_objects::json::{self, state};
-use hodei_proto::v1::{JobState, ListTasksRequest, Task, job_execution_service_client::JobExecutionServiceClient};
+use hodei_proto::v1::{JobState, ListTasksRequest, Task};
 use serde::Serialize;
 
 use super::{ending::is_end, job_help, selector, show};
@@ -14,10 +14,9 @@ use crate::{
     output::{self, Format, Output},
 };
 
-/// The most tasks on a page.
 const PAGE: u32 = 1_000;
 
-/// Show the tasks of an array.
+/// List the tasks of an array.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example:\n  hodei-node job tasks scan --failed\n  hodei-node job tasks scan --output csv --limit 1000000 > results.csv\n  hodei-node job logs scan --task 7"
@@ -126,12 +125,7 @@ pub(super) async fn list(client: &Client, array: &str, states: &[JobState], most
     let mut message = ListTasksRequest { array: selector(array), states, limit: PAGE, ..Default::default() };
     let mut tasks = Vec::new();
     loop {
-        let page = client
-            .read(|conn| {
-                let request = conn.request(message.clone());
-                async move { JobExecutionServiceClient::new(conn.channel).list_tasks(request).await }
-            })
-            .await?;
+        let page = client.read(&message).await?;
         tasks.extend(page.tasks);
         if page.next_page_token.is_empty() || tasks.len() >= most {
             tasks.truncate(most);

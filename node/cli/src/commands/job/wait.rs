@@ -8,10 +8,10 @@ use tokio::time::{sleep, timeout};
 use super::{
     array,
     ending::{TIMED_OUT, exit_code, is_over},
-    get::get_patiently,
+    get::get_with_retries,
+    selection::Jobs,
     selector,
-    several::Jobs,
-    show::Many,
+    show::JobList,
 };
 use crate::{
     Global,
@@ -21,12 +21,10 @@ use crate::{
     output,
 };
 
-/// The pause before another try.
-const RETRY: Duration = Duration::from_millis(100);
-/// The shortest request timeout of a wait that has a time limit.
-const SHORTEST_REQUEST: Duration = Duration::from_millis(200);
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
+const MIN_REQUEST_TIMEOUT: Duration = Duration::from_millis(200);
 /// The most jobs in one watch. If there are more, the others are watched later.
-const AT_ONCE: usize = 1_000;
+const MAX_WATCHED_JOBS: usize = 1_000;
 
 /// Wait until jobs have ended; exit with the first exit code that is not zero, in the order given.
 #[derive(Debug, clap::Args)]
@@ -36,7 +34,7 @@ const AT_ONCE: usize = 1_000;
 pub struct Args {
     #[command(flatten)]
     jobs: Jobs,
-    /// Wait no longer than this; the jobs go on
+    /// Stop waiting after this time; the jobs keep running
     #[arg(long, value_name = "TIME", value_parser = crate::duration)]
     timeout: Option<Duration>,
 }
@@ -47,14 +45,14 @@ impl Args {
         let jobs = self.jobs.named(&client).await?.texts();
         let Some(within) = self.timeout else { return wait(global, &client, &jobs).await };
         // A request must time out before the wait does. Only then is it known why there is no answer.
-        let client = client.at_most((within / 2).max(SHORTEST_REQUEST));
+        let client = client.at_most((within / 2).max(MIN_REQUEST_TIMEOUT));
         match timeout(within, wait(global, &client, &jobs)).await {
             Ok(result) => result,
             Err(_) => {
                 let known = format!("after {within:?}, not all jobs are known to have ended");
                 let message = match client.trouble() {
                     Some(why) => format!("{known}, and the cluster does not answer: {why}"),
-                    None => format!("{known}; they go on"),
+                    None => format!("{known}; they keep running"),
                 };
                 Err(Failure::new(TIMED_OUT, "timeout", message))
             }
@@ -65,18 +63,18 @@ impl Args {
 async fn wait(global: &Global, client: &Client, named: &[String]) -> CommandResult {
     let mut jobs = Vec::with_capacity(named.len());
     for text in named {
-        jobs.push(get_patiently(client, text).await?);
+        jobs.push(get_with_retries(client, text).await?);
     }
     let has_tasks = jobs.iter().any(|job| job.array.is_some());
     let ids: Vec<_> = jobs.iter().map(|job| job.id.clone()).collect();
     let jobs = tokio::select! {
-        ended = until_over(client, jobs) => ended,
+        ended = wait_until_ended(client, jobs) => ended,
         never = progress::show(|| array::progress(client, &ids)), if has_tasks => match never {},
     };
     output::clear_status();
     let jobs = jobs?;
     let exit = jobs.iter().map(exit_code).find(|exit| *exit != 0).unwrap_or(0);
-    output::print(global.output, &Many(jobs))?;
+    output::print(global.output, &JobList(jobs))?;
     Ok(exit)
 }
 
@@ -84,24 +82,22 @@ async fn wait(global: &Global, client: &Client, named: &[String]) -> CommandResu
 ///
 /// # Errors
 /// A definite refusal.
-pub async fn until_over(client: &Client, jobs: Vec<Job>) -> Result<Vec<Job>, Failure> {
+pub async fn wait_until_ended(client: &Client, jobs: Vec<Job>) -> Result<Vec<Job>, Failure> {
     let ids: Vec<String> = jobs.iter().map(|job| job.id.clone()).collect();
     let mut ended: BTreeMap<String, Job> = BTreeMap::new();
     ended.extend(jobs.into_iter().filter(is_over).map(|job| (job.id.clone(), job)));
     let mut told = false;
     loop {
-        let open: Vec<&String> = ids.iter().filter(|id| !ended.contains_key(*id)).take(AT_ONCE).collect();
+        let open: Vec<&String> = ids.iter().filter(|id| !ended.contains_key(*id)).take(MAX_WATCHED_JOBS).collect();
         if open.is_empty() {
             return Ok(ids.iter().filter_map(|id| ended.get(id).cloned()).collect());
         }
         match watch(client, &open, &mut ended).await {
             Ok(()) => told = false,
             Err(failure) if failure.exit == code::UNREACHABLE => {
-                if !std::mem::replace(&mut told, true) {
-                    output::note(format_args!("hodei: lost the connection ({failure}); trying again"));
-                }
+                output::note_reconnect(&mut told, &failure.message);
                 client.next_server();
-                sleep(RETRY).await;
+                sleep(RECONNECT_DELAY).await;
             }
             Err(failure) => return Err(failure),
         }

@@ -4,46 +4,31 @@ use std::time::Duration;
 
 use hodei_common::api_key::ApiKey;
 use hodei_objects::{convert::keys, json::CreatedKey};
-use hodei_proto::v1::{CreateKeyRequest, key_service_client::KeyServiceClient};
+use hodei_proto::v1::CreateKeyRequest;
 use hodei_state::key::Scope;
-use serde::Serialize;
 use uuid::Uuid;
 
 use crate::{
     Global, duration,
     exit::CommandResult,
-    output::{self, Format, Output},
+    output::{self, Format},
 };
 
-/// Make an API key. It is shown only once, alone on standard output.
+/// Create an API key. It is printed only once, on stdout.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "The key ends with its owner, and can do at most what its owner may do.\n\nExample:\n  hodei-node key create --name ci --scope user --ttl 30d > ci.key"
+    after_help = "Revoking the owner also revokes the key. The key never has more permissions than its owner.\n\nExample:\n  hodei-node key create --name ci --scope user --ttl 30d > ci.key"
 )]
 pub struct Args {
-    /// A name by which to recognise the key
+    /// Name of the key
     #[arg(long)]
     name: String,
-    /// What the key may do: read, user (jobs) or admin (everything)
+    /// Permissions of the key: read, user (jobs) or admin (everything)
     #[arg(long, value_name = "S")]
     scope: Scope,
-    /// How long the key can be used
+    /// How long the key is valid
     #[arg(long, value_name = "TIME", default_value = "30d", value_parser = duration)]
     ttl: Duration,
-}
-
-impl Output for CreatedKey {
-    fn table(&self) -> String {
-        self.key.clone()
-    }
-
-    fn json(&self) -> impl Serialize {
-        self
-    }
-
-    fn quiet(&self) -> String {
-        self.key.clone()
-    }
 }
 
 impl Args {
@@ -56,13 +41,7 @@ impl Args {
             ttl_ms: u64::try_from(self.ttl.as_millis()).unwrap_or(u64::MAX),
             secret_sha256: key.hash().to_vec(),
         };
-        let answer = global
-            .client()?
-            .write(|conn| {
-                let request = conn.request(message.clone());
-                async move { KeyServiceClient::new(conn.channel).create_key(request).await }
-            })
-            .await?;
+        let answer = global.client()?.write(&message).await?;
         let created = CreatedKey {
             id: answer.id,
             key: key.reveal(),
@@ -74,7 +53,6 @@ impl Args {
             let expires = created.expires_at.as_deref().unwrap_or_default();
             output::note(format_args!("key {}, for scope {}, until {expires}", created.id, created.scope));
         }
-        output::print(global.output, &created)?;
-        Ok(0)
+        output::print_value(global.output, &created.key, &created, &created.key)
     }
 }

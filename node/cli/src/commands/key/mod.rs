@@ -1,4 +1,4 @@
-//! `key …`: API keys, by which programs act for a person over HTTP.
+//! `key …`: API keys for the HTTP API.
 
 mod create;
 mod list;
@@ -6,26 +6,26 @@ mod revoke;
 
 use clap::Subcommand;
 
-use crate::{Global, exit::CommandResult};
+use crate::{Global, exit::CommandFuture};
 
-/// API keys, by which programs act for you over HTTP.
+/// Manage API keys for the HTTP API.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Example:\n  hodei-node key create --name ci --scope user --ttl 30d")]
 pub enum Command {
-    /// Make an API key
+    /// Create an API key
     Create(create::Args),
-    /// Show your API keys, without their secrets; administrators see all
+    /// List your API keys, without their secrets; administrators see all
     List(list::Args),
     /// Revoke an API key
     Revoke(revoke::Args),
 }
 
 impl Command {
-    pub async fn run(self, global: &Global) -> CommandResult {
+    pub fn run(self, global: &Global) -> CommandFuture<'_> {
         match self {
-            Self::Create(args) => args.run(global).await,
-            Self::List(args) => args.run(global).await,
-            Self::Revoke(args) => args.run(global).await,
+            Self::Create(args) => Box::pin(args.run(global)),
+            Self::List(args) => Box::pin(args.run(global)),
+            Self::Revoke(args) => Box::pin(args.run(global)),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! `key revoke ID`.
 
-use hodei_proto::v1::{RevokeKeyRequest, key_service_client::KeyServiceClient};
+use hodei_proto::v1::RevokeKeyRequest;
 use hodei_state::ids::KeyId;
 
 use super::list;
@@ -15,7 +15,7 @@ use crate::{
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  hodei-node key revoke prometheus")]
 pub struct Args {
-    /// The key's id, its name, or at least four last digits of its id
+    /// Key id, at least its last four hex digits, or key name
     id: String,
 }
 
@@ -24,12 +24,7 @@ impl Args {
         let client = global.client()?;
         let all = async { Ok(list::keys(&client).await?.into_iter().map(|key| (key.id, key.name)).collect()) };
         let id = typed_id::find_named::<KeyId>("key", &self.id, all).await?;
-        client
-            .write(|conn| {
-                let request = conn.request(RevokeKeyRequest { id: id.clone() });
-                async move { KeyServiceClient::new(conn.channel).revoke_key(request).await }
-            })
-            .await?;
+        client.write(&RevokeKeyRequest { id: id.clone() }).await?;
         if global.output != Format::Quiet {
             output::note(format_args!("key {id} is revoked"));
         }

@@ -1,51 +1,25 @@
 //! `limit list`.
 
 use hodei_objects::json::Limit;
-use hodei_proto::v1::{ListLimitsRequest, limit_service_client::LimitServiceClient};
-use serde::Serialize;
+use hodei_proto::v1::ListLimitsRequest;
 
-use crate::{
-    Global,
-    exit::CommandResult,
-    output::{self, Output},
-};
+use crate::{Global, exit::CommandResult, output};
 
-/// Show the limits that were set, and how many jobs each of them counts now.
+/// List the configured limits, and how many running jobs count against each.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  hodei-node limit list")]
 pub struct Args {}
 
-struct Listed(Vec<Limit>);
-
-impl Output for Listed {
-    fn table(&self) -> String {
-        let rows = self.0.iter().map(|limit| {
-            let most = limit.running.map_or_else(|| "any".to_owned(), |most| most.to_string());
-            let weight = limit.weight.map(|weight| weight.to_string()).unwrap_or_default();
-            [limit.name.clone(), limit.now.to_string(), most, weight]
-        });
-        output::table(["NAME", "RUNNING", "MOST", "WEIGHT"], rows)
-    }
-
-    fn json(&self) -> impl Serialize {
-        &self.0
-    }
-
-    fn quiet(&self) -> String {
-        self.0.iter().map(|limit| limit.name.as_str()).collect::<Vec<_>>().join("\n")
+impl Args {
+    pub async fn run(self, global: &Global) -> CommandResult {
+        let answer = global.client()?.read(&ListLimitsRequest {}).await?;
+        let limits: Vec<_> = answer.limits.iter().map(Limit::from).collect();
+        output::print_list(global.output, &limits, ["NAME", "RUNNING", "MOST", "WEIGHT"], row, |limit| &limit.name)
     }
 }
 
-impl Args {
-    pub async fn run(self, global: &Global) -> CommandResult {
-        let answer = global
-            .client()?
-            .read(|conn| {
-                let request = conn.request(ListLimitsRequest {});
-                async move { LimitServiceClient::new(conn.channel).list_limits(request).await }
-            })
-            .await?;
-        output::print(global.output, &Listed(answer.limits.iter().map(Limit::from).collect()))?;
-        Ok(0)
-    }
+fn row(limit: &Limit) -> [String; 4] {
+    let most = limit.running.map_or_else(|| "any".to_owned(), |most| most.to_string());
+    let weight = limit.weight.map(|weight| weight.to_string()).unwrap_or_default();
+    [limit.name.clone(), limit.now.to_string(), most, weight]
 }

@@ -1,4 +1,4 @@
-//! `limit …`: how many jobs of a group run at once.
+//! `limit …`: concurrency limits and fair-share weights.
 
 mod list;
 mod put;
@@ -6,28 +6,28 @@ mod remove;
 
 use clap::Subcommand;
 
-use crate::{Global, exit::CommandResult};
+use crate::{Global, exit::CommandFuture};
 
-/// How many jobs of a group run at once.
+/// Manage concurrency limits and fair-share weights.
 #[derive(Debug, Subcommand)]
 #[command(
-    after_help = "A job names its limits with --limit. As long as nobody has set such a limit, one job at a time runs.\nqueue:NAME and user:ID limit all jobs of a queue or a user; only administrators set these.\n\nExample:\n  hodei-node job submit --limit deploy -- ./deploy.sh\n  hodei-node limit put deploy --running 3"
+    after_help = "A job names its limits with --limit. A limit that is not configured allows one job at a time.\nqueue:NAME and user:ID limit all jobs of a queue or a user; only administrators set these.\n\nExample:\n  hodei-node job submit --limit deploy -- ./deploy.sh\n  hodei-node limit put deploy --running 3"
 )]
 pub enum Command {
-    /// Set a limit, or change it; jobs that run go on
+    /// Create or update a limit; running jobs are not affected
     Put(put::Args),
-    /// Show the limits that were set
+    /// List the configured limits
     List(list::Args),
-    /// Remove what was set of a limit
+    /// Remove a limit's settings
     Remove(remove::Args),
 }
 
 impl Command {
-    pub async fn run(self, global: &Global) -> CommandResult {
+    pub fn run(self, global: &Global) -> CommandFuture<'_> {
         match self {
-            Self::Put(args) => args.run(global).await,
-            Self::List(args) => args.run(global).await,
-            Self::Remove(args) => args.run(global).await,
+            Self::Put(args) => Box::pin(args.run(global)),
+            Self::List(args) => Box::pin(args.run(global)),
+            Self::Remove(args) => Box::pin(args.run(global)),
         }
     }
 }
@@ -35,7 +35,7 @@ impl Command {
 /// The help of every argument that names a limit.
 macro_rules! limit_help {
     () => {
-        "The name that jobs give with --limit; or queue:NAME or user:ID"
+        "The name that jobs pass to --limit, or queue:NAME or user:ID"
     };
 }
 use limit_help;

@@ -1,17 +1,16 @@
 //! `limit put`.
 
 use hodei_objects::json::Limit;
-use hodei_proto::v1::{PutLimitRequest, limit_service_client::LimitServiceClient, put_limit_request::Most};
-use serde::Serialize;
+use hodei_proto::v1::{PutLimitRequest, put_limit_request::Most};
 
 use super::limit_help;
 use crate::{
     Global,
     exit::{CommandResult, Failure},
-    output::{self, Output},
+    output,
 };
 
-/// Set a limit, or change it. Jobs that run go on. What is not given stays as it is.
+/// Create or update a limit. Running jobs are not affected. Omitted settings keep their values.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example:\n  hodei-node limit put licences --running 3\n  hodei-node limit put queue:ci --running 20 --weight 3"
@@ -19,10 +18,10 @@ use crate::{
 pub struct Args {
     #[arg(value_name = "NAME", help = limit_help!())]
     name: String,
-    /// The most jobs at once, or `any`; 0: none starts
+    /// Maximum number of concurrent jobs, or `any`; with 0, no job starts
     #[arg(long, value_name = "N", value_parser = most)]
     running: Option<Most>,
-    /// How much a queue or a user gets compared to others (1 to 1,000; without a weight: 1)
+    /// Fair-share weight of a queue or a user (1 to 1,000; default 1)
     #[arg(long, value_name = "N")]
     weight: Option<u32>,
 }
@@ -34,34 +33,15 @@ fn most(text: &str) -> Result<Most, &'static str> {
     }
 }
 
-impl Output for Limit {
-    fn table(&self) -> String {
-        let most = self.running.map_or_else(|| "any number of".to_owned(), |most| most.to_string());
-        let weight = self.weight.map(|weight| format!(", weight {weight}")).unwrap_or_default();
-        format!("{}: {most} jobs at once{weight}; {} run now", self.name, self.now)
-    }
-
-    fn json(&self) -> impl Serialize {
-        self
-    }
-
-    fn quiet(&self) -> String {
-        self.name.clone()
-    }
-}
-
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let message = PutLimitRequest { name: self.name, most: self.running, weight: self.weight };
-        let answer = global
-            .client()?
-            .write(|conn| {
-                let request = conn.request(message.clone());
-                async move { LimitServiceClient::new(conn.channel).put_limit(request).await }
-            })
-            .await?;
-        let limit = answer.limit.ok_or_else(|| Failure::other("the limit was removed meanwhile"))?;
-        output::print(global.output, &Limit::from(&limit))?;
-        Ok(0)
+        let answer = global.client()?.write(&message).await?;
+        let limit = answer.limit.ok_or_else(|| Failure::other("the limit was removed by a concurrent request"))?;
+        let limit = Limit::from(&limit);
+        let most = limit.running.map_or_else(|| "any number of".to_owned(), |most| most.to_string());
+        let weight = limit.weight.map(|weight| format!(", weight {weight}")).unwrap_or_default();
+        let text = format!("{}: {most} jobs at once{weight}; {} run now", limit.name, limit.now);
+        output::print_value(global.output, &text, &limit, &limit.name)
     }
 }

@@ -1,11 +1,11 @@
 //! `limit remove`.
 
-use hodei_proto::v1::{RemoveLimitRequest, limit_service_client::LimitServiceClient};
+use hodei_proto::v1::RemoveLimitRequest;
 
 use super::limit_help;
-use crate::{Global, commands::provider::state::done, exit::CommandResult};
+use crate::{Global, exit::CommandResult, output};
 
-/// Remove what was set of a limit. If jobs name it, one of them at a time runs.
+/// Remove a limit's settings. Jobs that name it then run one at a time.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  hodei-node limit remove licences")]
 pub struct Args {
@@ -15,13 +15,7 @@ pub struct Args {
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        global
-            .client()?
-            .write(|conn| {
-                let request = conn.request(RemoveLimitRequest { name: self.name.clone() });
-                async move { LimitServiceClient::new(conn.channel).remove_limit(request).await }
-            })
-            .await?;
-        done(global, self.name, "is removed")
+        global.client()?.write(&RemoveLimitRequest { name: self.name.clone() }).await?;
+        output::print_done(global.output, &self.name, "is removed")
     }
 }

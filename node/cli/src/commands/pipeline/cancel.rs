@@ -1,6 +1,6 @@
 //! `pipeline cancel`.
 
-use hodei_proto::v1::{CancelPipelineRequest, pipeline_service_client::PipelineServiceClient};
+use hodei_proto::v1::CancelPipelineRequest;
 
 use super::pipeline_help;
 use crate::{
@@ -9,13 +9,13 @@ use crate::{
     output::{self, Format},
 };
 
-/// Cancel a pipeline with all jobs that have not ended. It gets no more jobs.
+/// Cancel a pipeline and its unfinished jobs. No jobs can be added afterwards.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  hodei-node pipeline cancel release --reason 'wrong branch'")]
 pub struct Args {
     #[arg(value_name = "ID", help = pipeline_help!())]
     pipeline: String,
-    /// The reason, which is kept with the jobs
+    /// Reason to record with the jobs
     #[arg(long, value_name = "TEXT", default_value = "")]
     reason: String,
     /// Also cancel the jobs that always run
@@ -26,13 +26,7 @@ pub struct Args {
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let message = CancelPipelineRequest { pipeline: self.pipeline, reason: self.reason, all: self.all };
-        let answer = global
-            .client()?
-            .write(|conn| {
-                let request = conn.request(message.clone());
-                async move { PipelineServiceClient::new(conn.channel).cancel_pipeline(request).await }
-            })
-            .await?;
+        let answer = global.client()?.write(&message).await?;
         if global.output != Format::Quiet {
             let now = if answer.had_ended { "has already ended; nothing was cancelled" } else { "is cancelled" };
             output::note(format_args!("pipeline {} {now}", answer.id));

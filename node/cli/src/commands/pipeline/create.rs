@@ -1,17 +1,12 @@
 //! `pipeline create NAME`.
 
 use hodei_objects::json::CreatedPipeline;
-use hodei_proto::v1::{CreatePipelineRequest, pipeline_service_client::PipelineServiceClient};
-use serde::Serialize;
+use hodei_proto::v1::CreatePipelineRequest;
 use uuid::Uuid;
 
-use crate::{
-    Global,
-    exit::CommandResult,
-    output::{self, Output},
-};
+use crate::{Global, exit::CommandResult, output};
 
-/// Make a pipeline without jobs.
+/// Create an empty pipeline.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example:\n  hodei-node pipeline create release --description 'all that a release needs'\n  hodei-node job submit --pipeline release -- make dist\n  hodei-node job release last"
@@ -19,27 +14,12 @@ use crate::{
 pub struct Args {
     /// The pipeline's name
     name: String,
-    /// A text for people
+    /// Description of the pipeline
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     description: String,
-    /// If the same key is used again with the same name and text, no new pipeline is made
+    /// Repeating the command with the same key, name and description creates no second pipeline
     #[arg(long, value_name = "KEY", default_value = "", hide_default_value = true)]
     idempotency_key: String,
-}
-
-impl Output for CreatedPipeline {
-    fn table(&self) -> String {
-        let again = if self.existing { " (made before)" } else { "" };
-        format!("pipeline {}{again}", self.id)
-    }
-
-    fn json(&self) -> impl Serialize {
-        self
-    }
-
-    fn quiet(&self) -> String {
-        self.id.clone()
-    }
 }
 
 impl Args {
@@ -50,14 +30,9 @@ impl Args {
             description: self.description,
             idempotency_key: self.idempotency_key,
         };
-        let answer = global
-            .client()?
-            .write(|conn| {
-                let request = conn.request(message.clone());
-                async move { PipelineServiceClient::new(conn.channel).create_pipeline(request).await }
-            })
-            .await?;
-        output::print(global.output, &CreatedPipeline::from(&answer))?;
-        Ok(0)
+        let answer = global.client()?.write(&message).await?;
+        let created = CreatedPipeline::from(&answer);
+        let again = if created.existing { " (made before)" } else { "" };
+        output::print_value(global.output, &format!("pipeline {}{again}", created.id), &created, &created.id)
     }
 }

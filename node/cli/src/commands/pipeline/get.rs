@@ -1,7 +1,7 @@
 //! `pipeline get`.
 
 use hodei_objects::json::PipelineAndJobs;
-use hodei_proto::v1::{GetPipelineRequest, GetPipelineResponse, pipeline_service_client::PipelineServiceClient};
+use hodei_proto::v1::{GetPipelineRequest, GetPipelineResponse};
 use serde::Serialize;
 
 use super::pipeline_help;
@@ -88,12 +88,7 @@ impl Args {
         let mut jobs = Vec::new();
         loop {
             message.limit = u32::try_from((limit - jobs.len()).min(1_000)).unwrap_or(1_000);
-            let mut page = client
-                .read(|conn| {
-                    let request = conn.request(message.clone());
-                    async move { PipelineServiceClient::new(conn.channel).get_pipeline(request).await }
-                })
-                .await?;
+            let mut page = client.read(&message).await?;
             jobs.append(&mut page.jobs);
             if page.next_page_token.is_empty() || jobs.len() >= limit {
                 return Ok(GetPipelineResponse { jobs, ..page });

@@ -9,41 +9,41 @@ pub mod run;
 
 use clap::Subcommand;
 
-use crate::{Global, exit::CommandResult};
+use crate::{Global, exit::CommandFuture};
 
-/// Named groups of jobs.
+/// Run and manage pipelines.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Example:\n  hodei-node pipeline run -f release.toml")]
 pub enum Command {
     /// Run a pipeline file, follow its output, exit with the code of the first job that fails; Ctrl-C cancels it
     Run(run::Args),
-    /// Run a pipeline file without waiting for its end
+    /// Submit a pipeline file without waiting for it to finish
     Submit(run::Args),
-    /// Check a pipeline file
+    /// Validate a pipeline file
     Check(run::Check),
-    /// Run what did not succeed in a pipeline
+    /// Rerun the unsuccessful jobs of a pipeline
     Retry(retry::Args),
-    /// Make a pipeline without jobs
+    /// Create an empty pipeline
     Create(create::Args),
-    /// Show pipelines, newest first
+    /// List pipelines, newest first
     List(list::Args),
     /// Show a pipeline with its jobs
     Get(get::Args),
-    /// Cancel a pipeline with all jobs that have not ended
+    /// Cancel a pipeline and its unfinished jobs
     Cancel(cancel::Args),
 }
 
 impl Command {
-    pub async fn run(self, global: &Global) -> CommandResult {
+    pub fn run(self, global: &Global) -> CommandFuture<'_> {
         match self {
-            Self::Run(args) => args.run(global).await,
-            Self::Submit(args) => args.submit(global).await,
-            Self::Check(args) => args.run(),
-            Self::Retry(args) => args.run(global).await,
-            Self::Create(args) => args.run(global).await,
-            Self::List(args) => args.run(global).await,
-            Self::Get(args) => args.run(global).await,
-            Self::Cancel(args) => args.run(global).await,
+            Self::Run(args) => Box::pin(args.run(global)),
+            Self::Submit(args) => Box::pin(args.submit(global)),
+            Self::Check(args) => Box::pin(async move { args.run() }),
+            Self::Retry(args) => Box::pin(args.run(global)),
+            Self::Create(args) => Box::pin(args.run(global)),
+            Self::List(args) => Box::pin(args.run(global)),
+            Self::Get(args) => Box::pin(args.run(global)),
+            Self::Cancel(args) => Box::pin(args.run(global)),
         }
     }
 }
@@ -51,7 +51,7 @@ impl Command {
 /// The help of every argument that names a pipeline.
 macro_rules! pipeline_help {
     () => {
-        "A pipeline's id, its name (the newest), or at least four of its last hex digits"
+        "Pipeline id, at least its last four hex digits, or pipeline name (selects the newest)"
     };
 }
 pub(super) use pipeline_help;

@@ -1,12 +1,12 @@
 //! `pipeline retry`.
 
 use hodei_objects::json::StartedPipeline;
-use hodei_proto::v1::{RetryPipelineRequest, pipeline_service_client::PipelineServiceClient};
+use hodei_proto::v1::RetryPipelineRequest;
 use uuid::Uuid;
 
 use super::{
     pipeline_help,
-    run::{PATIENCE, brief, run},
+    run::{SUBMIT_TIMEOUT, brief, run},
 };
 use crate::{
     Global,
@@ -14,10 +14,10 @@ use crate::{
     output,
 };
 
-/// Run what did not succeed in a pipeline, as a new pipeline, and follow it.
+/// Rerun the unsuccessful jobs of a pipeline, as a new pipeline, and follow it.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "`failure` and `always` jobs run again, too. If an earlier retry runs or has succeeded, that one is shown.\n\nExample:\n  hodei-node pipeline retry release"
+    after_help = "`failure` and `always` jobs run again, too. If an earlier retry is running or has succeeded, it is shown instead.\n\nExample:\n  hodei-node pipeline retry release"
 )]
 pub struct Args {
     #[arg(value_name = "ID", help = pipeline_help!())]
@@ -29,17 +29,13 @@ pub struct Args {
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        let client = global.client()?.at_least(PATIENCE);
+        let client = global.client()?.at_least(SUBMIT_TIMEOUT);
         // Once the new pipeline exists, its name means the new one, also for a repeated request.
         let old = brief(&client, &self.pipeline).await?.pipeline.unwrap_or_default().id;
         let id = Uuid::now_v7().to_string();
         let message = RetryPipelineRequest { id: id.clone(), pipeline: old };
-        let starting = client.write(|conn| {
-            let request = conn.request(message.clone());
-            async move { PipelineServiceClient::new(conn.channel).retry_pipeline(request).await }
-        });
         let starting = async {
-            let answer = starting.await?;
+            let answer = client.write(&message).await?;
             if answer.existing && answer.id != id {
                 output::note(format_args!("hodei: pipeline {} is an earlier retry; nothing new is started", answer.id));
             }

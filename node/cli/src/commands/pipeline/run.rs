@@ -12,7 +12,7 @@ use hodei_objects::{
 };
 use hodei_proto::v1::{
     CancelPipelineRequest, GetPipelineRequest, GetPipelineResponse, Job, JobState, PipelineJob, PipelineState,
-    RunPipelineRequest, RunPipelineResponse, pipeline_service_client::PipelineServiceClient,
+    RunPipelineRequest, RunPipelineResponse,
 };
 use hodei_providers::check_image;
 use serde::Serialize;
@@ -26,7 +26,7 @@ use crate::{
             ending::{self, exit_code},
             failed_tasks,
             get::get,
-            merged::Merged,
+            merged::MergedLogs,
             options::{Pair, bad_file, read_text},
             run::give_up,
             show::beside_output,
@@ -38,22 +38,20 @@ use crate::{
     output::{self, Format, Output},
 };
 
-/// How long the submission of a large pipeline may take.
-pub const PATIENCE: Duration = Duration::from_secs(120);
+pub const SUBMIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// The most jobs whose output is shown.
-const MOST_SHOWN: u32 = 10_000;
-/// The most jobs in one answer.
+const MAX_FOLLOWED_JOBS: u32 = 10_000;
 const PAGE: u32 = 1_000;
 /// How often to look whether a larger pipeline has ended.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The file or the template of a pipeline, with its parameters.
 #[derive(Debug, clap::Args)]
 pub struct File {
-    /// A pipeline file in TOML, YAML or JSON; `-` reads standard input
+    /// A pipeline file in TOML, YAML or JSON; `-` reads stdin
     #[arg(short, long, value_name = "FILE", required_unless_present = "template")]
     file: Option<PathBuf>,
-    /// In place of a file, a template: NAME, or NAME@VERSION
+    /// Use a template instead of a file: NAME or NAME@VERSION
     #[arg(long, value_name = "NAME", conflicts_with = "file")]
     template: Option<String>,
     /// The value of a parameter; may be repeated
@@ -61,24 +59,24 @@ pub struct File {
     param: Vec<Pair>,
 }
 
-/// Run a pipeline file: start its jobs one after the other, as they depend on each other.
+/// Run the jobs of a pipeline file in dependency order.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "`run` prints the output of all jobs with their names in front, and exits with the code of the first that fails.\n`submit` prints the pipeline's id and does not wait.\n\nExample:\n  hodei-node pipeline run -f release.toml --param channel=beta\n  hodei-node pipeline submit -f release.toml\n  hodei-node pipeline run --template release@3"
+    after_help = "`run` prints the output of all jobs, prefixed with their names, and exits with the code of the first that fails.\n`submit` prints the pipeline's id and does not wait.\n\nExample:\n  hodei-node pipeline run -f release.toml --param channel=beta\n  hodei-node pipeline submit -f release.toml\n  hodei-node pipeline run --template release@3"
 )]
 pub struct Args {
     #[command(flatten)]
     file: File,
-    /// If the same key is used again with the same file, no new pipeline is made
+    /// Repeating the command with the same key and file creates no second pipeline
     #[arg(long, value_name = "KEY", default_value = "", hide_default_value = true)]
     idempotency_key: String,
 }
 
-/// Check a pipeline file, without a connection to a cluster.
+/// Validate a pipeline file, without a connection to a cluster.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  hodei-node pipeline check -f release.toml")]
 pub struct Check {
-    /// A pipeline file in TOML, YAML or JSON; `-` reads standard input
+    /// A pipeline file in TOML, YAML or JSON; `-` reads stdin
     #[arg(short, long, value_name = "FILE")]
     file: PathBuf,
     /// The value of a parameter; may be repeated
@@ -151,7 +149,7 @@ impl Args {
     /// Starts the pipeline and prints its id.
     pub async fn submit(self, global: &Global) -> CommandResult {
         let request = self.file.request(self.idempotency_key)?;
-        let answer = start(&global.client()?.at_least(PATIENCE), request).await?;
+        let answer = global.client()?.at_least(SUBMIT_TIMEOUT).write(&request).await?;
         output::print(global.output, &StartedPipeline::from(&answer))?;
         Ok(0)
     }
@@ -159,9 +157,8 @@ impl Args {
     /// Starts the pipeline and follows it to its end.
     pub async fn run(self, global: &Global) -> CommandResult {
         let request = self.file.request(self.idempotency_key)?;
-        let client = global.client()?.at_least(PATIENCE);
-        let id = request.id.clone();
-        run(global, &client, &id, start(&client, request)).await
+        let client = global.client()?.at_least(SUBMIT_TIMEOUT);
+        run(global, &client, &request.id, client.write(&request)).await
     }
 }
 
@@ -184,15 +181,6 @@ pub async fn run(
         }
     };
     follow(global, client, &answer, &mut signals).await
-}
-
-async fn start(client: &Client, request: RunPipelineRequest) -> Result<RunPipelineResponse, Failure> {
-    client
-        .write(|conn| {
-            let request = conn.request(request.clone());
-            async move { PipelineServiceClient::new(conn.channel).run_pipeline(request).await }
-        })
-        .await
 }
 
 async fn follow(
@@ -220,7 +208,7 @@ async fn follow(
     tokio::select! {
         attended = &mut attending => attended?,
         _ = signals.next() => {
-            output::note("hodei: cancelling the pipeline; Ctrl-C again ends the waiting");
+            output::note("hodei: cancelling the pipeline; press Ctrl-C again to stop waiting");
             cancel(client, id).await?;
             tokio::select! {
                 attended = &mut attending => attended?,
@@ -234,24 +222,23 @@ async fn follow(
 
 /// Prints the output of all jobs until the pipeline has ended.
 async fn attend(client: &Client, id: &str, jobs: u32) -> Result<(), Failure> {
-    if jobs <= MOST_SHOWN {
+    if jobs <= MAX_FOLLOWED_JOBS {
         let jobs = all_jobs(client, id).await?;
-        return Merged::following(jobs.into_iter().rev().map(|job| job.id)).run(client).await.map(drop);
+        return MergedLogs::following(jobs.into_iter().rev().map(|job| job.id)).run(client).await.map(drop);
     }
-    output::note("hodei: the output of more than 10,000 jobs is not shown; `hodei-node job logs` shows that of some");
+    output::note(
+        "hodei: the output of more than 10,000 jobs is not shown; use `hodei-node job logs` for individual jobs",
+    );
     loop {
         match brief(client, id).await {
             Ok(now) if now.pipeline.as_ref().is_some_and(|now| now.jobs_ended == now.jobs) => return Ok(()),
             Err(failure) if failure.exit != code::UNREACHABLE => return Err(failure),
-            _ => tokio::time::sleep(LOOK).await,
+            _ => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
 }
 
 /// The first job of a pipeline that failed, without allowed failures.
-///
-/// # Errors
-/// No such pipeline; no server answers.
 pub async fn first_failure(client: &Client, id: &str) -> Result<Option<Job>, Failure> {
     let is_failure = |state: JobState| matches!(state, JobState::Failed | JobState::Timeout | JobState::Cancelled);
     let skipped = |job: &PipelineJob| job.reason.as_ref().is_some_and(|reason| reason.kind == "skipped");
@@ -274,7 +261,7 @@ async fn conclude(client: &Client, id: &str) -> CommandResult {
         return Ok(if state == PipelineState::Cancelled { ending::CANCELLED } else { code::FAILURE });
     };
     let again = if state == PipelineState::Failed {
-        format!("; `hodei-node pipeline retry {id}` runs the rest")
+        format!("; `hodei-node pipeline retry {id}` reruns the unsuccessful jobs")
     } else {
         String::new()
     };
@@ -288,19 +275,10 @@ async fn conclude(client: &Client, id: &str) -> CommandResult {
 
 async fn cancel(client: &Client, pipeline: &str) -> Result<(), Failure> {
     let message = CancelPipelineRequest { pipeline: pipeline.to_owned(), reason: "interrupted".to_owned(), all: false };
-    client
-        .write(|conn| {
-            let request = conn.request(message.clone());
-            async move { PipelineServiceClient::new(conn.channel).cancel_pipeline(request).await }
-        })
-        .await
-        .map(drop)
+    client.write(&message).await.map(drop)
 }
 
 /// A pipeline without most of its jobs.
-///
-/// # Errors
-/// No such pipeline; no server answers.
 pub async fn brief(client: &Client, pipeline: &str) -> Result<GetPipelineResponse, Failure> {
     page(client, pipeline, 1, String::new()).await
 }
@@ -320,15 +298,7 @@ async fn all_jobs(client: &Client, pipeline: &str) -> Result<Vec<PipelineJob>, F
 
 async fn page(client: &Client, pipeline: &str, limit: u32, page_token: String) -> Result<GetPipelineResponse, Failure> {
     let message = GetPipelineRequest { pipeline: pipeline.to_owned(), limit, page_token };
-    client
-        .read(|conn| {
-            let request = conn.request(message.clone());
-            async move {
-                let client = PipelineServiceClient::new(conn.channel);
-                client.max_decoding_message_size(hodei_proto::MAX_MESSAGE).get_pipeline(request).await
-            }
-        })
-        .await
+    client.read(&message).await
 }
 
 fn counts(answer: &GetPipelineResponse) -> Counts {

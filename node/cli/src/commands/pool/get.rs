@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hodei_objects::pool::Pool;
-use hodei_proto::v1::{ListPoolsRequest, provider_management_service_client::ProviderManagementServiceClient};
+use hodei_proto::v1::ListPoolsRequest;
 use serde::Serialize;
 
 use crate::{
@@ -12,7 +12,7 @@ use crate::{
     output::{self, Output},
 };
 
-/// Show one pool with its settings.
+/// Show a pool with its settings.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  hodei-node pool get builders")]
 pub struct Args {
@@ -60,13 +60,7 @@ impl Output for Pool {
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        let answer = global
-            .client()?
-            .read(|conn| {
-                let request = conn.request(ListPoolsRequest {});
-                async move { ProviderManagementServiceClient::new(conn.channel).list_pools(request).await }
-            })
-            .await?;
+        let answer = global.client()?.read(&ListPoolsRequest {}).await?;
         let pool = answer.pools.iter().find(|pool| pool.name == self.name);
         let pool = pool.ok_or_else(|| Failure::other(format!("no pool {}", self.name)))?;
         output::print(global.output, &Pool::from(pool))?;

@@ -1,4 +1,4 @@
-//! `pool …`: what the workers look like that the cluster makes.
+//! `pool …`: worker pools.
 
 mod get;
 mod list;
@@ -7,29 +7,29 @@ mod set;
 
 use clap::Subcommand;
 
-use crate::{Global, exit::CommandResult};
+use crate::{Global, exit::CommandFuture};
 
-/// What the workers look like that the cluster makes.
+/// Manage worker pools.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Example:\n  hodei-node pool set builders --provider docker --max 5")]
 pub enum Command {
-    /// Add a pool, or replace its settings
+    /// Create a pool or replace its settings
     Set(set::Args),
-    /// Show all pools
+    /// List pools
     List(list::Args),
-    /// Show one pool with its settings
+    /// Show a pool with its settings
     Get(get::Args),
-    /// Remove a pool; its workers go when they are idle
+    /// Remove a pool; its workers are removed once they are idle
     Remove(remove::Args),
 }
 
 impl Command {
-    pub async fn run(self, global: &Global) -> CommandResult {
+    pub fn run(self, global: &Global) -> CommandFuture<'_> {
         match self {
-            Self::Set(args) => args.run(global).await,
-            Self::List(args) => args.run(global).await,
-            Self::Get(args) => args.run(global).await,
-            Self::Remove(args) => args.run(global).await,
+            Self::Set(args) => Box::pin(args.run(global)),
+            Self::List(args) => Box::pin(args.run(global)),
+            Self::Get(args) => Box::pin(args.run(global)),
+            Self::Remove(args) => Box::pin(args.run(global)),
         }
     }
 }

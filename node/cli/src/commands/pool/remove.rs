@@ -1,10 +1,10 @@
 //! `pool remove NAME`.
 
-use hodei_proto::v1::{RemovePoolRequest, provider_management_service_client::ProviderManagementServiceClient};
+use hodei_proto::v1::RemovePoolRequest;
 
-use crate::{Global, commands::provider::state::done, exit::CommandResult, output};
+use crate::{Global, exit::CommandResult, output};
 
-/// Remove a pool. Its workers go when they are idle.
+/// Remove a pool. Its workers are removed once they are idle.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  hodei-node pool remove builders")]
 pub struct Args {
@@ -14,14 +14,8 @@ pub struct Args {
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        let answer = global
-            .client()?
-            .write(|conn| {
-                let request = conn.request(RemovePoolRequest { name: self.name.clone() });
-                async move { ProviderManagementServiceClient::new(conn.channel).remove_pool(request).await }
-            })
-            .await?;
+        let answer = global.client()?.write(&RemovePoolRequest { name: self.name.clone() }).await?;
         output::warn(&answer.warnings);
-        done(global, self.name, "is removed")
+        output::print_done(global.output, &self.name, "is removed")
     }
 }

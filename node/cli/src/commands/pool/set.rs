@@ -3,39 +3,35 @@
 use std::time::Duration;
 
 use hodei_objects::jobfile::{Cores, Size};
-use hodei_proto::v1::{
-    Capacity, Pool, PullPolicy, SetPoolRequest, provider_management_service_client::ProviderManagementServiceClient,
-};
+use hodei_proto::v1::{Capacity, Pool, PullPolicy, SetPoolRequest};
 use hodei_providers::docker::NO_NEW_PRIVILEGES;
 
 use crate::{
     Global,
-    commands::{
-        job::options::{Pair, cores, size},
-        provider::state::done,
-    },
+    commands::job::options::{Pair, cores, size},
     exit::CommandResult,
+    output,
 };
 
-/// Add a pool, or replace its settings. Workers that exist stay as they are.
+/// Create a pool or replace its settings. Existing workers are not changed.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  hodei-node pool set builders --provider docker --max 5")]
 pub struct Args {
     /// The pool's name
     name: String,
-    /// The providers that make its workers, the first one first
+    /// Providers that create the pool's workers, in order of preference
     #[arg(long = "provider", value_name = "NAME", value_delimiter = ',', required = true)]
     providers: Vec<String>,
-    /// The image of workers for jobs that name none
+    /// Worker image for jobs that specify none
     #[arg(long)]
     image: Option<String>,
-    /// An image that jobs may name, with * for any text; may be repeated; default: every image
+    /// An image that jobs may use, with * as a wildcard; may be repeated; default: every image
     #[arg(long = "allow-image", value_name = "PATTERN")]
     allowed_images: Vec<String>,
-    /// Cores of a worker, for jobs that do not say it (default 2)
+    /// Cores of a worker, for jobs that specify none (default 2)
     #[arg(long, value_name = "CORES", value_parser = cores)]
     cpu: Option<Cores>,
-    /// Memory of a worker, for jobs that do not say it (default 4GiB)
+    /// Memory of a worker, for jobs that specify none (default 4GiB)
     #[arg(long, value_name = "SIZE", value_parser = size)]
     memory: Option<Size>,
     /// GPUs of a worker
@@ -44,22 +40,22 @@ pub struct Args {
     /// A label of the workers; may be repeated
     #[arg(long, value_name = "K=V")]
     label: Vec<Pair>,
-    /// The most workers at once
+    /// Maximum number of workers
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..))]
     max: u32,
     /// How many idle workers to keep ready; needs --image
     #[arg(long, value_name = "N", default_value_t = 0, requires_if("1", "image"))]
     warm: u32,
-    /// How long a worker may be idle
+    /// Idle time after which a worker is removed
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, default_value = "60s")]
     idle: Duration,
-    /// How many jobs a worker runs in its life; 0: no limit, then jobs of one image share workers
+    /// How many jobs a worker runs before it is removed; with 0 there is no limit, and jobs of one image share workers
     #[arg(long, value_name = "N", default_value_t = 1)]
     jobs_per_worker: u32,
-    /// How many jobs a worker runs at once
+    /// Number of concurrent jobs per worker
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     slots: u32,
-    /// Jobs cannot get more rights by sudo and other setuid programs (Docker only)
+    /// Prevent jobs from gaining privileges through sudo and other setuid programs (Docker only)
     #[arg(long)]
     no_new_privileges: bool,
     /// When to pull images
@@ -109,13 +105,7 @@ impl Args {
             jobs_per_worker: Some(self.jobs_per_worker),
             pull: pull.into(),
         };
-        global
-            .client()?
-            .write(|conn| {
-                let request = conn.request(SetPoolRequest { pool: Some(pool.clone()) });
-                async move { ProviderManagementServiceClient::new(conn.channel).set_pool(request).await }
-            })
-            .await?;
-        done(global, self.name, "is set")
+        global.client()?.write(&SetPoolRequest { pool: Some(pool) }).await?;
+        output::print_done(global.output, &self.name, "is set")
     }
 }

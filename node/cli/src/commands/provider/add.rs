@@ -3,14 +3,11 @@
 use std::env;
 
 use hodei_client::net::local::{addresses_of, is_local};
-use hodei_proto::v1::{
-    MembersRequest, PutSecretRequest, RegisterProviderRequest, cluster_service_client::ClusterServiceClient,
-    provider_management_service_client::ProviderManagementServiceClient, secret_service_client::SecretServiceClient,
-};
+use hodei_proto::v1::{MembersRequest, PutSecretRequest, RegisterProviderRequest};
 use hodei_providers::docker::{self, Found};
 use uuid::Uuid;
 
-use super::{check::health, state::done};
+use super::check::health;
 use crate::{
     Global,
     client::Client,
@@ -19,7 +16,7 @@ use crate::{
     output,
 };
 
-/// Add an engine, or change its settings.
+/// Add a provider or change its settings.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example:\n  hodei-node provider add docker --kind docker\n\nWithout a setting `host`, this is the Docker engine that DOCKER_HOST or the Docker context names, or else the one on the node's machine."
@@ -27,13 +24,13 @@ use crate::{
 pub struct Args {
     /// The provider's name
     name: String,
-    /// The kind of engine: docker, kubernetes, process, firecracker or custom
+    /// Kind of provider: docker, kubernetes, process, firecracker or custom
     #[arg(long)]
     kind: String,
-    /// A setting of the engine, for example host=unix:///var/run/docker.sock; may be repeated
+    /// A setting of the provider, for example host=unix:///var/run/docker.sock; may be repeated
     #[arg(long = "set", value_name = "K=V")]
     settings: Vec<Pair>,
-    /// The node on whose machine the engine runs; without this, the one that answers this command
+    /// The node on whose machine the engine runs [default: the node that handles this command]
     #[arg(long, value_name = "NODE")]
     node: Option<u64>,
 }
@@ -50,22 +47,17 @@ impl Args {
         if message.kind == "docker" && !message.settings.contains_key("host") {
             choose_engine(&client, &mut message).await?;
         }
-        client
-            .write(|conn| {
-                let request = conn.request(message.clone());
-                async move { ProviderManagementServiceClient::new(conn.channel).register_provider(request).await }
-            })
-            .await?;
+        client.write(&message).await?;
         // It is added, whatever becomes of this question.
         let health = health(&client, &self.name).await.ok();
         if let Some(trouble) = health.and_then(|health| health.provider?.trouble) {
             output::note(format_args!(
-                "{} cannot make workers yet: {}: {}",
+                "{} cannot create workers yet: {}: {}",
                 self.name, trouble.failure, trouble.message
             ));
-            return done(global, self.name, "is added, and will be tried again");
+            return output::print_done(global.output, &self.name, "is added, and will be tried again");
         }
-        done(global, self.name, "is ready to make workers for pools")
+        output::print_done(global.output, &self.name, "is ready to make workers for pools")
     }
 }
 
@@ -75,24 +67,18 @@ async fn choose_engine(client: &Client, message: &mut RegisterProviderRequest) -
         Ok(Some(found)) => found,
         Ok(None) => return Ok(()),
         Err(failure) => {
-            output::note(format_args!("{}; taking the engine on the node's machine", failure.words));
+            output::note(format_args!("{}; using the engine on the node's machine", failure.words));
             return Ok(());
         }
     };
     if !is_for_node(client, &found, message.node_id).await? {
         return Ok(());
     }
-    output::note(format_args!("taking the engine at {}, which {} names", found.host, found.by));
+    output::note(format_args!("using the engine at {}, from {}", found.host, found.by));
     message.settings.insert("host".to_owned(), found.host);
     for (setting, value) in found.tls.into_iter().flat_map(docker::Tls::secrets) {
         let (id, name) = (Uuid::now_v7().to_string(), format!("{}/{setting}", message.name));
-        client
-            .write(|conn| {
-                let value = value.reveal().as_bytes().to_vec();
-                let request = conn.request(PutSecretRequest { id: id.clone(), name: name.clone(), value });
-                async move { SecretServiceClient::new(conn.channel).put_secret(request).await }
-            })
-            .await?;
+        client.write(&PutSecretRequest { id, name: name.clone(), value: value.reveal().as_bytes().to_vec() }).await?;
         message.settings.insert(setting.to_owned(), name);
     }
     Ok(())
@@ -104,12 +90,7 @@ async fn is_for_node(client: &Client, found: &Found, node: u64) -> Result<bool, 
     if !found.endpoint().is_local() {
         return Ok(node == 0);
     }
-    let members = client
-        .read(|conn| {
-            let request = conn.request(MembersRequest { stale: false });
-            async move { ClusterServiceClient::new(conn.channel).members(request).await }
-        })
-        .await?;
+    let members = client.read(&MembersRequest { stale: false }).await?;
     let meant = members.nodes.into_iter().filter(|member| node == 0 || member.id == node);
     let addresses = addresses_of(&meant.map(|member| member.address).collect::<Vec<_>>()).await;
     Ok(!addresses.is_empty() && addresses.into_iter().all(is_local))

@@ -1,6 +1,6 @@
-//! `provider check NAME`: makes one worker, times each step, and removes it.
+//! `provider check NAME`: creates one worker, times each step, and removes it.
 //!
-//! A new pool with one place sends one job to the provider. So the check goes the same way as every job, and no worker of an earlier
+//! A new pool of size one sends one job to the provider. So the check takes the same path as every job, and no worker of an earlier
 //! check can take the job.
 
 use std::time::Duration;
@@ -9,7 +9,6 @@ use hodei_objects::json::{Check, CheckStep};
 use hodei_proto::v1::{
     self, GetProviderHealthRequest, GetProviderHealthResponse, GetSchedulingDecisionRequest, JobSpec, QueueJobRequest,
     RegisterProviderRequest, RemovePoolRequest, SetPoolRequest, Shell, SubmitJobRequest, command,
-    provider_management_service_client::ProviderManagementServiceClient,
 };
 use hodei_state::provider::Pool;
 use serde::Serialize;
@@ -19,30 +18,25 @@ use uuid::Uuid;
 use crate::{
     Global,
     client::Client,
-    commands::job::{
-        cancel::cancel,
-        explain::{explain, waits_for},
-        submit::submit,
-    },
+    commands::job::{cancel::cancel, explain::waits_for, submit::submit},
     exit::{CommandResult, Failure, code},
     output::{self, Output},
 };
 
-/// How often to look how far the worker is.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The image of the worker, unless the user names one.
 const IMAGE: &str = "busybox";
 
-/// Make one worker, time each step, and remove the worker.
+/// Test a provider: create a worker, time each step, and remove the worker.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  hodei-node provider check docker --image debian:12")]
 pub struct Args {
     /// The provider's name
     name: String,
-    /// The worker's image, for engines of containers [default: busybox]
+    /// The worker's image, for container providers [default: busybox]
     #[arg(long)]
     image: Option<String>,
-    /// How long the worker may take
+    /// Timeout of the check
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, default_value = "5m")]
     within: Duration,
 }
@@ -92,7 +86,7 @@ impl Args {
         let why = if checked.is_err() { why_it_waits(&client, &job).await } else { String::new() };
         let tidied = tidy(&client, &pool, &job).await;
         let within = humantime::format_duration(self.within);
-        let late = |_| Failure::other(format!("{} has made no worker within {within}{why}", self.name));
+        let late = |_| Failure::other(format!("{} created no worker within {within}{why}", self.name));
         let check = checked.map_err(late)??;
         tidied?;
         output::print(global.output, &check)?;
@@ -114,18 +108,13 @@ async fn ask_again(client: &Client, name: &str) -> Result<v1::Provider, Failure>
     }
     let v1::Provider { name, kind, settings, node_id, .. } = provider;
     let again = RegisterProviderRequest { name, kind, settings, node_id };
-    client
-        .write(|conn| {
-            let request = conn.request(again.clone());
-            async move { ProviderManagementServiceClient::new(conn.channel).register_provider(request).await }
-        })
-        .await?;
+    client.write(&again).await?;
     Ok(health(client, &again.name).await?.provider.unwrap_or_default())
 }
 
 async fn why_it_waits(client: &Client, job: &str) -> String {
     let request = GetSchedulingDecisionRequest { job: Some(v1::JobSelector { text: job.to_owned() }), spec: None };
-    explain(client, request).await.map(|answer| format!(": {}", waits_for(&answer))).unwrap_or_default()
+    client.read(&request).await.map(|answer| format!(": {}", waits_for(&answer))).unwrap_or_default()
 }
 
 /// A job that does nothing, on a worker of this pool.
@@ -169,39 +158,22 @@ async fn watch(client: &Client, provider: &str, pool: &str) -> Result<Check, Fai
             (check.failure, check.message) = (Some(trouble.failure), Some(trouble.message));
             return Ok(check);
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 pub async fn health(client: &Client, provider: &str) -> Result<GetProviderHealthResponse, Failure> {
-    client
-        .read(|conn| {
-            let request = conn.request(GetProviderHealthRequest { name: provider.to_owned() });
-            async move { ProviderManagementServiceClient::new(conn.channel).get_provider_health(request).await }
-        })
-        .await
+    client.read(&GetProviderHealthRequest { name: provider.to_owned() }).await
 }
 
 async fn set_pool(client: &Client, pool: &str, provider: &str) -> Result<(), Failure> {
     let pool = v1::Pool { name: pool.to_owned(), providers: vec![provider.to_owned()], max: 1, ..v1::Pool::default() };
-    client
-        .write(|conn| {
-            let request = conn.request(SetPoolRequest { pool: Some(pool.clone()) });
-            async move { ProviderManagementServiceClient::new(conn.channel).set_pool(request).await }
-        })
-        .await
-        .map(drop)
+    client.write(&SetPoolRequest { pool: Some(pool) }).await.map(drop)
 }
 
 /// Removes the pool, and the job if it still waits.
 async fn tidy(client: &Client, pool: &str, job: &str) -> Result<(), Failure> {
     // Refused if the job has ended.
     let _ = cancel(client, job, "the check is over").await;
-    client
-        .write(|conn| {
-            let request = conn.request(RemovePoolRequest { name: pool.to_owned() });
-            async move { ProviderManagementServiceClient::new(conn.channel).remove_pool(request).await }
-        })
-        .await
-        .map(drop)
+    client.write(&RemovePoolRequest { name: pool.to_owned() }).await.map(drop)
 }

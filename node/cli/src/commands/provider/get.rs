@@ -1,7 +1,7 @@
 //! `provider get NAME`.
 
 use hodei_objects::json::{MadeWorker, ProviderAndWorkers};
-use hodei_proto::v1::{GetProviderHealthRequest, provider_management_service_client::ProviderManagementServiceClient};
+use hodei_proto::v1::GetProviderHealthRequest;
 use serde::Serialize;
 
 use crate::{
@@ -11,9 +11,9 @@ use crate::{
 };
 
 /// The most workers that a node names.
-const MOST: usize = 1_000;
+const MAX_WORKERS: usize = 1_000;
 
-/// Show one provider with its workers and what is wrong.
+/// Show a provider with its workers and errors.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  hodei-node provider get docker")]
 pub struct Args {
@@ -58,18 +58,12 @@ impl Output for ProviderAndWorkers {
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        let answer = global
-            .client()?
-            .read(|conn| {
-                let request = conn.request(GetProviderHealthRequest { name: self.name.clone() });
-                async move { ProviderManagementServiceClient::new(conn.channel).get_provider_health(request).await }
-            })
-            .await?;
+        let answer = global.client()?.read(&GetProviderHealthRequest { name: self.name.clone() }).await?;
         let provider = (&answer.provider.unwrap_or_default()).into();
         let made: Vec<_> = answer.workers.iter().map(MadeWorker::from).collect();
         let shown = made.len();
         output::print(global.output, &ProviderAndWorkers { provider, made })?;
-        if shown >= MOST {
+        if shown >= MAX_WORKERS {
             output::note(format_args!("hodei: only the newest {shown} workers are shown; there may be more"));
         }
         Ok(0)

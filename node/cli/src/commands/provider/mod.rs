@@ -1,35 +1,35 @@
-//! `provider …`: engines on which the cluster makes workers.
+//! `provider …`: providers, which create workers.
 
 mod add;
 mod check;
 mod get;
 mod list;
-pub mod state;
+mod state;
 
 use clap::Subcommand;
 use hodei_proto::v1::ProviderState;
 
-use crate::{Global, exit::CommandResult};
+use crate::{Global, exit::CommandFuture};
 
-/// Engines on which the cluster makes workers, such as Docker.
+/// Manage providers that create workers, such as Docker.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Example:\n  hodei-node provider add docker --kind docker")]
 pub enum Command {
-    /// Add an engine, or change its settings
+    /// Add a provider or change its settings
     Add(add::Args),
-    /// Show all providers
+    /// List providers
     List(list::Args),
-    /// Show one provider with its workers and what is wrong
+    /// Show a provider with its workers and errors
     Get(get::Args),
-    /// Make one worker, time each step, and remove the worker
+    /// Test a provider: create a worker, time each step, and remove the worker
     Check(check::Args),
-    /// Let a provider make workers again
+    /// Enable a provider
     #[command(after_help = "Example:\n  hodei-node provider enable docker")]
     Enable(state::Args),
-    /// Let a provider make no workers, and release those that it has made
+    /// Disable a provider and release its workers
     #[command(after_help = "Example:\n  hodei-node provider disable docker")]
     Disable(state::Args),
-    /// Let a provider make no new workers
+    /// Stop a provider from creating workers, and keep its existing ones
     #[command(after_help = "Example:\n  hodei-node provider maintenance docker")]
     Maintenance(state::Args),
     /// Remove a provider that no pool uses
@@ -38,16 +38,16 @@ pub enum Command {
 }
 
 impl Command {
-    pub async fn run(self, global: &Global) -> CommandResult {
+    pub fn run(self, global: &Global) -> CommandFuture<'_> {
         match self {
-            Self::Add(args) => args.run(global).await,
-            Self::List(args) => args.run(global).await,
-            Self::Get(args) => args.run(global).await,
-            Self::Check(args) => args.run(global).await,
-            Self::Enable(args) => args.set(global, ProviderState::Active).await,
-            Self::Disable(args) => args.set(global, ProviderState::Disabled).await,
-            Self::Maintenance(args) => args.set(global, ProviderState::Maintenance).await,
-            Self::Remove(args) => args.remove(global).await,
+            Self::Add(args) => Box::pin(args.run(global)),
+            Self::List(args) => Box::pin(args.run(global)),
+            Self::Get(args) => Box::pin(args.run(global)),
+            Self::Check(args) => Box::pin(args.run(global)),
+            Self::Enable(args) => Box::pin(args.set(global, ProviderState::Active)),
+            Self::Disable(args) => Box::pin(args.set(global, ProviderState::Disabled)),
+            Self::Maintenance(args) => Box::pin(args.set(global, ProviderState::Maintenance)),
+            Self::Remove(args) => Box::pin(args.remove(global)),
         }
     }
 }

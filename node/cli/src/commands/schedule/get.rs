@@ -1,7 +1,7 @@
 //! `schedule get`.
 
 use hodei_objects::{jobfile::units::DurationText, json::Schedule};
-use hodei_proto::v1::{GetScheduleRequest, schedule_service_client::ScheduleServiceClient};
+use hodei_proto::v1::GetScheduleRequest;
 use serde::Serialize;
 
 use crate::{
@@ -14,7 +14,7 @@ use crate::{
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  hodei-node schedule get backup")]
 pub struct Args {
-    /// Its name
+    /// The schedule's name
     name: String,
 }
 
@@ -70,13 +70,7 @@ impl Output for Schedule {
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        let answer = global
-            .client()?
-            .read(|conn| {
-                let request = conn.request(GetScheduleRequest { name: self.name.clone() });
-                async move { ScheduleServiceClient::new(conn.channel).get_schedule(request).await }
-            })
-            .await?;
+        let answer = global.client()?.read(&GetScheduleRequest { name: self.name.clone() }).await?;
         let schedule = Schedule::from(&answer.schedule.unwrap_or_default());
         output::print(global.output, &schedule)?;
         output::warn(&schedule.warnings);

@@ -1,4 +1,4 @@
-//! `schedule …`: jobs and pipelines that start again and again.
+//! `schedule …`: cron schedules for jobs and pipelines.
 
 mod get;
 mod list;
@@ -10,17 +10,17 @@ mod test;
 
 use clap::Subcommand;
 
-use crate::{Global, exit::CommandResult};
+use crate::{Global, exit::CommandFuture};
 
-/// Jobs and pipelines that start again and again.
+/// Manage cron schedules for jobs and pipelines.
 #[derive(Debug, Subcommand)]
 #[command(
     after_help = "Example:\n  hodei-node schedule put backup -f backup.toml --cron '30 2 * * *' --timezone Europe/Madrid"
 )]
 pub enum Command {
-    /// Add a schedule, or replace it
+    /// Create or replace a schedule
     Put(put::Args),
-    /// Show all schedules
+    /// List schedules
     List(list::Args),
     /// Show a schedule with its newest runs
     Get(get::Args),
@@ -28,25 +28,25 @@ pub enum Command {
     Run(run::Args),
     /// Pause a schedule
     Pause(pause::Pause),
-    /// Let a paused schedule go on
+    /// Resume a paused schedule
     Resume(pause::Resume),
-    /// Remove a schedule; what it has started goes on
+    /// Remove a schedule; its active runs continue
     Remove(remove::Args),
-    /// Show when a schedule would be due, before anybody commits to it
+    /// Preview the run times of a cron expression
     Test(test::Args),
 }
 
 impl Command {
-    pub async fn run(self, global: &Global) -> CommandResult {
+    pub fn run(self, global: &Global) -> CommandFuture<'_> {
         match self {
-            Self::Put(args) => args.run(global).await,
-            Self::List(args) => args.run(global).await,
-            Self::Get(args) => args.run(global).await,
-            Self::Run(args) => args.run(global).await,
-            Self::Pause(args) => args.run(global).await,
-            Self::Resume(args) => args.run(global).await,
-            Self::Remove(args) => args.run(global).await,
-            Self::Test(args) => args.run(global),
+            Self::Put(args) => Box::pin(args.run(global)),
+            Self::List(args) => Box::pin(args.run(global)),
+            Self::Get(args) => Box::pin(args.run(global)),
+            Self::Run(args) => Box::pin(args.run(global)),
+            Self::Pause(args) => Box::pin(args.run(global)),
+            Self::Resume(args) => Box::pin(args.run(global)),
+            Self::Remove(args) => Box::pin(args.run(global)),
+            Self::Test(args) => Box::pin(async move { args.run(global) }),
         }
     }
 

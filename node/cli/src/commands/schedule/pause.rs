@@ -1,22 +1,22 @@
 //! `schedule pause` and `schedule resume`.
 
-use hodei_proto::v1::{PauseScheduleRequest, schedule_service_client::ScheduleServiceClient};
+use hodei_proto::v1::PauseScheduleRequest;
 
-use crate::{Global, commands::provider::state::done, exit::CommandResult};
+use crate::{Global, exit::CommandResult, output};
 
 /// Pause a schedule: it starts nothing until it is resumed.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  hodei-node schedule pause backup")]
 pub struct Pause {
-    /// Its name
+    /// The schedule's name
     name: String,
 }
 
-/// Let a paused schedule go on. What was due in between is not made up for.
+/// Resume a paused schedule. Runs that were due during the pause are skipped.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  hodei-node schedule resume backup")]
 pub struct Resume {
-    /// Its name
+    /// The schedule's name
     name: String,
 }
 
@@ -33,12 +33,6 @@ impl Resume {
 }
 
 async fn set(global: &Global, name: String, paused: bool) -> CommandResult {
-    global
-        .client()?
-        .write(|conn| {
-            let request = conn.request(PauseScheduleRequest { name: name.clone(), paused });
-            async move { ScheduleServiceClient::new(conn.channel).pause_schedule(request).await }
-        })
-        .await?;
-    done(global, name, if paused { "is paused" } else { "goes on" })
+    global.client()?.write(&PauseScheduleRequest { name: name.clone(), paused }).await?;
+    output::print_done(global.output, &name, if paused { "is paused" } else { "goes on" })
 }

@@ -8,7 +8,7 @@ use hodei_objects::{
     json::Schedule,
     pipelinefile,
 };
-use hodei_proto::v1::{PutScheduleRequest, ScheduledWork, schedule_service_client::ScheduleServiceClient};
+use hodei_proto::v1::{PutScheduleRequest, ScheduledWork};
 
 use crate::{
     Global,
@@ -23,33 +23,33 @@ use crate::{
     after_help = "`schedule test` shows the times without storing anything.\n\nExample:\n  hodei-node schedule put backup -f backup.toml --cron '30 2 * * *' --timezone Europe/Madrid\n  hodei-node schedule put release --template release@3 --param channel=beta --cron '0 6 * * MON'\n  hodei-node schedule put purge --cron @daily --expect-success-within 26h -- /usr/local/bin/purge --days 30"
 )]
 pub struct Args {
-    /// Its name
+    /// The schedule's name
     name: String,
-    /// A job file or a pipeline file; `-` reads standard input
+    /// A job file or a pipeline file; `-` reads stdin
     #[arg(short, long, value_name = "FILE", required_unless_present_any = ["template", "command"])]
     file: Option<PathBuf>,
-    /// In place of a file, a template: NAME, or NAME@VERSION
+    /// Run a template instead of a file: NAME or NAME@VERSION
     #[arg(long, value_name = "NAME", conflicts_with = "file")]
     template: Option<String>,
     /// The value of a parameter; may be repeated
     #[arg(long, value_name = "NAME=VALUE")]
     param: Vec<Pair>,
-    /// When it starts: minute, hour, day, month and weekday
+    /// The cron expression: minute, hour, day, month and weekday
     #[arg(long, value_name = "CRON")]
     cron: String,
-    /// Where these times are read on the clock
+    /// The time zone of the cron expression
     #[arg(long, value_name = "ZONE", default_value = "UTC")]
     timezone: String,
-    /// Of the runs that nobody could start in time, make up for the last one or for none
+    /// Which missed runs to catch up on: the latest one, or none
     #[arg(long, value_name = "WHICH", default_value = "latest", value_parser = ["latest", "none"])]
     missed: String,
-    /// If the last run has not ended: leave the next one out, cancel the last one, or let both run
+    /// If the previous run is still active: skip the new run, cancel the previous one, or run both
     #[arg(long, value_name = "HOW", default_value = "skip", value_parser = ["skip", "replace", "allow"])]
     overlap: String,
     /// Warn in `doctor` and alerts if no run has succeeded for this long, such as 26h
     #[arg(long, value_name = "TIME", value_parser = units::duration_ms)]
     expect_success_within: Option<u64>,
-    /// In place of a file, a command with its arguments; it runs without a shell
+    /// Run a command instead of a file, without a shell
     #[arg(last = true, value_name = "COMMAND", conflicts_with_all = ["file", "template", "param"])]
     command: Vec<String>,
 }
@@ -86,16 +86,10 @@ impl Args {
             work: Some(ScheduledWork { file, template: self.template.unwrap_or_default(), params }),
             expect_success_within_ms,
         };
-        let answer = global
-            .client()?
-            .write(|conn| {
-                let request = conn.request(message.clone());
-                async move { ScheduleServiceClient::new(conn.channel).put_schedule(request).await }
-            })
-            .await?;
+        let answer = global.client()?.write(&message).await?;
         let schedule = answer.schedule.unwrap_or_default();
         if schedule.expect_success_within_ms != expect_success_within_ms {
-            return Err(Failure::other("the schedule was put without --expect-success-within: upgrade the nodes"));
+            return Err(Failure::other("the schedule was stored without --expect-success-within: upgrade the nodes"));
         }
         output::warn(&schedule.warnings);
         if schedule.paused {

@@ -1,26 +1,20 @@
 //! `schedule remove`.
 
-use hodei_proto::v1::{RemoveScheduleRequest, schedule_service_client::ScheduleServiceClient};
+use hodei_proto::v1::RemoveScheduleRequest;
 
-use crate::{Global, commands::provider::state::done, exit::CommandResult};
+use crate::{Global, exit::CommandResult, output};
 
-/// Remove a schedule. What it has started goes on.
+/// Remove a schedule. Its active runs continue.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  hodei-node schedule remove backup")]
 pub struct Args {
-    /// Its name
+    /// The schedule's name
     name: String,
 }
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        global
-            .client()?
-            .write(|conn| {
-                let request = conn.request(RemoveScheduleRequest { name: self.name.clone() });
-                async move { ScheduleServiceClient::new(conn.channel).remove_schedule(request).await }
-            })
-            .await?;
-        done(global, self.name, "is removed")
+        global.client()?.write(&RemoveScheduleRequest { name: self.name.clone() }).await?;
+        output::print_done(global.output, &self.name, "is removed")
     }
 }

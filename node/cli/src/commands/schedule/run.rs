@@ -3,16 +3,11 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use hodei_objects::json::Run;
-use hodei_proto::v1::{RunScheduleRequest, schedule_service_client::ScheduleServiceClient};
-use serde::Serialize;
+use hodei_proto::v1::RunScheduleRequest;
 
-use crate::{
-    Global,
-    exit::CommandResult,
-    output::{self, Output},
-};
+use crate::{Global, exit::CommandResult, output};
 
-/// Start a run now, whatever the time. It belongs to you.
+/// Start a run now, regardless of the schedule. You own the run.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  hodei-node schedule run backup")]
 pub struct Args {
@@ -20,33 +15,14 @@ pub struct Args {
     name: String,
 }
 
-impl Output for Run {
-    fn table(&self) -> String {
-        format!("{} {}", self.result, self.id.clone().unwrap_or_default())
-    }
-
-    fn json(&self) -> impl Serialize {
-        self
-    }
-
-    fn quiet(&self) -> String {
-        self.id.clone().unwrap_or_default()
-    }
-}
-
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         // All tries have the same time, so that there is only one run.
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         let message = RunScheduleRequest { name: self.name, at_ms: i64::try_from(now).unwrap_or_default() };
-        let answer = global
-            .client()?
-            .write(|conn| {
-                let request = conn.request(message.clone());
-                async move { ScheduleServiceClient::new(conn.channel).run_schedule(request).await }
-            })
-            .await?;
-        output::print(global.output, &Run::from(&answer.run.unwrap_or_default()))?;
-        Ok(0)
+        let answer = global.client()?.write(&message).await?;
+        let run = Run::from(&answer.run.unwrap_or_default());
+        let id = run.id.as_deref().unwrap_or_default();
+        output::print_value(global.output, &format!("{} {id}", run.result), &run, id)
     }
 }

@@ -12,19 +12,19 @@ use crate::{
     output::{self, Output},
 };
 
-/// Show when a schedule would be due. This needs no cluster.
+/// Preview the run times of a cron expression. This needs no cluster.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "`shifted` means that a clock change skips the time, so that the run starts at the end of the gap.\n\nExample:\n  hodei-node schedule test --cron '30 2 * * *' --timezone Europe/Madrid --from 2027-03-27T12:00:00Z"
 )]
 pub struct Args {
-    /// When it starts: minute, hour, day, month and weekday
+    /// Cron expression: minute, hour, day, month and weekday
     #[arg(long, value_name = "CRON")]
     cron: String,
-    /// Where these times are read on the clock
+    /// Time zone of the cron expression
     #[arg(long, value_name = "ZONE", default_value = "UTC")]
     timezone: String,
-    /// The times after this one (default: now)
+    /// Show the times after this one (default: now)
     #[arg(long, value_name = "TIME", value_parser = |text: &str| text.parse::<Instant>())]
     from: Option<Instant>,
     /// How many times to show
@@ -32,9 +32,9 @@ pub struct Args {
     count: u32,
 }
 
-struct Due(Vec<DueTime>);
+struct DueTimes(Vec<DueTime>);
 
-impl Output for Due {
+impl Output for DueTimes {
     fn table(&self) -> String {
         let line = |time: &DueTime| format!("{}{}", time.local, if time.shifted { " shifted" } else { "" });
         self.0.iter().map(line).collect::<Vec<_>>().join("\n")
@@ -58,9 +58,9 @@ impl Args {
             self.from.map_or_else(|| u64::try_from(now).unwrap_or_default(), |from| from.0.max(0).unsigned_abs());
         let due: Vec<_> = times.next(WallTime(from), self.count as usize).iter().map(DueTime::from).collect();
         if due.is_empty() {
-            return Err(Failure::bad_input("cron: expected times that come").of("cron"));
+            return Err(Failure::bad_input("cron: expected an expression that matches a future time").of("cron"));
         }
-        output::print(global.output, &Due(due))?;
+        output::print(global.output, &DueTimes(due))?;
         Ok(0)
     }
 }

@@ -10,30 +10,29 @@ use serde::Serialize;
 
 use crate::{
     Global,
-    exit::CommandResult,
+    exit::CommandFuture,
     output::{self, Output},
 };
 
-/// How workers are chosen for jobs, and when they are set aside.
+/// Configure the scheduler.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Example:\n  hodei-node scheduler set --bin-packing 0 --spread 100")]
 pub enum Command {
-    /// Show how workers are chosen for jobs, and when they are set aside
+    /// Show the scoring weights, and when unstable workers are set aside
     Get(get::Args),
-    /// Change how workers are chosen for jobs, and when they are set aside
+    /// Change the scoring weights, and when unstable workers are set aside
     Set(set::Args),
 }
 
 impl Command {
-    pub async fn run(self, global: &Global) -> CommandResult {
+    pub fn run(self, global: &Global) -> CommandFuture<'_> {
         match self {
-            Self::Get(args) => args.run(global).await,
-            Self::Set(args) => args.run(global).await,
+            Self::Get(args) => Box::pin(args.run(global)),
+            Self::Set(args) => Box::pin(args.run(global)),
         }
     }
 }
 
-/// The scheduler's settings.
 struct Config {
     weights: SchedulerWeights,
     set_aside: SetAsidePolicy,

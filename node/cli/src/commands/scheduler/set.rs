@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hodei_proto::v1::{ConfigureSchedulerRequest, scheduler_service_client::SchedulerServiceClient};
+use hodei_proto::v1::ConfigureSchedulerRequest;
 
 use super::Config;
 use crate::{
@@ -11,34 +11,34 @@ use crate::{
     output,
 };
 
-/// Change how workers are chosen for jobs, and when they are set aside; other settings stay.
+/// Change the scoring weights, and when unstable workers are set aside. Omitted settings keep their values.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example:\n  hodei-node scheduler set --bin-packing 0 --spread 100\n  hodei-node scheduler set --set-aside-flaps 5 --set-aside-first 30s"
 )]
 pub struct Args {
-    /// Weight of workers that will be full, so that others stay free (0 to 1,000)
+    /// Weight for filling up workers, so that others stay free (0 to 1,000)
     #[arg(long, value_name = "WEIGHT", value_parser = weight())]
     bin_packing: Option<u32>,
-    /// Weight of workers with few jobs
+    /// Weight for workers with few jobs
     #[arg(long, value_name = "WEIGHT", value_parser = weight())]
     spread: Option<u32>,
-    /// Weight of machines that have little to do
+    /// Weight for machines with a low load
     #[arg(long, value_name = "WEIGHT", value_parser = weight())]
     load: Option<u32>,
-    /// Weight of workers that the job prefers
+    /// Weight for workers that match the job's preferences
     #[arg(long, value_name = "WEIGHT", value_parser = weight())]
     affinity: Option<u32>,
-    /// Weight of workers on which jobs have succeeded lately
+    /// Weight for workers with a high recent success rate
     #[arg(long, value_name = "WEIGHT", value_parser = weight())]
     reliability: Option<u32>,
     /// Set a worker aside after it has lost this many sessions or attempts (up to 16; 0: never)
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(..=16))]
     set_aside_flaps: Option<u32>,
-    /// Count only what the worker has lost within this time (1s to 24h)
+    /// Count only the losses within this window (1s to 24h)
     #[arg(long, value_name = "TIME", value_parser = duration)]
     set_aside_window: Option<Duration>,
-    /// Set the worker aside for this long at first, and twice as long each time (1s to the longest)
+    /// Set the worker aside for this long at first, and twice as long each time (1s to --set-aside-longest)
     #[arg(long, value_name = "TIME", value_parser = duration)]
     set_aside_first: Option<Duration>,
     /// Never set a worker aside for longer than this (1s to 24h)
@@ -68,13 +68,7 @@ impl Args {
             let expected = "nothing to set: expected at least one flag, for example --spread 100 (all with --help)";
             return Err(Failure::bad_input(expected).coded("usage"));
         }
-        let answer = global
-            .client()?
-            .write(|conn| {
-                let request = conn.request(message);
-                async move { SchedulerServiceClient::new(conn.channel).configure_scheduler(request).await }
-            })
-            .await?;
+        let answer = global.client()?.write(&message).await?;
         let (weights, set_aside) = (answer.weights.unwrap_or_default(), answer.set_aside.unwrap_or_default());
         output::print(global.output, &Config { weights, set_aside })?;
         Ok(0)

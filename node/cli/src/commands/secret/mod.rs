@@ -7,29 +7,29 @@ mod uses;
 
 use clap::Subcommand;
 
-use crate::{Global, exit::CommandResult};
+use crate::{Global, exit::CommandFuture};
 
-/// Secrets.
+/// Manage secrets for jobs.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Example:\n  printf %s \"$PASSWORD\" | hodei-node secret put db/password")]
 pub enum Command {
-    /// Give a secret a value, read from standard input or a file
+    /// Set a secret's value from stdin or a file
     Put(put::Args),
-    /// Show the names of all secrets; their values are shown nowhere
+    /// List secrets; their values are never shown
     List(list::Args),
     /// Remove a secret
     Remove(remove::Args),
-    /// Show which attempts were given secrets, newest first
+    /// List the attempts that received secrets, newest first
     Uses(uses::Args),
 }
 
 impl Command {
-    pub async fn run(self, global: &Global) -> CommandResult {
+    pub fn run(self, global: &Global) -> CommandFuture<'_> {
         match self {
-            Self::Put(args) => args.run(global).await,
-            Self::List(args) => args.run(global).await,
-            Self::Remove(args) => args.run(global).await,
-            Self::Uses(args) => args.run(global).await,
+            Self::Put(args) => Box::pin(args.run(global)),
+            Self::List(args) => Box::pin(args.run(global)),
+            Self::Remove(args) => Box::pin(args.run(global)),
+            Self::Uses(args) => Box::pin(args.run(global)),
         }
     }
 }

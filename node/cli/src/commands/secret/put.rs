@@ -4,22 +4,21 @@ use std::{fs::File, io::Read, path::PathBuf};
 
 use hodei_objects::convert::secrets::check_value;
 use hodei_objects::json::PutSecret;
-use hodei_proto::v1::{PutSecretRequest, secret_service_client::SecretServiceClient};
+use hodei_proto::v1::PutSecretRequest;
 use hodei_state::{secret::MAX_VALUE, validate};
-use serde::Serialize;
 use uuid::Uuid;
 use zeroize::Zeroizing;
 
 use crate::{
     Global,
     exit::{CommandResult, Failure},
-    output::{self, Output},
+    output,
 };
 
-/// Give a secret a value, read from standard input or a file.
+/// Set a secret's value from stdin or a file.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example:\n  printf %s \"$PASSWORD\" | hodei-node secret put db/password\n  hodei-node secret put deploy-key -f id_ed25519\n\nEvery byte counts, also a newline at the end. The value is never an argument, because other users can see arguments."
+    after_help = "Example:\n  printf %s \"$PASSWORD\" | hodei-node secret put db/password\n  hodei-node secret put deploy-key -f id_ed25519\n\nThe value is stored exactly, including a trailing newline. The value is never an argument, because other users can see arguments."
 )]
 pub struct Args {
     /// 1 to 128 letters, digits, _, ., - or /
@@ -29,20 +28,6 @@ pub struct Args {
     file: PathBuf,
 }
 
-impl Output for PutSecret {
-    fn table(&self) -> String {
-        format!("secret {} has version {} now", self.name, self.version)
-    }
-
-    fn json(&self) -> impl Serialize {
-        self
-    }
-
-    fn quiet(&self) -> String {
-        self.version.to_string()
-    }
-}
-
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         validate::secret_name(&self.name, "NAME").map_err(|bad| Failure::bad_input(bad.to_string()))?;
@@ -50,18 +35,13 @@ impl Args {
         let value = self.read()?;
         check_value(&value).map_err(|bad| Failure::bad_input(bad.to_string()))?;
         if value.last() == Some(&b'\n') {
-            output::note("note: the value ends with a newline, which is a part of it");
+            output::note("note: the value ends with a newline, which is stored with it");
         }
         let id = Uuid::now_v7().to_string();
-        let answer = client
-            .write(|conn| {
-                let message = PutSecretRequest { id: id.clone(), name: self.name.clone(), value: value.to_vec() };
-                let request = conn.request(message);
-                async move { SecretServiceClient::new(conn.channel).put_secret(request).await }
-            })
-            .await?;
-        output::print(global.output, &PutSecret { name: self.name, version: answer.version })?;
-        Ok(0)
+        let answer = client.write(&PutSecretRequest { id, name: self.name.clone(), value: value.to_vec() }).await?;
+        let put = PutSecret { name: self.name, version: answer.version };
+        let text = format!("secret {} has version {} now", put.name, put.version);
+        output::print_value(global.output, &text, &put, &put.version.to_string())
     }
 
     fn read(&self) -> Result<Zeroizing<Vec<u8>>, Failure> {

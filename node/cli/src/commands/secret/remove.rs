@@ -1,16 +1,11 @@
 //! `secret remove NAME`.
 
 use hodei_objects::json::RemovedSecret;
-use hodei_proto::v1::{RemoveSecretRequest, secret_service_client::SecretServiceClient};
-use serde::Serialize;
+use hodei_proto::v1::RemoveSecretRequest;
 
-use crate::{
-    Global,
-    exit::CommandResult,
-    output::{self, Output},
-};
+use crate::{Global, exit::CommandResult, output};
 
-/// Remove a secret. A job that names it and has not started yet fails; one that runs keeps what it has.
+/// Remove a secret. Pending jobs that use it fail; running jobs keep their copy.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  hodei-node secret remove db/password")]
 pub struct Args {
@@ -18,31 +13,12 @@ pub struct Args {
     name: String,
 }
 
-impl Output for RemovedSecret {
-    fn table(&self) -> String {
-        format!("secret {} is removed", self.name)
-    }
-
-    fn json(&self) -> impl Serialize {
-        self
-    }
-
-    fn quiet(&self) -> String {
-        self.name.clone()
-    }
-}
-
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = global.client()?;
-        let answer = client
-            .write(|conn| {
-                let request = conn.request(RemoveSecretRequest { name: self.name.clone() });
-                async move { SecretServiceClient::new(conn.channel).remove_secret(request).await }
-            })
-            .await?;
+        let answer = client.write(&RemoveSecretRequest { name: self.name.clone() }).await?;
         output::warn(&answer.warnings);
-        output::print(global.output, &RemovedSecret::new(self.name))?;
-        Ok(0)
+        let removed = RemovedSecret::new(self.name);
+        output::print_value(global.output, &format!("secret {} is removed", removed.name), &removed, &removed.name)
     }
 }

@@ -1,16 +1,11 @@
 //! `secret uses [NAME]`.
 
 use hodei_objects::json::SecretUse;
-use hodei_proto::v1::{ListSecretUsesRequest, secret_service_client::SecretServiceClient};
-use serde::Serialize;
+use hodei_proto::v1::ListSecretUsesRequest;
 
-use crate::{
-    Global,
-    exit::CommandResult,
-    output::{self, Output},
-};
+use crate::{Global, exit::CommandResult, output};
 
-/// Show which attempts were given secrets, newest first. The list is kept even after the jobs are removed.
+/// List the attempts that received secrets, newest first. The list is kept even after the jobs are removed.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  hodei-node secret uses db/password --limit 1000 --output json")]
 pub struct Args {
@@ -21,32 +16,6 @@ pub struct Args {
     limit: u32,
 }
 
-struct Listed(Vec<SecretUse>);
-
-impl Output for Listed {
-    fn table(&self) -> String {
-        let rows = self.0.iter().map(|used| {
-            [
-                used.at.clone().unwrap_or_default(),
-                used.name.clone(),
-                used.version.to_string(),
-                format!("{}/{}", output::short(&used.job_id), used.attempt),
-                output::short(&used.worker_id),
-                used.owner.clone(),
-            ]
-        });
-        output::table(["TIME", "NAME", "VERSION", "JOB", "WORKER", "OWNER"], rows)
-    }
-
-    fn json(&self) -> impl Serialize {
-        &self.0
-    }
-
-    fn quiet(&self) -> String {
-        self.0.iter().map(|used| used.job_id.as_str()).collect::<Vec<_>>().join("\n")
-    }
-}
-
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = global.client()?;
@@ -54,12 +23,7 @@ impl Args {
         let mut message = ListSecretUsesRequest { name, limit: self.limit, page_token: String::new() };
         let mut uses = Vec::new();
         let are_more = loop {
-            let page = client
-                .read(|conn| {
-                    let request = conn.request(message.clone());
-                    async move { SecretServiceClient::new(conn.channel).list_secret_uses(request).await }
-                })
-                .await?;
+            let page = client.read(&message).await?;
             message.limit = message.limit.saturating_sub(u32::try_from(page.uses.len()).unwrap_or(u32::MAX));
             uses.extend(page.uses.iter().map(SecretUse::from));
             if page.next_page_token.is_empty() || message.limit == 0 {
@@ -67,11 +31,22 @@ impl Args {
             }
             message.page_token = page.next_page_token;
         };
-        let shown = uses.len();
-        output::print(global.output, &Listed(uses))?;
+        let header = ["TIME", "NAME", "VERSION", "JOB", "WORKER", "OWNER"];
+        output::print_list(global.output, &uses, header, row, |used| &used.job_id)?;
         if are_more {
-            output::note_more(shown, "uses");
+            output::note_more(uses.len(), "uses");
         }
         Ok(0)
     }
+}
+
+fn row(used: &SecretUse) -> [String; 6] {
+    [
+        used.at.clone().unwrap_or_default(),
+        used.name.clone(),
+        used.version.to_string(),
+        format!("{}/{}", output::short(&used.job_id), used.attempt),
+        output::short(&used.worker_id),
+        used.owner.clone(),
+    ]
 }

@@ -1,7 +1,7 @@
 //! `template get`.
 
 use hodei_objects::json::TemplateFile;
-use hodei_proto::v1::{GetTemplateRequest, template_service_client::TemplateServiceClient};
+use hodei_proto::v1::GetTemplateRequest;
 use serde::Serialize;
 
 use crate::{
@@ -16,7 +16,7 @@ use crate::{
     after_help = "With --output quiet, only its file is printed.\n\nExample:\n  hodei-node template get release\n  hodei-node template get release@3 --output quiet > release.toml"
 )]
 pub struct Args {
-    /// Its name, or NAME@VERSION
+    /// The template's name, or NAME@VERSION
     name: String,
 }
 
@@ -53,13 +53,7 @@ impl Output for TemplateFile {
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        let answer = global
-            .client()?
-            .read(|conn| {
-                let request = conn.request(GetTemplateRequest { name: self.name.clone() });
-                async move { TemplateServiceClient::new(conn.channel).get_template(request).await }
-            })
-            .await?;
+        let answer = global.client()?.read(&GetTemplateRequest { name: self.name.clone() }).await?;
         output::print(global.output, &TemplateFile::from(&answer))?;
         Ok(0)
     }

@@ -7,9 +7,9 @@ mod remove;
 
 use clap::Subcommand;
 
-use crate::{Global, exit::CommandResult};
+use crate::{Global, exit::CommandFuture};
 
-/// Pipeline files with a name and versions.
+/// Manage versioned pipeline templates.
 #[derive(Debug, Subcommand)]
 #[command(
     after_help = "Example:\n  hodei-node template put release -f release.toml\n  hodei-node pipeline run --template release --param channel=stable"
@@ -17,7 +17,7 @@ use crate::{Global, exit::CommandResult};
 pub enum Command {
     /// Add a version of a template
     Put(put::Args),
-    /// Show the newest version of each template
+    /// List the newest version of each template
     List(list::Args),
     /// Show a template with its parameters
     Get(get::Args),
@@ -26,12 +26,12 @@ pub enum Command {
 }
 
 impl Command {
-    pub async fn run(self, global: &Global) -> CommandResult {
+    pub fn run(self, global: &Global) -> CommandFuture<'_> {
         match self {
-            Self::Put(args) => args.run(global).await,
-            Self::List(args) => args.run(global).await,
-            Self::Get(args) => args.run(global).await,
-            Self::Remove(args) => args.run(global).await,
+            Self::Put(args) => Box::pin(args.run(global)),
+            Self::List(args) => Box::pin(args.run(global)),
+            Self::Get(args) => Box::pin(args.run(global)),
+            Self::Remove(args) => Box::pin(args.run(global)),
         }
     }
 }

@@ -1,27 +1,21 @@
 //! `template remove`.
 
-use hodei_proto::v1::{RemoveTemplateRequest, template_service_client::TemplateServiceClient};
+use hodei_proto::v1::RemoveTemplateRequest;
 
-use crate::{Global, commands::provider::state::done, exit::CommandResult, output};
+use crate::{Global, exit::CommandResult, output};
 
 /// Remove a template with all of its versions. Pipelines that were started from it stay.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  hodei-node template remove release")]
 pub struct Args {
-    /// Its name
+    /// The template's name
     name: String,
 }
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        let answer = global
-            .client()?
-            .write(|conn| {
-                let request = conn.request(RemoveTemplateRequest { name: self.name.clone() });
-                async move { TemplateServiceClient::new(conn.channel).remove_template(request).await }
-            })
-            .await?;
+        let answer = global.client()?.write(&RemoveTemplateRequest { name: self.name.clone() }).await?;
         output::warn(&answer.warnings);
-        done(global, self.name, "is removed")
+        output::print_done(global.output, &self.name, "is removed")
     }
 }

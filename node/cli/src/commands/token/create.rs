@@ -7,7 +7,7 @@ use hodei_common::{
     token::{Secret, Token},
 };
 use hodei_objects::json::CreatedToken;
-use hodei_proto::v1::{CreateTokenRequest, Role as WireRole, cluster_service_client::ClusterServiceClient};
+use hodei_proto::v1::{CreateTokenRequest, Role as WireRole};
 use hodei_state::ids::Role;
 use serde::Serialize;
 use uuid::Uuid;
@@ -21,7 +21,7 @@ use crate::{
     output::{self, Output},
 };
 
-/// Make a token.
+/// Create a token.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example:\n  hodei-node token create --role agent --ttl 24h --uses 10 --output quiet\n\nIf every administrator's identity is lost or expired, on a node's machine:\n  sudo hodei-node token create --role admin --data-dir /var/lib/hodei/node"
@@ -30,25 +30,25 @@ pub struct Args {
     /// Role that the token grants: node, agent, user (jobs) or admin (everything)
     #[arg(long, value_name = "R")]
     role: Role,
-    /// How long the token can be used
+    /// How long the token is valid
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = duration)]
     ttl: Duration,
-    /// How many nodes, agents or people the token may let in
+    /// How many nodes, agents or users can enroll with the token
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     uses: u32,
-    /// Use the keys in this node's data directory, for when no administrator has an identity any more
+    /// Use the keys in this node's data directory, if all administrator identities are lost
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 }
 
-struct Created {
+struct NewToken {
     token: Token,
     id: String,
     uses: u32,
     expires_at_ms: i64,
 }
 
-impl Output for Created {
+impl Output for NewToken {
     fn table(&self) -> String {
         let expires = output::time_text(self.expires_at_ms).unwrap_or_default();
         let uses = if self.uses == 1 { "once".to_owned() } else { format!("{} times", self.uses) };
@@ -82,15 +82,11 @@ impl Args {
     }
 }
 
-/// Makes a token.
-///
-/// # Errors
-/// As for [`Client::write`].
 pub async fn make(client: &Client, role: Role, ttl: Duration, uses: u32) -> Result<Token, Failure> {
     create(client, role, ttl, uses).await.map(|created| created.token)
 }
 
-async fn create(client: &Client, role: Role, ttl: Duration, uses: u32) -> Result<Created, Failure> {
+async fn create(client: &Client, role: Role, ttl: Duration, uses: u32) -> Result<NewToken, Failure> {
     let secret = Secret::random();
     let message = CreateTokenRequest {
         role: wire(role).into(),
@@ -99,15 +95,10 @@ async fn create(client: &Client, role: Role, ttl: Duration, uses: u32) -> Result
         id: Uuid::now_v7().to_string(),
         secret_sha256: secret.hash().to_vec(),
     };
-    let answer = client
-        .write(|conn| {
-            let request = conn.request(message.clone());
-            async move { ClusterServiceClient::new(conn.channel).create_token(request).await }
-        })
-        .await?;
-    let authority = base32::decode(&answer.ca_hash).ok_or_else(|| Failure::other("the node's answer is damaged"))?;
+    let answer = client.write(&message).await?;
+    let authority = base32::decode(&answer.ca_hash).ok_or_else(|| Failure::other("invalid response from the node"))?;
     let token = Token::new(role, authority, secret);
-    Ok(Created { token, id: answer.id, uses, expires_at_ms: answer.expires_at_ms })
+    Ok(NewToken { token, id: answer.id, uses, expires_at_ms: answer.expires_at_ms })
 }
 
 fn wire(role: Role) -> WireRole {

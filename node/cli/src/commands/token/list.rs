@@ -1,17 +1,16 @@
 //! `token list`.
 
 use hodei_objects::json::{Party, Token};
-use hodei_proto::v1::{self, ListTokensRequest, cluster_service_client::ClusterServiceClient};
-use serde::Serialize;
+use hodei_proto::v1::{self, ListTokensRequest};
 
 use crate::{
     Global,
     client::Client,
     exit::{CommandResult, Failure},
-    output::{self, Output},
+    output,
 };
 
-/// Show all tokens, without their secrets.
+/// List tokens, without their secrets.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  hodei-node token list --output json")]
 pub struct Args {}
@@ -20,12 +19,7 @@ pub struct Args {}
 pub(super) async fn tokens(client: &Client) -> Result<Vec<v1::Token>, Failure> {
     let (mut tokens, mut message) = (Vec::new(), ListTokensRequest::default());
     loop {
-        let page = client
-            .read(|conn| {
-                let request = conn.request(message.clone());
-                async move { ClusterServiceClient::new(conn.channel).list_tokens(request).await }
-            })
-            .await?;
+        let page = client.read(&message).await?;
         tokens.extend(page.tokens);
         if page.next_page_token.is_empty() {
             return Ok(tokens);
@@ -34,42 +28,28 @@ pub(super) async fn tokens(client: &Client) -> Result<Vec<v1::Token>, Failure> {
     }
 }
 
-struct Listed(Vec<Token>);
-
-impl Output for Listed {
-    fn table(&self) -> String {
-        let rows = self.0.iter().map(|token| {
-            let issued: Vec<_> = token.issued.iter().map(party).collect();
-            [
-                output::short(&token.id),
-                token.role.to_owned(),
-                token.state.to_owned(),
-                token.uses_left.to_string(),
-                token.expires_at.clone().unwrap_or_default(),
-                issued.join(" "),
-            ]
-        });
-        output::table(["ID", "ROLE", "STATE", "USES LEFT", "EXPIRES", "LET IN"], rows)
-    }
-
-    fn json(&self) -> impl Serialize {
-        &self.0
-    }
-
-    fn quiet(&self) -> String {
-        self.0.iter().map(|token| token.id.as_str()).collect::<Vec<_>>().join("\n")
-    }
-}
-
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let tokens = tokens(&global.client()?).await?;
-        output::print(global.output, &Listed(tokens.iter().map(Token::from).collect()))?;
-        Ok(0)
+        let tokens: Vec<_> = tokens.iter().map(Token::from).collect();
+        let header = ["ID", "ROLE", "STATE", "USES LEFT", "EXPIRES", "LET IN"];
+        output::print_list(global.output, &tokens, header, row, |token| &token.id)
     }
 }
 
 fn party(who: &Party) -> String {
     let id = if who.role == "node" { who.id.clone() } else { output::short(&who.id) };
     format!("{}/{id}", who.role)
+}
+
+fn row(token: &Token) -> [String; 6] {
+    let issued: Vec<_> = token.issued.iter().map(party).collect();
+    [
+        output::short(&token.id),
+        token.role.to_owned(),
+        token.state.to_owned(),
+        token.uses_left.to_string(),
+        token.expires_at.clone().unwrap_or_default(),
+        issued.join(" "),
+    ]
 }

@@ -1,4 +1,4 @@
-//! `token …`: tokens that let nodes, agents and people into the cluster.
+//! `token …`: enrollment tokens for nodes, agents and users.
 
 mod create;
 mod list;
@@ -7,26 +7,26 @@ mod revoke;
 use clap::Subcommand;
 
 pub use self::create::make;
-use crate::{Global, exit::CommandResult};
+use crate::{Global, exit::CommandFuture};
 
-/// Tokens that let in nodes, agents and people.
+/// Manage enrollment tokens for nodes, agents and users.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Example:\n  hodei-node token create --role agent --ttl 24h")]
 pub enum Command {
-    /// Make a token
+    /// Create a token
     Create(create::Args),
-    /// Show all tokens, without their secrets
+    /// List tokens, without their secrets
     List(list::Args),
     /// Revoke a token
     Revoke(revoke::Args),
 }
 
 impl Command {
-    pub async fn run(self, global: &Global) -> CommandResult {
+    pub fn run(self, global: &Global) -> CommandFuture<'_> {
         match self {
-            Self::Create(args) => args.run(global).await,
-            Self::List(args) => args.run(global).await,
-            Self::Revoke(args) => args.run(global).await,
+            Self::Create(args) => Box::pin(args.run(global)),
+            Self::List(args) => Box::pin(args.run(global)),
+            Self::Revoke(args) => Box::pin(args.run(global)),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! `token revoke ID`.
 
-use hodei_proto::v1::{RevokeTokenRequest, cluster_service_client::ClusterServiceClient};
+use hodei_proto::v1::RevokeTokenRequest;
 use hodei_state::ids::TokenId;
 
 use super::list;
@@ -24,12 +24,7 @@ impl Args {
         let client = global.client()?;
         let all = async { Ok(list::tokens(&client).await?.into_iter().map(|token| token.id).collect()) };
         let id = typed_id::find::<TokenId>("token", &self.id, all).await?;
-        client
-            .write(|conn| {
-                let request = conn.request(RevokeTokenRequest { id: id.clone() });
-                async move { ClusterServiceClient::new(conn.channel).revoke_token(request).await }
-            })
-            .await?;
+        client.write(&RevokeTokenRequest { id: id.clone() }).await?;
         if global.output != Format::Quiet {
             output::note(format_args!("token {id} is revoked"));
         }

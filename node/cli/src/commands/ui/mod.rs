@@ -1,6 +1,6 @@
-//! `ui`: serves the page and the API on loopback, for this user's browser and scripts.
+//! `ui`: serves the dashboard and the API on loopback, for this user's browser and scripts.
 
-mod own;
+mod listener;
 pub mod proxy;
 
 use std::{env, process::Stdio};
@@ -20,7 +20,7 @@ use crate::{
 /// Open the dashboard in a browser, and serve it until Ctrl-C.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Prints the address as one line. It has a key that is valid until the command ends. Scripts send the key, too:\n  curl -H \"Authorization: Bearer KEY\" http://127.0.0.1:PORT/api/v1/jobs\n\nExample:\n  hodei-node ui\n  hodei-node ui --port 8088 --no-open        with ssh -L 8088:127.0.0.1:8088 from your own machine"
+    after_help = "Prints the address as one line. It includes a key that is valid until the command exits. Scripts send the key, too:\n  curl -H \"Authorization: Bearer KEY\" http://127.0.0.1:PORT/api/v1/jobs\n\nExample:\n  hodei-node ui\n  hodei-node ui --port 8088 --no-open        with ssh -L 8088:127.0.0.1:8088 from your own machine"
 )]
 pub struct Args {
     /// The port on 127.0.0.1 [default: a free one]

@@ -23,7 +23,7 @@ use tonic::{Code, Status, metadata::MetadataMap};
 use tower::{Service as _, ServiceExt as _};
 use uuid::Uuid;
 
-use super::own::OwnOnly;
+use super::listener::SameUserListener;
 use crate::{client::Client, exit::Failure};
 
 /// The header that makes it safe to send a request to a second node.
@@ -33,7 +33,6 @@ const PASSED: [&str; 5] = ["accept", "content-type", IDEMPOTENCY_KEY, "last-even
 /// Headers of answers that are about the connection to the node.
 const KEPT_BACK: [&str; 4] = ["connection", "transfer-encoding", "keep-alive", SERVERS_KEY];
 
-/// The proxy, before it serves.
 pub struct Proxy {
     listener: TcpListener,
     url: String,
@@ -49,9 +48,6 @@ struct Shared {
 
 impl Proxy {
     /// Listens on 127.0.0.1; port 0 is any free one.
-    ///
-    /// # Errors
-    /// The port is taken.
     pub async fn open(client: Client, port: u16) -> Result<Self, Failure> {
         let fail = |error: std::io::Error| Failure::other(format!("cannot listen on 127.0.0.1:{port}: {error}"));
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(fail)?;
@@ -70,9 +66,9 @@ impl Proxy {
     /// Serves until the socket breaks.
     pub async fn serve(self) -> Failure {
         let router = Router::new().merge(page::router()).fallback(pass).with_state(self.shared);
-        match axum::serve(OwnOnly(self.listener), router).await {
-            Ok(()) => Failure::other("the page is not served any more"),
-            Err(error) => Failure::other(format!("cannot serve the page: {error}")),
+        match axum::serve(SameUserListener(self.listener), router).await {
+            Ok(()) => Failure::other("the dashboard server has stopped"),
+            Err(error) => Failure::other(format!("cannot serve the dashboard: {error}")),
         }
     }
 }
@@ -94,7 +90,7 @@ async fn pass(State(shared): State<Shared>, request: Request) -> Result<Response
     // The body of a download is only the form with the key.
     let mut outgoing = Outgoing::new(&head, if is_download { Bytes::new() } else { bytes.clone() });
     if let Some(api_key) = api_key {
-        let value = HeaderValue::from_str(&api_key).map_err(|_| error::unauthenticated("this is no API key"))?;
+        let value = HeaderValue::from_str(&api_key).map_err(|_| error::unauthenticated("invalid API key"))?;
         outgoing.headers.insert(header::AUTHORIZATION, value);
     }
     let sent = shared.client.open(None, |conn| outgoing.clone().send(conn)).await;

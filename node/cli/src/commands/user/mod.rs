@@ -1,27 +1,27 @@
-//! `user …`: who may use the cluster.
+//! `user …`: users and administrators.
 
 mod list;
 mod revoke;
 
 use clap::Subcommand;
 
-use crate::{Global, exit::CommandResult};
+use crate::{Global, exit::CommandFuture};
 
-/// Users and administrators.
+/// Manage users and administrators.
 #[derive(Debug, Subcommand)]
-#[command(after_help = "A token lets a new user in:\n  hodei-node token create --role user")]
+#[command(after_help = "A new user enrolls with a token:\n  hodei-node token create --role user")]
 pub enum Command {
-    /// Show all users and administrators
+    /// List users and administrators
     List(list::Args),
-    /// End the access of a user or an administrator for good
+    /// Permanently revoke a user or an administrator
     Revoke(revoke::Args),
 }
 
 impl Command {
-    pub async fn run(self, global: &Global) -> CommandResult {
+    pub fn run(self, global: &Global) -> CommandFuture<'_> {
         match self {
-            Self::List(args) => args.run(global).await,
-            Self::Revoke(args) => args.run(global).await,
+            Self::List(args) => Box::pin(args.run(global)),
+            Self::Revoke(args) => Box::pin(args.run(global)),
         }
     }
 }

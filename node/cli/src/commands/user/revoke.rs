@@ -1,6 +1,6 @@
 //! `user revoke ID`.
 
-use hodei_proto::v1::{RevokeUserRequest, cluster_service_client::ClusterServiceClient};
+use hodei_proto::v1::RevokeUserRequest;
 use hodei_state::ids::UserId;
 
 use crate::{
@@ -11,10 +11,10 @@ use crate::{
     output::{self, Format, role},
 };
 
-/// End the access of a user or an administrator for good.
+/// Permanently revoke a user or an administrator.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Jobs of that person go on. The tokens that the person made are void.\n\nExample:\n  hodei-node user revoke 0c1d2e3f"
+    after_help = "The user's jobs keep running. Tokens that the user created become invalid.\n\nExample:\n  hodei-node user revoke 0c1d2e3f"
 )]
 pub struct Args {
     /// The user's id, or at least four of its last digits
@@ -25,12 +25,7 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = global.client()?;
         let (of, id) = find(&client, &self.id).await?;
-        let answer = client
-            .write(|conn| {
-                let request = conn.request(RevokeUserRequest { id: id.clone() });
-                async move { ClusterServiceClient::new(conn.channel).revoke_user(request).await }
-            })
-            .await?;
+        let answer = client.write(&RevokeUserRequest { id: id.clone() }).await?;
         output::warn(&answer.warnings);
         if global.output != Format::Quiet {
             output::note(format_args!("{of} {id} is revoked"));
@@ -54,7 +49,7 @@ async fn find(client: &Client, typed: &str) -> Result<(&'static str, String), Fa
         [] => Err(Failure::other(format!("no user or administrator has an id that ends in {typed}"))),
         many => {
             let ids: Vec<_> = many.iter().map(|(_, id)| id.as_str()).collect();
-            Err(Failure::other(format!("{typed} fits several users: {}", ids.join(", "))))
+            Err(Failure::other(format!("{typed} matches several users: {}", ids.join(", "))))
         }
     }
 }

@@ -2,14 +2,11 @@
 
 use std::time::Duration;
 
-use hodei_proto::v1::{
-    DrainWorker, UpdateWorkerStatusRequest, Worker, update_worker_status_request::Wish,
-    worker_agent_service_client::WorkerAgentServiceClient,
-};
+use hodei_proto::v1::{DrainWorker, UpdateWorkerStatusRequest, Worker, update_worker_status_request::Wish};
 use tokio::time::sleep;
 use uuid::Uuid;
 
-use super::{get::get, show::One, worker_help};
+use super::{get::get, show::WorkerDetails, worker_help};
 use crate::{
     Global,
     client::Client,
@@ -18,26 +15,25 @@ use crate::{
     output,
 };
 
-/// How often the rest of the worker's jobs is checked.
-const EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How many of the jobs that are waited for are named.
-const NAMED: usize = 5;
+const MAX_NAMED_JOBS: usize = 5;
 
-/// Give a worker no more jobs, and wait until it has none. It stays drained until `worker undrain`, over restarts, too.
+/// Stop assigning jobs to a worker, and wait until it is idle. It stays drained across restarts until `worker undrain`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Ctrl-C ends the waiting, not the drain.\n\nExample:\n  hodei-node worker drain build-7 --deadline 10m"
+    after_help = "Ctrl-C stops waiting; the drain continues.\n\nExample:\n  hodei-node worker drain build-7 --deadline 10m"
 )]
 pub struct Args {
     #[arg(value_name = "ID", help = worker_help!())]
     worker: String,
-    /// Stop jobs that still run after this time, and put them back in the queue
+    /// Stop and requeue jobs that are still running after this time
     #[arg(long, value_name = "TIME", value_parser = duration)]
     deadline: Option<Duration>,
-    /// Stop running jobs now, and put them back in the queue; this uses up no retries
+    /// Stop and requeue running jobs now; this does not count as a retry
     #[arg(long, conflicts_with_all = ["let_finish", "deadline"])]
     requeue: bool,
-    /// Let running jobs come to their end, or to the deadline (the default)
+    /// Let running jobs finish, or run until the deadline (the default)
     #[arg(long)]
     let_finish: bool,
     /// Do not wait
@@ -56,24 +52,15 @@ impl Args {
         };
         update(&client, &id, Wish::Drain(drain)).await?;
         let worker = if self.detach { get(&client, &id, false).await? } else { wait(&client, &id).await? };
-        output::print(global.output, &One(worker))?;
+        output::print(global.output, &WorkerDetails(worker))?;
         Ok(0)
     }
 }
 
 /// Drains or undrains a worker.
-///
-/// # Errors
-/// As for [`Client::write`]; or there is no such worker.
 pub async fn update(client: &Client, id: &str, wish: Wish) -> Result<(), Failure> {
     let message = UpdateWorkerStatusRequest { worker_id: id.to_owned(), session_id: String::new(), wish: Some(wish) };
-    client
-        .write(|conn| {
-            let request = conn.request(message.clone());
-            async move { WorkerAgentServiceClient::new(conn.channel).update_worker_status(request).await }
-        })
-        .await
-        .map(drop)
+    client.write(&message).await.map(drop)
 }
 
 /// Waits until the worker has no jobs any more, even through an outage, and prints what it waits for.
@@ -93,7 +80,7 @@ async fn wait(client: &Client, id: &str) -> Result<Worker, Failure> {
             output::note(format_args!("hodei: {now}"));
             told = now;
         }
-        sleep(EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -103,8 +90,8 @@ fn waiting_for(worker: &Worker) -> String {
         let id = output::short(&id);
         if attempt.name.is_empty() { id } else { format!("{id} ({})", attempt.name) }
     };
-    let mut names: Vec<String> = worker.attempts.iter().take(NAMED).map(name).collect();
-    if worker.attempts.len() > NAMED {
+    let mut names: Vec<String> = worker.attempts.iter().take(MAX_NAMED_JOBS).map(name).collect();
+    if worker.attempts.len() > MAX_NAMED_JOBS {
         names.push("…".to_owned());
     }
     let jobs = if worker.running == 1 { "job" } else { "jobs" };

@@ -2,7 +2,7 @@
 
 use hodei_proto::v1::{GetAvailableWorkersRequest, Worker};
 
-use super::{list::ask, show::One, worker_help};
+use super::{show::WorkerDetails, worker_help};
 use crate::{
     Global,
     client::Client,
@@ -10,13 +10,13 @@ use crate::{
     output,
 };
 
-/// Show a worker and what it runs.
+/// Show a worker and its jobs.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  hodei-node worker get build-7")]
 pub struct Args {
     #[arg(value_name = "ID", help = worker_help!())]
     worker: String,
-    /// Read what one node knows, without asking the others
+    /// Allow a stale read from one node, without a quorum
     #[arg(long)]
     stale: bool,
 }
@@ -25,7 +25,7 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let worker = get(&global.client()?, &self.worker, self.stale).await?;
         let (running, shown) = (worker.running as usize, worker.attempts.len());
-        output::print(global.output, &One(worker))?;
+        output::print(global.output, &WorkerDetails(worker))?;
         if running > shown {
             output::note(format_args!("hodei: the worker has {running} jobs, of which {shown} are shown"));
         }
@@ -34,14 +34,11 @@ impl Args {
 }
 
 /// The worker that `text` names, with what it runs.
-///
-/// # Errors
-/// As for [`Client::read`]; or there is no such worker.
 pub async fn get(client: &Client, text: &str, stale: bool) -> Result<Worker, Failure> {
     if text.is_empty() {
         return Err(Failure::bad_input(concat!("expected: ", worker_help!())));
     }
     let message = GetAvailableWorkersRequest { stale, worker: text.to_owned(), ..Default::default() };
-    let mut answer = ask(client, message).await?;
-    answer.workers.pop().ok_or_else(|| Failure::other("the node's answer is damaged"))
+    let mut answer = client.read(&message).await?;
+    answer.workers.pop().ok_or_else(|| Failure::other("invalid response from the node"))
 }

@@ -1,25 +1,18 @@
 //! `worker list`.
 
-use hodei_proto::v1::{
-    GetAvailableWorkersRequest, GetAvailableWorkersResponse, scheduler_service_client::SchedulerServiceClient,
-};
+use hodei_proto::v1::GetAvailableWorkersRequest;
 
-use super::show::Many;
-use crate::{
-    Global,
-    client::Client,
-    exit::{CommandResult, Failure},
-    output,
-};
+use super::show::WorkerList;
+use crate::{Global, exit::CommandResult, output};
 
-/// Show the workers.
+/// List workers.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  hodei-node worker list --output json")]
 pub struct Args {
     /// Also show workers that are gone
     #[arg(long)]
     all: bool,
-    /// Read what one node knows, without asking the others
+    /// Allow a stale read from one node, without a quorum
     #[arg(long)]
     stale: bool,
 }
@@ -27,25 +20,9 @@ pub struct Args {
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let message = GetAvailableWorkersRequest { stale: self.stale, all: self.all, ..Default::default() };
-        let answer = ask(&global.client()?, message).await?;
-        output::print(global.output, &Many(answer.workers))?;
-        answer.warnings.iter().for_each(|warning| output::note(format_args!("warning: {warning}")));
+        let answer = global.client()?.read(&message).await?;
+        output::print(global.output, &WorkerList(answer.workers))?;
+        output::warn(&answer.warnings);
         Ok(0)
     }
-}
-
-/// Asks for workers.
-///
-/// # Errors
-/// As for [`Client::read`].
-pub async fn ask(client: &Client, message: GetAvailableWorkersRequest) -> Result<GetAvailableWorkersResponse, Failure> {
-    client
-        .read(|conn| {
-            let request = conn.request(message.clone());
-            async move {
-                let client = SchedulerServiceClient::new(conn.channel);
-                client.max_decoding_message_size(hodei_proto::MAX_MESSAGE).get_available_workers(request).await
-            }
-        })
-        .await
 }

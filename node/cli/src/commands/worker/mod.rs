@@ -10,32 +10,32 @@ mod undrain;
 use clap::Subcommand;
 pub use show::{cores, losses, set_aside_text};
 
-use crate::{Global, exit::CommandResult};
+use crate::{Global, exit::CommandFuture};
 
-/// Workers.
+/// Manage workers.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Example:\n  hodei-node worker list")]
 pub enum Command {
-    /// Show the workers
+    /// List workers
     List(list::Args),
-    /// Show a worker and what it runs
+    /// Show a worker and its jobs
     Get(get::Args),
-    /// Give a worker no more jobs, and wait until it has none
+    /// Stop assigning jobs to a worker, and wait until it is idle
     Drain(drain::Args),
-    /// Give jobs again to a worker that was drained or set aside
+    /// Resume assigning jobs to a worker that was drained or set aside
     Undrain(undrain::Args),
-    /// Remove a worker for good
+    /// Remove a worker permanently
     Remove(remove::Args),
 }
 
 impl Command {
-    pub async fn run(self, global: &Global) -> CommandResult {
+    pub fn run(self, global: &Global) -> CommandFuture<'_> {
         match self {
-            Self::List(args) => args.run(global).await,
-            Self::Get(args) => args.run(global).await,
-            Self::Drain(args) => args.run(global).await,
-            Self::Undrain(args) => args.run(global).await,
-            Self::Remove(args) => args.run(global).await,
+            Self::List(args) => Box::pin(args.run(global)),
+            Self::Get(args) => Box::pin(args.run(global)),
+            Self::Drain(args) => Box::pin(args.run(global)),
+            Self::Undrain(args) => Box::pin(args.run(global)),
+            Self::Remove(args) => Box::pin(args.run(global)),
         }
     }
 }

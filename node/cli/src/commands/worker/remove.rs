@@ -1,40 +1,21 @@
 //! `worker remove`.
 
 use hodei_objects::json::RemovedWorker;
-use hodei_proto::v1::{UnregisterWorkerRequest, worker_agent_service_client::WorkerAgentServiceClient};
+use hodei_proto::v1::UnregisterWorkerRequest;
 use hodei_state::ids::WorkerId;
-use serde::Serialize;
 
 use super::{get::get, worker_help};
-use crate::{
-    Global,
-    exit::CommandResult,
-    output::{self, Output},
-};
+use crate::{Global, exit::CommandResult, output};
 
-/// Remove a worker for good. Its agent can never come back, not even with the same key under another id.
+/// Remove a worker permanently. Its agent can never reconnect, not even with the same key under another id.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  hodei-node worker drain build-7 && hodei-node worker remove build-7")]
 pub struct Args {
     #[arg(value_name = "ID", help = worker_help!())]
     worker: String,
-    /// Remove it even if it runs jobs; each job goes back to the queue only when its lease has run out
+    /// Remove it even if it runs jobs; each job is requeued only when its lease expires
     #[arg(long)]
     force: bool,
-}
-
-impl Output for RemovedWorker {
-    fn table(&self) -> String {
-        format!("worker {} is removed", self.id)
-    }
-
-    fn json(&self) -> impl Serialize {
-        self
-    }
-
-    fn quiet(&self) -> String {
-        self.id.clone()
-    }
 }
 
 impl Args {
@@ -47,13 +28,8 @@ impl Args {
             Err(_) => get(&client, &self.worker, false).await?.id,
         };
         let message = UnregisterWorkerRequest { worker_id: worker_id.clone(), force: self.force, ..Default::default() };
-        client
-            .write(|conn| {
-                let request = conn.request(message.clone());
-                async move { WorkerAgentServiceClient::new(conn.channel).unregister_worker(request).await }
-            })
-            .await?;
-        output::print(global.output, &RemovedWorker::new(worker_id))?;
-        Ok(0)
+        client.write(&message).await?;
+        let removed = RemovedWorker::new(worker_id);
+        output::print_value(global.output, &format!("worker {} is removed", removed.id), &removed, &removed.id)
     }
 }

@@ -6,13 +6,11 @@ use serde::Serialize;
 
 use crate::output::{self, Output};
 
-/// One worker, with what it runs.
-pub struct One(pub Worker);
+pub struct WorkerDetails(pub Worker);
 
-/// Several workers.
-pub struct Many(pub Vec<Worker>);
+pub struct WorkerList(pub Vec<Worker>);
 
-impl Output for One {
+impl Output for WorkerDetails {
     fn table(&self) -> String {
         let worker = &self.0;
         let rows = [
@@ -54,7 +52,7 @@ impl Output for One {
     }
 }
 
-impl Output for Many {
+impl Output for WorkerList {
     fn table(&self) -> String {
         let rows = self.0.iter().map(|worker| {
             let free = worker.free.unwrap_or_default();
@@ -158,7 +156,7 @@ mod tests {
         let worker = Worker { state: "Draining".into(), drain, running: 2, ..Worker::default() };
         assert_eq!(state(&worker), "Draining, 2 to go");
         assert_eq!(state(&Worker { running: 0, ..worker.clone() }), "Draining, drained");
-        assert!(One(worker).table().contains("its jobs are requeued"));
+        assert!(WorkerDetails(worker).table().contains("its jobs are requeued"));
     }
 
     #[test]
@@ -166,7 +164,7 @@ mod tests {
         let aside = WorkerSetAside { until_ms: 1_700_000_000_000, sessions: 1, attempts: 2, ..Default::default() };
         let worker = Worker { state: "Ready".into(), set_aside: Some(aside), ..Worker::default() };
         assert_eq!(state(&worker), "Ready, set aside");
-        assert!(One(worker.clone()).table().contains(", after 1 lost session and 2 lost attempts"));
+        assert!(WorkerDetails(worker.clone()).table().contains(", after 1 lost session and 2 lost attempts"));
     }
 
     #[test]

@@ -2,10 +2,10 @@
 
 use hodei_proto::v1::{UndrainWorker, update_worker_status_request::Wish};
 
-use super::{drain::update, get::get, show::One, worker_help};
+use super::{drain::update, get::get, show::WorkerDetails, worker_help};
 use crate::{Global, exit::CommandResult, output};
 
-/// Give jobs again to a worker that was drained, or set aside because it had lost sessions or attempts.
+/// Resume assigning jobs to a worker that was drained, or set aside because it had lost sessions or attempts.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  hodei-node worker undrain build-7")]
 pub struct Args {
@@ -18,7 +18,7 @@ impl Args {
         let client = global.client()?;
         let id = get(&client, &self.worker, false).await?.id;
         update(&client, &id, Wish::Undrain(UndrainWorker {})).await?;
-        output::print(global.output, &One(get(&client, &id, false).await?))?;
+        output::print(global.output, &WorkerDetails(get(&client, &id, false).await?))?;
         Ok(0)
     }
 }

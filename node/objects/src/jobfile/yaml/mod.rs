@@ -64,11 +64,11 @@ fn without_tabs(text: &str) -> Cow<'_, str> {
 }
 
 /// A node, and the number of levels below it.
-type Nested = (Rc<Node>, usize);
+type NodeWithDepth = (Rc<Node>, usize);
 
 struct Reader<'a> {
     events: Parser<'a, saphyr_parser::StrInput<'a>>,
-    anchors: HashMap<usize, Nested>,
+    anchors: HashMap<usize, NodeWithDepth>,
     maps: usize,
     dialect: Dialect,
 }
@@ -92,7 +92,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads the value that begins with `event`.
-    fn node(&mut self, event: Event<'a>, depth: usize) -> Result<Nested, BadJobFile> {
+    fn node(&mut self, event: Event<'a>, depth: usize) -> Result<NodeWithDepth, BadJobFile> {
         if depth > DEEPEST {
             return Err(too_deep());
         }
@@ -146,7 +146,7 @@ impl<'a> Reader<'a> {
             let (key, style) = match self.next()? {
                 Event::MappingEnd => return Ok((Node::Map { entries, merged }, levels)),
                 Event::Scalar(text, style, ..) => (text, style),
-                _ => return Err(wrong("expected texts as keys")),
+                _ => return Err(wrong("expected strings as keys")),
             };
             let event = self.next()?;
             let (node, below) = self.node(event, depth + 1).map_err(|bad| at(&key, bad))?;

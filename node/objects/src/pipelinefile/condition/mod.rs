@@ -30,15 +30,14 @@ pub(super) enum Part {
     Later(Condition<u32>),
 }
 
-/// Why a condition is refused.
-enum Wrong {
+enum ConditionError {
     /// It is wrong in every run.
     Written(String),
     /// A parameter or a matrix value does not fit.
     Value(String),
 }
 
-impl From<String> for Wrong {
+impl From<String> for ConditionError {
     fn from(problem: String) -> Self {
         Self::Written(problem)
     }
@@ -51,7 +50,10 @@ impl From<String> for Wrong {
 pub(super) fn read(text: &str, scope: Scope<'_>, names: &Names<'_>, used: &mut Vec<u32>) -> Result<Vec<Part>, String> {
     scope.params.budget.spend(Cost::values(text.len() / 16))?;
     let (mut reader, mut parts) = (Reader { scope, names, used: Vec::new() }, Vec::new());
-    match syntax::parse(text).map_err(Wrong::Written).and_then(|expression| reader.parts(&expression, &mut parts)) {
+    match syntax::parse(text)
+        .map_err(ConditionError::Written)
+        .and_then(|expression| reader.parts(&expression, &mut parts))
+    {
         Ok(()) => {
             if text.contains("&&") || text.contains("||") || text.trim_start().starts_with(['!', '(']) {
                 scope.params.has_compound_condition.set(true);
@@ -59,10 +61,10 @@ pub(super) fn read(text: &str, scope: Scope<'_>, names: &Names<'_>, used: &mut V
             used.append(&mut reader.used);
             Ok(parts)
         }
-        Err(Wrong::Written(_)) if scope.params.dialect == Dialect::Legacy => {
+        Err(ConditionError::Written(_)) if scope.params.dialect == Dialect::Legacy => {
             legacy::read(text, scope, names, used).map(|part| vec![part])
         }
-        Err(Wrong::Written(problem) | Wrong::Value(problem)) => Err(problem),
+        Err(ConditionError::Written(problem) | ConditionError::Value(problem)) => Err(problem),
     }
 }
 
@@ -83,25 +85,25 @@ pub(super) fn stored(all: Vec<Condition<u32>>) -> (Vec<Comparison>, Option<Condi
 
 /// One side of a comparison, after references are replaced.
 enum Operand {
-    Known(Known),
+    Resolved(ResolvedOperand),
     Later { job: u32, key: String, default: Option<String> },
 }
 
-struct Known {
+struct ResolvedOperand {
     text: String,
     /// The type of the parameter, if the operand is nothing but one.
     kind: Kind,
     is_literal: bool,
 }
 
-impl Known {
-    fn integer(&self) -> Result<i64, Wrong> {
-        let expected = || format!("expected an integer beside <, <=, > and >=, but it is {:?}", self.text);
+impl ResolvedOperand {
+    fn integer(&self) -> Result<i64, ConditionError> {
+        let expected = || format!("expected an integer operand for <, <=, > and >=, but it is {:?}", self.text);
         self.text.trim().parse().map_err(|_| self.wrong(expected()))
     }
 
-    fn wrong(&self, problem: String) -> Wrong {
-        if self.is_literal { Wrong::Written(problem) } else { Wrong::Value(problem) }
+    fn wrong(&self, problem: String) -> ConditionError {
+        if self.is_literal { ConditionError::Written(problem) } else { ConditionError::Value(problem) }
     }
 }
 
@@ -113,12 +115,12 @@ struct Reader<'a> {
 
 impl Reader<'_> {
     /// Splits at the outermost `&&`. Only there may `success`, `failure` and `always` stand.
-    fn parts(&mut self, expression: &Expression<'_>, parts: &mut Vec<Part>) -> Result<(), Wrong> {
+    fn parts(&mut self, expression: &Expression<'_>, parts: &mut Vec<Part>) -> Result<(), ConditionError> {
         if let Expression::All(all) = expression {
             return all.iter().try_for_each(|part| self.parts(part, parts));
         }
         if let Expression::Operand(text) = expression
-            && let Operand::Known(known) = self.operand(text)?
+            && let Operand::Resolved(known) = self.operand(text)?
             && let Some(when) = status(&known.text)
         {
             parts.push(Part::When(when));
@@ -128,7 +130,7 @@ impl Reader<'_> {
         Ok(())
     }
 
-    fn part(&mut self, expression: &Expression<'_>, is_negated: bool) -> Result<Part, Wrong> {
+    fn part(&mut self, expression: &Expression<'_>, is_negated: bool) -> Result<Part, ConditionError> {
         match expression {
             Expression::Not(inner) => self.part(inner, !is_negated),
             Expression::All(parts) => self.joined(parts, is_negated, is_negated),
@@ -137,7 +139,7 @@ impl Reader<'_> {
                 self.compare(left, if is_negated { operator.negated() } else { *operator }, right)
             }
             Expression::Operand(text) => match self.operand(text)? {
-                Operand::Known(Known { text, kind: Kind::Bool, .. }) => {
+                Operand::Resolved(ResolvedOperand { text, kind: Kind::Bool, .. }) => {
                     Ok(Part::Constant((text.trim() == "true") != is_negated))
                 }
                 _ if status(text).is_some() => Err(format!("expected {text} outside of || and !").into()),
@@ -147,7 +149,7 @@ impl Reader<'_> {
     }
 
     /// Joins parts with `||` if `is_any`, otherwise with `&&`. All parts are checked, even if one decides the result.
-    fn joined(&mut self, parts: &[Expression<'_>], is_any: bool, is_negated: bool) -> Result<Part, Wrong> {
+    fn joined(&mut self, parts: &[Expression<'_>], is_any: bool, is_negated: bool) -> Result<Part, ConditionError> {
         let (mut later, mut is_decided) = (Vec::new(), false);
         for part in parts {
             match self.part(part, is_negated)? {
@@ -163,18 +165,20 @@ impl Reader<'_> {
         })
     }
 
-    fn compare(&mut self, left: &str, operator: Operator, right: &str) -> Result<Part, Wrong> {
+    fn compare(&mut self, left: &str, operator: Operator, right: &str) -> Result<Part, ConditionError> {
         match (self.operand(left)?, self.operand(right)?) {
-            (Operand::Known(left), Operand::Known(right)) => decide(&left, operator, &right).map(Part::Constant),
-            (Operand::Later { job, key, default }, Operand::Known(other)) => later(job, key, default, operator, other),
-            (Operand::Known(other), Operand::Later { job, key, default }) => {
+            (Operand::Resolved(left), Operand::Resolved(right)) => decide(&left, operator, &right).map(Part::Constant),
+            (Operand::Later { job, key, default }, Operand::Resolved(other)) => {
+                later(job, key, default, operator, other)
+            }
+            (Operand::Resolved(other), Operand::Later { job, key, default }) => {
                 later(job, key, default, operator.mirrored(), other)
             }
             _ => Err("expected the value of an earlier job on one side only".to_owned().into()),
         }
     }
 
-    fn operand(&mut self, written: &str) -> Result<Operand, Wrong> {
+    fn operand(&mut self, written: &str) -> Result<Operand, ConditionError> {
         let replaced = references::replace(written, |inner| self.scope.value(inner))?;
         if let Some(reference) = references::only(&replaced) {
             let job = self.names.one(reference)?;
@@ -184,7 +188,7 @@ impl Reader<'_> {
         }
         let param = references::only(written).filter(|reference| reference.job == "params");
         let kind = param.and_then(|param| self.scope.params.kinds.get(param.key)).copied().unwrap_or_default();
-        Ok(Operand::Known(Known { text: constant(&replaced)?, kind, is_literal: !written.contains("${") }))
+        Ok(Operand::Resolved(ResolvedOperand { text: constant(&replaced)?, kind, is_literal: !written.contains("${") }))
     }
 }
 
@@ -205,7 +209,7 @@ fn constant(operand: &str) -> Result<String, String> {
 }
 
 /// Compares by the type of the parameter. Strings are ordered as integers.
-fn decide(left: &Known, operator: Operator, right: &Known) -> Result<bool, Wrong> {
+fn decide(left: &ResolvedOperand, operator: Operator, right: &ResolvedOperand) -> Result<bool, ConditionError> {
     if left.is_literal && right.is_literal {
         return Err(format!("{EXPECTED} such as ${{params.channel}} == stable").into());
     }
@@ -221,17 +225,25 @@ fn decide(left: &Known, operator: Operator, right: &Known) -> Result<bool, Wrong
         Kind::Bool if !is_equality => return Err("expected == or != for a bool".to_owned().into()),
         _ => {}
     }
-    let number = |side: &Known| {
+    let number = |side: &ResolvedOperand| {
         kind.number(&side.text).map_err(|expected| side.wrong(format!("{expected}, but it is {:?}", side.text)))
     };
     match (number(left), number(right)) {
         (Ok(left), Ok(right)) => Ok(operator.holds(left.cmp(&right))),
-        (Err(Wrong::Value(_)), _) | (_, Err(Wrong::Value(_))) if is_equality => Ok(operator == Operator::NotEqual),
+        (Err(ConditionError::Value(_)), _) | (_, Err(ConditionError::Value(_))) if is_equality => {
+            Ok(operator == Operator::NotEqual)
+        }
         (Err(wrong), _) | (_, Err(wrong)) => Err(wrong),
     }
 }
 
-fn later(job: u32, key: String, default: Option<String>, operator: Operator, other: Known) -> Result<Part, Wrong> {
+fn later(
+    job: u32,
+    key: String,
+    default: Option<String>,
+    operator: Operator,
+    other: ResolvedOperand,
+) -> Result<Part, ConditionError> {
     let test = match operator {
         Operator::Equal => Test::Equal(other.text),
         Operator::NotEqual => Test::NotEqual(other.text),

@@ -2,47 +2,29 @@
 
 use hodei_objects::{error, json::FeatureLevel};
 use hodei_proto::v1::{FinalizeUpgradeRequest, cluster_service_client::ClusterServiceClient};
-use serde::Serialize;
 use tonic::{Code, Status};
 
-use crate::{
-    Global,
-    exit::CommandResult,
-    output::{self, Output},
-};
+use crate::{Global, exit::CommandResult, output};
 
-/// Use the new release's features, and give up the way back to the previous release.
+/// Enable the new release's features; a downgrade is impossible afterwards.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "All nodes have to run the new release. Without this command it happens seven days after the last node's upgrade.\n\nExample:\n  hodei-node cluster upgrade finalize"
+    after_help = "All nodes must run the new release. Without this command, the upgrade is finalized seven days after the last node was upgraded.\n\nExample:\n  hodei-node cluster upgrade finalize"
 )]
 pub struct Args {}
-
-impl Output for FeatureLevel {
-    fn table(&self) -> String {
-        format!("the upgrade is finalized: the cluster has feature level {}", self.feature_level)
-    }
-
-    fn json(&self) -> impl Serialize {
-        self
-    }
-
-    fn quiet(&self) -> String {
-        self.feature_level.to_string()
-    }
-}
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let answer = global
             .client()?
-            .write(|conn| {
+            .write_with(|conn| {
                 let request = conn.request(FinalizeUpgradeRequest {});
                 async move { ClusterServiceClient::new(conn.channel).finalize_upgrade(request).await.map_err(explain) }
             })
             .await?;
-        output::print(global.output, &FeatureLevel::from(&answer))?;
-        Ok(0)
+        let level = FeatureLevel::from(&answer);
+        let text = format!("the upgrade is finalized: the cluster has feature level {}", level.feature_level);
+        output::print_value(global.output, &text, &level, &level.feature_level.to_string())
     }
 }
 
@@ -50,7 +32,7 @@ impl Args {
 fn explain(status: Status) -> Status {
     match status.code() {
         Code::Unimplemented => error::failed_precondition(
-            "the upgrade cannot be finalized yet, because the node that was asked runs an older release: upgrade it first",
+            "the upgrade cannot be finalized yet, because the contacted node runs an older release: upgrade it first",
         ),
         _ => status,
     }

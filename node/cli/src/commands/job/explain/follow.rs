@@ -9,15 +9,14 @@ use hodei_proto::v1::{
 use tokio::time::sleep;
 use tonic::Streaming;
 
-use super::{Explained, selector};
+use super::{SchedulingDecision, selector};
 use crate::{
     client::Client,
     exit::{CommandResult, Failure, code},
     output::{self, Format, Output as _},
 };
 
-/// The pause before another node is asked.
-const RETRY: Duration = Duration::from_millis(200);
+const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 
 /// Prints explanations until the job has ended or nobody reads them any more.
 ///
@@ -40,14 +39,10 @@ pub async fn follow(client: &Client, mut request: GetSchedulingDecisionRequest, 
                 }
             }
             Err(failure) if is_first || failure.exit != code::UNREACHABLE => return Err(failure),
-            Err(failure) => {
-                if !std::mem::replace(&mut told, true) {
-                    output::note(format_args!("hodei: lost the connection ({failure}); trying again"));
-                }
-            }
+            Err(failure) => output::note_reconnect(&mut told, &failure.message),
         }
         client.next_server();
-        sleep(RETRY).await;
+        sleep(RECONNECT_DELAY).await;
     }
 }
 
@@ -68,7 +63,7 @@ async fn open(
 
 /// One explanation. In JSON it is one line.
 fn text(answer: GetSchedulingDecisionResponse, format: Format, is_first: bool) -> String {
-    let explained = Explained(answer);
+    let explained = SchedulingDecision(answer);
     match format {
         Format::Table if is_first => explained.table(),
         Format::Table | Format::Csv => format!("\n{}", explained.table()),

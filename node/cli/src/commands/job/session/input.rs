@@ -1,7 +1,7 @@
-//! Brings input to a job that was submitted with one.
+//! Forwards stdin to an interactive job.
 //!
-//! The job says how much it has. So the input goes on through another node after a broken connection, and each byte comes
-//! once.
+//! The job acknowledges the bytes that it has received. After a broken connection, the input resumes through another node,
+//! and each byte arrives exactly once.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -24,18 +24,13 @@ use crate::{
     exit::{Failure, code},
 };
 
-/// The pause before a broken stream is opened again.
-const RETRY: Duration = Duration::from_millis(100);
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 /// How many bytes may be on their way. They are kept until the job has them.
-const ON_THE_WAY: usize = 1 << 20;
+const MAX_UNCONFIRMED_BYTES: usize = 1 << 20;
 
 /// Both directions of a stream of `TerminalService`.
 pub type Streams = (Sender<TerminalInput>, Streaming<TerminalOutput>);
 
-/// Opens a stream.
-///
-/// # Errors
-/// It is refused, or no node answers.
 pub async fn open(client: &Client, order: OpenTerminal) -> Result<Streams, Failure> {
     client
         .open(None, |conn| {
@@ -74,9 +69,7 @@ impl Unconfirmed {
     }
 }
 
-/// What a [`Link`] has to tell.
-pub enum News {
-    /// A connection has begun.
+pub enum LinkEvent {
     Connected,
     /// The job has taken input.
     Taken,
@@ -109,7 +102,7 @@ impl<'a> Link<'a> {
 
     /// Whether more input may be given.
     pub fn has_room(&self) -> bool {
-        self.unconfirmed.bytes.len() < ON_THE_WAY
+        self.unconfirmed.bytes.len() < MAX_UNCONFIRMED_BYTES
     }
 
     /// Whether input is on its way over a connection.
@@ -130,7 +123,7 @@ impl<'a> Link<'a> {
     }
 
     /// Does the work until there is something to tell. Cancel-safe.
-    pub async fn next(&mut self) -> News {
+    pub async fn next(&mut self) -> LinkEvent {
         let (event, why) = loop {
             let (to_job, from_job) = match &mut self.state {
                 State::Over => return std::future::pending().await,
@@ -140,7 +133,7 @@ impl<'a> Link<'a> {
                     Ok((streams, taken)) => {
                         self.unconfirmed.confirm(taken);
                         (self.state, self.waiting) = (State::Connected(Box::new(streams)), self.unconfirmed.again());
-                        return News::Connected;
+                        return LinkEvent::Connected;
                     }
                 },
             };
@@ -148,7 +141,7 @@ impl<'a> Link<'a> {
                 output = from_job.message() => match output.ok().flatten().map(|output| output.kind) {
                     Some(Some(terminal_output::Kind::Taken(taken))) => {
                         self.unconfirmed.confirm(taken);
-                        return News::Taken;
+                        return LinkEvent::Taken;
                     }
                     Some(Some(terminal_output::Kind::End(end))) => break ended(end),
                     Some(_) => {}
@@ -166,7 +159,7 @@ impl<'a> Link<'a> {
             connect(client, job).await
         };
         self.state = if event == Event::Lost { State::Connecting(again.boxed_local()) } else { State::Over };
-        News::Ended(event, why)
+        LinkEvent::Ended(event, why)
     }
 }
 
@@ -193,7 +186,7 @@ async fn connect(client: &Client, job: &str) -> Result<(Streams, u64), (Event, S
 
 async fn pause(client: &Client) {
     client.next_server();
-    sleep(RETRY).await;
+    sleep(RECONNECT_DELAY).await;
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Reads standard input. In a terminal, some keys have a meaning of their own.
+//! Reads stdin. In a terminal, some keys have a meaning of their own.
 
 use std::{
     io::{self, IsTerminal as _},
@@ -15,22 +15,21 @@ use super::rules::Event;
 use crate::output;
 
 /// How many pieces of input may wait.
-const WAITING: usize = 16;
+const INPUT_QUEUE_LEN: usize = 16;
 /// Ctrl-C also ends the program that writes the input. The end counts only if no signal has come within this time.
-const SIGNAL_WITHIN: Duration = Duration::from_millis(50);
+const SIGNAL_GRACE_PERIOD: Duration = Duration::from_millis(50);
 
-/// What comes from standard input.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Typed {
+pub enum StdinEvent {
     /// Bytes for the program.
     Data(Vec<u8>),
     /// Nothing comes after this.
     Last(Event),
 }
 
-/// Reads standard input until its end. `escapes` is given if it is the terminal of a job.
-pub fn typed(mut escapes: Option<Escapes>) -> mpsc::Receiver<Typed> {
-    let (sender, receiver) = mpsc::channel(WAITING);
+/// Reads stdin until its end. `escapes` is given if it is the terminal of a job.
+pub fn typed(mut escapes: Option<Escapes>) -> mpsc::Receiver<StdinEvent> {
+    let (sender, receiver) = mpsc::channel(INPUT_QUEUE_LEN);
     // Nothing can interrupt a read from a terminal, so this thread ends with the process.
     thread::spawn(move || {
         let (mut buffer, was_terminal) = ([0; 32 << 10], io::stdin().is_terminal());
@@ -39,23 +38,23 @@ pub fn typed(mut escapes: Option<Escapes>) -> mpsc::Receiver<Typed> {
                 Ok(len @ 1..) => &buffer[..len],
                 _ if escapes.is_some() || (was_terminal && !io::stdin().is_terminal()) => break Event::HangUp,
                 Ok(0) => {
-                    thread::sleep(SIGNAL_WITHIN);
+                    thread::sleep(SIGNAL_GRACE_PERIOD);
                     break Event::EndOfInput;
                 }
                 Err(error) => {
-                    output::note(format_args!("hodei: cannot read standard input: {error}"));
+                    output::note(format_args!("hodei: cannot read stdin: {error}"));
                     break Event::BrokenInput;
                 }
             };
             let (data, event) = escapes.as_mut().map_or_else(|| (data.to_vec(), None), |escapes| escapes.sift(data));
-            if !data.is_empty() && sender.blocking_send(Typed::Data(data)).is_err() {
+            if !data.is_empty() && sender.blocking_send(StdinEvent::Data(data)).is_err() {
                 return;
             }
             if let Some(event) = event {
                 break event;
             }
         };
-        let _ = sender.blocking_send(Typed::Last(last));
+        let _ = sender.blocking_send(StdinEvent::Last(last));
     });
     receiver
 }

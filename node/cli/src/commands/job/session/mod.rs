@@ -1,4 +1,4 @@
-//! A person's session with a job: `job run`, `job attach` and `job exec`.
+//! An interactive session with a job: `job run`, `job attach` and `job exec`.
 //!
 //! A [`Session`] collects what happens at this end: keys, signals, the size of the window. [`rules`] decides what each
 //! event means, and the commands do that.
@@ -19,28 +19,24 @@ use tokio::{
 };
 
 use self::{
-    keys::{Escapes, Typed},
+    keys::{Escapes, StdinEvent},
     rules::{Event, Role, Step},
-    terminal::{Raw, Window},
+    terminal::{RawMode, Window},
 };
 use crate::{commands::signals::Signals, exit::Failure};
 
 /// How somebody takes part in a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Part {
-    /// They type.
+pub struct InputMode {
     pub input: bool,
-    /// The job has a terminal.
     pub tty: bool,
 }
 
-impl Part {
-    /// They only read.
+impl InputMode {
     pub const NONE: Self = Self { input: false, tty: false };
 }
 
-/// What a session has come to.
-pub enum Next {
+pub enum SessionAction {
     /// A message for the job.
     Send(Kind),
     /// An event, and what to do about it.
@@ -50,41 +46,34 @@ pub enum Next {
 /// This end of a session. Dropping it gives the terminal back.
 pub struct Session {
     role: Role,
-    part: Part,
+    part: InputMode,
     signals: Option<Signals>,
     hung_up: BoxFuture<'static, ()>,
     resized: Option<Signal>,
-    typed: Option<mpsc::Receiver<Typed>>,
+    typed: Option<mpsc::Receiver<StdinEvent>>,
     window: Option<Window>,
-    raw: Option<Raw>,
+    raw: Option<RawMode>,
 }
 
 impl Session {
     /// Begins a session. Without `signals`, they end this process.
-    ///
-    /// # Errors
-    /// The system refuses to watch the terminal.
-    pub fn begin(role: Role, part: Part, signals: Option<Signals>) -> Result<Self, Failure> {
+    pub fn begin(role: Role, part: InputMode, signals: Option<Signals>) -> Result<Self, Failure> {
         let refused = |error| Failure::other(format!("cannot listen for signals: {error}"));
         let hung_up = if part.tty { hangup::terminal_closed().map_err(refused)?.boxed() } else { pending().boxed() };
         let resized = part.tty.then(|| signal(SignalKind::window_change())).transpose().map_err(refused)?;
         let window = part.tty.then(|| Window::begin(!part.input)).flatten();
-        let raw = (part.tty && part.input).then(Raw::prepare).transpose()?;
+        let raw = (part.tty && part.input).then(RawMode::prepare).transpose()?;
         Ok(Self { role, part, signals, hung_up, resized, typed: None, window, raw })
     }
 
-    /// How the person takes part.
-    pub fn part(&self) -> Part {
+    pub fn part(&self) -> InputMode {
         self.part
     }
 
     /// The job takes input from now on. Until then, keys mean what they always mean here.
-    ///
-    /// # Errors
-    /// The system refuses to change the terminal.
     pub fn take_keys(&mut self) -> Result<(), Failure> {
         if std::mem::take(&mut self.part.input) {
-            self.raw.iter().try_for_each(Raw::begin)?;
+            self.raw.iter().try_for_each(RawMode::begin)?;
             self.typed = Some(keys::typed(self.part.tty.then(|| Escapes::new(self.role != Role::Command))));
         }
         Ok(())
@@ -97,28 +86,28 @@ impl Session {
     }
 
     /// Waits for what comes next. Reads input only if the job `has_room`. Cancel-safe.
-    pub async fn next(&mut self, has_room: bool) -> Next {
+    pub async fn next(&mut self, has_room: bool) -> SessionAction {
         let Self { signals, typed, resized, .. } = self;
         let event = tokio::select! {
             biased;
             Some(number) = async { Some(signals.as_mut()?.next().await) } => Event::Signal(number),
             () = &mut self.hung_up => Event::HangUp,
-            Some(()) = async { resized.as_mut()?.recv().await } => return Next::Send(Kind::Size(terminal::size())),
+            Some(()) = async { resized.as_mut()?.recv().await } => return SessionAction::Send(Kind::Size(terminal::size())),
             Some(typed) = async { typed.as_mut()?.recv().await }, if has_room => match typed {
-                Typed::Data(data) => return Next::Send(Kind::Data(data)),
-                Typed::Last(event) => event,
+                StdinEvent::Data(data) => return SessionAction::Send(Kind::Data(data)),
+                StdinEvent::Last(event) => event,
             },
         };
         match self.on(event) {
-            Step::Finish => Next::Send(Kind::EndOfInput(true)),
-            step => Next::Take(event, step),
+            Step::Finish => SessionAction::Send(Kind::EndOfInput(true)),
+            step => SessionAction::Take(event, step),
         }
     }
 
     /// Waits until the person leaves before the job has taken input, and returns the exit code.
     pub async fn left(&mut self) -> u8 {
         loop {
-            if let Next::Take(_, Step::Leave(code)) = self.next(false).await {
+            if let SessionAction::Take(_, Step::Leave(code)) = self.next(false).await {
                 return code;
             }
         }

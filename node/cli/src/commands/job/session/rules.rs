@@ -25,9 +25,9 @@ pub enum Role {
 /// What can end a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// Standard input, which is no terminal of the job, has ended properly.
+    /// stdin, which is no terminal of the job, has ended properly.
     EndOfInput,
-    /// Standard input cannot be read.
+    /// stdin cannot be read.
     BrokenInput,
     /// SIGINT or SIGTERM, by its number.
     Signal(u8),
@@ -41,14 +41,12 @@ pub enum Event {
     Refused,
     /// Another client has taken the terminal.
     Displaced,
-    /// The connection is lost.
     Lost,
 }
 
 /// What the client does about it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Go on.
     Stay,
     /// Tell the job that its input is whole.
     Finish,

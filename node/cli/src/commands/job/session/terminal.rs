@@ -1,4 +1,4 @@
-//! The terminal of the person who has called this program.
+//! The local terminal: its size, raw mode, and the modes that a job's output has switched on.
 
 use std::{
     io::{self, IsTerminal as _},
@@ -15,11 +15,11 @@ use tokio::{sync::Notify, task::spawn_blocking};
 use crate::exit::Failure;
 
 /// What a job has shown in this terminal. A process has only one.
-static SCREEN: Mutex<Option<Shown>> = Mutex::new(None);
+static SCREEN: Mutex<Option<ScreenState>> = Mutex::new(None);
 static HAS_SHOWN: Notify = Notify::const_new();
 
 #[derive(Default)]
-struct Shown {
+struct ScreenState {
     modes: Modes,
     /// The bytes that the job has not been told of.
     untold: u64,
@@ -42,20 +42,16 @@ fn without_questions(output: &[u8]) -> Vec<u8> {
     QUESTION.replace_all(output, b"").into_owned()
 }
 
-fn screen() -> MutexGuard<'static, Option<Shown>> {
+fn screen() -> MutexGuard<'static, Option<ScreenState>> {
     SCREEN.lock().expect("nobody panics with this lock")
 }
 
 /// Refuses `--tty` without a terminal.
-///
-/// # Errors
-/// Standard input is none.
 pub fn check() -> Result<(), Failure> {
     let refused = || Failure::bad_input("tty: expected a terminal as standard input").of("tty");
     if io::stdin().is_terminal() { Ok(()) } else { Err(refused()) }
 }
 
-/// The size of this terminal.
 pub fn size() -> TerminalSize {
     let size = tcgetwinsize(io::stdin()).ok();
     size.map_or_else(TerminalSize::default, |size| TerminalSize {
@@ -64,10 +60,7 @@ pub fn size() -> TerminalSize {
     })
 }
 
-/// Writes a job's output to standard output or standard error.
-///
-/// # Errors
-/// It cannot be written.
+/// Writes a job's output to stdout or stderr.
 pub async fn show(stderr: bool, mut bytes: Vec<u8>) -> io::Result<()> {
     let len = bytes.len() as u64;
     if let Some(shown) = &mut *screen() {
@@ -97,10 +90,10 @@ pub async fn shown() -> u64 {
 pub struct Window;
 
 impl Window {
-    /// `None` if standard output goes elsewhere. See [`mute`] for `is_muted`.
+    /// `None` if stdout goes elsewhere. See [`mute`] for `is_muted`.
     pub fn begin(is_muted: bool) -> Option<Self> {
         io::stdout().is_terminal().then(|| {
-            *screen() = Some(Shown { is_muted, ..Shown::default() });
+            *screen() = Some(ScreenState { is_muted, ..ScreenState::default() });
             Self
         })
     }
@@ -114,22 +107,16 @@ impl Drop for Window {
 }
 
 /// This terminal while its keys are for a job. Dropping this takes it back.
-pub struct Raw(Termios);
+pub struct RawMode(Termios);
 
-impl Raw {
+impl RawMode {
     /// Only switches the echo off: the job's terminal echoes, and may ask this one questions before it takes input.
-    ///
-    /// # Errors
-    /// The system refuses it.
     pub fn prepare() -> Result<Self, Failure> {
         let this = Self(tcgetattr(io::stdin()).map_err(cannot_change)?);
         this.change(|settings| settings.local_modes -= LocalModes::ECHO).map(|()| this)
     }
 
     /// Passes on each key as it is.
-    ///
-    /// # Errors
-    /// The system refuses it.
     pub fn begin(&self) -> Result<(), Failure> {
         self.change(Termios::make_raw)
     }
@@ -142,10 +129,10 @@ impl Raw {
 }
 
 fn cannot_change(error: rustix::io::Errno) -> Failure {
-    Failure::other(format!("cannot change the terminal: {error}"))
+    Failure::other(format!("cannot configure the terminal: {error}"))
 }
 
-impl Drop for Raw {
+impl Drop for RawMode {
     fn drop(&mut self) {
         let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.0);
     }

@@ -10,7 +10,7 @@
 use std::path::Path;
 
 use futures::{StreamExt as _, future, stream};
-use hodei_client::submitter::{MOST, Submitter};
+use hodei_client::submitter::{MAX_IN_FLIGHT, Submitter};
 use hodei_objects::{
     convert::queueing::features,
     jobfile,
@@ -21,7 +21,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    lines::{self, Line, Part},
+    lines::{self, InputItem, Line},
     submit,
 };
 use crate::{
@@ -31,7 +31,7 @@ use crate::{
     output::{self, Format, Output as _},
 };
 
-/// Submits the jobs of a file; `-` is standard input. The options hold for all of them.
+/// Submits the jobs of a file; `-` is stdin. The options hold for all of them.
 ///
 /// # Errors
 /// Some lines were not submitted, or the file cannot be read.
@@ -40,11 +40,11 @@ pub async fn run(global: &Global, path: &Path, options: Options) -> CommandResul
     let mut parts = lines::read(path)?;
     let requests = match parts.recv().await {
         None => return Ok(0),
-        Some(Part::Whole(jobs)) => stream::iter(checked(jobs?, &options, global.output)?).boxed(),
+        Some(InputItem::Whole(jobs)) => stream::iter(checked(jobs?, &options, global.output)?).boxed(),
         Some(first) => {
             let parts = stream::iter([first]).chain(ReceiverStream::new(parts));
-            let lines =
-                parts.filter_map(|part| future::ready(if let Part::Line(line) = part { Some(line) } else { None }));
+            let lines = parts
+                .filter_map(|part| future::ready(if let InputItem::Line(line) = part { Some(line) } else { None }));
             lines.map(|Line { number, text }| (number, text.and_then(|text| request(&text, options.clone())))).boxed()
         }
     };
@@ -67,7 +67,7 @@ pub async fn run(global: &Global, path: &Path, options: Options) -> CommandResul
                 }
             }
         };
-        let answers = requests.take_until(enough.clone().cancelled_owned()).map(one).buffered(MOST);
+        let answers = requests.take_until(enough.clone().cancelled_owned()).map(one).buffered(MAX_IN_FLIGHT);
         let mut answers = std::pin::pin!(answers);
         let mut report = Report::new(global.output);
         while let Some((number, answer)) = answers.next().await {
@@ -98,7 +98,7 @@ fn checked(jobs: Vec<Line>, options: &Options, format: Format) -> Result<Vec<Req
     for (line, failure) in &wrong {
         refuse(format, *line, (*failure).clone());
     }
-    Err(Failure::bad_input(format!("{} of {all} jobs are wrong, so none was submitted", wrong.len())))
+    Err(Failure::bad_input(format!("{} of {all} jobs are invalid, so none was submitted", wrong.len())))
 }
 
 /// Says why a line was not submitted.
@@ -172,7 +172,7 @@ impl Report {
         if let Some((line, failure)) = stopped {
             let message = format!(
                 "line {line}: {failure}\n{submitted} jobs were submitted. From line {line} on, {open} lines that were read \
-                 have no answer. The same command may be run again: a line with an idempotency_key makes no second job"
+                 have no answer. The same command may be run again: a line with an idempotency_key creates no second job"
             );
             return Err(Failure { message, ..failure });
         }

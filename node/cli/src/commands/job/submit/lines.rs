@@ -17,11 +17,11 @@ use tokio::sync::mpsc;
 use crate::exit::Failure;
 
 /// The size limit of a line, in bytes. A job that is larger would be refused anyway.
-const LONGEST: u64 = 8 << 20;
+const MAX_LINE_BYTES: u64 = 8 << 20;
 /// The size limit of a file that is read as a whole, in bytes.
-const LARGEST: u64 = 256 << 20;
+const MAX_DOCUMENT_BYTES: u64 = 256 << 20;
 /// How many lines are read ahead.
-const AHEAD: usize = 64;
+const READ_AHEAD_LINES: usize = 64;
 
 /// A job as text.
 #[derive(Debug, PartialEq, Eq)]
@@ -34,29 +34,26 @@ pub struct Line {
 
 /// What comes of a file.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum InputItem {
     /// One of many lines. Each is a job by itself.
     Line(Line),
     /// All jobs of a file that is one document, or why it is none. Nothing else comes.
     Whole(Result<Vec<Line>, Failure>),
 }
 
-/// Reads a file; `-` is standard input. A line that cannot be read to its end is the last one.
-///
-/// # Errors
-/// The file cannot be opened.
-pub fn read(path: &Path) -> Result<mpsc::Receiver<Part>, Failure> {
+/// Reads a file; `-` is stdin. A line that cannot be read to its end is the last one.
+pub fn read(path: &Path) -> Result<mpsc::Receiver<InputItem>, Failure> {
     let cannot = |error| Failure::bad_input(format!("cannot read {}: {error}", path.display()));
     let input: Box<dyn Read + Send> =
         if path.as_os_str() == "-" { Box::new(io::stdin()) } else { Box::new(File::open(path).map_err(cannot)?) };
-    let (parts, receiver) = mpsc::channel(AHEAD);
-    // No task of the runtime: those keep the process from ending while standard input is silent.
+    let (parts, receiver) = mpsc::channel(READ_AHEAD_LINES);
+    // No task of the runtime: those keep the process from ending while stdin is silent.
     let reading = move || pass_on(BufReader::new(input), &parts);
     thread::Builder::new().name("lines".to_owned()).spawn(reading).map_err(cannot)?;
     Ok(receiver)
 }
 
-fn pass_on(mut input: impl BufRead, parts: &mpsc::Sender<Part>) {
+fn pass_on(mut input: impl BufRead, parts: &mpsc::Sender<InputItem>) {
     let (mut before, mut is_first) = (Vec::new(), true);
     for number in 1.. {
         let Some(line) = next(&mut input) else { return };
@@ -65,7 +62,7 @@ fn pass_on(mut input: impl BufRead, parts: &mpsc::Sender<Part>) {
         {
             before.extend_from_slice(bytes);
             if begins_document(bytes) {
-                let _ = parts.blocking_send(Part::Whole(whole(before, input)));
+                let _ = parts.blocking_send(InputItem::Whole(whole(before, input)));
                 return;
             }
         }
@@ -79,7 +76,7 @@ fn pass_on(mut input: impl BufRead, parts: &mpsc::Sender<Part>) {
             continue;
         }
         is_first = false;
-        if parts.blocking_send(Part::Line(Line { number, text })).is_err() || is_last {
+        if parts.blocking_send(InputItem::Line(Line { number, text })).is_err() || is_last {
             return;
         }
     }
@@ -88,9 +85,9 @@ fn pass_on(mut input: impl BufRead, parts: &mpsc::Sender<Part>) {
 /// `None`: the input has ended.
 fn next(input: &mut impl BufRead) -> Option<Result<Vec<u8>, Failure>> {
     let mut line = Vec::new();
-    match input.take(LONGEST + 1).read_until(b'\n', &mut line) {
+    match input.take(MAX_LINE_BYTES + 1).read_until(b'\n', &mut line) {
         Ok(0) => None,
-        Ok(read) if read as u64 > LONGEST => Some(Err(Failure::bad_input("expected a line of at most 8 MiB"))),
+        Ok(read) if read as u64 > MAX_LINE_BYTES => Some(Err(Failure::bad_input("expected a line of at most 8 MiB"))),
         Ok(_) => Some(Ok(line)),
         Err(error) => Some(Err(Failure::other(format!("cannot be read: {error}")))),
     }
@@ -107,8 +104,8 @@ fn begins_document(line: &[u8]) -> bool {
 }
 
 fn whole(mut bytes: Vec<u8>, input: impl Read) -> Result<Vec<Line>, Failure> {
-    let read = input.take(LARGEST).read_to_end(&mut bytes);
-    if read.map_err(|error| Failure::other(format!("cannot be read: {error}")))? as u64 == LARGEST {
+    let read = input.take(MAX_DOCUMENT_BYTES).read_to_end(&mut bytes);
+    if read.map_err(|error| Failure::other(format!("cannot be read: {error}")))? as u64 == MAX_DOCUMENT_BYTES {
         return Err(Failure::bad_input("expected at most 256 MiB, or a file with one job on each line"));
     }
     jobs(&encoding::decode(&bytes).map_err(|bad| Failure::bad_input(bad.to_string()))?)
@@ -153,7 +150,7 @@ fn jobs(text: &str) -> Result<Vec<Line>, Failure> {
 mod tests {
     use super::*;
 
-    async fn parts(content: &[u8]) -> Vec<Part> {
+    async fn parts(content: &[u8]) -> Vec<InputItem> {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), content).unwrap();
         let (mut parts, mut found) = (read(file.path()).unwrap(), Vec::new());
@@ -165,12 +162,12 @@ mod tests {
 
     #[tokio::test]
     async fn lines_keep_their_numbers() {
-        let long = "x".repeat(usize::try_from(LONGEST).unwrap() + 1);
+        let long = "x".repeat(usize::try_from(MAX_LINE_BYTES).unwrap() + 1);
         let text = b"\xef\xbb\xbf{\"a\":1}\r\n\n  \n {2} ,\n\xfc\n{3}\n";
         let found = parts(&[text, long.as_bytes(), b"\n{4}"].concat()).await;
         let lines = found.iter().map(|part| match part {
-            Part::Line(line) => line,
-            Part::Whole(whole) => panic!("{whole:?}"),
+            InputItem::Line(line) => line,
+            InputItem::Whole(whole) => panic!("{whole:?}"),
         });
         let lines: Vec<_> = lines.collect();
         let texts: Vec<_> = lines.iter().filter_map(|line| Some((line.number, line.text.as_deref().ok()?))).collect();
@@ -184,7 +181,7 @@ mod tests {
     /// What is read as a whole: the jobs with their lines.
     async fn whole(content: &[u8]) -> Result<Vec<(u64, String)>, String> {
         let found = parts(content).await;
-        let [Part::Whole(whole)] = <[Part; 1]>::try_from(found).unwrap() else { panic!("read by lines") };
+        let [InputItem::Whole(whole)] = <[InputItem; 1]>::try_from(found).unwrap() else { panic!("read by lines") };
         let whole = whole.map_err(|failure| failure.message)?;
         Ok(whole.into_iter().map(|line| (line.number, line.text.unwrap())).collect())
     }

@@ -1,12 +1,8 @@
-//! The messages about limits, schedules and templates.
+//! The messages about schedules.
 
-use hodei_proto::v1::{GetTemplateResponse, Limit, Schedule, ScheduleRun, ScheduledWork, Template, TemplateParam};
+use hodei_proto::v1::{Schedule, ScheduleRun, ScheduledWork};
 
-use super::{JOB, NOON, admin, position};
-
-pub fn limit() -> Limit {
-    Limit { name: "queue:ci".into(), running: Some(20), weight: Some(3), now: 17 }
-}
+use super::{JOB, NOON, admin};
 
 pub fn run() -> ScheduleRun {
     ScheduleRun {
@@ -42,23 +38,5 @@ pub fn schedule() -> Schedule {
         live_runs: vec![ScheduleRun { outcome: "live".into(), ..run() }],
         expect_success_within_ms: 93_600_000,
         warnings: vec!["schedule nightly needs the secret db, which does not exist".into()],
-    }
-}
-
-pub fn template() -> GetTemplateResponse {
-    let version = Template { name: "release".into(), version: 4, by: admin(), at_ms: NOON };
-    let param = TemplateParam {
-        name: "target".into(),
-        r#type: "string".into(),
-        description: "where to".into(),
-        default: Some("staging".into()),
-        one_of: vec!["staging".into(), "production".into()],
-    };
-    GetTemplateResponse {
-        template: Some(version.clone()),
-        file: "name = \"release\"\n".into(),
-        params: vec![param],
-        versions: vec![version],
-        position: position(),
     }
 }

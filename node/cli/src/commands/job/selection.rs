@@ -1,7 +1,7 @@
-//! Does the same with each job that a command line names, many at a time.
+//! Applies one operation to each job that a command line names, concurrently.
 //!
-//! One job is answered as it always was. Of several, a job that cannot be served does not keep the others from it: standard
-//! error names it, and the exit code is not 0. If the cluster does not answer, no further job is tried.
+//! A single job prints a single result or error. With several jobs, one failure does not stop the others: stderr
+//! names the job, and the exit code is not 0. If the cluster does not answer, no further job is tried.
 
 use std::{collections::BTreeSet, io::Read as _};
 
@@ -17,10 +17,9 @@ use crate::{
     output::{self, Format, Output},
 };
 
-/// The most requests under way.
-const AT_ONCE: usize = 64;
-/// The size limit of standard input, in bytes: more than a million ids.
-const LONGEST: u64 = 64 << 20;
+const MAX_CONCURRENT_REQUESTS: usize = 64;
+/// The size limit of stdin, in bytes: more than a million ids.
+const MAX_STDIN_BYTES: u64 = 64 << 20;
 
 /// The jobs that a command line names.
 #[derive(Debug, clap::Args)]
@@ -28,7 +27,7 @@ pub struct Jobs {
     #[arg(
         value_name = "ID",
         required = true,
-        help = concat!(job_help!(), "; may be repeated. `-` reads ids from standard input, one a line")
+        help = concat!(job_help!(), "; may be repeated. `-` reads ids from stdin, one per line")
     )]
     pub jobs: Vec<String>,
     /// Only this task of an array, by its number
@@ -38,29 +37,29 @@ pub struct Jobs {
 
 /// What was named, each job once.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Named {
+pub struct JobSelection {
     texts: Vec<String>,
     /// Whether the command line names exactly one job.
     is_one: bool,
 }
 
 impl Jobs {
-    /// Reads standard input if `-` is among the jobs.
+    /// Reads stdin if `-` is among the jobs.
     ///
     /// # Errors
-    /// Standard input cannot be read, or has numbers of tasks.
-    pub async fn named(self, client: &Client) -> Result<Named, Failure> {
+    /// stdin cannot be read, or has numbers of tasks.
+    pub async fn named(self, client: &Client) -> Result<JobSelection, Failure> {
         let mut input = String::new();
         if self.jobs.iter().any(|text| text == "-") {
-            let read = std::io::stdin().lock().take(LONGEST).read_to_string(&mut input);
-            read.map_err(|error| Failure::bad_input(format!("cannot read standard input: {error}")))?;
+            let read = std::io::stdin().lock().take(MAX_STDIN_BYTES).read_to_string(&mut input);
+            read.map_err(|error| Failure::bad_input(format!("cannot read stdin: {error}")))?;
         }
         let is_list = !input.is_empty() || self.jobs.len() > 2;
-        let named = Named::of(self.jobs, &input);
+        let named = JobSelection::of(self.jobs, &input);
         if is_list && named.texts.iter().all(|text| text.len() < 8 && text.bytes().all(|byte| byte.is_ascii_digit())) {
             refuse_task_numbers(client, &named.texts).await?;
         }
-        Ok(Named { texts: named.texts.into_iter().map(|job| task_of(&job, self.task)).collect(), ..named })
+        Ok(JobSelection { texts: named.texts.into_iter().map(|job| task_of(&job, self.task)).collect(), ..named })
     }
 }
 
@@ -68,7 +67,7 @@ impl Jobs {
 /// counts only as a list of names.
 async fn refuse_task_numbers(client: &Client, numbers: &[String]) -> Result<(), Failure> {
     let find = async |number| (number, get(client, number, false).await);
-    let mut found = stream::iter(numbers.iter().map(String::as_str)).map(find).buffered(AT_ONCE);
+    let mut found = stream::iter(numbers.iter().map(String::as_str)).map(find).buffered(MAX_CONCURRENT_REQUESTS);
     while let Some((number, job)) = found.next().await {
         match job {
             Ok(job) if job.name != number => {
@@ -82,7 +81,7 @@ async fn refuse_task_numbers(client: &Client, numbers: &[String]) -> Result<(), 
     Ok(())
 }
 
-impl Named {
+impl JobSelection {
     fn of(jobs: Vec<String>, input: &str) -> Self {
         let is_one = matches!(&jobs[..], [one] if one != "-");
         let lines = || input.lines().map(|line| line.trim().trim_start_matches('\u{feff}').to_owned());
@@ -106,7 +105,7 @@ impl Named {
     where
         Fut: Future<Output = Result<String, Failure>>,
     {
-        let mut found = stream::iter(self.texts).map(find).buffered(AT_ONCE);
+        let mut found = stream::iter(self.texts).map(find).buffered(MAX_CONCURRENT_REQUESTS);
         let (mut texts, mut known) = (Vec::new(), BTreeSet::new());
         while let Some(id) = found.next().await {
             let id = id?;
@@ -146,7 +145,7 @@ impl Named {
             let answer = one(text.clone());
             async move { (text, answer.await) }
         });
-        let mut answers = std::pin::pin!(answers.buffered(AT_ONCE));
+        let mut answers = std::pin::pin!(answers.buffered(MAX_CONCURRENT_REQUESTS));
         let mut report = Report { format, all, done: 0, failed: None, values: Vec::new() };
         while let Some((text, answer)) = answers.next().await {
             if report.add(&text, answer)? {
@@ -223,17 +222,17 @@ mod tests {
 
     use super::*;
 
-    fn named(jobs: &[&str], input: &str) -> Named {
-        Named::of(jobs.iter().map(|&text| text.to_owned()).collect(), input)
+    fn named(jobs: &[&str], input: &str) -> JobSelection {
+        JobSelection::of(jobs.iter().map(|&text| text.to_owned()).collect(), input)
     }
 
     #[test]
     fn ids_come_from_the_command_line_and_from_standard_input() {
-        assert_eq!(named(&["a"], ""), Named { texts: vec!["a".to_owned()], is_one: true });
+        assert_eq!(named(&["a"], ""), JobSelection { texts: vec!["a".to_owned()], is_one: true });
         assert_eq!(named(&[""], "").texts, [""], "the server says what is expected");
         let many = named(&["a", "-", "b", "a"], "\u{feff}x y\r\n\n a \nz");
         assert_eq!((many.texts, many.is_one), (["a", "x y", "z", "b"].map(str::to_owned).to_vec(), false));
-        assert_eq!(named(&["-"], "a"), Named { texts: vec!["a".to_owned()], is_one: false });
+        assert_eq!(named(&["-"], "a"), JobSelection { texts: vec!["a".to_owned()], is_one: false });
         assert_eq!(named(&["-"], "").texts.len(), 0);
     }
 
@@ -256,7 +255,7 @@ mod tests {
         let asked = AtomicUsize::new(0);
         let each = async |jobs: Vec<String>| {
             asked.store(0, Ordering::Relaxed);
-            let ended = Named { texts: jobs, is_one: false }.each(Format::Quiet, async |text: String| {
+            let ended = JobSelection { texts: jobs, is_one: false }.each(Format::Quiet, async |text: String| {
                 asked.fetch_add(1, Ordering::Relaxed);
                 match text.as_str() {
                     "unknown" => Err(Failure::other("no such job")),
@@ -272,6 +271,6 @@ mod tests {
         assert_eq!(each(jobs(&["unknown", "b"])).await, (Err((1, "done for 1 of 2 jobs".to_owned())), 2));
         let (ended, asked) = each(vec!["silent".to_owned(); 1_000]).await;
         assert_eq!(ended, Err((code::UNREACHABLE, "done for 0 of 1000 jobs: no answer".to_owned())));
-        assert!(asked <= AT_ONCE + 1, "{asked}");
+        assert!(asked <= MAX_CONCURRENT_REQUESTS + 1, "{asked}");
     }
 }

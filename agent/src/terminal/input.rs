@@ -1,4 +1,4 @@
-//! Where the clients of an [attended](super::attend) job come in.
+//! Accepts the clients of an [attended](super::attend) job, and passes their input to its program.
 //!
 //! Input survives agents, nodes and clients: each connection begins with the number of bytes that have come so far. Only
 //! the newest connection counts. The job's output takes the way of all output, where nothing waits for a reader. So a
@@ -22,15 +22,15 @@ use tokio::{
 use super::{Connection, framed, program::Input, pty::Terminal, receive, send};
 
 /// How long a client with input may be away. Half an input must not look whole.
-pub const AWAY: Duration = Duration::from_secs(30);
+pub const CLIENT_RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How many bytes of output may be on their way to a terminal.
 const ON_THE_WAY: u64 = 256 << 10;
 /// If a client shows nothing for so long, the program may write once more. Masks and gaps make the counts differ.
-const STALL: Duration = Duration::from_secs(1);
+const CLIENT_STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// More input than this at once was pasted.
 const PASTE: usize = 1 << 10;
 /// How long a terminal has another size, so that its program draws everything again.
-const REDRAW: Duration = Duration::from_millis(100);
+const REDRAW_DELAY: Duration = Duration::from_millis(100);
 
 /// The abstract address at which the main process of a job listens. It is no file, so the job's directory stays empty.
 pub fn address(pid: u32, job: &str) -> String {
@@ -56,7 +56,7 @@ impl Screen {
         self.modes.borrow_mut().observe(output);
         self.unshown.set(self.unshown.get().map(|unshown| unshown + output.len() as u64));
         while self.unshown.get().is_some_and(|unshown| unshown > ON_THE_WAY) {
-            if timeout(STALL, self.has_shown.notified()).await.is_err() {
+            if timeout(CLIENT_STALL_TIMEOUT, self.has_shown.notified()).await.is_err() {
                 self.shown(ON_THE_WAY / 8);
             }
         }
@@ -77,12 +77,12 @@ impl Screen {
         let modes = self.modes.borrow().enter();
         let _ = io::stdout().write_all(modes.as_bytes()).and_then(|()| io::stdout().flush());
         self.terminal.resize(rows, columns + 1);
-        sleep(REDRAW).await;
+        sleep(REDRAW_DELAY).await;
     }
 }
 
 /// Passes input on to the program.
-pub struct Door<'a> {
+pub struct InputServer<'a> {
     screen: Option<&'a Screen>,
     pub input: Input,
     /// What has come, and the program has not read yet.
@@ -94,7 +94,7 @@ pub struct Door<'a> {
     drawn_for: u64,
 }
 
-impl<'a> Door<'a> {
+impl<'a> InputServer<'a> {
     pub fn new(screen: Option<&'a Screen>, input: Input) -> Self {
         Self { screen, input, pending: Vec::new(), taken: 0, clients: 0, drawn_for: 1 }
     }
@@ -128,7 +128,7 @@ impl<'a> Door<'a> {
                     (client, gone_at) = (None, Instant::now());
                     self.screen.inspect(|screen| screen.expect(None));
                 },
-                () = sleep_until(gone_at + AWAY), if is_missed => return,
+                () = sleep_until(gone_at + CLIENT_RECONNECT_TIMEOUT), if is_missed => return,
             }
         }
     }

@@ -13,10 +13,9 @@ use tokio::{
 /// The kernel's lists of TCP sockets. A program may use an IPv6 socket for an IPv4 address.
 const LISTS: [&str; 2] = ["/proc/self/net/tcp", "/proc/self/net/tcp6"];
 
-/// A listener, see the module.
-pub struct OwnOnly(pub TcpListener);
+pub struct SameUserListener(pub TcpListener);
 
-impl Listener for OwnOnly {
+impl Listener for SameUserListener {
     type Io = TcpStream;
     type Addr = SocketAddr;
 
@@ -92,6 +91,6 @@ mod tests {
         let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (from, to) = (client.local_addr().unwrap(), client.peer_addr().unwrap());
         assert_eq!(owner(from, to), Some(geteuid().as_raw()));
-        assert_eq!(OwnOnly(listener).accept().await.1, from);
+        assert_eq!(SameUserListener(listener).accept().await.1, from);
     }
 }

@@ -1,0 +1,121 @@
+//! Converts schedules and their runs.
+
+use hodei_proto::v1;
+use hodei_state::{
+    State,
+    ids::{JobId, WallTime},
+    schedule::{MissedRuns, Overlap, Run, RunEnd, RunResult, Schedule, run_id},
+};
+
+use super::{
+    from_proto::Bad,
+    to_proto::{identity, ms, reason, wall_ms},
+};
+
+/// The most live runs that a schedule shows.
+const MAX_LIVE_RUNS: usize = 1_000;
+
+/// What happens to missed runs.
+///
+/// # Errors
+/// The text is none of the choices.
+pub fn missed(text: &str) -> Result<MissedRuns, Bad> {
+    match text {
+        "" | "latest" => Ok(MissedRuns::Latest),
+        "none" => Ok(MissedRuns::Never),
+        _ => Err(Bad::new("missed", "latest or none")),
+    }
+}
+
+/// What happens if the last run has not ended.
+///
+/// # Errors
+/// The text is none of the choices.
+pub fn overlap(text: &str) -> Result<Overlap, Bad> {
+    match text {
+        "" | "skip" => Ok(Overlap::Skip),
+        "replace" => Ok(Overlap::Replace),
+        "allow" => Ok(Overlap::Allow),
+        _ => Err(Bad::new("overlap", "skip, replace or allow")),
+    }
+}
+
+/// Converts a schedule, without what it starts.
+#[must_use]
+pub fn schedule(state: &State, schedule: &Schedule, now: WallTime) -> v1::Schedule {
+    let (name, outcomes) = (&schedule.name, state.outcomes(schedule));
+    let shown = |run: Run, end: Option<RunEnd>| v1::ScheduleRun {
+        id: if run.is_started() { JobId(state.newest_of_run(name, run)).to_string() } else { String::new() },
+        missed_since_ms: wall_ms(outcomes.missed_since.get(&run.at).copied()),
+        ..self::run(name, run, end)
+    };
+    v1::Schedule {
+        name: schedule.name.clone(),
+        cron: schedule.timing.cron.clone(),
+        timezone: schedule.timing.timezone.clone(),
+        missed: if schedule.timing.missed == MissedRuns::Latest { "latest" } else { "none" }.to_owned(),
+        overlap: match schedule.timing.overlap {
+            Overlap::Skip => "skip",
+            Overlap::Replace => "replace",
+            Overlap::Allow => "allow",
+        }
+        .to_owned(),
+        owner: Some(identity(&schedule.owner)),
+        put_at_ms: ms(schedule.put_at),
+        next_at_ms: wall_ms(schedule.next.filter(|_| schedule.paused.is_none())),
+        paused: schedule.paused.is_some(),
+        runs: schedule.runs.iter().rev().map(|run| shown(*run, outcomes.ends.get(&run.at).copied())).collect(),
+        problem: schedule.problem.clone().unwrap_or_default(),
+        work: None,
+        health: state.schedule_health(schedule, now).name().to_owned(),
+        failure: outcomes.failure.map(|run| failure(state, name, run)).unwrap_or_default(),
+        last_success: outcomes.last_success.map(|run| shown(run, Some(RunEnd::Succeeded))),
+        live_runs: state
+            .live_runs(schedule)
+            .into_iter()
+            .rev()
+            .take(MAX_LIVE_RUNS)
+            .map(|run| shown(run, None))
+            .collect(),
+        expect_success_within_ms: schedule.expectation().map_or(0, |expected| expected.within_ms),
+        warnings: Vec::new(),
+    }
+}
+
+/// Why a run failed, in one line.
+#[must_use]
+pub fn failure(state: &State, schedule: &str, run: Run) -> String {
+    let due = crate::json::time(wall_ms(run.at)).unwrap_or_default();
+    let Some(job) = state.failed_job(schedule, run) else {
+        let is_kept = state.run_end(schedule, run) == Some(RunEnd::Failed);
+        return format!(
+            "the run of {due}: {}",
+            if is_kept { "a job was cancelled or skipped" } else { "its jobs are removed" }
+        );
+    };
+    let name = state.spec(job.id).and_then(|spec| spec.name).unwrap_or_else(|| job.id.to_string());
+    let why = job.reason.as_deref().and_then(|why| crate::json::in_short(&reason(why))).unwrap_or_default();
+    format!("job {name} in the run of {due}: {why}")
+}
+
+/// Converts what became of a time at which a schedule was due. `end` is `None` unless its run has ended.
+#[must_use]
+pub fn run(schedule: &str, Run { at, result }: Run, end: Option<RunEnd>) -> v1::ScheduleRun {
+    let (name, has_id) = match result {
+        RunResult::Job => ("job", true),
+        RunResult::Pipeline => ("pipeline", true),
+        RunResult::Missed => ("missed", false),
+        RunResult::Overlapped => ("overlapped", false),
+        RunResult::Refused => ("refused", false),
+    };
+    let id = JobId(run_id(schedule, at));
+    let outcome = match end {
+        None => "live",
+        Some(RunEnd::Succeeded) => "succeeded",
+        Some(RunEnd::Failed) => "failed",
+        Some(RunEnd::Cancelled) => "cancelled",
+        Some(RunEnd::Unknown) => "unknown",
+    };
+    let (id, outcome) = if has_id { (id.to_string(), outcome.to_owned()) } else { Default::default() };
+    v1::ScheduleRun { at_ms: wall_ms(at), result: name.to_owned(), id, outcome, missed_since_ms: 0 }
+}

@@ -1,0 +1,25 @@
+//! Converts templates.
+
+use hodei_proto::v1;
+use hodei_state::template::TemplateVersion;
+
+use super::{
+    from_proto::Bad,
+    to_proto::{identity, ms},
+};
+
+#[must_use]
+pub fn template(name: &str, version: &TemplateVersion) -> v1::Template {
+    let TemplateVersion { version, by, at, .. } = version;
+    v1::Template { name: name.to_owned(), version: *version, by: Some(identity(by)), at_ms: ms(*at) }
+}
+
+/// A template's name, and the version if the text names one.
+///
+/// # Errors
+/// The version is no number.
+pub fn template_and_version(text: &str) -> Result<(&str, Option<u32>), Bad> {
+    let Some((name, version)) = text.split_once('@') else { return Ok((text, None)) };
+    let version = version.parse().map_err(|_| Bad::new("template", "NAME or NAME@VERSION, such as release@3"))?;
+    Ok((name, Some(version)))
+}

@@ -1,0 +1,107 @@
+//! Templates and their versions.
+
+use hodei_proto::v1;
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use super::text::{party, text, time};
+
+/// A version of a template.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Template {
+    /// The template's name.
+    pub name: String,
+    /// The number of the version.
+    pub version: u32,
+    /// Who has put it, as `role/id`.
+    pub by: Option<String>,
+    /// When that was.
+    pub at: Option<String>,
+}
+
+/// A version of a template with its file.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct TemplateFile {
+    /// The version.
+    #[serde(flatten)]
+    pub template: Template,
+    /// The text of the pipeline file.
+    pub file: String,
+    /// What can be chosen for a run.
+    pub params: Vec<Param>,
+    /// All versions that are kept, newest first.
+    pub versions: Vec<Template>,
+}
+
+/// What can be chosen for a run of a pipeline file.
+#[derive(Debug, Serialize, ToSchema)]
+#[schema(as = TemplateParam)]
+pub struct Param {
+    /// Its name.
+    pub name: String,
+    /// `string`, `int`, `bool`, `duration` or `size`.
+    #[serde(rename = "type")]
+    pub kind: String,
+    /// What it is for.
+    pub description: Option<String>,
+    /// The value if none is given; null: each run has to give one.
+    pub default: Option<String>,
+    /// The values that are allowed; empty: any of the type.
+    pub one_of: Vec<String>,
+}
+
+/// A version of a template that was put.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct PutTemplate {
+    /// The template's name.
+    pub name: String,
+    /// The number of the version.
+    pub version: u32,
+    /// Whether the newest version had this text already.
+    pub existing: bool,
+    /// What may keep the template from running, and what the version means for schedules.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub warnings: Vec<String>,
+}
+
+/// A template or a pool that was removed.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Removed {
+    /// Its name.
+    pub name: String,
+    /// The schedules and templates that depended on it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub warnings: Vec<String>,
+}
+
+impl From<&v1::Template> for Template {
+    fn from(template: &v1::Template) -> Self {
+        let v1::Template { name, version, by, at_ms } = template;
+        Self { name: name.clone(), version: *version, by: by.as_ref().map(party), at: time(*at_ms) }
+    }
+}
+
+impl From<&v1::GetTemplateResponse> for TemplateFile {
+    fn from(answer: &v1::GetTemplateResponse) -> Self {
+        Self {
+            template: Template::from(&answer.template.clone().unwrap_or_default()),
+            file: answer.file.clone(),
+            params: answer.params.iter().map(Param::from).collect(),
+            versions: answer.versions.iter().map(Template::from).collect(),
+        }
+    }
+}
+
+impl From<&v1::TemplateParam> for Param {
+    fn from(param: &v1::TemplateParam) -> Self {
+        Self {
+            name: param.name.clone(),
+            kind: param.r#type.clone(),
+            description: text(&param.description),
+            default: param.default.clone(),
+            one_of: param.one_of.clone(),
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! Commands for templates.
+
+use super::{Context, Result};
+use crate::{
+    command::{PutTemplate, RemoveByName},
+    events::Event,
+    invalid::check,
+    more::More,
+    outcome::{Outcome, Refusal},
+    provider::name_key,
+    schedule::{TRACKING_LEVEL, check_name},
+    spec::Body,
+    state::State,
+    template::{MAX_TEMPLATES, MAX_VERSIONS, Template, TemplateVersion},
+    validate::stored_body,
+};
+
+/// The size limit of a template, and of a schedule's work.
+const MAX_FILE_BYTES: u64 = 3 << 19;
+
+impl State {
+    /// Adds a version of a template, unless the newest one is the same.
+    pub(super) fn put_template(&mut self, context: Context, put: &PutTemplate) -> Result {
+        check_name(&put.name)?;
+        check_file(&put.file)?;
+        let newest = self.templates.get(&name_key(&put.name)).map_or(0, |template| template.newest);
+        let has_capacity = || self.templates.len() < MAX_TEMPLATES || self.templates().count() < MAX_TEMPLATES;
+        check(self.template(&put.name).is_some() || has_capacity(), "name", "at most 10,000 templates")?;
+        // An administrator adopts the file of a user by putting it again.
+        let last = self.template_versions(&put.name).next_back();
+        let is_followed = || self.version_for(context.caller, &put.name, None).is_some_and(|it| it.version == newest);
+        if last.is_some_and(|last| last.digest == put.digest)
+            && (self.feature_level() < TRACKING_LEVEL || is_followed())
+        {
+            return Ok(Outcome::TemplatePut { version: newest, existing: true });
+        }
+        let version = newest.saturating_add(1);
+        let file = TemplateVersion {
+            version,
+            by: context.caller,
+            at: self.stamp(),
+            digest: put.digest,
+            file: put.file.clone(),
+            more: More::default(),
+        };
+        self.write_template(Template { name: put.name.clone(), newest: version, more: More::default() }, file);
+        if let Some(old) = version.checked_sub(MAX_VERSIONS) {
+            self.delete_version(&put.name, old);
+        }
+        self.emit(&Event::TemplatePut { name: put.name.clone(), version, by: context.caller });
+        Ok(Outcome::TemplatePut { version, existing: false })
+    }
+
+    pub(super) fn remove_template(
+        &mut self,
+        context: Context,
+        RemoveByName { name, more: _ }: &RemoveByName,
+    ) -> Result {
+        if self.template(name).is_none() {
+            return Err(Refusal::Unknown { what: format!("template {name}") });
+        }
+        self.delete_template(name);
+        self.emit(&Event::TemplateRemoved { name: name.clone(), by: context.caller });
+        Ok(Outcome::Done)
+    }
+}
+
+pub(super) fn check_file(file: &Body) -> std::result::Result<(), Refusal> {
+    stored_body(file, "file")?;
+    let len = match file {
+        Body::Inline(bytes) => bytes.len() as u64,
+        Body::Payload { len, .. } => *len,
+    };
+    Ok(check((1..=MAX_FILE_BYTES).contains(&len), "file", "1 byte to 1.5 MiB")?)
+}

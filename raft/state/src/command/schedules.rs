@@ -1,0 +1,73 @@
+//! The larger commands about schedules.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    ids::WallTime,
+    more::{Field, More},
+    schedule::{Due, RunResult, Timing},
+    spec::Body,
+};
+
+/// See [`super::Command::PutSchedule`]. The fields are those of [`crate::schedule::Schedule`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PutSchedule {
+    pub name: String,
+    pub timing: Timing,
+    /// When it is due next.
+    pub next: Option<WallTime>,
+    /// What it starts ([`crate::schedule::ScheduledWork`]).
+    pub work: Body,
+    pub more: More<2>,
+}
+
+impl PutSchedule {
+    /// The field with the wall clock of a majority, from which `next` was computed. Level 4.
+    pub const NOW: Field<WallTime> = Field::new(1, "now");
+    /// The field with the longest expected time without a success, in milliseconds. Level 4.
+    pub const EXPECT_SUCCESS_WITHIN: Field<u64> = Field::new(2, "expect_success_within");
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PauseSchedule {
+    pub name: String,
+    pub paused: bool,
+    /// If it goes on: when it is due next.
+    pub next: Option<WallTime>,
+    pub more: More<1>,
+}
+
+impl PauseSchedule {
+    /// As [`PutSchedule::NOW`].
+    pub const NOW: Field<WallTime> = Field::new(1, "now");
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SettleRuns {
+    pub name: String,
+    /// The wall clock of a majority.
+    pub now: WallTime,
+    pub more: More,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fire {
+    pub name: String,
+    /// When it was due. The command is refused if that is no longer its next time.
+    pub at: WallTime,
+    /// What this comes to.
+    pub due: Due,
+    /// When it is due next.
+    pub next: Option<WallTime>,
+    pub more: More,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fired {
+    pub name: String,
+    /// The time of the run.
+    pub at: WallTime,
+    pub result: RunResult,
+    pub problem: Option<String>,
+    pub more: More,
+}

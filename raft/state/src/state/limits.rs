@@ -1,0 +1,50 @@
+//! Reads and writes the rows of limits.
+
+use super::State;
+use crate::{
+    ids::{JobId, UserId},
+    limit::{FullLimit, Group, Limit},
+    provider::name_key,
+};
+
+impl State {
+    #[must_use]
+    pub fn limit(&self, name: &str) -> Option<&Limit> {
+        self.limits.get(&name_key(name))
+    }
+
+    /// The names of the rows that limit a user, in key order: the last one counts. Before feature level 4, a user can
+    /// have a row for each spelling of the id.
+    #[must_use]
+    pub fn limits_of_user(&self, user: UserId) -> Vec<String> {
+        let own = self.limits().filter(|limit| Group::of_limit(&limit.name) == Ok(Group::User(user)));
+        own.map(|limit| limit.name.clone()).collect()
+    }
+
+    /// The limits that were set, in key order.
+    pub fn limits(&self) -> impl Iterator<Item = &Limit> {
+        self.limits.iter().map(|(_, limit)| limit)
+    }
+
+    /// How many jobs that a limit counts have a worker.
+    #[must_use]
+    pub fn running_in(&self, group: Group) -> u32 {
+        self.indexes.groups.running(group)
+    }
+
+    /// The limit that keeps a job from starting.
+    #[must_use]
+    pub fn limit_in_the_way(&self, job: JobId) -> Option<FullLimit> {
+        self.full_limit(self.job(job)?)
+    }
+
+    pub(crate) fn put_limit_row(&mut self, group: Group, limit: Limit) {
+        self.indexes.groups.set_limit(group, Some(&limit));
+        self.limits.put(name_key(&limit.name), limit, &mut self.dirty);
+    }
+
+    pub(crate) fn delete_limit(&mut self, group: Group, name: &str) {
+        self.indexes.groups.set_limit(group, None);
+        self.limits.remove(&name_key(name), &mut self.dirty);
+    }
+}

@@ -1,0 +1,119 @@
+//! A field that cannot be decoded is an error: its row is not loaded, and its command is rejected.
+
+use hodei_state::{
+    RowKey, State,
+    command::{self, Command, Envelope},
+    ids::Millis,
+    more::{Field, More},
+    outcome::{Outcome, Refusal},
+    pipeline::{Pipeline, Terms},
+    schedule::Schedule,
+};
+use serde::{Serialize, de::DeserializeOwned};
+
+use crate::samples::{level_3, level_4};
+
+/// Sets a field to bytes that are no value of any field.
+fn damage<const KNOWN: u16>(more: &mut More<KNOWN>, number: u16) {
+    *more = more.clone().with(Field::new(number, "damaged"), &[0xff_u8; 32]);
+}
+
+fn replay(history: &[(u64, Envelope)]) -> State {
+    let mut state = State::new();
+    for (index, (at, envelope)) in (1..).zip(history) {
+        state.apply(index, 0, Millis(*at), envelope);
+    }
+    state
+}
+
+/// Damages each field of the first row of a kind in turn.
+fn check_row<T: Serialize + DeserializeOwned, const KNOWN: u16>(
+    is_kind: fn(&RowKey) -> bool,
+    more: fn(&mut T) -> &mut More<KNOWN>,
+) {
+    let config = bincode::config::standard();
+    for number in 1..=KNOWN {
+        let mut rows: Vec<_> = replay(&level_4::history()).rows().collect();
+        let (key, bytes) = rows.iter_mut().find(|(key, _)| is_kind(key)).unwrap();
+        let (key, encoded) = (*key, bytes.split_off(1));
+        let (mut row, _) = bincode::serde::decode_from_slice::<T, _>(&encoded, config).unwrap();
+        damage(more(&mut row), number);
+        bytes.extend(bincode::serde::encode_to_vec(&row, config).unwrap());
+        let error = State::from_rows(rows).map(drop).unwrap_err().to_string();
+        assert!(error.starts_with(&format!("row {key:?}: malformed record")) && error.contains("field "), "{error}");
+    }
+}
+
+#[test]
+fn a_row_with_a_malformed_field_is_not_loaded() {
+    check_row(|key| matches!(key, RowKey::Terms(_)), |terms: &mut Terms| &mut terms.more);
+    check_row(|key| matches!(key, RowKey::Pipeline(_)), |pipeline: &mut Pipeline| &mut pipeline.more);
+    check_row(|key| matches!(key, RowKey::Schedule(_)), |schedule: &mut Schedule| &mut schedule.more);
+}
+
+/// Applies a history up to the first command that `change` accepts, and then that command as changed. Returns the field
+/// for which it is rejected.
+fn rejected_field(mut history: Vec<(u64, Envelope)>, change: impl Fn(&mut Command) -> Option<()>) -> Option<String> {
+    let at = history.iter_mut().position(|(_, envelope)| change(&mut envelope.command).is_some()).unwrap();
+    let mut state = replay(&history[..at]);
+    let (before, stamp) = (state.hash(), state.stamp());
+    let batch = command::decode_batch(&command::encode_batch(&[history[at].1.clone()])).unwrap();
+    match state.apply(at as u64 + 1, 0, stamp, &batch[0]) {
+        Outcome::Refused(Refusal::Invalid { field, .. }) => {
+            assert_eq!(state.hash(), before, "{field}");
+            Some(field)
+        }
+        Outcome::Refused(other) => panic!("{other}"),
+        _ => None,
+    }
+}
+
+fn field_of(kind: &str, number: u16) -> impl Fn(&mut Command) -> Option<()> {
+    move |command| {
+        match (kind, command) {
+            ("CreatePipeline", Command::CreatePipeline(create)) => damage(&mut create.more, number),
+            ("SubmitOnTerms", Command::SubmitOnTerms(submission)) => damage(&mut submission.more, number),
+            ("JobFinished", Command::JobFinished(finished)) => damage(&mut finished.more, number),
+            ("PutSchedule", Command::PutSchedule(put)) => damage(&mut put.more, number),
+            ("PauseSchedule", Command::PauseSchedule(pause)) => damage(&mut pause.more, number),
+            ("CancelTasks", Command::CancelTasks { more, .. })
+            | ("CancelPipeline", Command::CancelPipeline { more, .. }) => damage(more, number),
+            _ => return None,
+        }
+        Some(())
+    }
+}
+
+#[test]
+fn a_command_with_a_malformed_field_is_rejected_and_changes_nothing() {
+    for (kind, number, field) in [
+        ("CreatePipeline", 1, "retry_of"),
+        ("CreatePipeline", 3, "limits"),
+        ("CreatePipeline", 4, "limits"),
+        ("SubmitOnTerms", 1, "array"),
+        ("JobFinished", 1, "usage"),
+        ("PutSchedule", 1, "now"),
+        ("PutSchedule", 2, "expect_success_within"),
+        ("PauseSchedule", 1, "now"),
+        ("CancelTasks", 1, "reason"),
+    ] {
+        assert_eq!(rejected_field(level_4::history(), field_of(kind, number)).as_deref(), Some(field), "{kind}");
+    }
+}
+
+#[test]
+fn a_value_that_is_too_large_to_decode_is_rejected() {
+    let enlarge = |command: &mut Command| {
+        let Command::CancelTasks { more, .. } = command else { return None };
+        *more = More::default().with(Command::ONE_TASK, &(1, "x".repeat(100_000)));
+        Some(())
+    };
+    assert_eq!(rejected_field(level_4::history(), enlarge).as_deref(), Some("reason"));
+}
+
+#[test]
+fn level_3_applies_malformed_fields_as_its_release_does() {
+    let rejected = |kind| rejected_field(level_3::history(), field_of(kind, 1));
+    assert_eq!((rejected("CreatePipeline"), rejected("CancelPipeline")), (None, None));
+    assert_eq!(rejected("SubmitOnTerms").as_deref(), Some("array"));
+}
