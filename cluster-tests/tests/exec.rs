@@ -35,7 +35,7 @@ async fn a_command_runs_inside_a_job_through_any_node_and_ends_with_it() {
     cluster.wait_state(&job, "Cancelled").await;
     wait::until_true("nothing of the job is left", WAIT_TIMEOUT, async || cluster.left_of(agent).is_empty()).await;
     let over = cluster.cli().run(&["job", "exec", &job, "--", "true"]).await.expect(1);
-    assert!(over.stderr.contains("does not run now"), "{}", over.stderr);
+    assert!(over.stderr.contains("is not running"), "{}", over.stderr);
 }
 
 #[tokio::test]

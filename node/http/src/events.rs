@@ -40,7 +40,7 @@ pub struct EventQuery {
 #[derive(Debug, Default, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct Followed {
+pub struct EventStreamQuery {
     /// Kinds of events such as `job_ended`, or groups of them such as `worker`, separated by commas.
     kind: Option<String>,
     /// Only of this job: its id, the end of it, or its name.
@@ -49,7 +49,7 @@ pub struct Followed {
     worker: Option<String>,
 }
 
-impl Followed {
+impl EventStreamQuery {
     async fn request(self, api: &Api, call: Call) -> Result<ExecutionEventStreamRequest, Failed> {
         let job = match &self.job {
             Some(text) => Some(JobSelector { text: selected::job(api, call, text).await?.to_string() }),
@@ -90,7 +90,7 @@ pub async fn list(
     let EventQuery { kind, job, worker, limit, cursor } = wanted;
     let limit = page_size(limit)?;
     let before = cursor.map(|cursor| position(&cursor).ok_or_else(bad_cursor)).transpose()?;
-    let request = Followed { kind, job, worker }.request(&api, call).await?;
+    let request = EventStreamQuery { kind, job, worker }.request(&api, call).await?;
     let mut events = api.jobs.newest_events(call, request, before, limit + 1).await.map_err(kinds)?;
     let more = events.len() > limit;
     events.truncate(limit);
@@ -108,13 +108,13 @@ fn kinds(status: tonic::Status) -> Failed {
 
 /// Follow events as they happen. `Last-Event-ID` resumes after an event, on any node.
 #[utoipa::path(
-    get, path = "/events/stream", tag = "events", params(Followed),
+    get, path = "/events/stream", tag = "events", params(EventStreamQuery),
     responses((status = 200, content_type = "text/event-stream", body = String))
 )]
 pub async fn stream(
     State(api): State<Api>,
     call: Call,
-    Params(wanted): Params<Followed>,
+    Params(wanted): Params<EventStreamQuery>,
     headers: HeaderMap,
 ) -> Result<Response, Failed> {
     let after = match headers.get("last-event-id").map(|id| id.to_str().ok().and_then(position)) {

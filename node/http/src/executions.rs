@@ -30,7 +30,7 @@ use super::{
     input::Params,
     job::Execution,
     jobs::{find, page_size},
-    line::{Line, Shown, shown},
+    line::{Line, LogItem, shown},
     reply::Page,
     sse,
 };
@@ -44,7 +44,7 @@ const NUMBERS: usize = 100_000;
 #[derive(Debug, Default, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct Streamed {
+pub struct LogStreamQuery {
     /// Whether to go on with what comes, until the end; true by default.
     follow: Option<bool>,
     /// Only the last lines of what there is now.
@@ -95,7 +95,7 @@ pub struct Search {
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct Named {
+pub struct LineNumbersQuery {
     /// The text; without it, all lines.
     #[serde(default)]
     q: String,
@@ -129,12 +129,12 @@ pub struct Download {
 }
 
 /// An execution that a path names, and its job.
-struct Found {
+struct ResolvedExecution {
     id: ExecutionId,
     job: v1::Job,
 }
 
-impl Found {
+impl ResolvedExecution {
     async fn new(api: &Api, call: Call, text: &str) -> Result<Self, Failed> {
         let unknown = || Failed::not_found("execution", text);
         let id = ids::parse_execution(text).ok_or_else(unknown)?;
@@ -165,7 +165,7 @@ impl Found {
 /// Show an execution.
 #[utoipa::path(get, path = "/executions/{id}", tag = "executions", params(("id" = String, Path)), responses((status = 200, body = Execution)))]
 pub async fn get(State(api): State<Api>, call: Call, Path(id): Path<String>) -> Result<Json<Execution>, Failed> {
-    let Found { id, job } = Found::new(&api, call, &id).await?;
+    let ResolvedExecution { id, job } = ResolvedExecution::new(&api, call, &id).await?;
     let attempt = job.attempts.iter().find(|attempt| Some(attempt.number) == id.attempt);
     Ok(Json(attempt.map_or_else(|| Execution::of_job(&job), |attempt| Execution::of_attempt(&job, attempt))))
 }
@@ -181,44 +181,51 @@ pub async fn logs(
     Path(id): Path<String>,
     headers: HeaderMap,
 ) -> Result<Response, Failed> {
-    let found = Found::new(&api, call, &id).await?;
-    serve(api, call, found, Streamed { follow: Some(false), ..Streamed::default() }, &headers).await
+    let found = ResolvedExecution::new(&api, call, &id).await?;
+    serve(api, call, found, LogStreamQuery { follow: Some(false), ..LogStreamQuery::default() }, &headers).await
 }
 
 /// The output so far, and then as it comes.
 #[utoipa::path(
-    get, path = "/executions/{id}/logs/stream", tag = "logs", params(("id" = String, Path), Streamed),
+    get, path = "/executions/{id}/logs/stream", tag = "logs", params(("id" = String, Path), LogStreamQuery),
     responses((status = 200, content_type = "text/event-stream", body = String), (status = 204, description = "There is nothing after `Last-Event-ID`"))
 )]
 pub async fn stream(
     State(api): State<Api>,
     call: Call,
     Path(id): Path<String>,
-    Params(wanted): Params<Streamed>,
+    Params(wanted): Params<LogStreamQuery>,
     headers: HeaderMap,
 ) -> Result<Response, Failed> {
-    let found = Found::new(&api, call, &id).await?;
+    let found = ResolvedExecution::new(&api, call, &id).await?;
     serve(api, call, found, wanted, &headers).await
 }
 
 /// The output of a job over all its attempts, and then as it comes.
 #[utoipa::path(
-    get, path = "/jobs/{id}/logs/stream", tag = "logs", params(("id" = String, Path), Streamed),
+    get, path = "/jobs/{id}/logs/stream", tag = "logs", params(("id" = String, Path), LogStreamQuery),
     responses((status = 200, content_type = "text/event-stream", body = String), (status = 204, description = "There is nothing after `Last-Event-ID`"))
 )]
 pub async fn of_job(
     State(api): State<Api>,
     call: Call,
     Path(id): Path<String>,
-    Params(wanted): Params<Streamed>,
+    Params(wanted): Params<LogStreamQuery>,
     headers: HeaderMap,
 ) -> Result<Response, Failed> {
     let job = ids::parse_job(&id).ok_or_else(|| Failed::not_found("job", &id))?;
-    let found = Found { id: ExecutionId { job, attempt: None }, job: find(&api, call, job.to_string()).await? };
+    let found =
+        ResolvedExecution { id: ExecutionId { job, attempt: None }, job: find(&api, call, job.to_string()).await? };
     serve(api, call, found, wanted, &headers).await
 }
 
-async fn serve(api: Api, call: Call, found: Found, wanted: Streamed, headers: &HeaderMap) -> Result<Response, Failed> {
+async fn serve(
+    api: Api,
+    call: Call,
+    found: ResolvedExecution,
+    wanted: LogStreamQuery,
+    headers: &HeaderMap,
+) -> Result<Response, Failed> {
     found.has_log()?;
     let resume = match headers.get("last-event-id").map(|id| id.to_str().ok().and_then(Resume::parse)) {
         Some(None) => return Err(Failed::invalid("Last-Event-ID", "the id of an event of this stream, such as 1.17")),
@@ -241,7 +248,7 @@ struct Log(Output);
 
 impl Log {
     /// Reads from the line `from` on, or the last lines with a `tail` above 0.
-    async fn open(api: &Api, call: Call, found: &Found, from: u64, tail: u64) -> Result<Self, Failed> {
+    async fn open(api: &Api, call: Call, found: &ResolvedExecution, from: u64, tail: u64) -> Result<Self, Failed> {
         Self::search(api, call, found, (from, tail), Filter::default()).await
     }
 
@@ -249,7 +256,7 @@ impl Log {
     async fn search(
         api: &Api,
         call: Call,
-        found: &Found,
+        found: &ResolvedExecution,
         (from, tail): (u64, u64),
         filter: Filter,
     ) -> Result<Self, Failed> {
@@ -265,18 +272,18 @@ impl Log {
 
     /// The next lines. After an error, the result that there is goes out with the number of the next line, and the next
     /// request gets the error.
-    async fn next(&mut self, has_result: bool) -> Result<More, Failed> {
+    async fn next(&mut self, has_result: bool) -> Result<Remainder, Failed> {
         match self.0.next().await {
-            Ok(Some(batch)) => Ok(More::Lines(batch)),
-            Ok(None) => Ok(More::Nothing),
-            Err(_) if has_result => Ok(More::From(self.0.position())),
+            Ok(Some(batch)) => Ok(Remainder::Lines(batch)),
+            Ok(None) => Ok(Remainder::Nothing),
+            Err(_) if has_result => Ok(Remainder::From(self.0.position())),
             Err(status) => Err(status.into()),
         }
     }
 }
 
 /// What there is after some lines.
-enum More {
+enum Remainder {
     /// These lines.
     Lines(LogBatch),
     /// More that cannot be read now, from this number on.
@@ -300,7 +307,7 @@ pub async fn lines(
     if from.is_some() && tail.is_some() {
         return Err(Failed::invalid("tail", "either `from` or `tail`"));
     }
-    let found = Found::new(&api, call, &id).await?;
+    let found = ResolvedExecution::new(&api, call, &id).await?;
     let log = Log::open(&api, call, &found, from.unwrap_or(1), tail.unwrap_or(0)).await?;
     select(log, limit, |_| true).await.map(Json)
 }
@@ -316,30 +323,30 @@ pub async fn search(
     let from = first_line(from, cursor)?;
     let pattern = pattern(q, regex)?;
     let limit = page_size(limit)?;
-    let found = Found::new(&api, call, &id).await?;
+    let found = ResolvedExecution::new(&api, call, &id).await?;
     let filter = Filter::new(pattern.as_str(), 0)?;
     let log = Log::search(&api, call, &found, (from.unwrap_or(1), 0), filter).await?;
     select(log, limit, |line| finds(&pattern, line)).await.map(Json)
 }
 
 /// The numbers of the lines of an attempt's output with a text, or of one stream. This is short also if there are many.
-#[utoipa::path(get, path = "/executions/{id}/logs/numbers", tag = "logs", params(("id" = String, Path), Named), responses((status = 200, body = Numbers)))]
+#[utoipa::path(get, path = "/executions/{id}/logs/numbers", tag = "logs", params(("id" = String, Path), LineNumbersQuery), responses((status = 200, body = Numbers)))]
 pub async fn numbers(
     State(api): State<Api>,
     call: Call,
     Path(id): Path<String>,
-    Params(Named { q, regex, stream, from }): Params<Named>,
+    Params(LineNumbersQuery { q, regex, stream, from }): Params<LineNumbersQuery>,
 ) -> Result<Json<Numbers>, Failed> {
     let (pattern, kind) = (pattern(q, regex)?, kind(stream.as_deref())?);
-    let found = Found::new(&api, call, &id).await?;
+    let found = ResolvedExecution::new(&api, call, &id).await?;
     let filter = Filter::new(pattern.as_str(), kind.unwrap_or(0))?;
     let mut log = Log::search(&api, call, &found, (from.unwrap_or(1), 0), filter).await?;
     let mut items = Vec::new();
     loop {
         let batch = match log.next(!items.is_empty()).await? {
-            More::Lines(batch) => batch,
-            More::From(next) => return Ok(Json(Numbers { items, next_from: Some(next) })),
-            More::Nothing => return Ok(Json(Numbers { items, next_from: None })),
+            Remainder::Lines(batch) => batch,
+            Remainder::From(next) => return Ok(Json(Numbers { items, next_from: Some(next) })),
+            Remainder::Nothing => return Ok(Json(Numbers { items, next_from: None })),
         };
         for entry in log_entries::entries(&batch) {
             if entry.kind == GAP || kind.is_some_and(|kind| kind != entry.kind) || !finds(&pattern, text(&entry)) {
@@ -387,9 +394,9 @@ async fn select(mut log: Log, limit: usize, wanted: impl Fn(&[u8]) -> bool) -> R
     let mut items = Vec::new();
     loop {
         let batch = match log.next(!items.is_empty()).await? {
-            More::Lines(batch) => batch,
-            More::From(next) => return Ok(Page { items, next_cursor: Some(next.to_string()) }),
-            More::Nothing => return Ok(Page { items, next_cursor: None }),
+            Remainder::Lines(batch) => batch,
+            Remainder::From(next) => return Ok(Page { items, next_cursor: Some(next.to_string()) }),
+            Remainder::Nothing => return Ok(Page { items, next_cursor: None }),
         };
         for (at, entry) in timed(&batch) {
             if entry.kind == GAP || !wanted(text(&entry)) {
@@ -398,7 +405,7 @@ async fn select(mut log: Log, limit: usize, wanted: impl Fn(&[u8]) -> bool) -> R
             if items.len() == limit {
                 return Ok(Page { items, next_cursor: Some(entry.sequence.to_string()) });
             }
-            if let Shown::Line(line) = shown(at, entry) {
+            if let LogItem::Line(line) = shown(at, entry) {
                 items.push(line);
             }
         }
@@ -417,7 +424,7 @@ pub async fn download(
     Params(Download { stream: wanted }): Params<Download>,
 ) -> Result<Response, Failed> {
     let kind = kind(wanted.as_deref())?;
-    let found = Found::new(&api, call, &id).await?;
+    let found = ResolvedExecution::new(&api, call, &id).await?;
     let mut log = Log::open(&api, call, &found, 1, 0).await?;
     // Only before the first byte, an error has a status. Later it breaks the connection.
     let first = log.0.next().await?;

@@ -23,7 +23,7 @@ use super::{
     Api,
     ids::ExecutionId,
     job::{self, Execution, Job},
-    line::{Line, Shown, shown},
+    line::{Line, LogItem, shown},
     sse::{Events, Source},
 };
 
@@ -31,9 +31,9 @@ use super::{
 const BATCH: usize = 1_000;
 /// How long the response waits for the first event of output that there must be. By then it is known whether the nodes that
 /// hold it answer.
-const FIRST: Duration = Duration::from_secs(12);
+const FIRST_EVENT_TIMEOUT: Duration = Duration::from_secs(12);
 /// How long after a job's end its last lines may still come, in milliseconds.
-const LATE_MS: i64 = 60_000;
+const LATE_OUTPUT_WINDOW_MS: i64 = 60_000;
 
 /// Where a reader goes on: the header `Last-Event-ID`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -136,7 +136,7 @@ pub async fn begin(
     }
     let watch = v1::WatchJobsRequest { jobs: vec![selector(execution)] };
     let changes = if options.follow { Some(api.jobs.watch_jobs(call, watch).await?) } else { None };
-    let is_past = ended && job.finished_at_ms.saturating_add(LATE_MS) < clock::unix_seconds() * 1_000;
+    let is_past = ended && job.finished_at_ms.saturating_add(LATE_OUTPUT_WINDOW_MS) < clock::unix_seconds() * 1_000;
     let options = Options {
         tail: if resume.is_some() { 0 } else { options.tail },
         follow: options.follow && !is_past,
@@ -173,7 +173,7 @@ pub async fn begin(
 
 /// The first event of a log, if it comes soon. If the log of the newest attempt cannot be read at all, this is an error.
 async fn first_event(answers: &mut Answers<LogEvent>, newest: u32) -> Result<Option<LogEvent>, Failed> {
-    let Ok(Some(event)) = timeout(FIRST, answers.recv()).await else { return Ok(None) };
+    let Ok(Some(event)) = timeout(FIRST_EVENT_TIMEOUT, answers.recv()).await else { return Ok(None) };
     let event = event?;
     match &event.kind {
         Some(Kind::AttemptEnd(end)) if end.attempt.as_ref().is_some_and(|attempt| attempt.attempt == newest) => {
@@ -214,7 +214,7 @@ async fn read(
 }
 
 /// What there is to read next.
-enum Next {
+enum NextRead {
     Log(Option<Result<LogEvent, Status>>),
     Job(Option<Result<WatchJobsResponse, Status>>),
 }
@@ -223,28 +223,30 @@ impl Source for Follow {
     async fn next(&mut self) -> Option<Events> {
         while !self.over {
             let next = match self.first.take() {
-                Some(event) => Next::Log(Some(Ok(event))),
+                Some(event) => NextRead::Log(Some(Ok(event))),
                 None => tokio::select! {
                     biased;
-                    event = self.answers.recv() => Next::Log(event),
-                    job = changed(&mut self.changes) => Next::Job(job),
+                    event = self.answers.recv() => NextRead::Log(event),
+                    job = changed(&mut self.changes) => NextRead::Job(job),
                 },
             };
             let mut events = Events::default();
             match next {
-                Next::Log(Some(Ok(event))) => self.add(event, &mut events).await,
+                NextRead::Log(Some(Ok(event))) => self.add(event, &mut events).await,
                 // An error after the last event only repeats what the events have said.
-                Next::Log(Some(Err(_))) if self.is_read && !self.options.follow => self.attempt_read(&mut events).await,
+                NextRead::Log(Some(Err(_))) if self.is_read && !self.options.follow => {
+                    self.attempt_read(&mut events).await;
+                }
                 // The reader resumes on another node.
-                Next::Log(Some(Err(status))) => {
-                    tracing::debug!(%status, "a log stream ends early");
+                NextRead::Log(Some(Err(status))) => {
+                    tracing::debug!(%status, "log stream ended early");
                     self.over = true;
                 }
-                Next::Log(None) => self.attempt_read(&mut events).await,
-                Next::Job(Some(Ok(WatchJobsResponse { job: Some(job), .. }))) => {
+                NextRead::Log(None) => self.attempt_read(&mut events).await,
+                NextRead::Job(Some(Ok(WatchJobsResponse { job: Some(job), .. }))) => {
                     events.add("job", None, &Job::from(&job));
                 }
-                Next::Job(_) => self.changes = None,
+                NextRead::Job(_) => self.changes = None,
             }
             if !events.is_empty() {
                 return Some(events);
@@ -302,14 +304,14 @@ impl Follow {
         };
         for (at, entry) in timed(batch) {
             match shown(if self.options.timestamps { at } else { 0 }, entry) {
-                Shown::Line(line) if self.options.batch => {
+                LogItem::Line(line) if self.options.batch => {
                     lines.push(line);
                     if lines.len() == BATCH {
                         send(&mut lines, events);
                     }
                 }
-                Shown::Line(line) => events.add("", Some(&format!("{attempt}.{}", line.sequence)), &line),
-                Shown::Gap(gap) => {
+                LogItem::Line(line) => events.add("", Some(&format!("{attempt}.{}", line.sequence)), &line),
+                LogItem::Gap(gap) => {
                     send(&mut lines, events);
                     events.add("gap", None, &gap);
                 }

@@ -19,7 +19,7 @@ use uuid::Uuid;
 /// The largest body of a request.
 pub const LARGEST: usize = 1 << 20;
 /// The longest time until a body has arrived.
-const ARRIVAL: Duration = Duration::from_secs(60);
+const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The header that makes a repeated request return what the first one made.
 const IDEMPOTENCY_KEY: &str = "idempotency-key";
 
@@ -74,7 +74,7 @@ impl<S: Sync, T: DeserializeOwned> FromRequest<S> for Body<T> {
 
     async fn from_request(request: Request, _: &S) -> Result<Self, Failed> {
         let is_json = is_json(request.headers());
-        let bytes = timeout(ARRIVAL, axum::body::to_bytes(request.into_body(), LARGEST))
+        let bytes = timeout(BODY_TIMEOUT, axum::body::to_bytes(request.into_body(), LARGEST))
             .await
             .map_err(|_| error::unavailable("the body did not arrive in time"))?
             .map_err(|_| Failed::invalid("body", "at most 1 MiB").with(StatusCode::PAYLOAD_TOO_LARGE))?;

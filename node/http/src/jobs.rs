@@ -168,7 +168,7 @@ pub fn page_size(limit: Option<u32>) -> Result<usize, Failed> {
 /// The error for a cursor that is from no answer.
 #[must_use]
 pub fn bad_cursor() -> Failed {
-    Failed::invalid("cursor", "`next_cursor` of an answer")
+    Failed::invalid("cursor", "the `next_cursor` of a previous response")
 }
 
 fn pipeline_id(id: &str) -> Result<PipelineId, Failed> {
@@ -203,7 +203,7 @@ pub async fn create(
 /// # Errors
 /// Bad input, no such pipeline, a refusal of the state, no quorum.
 pub async fn submit(api: &Api, call: Call, headers: &HeaderMap, new: NewJob) -> Result<QueueJobResponse, Failed> {
-    let places = Places::of(&new);
+    let places = FieldPaths::of(&new);
     let named = new.pipeline_id.clone();
     let pipeline = named.as_deref().map(pipeline_id).transpose()?;
     let (hold, description) = (new.hold.unwrap_or(pipeline.is_some()), new.description.clone().unwrap_or_default());
@@ -223,14 +223,14 @@ pub async fn submit(api: &Api, call: Call, headers: &HeaderMap, new: NewJob) -> 
 }
 
 /// Where the fields of a job file stand in a request.
-struct Places {
+struct FieldPaths {
     /// `spec` or `file`, if the request has one.
     whole: Option<&'static str>,
     /// Fields that are given beside `spec`.
     beside: Vec<&'static str>,
 }
 
-impl Places {
+impl FieldPaths {
     fn of(new: &NewJob) -> Self {
         let given = [
             ("command", new.command.is_some()),
@@ -432,7 +432,7 @@ pub async fn explain(State(api): State<Api>, call: Call, Path(id): Path<String>)
     responses((status = 200, description = "As `hodei-node job submit --dry-run -o json`", body = json::Explanation))
 )]
 pub async fn check(State(api): State<Api>, call: Call, Body(new): Body<NewJob>) -> Result<Json<Value>, Failed> {
-    let places = Places::of(&new);
+    let places = FieldPaths::of(&new);
     new.pipeline_id.as_deref().map(pipeline_id).transpose()?;
     let request = GetSchedulingDecisionRequest { job: None, spec: Some(new.file()?.into_spec()) };
     let answer = api.scheduler.get_scheduling_decision(call, request).await;

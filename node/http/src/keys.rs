@@ -103,7 +103,7 @@ pub async fn create(
 ) -> Result<(StatusCode, Json<Value>), Failed> {
     let scope = Scope::from(scope);
     if scope > own {
-        let why = format!("scope {} cannot make a key with scope {}", own.as_str(), scope.as_str());
+        let why = format!("scope {} cannot create a key with scope {}", own.as_str(), scope.as_str());
         return Err(error::not_allowed(why).into());
     }
     if ttl.is_some_and(|ttl| ttl.0 == 0) {

@@ -1,4 +1,4 @@
-//! How many jobs of a group run at once.
+//! Concurrency limits.
 
 use axum::{
     Json,

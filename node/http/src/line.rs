@@ -33,7 +33,7 @@ pub struct Gap {
 }
 
 /// An entry of a log.
-pub enum Shown {
+pub enum LogItem {
     /// A line.
     Line(Line),
     /// A gap.
@@ -42,12 +42,12 @@ pub enum Shown {
 
 /// An entry as the API shows it.
 #[must_use]
-pub fn shown(at: i64, entry: Entry<'_>) -> Shown {
+pub fn shown(at: i64, entry: Entry<'_>) -> LogItem {
     if entry.kind == GAP {
-        return Shown::Gap(Gap { sequence: entry.sequence, lost: Some(entry.lost()).filter(|&lost| lost > 0) });
+        return LogItem::Gap(Gap { sequence: entry.sequence, lost: Some(entry.lost()).filter(|&lost| lost > 0) });
     }
     let whole = entry.data.strip_suffix(b"\n");
-    Shown::Line(Line {
+    LogItem::Line(Line {
         timestamp: json::time(at),
         stream: if entry.kind == STDERR { "stderr" } else { "stdout" },
         line: String::from_utf8_lossy(whole.unwrap_or(entry.data)).into_owned(),

@@ -16,17 +16,17 @@ use super::{
     input::Params,
     job::millis,
     jobs::page_size,
-    line::{Line, Shown, shown},
+    line::{Line, LogItem, shown},
 };
 
 /// How long a search may take.
-const LONGEST: Duration = Duration::from_secs(10);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Whose output, and which lines of it.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct Wanted {
+pub struct MergedLogQuery {
     /// Jobs by name or id, separated by commas.
     #[serde(default)]
     job: String,
@@ -77,11 +77,11 @@ pub struct MergedLines {
 }
 
 /// The output of several jobs.
-#[utoipa::path(get, path = "/logs", tag = "logs", params(Wanted), responses((status = 200, body = MergedLines)))]
+#[utoipa::path(get, path = "/logs", tag = "logs", params(MergedLogQuery), responses((status = 200, body = MergedLines)))]
 pub async fn lines(
     State(api): State<Api>,
     call: Call,
-    Params(wanted): Params<Wanted>,
+    Params(wanted): Params<MergedLogQuery>,
 ) -> Result<Json<MergedLines>, Failed> {
     let limit = page_size(wanted.limit)?;
     let named = wanted.job.split(',').filter(|text| !text.is_empty());
@@ -103,7 +103,7 @@ pub async fn lines(
         stream,
         ..MergeLogsRequest::default()
     };
-    let by = Instant::now() + LONGEST;
+    let by = Instant::now() + SEARCH_TIMEOUT;
     let mut logs = api.logs.merge_logs(call, request).await?;
     let (mut items, mut complete) = (VecDeque::new(), true);
     'reading: loop {
@@ -130,7 +130,7 @@ pub async fn lines(
         };
         let attempt = batch.attempt.as_ref().map_or(0, |attempt| attempt.attempt);
         for (at, entry) in timed(&batch).filter(|(_, entry)| entry.kind != GAP) {
-            let Shown::Line(line) = shown(at, entry) else { continue };
+            let LogItem::Line(line) = shown(at, entry) else { continue };
             if items.len() == limit {
                 complete = false;
                 if !wanted.last {

@@ -56,7 +56,7 @@ pub struct MetricParameters {
 #[derive(Debug, Default, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub struct Followed {
+pub struct MetricStreamQuery {
     /// Names of metrics, separated by commas. Without this, all.
     metrics: Option<String>,
     /// The time between two events, such as `1s`, which is the least. Without this, 10 seconds.
@@ -166,11 +166,11 @@ pub async fn aggregated(
 }
 
 /// The newest values of metrics of all nodes, again and again.
-#[utoipa::path(get, path = "/metrics/stream", tag = "metrics", params(Followed), responses((status = 200, content_type = "text/event-stream", body = String)))]
+#[utoipa::path(get, path = "/metrics/stream", tag = "metrics", params(MetricStreamQuery), responses((status = 200, content_type = "text/event-stream", body = String)))]
 pub async fn stream(
     State(api): State<Api>,
     call: Call,
-    Params(followed): Params<Followed>,
+    Params(followed): Params<MetricStreamQuery>,
 ) -> Result<Response, Failed> {
     let metrics = followed.metrics.as_deref().map(list).unwrap_or_default();
     let interval_ms = followed.interval.as_deref().map_or(Ok(0), |every| span("interval", every))?;
@@ -243,5 +243,5 @@ fn time(field: &str, text: &str) -> Result<i64, Failed> {
 /// Reads a span of time in milliseconds.
 fn span(field: &str, text: &str) -> Result<u64, Failed> {
     let span = humantime::parse_duration(text).ok().and_then(|span| u64::try_from(span.as_millis()).ok());
-    span.filter(|span| *span > 0).ok_or_else(|| Failed::invalid(field, "a span of time such as 30m"))
+    span.filter(|span| *span > 0).ok_or_else(|| Failed::invalid(field, "a duration such as 30m"))
 }

@@ -33,7 +33,7 @@ pub fn text() -> &'static str {
 #[must_use]
 pub fn document() -> Value {
     let (_, document) = OpenApiRouter::with_openapi(Document::openapi()).nest(BASE, super::all()).split_for_parts();
-    let mut document = serde_json::to_value(document).expect("all keys are texts");
+    let mut document = serde_json::to_value(document).expect("all keys are strings");
     add_job_file(&mut document);
     add_events(&mut document);
     refer_to_items(&mut document);

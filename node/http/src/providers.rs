@@ -1,4 +1,4 @@
-//! The engines on which the cluster makes workers, and what these workers look like. The objects are those of the
+//! Providers and worker pools. The objects are those of the
 //! command line.
 
 use std::collections::BTreeMap;

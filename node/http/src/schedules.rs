@@ -1,4 +1,4 @@
-//! Jobs and pipelines that start again and again.
+//! Schedules: recurring jobs and pipelines.
 
 use std::collections::BTreeMap;
 
@@ -186,21 +186,21 @@ pub async fn remove(State(api): State<Api>, call: Call, Path(name): Path<String>
 /// Which run to start.
 #[derive(Debug, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
-pub struct Due {
+pub struct RunQuery {
     /// The run's time in Unix milliseconds; now by default. Instead of `Idempotency-Key`: the same time returns the same run.
     at_ms: Option<u64>,
 }
 
 /// Start a run now. It belongs to the caller.
 #[utoipa::path(
-    post, path = "/schedules/{name}/run", tag = "schedules", params(("name" = String, Path), Due),
+    post, path = "/schedules/{name}/run", tag = "schedules", params(("name" = String, Path), RunQuery),
     responses((status = 200, description = "As `hodei-node schedule run -o json`", body = json::Run))
 )]
 pub async fn run(
     State(api): State<Api>,
     call: Call,
     Path(name): Path<String>,
-    Params(due): Params<Due>,
+    Params(due): Params<RunQuery>,
 ) -> Result<Json<Value>, Failed> {
     let at_ms = i64::try_from(due.at_ms.unwrap_or(0)).map_err(|_| Failed::invalid("at_ms", "Unix milliseconds"))?;
     let request = RunScheduleRequest { name: name.clone(), at_ms };

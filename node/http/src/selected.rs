@@ -1,4 +1,4 @@
-//! Filters take what people see: besides a full id also a name, a host name, or the last digits of an id, as the command
+//! Resolves the values of filters: a full id, a name, a host name, or the last digits of an id, as the command
 //! line does.
 
 use hodei_proto::v1::{GetAvailableWorkersRequest, GetJobRequest, GetPipelineRequest, JobSelector};

@@ -13,7 +13,7 @@ use serde::Serialize;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 /// The time between two comments.
-const ALIVE: Duration = Duration::from_secs(15);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Events as text. Several can be sent together.
 #[derive(Debug, Default)]
@@ -29,7 +29,7 @@ impl Events {
         }
         self.0.extend_from_slice(b"data: ");
         // JSON has no line breaks outside of strings, and none inside of them.
-        serde_json::to_writer(&mut self.0, data).expect("all keys are texts");
+        serde_json::to_writer(&mut self.0, data).expect("all keys are strings");
         self.0.extend_from_slice(b"\n\n");
     }
 
@@ -48,7 +48,7 @@ pub trait Source: Send + 'static {
 
 /// The response that sends all events of a source.
 pub fn response(source: impl Source) -> Response {
-    let mut alive = interval_at(Instant::now() + ALIVE, ALIVE);
+    let mut alive = interval_at(Instant::now() + KEEPALIVE_INTERVAL, KEEPALIVE_INTERVAL);
     alive.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut events =
         stream::unfold(source, |mut source| async move { Some((Bytes::from(source.next().await?.0), source)) }).boxed();

@@ -26,7 +26,7 @@ use super::{
 };
 
 /// How long an answer waits for a worker.
-const PLACED: Duration = Duration::from_secs(2);
+const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many successes of the same name an estimate takes, and among how many of the newest jobs it looks for them.
 const SAMPLE: (usize, usize) = (10, 10_000);
 
@@ -251,7 +251,7 @@ pub async fn command(
     }))
 }
 
-/// A job that was just submitted or started, as soon as it has a worker, or as it is after [`PLACED`].
+/// A job that was just submitted or started, as soon as it has a worker, or as it is after [`PLACEMENT_TIMEOUT`].
 async fn placed(api: &Api, call: Call, id: &str) -> Result<v1::Job, Failed> {
     let request = WatchJobsRequest { jobs: vec![JobSelector { text: id.to_owned() }] };
     let found = async {
@@ -263,7 +263,7 @@ async fn placed(api: &Api, call: Call, id: &str) -> Result<v1::Job, Failed> {
         }
         None
     };
-    match timeout(PLACED, found).await {
+    match timeout(PLACEMENT_TIMEOUT, found).await {
         Ok(Some(job)) => Ok(job),
         _ => find(api, call, id.to_owned()).await.map_err(Failed::though_done),
     }

@@ -20,7 +20,7 @@ use hodei_raft::Handle;
 use hodei_server::{
     api::{
         self,
-        cluster::{Cluster, This},
+        cluster::{Cluster, NodeParts},
         keys::Keys,
         pipelines::Pipelines,
         providers::Providers,
@@ -32,9 +32,9 @@ use hodei_server::{
     members::{
         peers::{
             Peers,
-            hello::{Myself, inbox},
+            hello::{LocalNode, inbox},
         },
-        upgrade::{Finalizer, Own},
+        upgrade::{Announcer, Finalizer},
     },
     metrics::{Metrics, of_node::Sources},
     operations::{self, BASE},
@@ -117,9 +117,9 @@ impl Node {
         let (vault, stop) = (credentials.vault.clone(), CancellationToken::new());
         let work =
             work::start(handle.clone(), peers.clone(), &root.path().join("logs"), vault, Arc::default(), stop).unwrap();
-        let own = Arc::new(Own::start(&dir, &identity, "127.0.0.1:1", 0, FinalizeAfter::Never).unwrap());
+        let own = Arc::new(Announcer::start(&dir, &identity, "127.0.0.1:1", 0, FinalizeAfter::Never).unwrap());
         let myself =
-            Arc::new(Myself { cluster: identity.cluster_id, founding: credentials.vault.founding(), node: 1, own });
+            Arc::new(LocalNode { cluster: identity.cluster_id, founding: credentials.vault.founding(), node: 1, own });
         let finalizer = Finalizer {
             myself: myself.clone(),
             handle: handle.clone(),
@@ -150,7 +150,7 @@ impl Node {
             cluster: Arc::new(Cluster::new(
                 finalizer,
                 &credentials,
-                This { backups, doctor, metrics: metrics.clone(), settings: String::new() },
+                NodeParts { backups, doctor, metrics: metrics.clone(), settings: String::new() },
                 CancellationToken::new(),
             )),
             jobs: work.jobs.clone(),

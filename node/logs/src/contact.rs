@@ -12,15 +12,15 @@ use super::hub::Ledger;
 
 /// How long a reader waits without data and without a majority before it is sent to another node. An election usually
 /// takes less.
-pub const ALONE: Duration = Duration::from_secs(2);
+pub const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 /// The upper limit of the same time on the gateway of the log's worker. Without a majority, new lines may come to this
 /// node and to no other, until the agent has moved to another gateway or its lease has run out.
-pub const ALONE_AT_GATEWAY: Duration = Duration::from_secs(15);
+pub const MAX_GATEWAY_NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a reader waits without data, while the log's gateway does not answer this node, before it is sent to
 /// another node. If the gateway is dead, the agent has left it by then, if it can.
-pub const SILENT_GATEWAY: Duration = Duration::from_secs(15);
+pub const SILENT_GATEWAY_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often to look for a majority, and how long to wait for its answer.
-const LOOK: Duration = Duration::from_secs(1);
+const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Since when no majority can be reached; `None` if one can be reached, or if nobody has asked.
 pub type Alone = watch::Sender<Option<Instant>>;
@@ -33,14 +33,14 @@ pub async fn look(ledger: Arc<dyn Ledger>, alone: Alone) {
             // Forget the old result, so that it does not count against the next reader.
             alone.send_replace(None);
         } else {
-            let is_reached = ledger.reaches_majority(begun + LOOK).await;
+            let is_reached = ledger.reaches_majority(begun + QUORUM_CHECK_INTERVAL).await;
             alone.send_if_modified(|since| {
                 let before = *since;
                 *since = if is_reached { None } else { before.or(Some(begun)) };
                 *since != before
             });
         }
-        sleep_until(begun + LOOK).await;
+        sleep_until(begun + QUORUM_CHECK_INTERVAL).await;
     }
 }
 
@@ -101,7 +101,7 @@ mod tests {
         // Whatever else the reader has to look at meanwhile.
         let within = async |contact: &mut Contact, seconds: u64| {
             for _ in 0..seconds * 10 {
-                if timeout(Duration::from_millis(100), contact.lost(ALONE)).await.is_ok() {
+                if timeout(Duration::from_millis(100), contact.lost(NO_QUORUM_TIMEOUT)).await.is_ok() {
                     return true;
                 }
             }
@@ -121,7 +121,7 @@ mod tests {
         }
         assert!(within(&mut contact, 3).await, "nothing has come for two seconds");
         drop(contact);
-        sleep_until(Instant::now() + 2 * LOOK).await;
+        sleep_until(Instant::now() + 2 * QUORUM_CHECK_INTERVAL).await;
         assert_eq!(*alone.borrow(), None, "nobody asks");
         looking.abort();
     }

@@ -9,7 +9,6 @@ use super::{file::LogFile, frame::FILE_HEADER, hub::blocking};
 /// Bytes read from a file at once.
 const CHUNK: usize = 256 << 10;
 
-/// A reader's position in a file.
 #[derive(Default)]
 pub struct Cursor {
     file: Option<Arc<LogFile>>,

@@ -32,7 +32,7 @@ use super::{
     frame::{self, FILE_HEADER, FRAME_HEADER, Header, LogKey},
     index::Index,
     recover::recover,
-    tally::{Continues, Tally},
+    tally::{Continuation, Tally},
 };
 use crate::instruments::instruments;
 
@@ -85,11 +85,9 @@ pub struct LogFile {
     listener: Mutex<Option<Arc<Notify>>>,
     /// Set once the directory entry is synced, which happens together with the first data.
     named: OnceLock<()>,
-    /// See [`LogFile::is_cut`].
     is_cut: AtomicBool,
     /// Sends it to another node as it grows.
     follower: OnceLock<Follower>,
-    /// See [`LogFile::is_second`].
     is_second: AtomicBool,
 }
 
@@ -146,7 +144,6 @@ impl LogFile {
         })
     }
 
-    /// Whose log it is.
     #[must_use]
     pub fn key(&self) -> LogKey {
         self.key
@@ -177,7 +174,6 @@ impl LogFile {
         let _ = self.watch().wait_for(|progress| progress.failed).await;
     }
 
-    /// Watches [`LogFile::progress`].
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<Progress> {
         self.progress.subscribe()
@@ -195,7 +191,7 @@ impl LogFile {
         if progress.failed {
             return false;
         }
-        let Continues::With(mut batch) = progress.tally.continues(batch) else {
+        let Continuation::With(mut batch) = progress.tally.continues(batch) else {
             return false;
         };
         batch.attempt = None;
@@ -254,7 +250,7 @@ impl LogFile {
         self.is_cut.store(true, Ordering::Relaxed);
         let durable = self.progress().durable_len;
         if let Err(error) = self.file.set_len(durable) {
-            tracing::error!(path = %self.path.display(), %error, "cannot cut the copy of a log to what is durable");
+            tracing::error!(path = %self.path.display(), %error, "cannot truncate the copy of a log to its durable length");
         }
         // Set this only after the cut, because whoever sees it opens the file again.
         self.update(|progress| progress.failed = true);

@@ -1,4 +1,4 @@
-//! Which lines of a log a client wants. A pattern sees whole lines, although a line that is written slowly, or is very long, takes
+//! Filters the lines of a log. A pattern sees whole lines, although a line that is written slowly, or is very long, takes
 //! several entries.
 
 use std::{collections::VecDeque, sync::LazyLock};
@@ -51,7 +51,6 @@ impl Filter {
         self.pattern.is_none() && self.kind.is_none()
     }
 
-    /// What [`Filter::new`] took.
     #[must_use]
     pub fn terms(&self) -> (String, u32) {
         (self.pattern.as_ref().map(|pattern| pattern.as_str().to_owned()).unwrap_or_default(), self.kind.unwrap_or(0))
@@ -214,7 +213,6 @@ impl Last {
         }
     }
 
-    /// The entries, oldest first.
     pub fn take(mut self) -> impl Iterator<Item = LogBatch> {
         let extra = self.entries.saturating_sub(self.wanted);
         let oldest = self.parts.pop_front().and_then(|part| {

@@ -18,7 +18,6 @@ const VERSION: u32 = 1;
 
 /// Bytes of the file's header.
 pub const FILE_HEADER: u64 = 36;
-/// Bytes of a frame before its batch.
 pub const FRAME_HEADER: usize = 24;
 /// An encoded batch is larger than its data, because each entry also has a length, a kind and a time.
 const MAX_FRAME_BYTES: usize = 16 * log_entries::MAX_BATCH_BYTES;
@@ -26,12 +25,9 @@ const MAX_FRAME_BYTES: usize = 16 * log_entries::MAX_BATCH_BYTES;
 /// Flag: the entries came after their attempt had ended without a result.
 pub const FLAG_LATE: u32 = 1;
 
-/// One attempt's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LogKey {
-    /// The job.
     pub job: JobId,
-    /// 1, 2, 3 …
     pub attempt: u32,
 }
 
@@ -67,7 +63,6 @@ pub struct Header {
 }
 
 impl Header {
-    /// Bytes of the whole frame.
     #[must_use]
     pub fn frame_len(&self) -> u64 {
         (FRAME_HEADER + self.len) as u64

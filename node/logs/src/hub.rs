@@ -38,7 +38,6 @@ use super::{
 
 /// What the log plane needs from the replicated state.
 pub trait Ledger: Send + Sync + 'static {
-    /// The state as applied here.
     fn state(&self) -> State;
     /// A counter that changes whenever something about the job changes: its state, its attempts, where its logs lie.
     fn watch_job(&self, job: JobId) -> watch::Receiver<u64>;
@@ -92,7 +91,6 @@ struct Inner {
     received: Mutex<HashMap<LogKey, u64>>,
     /// Whether the logs take too much of the disk.
     is_full: AtomicBool,
-    /// Owns the tasks of sources and readers.
     background: Background,
 }
 
@@ -111,12 +109,9 @@ pub(super) struct Opened {
 /// Bytes to check at once.
 const CHUNK: usize = 1 << 20;
 
-/// Whether a copy may be created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Open {
-    /// Only open a copy that exists.
     Existing,
-    /// Create the copy if it does not exist.
     OrCreate,
 }
 
@@ -156,7 +151,6 @@ impl Hub {
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// This node.
     #[must_use]
     pub fn node(&self) -> NodeId {
         self.inner.node
@@ -188,7 +182,6 @@ impl Hub {
         &self.inner.received
     }
 
-    /// Where the files are.
     pub(super) fn dir(&self) -> &Path {
         &self.inner.dir
     }
@@ -295,7 +288,6 @@ impl Hub {
         copies.entry(key).or_default().clone()
     }
 
-    /// A new cache file for a log.
     pub(super) async fn cache(&self, key: LogKey) -> io::Result<Arc<LogFile>> {
         let name = format!("{}-{}-{:016x}.log", key.job, key.attempt, rand::random::<u64>());
         let path = self.inner.dir.join(CACHE).join(name);

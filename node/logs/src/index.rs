@@ -97,7 +97,6 @@ struct State {
 }
 
 impl Index {
-    /// An index without checkpoints.
     #[must_use]
     pub fn new(key: LogKey, path: Option<PathBuf>) -> Self {
         Self { header: frame::header(MAGIC, VERSION, key), path, state: Mutex::default() }

@@ -25,7 +25,6 @@ pub fn instruments() -> &'static Instruments {
 pub struct Following(());
 
 impl Following {
-    /// Begins to count.
     #[must_use]
     pub fn begin() -> Self {
         instruments().log_followers.inc();

@@ -35,30 +35,26 @@ const IDLE_TIMEOUT: Duration = Duration::from_millis(10);
 /// The most events that wait for a slow client.
 const QUEUE: usize = 16;
 /// How long to wait for news of jobs before looking all the same.
-const LOOK: Duration = Duration::from_secs(1);
+const JOB_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to collect the starts and ends of tasks before looking at them.
-const CALM: Duration = Duration::from_millis(20);
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(20);
 /// The same for each job that waits.
-const COST: Duration = Duration::from_micros(20);
+const DEBOUNCE_DELAY_PER_JOB: Duration = Duration::from_micros(20);
 
 /// A job whose log is wanted, and what its lines are called.
 #[derive(Clone, Debug)]
-pub struct Wanted {
-    /// The job.
+pub struct NamedJob {
     pub job: JobId,
-    /// Its name.
     pub name: String,
 }
 
 type Item = Result<MergedLog, Status>;
 
 /// Finds the wanted jobs that are new since the last call.
-pub type Selection = Box<dyn FnMut(&State) -> Vec<Wanted> + Send + Sync>;
+pub type Selection = Box<dyn FnMut(&State) -> Vec<NamedJob> + Send + Sync>;
 
-/// What a client wants.
 pub struct Request {
-    /// The jobs.
-    pub jobs: Vec<Wanted>,
+    pub jobs: Vec<NamedJob>,
     /// Go on until all jobs have ended.
     pub follow: bool,
     /// With `follow`: jobs that are submitted later, without end.
@@ -69,11 +65,9 @@ pub struct Request {
     pub tail: u64,
     /// The attempt of each job; 0: as for a single job.
     pub attempt: u32,
-    /// Which lines.
     pub filter: Filter,
 }
 
-/// Begins to serve a client.
 #[must_use]
 pub fn serve(hub: &Hub, request: Request) -> mpsc::Receiver<Item> {
     let Request { mut jobs, follow, to_come, since_ms, tail, attempt, filter } = request;
@@ -85,7 +79,7 @@ pub fn serve(hub: &Hub, request: Request) -> mpsc::Receiver<Item> {
     spawner.spawn(async move {
         let is_alone = jobs.len() == 1 && to_come.is_none();
         let known = jobs.iter().map(|wanted| wanted.job).collect();
-        let jobs = jobs.into_iter().map(|wanted| Waiting { wanted, is_alone, next: 0 }).collect();
+        let jobs = jobs.into_iter().map(|wanted| WaitingJob { wanted, is_alone, next: 0 }).collect();
         let each = SubscribeLogsRequest { follow, since_ms, tail, attempt, ..SubscribeLogsRequest::default() };
         let mut queue = Queue { hub, jobs, follow, to_come, known, each, filter };
         let merging = async {
@@ -106,7 +100,7 @@ pub fn serve(hub: &Hub, request: Request) -> mpsc::Receiver<Item> {
 /// The logs that are not open yet.
 struct Queue {
     hub: Hub,
-    jobs: VecDeque<Waiting>,
+    jobs: VecDeque<WaitingJob>,
     follow: bool,
     to_come: Option<Selection>,
     /// The jobs that were ever in `jobs`.
@@ -118,24 +112,23 @@ struct Queue {
 
 type Events = mpsc::Sender<Item>;
 
-struct Waiting {
-    wanted: Wanted,
+struct WaitingJob {
+    wanted: NamedJob,
     /// Whether this is the only job: then its tasks need no name but their number.
     is_alone: bool,
     /// Of an array: the position of the next task.
     next: u32,
 }
 
-/// What [`Queue::next`] finds.
-enum Next {
-    Log(Wanted),
+enum NextLog {
+    Log(NamedJob),
     /// These jobs have not started, or may start further tasks.
     Wait(Vec<JobId>),
     Nothing,
 }
 
 /// The client is gone.
-struct Over;
+struct ClientGone;
 
 impl Queue {
     /// Adds the jobs that have come since.
@@ -143,11 +136,11 @@ impl Queue {
         let Some(select) = &mut self.to_come else { return };
         let come = select(&self.hub.ledger().state());
         let come = come.into_iter().filter(|wanted| self.known.insert(wanted.job));
-        self.jobs.extend(come.map(|wanted| Waiting { wanted, is_alone: false, next: 0 }));
+        self.jobs.extend(come.map(|wanted| WaitingJob { wanted, is_alone: false, next: 0 }));
     }
 
     /// The next log that can be opened.
-    fn next(&mut self) -> Next {
+    fn next(&mut self) -> NextLog {
         let state = self.hub.ledger().state();
         let mut waiting = Vec::new();
         for _ in 0..self.jobs.len() {
@@ -155,33 +148,37 @@ impl Queue {
             let (job, is_array) = (first.wanted.job, state.array(first.wanted.job).is_some());
             let Some(row) = state.job(job) else { continue };
             if !is_array && row.attempt > 0 {
-                return Next::Log(first.wanted);
+                return NextLog::Log(first.wanted);
             }
             if let Some(task) = next_task(&state, &mut first) {
                 self.jobs.push_front(first);
-                return Next::Log(task);
+                return NextLog::Log(task);
             }
             if self.follow && !row.state.is_terminal() {
                 waiting.push(job);
                 self.jobs.push_back(first);
             }
         }
-        if waiting.is_empty() && self.to_come.is_none() { Next::Nothing } else { Next::Wait(waiting) }
+        if waiting.is_empty() && self.to_come.is_none() { NextLog::Nothing } else { NextLog::Wait(waiting) }
     }
 
-    fn open(&self, wanted: Wanted) -> Ordered {
+    fn open(&self, wanted: NamedJob) -> OrderedLog {
         let job = Some(JobSelector { text: wanted.job.to_string() });
         let request = SubscribeLogsRequest { job, ..self.each.clone() };
-        Ordered { receiver: subscribe::serve(&self.hub, wanted.job, &request, self.filter.clone()), wanted, head: None }
+        OrderedLog {
+            receiver: subscribe::serve(&self.hub, wanted.job, &request, self.filter.clone()),
+            wanted,
+            head: None,
+        }
     }
 
     /// Passes everything on as it comes, until all jobs have ended. `running` are the logs that are open already.
-    async fn live(mut self, running: Vec<Ordered>, events: &Events) -> Result<(), Over> {
-        let mut open: SelectAll<_> = running.into_iter().map(Ordered::into_stream).collect();
+    async fn live(mut self, running: Vec<OrderedLog>, events: &Events) -> Result<(), ClientGone> {
+        let mut open: SelectAll<_> = running.into_iter().map(OrderedLog::into_stream).collect();
         // Of a job that starts from now on, everything is new.
         self.each.tail = 0;
         let (mut changes, mut known) = (FuturesUnordered::new(), usize::MAX);
-        let mut look = interval(LOOK);
+        let mut look = interval(JOB_POLL_INTERVAL);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             // Look for further logs only if something may have changed.
@@ -189,13 +186,13 @@ impl Queue {
                 changes.clear();
                 while open.len() < OPEN {
                     match self.next() {
-                        Next::Log(wanted) => open.push(self.open(wanted).into_stream()),
-                        Next::Wait(jobs) => {
+                        NextLog::Log(wanted) => open.push(self.open(wanted).into_stream()),
+                        NextLog::Wait(jobs) => {
                             let watches = jobs.into_iter().map(|job| self.hub.ledger().watch_job(job));
                             changes.extend(watches.map(|mut change| async move { drop(change.changed().await) }));
                             break;
                         }
-                        Next::Nothing => break,
+                        NextLog::Nothing => break,
                     }
                 }
                 known = open.len();
@@ -207,7 +204,7 @@ impl Queue {
                 Some((wanted, event)) = open.next() => send(events, &wanted, event).await?,
                 Some(()) = changes.next() => {
                     // The more jobs wait, the longer it takes to look at all of them.
-                    sleep(CALM.max(COST * u32::try_from(changes.len()).unwrap_or(u32::MAX))).await;
+                    sleep(DEBOUNCE_DELAY.max(DEBOUNCE_DELAY_PER_JOB * u32::try_from(changes.len()).unwrap_or(u32::MAX))).await;
                     known = usize::MAX;
                 }
                 // A change may have come just before this task began to watch.
@@ -220,16 +217,17 @@ impl Queue {
     }
 
     /// Passes on what there is, in the order of the agents' clocks. With `follow`, returns the logs that go on.
-    async fn by_time(&mut self, events: &Events) -> Result<Vec<Ordered>, Over> {
-        let (mut open, mut running): (Vec<Ordered>, Vec<Ordered>) = (Vec::new(), Vec::new());
+    async fn by_time(&mut self, events: &Events) -> Result<Vec<OrderedLog>, ClientGone> {
+        let (mut open, mut running): (Vec<OrderedLog>, Vec<OrderedLog>) = (Vec::new(), Vec::new());
         let (now_ms, opened_by) = (clock::unix_seconds() * 1_000, Instant::now() + OPEN_TIMEOUT);
         let (state, follow) = (self.hub.ledger().state(), self.follow);
-        let started = |log: &Ordered| state.job(log.wanted.job).and_then(|job| job.started_at).map(to_proto::ms);
-        let may_pause = |log: &Ordered| follow && state.job(log.wanted.job).is_none_or(|job| !job.state.is_terminal());
+        let started = |log: &OrderedLog| state.job(log.wanted.job).and_then(|job| job.started_at).map(to_proto::ms);
+        let may_pause =
+            |log: &OrderedLog| follow && state.job(log.wanted.job).is_none_or(|job| !job.state.is_terminal());
         let mut empty = Vec::new();
         loop {
             while open.len() + empty.len() + running.len() < OPEN
-                && let Next::Log(wanted) = self.next()
+                && let NextLog::Log(wanted) = self.next()
             {
                 let log = self.open(wanted);
                 let is_young = may_pause(&log) && started(&log).is_none_or(|at| at > now_ms - MIN_AGE_MS);
@@ -239,9 +237,9 @@ impl Queue {
                 for mut log in empty.drain(..) {
                     let pause = may_pause(&log).then(|| opened_by.max(Instant::now() + IDLE_TIMEOUT));
                     match log.fill(events, pause).await? {
-                        Filled::Head if pause.is_none() || log.time() < now_ms => open.push(log),
-                        Filled::Head | Filled::Paused => running.push(log),
-                        Filled::Ended => {}
+                        FillOutcome::Head if pause.is_none() || log.time() < now_ms => open.push(log),
+                        FillOutcome::Head | FillOutcome::Paused => running.push(log),
+                        FillOutcome::Ended => {}
                     }
                 }
                 continue;
@@ -249,7 +247,7 @@ impl Queue {
             let Some(first) = (0..open.len()).min_by_key(|at| open[*at].time()) else { return Ok(running) };
             let mut log = open.swap_remove(first);
             // Up to the time of the next log, all entries are from this one.
-            let until = open.iter().map(Ordered::time).min();
+            let until = open.iter().map(OrderedLog::time).min();
             if let Some(batch) = log.take(until) {
                 send(events, &log.wanted, Ok(LogEvent { kind: Some(Kind::Batch(batch)) })).await?;
             }
@@ -259,7 +257,7 @@ impl Queue {
 }
 
 /// The next task of an array that has ever been started.
-fn next_task(state: &State, waiting: &mut Waiting) -> Option<Wanted> {
+fn next_task(state: &State, waiting: &mut WaitingJob) -> Option<NamedJob> {
     let array = state.array(waiting.wanted.job)?;
     // Tasks after the next one may have been cancelled, or have succeeded before a retry.
     let has_ended = state.job(array.job).is_some_and(|job| job.state.is_terminal());
@@ -271,55 +269,53 @@ fn next_task(state: &State, waiting: &mut Waiting) -> Option<Wanted> {
         let has_begun = state.task_state(array.job, position) != TaskState::Open;
         if let Some(job) = has_begun.then(|| state.task_job(array.job, number)).flatten() {
             let name = if waiting.is_alone { number.to_string() } else { format!("{}[{number}]", waiting.wanted.name) };
-            return Some(Wanted { job: job.id, name });
+            return Some(NamedJob { job: job.id, name });
         }
     }
     None
 }
 
 /// A log that is read in the order of time.
-struct Ordered {
-    wanted: Wanted,
+struct OrderedLog {
+    wanted: NamedJob,
     receiver: mpsc::Receiver<Result<LogEvent, Status>>,
     /// The next entries.
     head: Option<LogBatch>,
 }
 
-/// What [`Ordered::fill`] finds.
-enum Filled {
+enum FillOutcome {
     Head,
     /// The job runs, and has printed nothing more.
     Paused,
     Ended,
 }
 
-impl Ordered {
+impl OrderedLog {
     /// Waits for the next entries, at most until `pause`, and passes on what else comes.
-    async fn fill(&mut self, events: &Events, pause: Option<Instant>) -> Result<Filled, Over> {
+    async fn fill(&mut self, events: &Events, pause: Option<Instant>) -> Result<FillOutcome, ClientGone> {
         loop {
             let event = tokio::select! {
                 biased;
                 event = self.receiver.recv() => event,
-                () = sleep_until(pause.unwrap_or_else(Instant::now)), if pause.is_some() => return Ok(Filled::Paused),
+                () = sleep_until(pause.unwrap_or_else(Instant::now)), if pause.is_some() => return Ok(FillOutcome::Paused),
             };
             match event {
-                None => return Ok(Filled::Ended),
+                None => return Ok(FillOutcome::Ended),
                 Some(Ok(LogEvent { kind: Some(Kind::Batch(batch)) })) => {
                     self.head = Some(batch);
-                    return Ok(Filled::Head);
+                    return Ok(FillOutcome::Head);
                 }
                 Some(other) => send(events, &self.wanted, other).await?,
             }
         }
     }
 
-    fn into_stream(self) -> BoxStream<'static, (Wanted, Result<LogEvent, Status>)> {
+    fn into_stream(self) -> BoxStream<'static, (NamedJob, Result<LogEvent, Status>)> {
         let head = self.head.map(|batch| Ok(LogEvent { kind: Some(Kind::Batch(batch)) }));
         let events = stream::iter(head).chain(ReceiverStream::new(self.receiver));
         events.map(move |event| (self.wanted.clone(), event)).boxed()
     }
 
-    /// The time of the next entry.
     fn time(&self) -> i64 {
         self.head.as_ref().and_then(|batch| batch.times_ms.first().copied()).unwrap_or_default()
     }
@@ -335,10 +331,10 @@ impl Ordered {
     }
 }
 
-async fn send(events: &Events, wanted: &Wanted, event: Result<LogEvent, Status>) -> Result<(), Over> {
+async fn send(events: &Events, wanted: &NamedJob, event: Result<LogEvent, Status>) -> Result<(), ClientGone> {
     let log =
         event.map(|event| MergedLog { job_id: wanted.job.to_string(), name: wanted.name.clone(), event: Some(event) });
     let has_failed = log.is_err();
-    events.send(log).await.map_err(|_| Over)?;
-    if has_failed { Err(Over) } else { Ok(()) }
+    events.send(log).await.map_err(|_| ClientGone)?;
+    if has_failed { Err(ClientGone) } else { Ok(()) }
 }

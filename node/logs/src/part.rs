@@ -19,7 +19,7 @@ use super::{
 };
 
 /// How long a node may take for each answer. After that, the log's source looks for one that answers.
-const PATIENCE: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The entries of an ended log from some sequence on, as far as they pass a filter.
 pub(super) struct Part {
@@ -71,12 +71,10 @@ impl Part {
         })
     }
 
-    /// The sequence that comes next.
     pub(super) fn position(&self) -> u64 {
         self.next
     }
 
-    /// Whether everything has come.
     pub(super) fn is_over(&self) -> bool {
         self.next > self.last
     }
@@ -96,11 +94,11 @@ impl Part {
                     stream,
                 };
                 self.is_searching = false;
-                let answer = timeout(PATIENCE, self.hub.upstream().pull(holder, request)).await;
+                let answer = timeout(RESPONSE_TIMEOUT, self.hub.upstream().pull(holder, request)).await;
                 self.pulled = answer.ok().and_then(Result::ok);
                 continue;
             };
-            match timeout(PATIENCE, pulled.next()).await {
+            match timeout(RESPONSE_TIMEOUT, pulled.next()).await {
                 Ok(Some(Ok(PullLogResponse { kind: Some(Kind::Batch(batch)) })))
                     if log_entries::check(&batch).is_ok()
                         && (self.is_searching || !log_entries::leaves_hole(&batch, self.next)) =>

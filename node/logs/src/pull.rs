@@ -20,7 +20,7 @@ use super::{
 /// Most answers that may wait for a slow reader.
 const QUEUE: usize = 16;
 /// How often a reader learns how far a search is.
-const PROGRESS: Duration = Duration::from_millis(500);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Begins to serve a log. Answers come until the reader goes, the log is complete or the node stops. Without `follow`
 /// they end after what this node has now.
@@ -64,10 +64,10 @@ struct Puller {
 }
 
 /// The reader went away, or an error was sent: nothing more to do.
-struct Over;
+struct StreamClosed;
 
 impl Puller {
-    async fn run(mut self) -> Result<(), Over> {
+    async fn run(mut self) -> Result<(), StreamClosed> {
         let file = match self.hub.copy(self.key, Open::Existing).await {
             Ok(Some(file)) => file,
             Ok(None) => return self.mark(LogMark { unknown: true, ..LogMark::default() }).await,
@@ -96,17 +96,17 @@ impl Puller {
             }
             if file.progress().failed {
                 // Further entries go to the file once it is opened again. A reader that asks again gets them.
-                return self.fail(&std::io::Error::other("this node's disk does not take the log")).await;
+                return self.fail(&std::io::Error::other("this node cannot write the log to its disk")).await;
             }
             tokio::select! {
                 _ = progress.changed() => {}
                 _ = job.changed() => {}
-                () = self.answers.closed() => return Err(Over),
+                () = self.answers.closed() => return Err(StreamClosed),
             }
         }
     }
 
-    async fn drain(&mut self, file: &Arc<LogFile>, cursor: &mut Cursor) -> Result<(), Over> {
+    async fn drain(&mut self, file: &Arc<LogFile>, cursor: &mut Cursor) -> Result<(), StreamClosed> {
         loop {
             match cursor.read(file, self.next).await {
                 Ok(batches) if batches.is_empty() => return Ok(()),
@@ -122,7 +122,7 @@ impl Puller {
                             self.send(Kind::Batch(part)).await?;
                         }
                     }
-                    if !self.filter.is_all() && self.told.elapsed() >= PROGRESS {
+                    if !self.filter.is_all() && self.told.elapsed() >= PROGRESS_INTERVAL {
                         self.reached().await?;
                     }
                 }
@@ -131,23 +131,23 @@ impl Puller {
         }
     }
 
-    async fn send(&self, kind: Kind) -> Result<(), Over> {
-        self.answers.send(Ok(PullLogResponse { kind: Some(kind) })).await.map_err(|_| Over)
+    async fn send(&self, kind: Kind) -> Result<(), StreamClosed> {
+        self.answers.send(Ok(PullLogResponse { kind: Some(kind) })).await.map_err(|_| StreamClosed)
     }
 
     /// Tells how far a search is.
-    async fn reached(&mut self) -> Result<(), Over> {
+    async fn reached(&mut self) -> Result<(), StreamClosed> {
         self.told = Instant::now();
         self.mark(LogMark { last_sequence: self.next - 1, ..LogMark::default() }).await
     }
 
-    async fn mark(&self, mark: LogMark) -> Result<(), Over> {
+    async fn mark(&self, mark: LogMark) -> Result<(), StreamClosed> {
         self.send(Kind::Mark(mark)).await
     }
 
-    async fn fail(&self, error: &std::io::Error) -> Result<(), Over> {
+    async fn fail(&self, error: &std::io::Error) -> Result<(), StreamClosed> {
         let _ = self.answers.send(Err(hodei_objects::error::internal(error))).await;
-        Err(Over)
+        Err(StreamClosed)
     }
 }
 

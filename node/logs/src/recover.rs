@@ -11,7 +11,7 @@ use super::{
     file::Progress,
     frame::{self, FILE_HEADER, FRAME_HEADER, Header, LogKey},
     index::Index,
-    tally::Continues,
+    tally::Continuation,
 };
 
 /// Bytes to read at once.
@@ -41,7 +41,7 @@ pub(super) fn recover(file: &File, key: LogKey, path: &Path, index: &Index) -> i
         }
     };
     if progress.len < size {
-        tracing::warn!(path = %path.display(), at = progress.len, of = size, "cut off the torn tail of the copy of a log");
+        tracing::warn!(path = %path.display(), at = progress.len, of = size, "truncated the torn tail of the copy of a log");
         file.set_len(progress.len)?;
     }
     (progress.durable, progress.durable_len) = (progress.tally.last_sequence, progress.len);
@@ -57,7 +57,7 @@ fn has_header(file: &File, key: LogKey, path: &Path, size: u64) -> io::Result<bo
         return Ok(true);
     }
     if !expected.starts_with(&header) && header.iter().any(|&byte| byte != 0) {
-        let message = format!("{} does not begin as the log of attempt {}", path.display(), key.attempt);
+        let message = format!("{} lacks the log header of attempt {}", path.display(), key.attempt);
         return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }
     file.set_len(0)?;
@@ -74,7 +74,7 @@ fn scan(file: &File, size: u64, mut progress: Progress, index: &Index) -> io::Re
         file.read_exact_at(&mut bytes, progress.len)?;
         let (bytes, mut at) = (Bytes::from(bytes), 0);
         while let Some((header, batch)) = frame::read(&bytes.slice(at..)) {
-            let Continues::With(batch) = progress.tally.continues(batch) else { break };
+            let Continuation::With(batch) = progress.tally.continues(batch) else { break };
             progress.pass(&batch, header.frame_len(), index);
             at += FRAME_HEADER + header.len;
         }

@@ -26,7 +26,7 @@ use tokio::{
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 pub use self::feed::{Feed, Silent};
-use self::holders::{LogHolders, Wakes};
+use self::holders::{LogHolders, SourceWatches};
 use super::{
     file::{LogFile, Progress},
     frame::LogKey,
@@ -37,15 +37,15 @@ use super::{
 /// something new after it has given all that it has.
 const PULL_TIMEOUT: Duration = Duration::from_secs(2);
 /// If its copy no longer grows: how long a holder may take for each batch that it has.
-const STALL: Duration = Duration::from_secs(10);
+const BATCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long this node may take to open its own copy before readers are told to wait for that.
-const OPENING: Duration = Duration::from_millis(100);
+const OPEN_GRACE_PERIOD: Duration = Duration::from_millis(100);
 /// What readers are told if a file of this node has failed.
-const NOT_TAKEN: &str = "its disk does not take it";
+const NOT_TAKEN: &str = "the disk write failed";
 /// How long to wait between rounds over the holders, if none of them has the whole log.
-const RETRY: Duration = Duration::from_millis(250);
+const ROUND_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The same for a lost attempt, once all holders have given what they have. Its agent may still deliver something.
-const LATE: Duration = Duration::from_secs(10);
+const LOST_ATTEMPT_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// Decides where one log is read; see the module.
 pub struct Source {
@@ -102,7 +102,7 @@ struct Task {
 }
 
 /// How reading from one holder ended.
-enum Turn {
+enum PullOutcome {
     /// The holder does not answer, has stopped answering, does not have the log, or cannot read it from its disk.
     Failed,
     /// This node cannot keep what the holder sends.
@@ -124,7 +124,7 @@ impl Task {
     }
 
     async fn follow(&mut self) {
-        let mut wakes = Wakes::new(&self.hub, self.key);
+        let mut wakes = SourceWatches::new(&self.hub, self.key);
         let mut asked = LogHolders::default();
         loop {
             let log = wakes.look(&self.hub, self.key);
@@ -137,12 +137,12 @@ impl Task {
             self.broken.take_if(|(holder, _)| !log.holders.contains(holder));
             self.set_silent(self.silent().filter(|silent| self.is_gateway(silent.gateway)));
             match self.round(&log, &mut wakes).await {
-                Turn::Moved => {}
-                Turn::Complete => tokio::select! {
+                PullOutcome::Moved => {}
+                PullOutcome::Complete => tokio::select! {
                     () = wakes.changed() => {}
                     () = self.offered_failed() => {}
                 },
-                Turn::Failed | Turn::Broken(_) | Turn::Short => {
+                PullOutcome::Failed | PullOutcome::Broken(_) | PullOutcome::Short => {
                     self.asked_all = true;
                     let (missing, broken) = (self.failed.clone(), self.why_broken());
                     let settled = missing.is_empty() && broken.is_none();
@@ -152,7 +152,7 @@ impl Task {
                     });
                     tokio::select! {
                         () = wakes.changed() => {}
-                        () = sleep(if settled && log.is_lost() { LATE } else { RETRY }) => {}
+                        () = sleep(if settled && log.is_lost() { LOST_ATTEMPT_RETRY_DELAY } else { ROUND_RETRY_DELAY }) => {}
                         () = self.offered_failed() => {}
                     }
                 }
@@ -167,17 +167,17 @@ impl Task {
             Some(file) => file.failed().await,
             None => std::future::pending().await,
         }
-        sleep(RETRY).await;
+        sleep(ROUND_RETRY_DELAY).await;
     }
 
     /// Asks every holder in turn.
-    async fn round(&mut self, log: &LogHolders, wakes: &mut Wakes) -> Turn {
+    async fn round(&mut self, log: &LogHolders, wakes: &mut SourceWatches) -> PullOutcome {
         let (own, is_readable) = self.open_own().await;
         // Check the cache as well. If it is complete, a change such as the attempt's end is no reason to ask holders
         // again.
         if let Some(complete) = [&own, &self.cache].into_iter().flatten().find(|copy| log.is_reached(copy)) {
             self.publish(complete.clone(), true, log);
-            return Turn::Complete;
+            return PullOutcome::Complete;
         }
         if log.holders.is_empty() {
             // The state names no holder yet. If this node's gateway has begun a copy, that can be read already.
@@ -194,7 +194,7 @@ impl Task {
         }
         for holder in to_ask {
             let turn = match (holder == self.hub.node(), &own) {
-                (true, Some(_)) if log.ended || !log.grows_at(holder) => Turn::Short,
+                (true, Some(_)) if log.ended || !log.grows_at(holder) => PullOutcome::Short,
                 (true, Some(own)) => {
                     // This copy will get everything, so nothing of other holders has to be kept.
                     self.broken = None;
@@ -202,27 +202,27 @@ impl Task {
                     self.until_moved(log, wakes, Some(own)).await
                 }
                 (true, None) if is_readable => self.has_none(holder, log),
-                (true, None) => Turn::Failed,
+                (true, None) => PullOutcome::Failed,
                 // A node that has left the cluster serves nothing.
                 (false, _) if !self.hub.ledger().state().is_member(holder) => self.has_none(holder, log),
                 (false, _) => self.pull(holder, log, wakes).await,
             };
             match turn {
-                Turn::Failed => self.misses(holder),
-                Turn::Broken(why) => self.broken = Some((holder, why)),
-                Turn::Short => {}
+                PullOutcome::Failed => self.misses(holder),
+                PullOutcome::Broken(why) => self.broken = Some((holder, why)),
+                PullOutcome::Short => {}
                 turn => return turn,
             }
         }
         // The agent of a running attempt delivers everything again to its next gateway.
         if log.ended && !self.failed.is_empty() {
             for other in self.others(log) {
-                if let turn @ (Turn::Moved | Turn::Complete) = self.pull(other, log, wakes).await {
+                if let turn @ (PullOutcome::Moved | PullOutcome::Complete) = self.pull(other, log, wakes).await {
                     return turn;
                 }
             }
         }
-        Turn::Failed
+        PullOutcome::Failed
     }
 
     /// The members that the state does not name as holders.
@@ -245,7 +245,12 @@ impl Task {
     }
 
     /// Waits until the [`LogHolders`] of the log changes, or this node's copy has to be opened again.
-    async fn until_moved(&self, log: &LogHolders, wakes: &mut Wakes, own: Option<&Arc<LogFile>>) -> Turn {
+    async fn until_moved(
+        &self,
+        log: &LogHolders,
+        wakes: &mut SourceWatches,
+        own: Option<&Arc<LogFile>>,
+    ) -> PullOutcome {
         let failed = async {
             match own {
                 Some(own) => own.failed().await,
@@ -257,24 +262,24 @@ impl Task {
             tokio::select! {
                 () = wakes.changed() => {}
                 () = &mut failed => {
-                    sleep(RETRY).await;
-                    return Turn::Moved;
+                    sleep(ROUND_RETRY_DELAY).await;
+                    return PullOutcome::Moved;
                 }
             }
             if wakes.look(&self.hub, self.key) != *log {
-                return Turn::Moved;
+                return PullOutcome::Moved;
             }
         }
     }
 
-    async fn pull(&mut self, holder: NodeId, log: &LogHolders, wakes: &mut Wakes) -> Turn {
+    async fn pull(&mut self, holder: NodeId, log: &LogHolders, wakes: &mut SourceWatches) -> PullOutcome {
         let cache = match self.open_cache().await {
             Ok(cache) => cache,
             Err(error) => {
                 if self.broken.is_none() {
-                    tracing::warn!(%error, "cannot make a cache file for a log");
+                    tracing::warn!(%error, "cannot create a cache file for a log");
                 }
-                return Turn::Broken(error.to_string());
+                return PullOutcome::Broken(error.to_string());
             }
         };
         let request = v1::PullLogRequest {
@@ -298,10 +303,10 @@ impl Task {
         let mut is_limited = log.ended || !log.grows_at(holder);
         let (mut heard, mut is_marked, mut is_late) = (Instant::now(), false, false);
         loop {
-            let until = heard + if is_marked { PULL_TIMEOUT } else { STALL };
+            let until = heard + if is_marked { PULL_TIMEOUT } else { BATCH_TIMEOUT };
             tokio::select! {
                 () = sleep_until(until), if is_limited => {
-                    return if is_marked { Turn::Short } else { Turn::Failed };
+                    return if is_marked { PullOutcome::Short } else { PullOutcome::Failed };
                 }
                 // Some readers do not wait as long as this node does, and must not take what they have for all.
                 () = sleep_until(heard + PULL_TIMEOUT), if !is_marked && !is_late => {
@@ -316,7 +321,7 @@ impl Task {
                         (is_limited, heard) = (true, Instant::now());
                     }
                     if now.holders != log.holders || (now.is_lost() && !log.is_lost()) {
-                        return Turn::Moved;
+                        return PullOutcome::Moved;
                     }
                 }
                 message = pulled.next() => match message {
@@ -336,31 +341,37 @@ impl Task {
     }
 
     /// Takes one answer of a holder; `Some` ends the pull.
-    async fn take(&mut self, holder: NodeId, cache: &Arc<LogFile>, kind: Kind, asked: &LogHolders) -> Option<Turn> {
+    async fn take(
+        &mut self,
+        holder: NodeId,
+        cache: &Arc<LogFile>,
+        kind: Kind,
+        asked: &LogHolders,
+    ) -> Option<PullOutcome> {
         let mark = match kind {
             Kind::Batch(batch) if log_entries::check(&batch).is_ok() => {
                 self.pulled = self.pulled.max(log_entries::last_sequence(&batch));
                 if cache.progress().failed {
-                    return Some(Turn::Broken(NOT_TAKEN.to_owned()));
+                    return Some(PullOutcome::Broken(NOT_TAKEN.to_owned()));
                 }
                 let appended = self.hub.append(cache, batch, 0).await;
                 let is_offered = self.feed.borrow().file.as_ref().is_some_and(|file| Arc::ptr_eq(file, cache));
                 if !is_offered {
                     self.publish(cache.clone(), false, &LogHolders::of(&self.hub.ledger().state(), self.key));
                 }
-                return appended.err().map(|_| Turn::Failed);
+                return appended.err().map(|_| PullOutcome::Failed);
             }
             Kind::Mark(mark) if !mark.unknown => mark,
             Kind::Mark(_) => return Some(self.has_none(holder, &LogHolders::of(&self.hub.ledger().state(), self.key))),
-            Kind::Batch(_) => return Some(Turn::Failed),
+            Kind::Batch(_) => return Some(PullOutcome::Failed),
         };
         let mut progress = cache.watch();
         let written = |p: &Progress| p.failed || p.tally.last_sequence >= mark.last_sequence;
         let waited = timeout(PULL_TIMEOUT, progress.wait_for(written)).await.map(|progress| progress.map(|p| p.failed));
         match waited {
             Ok(Ok(false)) => self.answered(holder),
-            Ok(Ok(true)) => return Some(Turn::Broken(NOT_TAKEN.to_owned())),
-            _ => return Some(Turn::Failed),
+            Ok(Ok(true)) => return Some(PullOutcome::Broken(NOT_TAKEN.to_owned())),
+            _ => return Some(PullOutcome::Failed),
         }
         let log = LogHolders::of(&self.hub.ledger().state(), self.key);
         if !log.ended && log.grows_at(holder) {
@@ -370,16 +381,16 @@ impl Task {
         let settled = if log.ended { log.is_reached(cache) } else { log.grows_at(holder) };
         self.publish(cache.clone(), settled, &log);
         if log.is_reached(cache) || (mark.closed && log.worker.is_none()) {
-            return Some(Turn::Complete);
+            return Some(PullOutcome::Complete);
         }
         if mark.closed || log.ended {
             // If only `closed` is set, the holder knows of an end that this node does not know yet, or does not know of
             // the attempt yet.
-            return Some(Turn::Short);
+            return Some(PullOutcome::Short);
         }
         if !asked.grows_at(holder) && !log.grows_at(holder) {
             self.given.push(holder);
-            return Some(Turn::Short);
+            return Some(PullOutcome::Short);
         }
         None
     }
@@ -387,12 +398,12 @@ impl Task {
     /// Handles a holder that has left the cluster or has lost its copy. If the attempt was lost, this counts as an
     /// answer, unless it is the last holder: nothing more comes from it, and the next holder was given the same
     /// entries.
-    fn has_none(&mut self, holder: NodeId, log: &LogHolders) -> Turn {
+    fn has_none(&mut self, holder: NodeId, log: &LogHolders) -> PullOutcome {
         if log.is_lost() && log.last != Some(holder) {
             self.answered(holder);
-            return Turn::Short;
+            return PullOutcome::Short;
         }
-        Turn::Failed
+        PullOutcome::Failed
     }
 
     /// A holder has answered. Until this is called, a holder that failed stays missing, even while it is asked again,
@@ -413,13 +424,13 @@ impl Task {
     }
 
     /// A holder does not answer, or has stopped answering.
-    fn unanswered(&self, holder: NodeId) -> Turn {
+    fn unanswered(&self, holder: NodeId) -> PullOutcome {
         if self.is_gateway(holder) {
             let asked = Instant::now();
             let since = self.silent().filter(|silent| silent.gateway == holder).map_or(asked, |silent| silent.since);
             self.set_silent(Some(Silent { gateway: holder, since, asked }));
         }
-        Turn::Failed
+        PullOutcome::Failed
     }
 
     fn silent(&self) -> Option<Silent> {
@@ -444,7 +455,7 @@ impl Task {
     async fn open_own(&mut self) -> (Option<Arc<LogFile>>, bool) {
         let hub = self.hub.clone();
         let mut opening = std::pin::pin!(hub.copy(self.key, Open::Existing));
-        let opened = if let Ok(opened) = timeout(OPENING, &mut opening).await {
+        let opened = if let Ok(opened) = timeout(OPEN_GRACE_PERIOD, &mut opening).await {
             opened
         } else {
             self.feed.send_modify(|feed| feed.opening = true);

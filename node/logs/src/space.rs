@@ -1,4 +1,4 @@
-//! How much room this node has for logs. Raft needs the rest of the disk.
+//! The disk space that this node has for logs. Raft needs the rest of the disk.
 //!
 //! A node whose logs have reached their limit, or whose disk is almost full, takes no second copies. If the logs are what fills it,
 //! it tells the others, and the leader removes the oldest jobs when too few members have room
@@ -21,10 +21,9 @@ use tokio::time::sleep;
 
 use super::hub::{Hub, blocking};
 
-/// How often the logs are measured.
-const EVERY: Duration = Duration::from_secs(60);
-/// The same while they take too much.
-const SOON: Duration = Duration::from_secs(10);
+const MEASURE_INTERVAL: Duration = Duration::from_secs(60);
+/// The interval while the logs exceed their limit.
+const FULL_MEASURE_INTERVAL: Duration = Duration::from_secs(10);
 /// A disk with less free space, in percent, takes no copies.
 pub const FREE: u64 = 5;
 
@@ -38,7 +37,6 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Looks at the disk of a directory.
     pub fn of(dir: &Path) -> io::Result<Self> {
         let found = statvfs(dir)?;
         let (free, used) = (found.blocks_available(), found.blocks() - found.blocks_free());
@@ -74,7 +72,7 @@ pub async fn run(hub: Hub, limit: Option<u64>, told: Arc<AtomicBool>) {
                 Err(error) => tracing::warn!(%error, "cannot measure the logs"),
             }
             hub.set_full(told.load(Ordering::Relaxed));
-            sleep(if told.load(Ordering::Relaxed) { SOON } else { EVERY }).await;
+            sleep(if told.load(Ordering::Relaxed) { FULL_MEASURE_INTERVAL } else { MEASURE_INTERVAL }).await;
         }
     };
     tokio::select! {

@@ -17,9 +17,9 @@ use tokio::{
 };
 use tonic::Status;
 
-pub use super::contact::ALONE;
+pub use super::contact::NO_QUORUM_TIMEOUT;
 use super::{
-    contact::{ALONE_AT_GATEWAY, Contact, SILENT_GATEWAY},
+    contact::{Contact, MAX_GATEWAY_NO_QUORUM_TIMEOUT, SILENT_GATEWAY_TIMEOUT},
     cursor::Cursor,
     file::{LogFile, Progress},
     filter::{Filter, Last, Sieve},
@@ -30,14 +30,14 @@ use super::{
     tail,
     tally::Tally,
     unreached::Unreached,
-    verdict::{Patience, Situation, Verdict, is_awaited, is_gone, may_come, verdict},
+    verdict::{MissingEntriesTimer, Situation, Verdict, is_awaited, is_gone, may_come, verdict},
 };
 use crate::instruments::Following;
 
 /// Most events that may wait for a slow client. The rest stays in the file.
 const QUEUE: usize = 16;
 /// How long to wait until this node has opened its copy.
-const OPENING: Duration = Duration::from_secs(60);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Begins to serve a client. The job must exist in the state as it is applied here. A log that has ended is searched where it
 /// is. With a filter, `tail` counts the lines that pass.
@@ -94,10 +94,10 @@ struct Subscriber {
 }
 
 /// The client is gone, or was sent an error: nothing more to do.
-struct Over;
+struct StreamClosed;
 
 impl Subscriber {
-    async fn run(mut self, attempt: u32) -> Result<(), Over> {
+    async fn run(mut self, attempt: u32) -> Result<(), StreamClosed> {
         let mut job = self.hub.ledger().watch_job(self.job);
         let mut attempt = self.first_attempt(attempt);
         loop {
@@ -113,9 +113,9 @@ impl Subscriber {
                 }
             } else if self.follow && !terminal {
                 tokio::select! {
-                    changed = job.changed() => changed.map_err(|_| Over)?,
-                    () = self.contact.lost(ALONE) => return self.cut_off().await,
-                    () = self.events.closed() => return Err(Over),
+                    changed = job.changed() => changed.map_err(|_| StreamClosed)?,
+                    () = self.contact.lost(NO_QUORUM_TIMEOUT) => return self.cut_off().await,
+                    () = self.events.closed() => return Err(StreamClosed),
                 }
                 continue;
             }
@@ -141,7 +141,7 @@ impl Subscriber {
 
     /// The end of what there is. If the client lacks something, the stream fails after its last event, for clients that
     /// look at lines only.
-    async fn end(&self) -> Result<(), Over> {
+    async fn end(&self) -> Result<(), StreamClosed> {
         let Some((newest, true)) = self.job_now() else { return Ok(()) };
         if let Some(end) = self.hub.ledger().describe(self.job).await {
             self.send(Kind::JobEnd(end)).await?;
@@ -152,7 +152,7 @@ impl Subscriber {
         }
     }
 
-    async fn read_attempt(&mut self, attempt: u32) -> Result<(), Over> {
+    async fn read_attempt(&mut self, attempt: u32) -> Result<(), StreamClosed> {
         let key = LogKey { job: self.job, attempt };
         let state = self.hub.ledger().state();
         if let Some(part) = Part::new(&self.hub, &state, key, (self.next, self.tail), &self.filter)
@@ -162,13 +162,13 @@ impl Subscriber {
         }
         let source = self.hub.source(key);
         let mut job = self.hub.ledger().watch_job(self.job);
-        let mut reading = Reading {
+        let mut reading = AttemptReader {
             key,
             feed: source.feed(),
             progress: None,
             cursor: Cursor::default(),
             pulled: 0,
-            patience: Patience::new(Instant::now()),
+            patience: MissingEntriesTimer::new(Instant::now()),
             positioned: self.tail == 0,
             seen: 0,
         };
@@ -194,22 +194,22 @@ impl Subscriber {
             let until = reading.patience.until();
             let alone = self.may_be_alone(key, &state);
             if let Some(silent) = self.out_of_reach(&feed, key, &state) {
-                let why = format!("the log goes on at node {silent}, which cannot be read from this one");
+                let why = format!("the log continues on node {silent}, which this node cannot read from");
                 return self.fail(error::unavailable(why)).await;
             }
             tokio::select! {
                 _ = job.changed() => {}
-                changed = reading.feed.changed() => changed.map_err(|_| Over)?,
+                changed = reading.feed.changed() => changed.map_err(|_| StreamClosed)?,
                 () = grown(&mut reading.progress) => {}
                 () = sleep_until(until), if impatient => {}
                 () = self.contact.lost(alone), if self.follow => return self.cut_off().await,
-                () = self.events.closed() => return Err(Over),
+                () = self.events.closed() => return Err(StreamClosed),
             }
         }
     }
 
     /// Sends a part of an ended log. Returns false if something is missing; then the log's source may find it.
-    async fn read_part(&mut self, mut part: Part, key: LogKey, state: &State) -> Result<bool, Over> {
+    async fn read_part(&mut self, mut part: Part, key: LogKey, state: &State) -> Result<bool, StreamClosed> {
         let attempt = state.attempt(key.job, key.attempt).map(|attempt| to_proto::attempt_ref(&attempt.id));
         while let Some(batch) = part.next().await {
             self.tail = 0;
@@ -221,7 +221,7 @@ impl Subscriber {
     }
 
     /// Sends the entries of a batch that the client wants.
-    async fn forward(&mut self, batch: LogBatch) -> Result<(), Over> {
+    async fn forward(&mut self, batch: LogBatch) -> Result<(), StreamClosed> {
         let batch = if self.since_ms > 0 { log_entries::since(batch, self.since_ms) } else { Some(batch) };
         let Some(batch) = batch else { return Ok(()) };
         self.since_ms = 0;
@@ -229,7 +229,7 @@ impl Subscriber {
         self.pass(lines).await
     }
 
-    async fn pass(&mut self, lines: Vec<LogBatch>) -> Result<(), Over> {
+    async fn pass(&mut self, lines: Vec<LogBatch>) -> Result<(), StreamClosed> {
         for part in lines {
             match &mut self.last {
                 Some(last) => last.push(part),
@@ -239,40 +239,45 @@ impl Subscriber {
         Ok(())
     }
 
-    async fn send_last(&mut self) -> Result<(), Over> {
+    async fn send_last(&mut self) -> Result<(), StreamClosed> {
         let last = self.last.take().into_iter().flat_map(Last::take).collect();
         self.pass(last).await
     }
 
     /// Sends what the filter holds back, because no more of this attempt will be read.
-    async fn finish_lines(&mut self) -> Result<(), Over> {
+    async fn finish_lines(&mut self) -> Result<(), StreamClosed> {
         let unfinished = self.sieve.finish();
         self.pass(unfinished).await?;
         self.send_last().await
     }
 
     /// What the source offers, once this node's copy is open. Before that, a log would look empty.
-    async fn opened(&self, reading: &mut Reading) -> Result<Feed, Over> {
-        let until = Instant::now() + OPENING;
+    async fn opened(&self, reading: &mut AttemptReader) -> Result<Feed, StreamClosed> {
+        let until = Instant::now() + OPEN_TIMEOUT;
         loop {
             let feed = reading.look();
             if !feed.opening {
                 return Ok(feed);
             }
             tokio::select! {
-                changed = reading.feed.changed() => changed.map_err(|_| Over)?,
+                changed = reading.feed.changed() => changed.map_err(|_| StreamClosed)?,
                 () = sleep_until(until) => {
-                    let why = "this node has not opened its file of the log yet: ask again in a minute";
-                    return self.fail(error::unavailable(why)).await.and(Err(Over));
+                    let why = "this node has not opened its copy of the log yet: retry in a minute";
+                    return self.fail(error::unavailable(why)).await.and(Err(StreamClosed));
                 }
-                () = self.events.closed() => return Err(Over),
+                () = self.events.closed() => return Err(StreamClosed),
             }
             reading.patience.came(Instant::now());
         }
     }
 
     /// Sends what there is, and decides what to do next.
-    async fn advance(&mut self, reading: &mut Reading, feed: &Feed, state: &State) -> Result<Verdict, Over> {
+    async fn advance(
+        &mut self,
+        reading: &mut AttemptReader,
+        feed: &Feed,
+        state: &State,
+    ) -> Result<Verdict, StreamClosed> {
         let attempt = state.attempt(self.job, reading.key.attempt);
         let end = attempt.and_then(|attempt| attempt.end.as_ref());
         if end.is_some() {
@@ -301,7 +306,7 @@ impl Subscriber {
                     Err(_) if feed.file.as_ref().is_some_and(|file| file.is_cut()) => {
                         return Ok(Verdict::Wait { impatient: true });
                     }
-                    Err(error) => return self.fail(error::internal(error)).await.and(Err(Over)),
+                    Err(error) => return self.fail(error::internal(error)).await.and(Err(StreamClosed)),
                 }
             }
             reading.positioned = true;
@@ -332,8 +337,8 @@ impl Subscriber {
             (Verdict::End { complete: false, .. } | Verdict::Stop { .. }, Some(why)) => {
                 // Other nodes may have the rest, and could give it to a node that can keep it. So send the client to
                 // one.
-                let status = error::unavailable(format!("this node cannot keep what it reads of the log: {why}"));
-                self.fail(status).await.and(Err(Over))
+                let status = error::unavailable(format!("this node cannot cache the log: {why}"));
+                self.fail(status).await.and(Err(StreamClosed))
             }
             _ => Ok(verdict),
         }
@@ -341,7 +346,12 @@ impl Subscriber {
 
     /// Sends everything from `next` on. Returns the file's totals from just before its end was reached, or `None` if
     /// the file was cut to what is durable before that.
-    async fn drain(&mut self, file: &Arc<LogFile>, reading: &mut Reading, fence: u64) -> Result<Option<Tally>, Over> {
+    async fn drain(
+        &mut self,
+        file: &Arc<LogFile>,
+        reading: &mut AttemptReader,
+        fence: u64,
+    ) -> Result<Option<Tally>, StreamClosed> {
         let key = reading.key;
         let attempt = to_proto::attempt_ref(&AttemptRef { job: key.job, attempt: key.attempt, fence });
         loop {
@@ -350,7 +360,7 @@ impl Subscriber {
                 Ok(batches) if batches.is_empty() => return Ok(Some(tally)),
                 Ok(batches) => batches,
                 Err(_) if file.is_cut() => return Ok(None),
-                Err(error) => return self.fail(error::internal(error)).await.and(Err(Over)),
+                Err(error) => return self.fail(error::internal(error)).await.and(Err(StreamClosed)),
             };
             let next = self.next;
             for batch in batches {
@@ -373,7 +383,7 @@ impl Subscriber {
         complete: bool,
         missing: &[NodeId],
         gone: Option<u64>,
-    ) -> Result<(), Over> {
+    ) -> Result<(), StreamClosed> {
         self.finish_lines().await?;
         let attempt = state.attempt(key.job, key.attempt);
         let end = attempt.and_then(|attempt| attempt.end.as_ref());
@@ -390,21 +400,21 @@ impl Subscriber {
         self.send(Kind::AttemptEnd(event)).await
     }
 
-    async fn notice_missing(&self, missing: &[NodeId]) -> Result<(), Over> {
+    async fn notice_missing(&self, missing: &[NodeId]) -> Result<(), StreamClosed> {
         let nodes: Vec<String> = missing.iter().map(ToString::to_string).collect();
         let text = format!("parts of the log are on nodes that do not answer: {}", nodes.join(", "));
         self.send(Kind::Notice(LogNotice { text })).await
     }
 
-    async fn send(&self, kind: Kind) -> Result<(), Over> {
-        self.events.send(Ok(LogEvent { kind: Some(kind) })).await.map_err(|_| Over)
+    async fn send(&self, kind: Kind) -> Result<(), StreamClosed> {
+        self.events.send(Ok(LogEvent { kind: Some(kind) })).await.map_err(|_| StreamClosed)
     }
 
     /// How long a reader is kept without a majority. A reader that is sent away cannot come back before there is one.
     fn may_be_alone(&self, key: LogKey, state: &State) -> Duration {
         let is_gateway = live_gateway(state, key) == Some(self.hub.node());
         let lease = state.spec(key.job).filter(|_| is_gateway).map(|spec| Duration::from_millis(spec.lost_after_ms));
-        lease.map_or(ALONE, |lease| lease.clamp(ALONE, ALONE_AT_GATEWAY))
+        lease.map_or(NO_QUORUM_TIMEOUT, |lease| lease.clamp(NO_QUORUM_TIMEOUT, MAX_GATEWAY_NO_QUORUM_TIMEOUT))
     }
 
     /// The gateway of a running attempt, if it has not answered this node for too long. Another node may reach it,
@@ -412,36 +422,36 @@ impl Subscriber {
     /// these times other holders are asked.
     fn out_of_reach(&self, feed: &Feed, key: LogKey, state: &State) -> Option<NodeId> {
         let silent = feed.silent.filter(|silent| self.follow && live_gateway(state, key) == Some(silent.gateway))?;
-        (silent.asked >= self.contact.quiet_since(silent.since) + SILENT_GATEWAY).then_some(silent.gateway)
+        (silent.asked >= self.contact.quiet_since(silent.since) + SILENT_GATEWAY_TIMEOUT).then_some(silent.gateway)
     }
 
-    async fn cut_off(&self) -> Result<(), Over> {
-        let why = "this node reaches no majority or lags behind it, and may be cut off from where the log goes on";
+    async fn cut_off(&self) -> Result<(), StreamClosed> {
+        let why =
+            "this node reaches no majority or lags behind it, and may be cut off from the node that receives the log";
         self.fail(error::unavailable(why)).await
     }
 
-    async fn fail(&self, status: Status) -> Result<(), Over> {
+    async fn fail(&self, status: Status) -> Result<(), StreamClosed> {
         let _ = self.events.send(Err(status)).await;
-        Err(Over)
+        Err(StreamClosed)
     }
 }
 
 /// One attempt's log while it is read.
-struct Reading {
+struct AttemptReader {
     key: LogKey,
     feed: watch::Receiver<Feed>,
     progress: Option<watch::Receiver<Progress>>,
     cursor: Cursor,
-    /// See [`Feed`].
     pulled: u64,
-    patience: Patience,
+    patience: MissingEntriesTimer,
     /// Whether it is known where the last `tail` lines begin.
     positioned: bool,
     /// How long the file was before that. While it grows, its end is waited for.
     seen: u64,
 }
 
-impl Reading {
+impl AttemptReader {
     /// What the source offers now. Only later changes wake the subscriber.
     fn look(&mut self) -> Feed {
         let feed = self.feed.borrow_and_update().clone();

@@ -28,7 +28,7 @@ pub struct Tally {
 
 /// How a batch continues a log.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Continues {
+pub enum Continuation {
     /// It adds these entries: the whole batch, or its new part.
     With(LogBatch),
     /// It adds nothing, because all its entries are there already.
@@ -38,7 +38,6 @@ pub enum Continues {
 }
 
 impl Tally {
-    /// The sequence that comes next.
     #[must_use]
     pub fn next(&self) -> u64 {
         self.last_sequence + 1
@@ -67,14 +66,14 @@ impl Tally {
     /// Which part of a batch is new. Sequences before the batch may only be missing if it begins with a gap record that
     /// stands for all of them.
     #[must_use]
-    pub fn continues(&self, batch: LogBatch) -> Continues {
+    pub fn continues(&self, batch: LogBatch) -> Continuation {
         if log_entries::leaves_hole(&batch, self.next()) && !hodei_state::armed!("bug::hole-in-log-accepted") {
-            return Continues::Hole(self.next());
+            return Continuation::Hole(self.next());
         }
         if hodei_state::armed!("bug::repeated-lines-kept") {
-            return Continues::With(batch);
+            return Continuation::With(batch);
         }
-        log_entries::from_sequence(batch, self.next()).map_or(Continues::Nothing, Continues::With)
+        log_entries::from_sequence(batch, self.next()).map_or(Continuation::Nothing, Continuation::With)
     }
 
     /// Whether these totals are exactly the figures that the agent reported, and the number of lost lines is known. The
@@ -108,14 +107,14 @@ mod tests {
     fn duplicates_are_dropped_and_holes_are_seen() {
         let mut tally = Tally::default();
         tally.add(&lines(1, &["a\n", "b\n"]));
-        assert_eq!(tally.continues(lines(1, &["a\n", "b\n"])), Continues::Nothing);
+        assert_eq!(tally.continues(lines(1, &["a\n", "b\n"])), Continuation::Nothing);
         assert!(
-            matches!(tally.continues(lines(2, &["b\n", "c\n"])), Continues::With(batch) if batch.first_sequence == 3)
+            matches!(tally.continues(lines(2, &["b\n", "c\n"])), Continuation::With(batch) if batch.first_sequence == 3)
         );
-        assert_eq!(tally.continues(lines(4, &["d\n"])), Continues::Hole(3));
-        assert_eq!(tally.continues(log_entries::gap(4, 9, 0)), Continues::Hole(3));
+        assert_eq!(tally.continues(lines(4, &["d\n"])), Continuation::Hole(3));
+        assert_eq!(tally.continues(log_entries::gap(4, 9, 0)), Continuation::Hole(3));
         let gap = log_entries::gap(3, 9, 0);
-        assert_eq!(tally.continues(gap.clone()), Continues::With(gap));
+        assert_eq!(tally.continues(gap.clone()), Continuation::With(gap));
     }
 
     #[test]

@@ -469,7 +469,7 @@ async fn a_node_that_cannot_keep_what_it_reads_says_so() {
         let mut reader = Reader::open(&elsewhere, &v1::SubscribeLogsRequest { follow, ..Default::default() });
         let status = timeout(Duration::from_secs(20), reader.events.recv()).await.unwrap().unwrap().unwrap_err();
         assert_eq!(status.code(), tonic::Code::Unavailable, "{status:?}");
-        assert!(status.message().contains("cannot keep"), "{status:?}");
+        assert!(status.message().contains("cannot cache"), "{status:?}");
         assert!(reader.next().await.is_none());
     }
 }

@@ -14,12 +14,12 @@ use tokio::time::Instant;
 use super::tally::Tally;
 
 /// How long to wait for entries that are known to be missing. An agent can move to another gateway in this time.
-const PATIENCE: Duration = Duration::from_secs(10);
+const MISSING_ENTRIES_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same for a subscriber that does not follow the log.
-const PATIENCE_ONCE: Duration = Duration::from_secs(3);
+const NO_FOLLOW_MISSING_ENTRIES_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long an agent may take after an attempt's end to deliver entries that no other node has. Its gateway's disk may
 /// be full for a while.
-const DELIVERY_MS: u64 = 60_000;
+const DELIVERY_TIMEOUT_MS: u64 = 60_000;
 
 /// What a subscriber knows when it has sent all that its file holds.
 pub struct Situation<'a> {
@@ -47,7 +47,7 @@ pub struct Situation<'a> {
 /// line before the end: a job may be silent for long, and its end may be known here before its last lines have come. The
 /// exception is a node that cannot keep what others send.
 #[derive(Clone, Copy, Debug)]
-pub struct Patience {
+pub struct MissingEntriesTimer {
     bound: Duration,
     since: Instant,
     has_ended: bool,
@@ -55,20 +55,19 @@ pub struct Patience {
     is_broken: bool,
 }
 
-impl Patience {
-    /// Begins to wait.
+impl MissingEntriesTimer {
     #[must_use]
     pub fn new(now: Instant) -> Self {
-        Self { bound: PATIENCE, since: now, has_ended: false, is_broken: false }
+        Self { bound: MISSING_ENTRIES_TIMEOUT, since: now, has_ended: false, is_broken: false }
     }
 
     /// Sets how long to wait. A subscriber that follows the log waits longer for an agent that is still
     /// [awaited](is_awaited).
     pub fn allow(&mut self, follow: bool, awaited: bool) {
         self.bound = match (follow, awaited) {
-            (true, true) => Duration::from_millis(DELIVERY_MS),
-            (true, false) => PATIENCE,
-            (false, _) => PATIENCE_ONCE,
+            (true, true) => Duration::from_millis(DELIVERY_TIMEOUT_MS),
+            (true, false) => MISSING_ENTRIES_TIMEOUT,
+            (false, _) => NO_FOLLOW_MISSING_ENTRIES_TIMEOUT,
         };
     }
 
@@ -110,7 +109,7 @@ impl Patience {
 /// because it may be on its way to another gateway. Never call entries lost while this holds.
 #[must_use]
 pub fn may_come(state: &State, attempt: &Attempt, missing: &[NodeId]) -> bool {
-    let lately = |end: &AttemptEnd| end.log.is_some() && state.stamp() < end.at.plus(DELIVERY_MS);
+    let lately = |end: &AttemptEnd| end.log.is_some() && state.stamp() < end.at.plus(DELIVERY_TIMEOUT_MS);
     let is_there = state.worker(attempt.worker).is_some_and(|worker| worker.state != WorkerState::Terminated);
     !missing.iter().any(|holder| state.is_member(*holder)) && is_there && attempt.end.as_ref().is_some_and(lately)
 }
@@ -132,7 +131,6 @@ pub fn is_gone(state: &State, attempt: &Attempt, asked_all: bool, missing: &[Nod
     asked_all && left && last.is_some_and(|last| missing.contains(&last))
 }
 
-/// What to do next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// The subscriber is done with this log.
@@ -152,12 +150,11 @@ pub enum Verdict {
     },
     /// More will come.
     Wait {
-        /// Whether to wait only for as long as [`Patience`] allows, because entries are known to be missing.
+        /// Whether to wait only for as long as [`MissingEntriesTimer`] allows, because entries are known to be missing.
         impatient: bool,
     },
 }
 
-/// Decides what a subscriber does next.
 #[must_use]
 pub fn verdict(now: &Situation<'_>) -> Verdict {
     let end = |complete: bool| Verdict::End { complete, missing: Vec::new(), gone: None };
@@ -218,7 +215,7 @@ mod tests {
     fn patience_begins_with_the_end_and_anew_with_whatever_comes() {
         let begun = Instant::now();
         let at = |seconds| begun + Duration::from_secs(seconds);
-        let mut patience = Patience::new(begun);
+        let mut patience = MissingEntriesTimer::new(begun);
         assert!(!patience.is_over(at(9)) && patience.is_over(at(10)));
         patience.came(at(5));
         // The job was silent for a minute.
@@ -237,7 +234,7 @@ mod tests {
     fn patience_with_a_node_that_cannot_keep_what_comes_begins_when_that_shows() {
         let begun = Instant::now();
         let at = |seconds| begun + Duration::from_secs(seconds);
-        let mut patience = Patience::new(begun);
+        let mut patience = MissingEntriesTimer::new(begun);
         patience.broke(at(60));
         patience.broke(at(65));
         assert_eq!(patience.until(), at(70));

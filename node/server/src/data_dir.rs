@@ -136,7 +136,7 @@ impl DataDir {
         let identity: Option<Identity> = self.read_toml("identity.toml")?;
         match &identity {
             Some(Identity { level, .. }) if *level > FEATURE_LEVEL => Err(Failure::bad_input(format!(
-                "{} is of feature level {level}, and this release reads up to level {FEATURE_LEVEL}: start a newer release",
+                "{} has feature level {level}, and this release reads up to level {FEATURE_LEVEL}: start a newer release",
                 self.join("identity.toml").display()
             ))),
             _ => Ok(identity),
@@ -195,7 +195,7 @@ fn check_ours(path: &Path) -> Result<(), Failure> {
         return refuse("holds a log but no identity.toml: it is damaged");
     }
     if path.join("attempts").exists() {
-        return refuse("is that of an agent");
+        return refuse("is the directory of an agent");
     }
     let mut names = entries.flatten().map(|entry| entry.file_name());
     let mount_point = |name: &OsString| MOUNTS.iter().any(|known| name == *known) && is_empty(&path.join(name));

@@ -22,7 +22,7 @@ pub async fn job(handle: &Handle, state: &State, job: JobId) -> Option<Job> {
         Some(spec) => handle
             .execution(spec)
             .await
-            .inspect_err(|error| tracing::warn!(%job, %error, "cannot read what a job executes"))
+            .inspect_err(|error| tracing::warn!(%job, %error, "cannot read the payload of a job"))
             .ok(),
         None => None,
     };

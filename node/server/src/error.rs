@@ -1,4 +1,4 @@
-//! Errors of the API, with those of Raft.
+//! API errors, and the conversion of Raft's errors to them.
 
 pub use hodei_objects::error::*;
 use hodei_raft::{NotDone, ProposeError, ReadError};

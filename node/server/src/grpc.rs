@@ -104,7 +104,6 @@ fn add_reflection(routes: &mut RoutesBuilder) {
     routes.add_service(v1alpha.expect("the descriptor set was generated with this binary"));
 }
 
-/// The caller and the deadline.
 fn call<T>(request: &Request<T>) -> Result<Call, Status> {
     Ok(Call { caller: auth::peer(request)?.caller, by: deadline::of(request), limited: false })
 }

@@ -19,37 +19,28 @@ use tonic::Status;
 const PAIRS: usize = 130;
 /// The HTTP statuses that clients get from a node.
 const STATUSES: [u16; 16] = [200, 201, 204, 400, 401, 403, 404, 405, 409, 410, 413, 415, 429, 500, 503, 504];
-/// The number of gRPC codes.
 const RPC_CODES: i32 = 17;
 /// The route of requests that have none, or none of their own.
 pub const OTHER: &str = "other";
 
-/// The label with the code of a request.
 const CODE: &str = "code";
 
-/// See the module.
 #[derive(Default)]
 pub struct Instruments {
     /// Messages of agents, or to them, that were dropped.
     pub dropped_messages: Counter,
-    /// Requests of all kinds.
     pub requests: Requests,
-    /// The queues of messages to agents.
     pub agents: Queues,
 }
 
-/// The instruments of this process.
 pub fn instruments() -> &'static Instruments {
     static INSTRUMENTS: LazyLock<Instruments> = LazyLock::new(Instruments::default);
     &INSTRUMENTS
 }
 
-/// How a request ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Code {
-    /// With this HTTP status.
     Http(u16),
-    /// With this gRPC code.
     Rpc(tonic::Code),
 }
 
@@ -62,14 +53,12 @@ impl EncodeLabelValue for Code {
     }
 }
 
-/// The labels of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct Request {
     route: &'static str,
     code: Code,
 }
 
-/// Measures requests.
 pub struct Requests {
     /// The number of requests by code. All codes are there from the start, so that a burst of a new one counts as an
     /// increase; there are too many pairs of route and code for that.
@@ -94,7 +83,6 @@ impl Default for Requests {
 }
 
 impl Requests {
-    /// Notes a request.
     pub fn observe(&self, route: &'static str, code: Code, seconds: f64) {
         self.answered.get_or_create(&[(CODE, code)]).inc();
         let own = Request { route, code };

@@ -10,12 +10,12 @@ use parking_lot::Mutex;
 use tracing_subscriber::{EnvFilter, fmt::writer::MakeWriterExt as _};
 
 /// How many bytes of the log are kept in memory, for reports.
-const KEPT: usize = 512 << 10;
+const BUFFER_BYTES: usize = 512 << 10;
 
-static NEWEST: Mutex<VecDeque<u8>> = Mutex::new(VecDeque::new());
+static BUFFER: Mutex<VecDeque<u8>> = Mutex::new(VecDeque::new());
 
 /// The default filter. openraft may only log errors, because it warns many times a second while a peer is dead.
-const DEFAULT: &str =
+const DEFAULT_FILTER: &str =
     "info,openraft=error,openraft::raft::api::management=off,h2=warn,hyper=warn,rustls=warn,sled=warn";
 
 /// What filters may call all crates of the program.
@@ -27,11 +27,12 @@ const CRATES: [&str; 6] = ["hodei_server", "hodei_logs", "hodei_http", "hodei_cl
 pub fn start() {
     let given = |name| env::var(name).ok().filter(|text| !text.is_empty());
     let wanted = ["HODEI_LOG", "RUST_LOG"].into_iter().find_map(given);
-    let filter =
-        wanted.and_then(|text| EnvFilter::try_new(with_crates(text)).ok()).unwrap_or_else(|| EnvFilter::new(DEFAULT));
+    let filter = wanted
+        .and_then(|text| EnvFilter::try_new(with_crates(text)).ok())
+        .unwrap_or_else(|| EnvFilter::new(DEFAULT_FILTER));
     let started = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(io::stderr.and(|| Newest))
+        .with_writer(io::stderr.and(|| BufferWriter))
         .with_ansi(io::stderr().is_terminal() && env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()))
         .with_target(false)
         // tracing-subscriber reports a failed write with `eprintln!`, which panics if standard error is a file on a
@@ -43,13 +44,13 @@ pub fn start() {
 }
 
 /// Keeps what is written in memory, as far as there is room.
-struct Newest;
+struct BufferWriter;
 
-impl Write for Newest {
+impl Write for BufferWriter {
     fn write(&mut self, text: &[u8]) -> io::Result<usize> {
-        let mut newest = NEWEST.lock();
+        let mut newest = BUFFER.lock();
         newest.extend(text);
-        let too_many = newest.len().saturating_sub(KEPT);
+        let too_many = newest.len().saturating_sub(BUFFER_BYTES);
         newest.drain(..too_many);
         Ok(text.len())
     }
@@ -62,9 +63,9 @@ impl Write for Newest {
 /// The newest lines of this process's log, without colours.
 #[must_use]
 pub fn newest() -> String {
-    let kept: Vec<u8> = NEWEST.lock().iter().copied().collect();
+    let kept: Vec<u8> = BUFFER.lock().iter().copied().collect();
     let text = String::from_utf8_lossy(&kept);
-    let whole = if kept.len() < KEPT { &text } else { text.split_once('\n').map_or("", |(_, rest)| rest) };
+    let whole = if kept.len() < BUFFER_BYTES { &text } else { text.split_once('\n').map_or("", |(_, rest)| rest) };
     without_colours(whole)
 }
 

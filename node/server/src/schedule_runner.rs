@@ -1,4 +1,4 @@
-//! Starts what schedules say, when it is due.
+//! Starts the runs of schedules when they are due.
 //!
 //! ```text
 //! next ≤ now ─ Fire, in this term ─ due ─ submit for the owner ─ Fired
@@ -33,12 +33,10 @@ use crate::{
 
 /// How often live runs are checked for their end.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How often the clocks are read.
-const READ_CLOCKS: Duration = Duration::from_secs(60);
+const CLOCK_INTERVAL: Duration = Duration::from_secs(60);
 /// How long to wait if no majority tells its time, or a run could not be submitted.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a submission may take.
 const SUBMIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// The most runs that are submitted at once.
 const AT_ONCE: usize = 16;
@@ -64,7 +62,7 @@ struct Clock {
 impl Clock {
     /// Reads the clocks if that was long ago. `None`: no majority answers.
     async fn now(&mut self, handle: &Handle) -> Option<WallTime> {
-        if self.read.is_none_or(|(_, at)| at.elapsed() >= READ_CLOCKS) {
+        if self.read.is_none_or(|(_, at)| at.elapsed() >= CLOCK_INTERVAL) {
             self.read = handle.majority_clock().await.map(|now| (now, Instant::now()));
         }
         let (then, at) = self.read?;
@@ -85,7 +83,7 @@ async fn run(handle: Handle, schedules: Schedules, term: u64) {
         changes.borrow_and_update();
         while tasks.running.try_join_next().is_some() {}
         let (wait, live) = match clock.now(&handle).await {
-            None => (AGAIN, Vec::new()),
+            None => (RETRY_DELAY, Vec::new()),
             Some(now) => tasks.pass(&handle, term, now).await,
         };
         // A change of a schedule, or the end of a run, ends the wait early.
@@ -128,10 +126,10 @@ impl Tasks {
         if !commands.is_empty()
             && let Err(error) = handle.propose_in_term(term, commands, Instant::now() + PROPOSE_TIMEOUT).await
         {
-            tracing::debug!(%error, "schedules are not advanced yet");
+            tracing::debug!(%error, "cannot advance schedules yet");
         }
-        let until = next.map_or(READ_CLOCKS, |next: WallTime| Duration::from_millis(next.0.saturating_sub(now.0)));
-        (until.min(if is_busy { AGAIN } else { READ_CLOCKS }), live)
+        let until = next.map_or(CLOCK_INTERVAL, |next: WallTime| Duration::from_millis(next.0.saturating_sub(now.0)));
+        (until.min(if is_busy { RETRY_DELAY } else { CLOCK_INTERVAL }), live)
     }
 
     fn spawn(&mut self, schedule: &Schedule, task: impl Future<Output = ()> + Send + 'static) {
@@ -152,13 +150,13 @@ async fn submit(schedules: Schedules, call: Call, state: State, name: String, at
         Ok(result) => (result, None),
         Err(status) if error::is_lasting(&status) => (RunResult::Refused, Some(status.message().to_owned())),
         Err(status) => {
-            tracing::warn!(schedule = name, %status, "a run is not submitted yet");
-            return sleep(AGAIN).await;
+            tracing::warn!(schedule = name, %status, "cannot submit a scheduled run yet");
+            return sleep(RETRY_DELAY).await;
         }
     };
     if let Err(error) = schedules.note(call, &name, Run { at, result }, problem).await {
-        tracing::warn!(schedule = name, %error, "what became of a run is not noted yet");
-        sleep(AGAIN).await;
+        tracing::warn!(schedule = name, %error, "cannot record the outcome of a scheduled run yet");
+        sleep(RETRY_DELAY).await;
     }
 }
 
@@ -171,12 +169,12 @@ async fn cancel(schedules: Schedules, call: Call, state: State, name: String, ru
             // If this fails, the run is still due.
             let _ = schedules.note(call, &name, refused, Some(status.message().to_owned())).await;
         }
-        return sleep(AGAIN).await;
+        return sleep(RETRY_DELAY).await;
     }
     for run in runs {
         if let Err(error) = schedules.cancel(call, &name, run).await {
-            tracing::warn!(schedule = name, %error, "an earlier run is not cancelled yet");
-            return sleep(AGAIN).await;
+            tracing::warn!(schedule = name, %error, "cannot cancel an earlier run yet");
+            return sleep(RETRY_DELAY).await;
         }
     }
 }

@@ -19,7 +19,6 @@ use ring::{
 };
 use zeroize::Zeroizing;
 
-/// Bytes of the key.
 pub const KEY_BYTES: usize = 32;
 
 /// Holds the key of the cluster's secrets.
@@ -38,16 +37,14 @@ impl fmt::Debug for Vault {
 
 /// Why this key does not open a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NotOpened {
-    /// Sealed with another key.
-    #[error("it is sealed with another key than this node has")]
+pub enum UnsealError {
+    #[error("it is sealed with a key that this node does not have")]
     OtherKey,
     /// The value is damaged, or was sealed for another secret or version. Which of these is not told.
     #[error("it is damaged")]
     Damaged,
 }
 
-/// A new key.
 #[must_use]
 pub fn new_key() -> Zeroizing<[u8; KEY_BYTES]> {
     let mut key = Zeroizing::new([0; KEY_BYTES]);
@@ -56,7 +53,6 @@ pub fn new_key() -> Zeroizing<[u8; KEY_BYTES]> {
 }
 
 impl Vault {
-    /// Uses the cluster's key.
     #[must_use]
     pub fn new(cluster: ClusterId, bytes: Zeroizing<[u8; KEY_BYTES]>) -> Self {
         let key = UnboundKey::new(&CHACHA20_POLY1305, &*bytes).expect("the algorithm's keys have this length");
@@ -117,16 +113,16 @@ impl Vault {
     /// Opens what was sealed for this secret.
     ///
     /// # Errors
-    /// See [`NotOpened`].
-    pub fn open(&self, secret: &Secret, sealed: Vec<u8>) -> Result<Zeroizing<Vec<u8>>, NotOpened> {
+    /// See [`UnsealError`].
+    pub fn open(&self, secret: &Secret, sealed: Vec<u8>) -> Result<Zeroizing<Vec<u8>>, UnsealError> {
         if secret.key != self.id {
-            return Err(NotOpened::OtherKey);
+            return Err(UnsealError::OtherKey);
         }
         let mut sealed = Zeroizing::new(sealed);
-        let (nonce, text) = sealed.split_at_mut_checked(NONCE_LEN).ok_or(NotOpened::Damaged)?;
-        let nonce = Nonce::try_assume_unique_for_key(nonce).map_err(|_| NotOpened::Damaged)?;
+        let (nonce, text) = sealed.split_at_mut_checked(NONCE_LEN).ok_or(UnsealError::Damaged)?;
+        let nonce = Nonce::try_assume_unique_for_key(nonce).map_err(|_| UnsealError::Damaged)?;
         let opened = self.key.open_in_place(nonce, self.bound_to(&secret.name, secret.id), text);
-        opened.map(|value| Zeroizing::new(value.to_vec())).map_err(|_| NotOpened::Damaged)
+        opened.map(|value| Zeroizing::new(value.to_vec())).map_err(|_| UnsealError::Damaged)
     }
 
     /// What a sealed value is bound to. Only the name has no fixed length, and it comes last. So two different bindings
@@ -167,19 +163,19 @@ pub(crate) mod tests {
         let own = secret(&vault, "db", 1);
         assert_eq!(*vault.open(&own, sealed.clone()).unwrap(), b"hunter2 hunter2");
         for other in [secret(&vault, "db", 2), secret(&vault, "dc", 1)] {
-            assert_eq!(vault.open(&other, sealed.clone()), Err(NotOpened::Damaged));
+            assert_eq!(vault.open(&other, sealed.clone()), Err(UnsealError::Damaged));
         }
         let elsewhere = Vault::new(ClusterId(2), Zeroizing::new(*vault.key()));
-        assert_eq!(elsewhere.open(&own, sealed.clone()), Err(NotOpened::Damaged));
+        assert_eq!(elsewhere.open(&own, sealed.clone()), Err(UnsealError::Damaged));
         let other_key = Vault::new(ClusterId(1), new_key());
-        assert_eq!(other_key.open(&own, sealed.clone()), Err(NotOpened::OtherKey));
+        assert_eq!(other_key.open(&own, sealed.clone()), Err(UnsealError::OtherKey));
         for at in 0..sealed.len() {
             let mut damaged = sealed.clone();
             damaged[at] ^= 1;
-            assert_eq!(vault.open(&own, damaged), Err(NotOpened::Damaged), "byte {at}");
+            assert_eq!(vault.open(&own, damaged), Err(UnsealError::Damaged), "byte {at}");
         }
         for len in 0..sealed.len() {
-            assert_eq!(vault.open(&own, sealed[..len].to_vec()), Err(NotOpened::Damaged));
+            assert_eq!(vault.open(&own, sealed[..len].to_vec()), Err(UnsealError::Damaged));
         }
     }
 }

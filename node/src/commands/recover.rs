@@ -12,7 +12,7 @@ use hodei_server::{
     data_dir::Identity,
     pki::credentials::Credentials,
     startup::{
-        recovery::{self, Other},
+        recovery::{self, OtherMember},
         restore::Source,
     },
 };
@@ -101,7 +101,7 @@ impl Args {
 }
 
 /// Refuses if this node cannot go on alone, or if nothing is lost.
-fn check(identity: &Identity, remains: &SalvagedReplica, others: &[Other]) -> Result<(), Failure> {
+fn check(identity: &Identity, remains: &SalvagedReplica, others: &[OtherMember]) -> Result<(), Failure> {
     let me = identity.node_id;
     match remains.state().member(me) {
         None => Err(Failure::bad_input(format!("node {me} is not a member in the state on this disk"))),
@@ -129,7 +129,7 @@ pub fn count_jobs(state: &State) -> [usize; 3] {
     jobs
 }
 
-fn summary(identity: &Identity, remains: &SalvagedReplica, others: &[Other]) -> String {
+fn summary(identity: &Identity, remains: &SalvagedReplica, others: &[OtherMember]) -> String {
     let position = remains.position();
     let [waiting, running, ended] = count_jobs(remains.state());
     let mut text = format!(
@@ -145,7 +145,7 @@ fn summary(identity: &Identity, remains: &SalvagedReplica, others: &[Other]) -> 
     text
 }
 
-fn list(others: &[Other]) -> String {
+fn list(others: &[OtherMember]) -> String {
     let named: Vec<_> = others.iter().map(|other| format!("node {} ({})", other.node, other.address)).collect();
     named.join(", ")
 }

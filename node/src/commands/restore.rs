@@ -7,7 +7,7 @@ use hodei_cli::{
     exit::{CommandResult, Failure},
     output,
 };
-use hodei_server::startup::{recovery::RECOVERING, restore::Opened};
+use hodei_server::startup::{recovery::RECOVERING, restore::OpenedBackup};
 
 use super::{backup::source::SourceArgs, init::make_default, recover::count_jobs, serve::Listen};
 use crate::args::NodeArgs;
@@ -119,7 +119,7 @@ impl Args {
 }
 
 /// What a backup has, for people.
-pub fn summary(opened: &Opened) -> String {
+pub fn summary(opened: &OpenedBackup) -> String {
     let state = opened.state();
     let [waiting, running, ended] = count_jobs(state);
     let about = &opened.about;

@@ -26,7 +26,7 @@ use tonic::Status;
 use super::Node;
 use crate::testing::{ON, WORKER};
 
-const SOON: std::time::Duration = std::time::Duration::from_secs(20);
+const EVENT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(20);
 
 struct Agent {
     up: mpsc::Sender<Result<WorkerMessage, Status>>,
@@ -51,7 +51,7 @@ impl Agent {
     /// Answers heartbeats until there is a job.
     async fn job(&mut self) -> v1::AttemptRef {
         loop {
-            let message = timeout(SOON, self.down.recv()).await.expect("a message in time").unwrap().unwrap();
+            let message = timeout(EVENT_TIMEOUT, self.down.recv()).await.expect("a message in time").unwrap().unwrap();
             match message.kind.unwrap() {
                 Down::KeepAlive(_) => {
                     self.heartbeats += 1;
@@ -79,7 +79,7 @@ async fn read(node: &Node, path: &str, last: &str, enough: impl Fn(&str) -> bool
     let response = node.router.clone().oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
     let (status, mut body, mut text) = (response.status(), response.into_body().into_data_stream(), String::new());
     while !enough(&text) {
-        let Some(chunk) = timeout(SOON, body.next()).await.expect("events come in time") else { break };
+        let Some(chunk) = timeout(EVENT_TIMEOUT, body.next()).await.expect("events come in time") else { break };
         text.push_str(std::str::from_utf8(&chunk.unwrap()).unwrap());
     }
     (status, text)
@@ -163,7 +163,7 @@ async fn output_on_a_node_that_does_not_answer_is_not_called_empty() {
     let log = LogEnd { last_sequence: 1, lines: 1, ..LogEnd::default() };
     let result = Command::JobResult { attempt, by: ON, reason: Reason::Exited { code: 0 }, log, part: None };
     for (caller, command) in [(Caller::Node(2), Command::PlaceLog { attempt, part }), (Caller::Agent(WORKER), result)] {
-        node.handle.propose(Envelope { caller, command }, Instant::now() + SOON).await.unwrap();
+        node.handle.propose(Envelope { caller, command }, Instant::now() + EVENT_TIMEOUT).await.unwrap();
     }
 
     let logs = format!("/api/v1/executions/exec_{}/logs", attempt.job);

@@ -22,7 +22,7 @@ use std::time::Duration;
 use hodei_state::{State, ids::NodeId};
 
 /// A member that was silent for so long has no copies made for it, and others take over its part.
-pub const GONE: Duration = Duration::from_secs(600);
+pub const MEMBER_SILENCE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The node that keeps the second copies of `of`: the next member by id, and after the last one the first. Those for which `skips`
 /// holds are passed over.

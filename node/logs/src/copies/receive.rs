@@ -21,7 +21,7 @@ const QUEUE: usize = 512;
 /// Most files that stay open for further entries.
 const OPEN: usize = 256;
 /// How many bytes may come before the disk is looked at again.
-pub(super) const LOOK_AFTER: usize = 16 << 20;
+pub(super) const DISK_CHECK_BYTES: usize = 16 << 20;
 
 /// Begins to take the logs of another node. Each answer says how far a copy is written.
 #[must_use]
@@ -42,7 +42,6 @@ pub fn serve(
     receiver
 }
 
-/// The log that a message is about.
 pub(super) fn key(job: &str, attempt: u32) -> Option<LogKey> {
     Some(LogKey { job: job.parse().ok()?, attempt })
 }
@@ -69,13 +68,13 @@ struct Receiver {
 }
 
 /// The stream is over.
-struct Over;
+struct StreamClosed;
 
 impl Receiver {
     async fn run(
         mut self,
         mut requests: impl Stream<Item = Result<CopyLogsRequest, Status>> + Unpin,
-    ) -> Result<(), Over> {
+    ) -> Result<(), StreamClosed> {
         loop {
             let progress = self.progress.clone();
             tokio::select! {
@@ -88,7 +87,7 @@ impl Receiver {
         }
     }
 
-    async fn take(&mut self, request: CopyLogsRequest) -> Result<(), Over> {
+    async fn take(&mut self, request: CopyLogsRequest) -> Result<(), StreamClosed> {
         let CopyLogsRequest { job_id, attempt, batch, anew } = request;
         let Some(key) = key(&job_id, attempt) else { return self.fail(error::invalid("job_id", "a UUID")).await };
         let state = self.hub.ledger().state();
@@ -108,9 +107,9 @@ impl Receiver {
             }
         }
         self.unlooked += batch.as_ref().map_or(0, |batch| batch.data.len());
-        if !self.logs.contains_key(&key) || self.unlooked >= LOOK_AFTER {
+        if !self.logs.contains_key(&key) || self.unlooked >= DISK_CHECK_BYTES {
             if self.hub.has_little_room().await {
-                return self.refuse(key, "its logs, or its disk, have no more room".to_owned()).await;
+                return self.refuse(key, "its log size limit is reached, or its disk is full".to_owned()).await;
             }
             self.unlooked = 0;
         }
@@ -143,7 +142,7 @@ impl Receiver {
         let file = log.file.clone();
         let is_known = file.progress().tally.last_sequence >= log.handed;
         if self.hub.append(&file, batch, 0).await.is_err() {
-            return Err(Over);
+            return Err(StreamClosed);
         }
         if is_known { self.answer_written().await } else { Ok(()) }
     }
@@ -161,7 +160,7 @@ impl Receiver {
     }
 
     /// Answers for all logs of which everything is written that came.
-    async fn answer_written(&mut self) -> Result<(), Over> {
+    async fn answer_written(&mut self) -> Result<(), StreamClosed> {
         let is_done = |log: &&mut Log| {
             let progress = log.file.progress();
             log.is_awaited && (progress.failed || progress.tally.last_sequence >= log.handed)
@@ -176,7 +175,7 @@ impl Receiver {
         for (key, file) in done {
             if file.progress().failed {
                 self.logs.remove(&key);
-                self.refuse(key, "its disk does not take the logs".to_owned()).await?;
+                self.refuse(key, "it cannot write logs to its disk".to_owned()).await?;
             } else {
                 self.answer(key, &file, false).await?;
             }
@@ -184,7 +183,7 @@ impl Receiver {
         Ok(())
     }
 
-    async fn answer(&self, key: LogKey, file: &LogFile, lacks: bool) -> Result<(), Over> {
+    async fn answer(&self, key: LogKey, file: &LogFile, lacks: bool) -> Result<(), StreamClosed> {
         let tally = file.progress().tally;
         self.hub.received().lock().insert(key, tally.last_sequence);
         self.send(CopyLogsResponse {
@@ -198,18 +197,18 @@ impl Receiver {
         .await
     }
 
-    async fn refuse(&self, key: LogKey, why: String) -> Result<(), Over> {
+    async fn refuse(&self, key: LogKey, why: String) -> Result<(), StreamClosed> {
         let (job_id, attempt) = (key.job.to_string(), key.attempt);
         self.send(CopyLogsResponse { job_id, attempt, refused: why, ..CopyLogsResponse::default() }).await
     }
 
-    async fn send(&self, answer: CopyLogsResponse) -> Result<(), Over> {
-        self.answers.send(Ok(answer)).await.map_err(|_| Over)
+    async fn send(&self, answer: CopyLogsResponse) -> Result<(), StreamClosed> {
+        self.answers.send(Ok(answer)).await.map_err(|_| StreamClosed)
     }
 
-    async fn fail(&self, status: Status) -> Result<(), Over> {
+    async fn fail(&self, status: Status) -> Result<(), StreamClosed> {
         let _ = self.answers.send(Err(status)).await;
-        Err(Over)
+        Err(StreamClosed)
     }
 
     /// Closes files to which nothing has come for a while.

@@ -20,46 +20,45 @@ use hodei_state::{
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{GONE, homes, receive::LOOK_AFTER};
+use super::{MEMBER_SILENCE_TIMEOUT, homes, receive::DISK_CHECK_BYTES};
 use crate::{
     file::Progress,
     frame::LogKey,
     hub::{Hub, Open, blocking},
 };
 
-/// The pause between two looks for missing logs is so many times as long as a look, which reads every attempt …
+/// The pause between two looks for missing logs is so many times as long as a look, which reads every attempt.
 const REST: u32 = 200;
-/// … but at least this long …
-const EVERY: Duration = Duration::from_secs(5);
-/// … and at most this long.
-const SELDOM: Duration = Duration::from_secs(60);
+/// The lower limit of the time between two rounds.
+const MIN_ROUND_INTERVAL: Duration = Duration::from_secs(5);
+/// The upper limit of the time between two rounds.
+const MAX_ROUND_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a log is left to its gateway, which sends it by itself.
-const FRESH: Duration = Duration::from_secs(10);
+const GATEWAY_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// How long a holder may be silent.
-const SILENCE: Duration = Duration::from_secs(10);
+const HOLDER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most bytes to fetch in a second.
 const RATE: u64 = 50_000_000;
 /// How many logs are fetched before looking again.
 const AT_ONCE: usize = 1_000;
 /// How long a log that nobody gave is left alone, because others may be there to fetch.
-const LATER: Duration = Duration::from_secs(60);
+const FETCH_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// The same if its last holder was removed. The log is probably lost.
-const MUCH_LATER: Duration = Duration::from_secs(600);
+const LOST_LOG_RETRY_DELAY: Duration = Duration::from_secs(600);
 
 /// How many logs this node lacks, by their last holder.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Lacking {
+pub struct MissingLogs {
     /// The state's time when this node looked; 0: it has not.
     pub looked_at_ms: u64,
-    /// The numbers.
     pub of: BTreeMap<NodeId, u64>,
 }
 
 /// What [`run`] tells others.
-pub type Told = Arc<Mutex<Lacking>>;
+pub type SharedMissingLogs = Arc<Mutex<MissingLogs>>;
 
 /// A log that should be here.
-struct Wanted {
+struct ExpectedLog {
     key: LogKey,
     last_holder: NodeId,
     /// `None`: the attempt was lost.
@@ -68,11 +67,11 @@ struct Wanted {
 
 /// Looks for missing logs and fetches them, until the node stops.
 #[boxed]
-pub async fn run(hub: Hub, told: Told) {
+pub async fn run(hub: Hub, told: SharedMissingLogs) {
     let mut repair = Repair { hub, since: None, whole: HashSet::new(), missed: HashMap::new(), failed: HashMap::new() };
     loop {
         let pause = repair.round(&told).await;
-        sleep(pause.unwrap_or(EVERY)).await;
+        sleep(pause.unwrap_or(MIN_ROUND_INTERVAL)).await;
     }
 }
 
@@ -90,19 +89,21 @@ struct Repair {
 
 impl Repair {
     /// Looks once, and fetches some logs. If none is missing, returns how long to rest.
-    async fn round(&mut self, told: &Told) -> Option<Duration> {
+    async fn round(&mut self, told: &SharedMissingLogs) -> Option<Duration> {
         // A replica that lags does not know the newest logs, and would say that it has all.
-        if !self.hub.ledger().reaches_majority(Instant::now() + SILENCE).await {
+        if !self.hub.ledger().reaches_majority(Instant::now() + HOLDER_TIMEOUT).await {
             return None;
         }
         let (state, begun) = (self.hub.ledger().state(), Instant::now());
         let lacking = self.lacking(&state).await?;
         // What was on removed nodes or on this one, and nobody has any more, is lost.
-        let is_deleted = |of: &Wanted| of.last_holder == self.hub.node() && of.last_sequence.is_some();
-        let is_lost =
-            |of: &Wanted| self.failed.contains_key(&of.key) && (!state.is_member(of.last_holder) || is_deleted(of));
+        let is_deleted = |of: &ExpectedLog| of.last_holder == self.hub.node() && of.last_sequence.is_some();
+        let is_lost = |of: &ExpectedLog| {
+            self.failed.contains_key(&of.key) && (!state.is_member(of.last_holder) || is_deleted(of))
+        };
         tell(told, &state, lacking.iter().filter(|wanted| !is_lost(wanted)));
-        let rest = lacking.iter().all(is_lost).then(|| (begun.elapsed() * REST).clamp(EVERY, SELDOM));
+        let rest =
+            lacking.iter().all(is_lost).then(|| (begun.elapsed() * REST).clamp(MIN_ROUND_INTERVAL, MAX_ROUND_INTERVAL));
         for next in self.due(lacking).iter().rev().take(AT_ONCE) {
             if self.hub.has_little_room().await {
                 break;
@@ -110,7 +111,7 @@ impl Repair {
             if fetch(&self.hub, next).await {
                 self.whole.insert(next.key);
             } else {
-                let later = if state.is_member(next.last_holder) { LATER } else { MUCH_LATER };
+                let later = if state.is_member(next.last_holder) { FETCH_RETRY_DELAY } else { LOST_LOG_RETRY_DELAY };
                 self.failed.insert(next.key, Instant::now() + later);
             }
         }
@@ -118,7 +119,7 @@ impl Repair {
     }
 
     /// The logs that belong here and are not whole, newest last.
-    async fn lacking(&mut self, state: &State) -> Option<Vec<Wanted>> {
+    async fn lacking(&mut self, state: &State) -> Option<Vec<ExpectedLog>> {
         let (hub, state, mut whole) = (self.hub.clone(), state.clone(), std::mem::take(&mut self.whole));
         let since = *self.since.get_or_insert(state.stamp());
         let looking = blocking(move || {
@@ -140,26 +141,26 @@ impl Repair {
     }
 
     /// Those of the missing logs that are to be fetched now.
-    fn due(&mut self, mut lacking: Vec<Wanted>) -> Vec<Wanted> {
+    fn due(&mut self, mut lacking: Vec<ExpectedLog>) -> Vec<ExpectedLog> {
         let (keys, now) = (lacking.iter().map(|wanted| wanted.key).collect::<HashSet<_>>(), Instant::now());
         self.missed.retain(|key, _| keys.contains(key));
         self.failed.retain(|key, _| keys.contains(key));
-        lacking.retain(|wanted| *self.missed.entry(wanted.key).or_insert(now) + FRESH <= now);
+        lacking.retain(|wanted| *self.missed.entry(wanted.key).or_insert(now) + GATEWAY_GRACE_PERIOD <= now);
         lacking.retain(|wanted| self.failed.get(&wanted.key).is_none_or(|again| *again <= now));
         lacking
     }
 }
 
-fn tell<'a>(told: &Told, state: &State, lacking: impl Iterator<Item = &'a Wanted>) {
+fn tell<'a>(told: &SharedMissingLogs, state: &State, lacking: impl Iterator<Item = &'a ExpectedLog>) {
     let mut of = BTreeMap::new();
     lacking.for_each(|wanted| *of.entry(wanted.last_holder).or_default() += 1);
-    *told.lock() = Lacking { looked_at_ms: state.stamp().0, of };
+    *told.lock() = MissingLogs { looked_at_ms: state.stamp().0, of };
 }
 
 /// The logs that belong here and are not known to be whole, newest last.
-fn wanted(hub: &Hub, state: &State, since: Millis, whole: &mut HashSet<LogKey>) -> Vec<Wanted> {
+fn wanted(hub: &Hub, state: &State, since: Millis, whole: &mut HashSet<LogKey>) -> Vec<ExpectedLog> {
     let me = hub.node();
-    let is_gone = |node| node != me && hub.upstream().silent_for(node) > GONE;
+    let is_gone = |node| node != me && hub.upstream().silent_for(node) > MEMBER_SILENCE_TIMEOUT;
     let mut wanted = Vec::new();
     for (attempt, last_sequence) in state.ended_logs() {
         let key = LogKey { job: attempt.id.job, attempt: attempt.id.attempt };
@@ -175,14 +176,14 @@ fn wanted(hub: &Hub, state: &State, since: Millis, whole: &mut HashSet<LogKey>) 
             whole.extend((!may_lack).then_some(key));
         }
         if may_lack && homes(state, last_holder, is_gone).contains(&me) {
-            wanted.push(Wanted { key, last_holder, last_sequence });
+            wanted.push(ExpectedLog { key, last_holder, last_sequence });
         }
     }
     wanted.sort_by_key(|wanted| wanted.key);
     wanted
 }
 
-async fn is_whole(hub: &Hub, Wanted { key, last_sequence, .. }: &Wanted) -> bool {
+async fn is_whole(hub: &Hub, ExpectedLog { key, last_sequence, .. }: &ExpectedLog) -> bool {
     let Some(last_sequence) = last_sequence else { return false };
     if hub.received().lock().get(key).is_some_and(|received| received >= last_sequence) {
         return true;
@@ -192,7 +193,7 @@ async fn is_whole(hub: &Hub, Wanted { key, last_sequence, .. }: &Wanted) -> bool
 }
 
 /// Fetches a log from whoever has it. Returns whether it is whole now.
-async fn fetch(hub: &Hub, wanted: &Wanted) -> bool {
+async fn fetch(hub: &Hub, wanted: &ExpectedLog) -> bool {
     let state = hub.ledger().state();
     let holders = state.log_location(wanted.key.job, wanted.key.attempt).holders;
     let members = state.members().filter(|member| member.removed_at.is_none()).map(|member| member.id);
@@ -219,11 +220,11 @@ async fn fetch_from(hub: &Hub, holder: NodeId, key: LogKey) -> Option<()> {
         from_sequence: copy.map_or(1, |copy| copy.progress().tally.next()),
         ..Default::default()
     };
-    let mut pulled = timeout(SILENCE, hub.upstream().pull(holder, request)).await.ok()?.ok()?;
+    let mut pulled = timeout(HOLDER_TIMEOUT, hub.upstream().pull(holder, request)).await.ok()?.ok()?;
     let mut file = None;
     let (begun, mut bytes, mut unlooked) = (Instant::now(), 0, 0);
     let last_sequence = loop {
-        match timeout(SILENCE, pulled.next()).await.ok()??.ok()?.kind {
+        match timeout(HOLDER_TIMEOUT, pulled.next()).await.ok()??.ok()?.kind {
             Some(Kind::Batch(batch)) if log_entries::check(&batch).is_ok() => {
                 let to = match &file {
                     Some(file) => file,
@@ -232,7 +233,7 @@ async fn fetch_from(hub: &Hub, holder: NodeId, key: LogKey) -> Option<()> {
                 to.is_second();
                 bytes += batch.data.len() as u64;
                 unlooked += batch.data.len();
-                if unlooked >= LOOK_AFTER {
+                if unlooked >= DISK_CHECK_BYTES {
                     unlooked = 0;
                     if hub.has_little_room().await {
                         return None;
@@ -248,6 +249,6 @@ async fn fetch_from(hub: &Hub, holder: NodeId, key: LogKey) -> Option<()> {
     };
     let Some(file) = file else { return Some(()) };
     let is_over = |progress: &Progress| progress.failed || progress.durable >= last_sequence;
-    let has_failed = timeout(SILENCE, file.watch().wait_for(is_over)).await.ok()?.ok()?.failed;
+    let has_failed = timeout(HOLDER_TIMEOUT, file.watch().wait_for(is_over)).await.ok()?.ok()?.failed;
     (!has_failed).then_some(())
 }

@@ -22,7 +22,7 @@ use tokio::{
     time::{Instant, MissedTickBehavior, interval, sleep, timeout},
 };
 
-use super::{GONE, partner, receive::key};
+use super::{MEMBER_SILENCE_TIMEOUT, partner, receive::key};
 use crate::{
     cursor::Cursor,
     file::LogFile,
@@ -32,15 +32,13 @@ use crate::{
 };
 
 /// How long something may be unconfirmed before nobody waits for it. A pool kills a stopping agent after 30 seconds.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// How often late logs are looked for.
-const LOOK: Duration = Duration::from_millis(500);
-/// How long it may take to open the stream.
-const CONNECT: Duration = Duration::from_secs(3);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
+const LATE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to wait before a broken stream is opened again.
-const RETRY: Duration = Duration::from_millis(500);
+const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 /// How long a member that takes no copies is not asked again.
-const REFUSED: Duration = Duration::from_secs(60);
+const REFUSAL_BACKOFF: Duration = Duration::from_secs(60);
 /// The most messages without an answer.
 const WINDOW: usize = 256;
 /// The most messages of a log in one turn.
@@ -51,12 +49,12 @@ const WINDOW_BYTES: usize = 16 << 20;
 /// Makes second copies of logs; cheap to clone.
 #[derive(Clone)]
 pub struct Copies {
-    touched: Arc<Touched>,
+    touched: Arc<ChangedLogs>,
 }
 
 /// Logs that have changed.
 #[derive(Default)]
-pub struct Touched {
+pub struct ChangedLogs {
     files: Mutex<Vec<Arc<LogFile>>>,
     wake: Notify,
     /// Whether agents wait for second copies.
@@ -65,7 +63,7 @@ pub struct Touched {
 
 /// The place of a log among those that have changed.
 pub struct Follower {
-    touched: Arc<Touched>,
+    touched: Arc<ChangedLogs>,
     file: Weak<LogFile>,
     is_queued: AtomicBool,
 }
@@ -86,7 +84,7 @@ impl Copies {
     /// Starts to send the logs that [`Copies::follow`] names.
     #[must_use]
     pub fn start(hub: &Hub) -> Self {
-        let touched = Arc::new(Touched::default());
+        let touched = Arc::new(ChangedLogs::default());
         let task = Task {
             hub: hub.clone(),
             touched: touched.clone(),
@@ -142,7 +140,7 @@ struct Log {
 
 struct Task {
     hub: Hub,
-    touched: Arc<Touched>,
+    touched: Arc<ChangedLogs>,
     logs: HashMap<LogKey, Log>,
     /// The logs that have something to send, in turns.
     ready: VecDeque<LogKey>,
@@ -161,7 +159,7 @@ struct Task {
 }
 
 /// Why a stream ended.
-enum Ended {
+enum StreamEnd {
     Broken,
     /// Another member is the partner now.
     Moved,
@@ -170,22 +168,22 @@ enum Ended {
 impl Task {
     async fn run(mut self) {
         loop {
-            self.refused.retain(|_, at| at.elapsed() < REFUSED);
+            self.refused.retain(|_, at| at.elapsed() < REFUSAL_BACKOFF);
             let Some(partner) = self.partner() else {
                 // Nobody can have a second copy, so nobody waits for one.
                 self.broken_since = None;
                 self.release_all();
-                sleep(LOOK).await;
+                sleep(LATE_CHECK_INTERVAL).await;
                 continue;
             };
             if self.broken_since.is_none() {
                 self.touched.in_step.store(true, Ordering::Release);
             }
             let (requests, body) = mpsc::channel(WINDOW);
-            let opened = timeout(CONNECT, self.hub.upstream().copy_logs(partner, body)).await;
+            let opened = timeout(CONNECT_TIMEOUT, self.hub.upstream().copy_logs(partner, body)).await;
             match opened {
                 Ok(Ok(answers)) => {
-                    if matches!(self.serve(partner, requests, answers).await, Ended::Moved) {
+                    if matches!(self.serve(partner, requests, answers).await, StreamEnd::Moved) {
                         continue;
                     }
                 }
@@ -194,21 +192,22 @@ impl Task {
                     self.refused.insert(partner, Instant::now());
                     continue;
                 }
-                Ok(Err(status)) => tracing::debug!(partner, %status, "no stream for second copies"),
-                Err(_) => tracing::debug!(partner, "no stream for second copies in time"),
+                Ok(Err(status)) => tracing::debug!(partner, %status, "cannot open the log replication stream"),
+                Err(_) => tracing::debug!(partner, "timed out opening the log replication stream"),
             }
             let since = *self.broken_since.get_or_insert_with(Instant::now);
             self.take_touched();
             self.release_late();
-            if since.elapsed() > PATIENCE {
+            if since.elapsed() > CONFIRM_TIMEOUT {
                 self.release_all();
             }
-            sleep(RETRY).await;
+            sleep(RECONNECT_DELAY).await;
         }
     }
 
     fn partner(&self) -> Option<NodeId> {
-        let skips = |node| self.refused.contains_key(&node) || self.hub.upstream().silent_for(node) > GONE;
+        let skips =
+            |node| self.refused.contains_key(&node) || self.hub.upstream().silent_for(node) > MEMBER_SILENCE_TIMEOUT;
         partner(&self.hub.ledger().state(), self.hub.node(), skips)
     }
 
@@ -223,7 +222,12 @@ impl Task {
         }
     }
 
-    async fn serve(&mut self, partner: NodeId, requests: mpsc::Sender<CopyLogsRequest>, mut answers: Copied) -> Ended {
+    async fn serve(
+        &mut self,
+        partner: NodeId,
+        requests: mpsc::Sender<CopyLogsRequest>,
+        mut answers: Copied,
+    ) -> StreamEnd {
         (self.in_flight, self.unanswered, self.silent_since, self.is_full) = (0, 0, None, false);
         self.ready.clear();
         for (key, log) in &mut self.logs {
@@ -234,7 +238,7 @@ impl Task {
             log.is_ready = true;
             self.ready.push_back(*key);
         }
-        let mut look = interval(LOOK);
+        let mut look = interval(LATE_CHECK_INTERVAL);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let touched = self.touched.clone();
         loop {
@@ -242,14 +246,14 @@ impl Task {
             while self.unanswered < WINDOW && self.in_flight < WINDOW_BYTES && !self.is_full {
                 let Some(key) = self.ready.pop_front() else { break };
                 if !self.send_some(key, &requests).await {
-                    return Ended::Broken;
+                    return StreamEnd::Broken;
                 }
             }
             tokio::select! {
                 () = touched.wake.notified() => {}
                 room = requests.reserve(), if self.is_full => {
                     if room.is_err() {
-                        return Ended::Broken;
+                        return StreamEnd::Broken;
                     }
                     self.is_full = false;
                 }
@@ -258,30 +262,29 @@ impl Task {
                         self.broken_since = None;
                         self.silent_since = Some(Instant::now());
                         if !answer.refused.is_empty() {
-                            tracing::warn!(partner, why = answer.refused, "the partner takes no second copies");
+                            tracing::warn!(partner, why = answer.refused, "the partner node rejects log replicas");
                             self.refused.insert(partner, Instant::now());
-                            return Ended::Moved;
+                            return StreamEnd::Moved;
                         }
                         self.answered(&answer);
                     }
                     Some(Err(status)) => {
-                        tracing::debug!(partner, %status, "the stream for second copies broke");
-                        return Ended::Broken;
+                        tracing::debug!(partner, %status, "the log replication stream failed");
+                        return StreamEnd::Broken;
                     }
-                    None => return Ended::Broken,
+                    None => return StreamEnd::Broken,
                 },
                 _ = look.tick() => {
                     self.release_late();
                     self.tell_lag();
                     if self.partner() != Some(partner) {
-                        return Ended::Moved;
+                        return StreamEnd::Moved;
                     }
                 }
             }
         }
     }
 
-    /// Notes which logs have changed.
     fn take_touched(&mut self) {
         for file in std::mem::take(&mut *self.touched.files.lock()) {
             if let Some(follower) = file.follower() {
@@ -430,7 +433,7 @@ impl Task {
 
     /// Lets agents go whose logs are unconfirmed for too long.
     fn release_late(&mut self) {
-        let is_late = |log: &Log| log.reached.front().is_some_and(|(at, _)| at.elapsed() > PATIENCE);
+        let is_late = |log: &Log| log.reached.front().is_some_and(|(at, _)| at.elapsed() > CONFIRM_TIMEOUT);
         let late: Vec<LogKey> = self.logs.iter().filter(|(_, log)| is_late(log)).map(|(key, _)| *key).collect();
         for key in late {
             let Some(log) = self.logs.get(&key) else { continue };
@@ -441,7 +444,7 @@ impl Task {
             }
         }
         // Later logs do not wait at all for a partner that hangs.
-        let hangs = self.unanswered > 0 && self.silent_since.is_some_and(|since| since.elapsed() > PATIENCE);
+        let hangs = self.unanswered > 0 && self.silent_since.is_some_and(|since| since.elapsed() > CONFIRM_TIMEOUT);
         self.touched.in_step.store(!hangs, Ordering::Release);
     }
 }

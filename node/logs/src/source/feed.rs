@@ -30,14 +30,12 @@ pub struct Feed {
     /// Why this node cannot keep what holders send, if it cannot. Such a holder does not count as missing, because
     /// another node may be able to read the log from it.
     pub broken: Option<String>,
-    /// See [`Silent`].
     pub silent: Option<Silent>,
 }
 
 /// The gateway of a running attempt, if it does not answer this node. Other nodes may still reach it, and so the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Silent {
-    /// The gateway's node.
     pub gateway: NodeId,
     /// When it first did not answer. Nothing has come from it since.
     pub since: Instant,

@@ -17,9 +17,7 @@ pub(crate) struct LogHolders {
     pub(crate) holders: Vec<NodeId>,
     /// The last holder: the node to which the agent delivered last.
     pub(crate) last: Option<NodeId>,
-    /// The worker that runs the attempt.
     pub(crate) worker: Option<WorkerId>,
-    /// Whether the attempt has ended.
     pub(crate) ended: bool,
     /// The final figures of the log. A lost attempt has none.
     pub(crate) figures: Option<v1::LogEnd>,
@@ -60,17 +58,17 @@ pub(crate) fn live_gateway(state: &State, key: LogKey) -> Option<NodeId> {
 }
 
 /// What wakes a source: changes of the job and, once the attempt exists, of its worker.
-pub(super) struct Wakes {
+pub(super) struct SourceWatches {
     job: watch::Receiver<u64>,
     worker: Option<watch::Receiver<u64>>,
 }
 
-impl Wakes {
+impl SourceWatches {
     pub(super) fn new(hub: &Hub, key: LogKey) -> Self {
         Self { job: hub.ledger().watch_job(key.job), worker: None }
     }
 
-    /// What the state says now. Only later changes resolve [`Wakes::changed`].
+    /// What the state says now. Only later changes resolve [`SourceWatches::changed`].
     pub(super) fn look(&mut self, hub: &Hub, key: LogKey) -> LogHolders {
         self.job.borrow_and_update();
         if let Some(worker) = &mut self.worker {

@@ -103,7 +103,7 @@ async fn a_node_fetches_the_logs_that_it_should_have() {
 
 /// Lets a node look until it has missed one log of this last holder, and misses it no more.
 async fn repairs_one_log(hub: &Hub, last_holder: NodeId) {
-    let told = repair::Told::default();
+    let told = repair::SharedMissingLogs::default();
     let looking = tokio::spawn(repair::run(hub.clone(), told.clone()));
     let look = async |wanted: &[(NodeId, u64)]| {
         let wanted = wanted.iter().copied().collect();

@@ -70,7 +70,7 @@ async fn a_node_that_cannot_keep_what_a_running_attempt_prints_says_so() {
     let event = timeout(Duration::from_secs(20), reader.events.recv()).await.expect("not silent").unwrap();
     let status = event.unwrap_err();
     assert_eq!(status.code(), tonic::Code::Unavailable, "{status:?}");
-    assert!(status.message().contains("cannot keep"), "{status:?}");
+    assert!(status.message().contains("cannot cache"), "{status:?}");
 
     // Before that it is waited for.
     let mut reader = Reader::follow(&elsewhere);
@@ -261,7 +261,7 @@ async fn a_reader_is_sent_elsewhere_where_only_the_gateway_is_out_of_reach() {
         for (reader, patience) in [(&mut reader, 15_000), (&mut late, 25_000)] {
             let status = reader.events.recv().await.unwrap().unwrap_err();
             assert_eq!(status.code(), tonic::Code::Unavailable, "{status:?}");
-            assert!(status.message().contains("the log goes on at node 1"), "{status:?}");
+            assert!(status.message().contains("the log continues on node 1"), "{status:?}");
             let after = begun.elapsed().as_millis();
             assert!((patience - 500..patience + 4_000).contains(&after), "after {after} ms, frozen: {is_frozen}");
         }

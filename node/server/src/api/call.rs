@@ -1,4 +1,4 @@
-//! Who calls and until when, and how a handler reads and changes the state for this caller.
+//! A request's caller and deadline, and how a handler reads and changes the state for this caller.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,7 +18,6 @@ use crate::{audit, describe, error};
 /// What a handler knows of a request besides its message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Call {
-    /// Who makes the request, and may make it.
     pub caller: Caller,
     /// The time by which the request must be answered.
     pub by: Instant,
@@ -27,13 +26,13 @@ pub struct Call {
 }
 
 /// The time for a further step of a request that may take any time, such as a stream.
-const STEP: Duration = Duration::from_secs(10);
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Call {
     /// The same caller with a new deadline, for a further step of a stream.
     #[must_use]
     pub fn again(self) -> Self {
-        Self { by: Instant::now() + STEP, ..self }
+        Self { by: Instant::now() + STEP_TIMEOUT, ..self }
     }
 
     /// Whether the caller may see what only administrators see.

@@ -30,7 +30,7 @@ use crate::{
     doctor::Doctor,
     error,
     members::{
-        peers::{Peers, hello::Myself},
+        peers::{Peers, hello::LocalNode},
         upgrade::Finalizer,
     },
     metrics::Metrics,
@@ -42,12 +42,9 @@ use crate::{
 const ENROLMENTS: usize = 32;
 
 /// The parts of this node that the service speaks for.
-pub struct This {
-    /// Makes backups.
+pub struct NodeParts {
     pub backups: Arc<Backups>,
-    /// Finds what somebody should do.
     pub doctor: Arc<Doctor>,
-    /// What the node measures.
     pub metrics: Arc<Metrics>,
     /// The configuration, as TOML.
     pub settings: String,
@@ -55,7 +52,7 @@ pub struct This {
 
 /// Lets parties into the cluster, and shows and changes who belongs to it.
 pub struct Cluster {
-    myself: Arc<Myself>,
+    myself: Arc<LocalNode>,
     handle: Handle,
     peers: Arc<Peers>,
     authority: Arc<Authority>,
@@ -64,7 +61,7 @@ pub struct Cluster {
     healthy: Duration,
     enrolments: Semaphore,
     finalizer: Finalizer,
-    this: This,
+    this: NodeParts,
     /// Cancelled once the cluster has everything that it is founded with.
     founded: CancellationToken,
 }
@@ -72,7 +69,7 @@ pub struct Cluster {
 impl Cluster {
     /// The service of the node that `finalizer` belongs to.
     #[must_use]
-    pub fn new(finalizer: Finalizer, credentials: &Credentials, this: This, founded: CancellationToken) -> Self {
+    pub fn new(finalizer: Finalizer, credentials: &Credentials, this: NodeParts, founded: CancellationToken) -> Self {
         let enrolments = Semaphore::new(ENROLMENTS);
         let (authority, vault) = (credentials.authority.clone(), credentials.vault.clone());
         let Finalizer { myself, handle, peers, just_now: healthy, .. } = finalizer.clone();

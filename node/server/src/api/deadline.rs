@@ -6,9 +6,9 @@ use http::HeaderMap;
 use tokio::time::Instant;
 
 /// The timeout of a request without `grpc-timeout`.
-const DEFAULT: Duration = Duration::from_secs(10);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest timeout. A longer one in a request is cut to this.
-pub const LONGEST: Duration = Duration::from_secs(300);
+pub const MAX_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The time by which a request must be answered.
 #[must_use]
@@ -25,7 +25,7 @@ pub fn of_headers(headers: &HeaderMap) -> Instant {
 /// The time by which a request must be answered whose client begins to wait now, for so long.
 #[must_use]
 pub fn after(timeout: Option<Duration>) -> Instant {
-    let timeout = timeout.unwrap_or(DEFAULT).min(LONGEST);
+    let timeout = timeout.unwrap_or(DEFAULT_TIMEOUT).min(MAX_TIMEOUT);
     // tonic ends the call at the deadline, on both sides. The answer must arrive before that, even on a busy machine.
     let travel = (timeout / 10).clamp(Duration::from_millis(100), Duration::from_millis(500)).min(timeout / 2);
     Instant::now() + timeout - travel

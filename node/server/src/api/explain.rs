@@ -28,7 +28,7 @@ use super::{Call, find};
 use crate::{describe, error, leader::client::LeaderClient, provisioning::Notes};
 
 /// How long the leader may take to answer. After that, this node answers from the state alone.
-const ASK_LEADER: Duration = Duration::from_secs(2);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Answers questions about scheduling. Cheap to clone.
 #[derive(Clone)]
@@ -40,7 +40,7 @@ pub struct Explainer {
 }
 
 /// What a question is about, after the checks.
-enum Asked {
+enum CheckedRequest {
     Job(JobId),
     Spec(Box<JobSpec>),
 }
@@ -82,7 +82,7 @@ impl Explainer {
         let Call { caller, by, .. } = call;
         let view = call.view(&self.handle, false).await?;
         let asked = match (&request.job, &request.spec) {
-            (Some(job), None) => Asked::Job(match find::open_task(&view.state, Some(job), caller) {
+            (Some(job), None) => CheckedRequest::Job(match find::open_task(&view.state, Some(job), caller) {
                 // A task waits for whatever its array waits for.
                 Some((array, _)) => array,
                 None => find::job(&view.state, Some(job), caller)?,
@@ -91,16 +91,18 @@ impl Explainer {
                 let spec = checked(&request)?;
                 // `apply` would refuse such a job.
                 view.state.check_secrets(&spec).map_err(|refusal| error::refusal(&refusal))?;
-                Asked::Spec(Box::new(spec))
+                CheckedRequest::Spec(Box::new(spec))
             }
-            _ => return Err(error::invalid("job", "a job or a spec, one of both")),
+            _ => return Err(error::invalid("job", "either a job or a spec")),
         };
         let leadership = *self.handle.leadership().borrow();
         if let Leadership::Following { leader: Some(leader) } = leadership {
-            let job = if let Asked::Job(id) = &asked { Some(JobSelector { text: id.to_string() }) } else { None };
+            let job =
+                if let CheckedRequest::Job(id) = &asked { Some(JobSelector { text: id.to_string() }) } else { None };
             let request = GetSchedulingDecisionRequest { job, ..request };
             if let Ok(Some(answer)) =
-                timeout(ASK_LEADER.min(by.saturating_duration_since(Instant::now())), self.ask(leader, request)).await
+                timeout(LEADER_TIMEOUT.min(by.saturating_duration_since(Instant::now())), self.ask(leader, request))
+                    .await
             {
                 return Ok(answer);
             }
@@ -119,8 +121,8 @@ impl Explainer {
     ) -> Result<GetSchedulingDecisionResponse, Status> {
         self.check_leading()?;
         let asked = match &request.job {
-            Some(job) => Asked::Job(from_proto::id(&job.text, "job")?),
-            None => Asked::Spec(Box::new(checked(&request)?)),
+            Some(job) => CheckedRequest::Job(from_proto::id(&job.text, "job")?),
+            None => CheckedRequest::Spec(Box::new(checked(&request)?)),
         };
         let view = self.handle.read(by).await.map_err(error::read)?;
         self.explain(view, &asked).await
@@ -139,10 +141,10 @@ impl Explainer {
         if let Leadership::Following { leader: Some(leader) } = leadership
             && let Some(channel) = self.dialer.channel(leader)
         {
-            let within = ASK_LEADER.min(by.saturating_duration_since(Instant::now()));
+            let within = LEADER_TIMEOUT.min(by.saturating_duration_since(Instant::now()));
             match timeout(within, PeerServiceClient::new(channel).queue_status(request)).await {
                 Ok(Ok(answer)) => return Ok(answer.into_inner()),
-                Ok(Err(status)) => tracing::debug!(leader, %status, "the leader says nothing of the queue"),
+                Ok(Err(status)) => tracing::debug!(leader, %status, "the leader returned no queue status"),
                 Err(_) => tracing::debug!(leader, "the leader does not answer"),
             }
         }
@@ -177,7 +179,7 @@ impl Explainer {
     fn check_leading(&self) -> Result<(), Status> {
         match *self.handle.leadership().borrow() {
             Leadership::Leading { .. } => Ok(()),
-            _ => Err(error::unavailable("this node does not lead")),
+            _ => Err(error::unavailable("this node is not the leader")),
         }
     }
 
@@ -190,16 +192,16 @@ impl Explainer {
         let limit = hodei_proto::MAX_MESSAGE;
         let answer = PeerServiceClient::new(channel).max_decoding_message_size(limit).explain(request).await;
         answer
-            .inspect_err(|status| tracing::debug!(leader, %status, "the leader explains nothing"))
+            .inspect_err(|status| tracing::debug!(leader, %status, "the leader returned no explanation"))
             .ok()
             .map(tonic::Response::into_inner)
     }
 
-    async fn explain(&self, view: View, asked: &Asked) -> Result<GetSchedulingDecisionResponse, Status> {
+    async fn explain(&self, view: View, asked: &CheckedRequest) -> Result<GetSchedulingDecisionResponse, Status> {
         let (memory, now) = self.heard(&view).await;
         let (subject, id) = match asked {
-            Asked::Job(id) => (Subject::Job(*id), Some(*id)),
-            Asked::Spec(spec) => (Subject::Spec(spec), None),
+            CheckedRequest::Job(id) => (Subject::Job(*id), Some(*id)),
+            CheckedRequest::Spec(spec) => (Subject::Spec(spec), None),
         };
         let found = explain(&view.state, memory.as_ref(), now, subject);
         let unknown = || error::not_found(error::code::UNKNOWN_JOB, "the job was removed");

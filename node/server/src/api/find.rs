@@ -57,10 +57,10 @@ pub fn worker<'a>(state: &'a State, text: &str) -> Result<&'a Worker, Status> {
         SelectWorkerError::Malformed => error::invalid("worker", EXPECTED_WORKER),
         SelectWorkerError::Ambiguous(candidates) => {
             let candidates = candidates.iter().map(ToString::to_string).collect();
-            error::ambiguous(format!("{text:?} fits several workers"), candidates)
+            error::ambiguous(format!("{text:?} matches several workers"), candidates)
         }
     })?;
-    state.worker(found).ok_or_else(|| error::internal("a worker was found and is not there"))
+    state.worker(found).ok_or_else(|| error::internal("the matched worker is missing from the state"))
 }
 
 /// The user or administrator that a text names: an id or its last digits, with or without the role in front.
@@ -80,7 +80,7 @@ pub fn user(state: &State, text: &str) -> Result<UserId, Status> {
         [only] => Ok(only),
         [] => Err(error::invalid("name", EXPECTED_USER)),
         _ => Err(error::ambiguous(
-            format!("{text:?} fits several users"),
+            format!("{text:?} matches several users"),
             fitting.iter().map(ToString::to_string).collect(),
         )),
     }

@@ -40,11 +40,9 @@ use super::{
 };
 use crate::{api::Rights, describe, error};
 
-/// Submits and shows jobs.
 #[derive(Clone)]
 pub struct Jobs {
     handle: Handle,
-    /// Owns the tasks that write to streams.
     background: Background,
 }
 
@@ -209,7 +207,7 @@ impl Jobs {
                 let (id, state) = (job.to_string(), to_proto::state(state).into());
                 Ok(CancelJobResponse { id, state, position: Some(position) })
             }
-            (other, _) => Err(error::internal(format!("a request to cancel came to {other:?}"))),
+            (other, _) => Err(error::internal(format!("unexpected outcome of a cancellation: {other:?}"))),
         }
     }
 
@@ -233,7 +231,7 @@ impl Jobs {
                 let (id, retry_of) = (job.to_string(), of.to_string());
                 Ok(RetryJobResponse { id, retry_of, existing, position: Some(position), memory_mb })
             }
-            (other, _) => Err(error::internal(format!("a retry came to {other:?}"))),
+            (other, _) => Err(error::internal(format!("unexpected outcome of a retry: {other:?}"))),
         }
     }
 

@@ -12,14 +12,12 @@ use tonic::Status;
 use super::Call;
 use crate::{describe, error, size};
 
-/// Manages API keys.
 #[derive(Clone)]
 pub struct Keys {
     handle: Handle,
 }
 
 impl Keys {
-    /// `handle` reads and changes the state.
     #[must_use]
     pub fn new(handle: Handle) -> Self {
         Self { handle }
@@ -38,7 +36,7 @@ impl Keys {
             (Outcome::KeyCreated { expires_at }, position) => {
                 Ok(CreateKeyResponse { id, expires_at_ms: to_proto::ms(expires_at), position: Some(position) })
             }
-            (other, _) => Err(error::internal(format!("the creation of a key came to {other:?}"))),
+            (other, _) => Err(error::internal(format!("unexpected outcome of creating a key: {other:?}"))),
         }
     }
 
@@ -50,7 +48,7 @@ impl Keys {
     pub async fn list_keys(&self, call: Call, request: ListKeysRequest) -> Result<ListKeysResponse, Status> {
         let after: Option<KeyId> = match request.page_token.as_str() {
             "" => None,
-            token => Some(token.parse().map_err(|_| error::invalid("page_token", "one from an answer"))?),
+            token => Some(token.parse().map_err(|_| error::invalid("page_token", "a token from a previous response"))?),
         };
         let View { state, position } = call.view(&self.handle, false).await?;
         let shown = state.api_keys().filter(|key| call.is_admin() || key.owner == call.caller);

@@ -1,4 +1,4 @@
-//! `LimitService`: how many jobs of a group run at once.
+//! `LimitService`: concurrency limits.
 
 use async_recursion::async_recursion as boxed;
 use hodei_objects::convert::limits;
@@ -16,14 +16,12 @@ use tonic::Status;
 use super::{Call, find};
 use crate::{describe, error};
 
-/// Manages limits.
 #[derive(Clone)]
 pub struct Limits {
     handle: Handle,
 }
 
 impl Limits {
-    /// `handle` reads and changes the state.
     #[must_use]
     pub fn new(handle: Handle) -> Self {
         Self { handle }

@@ -8,7 +8,7 @@ use hodei_logs::{
     filter::Filter,
     frame::LogKey,
     hub::Hub,
-    merge::{self, Selection, Wanted},
+    merge::{self, NamedJob, Selection},
     output::Output,
     source::Feed,
     subscribe, unreached,
@@ -34,9 +34,8 @@ const MOST_LOOKED_AT: usize = 10_000;
 /// The most output on a page, in bytes, unless its only entry has more.
 const PAGE: usize = 1 << 20;
 /// How long a node that has output may refuse to answer before a client is told. It may only have broken a connection.
-const BACK: Duration = Duration::from_millis(500);
+const HOLDER_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
-/// Streams the output of jobs.
 #[derive(Clone)]
 pub struct Logs {
     handle: Handle,
@@ -63,7 +62,7 @@ impl Logs {
         if request.follow {
             // A client that follows a log will ask another node after an error. If there is no majority here, it gains
             // nothing by waiting longer than an election takes.
-            call.by = call.by.min(Instant::now() + subscribe::ALONE);
+            call.by = call.by.min(Instant::now() + subscribe::NO_QUORUM_TIMEOUT);
         }
         Ok(subscribe::serve(&self.hub, self.find(call, &request).await?, &request, Filter::default()))
     }
@@ -133,7 +132,7 @@ impl Logs {
             if feed.wait_for(is_unreached).await.is_err() {
                 return error::unavailable("the node is stopping");
             }
-            sleep(BACK).await;
+            sleep(HOLDER_GRACE_PERIOD).await;
             let feed = feed.borrow().clone();
             if is_unreached(&feed) {
                 let nodes: Vec<String> = feed.missing.iter().map(ToString::to_string).collect();
@@ -180,9 +179,9 @@ impl Logs {
 }
 
 /// A job with the name of its lines.
-fn wanted(state: &State, job: JobId) -> Wanted {
+fn wanted(state: &State, job: JobId) -> NamedJob {
     let name = state.spec(job).and_then(|spec| spec.name).unwrap_or_else(|| job.to_string());
-    Wanted { job, name }
+    NamedJob { job, name }
 }
 
 /// Finds the newest jobs with a label, oldest first.

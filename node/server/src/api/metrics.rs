@@ -31,11 +31,11 @@ use crate::{
 };
 
 /// How long another node may take to answer.
-const WITHIN: Duration = Duration::from_secs(2);
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time between two messages of a stream.
-const INTERVAL_MS: u64 = 10_000;
+const DEFAULT_INTERVAL_MS: u64 = 10_000;
 /// The shortest such time.
-const SHORTEST_MS: u64 = 1_000;
+const MIN_INTERVAL_MS: u64 = 1_000;
 
 /// Answers questions about the metrics of all nodes.
 #[derive(Clone)]
@@ -75,8 +75,8 @@ impl Metrics {
         request: StreamMetricsRequest,
     ) -> Result<Answers<StreamMetricsResponse>, Status> {
         find(&request)?;
-        let every = if request.interval_ms == 0 { INTERVAL_MS } else { request.interval_ms };
-        if every < SHORTEST_MS {
+        let every = if request.interval_ms == 0 { DEFAULT_INTERVAL_MS } else { request.interval_ms };
+        if every < MIN_INTERVAL_MS {
             return Err(error::invalid("interval", "at least one second"));
         }
         let (answers, receiver) = mpsc::channel(1);
@@ -107,7 +107,7 @@ impl Metrics {
             let request = request.clone();
             async move { Ok(peer.current_metrics(request).await?.into_inner()) }
         };
-        let (answers, silent_nodes) = self.ask_others(Instant::now() + WITHIN, ask).await;
+        let (answers, silent_nodes) = self.ask_others(Instant::now() + PEER_TIMEOUT, ask).await;
         let mut values = self.own.values(&find(request)?).await;
         values.extend(answers.into_iter().flat_map(|answer| answer.values));
         Ok(StreamMetricsResponse { at_ms: unix_ms(), values, silent_nodes })
@@ -158,7 +158,7 @@ impl Metrics {
             let request = request.clone();
             async move { Ok(peer.metric_parts(request).await?.into_inner()) }
         };
-        let (answers, silent) = self.ask_others(by.min(Instant::now() + WITHIN), ask).await;
+        let (answers, silent) = self.ask_others(by.min(Instant::now() + PEER_TIMEOUT), ask).await;
         let mut parts = self.own.parts(query);
         parts.extend(answers.into_iter().flat_map(|answer: MetricPartsResponse| answer.parts));
         (parts, silent)
@@ -183,7 +183,7 @@ impl Metrics {
                     None => Err(error::unavailable("the address is not known")),
                 };
                 answer.map_err(|status| {
-                    tracing::debug!(node, %status, "a node does not tell its metrics");
+                    tracing::debug!(node, %status, "cannot get the metrics of a node");
                     node
                 })
             }

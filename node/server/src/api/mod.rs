@@ -39,35 +39,20 @@ pub use self::call::{Call, Rights};
 /// The messages that answer a request, one after the other. An error is the last of them.
 pub type Answers<T> = mpsc::Receiver<Result<T, Status>>;
 
-/// The services of a node.
 pub struct Services {
-    /// Who belongs to the cluster.
     pub cluster: Arc<cluster::Cluster>,
-    /// Jobs and events.
     pub jobs: jobs::Jobs,
-    /// API keys.
     pub keys: keys::Keys,
-    /// Limits.
     pub limits: limits::Limits,
-    /// The output of jobs.
     pub logs: logs::Logs,
-    /// Pipelines and held jobs.
     pub pipelines: pipelines::Pipelines,
-    /// The metrics of all nodes.
     pub metrics: metrics::Metrics,
-    /// Calls of other nodes.
     pub peer: peer::Peer,
-    /// Providers and pools.
     pub providers: providers::Providers,
-    /// Schedules.
     pub schedules: schedules::Schedules,
-    /// The queue, and how workers are chosen.
     pub scheduler: scheduler::Scheduler,
-    /// Secrets that jobs are given.
     pub secrets: secrets::Secrets,
-    /// Commands inside running jobs.
     pub terminals: terminals::Terminals,
-    /// Templates.
     pub templates: templates::Templates,
     /// Calls of agents, and the workers themselves.
     pub workers: workers::Workers,

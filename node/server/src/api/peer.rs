@@ -25,19 +25,19 @@ use crate::{
     leader::client::LeaderClient,
     members::peers::{
         Peers,
-        hello::{self, Inbox, Myself},
+        hello::{self, Inbox, LocalNode},
     },
     metrics::{Metrics, query::Query, unix_ms},
     provisioning::Inspector,
 };
 
-const OTHER_FOUNDING: &str = "two clusters were founded from the same bootstrap files, and these nodes belong to different \
+const OTHER_FOUNDING: &str = "two clusters were created from the same bootstrap files, and these nodes belong to different \
     ones. Keep the cluster with the data that you need, and let the other nodes join it with empty data directories";
 
 /// Answers other nodes.
 #[derive(Clone)]
 pub struct Peer {
-    myself: Arc<Myself>,
+    myself: Arc<LocalNode>,
     handle: Handle,
     peers: Arc<Peers>,
     inbox: Inbox,
@@ -49,15 +49,11 @@ pub struct Peer {
 /// What [`Peer`] needs for the calls that are about jobs.
 #[derive(Clone)]
 pub struct JobParts {
-    /// Has the logs on this node.
     pub hub: Hub,
     /// Takes heartbeats if this node leads.
     pub leader: LeaderClient,
-    /// Answers questions about scheduling.
     pub explainer: Explainer,
-    /// Runs commands inside jobs.
     pub terminals: Terminals,
-    /// Owns the tasks of streams.
     pub background: Background,
 }
 
@@ -65,7 +61,7 @@ impl Peer {
     /// `inbox` takes each `Hello` that should change the state.
     #[must_use]
     pub fn new(
-        myself: Arc<Myself>,
+        myself: Arc<LocalNode>,
         handle: Handle,
         peers: Arc<Peers>,
         inbox: Inbox,
@@ -193,7 +189,7 @@ impl Peer {
             return Err(error::refused(tonic::Code::FailedPrecondition, error::code::OTHER_FOUNDING, OTHER_FOUNDING));
         }
         if caller != Caller::Node(hello.node_id) {
-            return Err(error::not_allowed(format!("{caller} speaks for node {}", hello.node_id)));
+            return Err(error::not_allowed(format!("{caller} claims to be node {}", hello.node_id)));
         }
         let (node, view) = (hello.node_id, self.handle.view());
         // Another process with this node's identity asks who is here: that says nothing about where this node is.

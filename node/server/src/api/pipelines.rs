@@ -32,14 +32,12 @@ const MAX_GRAPH: u32 = 1_000;
 const DEFAULT_LIMIT: usize = 100;
 const MAX_LIMIT: u32 = 1_000;
 
-/// Manages pipelines and held jobs.
 #[derive(Clone)]
 pub struct Pipelines {
     handle: Handle,
 }
 
 impl Pipelines {
-    /// `handle` reads and changes the state.
     #[must_use]
     pub fn new(handle: Handle) -> Self {
         Self { handle }
@@ -60,7 +58,7 @@ impl Pipelines {
             (Outcome::PipelineCreated { pipeline, existing }, position) => {
                 Ok(CreatePipelineResponse { id: pipeline.to_string(), existing, position: Some(position) })
             }
-            (other, _) => Err(error::internal(format!("the creation of a pipeline came to {other:?}"))),
+            (other, _) => Err(error::internal(format!("unexpected outcome of creating a pipeline: {other:?}"))),
         }
     }
 
@@ -196,7 +194,7 @@ impl Pipelines {
             (Outcome::Submitted { job, .. }, position) => {
                 Ok(StartJobResponse { id: job.to_string(), position: Some(position) })
             }
-            (other, _) => Err(error::internal(format!("a start came to {other:?}"))),
+            (other, _) => Err(error::internal(format!("unexpected outcome of starting a job: {other:?}"))),
         }
     }
 }
@@ -253,7 +251,7 @@ fn before(token: &str) -> Result<Option<(u64, u32)>, Status> {
         return Ok(None);
     }
     let position = token.split_once('.').and_then(|(index, offset)| Some((index.parse().ok()?, offset.parse().ok()?)));
-    position.map(Some).ok_or_else(|| error::invalid("page_token", "one from an answer"))
+    position.map(Some).ok_or_else(|| error::invalid("page_token", "a token from a previous response"))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! `ProviderManagementService`: providers, pools, and the workers that the cluster makes.
+//! `ProviderManagementService`: providers, pools, and the workers that the cluster provisions.
 
 use async_recursion::async_recursion as boxed;
 use hodei_objects::{convert::providers, pool};
@@ -20,7 +20,6 @@ use crate::{
     provisioning::Inspector,
 };
 
-/// Manages providers and pools.
 #[derive(Clone)]
 pub struct Providers {
     handle: Handle,

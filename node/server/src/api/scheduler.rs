@@ -77,7 +77,7 @@ impl Scheduler {
     ) -> Result<GetAvailableWorkersResponse, Status> {
         let after: Option<WorkerId> = match request.page_token.as_str() {
             "" => None,
-            token => Some(token.parse().map_err(|_| error::invalid("page_token", "one from an answer"))?),
+            token => Some(token.parse().map_err(|_| error::invalid("page_token", "a token from a previous response"))?),
         };
         let View { state, position } = call.view(&self.handle, request.stale).await?;
         let mut next_page_token = String::new();

@@ -1,4 +1,4 @@
-//! `ScheduleService`: jobs and pipelines that start again and again. [`Schedules::start`] starts a run, for a person or for
+//! `ScheduleService`: recurring jobs and pipelines. [`Schedules::start`] starts a run, for a person or for
 //! the leader's loop.
 
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -32,14 +32,12 @@ use crate::{
 /// The most times that a test shows.
 const MOST_TIMES: u32 = 100;
 
-/// Manages schedules, and starts their runs.
 #[derive(Clone)]
 pub struct Schedules {
     handle: Handle,
     pipelines: Pipelines,
 }
 
-/// What the clock of this node says.
 fn now() -> WallTime {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     WallTime(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
@@ -75,7 +73,7 @@ impl Schedules {
         let View { state, .. } = call.view(&self.handle, false).await?;
         check(&state, Source::new(&self.handle, &state, call.caller, work.clone()).await?).await?;
         let (now, mut more) = self.wall_clock(&state, PutSchedule::NOW).await;
-        let next = Some(times.after(now).ok_or_else(|| error::invalid("cron", "a time that comes"))?);
+        let next = Some(times.after(now).ok_or_else(|| error::invalid("cron", "a time that will occur"))?);
         if expect_success_within_ms > 0 {
             more = more.with(PutSchedule::EXPECT_SUCCESS_WITHIN, &expect_success_within_ms);
         }

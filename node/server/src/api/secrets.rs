@@ -35,7 +35,6 @@ pub struct Secrets {
 }
 
 impl Secrets {
-    /// `vault` seals the values.
     #[must_use]
     pub fn new(handle: Handle, vault: Arc<Vault>) -> Self {
         Self { handle, vault }
@@ -54,7 +53,7 @@ impl Secrets {
         let put = PutSecret { secret, name: request.name, key: self.vault.key_id(), sealed };
         match call.commit(&self.handle, Command::PutSecret(Box::new(put))).await? {
             (Outcome::SecretPut { version }, position) => Ok(PutSecretResponse { version, position: Some(position) }),
-            (outcome, _) => Err(error::internal(format_args!("a secret's put came to {outcome:?}"))),
+            (outcome, _) => Err(error::internal(format_args!("unexpected outcome of storing a secret: {outcome:?}"))),
         }
     }
 
@@ -109,7 +108,9 @@ impl Secrets {
         }
         let after = match request.page_token.as_str() {
             "" => None,
-            token => Some(UseAt::parse(token).ok_or_else(|| error::invalid("page_token", "one from an answer"))?),
+            token => Some(
+                UseAt::parse(token).ok_or_else(|| error::invalid("page_token", "a token from a previous response"))?,
+            ),
         };
         let view = call.view(&self.handle, false).await?;
         let uses =

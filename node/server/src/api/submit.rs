@@ -45,7 +45,7 @@ pub async fn submit(handle: &Handle, call: Call, submission: Submission) -> Resu
             Err(error::key_mismatch(&key.unwrap_or_default(), job))
         }
         Outcome::Refused(refusal) => Err(error::refusal(&refusal)),
-        other => Err(error::internal(format!("a submission came to {other:?}"))),
+        other => Err(error::internal(format!("unexpected outcome of a submission: {other:?}"))),
     }
 }
 
@@ -61,7 +61,7 @@ fn check_id(state: &hodei_state::State, submission: &Submission) -> Result<(), S
 /// The error of an array that lacks entries. If they were refused, it can never start and is cancelled.
 async fn incomplete(handle: &Handle, call: Call, job: JobId, status: Status) -> Status {
     if !error::is_lasting(&status) {
-        return error::outcome_unknown(format!("not all entries are there: {}", status.message()));
+        return error::outcome_unknown(format!("some entries are missing: {}", status.message()));
     }
     let cancel = Command::CancelJob { job, reason: "its entries were refused".to_owned() };
     if let Err(error) = call.commit(handle, cancel).await {

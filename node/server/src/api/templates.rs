@@ -27,14 +27,12 @@ use crate::{
     describe, error,
 };
 
-/// Manages templates.
 #[derive(Clone)]
 pub struct Templates {
     handle: Handle,
 }
 
 impl Templates {
-    /// `handle` reads and changes the state.
     #[must_use]
     pub fn new(handle: Handle) -> Self {
         Self { handle }
@@ -62,7 +60,7 @@ impl Templates {
                 let warnings = changes.into_iter().chain(own).collect::<BTreeSet<_>>().into_iter().collect();
                 Ok(PutTemplateResponse { version, existing, position: Some(position), warnings })
             }
-            (other, _) => Err(error::internal(format!("a template came to {other:?}"))),
+            (other, _) => Err(error::internal(format!("unexpected outcome of storing a template: {other:?}"))),
         }
     }
 

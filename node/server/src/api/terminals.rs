@@ -30,23 +30,18 @@ use crate::{
     members::Members,
 };
 
-/// How long the first message may take.
-const FIRST: Duration = Duration::from_secs(10);
+const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client waits for the start of its job. Then it asks again.
-const START: Duration = Duration::from_secs(30);
+const JOB_START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The most arguments, and the most bytes in them.
 const LARGEST: (usize, usize) = (1_000, 100_000);
 
-/// Runs commands inside jobs.
 #[derive(Clone)]
 pub struct Terminals {
-    /// The replicated state.
     pub handle: Handle,
     /// The agents of this node.
     pub gateway: Gateway,
-    /// The other nodes.
     pub members: Arc<dyn Members>,
-    /// Owns the tasks of streams.
     pub background: Background,
 }
 
@@ -98,7 +93,7 @@ impl Terminals {
         let live = state.attempt(id, job.attempt).filter(|attempt| attempt.end.is_none());
         let Some(attempt) = live.filter(|attempt| attempt.started_at.is_some()) else {
             let hint = if state.array(id).is_some() { "; name one of its tasks" } else { "" };
-            return Err(error::failed_precondition(format!("job {id} does not run now{hint}")));
+            return Err(error::failed_precondition(format!("job {id} is not running{hint}")));
         };
         let worker = state.worker(attempt.worker).ok_or_else(|| error::internal("an attempt without a worker"))?;
         if !worker.labels.contains_key("hodei.agent") {
@@ -133,7 +128,7 @@ impl Terminals {
             }
         };
         let waits = || error::unavailable(format!("job {id} has not started yet"));
-        timeout(START, starting).await.unwrap_or_else(|_| Err(waits()))
+        timeout(JOB_START_TIMEOUT, starting).await.unwrap_or_else(|_| Err(waits()))
     }
 
     /// The same for another node, which has checked everything.
@@ -209,7 +204,7 @@ async fn feed(stop: CancellationToken, mut inputs: Inputs, to: mpsc::Sender<Term
 
 /// The first message, and the others.
 async fn first(mut inputs: Inputs) -> Result<(OpenTerminal, Inputs), Status> {
-    match timeout(FIRST, inputs.next()).await {
+    match timeout(FIRST_MESSAGE_TIMEOUT, inputs.next()).await {
         Ok(Some(Ok(TerminalInput { kind: Some(Kind::Open(open)) }))) => Ok((open, inputs)),
         Ok(Some(Err(status))) => Err(status),
         _ => Err(error::invalid("open", "the first message")),

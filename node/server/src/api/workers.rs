@@ -20,12 +20,10 @@ use crate::{error, gateway::session::Gateway};
 /// Serves agents, and drains and removes workers.
 #[derive(Clone)]
 pub struct Workers {
-    /// Serves the streams.
     pub gateway: Gateway,
 }
 
 impl Workers {
-    /// `gateway` serves the agents' streams.
     #[must_use]
     pub fn new(gateway: Gateway) -> Self {
         Self { gateway }
@@ -122,6 +120,6 @@ impl Workers {
 fn worker(caller: Caller) -> Result<WorkerId, Status> {
     match caller {
         Caller::Agent(worker) => Ok(worker),
-        caller => Err(error::not_allowed(format!("{caller} is no agent"))),
+        caller => Err(error::not_allowed(format!("{caller} is not an agent"))),
     }
 }

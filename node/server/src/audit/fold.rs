@@ -4,7 +4,7 @@
 
 use std::collections::HashMap;
 
-use super::line::{By, Did, Line};
+use super::line::{Actor, Endpoint, Line};
 
 /// How many lines each caller gets in a minute before they are folded.
 pub const FULL: u32 = 10;
@@ -13,7 +13,7 @@ const CALLERS: usize = 10_000;
 
 /// The lines of one minute that may be very many.
 #[derive(Debug, Default)]
-pub struct Fold(HashMap<(By, Did, String), Seen>);
+pub struct Fold(HashMap<(Actor, Endpoint, String), Seen>);
 
 #[derive(Debug, Default)]
 struct Seen {
@@ -29,7 +29,7 @@ impl Fold {
         }
         let mut key = (line.by, line.did, line.result.clone());
         if self.0.len() >= CALLERS && !self.0.contains_key(&key) {
-            line.by = By::default();
+            line.by = Actor::default();
             key.0 = line.by;
         }
         let seen = self.0.entry(key).or_default();
@@ -61,12 +61,12 @@ mod tests {
 
     use super::*;
 
-    const SUBMIT: Did = Did::Rpc("/hodei.v1.JobExecutionService/QueueJob");
+    const SUBMIT: Endpoint = Endpoint::Rpc("/hodei.v1.JobExecutionService/QueueJob");
 
     fn line(last: u8, many: bool) -> Line {
         let from = Some(IpAddr::V4(Ipv4Addr::new(10, 0, 0, last)));
         let on = Some("x".to_owned());
-        Line { on, submitted: 1, many, ..Line::new(By { from, ..By::default() }, SUBMIT) }
+        Line { on, submitted: 1, many, ..Line::new(Actor { from, ..Actor::default() }, SUBMIT) }
     }
 
     #[test]
@@ -94,7 +94,7 @@ mod tests {
         for caller in 0..CALLERS + 100 {
             let [.., a, b, c] = u32::try_from(caller).unwrap().to_be_bytes();
             let from = Some(IpAddr::V4(Ipv4Addr::new(10, a, b, c)));
-            fold.take(Line { many: true, ..Line::new(By { from, ..By::default() }, SUBMIT) });
+            fold.take(Line { many: true, ..Line::new(Actor { from, ..Actor::default() }, SUBMIT) });
         }
         assert_eq!(fold.0.len(), CALLERS + 1);
         assert_eq!(fold.end().iter().map(|line| line.requests).sum::<u64>(), 90);

@@ -13,25 +13,24 @@ use crate::operations;
 
 /// Who made a request, as far as that is known.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct By {
+pub struct Actor {
     /// From the certificate, or the owner of the API key.
     pub who: Option<Caller>,
     /// The API key, if the request showed one.
     pub key: Option<KeyId>,
-    /// The client's address.
     pub from: Option<IpAddr>,
 }
 
 /// What a request asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Did {
+pub enum Endpoint {
     /// The RPC with this path.
     Rpc(&'static str),
     /// This method of this path of the HTTP API.
     Route(&'static str, &'static str),
 }
 
-impl Did {
+impl Endpoint {
     /// What a request asks for, and whether the audit log follows it. `None` if there is no such operation.
     #[must_use]
     pub fn of<T>(request: &http::Request<T>) -> Option<(Self, bool)> {
@@ -57,10 +56,8 @@ impl Did {
 pub struct Line {
     /// When the request came, in milliseconds since 1970.
     pub at: i64,
-    /// Who made it.
-    pub by: By,
-    /// What it asked for.
-    pub did: Did,
+    pub by: Actor,
+    pub did: Endpoint,
     /// Which of the things that it can ask for.
     pub action: Option<&'static str>,
     /// The object that it was about.
@@ -78,7 +75,7 @@ pub struct Line {
 impl Line {
     /// A request that has just come, and that nobody has answered yet.
     #[must_use]
-    pub fn new(by: By, did: Did) -> Self {
+    pub fn new(by: Actor, did: Endpoint) -> Self {
         let at = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         let at = i64::try_from(at).unwrap_or(i64::MAX);
         Self {
@@ -94,12 +91,11 @@ impl Line {
         }
     }
 
-    /// The line as JSON, with its date.
     #[must_use]
     pub fn write(&self, node: NodeId) -> (String, String) {
         let at = json::time(self.at).unwrap_or_default();
         let date = at.get(..10).unwrap_or("1970-01-01").to_owned();
-        let written = Written {
+        let written = JsonLine {
             at,
             node,
             who: self.by.who.map(|who| who.to_string()),
@@ -112,12 +108,12 @@ impl Line {
             requests: Some(self.requests).filter(|requests| *requests > 1),
             result: &self.result,
         };
-        (date, serde_json::to_string(&written).expect("texts and numbers can be written"))
+        (date, serde_json::to_string(&written).expect("strings and numbers serialize"))
     }
 }
 
 #[derive(Serialize)]
-struct Written<'a> {
+struct JsonLine<'a> {
     at: String,
     node: NodeId,
     #[serde(skip_serializing_if = "Option::is_none")]

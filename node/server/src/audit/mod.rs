@@ -34,7 +34,7 @@ use tokio::sync::mpsc;
 use tonic::{Status, body::Body};
 
 pub use self::{
-    line::{By, Did, Line},
+    line::{Actor, Endpoint, Line},
     writer::Writer,
 };
 use crate::operations::EndsByItself;
@@ -58,7 +58,6 @@ pub struct Log {
 }
 
 impl Log {
-    /// A log, and the lines that it takes.
     #[must_use]
     pub fn new() -> (Self, Lines) {
         let (lines, taken) = mpsc::channel(WAITING);
@@ -67,8 +66,8 @@ impl Log {
     }
 
     /// Notes that a request has reached no handler, if that is because of who made it.
-    pub fn refuse<T>(&self, by: By, request: &http::Request<T>, answer: &http::Response<Body>) {
-        if let (Some((did, _)), Some(why)) = (Did::of(request), failure(answer))
+    pub fn refuse<T>(&self, by: Actor, request: &http::Request<T>, answer: &http::Response<Body>) {
+        if let (Some((did, _)), Some(why)) = (Endpoint::of(request), failure(answer))
             && REFUSALS.contains(&why.as_str())
         {
             self.put(Line { result: why, many: true, ..Line::new(by, did) });
@@ -81,8 +80,8 @@ impl Log {
     /// Never.
     pub async fn follow(
         &self,
-        by: By,
-        did: Did,
+        by: Actor,
+        did: Endpoint,
         answering: impl Future<Output = Result<http::Response<Body>, Infallible>>,
     ) -> Result<http::Response<Body>, Infallible> {
         let entry = Arc::new(Entry { log: self.clone(), line: Mutex::new(Some(Line::new(by, did))) });
@@ -91,7 +90,7 @@ impl Log {
         if response.extensions().get::<EndsByItself>().is_none() {
             return Ok(response);
         }
-        Ok(response.map(|inner| Body::new(Followed { inner, entry })))
+        Ok(response.map(|inner| Body::new(AuditedBody { inner, entry })))
     }
 
     fn put(&self, line: Line) {
@@ -169,12 +168,12 @@ pub fn made(outcome: &Outcome) {
 }
 
 /// The answers to a stream of submissions. They are made while they are read, so that they need the request's entry.
-struct Followed {
+struct AuditedBody {
     inner: Body,
     entry: Arc<Entry>,
 }
 
-impl HttpBody for Followed {
+impl HttpBody for AuditedBody {
     type Data = bytes::Bytes;
     type Error = Status;
 

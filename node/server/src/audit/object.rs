@@ -1,4 +1,4 @@
-//! Says what a command is about, in the words of whoever asked for it.
+//! Names the object and the action of a command for the audit log.
 
 use hodei_state::{State, command::Command, provider::ProviderState};
 

@@ -5,15 +5,15 @@ use hodei_state::ids::{Caller, JobId, UserId};
 
 use super::*;
 
-const SECRET: Did = Did::Rpc("/hodei.v1.SecretService/PutSecret");
-const SUBMIT: Did = Did::Rpc("/hodei.v1.JobExecutionService/QueueJobs");
+const SECRET: Endpoint = Endpoint::Rpc("/hodei.v1.SecretService/PutSecret");
+const SUBMIT: Endpoint = Endpoint::Rpc("/hodei.v1.JobExecutionService/QueueJobs");
 
 fn submitted(job: u128) -> Outcome {
     Outcome::Submitted { job: JobId(job), existing: false }
 }
 
-fn admin() -> By {
-    By { who: Some(Caller::Admin(UserId(7))), ..By::default() }
+fn admin() -> Actor {
+    Actor { who: Some(Caller::Admin(UserId(7))), ..Actor::default() }
 }
 
 /// The line of a request whose handler does this.

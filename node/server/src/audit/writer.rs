@@ -18,25 +18,20 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{Lines, fold::Fold, line::Line};
-use crate::config::Keep;
+use crate::config::AuditRetention;
 
 /// The most lines that are written at once.
 const AT_ONCE: usize = 1_024;
 /// How long lines may wait for others. The queue holds far more than come in this time.
-const GATHER: Duration = Duration::from_millis(50);
+const BATCH_DELAY: Duration = Duration::from_millis(50);
 /// How long equal lines are folded into one.
-const MINUTE: Duration = Duration::from_secs(60);
+const FOLD_WINDOW: Duration = Duration::from_secs(60);
 /// How long the requests under way may still bring lines once the node stops.
-const LAST_LINES: Duration = Duration::from_millis(2_500);
-/// Writes the audit log of a node.
+const STOP_GRACE_PERIOD: Duration = Duration::from_millis(2_500);
 pub struct Writer {
-    /// Where the files are.
     pub directory: PathBuf,
-    /// This node.
     pub node: NodeId,
-    /// How long the files are kept.
-    pub keep: Keep,
-    /// What is to be written.
+    pub keep: AuditRetention,
     pub lines: Lines,
 }
 
@@ -45,10 +40,10 @@ impl Writer {
     pub async fn run(mut self, stop: CancellationToken) {
         let over = async {
             stop.cancelled().await;
-            sleep(LAST_LINES).await;
+            sleep(STOP_GRACE_PERIOD).await;
         };
         let mut over = std::pin::pin!(over);
-        let (mut fold, mut minute) = (Fold::default(), Instant::now() + MINUTE);
+        let (mut fold, mut minute) = (Fold::default(), Instant::now() + FOLD_WINDOW);
         let (mut last_date, mut works) = (String::new(), true);
         loop {
             let mut taken = Vec::new();
@@ -60,7 +55,7 @@ impl Writer {
             let mut lines: Vec<_> = taken.into_iter().filter_map(|line| fold.take(line)).collect();
             if ends || Instant::now() >= minute {
                 lines.extend(fold.end());
-                minute = Instant::now() + MINUTE;
+                minute = Instant::now() + FOLD_WINDOW;
             }
             let days = self.days(&lines);
             let newest = days.keys().next_back().filter(|date| **date > last_date).cloned();
@@ -70,7 +65,9 @@ impl Writer {
                 let written = spawn_blocking(move || write(&directory, &days, keep)).await;
                 let written = written.unwrap_or_else(|error| Err(io::Error::other(error)));
                 match &written {
-                    Err(error) if works => tracing::warn!(%error, "cannot write the audit log; requests go on"),
+                    Err(error) if works => {
+                        tracing::warn!(%error, "cannot write the audit log; requests are still served");
+                    }
                     _ => {}
                 }
                 works = written.is_ok();
@@ -79,7 +76,7 @@ impl Writer {
                 return;
             }
             // Lines come together, so that not each request wakes this task.
-            sleep(GATHER).await;
+            sleep(BATCH_DELAY).await;
         }
     }
 
@@ -94,18 +91,18 @@ impl Writer {
         }
         let missed = self.lines.missed.swap(0, Ordering::Relaxed);
         if missed > 0 {
-            tracing::warn!(missed, "the audit log could not take all lines");
+            tracing::warn!(missed, "the audit log dropped lines");
         }
         days
     }
 }
 
-fn write(directory: &Path, days: &BTreeMap<String, String>, keep: Option<Keep>) -> io::Result<()> {
+fn write(directory: &Path, days: &BTreeMap<String, String>, keep: Option<AuditRetention>) -> io::Result<()> {
     fs::create_dir_all(directory)?;
     for (date, text) in days {
         append(&directory.join(format!("{date}.jsonl")), text)?;
     }
-    keep.map_or(Ok(()), |Keep(span)| {
+    keep.map_or(Ok(()), |AuditRetention(span)| {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(span);
         remove_before(directory, &json::time(i64::try_from(since.as_millis()).unwrap_or(0)).unwrap_or_default())
     })
@@ -167,10 +164,10 @@ mod tests {
 
     #[test]
     fn a_span_is_a_day_or_more() {
-        assert_eq!("400d".parse(), Ok(Keep::default()));
-        assert_eq!(Keep::default().to_string().parse(), Ok(Keep::default()));
+        assert_eq!("400d".parse(), Ok(AuditRetention::default()));
+        assert_eq!(AuditRetention::default().to_string().parse(), Ok(AuditRetention::default()));
         for bad in ["1h", "", "never", "0d"] {
-            assert!(bad.parse::<Keep>().unwrap_err().contains("a day or more"), "{bad}");
+            assert!(bad.parse::<AuditRetention>().unwrap_err().contains("a day or more"), "{bad}");
         }
     }
 }

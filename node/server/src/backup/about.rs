@@ -1,4 +1,4 @@
-//! What a backup says of itself, and what the living cluster writes beside its backups.
+//! A backup's manifest, and the heartbeat that a running cluster writes beside its backups.
 
 use hodei_state::{
     State,
@@ -11,34 +11,27 @@ pub const FORMAT: u32 = 1;
 
 /// `backup.toml` in a backup. Later releases may add fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct About {
-    /// The format of the backup.
+pub struct Manifest {
     pub format: u32,
-    /// The cluster.
     pub cluster: String,
     /// When it was made, in Unix milliseconds.
     pub taken_at_ms: u64,
     /// When the cluster was last recovered or restored before; 0: never.
     pub recovered_at_ms: u64,
-    /// The feature level of the cluster.
     pub feature_level: u32,
     /// The release that made it.
     pub version: String,
-    /// The nodes.
     #[serde(default)]
     pub members: Vec<Member>,
 }
 
-/// A node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Its id.
     pub id: NodeId,
-    /// Its address.
     pub address: String,
 }
 
-impl About {
+impl Manifest {
     /// Describes a state. `None`: the cluster is not founded yet.
     #[must_use]
     pub fn of(state: &State, taken_at: Millis) -> Option<Self> {
@@ -55,13 +48,11 @@ impl About {
         })
     }
 
-    /// The content of the file.
     #[must_use]
     pub fn text(&self) -> String {
         text(self)
     }
 
-    /// Reads the file.
     #[must_use]
     pub fn read(content: &[u8]) -> Option<Self> {
         read(content)
@@ -70,21 +61,19 @@ impl About {
 
 /// The object `alive`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Alive {
+pub struct StoreHeartbeat {
     /// When the cluster that wrote this was recovered or restored; 0: never.
     pub recovered_at_ms: u64,
     /// When it wrote this.
     pub at_ms: u64,
 }
 
-impl Alive {
-    /// The content of the object.
+impl StoreHeartbeat {
     #[must_use]
     pub fn text(&self) -> String {
         text(self)
     }
 
-    /// Reads the object.
     #[must_use]
     pub fn read(content: &[u8]) -> Option<Self> {
         read(content)

@@ -1,4 +1,4 @@
-//! When a backup is due: after the configured time, and soon after somebody's access has changed. And when it expires.
+//! Backup schedule and retention. A backup is due after the configured interval, and soon after a change of access rights.
 //!
 //! The clock may be wrong, now or when a backup was made. So backups from the future do not count, and expiry is slow.
 
@@ -12,11 +12,10 @@ use hodei_state::{
 use super::names::Name;
 
 /// How long to wait for further changes of the same kind.
-const SETTLED: u64 = 60_000;
+const CHANGE_DEBOUNCE_MS: u64 = 60_000;
 /// The shortest time between two backups because of such changes.
-const PAUSE: u64 = 600_000;
-/// How far the clocks of two nodes may differ.
-const CLOCK_SKEW: u64 = 60_000;
+const MIN_INTERVAL_MS: u64 = 600_000;
+const MAX_CLOCK_SKEW_MS: u64 = 60_000;
 /// So many backups stay, however old they seem.
 const MIN_KEPT: usize = 5;
 /// The most backups that are deleted after a new one.
@@ -24,7 +23,7 @@ const MAX_DELETED: usize = 10;
 
 /// The latest of these times that is not in the future.
 pub fn newest(times: impl Iterator<Item = Millis>, now: Millis) -> Option<Millis> {
-    times.filter(|at| *at <= now.plus(CLOCK_SKEW)).max()
+    times.filter(|at| *at <= now.plus(MAX_CLOCK_SKEW_MS)).max()
 }
 
 /// The backups to delete after the one of `now`, oldest first.
@@ -42,7 +41,7 @@ pub fn is_due(now: Millis, newest: Option<Millis>, every: Duration, changed: Opt
     let Some(newest) = newest else { return true };
     let since = |then: Millis| now.0.saturating_sub(then.0);
     since(newest) >= u64::try_from(every.as_millis()).unwrap_or(u64::MAX)
-        || (since(newest) >= PAUSE && changed.is_some_and(|changed| since(changed) >= SETTLED))
+        || (since(newest) >= MIN_INTERVAL_MS && changed.is_some_and(|changed| since(changed) >= CHANGE_DEBOUNCE_MS))
 }
 
 /// Follows who may do what: members, agents, people, tokens, API keys and secrets.
@@ -55,9 +54,9 @@ pub struct Changes {
 impl Changes {
     /// Compares the state with that of the last call.
     pub fn look(&mut self, state: &State, now: Millis) {
-        let parties = parties(state);
+        let access_hash = access_hash(state);
         // A new leader does not know what the newest backup has.
-        if self.last.replace(parties) != Some(parties) {
+        if self.last.replace(access_hash) != Some(access_hash) {
             self.since.get_or_insert(now);
         }
     }
@@ -74,7 +73,7 @@ impl Changes {
 }
 
 /// A number that changes with who may do what. Workers that the cluster makes by itself do not count.
-fn parties(state: &State) -> u64 {
+fn access_hash(state: &State) -> u64 {
     let is_made = |id: u128| state.made_worker(hodei_state::ids::WorkerId(id)).is_some();
     let identities = state.identities().filter(|identity| match identity.who {
         Caller::Agent(worker) => !is_made(worker.0),
@@ -107,12 +106,12 @@ mod tests {
     use super::*;
     use crate::testing::{ADMIN, Replica};
 
-    const MINUTE: u64 = 60_000;
+    const MINUTE_MS: u64 = 60_000;
 
     #[test]
     fn a_backup_is_due_after_its_time_and_after_a_change() {
         let due = |now: u64, newest: Option<u64>, changed: Option<u64>| {
-            let at = |minutes: u64| Millis(minutes * MINUTE);
+            let at = |minutes: u64| Millis(minutes * MINUTE_MS);
             is_due(at(now), newest.map(at), Duration::from_secs(3_600), changed.map(at))
         };
         assert!(due(100, None, None));
@@ -123,17 +122,21 @@ mod tests {
 
     #[test]
     fn a_wrong_clock_neither_deletes_the_history_nor_stops_backups() {
-        let name = |minute| Name { recovered_at: Millis(0), taken_at: Millis(minute * MINUTE), cluster: String::new() };
+        let name =
+            |minute| Name { recovered_at: Millis(0), taken_at: Millis(minute * MINUTE_MS), cluster: String::new() };
         let expired = |minutes: &[u64], now: u64| -> Vec<_> {
             let names: Vec<_> = minutes.iter().copied().map(name).collect();
-            let expired = expired(&names, Millis(now * MINUTE), Duration::from_secs(600));
-            expired.iter().map(|name| name.taken_at.0 / MINUTE).collect()
+            let expired = expired(&names, Millis(now * MINUTE_MS), Duration::from_secs(600));
+            expired.iter().map(|name| name.taken_at.0 / MINUTE_MS).collect()
         };
         assert_eq!(expired(&[1, 2, 20, 21, 22, 23, 24, 25], 25), [1, 2]);
         assert_eq!(expired(&[1, 2, 3, 4, 5, 9_000], 9_000), [1], "the clock is ahead");
         assert_eq!(expired(&(1..=100).collect::<Vec<_>>(), 9_000), (1..=10).collect::<Vec<_>>());
         assert!(expired(&[1, 2, 3, 4, 50, 9_000, 9_001], 50).is_empty(), "the clock was ahead");
-        assert_eq!(newest([1, 9_000].map(|at| Millis(at * MINUTE)).into_iter(), Millis(MINUTE)), Some(Millis(MINUTE)));
+        assert_eq!(
+            newest([1, 9_000].map(|at| Millis(at * MINUTE_MS)).into_iter(), Millis(MINUTE_MS)),
+            Some(Millis(MINUTE_MS))
+        );
     }
 
     #[test]

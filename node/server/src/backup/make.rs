@@ -10,7 +10,7 @@ use hodei_store::{
 };
 use tokio::{sync::oneshot, time::Instant};
 
-use super::{Backups, about::About, due, names::Name};
+use super::{Backups, about::Manifest, due, names::Name};
 use crate::{
     config::backup::Backup,
     data_dir::{DataDir, MAKING},
@@ -20,7 +20,7 @@ use crate::{
 /// Where a backup is put together.
 pub const WORK: &str = MAKING;
 /// How long a quorum may take to confirm the state.
-const READ: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Backups {
     /// Makes a backup now, and answers with its name, size and address. It goes on if nobody waits for the answer.
@@ -43,7 +43,7 @@ impl Backups {
 
     pub(super) async fn make(&self, config: &Backup) -> Result<(Name, u64), String> {
         let _one_at_a_time = self.making.lock().await;
-        let read = self.handle.read(Instant::now() + READ).await.map_err(|error| error.to_string())?;
+        let read = self.handle.read(Instant::now() + READ_TIMEOUT).await.map_err(|error| error.to_string())?;
         let recovered_at = read.state.cluster().ok_or("the cluster is not founded yet")?.recovered_at;
         let store = self.store(config).await?;
         if self.is_replaced(&store, recovered_at.unwrap_or_default()).await? {
@@ -58,7 +58,7 @@ impl Backups {
         if !names.contains(&name) {
             return Err(format!("the store has taken the backup {name}, but does not list it"));
         }
-        tracing::info!(%name, bytes, "made a backup");
+        tracing::info!(%name, bytes, "created a backup");
         let mut undeleted = None;
         for old in due::expired(&names, name.taken_at, config.keep) {
             if let Err(error) = store.delete(&old.to_string()).await {
@@ -78,7 +78,7 @@ impl Backups {
         fs::create_dir(work).map_err(failed)?;
         let taken_at = self.now().await;
         let copied = self.handle.copy_to(copy.clone()).await.map_err(failed)?;
-        let about = About::of(&copied.state, taken_at).ok_or("the cluster is not founded yet")?;
+        let about = Manifest::of(&copied.state, taken_at).ok_or("the cluster is not founded yet")?;
         let (cluster, recovered_at) = (self.cluster.to_string(), Millis(about.recovered_at_ms));
         let name = Name { recovered_at, taken_at: Millis(taken_at.0 / 1_000 * 1_000), cluster };
         let (dir, authority, recipients) = (self.dir.clone(), self.authority.clone(), config.recipients.clone());
@@ -117,7 +117,7 @@ fn remove_gently(work: &Path) -> std::io::Result<()> {
 fn seal(
     into: &Path,
     recipients: &Recipients,
-    about: &About,
+    about: &Manifest,
     copy: &Path,
     copied: &Copied,
     dir: &DataDir,

@@ -1,4 +1,4 @@
-//! Backups of the cluster's state in a place outside of the cluster, and the way back.
+//! Backups of the cluster's state to a bucket or a directory.
 //!
 //! The leader makes a backup when one is due ([`due`]), and any node makes one when it is asked. It copies the state, seals the
 //! copy for keys that the cluster does not have, sends it, and reads it again. A backup is complete or absent, because stores show
@@ -12,7 +12,7 @@
 //!   pki/ca.pem  pki/ca.key  pki/secrets.key
 //! ```
 //!
-//! [`crate::startup::restore`] makes a node of one. A restored cluster has a later `RECOVERED_AT`. So if the old cluster comes back, it sees in
+//! [`crate::startup::restore`] restores one. A restored cluster has a later `RECOVERED_AT`. So if the old cluster comes back, it sees in
 //! `alive` that it was replaced.
 
 pub mod about;
@@ -40,26 +40,25 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use self::{
-    about::Alive,
+    about::StoreHeartbeat,
     due::Changes,
     names::{ALIVE, Name},
 };
 use crate::{config::backup::Backup, data_dir::DataDir};
 
-/// How often to look whether the cluster is founded.
-const FOUNDED: Duration = Duration::from_millis(200);
+const FOUNDING_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How often a node looks at the store. The leader also says that the cluster lives, and makes a backup if one is due.
-const EVERY: Duration = Duration::from_secs(60);
+const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// A leader that uses the same store has written to it within this time.
-const SILENT_MS: u64 = 180_000;
+const LIVENESS_WINDOW_MS: u64 = 180_000;
 /// A smaller object cannot even hold the keys of a cluster.
-const SMALLEST: u64 = 512;
+const MIN_BACKUP_BYTES: u64 = 512;
 /// The file in which a node notes the directory in which it has seen backups of its cluster.
 const SEEN: &str = "backup.toml";
 
 /// What a node knows of the backups. Followers look, too, so that a new leader begins with the same findings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Known {
+pub struct BackupStatus {
     /// When the newest good backup was made.
     pub newest: Option<Millis>,
     /// Why the last try to use the store failed, and since when all tries have.
@@ -74,11 +73,10 @@ pub struct Known {
 
 /// The content of [`SEEN`].
 #[derive(PartialEq, Serialize, Deserialize)]
-struct Seen {
+struct SeenStore {
     to: String,
 }
 
-/// Makes backups.
 pub struct Backups {
     handle: Handle,
     cluster: ClusterId,
@@ -86,7 +84,7 @@ pub struct Backups {
     authority: Arc<Authority>,
     config: Option<Backup>,
     background: Background,
-    known: Mutex<Known>,
+    known: Mutex<BackupStatus>,
     /// Held while one is made.
     making: tokio::sync::Mutex<()>,
 }
@@ -119,9 +117,8 @@ impl Backups {
         self.cluster.is_copy()
     }
 
-    /// What this node knows of the backups.
     #[must_use]
-    pub fn known(&self) -> Known {
+    pub fn known(&self) -> BackupStatus {
         self.known.lock().clone()
     }
 
@@ -144,15 +141,15 @@ impl Backups {
     async fn look_after(&self, config: &Backup, leads: bool) {
         // Until the cluster is founded, there is nothing to keep.
         while self.handle.inspect(|state| state.cluster().is_none()) {
-            sleep(FOUNDED).await;
+            sleep(FOUNDING_POLL_INTERVAL).await;
         }
-        let mut ticks = interval(EVERY);
+        let mut ticks = interval(STORE_CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut changes = Changes::default();
         loop {
             ticks.tick().await;
             let trouble = self.step(config, leads, &mut changes).await.err();
-            trouble.iter().for_each(|why| tracing::warn!(why, "backups do not work"));
+            trouble.iter().for_each(|why| tracing::warn!(why, "backups are failing"));
             let mut known = self.known.lock();
             let since = known.trouble.as_ref().map_or_else(Instant::now, |(_, since)| *since);
             known.trouble = trouble.map(|why| (why, since));
@@ -174,12 +171,12 @@ impl Backups {
         let names = self.names(&store).await?;
         let now = self.now().await;
         // What the cluster had before it was restored or recovered is not its present state.
-        let good = names.iter().filter(|(name, bytes)| name.recovered_at >= recovered_at && *bytes >= SMALLEST);
+        let good = names.iter().filter(|(name, bytes)| name.recovered_at >= recovered_at && *bytes >= MIN_BACKUP_BYTES);
         let newest = due::newest(good.map(|(name, _)| name.taken_at), now);
         self.known.lock().newest = newest;
         if !leads
             && self.handle.status().quorum
-            && self.alive(&store).await?.is_none_or(|alive| Millis(alive.at_ms).plus(SILENT_MS) < now)
+            && self.alive(&store).await?.is_none_or(|alive| Millis(alive.at_ms).plus(LIVENESS_WINDOW_MS) < now)
         {
             return Err("the leader does not write to it; do all nodes share it?".to_owned());
         }
@@ -198,7 +195,7 @@ impl Backups {
     /// while its share is not mounted, and backups there would be on the node's own disk.
     async fn store(&self, config: &Backup) -> Result<Store, String> {
         let (store, to) = (Store::open(&config.place)?, &config.place.to);
-        let is_seen = self.dir.read_toml(SEEN).ok().flatten() == Some(Seen { to: to.clone() });
+        let is_seen = self.dir.read_toml(SEEN).ok().flatten() == Some(SeenStore { to: to.clone() });
         if is_seen && store.lacks_directory(&self.cluster.to_string()).await.map_err(|error| error.to_string())? {
             let path = format!("{}/{}", to.trim_start_matches("file://").trim_end_matches('/'), self.cluster);
             return Err(format!(
@@ -211,7 +208,7 @@ impl Backups {
     /// Notes that the configured directory has backups of this cluster.
     async fn note_seen(&self) {
         let Some(to) = self.config.as_ref().map(|config| config.place.to.clone()) else { return };
-        let (dir, seen) = (self.dir.clone(), Seen { to });
+        let (dir, seen) = (self.dir.clone(), SeenStore { to });
         if seen.to.starts_with("file://") && dir.read_toml(SEEN).ok().flatten().as_ref() != Some(&seen) {
             // If this fails, the next look at the store tries again.
             let _ = spawn_blocking(move || dir.write_toml(SEEN, &seen)).await;
@@ -226,7 +223,7 @@ impl Backups {
     /// Keeps saying that the cluster lives, so that nobody restores it during a slow upload. Returns if somebody has.
     async fn stay_alive(&self, store: &Store, recovered_at: Millis) {
         loop {
-            sleep(EVERY).await;
+            sleep(STORE_CHECK_INTERVAL).await;
             if self.say_alive(store, recovered_at).await == Ok(false) {
                 return;
             }
@@ -241,14 +238,14 @@ impl Backups {
             return Ok(false);
         }
         let name = format!("{}/{ALIVE}", self.cluster);
-        let text = Alive { recovered_at_ms: recovered_at.0, at_ms: self.now().await.0 }.text();
+        let text = StoreHeartbeat { recovered_at_ms: recovered_at.0, at_ms: self.now().await.0 }.text();
         store.put(&name, text.into()).await.map_err(|error| error.to_string()).map(|()| true)
     }
 
     /// What a leader has written last.
-    async fn alive(&self, store: &Store) -> Result<Option<Alive>, String> {
+    async fn alive(&self, store: &Store) -> Result<Option<StoreHeartbeat>, String> {
         let found = store.get(&format!("{}/{ALIVE}", self.cluster)).await.map_err(|error| error.to_string())?;
-        Ok(found.and_then(|text| Alive::read(&text)))
+        Ok(found.and_then(|text| StoreHeartbeat::read(&text)))
     }
 
     /// Whether the cluster was restored elsewhere.

@@ -8,7 +8,6 @@ use time::{OffsetDateTime, PrimitiveDateTime, format_description::FormatItem, ma
 
 /// The object that a living cluster writes.
 pub const ALIVE: &str = "alive";
-/// The end of the name of each backup.
 pub const END: &str = ".tar.zst.age";
 
 const TIME: &[FormatItem<'_>] = format_description!("[year]-[month]-[day]T[hour]-[minute]-[second]Z");
@@ -25,7 +24,6 @@ pub struct Name {
 }
 
 impl Name {
-    /// Reads the name of an object.
     #[must_use]
     pub fn read(text: &str) -> Option<Self> {
         let mut parts = text.strip_suffix(END)?.rsplitn(3, '/');

@@ -9,8 +9,8 @@ use hodei_objects::jobfile::units;
 use hodei_store::{Credentials, Place, Setting, sealed::Recipients};
 use serde::{Deserialize, Serialize};
 
-const EVERY: Duration = Duration::from_secs(3_600);
-const KEEP: Duration = Duration::from_secs(30 * 86_400);
+const DEFAULT_INTERVAL: Duration = Duration::from_secs(3_600);
+const DEFAULT_RETENTION: Duration = Duration::from_secs(30 * 86_400);
 
 /// `[backup]` in the configuration file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,7 +26,6 @@ pub struct BackupSettings {
     /// How long backups are kept.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keep: Option<String>,
-    /// Where the credentials come from.
     #[serde(default)]
     pub credentials: Credentials,
     /// Settings of the bucket.
@@ -38,7 +37,6 @@ pub struct BackupSettings {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(into = "BackupSettings")]
 pub struct Backup {
-    /// Where backups go.
     pub place: Place,
     /// Who can open them.
     pub recipients: Vec<String>,
@@ -67,8 +65,8 @@ impl Backup {
         let place = Place { to, settings, credentials };
         place.check().map_err(|why| format!("backup.{why}"))?;
         Recipients::read(&recipients).map_err(|why| format!("backup.recipients: {why}"))?;
-        let every = span("every", every, EVERY, Duration::from_secs(60))?;
-        let keep = span("keep", keep, KEEP, every)?;
+        let every = span("every", every, DEFAULT_INTERVAL, Duration::from_secs(60))?;
+        let keep = span("keep", keep, DEFAULT_RETENTION, every)?;
         Ok(Self { place, recipients, every, keep })
     }
 

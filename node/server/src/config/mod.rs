@@ -13,7 +13,7 @@ use hodei_objects::jobfile::units::size_mb;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-pub use self::periods::{FinalizeAfter, Keep};
+pub use self::periods::{AuditRetention, FinalizeAfter};
 use self::{
     backup::Backup,
     sources::{Settings, Sources},
@@ -26,12 +26,10 @@ pub mod sources;
 pub mod web;
 
 /// How often a node tries to listen on an address that is not there yet.
-const RETRY: Duration = Duration::from_millis(500);
+const BIND_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Where HTTP is served.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Http {
-    /// Nowhere.
     Off,
     /// Address and port.
     On(String),
@@ -60,14 +58,12 @@ impl fmt::Display for Http {
 /// The configuration of a node, merged from all sources.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Config {
-    /// Where the node keeps everything.
     pub data_dir: PathBuf,
     /// Address and port for peers, agents and clients.
     pub listen: String,
     /// Where others reach this node. `None`: at the address that it listens on.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub advertise: Option<String>,
-    /// Where HTTP is served.
     #[serde(serialize_with = "as_text")]
     pub http: Http,
     /// How the port for HTTP appears to browsers.
@@ -82,7 +78,6 @@ pub struct Config {
     /// How much of the disk logs may take, in MiB. Earlier releases do not know this key.
     #[serde(serialize_with = "as_mebibytes", skip_serializing_if = "Option::is_none")]
     pub log_space: Option<u64>,
-    /// Raft's timing.
     pub raft: Raft,
     /// The audit log. The default is not written, because earlier releases do not know this key.
     #[serde(skip_serializing_if = "is_default")]
@@ -103,12 +98,11 @@ pub struct Alerts {
     pub command: PathBuf,
 }
 
-/// The audit log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Audit {
     /// How long its files are kept.
     #[serde(serialize_with = "as_text")]
-    pub keep: Keep,
+    pub keep: AuditRetention,
 }
 
 /// Raft's timing in milliseconds. The defaults are for one LAN.
@@ -118,7 +112,6 @@ pub struct Raft {
     pub heartbeat_ms: u64,
     /// Shortest election timeout: how long a follower waits for a heartbeat before it stands for election.
     pub election_min_ms: u64,
-    /// Longest election timeout.
     pub election_max_ms: u64,
 }
 
@@ -168,7 +161,7 @@ impl Config {
         let log_space = given.log_space.map(|text| size_mb(&text).map_err(|error| format!("log_space: {error}")));
         let keep = match given.audit.keep {
             Some(text) => text.parse().map_err(|error| format!("audit.keep: {error}"))?,
-            None => Keep::default(),
+            None => AuditRetention::default(),
         };
         let defaults = Raft::default();
         Ok(Self {
@@ -249,7 +242,6 @@ pub enum Reach {
     At(String),
     /// The node listens on all addresses of the machine.
     Any {
-        /// The port.
         port: u16,
         /// Whether that includes IPv6.
         v6: bool,
@@ -279,10 +271,10 @@ pub async fn bind(what: &str, address: &str, patient: bool) -> Result<TcpListene
             return Err(failure);
         }
         if !told {
-            tracing::warn!("{failure}; trying again until this machine has the address");
+            tracing::warn!("{failure}; retrying until this machine has the address");
         }
         told = true;
-        sleep(RETRY).await;
+        sleep(BIND_RETRY_DELAY).await;
     }
 }
 

@@ -8,15 +8,15 @@ const ONE_DAY: Duration = Duration::from_secs(86_400);
 
 /// How long the files of the audit log are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Keep(pub Duration);
+pub struct AuditRetention(pub Duration);
 
-impl Default for Keep {
+impl Default for AuditRetention {
     fn default() -> Self {
         Self(400 * ONE_DAY)
     }
 }
 
-impl FromStr for Keep {
+impl FromStr for AuditRetention {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -25,7 +25,7 @@ impl FromStr for Keep {
     }
 }
 
-impl fmt::Display for Keep {
+impl fmt::Display for AuditRetention {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}h", self.0.as_secs().div_ceil(3_600))
     }
@@ -34,7 +34,6 @@ impl fmt::Display for Keep {
 /// How long after its upgrade a node agrees to finalize it: the setting `finalize_after`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FinalizeAfter {
-    /// This long.
     Span(Duration),
     /// Only an administrator finalizes.
     Never,

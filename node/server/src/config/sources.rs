@@ -1,5 +1,5 @@
-//! What the user has set for a node, by its source: flags and `HODEI_*` variables, the configuration file, and what the node
-//! was made with, which its data directory keeps. Each source overrides those after it.
+//! A node's settings by source: flags and `HODEI_*` variables, the configuration file, and the settings that were saved in
+//! the data directory when the node was created. Each source overrides those after it.
 
 use std::{
     fs,
@@ -19,7 +19,6 @@ pub const KEPT: &str = "settings.toml";
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
-    /// Where the node keeps everything.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data_dir: Option<PathBuf>,
     /// Address and port for peers, agents and clients.
@@ -34,10 +33,8 @@ pub struct Settings {
     /// Further hosts that the node's HTTP certificate names.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub http_names: Option<Vec<String>>,
-    /// Certificate chain for HTTP.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub http_cert: Option<PathBuf>,
-    /// Key of that certificate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub http_key: Option<PathBuf>,
     /// Origins whose pages may use the HTTP API.
@@ -52,13 +49,10 @@ pub struct Settings {
     /// How much of the disk logs may take.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub log_space: Option<String>,
-    /// Raft's timing.
     #[serde(default)]
     pub raft: RaftSettings,
-    /// The audit log.
     #[serde(default, skip_serializing_if = "AuditSettings::is_default")]
     pub audit: AuditSettings,
-    /// Backups.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupSettings>,
     /// What is run when somebody has to act.
@@ -66,7 +60,6 @@ pub struct Settings {
     pub alerts: Option<Alerts>,
 }
 
-/// The audit log, as far as it is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AuditSettings {
@@ -81,17 +74,14 @@ impl AuditSettings {
     }
 }
 
-/// Raft's timing, as far as it is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RaftSettings {
     /// Interval between a leader's heartbeats.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub heartbeat_ms: Option<u64>,
-    /// Shortest election timeout.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub election_min_ms: Option<u64>,
-    /// Longest election timeout.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub election_max_ms: Option<u64>,
 }
@@ -103,7 +93,6 @@ pub struct Sources {
     /// Flags and variables.
     #[serde(default)]
     pub flags: Settings,
-    /// The configuration file.
     #[serde(default)]
     pub file: Settings,
 }

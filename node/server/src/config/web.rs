@@ -1,11 +1,11 @@
-//! Settings of the port for HTTP, as browsers and other sites see it.
+//! Settings of the HTTP port: its certificate and the allowed CORS origins.
 
 use std::path::PathBuf;
 
 use hodei_client::pki::host::Host;
 use serde::Serialize;
 
-/// Settings of the port for HTTP. What is not set is not written, because earlier releases do not know these keys.
+/// Unset keys are not written, because earlier releases do not know these keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Web {
     /// Further hosts that its certificate names.
@@ -14,7 +14,6 @@ pub struct Web {
     /// The certificate chain; `None`: the cluster issues one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub http_cert: Option<PathBuf>,
-    /// The key of the certificate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub http_key: Option<PathBuf>,
     /// Origins whose pages may use the API.
@@ -29,10 +28,10 @@ impl Web {
     /// The first that is wrong, and what was expected.
     pub fn check(&self) -> Result<(), String> {
         if let Some(name) = self.http_names.iter().find(|name| Host::named(name).is_none()) {
-            return Err(format!("http_names: {name:?}: expected a host's name or address, without a port"));
+            return Err(format!("http_names: {name:?}: expected a host name or IP address, without a port"));
         }
         if self.http_cert.is_some() != self.http_key.is_some() {
-            return Err("http_cert and http_key: expected both or none".into());
+            return Err("http_cert and http_key: expected both or neither".into());
         }
         match self.http_allow_origins.iter().find(|origin| !is_origin(origin)) {
             Some(origin) => {

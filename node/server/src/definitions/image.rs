@@ -6,7 +6,6 @@ use tonic::Status;
 
 use crate::error;
 
-/// Checks the image that a job names.
 pub fn check_job(state: &State, spec: &JobSpec) -> Result<(), Status> {
     let providers = state.providers().map(|provider| provider.kind.as_str());
     check(providers, spec.extras.as_deref().and_then(|extras| extras.image.as_deref()))

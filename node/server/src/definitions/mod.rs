@@ -36,7 +36,6 @@ pub mod templates;
 
 /// How long the answer to a change waits for its warnings.
 const WARNINGS_TIMEOUT: Duration = Duration::from_secs(3);
-/// The most warnings in one answer.
 const MAX_WARNINGS: usize = 100;
 
 /// Values of parameters, or environment variables.
@@ -46,7 +45,6 @@ pub type Values = BTreeMap<String, String>;
 pub struct Source {
     /// The job file or pipeline file.
     pub file: String,
-    /// The values of its parameters.
     pub params: Values,
     /// The template and version that the file is from.
     pub template: Option<(String, u32)>,
@@ -55,7 +53,6 @@ pub struct Source {
 }
 
 impl Source {
-    /// Whether the file is a pipeline file.
     #[must_use]
     pub fn is_pipeline(&self) -> bool {
         self.template.is_some() || pipelinefile::is_pipeline(&self.file)
@@ -252,15 +249,12 @@ fn sample<'a>(kind: &str, string: &'a str) -> &'a str {
 pub struct Remark {
     /// `schedule` or `template`.
     pub noun: &'static str,
-    /// Its name.
     pub name: String,
-    /// How much it matters.
     pub kind: RemarkKind,
     /// A sentence that names the object.
     pub message: String,
 }
 
-/// See [`Remark`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RemarkKind {
     /// It would be refused now, or it names something that does not exist.

@@ -19,20 +19,19 @@ use tokio::{io::AsyncWriteExt as _, process::Command, time::timeout};
 use super::Severity;
 use crate::config::Alerts;
 
-/// A finding is told when it has stood, or was gone, for so long.
-const SETTLED: Duration = Duration::from_secs(20);
-/// After this time, the node that is responsible has told it.
-const TOLD: Duration = Duration::from_secs(60);
-/// A node that has just started needs so long to find everything.
-const STARTING: Duration = Duration::from_secs(30);
+/// A finding must be present, or absent, for this long before an alert is sent.
+const DEBOUNCE_PERIOD: Duration = Duration::from_secs(20);
+/// After this time, other nodes assume that the responsible node has sent the alert.
+const ASSUME_SENT_DELAY: Duration = Duration::from_secs(60);
+/// How long a node that has just started needs to find everything.
+const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// The file in the data directory with the findings that were told.
 pub const FILE: &str = "alerts";
-/// How long the command may run.
-const WITHIN: Duration = Duration::from_secs(30);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Alerts {
     /// Runs the command. `output` has the last lines of a failed run. Returns whether it has succeeded.
-    pub async fn tell(&self, News { event, finding }: &News, output: Option<String>) -> bool {
+    pub async fn tell(&self, Alert { event, finding }: &Alert, output: Option<String>) -> bool {
         let Finding { code, severity, about, message, command } = finding;
         let mut text = json!({
             "event": event, "code": code, "severity": severity, "about": about, "message": message, "command": command,
@@ -53,32 +52,29 @@ impl Alerts {
             }
             child.wait().await
         };
-        let why = match timeout(WITHIN, told).await {
+        let why = match timeout(COMMAND_TIMEOUT, told).await {
             Ok(Ok(status)) if status.success() => return true,
             Ok(Ok(status)) => status.to_string(),
             Ok(Err(error)) => error.to_string(),
-            Err(_) => "it takes too long".to_owned(),
+            Err(_) => "timed out".to_owned(),
         };
-        tracing::warn!(command = %self.command.display(), why, code, "an alert was not sent; trying again");
+        tracing::warn!(command = %self.command.display(), why, code, "the alert command failed; retrying");
         false
     }
 }
 
-/// Something to tell.
 #[derive(Clone, Debug, PartialEq)]
-pub struct News {
+pub struct Alert {
     /// `begun`, `worsened` or `ended`.
     pub event: &'static str,
-    /// What it is about.
     pub finding: Finding,
 }
 
 /// A finding by its code and by what it is about.
 pub type Key = (String, String);
 
-/// What was told.
 #[derive(Debug, Default)]
-pub struct Told(BTreeMap<Key, Entry>);
+pub struct AlertHistory(BTreeMap<Key, Entry>);
 
 #[derive(Debug)]
 struct Entry {
@@ -90,13 +86,16 @@ struct Entry {
     told: Option<Severity>,
 }
 
-impl Told {
-    /// What an earlier process has [saved](Told::saved) in this file, if anything.
+impl AlertHistory {
+    /// What an earlier process has [saved](AlertHistory::saved) in this file, if anything.
     pub fn read(file: &Path, now: Instant) -> Self {
         let saved: Vec<[String; 5]> = serde_json::from_slice(&fs::read(file).unwrap_or_default()).unwrap_or_default();
         let entry = |[code, severity, about, message, command]: [String; 5]| {
             let (key, finding) = ((code.clone(), about.clone()), Finding { code, severity, about, message, command });
-            (key, Entry { told: Some(Severity::of(&finding)), finding, since: now + STARTING, is_gone: true })
+            (
+                key,
+                Entry { told: Some(Severity::of(&finding)), finding, since: now + STARTUP_GRACE_PERIOD, is_gone: true },
+            )
         };
         Self(saved.into_iter().map(entry).collect())
     }
@@ -114,7 +113,7 @@ impl Told {
     }
 
     /// Compares the present findings with those that were told.
-    pub fn news(&mut self, findings: &[Finding], is_responsible: bool, now: Instant) -> Vec<News> {
+    pub fn news(&mut self, findings: &[Finding], is_responsible: bool, now: Instant) -> Vec<Alert> {
         let present: BTreeMap<Key, &Finding> = findings
             .iter()
             .filter(|finding| Severity::of(finding) > Severity::Notice)
@@ -139,12 +138,12 @@ impl Told {
             }
             let (age, severity) = (now.saturating_duration_since(entry.since), Severity::of(&entry.finding));
             if !is_responsible {
-                if age >= TOLD {
+                if age >= ASSUME_SENT_DELAY {
                     entry.told = Some(severity);
                 }
-                return !entry.is_gone || age < TOLD;
+                return !entry.is_gone || age < ASSUME_SENT_DELAY;
             }
-            if age < SETTLED {
+            if age < DEBOUNCE_PERIOD {
                 return true;
             }
             let event = match (entry.is_gone, entry.told) {
@@ -154,14 +153,13 @@ impl Told {
                 (false, Some(told)) if told < severity => "worsened",
                 (false, Some(_)) => return true,
             };
-            news.push(News { event, finding: entry.finding.clone() });
+            news.push(Alert { event, finding: entry.finding.clone() });
             true
         });
         news
     }
 
-    /// Notes that something was told.
-    pub fn is_told(&mut self, News { event, finding }: &News) {
+    pub fn mark_sent(&mut self, Alert { event, finding }: &Alert) {
         let key = (finding.code.clone(), finding.about.clone());
         if *event == "ended" {
             self.0.remove(&key);
@@ -182,20 +180,20 @@ mod tests {
 
     /// What is told at this second. The command has succeeded.
     fn told(
-        told: &mut Told,
+        told: &mut AlertHistory,
         start: Instant,
         second: u64,
         findings: &[Finding],
         responsible: bool,
     ) -> Vec<&'static str> {
         let news = told.news(findings, responsible, start + Duration::from_secs(second));
-        news.iter().for_each(|news| told.is_told(news));
+        news.iter().for_each(|news| told.mark_sent(news));
         news.iter().map(|news| news.event).collect()
     }
 
     #[test]
     fn each_change_is_told_once() {
-        let (mut all, start) = (Told::default(), Instant::now());
+        let (mut all, start) = (AlertHistory::default(), Instant::now());
         let (warning, critical) = (found(Severity::Warning), found(Severity::Critical));
         assert_eq!(told(&mut all, start, 0, &found(Severity::Notice), true), [""; 0]);
         assert_eq!(told(&mut all, start, 1, &warning, true), [""; 0], "it may pass");
@@ -209,7 +207,7 @@ mod tests {
 
     #[test]
     fn a_new_leader_tells_only_what_the_old_one_may_not_have_told() {
-        let (mut old, mut new, start) = (Told::default(), Told::default(), Instant::now());
+        let (mut old, mut new, start) = (AlertHistory::default(), AlertHistory::default(), Instant::now());
         let warning = found(Severity::Warning);
         assert_eq!(told(&mut old, start, 0, &warning, false), [""; 0]);
         assert_eq!(told(&mut old, start, 60, &warning, false), [""; 0]);
@@ -222,12 +220,12 @@ mod tests {
 
     #[test]
     fn the_end_of_a_finding_is_told_after_a_restart() {
-        let (mut before, start, dir) = (Told::default(), Instant::now(), tempfile::tempdir().unwrap());
+        let (mut before, start, dir) = (AlertHistory::default(), Instant::now(), tempfile::tempdir().unwrap());
         let (warning, file) = (found(Severity::Warning), dir.path().join(FILE));
         told(&mut before, start, 0, &warning, true);
         assert_eq!(told(&mut before, start, 20, &warning, true), ["begun"]);
         fs::write(&file, before.saved()).unwrap();
-        let (mut ended, mut standing) = (Told::read(&file, start), Told::read(&file, start));
+        let (mut ended, mut standing) = (AlertHistory::read(&file, start), AlertHistory::read(&file, start));
         assert_eq!(told(&mut ended, start, 30, &[], true), [""; 0], "it may not be found yet");
         assert_eq!(told(&mut ended, start, 50, &[], true), ["ended"]);
         told(&mut standing, start, 10, &warning, true);
@@ -241,7 +239,7 @@ mod tests {
         let (command, got) = (dir.path().join("alert"), dir.path().join("got"));
         fs::write(&command, format!("#!/bin/sh\ncat > {}\n", got.display())).unwrap();
         fs::set_permissions(&command, fs::Permissions::from_mode(0o700)).unwrap();
-        let news = News { event: "begun", finding: found(Severity::Warning).remove(0) };
+        let news = Alert { event: "begun", finding: found(Severity::Warning).remove(0) };
         // While another test starts a process, the script may still count as being written.
         while !(Alerts { command: command.clone() }).tell(&news, Some("disk full\n".to_owned())).await {}
         let got: serde_json::Value = serde_json::from_slice(&fs::read(got).unwrap()).unwrap();

@@ -1,12 +1,12 @@
-//! Finds what somebody should do about the cluster, before it is late.
+//! Health checks. A finding names a problem of the cluster and the command that addresses it.
 //!
-//! Some findings only one node can make: of its own disk and clock, and the leader of the backups. It tells them to the others
-//! with each Hello ([`own`]). All others follow from the state and from who was heard, so any node can make them ([`rules`]). So each
+//! Some checks are local: a node checks its own disk and clock, and the leader checks the backups. It sends those findings
+//! with each Hello ([`local`]). All others follow from the state and from who was heard, so any node can make them ([`rules`]). So each
 //! node has the whole list: for `doctor`, `cluster status`, the metric and the dashboard. One node, the leader if there is one,
 //! runs the command for [`alerts`].
 
 pub mod alerts;
-mod own;
+mod local;
 mod rules;
 mod schedules;
 
@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use self::{alerts::Told, own::Own, rules::Facts, schedules::Definitions};
+use self::{alerts::AlertHistory, local::LocalChecks, rules::Facts, schedules::Definitions};
 use crate::{
     backup::Backups,
     config::{Alerts, backup::Backup},
@@ -32,12 +32,11 @@ use crate::{
 };
 
 /// How often a node looks at itself, and whether there is something to tell.
-const LOOK: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long a request for the findings waits for the validation of schedules and templates.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How much a finding matters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
     /// Good to know; nobody has to act.
@@ -75,7 +74,6 @@ fn finding(code: &str, severity: Severity, about: String, message: String, comma
     Finding { code: code.to_owned(), severity: severity.name().to_owned(), about, message, command: command.to_owned() }
 }
 
-/// Looks after the findings of a node.
 pub struct Doctor {
     handle: Handle,
     finalizer: Finalizer,
@@ -91,7 +89,6 @@ pub struct Doctor {
 }
 
 impl Doctor {
-    /// The doctor of the node to which `finalizer` belongs.
     #[must_use]
     pub fn new(
         finalizer: Finalizer,
@@ -155,17 +152,17 @@ impl Doctor {
         let inspect = async {
             loop {
                 self.definitions.refresh(&self.handle).await;
-                sleep(LOOK).await;
+                sleep(CHECK_INTERVAL).await;
             }
         };
-        stop.run_until_cancelled(async { tokio::join!(self.look(), inspect) }).await;
+        stop.run_until_cancelled(async { tokio::join!(self.check(), inspect) }).await;
     }
 
-    async fn look(&self) {
-        let mut ticks = interval(LOOK);
+    async fn check(&self) {
+        let mut ticks = interval(CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let file = self.finalizer.dir.path().join(alerts::FILE);
-        let (mut own, mut told) = (Own::default(), Told::read(&file, Instant::now()));
+        let (mut own, mut told) = (LocalChecks::default(), AlertHistory::read(&file, Instant::now()));
         let mut saved = told.keys();
         loop {
             ticks.tick().await;
@@ -175,15 +172,15 @@ impl Doctor {
                     if self.handle.status().quorum { None } else { leaderless.or_else(|| Some(Instant::now())) };
             }
             let leads = matches!(*self.handle.leadership().borrow(), Leadership::Leading { .. });
-            let found = own.look(&self.handle, self.finalizer.dir.path(), &self.backups, leads).await;
+            let found = own.check(&self.handle, self.finalizer.dir.path(), &self.backups, leads).await;
             self.finalizer.peers.warnings.found(found);
             let Some(alerts) = &self.alerts else { continue };
             let is_responsible =
-                leads || self.leaderless.lock().is_some_and(|since| since.elapsed() > rules::LEADERLESS);
+                leads || self.leaderless.lock().is_some_and(|since| since.elapsed() > rules::LEADERLESS_GRACE_PERIOD);
             for news in told.news(&self.findings(), is_responsible, Instant::now()) {
                 let output = schedules::last_lines(&self.handle, &self.logs, &news.finding).await;
                 if alerts.tell(&news, output.filter(|_| news.event != "ended")).await {
-                    told.is_told(&news);
+                    told.mark_sent(&news);
                 }
             }
             if saved != told.keys() {

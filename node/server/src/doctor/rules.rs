@@ -13,15 +13,13 @@ use super::{
     finding,
 };
 
-/// How long a cluster may be without a leader.
-pub const LEADERLESS: Duration = Duration::from_secs(60);
-/// A node that was not heard for so long does not just restart.
-const NODE_OFF: Duration = Duration::from_secs(3_600);
-const DAY: u64 = 86_400_000;
-/// Keys that live shorter are meant to end.
-const LONG_LIFE: u64 = 60 * DAY;
+pub const LEADERLESS_GRACE_PERIOD: Duration = Duration::from_secs(60);
+/// Longer than any restart.
+const NODE_OFFLINE_THRESHOLD: Duration = Duration::from_secs(3_600);
+const DAY_MS: u64 = 86_400_000;
+/// Keys with a shorter lifetime are meant to expire, so they cause no finding.
+const LONG_KEY_LIFETIME_MS: u64 = 60 * DAY_MS;
 
-/// What the rules look at.
 pub struct Facts<'a> {
     pub state: &'a State,
     /// The wall clock.
@@ -43,7 +41,6 @@ pub struct Facts<'a> {
     pub silent: &'a dyn Fn(NodeId) -> Duration,
 }
 
-/// All findings.
 pub fn examine(facts: &Facts<'_>) -> Vec<Finding> {
     let mut found = nodes(facts);
     let now = facts.now;
@@ -61,8 +58,8 @@ pub fn examine(facts: &Facts<'_>) -> Vec<Finding> {
     for key in facts.state.api_keys() {
         let (left, life) = (key.expires_at.0.saturating_sub(now.0), key.expires_at.0.saturating_sub(key.created_at.0));
         let is_valid = key.revoked_at.is_none() && left > 0 && !facts.state.is_revoked(key.owner);
-        if is_valid && life > LONG_LIFE && left < 30 * DAY {
-            let message = format!("the API key {:?} of {} ends in {} days", key.name, key.owner, left / DAY);
+        if is_valid && life > LONG_KEY_LIFETIME_MS && left < 30 * DAY_MS {
+            let message = format!("the API key {:?} of {} ends in {} days", key.name, key.owner, left / DAY_MS);
             let command = format!(
                 "hodei-node key create --name '{}' --scope {}",
                 key.name.replace('\'', "'\\''"),
@@ -71,8 +68,8 @@ pub fn examine(facts: &Facts<'_>) -> Vec<Finding> {
             found.push(finding("api_key_ends", Warning, format!("key/{}", key.id), message, &command));
         }
     }
-    if let Some(since) = facts.upgrade.filter(|since| since.0.saturating_add(30 * DAY) < now.0) {
-        let message = format!("an upgrade has not been finalized for {} days", (now.0 - since.0) / DAY);
+    if let Some(since) = facts.upgrade.filter(|since| since.0.saturating_add(30 * DAY_MS) < now.0) {
+        let message = format!("an upgrade has not been finalized for {} days", (now.0 - since.0) / DAY_MS);
         found.push(finding("upgrade_waits", Warning, String::new(), message, "hodei-node cluster upgrade finalize"));
     }
     found.extend(agents(facts));
@@ -93,7 +90,7 @@ pub fn examine(facts: &Facts<'_>) -> Vec<Finding> {
 
 fn nodes(facts: &Facts<'_>) -> Vec<Finding> {
     let mut found = Vec::new();
-    if let Some(since) = facts.leaderless.filter(|since| *since >= LEADERLESS) {
+    if let Some(since) = facts.leaderless.filter(|since| *since >= LEADERLESS_GRACE_PERIOD) {
         let message = format!(
             "no node has led for {} minutes: nothing can be changed. Start the nodes that are off; if they are lost, see docs/lost-majority.md",
             since.as_secs() / 60
@@ -113,7 +110,7 @@ fn nodes(facts: &Facts<'_>) -> Vec<Finding> {
     }
     for member in facts.state.members().filter(|member| member.removed_at.is_none()) {
         let silent = (facts.silent)(member.id);
-        if silent >= NODE_OFF {
+        if silent >= NODE_OFFLINE_THRESHOLD {
             let message = format!(
                 "node {} at {} has been silent for {} hours",
                 member.id,
@@ -143,10 +140,10 @@ fn agents(facts: &Facts<'_>) -> Vec<Finding> {
     let is_off = |worker: &&hodei_state::registry::Worker| {
         worker.gateway.is_none()
             && worker.provider.is_none()
-            && worker.opened_at.0.saturating_add(30 * DAY) < facts.now.0
+            && worker.opened_at.0.saturating_add(30 * DAY_MS) < facts.now.0
     };
     let off = facts.state.known_workers().filter(is_off).map(|worker| {
-        let days = (facts.now.0 - worker.opened_at.0) / DAY;
+        let days = (facts.now.0 - worker.opened_at.0) / DAY_MS;
         let message = format!("worker {} is away, and was last started {days} days ago", worker.hostname);
         let command = format!("hodei-node worker remove {}", worker.id);
         finding("agent_off", Notice, format!("worker/{}", worker.id), message, &command)
@@ -181,8 +178,8 @@ mod tests {
     #[test]
     fn each_rule_finds_its_case_alone() {
         let replica = Replica::new();
-        let year = 365 * DAY;
-        for (id, ttl_ms) in [(1, year), (2, DAY)] {
+        let year = 365 * DAY_MS;
+        for (id, ttl_ms) in [(1, year), (2, DAY_MS)] {
             let create = CreateKey {
                 key: KeyId(id),
                 secret: [u8::try_from(id).unwrap(); 32],
@@ -208,21 +205,24 @@ mod tests {
             silent: &|_| Duration::ZERO,
         };
         assert_eq!(codes(&quiet()), [""; 0]);
-        assert_eq!(codes(&Facts { leaderless: Some(LEADERLESS), ..quiet() }), ["no_quorum"]);
-        assert_eq!(codes(&Facts { leaderless: Some(LEADERLESS / 2), ..quiet() }), [""; 0]);
+        assert_eq!(codes(&Facts { leaderless: Some(LEADERLESS_GRACE_PERIOD), ..quiet() }), ["no_quorum"]);
+        assert_eq!(codes(&Facts { leaderless: Some(LEADERLESS_GRACE_PERIOD / 2), ..quiet() }), [""; 0]);
         assert_eq!(codes(&Facts { healthy: &|node| node != 2, ..quiet() }), ["no_spare"]);
         assert_eq!(codes(&Facts { voters: &[1], ..quiet() }), [""; 0], "one node alone is meant so");
         assert_eq!(
-            codes(&Facts { silent: &|node| if node == 2 { NODE_OFF } else { Duration::ZERO }, ..quiet() }),
+            codes(&Facts {
+                silent: &|node| if node == 2 { NODE_OFFLINE_THRESHOLD } else { Duration::ZERO },
+                ..quiet()
+            }),
             ["node_off"]
         );
         assert_eq!(codes(&Facts { authority_ends: (start.0 / 1_000).cast_signed(), ..quiet() }), ["authority_ends"]);
         assert_eq!(
-            codes(&Facts { upgrade: Some(Millis(0)), now: Millis(start.0.max(31 * DAY)), ..quiet() }),
+            codes(&Facts { upgrade: Some(Millis(0)), now: Millis(start.0.max(31 * DAY_MS)), ..quiet() }),
             ["upgrade_waits"]
         );
         assert_eq!(codes(&Facts { late: vec![("node/2".into(), "late".into())], ..quiet() }), ["not_renewed"]);
-        let near_the_end = start.plus(year - 20 * DAY);
+        let near_the_end = start.plus(year - 20 * DAY_MS);
         let found = examine(&Facts { now: near_the_end, ..quiet() });
         assert!(found.iter().any(|found| found.code == "api_key_ends" && found.message.contains("key1")), "{found:?}");
         assert!(!found.iter().any(|found| found.message.contains("key2")), "{found:?}");

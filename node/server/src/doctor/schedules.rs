@@ -23,7 +23,6 @@ use crate::definitions::{self, Remark, RemarkKind};
 const FAILED: &str = "schedule_failed";
 /// How many lines of a failed run an alert carries.
 const TAIL_LINES: u64 = 20;
-/// The size limit of these lines, in bytes.
 const TAIL_BYTES: usize = 4_096;
 /// How long an alert waits for them.
 const TAIL_TIMEOUT: Duration = Duration::from_secs(3);

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use tracing::Span;
 
 use super::{
-    reconcile::{Said, Told, Truth},
+    reconcile::{CommittedState, ReportedPhase, SentOrders},
     session::UnkeptOutput,
 };
 
@@ -27,25 +27,24 @@ pub const PLACE_DELAY: Duration = Duration::from_millis(20);
 /// both.
 pub const START_DELAY: Duration = Duration::from_millis(20);
 /// How long nothing may come of a log before its missing entries are asked for again.
-const REPEAT_WANTED: Duration = Duration::from_secs(2);
+const RESEND_REQUEST_INTERVAL: Duration = Duration::from_secs(2);
 /// How long to wait before a failed proposal is made again.
-const RETRY: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// A proposal that is repeated until it is known to be committed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Errand {
+pub enum Proposal {
     /// Not needed yet.
     #[default]
     Idle,
     /// To be proposed from this time on.
     Due(Instant),
-    /// Under way.
     Running,
     /// Committed, or no longer needed.
     Settled,
 }
 
-impl Errand {
+impl Proposal {
     /// Makes the proposal due at `at`, unless it is due earlier, under way or settled.
     pub fn want(&mut self, at: Instant) {
         match self {
@@ -67,7 +66,7 @@ impl Errand {
     /// The proposal was not done, or its outcome is unknown. It is repeated in both cases, because these commands may
     /// be repeated.
     pub fn failed(&mut self, now: Instant) {
-        *self = Self::Due(now + RETRY);
+        *self = Self::Due(now + RETRY_DELAY);
     }
 
     fn due(mut self) -> Option<Instant> {
@@ -96,30 +95,25 @@ pub struct Acknowledged {
     pub ended: bool,
 }
 
-/// One attempt, as its gateway sees it.
 pub struct Attempt {
     /// Job, number and fence.
     pub id: AttemptRef,
-    /// What the agent says of it.
-    pub said: Said,
-    /// What the agent was told of it.
-    pub told: Told,
+    pub said: ReportedPhase,
+    pub told: SentOrders,
     /// The proposal that commits its start.
-    pub started: Errand,
+    pub started: Proposal,
     /// The proposal that commits that the agent declined it.
-    pub declined: Errand,
-    /// Why the agent declined it.
+    pub declined: Proposal,
     pub decline_reason: String,
     /// The agent declined it because its machine lacks something.
     pub lacks: bool,
     /// The agent gave it back because there was no room for it in time.
     pub no_room: bool,
     /// The proposal that commits its result.
-    pub result: Errand,
-    /// The result that the agent reported.
+    pub result: Proposal,
     pub report: Option<v1::JobResult>,
     /// The proposal that commits that its log lies on this node.
-    pub place: Errand,
+    pub place: Proposal,
     /// This node's copy of its log; `None` if there is none or it was not opened yet.
     pub file: Option<Arc<LogFile>>,
     /// The last try to open the copy failed.
@@ -132,28 +126,26 @@ pub struct Attempt {
     pub known_last: u64,
     /// When entries last came, or were last asked for.
     pub log_activity: Instant,
-    /// The last acknowledgement.
     pub acknowledged: Acknowledged,
     /// When to repeat the last order, if the agent does not answer.
     pub quiet_until: Option<Instant>,
 }
 
 impl Attempt {
-    /// An attempt of which only the id is known.
     #[must_use]
     pub fn new(id: AttemptRef, now: Instant) -> Self {
         Self {
             id,
-            said: Said::Nothing,
-            told: Told::default(),
-            started: Errand::Idle,
-            declined: Errand::Idle,
+            said: ReportedPhase::Nothing,
+            told: SentOrders::default(),
+            started: Proposal::Idle,
+            declined: Proposal::Idle,
             decline_reason: String::new(),
             lacks: false,
             no_room: false,
-            result: Errand::Idle,
+            result: Proposal::Idle,
             report: None,
-            place: Errand::Idle,
+            place: Proposal::Idle,
             file: None,
             cannot_open: false,
             room: UnkeptOutput::default(),
@@ -166,15 +158,15 @@ impl Attempt {
     }
 
     /// Updates the proposals from the state: what is committed already need not be proposed any more.
-    pub fn learn(&mut self, state: &State, truth: &Truth, me: NodeId, now: Instant) {
-        if !matches!(truth, Truth::Owned { started: false, .. }) {
-            self.started = Errand::Settled;
+    pub fn learn(&mut self, state: &State, truth: &CommittedState, me: NodeId, now: Instant) {
+        if !matches!(truth, CommittedState::Owned { started: false, .. }) {
+            self.started = Proposal::Settled;
         }
         // If the agent has come back to an earlier holder, that node is the last holder again.
         let placed = state.log_location(self.id.job, self.id.attempt).last == Some(me);
-        if placed || *truth == Truth::Unknown {
-            self.place = Errand::Settled;
-        } else if self.place == Errand::Settled && self.known_last > 0 {
+        if placed || *truth == CommittedState::Unknown {
+            self.place = Proposal::Settled;
+        } else if self.place == Proposal::Settled && self.known_last > 0 {
             // A late command of an earlier gateway has made that node the last holder. The end is not acknowledged
             // before this node is the last holder again.
             self.place.failed(now);
@@ -183,11 +175,11 @@ impl Attempt {
 
     /// The agent reported the end. The result is proposed at `at`.
     pub fn reported(&mut self, report: v1::JobResult, at: Instant) {
-        self.said = Said::Ended;
+        self.said = ReportedPhase::Ended;
         self.known_last = self.known_last.max(report.log.as_ref().map_or(0, |log| log.last_sequence));
         self.report = Some(report);
-        if matches!(self.started, Errand::Due(_)) {
-            self.started = Errand::Idle;
+        if matches!(self.started, Proposal::Due(_)) {
+            self.started = Proposal::Idle;
         }
         self.result.want(at);
     }
@@ -196,7 +188,7 @@ impl Attempt {
     /// here.
     #[must_use]
     pub fn result_places_log(&self) -> bool {
-        self.place != Errand::Settled && self.known_last > 0
+        self.place != Proposal::Settled && self.known_last > 0
     }
 
     /// The final figures of the log, as the agent reported them.
@@ -212,7 +204,7 @@ impl Attempt {
         let progress = self.file.as_ref().map(|file| file.progress()).unwrap_or_default();
         let (received, durable) = (progress.tally.last_sequence, progress.durable);
         let last = self.figures().map(|figures| figures.last_sequence);
-        let placed = self.place == Errand::Settled;
+        let placed = self.place == Proposal::Settled;
         let copied = |last| progress.copied >= last || !progress.awaits_copy;
         let safe = |last: u64| {
             last == 0
@@ -223,8 +215,8 @@ impl Attempt {
         let now = Acknowledged {
             received,
             durable,
-            started: self.started == Errand::Settled,
-            ended: self.result == Errand::Settled && whole,
+            started: self.started == Proposal::Settled,
+            ended: self.result == Proposal::Settled && whole,
         };
         (now != self.acknowledged).then(|| v1::Ack {
             attempt: Some(to_proto::attempt_ref(&self.id)),
@@ -253,20 +245,20 @@ impl Attempt {
         // have no further entry to send that would reveal this.
         let lost = |file: &Arc<LogFile>| file.progress().failed && file.progress().durable < self.known_last;
         let lacks = self.next <= self.known_last || self.file.as_ref().is_some_and(lost);
-        lacks.then(|| self.log_activity + REPEAT_WANTED)
+        lacks.then(|| self.log_activity + RESEND_REQUEST_INTERVAL)
     }
 
     /// When to act on this attempt next, if nothing happens before.
     #[must_use]
     pub fn due(&self) -> Option<Instant> {
-        let errands = [self.started, self.declined, self.result, self.place];
-        errands.into_iter().filter_map(Errand::due).chain(self.wanted_at()).chain(self.quiet_until).min()
+        let proposals = [self.started, self.declined, self.result, self.place];
+        proposals.into_iter().filter_map(Proposal::due).chain(self.wanted_at()).chain(self.quiet_until).min()
     }
 
     /// Whether nothing more has to be done about it on this stream.
     #[must_use]
     pub fn is_over(&self) -> bool {
-        self.acknowledged.ended || (self.declined == Errand::Settled && self.said == Said::Nothing)
+        self.acknowledged.ended || (self.declined == Proposal::Settled && self.said == ReportedPhase::Nothing)
     }
 }
 
@@ -296,14 +288,14 @@ mod tests {
         let mut attempt = Attempt::new(AttemptRef::default(), now);
         attempt.reported(report(3), now);
         assert!(attempt.result_places_log() && attempt.acknowledgement().is_none());
-        attempt.result = Errand::Settled;
+        attempt.result = Proposal::Settled;
         assert!(attempt.acknowledgement().is_none(), "the log is not here");
-        assert_eq!(attempt.wanted(now + REPEAT_WANTED), Some(1));
+        assert_eq!(attempt.wanted(now + RESEND_REQUEST_INTERVAL), Some(1));
 
         let mut silent = Attempt::new(AttemptRef::default(), now);
         silent.reported(report(0), now);
         assert!(!silent.result_places_log());
-        silent.result = Errand::Settled;
+        silent.result = Proposal::Settled;
         let ack = silent.acknowledgement().unwrap();
         assert!(ack.ended);
         silent.acknowledge(&ack);
@@ -312,7 +304,7 @@ mod tests {
 
     #[test]
     fn the_end_is_not_acknowledged_while_another_node_is_the_last_holder() {
-        let (replica, now, truth) = (Replica::new(), Instant::now(), Truth::Freed);
+        let (replica, now, truth) = (Replica::new(), Instant::now(), CommittedState::Freed);
         let id = replica.assigned();
         let place = |holder| {
             let part = PlacePart { holder, first_sequence: 1 };
@@ -322,29 +314,29 @@ mod tests {
         attempt.reported(report(3), now);
         place(1);
         attempt.learn(&replica.state(), &truth, 1, now);
-        assert_eq!(attempt.place, Errand::Settled);
+        assert_eq!(attempt.place, Proposal::Settled);
         // Node 2 had the worker's stream in between, and its word comes while the worker has none.
         replica.detach(1);
         place(2);
         attempt.learn(&replica.state(), &truth, 1, now);
-        assert!(attempt.place.begin(now + RETRY));
-        attempt.place = Errand::Settled;
+        assert!(attempt.place.begin(now + RETRY_DELAY));
+        attempt.place = Proposal::Settled;
         replica.attach(2, 1);
         place(1);
         attempt.learn(&replica.state(), &truth, 1, now);
-        assert_eq!(attempt.place, Errand::Settled);
+        assert_eq!(attempt.place, Proposal::Settled);
     }
 
     #[test]
-    fn an_errand_is_run_once_and_again_after_a_failure() {
+    fn a_proposal_is_run_once_and_again_after_a_failure() {
         let now = Instant::now();
-        let mut errand = Errand::default();
-        assert!(!errand.begin(now));
-        errand.want(now);
-        assert!(errand.begin(now) && !errand.begin(now));
-        errand.want(now);
-        assert_eq!(errand, Errand::Running);
-        errand.failed(now);
-        assert!(!errand.begin(now) && errand.begin(now + RETRY));
+        let mut proposal = Proposal::default();
+        assert!(!proposal.begin(now));
+        proposal.want(now);
+        assert!(proposal.begin(now) && !proposal.begin(now));
+        proposal.want(now);
+        assert_eq!(proposal, Proposal::Running);
+        proposal.failed(now);
+        assert!(!proposal.begin(now) && proposal.begin(now + RETRY_DELAY));
     }
 }

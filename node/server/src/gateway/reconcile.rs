@@ -11,13 +11,13 @@ use hodei_state::{
 use tokio::time::Instant;
 
 /// An order to run an attempt is repeated after this time if the agent does not answer.
-pub const REPEAT_RUN: Duration = Duration::from_secs(1);
+pub const RUN_RESEND_INTERVAL: Duration = Duration::from_secs(1);
 /// The same for an order to cancel. It takes effect slowly, because of the grace period, but must not be lost.
-pub const REPEAT_CANCEL: Duration = Duration::from_secs(5);
+pub const CANCEL_RESEND_INTERVAL: Duration = Duration::from_secs(5);
 
 /// What the state says of an attempt, as it concerns this session.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Truth {
+pub enum CommittedState {
     /// It is live and belongs to this session.
     Owned {
         /// Its start is committed.
@@ -39,7 +39,7 @@ pub enum Truth {
     Unknown,
 }
 
-impl Truth {
+impl CommittedState {
     /// What `state` says of the attempt `id` to the session `on`.
     #[must_use]
     pub fn of(state: &State, on: SessionRef, id: AttemptRef) -> Self {
@@ -69,7 +69,7 @@ impl Truth {
 
 /// What the agent says of an attempt.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Said {
+pub enum ReportedPhase {
     /// Nothing. As far as is known, the agent does not have it.
     #[default]
     Nothing,
@@ -83,7 +83,7 @@ pub enum Said {
 
 /// What the agent was told of an attempt on this stream, and when.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Told {
+pub struct SentOrders {
     /// To run it.
     pub run: Option<Instant>,
     /// To cancel it.
@@ -92,16 +92,12 @@ pub struct Told {
     pub released: bool,
 }
 
-/// What to do now.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Nothing before this time. `None`: nothing until something changes.
     Nothing(Option<Instant>),
-    /// Tell the agent to run the attempt.
     Run,
-    /// Tell the agent to cancel the attempt.
     Cancel {
-        /// The reason given.
         reason: String,
         /// Milliseconds between SIGTERM and SIGKILL.
         grace_period_ms: u64,
@@ -114,32 +110,43 @@ pub enum Action {
     Forget(&'static str),
 }
 
-/// Decides what to do about one attempt.
 #[must_use]
-pub fn decide(truth: &Truth, said: Said, told: Told, now: Instant) -> Action {
+pub fn decide(truth: &CommittedState, said: ReportedPhase, told: SentOrders, now: Instant) -> Action {
     let due = |last: Option<Instant>, every: Duration| last.is_none_or(|last| now >= last + every);
     match (truth, said) {
         // The result is committed or will be. Only the log may still be missing.
         // If the agent has forgotten an attempt from before a recovery, the lease ends, and the budget decides about the job.
-        (Truth::Owned { .. } | Truth::Reported, Said::Ended)
-        | (Truth::Owned { recovered: true, .. }, Said::Nothing) => Action::Nothing(None),
+        (CommittedState::Owned { .. } | CommittedState::Reported, ReportedPhase::Ended)
+        | (CommittedState::Owned { recovered: true, .. }, ReportedPhase::Nothing) => Action::Nothing(None),
         // This comes before the order to run: an agent that does not have the attempt declines it when it is told to
         // cancel it.
-        (Truth::Owned { cancel: Some((reason, grace_period_ms)), .. }, _) if due(told.cancel, REPEAT_CANCEL) => {
+        (CommittedState::Owned { cancel: Some((reason, grace_period_ms)), .. }, _)
+            if due(told.cancel, CANCEL_RESEND_INTERVAL) =>
+        {
             Action::Cancel { reason: reason.clone(), grace_period_ms: *grace_period_ms }
         }
-        (Truth::Owned { cancel: Some(_), .. }, _) => Action::Nothing(told.cancel.map(|at| at + REPEAT_CANCEL)),
-        (Truth::Owned { started: false, .. }, Said::Running) => Action::Started,
+        (CommittedState::Owned { cancel: Some(_), .. }, _) => {
+            Action::Nothing(told.cancel.map(|at| at + CANCEL_RESEND_INTERVAL))
+        }
+        (CommittedState::Owned { started: false, .. }, ReportedPhase::Running) => Action::Started,
         // The attempt may be one that the agent once reported as running and no longer lists. The order is the same
         // then: the agent starts no attempt twice, and its answer says what became of the attempt.
-        (Truth::Owned { .. }, Said::Nothing | Said::Starting) if due(told.run, REPEAT_RUN) => Action::Run,
-        (Truth::Owned { .. }, Said::Nothing | Said::Starting) => Action::Nothing(told.run.map(|at| at + REPEAT_RUN)),
-        (Truth::Owned { .. }, Said::Running) | (_, Said::Nothing) => Action::Nothing(None),
-        (Truth::Unknown, _) => Action::Forget("the cluster does not know it"),
-        (Truth::Reported | Truth::Freed | Truth::Foreign, _) if told.released => Action::Nothing(None),
-        (Truth::Reported, _) => Action::Release("its result is known"),
-        (Truth::Freed, _) => Action::Release("it was given up"),
-        (Truth::Foreign, _) => Action::Release("another session owns it"),
+        (CommittedState::Owned { .. }, ReportedPhase::Nothing | ReportedPhase::Starting)
+            if due(told.run, RUN_RESEND_INTERVAL) =>
+        {
+            Action::Run
+        }
+        (CommittedState::Owned { .. }, ReportedPhase::Nothing | ReportedPhase::Starting) => {
+            Action::Nothing(told.run.map(|at| at + RUN_RESEND_INTERVAL))
+        }
+        (CommittedState::Owned { .. }, ReportedPhase::Running) | (_, ReportedPhase::Nothing) => Action::Nothing(None),
+        (CommittedState::Unknown, _) => Action::Forget("the cluster does not know it"),
+        (CommittedState::Reported | CommittedState::Freed | CommittedState::Foreign, _) if told.released => {
+            Action::Nothing(None)
+        }
+        (CommittedState::Reported, _) => Action::Release("its result is known"),
+        (CommittedState::Freed, _) => Action::Release("it was given up"),
+        (CommittedState::Foreign, _) => Action::Release("another session owns it"),
     }
 }
 
@@ -147,49 +154,49 @@ pub fn decide(truth: &Truth, said: Said, told: Told, now: Instant) -> Action {
 mod tests {
     use super::*;
 
-    fn owned(started: bool) -> Truth {
-        Truth::Owned { started, cancel: None, recovered: false }
+    fn owned(started: bool) -> CommittedState {
+        CommittedState::Owned { started, cancel: None, recovered: false }
     }
 
-    fn cancelled() -> Truth {
-        Truth::Owned { started: false, cancel: Some(("enough".into(), 10)), recovered: false }
+    fn cancelled() -> CommittedState {
+        CommittedState::Owned { started: false, cancel: Some(("enough".into(), 10)), recovered: false }
     }
 
     #[test]
     fn every_pair_has_its_action() {
         let now = Instant::now();
         let later = now + Duration::from_millis(1);
-        let run = Told { run: Some(now), ..Told::default() };
-        let cancel = Told { cancel: Some(now), ..Told::default() };
-        let released = Told { released: true, ..Told::default() };
-        let none = Told::default();
-        let recovered = |cancel| Truth::Owned { started: true, cancel, recovered: true };
+        let run = SentOrders { run: Some(now), ..SentOrders::default() };
+        let cancel = SentOrders { cancel: Some(now), ..SentOrders::default() };
+        let released = SentOrders { released: true, ..SentOrders::default() };
+        let none = SentOrders::default();
+        let recovered = |cancel| CommittedState::Owned { started: true, cancel, recovered: true };
         let to_cancel = Action::Cancel { reason: "enough".into(), grace_period_ms: 10 };
         let cases = [
-            (owned(false), Said::Nothing, none, Action::Run),
-            (owned(false), Said::Nothing, run, Action::Nothing(Some(now + REPEAT_RUN))),
-            (owned(false), Said::Starting, none, Action::Run),
-            (owned(false), Said::Running, run, Action::Started),
-            (owned(true), Said::Running, run, Action::Nothing(None)),
-            (owned(true), Said::Nothing, none, Action::Run),
-            (owned(false), Said::Ended, none, Action::Nothing(None)),
-            (cancelled(), Said::Nothing, none, to_cancel.clone()),
-            (cancelled(), Said::Running, none, to_cancel.clone()),
-            (cancelled(), Said::Running, cancel, Action::Nothing(Some(now + REPEAT_CANCEL))),
-            (cancelled(), Said::Ended, none, Action::Nothing(None)),
-            (recovered(None), Said::Nothing, none, Action::Nothing(None)),
-            (recovered(Some(("enough".into(), 10))), Said::Nothing, none, Action::Nothing(None)),
-            (recovered(Some(("enough".into(), 10))), Said::Running, none, to_cancel),
-            (Truth::Reported, Said::Ended, none, Action::Nothing(None)),
-            (Truth::Reported, Said::Nothing, none, Action::Nothing(None)),
-            (Truth::Reported, Said::Running, none, Action::Release("its result is known")),
-            (Truth::Freed, Said::Running, none, Action::Release("it was given up")),
-            (Truth::Freed, Said::Ended, none, Action::Release("it was given up")),
-            (Truth::Freed, Said::Running, released, Action::Nothing(None)),
-            (Truth::Foreign, Said::Starting, none, Action::Release("another session owns it")),
-            (Truth::Foreign, Said::Nothing, none, Action::Nothing(None)),
-            (Truth::Unknown, Said::Ended, none, Action::Forget("the cluster does not know it")),
-            (Truth::Unknown, Said::Nothing, none, Action::Nothing(None)),
+            (owned(false), ReportedPhase::Nothing, none, Action::Run),
+            (owned(false), ReportedPhase::Nothing, run, Action::Nothing(Some(now + RUN_RESEND_INTERVAL))),
+            (owned(false), ReportedPhase::Starting, none, Action::Run),
+            (owned(false), ReportedPhase::Running, run, Action::Started),
+            (owned(true), ReportedPhase::Running, run, Action::Nothing(None)),
+            (owned(true), ReportedPhase::Nothing, none, Action::Run),
+            (owned(false), ReportedPhase::Ended, none, Action::Nothing(None)),
+            (cancelled(), ReportedPhase::Nothing, none, to_cancel.clone()),
+            (cancelled(), ReportedPhase::Running, none, to_cancel.clone()),
+            (cancelled(), ReportedPhase::Running, cancel, Action::Nothing(Some(now + CANCEL_RESEND_INTERVAL))),
+            (cancelled(), ReportedPhase::Ended, none, Action::Nothing(None)),
+            (recovered(None), ReportedPhase::Nothing, none, Action::Nothing(None)),
+            (recovered(Some(("enough".into(), 10))), ReportedPhase::Nothing, none, Action::Nothing(None)),
+            (recovered(Some(("enough".into(), 10))), ReportedPhase::Running, none, to_cancel),
+            (CommittedState::Reported, ReportedPhase::Ended, none, Action::Nothing(None)),
+            (CommittedState::Reported, ReportedPhase::Nothing, none, Action::Nothing(None)),
+            (CommittedState::Reported, ReportedPhase::Running, none, Action::Release("its result is known")),
+            (CommittedState::Freed, ReportedPhase::Running, none, Action::Release("it was given up")),
+            (CommittedState::Freed, ReportedPhase::Ended, none, Action::Release("it was given up")),
+            (CommittedState::Freed, ReportedPhase::Running, released, Action::Nothing(None)),
+            (CommittedState::Foreign, ReportedPhase::Starting, none, Action::Release("another session owns it")),
+            (CommittedState::Foreign, ReportedPhase::Nothing, none, Action::Nothing(None)),
+            (CommittedState::Unknown, ReportedPhase::Ended, none, Action::Forget("the cluster does not know it")),
+            (CommittedState::Unknown, ReportedPhase::Nothing, none, Action::Nothing(None)),
         ];
         for (truth, said, told, expected) in cases {
             assert_eq!(decide(&truth, said, told, later), expected, "{truth:?} {said:?} {told:?}");
@@ -199,10 +206,13 @@ mod tests {
     #[test]
     fn orders_are_repeated_until_they_are_answered() {
         let now = Instant::now();
-        let told = Told { run: Some(now), ..Told::default() };
-        assert_eq!(decide(&owned(false), Said::Nothing, told, now + REPEAT_RUN), Action::Run);
-        let told = Told { cancel: Some(now), ..Told::default() };
-        assert!(matches!(decide(&cancelled(), Said::Running, told, now + REPEAT_CANCEL), Action::Cancel { .. }));
+        let told = SentOrders { run: Some(now), ..SentOrders::default() };
+        assert_eq!(decide(&owned(false), ReportedPhase::Nothing, told, now + RUN_RESEND_INTERVAL), Action::Run);
+        let told = SentOrders { cancel: Some(now), ..SentOrders::default() };
+        assert!(matches!(
+            decide(&cancelled(), ReportedPhase::Running, told, now + CANCEL_RESEND_INTERVAL),
+            Action::Cancel { .. }
+        ));
     }
 
     #[test]
@@ -216,16 +226,16 @@ mod tests {
 
         let replica = Replica::new();
         let id = replica.assigned();
-        let truth = |on| Truth::of(&replica.state(), on, id);
+        let truth = |on| CommittedState::of(&replica.state(), on, id);
         assert_eq!(truth(ON), owned(false));
-        assert_eq!(truth(SessionRef { session: SessionId(1), ..ON }), Truth::Foreign);
+        assert_eq!(truth(SessionRef { session: SessionId(1), ..ON }), CommittedState::Foreign);
         let stale = AttemptRef { fence: id.fence + 1, ..id };
-        assert_eq!(Truth::of(&replica.state(), ON, stale), Truth::Unknown);
+        assert_eq!(CommittedState::of(&replica.state(), ON, stale), CommittedState::Unknown);
         replica.done(Caller::Node(1), Command::Recover { survivor: 1 });
-        assert_eq!(truth(ON), Truth::Owned { started: false, cancel: None, recovered: true });
+        assert_eq!(truth(ON), CommittedState::Owned { started: false, cancel: None, recovered: true });
         replica.done(Caller::Admin(ADMIN), Command::CancelJob { job: JOB, reason: "enough".into() });
-        assert!(matches!(truth(ON), Truth::Owned { started: false, cancel: Some(_), recovered: true }));
+        assert!(matches!(truth(ON), CommittedState::Owned { started: false, cancel: Some(_), recovered: true }));
         replica.result(id, LogEnd::default());
-        assert_eq!(truth(ON), Truth::Reported);
+        assert_eq!(truth(ON), CommittedState::Reported);
     }
 }

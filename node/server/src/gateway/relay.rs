@@ -1,7 +1,7 @@
 //! Passes the heartbeats of this node's workers to the leader, and the leader's lease extensions back.
 //!
 //! One task per node keeps one link to the leader. The link is a call over the network or, if this node leads, the
-//! leader's [`LeaderClient`]. A heartbeat waits for others for at most [`BATCH`], an urgent one not at all. The relay keeps
+//! leader's [`LeaderClient`]. A heartbeat waits for others for at most [`BATCH_DELAY`], an urgent one not at all. The relay keeps
 //! only the newest heartbeat of each worker. What is lost with a broken link is not repeated: as soon as a new link
 //! stands, every agent is asked for a new heartbeat. The relay itself extends no lease. The leader does, after a read
 //! index.
@@ -34,20 +34,18 @@ use crate::{
 };
 
 /// How long a heartbeat may wait for others.
-const BATCH: Duration = Duration::from_millis(500);
+const BATCH_DELAY: Duration = Duration::from_millis(500);
 /// Most messages of streams that may wait for the relay.
 const QUEUE: usize = 1024;
 /// How long it may take to make a link, or to send a message over one.
-const CONNECT: Duration = Duration::from_secs(1);
+const LINK_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to wait before a broken link is made again.
-const RETRY: Duration = Duration::from_millis(100);
-/// Most heartbeats in one message.
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 const MAX_BATCH: usize = 4096;
 
 /// What the leader sends for a worker.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Down {
-    /// The leader asks for a heartbeat.
+pub enum WorkerOrder {
     AskHeartbeat,
     /// Somebody runs a command inside a job.
     OpenTerminal(Box<OpenTerminal>),
@@ -58,34 +56,34 @@ pub enum Down {
 /// Gives streams access to the relay; cheap to clone.
 #[derive(Clone)]
 pub struct Relay {
-    up: mpsc::Sender<Up>,
+    up: mpsc::Sender<RelayInput>,
 }
 
-enum Up {
-    Enlist { worker: WorkerId, ticket: u64, down: mpsc::Sender<Down> },
+enum RelayInput {
+    Enlist { worker: WorkerId, ticket: u64, down: mpsc::Sender<WorkerOrder> },
     Heartbeat { worker: WorkerId, heartbeat: WorkerHeartbeat, urgent: bool },
     Leave { worker: WorkerId, ticket: u64 },
 }
 
 /// The registration of a stream with the relay. Dropping it ends the registration.
-pub struct Enlisted {
-    up: mpsc::Sender<Up>,
+pub struct Registration {
+    up: mpsc::Sender<RelayInput>,
     worker: WorkerId,
     ticket: u64,
 }
 
-impl Enlisted {
+impl Registration {
     /// Passes a heartbeat on; without delay if it is `urgent`.
     pub async fn heartbeat(&self, heartbeat: WorkerHeartbeat, urgent: bool) {
         // Fails only when the node stops.
-        let _ = self.up.send(Up::Heartbeat { worker: self.worker, heartbeat, urgent }).await;
+        let _ = self.up.send(RelayInput::Heartbeat { worker: self.worker, heartbeat, urgent }).await;
     }
 }
 
-impl Drop for Enlisted {
+impl Drop for Registration {
     fn drop(&mut self) {
         // If the queue is full, the registration stays until the worker's next stream replaces it.
-        let _ = self.up.try_send(Up::Leave { worker: self.worker, ticket: self.ticket });
+        let _ = self.up.try_send(RelayInput::Leave { worker: self.worker, ticket: self.ticket });
     }
 }
 
@@ -118,16 +116,16 @@ impl Relay {
     }
 
     /// Registers a worker's stream. `down` receives what the leader sends for the worker.
-    pub async fn enlist(&self, worker: WorkerId, down: mpsc::Sender<Down>) -> Enlisted {
+    pub async fn enlist(&self, worker: WorkerId, down: mpsc::Sender<WorkerOrder>) -> Registration {
         let ticket = rand::random();
-        let _ = self.up.send(Up::Enlist { worker, ticket, down }).await;
-        Enlisted { up: self.up.clone(), worker, ticket }
+        let _ = self.up.send(RelayInput::Enlist { worker, ticket, down }).await;
+        Registration { up: self.up.clone(), worker, ticket }
     }
 }
 
 struct Stream {
     ticket: u64,
-    down: mpsc::Sender<Down>,
+    down: mpsc::Sender<WorkerOrder>,
 }
 
 struct Task {
@@ -152,31 +150,31 @@ enum Uplink {
 enum Link {
     None,
     Connecting(BoxFuture<'static, Option<(Uplink, Responses)>>),
-    Up(Uplink, Responses),
+    RelayInput(Uplink, Responses),
 }
 
 /// What can happen to the link.
-enum News {
+enum LinkEvent {
     Linked(Uplink, Responses),
     Response(LivenessResponse),
     Broken,
 }
 
 impl Link {
-    async fn news(&mut self) -> News {
+    async fn news(&mut self) -> LinkEvent {
         match self {
             Self::None => std::future::pending().await,
             Self::Connecting(connecting) => match connecting.await {
-                Some((uplink, responses)) => News::Linked(uplink, responses),
-                None => News::Broken,
+                Some((uplink, responses)) => LinkEvent::Linked(uplink, responses),
+                None => LinkEvent::Broken,
             },
-            Self::Up(_, responses) => responses.next().await.map_or(News::Broken, News::Response),
+            Self::RelayInput(_, responses) => responses.next().await.map_or(LinkEvent::Broken, LinkEvent::Response),
         }
     }
 }
 
 impl Task {
-    async fn run(mut self, mut queue: mpsc::Receiver<Up>) {
+    async fn run(mut self, mut queue: mpsc::Receiver<RelayInput>) {
         self.connect(Duration::ZERO);
         loop {
             let flush_at = self.flush_at;
@@ -190,26 +188,26 @@ impl Task {
                     Err(_) => return,
                 },
                 news = self.link.news() => match news {
-                    News::Linked(uplink, responses) => self.linked(uplink, responses),
-                    News::Response(response) => self.hand_out(response),
-                    News::Broken => self.connect(RETRY),
+                    LinkEvent::Linked(uplink, responses) => self.linked(uplink, responses),
+                    LinkEvent::Response(response) => self.hand_out(response),
+                    LinkEvent::Broken => self.connect(RECONNECT_DELAY),
                 },
                 () = sleep_until(flush_at.unwrap_or_else(Instant::now)), if flush_at.is_some() => self.flush().await,
             }
         }
     }
 
-    fn take(&mut self, up: Up) {
+    fn take(&mut self, up: RelayInput) {
         match up {
-            Up::Enlist { worker, ticket, down } => {
+            RelayInput::Enlist { worker, ticket, down } => {
                 self.workers.insert(worker, Stream { ticket, down });
             }
-            Up::Heartbeat { worker, heartbeat, urgent } => {
+            RelayInput::Heartbeat { worker, heartbeat, urgent } => {
                 self.pending.insert(worker, heartbeat);
-                let at = if urgent { Instant::now() } else { Instant::now() + BATCH };
+                let at = if urgent { Instant::now() } else { Instant::now() + BATCH_DELAY };
                 self.flush_at = Some(self.flush_at.map_or(at, |flush_at| flush_at.min(at)));
             }
-            Up::Leave { worker, ticket } => {
+            RelayInput::Leave { worker, ticket } => {
                 if self.workers.get(&worker).is_some_and(|stream| stream.ticket == ticket) {
                     self.workers.remove(&worker);
                     self.pending.remove(&worker);
@@ -238,7 +236,7 @@ impl Task {
                 Link::Connecting(
                     async move {
                         sleep(after).await;
-                        match timeout(CONNECT, dial(&*dialer, leader)).await {
+                        match timeout(LINK_TIMEOUT, dial(&*dialer, leader)).await {
                             Ok(Some(link)) => Some(link),
                             _ => None,
                         }
@@ -252,10 +250,10 @@ impl Task {
 
     /// Starts to use a new link. A new leader knows nothing of any worker, so every agent is asked for a heartbeat.
     fn linked(&mut self, uplink: Uplink, responses: Responses) {
-        self.link = Link::Up(uplink, responses);
+        self.link = Link::RelayInput(uplink, responses);
         for stream in self.workers.values() {
             // If the queue is full, the agent does not read. Its next heartbeat comes without being asked for.
-            let _ = stream.down.try_send(Down::AskHeartbeat);
+            let _ = stream.down.try_send(WorkerOrder::AskHeartbeat);
         }
         if !self.pending.is_empty() {
             self.flush_at = Some(Instant::now());
@@ -264,7 +262,7 @@ impl Task {
 
     async fn flush(&mut self) {
         self.flush_at = None;
-        let Link::Up(uplink, _) = &self.link else { return };
+        let Link::RelayInput(uplink, _) = &self.link else { return };
         while !self.pending.is_empty() {
             let workers: Vec<WorkerId> = self.pending.keys().copied().take(MAX_BATCH).collect();
             let heartbeats = workers.into_iter().filter_map(|worker| {
@@ -275,10 +273,12 @@ impl Task {
                 let request = LivenessRequest { heartbeats };
                 let sent = match uplink {
                     Uplink::Local(connection) => connection.pass(request).await,
-                    Uplink::Remote(requests) => matches!(timeout(CONNECT, requests.send(request)).await, Ok(Ok(()))),
+                    Uplink::Remote(requests) => {
+                        matches!(timeout(LINK_TIMEOUT, requests.send(request)).await, Ok(Ok(())))
+                    }
                 };
                 if !sent {
-                    return self.connect(RETRY);
+                    return self.connect(RECONNECT_DELAY);
                 }
             }
         }
@@ -291,16 +291,16 @@ impl Task {
             else {
                 continue;
             };
-            self.tell(worker, Down::Grants(session, grants.extended.unwrap_or_default()));
+            self.tell(worker, WorkerOrder::Grants(session, grants.extended.unwrap_or_default()));
         }
         for worker in response.ask_heartbeat {
             if let Ok(worker) = worker.parse() {
-                self.tell(worker, Down::AskHeartbeat);
+                self.tell(worker, WorkerOrder::AskHeartbeat);
             }
         }
     }
 
-    fn tell(&self, worker: WorkerId, down: Down) {
+    fn tell(&self, worker: WorkerId, down: WorkerOrder) {
         if let Some(stream) = self.workers.get(&worker) {
             // See `linked`.
             if stream.down.try_send(down).is_err() {

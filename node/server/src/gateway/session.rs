@@ -5,9 +5,9 @@
 //! not held up.
 
 mod additions;
-mod errands;
 mod inbound;
 mod outbound;
+mod proposals;
 mod secrets;
 mod unkept_output;
 
@@ -23,7 +23,7 @@ use futures::{
 };
 use hodei_common::background::Background;
 use hodei_logs::{
-    copies::{GONE, partner, send::Copies},
+    copies::{MEMBER_SILENCE_TIMEOUT, partner, send::Copies},
     frame::LogKey,
     hub::{Hub, Open},
 };
@@ -43,12 +43,12 @@ use tokio::{
 };
 use tonic::Status;
 
-use self::errands::Finished;
+use self::proposals::ProposalOutcome;
 pub use self::unkept_output::{SentAway, UnkeptOutput};
 use super::{
     attempt::{Attempt, span},
-    reconcile::{Said, Truth},
-    relay::{Down, Enlisted, Relay},
+    reconcile::{CommittedState, ReportedPhase},
+    relay::{Registration, Relay, WorkerOrder},
     terminals::Terminals,
 };
 use crate::{error, instruments::instruments, members::peers::warnings::Warnings, secrets::Vault};
@@ -62,26 +62,18 @@ const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a proposal may take before it is made again.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the last proposal, to detach a worker, may take when the node stops.
-const LAST_PROPOSAL: Duration = Duration::from_millis(500);
+const DETACH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What all streams of a node share.
 #[derive(Clone)]
 pub struct Gateway {
-    /// The replicated state.
     pub handle: Handle,
-    /// The log plane.
     pub hub: Hub,
-    /// Owns the tasks that serve the streams.
     pub background: Background,
-    /// Makes second copies of the logs.
     pub copies: Copies,
-    /// Commands inside running jobs.
     pub terminals: Terminals,
-    /// Passes heartbeats to the leader.
     pub relay: Relay,
-    /// Opens secrets.
     pub vault: Arc<Vault>,
-    /// Collects warnings about agents.
     pub warnings: Arc<Warnings>,
     /// The agents that this node has sent away because it cannot keep their logs.
     pub sent_away: SentAway,
@@ -128,7 +120,7 @@ impl Gateway {
             stream,
             out: out.clone(),
             attempts: BTreeMap::new(),
-            errands: FuturesUnordered::new(),
+            proposals: FuturesUnordered::new(),
             jobs: FuturesUnordered::new(),
             watched: HashSet::new(),
             log_progress: Arc::new(Notify::new()),
@@ -141,10 +133,10 @@ impl Gateway {
         let ended = session.live(inbound, orders, state, &attach).await;
         self.terminals.left(worker, &own);
         let (superseded, result) = match ended {
-            Ended::Superseded => (true, Err(Status::aborted("a newer stream of this worker is attached"))),
-            Ended::Stopping => (false, Err(error::unavailable("the node is stopping"))),
-            Ended::NoRoom => (false, Err(error::unavailable("this node's disk takes no logs"))),
-            Ended::Gone => (false, Ok(())),
+            SessionEnd::Superseded => (true, Err(Status::aborted("a newer stream of this worker is attached"))),
+            SessionEnd::Stopping => (false, Err(error::unavailable("the node is stopping"))),
+            SessionEnd::NoRoom => (false, Err(error::unavailable("this node cannot write logs to its disk"))),
+            SessionEnd::Gone => (false, Ok(())),
         };
         if !superseded {
             self.detach(on, stream).await;
@@ -175,12 +167,12 @@ impl Gateway {
 
     /// Commits that the stream broke. The state refuses this if the worker already has a newer stream.
     async fn detach(&self, on: SessionRef, stream: u64) {
-        let within = if self.background.stop().is_cancelled() { LAST_PROPOSAL } else { PROPOSE_TIMEOUT };
+        let within = if self.background.stop().is_cancelled() { DETACH_TIMEOUT } else { PROPOSE_TIMEOUT };
         hodei_state::failpoint!("gateway::before-detach");
         let command = Command::DetachWorker { worker: on, stream };
         let envelope = Envelope { caller: Caller::Node(self.handle.node_id()), command };
         if let Err(error) = self.handle.propose(envelope, Instant::now() + within).await {
-            tracing::warn!(%error, "cannot tell that a worker's stream broke");
+            tracing::warn!(%error, "cannot record that a worker disconnected");
         }
     }
 }
@@ -190,14 +182,13 @@ async fn first_message(inbound: &mut Inbound, deadline: Instant) -> Result<v1::A
         Ok(Some(Ok(WorkerMessage { kind: Some(worker_message::Kind::Attach(attach)) }))) => Ok(attach),
         Ok(Some(Ok(_))) => Err(error::invalid("kind", "Attach as the first message")),
         Ok(Some(Err(status))) => Err(status),
-        Ok(None) => Err(Status::cancelled("the stream ended before it began")),
-        Err(_) => Err(Status::deadline_exceeded("no Attach in time")),
+        Ok(None) => Err(Status::cancelled("the stream ended before its first message")),
+        Err(_) => Err(Status::deadline_exceeded("timed out waiting for Attach")),
     }
 }
 
-/// Why a session ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Ended {
+enum SessionEnd {
     /// The agent, or its connection, is gone.
     Gone,
     /// Another stream of the worker is attached, or another session.
@@ -215,7 +206,7 @@ struct Session {
     stream: u64,
     out: mpsc::Sender<Result<NodeMessage, Status>>,
     attempts: BTreeMap<AttemptRef, Attempt>,
-    errands: FuturesUnordered<BoxFuture<'static, Finished>>,
+    proposals: FuturesUnordered<BoxFuture<'static, ProposalOutcome>>,
     /// Each resolves when its job changes. The change may be a request to cancel.
     jobs: FuturesUnordered<BoxFuture<'static, (JobId, watch::Receiver<u64>)>>,
     watched: HashSet<JobId>,
@@ -228,17 +219,17 @@ struct Session {
     results_at: Instant,
     /// The leader waits for a heartbeat, so the next one is passed on at once.
     asked: bool,
-    enlisted: Enlisted,
+    enlisted: Registration,
 }
 
 impl Session {
     async fn live(
         &mut self,
         mut inbound: Inbound,
-        mut orders: mpsc::Receiver<Down>,
+        mut orders: mpsc::Receiver<WorkerOrder>,
         state: State,
         attach: &v1::Attach,
-    ) -> Ended {
+    ) -> SessionEnd {
         let stop = self.gateway.background.stop().clone();
         let mut worker = self.gateway.handle.subscribe(Topic::Worker(self.on.worker));
         worker.mark_changed();
@@ -252,25 +243,25 @@ impl Session {
         loop {
             let due = self.due();
             let step = tokio::select! {
-                () = stop.cancelled() => Err(Ended::Stopping),
+                () = stop.cancelled() => Err(SessionEnd::Stopping),
                 message = inbound.next() => match message {
                     Some(Ok(WorkerMessage { kind: Some(kind) })) => self.take(kind).await,
                     Some(Ok(WorkerMessage { kind: None })) => Ok(()),
-                    Some(Err(_)) | None => Err(Ended::Gone),
+                    Some(Err(_)) | None => Err(SessionEnd::Gone),
                 },
                 changed = worker.changed() => match changed {
                     Ok(()) => self.reconcile().await,
-                    Err(_) => Err(Ended::Stopping),
+                    Err(_) => Err(SessionEnd::Stopping),
                 },
                 Some((job, receiver)) = self.jobs.next() => {
                     self.rewatch(job, receiver);
                     self.reconcile_job(job).await
                 }
-                Some(finished) = self.errands.next() => self.finished(finished).await,
+                Some(finished) = self.proposals.next() => self.finished(finished).await,
                 () = progress.notified() => self.acknowledge_all().await,
                 Some(order) = orders.recv() => self.order(order).await,
                 () = sleep_until(due.unwrap_or_else(far)), if due.is_some() => self.reconcile().await,
-                () = self.out.closed() => Err(Ended::Gone),
+                () = self.out.closed() => Err(SessionEnd::Gone),
             };
             if let Err(ended) = step {
                 return ended;
@@ -280,7 +271,7 @@ impl Session {
 
     /// Tells the agent that it is attached and where all nodes are, and again if one has moved: otherwise it would look for them in vain
     /// once this node is gone.
-    async fn introduce(&mut self, state: &State) -> Result<(), Ended> {
+    async fn introduce(&mut self, state: &State) -> Result<(), SessionEnd> {
         let members = state.members().filter(|member| member.removed_at.is_none());
         let nodes: Vec<_> = members.map(|member| member.address.clone()).collect();
         if nodes == self.nodes {
@@ -288,7 +279,8 @@ impl Session {
         }
         self.nodes = nodes;
         let (me, upstream) = (self.gateway.handle.node_id(), self.gateway.hub.upstream());
-        let attached = self.attached(state, partner(state, me, |node| upstream.silent_for(node) > GONE));
+        let attached =
+            self.attached(state, partner(state, me, |node| upstream.silent_for(node) > MEMBER_SILENCE_TIMEOUT));
         self.send(node_message::Kind::Attached(attached)).await
     }
 
@@ -306,19 +298,19 @@ impl Session {
     }
 
     /// Tells the agent that it is attached, and notes which attempts it says it has.
-    async fn greet(&mut self, state: &State, attach: &v1::Attach) -> Result<(), Ended> {
+    async fn greet(&mut self, state: &State, attach: &v1::Attach) -> Result<(), SessionEnd> {
         self.introduce(state).await?;
         let now = Instant::now();
         for status in &attach.attempts {
             let Ok(id) = from_proto::attempt(status.attempt.as_ref()) else { continue };
             let mut attempt = Attempt::new(id, now);
             attempt.said = match status.phase() {
-                v1::attempt_status::Phase::Running => Said::Running,
-                v1::attempt_status::Phase::Ended => Said::Ended,
-                _ => Said::Starting,
+                v1::attempt_status::Phase::Running => ReportedPhase::Running,
+                v1::attempt_status::Phase::Ended => ReportedPhase::Ended,
+                _ => ReportedPhase::Starting,
             };
             attempt.known_last = status.last_sequence;
-            if Truth::of(state, self.on, id) != Truth::Unknown {
+            if CommittedState::of(state, self.on, id) != CommittedState::Unknown {
                 self.open_log(&mut attempt, Open::Existing).await;
                 let from_sequence = attempt.next;
                 let wanted = v1::LogWanted { attempt: Some(to_proto::attempt_ref(&id)), from_sequence };
@@ -333,24 +325,24 @@ impl Session {
     /// Checks that the state still knows this stream as the worker's. If another stream has taken over, this node must
     /// not say anything more about the worker's attempts: a late command would name this node as the last holder of a
     /// log, although the agent has delivered newer lines to the other node.
-    fn check_current(&self, state: &State) -> Result<(), Ended> {
+    fn check_current(&self, state: &State) -> Result<(), SessionEnd> {
         let current = state.worker(self.on.worker).is_some_and(|worker| {
             worker.session == self.on.session
                 && worker.stream == self.stream
                 && worker.gateway == Some(self.gateway.handle.node_id())
         });
-        if current { Ok(()) } else { Err(Ended::Superseded) }
+        if current { Ok(()) } else { Err(SessionEnd::Superseded) }
     }
 
     /// Compares what the state says of all attempts with what the agent says, and does what follows.
-    async fn reconcile_all(&mut self) -> Result<(), Ended> {
+    async fn reconcile_all(&mut self) -> Result<(), SessionEnd> {
         let state = self.gateway.handle.view().state;
         self.introduce(&state).await?;
         self.bring_forward(self.attempts.keys().copied().collect()).await
     }
 
     /// The same for attempts that are new here, and for those of which something is due.
-    async fn reconcile(&mut self) -> Result<(), Ended> {
+    async fn reconcile(&mut self) -> Result<(), SessionEnd> {
         let state = self.gateway.handle.view().state;
         self.check_current(&state)?;
         let now = Instant::now();
@@ -368,14 +360,14 @@ impl Session {
     }
 
     /// The same for the attempts of one job, which has changed.
-    async fn reconcile_job(&mut self, job: JobId) -> Result<(), Ended> {
+    async fn reconcile_job(&mut self, job: JobId) -> Result<(), SessionEnd> {
         let of_job = AttemptRef { job, attempt: 0, fence: 0 }..=AttemptRef { job, attempt: u32::MAX, fence: u64::MAX };
         let ids = self.attempts.range(of_job).map(|(id, _)| *id).collect();
         self.bring_forward(ids).await
     }
 
     /// Brings these attempts forward. Reads the state again, because a job may have changed before this session watched it.
-    async fn bring_forward(&mut self, ids: Vec<AttemptRef>) -> Result<(), Ended> {
+    async fn bring_forward(&mut self, ids: Vec<AttemptRef>) -> Result<(), SessionEnd> {
         let (state, now) = (self.gateway.handle.view().state, Instant::now());
         for id in ids {
             self.pump(&state, id, now).await?;
@@ -407,11 +399,11 @@ impl Session {
         }
     }
 
-    async fn send(&mut self, kind: node_message::Kind) -> Result<(), Ended> {
+    async fn send(&mut self, kind: node_message::Kind) -> Result<(), SessionEnd> {
         let message = Ok(NodeMessage { kind: Some(kind) });
         match timeout(SEND_TIMEOUT, self.out.send(message)).await {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) | Err(_) => Err(Ended::Gone),
+            Ok(Err(_)) | Err(_) => Err(SessionEnd::Gone),
         }
     }
 

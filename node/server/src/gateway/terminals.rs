@@ -20,13 +20,13 @@ use tokio::{
 };
 use tonic::Status;
 
-use super::relay::Down;
+use super::relay::WorkerOrder;
 use crate::error;
 
 /// Most messages that may wait for a slow reader.
 const QUEUE: usize = 64;
 /// How long an agent may take to connect for a command.
-const ANSWER: Duration = Duration::from_secs(10);
+const AGENT_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The messages of a client.
 pub type Inputs = BoxStream<'static, Result<TerminalInput, Status>>;
@@ -42,7 +42,7 @@ pub struct Terminals {
 #[derive(Default)]
 struct Inner {
     /// The agents that are connected to this node.
-    agents: HashMap<WorkerId, mpsc::Sender<Down>>,
+    agents: HashMap<WorkerId, mpsc::Sender<WorkerOrder>>,
     /// The clients whose agents have not connected yet, by ticket.
     waiting: HashMap<String, Client>,
 }
@@ -55,12 +55,12 @@ struct Client {
 
 impl Terminals {
     /// A worker's stream is on this node now.
-    pub fn attached(&self, worker: WorkerId, orders: mpsc::Sender<Down>) {
+    pub fn attached(&self, worker: WorkerId, orders: mpsc::Sender<WorkerOrder>) {
         self.inner.lock().agents.insert(worker, orders);
     }
 
     /// That stream has ended.
-    pub fn left(&self, worker: WorkerId, orders: &mpsc::Sender<Down>) {
+    pub fn left(&self, worker: WorkerId, orders: &mpsc::Sender<WorkerOrder>) {
         let mut inner = self.inner.lock();
         if inner.agents.get(&worker).is_some_and(|known| known.same_channel(orders)) {
             inner.agents.remove(&worker);
@@ -84,7 +84,7 @@ impl Terminals {
         let away = || error::unavailable(format!("worker {worker} is not connected now"));
         self.inner.lock().waiting.insert(ticket.clone(), Client { worker, inputs, outputs });
         let order = OpenTerminal { ticket: ticket.clone(), ..order };
-        if agent.is_none_or(|agent| agent.try_send(Down::OpenTerminal(Box::new(order))).is_err()) {
+        if agent.is_none_or(|agent| agent.try_send(WorkerOrder::OpenTerminal(Box::new(order))).is_err()) {
             self.inner.lock().waiting.remove(&ticket);
             return Err(away());
         }
@@ -92,7 +92,7 @@ impl Terminals {
         background.spawn(async move {
             tokio::select! {
                 () = stop.cancelled() => {}
-                () = sleep(ANSWER) => {}
+                () = sleep(AGENT_CONNECT_TIMEOUT) => {}
             }
             let client = terminals.inner.lock().waiting.remove(&ticket);
             if let Some(client) = client {
@@ -113,13 +113,13 @@ impl Terminals {
         let (terminals, stop) = (self.clone(), background.stop().clone());
         let serving = async move {
             let Ok(Some(Ok(TerminalOutput { kind: Some(Kind::Ticket(ticket)) }))) =
-                timeout(ANSWER, outputs.next()).await
+                timeout(AGENT_CONNECT_TIMEOUT, outputs.next()).await
             else {
                 return;
             };
             let client = terminals.inner.lock().waiting.remove(&ticket);
             let Some(client) = client.filter(|client| client.worker == worker) else {
-                let _ = to_agent.send(Err(error::failed_precondition("nobody waits for this command"))).await;
+                let _ = to_agent.send(Err(error::failed_precondition("no client is waiting for this command"))).await;
                 return;
             };
             let mut inputs = client.inputs;

@@ -18,26 +18,21 @@ use crate::error;
 /// Most messages, of all gateways together, that may wait for the leader's task.
 const INBOX: usize = 256;
 /// How long the leader's task may take to say what it has heard. It answers at once unless it is overloaded.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Most answers that may wait for one gateway.
 const ANSWERS: usize = 64;
 
-/// A message to the leader's task.
 pub enum Message {
-    /// A gateway has connected.
     Connected {
-        /// The gateway's node.
         node: NodeId,
         /// The number of this connection, higher than all numbers before it.
         connection: u64,
         /// Takes the leader's answers to this gateway.
         answers: mpsc::Sender<LivenessResponse>,
     },
-    /// Heartbeats of a gateway's workers.
     Heartbeats {
         /// The number of the gateway's connection.
         connection: u64,
-        /// The heartbeats.
         request: LivenessRequest,
         /// When the request arrived here. Leases count from this time, and the read index that confirms them begins
         /// later.
@@ -88,7 +83,7 @@ impl LeaderClient {
     pub async fn heard(&self) -> Option<(LeaderMemory, Now)> {
         let inbox = self.inbox.borrow().clone()?;
         let (answer, heard) = oneshot::channel();
-        timeout(ANSWER_WITHIN, async {
+        timeout(REPLY_TIMEOUT, async {
             inbox.send(Message::Heard { answer }).await.ok()?;
             heard.await.ok()
         })
@@ -106,7 +101,7 @@ impl LeaderClient {
         node: NodeId,
         mut requests: impl Stream<Item = Result<LivenessRequest, Status>> + Send + Unpin + 'static,
     ) -> Result<mpsc::Receiver<Result<LivenessResponse, Status>>, Status> {
-        let not_leading = || error::unavailable("this node does not lead");
+        let not_leading = || error::unavailable("this node is not the leader");
         let (connection, mut answers) = self.connect(node).await.ok_or_else(not_leading)?;
         let (out, receiver) = mpsc::channel(1);
         let stop = background.stop().clone();

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use crate::members::peers::warnings::Warnings;
 
 /// How often to look. All jobs that are due are then removed in batches, one after the other.
-const EVERY: Duration = Duration::from_secs(60);
+const RETENTION_INTERVAL: Duration = Duration::from_secs(60);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What to keep. If fewer than two members have room for logs, a hundredth of the ended jobs goes in each turn: logs need two
@@ -23,7 +23,7 @@ fn keep(state: &State, is_full: impl Fn(NodeId) -> bool) -> Retention {
     let Counts { succeeded, failed, cancelled, timeout, .. } = state.counts();
     let ended = succeeded + failed + cancelled + timeout;
     let count = ended.saturating_sub((ended / 100).max(1));
-    tracing::warn!(ended, "too few nodes have room for logs: the oldest jobs are removed");
+    tracing::warn!(ended, "too few nodes have disk space for logs: the oldest jobs are removed");
     Retention { count: count.min(Retention::default().count), ..Retention::default() }
 }
 
@@ -34,7 +34,7 @@ fn is_progress(outcome: &Outcome) -> bool {
 /// Runs for as long as the leadership of `term` lasts.
 pub async fn run(handle: Handle, warnings: &Warnings, term: u64) {
     loop {
-        sleep(EVERY).await;
+        sleep(RETENTION_INTERVAL).await;
         let keep = keep(&handle.view().state, |node| warnings.has_full_logs(handle.node_id(), node));
         loop {
             // A job's age is measured by the newest time stamp in the log. In an idle cluster that stamp stands still,
@@ -45,11 +45,11 @@ pub async fn run(handle: Handle, warnings: &Warnings, term: u64) {
                 Ok(outcomes) if outcomes.iter().any(is_progress) => {}
                 // The next look comes later, so that no refusal makes this loop run hot.
                 Ok(outcomes) => {
-                    tracing::warn!(?outcomes, "what is due is not removed");
+                    tracing::warn!(?outcomes, "the removal of expired records made no progress");
                     break;
                 }
                 Err(error) => {
-                    tracing::debug!(%error, "finished jobs are not removed yet");
+                    tracing::debug!(%error, "cannot remove finished jobs yet");
                     break;
                 }
             }

@@ -35,7 +35,7 @@ async fn reach(handle: &Handle, term: u64, next: WallTime) -> Duration {
     }
     let command = Command::ReachTime { now, more: More::default() };
     if let Err(error) = handle.propose_in_term(term, vec![command], Instant::now() + PROPOSE_TIMEOUT).await {
-        tracing::debug!(%error, "jobs whose start time has come are not queued yet");
+        tracing::debug!(%error, "cannot queue the jobs that reached their start time yet");
     }
     POLL_INTERVAL
 }

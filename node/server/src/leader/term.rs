@@ -36,11 +36,10 @@ use crate::{instruments::instruments, secrets::Vault, size};
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A worker is asked for a heartbeat at most this often.
-const ASK_EVERY: Duration = Duration::from_millis(500);
-/// How often silent workers are looked for.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const MIN_HEARTBEAT_REQUEST_INTERVAL: Duration = Duration::from_millis(500);
+const SILENCE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long to wait after a proposal that failed.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Most heartbeats that may wait for a read index. Further ones are dropped; the agents' next heartbeats replace them.
 const MAX_WAITING: usize = 100_000;
 
@@ -87,7 +86,6 @@ pub struct Term {
 /// An operation of which at most one is under way at a time.
 type UnderWay<T> = Option<BoxFuture<'static, T>>;
 
-/// The leader's monotonic clock.
 struct Clock {
     origin: Instant,
 }
@@ -272,7 +270,7 @@ impl Term {
             }
             Err(error) => {
                 tracing::debug!(%error, "decisions were not committed");
-                self.wake_within(PAUSE);
+                self.wake_within(RETRY_DELAY);
             }
         }
     }
@@ -285,7 +283,7 @@ impl Term {
         let mut commands: Vec<Command> = self.liveness.expire(&state, now.mono);
         if self.look_at <= at {
             commands.extend(self.streams.silent(&state, self.liveness.memory(), now.mono));
-            self.look_at = at + LOOK_EVERY;
+            self.look_at = at + SILENCE_CHECK_INTERVAL;
         }
         let plan = plan(&state, &self.liveness, now);
         self.liveness.planned(&state, &plan, now.mono);
@@ -341,7 +339,7 @@ impl Term {
 
     /// Asks these workers for heartbeats, through their gateways.
     fn ask(&mut self, state: &State, workers: Vec<WorkerId>, now: Instant) {
-        self.asked.retain(|_, asked| now < *asked + ASK_EVERY);
+        self.asked.retain(|_, asked| now < *asked + MIN_HEARTBEAT_REQUEST_INTERVAL);
         let mut by_connection: BTreeMap<u64, Vec<String>> = BTreeMap::new();
         for worker in workers {
             let gateway = state.worker(worker).and_then(|worker| worker.gateway);

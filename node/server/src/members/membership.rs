@@ -1,4 +1,4 @@
-//! Changes the Raft membership until it is as the state says. Only the leader does this.
+//! Reconciles the Raft membership with the members in the state. Only the leader does this.
 //!
 //! Members enrol and leave by commands, which change the state. This loop then changes the membership, one step at a
 //! time: a member that Raft does not know becomes a learner, a learner that has caught up becomes a voter, and a
@@ -25,24 +25,19 @@ use tokio_util::sync::CancellationToken;
 use crate::members::peers::Peers;
 
 /// A learner counts as caught up if it lacks at most this many entries.
-const LAG: u64 = 128;
+const MAX_LAG: u64 = 128;
 /// A learner that has not answered for this long does not become a voter, because its vote would be missing at once.
-const SILENCE: Duration = Duration::from_secs(1);
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The feature level from which on the old self of a node can be removed.
-const RETIRES: u32 = 3;
-/// Time limit for removing it.
-const RETIRE: Duration = Duration::from_secs(5);
-/// How long to wait after a change that failed.
-const RETRY: Duration = Duration::from_millis(500);
+const RETIRE_LEVEL: u32 = 3;
+const RETIRE_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How long a learner that could vote waits for another, so that the number of voters stays odd.
-const COMPANY: Duration = Duration::from_secs(5);
-/// How often to look at a learner that is catching up.
-const LOOK: Duration = Duration::from_millis(50);
+const PAIRING_TIMEOUT: Duration = Duration::from_secs(5);
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The next step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
-    /// Remove this member from the membership.
     Remove(NodeId),
     /// Make this learner a voter, because it has caught up, and at the same time another one.
     Promote(NodeId, Option<NodeId>),
@@ -55,12 +50,9 @@ enum Step {
     },
     /// Remove the old self of a learner, which has lost its disk and joined again, from the state.
     Retire {
-        /// Its old id.
         old: NodeId,
-        /// Its new id.
         new: NodeId,
     },
-    /// Add this member as a learner.
     Add(NodeId),
     /// Complete a change that another leader has left half done.
     Finish,
@@ -91,7 +83,7 @@ async fn follow(handle: &Handle, peers: &Peers) {
         // Raft connects to a new member as soon as it is added, so its address has to be known before.
         let raft = handle.status();
         peers.follow(&state, &raft);
-        let step = next(&state, &raft, waiting.is_none_or(|since| since.elapsed() < COMPANY));
+        let step = next(&state, &raft, waiting.is_none_or(|since| since.elapsed() < PAIRING_TIMEOUT));
         let pause = match step {
             Step::Rest => {
                 waiting = None;
@@ -101,10 +93,10 @@ async fn follow(handle: &Handle, peers: &Peers) {
                 }
                 continue;
             }
-            Step::Wait => LOOK,
+            Step::Wait => CATCH_UP_POLL_INTERVAL,
             Step::Pair => {
                 waiting.get_or_insert_with(Instant::now);
-                LOOK
+                CATCH_UP_POLL_INTERVAL
             }
             step => match make(handle, step).await {
                 Ok(()) => {
@@ -114,8 +106,8 @@ async fn follow(handle: &Handle, peers: &Peers) {
                     continue;
                 }
                 Err(why) => {
-                    tracing::info!(?step, why, "a change of membership has to wait");
-                    RETRY
+                    tracing::info!(?step, why, "membership change failed; retrying");
+                    RETRY_DELAY
                 }
             },
         };
@@ -134,7 +126,8 @@ async fn make(handle: &Handle, step: Step) -> Result<(), String> {
         Step::Retire { old, new } => {
             let retire = RetireNode { node: old, newcomer: new, more: More::default() };
             let envelope = Envelope { caller: Caller::Node(handle.node_id()), command: Command::RetireNode(retire) };
-            let reply = handle.propose(envelope, Instant::now() + RETIRE).await.map_err(|error| error.to_string())?;
+            let reply =
+                handle.propose(envelope, Instant::now() + RETIRE_TIMEOUT).await.map_err(|error| error.to_string())?;
             if let Outcome::Refused(refusal) = reply.outcome {
                 return Err(refusal.to_string());
             }
@@ -174,7 +167,7 @@ fn next(state: &State, raft: &Status, patient: bool) -> Step {
     }
     let mut ready = Vec::new();
     for learner in learners.iter().filter(|learner| caught_up(raft, learner.id)) {
-        if let Some(old) = state.old_self(learner.id).filter(|_| state.feature_level() >= RETIRES) {
+        if let Some(old) = state.old_self(learner.id).filter(|_| state.feature_level() >= RETIRE_LEVEL) {
             // This leader has reached the learner at the address. So the old self is not there any more: it has lost its disk,
             // or has moved, and says so in a moment.
             if is_alive(raft, old.id) {
@@ -198,16 +191,16 @@ fn next(state: &State, raft: &Status, patient: bool) -> Step {
 
 fn caught_up(raft: &Status, learner: NodeId) -> bool {
     raft.peers.iter().find(|peer| peer.node == learner).is_some_and(|peer| {
-        peer.matched_index + LAG >= raft.last_log.index
+        peer.matched_index + MAX_LAG >= raft.last_log.index
             && peer.matched_index > 0
-            && peer.heard.is_none_or(|heard| heard <= SILENCE)
+            && peer.heard.is_none_or(|heard| heard <= LIVENESS_TIMEOUT)
     })
 }
 
 /// Whether a node is this leader, or has answered it a moment ago.
 fn is_alive(raft: &Status, node: NodeId) -> bool {
     let peer = raft.peers.iter().find(|peer| peer.node == node);
-    node == raft.node_id || peer.and_then(|peer| peer.heard).is_some_and(|heard| heard <= SILENCE)
+    node == raft.node_id || peer.and_then(|peer| peer.heard).is_some_and(|heard| heard <= LIVENESS_TIMEOUT)
 }
 
 #[cfg(test)]
@@ -229,7 +222,7 @@ mod tests {
 
     /// Node 1 founded it, nodes 2 … `nodes` have enrolled.
     fn cluster(nodes: u8) -> State {
-        cluster_of(RETIRES, nodes)
+        cluster_of(RETIRE_LEVEL, nodes)
     }
 
     fn cluster_of(feature_level: u32, nodes: u8) -> State {
@@ -261,7 +254,7 @@ mod tests {
             id: 0,
             address: address.into(),
             version: "1".into(),
-            feature_level: RETIRES,
+            feature_level: RETIRE_LEVEL,
         };
         apply(state, 2 + u64::from(node), Caller::Node(1), Command::UseToken(used));
     }
@@ -288,7 +281,7 @@ mod tests {
         }
     }
 
-    const NOW: Duration = Duration::ZERO;
+    const NO_SILENCE: Duration = Duration::ZERO;
 
     fn step(state: &State, raft: &Status) -> Step {
         next(state, raft, true)
@@ -297,33 +290,37 @@ mod tests {
     #[test]
     fn members_listen_first_and_vote_once_they_have_caught_up() {
         let state = cluster(3);
-        assert_eq!(step(&state, &raft(&[1], &[], 0, NOW)), Step::Add(2));
-        assert_eq!(step(&state, &raft(&[1], &[2], 0, NOW)), Step::Add(3));
-        assert_eq!(step(&state, &raft(&[1], &[2, 3], 10, NOW)), Step::Wait);
+        assert_eq!(step(&state, &raft(&[1], &[], 0, NO_SILENCE)), Step::Add(2));
+        assert_eq!(step(&state, &raft(&[1], &[2], 0, NO_SILENCE)), Step::Add(3));
+        assert_eq!(step(&state, &raft(&[1], &[2, 3], 10, NO_SILENCE)), Step::Wait);
         assert_eq!(step(&state, &raft(&[1], &[2, 3], 950, Duration::from_secs(5))), Step::Wait);
-        assert_eq!(step(&state, &raft(&[1], &[2, 3], 950, NOW)), Step::Promote(2, Some(3)));
-        assert_eq!(step(&state, &raft(&[1, 2], &[3], 950, NOW)), Step::Promote(3, None));
-        assert_eq!(step(&state, &raft(&[1, 2, 3], &[], 950, NOW)), Step::Rest);
+        assert_eq!(step(&state, &raft(&[1], &[2, 3], 950, NO_SILENCE)), Step::Promote(2, Some(3)));
+        assert_eq!(step(&state, &raft(&[1, 2], &[3], 950, NO_SILENCE)), Step::Promote(3, None));
+        assert_eq!(step(&state, &raft(&[1, 2, 3], &[], 950, NO_SILENCE)), Step::Rest);
     }
 
     #[test]
     fn a_new_cluster_does_not_stay_at_two_voters() {
         let state = cluster(3);
-        let mut one_ready = raft(&[1], &[2, 3], 950, NOW);
+        let mut one_ready = raft(&[1], &[2, 3], 950, NO_SILENCE);
         one_ready.peers.iter_mut().filter(|peer| peer.node == 3).for_each(|peer| peer.matched_index = 0);
-        assert_eq!(step(&state, &raft(&[1], &[2], 950, NOW)), Step::Add(3), "it cannot catch up before");
+        assert_eq!(step(&state, &raft(&[1], &[2], 950, NO_SILENCE)), Step::Add(3), "it cannot catch up before");
         assert_eq!(step(&state, &one_ready), Step::Pair);
         assert_eq!(next(&state, &one_ready, false), Step::Promote(2, None), "node 3 may never come");
-        assert_eq!(step(&cluster(2), &raft(&[1], &[2], 950, NOW)), Step::Promote(2, None), "nobody else is expected");
+        assert_eq!(
+            step(&cluster(2), &raft(&[1], &[2], 950, NO_SILENCE)),
+            Step::Promote(2, None),
+            "nobody else is expected"
+        );
     }
 
     #[test]
     fn removed_members_leave_before_anything_else() {
         let mut state = cluster(3);
         apply(&mut state, 50, Caller::Admin(ADMIN), Command::RemoveNode { node: 1 });
-        assert_eq!(step(&state, &raft(&[1, 2], &[3], 950, NOW)), Step::Remove(1));
-        assert_eq!(step(&state, &raft(&[2], &[3], 950, NOW)), Step::Promote(3, None));
-        assert_eq!(step(&state, &raft(&[2, 3], &[], 950, NOW)), Step::Rest);
+        assert_eq!(step(&state, &raft(&[1, 2], &[3], 950, NO_SILENCE)), Step::Remove(1));
+        assert_eq!(step(&state, &raft(&[2], &[3], 950, NO_SILENCE)), Step::Promote(3, None));
+        assert_eq!(step(&state, &raft(&[2, 3], &[], 950, NO_SILENCE)), Step::Rest);
     }
 
     #[test]
@@ -335,17 +332,17 @@ mod tests {
             key: [42; 32],
             address: "n2:1".into(),
             version: "1".into(),
-            feature_level: RETIRES,
+            feature_level: RETIRE_LEVEL,
         };
         apply(&mut state, 50, Caller::Node(2), Command::ReplaceNode(replace));
-        assert_eq!(step(&state, &raft(&[1, 2, 3], &[], 950, NOW)), Step::Add(4));
-        assert_eq!(step(&state, &raft(&[1, 2, 3], &[4], 10, NOW)), Step::Wait);
-        assert_eq!(step(&state, &raft(&[1, 2, 3], &[4], 950, NOW)), Step::Swap { old: 2, new: 4 });
-        assert_eq!(step(&state, &raft(&[1, 3, 4], &[], 950, NOW)), Step::Rest);
+        assert_eq!(step(&state, &raft(&[1, 2, 3], &[], 950, NO_SILENCE)), Step::Add(4));
+        assert_eq!(step(&state, &raft(&[1, 2, 3], &[4], 10, NO_SILENCE)), Step::Wait);
+        assert_eq!(step(&state, &raft(&[1, 2, 3], &[4], 950, NO_SILENCE)), Step::Swap { old: 2, new: 4 });
+        assert_eq!(step(&state, &raft(&[1, 3, 4], &[], 950, NO_SILENCE)), Step::Rest);
         // Where the replacement is removed before, both go.
         apply(&mut state, 51, Caller::Admin(ADMIN), Command::RemoveNode { node: 4 });
-        assert_eq!(step(&state, &raft(&[1, 2, 3], &[4], 950, NOW)), Step::Remove(2));
-        assert_eq!(step(&state, &raft(&[1, 3], &[4], 950, NOW)), Step::Remove(4));
+        assert_eq!(step(&state, &raft(&[1, 2, 3], &[4], 950, NO_SILENCE)), Step::Remove(2));
+        assert_eq!(step(&state, &raft(&[1, 3], &[4], 950, NO_SILENCE)), Step::Remove(4));
     }
 
     #[test]
@@ -359,11 +356,15 @@ mod tests {
                 .map(|peer| PeerStatus { heard: peer.heard.filter(|_| peer.node != 3), ..peer.clone() });
             Status { peers: peers.collect(), ..raft }
         };
-        assert_eq!(step(&state, &silent(raft(&[1, 2, 3], &[], 950, NOW))), Step::Add(4));
-        assert_eq!(step(&state, &silent(raft(&[1, 2, 3], &[4], 10, NOW))), Step::Wait, "nobody has reached it there");
-        let caught_up = silent(raft(&[1, 2, 3], &[4], 950, NOW));
+        assert_eq!(step(&state, &silent(raft(&[1, 2, 3], &[], 950, NO_SILENCE))), Step::Add(4));
+        assert_eq!(
+            step(&state, &silent(raft(&[1, 2, 3], &[4], 10, NO_SILENCE))),
+            Step::Wait,
+            "nobody has reached it there"
+        );
+        let caught_up = silent(raft(&[1, 2, 3], &[4], 950, NO_SILENCE));
         assert_eq!(step(&state, &caught_up), Step::Retire { old: 3, new: 4 });
-        assert_eq!(step(&state, &raft(&[1, 2, 3], &[4], 950, NOW)), Step::Wait, "node 3 lives, and has moved");
+        assert_eq!(step(&state, &raft(&[1, 2, 3], &[4], 950, NO_SILENCE)), Step::Wait, "node 3 lives, and has moved");
         let led_by_3 = Status { node_id: 3, ..caught_up.clone() };
         assert_eq!(step(&state, &led_by_3), Step::Wait, "a leader is not its own old self");
         // The release of level 2 does not know the command.
@@ -373,13 +374,13 @@ mod tests {
         let retire = RetireNode { node: 3, newcomer: 4, more: More::default() };
         apply(&mut state, 50, Caller::Node(1), Command::RetireNode(retire));
         assert_eq!(step(&state, &caught_up), Step::Remove(3));
-        assert_eq!(step(&state, &raft(&[1, 2], &[4], 950, NOW)), Step::Promote(4, None));
-        assert_eq!(step(&state, &raft(&[1, 2, 4], &[], 950, NOW)), Step::Rest);
+        assert_eq!(step(&state, &raft(&[1, 2], &[4], 950, NO_SILENCE)), Step::Promote(4, None));
+        assert_eq!(step(&state, &raft(&[1, 2, 4], &[], 950, NO_SILENCE)), Step::Rest);
     }
 
     #[test]
     fn one_change_at_a_time() {
-        let changing = Status { changing: true, ..raft(&[1], &[], 0, NOW) };
+        let changing = Status { changing: true, ..raft(&[1], &[], 0, NO_SILENCE) };
         assert_eq!(step(&cluster(2), &changing), Step::Wait);
         let half_changed = Status { half_changed: true, ..changing };
         assert_eq!(step(&cluster(2), &half_changed), Step::Finish, "nobody else will");

@@ -1,4 +1,4 @@
-//! Where others reach a node that listens on all addresses of its machine.
+//! Chooses the advertised address of a node that listens on all addresses of its machine.
 //!
 //! The machine may have several addresses, or none yet: a node starts before its network is there, or gets another address
 //! while it runs. These are tried in order:
@@ -30,17 +30,15 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     config::Reach,
     data_dir::DataDir,
-    members::{peers::Peers, upgrade::Own},
+    members::{peers::Peers, upgrade::Announcer},
 };
 
-/// How often to look for an address.
-const LOOK: Duration = Duration::from_secs(1);
+const ADDRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Nobody has these addresses (RFC 5737, RFC 3849), so the kernel takes the default route to them.
 const FAR_AWAY: [&str; 2] = ["192.0.2.1", "2001:db8::1"];
 /// How the names of interfaces begin that container engines and hypervisors make for this machine alone.
 const INTERNAL: [&str; 8] = ["docker", "br-", "veth", "virbr", "cni", "podman", "lxc", "lxd"];
 
-/// An interface's address.
 #[derive(Clone, Debug)]
 struct Interface {
     name: String,
@@ -48,7 +46,7 @@ struct Interface {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Found {
+enum LocalAddress {
     One(IpAddr),
     /// Nothing tells which of them others reach.
     Several(Vec<IpAddr>),
@@ -57,7 +55,7 @@ enum Found {
 
 impl Reach {
     /// The addresses of members that are known, and that of this node when it ran last, decide between several addresses.
-    /// A node that belongs to a cluster already waits until it has an address, at most `patience`.
+    /// A node that belongs to a cluster already waits until it has an address, at most `timeout`.
     ///
     /// # Errors
     /// Bad input: this machine has several addresses, and others may reach it at any of them. Unreachable: it has none.
@@ -65,7 +63,7 @@ impl Reach {
         &self,
         members: &[String],
         before: Option<&str>,
-        patience: Option<Duration>,
+        timeout: Option<Duration>,
     ) -> Result<String, Failure> {
         let &Self::Any { port, v6 } = self else { return Ok(self.configured()) };
         let (begin, mut told) = (Instant::now(), false);
@@ -73,22 +71,22 @@ impl Reach {
         loop {
             let others = addresses_of(members).await;
             let none_elsewhere = members.is_empty() || (!others.is_empty() && others.iter().all(IpAddr::is_loopback));
-            let ip = match look(v6, &others) {
-                Found::One(ip) => ip,
-                Found::Several(all) => match before.filter(|before| all.contains(before)) {
+            let ip = match detect(v6, &others) {
+                LocalAddress::One(ip) => ip,
+                LocalAddress::Several(all) => match before.filter(|before| all.contains(before)) {
                     Some(before) => before,
                     None => return Err(ambiguous(&all)),
                 },
-                Found::Nothing if none_elsewhere => {
-                    if is_deaf(v6) {
+                LocalAddress::Nothing if none_elsewhere => {
+                    if needs_ipv6(v6) {
                         tracing::warn!("{}", no_address(v6));
                     }
                     loopback(v6)
                 }
-                Found::Nothing => match before.filter(|before| !before.is_loopback()) {
+                LocalAddress::Nothing => match before.filter(|before| !before.is_loopback()) {
                     // Probably it gets the same address again. If not, `follow` notices.
                     Some(before) => before,
-                    None if patience.is_some_and(|patience| begin.elapsed() >= patience) => {
+                    None if timeout.is_some_and(|timeout| begin.elapsed() >= timeout) => {
                         return Err(Failure::unreachable(no_address(v6)));
                     }
                     None => {
@@ -96,7 +94,7 @@ impl Reach {
                             tracing::warn!("{}; waiting", no_address(v6));
                         }
                         told = true;
-                        sleep(LOOK).await;
+                        sleep(ADDRESS_POLL_INTERVAL).await;
                         continue;
                     }
                 },
@@ -115,40 +113,40 @@ impl Reach {
     }
 
     /// Tells the others a new address when this machine no longer has the one that they know, until `stop`.
-    pub async fn follow(self, own: Arc<Own>, peers: Arc<Peers>, dir: Arc<DataDir>, stop: CancellationToken) {
+    pub async fn follow(self, own: Arc<Announcer>, peers: Arc<Peers>, dir: Arc<DataDir>, stop: CancellationToken) {
         let Self::Any { port, v6 } = self else { return stop.cancelled().await };
-        while stop.run_until_cancelled(sleep(LOOK)).await.is_some() {
+        while stop.run_until_cancelled(sleep(ADDRESS_POLL_INTERVAL)).await.is_some() {
             let said = own.said().address;
             let known = said.parse::<SocketAddr>().ok().map(|address| address.ip());
             if known.is_some_and(|ip| !ip.is_loopback() && is_local(ip)) {
                 continue;
             }
             let members: Vec<_> = peers.book().borrow().entries().map(|(_, address, _)| address.to_owned()).collect();
-            let Found::One(ip) = look(v6, &addresses_of(&members).await) else { continue };
+            let LocalAddress::One(ip) = detect(v6, &addresses_of(&members).await) else { continue };
             let address = SocketAddr::new(ip, port).to_string();
             if address == said {
                 continue;
             }
             let (own, dir, new) = (own.clone(), dir.clone(), address.clone());
             match spawn_blocking(move || own.say_again(&dir, &new, 0)).await {
-                Ok(Ok(())) => tracing::info!(before = said, address, "this node has another address now"),
-                Ok(Err(failure)) => tracing::warn!(%failure, address, "cannot tell the others this node's new address"),
-                Err(error) => tracing::error!(%error, "telling the others this node's new address broke down"),
+                Ok(Ok(())) => tracing::info!(before = said, address, "this node's address has changed"),
+                Ok(Err(failure)) => tracing::warn!(%failure, address, "cannot announce this node's new address"),
+                Err(error) => tracing::error!(%error, "the task that announces this node's new address failed"),
             }
         }
     }
 }
 
 /// Whether the node listens on IPv4 only, and the machine has IPv6 only.
-fn is_deaf(v6: bool) -> bool {
-    !v6 && look(true, &[]) != Found::Nothing
+fn needs_ipv6(v6: bool) -> bool {
+    !v6 && detect(true, &[]) != LocalAddress::Nothing
 }
 
 fn no_address(v6: bool) -> &'static str {
-    if is_deaf(v6) {
+    if needs_ipv6(v6) {
         return "other machines can reach this one only by IPv6: listen there, for example with --listen '[::]:50051'";
     }
-    "this machine has no address yet that others can reach (--advertise names one)"
+    "this machine has no address yet that others can reach (set one with --advertise)"
 }
 
 fn ambiguous(all: &[IpAddr]) -> Failure {
@@ -166,7 +164,7 @@ fn loopback(v6: bool) -> IpAddr {
 }
 
 /// Looks at the machine's network as it is now.
-fn look(v6: bool, members: &[IpAddr]) -> Found {
+fn detect(v6: bool, members: &[IpAddr]) -> LocalAddress {
     let interfaces = getifaddrs().into_iter().flatten().filter(|found| found.flags.contains(InterfaceFlags::IFF_UP));
     let own: Vec<_> = interfaces
         .filter_map(|found| {
@@ -187,7 +185,7 @@ fn source(target: IpAddr) -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip())
 }
 
-fn choose(v6: bool, members: &[IpAddr], own: &[Interface], source: impl Fn(IpAddr) -> Option<IpAddr>) -> Found {
+fn choose(v6: bool, members: &[IpAddr], own: &[Interface], source: impl Fn(IpAddr) -> Option<IpAddr>) -> LocalAddress {
     let fits = |ip: &IpAddr| match ip {
         IpAddr::V4(ip) => !ip.is_loopback() && !ip.is_unspecified() && !ip.is_link_local(),
         IpAddr::V6(ip) => v6 && !ip.is_loopback() && !ip.is_unspecified() && !ip.is_unicast_link_local(),
@@ -197,7 +195,7 @@ fn choose(v6: bool, members: &[IpAddr], own: &[Interface], source: impl Fn(IpAdd
     // Towards an address of its own, a machine sends from that address: this says nothing about other machines.
     let is_own = |ip: &IpAddr| own.iter().any(|own| own.address == *ip);
     if let Some(ip) = members.filter(|member| !is_own(member)).chain(far_away).filter_map(source).find(|ip| fits(ip)) {
-        return Found::One(ip);
+        return LocalAddress::One(ip);
     }
     let is_internal = |own: &&Interface| INTERNAL.iter().any(|prefix| own.name.starts_with(prefix));
     let (internal, external): (Vec<_>, Vec<_>) = own.iter().filter(|own| fits(&own.address)).partition(is_internal);
@@ -208,9 +206,9 @@ fn choose(v6: bool, members: &[IpAddr], own: &[Interface], source: impl Fn(IpAdd
         left.retain(IpAddr::is_ipv4);
     }
     match left[..] {
-        [] => Found::Nothing,
-        [one] => Found::One(one),
-        _ => Found::Several(left),
+        [] => LocalAddress::Nothing,
+        [one] => LocalAddress::One(one),
+        _ => LocalAddress::Several(left),
     }
 }
 
@@ -223,7 +221,7 @@ mod tests {
     }
 
     /// `own` are the addresses of the machine's interfaces, `routes` the sources of what it sends: prefix and address.
-    fn found(v6: bool, members: &[&str], own: &[(&str, &str)], routes: &[(&str, &str)]) -> Found {
+    fn found(v6: bool, members: &[&str], own: &[(&str, &str)], routes: &[(&str, &str)]) -> LocalAddress {
         let members: Vec<_> = members.iter().map(|member| ip(member)).collect();
         let own: Vec<_> =
             own.iter().map(|(name, address)| Interface { name: (*name).to_owned(), address: ip(address) }).collect();
@@ -237,12 +235,12 @@ mod tests {
 
     #[test]
     fn others_are_told_an_address_that_they_can_reach() {
-        let one = |address| Found::One(ip(address));
+        let one = |address| LocalAddress::One(ip(address));
         let closed = [LO, ("eth0", "10.77.0.2")];
         assert_eq!(found(false, &[], &closed, &[]), one("10.77.0.2"), "a network without a default route");
-        assert_eq!(found(false, &[], &[LO, ("eth0", "169.254.7.7")], &[]), Found::Nothing, "no DHCP server yet");
+        assert_eq!(found(false, &[], &[LO, ("eth0", "169.254.7.7")], &[]), LocalAddress::Nothing, "no DHCP server yet");
         let two = [LO, ("eth0", "10.0.2.15"), ("eth1", "192.168.56.12")];
-        let several = Found::Several(vec![ip("10.0.2.15"), ip("192.168.56.12")]);
+        let several = LocalAddress::Several(vec![ip("10.0.2.15"), ip("192.168.56.12")]);
         assert_eq!(found(false, &[], &two, &[]), several);
         let routes = [("192.168.56.", "192.168.56.12"), ("", "10.0.2.15")];
         assert_eq!(found(false, &[], &two, &routes), one("10.0.2.15"), "the default route");
@@ -253,16 +251,16 @@ mod tests {
     #[test]
     fn addresses_for_this_machine_alone_count_least() {
         let docker = [LO, ("docker0", "172.17.0.1"), ("eth0", "10.77.0.2"), ("br-1a2b", "172.18.0.1")];
-        assert_eq!(found(false, &[], &docker, &[]), Found::One(ip("10.77.0.2")));
-        assert_eq!(found(false, &[], &docker[..2], &[]), Found::One(ip("172.17.0.1")));
+        assert_eq!(found(false, &[], &docker, &[]), LocalAddress::One(ip("10.77.0.2")));
+        assert_eq!(found(false, &[], &docker[..2], &[]), LocalAddress::One(ip("172.17.0.1")));
     }
 
     #[test]
     fn a_listener_on_ipv4_is_not_reached_by_ipv6() {
         let own = [LO, ("eth0", "fe80::7"), ("eth0", "fd00::7")];
-        assert_eq!(found(false, &["fd00::1"], &own, &[("", "fd00::7")]), Found::Nothing);
-        assert_eq!(found(true, &["fd00::1"], &own, &[("fd00", "fd00::7")]), Found::One(ip("fd00::7")));
-        assert_eq!(found(true, &[], &own, &[]), Found::One(ip("fd00::7")));
+        assert_eq!(found(false, &["fd00::1"], &own, &[("", "fd00::7")]), LocalAddress::Nothing);
+        assert_eq!(found(true, &["fd00::1"], &own, &[("fd00", "fd00::7")]), LocalAddress::One(ip("fd00::7")));
+        assert_eq!(found(true, &[], &own, &[]), LocalAddress::One(ip("fd00::7")));
     }
 
     #[tokio::test]

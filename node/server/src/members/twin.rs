@@ -1,4 +1,4 @@
-//! Another process with this node's identity, because its machine or its data directory was copied.
+//! Detects another process with this node's identity, which exists if its machine or its data directory was copied.
 //!
 //! Each of the two would vote and acknowledge entries without knowing what the other one has promised. So only one may take
 //! part in the cluster:
@@ -28,15 +28,15 @@ use crate::{
     data_dir::DataDir,
     members::peers::{
         Peers,
-        hello::{self, Myself},
+        hello::{self, LocalNode},
     },
 };
 
 /// How often an address is tried before it counts as deserted.
-const TRIES: usize = 2;
+const PROBE_ATTEMPTS: usize = 2;
 /// How long one try may take. Meanwhile the node says nothing, and readers of the output that it holds wait. The address of a machine
 /// that is gone never answers.
-const TRY: Duration = Duration::from_millis(750);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(750);
 
 /// Where to look for another process before this one takes part in the cluster. `before` is where the node ran last, `now`
 /// where it is reached now.
@@ -49,16 +49,15 @@ pub fn suspect(before: Option<&str>, now: &str) -> Option<String> {
 }
 
 /// Looks for another process with this node's identity.
-pub struct Twin {
-    /// Who this process is.
-    pub myself: Arc<Myself>,
+pub struct TwinDetector {
+    pub myself: Arc<LocalNode>,
     /// Is told to hold back messages, and hears whom others follow.
     pub peers: Arc<Peers>,
     /// Where the node's address is noted.
     pub dir: Arc<DataDir>,
 }
 
-impl Twin {
+impl TwinDetector {
     /// Returns if another process is this node. `suspect` is where it may run; until this has looked there, the node must
     /// hold back its messages.
     pub async fn found(&self, suspect: Option<String>) -> Failure {
@@ -69,7 +68,7 @@ impl Twin {
         }
         let (dir, address) = (self.dir.clone(), self.myself.address());
         if let Ok(Err(failure)) = spawn_blocking(move || note_address(&dir, &address)).await {
-            tracing::warn!(%failure, "cannot note this node's address");
+            tracing::warn!(%failure, "cannot save this node's address");
         }
         self.peers.speak();
         let mut followed = self.peers.followed();
@@ -85,13 +84,10 @@ impl Twin {
                 return self.give_way(address).await;
             }
             // That start has ended, or `identity.toml` is an older copy.
-            tracing::warn!(
-                address,
-                "the others look for this node at an address of another start: telling them the right one"
-            );
+            tracing::warn!(address, "other members have a stale address for this node; announcing the current one");
             let (own, dir, now) = (self.myself.own.clone(), self.dir.clone(), self.myself.address());
             if let Ok(Err(failure)) = spawn_blocking(move || own.say_again(&dir, &now, start_counter)).await {
-                tracing::warn!(%failure, "cannot tell the others this node's address");
+                tracing::warn!(%failure, "cannot announce this node's address");
             }
         }
     }
@@ -101,12 +97,12 @@ impl Twin {
         let (name, tls) = (tls::node_name(self.myself.node), self.peers.tls().borrow().clone());
         // No start has the number 0, so nobody takes this for news.
         let request = HelloRequest { start_counter: 0, ..self.myself.request(&self.peers, 0) };
-        for _ in 0..TRIES {
+        for _ in 0..PROBE_ATTEMPTS {
             let answer = async {
                 let channel = connector::connect(address, &name, tls.clone()).await.ok()?;
                 hello::say(channel, request.clone()).await.ok()
             };
-            if let Ok(Some(answer)) = timeout(TRY, answer).await {
+            if let Ok(Some(answer)) = timeout(PROBE_TIMEOUT, answer).await {
                 return answer.process != self.myself.own.process;
             }
         }
@@ -121,7 +117,7 @@ impl Twin {
             dir.path().display()
         ));
         if let Ok(Err(failure)) = spawn_blocking(move || note_address(&dir, &address)).await {
-            tracing::warn!(%failure, "cannot note where the node runs");
+            tracing::warn!(%failure, "cannot save the address of the other process");
         }
         failure
     }

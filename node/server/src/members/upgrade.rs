@@ -1,7 +1,7 @@
 //! Finalizes upgrades: carries out what [`hodei_state::upgrade`] decides.
 //!
 //! Every node runs [`Finalizer::run`]. It looks at the state and at what the members have said ([`Peers`]), and takes
-//! the next step: it tells the others a higher feature level ([`Own`]), or, if it leads, raises the level of the
+//! the next step: it tells the others a higher feature level ([`Announcer`]), or, if it leads, raises the level of the
 //! cluster. The command `cluster upgrade finalize` takes the same steps on the node that was asked, without waiting for
 //! `finalize_after`.
 
@@ -19,26 +19,22 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-pub use self::own::{Own, Said};
+pub use self::own::{Announcement, Announcer};
 use crate::{
     data_dir::DataDir,
     error,
-    members::peers::{Peers, hello::Myself},
+    members::peers::{Peers, hello::LocalNode},
 };
 
 /// How often to look if no member changes.
-const LOOK: Duration = Duration::from_secs(1);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The same while an administrator waits.
-const SHORT_LOOK: Duration = Duration::from_millis(50);
-/// How long the command that raises the level may take.
-const COMMIT: Duration = Duration::from_secs(5);
+const FINALIZE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Finalizes upgrades; see the module.
 #[derive(Clone)]
 pub struct Finalizer {
-    /// This node.
-    pub myself: Arc<Myself>,
-    /// The state.
+    pub myself: Arc<LocalNode>,
     pub handle: Handle,
     /// What the members have said.
     pub peers: Arc<Peers>,
@@ -64,7 +60,7 @@ impl Finalizer {
                 tracing::warn!(why, "cannot finalize the upgrade yet");
             }
             told = trouble;
-            if let Ok(Err(_)) = timeout(LOOK, members.changed()).await {
+            if let Ok(Err(_)) = timeout(IDLE_POLL_INTERVAL, members.changed()).await {
                 return;
             }
         }
@@ -89,9 +85,11 @@ impl Finalizer {
                 Ok(Step::Wait(pending)) => hodei_objects::upgrade::waits_for(&pending.off, &pending.old),
                 Ok(Step::Say(_) | Step::Raise(_)) => None,
             };
-            if timeout_at(by, tokio::time::sleep(SHORT_LOOK)).await.is_err() {
+            if timeout_at(by, tokio::time::sleep(FINALIZE_POLL_INTERVAL)).await.is_err() {
                 let why = last.unwrap_or_else(|| "not every node has answered".to_owned());
-                return Err(error::outcome_unknown(format!("finalization has begun and goes on by itself: {why}")));
+                return Err(error::outcome_unknown(format!(
+                    "finalization has started and continues in the background: {why}"
+                )));
             }
         }
     }
@@ -111,13 +109,13 @@ impl Finalizer {
                 let (myself, dir) = (self.myself.clone(), self.dir.clone());
                 let written = tokio::task::spawn_blocking(move || myself.own.say(&dir, level)).await;
                 written.map_err(|error| error.to_string())?.map_err(|failure| failure.to_string())?;
-                tracing::info!(level, "finalizes the upgrade: the previous release does not start here any more");
+                tracing::info!(level, "finalizing the upgrade: the previous release can no longer start on this node");
             }
             Step::Raise(level) => {
                 let leadership = *self.handle.leadership().borrow();
                 if let Leadership::Leading { term } = leadership {
                     let commands = vec![Command::SetFeatureLevel { level }];
-                    let raised = self.handle.propose_in_term(term, commands, Instant::now() + COMMIT).await;
+                    let raised = self.handle.propose_in_term(term, commands, Instant::now() + COMMIT_TIMEOUT).await;
                     raised.map_err(|error| error.to_string())?;
                     tracing::info!(level, "raised the feature level of the cluster");
                 }

@@ -12,27 +12,25 @@ use std::{
 use super::series::{Series, samples};
 
 /// The time between two samples.
-pub const FINE: Duration = Duration::from_secs(10);
+pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
 /// The time between two samples of the last day.
-const COARSE: Duration = Duration::from_secs(60);
+const COARSE_SAMPLE_INTERVAL: Duration = Duration::from_secs(60);
 /// Most series, including those that no longer exist.
 const MOST_SERIES: usize = 2_000;
 /// Most bytes of the frames of the last hour, and of the last day. Names and values need up to 2 MiB more, so that all is
 /// within 8 MiB.
 const MOST_BYTES: (usize, usize) = (2 << 20, 4 << 20);
 /// If the wall clock is set back by more than this, the samples after it are dropped.
-const SET_BACK_MS: i64 = 60_000;
+const CLOCK_SETBACK_THRESHOLD_MS: i64 = 60_000;
 
 /// The newest value of a series. It remains when the series is no longer exported, so that counters go on from it.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Value {
-    /// The value.
     pub number: f64,
     /// Whether the series was exported.
     pub is_there: bool,
 }
 
-/// All samples of a node.
 pub struct History {
     names: Vec<Series>,
     numbers: HashMap<String, usize>,
@@ -45,8 +43,8 @@ impl Default for History {
         Self {
             names: Vec::new(),
             numbers: HashMap::new(),
-            fine: Ring::new(Duration::from_secs(3_600), FINE, MOST_BYTES.0),
-            coarse: Ring::new(Duration::from_secs(86_400), COARSE, MOST_BYTES.1),
+            fine: Ring::new(Duration::from_secs(3_600), SAMPLE_INTERVAL, MOST_BYTES.0),
+            coarse: Ring::new(Duration::from_secs(86_400), COARSE_SAMPLE_INTERVAL, MOST_BYTES.1),
         }
     }
 }
@@ -69,7 +67,8 @@ impl History {
             values[number] = Some(value);
         }
         self.fine.add(at_ms, &values);
-        let due = self.coarse.newest().is_none_or(|newest| at_ms >= newest + ms(COARSE) || at_ms < newest);
+        let due =
+            self.coarse.newest().is_none_or(|newest| at_ms >= newest + ms(COARSE_SAMPLE_INTERVAL) || at_ms < newest);
         if due {
             self.coarse.add(at_ms, &values);
         }
@@ -126,7 +125,7 @@ impl Ring {
 
     fn add(&mut self, at_ms: i64, values: &[Option<f64>]) {
         match self.newest() {
-            Some(newest) if at_ms <= newest - SET_BACK_MS => {
+            Some(newest) if at_ms <= newest - CLOCK_SETBACK_THRESHOLD_MS => {
                 self.frames.clear();
                 (self.bytes, self.before) = (0, self.now.clone());
             }

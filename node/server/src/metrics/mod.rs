@@ -31,9 +31,9 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use self::{
-    history::{FINE, History, ms},
-    of_leader::OfLeader,
-    of_node::{OfNode, Sources},
+    history::{History, SAMPLE_INTERVAL, ms},
+    of_leader::LeaderMetrics,
+    of_node::{NodeGauges, Sources},
     query::Query,
     series::{Series, samples},
     table::{Kind, Metric, PREFIX},
@@ -41,14 +41,13 @@ use self::{
 use crate::leader::client::LeaderClient;
 
 /// A text that is younger than this is not made anew.
-const FRESH: Duration = Duration::from_millis(900);
+const TEXT_CACHE_TTL: Duration = Duration::from_millis(900);
 
-/// The metrics of this node.
 pub struct Metrics {
     sources: Sources,
     leader: LeaderClient,
-    of_node: OfNode,
-    of_leader: OfLeader,
+    of_node: NodeGauges,
+    of_leader: LeaderMetrics,
     node_registry: Registry,
     leader_registry: Registry,
     newest: tokio::sync::Mutex<Option<(Instant, Arc<str>)>>,
@@ -63,8 +62,8 @@ impl Metrics {
         Self {
             sources,
             leader,
-            of_node: OfNode::new(&mut node_registry),
-            of_leader: OfLeader::new(&mut leader_registry, &mut node_registry),
+            of_node: NodeGauges::new(&mut node_registry),
+            of_leader: LeaderMetrics::new(&mut leader_registry, &mut node_registry),
             node_registry,
             leader_registry,
             newest: tokio::sync::Mutex::default(),
@@ -72,7 +71,6 @@ impl Metrics {
         }
     }
 
-    /// This node.
     #[must_use]
     pub fn node(&self) -> NodeId {
         self.sources.handle.node_id()
@@ -81,15 +79,15 @@ impl Metrics {
     /// All metrics in Prometheus' text format. The gauges of the leader are only there if this node leads.
     pub async fn text(&self) -> Arc<str> {
         let mut newest = self.newest.lock().await;
-        if let Some((_, text)) = newest.as_ref().filter(|(at, _)| at.elapsed() < FRESH) {
+        if let Some((_, text)) = newest.as_ref().filter(|(at, _)| at.elapsed() < TEXT_CACHE_TTL) {
             return text.clone();
         }
         self.of_node.refresh(&self.sources).await;
         let leads = self.of_leader.refresh(&self.sources.handle, &self.leader).await;
         let mut text = String::new();
-        encode(&mut text, &self.node_registry).expect("a string takes all text");
+        encode(&mut text, &self.node_registry).expect("writing to a string cannot fail");
         if leads {
-            encode(&mut text, &self.leader_registry).expect("a string takes all text");
+            encode(&mut text, &self.leader_registry).expect("writing to a string cannot fail");
         }
         let text = Arc::<str>::from(text);
         *newest = Some((Instant::now(), text.clone()));
@@ -127,13 +125,12 @@ impl Metrics {
     async fn sample(&self) {
         loop {
             let now = unix_ms();
-            let due = (now / ms(FINE) + 1) * ms(FINE);
+            let due = (now / ms(SAMPLE_INTERVAL) + 1) * ms(SAMPLE_INTERVAL);
             sleep(Duration::from_millis((due - now).unsigned_abs())).await;
             self.keep(due).await;
         }
     }
 
-    /// Keeps a sample.
     pub async fn keep(&self, at_ms: i64) {
         let text = self.text().await;
         self.history.lock().add(at_ms, &text);

@@ -33,7 +33,7 @@ use super::{Registration, table};
 use crate::leader::client::LeaderClient;
 
 /// How often new events are looked for. The state keeps at least 20,000 of them.
-const LOOK: Duration = Duration::from_millis(200);
+const EVENT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Most released jobs whose release is remembered until they start.
 const RELEASED: usize = 10_000;
 /// The blocker of jobs that nothing blocks.
@@ -61,7 +61,7 @@ type Two = [(&'static str, &'static str); 2];
 
 /// See the module. Cheap to clone.
 #[derive(Clone)]
-pub struct OfLeader {
+pub struct LeaderMetrics {
     jobs: Family<One, Gauge>,
     workers: Family<One, Gauge>,
     schedules: Family<One, Gauge>,
@@ -76,13 +76,12 @@ pub struct OfLeader {
     used: Family<One, Gauge>,
 }
 
-/// Whether this node leads.
 #[must_use]
 pub fn leads(handle: &Handle) -> bool {
     matches!(*handle.leadership().borrow(), Leadership::Leading { .. })
 }
 
-impl OfLeader {
+impl LeaderMetrics {
     /// Registers the metrics: those that only the leader exports, and those that every node exports.
     pub fn new(of_leader: &mut Registry, of_all: &mut Registry) -> Self {
         let seconds = || Histogram::new([0.1, 0.5, 1.0, 5.0, 15.0, 60.0, 300.0, 900.0, 3_600.0, 14_400.0, 86_400.0]);
@@ -164,7 +163,7 @@ impl OfLeader {
 
     /// Counts jobs that start and end, until `stop`.
     pub async fn follow(self, handle: Handle, stop: CancellationToken) {
-        let mut look = interval(LOOK);
+        let mut look = interval(EVENT_POLL_INTERVAL);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut after = handle.inspect(State::newest_event);
         let mut released = HashMap::new();
@@ -278,7 +277,7 @@ mod tests {
     #[test]
     fn every_end_of_a_job_has_a_series_from_the_start() {
         let mut registry = Registry::default();
-        let metrics = OfLeader::new(&mut Registry::default(), &mut registry);
+        let metrics = LeaderMetrics::new(&mut Registry::default(), &mut registry);
         for (state, end) in [
             (JobState::Succeeded, End::Exited(0)),
             (JobState::Failed, End::Exited(1)),

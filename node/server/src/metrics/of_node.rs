@@ -20,22 +20,18 @@ use tokio::task::spawn_blocking;
 use super::{Registration, of_leader::leads, table};
 use crate::{doctor::Doctor, instruments::instruments, members::peers::warnings::Warnings};
 
-/// What the gauges are read from.
 pub struct Sources {
-    /// The replica.
     pub handle: Handle,
     /// Has the dates of the node's certificate.
     pub warnings: Arc<Warnings>,
-    /// The data directory.
     pub dir: PathBuf,
     /// When the certificate of the cluster's authority ends, in Unix time.
     pub authority_ends: i64,
-    /// Finds what somebody should do.
     pub doctor: Arc<Doctor>,
 }
 
 /// The gauges that are set whenever somebody reads the metrics.
-pub struct OfNode {
+pub struct NodeGauges {
     leader: Gauge,
     applied: Gauge<u64, AtomicU64>,
     disk_free: Gauge<u64, AtomicU64>,
@@ -49,7 +45,7 @@ pub struct OfNode {
     found: Mutex<BTreeMap<[(&'static str, String); 2], i64>>,
 }
 
-impl OfNode {
+impl NodeGauges {
     /// Registers the metrics, also those that other modules write to.
     pub fn new(registry: &mut Registry) -> Self {
         let this = Self {
@@ -98,7 +94,6 @@ impl OfNode {
         }
     }
 
-    /// Sets the gauges.
     pub async fn refresh(&self, sources: &Sources) {
         self.leader.set(leads(&sources.handle).into());
         self.applied.set(sources.handle.view().position.index);

@@ -1,4 +1,4 @@
-//! Questions about samples, and how the samples of one node and then of all nodes become an answer.
+//! Metric queries, and how the samples of one node and then of all nodes become an answer.
 //!
 //! ```text
 //! MetricQuery ─ Query ─┬─ node 1: History ─ parts ─┐
@@ -16,7 +16,7 @@ use tonic::Status;
 
 pub use self::{combine::combine, parts::parts};
 use super::{
-    history::{FINE, ms},
+    history::{SAMPLE_INTERVAL, ms},
     table::{self, Kind, Metric, OF_LEADER, OF_NODE},
 };
 use crate::error;
@@ -26,7 +26,7 @@ const MOST_STEPS: i64 = 1_500;
 /// The steps of an answer if the question does not say how long they are.
 const STEPS: i64 = 60;
 /// The span of an answer if the question does not name its begin.
-const SPAN_MS: i64 = 3_600_000;
+const DEFAULT_SPAN_MS: i64 = 3_600_000;
 /// The label with the node's number, which every series has here.
 const NODE: &str = "node";
 /// In place of labels: none stays apart.
@@ -35,14 +35,12 @@ const NONE: &str = "none";
 /// A question that was checked.
 #[derive(Clone, Debug)]
 pub struct Query {
-    /// The metric that it is about.
     pub metric: &'static Metric,
     only: BTreeMap<String, String>,
     by: Vec<String>,
     /// The begin of the first step.
     pub since_ms: i64,
     until_ms: i64,
-    /// The length of a step.
     pub step_ms: i64,
     steps: usize,
     aggregation: Aggregation,
@@ -58,12 +56,12 @@ impl Query {
         let query = Self::whole(query, now_ms)?;
         let span = query.until_ms - query.since_ms;
         let step_ms = match i64::try_from(step_ms).unwrap_or(i64::MAX) {
-            0 => ceil(span, STEPS).max(ms(FINE)),
-            step if step < ms(FINE) => return Err(error::invalid("step", "at least 10 seconds")),
+            0 => ceil(span, STEPS).max(ms(SAMPLE_INTERVAL)),
+            step if step < ms(SAMPLE_INTERVAL) => return Err(error::invalid("step", "at least 10 seconds")),
             step => step,
         };
         // The last step may be cut short, but not to less than the time between two samples.
-        let steps = ceil(span - ms(FINE) + 1, step_ms);
+        let steps = ceil(span - ms(SAMPLE_INTERVAL) + 1, step_ms);
         if steps > MOST_STEPS {
             let least = ceil(ceil(span, MOST_STEPS), 1_000);
             return Err(error::invalid("step", format!("at least {least} seconds for this span")));
@@ -81,8 +79,8 @@ impl Query {
         let MetricQuery { metric, r#where: only, by, since_ms, until_ms, percentile, .. } = query;
         let metric = find(&metric, "metric")?;
         let until_ms = if until_ms == 0 { now_ms } else { until_ms };
-        let since_ms = if since_ms == 0 { until_ms.saturating_sub(SPAN_MS) } else { since_ms };
-        if since_ms < 0 || until_ms.saturating_sub(since_ms) < ms(FINE) {
+        let since_ms = if since_ms == 0 { until_ms.saturating_sub(DEFAULT_SPAN_MS) } else { since_ms };
+        if since_ms < 0 || until_ms.saturating_sub(since_ms) < ms(SAMPLE_INTERVAL) {
             return Err(error::invalid("since", "a time at least 10 seconds before `until`"));
         }
         let by = match by.as_slice() {
@@ -121,7 +119,6 @@ impl Query {
     }
 }
 
-/// Divides, and rounds up.
 fn ceil(number: i64, by: i64) -> i64 {
     number / by + i64::from(number % by > 0)
 }

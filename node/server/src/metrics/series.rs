@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 pub struct Series {
     /// The name. Histograms have series with `_bucket`, `_sum` and `_count` after their own name.
     pub name: String,
-    /// The labels.
     pub labels: BTreeMap<String, String>,
 }
 

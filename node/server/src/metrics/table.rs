@@ -1,6 +1,5 @@
 //! The table of all metrics: names, types and labels.
 
-/// The prefix of all names.
 pub const PREFIX: &str = "hodei";
 
 /// How a metric's values are to be read.
@@ -14,14 +13,11 @@ pub enum Kind {
     Histogram,
 }
 
-/// A metric.
 #[derive(Clone, Copy, Debug)]
 pub struct Metric {
     /// The name without [`PREFIX`], and without the `_total` of counters.
     pub name: &'static str,
-    /// How its values are to be read.
     pub kind: Kind,
-    /// The names of its labels.
     pub labels: &'static [&'static str],
     /// What it says, for people.
     pub help: &'static str,
@@ -89,7 +85,6 @@ impl Metric {
     }
 }
 
-/// The metric with this full name.
 #[must_use]
 pub fn find(full_name: &str) -> Option<&'static Metric> {
     OF_LEADER.iter().chain(OF_NODE).find(|metric| metric.full_name() == full_name)

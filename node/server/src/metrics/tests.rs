@@ -9,7 +9,7 @@ const MOST_SERIES: usize = 1_500;
 
 fn registries() -> String {
     let [mut node, mut leader] = [Registry::with_prefix(PREFIX), Registry::with_prefix(PREFIX)];
-    let _metrics = (OfNode::new(&mut node), OfLeader::new(&mut leader, &mut node));
+    let _metrics = (NodeGauges::new(&mut node), LeaderMetrics::new(&mut leader, &mut node));
     let mut text = String::new();
     encode(&mut text, &node).unwrap();
     encode(&mut text, &leader).unwrap();

@@ -1,5 +1,4 @@
-//! The files in `pki/`: the certificate and key with which a node proves who it is, and the authority by which it
-//! verifies others.
+//! The files in `pki/`: the node's certificate and key, the cluster's CA, and the secrets key.
 
 use std::sync::Arc;
 
@@ -23,15 +22,11 @@ use crate::{
     secrets::{self, Vault},
 };
 
-/// The file with the key of the cluster's secrets.
 pub const SECRETS_KEY: &str = "pki/secrets.key";
 
-/// Certificates, keys and authorities of a node.
 #[derive(Clone)]
 pub struct Credentials {
-    /// Issues certificates.
     pub authority: Arc<Authority>,
-    /// Seals and opens secrets.
     pub vault: Arc<Vault>,
     /// SHA-256 of the node's public key.
     pub key: [u8; 32],
@@ -65,7 +60,7 @@ impl Credentials {
         let certified = Certified::read(&leaf).map_err(|error| damaged(error.into()))?;
         if certified.subject != subject || certified.key != key {
             return Err(Failure::bad_input(format!(
-                "{} does not belong to {subject}: its certificate is of {}",
+                "{} does not belong to {subject}: its certificate was issued to {}",
                 dir.path().display(),
                 certified.subject
             )));
@@ -85,13 +80,11 @@ impl Credentials {
         (host != self.host).then(|| Self { host, ..self.clone() })
     }
 
-    /// The dates of the certificate.
     #[must_use]
     pub fn dates(&self) -> Dates {
         self.certified.dates
     }
 
-    /// Whether the certificate is to be renewed.
     #[must_use]
     pub fn is_due(&self) -> bool {
         self.certified.dates.is_due(clock::unix_seconds())

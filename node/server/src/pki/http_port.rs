@@ -1,6 +1,6 @@
-//! The certificate of the port for HTTP (8080), which browsers see.
+//! The certificate of the HTTP port (8080), which browsers see.
 //!
-//! Browsers do not know the cluster's authority, so users make an exception. The exception is for one certificate. The
+//! Browsers do not know the cluster's CA, so users make an exception. The exception is for one certificate. The
 //! port therefore has its own, which is renewed 30 days before its end or if it lacks a name, whereas a node's other
 //! certificate is renewed every day. `--http-cert` and `--http-key` replace it.
 
@@ -26,14 +26,12 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::{config::web::Web, data_dir::DataDir, members::upgrade::Own, pki::verify};
+use crate::{config::web::Web, data_dir::DataDir, members::upgrade::Announcer, pki::verify};
 
 /// Key and certificate in one file, so that both always belong together.
 const FILE: &str = "pki/http.pem";
-/// How long before its end the certificate is renewed.
-const RENEWED_BEFORE: i64 = 30 * 24 * 3_600;
-/// How often dates and files are looked at.
-const LOOK: Duration = Duration::from_secs(60);
+const RENEWAL_MARGIN_SECS: i64 = 30 * 24 * 3_600;
+const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Finds or makes the certificate.
 #[derive(Clone)]
@@ -72,11 +70,11 @@ impl HttpPort {
 
     /// Replaces the configuration when the certificate is renewed or the given files change, until `stop`.
     /// The certificate also names each host at which others reach this node meanwhile.
-    pub async fn run(mut self, config: watch::Sender<Arc<ServerConfig>>, own: Arc<Own>, stop: CancellationToken) {
-        let mut look = interval(LOOK);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    pub async fn run(mut self, config: watch::Sender<Arc<ServerConfig>>, own: Arc<Announcer>, stop: CancellationToken) {
+        let mut ticks = interval(RENEWAL_CHECK_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut served, mut trouble) = (None, None);
-        while stop.run_until_cancelled(look.tick()).await.is_some() {
+        while stop.run_until_cancelled(ticks.tick()).await.is_some() {
             self.names.extend(Host::of(&own.said().address).filter(|host| !self.names.contains(host)));
             let (port, before) = (self.clone(), served.clone());
             let looked = spawn_blocking(move || {
@@ -88,13 +86,13 @@ impl HttpPort {
                 Ok((changed, pair)) => {
                     if let Some(changed) = changed {
                         config.send_replace(Arc::new(changed));
-                        tracing::info!("renewed the certificate of the port for HTTP");
+                        tracing::info!("renewed the HTTP certificate");
                     }
                     (served, trouble) = (Some(pair), None);
                 }
                 // Each reason is logged once, not every minute.
                 Err(failure) if trouble.as_ref() != Some(&failure.message) => {
-                    tracing::warn!(%failure, "cannot renew the certificate of the port for HTTP; trying again");
+                    tracing::warn!(%failure, "cannot renew the HTTP certificate; retrying");
                     trouble = Some(failure.message);
                 }
                 Err(_) => {}
@@ -117,7 +115,7 @@ impl HttpPort {
     fn serves(&self, pem: &str) -> bool {
         let Ok(chain) = tls::certificates(FILE, pem.as_bytes()) else { return false };
         let Ok((_, leaf)) = x509_parser::parse_x509_certificate(&chain[0]) else { return false };
-        let lasts = leaf.validity().not_after.timestamp() - clock::unix_seconds() > RENEWED_BEFORE;
+        let lasts = leaf.validity().not_after.timestamp() - clock::unix_seconds() > RENEWAL_MARGIN_SECS;
         let is_own = Certified::read(&chain[0]).is_ok_and(|certified| certified.subject == self.subject);
         lasts
             && is_own
@@ -138,7 +136,7 @@ impl HttpPort {
     fn config(&self, Pair { chain, key }: &Pair) -> Result<ServerConfig, Failure> {
         let config = || -> Result<_, TlsError> {
             let roots = tls::roots(vec![self.authority.der().clone()])?;
-            let chain = tls::certificates("the certificate of the port for HTTP", chain.as_bytes())?;
+            let chain = tls::certificates("the HTTP certificate", chain.as_bytes())?;
             Ok(verify::server_config(roots, chain, tls::private_key(key.as_bytes())?)?)
         };
         config().map_err(|error| match &self.web.http_cert {

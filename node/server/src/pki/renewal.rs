@@ -23,17 +23,14 @@ use tokio_util::sync::CancellationToken;
 use super::credentials::Credentials;
 use crate::{
     data_dir::DataDir,
-    members::{peers::warnings::Warnings, upgrade::Own},
+    members::{peers::warnings::Warnings, upgrade::Announcer},
 };
 
 /// How often dates are compared. There is no waiting until a date, because a wall clock may jump.
-const LOOK: Duration = Duration::from_secs(10);
+const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Renews the certificates on this node.
 pub struct Renewal {
-    /// Where the certificate is kept.
     pub dir: Arc<DataDir>,
-    /// The node's credentials, as they are now.
     pub credentials: Credentials,
     /// The TLS configuration with which the node serves.
     pub server: watch::Sender<Arc<ServerConfig>>,
@@ -44,17 +41,17 @@ pub struct Renewal {
     /// Tells whether the first administrator is revoked.
     pub handle: Handle,
     /// Knows where others reach this node.
-    pub own: Arc<Own>,
+    pub own: Arc<Announcer>,
 }
 
 impl Renewal {
     /// Renews certificates when they are due, until `stop`.
     pub async fn run(mut self, stop: CancellationToken) {
-        let mut look = interval(LOOK);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = interval(RENEWAL_CHECK_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         self.warnings.renewed(self.credentials.dates());
-        let (mut own, mut admin) = (Trouble::default(), Trouble::default());
-        while stop.run_until_cancelled(look.tick()).await.is_some() {
+        let (mut own, mut admin) = (RenewalLog::default(), RenewalLog::default());
+        while stop.run_until_cancelled(ticks.tick()).await.is_some() {
             own.note("this node's certificate", self.renew().await);
             admin.note("the certificate in admin/", self.renew_administrator().await);
         }
@@ -105,16 +102,16 @@ impl Renewal {
 
 /// Logs each reason for a failure once, not every ten seconds.
 #[derive(Default)]
-struct Trouble(Option<String>);
+struct RenewalLog(Option<String>);
 
-impl Trouble {
+impl RenewalLog {
     fn note(&mut self, what: &str, done: Result<bool, Failure>) {
         match done {
             Ok(true) => tracing::info!("renewed {what}"),
             Ok(false) => {}
             Err(failure) => {
                 if self.0.as_ref() != Some(&failure.message) {
-                    tracing::warn!(%failure, "cannot renew {what}; trying again");
+                    tracing::warn!(%failure, "cannot renew {what}; retrying");
                 }
                 self.0 = Some(failure.message);
                 return;

@@ -9,7 +9,7 @@ use rcgen::{
 use rustls_pki_types::CertificateSigningRequestDer;
 
 /// Largest request in bytes. A request is little more than a key and a signature.
-const LARGEST: usize = 4096;
+const MAX_REQUEST_BYTES: usize = 4096;
 
 /// A request whose signature is right.
 pub struct Request {
@@ -25,7 +25,7 @@ impl Request {
     /// # Errors
     /// What was expected instead.
     pub fn verify(der: &[u8]) -> Result<Self, &'static str> {
-        if der.len() > LARGEST {
+        if der.len() > MAX_REQUEST_BYTES {
             return Err("a certificate signing request of at most 4096 bytes");
         }
         let parsed = CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(der))
@@ -56,6 +56,6 @@ mod tests {
         der[last] ^= 1;
         assert!(Request::verify(&der).is_err());
         assert!(Request::verify(&[]).is_err());
-        assert!(Request::verify(&vec![0x30; LARGEST + 1]).is_err());
+        assert!(Request::verify(&vec![0x30; MAX_REQUEST_BYTES + 1]).is_err());
     }
 }

@@ -28,9 +28,9 @@ use tonic::{Status, body::Body, transport::server::Connected};
 use crate::api::deadline;
 
 /// The longest time from the connection to the first request.
-const FIRST_REQUEST: Duration = Duration::from_secs(5);
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest time from a response to the next request. The end of the response may still be on its way.
-const NEXT_REQUEST: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most visitors at once.
 const MOST: usize = 128;
 
@@ -42,8 +42,8 @@ impl Visitors {
     /// A new connection takes a place. If there is none, the first visitor without a request under way loses its
     /// connection or, if all have one, the first of all.
     #[must_use]
-    pub fn enter(&self) -> Asked {
-        let asked = Asked::default();
+    pub fn enter(&self) -> ConnectionActivity {
+        let asked = ConnectionActivity::default();
         let mut all = self.0.lock();
         all.retain(|visit| visit.upgrade().is_some_and(|visit| !visit.now.lock().has_key));
         if all.len() >= MOST {
@@ -61,18 +61,17 @@ impl Visitors {
 
 /// What a connection has asked for.
 #[derive(Clone, Debug, Default)]
-pub struct Asked(Arc<Visit>);
+pub struct ConnectionActivity(Arc<Visit>);
 
 #[derive(Debug, Default)]
 struct Visit {
-    now: Mutex<Now>,
+    now: Mutex<ActivityState>,
     /// Wakes the connection's reader when its deadline has changed.
     waker: AtomicWaker,
 }
 
 #[derive(Debug)]
-struct Now {
-    /// The number of requests under way.
+struct ActivityState {
     requests: usize,
     /// Since when there has been none, and how long this may last without a key.
     idle: (Instant, Duration),
@@ -82,18 +81,18 @@ struct Now {
     is_over: bool,
 }
 
-impl Default for Now {
+impl Default for ActivityState {
     fn default() -> Self {
-        Self { requests: 0, idle: (Instant::now(), FIRST_REQUEST), has_key: false, is_over: false }
+        Self { requests: 0, idle: (Instant::now(), FIRST_REQUEST_TIMEOUT), has_key: false, is_over: false }
     }
 }
 
-impl Asked {
+impl ConnectionActivity {
     /// Notes that a request is under way, until the returned value is dropped.
     #[must_use]
-    pub fn begin(&self) -> Underway {
+    pub fn begin(&self) -> RequestGuard {
         self.0.now.lock().requests += 1;
-        Underway(self.0.clone())
+        RequestGuard(self.0.clone())
     }
 
     /// Notes that a request had a valid API key. The connection gives its place back, and has no such deadlines any more.
@@ -102,38 +101,37 @@ impl Asked {
     }
 }
 
-/// A request that is under way.
 #[derive(Debug)]
-pub struct Underway(Arc<Visit>);
+pub struct RequestGuard(Arc<Visit>);
 
-impl Underway {
+impl RequestGuard {
     /// Lets the request last until its response was sent.
     #[must_use]
     pub fn until_sent(self, response: http::Response<Body>) -> http::Response<Body> {
         if response.body().is_end_stream() {
             return response;
         }
-        response.map(|inner| Body::new(Sending { inner, _request: self }))
+        response.map(|inner| Body::new(TrackedBody { inner, _request: self }))
     }
 }
 
-impl Drop for Underway {
+impl Drop for RequestGuard {
     fn drop(&mut self) {
         let mut now = self.0.now.lock();
         now.requests -= 1;
-        now.idle = (Instant::now(), NEXT_REQUEST);
+        now.idle = (Instant::now(), IDLE_TIMEOUT);
         drop(now);
         self.0.waker.wake();
     }
 }
 
 /// A body that keeps its request under way.
-struct Sending {
+struct TrackedBody {
     inner: Body,
-    _request: Underway,
+    _request: RequestGuard,
 }
 
-impl HttpBody for Sending {
+impl HttpBody for TrackedBody {
     type Data = bytes::Bytes;
     type Error = Status;
 
@@ -160,7 +158,7 @@ pub struct Limited<S> {
 }
 
 struct Limit {
-    asked: Asked,
+    asked: ConnectionActivity,
     until: Pin<Box<Sleep>>,
     last: Instant,
     /// The longest time between two requests once one has shown an API key.
@@ -169,14 +167,15 @@ struct Limit {
 
 impl<S> Limited<S> {
     /// `asked` is present only for a visitor.
-    pub fn new(stream: S, asked: Option<Asked>) -> Self {
-        let last = Instant::now() + FIRST_REQUEST + deadline::LONGEST;
-        let limit = asked.map(|asked| Limit { asked, until: Box::pin(sleep(FIRST_REQUEST)), last, with_key: None });
+    pub fn new(stream: S, asked: Option<ConnectionActivity>) -> Self {
+        let last = Instant::now() + FIRST_REQUEST_TIMEOUT + deadline::MAX_TIMEOUT;
+        let limit =
+            asked.map(|asked| Limit { asked, until: Box::pin(sleep(FIRST_REQUEST_TIMEOUT)), last, with_key: None });
         Self { stream, limit }
     }
 
     /// A visitor's connection to a server that does not itself end idle connections. With a key, this is their limit.
-    pub fn idle_for(stream: S, asked: Asked, with_key: Duration) -> Self {
+    pub fn idle_for(stream: S, asked: ConnectionActivity, with_key: Duration) -> Self {
         let mut connection = Self::new(stream, Some(asked));
         if let Some(limit) = &mut connection.limit {
             limit.with_key = Some(with_key);
@@ -191,14 +190,14 @@ impl Limit {
         let visit = &self.asked.0;
         visit.waker.register(context.waker());
         let until = match *visit.now.lock() {
-            Now { has_key: true, requests: 0, idle: (since, _), .. } => match self.with_key {
+            ActivityState { has_key: true, requests: 0, idle: (since, _), .. } => match self.with_key {
                 Some(with_key) => since + with_key,
                 None => return Poll::Pending,
             },
-            Now { has_key: true, .. } => return Poll::Pending,
-            Now { is_over: true, .. } => return Poll::Ready(()),
-            Now { requests: 0, idle: (since, longest), .. } => self.last.min(since + longest),
-            Now { .. } => self.last,
+            ActivityState { has_key: true, .. } => return Poll::Pending,
+            ActivityState { is_over: true, .. } => return Poll::Ready(()),
+            ActivityState { requests: 0, idle: (since, longest), .. } => self.last.min(since + longest),
+            ActivityState { .. } => self.last,
         };
         if self.until.deadline() != until {
             self.until.as_mut().reset(until);
@@ -210,7 +209,7 @@ impl Limit {
 impl<S: AsyncRead + Unpin> AsyncRead for Limited<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if self.limit.as_mut().is_some_and(|limit| limit.poll(cx).is_ready()) {
-            let why = "a connection without a certificate is past its deadline, or has lost its place";
+            let why = "an unauthenticated connection timed out or was evicted";
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, why)));
         }
         Pin::new(&mut self.stream).poll_read(cx, buf)
@@ -261,7 +260,7 @@ mod tests {
     use super::*;
 
     /// A connection, and the client's end of it.
-    fn connect(asked: Option<&Asked>) -> (Limited<DuplexStream>, DuplexStream) {
+    fn connect(asked: Option<&ConnectionActivity>) -> (Limited<DuplexStream>, DuplexStream) {
         let (near, far) = duplex(64);
         (Limited::new(near, asked.cloned()), far)
     }
@@ -277,7 +276,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_silence_without_a_key_ends_a_connection() {
         assert_eq!(lives(connect(None)).await, 3_600, "it has a certificate");
-        let asked = Asked::default();
+        let asked = ConnectionActivity::default();
         assert_eq!(lives(connect(Some(&asked))).await, 5);
         let request = asked.begin();
         let connection = connect(Some(&asked));
@@ -289,7 +288,7 @@ mod tests {
         assert_eq!(lives(connect(Some(&asked))).await, 305);
         asked.note_key();
         assert_eq!(lives(connect(Some(&asked))).await, 3_600, "it has an API key");
-        let (keyed, (near, far)) = (Asked::default(), duplex(64));
+        let (keyed, (near, far)) = (ConnectionActivity::default(), duplex(64));
         keyed.note_key();
         assert_eq!(lives((Limited::idle_for(near, keyed, Duration::from_secs(60)), far)).await, 60);
     }

@@ -34,22 +34,22 @@ use super::{
     bearer,
     cors::{self, Origins},
     drain,
-    keys::Keyed,
+    keys::KeyIdentity,
     listener::ConnInfo,
     origin,
 };
 use crate::{
     api::{Rights, deadline},
-    audit::{By, Did, Log},
+    audit::{Actor, Endpoint, Log},
     error,
     operations::{self, Access},
 };
 
 /// How long a request may wait until this node is up to date, if the node does not know the caller. The wait also ends
 /// at the request's own deadline: after that, the caller would not get this node's answer.
-const CATCH_UP: Duration = Duration::from_secs(5);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the node checks whether the caller of an open stream, or the API key, was revoked.
-const LOOK: Duration = Duration::from_secs(1);
+const REVOCATION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The header of answers that says what the caller may do: `read`, `user` or `admin`. The page offers only that.
 const SCOPE: &str = "hodei-scope";
 
@@ -95,16 +95,14 @@ pub enum CallerStatus {
 
 /// What the auth layer needs to know from the state.
 pub trait Registry: Send + Sync + 'static {
-    /// This node's cluster.
     fn cluster(&self) -> ClusterId;
-    /// What this node knows about a caller.
     fn caller_status(&self, caller: Caller) -> CallerStatus;
     /// The addresses of all members: host:port, separated by commas.
     fn servers(&self) -> String;
     /// Brings this node's state up to date, or says why that is not possible.
     fn refresh(&self, deadline: Instant) -> impl Future<Output = Result<(), Status>> + Send;
     /// For whom an API key acts, or why it is refused.
-    fn authenticate(&self, key: &str, deadline: Instant) -> impl Future<Output = Result<Keyed, Status>> + Send;
+    fn authenticate(&self, key: &str, deadline: Instant) -> impl Future<Output = Result<KeyIdentity, Status>> + Send;
     /// Whether an API key may still be used.
     ///
     /// # Errors
@@ -114,7 +112,7 @@ pub trait Registry: Send + Sync + 'static {
 
 /// A caller that may make its request.
 #[derive(Clone, Copy, Debug)]
-struct Allowed {
+struct AuthorizedCaller {
     peer: Peer,
     /// The API key, if the request showed one.
     key: Option<KeyId>,
@@ -124,7 +122,7 @@ struct Allowed {
     scope: Option<Scope>,
 }
 
-impl Allowed {
+impl AuthorizedCaller {
     fn by_certificate(peer: Peer, certified: Option<Certified>) -> Self {
         let dates = certified.map(|certified| certified.dates);
         Self { peer, key: None, dates, scope: Scope::widest(peer.caller) }
@@ -161,7 +159,6 @@ impl<S, R> Layer<S> for AuthLayer<R> {
     }
 }
 
-/// See [`AuthLayer`].
 pub struct Auth<S, R> {
     inner: S,
     rules: AuthLayer<R>,
@@ -264,7 +261,7 @@ async fn serve<S, R>(
     mut inner: S,
     AuthLayer { registry, log, .. }: AuthLayer<R>,
     mut request: http::Request<Body>,
-    allowed: Option<Allowed>,
+    allowed: Option<AuthorizedCaller>,
 ) -> Result<http::Response<Body>, Infallible>
 where
     S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
@@ -294,7 +291,7 @@ async fn follow<S>(log: &Log, mut inner: S, request: http::Request<Body>) -> Res
 where
     S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
 {
-    let Some((did, true)) = Did::of(&request) else { return inner.call(request).await };
+    let Some((did, true)) = Endpoint::of(&request) else { return inner.call(request).await };
     let by = actor(&request);
     log.follow(by, did, inner.call(request)).await
 }
@@ -310,15 +307,20 @@ async fn rpc<R: Registry>(
     path: &str,
     certified: Option<Certified>,
     by: Instant,
-) -> Result<Option<Allowed>, Status> {
+) -> Result<Option<AuthorizedCaller>, Status> {
     let access = operations::find_rpc(path).ok_or_else(|| Status::unimplemented("there is no such call"))?.access;
     let peer = decide(registry, access, path, certified, by).await;
-    Ok(peer.inspect_err(|status| note(path, certified, status))?.map(|peer| Allowed::by_certificate(peer, certified)))
+    Ok(peer
+        .inspect_err(|status| note(path, certified, status))?
+        .map(|peer| AuthorizedCaller::by_certificate(peer, certified)))
 }
 
 /// The caller of a route of the HTTP API, if the caller may use it. `None` for the files of the page. An API key goes
 /// before a certificate, because a browser may send a certificate unasked.
-async fn route<R: Registry>(registry: &R, request: &mut http::Request<Body>) -> Result<Option<Allowed>, Failed> {
+async fn route<R: Registry>(
+    registry: &R,
+    request: &mut http::Request<Body>,
+) -> Result<Option<AuthorizedCaller>, Failed> {
     let Some((_, operation)) = operations::find_route(request.method(), request.uri().path())? else { return Ok(None) };
     let (by, certified) = (catch_up(request), certified(request));
     let key = bearer::shown(request, by).await?;
@@ -331,9 +333,9 @@ async fn route<R: Registry>(registry: &R, request: &mut http::Request<Body>) -> 
         }
         let peer = decide(registry, operation.http_access(), path, certified, by).await;
         let peer = peer.inspect_err(|status| note(path, certified, status))?;
-        return Ok(peer.map(|peer| Allowed::by_certificate(peer, certified)));
+        return Ok(peer.map(|peer| AuthorizedCaller::by_certificate(peer, certified)));
     };
-    let Keyed { key, caller, scope } =
+    let KeyIdentity { key, caller, scope } =
         registry.authenticate(&key, by).await.inspect_err(|status| note(path, None, status))?;
     if let Some(info) = request.extensions().get::<ConnInfo>() {
         info.asked.note_key();
@@ -347,7 +349,7 @@ async fn route<R: Registry>(registry: &R, request: &mut http::Request<Body>) -> 
         let why = format!("this API key has scope {}: this takes scope {}", scope.as_str(), needed.as_str());
         return Err(error::not_allowed(why).into());
     }
-    Ok(Some(Allowed { peer, key: Some(key), dates: None, scope: Some(scope) }))
+    Ok(Some(AuthorizedCaller { peer, key: Some(key), dates: None, scope: Some(scope) }))
 }
 
 fn certified<T>(request: &http::Request<T>) -> Option<Certified> {
@@ -356,7 +358,7 @@ fn certified<T>(request: &http::Request<T>) -> Option<Certified> {
 
 /// Until when this node may bring its state up to date for a request.
 fn catch_up<T>(request: &http::Request<T>) -> Instant {
-    deadline::of_headers(request.headers()).min(Instant::now() + CATCH_UP)
+    deadline::of_headers(request.headers()).min(Instant::now() + CATCH_UP_TIMEOUT)
 }
 
 fn note(path: &str, certified: Option<Certified>, status: &Status) {
@@ -364,16 +366,16 @@ fn note(path: &str, certified: Option<Certified>, status: &Status) {
 }
 
 /// Returns once a caller or its API key is revoked. The caller's open streams end then; otherwise they would go on.
-async fn revocation<R: Registry>(registry: Arc<R>, allowed: Allowed) -> Status {
+async fn revocation<R: Registry>(registry: Arc<R>, allowed: AuthorizedCaller) -> Status {
     loop {
-        time::sleep(LOOK).await;
+        time::sleep(REVOCATION_CHECK_INTERVAL).await;
         if let Err(why) = not_revoked(&*registry, allowed) {
             return why;
         }
     }
 }
 
-fn not_revoked<R: Registry>(registry: &R, Allowed { peer, key, .. }: Allowed) -> Result<(), Status> {
+fn not_revoked<R: Registry>(registry: &R, AuthorizedCaller { peer, key, .. }: AuthorizedCaller) -> Result<(), Status> {
     if registry.caller_status(peer.caller) == CallerStatus::Revoked {
         return Err(error::revoked(peer.caller));
     }
@@ -381,7 +383,7 @@ fn not_revoked<R: Registry>(registry: &R, Allowed { peer, key, .. }: Allowed) ->
 }
 
 /// Whether a caller may make a further request on its open stream. A stream that only sends may outlive a certificate.
-fn still_allowed<R: Registry>(registry: &R, allowed: Allowed) -> Result<(), Status> {
+fn still_allowed<R: Registry>(registry: &R, allowed: AuthorizedCaller) -> Result<(), Status> {
     if allowed.dates.is_some_and(|dates| dates.has_expired(clock::unix_seconds())) {
         return Err(error::expired());
     }
@@ -404,7 +406,7 @@ async fn decide<R: Registry>(
     let caller = certified.subject.caller;
     let peer = Peer { caller, key: certified.key };
     if certified.subject.cluster != registry.cluster() {
-        return Err(error::unauthenticated("the certificate is of another cluster"));
+        return Err(error::unauthenticated("the certificate belongs to another cluster"));
     }
     // Checked at the handshake too, but a resumed TLS session skips that.
     if certified.dates.has_expired(clock::unix_seconds()) {
@@ -450,10 +452,10 @@ fn refusal(role: Role, access: Access, path: &str) -> String {
 }
 
 /// Who made a request, as far as this layer has found that out.
-fn actor<T>(request: &http::Request<T>) -> By {
+fn actor<T>(request: &http::Request<T>) -> Actor {
     let extensions = request.extensions();
     let certified = certified(request).map(|certified| certified.subject.caller);
-    By {
+    Actor {
         who: extensions.get::<Peer>().map(|peer| peer.caller).or(certified),
         key: extensions.get::<KeyId>().copied(),
         from: extensions.get::<ConnInfo>().and_then(|info| info.from),

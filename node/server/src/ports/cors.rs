@@ -21,7 +21,6 @@ const AGE: HeaderValue = HeaderValue::from_static("600");
 pub struct Origins(Arc<[String]>);
 
 impl Origins {
-    /// Exactly these origins.
     #[must_use]
     pub fn new(named: &[String]) -> Self {
         Self(named.into())

@@ -45,10 +45,10 @@ fn ending(
     if response.body().is_end_stream() {
         return response;
     }
-    response.map(|inner| Body::new(Ending { inner, end: Box::pin(end), at_once, ended: false }))
+    response.map(|inner| Body::new(DrainBody { inner, end: Box::pin(end), at_once, ended: false }))
 }
 
-struct Ending {
+struct DrainBody {
     inner: Body,
     end: Pin<Box<dyn Future<Output = Status> + Send>>,
     /// Whether to end although there is more to send.
@@ -56,7 +56,7 @@ struct Ending {
     ended: bool,
 }
 
-impl HttpBody for Ending {
+impl HttpBody for DrainBody {
     type Data = bytes::Bytes;
     type Error = Status;
 

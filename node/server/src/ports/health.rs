@@ -17,7 +17,7 @@ use crate::error;
 pub type Unready = Arc<dyn Fn() -> Option<&'static str> + Send + Sync>;
 
 /// How often a watched status is checked. The node has to check, because no event reports the loss of a majority.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Services that can do their work only while the node can take jobs. The empty name is the node as a whole.
 const NEED_READY: [&str; 13] = [
@@ -46,7 +46,6 @@ pub struct Service {
 }
 
 impl Service {
-    /// Reports what `unready` says.
     #[must_use]
     pub fn new(unready: Unready) -> Self {
         Self { unready }
@@ -81,7 +80,7 @@ impl Health for Service {
     /// The status now, and again whenever it changes. The stream ends with the node or with its reader.
     async fn watch(&self, request: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let (service, unready) = (request.into_inner().service, self.unready.clone());
-        let mut look = interval(LOOK);
+        let mut look = interval(POLL_INTERVAL);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let looks = stream::unfold(look, |mut look| async move {
             look.tick().await;

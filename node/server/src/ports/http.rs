@@ -28,14 +28,14 @@ use tonic::body::Body;
 use tower::{Service, ServiceExt as _};
 
 use super::{
-    anonymous::{Asked, Limited, Visitors},
+    anonymous::{ConnectionActivity, Limited, Visitors},
     health::Unready,
-    http1::HEAD,
+    http1::HEADER_READ_TIMEOUT,
     listener::ConnInfo,
 };
 
 /// How long a client may take for its first byte.
-const FIRST_BYTE: Duration = Duration::from_secs(5);
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most connections that have not sent a byte yet. Further ones wait in the kernel's queue.
 const SILENT: usize = 1_024;
 /// The first byte of a TLS handshake.
@@ -66,7 +66,7 @@ where
     let rest = move |ConnectInfo(client): ConnectInfo<Client>, request: Request| local(service, client, request);
     let app = Router::new().route("/healthz", get(|| async { "ok\n" })).route("/readyz", get(readyz)).fallback(rest);
     let app = app.layer(middleware::from_fn(note)).into_make_service_with_connect_info::<Client>();
-    axum::serve(Sorted { listener, tls, silent: JoinSet::new(), visitors: Visitors::default() }, app)
+    axum::serve(PlainListener { listener, tls, silent: JoinSet::new(), visitors: Visitors::default() }, app)
         .with_graceful_shutdown(stop.cancelled_owned())
         .await
 }
@@ -93,15 +93,14 @@ where
     }
 }
 
-/// The client of a connection.
 #[derive(Clone, Debug)]
 struct Client {
     address: SocketAddr,
-    asked: Asked,
+    asked: ConnectionActivity,
 }
 
-impl Connected<IncomingStream<'_, Sorted>> for Client {
-    fn connect_info(stream: IncomingStream<'_, Sorted>) -> Self {
+impl Connected<IncomingStream<'_, PlainListener>> for Client {
+    fn connect_info(stream: IncomingStream<'_, PlainListener>) -> Self {
         stream.remote_addr().clone()
     }
 }
@@ -110,7 +109,7 @@ impl Connected<IncomingStream<'_, Sorted>> for Client {
 type Begun = (TcpStream, SocketAddr, bool);
 
 /// A listener for plain connections that passes the others on.
-struct Sorted {
+struct PlainListener {
     listener: TcpListener,
     tls: mpsc::Sender<TcpStream>,
     /// Connections that have not sent a byte yet.
@@ -118,7 +117,7 @@ struct Sorted {
     visitors: Visitors,
 }
 
-impl Listener for Sorted {
+impl Listener for PlainListener {
     type Io = Limited<TcpStream>;
     type Addr = Client;
 
@@ -133,7 +132,7 @@ impl Listener for Sorted {
                     Ok(Some((stream, _, true))) => drop(self.tls.try_send(stream)),
                     Ok(Some((stream, address, false))) => {
                         let asked = self.visitors.enter();
-                        return (Limited::idle_for(stream, asked.clone(), HEAD), Client { address, asked });
+                        return (Limited::idle_for(stream, asked.clone(), HEADER_READ_TIMEOUT), Client { address, asked });
                     }
                     Ok(None) | Err(_) => {}
                 },
@@ -142,14 +141,14 @@ impl Listener for Sorted {
     }
 
     fn local_addr(&self) -> std::io::Result<Client> {
-        Ok(Client { address: self.listener.local_addr()?, asked: Asked::default() })
+        Ok(Client { address: self.listener.local_addr()?, asked: ConnectionActivity::default() })
     }
 }
 
 /// Waits for the first byte, and leaves it in the connection.
 async fn begun(stream: TcpStream, client: SocketAddr) -> Option<Begun> {
     let mut first = [0];
-    let read = timeout(FIRST_BYTE, stream.peek(&mut first)).await.ok()?.ok()?;
+    let read = timeout(FIRST_BYTE_TIMEOUT, stream.peek(&mut first)).await.ok()?.ok()?;
     (read > 0).then_some((stream, client, first[0] == TLS))
 }
 

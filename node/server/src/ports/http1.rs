@@ -12,7 +12,7 @@ use tower::{Service, ServiceExt as _};
 use super::listener::Incoming;
 
 /// How long a client may take for the head of a request, and leave its connection unused.
-pub const HEAD: Duration = Duration::from_secs(60);
+pub const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Serves connections until `stop`, and then what is under way.
 pub async fn serve<S>(mut connections: mpsc::Receiver<Incoming>, service: S, stop: CancellationToken)
@@ -43,7 +43,7 @@ where
         service.clone().oneshot(request)
     });
     let mut server = http1::Builder::new();
-    let serving = server.timer(TokioTimer::new()).header_read_timeout(HEAD);
+    let serving = server.timer(TokioTimer::new()).header_read_timeout(HEADER_READ_TIMEOUT);
     let mut serving = std::pin::pin!(serving.serve_connection(TokioIo::new(connection), service));
     let ended = tokio::select! {
         ended = serving.as_mut() => ended,

@@ -1,4 +1,4 @@
-//! Says for whom an API key acts, and what it may do. The HTTP server asks this for each request that shows a key.
+//! Resolves an API key to its owner and scope. The HTTP server asks this for each request that shows a key.
 //!
 //! ```text
 //! Authorization: Bearer hodei-key-… ──► authenticate ──► Keyed { caller: user/…, scope: Read }
@@ -22,8 +22,7 @@ use crate::error;
 
 /// For whom a key acts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Keyed {
-    /// The key.
+pub struct KeyIdentity {
     pub key: KeyId,
     /// Its owner, who counts as the caller.
     pub caller: Caller,
@@ -33,18 +32,17 @@ pub struct Keyed {
 
 /// Why a request with a key is not served.
 #[derive(Clone, Debug)]
-pub enum NotServed {
-    /// The key is refused.
+pub enum KeyError {
     Refused(KeyRefusal),
     /// This node does not know the key and cannot ask the others now.
     Unavailable(Status),
 }
 
-impl From<NotServed> for Status {
-    fn from(why: NotServed) -> Self {
+impl From<KeyError> for Status {
+    fn from(why: KeyError) -> Self {
         match why {
-            NotServed::Refused(refusal) => error::unauthenticated(refusal.to_string()),
-            NotServed::Unavailable(status) => status,
+            KeyError::Refused(refusal) => error::unauthenticated(refusal.to_string()),
+            KeyError::Unavailable(status) => status,
         }
     }
 }
@@ -54,14 +52,14 @@ impl From<NotServed> for Status {
 ///
 /// # Errors
 /// Why the key is refused, or no quorum.
-pub async fn authenticate(handle: &Handle, presented: &str, by: Instant) -> Result<Keyed, NotServed> {
-    let secret = presented.parse::<ApiKey>().map_err(|_| NotServed::Refused(KeyRefusal::Unknown))?.hash();
+pub async fn authenticate(handle: &Handle, presented: &str, by: Instant) -> Result<KeyIdentity, KeyError> {
+    let secret = presented.parse::<ApiKey>().map_err(|_| KeyError::Refused(KeyRefusal::Unknown))?.hash();
     match find(&handle.view().state, &secret, wall_clock()) {
         Err(KeyRefusal::Unknown) => {}
-        known => return known.map_err(NotServed::Refused),
+        known => return known.map_err(KeyError::Refused),
     }
-    let View { state, .. } = handle.read(by).await.map_err(|why| NotServed::Unavailable(error::read(why)))?;
-    find(&state, &secret, wall_clock()).map_err(NotServed::Refused)
+    let View { state, .. } = handle.read(by).await.map_err(|why| KeyError::Unavailable(error::read(why)))?;
+    find(&state, &secret, wall_clock()).map_err(KeyError::Refused)
 }
 
 /// Whether a key may still be used, as far as this node knows.
@@ -73,9 +71,9 @@ pub fn check(handle: &Handle, key: KeyId) -> Result<(), KeyRefusal> {
     state.check_key_use(state.api_key(key).ok_or(KeyRefusal::Unknown)?, now(&state, wall_clock()))
 }
 
-fn find(state: &State, secret: &[u8; 32], clock: Millis) -> Result<Keyed, KeyRefusal> {
+fn find(state: &State, secret: &[u8; 32], clock: Millis) -> Result<KeyIdentity, KeyRefusal> {
     let key = state.usable_key(secret, now(state, clock))?;
-    Ok(Keyed { key: key.id, caller: key.owner, scope: key.scope })
+    Ok(KeyIdentity { key: key.id, caller: key.owner, scope: key.scope })
 }
 
 /// The stamp of the state stands still while nothing happens in the cluster, and this node's clock may be slow. The later
@@ -114,7 +112,7 @@ mod tests {
         let look = |key: &ApiKey, clock| find(&replica.state(), &key.hash(), Millis(clock));
         assert_eq!(look(&key, 0), Err(KeyRefusal::Unknown));
         replica.done(owner, Command::CreateKey(Box::new(create)));
-        assert_eq!(look(&key, 0), Ok(Keyed { key: KeyId(1), caller: owner, scope: Scope::Read }));
+        assert_eq!(look(&key, 0), Ok(KeyIdentity { key: KeyId(1), caller: owner, scope: Scope::Read }));
         assert_eq!(look(&ApiKey::random(), 0), Err(KeyRefusal::Unknown));
         assert!(matches!(look(&key, 2_000_000), Err(KeyRefusal::Expired { .. })));
         replica.done(owner, Command::RevokeKey { key: KeyId(1), more: More::default() });

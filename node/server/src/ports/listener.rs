@@ -27,11 +27,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Connected;
 
-use super::anonymous::{Asked, Limited, Visitors};
+use super::anonymous::{ConnectionActivity, Limited, Visitors};
 use crate::pki::verify::HTTP1;
 
-/// The longest time for a TLS handshake.
-const HANDSHAKE: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most connections at once. Further ones wait in the kernel's queue.
 const CONNECTIONS: usize = 16_384;
 
@@ -46,10 +45,9 @@ pub type Incoming = Limited<Connection<Client>>;
 pub struct ConnInfo {
     /// The identity in the client's certificate, whose chain is verified. `None` if the client showed no certificate.
     pub certified: Option<Certified>,
-    /// The client's address.
     pub from: Option<IpAddr>,
     /// Notes each request.
-    pub asked: Asked,
+    pub asked: ConnectionActivity,
 }
 
 /// Accepts connections in a task of its own, which ends when `stop` is cancelled or the returned stream is dropped. It
@@ -68,8 +66,8 @@ pub fn incoming(
 ) -> ReceiverStream<io::Result<Incoming>> {
     let (sender, receiver) = mpsc::channel(64);
     let accepting =
-        Accepting { config, http1, connections: Arc::new(Semaphore::new(CONNECTIONS)), visitors: Visitors::default() };
-    let on_http = Accepting { config: http_config, ..accepting.clone() };
+        Acceptor { config, http1, connections: Arc::new(Semaphore::new(CONNECTIONS)), visitors: Visitors::default() };
+    let on_http = Acceptor { config: http_config, ..accepting.clone() };
     tokio::spawn(async move {
         let mut all = JoinSet::new();
         all.spawn(accepting.clone().run(listener, sender.clone()));
@@ -87,14 +85,14 @@ pub fn incoming(
 }
 
 #[derive(Clone)]
-struct Accepting {
+struct Acceptor {
     http1: mpsc::Sender<Incoming>,
     config: watch::Receiver<Arc<ServerConfig>>,
     connections: Arc<Semaphore>,
     visitors: Visitors,
 }
 
-impl Accepting {
+impl Acceptor {
     /// Accepts connections. Returns only if the semaphore is closed, which never happens. When this future is dropped,
     /// the handshakes under way end, too.
     async fn run(self, listener: TcpListener, sender: mpsc::Sender<io::Result<Incoming>>) {
@@ -132,7 +130,7 @@ impl Accepting {
         sender: mpsc::Sender<io::Result<Incoming>>,
     ) {
         let acceptor = TlsAcceptor::from(self.config.borrow().clone());
-        match time::timeout(HANDSHAKE, handshake(acceptor, tcp, permit, &self.visitors)).await {
+        match time::timeout(HANDSHAKE_TIMEOUT, handshake(acceptor, tcp, permit, &self.visitors)).await {
             // The receivers are gone when the servers stop.
             Ok(Ok((connection, true))) => drop(self.http1.send(connection).await),
             Ok(Ok((connection, false))) => drop(sender.send(Ok(connection)).await),
@@ -155,7 +153,7 @@ async fn handshake(
     let protocol = tls.get_ref().1.alpn_protocol().map(<[u8]>::to_vec);
     let shown = tls.get_ref().1.peer_certificates().and_then(|chain| chain.first());
     let certified = shown.map(|leaf| Certified::read(leaf)).transpose().map_err(io::Error::other)?;
-    let asked = if certified.is_some() { Asked::default() } else { visitors.enter() };
+    let asked = if certified.is_some() { ConnectionActivity::default() } else { visitors.enter() };
     let limited = certified.is_none().then(|| asked.clone());
     let client = Client { info: ConnInfo { certified, from, asked }, _permit: permit };
     let mut connection = Connection::new(tls, client);

@@ -32,7 +32,6 @@ impl<S> Layer<S> for Measure {
     }
 }
 
-/// See [`Measure`].
 #[derive(Clone, Debug)]
 pub struct Measured<S>(S);
 

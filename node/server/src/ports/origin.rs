@@ -16,7 +16,7 @@ pub fn check_origin(headers: &HeaderMap, uri: &Uri) -> Result<(), Failed> {
     let from_elsewhere = headers.get(header::ORIGIN).is_some() && !text(header::ORIGIN).is_some_and(is_own);
     let cross_site = headers.get("sec-fetch-site").is_some_and(|site| site == "cross-site");
     if from_elsewhere || cross_site {
-        return Err(error::not_allowed("the request is from a page of another site").into());
+        return Err(error::not_allowed("cross-origin request refused").into());
     }
     Ok(())
 }

@@ -7,14 +7,14 @@ use tonic::transport::Server;
 /// The most calls at once on one connection.
 const STREAMS: u32 = 4096;
 /// The time between two pings, and the time to answer one. So a dead connection is noticed within twice this time.
-const KEEPALIVE: Duration = Duration::from_secs(5);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A server that has no services yet.
 #[must_use]
 pub fn server() -> Server {
     Server::builder()
-        .http2_keepalive_interval(Some(KEEPALIVE))
-        .http2_keepalive_timeout(Some(KEEPALIVE))
+        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+        .http2_keepalive_timeout(Some(KEEPALIVE_INTERVAL))
         .max_frame_size(128 << 10)
         .initial_stream_window_size(1 << 20)
         .initial_connection_window_size(4 << 20)

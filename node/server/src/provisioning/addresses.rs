@@ -17,7 +17,7 @@ use tokio::{
 
 use crate::config::Reach;
 
-const RESOLVE: Duration = Duration::from_secs(5);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Opens this node's port on more addresses. A node that listens on loopback only cannot be reached from a container, so it
 /// also listens on the address that its machine has on the engine's network.
@@ -68,7 +68,7 @@ pub(super) async fn for_workers(
     }
     let mut others = BTreeSet::new();
     for member in state.members().filter(|member| member.removed_at.is_none()) {
-        if let Ok(Ok(found)) = timeout(RESOLVE, lookup_host(&member.address)).await {
+        if let Ok(Ok(found)) = timeout(RESOLVE_TIMEOUT, lookup_host(&member.address)).await {
             others.extend(found.filter(|address| !address.ip().is_loopback() && !address.ip().is_unspecified()));
         }
     }

@@ -8,7 +8,7 @@ use hodei_state::{State, ids::ClusterId, provider::Provider};
 use crate::secrets::Vault;
 
 /// An engine, or why its provider's settings are of no use.
-pub(super) type Built = Result<Arc<dyn Engine>, Failure>;
+pub(super) type EngineResult = Result<Arc<dyn Engine>, Failure>;
 
 /// What an engine is built from. If it changes, the engine is built again.
 type Plan = (String, Settings);
@@ -19,7 +19,7 @@ pub(super) struct Engines {
     cluster: String,
     vault: Arc<Vault>,
     directory: PathBuf,
-    built: BTreeMap<String, (Result<Plan, Failure>, Built)>,
+    built: BTreeMap<String, (Result<Plan, Failure>, EngineResult)>,
 }
 
 impl Engines {
@@ -28,7 +28,7 @@ impl Engines {
     }
 
     /// The engine of a provider, and whether it was built anew.
-    pub(super) fn of(&mut self, state: &State, provider: &Provider) -> (Built, bool) {
+    pub(super) fn of(&mut self, state: &State, provider: &Provider) -> (EngineResult, bool) {
         let plan = self.plan(state, provider);
         let known =
             self.built.get(&provider.name).filter(|(known, _)| *known == plan).map(|(_, engine)| engine.clone());
@@ -58,7 +58,7 @@ impl Engines {
         Ok((provider.kind.clone(), settings))
     }
 
-    fn build(&self, name: &str, (kind, settings): &Plan) -> Built {
+    fn build(&self, name: &str, (kind, settings): &Plan) -> EngineResult {
         let kind = Kind::named(kind).ok_or_else(|| refused(format!("this node knows no providers of kind {kind}")))?;
         let program = std::env::current_exe().map_err(|error| refused(format!("this program's place: {error}")))?;
         let kit = Kit {

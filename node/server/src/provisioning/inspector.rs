@@ -1,4 +1,4 @@
-//! Looks whether an engine can be used when somebody adds its provider, so that a missing file is not found out by a job.
+//! Checks an engine when its provider is added, so that a misconfiguration shows before the first job.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -14,11 +14,10 @@ use hodei_state::{
 use tokio::time::{Instant, timeout};
 use tonic::Code;
 
-use super::{PAUSE, PROPOSE, engines::Engines, life::kind};
+use super::{PROPOSE_TIMEOUT, RETRY_DELAY, engines::Engines, lifecycle::kind};
 use crate::{describe, secrets::Vault};
 
-/// For an engine to answer.
-const ANSWER: Duration = Duration::from_secs(5);
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Asks engines whether they can be used.
 #[derive(Clone)]
@@ -53,7 +52,7 @@ impl Inspector {
         };
         let request = GetProviderHealthRequest { name: provider.to_owned() };
         let mut client = PeerServiceClient::new(self.dialer.channel(node)?);
-        match timeout(ANSWER + PAUSE, client.inspect_provider(request)).await {
+        match timeout(ENGINE_TIMEOUT + RETRY_DELAY, client.inspect_provider(request)).await {
             Ok(Ok(answer)) => answer.into_inner().position,
             // It may be of an earlier release, which does not know the question.
             Ok(Err(status)) if status.code() != Code::Unavailable => None,
@@ -68,8 +67,8 @@ impl Inspector {
     pub async fn ask(&self, state: &State, provider: &str) -> Option<Position> {
         let mut engines = Engines::new(self.cluster, self.vault.clone(), self.directory.clone());
         let (engine, _) = engines.of(state, state.provider(provider)?);
-        let asked = timeout(ANSWER, async { engine?.check().await }).await;
-        let late = |_| Err(Failure::new(FailureKind::Unreachable, format!("no answer within {ANSWER:?}")));
+        let asked = timeout(ENGINE_TIMEOUT, async { engine?.check().await }).await;
+        let late = |_| Err(Failure::new(FailureKind::Unreachable, format!("no answer within {ENGINE_TIMEOUT:?}")));
         self.note(provider, asked.unwrap_or_else(late).err()?).await
     }
 
@@ -78,8 +77,8 @@ impl Inspector {
         let failed = Some((kind(failure.kind), failure.words));
         let command = Command::ProviderHealth { provider: provider.to_owned(), failed, more: More::default() };
         let envelope = Envelope { caller: Caller::Node(self.handle.node_id()), command };
-        let told = self.handle.propose(envelope, Instant::now() + PROPOSE).await;
-        let told = told.inspect_err(|error| tracing::debug!(%error, "the trouble of an engine is not noted"));
+        let told = self.handle.propose(envelope, Instant::now() + PROPOSE_TIMEOUT).await;
+        let told = told.inspect_err(|error| tracing::debug!(%error, "cannot record an engine's failure"));
         told.ok().map(|told| describe::position(told.position))
     }
 }

@@ -1,17 +1,17 @@
-//! Makes and removes the workers that the state wants, on the engines for which this node acts.
+//! Creates and removes the workers that the state wants, on the engines for which this node acts.
 //!
 //! The leader decides which workers there should be (`leader::term`, [`hodei_state::provision()`]). Each node compares the
 //! state that it has applied with what its engines have, and nobody calls it. A node acts for an engine on its own machine,
 //! and the leader acts for engines that any node can reach.
 //!
-//! [`run`] makes the node's first providers ([`first`]). It keeps one task for each wanted worker ([`life`]) and one sweep for
+//! [`run`] makes the node's first providers ([`initial`]). It keeps one task for each wanted worker ([`lifecycle`]) and one sweep for
 //! each provider ([`sweep`]). All of them can be dropped and begun again at any point, here or on another node.
 
 mod addresses;
 mod engines;
-mod first;
+mod initial;
 mod inspector;
-mod life;
+mod lifecycle;
 mod notes;
 mod size;
 mod sweep;
@@ -40,22 +40,21 @@ use tokio_util::sync::CancellationToken;
 use self::engines::Engines;
 pub use self::{
     addresses::WorkerListeners,
-    first::{First, wanted},
+    initial::{InitialProvider, wanted},
     inspector::Inspector,
     notes::Notes,
 };
 use crate::secrets::Vault;
 
-const PROPOSE: Duration = Duration::from_secs(5);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often to look again though nothing seems to have changed.
-const LOOK: Duration = Duration::from_secs(30);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// How long to wait after a proposal or an engine's call that failed.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// What the tasks share.
 #[derive(Clone)]
-pub struct Acting {
-    /// Reads and changes the state.
+pub struct Provisioner {
     pub handle: Handle,
     /// The cluster, whose containers are told from those of others by its id.
     pub cluster: ClusterId,
@@ -67,20 +66,19 @@ pub struct Acting {
     pub directory: PathBuf,
     /// Opens the node's port on the networks of engines.
     pub listeners: WorkerListeners,
-    /// What workers wait for.
     pub notes: Notes,
 }
 
 /// Makes the node's first providers, and keeps the tasks of its engines, until `stop`.
-pub async fn run(acting: Acting, first: Vec<First>, stop: CancellationToken) {
+pub async fn run(acting: Provisioner, first: Vec<InitialProvider>, stop: CancellationToken) {
     tokio::select! {
         () = stop.cancelled() => {}
-        ((), ()) = async { tokio::join!(first::make(&acting, first), follow(&acting)) } => {}
+        ((), ()) = async { tokio::join!(initial::make(&acting, first), follow(&acting)) } => {}
     }
 }
 
 /// Ends only with the replica.
-async fn follow(acting: &Acting) {
+async fn follow(acting: &Provisioner) {
     let mut leadership = acting.handle.leadership();
     let mut changes = acting.handle.subscribe(Topic::Providers);
     let mut engines = Engines::new(acting.cluster, acting.vault.clone(), acting.directory.clone());
@@ -95,7 +93,7 @@ async fn follow(acting: &Acting) {
             changed = leadership.changed() => if changed.is_err() { return },
             Some(_) = tasks.running.join_next() => {}
             // A secret that a provider names may have changed.
-            () = tokio::time::sleep(LOOK) => {}
+            () = tokio::time::sleep(RESYNC_INTERVAL) => {}
         }
     }
 }
@@ -116,7 +114,7 @@ struct Tasks {
 
 impl Tasks {
     /// Begins the tasks that are missing, and ends those that are no longer this node's.
-    fn follow(&mut self, state: &State, engines: &mut Engines, acting: &Acting, leads: bool) {
+    fn follow(&mut self, state: &State, engines: &mut Engines, acting: &Provisioner, leads: bool) {
         let me = acting.handle.node_id();
         let mine: BTreeSet<&str> = state
             .providers()
@@ -157,7 +155,7 @@ impl Tasks {
         for (id, name) in wanted {
             let Some(engine) = built.get(name) else { continue };
             self.workers.entry(id).or_insert_with(|| {
-                (name.to_owned(), self.running.spawn(life::run(acting.clone(), id, engine.clone())))
+                (name.to_owned(), self.running.spawn(lifecycle::run(acting.clone(), id, engine.clone())))
             });
         }
     }
@@ -174,26 +172,26 @@ impl Tasks {
     }
 }
 
-impl Acting {
+impl Provisioner {
     /// Proposes a command until its outcome is known, and waits until this node's own state shows it. Otherwise a task on a node
     /// that does not lead would do the last step again.
     async fn commit(&self, command: Command) -> Outcome {
         let caller = Caller::Node(self.handle.node_id());
         loop {
             let envelope = Envelope { caller, command: command.clone() };
-            match self.handle.propose(envelope, Instant::now() + PROPOSE).await {
+            match self.handle.propose(envelope, Instant::now() + PROPOSE_TIMEOUT).await {
                 Ok(reply) => {
                     while let Err(error) =
-                        self.handle.wait_applied(reply.position.index, Instant::now() + PROPOSE).await
+                        self.handle.wait_applied(reply.position.index, Instant::now() + PROPOSE_TIMEOUT).await
                     {
                         tracing::debug!(%error, "this node is behind");
-                        tokio::time::sleep(PAUSE).await;
+                        tokio::time::sleep(RETRY_DELAY).await;
                     }
                     return reply.outcome;
                 }
                 Err(error) => {
-                    tracing::debug!(%error, "a report about a worker is repeated");
-                    tokio::time::sleep(PAUSE).await;
+                    tracing::debug!(%error, "cannot commit a worker report; retrying");
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
         }

@@ -1,6 +1,6 @@
-//! What the workers that this node makes wait for, in the words of their engines.
+//! Progress messages from engines about the workers that this node is creating.
 //!
-//! The words change all the time, so they are in memory only. Whoever explains a job to its user reads them.
+//! They change often, so they are kept in memory only. `job explain` shows them.
 
 use std::{
     collections::BTreeMap,

@@ -4,7 +4,7 @@ use hodei_providers::{Capabilities, Failure, FailureKind, Size};
 use hodei_state::registry::Capacity;
 
 /// What a machine must have free for a worker if nobody has said what its jobs need: half a core and 1 GiB.
-const LEAST: (u64, u64) = (500, 1 << 30);
+const MIN_FREE: (u64, u64) = (500, 1 << 30);
 
 /// The size for the engine. `made` is what the cluster wants. What neither the job nor the `pool` has named is only a default,
 /// which a smaller machine may undercut.
@@ -35,8 +35,8 @@ pub(super) fn size(made: &Capacity, pool: &Capacity, machine: &Capabilities) -> 
 pub(super) fn least(size: &Size, asked: &Capacity, pool: &Capacity) -> Size {
     let least = |asked: u64, pool: u64, size: u64, least: u64| if asked + pool > 0 { size } else { size.min(least) };
     Size {
-        cpu_millis: least(asked.cpu_millis, pool.cpu_millis, size.cpu_millis, LEAST.0),
-        memory: least(asked.memory_mb, pool.memory_mb, size.memory, LEAST.1),
+        cpu_millis: least(asked.cpu_millis, pool.cpu_millis, size.cpu_millis, MIN_FREE.0),
+        memory: least(asked.memory_mb, pool.memory_mb, size.memory, MIN_FREE.1),
         gpus: size.gpus,
     }
 }

@@ -1,4 +1,4 @@
-//! Removes what an engine has and nobody wants: workers whose node died between two steps, or whose rows are gone.
+//! Removes orphaned workers from an engine: those whose node died between two steps, or whose rows are gone.
 
 use std::time::Duration;
 
@@ -6,43 +6,43 @@ use hodei_providers::{Failure, WorkerEntry};
 use hodei_state::ids::WorkerId;
 use tokio::time::{Instant, interval};
 
-use super::{Acting, PAUSE, engines::Built};
+use super::{Provisioner, RETRY_DELAY, engines::EngineResult};
 
 /// How often an engine is swept. Nothing may be without an owner for more than 30 seconds, and a sweep itself takes time.
-const EVERY: Duration = Duration::from_secs(20);
-const READ: Duration = Duration::from_secs(10);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(20);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Sweeps one engine at once and then every [`EVERY`]. Never ends by itself.
-pub(super) async fn run(acting: Acting, name: String, engine: Built) {
-    let mut every = interval(EVERY);
+/// Sweeps one engine at once and then every [`SWEEP_INTERVAL`]. Never ends by itself.
+pub(super) async fn run(acting: Provisioner, name: String, engine: EngineResult) {
+    let mut every = interval(SWEEP_INTERVAL);
     every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         every.tick().await;
         match sweep(&acting, &engine).await {
             Ok(true) => {}
             // While the nodes elect a leader, nobody knows what is wanted.
-            Ok(false) => every.reset_after(PAUSE),
-            Err(failure) => tracing::debug!(provider = name, %failure, "an engine is not swept now"),
+            Ok(false) => every.reset_after(RETRY_DELAY),
+            Err(failure) => tracing::debug!(provider = name, %failure, "cannot sweep an engine"),
         }
     }
 }
 
 /// Lists first and reads the state afterwards. In the other order, a node that stood still could remove a worker that was
 /// wanted after its read. `false`: the state could not be read.
-async fn sweep(acting: &Acting, engine: &Built) -> Result<bool, Failure> {
+async fn sweep(acting: &Provisioner, engine: &EngineResult) -> Result<bool, Failure> {
     let provider = engine.as_deref().map_err(Clone::clone)?;
     let listed = provider.list().await?;
     if listed.is_empty() {
         return Ok(true);
     }
-    let Ok(view) = acting.handle.read(Instant::now() + READ).await else { return Ok(false) };
+    let Ok(view) = acting.handle.read(Instant::now() + READ_TIMEOUT).await else { return Ok(false) };
     let unwanted = |one: &WorkerEntry| {
         let id = one.worker.parse::<WorkerId>().ok();
         id.and_then(|id| view.state.made_worker(id)).is_none_or(|made| made.gone_at.is_some())
     };
     let mut swept = Ok(true);
     for one in listed.into_iter().filter(unwanted) {
-        tracing::info!(worker = one.worker, "removing a worker that nobody wants");
+        tracing::info!(worker = one.worker, "removing an orphaned worker");
         hodei_state::failpoint!("provision::before-sweep");
         // One that cannot be removed must not keep the others.
         if let Err(failure) = provider.destroy(&one.id).await {

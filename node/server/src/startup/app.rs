@@ -37,11 +37,11 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tower::{Layer as _, util::MapResponseLayer};
 
-use self::{registry::Known, replica::Opened, tasks::Tasks};
+use self::{registry::StateRegistry, replica::OpenReplica, tasks::Tasks};
 use crate::{
     api::{
         self, Services,
-        cluster::{Cluster, This},
+        cluster::{Cluster, NodeParts},
         keys::Keys,
         limits::Limits,
         peer::Peer,
@@ -61,10 +61,10 @@ use crate::{
         membership,
         peers::{
             Peers,
-            hello::{self, Greeter, Inbox, Myself},
+            hello::{self, Greeter, Inbox, LocalNode},
         },
-        twin::{self, Twin},
-        upgrade::{Finalizer, Own},
+        twin::{self, TwinDetector},
+        upgrade::{Announcer, Finalizer},
     },
     metrics::{Metrics, of_node::Sources},
     pki::{
@@ -93,13 +93,13 @@ pub enum Ready {
 }
 
 /// How long a stopping leader waits for another node to take over.
-const HAND_OVER: Duration = Duration::from_secs(2);
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a stopping node waits for requests and streams under way.
-const DRAIN: Duration = Duration::from_secs(3);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the replica may take to write what is staged.
-const SHUT_DOWN: Duration = Duration::from_secs(10);
+const REPLICA_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a removed node goes on until Raft no longer counts it. The others may have no majority without its vote.
-const LEAVE: Duration = Duration::from_secs(60);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs the node until a signal, a fatal error or its removal from the cluster.
 ///
@@ -116,7 +116,6 @@ pub async fn serve(node: Node, identity: Identity, ready: Ready, http_api: HttpA
     ended
 }
 
-/// A running node.
 struct App {
     config: Config,
     dir: Arc<DataDir>,
@@ -124,7 +123,7 @@ struct App {
     reach: Reach,
     /// Where another process with this node's identity may run.
     suspect: Option<String>,
-    myself: Arc<Myself>,
+    myself: Arc<LocalNode>,
     credentials: Credentials,
     peers: Arc<Peers>,
     handle: Handle,
@@ -145,11 +144,11 @@ impl App {
     async fn start(node: Node, identity: Identity, http_api: HttpApi) -> Result<(Self, Tasks), Failure> {
         let reach = node.reach();
         let Node { config, dir, sockets, .. } = node;
-        let sockets = sockets.ok_or_else(|| Failure::other("there is nothing to serve on"))?;
+        let sockets = sockets.ok_or_else(|| Failure::other("the node has no listening socket"))?;
         let ran_at = hodei_client::pki::node_files::noted_address(&dir);
         let advertise = address(&reach, &config, &dir, ran_at.as_deref()).await?;
         let before = identity.start_counter;
-        let Opened { mut identity, credentials, dialing, peers, handle } =
+        let OpenReplica { mut identity, credentials, dialing, peers, handle } =
             replica::open_or_replace(&config, &dir, identity, &advertise).await?;
         let broken = |error: hodei_client::pki::PkiError| Failure::other(format!("{}: {error}", dir.path().display()));
         let serving = watch::Sender::new(Arc::new(credentials.server_config().map_err(broken)?));
@@ -161,10 +160,10 @@ impl App {
         let subject = credentials::node(identity.cluster_id, identity.node_id);
         let http_port = HttpPort::new(dir.clone(), credentials.authority.clone(), subject, &advertise, &config.web);
         let serving_http = watch::Sender::new(Arc::new(http_port.load()?));
-        let own = Arc::new(Own::start(&dir, &identity, &advertise, before, config.finalize_after)?);
+        let own = Arc::new(Announcer::start(&dir, &identity, &advertise, before, config.finalize_after)?);
         let founding = credentials.vault.founding();
         let myself =
-            Arc::new(Myself { cluster: identity.cluster_id, founding, node: identity.node_id, own: own.clone() });
+            Arc::new(LocalNode { cluster: identity.cluster_id, founding, node: identity.node_id, own: own.clone() });
         // A directory of an earlier release does not say where the node ran.
         let ran_at = ran_at.or_else(|| handle.inspect(|state| Some(state.member(myself.node)?.address.clone())));
         let suspect = twin::suspect(ran_at.as_deref(), &advertise);
@@ -232,7 +231,7 @@ impl App {
             founded,
         };
         let mut tasks = app.spawn(sockets, http_api, serving.subscribe(), serving_http.subscribe())?;
-        tasks.run("the certificate of the port for HTTP", http_port.run(serving_http, own.clone(), app.stop.clone()));
+        tasks.run("HTTP certificate renewal", http_port.run(serving_http, own.clone(), app.stop.clone()));
         let renewal = Renewal {
             dir: app.dir.clone(),
             credentials: app.credentials.clone(),
@@ -242,7 +241,7 @@ impl App {
             handle: app.handle.clone(),
             own,
         };
-        tasks.run("the renewal of the certificate", renewal.run(app.stop.clone()));
+        tasks.run("node certificate renewal", renewal.run(app.stop.clone()));
         Ok((app, tasks))
     }
 
@@ -262,7 +261,7 @@ impl App {
         let unready: health::Unready = Arc::new(move || cluster.unready());
         let port = grpc.local_addr().map_err(|error| Failure::other(format!("cannot listen: {error}")))?.port();
         let (listeners, further) = mpsc::channel(4);
-        let acting = provisioning::Acting {
+        let acting = provisioning::Provisioner {
             handle: self.handle.clone(),
             cluster: self.identity.cluster_id,
             vault: self.credentials.vault.clone(),
@@ -272,7 +271,7 @@ impl App {
             notes: self.work.notes.clone(),
         };
         let first = provisioning::wanted()?;
-        tasks.run("the workers of this node's engines", provisioning::run(acting, first, self.stop.clone()));
+        tasks.run("worker provisioning", provisioning::run(acting, first, self.stop.clone()));
         let (http1, connections) = mpsc::channel(64);
         let (tls_streams, streams) = mpsc::channel(64);
         let incoming = listener::incoming(adopt(grpc)?, further, streams, http1, tls, http_tls, self.stop.clone());
@@ -281,25 +280,25 @@ impl App {
         let routes = Routes::from(rpcs.merge(api)).prepare();
         let ending = self.stop.clone();
         let ends = MapResponseLayer::new(move |response| drain::until(&ending, response));
-        let known = Known::new(self.identity.cluster_id, self.handle.clone());
+        let known = StateRegistry::new(self.identity.cluster_id, self.handle.clone());
         let (log, lines) = audit::Log::new();
         let (directory, keep) = (self.dir.join("audit"), self.config.audit.keep);
         let writer = audit::Writer { directory, node: self.myself.node, keep, lines };
-        tasks.run("the audit log", writer.run(self.stop.clone()));
+        tasks.run("audit log", writer.run(self.stop.clone()));
         let auth = AuthLayer::new(Arc::new(known), Origins::new(&self.config.web.http_allow_origins), log);
         let service = Measure.layer(ends.layer(auth.layer(routes.clone())));
         if let Some(socket) = http {
             let plain = http::serve(adopt(socket)?, tls_streams, unready, service.clone(), self.stop.clone());
-            tasks.spawn("the server of plain HTTP", async move { plain.await.map_err(|error| error.to_string()) });
+            tasks.spawn("plain HTTP server", async move { plain.await.map_err(|error| error.to_string()) });
         }
-        tasks.run("the HTTP/1.1 server", ports::http1::serve(connections, service, self.stop.clone()));
+        tasks.run("HTTP/1.1 server", ports::http1::serve(connections, service, self.stop.clone()));
         let serving = transport::server()
             .layer(Measure)
             .layer(ends)
             .layer(auth)
             .add_routes(routes)
             .serve_with_incoming_shutdown(incoming, self.stop.clone().cancelled_owned());
-        tasks.spawn("the HTTP/2 server", async move { serving.await.map_err(|error| error.to_string()) });
+        tasks.spawn("HTTP/2 server", async move { serving.await.map_err(|error| error.to_string()) });
         Ok(tasks)
     }
 
@@ -317,13 +316,13 @@ impl App {
         };
         tasks.run("Hello", greeter.run(self.stop.clone()));
         let (own, peers, dir) = (self.myself.own.clone(), self.peers.clone(), self.dir.clone());
-        tasks.run("the address of this node", self.reach.clone().follow(own, peers, dir, self.stop.clone()));
-        tasks.run("the commits of Hellos", hello::commit(self.handle.clone(), hellos, self.stop.clone()));
-        tasks.run("the finalization of upgrades", self.finalizer.clone().run(self.stop.clone()));
-        tasks.run("the doctor", self.doctor.clone().run(self.stop.clone()));
-        tasks.run("the backups", self.backups.clone().run(self.stop.clone()));
-        tasks.run("the metrics", self.metrics.clone().run(self.stop.clone()));
-        tasks.run("the membership loop", membership::run(self.handle.clone(), self.peers.clone(), self.stop.clone()));
+        tasks.run("address monitor", self.reach.clone().follow(own, peers, dir, self.stop.clone()));
+        tasks.run("Hello committer", hello::commit(self.handle.clone(), hellos, self.stop.clone()));
+        tasks.run("upgrade finalizer", self.finalizer.clone().run(self.stop.clone()));
+        tasks.run("doctor", self.doctor.clone().run(self.stop.clone()));
+        tasks.run("backups", self.backups.clone().run(self.stop.clone()));
+        tasks.run("metrics", self.metrics.clone().run(self.stop.clone()));
+        tasks.run("membership loop", membership::run(self.handle.clone(), self.peers.clone(), self.stop.clone()));
     }
 
     fn services(&self, inbox: Inbox) -> Services {
@@ -334,7 +333,7 @@ impl App {
             cluster: Arc::new(Cluster::new(
                 self.finalizer.clone(),
                 &self.credentials,
-                This {
+                NodeParts {
                     backups: self.backups.clone(),
                     doctor: self.doctor.clone(),
                     metrics: self.metrics.clone(),
@@ -370,7 +369,7 @@ impl App {
             (listen_for(SignalKind::terminate())?, listen_for(SignalKind::interrupt())?);
         let terminal_closed = hangup::terminal_closed().map_err(|error| no_signals(&error))?;
         let (myself, peers, dir) = (self.myself.clone(), self.peers.clone(), self.dir.clone());
-        let twin = Twin { myself, peers, dir };
+        let twin = TwinDetector { myself, peers, dir };
         tracing::info!(node = self.myself.node, cluster = %self.myself.cluster, address = self.myself.address(), "serving");
         let becoming = async {
             founding::complete(&self.handle, &self.dir, &self.identity, &self.credentials, &self.myself).await?;
@@ -402,16 +401,16 @@ impl App {
         tracing::info!("stopping");
         let leads = matches!(*self.handle.leadership().borrow(), Leadership::Leading { .. });
         if leads && self.handle.status().voters.len() > 1 {
-            match timeout(HAND_OVER, self.handle.transfer_leader(None)).await {
-                Ok(Ok(_)) => tracing::info!("handed over"),
-                Ok(Err(error)) => tracing::warn!(%error, "nobody to hand over to"),
-                Err(_) => tracing::warn!("nobody took over in time"),
+            match timeout(LEADER_TRANSFER_TIMEOUT, self.handle.transfer_leader(None)).await {
+                Ok(Ok(_)) => tracing::info!("transferred leadership"),
+                Ok(Err(error)) => tracing::warn!(%error, "cannot transfer leadership"),
+                Err(_) => tracing::warn!("leadership transfer timed out"),
             }
         }
         self.stop.cancel();
         self.work.shutdown().await;
-        tasks.end(DRAIN).await;
-        if timeout(SHUT_DOWN, self.handle.shutdown()).await.is_err() {
+        tasks.end(DRAIN_TIMEOUT).await;
+        if timeout(REPLICA_SHUTDOWN_TIMEOUT, self.handle.shutdown()).await.is_err() {
             tracing::error!("the replica did not stop in time");
         }
     }
@@ -476,5 +475,5 @@ async fn left(handle: &Handle, me: NodeId, told: &CancellationToken) {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    let _ = timeout(LEAVE, out).await;
+    let _ = timeout(LEAVE_TIMEOUT, out).await;
 }

@@ -1,4 +1,4 @@
-//! Several nodes that start at the same time form one cluster, without a command that somebody types in between.
+//! Unattended bootstrap: several nodes that start at the same time form one cluster.
 //!
 //! [`make`] writes the files beforehand (`hodei-node bootstrap`):
 //!
@@ -36,7 +36,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use self::agreement::{Found, Waiting};
+use self::agreement::{Discovery, WaitResponder};
 use crate::{
     data_dir::{FirstToken, Founder, Identity, text},
     startup::{opened::Node, prepare},
@@ -47,16 +47,15 @@ const WHAT: &str = "directory";
 /// Written last: without it, the files are not complete.
 const COMPLETE: &str = "nodes/cluster.toml";
 /// What the directory may contain.
-const OWN: [&str; 4] = ["nodes", "agents", "admin", "lost+found"];
+const ALLOWED_ENTRIES: [&str; 4] = ["nodes", "agents", "admin", "lost+found"];
 /// The largest cluster has seven nodes. Some may have to join again.
-const NODES: u32 = 20;
-/// How many agents may enrol with the first token.
-const AGENTS: u32 = 1_000;
+const NODE_TOKEN_USES: u32 = 20;
+const AGENT_TOKEN_USES: u32 = 1_000;
 /// The state accepts no tokens that live longer.
-const LONGEST: Duration = Duration::from_secs(366 * 24 * 3_600);
+const MAX_TTL: Duration = Duration::from_secs(366 * 24 * 3_600);
 /// How long a node waits for the others before it says so. They may still be pulling their image. It goes on waiting as long
 /// as the files can found a cluster.
-const PATIENCE: Duration = Duration::from_secs(300);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// `cluster.toml`: the cluster to be founded.
 #[derive(Serialize, Deserialize)]
@@ -74,7 +73,7 @@ struct Plan {
 /// # Errors
 /// Bad input: the directory is not writable or has other files, or `ttl` is too short or too long.
 pub fn make(path: &Path, ttl: Duration) -> Result<bool, Failure> {
-    if ttl < Duration::from_secs(1) || ttl > LONGEST {
+    if ttl < Duration::from_secs(1) || ttl > MAX_TTL {
         return Err(Failure::bad_input("--ttl: expected 1s to 366 days"));
     }
     let files = Files::new(WHAT, path);
@@ -87,7 +86,7 @@ pub fn make(path: &Path, ttl: Duration) -> Result<bool, Failure> {
         return Ok(false);
     }
     let foreign = fs::read_dir(path).map_err(fail)?.flatten().map(|entry| entry.file_name());
-    if let Some(name) = foreign.into_iter().find(|name| !OWN.iter().any(|own| name == *own)) {
+    if let Some(name) = foreign.into_iter().find(|name| !ALLOWED_ENTRIES.iter().any(|own| name == *own)) {
         let (at, name) = (path.display(), name.display());
         return Err(Failure::bad_input(format!("the {WHAT} {at} is not empty, it holds {name}")));
     }
@@ -97,7 +96,9 @@ pub fn make(path: &Path, ttl: Duration) -> Result<bool, Failure> {
     let mut founder = prepare::write_admin(&files, &authority, cluster_id)?;
     files.write("nodes/ca.pem", authority.pem().as_bytes(), durable::PUBLIC)?;
     files.write("nodes/ca.key", authority.key_pem().as_bytes(), durable::SECRET)?;
-    for (role, uses, name) in [(Role::Node, NODES, "nodes/token"), (Role::Agent, AGENTS, "agents/token")] {
+    for (role, uses, name) in
+        [(Role::Node, NODE_TOKEN_USES, "nodes/token"), (Role::Agent, AGENT_TOKEN_USES, "agents/token")]
+    {
         let token = Token::new(role, authority.hash(), Secret::random());
         let path = files.join(name);
         let made = path.parent().map_or(Ok(Vec::new()), durable::make_directory);
@@ -126,7 +127,7 @@ pub async fn enter(node: &Node, from: &Path) -> Result<Identity, Refused> {
     let token = fs::read_to_string(&path);
     let token = token.map_err(|error| Failure::bad_input(format!("cannot read {}: {error}", path.display())))?;
     let token: Token = token.parse().map_err(|error| Failure::bad_input(format!("{}: {error}", path.display())))?;
-    let me = node.reachable(peers, PATIENCE).await?;
+    let me = node.reachable(peers, JOIN_TIMEOUT).await?;
     let mut others: Vec<_> = peers.iter().filter(|peer| !peer.eq_ignore_ascii_case(&me)).cloned().collect();
     others.sort();
     others.dedup();
@@ -140,8 +141,8 @@ pub async fn enter(node: &Node, from: &Path) -> Result<Identity, Refused> {
     if founds {
         let sought = agreement::seek(&others, first, &token, left).await;
         match sought {
-            Ok(Found::Cluster) => {}
-            Ok(Found::Nothing) => return Ok(found(node, &files)?),
+            Ok(Discovery::Cluster) => {}
+            Ok(Discovery::Nothing) => return Ok(found(node, &files)?),
             // The files have expired: this says so.
             Err(_) if left.is_zero() => return Ok(found(node, &files)?),
             Err(failure) => return Err(failure.into()),
@@ -150,30 +151,31 @@ pub async fn enter(node: &Node, from: &Path) -> Result<Identity, Refused> {
     tracing::info!(nodes = others.join(","), "joining");
     let begin = Instant::now();
     loop {
-        let Refused { mut failure, keep } = match prepare::join(&node.dir, &others, &token, &me, PATIENCE).await {
+        let Refused { mut failure, keep } = match prepare::join(&node.dir, &others, &token, &me, JOIN_TIMEOUT).await {
             Ok(identity) => return Ok(identity),
             Err(refused) => refused,
         };
         let is_unreachable = failure.exit == failure::code::UNREACHABLE;
         if is_unreachable && !founds {
-            failure.message = format!("{}; {first} makes the cluster and must advertise this address", failure.message);
+            failure.message =
+                format!("{}; {first} creates the cluster and must advertise this address", failure.message);
         }
         if !is_unreachable || begin.elapsed() >= left {
             return Err(Refused { failure, keep });
         }
-        tracing::warn!("{failure}; trying again");
+        tracing::warn!("{failure}; retrying");
     }
 }
 
 /// Tells the first node that this one has no cluster. Without all files, as after they were taken away, nobody has to know.
-fn wait_for(first: &str, node: &Node, files: &Files, plan: Option<&Plan>) -> Result<Option<Waiting>, Failure> {
+fn wait_for(first: &str, node: &Node, files: &Files, plan: Option<&Plan>) -> Result<Option<WaitResponder>, Failure> {
     let (Some(plan), Some(certificate), Some(key), Some(sockets)) =
         (plan, files.read_pem("ca.pem")?, files.read_pem("ca.key")?, &node.sockets)
     else {
         return Ok(None);
     };
     let authority = Authority::load(&certificate, &key).map_err(broken)?;
-    Waiting::for_first(first, &sockets.grpc, plan.cluster_id, &authority).map(Some)
+    WaitResponder::for_first(first, &sockets.grpc, plan.cluster_id, &authority).map(Some)
 }
 
 fn found(node: &Node, files: &Files) -> Result<Identity, Failure> {
@@ -181,15 +183,15 @@ fn found(node: &Node, files: &Files) -> Result<Identity, Failure> {
     let read = |name: &str| {
         let found = files.read_pem(name)?;
         found.ok_or_else(|| {
-            Failure::bad_input(format!("{at} has no {name}: expected the files for nodes of `bootstrap`"))
+            Failure::bad_input(format!("{at} has no {name}: expected the nodes/ directory that `bootstrap` creates"))
         })
     };
     let (certificate, key) = (read("ca.pem")?, read("ca.key")?);
     let plan = files.read_toml::<Plan>("cluster.toml")?;
-    let plan = plan.ok_or_else(|| Failure::bad_input(format!("{at} has no cluster.toml: it is not complete")))?;
+    let plan = plan.ok_or_else(|| Failure::bad_input(format!("{at} is incomplete: cluster.toml is missing")))?;
     if plan.expires_at <= clock::unix_seconds() {
         return Err(Failure::bad_input(format!(
-            "the files in {at} have expired, and no other node answers. If the cluster is new, make new files with \
+            "the files in {at} have expired, and no other node answers. If the cluster is new, create new files with \
              `hodei-node bootstrap`. If this node has lost its data directory, start the others first"
         )));
     }
@@ -207,7 +209,7 @@ mod tests {
         startup::opened::Listen,
     };
 
-    const HOUR: Duration = Duration::from_secs(3_600);
+    const FILES_TTL: Duration = Duration::from_secs(3_600);
 
     async fn node(dir: &Path, name: &str, peers: &[&str]) -> Node {
         let advertise = Some("first:50051".to_owned());
@@ -234,7 +236,7 @@ mod tests {
     fn files_are_made_once_and_keep_their_secrets() {
         let base = tempfile::tempdir().unwrap();
         let dir = base.path().join("new");
-        assert!(make(&dir, HOUR).unwrap());
+        assert!(make(&dir, FILES_TTL).unwrap());
         let made = all_files(&dir);
         assert_eq!(made.len(), 8, "{made:?}");
         for (name, mode, _) in &made {
@@ -242,11 +244,11 @@ mod tests {
             assert_eq!(*mode, if public { 0o644 } else { 0o600 }, "{name}");
         }
         assert_eq!(fs::metadata(&dir).unwrap().permissions().mode() & 0o777, 0o700);
-        assert!(!make(&dir, HOUR).unwrap());
+        assert!(!make(&dir, FILES_TTL).unwrap());
         assert_eq!(all_files(&dir), made);
         // What a crash has left is made anew.
         fs::remove_file(dir.join(COMPLETE)).unwrap();
-        assert!(make(&dir, HOUR).unwrap());
+        assert!(make(&dir, FILES_TTL).unwrap());
         assert_ne!(all_files(&dir), made);
     }
 
@@ -254,9 +256,9 @@ mod tests {
     fn bad_input_makes_nothing() {
         let base = tempfile::tempdir().unwrap();
         fs::write(base.path().join("important"), "").unwrap();
-        let refused = make(base.path(), HOUR).unwrap_err();
+        let refused = make(base.path(), FILES_TTL).unwrap_err();
         assert!(refused.exit == 2 && refused.message.contains("it holds important"), "{refused}");
-        let refused = make(&base.path().join("important/new"), HOUR).unwrap_err();
+        let refused = make(&base.path().join("important/new"), FILES_TTL).unwrap_err();
         assert!(refused.exit == 2 && refused.message.contains("not writable"), "{refused}");
         let refused = make(&base.path().join("new"), Duration::from_millis(5)).unwrap_err();
         assert!(refused.exit == 2 && refused.message.contains("--ttl"), "{refused}");
@@ -267,7 +269,7 @@ mod tests {
     async fn the_first_node_founds_the_cluster_of_the_files() {
         hodei_client::install_crypto();
         let base = tempfile::tempdir().unwrap();
-        make(&base.path().join("files"), HOUR).unwrap();
+        make(&base.path().join("files"), FILES_TTL).unwrap();
         let files = base.path().join("files/nodes");
         let first = node(base.path(), "n1", &["first:50051"]).await;
         let identity = enter(&first, &files).await.unwrap();
@@ -281,7 +283,7 @@ mod tests {
     async fn files_that_cannot_found_a_cluster_are_refused() {
         hodei_client::install_crypto();
         let base = tempfile::tempdir().unwrap();
-        make(&base.path().join("files"), HOUR).unwrap();
+        make(&base.path().join("files"), FILES_TTL).unwrap();
         let files = base.path().join("files/nodes");
         let refused = async |peers: &[&str], from: &Path| {
             let Refused { failure, keep } = enter(&node(base.path(), "n1", peers).await, from).await.unwrap_err();

@@ -32,7 +32,7 @@ struct Owner {
 
 /// Content of the file beside the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Noted {
+struct OwnerRecord {
     #[serde(flatten)]
     owner: Owner,
     /// The node's start counter when this was written. If the node has started since and the number is still the old one,
@@ -66,7 +66,9 @@ pub fn check(dir: &DataDir, identity: &Identity) -> Result<(), String> {
             log.display(),
             me.node_id
         )),
-        Ok(None) if dir.read_toml::<Noted>(BESIDE_LOG).is_ok_and(|noted| permits(noted.as_ref(), &me, identity)) => {
+        Ok(None)
+            if dir.read_toml::<OwnerRecord>(BESIDE_LOG).is_ok_and(|noted| permits(noted.as_ref(), &me, identity)) =>
+        {
             Ok(())
         }
         Ok(None) => refuse(format!("{} is missing: the log may be another node's", dir.join(IN_LOG).display())),
@@ -75,7 +77,7 @@ pub fn check(dir: &DataDir, identity: &Identity) -> Result<(), String> {
 }
 
 /// Whether a log without an owner file may be this node's.
-fn permits(noted: Option<&Noted>, me: &Owner, identity: &Identity) -> bool {
+fn permits(noted: Option<&OwnerRecord>, me: &Owner, identity: &Identity) -> bool {
     noted.is_none_or(|noted| noted.owner != *me || noted.start_counter < identity.start_counter)
 }
 
@@ -89,7 +91,7 @@ pub fn note(dir: &DataDir, identity: &Identity) -> Result<(), Failure> {
     if !dir.read_toml(IN_LOG).is_ok_and(|noted| noted.as_ref() == Some(&me)) {
         dir.write_toml(IN_LOG, &me)?;
     }
-    dir.write_toml(BESIDE_LOG, &Noted { owner: me, start_counter: identity.start_counter })
+    dir.write_toml(BESIDE_LOG, &OwnerRecord { owner: me, start_counter: identity.start_counter })
 }
 
 /// Allows a log without an owner file, because a new log is about to take its place.

@@ -17,9 +17,7 @@ use crate::{
 
 /// A node before it serves. Its directory is locked and its sockets are bound, so that no other process is in its way.
 pub struct Node {
-    /// The node's configuration.
     pub config: Config,
-    /// The data directory, which is locked.
     pub dir: DataDir,
     /// Bound before anything is written. Absent if the node will not serve.
     pub sockets: Option<Sockets>,
@@ -27,10 +25,8 @@ pub struct Node {
     pub sources: Sources,
 }
 
-/// Whether a node will listen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Listen {
-    /// It will not serve.
     Not,
     /// If its addresses are not there yet, this is an error, unless the node is prepared: then somebody has used it with
     /// them before.
@@ -89,8 +85,8 @@ impl Node {
     /// # Errors
     /// See [`Reach::find`].
     #[boxed]
-    pub async fn reachable(&self, members: &[String], patience: Duration) -> Result<String, Failure> {
-        self.reach().find(members, None, Some(patience)).await
+    pub async fn reachable(&self, members: &[String], timeout: Duration) -> Result<String, Failure> {
+        self.reach().find(members, None, Some(timeout)).await
     }
 
     /// Keeps the settings of a node that is being made, for later starts with its data directory alone.

@@ -131,25 +131,25 @@ pub async fn join(
     timeout: Duration,
 ) -> Result<Identity, Refused> {
     if token.role != Role::Node {
-        let message = format!("the token is for role {}; joining takes one for role node", token.role);
+        let message = format!("the token is for role {}; joining requires a token for role node", token.role);
         return Err(Failure::not_allowed(message).into());
     }
     recovery::discard(dir)?;
     let admitted = enrol::exchange(dir, FILES, addresses, token, advertise, timeout).await?;
     // The cluster counts this node as a member now. If writing fails, the next try needs the files that are on disk.
-    write_down(dir, &admitted).map_err(|failure| Refused { failure, keep: true })
+    persist_admission(dir, &admitted).map_err(|failure| Refused { failure, keep: true })
 }
 
-fn write_down(dir: &DataDir, admitted: &Admitted) -> Result<Identity, Failure> {
-    let wrong = |why: String| Failure::other(format!("the cluster's answer cannot be right: {why}"));
+fn persist_admission(dir: &DataDir, admitted: &Admitted) -> Result<Identity, Failure> {
+    let wrong = |why: String| Failure::other(format!("invalid response from the cluster: {why}"));
     let answer = &admitted.answer;
     let authority =
         Authority::load(&answer.ca_bundle_pem, &answer.ca_key_pem).map_err(|error| wrong(error.to_string()))?;
     let Caller::Node(node_id) = admitted.subject.caller else {
-        return Err(wrong("the certificate is not a node's".into()));
+        return Err(wrong("the certificate is not a node certificate".into()));
     };
     let secrets_key = answer.secrets_key.as_slice().try_into();
-    let secrets_key = secrets_key.map_err(|_| wrong("the key of the secrets is none".into()))?;
+    let secrets_key = secrets_key.map_err(|_| wrong("invalid secrets key".into()))?;
     let cluster_id = admitted.subject.cluster;
     let level = admitted.level;
     let identity = Identity { cluster_id, node_id, start_counter: 0, log_begun: false, level, founder: None };

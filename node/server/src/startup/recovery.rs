@@ -1,4 +1,4 @@
-//! Lets a node go on alone with the data that it has, after a majority of the members was lost for good.
+//! Recovers a cluster from one node's data, after a majority of the members was lost for good.
 //!
 //! Nobody is left who could say what was committed, so an operator has to decide this
 //! (`hodei-node recover --accept-data-loss`). The new replica is first written to `recovering/`, and then marked as
@@ -37,10 +37,8 @@ pub const COMPLETE: &str = "recovering/complete";
 /// `payloads/`.
 const PARTS: [&str; 4] = ["db", "payloads", "wal", "snapshots"];
 
-/// Another member.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Other {
-    /// Its id.
+pub struct OtherMember {
     pub node: NodeId,
     /// Where it was last known to be.
     pub address: String,
@@ -61,16 +59,17 @@ pub async fn look(dir: &DataDir) -> Result<SalvagedReplica, Failure> {
 ///
 /// # Errors
 /// `peers.toml` cannot be read.
-pub fn others(dir: &DataDir, remains: &SalvagedReplica, me: NodeId) -> Result<Vec<Other>, Failure> {
+pub fn others(dir: &DataDir, remains: &SalvagedReplica, me: NodeId) -> Result<Vec<OtherMember>, Failure> {
     let book = dir.read_toml::<Book>("peers.toml")?.unwrap_or_default();
     let present = remains.state().members().filter(|member| member.id != me && member.removed_at.is_none());
-    let other = |id: NodeId, address: &str| Other { node: id, address: book.address(id).unwrap_or(address).to_owned() };
+    let other =
+        |id: NodeId, address: &str| OtherMember { node: id, address: book.address(id).unwrap_or(address).to_owned() };
     Ok(present.map(|member| other(member.id, &member.address)).collect())
 }
 
 /// The members that still answer. If there are any, their cluster still exists, and must not be made a second time.
 #[boxed]
-pub async fn alive(others: &[Other], tls: &Arc<ClientConfig>) -> Vec<Other> {
+pub async fn alive(others: &[OtherMember], tls: &Arc<ClientConfig>) -> Vec<OtherMember> {
     let asked = others.iter().map(|other| async move {
         // The node at that address may have another id by now.
         let answer = connector::connect(&other.address, hodei_common::verify::ANY_NODE, tls.clone()).await;
@@ -106,7 +105,7 @@ pub async fn go_on_alone(dir: &DataDir, identity: &Identity, remains: SalvagedRe
 pub fn resume(dir: &DataDir) -> Result<(), Failure> {
     if dir.join(COMPLETE).exists() {
         install(dir).map_err(|error| dir.not_writable(&error))?;
-        tracing::warn!("this node goes on alone, with what it had");
+        tracing::warn!("recovered: this node continues as the only member, with its local data");
     }
     discard(dir)
 }

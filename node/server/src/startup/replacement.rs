@@ -1,4 +1,4 @@
-//! Lets a quarantined node go on as a new member. Such a node has lost votes or entries that it had acknowledged.
+//! Readmits a quarantined node as a new member. Such a node has lost votes or entries that it had acknowledged.
 //!
 //! Its old id must never vote again. So the node asks the cluster for a new id, and shows its old certificate. From
 //! then on the old id is void. The new one takes its place in the Raft membership once it has caught up. Without a
@@ -39,20 +39,18 @@ use crate::{
 };
 
 const KEY: &str = "pki/replacement.key";
-const NOTE: &str = "pki/replacement.toml";
-/// Where the last damaged replica lies.
+const PROGRESS_FILE: &str = "pki/replacement.toml";
+/// Holds the last damaged replica.
 const DAMAGED: &str = "damaged";
 /// The directories that make up a replica.
 const REPLICA: [&str; 4] = ["wal", "db", "snapshots", "payloads"];
 /// How long one round over the members may take.
-const TRY: Duration = Duration::from_secs(10);
-/// How long to wait after a round that nobody answered.
-const PAUSE: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// How far a replacement has come.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Note {
+struct Progress {
     /// Base 32.
     nonce: String,
     /// What was lost.
@@ -75,8 +73,8 @@ struct Answer {
 /// # Errors
 /// The directory cannot be read or written.
 pub fn resume(dir: &DataDir, identity: Identity) -> Result<Identity, Failure> {
-    match dir.read_toml::<Note>(NOTE)? {
-        Some(Note { answer: Some(answer), .. }) => become_new(dir, &identity, &answer),
+    match dir.read_toml::<Progress>(PROGRESS_FILE)? {
+        Some(Progress { answer: Some(answer), .. }) => adopt_new_identity(dir, &identity, &answer),
         _ => Ok(identity),
     }
 }
@@ -98,7 +96,7 @@ pub async fn obtain(
     let addresses: Vec<_> =
         book.entries().map(|(_, address, _)| address.to_owned()).chain(seeds.iter().cloned()).collect();
     if addresses.is_empty() {
-        return Err(Failure::other(format!("{why}; no other member is known that could take this node in again")));
+        return Err(Failure::other(format!("{why}; no other member is known that could readmit this node")));
     }
     let (key, mut note) = begin_or_resume(dir, why)?;
     let mut identity = identity.clone();
@@ -110,7 +108,7 @@ pub async fn obtain(
         feature_level: identity.level,
     };
     tracing::error!(node = identity.node_id, why, "quarantined: asking the cluster for a new id");
-    let client = Client::to(addresses, tls, TRY);
+    let client = Client::to(addresses, tls, REQUEST_TIMEOUT);
     let answer = loop {
         let asked = client.write(&message);
         match asked.await {
@@ -126,16 +124,16 @@ pub async fn obtain(
                 continue;
             }
             Err(failure) => {
-                let message = format!("{why}; and the cluster does not take it in again: {failure}");
+                let message = format!("{why}; the cluster refuses to readmit this node: {failure}");
                 return Err(Failure { message, ..failure });
             }
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     };
     let answer = check(&identity, &key, &answer)?;
     note.answer = Some(answer);
-    dir.write_toml(NOTE, &note)?;
-    note.answer.as_ref().map_or_else(|| Ok(identity.clone()), |answer| become_new(dir, &identity, answer))
+    dir.write_toml(PROGRESS_FILE, &note)?;
+    note.answer.as_ref().map_or_else(|| Ok(identity.clone()), |answer| adopt_new_identity(dir, &identity, answer))
 }
 
 /// Forgets a replacement that is under way.
@@ -144,7 +142,7 @@ pub async fn obtain(
 /// The directory cannot be written.
 pub fn forget(dir: &DataDir) -> Result<(), Failure> {
     // Remove the note first, so that a note on disk always has its key.
-    for name in [NOTE, KEY] {
+    for name in [PROGRESS_FILE, KEY] {
         durable::remove(&dir.join(name)).map_err(|error| dir.not_writable(&error))?;
     }
     Ok(())
@@ -152,22 +150,22 @@ pub fn forget(dir: &DataDir) -> Result<(), Failure> {
 
 /// Continues an earlier request, or makes a new key and nonce. Writes the key before the note, so that a note on disk
 /// always has its key.
-fn begin_or_resume(dir: &DataDir, why: &str) -> Result<(KeyPair, Note), Failure> {
-    if let (Some(note), Some(pem)) = (dir.read_toml::<Note>(NOTE)?, dir.read(KEY)?) {
+fn begin_or_resume(dir: &DataDir, why: &str) -> Result<(KeyPair, Progress), Failure> {
+    if let (Some(note), Some(pem)) = (dir.read_toml::<Progress>(PROGRESS_FILE)?, dir.read(KEY)?) {
         return Ok((KeyPair::from_pem(&pem).map_err(broken)?, note));
     }
     let key = KeyPair::generate().map_err(broken)?;
     let mut nonce = [0; 16];
     rand::rng().fill_bytes(&mut nonce);
-    let note = Note { nonce: base32::encode(&nonce), why: why.to_owned(), answer: None };
+    let note = Progress { nonce: base32::encode(&nonce), why: why.to_owned(), answer: None };
     dir.write(KEY, key.serialize_pem().as_bytes(), durable::SECRET)?;
-    dir.write_toml(NOTE, &note)?;
+    dir.write_toml(PROGRESS_FILE, &note)?;
     Ok((key, note))
 }
 
 /// Checks that the answer is for this node's new key, and returns what is needed of it.
 fn check(identity: &Identity, key: &KeyPair, answer: &EnrollResponse) -> Result<Answer, Failure> {
-    let wrong = |why: &str| Failure::other(format!("the cluster's answer cannot be right: {why}"));
+    let wrong = |why: &str| Failure::other(format!("invalid response from the cluster: {why}"));
     let chain = tls::certificates("certificate", answer.certificate_pem.as_bytes());
     let chain = chain.map_err(|error| wrong(&error.to_string()))?;
     let certified = Certified::read(&chain[0]).map_err(|error| wrong(&error.to_string()))?;
@@ -183,7 +181,7 @@ fn check(identity: &Identity, key: &KeyPair, answer: &EnrollResponse) -> Result<
 }
 
 /// Makes the directory that of the new node. An earlier process may have done some of the steps already.
-fn become_new(dir: &DataDir, old: &Identity, answer: &Answer) -> Result<Identity, Failure> {
+fn adopt_new_identity(dir: &DataDir, old: &Identity, answer: &Answer) -> Result<Identity, Failure> {
     let identity = Identity {
         node_id: answer.node_id,
         start_counter: 0,
@@ -199,7 +197,7 @@ fn become_new(dir: &DataDir, old: &Identity, answer: &Answer) -> Result<Identity
         dir.write("pki/node.pem", answer.certificate_pem.as_bytes(), durable::PUBLIC)?;
         dir.write_toml("peers.toml", &answer.members)?;
         dir.write_identity(&identity)?;
-        tracing::warn!(old = old.node_id, new = identity.node_id, "goes on under a new id");
+        tracing::warn!(old = old.node_id, new = identity.node_id, "continuing under a new node id");
     }
     forget(dir)?;
     Ok(if old.node_id == answer.node_id { old.clone() } else { identity })
@@ -212,9 +210,9 @@ fn new_key(dir: &DataDir, answer: &Answer) -> Result<String, Failure> {
     let chain = tls::certificates("certificate", answer.certificate_pem.as_bytes()).map_err(|_| damaged(dir))?;
     let certified = Certified::read(&chain[0]).map_err(|_| damaged(dir))?;
     if certified.key != request::key_hash(&key) {
-        let (note, key) = (dir.join(NOTE), dir.join(KEY));
+        let (note, key) = (dir.join(PROGRESS_FILE), dir.join(KEY));
         return Err(Failure::other(format!(
-            "{} is not the key that {} is about; put the right one back, or empty the data directory and join anew",
+            "{} does not match the certificate in {}; restore the right key, or empty the data directory and join again",
             key.display(),
             note.display()
         )));
@@ -268,7 +266,7 @@ fn put_away_inside(mount: &Path) -> io::Result<()> {
 }
 
 fn damaged(dir: &DataDir) -> Failure {
-    Failure::other(format!("{} is damaged", dir.join(NOTE).display()))
+    Failure::other(format!("{} is damaged", dir.join(PROGRESS_FILE).display()))
 }
 
 /// What the tests of damaged files need to see.
@@ -278,7 +276,7 @@ pub mod tests {
 
     /// Checks what an interrupted replacement has left, and leaves it as it is.
     pub fn check_left(dir: &DataDir) -> Result<(), Failure> {
-        match dir.read_toml::<Note>(NOTE)?.and_then(|note| note.answer) {
+        match dir.read_toml::<Progress>(PROGRESS_FILE)?.and_then(|note| note.answer) {
             Some(answer) => new_key(dir, &answer).map(drop),
             None => Ok(()),
         }

@@ -1,4 +1,4 @@
-//! Makes the first node of a new cluster of a backup.
+//! Restores a cluster from a backup, by creating its first node.
 //!
 //! Everything is first written to `recovering/`, as for `recover` ([`crate::startup::recovery`]), and `identity.toml` last. Until
 //! then the data directory is not prepared, and the next try begins anew.
@@ -27,7 +27,7 @@ use uuid::Uuid;
 
 use crate::{
     backup::{
-        about::{About, Alive, FORMAT},
+        about::{FORMAT, Manifest, StoreHeartbeat},
         names::{self, ALIVE, END, Name},
         now,
     },
@@ -42,22 +42,17 @@ use crate::{
 
 /// Where the opened backup lies, below the directory for restoring.
 const OPENED: &str = "backup";
-/// A cluster that has said so lately lives.
-const LIVES: u64 = 180_000;
-/// By so much this machine's clock may be behind that of the lost cluster.
-const BEHIND: u64 = 60_000;
+/// A cluster counts as alive for this long after it wrote `alive`.
+const LIVENESS_WINDOW_MS: u64 = 180_000;
+/// How far this machine's clock may be behind that of the lost cluster.
+const MAX_CLOCK_SKEW_MS: u64 = 60_000;
 /// The level from which on jobs can be held.
 const HOLD_LEVEL: u32 = 2;
 
-/// Where a backup is.
 pub enum Source {
-    /// A file on this machine.
     File(std::path::PathBuf),
-    /// An object in a store.
     Object {
-        /// The store.
         store: Store,
-        /// The object.
         name: Name,
         /// The next older backup of the same cluster, as `restore` takes it.
         older: Option<String>,
@@ -110,7 +105,7 @@ impl Source {
             None => {
                 let alive = read_alive(&store, &newest(&found, &to)?.alive()).await?;
                 // A backup from the future was made with a wrong clock, unless the cluster's last clock agrees with it.
-                let present = now().max(Millis(alive.map_or(u64::MAX, |alive| alive.at_ms))).plus(LIVES);
+                let present = now().max(Millis(alive.map_or(u64::MAX, |alive| alive.at_ms))).plus(LIVENESS_WINDOW_MS);
                 let plausible = found.iter().rev().find(|name| name.taken_at <= present);
                 plausible.cloned().map_or_else(|| newest(&found, &to), Ok)?
             }
@@ -135,7 +130,7 @@ impl Source {
     /// # Errors
     /// It cannot be read, is damaged, or is for another key or a later release.
     #[boxed]
-    pub async fn open(&self, key: &Path, directory: &Path) -> Result<Opened, Failure> {
+    pub async fn open(&self, key: &Path, directory: &Path) -> Result<OpenedBackup, Failure> {
         let unwritten =
             |error: io::Error| Failure::bad_input(format!("cannot write to {}: {error}", directory.display()));
         let (sealed, into) = (directory.join("sealed"), directory.join(OPENED));
@@ -151,7 +146,7 @@ impl Source {
         let key = key.to_owned();
         let opened = spawn_blocking(move || {
             let keys = sealed::open(&file, &key, &into)?;
-            Opened::read(into, &keys)
+            OpenedBackup::read(into, &keys)
         });
         let opened = opened.await.map_err(|error| Failure::other(error.to_string()))?;
         let _ = fs::remove_file(sealed);
@@ -177,22 +172,22 @@ impl std::fmt::Display for Source {
     }
 }
 
-async fn read_alive(store: &Store, name: &str) -> Result<Option<Alive>, Failure> {
+async fn read_alive(store: &Store, name: &str) -> Result<Option<StoreHeartbeat>, Failure> {
     let text = store.get(name).await.map_err(|error| Failure::unreachable(error.to_string()))?;
-    Ok(text.and_then(|text| Alive::read(&text)))
+    Ok(text.and_then(|text| StoreHeartbeat::read(&text)))
 }
 
 /// Refuses if a cluster has written this lately.
-fn check_silent(alive: Alive) -> Result<(), Failure> {
+fn check_silent(alive: StoreHeartbeat) -> Result<(), Failure> {
     let ago = now().0.saturating_sub(alive.at_ms);
-    if ago >= LIVES {
+    if ago >= LIVENESS_WINDOW_MS {
         return Ok(());
     }
     Err(Failure::bad_input(format!(
-        "this cluster was alive {} s ago: it has written so beside its backups. If a node is left, use `recover`. For a \
+        "this cluster was alive {} s ago, according to its heartbeat in the backup store. If a node is left, use `recover`. For a \
          rehearsal, use --as-copy. If all nodes are lost, wait {} s, or use --force",
         ago / 1_000,
-        (LIVES - ago).div_ceil(1_000)
+        (LIVENESS_WINDOW_MS - ago).div_ceil(1_000)
     )))
 }
 
@@ -204,7 +199,9 @@ fn split(address: &str) -> Option<(String, Name)> {
 
 fn newest(found: &[Name], to: &str) -> Result<Name, Failure> {
     let newest = found.last().ok_or_else(|| {
-        Failure::bad_input(format!("{to} has no backup below CLUSTER/N/; if files lie there directly, name one"))
+        Failure::bad_input(format!(
+            "{to} has no backup below CLUSTER/N/; if the backup files are directly in it, name one"
+        ))
     })?;
     let mut clusters: Vec<_> = found.iter().map(|name| name.cluster.as_str()).collect();
     clusters.sort_unstable();
@@ -219,10 +216,8 @@ fn newest(found: &[Name], to: &str) -> Result<Name, Failure> {
     Ok(newest.clone())
 }
 
-/// An opened backup.
-pub struct Opened {
-    /// What it says of itself.
-    pub about: About,
+pub struct OpenedBackup {
+    pub about: Manifest,
     directory: std::path::PathBuf,
     remains: SalvagedReplica,
     authority: Authority,
@@ -230,14 +225,14 @@ pub struct Opened {
     secrets_key: String,
 }
 
-impl Opened {
+impl OpenedBackup {
     /// Reads the files. Blocks.
     fn read(directory: std::path::PathBuf, keys: &BTreeMap<std::path::PathBuf, String>) -> io::Result<Self> {
         let damaged = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
         let read =
             |name: &str| fs::read_to_string(directory.join(name)).map_err(|error| damaged(format!("{name}: {error}")));
-        let about =
-            About::read(read("backup.toml")?.as_bytes()).ok_or_else(|| damaged("backup.toml cannot be read".into()))?;
+        let about = Manifest::read(read("backup.toml")?.as_bytes())
+            .ok_or_else(|| damaged("backup.toml cannot be read".into()))?;
         if about.format > FORMAT || about.feature_level > FEATURE_LEVEL {
             return Err(io::Error::other(format!(
                 "release {} made this backup, and this release cannot read it: use a newer hodei-node",
@@ -250,12 +245,11 @@ impl Opened {
         let remains = SalvagedReplica::of_copy(&directory.join("state.snap"), &directory.join("payloads"));
         let remains = remains.map_err(|error| damaged(error.to_string()))?;
         if remains.state().cluster().is_none_or(|cluster| cluster.id.to_string() != about.cluster) {
-            return Err(damaged("the state is of another cluster".into()));
+            return Err(damaged("the state belongs to another cluster".into()));
         }
         Ok(Self { about, directory, remains, authority, secrets_key: key(SECRETS_KEY)?.clone() })
     }
 
-    /// The state in the backup.
     #[must_use]
     pub fn state(&self) -> &State {
         self.remains.state()
@@ -265,7 +259,7 @@ impl Opened {
     #[must_use]
     pub fn age(&self) -> Option<Duration> {
         let (now, then) = (now().0, self.about.taken_at_ms);
-        (now.saturating_add(BEHIND) >= then).then(|| Duration::from_millis(now.saturating_sub(then)))
+        (now.saturating_add(MAX_CLOCK_SKEW_MS) >= then).then(|| Duration::from_millis(now.saturating_sub(then)))
     }
 
     /// Refuses if the cluster still writes to the place in which the restored one will keep its backups. A place that cannot
@@ -285,7 +279,7 @@ impl Opened {
     /// # Errors
     /// The authority in the backup cannot issue certificates.
     #[boxed]
-    pub async fn alive(&self, dir: &DataDir) -> Result<Vec<recovery::Other>, Failure> {
+    pub async fn alive(&self, dir: &DataDir) -> Result<Vec<recovery::OtherMember>, Failure> {
         let others = recovery::others(dir, &self.remains, 0)?;
         let Some(first) = others.first() else { return Ok(Vec::new()) };
         Ok(recovery::alive(&others, &self.dialing(first.node)?).await)
@@ -402,7 +396,7 @@ mod tests {
         let future = format!("c1/9/2999-01-01T00-00-00Z{END}");
         store.put(&future, vec![1].into()).await.unwrap();
         for (at_ms, expected) in [(u64::MAX / 2, &future), (1, &new)] {
-            store.put("c1/alive", Alive { recovered_at_ms: 9, at_ms }.text().into()).await.unwrap();
+            store.put("c1/alive", StoreHeartbeat { recovered_at_ms: 9, at_ms }.text().into()).await.unwrap();
             assert_eq!(&named(&find(None).await.unwrap()).0, expected, "the cluster's last clock decides");
         }
         store.put(&format!("c2/0/2026-12-21T09-30-00Z{END}"), vec![1].into()).await.unwrap();

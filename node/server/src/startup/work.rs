@@ -46,23 +46,16 @@ use crate::{
     secrets::Vault,
 };
 
-/// How often the logs of removed jobs are looked for.
-const SWEEP_EVERY: Duration = Duration::from_secs(600);
-/// The same while the logs take too much of the disk.
-const SWEEP_SOON: Duration = Duration::from_secs(10);
-const SWEEP_READ: Duration = Duration::from_secs(10);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
+const FULL_DISK_SWEEP_INTERVAL: Duration = Duration::from_secs(10);
+const SWEEP_READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long streams may take to end. After that they are cut off with their connection.
-const SHUTDOWN: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The part of a node that runs jobs.
 pub struct Work {
-    /// Submits and shows jobs.
     pub jobs: Jobs,
-    /// Streams the output of jobs.
     pub logs: Logs,
-    /// Shows the queue and the workers.
     pub scheduler: Scheduler,
-    /// Serves agents.
     pub workers: Workers,
     /// Serves other nodes, as far as jobs are concerned.
     pub peer: JobParts,
@@ -84,8 +77,8 @@ pub fn start(
     warnings: Arc<Warnings>,
     stop: CancellationToken,
 ) -> io::Result<Work> {
-    let ledger = Arc::new(Replica { handle: handle.clone() });
-    let upstream = Arc::new(Others { members: members.clone() });
+    let ledger = Arc::new(ReplicaLedger { handle: handle.clone() });
+    let upstream = Arc::new(PeerUpstream { members: members.clone() });
     let gateway_terminals = gateway::terminals::Terminals::default();
     let terminals = Terminals {
         handle: handle.clone(),
@@ -130,19 +123,19 @@ pub fn start(
 }
 
 impl Work {
-    /// Ends all streams and loops, and waits up to [`SHUTDOWN`] for them.
+    /// Ends all streams and loops, and waits up to [`SHUTDOWN_TIMEOUT`] for them.
     pub async fn shutdown(&self) {
-        if timeout(SHUTDOWN, self.background.end()).await.is_err() {
-            tracing::warn!("some streams did not end in time");
+        if timeout(SHUTDOWN_TIMEOUT, self.background.end()).await.is_err() {
+            tracing::warn!("timed out waiting for streams to close");
         }
     }
 }
 
-struct Replica {
+struct ReplicaLedger {
     handle: Handle,
 }
 
-impl Ledger for Replica {
+impl Ledger for ReplicaLedger {
     fn state(&self) -> State {
         self.handle.view().state
     }
@@ -164,11 +157,11 @@ impl Ledger for Replica {
     }
 }
 
-struct Others {
+struct PeerUpstream {
     members: Arc<dyn Members>,
 }
 
-impl Others {
+impl PeerUpstream {
     fn client(&self, node: NodeId) -> Result<PeerServiceClient<Channel>, Status> {
         let unknown = || error::unavailable(format!("the address of node {node} is not known"));
         let channel = self.members.bulk_channel(node).ok_or_else(unknown)?;
@@ -189,7 +182,7 @@ fn messages<T: Send + 'static>(answers: Streaming<T>) -> BoxStream<'static, Resu
     answers.boxed()
 }
 
-impl Upstream for Others {
+impl Upstream for PeerUpstream {
     fn pull(&self, holder: NodeId, request: PullLogRequest) -> BoxFuture<'_, Result<Pulled, Status>> {
         async move { Ok(messages(self.client(holder)?.pull_log(request).await?.into_inner())) }.boxed()
     }
@@ -208,21 +201,21 @@ impl Upstream for Others {
     }
 }
 
-/// Removes the logs of removed jobs every [`SWEEP_EVERY`], and soon if there is no room.
+/// Removes the logs of removed jobs every [`SWEEP_INTERVAL`], and soon if there is no room.
 async fn sweep(handle: Handle, hub: Hub, stop: CancellationToken) {
     let mut last = Instant::now();
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
-            () = sleep(SWEEP_SOON) => {}
+            () = sleep(FULL_DISK_SWEEP_INTERVAL) => {}
         }
-        if !hub.is_full() && last.elapsed() < SWEEP_EVERY {
+        if !hub.is_full() && last.elapsed() < SWEEP_INTERVAL {
             continue;
         }
         last = Instant::now();
         // This read must be linearizable. A replica that lags does not know the newest jobs yet, and would take them
         // for removed.
-        let swept = match handle.read(Instant::now() + SWEEP_READ).await {
+        let swept = match handle.read(Instant::now() + SWEEP_READ_TIMEOUT).await {
             Ok(view) => hub.sweep(view.state).await,
             Err(_) => continue,
         };

@@ -1,7 +1,7 @@
-//! Damage to one of a stopped node's own files: who it is, what it proves that with, where others are, what jobs wrote.
+//! Damage to one of a stopped node's own files: its identity, credentials, address book and job logs.
 //!
-//! Each is read by what reads it in the product, and what comes of it is compared with what was written. Of the log, the
-//! stored state and the snapshots, the crate that writes them does the same.
+//! The product's own code reads each file, and the result is compared with what was written. The Raft log, the stored
+//! state and the snapshots are tested in the same way by the crates that write them.
 
 use std::{
     collections::BTreeMap,
@@ -34,7 +34,7 @@ use crate::{
     pki::credentials::{self, Credentials},
     secrets::{self, Vault},
     startup::{
-        app::replica::{self, NotOpened},
+        app::replica::{self, OpenError},
         log_owner, prepare, replacement,
     },
 };
@@ -50,7 +50,7 @@ type Output = (Vec<(u64, Vec<u8>)>, Tally);
 
 /// Everything that a node has of these files once it has opened them.
 #[derive(Clone, PartialEq)]
-struct Served {
+struct LoadedFiles {
     identity: Identity,
     book: Book,
     authority: (Vec<u8>, Vec<u8>),
@@ -161,7 +161,7 @@ fn output() -> (Vec<u8>, usize) {
 }
 
 /// Opens everything, as the node and the administrator's command line do.
-fn open(root: &Path) -> Result<Served, Failure> {
+fn open(root: &Path) -> Result<LoadedFiles, Failure> {
     let dir = DataDir::open(root)?;
     let identity = dir.identity()?.ok_or_else(|| Failure::other("not prepared"))?;
     let credentials = Credentials::load(&dir, &identity, None)?;
@@ -184,7 +184,7 @@ fn open(root: &Path) -> Result<Served, Failure> {
     // Whether the authority stands behind it makes no difference: nodes have it.
     admins.extend(tls::certificates("cert.pem", &admin.cert).map_err(tls_error)?.into_iter().take(1));
     let authority_key = tls::private_key(credentials.authority.key_pem().as_bytes()).map_err(tls_error)?;
-    Ok(Served {
+    Ok(LoadedFiles {
         book: dir.read_toml("peers.toml")?.unwrap_or_default(),
         authority: (credentials.authority.der().to_vec(), authority_key.secret_der().to_vec()),
         own: (certificates("pki/node.pem")?, credentials.key),
@@ -218,7 +218,7 @@ fn read_log(path: &Path) -> std::io::Result<Output> {
 }
 
 /// What comes of it that the node has `found` instead of `intact`, and nothing was refused.
-fn compare(intact: &Served, found: &Served, case: &Case) -> Verdict {
+fn compare(intact: &LoadedFiles, found: &LoadedFiles, case: &Case) -> Verdict {
     if found == intact {
         return Verdict::Harmless;
     }
@@ -226,7 +226,7 @@ fn compare(intact: &Served, found: &Served, case: &Case) -> Verdict {
     let Tally { last_sequence, lines, dropped, bytes, checksum, .. } = intact.output.1;
     let end = LogEnd { last_sequence, lines, dropped, bytes, checksum };
     let short = intact.output.0.starts_with(&found.output.0) && found.output.1.last_sequence < end.last_sequence;
-    let but_log = Served { output: intact.output.clone(), ..found.clone() };
+    let but_log = LoadedFiles { output: intact.output.clone(), ..found.clone() };
     if but_log == *intact && short && !found.output.1.is(&end) {
         return Verdict::Refused;
     }
@@ -238,7 +238,7 @@ fn compare(intact: &Served, found: &Served, case: &Case) -> Verdict {
 }
 
 /// What becomes of a file that is missing or another node's, and was taken.
-fn replaced(intact: &Served, found: &Served) -> Verdict {
+fn replaced(intact: &LoadedFiles, found: &LoadedFiles) -> Verdict {
     let (mut like, mut verdict) = (found.clone(), Verdict::Repaired);
     // The state says where the others are; an attempt that is not known is made again.
     like.book = intact.book.clone();
@@ -249,7 +249,7 @@ fn replaced(intact: &Served, found: &Served) -> Verdict {
         let vault = |key: [u8; 32]| Vault::new(intact.identity.cluster_id, key.into());
         let secret = secrets::tests::secret(&vault(intact.secrets), "db", 1);
         if vault(found.secrets).has_sealed([&secret].into_iter()) {
-            return Verdict::Silent("another key of the secrets".to_owned());
+            return Verdict::Silent("another secrets key".to_owned());
         }
         (like.secrets, verdict) = (intact.secrets, Verdict::Refused);
     }
@@ -281,7 +281,7 @@ fn foreign(other: &Victim, name: &str) -> Vec<u8> {
     }
 }
 
-fn judge(victim: &Victim, intact: &Served, case: &Case) -> Verdict {
+fn judge(victim: &Victim, intact: &LoadedFiles, case: &Case) -> Verdict {
     match open(victim.root.path()) {
         Ok(found) => compare(intact, &found, case),
         Err(failure) if failure.message.contains(victim.root.path().to_str().unwrap()) => Verdict::Refused,
@@ -290,12 +290,12 @@ fn judge(victim: &Victim, intact: &Served, case: &Case) -> Verdict {
 }
 
 /// A directory whose log has begun.
-struct Begun {
+struct StartedReplica {
     root: tempfile::TempDir,
     identity: Identity,
 }
 
-impl Begun {
+impl StartedReplica {
     async fn new() -> Self {
         let root = hodei_damage::scratch();
         let dir = DataDir::open(root.path()).unwrap();
@@ -310,7 +310,7 @@ impl Begun {
     }
 
     /// Starts the replica in `root` and stops it once it has promised something.
-    async fn start(&mut self, root: PathBuf) -> Result<(), NotOpened> {
+    async fn start(&mut self, root: PathBuf) -> Result<(), OpenError> {
         let dir = DataDir::open(&root)?;
         let tls = Credentials::load(&dir, &self.identity, None)?.client_config().unwrap();
         let (_keep, tls) = watch::channel(Arc::new(tls));
@@ -328,14 +328,14 @@ impl Begun {
         copy_dir(self.root.path(), root.path());
         harm_dir(how, &root.path().join("wal"), foreign);
         match self.start(root.path().to_owned()).await {
-            Err(NotOpened::Lost(why)) if why.contains(root.path().to_str().unwrap()) => Verdict::Refused,
+            Err(OpenError::Lost(why)) if why.contains(root.path().to_str().unwrap()) => Verdict::Refused,
             other => Verdict::Silent(format!("{other:?}")),
         }
     }
 }
 
 /// What becomes of an older copy that was taken.
-fn stale(intact: &Served, found: &Served) -> Verdict {
+fn stale(intact: &LoadedFiles, found: &LoadedFiles) -> Verdict {
     let mut like = found.clone();
     if found.identity != intact.identity {
         let mut identity = found.identity.clone();
@@ -355,7 +355,7 @@ fn stale(intact: &Served, found: &Served) -> Verdict {
     // Of the same key and id, and not yet due.
     like.own.0.clone_from(&intact.own.0);
     let note = "pki/replacement.toml";
-    let nonce = |served: &Served| served.notes[note].as_ref().and_then(|note| note.get("nonce").cloned());
+    let nonce = |served: &LoadedFiles| served.notes[note].as_ref().and_then(|note| note.get("nonce").cloned());
     if nonce(found) == nonce(intact) {
         like.notes.insert(note, intact.notes[note].clone());
     }
@@ -398,7 +398,7 @@ async fn damage_is_repaired_or_refused() {
             harm_dir(FOREIGN, &path, kept.path());
         }
     }
-    let (mut begun, other) = (Begun::new().await, Begun::new().await);
+    let (mut begun, other) = (StartedReplica::new().await, StartedReplica::new().await);
     for how in WHOLE {
         let case = Case { how, at: 0, bytes: Vec::new() };
         let verdict = begun.judge(how, &other.root.path().join("wal")).await;
@@ -410,7 +410,7 @@ async fn damage_is_repaired_or_refused() {
 /// Versions without `log_owner` wrote neither of its files.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_log_that_names_nobody_is_taken_once() {
-    let mut begun = Begun::new().await;
+    let mut begun = StartedReplica::new().await;
     let root = begun.root.path().to_owned();
     let names = ["wal/owner.toml", "log-owner.toml"].map(|name| root.join(name));
     names.iter().for_each(|name| fs::remove_file(name).unwrap());
@@ -418,5 +418,5 @@ async fn a_log_that_names_nobody_is_taken_once() {
     assert!(names.iter().all(|name| name.exists()));
     fs::remove_file(&names[0]).unwrap();
     let refused = begun.start(root).await.unwrap_err();
-    assert!(matches!(refused, NotOpened::Lost(why) if why.contains("owner.toml is missing")));
+    assert!(matches!(refused, OpenError::Lost(why) if why.contains("owner.toml is missing")));
 }

@@ -1,4 +1,4 @@
-//! Backups that somebody asks for, and the list of all.
+//! Creates backups on request, and lists backups.
 
 use hodei_proto::v1::{self, BackUpRequest, BackUpResponse, ListBackupsRequest, ListBackupsResponse};
 use tokio::time::timeout_at;
@@ -15,7 +15,7 @@ impl Cluster {
     pub async fn back_up(&self, call: Call, _: BackUpRequest) -> Result<BackUpResponse, Status> {
         let Ok(made) = timeout_at(call.by, self.this.backups.make_now()).await else {
             return Err(error::outcome_unknown(
-                "the backup is still being made; `hodei-node backup list` shows it when it is done",
+                "the backup is still in progress; `hodei-node backup list` shows it when it is done",
             ));
         };
         let made = made.map_err(error::internal)?;

@@ -1,4 +1,4 @@
-//! What somebody should do about the cluster, and what helps those who look for a fault.
+//! The findings of `doctor`, and a node's diagnostic report.
 
 use hodei_proto::v1::{GetNodeReportRequest, GetNodeReportResponse, ListFindingsRequest, ListFindingsResponse};
 use tonic::Status;

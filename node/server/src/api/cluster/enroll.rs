@@ -25,7 +25,7 @@ impl Cluster {
     /// # Errors
     /// Bad input, a token that is not valid, no quorum.
     pub async fn enroll(&self, by: Instant, request: EnrollRequest) -> Result<EnrollResponse, Status> {
-        let busy = || error::unavailable("too many parties enrol at once");
+        let busy = || error::unavailable("too many concurrent enrolments");
         let _permit = timeout_at(by, self.enrolments.acquire()).await.map_err(|_| busy())?.map_err(|_| busy())?;
         let has_wish = !request.worker_id.is_empty();
         let (token, csr, mut command) = self.understand(request)?;
@@ -62,7 +62,7 @@ impl Cluster {
         let (outcome, position) = self.commit(call, command).await?;
         hodei_state::failpoint!("token::after-use");
         let Outcome::Enrolled { issued, cluster } = outcome else {
-            return Err(error::internal(format_args!("an enrolment came to {outcome:?}")));
+            return Err(error::internal(format_args!("unexpected outcome of an enrolment: {outcome:?}")));
         };
         let certificate = self.authority.issue(Subject { cluster, caller: issued }, &csr.public_key);
         let mut answer = EnrollResponse {
@@ -117,7 +117,7 @@ impl Cluster {
             return Ok(());
         }
         if !self.founded.is_cancelled() {
-            return Err(error::unavailable("the cluster is being founded"));
+            return Err(error::unavailable("the cluster is being bootstrapped"));
         }
         Err(error::refusal(&Refusal::TokenUnknown))
     }

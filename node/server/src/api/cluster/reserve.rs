@@ -15,7 +15,6 @@ use crate::api::Call;
 
 /// A worker without an agent.
 pub struct Reservation {
-    /// The worker.
     pub worker: WorkerId,
     /// Lets its agent in, once.
     pub token: Token,

@@ -24,7 +24,7 @@ use super::Cluster;
 use crate::{api::Call, audit, describe, doctor::Severity, error, members::peers::hello};
 
 /// How often a change of the membership is checked.
-const LOOK: Duration = Duration::from_millis(20);
+const MEMBERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How many attempts a refusal names whose output would be lost.
 const LOGS_NAMED: usize = 3;
 
@@ -43,7 +43,7 @@ impl Cluster {
         }
         let leader = self.leader(&raft);
         if leader.is_none() {
-            warnings.push(format!("no quorum: this is what node {} knows by itself", self.myself.node));
+            warnings.push(format!("no quorum: this is the local view of node {}", self.myself.node));
         }
         // A member that is down is shown as such. One that speaks, and does not hear, has told a wrong address.
         warnings.extend(nodes.iter().filter(|node| node.heard_ms_ago.is_some_and(|ago| ago < 5_000)).filter_map(
@@ -106,7 +106,8 @@ impl Cluster {
 
     /// A warning about the logs that have a copy on a silent node, or should get one there. That node cannot count them.
     fn of_copies(&self, state: &State, silent: NodeId) -> Option<String> {
-        let is_gone = |node| node != self.myself.node && self.peers.silent_since(node).elapsed() > copies::GONE;
+        let is_gone =
+            |node| node != self.myself.node && self.peers.silent_since(node).elapsed() > copies::MEMBER_SILENCE_TIMEOUT;
         let holders: Vec<_> = state.members().map(|member| member.id).collect();
         let holders: Vec<_> =
             holders.into_iter().filter(|last| copies::homes(state, *last, is_gone).contains(&silent)).collect();
@@ -168,7 +169,7 @@ impl Cluster {
     /// Refuses unless a member other than `node` has said that it has these logs, whose last holder is `last`.
     fn another_has(&self, state: &State, node: NodeId, last: NodeId, logs: &[(JobId, u32)]) -> Result<(), Status> {
         let me = self.myself.node;
-        let is_gone = |other| self.peers.silent_since(other).elapsed() > copies::GONE;
+        let is_gone = |other| self.peers.silent_since(other).elapsed() > copies::MEMBER_SILENCE_TIMEOUT;
         let partner = copies::homes(state, last, is_gone).into_iter().find(|home| *home != node);
         let ends = logs.iter().filter_map(|(job, attempt)| Some(state.attempt(*job, *attempt)?.end.as_ref()?.at));
         let newest = ends.max().unwrap_or_default();
@@ -222,12 +223,11 @@ impl Cluster {
         let (_, position) = self.commit(call, Command::RemoveNode { node }).await?;
         timeout_at(call.by, self.votes_no_more(node)).await.map_err(|_| {
             error::outcome_unknown(format!(
-                "node {node} is removed, but still has a vote: keep it running, and repeat this"
+                "node {node} is removed, but still has a vote: keep it running, and repeat this command"
             ))
         })?;
         let mut warnings = vec![format!(
-            "node {node} has the key of the cluster's authority: delete its data directory, because \
-             whoever reads it can do everything"
+            "node {node} has the cluster's CA key: delete its data directory, because anyone who reads it gains full access"
         )];
         let left = self.handle.view().state.members().filter(|member| member.removed_at.is_none()).count();
         if left > 0 && left % 2 == 0 {
@@ -243,14 +243,14 @@ impl Cluster {
             if !now.counts_in(node) && (!now.changing || node == self.myself.node) {
                 return;
             }
-            sleep(LOOK).await;
+            sleep(MEMBERSHIP_POLL_INTERVAL).await;
         }
     }
 
     /// Returns once another node leads. Any node can answer this request.
     ///
     /// # Errors
-    /// The wanted node is no voter, no quorum, or no new leader in time.
+    /// The wanted node is not a voter, no quorum, or no new leader in time.
     pub async fn transfer_leader(
         &self,
         call: Call,
@@ -260,7 +260,7 @@ impl Cluster {
         if let Some(to) = to
             && !self.handle.status().voters.contains(&to)
         {
-            return Err(error::not_found(error::code::UNKNOWN_NODE, format!("node {to} is no voter")));
+            return Err(error::not_found(error::code::UNKNOWN_NODE, format!("node {to} is not a voter")));
         }
         audit::about(|| to.map(|to| format!("node/{to}")));
         let transferred = timeout_at(call.by, self.handle.transfer_leader(to)).await;
@@ -277,7 +277,7 @@ fn keeps_logs_alone(node: NodeId, count: usize, some: &[(JobId, u32)]) -> Status
     let more = if count > named.len() { ", …" } else { "" };
     error::failed_precondition(format!(
         "node {node} holds the only copy of the output of {what}, which would be lost with it (the newest: {}{more}); \
-         if jobs have just ended there, stop the node and try again in a minute; --lose-logs removes it all the same",
+         if jobs have just ended there, stop the node and try again in a minute; --lose-logs removes it anyway",
         named.join(", ")
     ))
 }

@@ -18,7 +18,6 @@ use tonic::Status;
 use super::Cluster;
 use crate::{api::Call, describe, error, size};
 
-/// One hour.
 const DEFAULT_TTL_MS: u64 = 3_600_000;
 
 impl Cluster {
@@ -43,7 +42,7 @@ impl Cluster {
             uses: if request.uses == 0 { 1 } else { request.uses },
         });
         let Outcome::TokenCreated { expires_at } = self.commit(call, command).await?.0 else {
-            return Err(error::internal("a token's creation came to something else"));
+            return Err(error::internal("unexpected outcome of creating a token"));
         };
         Ok(CreateTokenResponse {
             id: request.id,
@@ -59,7 +58,7 @@ impl Cluster {
     pub async fn list_tokens(&self, call: Call, request: ListTokensRequest) -> Result<ListTokensResponse, Status> {
         let after: Option<TokenId> = match request.page_token.as_str() {
             "" => None,
-            token => Some(token.parse().map_err(|_| error::invalid("page_token", "one from an answer"))?),
+            token => Some(token.parse().map_err(|_| error::invalid("page_token", "a token from a previous response"))?),
         };
         let view = call.view(&self.handle, false).await?;
         // Workers that the cluster makes have tokens of their own, which nobody has to manage.

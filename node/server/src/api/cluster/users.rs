@@ -16,7 +16,9 @@ impl Cluster {
     pub async fn list_users(&self, call: Call, request: ListUsersRequest) -> Result<ListUsersResponse, Status> {
         let after = match request.page_token.as_str() {
             "" => None,
-            token => Some(caller(token).ok_or_else(|| error::invalid("page_token", "one from an answer"))?),
+            token => {
+                Some(caller(token).ok_or_else(|| error::invalid("page_token", "a token from a previous response"))?)
+            }
         };
         let view = call.view(&self.handle, false).await?;
         let people = view.state.people().filter(|person| after.is_none_or(|after| person.who > after));

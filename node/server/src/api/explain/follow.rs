@@ -16,8 +16,7 @@ use crate::{
     error,
 };
 
-/// How often the explanation is looked at.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The most answers that may wait for the client.
 const QUEUE: usize = 4;
 
@@ -57,7 +56,7 @@ impl Explainer {
         call: Call,
         answers: &mpsc::Sender<Result<GetSchedulingDecisionResponse, Status>>,
     ) -> Result<(), Status> {
-        let mut look = interval(LOOK);
+        let mut look = interval(POLL_INTERVAL);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut sent = None;
         loop {

@@ -27,10 +27,9 @@ use crate::{
 const QUEUE: usize = 4;
 /// The most events that are examined for one answer.
 const LOOKS: usize = 1_000;
-/// The most events in one answer.
 const PAGE: usize = 250;
 /// A reader that takes nothing for this long is disconnected.
-const PATIENCE: Duration = Duration::from_secs(30);
+const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A request after the checks.
 pub struct Query {
@@ -210,7 +209,7 @@ async fn tell(handle: &Handle, state: State, query: Query, answers: &Sender) -> 
 /// Sends an answer, and always leaves one place for the error that ends the stream. Returns false if the reader is
 /// gone.
 async fn send(answers: &Sender, answer: ExecutionEventStreamResponse) -> Result<bool, Status> {
-    match timeout(PATIENCE, answers.reserve_many(2)).await {
+    match timeout(SEND_TIMEOUT, answers.reserve_many(2)).await {
         Ok(Ok(mut places)) => {
             if let Some(place) = places.next() {
                 place.send(Ok(answer));
@@ -218,6 +217,6 @@ async fn send(answers: &Sender, answer: ExecutionEventStreamResponse) -> Result<
             Ok(true)
         }
         Ok(Err(_)) => Ok(false),
-        Err(_) => Err(error::too_slow("nothing was read for half a minute: resume where you are")),
+        Err(_) => Err(error::too_slow("the client read nothing for 30 seconds: resume from the last position")),
     }
 }

@@ -30,7 +30,6 @@ pub struct Filter {
     pub name: Option<String>,
     /// The worker of the newest attempt, or of a running task.
     pub worker: Option<WorkerId>,
-    /// The pipeline.
     pub pipeline: Option<PipelineId>,
     /// Of the pending jobs only the held ones, or only the others.
     pub held: Option<bool>,
@@ -67,7 +66,9 @@ impl Query {
         let limit = if request.limit == 0 { DEFAULT_LIMIT } else { request.limit };
         let before = match request.page_token.as_str() {
             "" => None,
-            token => Some(parse_token(token).ok_or_else(|| error::invalid("page_token", "one from an answer"))?),
+            token => Some(
+                parse_token(token).ok_or_else(|| error::invalid("page_token", "a token from a previous response"))?,
+            ),
         };
         Ok(Self {
             stale: request.stale,

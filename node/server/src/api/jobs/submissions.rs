@@ -40,7 +40,7 @@ const MOST: usize = 1_024;
 const MOST_BYTES: usize = 8 << 20;
 /// How long the submissions under way may take once the node stops. The rest of it must be quicker than the node's own
 /// limit for streams.
-const LAST_ANSWERS: Duration = Duration::from_millis(1_500);
+const STOP_GRACE_PERIOD: Duration = Duration::from_millis(1_500);
 
 /// Commits one submission.
 type Submit = Box<dyn Fn(Call, QueueJobRequest) -> BoxFuture<'static, Result<QueueJobResponse, Status>> + Send>;
@@ -55,22 +55,22 @@ pub struct Submissions<R> {
     rights: Rights,
     submit: Submit,
     leader: Box<dyn Fn() -> Option<Leader> + Send>,
-    under_way: FuturesUnordered<UnderWay>,
+    under_way: FuturesUnordered<PendingSubmission>,
     bytes: usize,
     stopping: BoxFuture<'static, ()>,
     /// Runs once the node stops.
-    patience: Option<Pin<Box<Sleep>>>,
+    stop_timer: Option<Pin<Box<Sleep>>>,
     /// What was still under way when that time was over.
     given_up: Vec<u64>,
 }
 
-struct UnderWay {
+struct PendingSubmission {
     number: u64,
     bytes: usize,
     outcome: BoxFuture<'static, Result<QueueJobResponse, Status>>,
 }
 
-impl Future for UnderWay {
+impl Future for PendingSubmission {
     type Output = (u64, usize, Result<QueueJobResponse, Status>);
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
@@ -97,7 +97,7 @@ impl<R> Submissions<R> {
             under_way: FuturesUnordered::new(),
             bytes: 0,
             stopping: stop.cancelled_owned().boxed(),
-            patience: None,
+            stop_timer: None,
             given_up: Vec::new(),
         }
     }
@@ -117,7 +117,7 @@ impl<R> Submissions<R> {
         // All submissions share one task. If that task had used up tokio's budget for a turn, the others would be polled in
         // vain, again and again, and the oldest might wait for seconds.
         let outcome = unconstrained((self.submit)(call, job)).boxed();
-        self.under_way.push(UnderWay { number, bytes, outcome });
+        self.under_way.push(PendingSubmission { number, bytes, outcome });
         Ok(())
     }
 
@@ -131,13 +131,13 @@ impl<R> Submissions<R> {
 
     /// Takes nothing more if the node stops, and gives up what takes too long then.
     fn look_for_stop(&mut self, context: &mut Context<'_>) {
-        if self.patience.is_none() && self.stopping.poll_unpin(context).is_ready() {
+        if self.stop_timer.is_none() && self.stopping.poll_unpin(context).is_ready() {
             self.requests = None;
             self.end = Some(error::unavailable("the node is stopping"));
-            self.patience = Some(Box::pin(sleep(LAST_ANSWERS)));
+            self.stop_timer = Some(Box::pin(sleep(STOP_GRACE_PERIOD)));
         }
         if !self.under_way.is_empty()
-            && self.patience.as_mut().is_some_and(|patience| patience.poll_unpin(context).is_ready())
+            && self.stop_timer.as_mut().is_some_and(|stop_timer| stop_timer.poll_unpin(context).is_ready())
         {
             self.given_up.extend(std::mem::take(&mut self.under_way).into_iter().map(|late| late.number));
         }
@@ -190,7 +190,6 @@ impl<R: Stream<Item = Result<QueueJobsRequest, Status>> + Unpin> Stream for Subm
     }
 }
 
-/// The leader, as this node knows it.
 fn leader(handle: &Handle) -> Option<Leader> {
     let node_id = match *handle.leadership().borrow() {
         Leadership::Leading { .. } | Leadership::Preparing { .. } => handle.node_id(),

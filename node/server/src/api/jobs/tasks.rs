@@ -40,7 +40,7 @@ pub async fn page(
     };
     let from: u32 = match request.page_token.as_str() {
         "" => 0,
-        token => token.parse().map_err(|_| error::invalid("page_token", "one from an answer"))?,
+        token => token.parse().map_err(|_| error::invalid("page_token", "a token from a previous response"))?,
     };
     let tasks = state.array(array).ok_or_else(|| error::invalid("array", "a job with tasks"))?;
     let until = tasks.tasks.all.min(from.saturating_add(LOOKS));

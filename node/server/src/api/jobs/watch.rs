@@ -10,12 +10,10 @@ use tonic::Status;
 
 use crate::{api::Answers, describe, error};
 
-/// The most jobs in one watch.
 pub const MAX_JOBS: usize = 1_000;
 /// The most answers that may wait for the client.
 const QUEUE: usize = 16;
 
-/// Begins a watch.
 #[must_use]
 pub fn serve(handle: &Handle, background: &Background, jobs: Vec<JobId>) -> Answers<WatchJobsResponse> {
     let (answers, receiver) = mpsc::channel(QUEUE);
@@ -37,13 +35,13 @@ pub fn serve(handle: &Handle, background: &Background, jobs: Vec<JobId>) -> Answ
 }
 
 /// The client went away, or was sent an error.
-struct Over;
+struct StreamClosed;
 
 async fn watch(
     handle: &Handle,
     job: JobId,
     answers: &mpsc::Sender<Result<WatchJobsResponse, Status>>,
-) -> Result<(), Over> {
+) -> Result<(), StreamClosed> {
     let mut changes = handle.subscribe(Topic::Job(job));
     let mut sent: Option<Job> = None;
     loop {
@@ -51,17 +49,17 @@ async fn watch(
         let View { state, position } = handle.view();
         let Some(row) = state.job(job) else {
             let _ = answers.send(Err(error::not_found(error::code::UNKNOWN_JOB, format!("no job {job}")))).await;
-            return Err(Over);
+            return Err(StreamClosed);
         };
         if sent.as_ref() != Some(row) {
             let job = describe::job(handle, &state, job).await;
             let position = Some(describe::position(position));
-            answers.send(Ok(WatchJobsResponse { job, position })).await.map_err(|_| Over)?;
+            answers.send(Ok(WatchJobsResponse { job, position })).await.map_err(|_| StreamClosed)?;
             sent = Some(row.clone());
         }
         if row.state.is_terminal() {
             return Ok(());
         }
-        changes.changed().await.map_err(|_| Over)?;
+        changes.changed().await.map_err(|_| StreamClosed)?;
     }
 }

@@ -20,7 +20,7 @@ use crate::{api::Call, error};
 /// How many jobs are started at once.
 const AT_ONCE: usize = 512;
 /// What is left of the time when no further job is started.
-const SPARE: Duration = Duration::from_secs(2);
+const DEADLINE_MARGIN: Duration = Duration::from_secs(2);
 
 impl Pipelines {
     /// Starts as many jobs as the time allows, the oldest first. Administrators start all jobs, others their own.
@@ -32,7 +32,7 @@ impl Pipelines {
         let may = |owner| call.is_admin() || owner == call.caller;
         let held: Vec<JobId> = state.held_since_restore().filter(|job| may(job.owner)).map(|job| job.id).collect();
         drop(state);
-        let (all, until) = (held.len(), call.by.checked_sub(SPARE).unwrap_or(call.by));
+        let (all, until) = (held.len(), call.by.checked_sub(DEADLINE_MARGIN).unwrap_or(call.by));
         let starts = stream::iter(held).take_while(|_| std::future::ready(Instant::now() < until)).map(|job| {
             let start = StartJob {
                 job,
@@ -52,7 +52,7 @@ impl Pipelines {
                 (Outcome::Submitted { .. }, _) => started += 1,
                 // It was cancelled or removed in the meantime, or its pipeline was.
                 (Outcome::Refused(_), _) => {}
-                (other, _) => return Err(error::internal(format!("a start came to {other:?}"))),
+                (other, _) => return Err(error::internal(format!("unexpected outcome of starting a job: {other:?}"))),
             }
         }
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);

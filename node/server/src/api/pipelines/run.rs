@@ -176,7 +176,7 @@ impl Pipelines {
         validate::pipeline(&create).map_err(from_proto::Bad::from)?;
         let (outcome, position) = call.commit(&self.handle, Command::CreatePipeline(Box::new(create))).await?;
         let Outcome::PipelineCreated { pipeline, existing } = outcome else {
-            return Err(error::internal(format!("the creation of a pipeline came to {outcome:?}")));
+            return Err(error::internal(format!("unexpected outcome of creating a pipeline: {outcome:?}")));
         };
         let all = count(jobs.len());
         let answer = |position: Position| RunPipelineResponse {
@@ -216,7 +216,7 @@ impl Pipelines {
         match call.propose(&self.handle, Command::StartPipeline(Box::new(start))).await {
             Ok((Outcome::Done | Outcome::Unchanged, position)) => Ok(answer(position)),
             Ok((Outcome::Refused(refusal), _)) => Err(self.not_started(call, pipeline, error::refusal(&refusal)).await),
-            Ok((other, _)) => Err(error::internal(format!("the start of a pipeline came to {other:?}"))),
+            Ok((other, _)) => Err(error::internal(format!("unexpected outcome of starting a pipeline: {other:?}"))),
             Err(status) => Err(self.not_started(call, pipeline, status).await),
         }
     }
@@ -224,7 +224,8 @@ impl Pipelines {
     /// The error of a pipeline that has not started. If it never can, it is cancelled.
     async fn not_started(&self, call: Call, pipeline: PipelineId, status: Status) -> Status {
         if !error::is_lasting(&status) {
-            let why = format!("pipeline {pipeline} has not started: {}; the same request goes on", status.message());
+            let why =
+                format!("pipeline {pipeline} has not started: {}; repeat the request to resume", status.message());
             return error::outcome_unknown(why);
         }
         let reason = "one of its jobs was refused".to_owned();

@@ -11,11 +11,11 @@ use hodei_proto::v1::{self, worker_message::Kind};
 use hodei_state::{State, ids::AttemptRef};
 use tokio::time::{Instant, timeout};
 
-use super::{Attempt, Ended, Said, Session, Truth};
+use super::{Attempt, CommittedState, ReportedPhase, Session, SessionEnd};
 use crate::{
     gateway::{
         attempt::{PLACE_DELAY, span},
-        relay::Down,
+        relay::WorkerOrder,
     },
     instruments::instruments,
 };
@@ -24,23 +24,23 @@ use crate::{
 const APPEND_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time between two proposals of results while further attempts wait in the agent, unless half of its attempts have ended.
 /// It must not run out of attempts meanwhile.
-const RESULTS_APART: Duration = Duration::from_millis(40);
+const RESULT_BATCH_INTERVAL: Duration = Duration::from_millis(40);
 /// The agent is asked for missing entries at most this often.
-const HOLE_PAUSE: Duration = Duration::from_millis(200);
+const MIN_RESEND_REQUEST_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Session {
-    pub(super) async fn take(&mut self, kind: Kind) -> Result<(), Ended> {
+    pub(super) async fn take(&mut self, kind: Kind) -> Result<(), SessionEnd> {
         match kind {
             Kind::Heartbeat(heartbeat) => self.heartbeat(heartbeat).await,
             Kind::LogBatch(batch) => self.log_batch(batch).await,
             Kind::LogResume(resume) => self.log_resume(&resume).await,
             Kind::JobStarted(started) => {
-                self.reported(started.attempt.as_ref(), |attempt| attempt.said = Said::Running).await
+                self.reported(started.attempt.as_ref(), |attempt| attempt.said = ReportedPhase::Running).await
             }
             Kind::JobDeclined(declined) => {
                 let now = Instant::now();
                 self.reported(declined.attempt.as_ref(), |attempt| {
-                    attempt.said = Said::Nothing;
+                    attempt.said = ReportedPhase::Nothing;
                     attempt.decline_reason = declined.reason;
                     (attempt.lacks, attempt.no_room) = (declined.lacks, declined.no_room);
                     attempt.declined.want(now);
@@ -64,7 +64,7 @@ impl Session {
         let Some((used, capacity)) = self.gateway.handle.inspect(slots) else { return now };
         if self.results_at <= now {
             let busy = used > capacity;
-            self.results_at = now.max(self.results_at + if busy { RESULTS_APART } else { Duration::ZERO });
+            self.results_at = now.max(self.results_at + if busy { RESULT_BATCH_INTERVAL } else { Duration::ZERO });
         }
         let waiting: Vec<_> = self.attempts.values_mut().filter_map(|attempt| attempt.result.due_mut()).collect();
         if 2 * (waiting.len() + 1) >= used as usize {
@@ -75,7 +75,11 @@ impl Session {
     }
 
     /// Notes what the agent says of an attempt and does what follows from it.
-    async fn reported(&mut self, id: Option<&v1::AttemptRef>, note: impl FnOnce(&mut Attempt)) -> Result<(), Ended> {
+    async fn reported(
+        &mut self,
+        id: Option<&v1::AttemptRef>,
+        note: impl FnOnce(&mut Attempt),
+    ) -> Result<(), SessionEnd> {
         let Some(id) = self.known(id) else { return Ok(()) };
         let now = Instant::now();
         note(self.attempts.entry(id).or_insert_with(|| Attempt::new(id, now)));
@@ -85,10 +89,10 @@ impl Session {
     }
 
     fn known(&self, id: Option<&v1::AttemptRef>) -> Option<AttemptRef> {
-        from_proto::attempt(id).inspect_err(|bad| tracing::warn!(%bad, "the agent names no attempt")).ok()
+        from_proto::attempt(id).inspect_err(|bad| tracing::warn!(%bad, "the agent's message has no attempt")).ok()
     }
 
-    async fn heartbeat(&mut self, heartbeat: v1::WorkerHeartbeat) -> Result<(), Ended> {
+    async fn heartbeat(&mut self, heartbeat: v1::WorkerHeartbeat) -> Result<(), SessionEnd> {
         if heartbeat.session_id != self.on.session.to_string() {
             return Ok(());
         }
@@ -104,21 +108,21 @@ impl Session {
         self.reconcile_all().await
     }
 
-    pub(super) async fn order(&mut self, order: Down) -> Result<(), Ended> {
+    pub(super) async fn order(&mut self, order: WorkerOrder) -> Result<(), SessionEnd> {
         match order {
-            Down::AskHeartbeat => {
+            WorkerOrder::AskHeartbeat => {
                 self.asked = true;
                 self.send(v1::node_message::Kind::KeepAlive(v1::KeepAlive {})).await
             }
-            Down::Grants(session, grants) if session == self.on.session => {
+            WorkerOrder::Grants(session, grants) if session == self.on.session => {
                 self.send(v1::node_message::Kind::LeaseExtended(grants)).await
             }
-            Down::OpenTerminal(order) => self.send(v1::node_message::Kind::OpenTerminal(*order)).await,
-            Down::Grants(..) => Ok(()),
+            WorkerOrder::OpenTerminal(order) => self.send(v1::node_message::Kind::OpenTerminal(*order)).await,
+            WorkerOrder::Grants(..) => Ok(()),
         }
     }
 
-    async fn log_batch(&mut self, batch: v1::LogBatch) -> Result<(), Ended> {
+    async fn log_batch(&mut self, batch: v1::LogBatch) -> Result<(), SessionEnd> {
         let Some(id) = self.known(batch.attempt.as_ref()) else { return Ok(()) };
         // An attempt that is not here was acknowledged to its end. The agent repeated this batch before it read that.
         let Some(mut attempt) = self.attempts.remove(&id) else { return Ok(()) };
@@ -142,7 +146,7 @@ impl Session {
         attempt: &mut Attempt,
         batch: v1::LogBatch,
         stands_for_missing: bool,
-    ) -> Result<(), Ended> {
+    ) -> Result<(), SessionEnd> {
         let now = Instant::now();
         let last = log_entries::last_sequence(&batch);
         attempt.known_last = attempt.known_last.max(last);
@@ -155,8 +159,8 @@ impl Session {
         if batch.first_sequence > attempt.next && !stands {
             return self.ask_again(attempt, now).await;
         }
-        let truth = self.gateway.handle.inspect(|state| Truth::of(state, self.on, attempt.id));
-        let flags = if truth == Truth::Freed { FLAG_LATE } else { 0 };
+        let truth = self.gateway.handle.inspect(|state| CommittedState::of(state, self.on, attempt.id));
+        let flags = if truth == CommittedState::Freed { FLAG_LATE } else { 0 };
         if let Ok(Ok(())) = timeout(APPEND_TIMEOUT, self.gateway.hub.append(&file, batch, flags)).await {
             attempt.next = last + 1;
             attempt.log_activity = now;
@@ -168,8 +172,8 @@ impl Session {
     }
 
     /// Asks the agent for the entries that are missing before the batch that has just come.
-    async fn ask_again(&mut self, attempt: &mut Attempt, now: Instant) -> Result<(), Ended> {
-        if now < attempt.log_activity + HOLE_PAUSE {
+    async fn ask_again(&mut self, attempt: &mut Attempt, now: Instant) -> Result<(), SessionEnd> {
+        if now < attempt.log_activity + MIN_RESEND_REQUEST_INTERVAL {
             return Ok(());
         }
         attempt.log_activity = now;
@@ -179,7 +183,7 @@ impl Session {
     }
 
     /// The agent no longer has the entries that it was asked for. A gap record takes their place.
-    async fn log_resume(&mut self, resume: &v1::LogResume) -> Result<(), Ended> {
+    async fn log_resume(&mut self, resume: &v1::LogResume) -> Result<(), SessionEnd> {
         let Some(id) = self.known(resume.attempt.as_ref()) else { return Ok(()) };
         let Some(mut attempt) = self.attempts.remove(&id) else { return Ok(()) };
         self.open_again(&mut attempt, Open::OrCreate, Instant::now()).await?;

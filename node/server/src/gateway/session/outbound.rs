@@ -1,4 +1,4 @@
-//! Sends the agent what it has to know.
+//! Sends orders and acknowledgements to the agent.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use hodei_state::{State, ids::AttemptRef};
 use tokio::time::{Instant, timeout};
 
 use super::{
-    Ended, Said, Session, Truth,
+    CommittedState, ReportedPhase, Session, SessionEnd,
     additions::{add_values, add_variables},
 };
 use crate::gateway::{
@@ -22,10 +22,10 @@ const EXECUTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Session {
     /// Brings one attempt forward: tells the agent what it has to know, and proposes what the state has to know.
-    pub(super) async fn pump(&mut self, state: &State, id: AttemptRef, now: Instant) -> Result<(), Ended> {
+    pub(super) async fn pump(&mut self, state: &State, id: AttemptRef, now: Instant) -> Result<(), SessionEnd> {
         self.check_current(state)?;
         let Some(attempt) = self.attempts.get_mut(&id) else { return Ok(()) };
-        let truth = Truth::of(state, self.on, id);
+        let truth = CommittedState::of(state, self.on, id);
         attempt.learn(state, &truth, self.gateway.handle.node_id(), now);
         let action = decide(&truth, attempt.said, attempt.told, now);
         attempt.quiet_until = match action {
@@ -33,11 +33,12 @@ impl Session {
             _ => None,
         };
         self.carry_out(state, id, action, now).await?;
-        self.run_errands(id, now);
+        self.run_proposals(id, now);
         self.ask_for_log(id, now).await?;
         self.acknowledge(id).await?;
         let over = self.attempts.get(&id).is_some_and(|attempt| {
-            attempt.is_over() || (attempt.said == Said::Nothing && !matches!(truth, Truth::Owned { .. }))
+            attempt.is_over()
+                || (attempt.said == ReportedPhase::Nothing && !matches!(truth, CommittedState::Owned { .. }))
         });
         if over {
             self.attempts.remove(&id);
@@ -45,7 +46,13 @@ impl Session {
         Ok(())
     }
 
-    async fn carry_out(&mut self, state: &State, id: AttemptRef, action: Action, now: Instant) -> Result<(), Ended> {
+    async fn carry_out(
+        &mut self,
+        state: &State,
+        id: AttemptRef,
+        action: Action,
+        now: Instant,
+    ) -> Result<(), SessionEnd> {
         let session = self.on.session;
         let wire = || Some(to_proto::attempt_ref(&id));
         let Some(attempt) = self.attempts.get_mut(&id) else { return Ok(()) };
@@ -57,7 +64,7 @@ impl Session {
             }
             Action::Run => {
                 attempt.told.run = Some(now);
-                attempt.quiet_until = Some(now + crate::gateway::reconcile::REPEAT_RUN);
+                attempt.quiet_until = Some(now + crate::gateway::reconcile::RUN_RESEND_INTERVAL);
                 match self.run_job(state, id).await {
                     Some(run) => Kind::RunJob(run),
                     None => return Ok(()),
@@ -65,7 +72,7 @@ impl Session {
             }
             Action::Cancel { reason, grace_period_ms } => {
                 attempt.told.cancel = Some(now);
-                attempt.quiet_until = Some(now + crate::gateway::reconcile::REPEAT_CANCEL);
+                attempt.quiet_until = Some(now + crate::gateway::reconcile::CANCEL_RESEND_INTERVAL);
                 let session_id = session.to_string();
                 Kind::Cancel(v1::CancelAttempt { attempt: wire(), session_id, reason, grace_period_ms })
             }
@@ -74,7 +81,7 @@ impl Session {
                 Kind::Release(v1::Release { attempt: wire(), reason: reason.into() })
             }
             Action::Forget(reason) => {
-                attempt.said = Said::Nothing;
+                attempt.said = ReportedPhase::Nothing;
                 let last = attempt.known_last;
                 self.send(Kind::Release(v1::Release { attempt: wire(), reason: reason.into() })).await?;
                 Kind::Ack(v1::Ack { attempt: wire(), received: last, durable: last, started: true, ended: true })
@@ -88,7 +95,7 @@ impl Session {
         let execution = match timeout(EXECUTION_TIMEOUT, self.gateway.handle.execution(&spec)).await {
             Ok(Ok(execution)) => execution,
             Ok(Err(error)) => {
-                tracing::error!(parent: &span(id), %error, "cannot read what a job executes");
+                tracing::error!(parent: &span(id), %error, "cannot read the payload of a job");
                 return None;
             }
             Err(_) => return None,
@@ -120,7 +127,7 @@ impl Session {
     }
 
     /// Asks the agent again for entries that are known to be missing.
-    async fn ask_for_log(&mut self, id: AttemptRef, now: Instant) -> Result<(), Ended> {
+    async fn ask_for_log(&mut self, id: AttemptRef, now: Instant) -> Result<(), SessionEnd> {
         if self.attempts.get(&id).is_none_or(|attempt| attempt.wanted(now).is_none()) {
             return Ok(());
         }
@@ -132,7 +139,7 @@ impl Session {
         self.send(Kind::LogWanted(wanted)).await
     }
 
-    pub(super) async fn acknowledge_all(&mut self) -> Result<(), Ended> {
+    pub(super) async fn acknowledge_all(&mut self) -> Result<(), SessionEnd> {
         let ids: Vec<AttemptRef> = self.attempts.keys().copied().collect();
         for id in ids {
             self.acknowledge(id).await?;
@@ -143,7 +150,7 @@ impl Session {
         Ok(())
     }
 
-    async fn acknowledge(&mut self, id: AttemptRef) -> Result<(), Ended> {
+    async fn acknowledge(&mut self, id: AttemptRef) -> Result<(), SessionEnd> {
         let ack = self.attempts.get_mut(&id).and_then(|attempt| {
             let ack = attempt.acknowledgement()?;
             attempt.acknowledge(&ack);

@@ -15,7 +15,7 @@ impl Session {
                 let missing = || named.name.clone();
                 let secret = state.secret_named(&named.name).ok_or_else(missing)?;
                 let value = self.gateway.vault.open(secret, state.sealed(secret.id)).map_err(|error| {
-                    tracing::error!(secret = secret.name, version = secret.version, %error, "cannot open a secret");
+                    tracing::error!(secret = secret.name, version = secret.version, %error, "cannot decrypt a secret");
                     missing()
                 })?;
                 // The value was checked to be text when it was stored.

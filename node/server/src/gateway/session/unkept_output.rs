@@ -12,14 +12,14 @@ use hodei_state::ids::WorkerId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::{Attempt, Ended, Gateway, Session};
+use super::{Attempt, Gateway, Session, SessionEnd};
 
 /// How long this node may fail to keep anything of a log before it sends the agent away.
-const PATIENCE: Duration = Duration::from_secs(1);
+const WRITE_FAILURE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A node sends the same agent away at most this often. If no node has room, the agent must not go round in circles.
-const AGAIN: Duration = Duration::from_secs(30);
+const MIN_REDIRECT_INTERVAL: Duration = Duration::from_secs(30);
 /// A node that was silent for so long may have no room either.
-const SILENT: Duration = Duration::from_secs(10);
+const PEER_SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Since when nothing of a log could be kept.
 #[derive(Clone, Copy, Debug, Default)]
@@ -41,7 +41,7 @@ impl UnkeptOutput {
     fn lacks(&mut self, durable: u64, now: Instant) -> bool {
         let since = self.lacking.filter(|lack| lack.durable == durable).map_or(now, |lack| lack.since);
         self.lacking = Some(Lack { since, durable });
-        now >= since + PATIENCE
+        now >= since + WRITE_FAILURE_TIMEOUT
     }
 }
 
@@ -53,7 +53,7 @@ impl SentAway {
     /// Returns whether to send a worker away now. If so, notes the time.
     fn send(&self, worker: WorkerId, now: Instant) -> bool {
         let mut sent = self.0.lock();
-        sent.retain(|_, at| now < *at + AGAIN);
+        sent.retain(|_, at| now < *at + MIN_REDIRECT_INTERVAL);
         let first = !sent.contains_key(&worker);
         if first {
             sent.insert(worker, now);
@@ -66,7 +66,12 @@ impl Session {
     /// Opens this node's copy of an attempt's log, unless it is open. A copy that has failed is opened again, and may
     /// then contain less than was handed to it. That counts as a failure even if it can be opened, because a file on a
     /// full disk can be opened but not written.
-    pub(super) async fn open_again(&mut self, attempt: &mut Attempt, open: Open, now: Instant) -> Result<(), Ended> {
+    pub(super) async fn open_again(
+        &mut self,
+        attempt: &mut Attempt,
+        open: Open,
+        now: Instant,
+    ) -> Result<(), SessionEnd> {
         let before = attempt.file.as_ref().map(|file| file.progress());
         if before.is_some_and(|before| !before.failed) {
             return Ok(());
@@ -77,19 +82,20 @@ impl Session {
         }
         let durable = before.map_or(0, |before| before.durable);
         if attempt.room.lacks(durable, now) && self.has_choice() && self.gateway.sent_away.send(self.on.worker, now) {
-            return Err(Ended::NoRoom);
+            return Err(SessionEnd::NoRoom);
         }
         Ok(())
     }
 
     /// Sends the agent to another node if this node has no more room for logs, and another one has.
-    pub(super) async fn make_room(&mut self) -> Result<(), Ended> {
+    pub(super) async fn make_room(&mut self) -> Result<(), SessionEnd> {
         let Gateway { hub, warnings, handle, sent_away, .. } = &self.gateway;
         if !hub.is_full() {
             return Ok(());
         }
         let (state, me) = (handle.view().state, handle.node_id());
-        let has_none = |node| warnings.has_full_logs(me, node) || hub.upstream().silent_for(node) > SILENT;
+        let has_none =
+            |node| warnings.has_full_logs(me, node) || hub.upstream().silent_for(node) > PEER_SILENCE_TIMEOUT;
         let Some(next) = partner(&state, me, has_none).filter(|_| sent_away.send(self.on.worker, Instant::now()))
         else {
             return Ok(());
@@ -97,7 +103,7 @@ impl Session {
         tracing::info!(next, "the logs take too much of this node's disk");
         let attached = self.attached(&state, Some(next));
         self.send(node_message::Kind::Attached(attached)).await?;
-        Err(Ended::NoRoom)
+        Err(SessionEnd::NoRoom)
     }
 
     fn has_choice(&self) -> bool {
@@ -125,7 +131,7 @@ mod tests {
         let begun = Instant::now();
         let sent = SentAway::default();
         let [one, other] = [1, 2].map(WorkerId);
-        assert!(sent.send(one, begun) && !sent.send(one, begun + AGAIN / 2) && sent.send(other, begun));
-        assert!(sent.send(one, begun + AGAIN));
+        assert!(sent.send(one, begun) && !sent.send(one, begun + MIN_REDIRECT_INTERVAL / 2) && sent.send(other, begun));
+        assert!(sent.send(one, begun + MIN_REDIRECT_INTERVAL));
     }
 }

@@ -1,4 +1,4 @@
-//! Says Hello to every member, again and again: who this node is, and where.
+//! Heartbeats between nodes: a periodic Hello tells every member this node's id and address.
 //!
 //! A Hello has four purposes:
 //!
@@ -33,32 +33,28 @@ use super::Peers;
 use crate::{
     data_dir::DataDir,
     error,
-    members::upgrade::{Own, Said},
+    members::upgrade::{Announcement, Announcer},
 };
 
 /// Interval between Hellos to one member. Several of them fit into two election timeouts.
-const INTERVAL: Duration = Duration::from_millis(300);
-/// Time limit for one Hello.
-const TIMEOUT: Duration = Duration::from_secs(1);
-/// Time limit for committing one Hello.
-const COMMIT: Duration = Duration::from_secs(5);
+const HELLO_INTERVAL: Duration = Duration::from_millis(300);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Most Hellos that may wait to be committed. One that finds no room comes again with the next interval.
-const INBOX: usize = 64;
+const INBOX_CAPACITY: usize = 64;
 
 /// Who and where this node is, for this start of the process.
 #[derive(Clone, Debug)]
-pub struct Myself {
-    /// The cluster.
+pub struct LocalNode {
     pub cluster: ClusterId,
     /// The founding of the cluster that this node belongs to.
     pub founding: Founding,
-    /// Its id.
     pub node: NodeId,
     /// What this node tells about its feature level and its address, and its start counter.
-    pub own: Arc<Own>,
+    pub own: Arc<Announcer>,
 }
 
-impl Myself {
+impl LocalNode {
     /// Where others reach this node.
     #[must_use]
     pub fn address(&self) -> String {
@@ -73,7 +69,7 @@ impl Myself {
     }
 
     fn command(&self) -> NodeHello {
-        let Said { level, start_counter, address } = self.own.said();
+        let Announcement { level, start_counter, address } = self.own.said();
         NodeHello {
             node: self.node,
             address,
@@ -83,7 +79,6 @@ impl Myself {
         }
     }
 
-    /// A Hello of this node.
     #[must_use]
     pub fn request(&self, peers: &Peers, applied_index: u64) -> HelloRequest {
         let (hello, Upgraded { speaks, agrees_in_ms }) = (self.command(), self.own.upgraded());
@@ -115,7 +110,7 @@ pub type Inbox = mpsc::Sender<NodeHello>;
 /// The queue of Hellos to commit. Its receiver is for [`commit`].
 #[must_use]
 pub fn inbox() -> (Inbox, mpsc::Receiver<NodeHello>) {
-    mpsc::channel(INBOX)
+    mpsc::channel(INBOX_CAPACITY)
 }
 
 /// Whether a Hello is newer than what the state knows of its node.
@@ -134,7 +129,7 @@ pub async fn commit(handle: Handle, mut inbox: mpsc::Receiver<NodeHello>, stop: 
         }
         let node = hello.node;
         let envelope = Envelope { caller: Caller::Node(node), command: Command::NodeHello(hello) };
-        let proposing = handle.propose(envelope, Instant::now() + COMMIT);
+        let proposing = handle.propose(envelope, Instant::now() + COMMIT_TIMEOUT);
         // If this fails, the next Hello is committed instead.
         if let Some(Err(error)) = stop.run_until_cancelled(proposing).await {
             tracing::debug!(node, %error, "a member's address is not committed yet");
@@ -144,13 +139,10 @@ pub async fn commit(handle: Handle, mut inbox: mpsc::Receiver<NodeHello>, stop: 
 
 /// The task that says Hello.
 pub struct Greeter {
-    /// Who and where this node is.
-    pub myself: Myself,
-    /// The members to greet.
+    pub myself: LocalNode,
     pub peers: Arc<Peers>,
     /// Addresses at which there may be a member.
     pub seeds: Vec<String>,
-    /// The replicated state.
     pub handle: Handle,
     /// Where the address book is kept.
     pub dir: Arc<DataDir>,
@@ -164,11 +156,10 @@ pub struct Greeter {
     pub met_other_founding: bool,
 }
 
-/// The receiver of a Hello, and what came of it.
-type Greeted = (To, Result<HelloResponse, Status>);
+type HelloResult = (Recipient, Result<HelloResponse, Status>);
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-enum To {
+enum Recipient {
     Member(NodeId),
     Seed(String),
 }
@@ -176,7 +167,7 @@ enum To {
 impl Greeter {
     /// Says Hello until `stop`.
     pub async fn run(mut self, stop: CancellationToken) {
-        let mut ticks = time::interval(INTERVAL);
+        let mut ticks = time::interval(HELLO_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut book = self.peers.book();
         let mut under_way = HashSet::new();
@@ -190,15 +181,15 @@ impl Greeter {
                         under_way.remove(&to);
                         self.answered(&to, answer);
                     }
-                    Err(error) => tracing::error!(%error, "a Hello broke down"),
+                    Err(error) => tracing::error!(%error, "a Hello task failed"),
                 },
-                Ok(()) = book.changed() => self.keep_book().await,
+                Ok(()) = book.changed() => self.save_book().await,
             }
         }
     }
 
     /// Sends a Hello to everybody to whom none is under way.
-    fn greet(&self, under_way: &mut HashSet<To>, greetings: &mut JoinSet<Greeted>) {
+    fn greet(&self, under_way: &mut HashSet<Recipient>, greetings: &mut JoinSet<HelloResult>) {
         let view = self.handle.view();
         self.peers.follow(&view.state, &self.handle.status());
         let own = self.myself.command();
@@ -206,8 +197,8 @@ impl Greeter {
             // If there is no room, the next interval tries again.
             let _ = self.inbox.try_send(own);
         }
-        let members: Vec<_> = self.peers.book().borrow().entries().map(|(node, ..)| To::Member(node)).collect();
-        for to in members.into_iter().chain(self.seeds.iter().cloned().map(To::Seed)) {
+        let members: Vec<_> = self.peers.book().borrow().entries().map(|(node, ..)| Recipient::Member(node)).collect();
+        for to in members.into_iter().chain(self.seeds.iter().cloned().map(Recipient::Seed)) {
             let Some(channel) = self.channel(&to) else { continue };
             if under_way.insert(to.clone()) {
                 let request = self.myself.request(&self.peers, view.position.index);
@@ -216,20 +207,20 @@ impl Greeter {
         }
     }
 
-    fn channel(&self, to: &To) -> Option<Channel> {
+    fn channel(&self, to: &Recipient) -> Option<Channel> {
         match to {
-            To::Member(node) => self.peers.channel_to(*node),
-            To::Seed(_) if self.peers.is_silent() => None,
+            Recipient::Member(node) => self.peers.channel_to(*node),
+            Recipient::Seed(_) if self.peers.is_silent() => None,
             // Any node will do. Its answer says who it is, and it proves that as soon as it is dialled under its own
             // name.
-            To::Seed(address) => connector::lazy_channel(address, tls::ANY_NODE, self.peers.tls()).ok(),
+            Recipient::Seed(address) => connector::lazy_channel(address, tls::ANY_NODE, self.peers.tls()).ok(),
         }
     }
 
-    fn answered(&mut self, to: &To, answer: Result<HelloResponse, Status>) {
+    fn answered(&mut self, to: &Recipient, answer: Result<HelloResponse, Status>) {
         match answer {
             Ok(answer) => {
-                if let To::Seed(found) = to {
+                if let Recipient::Seed(found) = to {
                     tracing::info!(address = found, node = answer.node_id, "found a member");
                     self.seeds.retain(|seed| seed != found);
                 }
@@ -237,7 +228,7 @@ impl Greeter {
             }
             Err(status) => {
                 tracing::debug!(?to, reason = status.message(), "no answer to Hello");
-                if let To::Member(node) = to {
+                if let Recipient::Member(node) = to {
                     self.peers.missed(*node, &status);
                 }
                 match error::detail(&status).as_ref().map(|detail| detail.code.as_str()) {
@@ -258,7 +249,9 @@ impl Greeter {
             self.deaf.remove(&answer.node_id);
         } else if self.deaf.insert(answer.node_id) {
             let (node, why) = (answer.node_id, &answer.unreachable);
-            tracing::warn!("node {node} cannot reach this node at {why}; --advertise says where others reach it");
+            tracing::warn!(
+                "node {node} cannot reach this node at {why}; set --advertise to an address that other nodes can reach"
+            );
         }
         self.peers.hear_of_self(&self.myself, answer);
         for (node, address) in &answer.members {
@@ -266,21 +259,21 @@ impl Greeter {
         }
     }
 
-    async fn keep_book(&self) {
+    async fn save_book(&self) {
         let book = self.peers.book().borrow().clone();
         let dir = self.dir.clone();
         let written = tokio::task::spawn_blocking(move || dir.write_toml("peers.toml", &book)).await;
         match written {
             Ok(Ok(())) => {}
-            Ok(Err(failure)) => tracing::warn!(%failure, "cannot keep the members' addresses"),
-            Err(error) => tracing::error!(%error, "writing the members' addresses broke down"),
+            Ok(Err(failure)) => tracing::warn!(%failure, "cannot save the members' addresses"),
+            Err(error) => tracing::error!(%error, "the task that saves the members' addresses failed"),
         }
     }
 }
 
 /// Greets every member that was heard within `span` once more, and waits at most `span` for the answers. A member that
 /// does not answer counts as [`missed`](Peers::missed).
-pub async fn ask_again(peers: &Peers, myself: &Myself, applied_index: u64, span: Duration) {
+pub async fn ask_again(peers: &Peers, myself: &LocalNode, applied_index: u64, span: Duration) {
     let asked = peers.all_heard_within(span).into_iter().filter_map(|node| {
         let saying = say(peers.channel_to(node)?, myself.request(peers, applied_index));
         Some(async move {
@@ -300,8 +293,8 @@ pub async fn ask_again(peers: &Peers, myself: &Myself, applied_index: u64, span:
 /// There is no answer in time, or the other node refuses.
 pub async fn say(channel: Channel, request: HelloRequest) -> Result<HelloResponse, Status> {
     let mut request = tonic::Request::new(request);
-    request.set_timeout(TIMEOUT);
-    match time::timeout(TIMEOUT, PeerServiceClient::new(channel).hello(request)).await {
+    request.set_timeout(HELLO_TIMEOUT);
+    match time::timeout(HELLO_TIMEOUT, PeerServiceClient::new(channel).hello(request)).await {
         Ok(answer) => answer.map(tonic::Response::into_inner),
         Err(_) => Err(Status::deadline_exceeded("no answer within a second")),
     }

@@ -7,7 +7,7 @@
 //! answer.
 
 pub mod hello;
-mod unreached;
+mod outages;
 pub mod warnings;
 
 use std::{
@@ -35,12 +35,10 @@ use rustls::ClientConfig;
 use tokio::sync::watch;
 use tonic::transport::Channel;
 
-use self::{unreached::Unreached, warnings::Warnings};
+use self::{outages::Outages, warnings::Warnings};
 
-/// What was last heard of a member.
 #[derive(Clone, Debug)]
 pub struct Sighting {
-    /// When it was heard.
     pub at: Instant,
     /// Whether it has failed to answer since.
     pub lost: bool,
@@ -52,7 +50,6 @@ pub struct Sighting {
     pub upgraded: Upgraded,
 }
 
-/// What a connection is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Lane {
     Control,
@@ -67,17 +64,15 @@ pub struct Peers {
     channels: Mutex<HashMap<(NodeId, Lane), (String, Channel)>>,
     began: Instant,
     sightings: Mutex<HashMap<NodeId, Sighting>>,
-    unreached: Unreached,
+    outages: Outages,
     /// Whether messages to other members are held back.
     held_back: AtomicBool,
     /// Where the others look for this node, and the start counter with which it told them, if that was another start.
     followed: watch::Sender<Option<(String, u64)>>,
-    /// Warnings about nodes and agents.
     pub warnings: Arc<Warnings>,
 }
 
 impl Peers {
-    /// Starts with the addresses in `book`.
     #[must_use]
     pub fn new(me: NodeId, tls: watch::Receiver<Arc<ClientConfig>>, book: Book) -> Self {
         Self {
@@ -87,7 +82,7 @@ impl Peers {
             channels: Mutex::default(),
             began: Instant::now(),
             sightings: Mutex::default(),
-            unreached: Unreached::default(),
+            outages: Outages::default(),
             held_back: AtomicBool::new(false),
             followed: watch::Sender::new(None),
             warnings: Arc::default(),
@@ -104,7 +99,6 @@ impl Peers {
         self.held_back.store(false, Ordering::SeqCst);
     }
 
-    /// Whether messages are held back.
     #[must_use]
     pub fn is_silent(&self) -> bool {
         self.held_back.load(Ordering::SeqCst)
@@ -116,7 +110,6 @@ impl Peers {
         self.followed.subscribe()
     }
 
-    /// The address book, to read and to watch.
     #[must_use]
     pub fn book(&self) -> watch::Receiver<Book> {
         self.book.subscribe()
@@ -145,11 +138,10 @@ impl Peers {
     fn forget(&self, node: NodeId) {
         self.book.send_if_modified(|book| book.forget(node));
         self.channels.lock().retain(|(to, _), _| *to != node);
-        self.unreached.forget(node);
+        self.outages.forget(node);
         self.sightings.lock().remove(&node);
     }
 
-    /// Notes that a member was heard.
     pub fn saw(&self, node: NodeId, applied_index: u64, version: &str, upgraded: Upgraded) {
         let version = version.to_owned();
         let sighting = Sighting { at: Instant::now(), lost: false, applied_index, version, upgraded };
@@ -158,14 +150,14 @@ impl Peers {
 
     /// Notes a member's answer to a Hello.
     pub fn heard(&self, answer: &HelloResponse) {
-        self.unreached.reached(answer.node_id);
+        self.outages.reached(answer.node_id);
         let upgraded = hello::upgraded(answer.speaks_level, answer.finalize_in_ms);
         self.saw(answer.node_id, answer.applied_index, &answer.version, upgraded);
         self.warnings.heard_node(answer.node_id, answer.warnings.clone());
     }
 
     /// Notes whether the answer to a Hello shows that the others follow another start of this node.
-    fn hear_of_self(&self, myself: &hello::Myself, answer: &HelloResponse) {
+    fn hear_of_self(&self, myself: &hello::LocalNode, answer: &HelloResponse) {
         let (address, start) = (answer.members.get(&self.me), answer.start_counters.get(&self.me));
         if let (Some(address), Some(&start)) = (address, start)
             && myself.is_overtaken(address, start)
@@ -177,7 +169,7 @@ impl Peers {
     /// Notes that a member has not answered, and why. It no longer counts as heard, however lately it was.
     pub fn missed(&self, node: NodeId, why: &tonic::Status) {
         if let Some(address) = self.book.borrow().address(node) {
-            self.unreached.missed(node, address, why);
+            self.outages.missed(node, address, why);
         }
         if let Some(sighting) = self.sightings.lock().get_mut(&node) {
             sighting.lost = true;
@@ -187,10 +179,9 @@ impl Peers {
     /// Why a member cannot be reached at its address. `None`: it can, or has failed to answer only once or twice.
     #[must_use]
     pub fn unreachable(&self, node: NodeId) -> Option<String> {
-        self.unreached.why(node)
+        self.outages.why(node)
     }
 
-    /// What was last heard of a member.
     #[must_use]
     pub fn sighting(&self, node: NodeId) -> Option<Sighting> {
         self.sightings.lock().get(&node).cloned()

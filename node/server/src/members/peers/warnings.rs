@@ -14,27 +14,26 @@ use std::{
 };
 
 use hodei_common::certificate::Dates;
-use hodei_logs::copies::repair::{Lacking, Told};
+use hodei_logs::copies::repair::{MissingLogs, SharedMissingLogs};
 use hodei_objects::clock;
 use hodei_proto::v1::{self, Finding};
 use hodei_state::ids::{Millis, NodeId, WorkerId};
 use parking_lot::Mutex;
 
-const DAY: u64 = 24 * 3600;
+const DAY_SECS: u64 = 24 * 3600;
 /// Age in seconds from which a certificate causes a warning.
-const LATE: u64 = 3 * DAY;
+const OVERDUE_AGE_SECS: u64 = 3 * DAY_SECS;
 /// Reports are forgotten after this time, because the agent may have moved to another node, or be gone.
-const FORGET: Duration = Duration::from_secs(30);
+const REPORT_TTL: Duration = Duration::from_secs(30);
 /// Most agents that one node names for each kind of warning.
-const MOST: usize = 100;
+const MAX_AGENTS: usize = 100;
 
 /// Most characters that are kept of what an agent lacks.
-const LONGEST: usize = 200;
+const MAX_REPORT_CHARS: usize = 200;
 
 /// Collects the reports of agents and nodes.
 #[derive(Default)]
 pub struct Warnings {
-    /// The dates of this node's certificate.
     own: Mutex<Option<Dates>>,
     /// This node's agents whose certificates are late, with the age in seconds.
     late: Mutex<Agents<u64>>,
@@ -42,7 +41,7 @@ pub struct Warnings {
     lacking: Mutex<Agents<String>>,
     others: Mutex<HashMap<NodeId, (v1::Warnings, Instant)>>,
     /// The logs of which this node should have a second copy and has none.
-    pub lacking_logs: Told,
+    pub lacking_logs: SharedMissingLogs,
     /// Whether logs take too much of this node's disk.
     pub full_logs: Arc<AtomicBool>,
     /// What only this node can find about itself.
@@ -61,7 +60,7 @@ impl<T: Clone> Agents<T> {
         let worker = worker.to_string();
         match what {
             None => drop(self.0.remove(&worker)),
-            Some(what) if self.0.len() < MOST || self.0.contains_key(&worker) => {
+            Some(what) if self.0.len() < MAX_AGENTS || self.0.contains_key(&worker) => {
                 self.0.insert(worker, (what, Instant::now()));
             }
             Some(_) => {}
@@ -69,7 +68,7 @@ impl<T: Clone> Agents<T> {
     }
 
     fn fresh(&mut self) -> BTreeMap<String, T> {
-        self.0.retain(|_, (_, heard)| heard.elapsed() < FORGET);
+        self.0.retain(|_, (_, heard)| heard.elapsed() < REPORT_TTL);
         self.0.iter().map(|(worker, (what, _))| (worker.clone(), what.clone())).collect()
     }
 }
@@ -95,8 +94,8 @@ impl Warnings {
     /// Notes what an agent reports: the age of its certificate in seconds (0: unknown), and what it lacks (empty:
     /// nothing).
     pub fn heard_agent(&self, worker: WorkerId, age: u64, lacks: &str) {
-        self.late.lock().heard(worker, (age > LATE).then_some(age));
-        let lacks = lacks.chars().take(LONGEST).collect::<String>();
+        self.late.lock().heard(worker, (age > OVERDUE_AGE_SECS).then_some(age));
+        let lacks = lacks.chars().take(MAX_REPORT_CHARS).collect::<String>();
         self.lacking.lock().heard(worker, (!lacks.is_empty()).then_some(lacks));
     }
 
@@ -105,7 +104,7 @@ impl Warnings {
     pub fn own(&self) -> v1::Warnings {
         let own = self.own.lock().map_or(0, |dates| clock::unix_seconds().saturating_sub(dates.not_before));
         let (late_agents, lacking_agents) = (self.late.lock().fresh(), self.lacking.lock().fresh());
-        let Lacking { looked_at_ms, of: logs_to_copy } = self.lacking_logs.lock().clone();
+        let MissingLogs { looked_at_ms, of: logs_to_copy } = self.lacking_logs.lock().clone();
         let certificate_age_s = u64::try_from(own).unwrap_or(0);
         let findings = self.findings.lock().clone();
         let full_logs = self.full_logs.load(Ordering::Relaxed);
@@ -122,7 +121,6 @@ impl Warnings {
         }
     }
 
-    /// Notes what another node reports.
     pub fn heard_node(&self, node: NodeId, warnings: Option<v1::Warnings>) {
         self.others.lock().insert(node, (warnings.unwrap_or_default(), Instant::now()));
     }
@@ -186,7 +184,8 @@ impl Warnings {
         let say =
             |kind: &str, id: String, age: u64| (format!("{kind}/{id}"), not_renewed(&format!("{kind} {id}"), age));
         let of_one = |(node, told): (NodeId, v1::Warnings)| {
-            let own = (told.certificate_age_s > LATE).then(|| say("node", node.to_string(), told.certificate_age_s));
+            let own = (told.certificate_age_s > OVERDUE_AGE_SECS)
+                .then(|| say("node", node.to_string(), told.certificate_age_s));
             own.into_iter().chain(told.late_agents.into_iter().map(move |(worker, age)| say("worker", worker, age)))
         };
         self.all(me).into_iter().flat_map(of_one).collect()
@@ -214,7 +213,6 @@ impl Warnings {
         self.all(me).into_values().flat_map(|told| told.findings).collect()
     }
 
-    /// Warnings about agents.
     #[must_use]
     pub fn of_agents(&self, me: NodeId) -> Vec<String> {
         let told = self.all(me).into_values();
@@ -231,13 +229,13 @@ impl Warnings {
 
     fn all(&self, me: NodeId) -> BTreeMap<NodeId, v1::Warnings> {
         let others = self.others.lock();
-        let fresh = others.iter().filter(|(_, (_, heard))| heard.elapsed() < FORGET);
+        let fresh = others.iter().filter(|(_, (_, heard))| heard.elapsed() < REPORT_TTL);
         fresh.map(|(node, (told, _))| (*node, told.clone())).chain([(me, self.own())]).collect()
     }
 }
 
 fn not_renewed(who: &str, age: u64) -> String {
-    format!("{who} has not renewed its certificate for {} days; its log says why", age / DAY)
+    format!("{who} has not renewed its certificate for {} days; its log says why", age / DAY_SECS)
 }
 
 #[cfg(test)]
@@ -247,7 +245,7 @@ mod tests {
     use super::*;
 
     fn since(not_before: i64) -> Dates {
-        Dates { role: Role::Node, not_before, not_after: not_before + 90 * DAY.cast_signed() }
+        Dates { role: Role::Node, not_before, not_after: not_before + 90 * DAY_SECS.cast_signed() }
     }
 
     #[test]
@@ -255,7 +253,9 @@ mod tests {
         let own = Warnings::default();
         assert!(!own.own_has_expired(i64::MAX), "it has not read its certificate yet");
         own.renewed(since(0));
-        assert!(!own.own_has_expired(90 * DAY.cast_signed() - 1) && own.own_has_expired(90 * DAY.cast_signed()));
+        assert!(
+            !own.own_has_expired(90 * DAY_SECS.cast_signed() - 1) && own.own_has_expired(90 * DAY_SECS.cast_signed())
+        );
     }
 
     #[test]
@@ -263,10 +263,10 @@ mod tests {
         let (one, two) = (Warnings::default(), Warnings::default());
         let now = clock::unix_seconds();
         one.renewed(since(now - 60));
-        two.renewed(since(now - 5 * DAY.cast_signed()));
-        two.heard_agent(WorkerId(1), 4 * DAY + 7, "");
-        two.heard_agent(WorkerId(2), 4 * DAY, "");
-        two.heard_agent(WorkerId(2), DAY, "");
+        two.renewed(since(now - 5 * DAY_SECS.cast_signed()));
+        two.heard_agent(WorkerId(1), 4 * DAY_SECS + 7, "");
+        two.heard_agent(WorkerId(2), 4 * DAY_SECS, "");
+        two.heard_agent(WorkerId(2), DAY_SECS, "");
         assert!(one.late(1).is_empty() && one.of_agents(1).is_empty());
         one.heard_node(2, Some(two.own()));
         one.heard_node(3, None);

@@ -7,7 +7,7 @@ use hodei_state::{FEATURE_LEVEL, ids::Millis, upgrade::Upgraded};
 use rand::RngCore as _;
 use tokio::sync::watch;
 
-use super::since::{self, Since};
+use super::since::{self, UpgradeRecord};
 use crate::{
     config::FinalizeAfter,
     data_dir::{DataDir, Identity},
@@ -16,7 +16,7 @@ use crate::{
 /// What a node tells about itself in a Hello. The start counter rises with every change, because the state and the other
 /// nodes only accept what comes with a higher one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Said {
+pub struct Announcement {
     /// The feature level in `identity.toml`.
     pub level: u32,
     /// The start counter there.
@@ -25,7 +25,7 @@ pub struct Said {
     pub address: String,
 }
 
-impl Said {
+impl Announcement {
     fn by(identity: &Identity, address: &str) -> Self {
         Self { level: identity.level, start_counter: identity.start_counter, address: address.to_owned() }
     }
@@ -33,17 +33,17 @@ impl Said {
 
 /// What this node tells the others, and its part in upgrades.
 #[derive(Debug)]
-pub struct Own {
+pub struct Announcer {
     /// Random. Tells this process from another one with the same identity.
     pub process: u64,
-    said: watch::Sender<Said>,
+    said: watch::Sender<Announcement>,
     /// When it agrees to finalize the upgrade, in milliseconds since 1970; `None`: never.
     agrees_at_ms: Option<u64>,
     /// When this node was upgraded, if that was not finalized at its start.
     upgraded_at: Option<Millis>,
 }
 
-impl Own {
+impl Announcer {
     /// For a node that has just started and is reached at `address`. `before` is the start counter of its previous start.
     ///
     /// # Errors
@@ -55,16 +55,16 @@ impl Own {
         before: u64,
         after: FinalizeAfter,
     ) -> Result<Self, Failure> {
-        let (process, said) = (rand::rng().next_u64().max(1), watch::Sender::new(Said::by(identity, address)));
+        let (process, said) = (rand::rng().next_u64().max(1), watch::Sender::new(Announcement::by(identity, address)));
         if identity.level >= FEATURE_LEVEL {
             forget(dir)?;
             return Ok(Self { process, said, agrees_at_ms: Some(0), upgraded_at: None });
         }
         let known = dir.read_toml(since::FILE).unwrap_or_else(|failure| {
-            tracing::warn!(%failure, "the time until the upgrade is finalized begins anew");
+            tracing::warn!(%failure, "restarting the finalize_after timer");
             None
         });
-        let since = Since::at_start(known, FEATURE_LEVEL, before, identity.start_counter, now_ms());
+        let since = UpgradeRecord::at_start(known, FEATURE_LEVEL, before, identity.start_counter, now_ms());
         dir.write_toml(since::FILE, &since)?;
         let span = match after {
             FinalizeAfter::Span(span) => Some(u64::try_from(span.as_millis()).unwrap_or(u64::MAX)),
@@ -82,7 +82,7 @@ impl Own {
 
     /// What this node tells the others now.
     #[must_use]
-    pub fn said(&self) -> Said {
+    pub fn said(&self) -> Announcement {
         self.said.borrow().clone()
     }
 
@@ -104,7 +104,7 @@ impl Own {
                 identity.start_counter += 1;
             }
         })?;
-        self.said.send_modify(|said| *said = Said::by(&written, &said.address));
+        self.said.send_modify(|said| *said = Announcement::by(&written, &said.address));
         forget(dir)
     }
 
@@ -116,7 +116,7 @@ impl Own {
         // On disk first, as at each start: the next start must have a higher number than any that was told.
         let written = dir.update_identity(|identity| identity.count_start(known))?;
         note_address(dir, address)?;
-        self.said.send_replace(Said::by(&written, address));
+        self.said.send_replace(Announcement::by(&written, address));
         Ok(())
     }
 }
@@ -158,8 +158,9 @@ mod tests {
             level: FIRST_LEVEL,
         };
         dir.write_identity(&identity).unwrap();
-        let own = Own::start(&dir, &identity, "a:1", 2, FinalizeAfter::Never).unwrap();
-        let said = |level, start_counter, address: &str| Said { level, start_counter, address: address.to_owned() };
+        let own = Announcer::start(&dir, &identity, "a:1", 2, FinalizeAfter::Never).unwrap();
+        let said =
+            |level, start_counter, address: &str| Announcement { level, start_counter, address: address.to_owned() };
         assert_eq!(own.said(), said(1, 3, "a:1"));
         assert_eq!(own.upgraded(), Upgraded { speaks: FEATURE_LEVEL, agrees_in_ms: None });
         assert!(dir.join(since::FILE).exists());
@@ -170,7 +171,7 @@ mod tests {
         let written = dir.identity().unwrap().unwrap();
         assert_eq!(written, Identity { level: FEATURE_LEVEL, start_counter: 4, ..identity });
         assert!(!dir.join(since::FILE).exists());
-        let agrees = Own::start(&dir, &written, "a:1", 4, FinalizeAfter::Never).unwrap().upgraded().agrees_in_ms;
+        let agrees = Announcer::start(&dir, &written, "a:1", 4, FinalizeAfter::Never).unwrap().upgraded().agrees_in_ms;
         assert_eq!(agrees, Some(0), "nothing is left to finalize");
         // It moves, and somebody has started it more often than it knows.
         own.say_again(&dir, "b:1", 0).unwrap();

@@ -2,13 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The file's name.
 pub(super) const FILE: &str = "upgrade.toml";
 
 /// The first start of a release that speaks a new feature level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Since {
+pub(super) struct UpgradeRecord {
     /// The feature level that the new release speaks.
     pub(super) feature_level: u32,
     /// When it was first started, in milliseconds since 1970.
@@ -18,7 +17,7 @@ pub(super) struct Since {
     pub(super) start_counter: u64,
 }
 
-impl Since {
+impl UpgradeRecord {
     /// What the file says after the start number `start`, if the start before was number `before`.
     pub(super) fn at_start(known: Option<Self>, feature_level: u32, before: u64, start: u64, now_ms: u64) -> Self {
         let known = known.filter(|known| known.feature_level == feature_level && known.start_counter == before);
@@ -34,15 +33,15 @@ mod tests {
 
     #[test]
     fn the_time_of_the_upgrade_stays_unless_the_node_returned_to_the_previous_release() {
-        let since = |upgraded_at_ms, start_counter| Since { feature_level: 2, upgraded_at_ms, start_counter };
+        let since = |upgraded_at_ms, start_counter| UpgradeRecord { feature_level: 2, upgraded_at_ms, start_counter };
         for (case, known, before, expected) in [
             ("the first start", None, 6, since(500, 7)),
             ("a restart", Some(since(100, 6)), 6, since(100, 7)),
             ("the previous release ran in between", Some(since(100, 4)), 6, since(500, 7)),
             ("the clock was ahead", Some(since(900, 6)), 6, since(500, 7)),
-            ("an earlier upgrade", Some(Since { feature_level: 1, ..since(100, 6) }), 6, since(500, 7)),
+            ("an earlier upgrade", Some(UpgradeRecord { feature_level: 1, ..since(100, 6) }), 6, since(500, 7)),
         ] {
-            assert_eq!(Since::at_start(known, 2, before, 7, 500), expected, "{case}");
+            assert_eq!(UpgradeRecord::at_start(known, 2, before, 7, 500), expected, "{case}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Makes an answer of the parts of all nodes.
+//! Combines the partial results of all nodes.
 
 use std::collections::BTreeMap;
 

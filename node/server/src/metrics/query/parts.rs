@@ -1,4 +1,4 @@
-//! What the samples of one node add to an answer.
+//! Computes one node's partial result of a query.
 
 use std::collections::BTreeMap;
 
@@ -7,13 +7,13 @@ use hodei_state::ids::NodeId;
 
 use super::{NODE, Query};
 use crate::metrics::{
-    history::{FINE, History, ms},
+    history::{History, SAMPLE_INTERVAL, ms},
     series::Series,
     table::Kind,
 };
 
 /// Samples that are further apart have a gap between them.
-const GAP_MS: i64 = 120_000;
+const MAX_SAMPLE_GAP_MS: i64 = 120_000;
 
 /// What a series says of its metric.
 #[derive(Clone, Copy)]
@@ -70,8 +70,8 @@ pub fn parts(history: &History, node: NodeId, query: &Query) -> Vec<MetricPart> 
     history.replay(|at, values| {
         let number = at.and_then(|at| query.step(at));
         // A sample stands for the time since the one before.
-        let since = at.zip(last).map(|(at, last)| at - last).filter(|since| *since <= GAP_MS);
-        let span = since.unwrap_or(ms(FINE)).unsigned_abs();
+        let since = at.zip(last).map(|(at, last)| at - last).filter(|since| *since <= MAX_SAMPLE_GAP_MS);
+        let span = since.unwrap_or(ms(SAMPLE_INTERVAL)).unsigned_abs();
         last = at.or(last);
         // Times only grow, so the sample belongs to the last step or begins a new one.
         if let Some(number) = number.filter(|number| steps.last().is_none_or(|step| step.number != *number)) {

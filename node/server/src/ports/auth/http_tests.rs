@@ -12,7 +12,7 @@ use hodei_state::ids::{UserId, WorkerId};
 use http::StatusCode;
 
 use super::*;
-use crate::{operations::BASE, ports::anonymous::Asked};
+use crate::{operations::BASE, ports::anonymous::ConnectionActivity};
 
 const OURS: ClusterId = ClusterId(1);
 const USER: Caller = Caller::User(UserId(4));
@@ -42,9 +42,9 @@ impl Registry for Known {
         Ok(())
     }
 
-    async fn authenticate(&self, key: &str, _: Instant) -> Result<Keyed, Status> {
+    async fn authenticate(&self, key: &str, _: Instant) -> Result<KeyIdentity, Status> {
         let scope: Scope = key.parse().map_err(|_| error::unauthenticated(format!("this API key is {key}")))?;
-        Ok(Keyed { key: KeyId(1), caller: ADMIN, scope })
+        Ok(KeyIdentity { key: KeyId(1), caller: ADMIN, scope })
     }
 
     fn check_key(&self, _: KeyId) -> Result<(), Status> {
@@ -78,7 +78,7 @@ async fn send(known: Known, mut request: http::Request<Body>, shown: Shown, body
         }
         Shown::Nothing => None,
     };
-    request.extensions_mut().insert(ConnInfo { certified, from: None, asked: Asked::default() });
+    request.extensions_mut().insert(ConnInfo { certified, from: None, asked: ConnectionActivity::default() });
     let origins = Origins::new(&["https://ci.example.com".to_owned()]);
     AuthLayer::new(Arc::new(known), origins, Log::new().0).layer(inner).call(request).await.unwrap()
 }

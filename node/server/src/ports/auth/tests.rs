@@ -9,7 +9,7 @@ use prost_types::FileDescriptorSet;
 use tonic::Code;
 
 use super::*;
-use crate::ports::anonymous::Asked;
+use crate::ports::anonymous::ConnectionActivity;
 
 const OURS: ClusterId = ClusterId(1);
 
@@ -35,7 +35,7 @@ impl Registry for Known {
         if self.quorum { Ok(()) } else { Err(error::no_quorum(format!("alone for {:?}", by - Instant::now()))) }
     }
 
-    async fn authenticate(&self, _: &str, _: Instant) -> Result<Keyed, Status> {
+    async fn authenticate(&self, _: &str, _: Instant) -> Result<KeyIdentity, Status> {
         Err(error::unauthenticated("there are no keys"))
     }
 
@@ -60,7 +60,7 @@ async fn send(known: Known, path: &str, shown: Option<Certified>) -> Result<Opti
     *request.uri_mut() = path.parse().unwrap();
     request.headers_mut().insert("grpc-timeout", "3S".parse().unwrap());
     request.headers_mut().insert("content-type", "application/grpc".parse().unwrap());
-    request.extensions_mut().insert(ConnInfo { certified: shown, from: None, asked: Asked::default() });
+    request.extensions_mut().insert(ConnInfo { certified: shown, from: None, asked: ConnectionActivity::default() });
     // A caller cannot bring its own.
     request.extensions_mut().insert(Peer { caller: Caller::Node(99), key: [9; 32] });
     let response =
@@ -298,7 +298,7 @@ fn an_open_stream_takes_nothing_more_from_who_may_nothing_more() {
     let user = Caller::User(UserId(4));
     let shown = certified(OURS, user);
     let code = |known: Known, shown| {
-        let allowed = Allowed::by_certificate(Peer { caller: user, key: [0; 32] }, Some(shown));
+        let allowed = AuthorizedCaller::by_certificate(Peer { caller: user, key: [0; 32] }, Some(shown));
         still_allowed(&known, allowed).map_err(|status| error::detail(&status).unwrap().code)
     };
     assert_eq!(code(good(), shown), Ok(()));

@@ -16,12 +16,11 @@ use tokio::time::Instant;
 
 use crate::{
     data_dir::{DataDir, Identity},
-    members::peers::hello::Myself,
+    members::peers::hello::LocalNode,
     pki::credentials::Credentials,
 };
 
-/// The timeout of one proposal.
-const TRY: Duration = Duration::from_secs(5);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Founds the cluster if this node is its founder and has not done so yet.
 ///
@@ -32,7 +31,7 @@ pub async fn complete(
     dir: &DataDir,
     identity: &Identity,
     credentials: &Credentials,
-    myself: &Myself,
+    myself: &LocalNode,
 ) -> Result<(), Failure> {
     let Some(founder) = &identity.founder else { return Ok(()) };
     let admin_key = base32::decode(&founder.admin_key)
@@ -65,7 +64,7 @@ pub async fn complete(
 async fn commit(handle: &Handle, caller: Caller, command: Command) -> Result<(), Failure> {
     loop {
         let envelope = Envelope { caller, command: command.clone() };
-        match handle.propose(envelope, Instant::now() + TRY).await {
+        match handle.propose(envelope, Instant::now() + PROPOSE_TIMEOUT).await {
             Ok(reply) => match reply.outcome {
                 Outcome::Refused(refusal) => return Err(refused(&refusal)),
                 _ => return Ok(()),

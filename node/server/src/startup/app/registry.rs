@@ -9,25 +9,23 @@ use crate::{
     error,
     ports::{
         auth::{CallerStatus, Registry},
-        keys::{self, Keyed},
+        keys::{self, KeyIdentity},
     },
 };
 
-/// The state as a registry of callers.
-pub struct Known {
+pub struct StateRegistry {
     cluster: ClusterId,
     handle: Handle,
 }
 
-impl Known {
-    /// `handle` has the state of this cluster.
+impl StateRegistry {
     #[must_use]
     pub fn new(cluster: ClusterId, handle: Handle) -> Self {
         Self { cluster, handle }
     }
 }
 
-impl Registry for Known {
+impl Registry for StateRegistry {
     fn cluster(&self) -> ClusterId {
         self.cluster
     }
@@ -67,7 +65,7 @@ impl Registry for Known {
         Ok(())
     }
 
-    async fn authenticate(&self, key: &str, deadline: Instant) -> Result<Keyed, Status> {
+    async fn authenticate(&self, key: &str, deadline: Instant) -> Result<KeyIdentity, Status> {
         keys::authenticate(&self.handle, key, deadline).await.map_err(Status::from)
     }
 
@@ -101,7 +99,7 @@ mod tests {
         let config = hodei_raft::Config::new(1, ClusterId(1), dir.path().to_owned());
         let handle = hodei_raft::start(config, Arc::new(Alone)).await.unwrap();
         handle.initialize().await.unwrap();
-        let known = Known::new(ClusterId(1), handle.clone());
+        let known = StateRegistry::new(ClusterId(1), handle.clone());
         let soon = || Instant::now() + Duration::from_secs(20);
         let early = known.refresh(soon()).await.unwrap_err();
         assert_eq!(early.code(), Code::Unavailable, "{early}");

@@ -14,8 +14,7 @@ use crate::{
     startup::{log_owner, recovery, replacement},
 };
 
-/// A node whose replica is open.
-pub(super) struct Opened {
+pub(super) struct OpenReplica {
     pub(super) identity: Identity,
     pub(super) credentials: Credentials,
     /// The TLS configuration with which peers are dialled.
@@ -31,7 +30,7 @@ pub(super) async fn open_or_replace(
     dir: &DataDir,
     identity: Identity,
     advertise: &str,
-) -> Result<Opened, Failure> {
+) -> Result<OpenReplica, Failure> {
     recovery::resume(dir)?;
     let mut identity = replacement::resume(dir, identity)?;
     let mut replaced = false;
@@ -44,30 +43,29 @@ pub(super) async fn open_or_replace(
         {
             Ok((_, handle)) if !handle.inspect(|state| credentials.vault.has_sealed(state.secrets())) => {
                 let path = dir.join(SECRETS_KEY);
-                return Err(Failure::other(format!("{} is not the key of this cluster's secrets", path.display())));
+                return Err(Failure::other(format!("{} is not this cluster's secrets key", path.display())));
             }
-            Ok((peers, handle)) => return Ok(Opened { identity, credentials, dialing, peers, handle }),
+            Ok((peers, handle)) => return Ok(OpenReplica { identity, credentials, dialing, peers, handle }),
             // Replace the replica at most once per start: if the new one is lost too, the next one would be as well. A
             // founder whose cluster has not committed its first command has nobody to ask for a new id.
-            Err(NotOpened::Lost(why)) if !replaced && identity.founder.is_none() => why,
-            Err(NotOpened::Lost(why)) => return Err(Failure::other(why)),
-            Err(NotOpened::Failed(failure)) => return Err(failure),
+            Err(OpenError::Lost(why)) if !replaced && identity.founder.is_none() => why,
+            Err(OpenError::Lost(why)) => return Err(Failure::other(why)),
+            Err(OpenError::Failed(failure)) => return Err(failure),
         };
         identity = replacement::obtain(dir, &identity, tls, &config.peers, advertise, &why).await?;
         replaced = true;
     }
 }
 
-/// Why a replica could not be opened.
 #[derive(Debug)]
-pub(crate) enum NotOpened {
+pub(crate) enum OpenError {
     /// Votes or entries that the replica had acknowledged are missing. It must not vote again under this id.
     Lost(String),
     /// Another error; nothing is known to be lost.
     Failed(Failure),
 }
 
-impl From<Failure> for NotOpened {
+impl From<Failure> for OpenError {
     fn from(failure: Failure) -> Self {
         Self::Failed(failure)
     }
@@ -80,8 +78,8 @@ pub(crate) async fn open(
     identity: &mut Identity,
     founding: Founding,
     tls: watch::Receiver<Arc<rustls::ClientConfig>>,
-) -> Result<(Arc<Peers>, Handle), NotOpened> {
-    log_owner::check(dir, identity).map_err(NotOpened::Lost)?;
+) -> Result<(Arc<Peers>, Handle), OpenError> {
+    log_owner::check(dir, identity).map_err(OpenError::Lost)?;
     let book = dir.read_toml::<Book>("peers.toml")?.unwrap_or_default();
     let peers = Arc::new(Peers::new(identity.node_id, tls, book));
     // Until it is known that no other process has this node's identity.
@@ -95,8 +93,8 @@ pub(crate) async fn open(
     raft.timing.election_max = Duration::from_millis(timing.election_max_ms);
     let handle = match hodei_raft::start(raft, peers.clone()).await {
         Ok(handle) => handle,
-        Err(error) if error.is_loss() => return Err(NotOpened::Lost(error.to_string())),
-        Err(error) => return Err(NotOpened::Failed(Failure::other(error.to_string()))),
+        Err(error) if error.is_loss() => return Err(OpenError::Lost(error.to_string())),
+        Err(error) => return Err(OpenError::Failed(Failure::other(error.to_string()))),
     };
     // Write the new start counter to disk before any Hello carries it. Otherwise the next start could use the same
     // number, and the others would ignore its address.

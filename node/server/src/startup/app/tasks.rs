@@ -11,7 +11,6 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// Owns the tasks.
 pub struct Tasks {
     stop: CancellationToken,
     set: JoinSet<()>,
@@ -40,7 +39,7 @@ impl Tasks {
                 return;
             }
             let why = match ended {
-                Ok(Ok(())) => "ended".to_owned(),
+                Ok(Ok(())) => "exited unexpectedly".to_owned(),
                 Ok(Err(error)) => error,
                 Err(_) => "panicked".to_owned(),
             };
@@ -63,13 +62,13 @@ impl Tasks {
         }
     }
 
-    /// Waits for all tasks, and aborts those that have not ended within `patience`.
-    pub async fn end(self, patience: Duration) {
-        let until = Instant::now() + patience;
+    /// Waits for all tasks, and aborts those that have not ended within `grace_period`.
+    pub async fn end(self, grace_period: Duration) {
+        let until = Instant::now() + grace_period;
         let mut set = self.set;
         while let Ok(Some(_)) = timeout_at(until, set.join_next()).await {}
         if !set.is_empty() {
-            tracing::info!(streams = set.len(), "cutting off what is still under way");
+            tracing::info!(streams = set.len(), "aborting tasks that are still running");
         }
         set.shutdown().await;
     }

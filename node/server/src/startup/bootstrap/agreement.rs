@@ -37,17 +37,14 @@ use tokio::{
 use tokio_rustls::LazyConfigAcceptor;
 
 /// How long the first node waits for the others once a majority has agreed.
-const GRACE: Duration = Duration::from_secs(10);
-/// How long it waits between two rounds.
-const PAUSE: Duration = Duration::from_millis(200);
+const STRAGGLER_GRACE_PERIOD: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// How often it says whom it waits for.
-const REMIND: Duration = Duration::from_secs(30);
-/// The most handshakes at once.
-const HANDSHAKES: usize = 64;
+const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
+const MAX_HANDSHAKES: usize = 64;
 
-/// What the first node has found out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Found {
+pub enum Discovery {
     /// A node serves already: join its cluster.
     Cluster,
     /// There is no cluster, as far as a majority knows.
@@ -71,11 +68,11 @@ fn name(first: &str) -> String {
 }
 
 /// Asks the `others` until one of them serves, or until enough have agreed that `first` founds the cluster. Gives up after
-/// `patience`.
+/// `time_limit`.
 ///
 /// # Errors
 /// Unreachable: too few nodes have answered.
-pub async fn seek(others: &[String], first: &str, token: &Token, patience: Duration) -> Result<Found, Failure> {
+pub async fn seek(others: &[String], first: &str, token: &Token, time_limit: Duration) -> Result<Discovery, Failure> {
     let tls = NodeVerifier::pinned(token.authority).client_config(None).map(Arc::new);
     let tls = tls.map_err(|error| Failure::other(error.to_string()))?;
     let (begin, mut majority_since, mut reminded) = (Instant::now(), None, None::<Instant>);
@@ -88,16 +85,16 @@ pub async fn seek(others: &[String], first: &str, token: &Token, patience: Durat
         majority_since = is_majority(&answers).then(|| majority_since.unwrap_or_else(Instant::now));
         let silent = others.iter().zip(&answers).filter(|(_, answer)| **answer == Answer::Silent);
         let silent = silent.map(|(other, _)| other.as_str()).collect::<Vec<_>>().join(", ");
-        if begin.elapsed() >= patience {
+        if begin.elapsed() >= time_limit {
             return Err(Failure::unreachable(format!(
-                "a new cluster takes a majority of its nodes, and these do not answer: {silent}"
+                "a new cluster needs a majority of its nodes, and these do not answer: {silent}"
             )));
         }
-        if reminded.is_none_or(|at| at.elapsed() >= REMIND) {
+        if reminded.is_none_or(|at| at.elapsed() >= REMINDER_INTERVAL) {
             reminded = Some(Instant::now());
-            tracing::info!("waiting for {silent}: a majority of the nodes has to say that there is no cluster yet");
+            tracing::info!("waiting for {silent}: a majority of the nodes must confirm that no cluster exists yet");
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
@@ -108,12 +105,12 @@ fn is_majority(answers: &[Answer]) -> bool {
 }
 
 /// What the answers of one round mean. `waited`: for how long a majority has agreed.
-fn judge(answers: &[Answer], waited: Duration) -> Option<Found> {
+fn judge(answers: &[Answer], waited: Duration) -> Option<Discovery> {
     if answers.contains(&Answer::Serves) {
-        return Some(Found::Cluster);
+        return Some(Discovery::Cluster);
     }
     let all = answers.iter().all(|answer| *answer == Answer::Waits);
-    (all || (is_majority(answers) && waited >= GRACE)).then_some(Found::Nothing)
+    (all || (is_majority(answers) && waited >= STRAGGLER_GRACE_PERIOD)).then_some(Discovery::Nothing)
 }
 
 async fn ask(other: &str, first: &str, tls: &Arc<ClientConfig>) -> Answer {
@@ -131,11 +128,11 @@ async fn ask(other: &str, first: &str, tls: &Arc<ClientConfig>) -> Answer {
 
 /// Says that this node has no cluster and waits for the first one, as long as it exists. It must not exist any more when
 /// the node opens its log: until then, the node has acknowledged nothing.
-pub struct Waiting {
+pub struct WaitResponder {
     _answering: JoinSet<()>,
 }
 
-impl Waiting {
+impl WaitResponder {
     /// Answers on `listener`, which the node needs itself later.
     ///
     /// # Errors
@@ -166,11 +163,11 @@ async fn answer(listener: tokio::net::TcpListener, name: String, config: Arc<Ser
     loop {
         let Ok((tcp, _)) = listener.accept().await else {
             // Probably there is no free file descriptor.
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
             continue;
         };
         while handshakes.try_join_next().is_some() {}
-        if handshakes.len() < HANDSHAKES {
+        if handshakes.len() < MAX_HANDSHAKES {
             let (name, config) = (name.clone(), config.clone());
             handshakes.spawn(async move { drop(timeout(CONNECT_TIMEOUT, agree(tcp, &name, config)).await) });
         }
@@ -195,16 +192,19 @@ mod tests {
     #[test]
     fn a_cluster_is_founded_by_a_majority_that_has_none() {
         use Answer::{Serves, Silent, Waits};
-        let later = |answers: &[Answer]| judge(answers, GRACE);
-        assert_eq!(judge(&[], Duration::ZERO), Some(Found::Nothing), "a cluster of one node");
-        assert_eq!(judge(&[Waits, Waits], Duration::ZERO), Some(Found::Nothing));
-        assert_eq!((judge(&[Waits, Silent], Duration::ZERO), later(&[Waits, Silent])), (None, Some(Found::Nothing)));
+        let later = |answers: &[Answer]| judge(answers, STRAGGLER_GRACE_PERIOD);
+        assert_eq!(judge(&[], Duration::ZERO), Some(Discovery::Nothing), "a cluster of one node");
+        assert_eq!(judge(&[Waits, Waits], Duration::ZERO), Some(Discovery::Nothing));
+        assert_eq!(
+            (judge(&[Waits, Silent], Duration::ZERO), later(&[Waits, Silent])),
+            (None, Some(Discovery::Nothing))
+        );
         for few in [&[Silent, Silent][..], &[Silent], &[Waits, Silent, Silent], &[Waits, Silent, Silent, Silent]] {
             assert_eq!(later(few), None, "{few:?}");
         }
         // One is enough: a cluster exists.
-        assert_eq!(later(&[Serves, Waits]), Some(Found::Cluster));
-        assert_eq!(judge(&[Silent, Silent, Serves, Waits], Duration::ZERO), Some(Found::Cluster));
+        assert_eq!(later(&[Serves, Waits]), Some(Discovery::Cluster));
+        assert_eq!(judge(&[Silent, Silent, Serves, Waits], Duration::ZERO), Some(Discovery::Cluster));
     }
 
     #[tokio::test]
@@ -217,7 +217,7 @@ mod tests {
         let address = listener.local_addr().unwrap().to_string();
         let tls =
             |authority: &Authority| NodeVerifier::pinned(authority.hash()).client_config(None).map(Arc::new).unwrap();
-        let waiting = Waiting::for_first("A:1", &listener, cluster, &authority).unwrap();
+        let waiting = WaitResponder::for_first("A:1", &listener, cluster, &authority).unwrap();
         assert_eq!(ask(&address, "a:1", &tls(&authority)).await, Answer::Waits);
         assert_eq!(ask(&address, "b:1", &tls(&authority)).await, Answer::Silent);
         let other = Authority::create(cluster).unwrap();

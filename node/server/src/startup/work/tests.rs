@@ -34,7 +34,7 @@ use crate::{
     testing::{ADMIN, JOB, ON, WORKER, founding, submission},
 };
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 struct Alone;
 
@@ -84,7 +84,7 @@ impl Node {
     }
 
     async fn propose(&self, envelope: Envelope) {
-        self.handle.propose(envelope, Instant::now() + PATIENCE).await.unwrap();
+        self.handle.propose(envelope, Instant::now() + TEST_TIMEOUT).await.unwrap();
     }
 
     async fn job(&self, until: impl Fn(&Job) -> bool) -> Job {
@@ -98,7 +98,7 @@ impl Node {
                 changes.changed().await.unwrap();
             }
         };
-        timeout(PATIENCE, found).await.expect("the job to get there in time")
+        timeout(TEST_TIMEOUT, found).await.expect("the job to get there in time")
     }
 
     async fn worker(&self, until: WorkerState) {
@@ -108,7 +108,7 @@ impl Node {
                 changes.changed().await.unwrap();
             }
         };
-        timeout(PATIENCE, reached).await.expect("the worker to get there in time");
+        timeout(TEST_TIMEOUT, reached).await.expect("the worker to get there in time");
     }
 
     async fn attach(&self, stream: u64, attempts: Vec<v1::AttemptStatus>) -> Agent {
@@ -140,7 +140,7 @@ impl Agent {
     /// The next message that `pick` takes; others are passed over.
     async fn hear<T>(&mut self, pick: impl Fn(&Down) -> Option<T>) -> T {
         loop {
-            let message = timeout(PATIENCE, self.down.recv()).await.expect("a message in time");
+            let message = timeout(TEST_TIMEOUT, self.down.recv()).await.expect("a message in time");
             let kind = message.expect("the stream goes on").unwrap().kind.unwrap();
             if matches!(kind, Down::KeepAlive(_)) {
                 self.heartbeats += 1;
@@ -203,7 +203,7 @@ async fn a_job_from_submission_to_the_end_of_its_log() {
 
     let mut text = Vec::new();
     loop {
-        let event = timeout(PATIENCE, log.recv()).await.unwrap().unwrap().unwrap();
+        let event = timeout(TEST_TIMEOUT, log.recv()).await.unwrap().unwrap().unwrap();
         match event.kind.unwrap() {
             log_event::Kind::Batch(batch) => text.extend_from_slice(&batch.data),
             log_event::Kind::AttemptEnd(end) => assert!(end.complete, "{end:?}"),
@@ -216,7 +216,7 @@ async fn a_job_from_submission_to_the_end_of_its_log() {
     }
     assert_eq!(text, b"a\nb\nc\n");
 
-    let call = Call { caller: Caller::Admin(ADMIN), by: Instant::now() + PATIENCE, limited: false };
+    let call = Call { caller: Caller::Admin(ADMIN), by: Instant::now() + TEST_TIMEOUT, limited: false };
     let request = v1::GetLogsRequest {
         job: Some(v1::JobSelector { text: JOB.to_string() }),
         from_sequence: 2,
@@ -267,7 +267,7 @@ async fn a_newer_stream_supersedes_and_a_cancel_reaches_it() {
     let mut agent = node.attach(2, vec![running]).await;
     agent.ack(|ack| ack.started).await;
     let ended = async { while let Some(Ok(_)) = old.down.recv().await {} };
-    timeout(PATIENCE, ended).await.expect("the older stream to end");
+    timeout(TEST_TIMEOUT, ended).await.expect("the older stream to end");
     node.worker(WorkerState::Busy).await;
 
     let command = Command::CancelJob { job: JOB, reason: "enough".into() };
@@ -309,7 +309,7 @@ async fn a_freed_attempt_is_released_and_its_late_lines_are_kept() {
 async fn a_job_is_submitted_watched_and_cancelled_without_a_transport() {
     let node = Node::start().await;
     let jobs = &node.work.jobs;
-    let call = || Call { caller: Caller::Admin(ADMIN), by: Instant::now() + PATIENCE, limited: false };
+    let call = || Call { caller: Caller::Admin(ADMIN), by: Instant::now() + TEST_TIMEOUT, limited: false };
     let shell = v1::Shell { cmd: "true".into(), args: vec![] };
     let spec = v1::JobSpec {
         command: Some(v1::Command { kind: Some(v1::command::Kind::Shell(shell)) }),
@@ -325,7 +325,7 @@ async fn a_job_is_submitted_watched_and_cancelled_without_a_transport() {
     let cancel = v1::CancelJobRequest { job: Some(last()), ..Default::default() };
     assert_eq!(jobs.cancel_job(call(), cancel).await.unwrap().id, id);
     let mut state = None;
-    while let Some(change) = timeout(PATIENCE, watched.recv()).await.expect("the watch ends with the job") {
+    while let Some(change) = timeout(TEST_TIMEOUT, watched.recv()).await.expect("the watch ends with the job") {
         state = Some(change.unwrap().job.unwrap().state());
     }
     assert_eq!(state, Some(v1::JobState::Cancelled));

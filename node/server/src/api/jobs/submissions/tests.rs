@@ -41,7 +41,7 @@ fn serve(requests: Requests, rights: Rights, stop: &CancellationToken) -> Submis
         under_way: FuturesUnordered::new(),
         bytes: 0,
         stopping: stop.clone().cancelled_owned().boxed(),
-        patience: None,
+        stop_timer: None,
         given_up: Vec::new(),
     }
 }

@@ -1,4 +1,4 @@
-//! The findings that only this node can make: of its disk, its clock and the backups.
+//! Local checks: this node's disk and clock, and the backups.
 
 use std::{
     fs,
@@ -17,29 +17,27 @@ use super::{
     Severity::{Critical, Notice, Warning},
     finding,
 };
-use crate::backup::{Backups, Known};
+use crate::backup::{BackupStatus, Backups};
 
-/// A node's clock may differ by so much from the members' median.
-const CLOCK: u64 = 5_000;
-/// How often the directories are measured.
-const SELDOM: Duration = Duration::from_secs(300);
+/// How far a node's clock may differ from the members' median.
+const MAX_CLOCK_SKEW_MS: u64 = 5_000;
+const DISK_SCAN_INTERVAL: Duration = Duration::from_secs(300);
 /// How long the first backup may take, and how long a store may fail without a finding.
-const SETTLED: Duration = Duration::from_secs(150);
+const BACKUP_GRACE_PERIOD: Duration = Duration::from_secs(150);
 /// The most files that are looked at to find the largest directory.
-const MOST_FILES: usize = 200_000;
+const MAX_SCANNED_FILES: usize = 200_000;
 
-/// What is not looked at each time.
+/// Caches the expensive directory scan between checks.
 #[derive(Default)]
-pub struct Own {
+pub struct LocalChecks {
     looked: Option<Instant>,
     largest: String,
 }
 
-impl Own {
-    /// Looks at this node.
-    pub async fn look(&mut self, handle: &Handle, dir: &Path, backups: &Backups, leads: bool) -> Vec<Finding> {
+impl LocalChecks {
+    pub async fn check(&mut self, handle: &Handle, dir: &Path, backups: &Backups, leads: bool) -> Vec<Finding> {
         let about = format!("node/{}", handle.node_id());
-        let seldom = self.looked.is_none_or(|looked| looked.elapsed() >= SELDOM);
+        let seldom = self.looked.is_none_or(|looked| looked.elapsed() >= DISK_SCAN_INTERVAL);
         if seldom {
             self.looked = Some(Instant::now());
         }
@@ -77,11 +75,11 @@ fn clock_is_wrong(about: &str, own: WallTime, median: WallTime) -> Option<Findin
     let by = own.0.abs_diff(median.0);
     let way = if own > median { "ahead of" } else { "behind" };
     let message = format!("the clock of {} is {} s {way} that of the others", about.replace('/', " "), by / 1_000);
-    (by > CLOCK).then(|| finding("clock", Warning, about.to_owned(), message, "timedatectl set-ntp true"))
+    (by > MAX_CLOCK_SKEW_MS).then(|| finding("clock", Warning, about.to_owned(), message, "timedatectl set-ntp true"))
 }
 
 /// `every`: the configured time between backups; `None`: this node makes none.
-fn backup(about: &str, every: Option<Duration>, known: &Known, now: Millis) -> Option<Finding> {
+fn backup(about: &str, every: Option<Duration>, known: &BackupStatus, now: Millis) -> Option<Finding> {
     if known.replaced {
         let message = "this cluster was restored elsewhere, and goes on there: stop the nodes of this one".to_owned();
         return Some(finding("replaced", Critical, String::new(), message, "systemctl stop hodei-node"));
@@ -95,7 +93,7 @@ fn backup(about: &str, every: Option<Duration>, known: &Known, now: Millis) -> O
     };
     let age = known.newest.map(|newest| Duration::from_millis(now.0.saturating_sub(newest.0)));
     let is_late = age.is_none_or(|age| age > every * 2);
-    let is_first_try = known.trouble.is_none() && known.since.is_none_or(|since| since.elapsed() < SETTLED);
+    let is_first_try = known.trouble.is_none() && known.since.is_none_or(|since| since.elapsed() < BACKUP_GRACE_PERIOD);
     if !is_late || is_first_try {
         return None;
     }
@@ -110,10 +108,10 @@ fn backup(about: &str, every: Option<Duration>, known: &Known, now: Millis) -> O
 }
 
 /// What keeps this node from using the store, however new the last backup is.
-fn store(about: &str, known: &Known) -> Option<Finding> {
+fn store(about: &str, known: &BackupStatus) -> Option<Finding> {
     let node = about.replace('/', " ");
     let (message, command) = match (&known.trouble, &known.undeleted) {
-        (Some((why, since)), _) if since.elapsed() >= SETTLED => {
+        (Some((why, since)), _) if since.elapsed() >= BACKUP_GRACE_PERIOD => {
             (format!("{node} cannot use the backup store: {why}"), "hodei-node backup now")
         }
         (_, Some(why)) => (format!("{node} cannot delete old backups: {why}"), "hodei-node backup list"),
@@ -128,7 +126,7 @@ fn now() -> Millis {
 
 /// The largest directories of the data directory, with their sizes.
 fn largest(dir: &Path) -> String {
-    let mut left = MOST_FILES;
+    let mut left = MAX_SCANNED_FILES;
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let mut sizes: Vec<(u64, PathBuf)> = entries.map(|entry| (size(&entry.path(), &mut left), entry.path())).collect();
     sizes.sort_unstable_by(|one, other| other.cmp(one));
@@ -164,29 +162,31 @@ mod tests {
     #[test]
     fn backups_are_missed_after_twice_their_time() {
         let hour = Duration::from_secs(3_600);
-        let long_ago = Instant::now().checked_sub(SETTLED);
+        let long_ago = Instant::now().checked_sub(BACKUP_GRACE_PERIOD);
         let now = Millis(10 * 3_600_000);
-        let code = |every, known: &Known| backup("node/1", every, known, now).map(|found| (found.code, found.severity));
+        let code =
+            |every, known: &BackupStatus| backup("node/1", every, known, now).map(|found| (found.code, found.severity));
         let told = |code: &str, severity: &str| Some((code.to_owned(), severity.to_owned()));
-        let known = Known { newest: Some(Millis(8 * 3_600_000)), since: long_ago, ..Known::default() };
+        let known = BackupStatus { newest: Some(Millis(8 * 3_600_000)), since: long_ago, ..BackupStatus::default() };
         assert_eq!(code(Some(hour), &known), None);
         assert_eq!(code(Some(hour / 2), &known), told("no_backup", "warning"));
-        assert_eq!(code(Some(hour), &Known { newest: None, ..known.clone() }), told("no_backup", "warning"));
+        assert_eq!(code(Some(hour), &BackupStatus { newest: None, ..known.clone() }), told("no_backup", "warning"));
         assert_eq!(
-            code(Some(hour), &Known { since: Some(Instant::now()), newest: None, ..known.clone() }),
+            code(Some(hour), &BackupStatus { since: Some(Instant::now()), newest: None, ..known.clone() }),
             None,
             "it still looks"
         );
         let trouble = Some(("access denied".to_owned(), Instant::now()));
-        let restarted = Known { since: Some(Instant::now()), trouble, ..Known::default() };
+        let restarted = BackupStatus { since: Some(Instant::now()), trouble, ..BackupStatus::default() };
         assert_eq!(code(Some(hour), &restarted), told("no_backup", "warning"));
         assert_eq!(store("node/1", &restarted), None, "one failure is no finding");
-        let lasting = Known { trouble: long_ago.map(|since| ("access denied".to_owned(), since)), ..known.clone() };
+        let lasting =
+            BackupStatus { trouble: long_ago.map(|since| ("access denied".to_owned(), since)), ..known.clone() };
         assert_eq!(store("node/1", &lasting).unwrap().message, "node 1 cannot use the backup store: access denied");
-        let locked = Known { undeleted: Some("it is locked".to_owned()), ..known.clone() };
+        let locked = BackupStatus { undeleted: Some("it is locked".to_owned()), ..known.clone() };
         assert_eq!(store("node/1", &locked).unwrap().message, "node 1 cannot delete old backups: it is locked");
         assert_eq!(code(None, &known), told("no_backup", "notice"));
-        assert_eq!(code(Some(hour), &Known { replaced: true, ..known }), told("replaced", "critical"));
+        assert_eq!(code(Some(hour), &BackupStatus { replaced: true, ..known }), told("replaced", "critical"));
     }
 
     #[test]

@@ -33,15 +33,14 @@ use hodei_state::{
 };
 use uuid::Uuid;
 
-use super::{Acting, LOOK};
+use super::{Provisioner, RESYNC_INTERVAL};
 use hodei_objects::convert::secrets::check_value;
 
 /// How long to wait after the first attempt that failed; then twice as long each time.
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
+const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// A provider to make.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct First {
+pub struct InitialProvider {
     kind: &'static str,
     settings: BTreeMap<&'static str, String>,
     /// Settings that name secrets, with the secrets' values.
@@ -83,11 +82,11 @@ const KINDS: [(&str, &str, &[Variable]); 3] = [
 ///
 /// # Errors
 /// If a variable has a value that it cannot have, or one is missing that another one needs.
-pub fn wanted() -> Result<Vec<First>, Failure> {
+pub fn wanted() -> Result<Vec<InitialProvider>, Failure> {
     from(|name| env::var(name).ok().filter(|value| !value.is_empty()))
 }
 
-fn from(variable: impl Fn(&str) -> Option<String>) -> Result<Vec<First>, Failure> {
+fn from(variable: impl Fn(&str) -> Option<String>) -> Result<Vec<InitialProvider>, Failure> {
     let is_true = |name: &str, otherwise: bool| match variable(name).as_deref() {
         None => Ok(otherwise),
         Some("true" | "1" | "yes") => Ok(true),
@@ -116,13 +115,13 @@ fn from(variable: impl Fn(&str) -> Option<String>) -> Result<Vec<First>, Failure
         if kind == "docker" {
             let found = docker::find(&variable);
             let found =
-                found.inspect_err(|failure| tracing::warn!(%failure, "taking the Docker engine of this machine"));
+                found.inspect_err(|failure| tracing::warn!(%failure, "falling back to the local Docker engine"));
             if let Ok(Some(found)) = found {
                 secrets.extend(found.tls.into_iter().flat_map(Tls::secrets));
                 settings.insert("host", found.host);
             }
         }
-        wanted.push(First { kind, settings, secrets, image: variable("HODEI_WORKER_IMAGE") });
+        wanted.push(InitialProvider { kind, settings, secrets, image: variable("HODEI_WORKER_IMAGE") });
     }
     Ok(wanted)
 }
@@ -135,7 +134,7 @@ fn read(path: &str) -> Result<String, Failure> {
 }
 
 /// Makes the providers that this node has never made. Until the cluster's feature level allows providers, it tries again.
-pub(super) async fn make(acting: &Acting, wanted: Vec<First>) {
+pub(super) async fn make(acting: &Provisioner, wanted: Vec<InitialProvider>) {
     for first in wanted {
         let made = acting.directory.join(format!("made-{}", first.kind));
         if made.exists() {
@@ -143,26 +142,26 @@ pub(super) async fn make(acting: &Acting, wanted: Vec<First>) {
         }
         let name = first.name(acting.handle.node_id());
         // At the start of a cluster, it takes a moment until providers are allowed.
-        let mut pause = FIRST_PAUSE;
+        let mut pause = INITIAL_RETRY_DELAY;
         while !first.put(acting, &name).await {
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(LOOK);
+            pause = (pause * 2).min(RESYNC_INTERVAL);
         }
-        tracing::info!(provider = name, "this node makes workers");
+        tracing::info!(provider = name, "registered a provider from the environment");
         let remembered = durable::make_directory(&acting.directory).and_then(|_| fs::write(&made, ""));
         if let Err(error) = remembered {
-            tracing::warn!(%error, "the next start will put the provider {name} again");
+            tracing::warn!(%error, "the next start will register the provider {name} again");
         }
     }
 }
 
-impl First {
+impl InitialProvider {
     fn name(&self, node: u64) -> String {
         if self.kind == "kubernetes" { self.kind.to_owned() } else { format!("{}-{node}", self.kind) }
     }
 
     /// Whether the provider and its pool are there.
-    async fn put(&self, acting: &Acting, name: &str) -> bool {
+    async fn put(&self, acting: &Provisioner, name: &str) -> bool {
         let state = acting.handle.view().state;
         // Another node has made it, or a user.
         if state.provider(name).is_some() {
@@ -195,12 +194,12 @@ impl First {
         commands.extend([Command::PutProvider(Box::new(provider)), Command::PutPool(Box::new(pool))]);
         // Nodes may put secrets only where they may put providers.
         if commands.iter().any(|command| command.feature_level() > state.feature_level()) {
-            tracing::warn!(provider = name, "this node makes no workers before the upgrade is finalized");
+            tracing::warn!(provider = name, "cannot register the provider until the upgrade is finalized");
             return false;
         }
         for command in commands {
             if let Outcome::Refused(refusal) = acting.commit(command).await {
-                tracing::warn!(provider = name, %refusal, "this node makes no workers yet");
+                tracing::warn!(provider = name, %refusal, "cannot register the provider yet");
                 return false;
             }
         }
@@ -212,7 +211,7 @@ impl First {
 mod tests {
     use super::*;
 
-    fn with(variables: &[(&str, &str)]) -> Result<Vec<First>, String> {
+    fn with(variables: &[(&str, &str)]) -> Result<Vec<InitialProvider>, String> {
         let value =
             |name: &str| variables.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned());
         from(|name| value(name).filter(|value| !value.is_empty())).map_err(|failure| failure.to_string())
@@ -222,7 +221,7 @@ mod tests {
     fn only_clear_values_are_taken() {
         let docker = |value| with(&[("HODEI_DOCKER_ENABLED", value), ("HODEI_WORKER_IMAGE", "debian:12")]);
         let image = Some("debian:12".to_owned());
-        let first = First { kind: "docker", settings: BTreeMap::new(), secrets: Vec::new(), image };
+        let first = InitialProvider { kind: "docker", settings: BTreeMap::new(), secrets: Vec::new(), image };
         assert_eq!(docker("true"), Ok(vec![first]));
         assert_eq!(docker("false"), Ok(Vec::new()));
         assert_eq!(docker(""), Ok(Vec::new()));

@@ -1,4 +1,4 @@
-//! The life of one wanted worker, from the wish to the last trace on the engine.
+//! The lifecycle of one provisioned worker: create it, monitor it, and remove it from its engine.
 //!
 //! The task reads how far the state says the worker has come and does the next thing, so it can begin anywhere. What it sees
 //! on the engine it reports as a command, and then reads the state again.
@@ -25,42 +25,41 @@ use tokio::{
 };
 
 use super::{
-    Acting, PAUSE, addresses,
-    engines::{self, Built},
+    Provisioner, RETRY_DELAY, addresses,
+    engines::{self, EngineResult},
     size,
 };
 
-/// How often to look at a worker that has not enrolled yet, and at one that has.
-const LOOK: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
-/// The longest time before the next try to remove a worker.
-const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+const STARTING_POLL_INTERVAL: Duration = Duration::from_millis(500);
+const ENROLLED_POLL_INTERVAL: Duration = Duration::from_secs(5);
+const MAX_REMOVAL_BACKOFF: Duration = Duration::from_secs(5);
 
 /// Does what the state wants of the worker, until it is gone.
-pub(super) async fn run(acting: Acting, id: WorkerId, engine: Built) {
+pub(super) async fn run(acting: Provisioner, id: WorkerId, engine: EngineResult) {
     let mut changes = acting.handle.subscribe(Topic::Worker(id));
-    let (mut until_removal, mut seen) = (PAUSE, false);
+    let (mut until_removal, mut seen) = (RETRY_DELAY, false);
     loop {
         changes.borrow_and_update();
         let state = acting.handle.view().state;
         let Some(made) = state.made_worker(id).filter(|made| made.gone_at.is_none()) else { return };
-        let life = Life { acting: &acting, engine: &engine, id };
+        let life = Lifecycle { acting: &acting, engine: &engine, id };
         let pause = match &made.phase {
             Phase::Wanted | Phase::Pulling | Phase::Created => {
                 life.make(&state, made, &mut changes).await;
                 Duration::ZERO
             }
             Phase::Started => {
-                life.look(false, &mut seen).await;
-                LOOK.0
+                life.poll(false, &mut seen).await;
+                STARTING_POLL_INTERVAL
             }
             Phase::Enrolled => {
-                life.look(true, &mut seen).await;
-                LOOK.1
+                life.poll(true, &mut seen).await;
+                ENROLLED_POLL_INTERVAL
             }
             Phase::Failed { .. } | Phase::Released => {
                 life.remove().await;
                 let pause = until_removal;
-                until_removal = (pause * 2).min(LONGEST_PAUSE);
+                until_removal = (pause * 2).min(MAX_REMOVAL_BACKOFF);
                 pause
             }
         };
@@ -68,13 +67,13 @@ pub(super) async fn run(acting: Acting, id: WorkerId, engine: Built) {
     }
 }
 
-struct Life<'a> {
-    acting: &'a Acting,
-    engine: &'a Built,
+struct Lifecycle<'a> {
+    acting: &'a Provisioner,
+    engine: &'a EngineResult,
     id: WorkerId,
 }
 
-impl Life<'_> {
+impl Lifecycle<'_> {
     fn provider(&self) -> Result<&dyn Provider, Failure> {
         self.engine.as_deref().map_err(Clone::clone)
     }
@@ -127,7 +126,7 @@ impl Life<'_> {
             Ok(observed) => {
                 hodei_state::failpoint!("provision::before-report");
                 self.report(Phase::Started, Some(observed.id.clone())).await;
-                self.works(state, made).await;
+                self.clear_provider_failure(state, made).await;
             }
             Err(failure) => self.failed(made, failure).await,
         }
@@ -184,7 +183,7 @@ impl Life<'_> {
     }
 
     /// Looks whether the agent still runs. `seen`: whether the engine has shown the worker before.
-    async fn look(&self, enrolled: bool, seen: &mut bool) {
+    async fn poll(&self, enrolled: bool, seen: &mut bool) {
         let Ok(provider) = self.provider() else { return };
         let Ok(observed) = provider.status(&self.id.to_string()).await else { return };
         // An executable may show a worker some time after it has made it.
@@ -198,7 +197,7 @@ impl Life<'_> {
         let Seen::Exited(exit) = observed.phase else { return };
         let words = observed.failure().map_or_else(|| "its agent has ended".to_owned(), |failure| failure.words);
         if enrolled {
-            tracing::info!(worker = %self.id, code = exit.code, "a worker has ended");
+            tracing::info!(worker = %self.id, code = exit.code, "a worker has exited");
             let command = Command::WorkerExited { worker: self.id, message: words, more: More::default() };
             self.acting.commit(command).await;
         } else {
@@ -216,12 +215,12 @@ impl Life<'_> {
         }
         let state = self.acting.handle.view().state;
         if said_goodbye(&state, self.id) {
-            tracing::info!(worker = %self.id, "somebody has ended a worker and removed it from its engine");
+            tracing::info!(worker = %self.id, "a worker was stopped and removed from its engine externally");
             let message = "its worker was removed".to_owned();
             let command = Command::WorkerExited { worker: self.id, message, more: More::default() };
             self.acting.commit(command).await;
         } else if state.live_attempts(self.id).next().is_none() {
-            tracing::info!(worker = %self.id, "somebody has removed a worker from its engine");
+            tracing::info!(worker = %self.id, "a worker was removed from its engine externally");
             self.acting.commit(Command::ReleaseWorker { worker: self.id, more: More::default() }).await;
         }
     }
@@ -267,7 +266,7 @@ impl Life<'_> {
     }
 
     /// An engine that has made a worker has no trouble any more.
-    async fn works(&self, state: &State, made: &MadeWorker) {
+    async fn clear_provider_failure(&self, state: &State, made: &MadeWorker) {
         if state.provider(&made.provider).is_some_and(|provider| provider.trouble.is_some()) {
             let provider = made.provider.clone();
             self.acting.commit(Command::ProviderHealth { provider, failed: None, more: More::default() }).await;
@@ -275,7 +274,7 @@ impl Life<'_> {
     }
 
     async fn failed(&self, made: &MadeWorker, failure: Failure) {
-        tracing::warn!(worker = %self.id, provider = made.provider, %failure, "a worker could not be made");
+        tracing::warn!(worker = %self.id, provider = made.provider, %failure, "cannot create a worker");
         let kind = kind(failure.kind);
         if !kind.is_of_image() && !kind.is_of_size() && !kind.is_passing() {
             let (provider, failed) = (made.provider.clone(), Some((kind, failure.words.clone())));

@@ -14,40 +14,38 @@ use hodei_state::ids::NodeId;
 use parking_lot::Mutex;
 use tonic::Status;
 
-/// For how long a member must be silent before this is worth a word. A restart takes less.
-const PATIENCE: Duration = Duration::from_secs(3);
+/// How long a member must be silent before that is reported. A restart takes less.
+const OUTAGE_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 /// The members that have not answered the last Hello.
 #[derive(Default)]
-pub struct Unreached(Mutex<HashMap<NodeId, Missed>>);
+pub struct Outages(Mutex<HashMap<NodeId, Outage>>);
 
-struct Missed {
+struct Outage {
     since: Instant,
     why: String,
     logged: bool,
 }
 
-impl Unreached {
+impl Outages {
     /// Notes that a member has not answered at `address`.
     pub fn missed(&self, node: NodeId, address: &str, status: &Status) {
         let mut all = self.0.lock();
         let missed =
-            all.entry(node).or_insert_with(|| Missed { since: Instant::now(), why: String::new(), logged: false });
+            all.entry(node).or_insert_with(|| Outage { since: Instant::now(), why: String::new(), logged: false });
         missed.why = format!("{address}: {}", reason(status));
-        if missed.since.elapsed() >= PATIENCE && !missed.logged {
+        if missed.since.elapsed() >= OUTAGE_GRACE_PERIOD && !missed.logged {
             missed.logged = true;
             tracing::warn!("cannot reach node {node} at {}", missed.why);
         }
     }
 
-    /// Notes that a member has answered.
     pub fn reached(&self, node: NodeId) {
         if self.0.lock().remove(&node).is_some_and(|missed| missed.logged) {
             tracing::info!("reached node {node} again");
         }
     }
 
-    /// Forgets a removed member.
     pub fn forget(&self, node: NodeId) {
         self.0.lock().remove(&node);
     }
@@ -56,7 +54,7 @@ impl Unreached {
     #[must_use]
     pub fn why(&self, node: NodeId) -> Option<String> {
         let all = self.0.lock();
-        all.get(&node).filter(|missed| missed.since.elapsed() >= PATIENCE).map(|missed| missed.why.clone())
+        all.get(&node).filter(|missed| missed.since.elapsed() >= OUTAGE_GRACE_PERIOD).map(|missed| missed.why.clone())
     }
 }
 
@@ -91,10 +89,10 @@ mod tests {
 
     #[test]
     fn a_member_that_was_missed_once_is_not_unreachable() {
-        let all = Unreached::default();
+        let all = Outages::default();
         all.missed(2, "a:1", &Status::unavailable("x"));
         assert_eq!(all.why(2), None);
-        all.0.lock().get_mut(&2).unwrap().since = Instant::now().checked_sub(PATIENCE).unwrap();
+        all.0.lock().get_mut(&2).unwrap().since = Instant::now().checked_sub(OUTAGE_GRACE_PERIOD).unwrap();
         assert_eq!(all.why(2).as_deref(), Some("a:1: x"));
         all.reached(2);
         assert_eq!(all.why(2), None);

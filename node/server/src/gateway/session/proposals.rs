@@ -13,17 +13,16 @@ use hodei_state::{
 };
 use tokio::time::Instant;
 
-use super::{Ended, PROPOSE_TIMEOUT, Session};
-use crate::gateway::attempt::{Errand, span};
+use super::{PROPOSE_TIMEOUT, Session, SessionEnd};
+use crate::gateway::attempt::{Proposal, span};
 
 /// The feature level from which on the state keeps what jobs write for later jobs.
 const VALUES_LEVEL: u32 = 3;
 /// The feature level from which on the state keeps what attempts used.
 const USAGE_LEVEL: u32 = 4;
 
-/// The kinds of proposals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum What {
+pub(super) enum ProposalKind {
     Started,
     Declined,
     /// `places`: the command also says where the log lies.
@@ -34,23 +33,23 @@ pub(super) enum What {
 }
 
 /// The end of a proposal.
-pub(super) struct Finished {
+pub(super) struct ProposalOutcome {
     id: AttemptRef,
-    what: What,
+    what: ProposalKind,
     /// `None`: the command was not done, or its outcome is unknown.
     outcome: Option<Outcome>,
 }
 
 impl Session {
     /// Makes the proposals that are due for an attempt.
-    pub(super) fn run_errands(&mut self, id: AttemptRef, now: Instant) {
+    pub(super) fn run_proposals(&mut self, id: AttemptRef, now: Instant) {
         let holder = self.gateway.handle.node_id();
         let here = PlacePart { holder, first_sequence: 1 };
         let by = self.on;
         let mut begun = Vec::new();
         let Some(attempt) = self.attempts.get_mut(&id) else { return };
         if attempt.started.begin(now) {
-            begun.push((What::Started, Command::JobStarted { attempt: id, by, part: None }));
+            begun.push((ProposalKind::Started, Command::JobStarted { attempt: id, by, part: None }));
         }
         if attempt.declined.begin(now) {
             let more = More::default();
@@ -63,14 +62,14 @@ impl Session {
             let command = free_of_charge.filter(|command| level >= command.feature_level());
             let declined = || Command::JobDeclined { attempt: id, by, reason: attempt.decline_reason.clone() };
             let command = command.unwrap_or_else(declined);
-            begun.push((What::Declined, command));
+            begun.push((ProposalKind::Declined, command));
         }
         if attempt.result.begin(now) {
             match result(attempt.report.clone(), by.worker.into()) {
                 Some((reason, log)) => {
-                    let places = attempt.result_places_log() && attempt.place != Errand::Running;
+                    let places = attempt.result_places_log() && attempt.place != Proposal::Running;
                     if places {
-                        attempt.place = Errand::Running;
+                        attempt.place = Proposal::Running;
                     }
                     let part = places.then_some(here);
                     let level = self.gateway.handle.inspect(State::feature_level);
@@ -87,24 +86,24 @@ impl Session {
                         });
                         Command::JobFinished(Box::new(JobFinished { attempt: id, by, reason, log, part, values, more }))
                     };
-                    begun.push((What::Result { places }, command));
+                    begun.push((ProposalKind::Result { places }, command));
                 }
-                None => attempt.result = Errand::Settled,
+                None => attempt.result = Proposal::Settled,
             }
         }
         if attempt.place.begin(now) {
-            begun.push((What::Place, Command::PlaceLog { attempt: id, part: here }));
+            begun.push((ProposalKind::Place, Command::PlaceLog { attempt: id, part: here }));
         }
         for (what, command) in begun {
             self.propose(id, what, command);
         }
     }
 
-    fn propose(&mut self, id: AttemptRef, what: What, command: Command) {
+    fn propose(&mut self, id: AttemptRef, what: ProposalKind, command: Command) {
         let handle = self.gateway.handle.clone();
-        let caller = if what == What::Place { Caller::Node(handle.node_id()) } else { self.on.worker.into() };
+        let caller = if what == ProposalKind::Place { Caller::Node(handle.node_id()) } else { self.on.worker.into() };
         let deadline = Instant::now() + PROPOSE_TIMEOUT;
-        let errand = async move {
+        let proposal = async move {
             hodei_state::failpoint!("report::before-commit");
             let reply = handle.propose(Envelope { caller, command }, deadline).await;
             let outcome = match reply {
@@ -117,33 +116,36 @@ impl Session {
                     None
                 }
             };
-            Finished { id, what, outcome }
+            ProposalOutcome { id, what, outcome }
         };
-        self.errands.push(errand.boxed());
+        self.proposals.push(proposal.boxed());
     }
 
     /// Notes how a proposal ended. A refused proposal is settled too, and is not repeated.
-    pub(super) async fn finished(&mut self, Finished { id, what, outcome }: Finished) -> Result<(), Ended> {
+    pub(super) async fn finished(
+        &mut self,
+        ProposalOutcome { id, what, outcome }: ProposalOutcome,
+    ) -> Result<(), SessionEnd> {
         hodei_state::failpoint!("report::after-commit");
         let now = Instant::now();
         let Some(attempt) = self.attempts.get_mut(&id) else { return Ok(()) };
         if let Some(Outcome::Refused(refusal)) = &outcome {
             tracing::info!(parent: &span(id), ?what, %refusal, "a report was refused");
         }
-        let settle = |errand: &mut Errand| match outcome {
-            Some(_) => *errand = Errand::Settled,
-            None => errand.failed(now),
+        let settle = |proposal: &mut Proposal| match outcome {
+            Some(_) => *proposal = Proposal::Settled,
+            None => proposal.failed(now),
         };
         match what {
-            What::Started => settle(&mut attempt.started),
-            What::Declined => settle(&mut attempt.declined),
-            What::Place => settle(&mut attempt.place),
-            What::Result { places } => {
+            ProposalKind::Started => settle(&mut attempt.started),
+            ProposalKind::Declined => settle(&mut attempt.declined),
+            ProposalKind::Place => settle(&mut attempt.place),
+            ProposalKind::Result { places } => {
                 settle(&mut attempt.result);
                 let refused = matches!(outcome, None | Some(Outcome::Refused(_)));
                 match (places, refused) {
                     (true, true) => attempt.place.failed(now),
-                    (true, false) => attempt.place = Errand::Settled,
+                    (true, false) => attempt.place = Proposal::Settled,
                     (false, _) => {}
                 }
             }
