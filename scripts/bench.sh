@@ -1,56 +1,71 @@
 #!/usr/bin/env bash
-# Compares Hodei with etcd on this machine and prints tables: durable writes per second at several numbers of clients,
-# submission to process start on the idle cluster, no-op jobs per second beside HyperQueue and beside what the machine can
-# start at all, kill -9 of the leader to the next accepted write, and what machine this was and how busy. Last, jobs in
-# images beside `docker run`, the HTTP API beside gRPC, output beside a pipe, and backups.
-# All systems keep their data on the disk of this repository.
+# Measures Hodei on this machine beside etcd, HyperQueue, `docker run` and a pipe, and prints tables. `nomad` compares with Nomad;
+# it needs root, and is no part of `all`. All systems keep their data on the disk of this repository.
 #
-# usage: scripts/bench.sh [all|submit|started|noop|array|failover|images|http|logs|backup] [--rounds N] [--seconds N] [--clients 1,16,…] [--jobs N] [--beside DIR] [--help]
+# usage: scripts/bench.sh [all|submit|started|noop|array|print|nomad|failover|images|http|logs|backup] [OPTION…]      see --help
+#
+# HODEI_BIN_DIR: measure the programs in this directory, with its `bench`, instead of building them.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib.sh
 
-need_rust
-case " $* " in
-  *" --without-etcd "* | *" started "* | *" noop "* | *" array "* | *" failover "* | *" images "* | *" http "* | *" logs "* | *" backup "* | *" --help "*) ;;
-  *) need etcd etcd-server ;;
-esac
-
-case " $* " in
-  *" submit "* | *" started "* | *" noop "* | *" array "* | *" failover "* | *" http "* | *" logs "* | *" backup "* | *" --help "*) ;;
-  *)
-    need_idle dockerd docker.io
-    need docker docker-cli
-    need_library busybox-static
-    scripts/build-agent.sh
-    ;;
-esac
-
-# Separately: binaries that are built together with the tests have failpoints.
-cargo build --profile dist --locked -p hodei-node -p hodei-agent
-cargo build --profile dist --locked -p cluster-tests --bin bench
+[[ ${1:-} == [a-z]* ]] || set -- all "$@"
 target=${CARGO_TARGET_DIR:-$PWD/target}
-export HODEI_BIN_DIR=$target/dist
-# The same disk for both, and not a RAM disk as /tmp may be.
+arguments=" $* "
+has() { [[ $arguments == *" $1 "* ]]; }
+# measures PART…: whether one of these parts will run.
+measures() {
+  local part
+  has --help && return 1
+  for part; do has "$part" && return 0; done
+  return 1
+}
+
+if [[ -z ${HODEI_BIN_DIR:-} ]]; then
+  need_rust
+  # Separately: binaries that are built together with the tests have failpoints.
+  cargo build --profile dist --locked -p hodei-node -p hodei-agent
+  cargo build --profile dist --locked -p cluster-tests --bin bench
+  export HODEI_BIN_DIR=$target/dist
+fi
+# The same disk for all systems, and not a RAM disk as /tmp may be.
 export TMPDIR=$target/bench
 mkdir -p "$TMPDIR"
 
-case " $* " in
-  *" submit "* | *" started "* | *" failover "* | *" images "* | *" http "* | *" logs "* | *" backup "* | *" --beside "* | *" --help "*) ;;
-  *)
-    readonly python=$target/hyperqueue
-    if [[ ! -e $python/installed ]]; then
-      need python3 python3
-      need_library python3-venv
-      say "installing HyperQueue"
-      rm -rf "$python"
-      python3 -m venv "$python"
-      "$python/bin/pip" install --quiet --disable-pip-version-check hyperqueue==0.27.0
-      touch "$python/installed"
-    fi
-    export PATH=$python/bin:$PATH
-    ;;
-esac
+if measures all submit && ! has --without-etcd; then need etcd etcd-server; fi
 
-[[ ${1:-} == [a-z]* ]] || set -- all "$@"
-"$HODEI_BIN_DIR/bench" "$@" | tee "$TMPDIR/report.md"
+if measures all images; then
+  need_idle dockerd docker.io
+  need docker docker-cli
+  need_library busybox-static
+  scripts/build-agent.sh
+fi
+
+if measures all noop array print && ! has --beside && ! command -v hq > /dev/null; then
+  readonly python=$target/hyperqueue
+  if [[ ! -e $python/installed ]]; then
+    need python3 python3
+    need_library python3-venv
+    say "installing HyperQueue"
+    rm -rf "$python"
+    python3 -m venv "$python"
+    "$python/bin/pip" install --quiet --disable-pip-version-check hyperqueue==0.27.0
+    touch "$python/installed"
+  fi
+  export PATH=$python/bin:$PATH
+fi
+
+isolated=()
+if measures nomad; then
+  need_all unshare:util-linux ip:iproute2
+  export PATH=$PATH:$target/nomad/bin
+  if ! command -v nomad > /dev/null; then
+    command -v micromamba > /dev/null || die "missing: nomad, or micromamba to install it"
+    micromamba create --quiet --yes --prefix "$target/nomad" --channel conda-forge nomad=1.11
+  fi
+  # Nomad gets no network but loopback. The mounts of its tasks end with the namespace, and only then can their directories be deleted.
+  isolated=(unshare --net --mount sh -c 'ip link set lo up && exec "$@"' sh)
+  trap 'rm -rf "$TMPDIR"/nomad-bench-*' EXIT
+fi
+
+"${isolated[@]}" "$HODEI_BIN_DIR/bench" "$@" | tee "$TMPDIR/report.md"

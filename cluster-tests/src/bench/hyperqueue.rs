@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 use super::{
     cpu,
-    noop::{Plan, Round, SLOTS, per_job},
+    noop::{PROGRAM, Plan, Round, SLOTS, per_job},
 };
 use crate::{proc::Proc, wait};
 
@@ -67,7 +67,9 @@ async fn by_command(&Plan { jobs, is_array, ref program, .. }: &Plan) -> Round {
     let connected = async || ok(&mut of(&["worker", "list"])).is_ok_and(|list| list.contains("RUNNING"));
     wait::until_true("the worker is there", START_TIMEOUT, connected).await;
     let mut submit = if is_array {
-        of(&["submit", "--array", &format!("1-{jobs}"), "--stdout", "none", "--stderr", "none", program])
+        let output: &[&str] =
+            if program == PROGRAM { &["--stdout", "none", "--stderr", "none"] } else { &["--stream", "."] };
+        of(&[&["submit", "--array", &format!("1-{jobs}")], output, &[program]].concat())
     } else {
         of(&["job", "submit-file", &definition(&dir, program, jobs).to_string_lossy()])
     };

@@ -11,6 +11,7 @@
 //!   process is also started directly, for comparison.
 //! - [`noop`]: jobs that do nothing, through one agent with two slots, compared with the rate at which this machine can
 //!   start processes at all, and with HyperQueue if it is installed.
+//! - [`nomad`]: one job from its submission to its result, and short tasks per second, compared with Nomad.
 //! - [`failover`]: the time from `kill -9` of the leader to the first answer to a later write.
 //! - [`images`]: jobs in images compared with `docker run` on the same engine.
 //! - [`http`]: the HTTP API compared with gRPC, a page of a long list, and logs as event streams.
@@ -30,6 +31,7 @@ pub mod images;
 pub mod load;
 pub mod logs;
 pub mod machine;
+pub mod nomad;
 pub mod noop;
 pub mod started;
 pub mod submit;

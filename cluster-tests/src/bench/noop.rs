@@ -10,6 +10,9 @@
 //!
 //! For both systems, the time counts from the start of the command that submits the file to the end of the last job.
 //! HyperQueue stores nothing durably here and replicates nothing. Instead of a file, both can get one array of tasks.
+//!
+//! Any program but `/bin/true` prints one line, which both systems keep: HyperQueue in its stream, or with its Python package in
+//! a file for each task.
 
 use std::{
     path::{Path, PathBuf},
@@ -35,6 +38,8 @@ const ROUND_TIMEOUT: Duration = Duration::from_secs(1800);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The program that does nothing.
 pub const PROGRAM: &str = "/bin/true";
+/// The program that prints one line.
+pub const PRINTING_PROGRAM: &str = "/bin/echo";
 
 #[derive(Clone, Debug)]
 pub struct Plan {
@@ -55,6 +60,8 @@ pub struct Round {
     pub per_second: f64,
     /// Submissions per second while jobs are submitted. Submitted jobs already run at that time. 0 if not measured.
     pub submitted_per_second: f64,
+    /// How long `job logs` takes for the whole array. 0 if not measured.
+    pub read_seconds: f64,
     /// How a slot's time is spent, as means in milliseconds by the leader's timestamps: from the assignment to the
     /// recorded start of the process, and from there to its recorded end. The rest is the time until the next
     /// assignment. 0 if not measured.
@@ -132,7 +139,7 @@ pub fn spawn_rate(jobs: u32) -> Round {
     Round { cpu_us: per_job([0.0, own, children], jobs), ..Round::of(jobs, took) }
 }
 
-async fn through_hodei(&Plan { jobs, is_array, ref program, .. }: &Plan, binaries: Option<&Path>) -> Round {
+pub(super) async fn through_hodei(&Plan { jobs, is_array, ref program, .. }: &Plan, binaries: Option<&Path>) -> Round {
     let mut cluster = Cluster::start_of(NODES, binaries).await;
     let cli = binaries.map_or_else(|| cluster.cli(), |binaries| cluster.cli().of(binaries));
     let agent = cluster.agent(&[0, 1, 2], &["--capacity", &SLOTS.to_string()]).await;
@@ -158,7 +165,11 @@ async fn through_hodei(&Plan { jobs, is_array, ref program, .. }: &Plan, binarie
     let spent = [after[0] - before[0], after[1] - before[1], after[2] - before[2]];
     if is_array {
         assert_eq!(cluster.job(&array).await["array"]["succeeded"], jobs, "every task succeeds");
-        return Round { cpu_us: per_job(spent, jobs), ..Round::of(jobs, took) };
+        let begun = Instant::now();
+        let lines = if program == PROGRAM { 0 } else { cli.ok(&["job", "logs", &array]).await.lines().count() };
+        assert!(program == PROGRAM || lines == jobs as usize, "{lines} lines of {jobs} tasks");
+        let read_seconds = if lines > 0 { begun.elapsed().as_secs_f64() } else { 0.0 };
+        return Round { read_seconds, cpu_us: per_job(spent, jobs), ..Round::of(jobs, took) };
     }
     let ended = succeeded(&cluster.client(0)).await;
     assert_eq!(ended.len(), jobs as usize, "every job succeeds");

@@ -85,7 +85,7 @@ fn since(sent: Duration, path: &Path) -> Duration {
     started.saturating_sub(sent)
 }
 
-async fn end_of(client: &Client, job: &str) -> JobState {
+pub(super) async fn end_of(client: &Client, job: &str) -> JobState {
     let request = WatchJobsRequest { jobs: vec![JobSelector { text: job.to_owned() }] };
     let mut watch = client.jobs().watch_jobs(request).await.expect("a job can be watched").into_inner();
     let mut state = JobState::Unspecified;

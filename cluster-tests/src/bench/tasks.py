@@ -16,7 +16,7 @@ with tempfile.TemporaryDirectory() as folder, LocalCluster(worker_config=WorkerC
     sys.stdin.readline()
     job = Job(default_workdir=folder)
     for _ in range(tasks):
-        job.program([program], stdout=None, stderr=None)
+        job.program([program], stdout=None if program == "/bin/true" else "%{TASK_ID}.out", stderr=None)
     client.wait_for_jobs([client.submit(job)])
     print("done", flush=True)
     sys.stdin.readline()

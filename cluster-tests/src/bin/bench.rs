@@ -3,7 +3,7 @@
 use std::{env, path::PathBuf, time::Duration};
 
 use clap::{Args, Parser, Subcommand};
-use cluster_tests::bench::{backup, failover, http, images, logs, machine, noop, started, submit, table};
+use cluster_tests::bench::{backup, failover, http, images, logs, machine, nomad, noop, started, submit, table};
 
 /// The allocator that nodes use, so that the clients cost no more than they do.
 #[global_allocator]
@@ -28,6 +28,10 @@ enum Command {
     Noop(Options),
     /// The same as tasks of one array
     Array(Options),
+    /// The same with tasks that print one line, and the time to read all lines
+    Print(Options),
+    /// One job and short tasks, compared with Nomad. Needs root
+    Nomad(Options),
     /// The time from kill -9 of the leader to the next accepted write
     Failover(Options),
     /// Jobs in images, compared with `docker run`. Needs root and a Docker engine
@@ -103,8 +107,9 @@ fn main() -> std::io::Result<()> {
             describe();
             submissions(&options).await;
             starts(&options).await;
-            noops(&options, false).await;
-            noops(&options, true).await;
+            noops(&options, &options.program, false).await;
+            noops(&options, &options.program, true).await;
+            noops(&options, noop::PRINTING_PROGRAM, true).await;
             outages(&options).await;
             workers(&options).await;
             api(&options).await;
@@ -114,8 +119,10 @@ fn main() -> std::io::Result<()> {
         }),
         Command::Submit(options) => run(|| submissions(&options)),
         Command::Started(options) => run(|| starts(&options)),
-        Command::Noop(options) => run(|| noops(&options, false)),
-        Command::Array(options) => run(|| noops(&options, true)),
+        Command::Noop(options) => run(|| noops(&options, &options.program, false)),
+        Command::Array(options) => run(|| noops(&options, &options.program, true)),
+        Command::Print(options) => run(|| noops(&options, noop::PRINTING_PROGRAM, true)),
+        Command::Nomad(options) => run(|| beside_nomad(&options)),
         Command::Failover(options) => run(|| outages(&options)),
         Command::Images(options) => run(|| workers(&options)),
         Command::Http(options) => run(|| api(&options)),
@@ -164,11 +171,11 @@ async fn starts(options: &Options) {
     print!("{}", table::started(&figures));
 }
 
-async fn noops(options: &Options, is_array: bool) {
+async fn noops(options: &Options, program: &str, is_array: bool) {
     let plan = noop::Plan {
         jobs: options.jobs,
         rounds: options.rounds,
-        program: options.program.clone(),
+        program: program.to_owned(),
         is_array,
         beside: options.beside.clone(),
     };
@@ -185,6 +192,19 @@ async fn noops(options: &Options, is_array: bool) {
     if figures.hyperqueue.is_none() && plan.beside.is_none() {
         println!("HyperQueue was not measured: there is neither `hq` on the PATH nor the Python package `hyperqueue`.");
     }
+}
+
+async fn beside_nomad(options: &Options) {
+    let (jobs, rounds) = (options.jobs, options.rounds);
+    let table =
+        nomad::run(&noop::Plan { jobs, rounds, program: noop::PROGRAM.to_owned(), is_array: true, beside: None }).await;
+    println!("\n## Beside Nomad, three servers and one worker\n\n{table}");
+    println!(
+        "Medians of {rounds} rounds, in turns. Hodei: {jobs} tasks, {} at once. Nomad: {} tasks, {} at once.",
+        noop::SLOTS,
+        nomad::TASKS,
+        nomad::CONCURRENCY
+    );
 }
 
 async fn outages(options: &Options) {
