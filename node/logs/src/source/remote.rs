@@ -8,7 +8,10 @@ use hodei_proto::v1::{self, pull_log_response::Kind};
 use hodei_state::ids::NodeId;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::{PullOutcome, Task, holders::{LogHolders, SourceWatches}};
+use super::{
+    PullOutcome, Task,
+    holders::{LogHolders, SourceWatches},
+};
 use crate::file::{LogFile, Progress};
 
 /// How long a holder may take to begin its answer. If its copy no longer grows, this is also how long to wait for
@@ -152,5 +155,4 @@ impl Task {
         self.given.clear();
         Ok(cache)
     }
-
 }

@@ -54,9 +54,9 @@ impl CommittedState {
                 let cancelled = cancelled.map(|cancel| cancel.reason.clone());
                 let taken_back = attempt.taken_back.map(|why| match why {
                     TakenBack::Drained => "its worker is drained".to_owned(),
-                    TakenBack::Lacking => "its worker lacks something".to_owned(),
-                    TakenBack::NoRoom => "its worker has no room".to_owned(),
-                    TakenBack::Preempted { for_job } => format!("it makes room for job {for_job}"),
+                    TakenBack::Lacking => "its worker cannot run jobs".to_owned(),
+                    TakenBack::NoRoom => "its worker has no free capacity".to_owned(),
+                    TakenBack::Preempted { for_job } => format!("it is preempted for job {for_job}"),
                 });
                 let grace = || state.spec(id.job).map_or(0, |spec| spec.grace_period_ms);
                 let cancel = cancelled.or(taken_back).map(|reason| (reason, grace()));
