@@ -2,7 +2,7 @@
 //!
 //! A node whose logs have reached their limit, or whose disk is almost full, takes no second copies. If the logs are what fills it,
 //! it tells the others, and the leader removes the oldest jobs when too few members have room
-//! ([`retention`](crate::leader)).
+//! (`leader::retention` in the server).
 
 use std::{
     fs, io,

@@ -7,7 +7,7 @@
 //!
 //! Each node has a **partner**: the next member by id ([`partner`]). The gateway of an attempt sends its own file there
 //! ([`send`]), and tells the agent to forget the attempt only when both copies are the same
-//! ([`Attempt::acknowledgement`](crate::gateway::attempt::Attempt::acknowledgement)). Nobody waits long for that: a partner that
+//! (`Attempt::acknowledgement` in the gateway). Nobody waits long for that: a partner that
 //! leaves something unconfirmed for ten seconds is not waited for.
 //!
 //! What is missing then, and the logs of a node that is gone, come from [`repair`]: each node looks for logs that it should have
