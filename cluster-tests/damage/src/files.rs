@@ -49,6 +49,7 @@ const LOG: Shown = Shown::By("raft/tests/storage_damage.rs");
 const STATE: Shown = Shown::By("raft/tests/state_damage.rs");
 const TRANSFER: Shown = Shown::By("raft/src/network/receive.rs");
 const NODE: Shown = Shown::By("node/server/tests/inside/damage.rs");
+const JOB_LOGS: Shown = Shown::By("node/logs/src/damage.rs");
 const AGENT: Shown = Shown::By("agent/tests/damage.rs");
 
 const WRITTEN_ONCE: Stale = Stale::Never("the file is written only once");
@@ -220,13 +221,13 @@ pub const FILES: &[Row] = &[
     node(
         "logs/*/*.log",
         "the output of an attempt: CRC32C over each frame; the end of the attempt has figures and a checksum",
-        NODE,
+        JOB_LOGS,
         Stale::Tried("the output is shorter than the figures at the end of the attempt"),
     ),
     node(
         "logs/*/*.index",
         "checkpoints of a long log: CRC32C over each; the log must go on at the last one",
-        NODE,
+        JOB_LOGS,
         Stale::Tried("the log is read from its last checkpoint on"),
     ),
     node("damaged/**", "files of a replaced replica", Shown::Needless("only people read the file"), NOT_READ),
@@ -355,7 +356,7 @@ pub const DIRECTORIES: &[Row] = &[
     node("snapshots", "the state names its cluster, and the log must reach it", STATE, NOT_READ),
     node("payloads", "scripts are restored from snapshot and log, or reported as missing", STATE, NOT_READ),
     node("pki", "the certificate names cluster and node", NODE, NOT_READ),
-    node("logs", "a missing log does not match the figures in the state", NODE, NOT_READ),
+    node("logs", "a missing log does not match the figures in the state", JOB_LOGS, NOT_READ),
     agent("pki", "`place` names the worker; without an identity the agent has to enrol anew", AGENT, NOT_READ),
     agent("attempts", "the cluster knows to which worker each attempt belongs", AGENT, NOT_READ),
 ];

@@ -47,6 +47,8 @@ pub mod writer;
 #[path = "../../objects/tests/inside/batches.rs"]
 mod batches;
 #[cfg(test)]
+mod damage;
+#[cfg(test)]
 #[path = "../../server/tests/inside/testing.rs"]
 #[allow(dead_code, reason = "three crates share it")]
 mod testing;

@@ -283,7 +283,7 @@ mod tests {
             ("0-1000000", TASKS),
             ("1-600000,600001-1000001", TASKS),
             ("0-4294967295", TASKS),
-            ("1-5,3", "expected each number once, but 3 comes twice"),
+            ("1-5,3", "expected each number once, but 3 appears twice"),
             (&scattered.join(","), "expected at most 100 ranges"),
         ] {
             let bad = BadJobFile::from(parse_ids(text).unwrap_err());

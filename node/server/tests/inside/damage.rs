@@ -1,7 +1,7 @@
-//! Damage to one of a stopped node's own files: its identity, credentials, address book and job logs.
+//! Damage to one of a stopped node's own files: its identity, credentials and address book.
 //!
 //! The product's own code reads each file, and the result is compared with what was written. The Raft log, the stored
-//! state and the snapshots are tested in the same way by the crates that write them.
+//! state, snapshots and job logs are tested in the same way by the crates that write them.
 
 use std::{
     collections::BTreeMap,
@@ -15,20 +15,11 @@ use hodei_common::{durable, seal};
 use hodei_damage::{
     Case, FOREIGN, MISSING, Matrix, Of, Row, STALE, Verdict, WHOLE, cases, copy_dir, directory, harm_dir, row, whole,
 };
-use hodei_logs::{
-    file::{Kind, LogFile},
-    frame::{self, LogKey},
-    tally::Tally,
-};
-use hodei_objects::log_entries::{self};
-use hodei_proto::v1::LogEnd;
-use hodei_state::ids::JobId;
 use rcgen::KeyPair;
 use rustls_pki_types::CertificateDer;
 use tokio::sync::watch;
 
 use crate::{
-    batches::lines,
     config,
     data_dir::{DataDir, Identity},
     pki::credentials::{self, Credentials},
@@ -39,16 +30,9 @@ use crate::{
     },
 };
 
-const LOG: LogKey = LogKey { job: JobId(7), attempt: 1 };
-const LOG_FILE: &str = "logs/00000000-0000-0000-0000-000000000007/1.1.log";
-const LOG_INDEX: &str = "logs/00000000-0000-0000-0000-000000000007/1.1.index";
 /// Nobody but the first administrator's command line reads them.
 const ADMIN: &str = "admin";
 
-/// Entries with their sequences, and what they add up to.
-type Output = (Vec<(u64, Vec<u8>)>, Tally);
-
-/// Everything that a node has of these files once it has opened them.
 #[derive(Clone, PartialEq)]
 struct LoadedFiles {
     identity: Identity,
@@ -60,7 +44,6 @@ struct LoadedFiles {
     replacement_key: Option<[u8; 32]>,
     admin: Vec<CertificateDer<'static>>,
     admin_key: Vec<u8>,
-    output: Output,
 }
 
 /// A directory with all files that there may be, and the older copies that there may be of them.
@@ -128,36 +111,12 @@ impl Victim {
         let answer =
             format!("{note}[answer]\nnode_id = 4\ncertificate_pem = '''{certificate}'''\n[answer.members.members]\n");
         dir.write_toml("pki/replacement.toml", &toml::from_str::<toml::Table>(&answer).unwrap()).unwrap();
-        let (whole, half) = output();
-        older(LOG_FILE, whole[..half].to_vec());
-        older(LOG_FILE, frame::file_header(LOG));
-        fs::create_dir_all(dir.join(LOG_FILE).parent().unwrap()).unwrap();
-        fs::write(dir.join(LOG_FILE), whole).unwrap();
-        // The first who opens the log makes its index.
-        read_log(&dir.join(LOG_FILE)).unwrap();
-        let index = fs::read(dir.join(LOG_INDEX)).unwrap();
-        victim.older.insert(LOG_INDEX, vec![index[..index.len() / 2].to_vec()]);
         victim
     }
 
     fn path(&self, name: &str) -> PathBuf {
         self.root.path().join(name)
     }
-}
-
-/// The content of a log's file, and where its second half begins.
-fn output() -> (Vec<u8>, usize) {
-    let (mut bytes, mut half) = (frame::file_header(LOG), 0);
-    for batch in 0..40_u64 {
-        let text: Vec<String> =
-            (0..5).map(|line| format!("line {line} of batch {batch} {}\n", "x".repeat(40))).collect();
-        let text: Vec<&str> = text.iter().map(String::as_str).collect();
-        frame::write(&lines(1 + batch * 5, &text), 0, &mut bytes);
-        if batch == 20 {
-            half = bytes.len();
-        }
-    }
-    (bytes, half)
 }
 
 /// Opens everything, as the node and the administrator's command line do.
@@ -193,42 +152,14 @@ fn open(root: &Path) -> Result<LoadedFiles, Failure> {
         replacement_key: dir.read("pki/replacement.key")?.map(key).transpose()?,
         admin: admins,
         admin_key: tls::private_key(&admin.key).map_err(tls_error)?.secret_der().to_vec(),
-        output: read_log(&root.join(LOG_FILE)).map_err(|error| Failure::other(error.to_string()))?,
         identity,
     })
-}
-
-fn read_log(path: &Path) -> std::io::Result<Output> {
-    if !path.exists() {
-        // Then this node holds nothing of it: `Hub::copy`.
-        return Ok((Vec::new(), Tally::default()));
-    }
-    let file = LogFile::open(path, LOG, Kind::Copy)?;
-    let (mut offset, mut read) = (0, Vec::new());
-    while offset < file.progress().len {
-        let (batches, next) = file.read(offset, 4096)?;
-        let entries = batches.iter().flat_map(log_entries::entries);
-        read.extend(entries.map(|entry| (entry.sequence, entry.data.to_vec())));
-        if next == offset {
-            break;
-        }
-        offset = next;
-    }
-    Ok((read, file.progress().tally))
 }
 
 /// What comes of it that the node has `found` instead of `intact`, and nothing was refused.
 fn compare(intact: &LoadedFiles, found: &LoadedFiles, case: &Case) -> Verdict {
     if found == intact {
         return Verdict::Harmless;
-    }
-    // Whoever reads the log is told that this is not all: the figures stand in the replicated state.
-    let Tally { last_sequence, lines, dropped, bytes, checksum, .. } = intact.output.1;
-    let end = LogEnd { last_sequence, lines, dropped, bytes, checksum };
-    let short = intact.output.0.starts_with(&found.output.0) && found.output.1.last_sequence < end.last_sequence;
-    let but_log = LoadedFiles { output: intact.output.clone(), ..found.clone() };
-    if but_log == *intact && short && !found.output.1.is(&end) {
-        return Verdict::Refused;
     }
     match case.how {
         STALE => stale(intact, found),
@@ -275,8 +206,6 @@ fn foreign(other: &Victim, name: &str) -> Vec<u8> {
             seal::seal(toml::to_string(&book).unwrap().as_bytes())
         }
         "pki/enrolment.toml" => seal::seal(b"authority = \"abc\"\nnonce = \"ddddbbbbccccddddeeeeffff22\"\n"),
-        LOG_FILE => frame::file_header(LogKey { attempt: 2, ..LOG }),
-        LOG_INDEX => fs::read(other.path(LOG_FILE)).unwrap(),
         _ => fs::read(other.path(name)).unwrap(),
     }
 }
@@ -371,12 +300,7 @@ async fn damage_is_repaired_or_refused() {
         .filter(|row| row.of == Of::Node && row.shown == hodei_damage::Shown::By("node/server/tests/inside/damage.rs"))
         .collect();
     let mut matrix = Matrix::new("node/server/tests/inside/damage.rs");
-    let name = |row: &&'static Row| match row.path {
-        "logs/*/*.log" => LOG_FILE,
-        "logs/*/*.index" => LOG_INDEX,
-        path => path,
-    };
-    for name in named.iter().map(name) {
+    for name in named.iter().map(|row| row.path) {
         let (path, row) = (victim.path(name), row(Of::Node, name).unwrap());
         let content = fs::read(&path).unwrap();
         let older = victim.older.get(name).cloned().unwrap_or_default();
@@ -387,16 +311,13 @@ async fn damage_is_repaired_or_refused() {
             fs::write(&path, &content).unwrap();
         }
     }
-    let elsewhere = hodei_damage::scratch();
-    for (name, foreign) in [("pki", other.path("pki")), ("logs", elsewhere.path().to_owned())] {
-        let (path, kept) = (victim.path(name), hodei_damage::scratch());
-        copy_dir(&path, kept.path());
-        for how in WHOLE {
-            harm_dir(how, &path, &foreign);
-            let case = Case { how, at: 0, bytes: Vec::new() };
-            matrix.count(directory(Of::Node, name).unwrap(), &case, judge(&victim, &intact, &case));
-            harm_dir(FOREIGN, &path, kept.path());
-        }
+    let (path, kept) = (victim.path("pki"), hodei_damage::scratch());
+    copy_dir(&path, kept.path());
+    for how in WHOLE {
+        harm_dir(how, &path, &other.path("pki"));
+        let case = Case { how, at: 0, bytes: Vec::new() };
+        matrix.count(directory(Of::Node, "pki").unwrap(), &case, judge(&victim, &intact, &case));
+        harm_dir(FOREIGN, &path, kept.path());
     }
     let (mut begun, other) = (StartedReplica::new().await, StartedReplica::new().await);
     for how in WHOLE {

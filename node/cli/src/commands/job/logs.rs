@@ -182,9 +182,7 @@ fn beside(job: &Job, attempt: Option<u32>) -> Option<String> {
     match job.attempts.iter().find(|one| one.number == number) {
         Some(attempt) => show::beside_output(attempt.reason.as_ref()),
         None if is_over(job) => show::beside_output(job.reason.as_ref()),
-        None => {
-            Some(format!("the job is pending and has no output yet (`hodei-node job explain {}` says why)", job.id))
-        }
+        None => Some(format!("the job waits and has no output yet (`hodei-node job explain {}` says why)", job.id)),
     }
 }
 

@@ -388,7 +388,7 @@ mod tests {
             ("--user=", "user: expected a user's name"),
             (
                 "--secret=a=",
-                "secrets[0].env: expected the name of a variable; without one, the secret comes on standard",
+                "secrets[0].env: expected the name of a variable; without one, the secret is passed on stdin",
             ),
         ] {
             let line = Line::try_parse_from(["job", flag]).unwrap();

@@ -21,7 +21,7 @@ fn a_matrix_has_all_combinations() {
     for (matrix, expected) in [
         (json!({ "a": [] }), "jobs.test.matrix.a: expected at least one value"),
         (json!({ "a": ["x", "x"] }), "jobs.test.matrix: expected distinct names, but two jobs would be named test/x"),
-        (json!({ "a": [3.1] }), "jobs.test.matrix.a[0]: expected a text or a whole number; put 3.1 in quotes"),
+        (json!({ "a": [3.1] }), "jobs.test.matrix.a[0]: expected a string or a whole number; quote 3.1"),
         (json!({ "a": many, "b": many }), "jobs.test.matrix: expected at most 1,000 combinations"),
         (json!({ "a b": [1] }), "jobs.test.matrix.a b: expected a name of letters"),
         (json!({ "a": ["x\ny"] }), "jobs.test: expected 1 to 128 bytes without control characters"),

@@ -1,0 +1,113 @@
+//! Damage to a stopped node's copy of a log, and to its index. What is read afterwards is whole, or a prefix whose totals say so.
+
+use std::{fs, path::Path};
+
+use hodei_damage::{
+    Case, FOREIGN, Matrix, Of, Verdict, WHOLE, cases, copy_dir, directory, harm_dir, row, scratch, whole,
+};
+use hodei_objects::log_entries;
+use hodei_proto::v1::LogEnd;
+use hodei_state::ids::JobId;
+
+use crate::{
+    batches::lines,
+    file::{Kind, LogFile},
+    frame::{self, LogKey},
+    tally::Tally,
+};
+
+const LOG: LogKey = LogKey { job: JobId(7), attempt: 1 };
+const LOG_FILE: &str = "logs/00000000-0000-0000-0000-000000000007/1.1.log";
+const LOG_INDEX: &str = "logs/00000000-0000-0000-0000-000000000007/1.1.index";
+
+/// Entries with their sequences, and what they add up to.
+type Output = (Vec<(u64, Vec<u8>)>, Tally);
+
+/// Everything that a node has of these files once it has opened them.
+/// The content of a log's file, and where its second half begins.
+fn output() -> (Vec<u8>, usize) {
+    let (mut bytes, mut half) = (frame::file_header(LOG), 0);
+    for batch in 0..40_u64 {
+        let text: Vec<String> =
+            (0..5).map(|line| format!("line {line} of batch {batch} {}\n", "x".repeat(40))).collect();
+        let text: Vec<&str> = text.iter().map(String::as_str).collect();
+        frame::write(&lines(1 + batch * 5, &text), 0, &mut bytes);
+        if batch == 20 {
+            half = bytes.len();
+        }
+    }
+    (bytes, half)
+}
+
+fn read_log(path: &Path) -> std::io::Result<Output> {
+    if !path.exists() {
+        // Then this node holds nothing of it: `Hub::copy`.
+        return Ok((Vec::new(), Tally::default()));
+    }
+    let file = LogFile::open(path, LOG, Kind::Copy)?;
+    let (mut offset, mut read) = (0, Vec::new());
+    while offset < file.progress().len {
+        let (batches, next) = file.read(offset, 4096)?;
+        let entries = batches.iter().flat_map(log_entries::entries);
+        read.extend(entries.map(|entry| (entry.sequence, entry.data.to_vec())));
+        if next == offset {
+            break;
+        }
+        offset = next;
+    }
+    Ok((read, file.progress().tally))
+}
+
+fn judge(root: &Path, intact: &Output) -> Verdict {
+    // The replicated state has these totals, so a reader of a shorter log is told that it is incomplete.
+    let Tally { last_sequence, lines, dropped, bytes, checksum, .. } = intact.1;
+    let end = LogEnd { last_sequence, lines, dropped, bytes, checksum };
+    match read_log(&root.join(LOG_FILE)) {
+        Ok(found) if found == *intact => Verdict::Harmless,
+        Ok((entries, tally))
+            if intact.0.starts_with(&entries) && tally.last_sequence < last_sequence && !tally.is(&end) =>
+        {
+            Verdict::Refused
+        }
+        Ok(_) => Verdict::Silent("something else was read".to_owned()),
+        Err(error) if error.to_string().contains(root.to_str().unwrap()) => Verdict::Refused,
+        Err(error) => Verdict::Silent(format!("no file is named: {error}")),
+    }
+}
+
+#[test]
+fn damage_is_harmless_or_refused() {
+    let (root, (log, half)) = (scratch(), output());
+    let root = root.path();
+    fs::create_dir_all(root.join(LOG_FILE).parent().unwrap()).unwrap();
+    fs::write(root.join(LOG_FILE), &log).unwrap();
+    // Opening the log writes its index.
+    let intact = read_log(&root.join(LOG_FILE)).unwrap();
+    let index = fs::read(root.join(LOG_INDEX)).unwrap();
+    let (logs, kept, empty) = (root.join("logs"), scratch(), scratch());
+    copy_dir(&logs, kept.path());
+
+    let mut matrix = Matrix::new("node/logs/src/damage.rs");
+    for (name, content, older, foreign) in [
+        (
+            LOG_FILE,
+            &log,
+            vec![log[..half].to_vec(), frame::file_header(LOG)],
+            frame::file_header(LogKey { attempt: 2, ..LOG }),
+        ),
+        (LOG_INDEX, &index, vec![index[..index.len() / 2].to_vec()], log.clone()),
+    ] {
+        for case in cases(content, &older, 7).chain(whole(content, &[foreign])) {
+            case.put(&root.join(name));
+            matrix.count(row(Of::Node, name).unwrap(), &case, judge(root, &intact));
+            harm_dir(FOREIGN, &logs, kept.path());
+        }
+    }
+    for how in WHOLE {
+        harm_dir(how, &logs, empty.path());
+        let case = Case { how, at: 0, bytes: Vec::new() };
+        matrix.count(directory(Of::Node, "logs").unwrap(), &case, judge(root, &intact));
+        harm_dir(FOREIGN, &logs, kept.path());
+    }
+    matrix.finish(Of::Node);
+}
