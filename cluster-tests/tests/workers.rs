@@ -171,3 +171,15 @@ async fn a_worker_whose_agent_keeps_dying_is_set_aside_and_says_so() {
     let job = cluster.submit(&[], &["true"]).await;
     cluster.wait_state(&job, "Succeeded").await;
 }
+
+#[tokio::test]
+async fn log_lines_of_a_node_name_their_request_or_session() {
+    let mut cluster = Cluster::start(1).await;
+    let agent = cluster.agent(&[0], &[]).await;
+    let session = format!("session{{worker={}}}: worker attached", cluster.agents[agent].worker);
+    let node = cluster.nodes[0].process();
+    wait::until_true("the session is logged", WAIT_TIMEOUT, || async { node.stderr_text().contains(&session) }).await;
+    let log = node.stderr_text();
+    let enrolled = log.lines().find(|line| line.contains("enrolled who=agent/")).unwrap();
+    assert!(enrolled.contains("request{id=") && enrolled.contains("ClusterService/Enroll"), "{enrolled}");
+}
