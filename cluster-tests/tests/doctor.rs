@@ -6,8 +6,6 @@ use cluster_tests::{Cluster, clock::Clock, wait};
 use serde_json::Value;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// An alert takes up to 40 s. On a busy machine a peer can miss a clock probe, which starts that time again.
-const ALERT_TIMEOUT: Duration = Duration::from_secs(130);
 
 /// The nodes whose clocks are wrong, by a list of findings.
 fn wrong_clocks(findings: &[Value]) -> Vec<&str> {
@@ -33,8 +31,7 @@ async fn a_late_clock_is_named_everywhere_until_it_is_set() {
     let alerts = || -> Vec<Value> {
         fs::read_to_string(&told).unwrap_or_default().lines().flat_map(serde_json::from_str).collect()
     };
-    wait::until_true("the command for alerts is run", ALERT_TIMEOUT, async || !wrong_clocks(&alerts()).is_empty())
-        .await;
+    wait::until_true("the command for alerts is run", WAIT_TIMEOUT, async || !wrong_clocks(&alerts()).is_empty()).await;
     assert_eq!(wrong_clocks(&alerts())[0], late);
     let findings = async |node| cluster.wait_status(node).await["findings"].as_array().cloned().unwrap_or_default();
     for node in 0..3 {

@@ -32,9 +32,18 @@ const MAX_SCANNED_FILES: usize = 200_000;
 pub struct LocalChecks {
     looked: Option<Instant>,
     largest: String,
+    /// What the previous check found about the clock.
+    clock: Option<Finding>,
 }
 
 impl LocalChecks {
+    /// Keeps the finding for one more check. If a peer misses a probe, the median can be this node's own wrong clock, and a
+    /// finding that comes and goes is never sent as an alert.
+    fn hold_clock_finding(&mut self, current: Option<Finding>) -> Option<Finding> {
+        let previous = std::mem::replace(&mut self.clock, current.clone());
+        current.or(previous)
+    }
+
     pub async fn check(&mut self, handle: &Handle, dir: &Path, backups: &Backups, leads: bool) -> Vec<Finding> {
         let about = format!("node/{}", handle.node_id());
         let seldom = self.looked.is_none_or(|looked| looked.elapsed() >= DISK_SCAN_INTERVAL);
@@ -42,8 +51,8 @@ impl LocalChecks {
             self.looked = Some(Instant::now());
         }
         let median = handle.majority_clock().await;
-        let mut found: Vec<_> =
-            median.and_then(|median| clock_is_wrong(&about, WallTime(now().0), median)).into_iter().collect();
+        let clock = median.and_then(|median| clock_is_wrong(&about, WallTime(now().0), median));
+        let mut found: Vec<_> = self.hold_clock_finding(clock).into_iter().collect();
         let path = dir.to_owned();
         if let Ok(Ok(Disk { free, size })) = spawn_blocking(move || Disk::of(&path)).await
             && free < size / 10
@@ -149,6 +158,13 @@ fn size(path: &Path, left: &mut usize) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_wrong_clock_outlasts_one_check_that_misses_it() {
+        let (mut checks, wrong) = (LocalChecks::default(), clock_is_wrong("node/1", WallTime(0), WallTime(60_000)));
+        let found = [wrong.clone(), None, wrong, None, None].map(|found| checks.hold_clock_finding(found).is_some());
+        assert_eq!(found, [true, true, true, true, false]);
+    }
 
     #[test]
     fn a_clock_may_differ_a_little() {
