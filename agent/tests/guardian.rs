@@ -9,7 +9,8 @@ use std::{
 };
 
 use crate::fake::{
-    self, Agent, COOPERATIVE, Cluster, Dir, Node, parent, printed_pid, script, signal, started, until_empty, until_gone,
+    self, Agent, COOPERATIVE, Cluster, Dir, Node, parent, printed_pid, script, signal, started, until_empty,
+    until_gone, until_true,
 };
 use hodei_agent::{cgroup::CgroupRoot, key::AttemptKey};
 use nix::sys::signal::Signal;
@@ -45,7 +46,8 @@ impl Scene {
         let child = printed_pid(&cluster, key).await;
         let watchdog = parent(main);
         let guardian = parent(watchdog);
-        assert_eq!(parent(child), watchdog, "the child's first parent has ended");
+        // The child may print before its first parent has ended.
+        until_true("the watchdog has adopted the child", || parent(child) == watchdog).await;
         assert_eq!(parent(guardian), std::process::id());
         Self { agent, node, cluster, dir, key, main, child, watchdog, guardian }
     }
