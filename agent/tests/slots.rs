@@ -10,8 +10,8 @@ use std::{
 };
 
 use crate::fake::{
-    self, Agent, COOPERATIVE, Cluster, Dir, Node, parent, script, shell, signal, started, text, until_gone,
-    until_unused,
+    self, Agent, COOPERATIVE, Cluster, Dir, Node, parent, printed_pid, script, shell, signal, started, text,
+    until_gone, until_unused,
 };
 use hodei_agent::{
     clock::Boot,
@@ -153,12 +153,12 @@ async fn jobs_in_one_slot_see_no_files_of_the_last_one() {
     assert_eq!(watchdogs.len(), 1, "{watchdogs:?}");
     // A watchdog whose job had secrets ends after this job.
     let secret = SecretValue { name: "s".into(), env: "S".into(), value: "xylophone".into() };
-    let key = cluster.run_with(script("echo $PPID; sleep 0.1"), vec![secret]).await;
-    let watchdog = parent(started(&cluster, key).await);
+    let key = cluster.run_with(script("echo $PPID"), vec![secret]).await;
+    let watchdog = printed_pid(&cluster, key).await;
     assert!(watchdogs.contains(&watchdog.to_string()));
     until_gone(watchdog).await;
-    let key = cluster.run(script("sleep 0.1; echo $PPID")).await;
-    let next = parent(started(&cluster, key).await);
+    let key = cluster.run(script("echo $PPID")).await;
+    let next = printed_pid(&cluster, key).await;
     assert_ne!(next, watchdog);
     cluster.result(key).await;
     // A watchdog that gets no further job ends, too.
@@ -171,13 +171,13 @@ async fn a_watchdog_killed_between_two_jobs_fails_no_job() {
     let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
     let node = Node::start(&cluster);
     let agent = Agent::start(dir.path(), vec![node.address.clone()]);
-    let key = cluster.run(script("sleep 0.1")).await;
-    let watchdog = parent(started(&cluster, key).await);
+    let key = cluster.run(script("echo $PPID")).await;
+    let watchdog = printed_pid(&cluster, key).await;
     cluster.result(key).await;
     signal(watchdog, Signal::SIGKILL);
     until_gone(watchdog).await;
-    let key = cluster.run(script("sleep 0.1")).await;
-    let watchdog = parent(started(&cluster, key).await);
+    let key = cluster.run(script("echo $PPID")).await;
+    let watchdog = printed_pid(&cluster, key).await;
     assert_eq!(cluster.result(key).await.reason.unwrap().exit_code, Some(0));
     // The next watchdog is killed before it has read the order to start.
     signal(watchdog, Signal::SIGSTOP);
