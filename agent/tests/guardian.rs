@@ -168,20 +168,21 @@ async fn a_stopped_guardian_does_not_keep_the_job_alive() {
 async fn watchdog_and_guardian_have_names_of_their_own_and_no_extra_descriptors() {
     let scene = Scene::begin().await;
     for (pid, name) in [(scene.watchdog, "hodei-watchdog"), (scene.guardian, "hodei-guardian")] {
-        assert_eq!(fs::read_to_string(format!("/proc/{pid}/comm")).unwrap(), format!("{name}\n"));
-        let arguments = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap();
-        assert!(arguments.starts_with(&format!("{name}\0")) && !arguments.contains("agent"), "{arguments}");
+        let read = |file: &str| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap();
+        // The guardian renames itself after the fork, and the watchdog does not wait for that.
+        until_true(&format!("{pid} is named {name}"), || read("cmdline").starts_with(&format!("{name}\0"))).await;
+        assert_eq!(read("comm"), format!("{name}\n"));
+        assert!(!read("cmdline").contains("agent"), "{}", read("cmdline"));
     }
     let open = |pid: u32| -> BTreeSet<String> {
         let entries = fs::read_dir(format!("/proc/{pid}/fd")).unwrap();
-        let target = |entry: fs::DirEntry| fs::read_link(entry.path()).unwrap().display().to_string();
+        let target = |entry: fs::DirEntry| fs::read_link(entry.path()).ok();
         let short = |name: String| name.rsplit('/').next().unwrap().split(':').next().unwrap().to_owned();
-        entries.map(|entry| short(target(entry.unwrap()))).collect()
+        entries.flatten().filter_map(target).map(|path| short(path.display().to_string())).collect()
     };
-    assert_eq!(open(scene.guardian), ["guardian", "memfd", "null", "pipe", "watchdog.err"].map(str::to_owned).into());
-    assert_eq!(
-        fs::read_dir(format!("/proc/{}/fd", scene.child)).unwrap().count(),
-        3,
-        "the job has only the standard streams"
-    );
+    // Both have other files open for a moment: the guardian to rename itself, and the child to load `sleep`.
+    let expected = BTreeSet::from(["guardian", "memfd", "null", "pipe", "watchdog.err"].map(str::to_owned));
+    until_true(&format!("the guardian has only {expected:?} open"), || open(scene.guardian) == expected).await;
+    let of_child = || fs::read_dir(format!("/proc/{}/fd", scene.child)).unwrap().count();
+    until_true("the job has only the standard streams", || of_child() == 3).await;
 }
