@@ -66,7 +66,11 @@ async fn when_the_node_dies_the_next_one_gets_the_whole_log() {
     let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
     let (first, second) = (Node::start(&cluster), Node::start(&cluster));
     let _agent = Agent::start(dir.path(), vec![first.address.clone()]);
-    let key = cluster.run(script("for i in $(seq 150); do echo line $i; sleep 0.01; done; echo done >&2")).await;
+    // The gate keeps the job from ending at the first node.
+    let gate = dir.path().join("gate");
+    let lines = "for i in $(seq 150); do echo line $i; sleep 0.01; done";
+    let job = format!("{lines}; while [ ! -e {} ]; do sleep 0.01; done; echo done >&2", gate.display());
+    let key = cluster.run(script(&job)).await;
     cluster.until("some output", |seen| (seen.logs.get(&(0, key))?.last >= 20).then_some(())).await;
     let died = Instant::now();
     drop(first);
@@ -76,6 +80,7 @@ async fn when_the_node_dies_the_next_one_gets_the_whole_log() {
         })
         .await;
     assert!(died.elapsed() < Duration::from_secs(1), "a broken connection is replaced at once");
+    std::fs::write(gate, "").unwrap();
     let log = cluster.complete_log(1, key).await;
     let expected: String = (1..=150).map(|i| format!("line {i}\n")).collect();
     assert_eq!((text(&log.out), text(&log.err)), (expected, "done\n".to_owned()));

@@ -20,10 +20,11 @@ async fn a_job_continues_under_the_next_agent_and_no_line_is_lost_or_repeated() 
     let node = Node::start(&cluster);
     let mut agent = Some(Agent::start(dir.path(), vec![node.address.clone()]));
     // The job writes to both streams as fast as it can, and some lines in two parts. At the end it prints its pid,
-    // which must be the same.
-    let job =
-        "for i in $(seq 20000); do printf 'line '; echo $i; [ $((i % 10)) != 0 ] || echo err $i >&2; done; echo $$";
-    let key = cluster.run(script(job)).await;
+    // which must be the same. The gate keeps it from ending before the last agent has died.
+    let gate = dir.path().join("gate");
+    let lines = "for i in $(seq 20000); do printf 'line '; echo $i; [ $((i % 10)) != 0 ] || echo err $i >&2; done";
+    let job = format!("{lines}; while [ ! -e {} ]; do sleep 0.01; done; echo $$", gate.display());
+    let key = cluster.run(script(&job)).await;
     let pid = started(&cluster, key).await;
     for deaths in 1..=4 {
         let enough = |seen: &fake::Seen| (seen.logs.get(&(0, key))?.last >= deaths * 2_000).then_some(());
@@ -31,6 +32,7 @@ async fn a_job_continues_under_the_next_agent_and_no_line_is_lost_or_repeated() 
         drop(agent.take());
         agent = Some(Agent::start(dir.path(), vec![node.address.clone()]));
     }
+    fs::write(gate, "").unwrap();
     let log = cluster.complete_log(0, key).await;
     let expected: String = (1..=20_000).map(|i| format!("line {i}\n")).collect();
     assert_eq!(text(&log.out), format!("{expected}{pid}\n"));
