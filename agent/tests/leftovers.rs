@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::fake::{Agent, COOPERATIVE, Cluster, Dir, Node, printed_pid, script, text, until_gone};
+use crate::fake::{Agent, COOPERATIVE, Cluster, Dir, Node, printed_pid, script, started, text, until_gone};
 use hodei_proto::v1::{CancelAttempt, node_message::Kind};
 
 /// How long the remaining processes may continue to write output.
@@ -26,7 +26,7 @@ async fn remaining_processes_that_keep_writing_are_killed_after_a_limit_or_by_a_
     let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
     let node = Node::start(&cluster);
     let _agent = Agent::start(dir.path(), vec![node.address.clone()]);
-    let talks = "(while :; do sleep 0.05; echo more; done) & echo $!";
+    let talks = "(echo $BASHPID; while :; do sleep 0.05; echo more; done) &";
     let begun = Instant::now();
     let key = cluster.run(script(talks)).await;
     let child = printed_pid(&cluster, key).await;
@@ -38,6 +38,7 @@ async fn remaining_processes_that_keep_writing_are_killed_after_a_limit_or_by_a_
     let key = cluster.run(script(talks)).await;
     let child = printed_pid(&cluster, key).await;
     cluster.until("more output", |seen| (seen.logs.get(&(0, key))?.last >= 4).then_some(())).await;
+    until_gone(started(&cluster, key).await).await;
     let session_id = cluster.seen.lock().registrations[0].session_id.clone();
     let cancel =
         CancelAttempt { attempt: Some(key.to_wire()), session_id, reason: "enough".into(), grace_period_ms: 50 };
