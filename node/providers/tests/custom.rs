@@ -157,8 +157,11 @@ async fn an_executable_that_hangs_is_killed_with_its_processes() {
     // The clock stands still until nothing else is left to do, and then jumps to the deadline.
     let failure = custom.list().await.expect_err("it hangs");
     assert_eq!(failure.to_string(), "unreachable: mine list: timed out after 30s");
-    // It was killed before or after it had started its process.
-    let Ok(pid) = fs::read_to_string(pid) else { return };
+    // It was killed before or after it had started its process. The file may exist and be empty.
+    let pid = fs::read_to_string(pid).unwrap_or_default();
+    if pid.is_empty() {
+        return;
+    }
     let stat = format!("/proc/{}/stat", pid.trim());
     conformance::until("the process ends", || async {
         fs::read_to_string(&stat).map_or(true, |stat| stat.contains(") Z ")).then_some(())
