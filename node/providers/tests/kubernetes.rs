@@ -14,6 +14,15 @@ use hodei_providers::{
 use machine::{Machine, ROLE_TOKEN, provider, settings};
 use serde_json::json;
 
+/// Waits until a worker has printed `ready`. Until it has a trap, the first process of a container ignores SIGTERM.
+async fn until_ready(machine: &Machine, id: &str) {
+    until("it is ready", || async {
+        let said = machine.provider.tail(id, 1).await.expect("there is a log");
+        (said == ["ready"]).then_some(())
+    })
+    .await;
+}
+
 /// Notes the steps of a worker that is being made.
 fn note_in(steps: &Mutex<Vec<Step>>) -> impl Fn(Step) + Send + Sync {
     |step| steps.lock().expect("no test has failed").push(step)
@@ -164,7 +173,7 @@ async fn only_an_exit_code_is_proof_of_an_end() {
     }
     let machine = Machine::start();
     let (cluster, provider) = (machine.cluster(), &machine.provider);
-    let worker = spec(&machine, "w1", "trap 'exit 0' TERM; while :; do sleep 0.1; done");
+    let worker = spec(&machine, "w1", "trap 'exit 0' TERM; echo ready; while :; do sleep 0.1; done");
     let made = provider.create(&worker, &quietly).await.expect("a worker can be made");
     let unknown = json!({"exitCode": 137, "reason": "ContainerStatusUnknown"});
     for change in [
@@ -188,6 +197,7 @@ async fn only_an_exit_code_is_proof_of_an_end() {
     provider.stop(&made.id).await.expect("the old one is gone");
     provider.destroy(&made.id).await.expect("the old one is gone");
     assert_eq!(provider.status("w1").await, Ok(Some(successor.clone())));
+    until_ready(&machine, &successor.id).await;
     provider.stop(&successor.id).await.expect("it can be stopped");
     let observed = provider.status("w1").await.expect("the server answers").expect("it is there");
     assert_eq!(observed.phase, Phase::Exited(Exit { code: 0, out_of_memory: false }));
@@ -318,10 +328,11 @@ async fn an_evicted_worker_says_why_and_has_time_to_end() {
     let worker = spec(
         &machine,
         "w1",
-        "trap 'while [ ! -e /tmp/go ]; do sleep 0.1; done; exit 0' TERM; mkdir /tmp; \
+        "trap 'while [ ! -e /tmp/go ]; do sleep 0.1; done; exit 0' TERM; mkdir /tmp; echo ready; \
                                        while :; do sleep 0.1; done",
     );
     let made = machine.provider.create(&worker, &quietly).await.expect("a worker can be made");
+    until_ready(&machine, &made.id).await;
     let path = format!("/api/v1/namespaces/{NAMESPACE}/pods/hodei-worker-w1/eviction");
     let eviction = tempfile::NamedTempFile::new().expect("a file can be made");
     std::fs::write(eviction.path(), r#"{"kind": "Eviction", "apiVersion": "policy/v1"}"#)
