@@ -33,7 +33,10 @@ async fn the_log_names_who_changed_what_and_shows_no_value() {
     cluster.cli().ok(&["job", "cancel", &job]).await;
 
     let told = |did: &str| lines(&cluster).into_iter().find(|line| line["did"] == did);
-    wait::until_true("the last line", WAIT_TIMEOUT, async || told("JobExecutionService/CancelJob").is_some()).await;
+    // Each node writes its own lines, some time after its answer.
+    for did in ["SecretService/PutSecret", "TerminalService/Open", "JobExecutionService/CancelJob"] {
+        wait::until_true(&format!("the line of {did}"), WAIT_TIMEOUT, async || told(did).is_some()).await;
+    }
     let all = lines(&cluster);
     assert!(!format!("{all:?}").contains(value), "{all:?}");
     assert!(all.iter().all(|line| !line["did"].as_str().unwrap().contains("List")), "{all:?}");
