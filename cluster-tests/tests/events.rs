@@ -1,6 +1,14 @@
 //! Events: every node has all events, once and in order, and a client can continue on another node.
 
-use std::{collections::BTreeSet, process::Stdio, time::Duration};
+use std::{
+    collections::BTreeSet,
+    process::Stdio,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use cluster_tests::{Cluster, client::Client, wait};
 use hodei_proto::v1::{
@@ -59,8 +67,14 @@ async fn events_are_resumed_on_another_node_without_a_gap_or_a_repetition() {
     let other = (leader + 2) % 3;
 
     let jobs: fn(&Client) -> JobExecutionServiceClient<Channel> = Client::jobs;
-    let first = tokio::spawn(follow(jobs(&cluster.client(followed)), None, |_| false));
+    let has_events = Arc::new(AtomicBool::new(false));
+    let noted = Arc::clone(&has_events);
+    let first = tokio::spawn(follow(jobs(&cluster.client(followed)), None, move |seen| {
+        noted.store(!seen.is_empty(), Ordering::Relaxed);
+        false
+    }));
     let mut submitted = submit_many(&cluster, 8).await;
+    wait::until_true("the first events arrive", WAIT_TIMEOUT, async || has_events.load(Ordering::Relaxed)).await;
     cluster.nodes[followed].kill();
     let before = timeout(WAIT_TIMEOUT, first).await.expect("the stream breaks").unwrap();
     assert!(!before.is_empty());
