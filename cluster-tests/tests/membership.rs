@@ -106,6 +106,8 @@ async fn a_node_is_only_removed_when_others_have_its_logs() {
     let mut cluster = Cluster::one().await;
     let agent = cluster.agent(&[0], &[]).await;
     let job = cluster.submit(&[], &["echo", "precious"]).await;
+    // The result may reach the node before the output does.
+    assert_eq!(cluster.cli().ok(&["job", "logs", "-f", &job]).await, "precious");
     cluster.wait_state(&job, "Succeeded").await;
     cluster.agents[agent].kill();
     // A gateway that has just closed the log could still send it to a node that joins at once.

@@ -179,6 +179,10 @@ async fn an_agent_leaves_a_gateway_whose_logs_take_too_much() {
     cluster.agent(&[1], &[]).await;
     let job = cluster.submit(&[], &["sh", "-c", "yes 0123456789 | head -c 3000000"]).await;
     cluster.wait_state(&job, "Succeeded").await;
+    // The result may reach the node before most of the output does.
+    let attempts = cluster.agents[0].data.join("attempts");
+    let forgotten = || async { fs::read_dir(&attempts).expect("an agent has attempts").next().is_none() };
+    wait::until_true("the node has the whole log", WAIT_TIMEOUT, forgotten).await;
     let config = cluster.dir().join("small.toml");
     fs::write(&config, "log_space = \"1M\"\n").unwrap();
     cluster.nodes[1].env.push(("HODEI_CONFIG".to_owned(), config.to_str().unwrap().to_owned()));
