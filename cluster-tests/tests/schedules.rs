@@ -56,6 +56,12 @@ async fn a_missed_run_is_made_up_for_once_although_its_leader_dies_and_clocks_go
     })
     .await;
     controls.iter().for_each(|control| control.disarm(BETWEEN));
+    // A node notes the failpoint before it dies.
+    wait::until_true("its process is gone", WAIT_TIMEOUT, || {
+        let is_gone = cluster.nodes.iter_mut().any(|node| node.is_started() && node.process().is_gone());
+        async move { is_gone }
+    })
+    .await;
     assert_eq!(lines(&runs), 0);
     for node in &mut cluster.nodes {
         if !node.is_started() || node.process().is_gone() {
