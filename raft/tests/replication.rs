@@ -280,7 +280,8 @@ async fn a_node_without_a_leader_reports_no_quorum() {
     let mut cluster = Cluster::start(3, as_is).await;
     let leader = cluster.leader().await;
     let lonely = cluster.follower().await;
-    for id in [leader, 6 - leader - lonely] {
+    // The leader stops last. Otherwise the other two could elect one of them while it stops.
+    for id in [6 - leader - lonely, leader] {
         cluster.stop(id).await;
     }
     let handle = cluster.node(lonely).clone();
