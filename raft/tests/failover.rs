@@ -16,7 +16,7 @@ async fn a_leader_whose_process_died_is_replaced_without_a_time_out() {
         // Each node learns who leads, and connects to the leader.
         cluster.submit(u64::try_from(job).unwrap(), job).await;
     }
-    cluster.net.dies(1).await;
+    cluster.net.dies(1);
     until("another one leads", || [2, 3].iter().any(|id| cluster.node(*id).status().leader.is_some_and(|it| it != 1)))
         .await;
     cluster.submit(2, 4).await;

@@ -13,7 +13,7 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, duplex, split},
-    net::{TcpListener, TcpStream},
+    net::{TcpSocket, TcpStream},
     sync::watch,
 };
 use tonic::transport::{Channel, Endpoint};
@@ -40,15 +40,19 @@ pub struct Net {
     channels: Mutex<BTreeMap<(NodeId, NodeId), Channel>>,
     /// Nodes to which no new connection can be opened.
     unreachable: Mutex<BTreeSet<NodeId>>,
+    /// The sockets of dead nodes. They do not listen, and keep other tests from listening at their ports.
+    dead: Mutex<Vec<TcpSocket>>,
     held: watch::Sender<BTreeSet<Flow>>,
     cut: watch::Sender<BTreeSet<NodeId>>,
 }
 
 impl Net {
     /// Does what a kernel does when a node's process dies: closes its connections and refuses new ones.
-    pub async fn dies(&self, node: NodeId) {
-        let nobody = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-        self.addresses.lock().insert(node, nobody);
+    pub fn dies(&self, node: NodeId) {
+        let nobody = TcpSocket::new_v4().unwrap();
+        nobody.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        self.addresses.lock().insert(node, nobody.local_addr().unwrap());
+        self.dead.lock().push(nobody);
         self.channels.lock().retain(|(_, to), _| *to != node);
         self.cut.send_modify(|cut| _ = cut.insert(node));
     }
