@@ -148,7 +148,7 @@ async fn output_survives_a_node_and_is_reported_as_missing_without_its_second_co
     }
 
     for node in [0, 1] {
-        let _ = fs::remove_dir_all(cluster.nodes[node].data.join("logs").join(&job));
+        let _ = fs::remove_dir_all(cluster.nodes[node].data.join("logs/segments"));
     }
     let output = cluster.cli_at(0).run(&["job", "logs", &job]).await.expect(69);
     assert!(output.stderr.contains("do not answer"), "{}", output.stderr);

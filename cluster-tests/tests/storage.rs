@@ -1,6 +1,7 @@
 //! Power cuts, full disks and damaged files lose nothing that was acknowledged.
 
 use std::{
+    collections::BTreeSet,
     fs,
     path::{Path, PathBuf},
     time::Duration,
@@ -50,25 +51,56 @@ async fn a_power_cut_of_all_nodes_at_once_loses_nothing_that_was_acknowledged() 
     let submitters = Submitters::start(&cluster, 6);
     for _ in 0..5 {
         submitters.wait_for(100).await;
-        for disk in &disks {
-            disk.cut_power();
-        }
-        for node in &mut cluster.nodes {
-            node.kill();
-        }
-        for disk in &disks {
-            disk.restore_power();
-        }
-        for node in &mut cluster.nodes {
-            node.launch(&["run"]);
-        }
-        for node in &mut cluster.nodes {
-            node.process().ready(WAIT_TIMEOUT).await;
-        }
-        cluster.wait_healthy(3).await;
+        cut_power(&mut cluster, &disks).await;
     }
     let field = submitters.stop().await;
     check_submissions(&cluster, &field).await;
+}
+
+/// The agent forgets each log that is acknowledged. Every fifth one moves from a segment to a file of its own.
+#[tokio::test]
+async fn a_power_cut_of_all_nodes_loses_no_small_log() {
+    if !disk::permitted() {
+        return;
+    }
+    disk::mount_apart();
+    let dir = tempfile::tempdir().unwrap();
+    let disks: Vec<_> = (1..=3).map(|i| Disk::new(dir.path(), &format!("disk{i}"), 512)).collect();
+    let mut cluster = Cluster::start_on(disks.iter().map(|disk| disk.path().join("data")).collect()).await;
+    cluster.agent(&[0, 1, 2], &["--capacity", "2"]).await;
+    let task = "echo first; sleep 0.05; [ $((HODEI_TASK_ID % 5)) != 0 ] || printf '%20000s\\n' long";
+    let array = cluster.submit(&["--array", "1-100"], &["sh", "-c", task]).await;
+    for succeeded in [20, 50] {
+        cluster.wait_job(&array, "tasks end", |job| job["array"]["succeeded"].as_u64() >= Some(succeeded)).await;
+        cut_power(&mut cluster, &disks).await;
+    }
+    cluster.wait_state(&array, "Succeeded").await;
+    let read = cluster.cli().run(&["job", "logs", "-f", &array]).await.expect(0);
+    let found: BTreeSet<_> = read.text().lines().map(str::to_owned).collect();
+    let long = (5..=100).step_by(5).map(|task| format!("{task} | {:>20000}", "long"));
+    let expected: BTreeSet<_> = (1..=100).map(|task| format!("{task} | first")).chain(long).collect();
+    assert!(found == expected, "{} of {} lines: {}", found.len(), expected.len(), read.stderr);
+    assert!(cluster.nodes.iter().any(|node| node.data.join("logs/segments").exists()));
+}
+
+/// Cuts the power of all nodes at once, and starts them again.
+async fn cut_power(cluster: &mut Cluster, disks: &[Disk]) {
+    for disk in disks {
+        disk.cut_power();
+    }
+    for node in &mut cluster.nodes {
+        node.kill();
+    }
+    for disk in disks {
+        disk.restore_power();
+    }
+    for node in &mut cluster.nodes {
+        node.launch(&["run"]);
+    }
+    for node in &mut cluster.nodes {
+        node.process().ready(WAIT_TIMEOUT).await;
+    }
+    cluster.wait_healthy(3).await;
 }
 
 /// A job whose last lines do not fit on the disk of its gateway, which is the second node.

@@ -230,6 +230,18 @@ pub const FILES: &[Row] = &[
         JOB_LOGS,
         Stale::Tried("the log is read from its last checkpoint on"),
     ),
+    node(
+        "logs/segments/*.segment",
+        "small logs: a salted CRC32C over each record and over the footer; the end of each attempt has figures and a checksum",
+        JOB_LOGS,
+        Stale::Tried("logs are missing, or shorter than the figures at the end of their attempts"),
+    ),
+    node(
+        "logs/segments/*.new",
+        "a segment that is being rewritten",
+        Shown::Needless("the next start removes the file"),
+        NOT_READ,
+    ),
     node("damaged/**", "files of a replaced replica", Shown::Needless("only people read the file"), NOT_READ),
     node(
         "recovering/**",

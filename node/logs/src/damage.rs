@@ -1,6 +1,10 @@
-//! Damage to a stopped node's copy of a log, and to its index. What is read afterwards is whole, or a prefix whose totals say so.
+//! Damage to a stopped node's copy of a log, to its index, and to segments of small logs. What is read afterwards is whole, or a prefix whose totals say so.
 
-use std::{fs, path::Path};
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::{Path, PathBuf},
+};
 
 use hodei_damage::{
     Case, FOREIGN, Matrix, Of, Verdict, WHOLE, cases, copy_dir, directory, harm_dir, row, scratch, whole,
@@ -13,6 +17,7 @@ use crate::{
     batches::lines,
     file::{Kind, LogFile},
     frame::{self, LogKey},
+    store::Store,
     tally::Tally,
 };
 
@@ -23,7 +28,6 @@ const LOG_INDEX: &str = "logs/00000000-0000-0000-0000-000000000007/1.1.index";
 /// Entries with their sequences, and what they add up to.
 type Output = (Vec<(u64, Vec<u8>)>, Tally);
 
-/// Everything that a node has of these files once it has opened them.
 /// The content of a log's file, and where its second half begins.
 fn output() -> (Vec<u8>, usize) {
     let (mut bytes, mut half) = (frame::file_header(LOG), 0);
@@ -44,7 +48,10 @@ fn read_log(path: &Path) -> std::io::Result<Output> {
         // Then this node holds nothing of it: `Hub::copy`.
         return Ok((Vec::new(), Tally::default()));
     }
-    let file = LogFile::open(path, LOG, Kind::Copy)?;
+    entries(&LogFile::open(path, LOG, Kind::Copy)?)
+}
+
+fn entries(file: &LogFile) -> std::io::Result<Output> {
     let (mut offset, mut read) = (0, Vec::new());
     while offset < file.progress().len {
         let (batches, next) = file.read(offset, 4096)?;
@@ -58,11 +65,11 @@ fn read_log(path: &Path) -> std::io::Result<Output> {
     Ok((read, file.progress().tally))
 }
 
-fn judge(root: &Path, intact: &Output) -> Verdict {
+fn judge(root: &Path, found: std::io::Result<Output>, intact: &Output) -> Verdict {
     // The replicated state has these totals, so a reader of a shorter log is told that it is incomplete.
     let Tally { last_sequence, lines, dropped, bytes, checksum, .. } = intact.1;
     let end = LogEnd { last_sequence, lines, dropped, bytes, checksum };
-    match read_log(&root.join(LOG_FILE)) {
+    match found {
         Ok(found) if found == *intact => Verdict::Harmless,
         Ok((entries, tally))
             if intact.0.starts_with(&entries) && tally.last_sequence < last_sequence && !tally.is(&end) =>
@@ -72,6 +79,57 @@ fn judge(root: &Path, intact: &Output) -> Verdict {
         Ok(_) => Verdict::Silent("something else was read".to_owned()),
         Err(error) if error.to_string().contains(root.to_str().unwrap()) => Verdict::Refused,
         Err(error) => Verdict::Silent(format!("no file is named: {error}")),
+    }
+}
+
+const SMALL_LOGS: u128 = 30;
+
+/// Writes small logs in two steps each. Returns the segments, and what they held after each write.
+fn write_segments(logs: &Path, word: &str) -> BTreeMap<PathBuf, Vec<Vec<u8>>> {
+    let (store, mut versions) = (Store::open(logs).unwrap(), BTreeMap::<_, Vec<_>>::new());
+    for job in 0..SMALL_LOGS {
+        let mut frames = Vec::new();
+        for sequence in 1..=2 {
+            frame::write(&lines(sequence, &[&format!("{word} {sequence} of job {job}\n")]), 0, &mut frames);
+            store.segments.write(|| vec![(LogKey { job: JobId(job), attempt: 1 }, frames.clone())]).unwrap();
+        }
+        for path in fs::read_dir(logs.join("segments")).unwrap().map(|entry| entry.unwrap().path()) {
+            versions.entry(path.clone()).or_default().push(fs::read(path).unwrap());
+        }
+    }
+    versions
+}
+
+fn read_small_logs(logs: &Path) -> Vec<std::io::Result<Output>> {
+    let store = Store::open(logs).unwrap();
+    let read = |job| {
+        store.existing(LogKey { job: JobId(job), attempt: 1 }, 0)?.as_ref().map_or(Ok(Output::default()), entries)
+    };
+    (0..SMALL_LOGS).map(read).collect()
+}
+
+/// Damages a sealed segment and one without a footer.
+fn damage_segments(matrix: &mut Matrix) {
+    let (logs, other) = (scratch(), scratch());
+    let logs = logs.path();
+    let segments = write_segments(logs, "line");
+    assert_eq!(segments.len(), 2);
+    let foreign: Vec<_> = write_segments(other.path(), "else").into_values().filter_map(|mut all| all.pop()).collect();
+    let intact: Vec<_> = read_small_logs(logs).into_iter().map(Result::unwrap).collect();
+    assert!(intact.iter().all(|(entries, _)| entries.len() == 2));
+    for (path, versions) in &segments {
+        let content = versions.last().unwrap();
+        for case in cases(content, versions, 7).chain(whole(content, &foreign)) {
+            case.put(path);
+            let found =
+                read_small_logs(logs).into_iter().zip(&intact).map(|(found, intact)| judge(logs, found, intact));
+            let harmed: Vec<_> = found.filter(|verdict| *verdict != Verdict::Harmless).collect();
+            assert!(case.how != "flip" || harmed.len() <= 1, "one bit at {} costs {} logs", case.at, harmed.len());
+            let worst = harmed.into_iter().max_by_key(|verdict| *verdict != Verdict::Refused);
+            let row = row(Of::Node, "logs/segments/1.segment").unwrap();
+            matrix.count(row, &case, worst.unwrap_or(Verdict::Harmless));
+        }
+        fs::write(path, content).unwrap();
     }
 }
 
@@ -99,15 +157,16 @@ fn damage_is_harmless_or_refused() {
     ] {
         for case in cases(content, &older, 7).chain(whole(content, &[foreign])) {
             case.put(&root.join(name));
-            matrix.count(row(Of::Node, name).unwrap(), &case, judge(root, &intact));
+            matrix.count(row(Of::Node, name).unwrap(), &case, judge(root, read_log(&root.join(LOG_FILE)), &intact));
             harm_dir(FOREIGN, &logs, kept.path());
         }
     }
     for how in WHOLE {
         harm_dir(how, &logs, empty.path());
         let case = Case { how, at: 0, bytes: Vec::new() };
-        matrix.count(directory(Of::Node, "logs").unwrap(), &case, judge(root, &intact));
+        matrix.count(directory(Of::Node, "logs").unwrap(), &case, judge(root, read_log(&root.join(LOG_FILE)), &intact));
         harm_dir(FOREIGN, &logs, kept.path());
     }
+    damage_segments(&mut matrix);
     matrix.finish(Of::Node);
 }

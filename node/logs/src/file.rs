@@ -1,13 +1,17 @@
-//! One log on this node's disk. Only the writer thread appends to the file; anybody may read it at any offset.
+//! One log on this node's disk. Only the writer thread appends to the file; anybody may read it at any offset. A [`small`] log
+//! has no file yet, and looks the same to its readers.
 //!
 //! A file is either this node's copy of an attempt's log, or a cache of what was pulled from another node. A cache does
 //! not count as a copy, so it is never synced, and it is removed with its last reader. Readers wait for [`Progress`]:
 //! how far the file is written, and its totals so far.
 
+mod read;
+pub(crate) mod small;
+
 use std::{
     collections::HashSet,
     fs::{File, OpenOptions},
-    io::{self, IoSliceMut},
+    io,
     num::NonZeroU64,
     os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
@@ -17,19 +21,16 @@ use std::{
     },
 };
 
-use bytes::{Buf as _, Bytes};
 use hodei_objects::log_entries;
 use hodei_proto::v1::LogBatch;
 use parking_lot::Mutex;
-use rustix::{
-    fs::{Advice, fadvise},
-    io::{ReadWriteFlags, preadv2},
-};
+use rustix::fs::{Advice, fadvise};
 use tokio::sync::{Notify, watch};
 
+use self::small::Small;
 use super::{
     copies::send::Follower,
-    frame::{self, FILE_HEADER, FRAME_HEADER, Header, LogKey},
+    frame::{self, LogKey},
     index::Index,
     recover::recover,
     tally::{Continuation, Tally},
@@ -58,9 +59,16 @@ pub struct Progress {
     pub awaits_copy: bool,
     /// A write or a sync failed, or a reader has found damage. This file takes nothing more until it is opened again.
     pub failed: bool,
+    /// The log has no file of its own. What is not durable is only in memory.
+    pub is_small: bool,
 }
 
 impl Progress {
+    /// The sequence up to which the entries outlive this process.
+    pub(super) fn kept(&self) -> u64 {
+        if self.is_small { self.durable } else { self.tally.last_sequence }
+    }
+
     /// Counts a frame with this batch.
     pub(super) fn pass(&mut self, batch: &LogBatch, frame_len: u64, index: &Index) {
         if batch.first_sequence == self.tally.next() {
@@ -75,7 +83,8 @@ impl Progress {
 pub struct LogFile {
     key: LogKey,
     path: PathBuf,
-    file: File,
+    file: OnceLock<File>,
+    small: Mutex<Small>,
     kind: Kind,
     index: Index,
     unread: u64,
@@ -121,27 +130,33 @@ impl LogFile {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
         let index = Index::new(key, (kind == Kind::Copy).then(|| path.with_extension("index")));
         let (progress, unread) = recover(&file, key, path, &index)?;
-        let named = OnceLock::new();
         if progress.durable > 0 && progress.len != synced {
             // An earlier process wrote this, perhaps without a sync. Sync it before any of it is acknowledged as
             // durable.
             file.sync_all()?;
         }
         index.save(progress.durable_len);
-        Ok(Self {
+        let mut log = Self::new(key, path.to_owned(), kind, index, progress);
+        (log.file, log.unread) = (file.into(), unread);
+        Ok(log)
+    }
+
+    fn new(key: LogKey, path: PathBuf, kind: Kind, index: Index, progress: Progress) -> Self {
+        Self {
             key,
-            path: path.to_owned(),
-            file,
+            path,
+            file: OnceLock::new(),
+            small: Mutex::default(),
             kind,
             index,
-            unread,
+            unread: 0,
             progress: watch::Sender::new(progress),
             listener: Mutex::new(None),
-            named,
+            named: OnceLock::new(),
             is_cut: AtomicBool::new(false),
             follower: OnceLock::new(),
             is_second: AtomicBool::new(false),
-        })
+        }
     }
 
     #[must_use]
@@ -187,26 +202,16 @@ impl LogFile {
     /// Appends the new entries of `batch`. Blocking; only the writer thread calls this. Returns whether there is
     /// something to sync.
     pub(super) fn append(&self, batch: LogBatch, flags: u32, buffer: &mut Vec<u8>) -> bool {
-        let mut progress = self.progress();
-        if progress.failed {
-            return false;
-        }
-        let Continuation::With(mut batch) = progress.tally.continues(batch) else {
-            return false;
-        };
-        batch.attempt = None;
+        let Some(batch) = self.new_part(batch) else { return false };
         buffer.clear();
         frame::write(&batch, flags, buffer);
         hodei_state::failpoint!("output::before-write");
-        if let Err(error) = self.file.write_all_at(buffer, progress.len) {
+        if let Err(error) = self.own_file().and_then(|file| file.write_all_at(buffer, self.progress().len)) {
             tracing::error!(path = %self.path.display(), %error, "cannot write the copy of a log");
             self.update(|progress| progress.failed = true);
             return false;
         }
-        if self.kind == Kind::Copy && !self.is_second.load(Ordering::Relaxed) {
-            count(&batch);
-        }
-        progress.pass(&batch, buffer.len() as u64, &self.index);
+        let progress = self.progress_after(&batch, buffer.len());
         self.update(|current| (current.len, current.tally) = (progress.len, progress.tally));
         if hodei_state::armed!("bug::line-durable-before-synced") {
             self.update(|current| current.durable = current.tally.last_sequence);
@@ -214,17 +219,33 @@ impl LogFile {
         self.kind == Kind::Copy
     }
 
-    /// Makes durable what is written. Blocking; only the sync thread calls this. `directories` are those that were synced
+    /// What a batch adds to the log, as it is stored.
+    fn new_part(&self, batch: LogBatch) -> Option<LogBatch> {
+        let progress = self.progress();
+        match progress.tally.continues(batch) {
+            Continuation::With(batch) if !progress.failed => Some(LogBatch { attempt: None, ..batch }),
+            _ => None,
+        }
+    }
+
+    /// Counts a batch whose frame was written.
+    fn progress_after(&self, batch: &LogBatch, frame_len: usize) -> Progress {
+        if self.kind == Kind::Copy && !self.is_second.load(Ordering::Relaxed) {
+            count(batch);
+        }
+        let mut progress = self.progress();
+        progress.pass(batch, frame_len as u64, &self.index);
+        progress
+    }
+
+    /// Makes durable what is written to the log's own file. Blocking; only the sync thread calls this. `directories` are those that were synced
     /// after this file was made.
     pub(super) fn sync(&self, directories: &mut HashSet<PathBuf>) {
-        if self.is_cut.load(Ordering::Relaxed) {
-            // An append may have been under way when the file was cut. The entries before it are gone, so do not make
-            // it durable.
-            return;
-        }
+        // An append may have been under way when the file was cut. The entries before it are gone, so do not make it durable.
+        let Some(file) = self.file.get().filter(|_| !self.is_cut()) else { return };
         let Progress { len, tally, failed, .. } = self.progress();
         hodei_state::failpoint!("output::before-fsync");
-        let synced = self.file.sync_data().and_then(|()| self.sync_name(directories));
+        let synced = file.sync_data().and_then(|()| self.sync_name(directories));
         hodei_state::failpoint!("output::after-fsync");
         match synced {
             Ok(()) => {
@@ -232,7 +253,7 @@ impl LogFile {
                     (progress.durable, progress.durable_len) = (tally.last_sequence.max(progress.durable), len);
                 });
                 self.index.save(len);
-                self.leave_cache(len);
+                self.leave_cache(file, len);
             }
             Err(error) => {
                 tracing::error!(path = %self.path.display(), %error, "cannot sync the copy of a log");
@@ -249,7 +270,7 @@ impl LogFile {
     pub(crate) fn give_up(&self) {
         self.is_cut.store(true, Ordering::Relaxed);
         let durable = self.progress().durable_len;
-        if let Err(error) = self.file.set_len(durable) {
+        if let Some(Err(error)) = self.file.get().map(|file| file.set_len(durable)) {
             tracing::error!(path = %self.path.display(), %error, "cannot truncate the copy of a log to its durable length");
         }
         // Set this only after the cut, because whoever sees it opens the file again.
@@ -270,11 +291,11 @@ impl LogFile {
     }
 
     /// Lets the kernel use the memory of a long second copy for something else.
-    fn leave_cache(&self, synced: u64) {
+    fn leave_cache(&self, file: &File, synced: u64) {
         let old = NonZeroU64::new(synced.saturating_sub(CACHED_END));
         if old.is_some() && self.is_second.load(Ordering::Relaxed) {
             // Only advice.
-            let _ = fadvise(&self.file, 0, old, Advice::DontNeed);
+            let _ = fadvise(file, 0, old, Advice::DontNeed);
         }
     }
 
@@ -290,7 +311,7 @@ impl LogFile {
             is_new = true;
             follower()
         });
-        if is_new {
+        if is_new && self.progress().tally.last_sequence > 0 {
             follower.touch();
         }
         is_new
@@ -335,102 +356,6 @@ impl LogFile {
         if let Some(listener) = &*self.listener.lock() {
             listener.notify_one();
         }
-    }
-
-    /// The offset of the first frame with an entry at or after `sequence`. Blocking.
-    ///
-    /// # Errors
-    /// The file cannot be read.
-    pub fn seek(&self, sequence: u64) -> io::Result<u64> {
-        let end = self.progress().len;
-        let checkpoint = self.index.before(sequence);
-        let mut offset = checkpoint.map_or(FILE_HEADER, |checkpoint| checkpoint.offset);
-        // What directly follows a checkpoint must be there, or readers would miss something.
-        let mut latest = checkpoint.map_or(u64::MAX, |checkpoint| checkpoint.tally.next());
-        let mut bytes = [0; FRAME_HEADER];
-        while offset < end {
-            self.read_at(&mut bytes, offset)?;
-            let header = Header::read(&bytes).filter(|header| header.first_sequence <= latest);
-            let header = header.ok_or_else(|| self.damaged(offset))?;
-            if header.first_sequence + u64::from(header.count) > sequence {
-                break;
-            }
-            offset += header.frame_len();
-            latest = u64::MAX;
-        }
-        Ok(offset)
-    }
-
-    /// Reads whole frames from `offset` on: about `max` bytes, but at least one frame if there is one. Returns the
-    /// batches and the offset after them. Blocking.
-    ///
-    /// # Errors
-    /// The file cannot be read or is damaged.
-    pub fn read(&self, offset: u64, max: usize) -> io::Result<(Vec<LogBatch>, u64)> {
-        let end = self.progress().len;
-        let mut offset = offset.max(FILE_HEADER);
-        let mut batches = Vec::new();
-        let mut want = max;
-        while offset < end && batches.is_empty() {
-            let available = usize::try_from(end - offset).unwrap_or(usize::MAX);
-            let mut bytes = vec![0; want.min(available)];
-            self.read_at(&mut bytes, offset)?;
-            let bytes = Bytes::from(bytes);
-            let mut at = 0;
-            while let Some(header) = Header::read(&bytes[at..])
-                && at + FRAME_HEADER + header.len <= bytes.len()
-            {
-                let (_, batch) = frame::read(&bytes.slice(at..)).ok_or_else(|| self.damaged(offset))?;
-                batches.push(batch);
-                at += FRAME_HEADER + header.len;
-                offset += header.frame_len();
-            }
-            if batches.is_empty() {
-                // The frame is larger than the bytes that were read.
-                if bytes.len() == available {
-                    return Err(self.damaged(offset));
-                }
-                want = want.saturating_mul(4);
-            }
-        }
-        Ok((batches, offset))
-    }
-
-    /// Reads all frames from `offset` on, if they have at most `max` bytes and are in the kernel's cache. Never waits for
-    /// the disk. `None`: use [`LogFile::read`], which also deals with damage.
-    #[must_use]
-    pub fn read_end(&self, offset: u64, max: usize) -> Option<(Vec<LogBatch>, u64)> {
-        let (offset, end) = (offset.max(FILE_HEADER), self.progress().len);
-        let len = usize::try_from(end.checked_sub(offset)?).ok().filter(|len| *len <= max)?;
-        let mut bytes = vec![0; len];
-        let read = preadv2(&self.file, &mut [IoSliceMut::new(&mut bytes)], offset, ReadWriteFlags::NOWAIT);
-        read.ok().filter(|read| *read == len)?;
-        let (mut bytes, mut batches) = (Bytes::from(bytes), Vec::new());
-        while !bytes.is_empty() {
-            let (header, batch) = frame::read(&bytes)?;
-            batches.push(batch);
-            bytes.advance(FRAME_HEADER + header.len);
-        }
-        Some((batches, end))
-    }
-
-    fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
-        self.file.read_exact_at(bytes, offset).map_err(|error| match error.kind() {
-            io::ErrorKind::UnexpectedEof => self.damaged(offset),
-            _ => error,
-        })
-    }
-
-    /// A reader has found damage, perhaps in a part that was not read when the file was opened. The file has to be opened
-    /// again, and is then read whole and cut where the damage begins.
-    fn damaged(&self, offset: u64) -> io::Error {
-        let message = format!("{} is damaged at {offset}", self.path.display());
-        if !self.is_cut.swap(true, Ordering::Relaxed) {
-            tracing::error!("{message}");
-            self.index.discard();
-            self.update(|progress| progress.failed = true);
-        }
-        io::Error::new(io::ErrorKind::InvalidData, message)
     }
 }
 

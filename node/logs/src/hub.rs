@@ -3,7 +3,7 @@
 use std::{
     collections::HashMap,
     io,
-    path::{Path, PathBuf},
+    path::Path,
     sync::{
         Arc, Weak,
         atomic::{AtomicBool, Ordering},
@@ -28,10 +28,11 @@ use tonic::Status;
 
 use super::{
     contact::{self, Alone},
-    file::{Kind, LogFile},
+    file::LogFile,
     frame::LogKey,
     source::{self, Source},
     space,
+    store::{SEGMENTS_LEVEL, Store},
     verdict::may_come,
     writer::{Stopped, Writer},
 };
@@ -39,6 +40,9 @@ use super::{
 /// What the log plane needs from the replicated state.
 pub trait Ledger: Send + Sync + 'static {
     fn state(&self) -> State;
+    fn feature_level(&self) -> u32 {
+        self.state().feature_level()
+    }
     /// A counter that changes whenever something about the job changes: its state, its attempts, where its logs lie.
     fn watch_job(&self, job: JobId) -> watch::Receiver<u64>;
     /// A counter that changes whenever something about the worker changes, above all its gateway.
@@ -60,6 +64,12 @@ pub type Copied = BoxStream<'static, Result<v1::CopyLogsResponse, Status>>;
 pub trait Upstream: Send + Sync + 'static {
     /// Begins to pull a log from a node.
     fn pull(&self, holder: NodeId, request: v1::PullLogRequest) -> BoxFuture<'_, Result<Pulled, Status>>;
+    /// Fetches many small logs from a node.
+    fn pull_small(
+        &self,
+        holder: NodeId,
+        request: v1::PullSmallLogsRequest,
+    ) -> BoxFuture<'_, Result<v1::PullSmallLogsResponse, Status>>;
     /// Begins to send logs to a node that keeps second copies.
     fn copy_logs(
         &self,
@@ -78,7 +88,7 @@ pub struct Hub {
 
 struct Inner {
     node: NodeId,
-    dir: PathBuf,
+    store: Arc<Store>,
     writer: Writer,
     ledger: Arc<dyn Ledger>,
     upstream: Arc<dyn Upstream>,
@@ -108,6 +118,7 @@ pub(super) struct Opened {
 
 /// Bytes to check at once.
 const CHUNK: usize = 1 << 20;
+const SWEEP_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Open {
@@ -127,15 +138,11 @@ impl Hub {
         upstream: Arc<dyn Upstream>,
         background: Background,
     ) -> io::Result<Self> {
-        std::fs::create_dir_all(dir)?;
-        match std::fs::remove_dir_all(dir.join(CACHE)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
+        let store = Arc::new(Store::open(dir)?);
         let inner = Inner {
             node,
-            dir: dir.to_owned(),
-            writer: Writer::start()?,
+            writer: Writer::start(store.clone())?,
+            store,
             ledger,
             upstream,
             copies: Mutex::default(),
@@ -174,7 +181,7 @@ impl Hub {
 
     /// Whether this node takes no second copies.
     pub(super) async fn has_little_room(&self) -> bool {
-        self.is_full() || space::is_little(self.dir()).await
+        self.is_full() || space::is_little(self.store().dir()).await
     }
 
     /// Second copies that came from other nodes, and how far they go.
@@ -182,8 +189,8 @@ impl Hub {
         &self.inner.received
     }
 
-    pub(super) fn dir(&self) -> &Path {
-        &self.inner.dir
+    pub(super) fn store(&self) -> &Arc<Store> {
+        &self.inner.store
     }
 
     /// Removes this node's copy of a log, which differs from that of the gateway.
@@ -194,21 +201,8 @@ impl Hub {
             file.abandon();
         }
         *slot = Opened::default();
-        let path = self.path(key);
-        blocking(move || {
-            for path in [path.with_extension("index"), path] {
-                match std::fs::remove_file(path) {
-                    Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                    _ => {}
-                }
-            }
-            Ok(())
-        })
-        .await
-    }
-
-    pub(super) fn path(&self, key: LogKey) -> PathBuf {
-        self.inner.dir.join(key.job.to_string()).join(format!("{}.1.log", key.attempt))
+        let store = self.store().clone();
+        blocking(move || store.discard(key)).await
     }
 
     pub(super) fn alone(&self) -> &Alone {
@@ -240,13 +234,20 @@ impl Hub {
         if let Some(file) = slot.file.upgrade().filter(|file| !file.progress().failed) {
             return Ok(Some(file));
         }
-        let path = self.path(key);
-        let synced = slot.synced;
-        let opened = blocking(move || match open {
-            Open::Existing if !path.try_exists()? => Ok(None),
-            _ => LogFile::open_synced(&path, key, Kind::Copy, synced).map(Some),
-        });
-        let file = opened.await?.map(Arc::new);
+        let (store, synced) = (self.store().clone(), slot.synced);
+        let begins_small = open == Open::OrCreate && self.inner.ledger.feature_level() >= SEGMENTS_LEVEL;
+        let small = move |store: &Store| LogFile::small(store.path(key), key, Vec::new());
+        let opened = if begins_small && store.lacks(key) {
+            Some(small(&store))
+        } else {
+            blocking(move || match store.existing(key, synced)? {
+                None if begins_small => Ok(Some(small(&store))),
+                None if open == Open::OrCreate => store.create_file(key).map(Some),
+                existing => Ok(existing),
+            })
+            .await?
+        };
+        let file = opened.map(Arc::new);
         if let Some(file) = &file {
             let is_checked = slot.is_checked || self.check(file);
             *slot = Opened { file: Arc::downgrade(file), synced: file.progress().len, is_checked };
@@ -258,9 +259,12 @@ impl Hub {
     /// replace what is damaged. Of other logs, readers find the damage. Returns whether it has begun.
     fn check(&self, file: &Arc<LogFile>) -> bool {
         let (key, end) = (file.key(), file.unread());
+        if end == 0 {
+            return false;
+        }
         let state = self.inner.ledger.state();
         let attempt = state.attempt(key.job, key.attempt);
-        if end == 0 || !attempt.is_some_and(|attempt| attempt.end.is_none() || may_come(&state, attempt, &[])) {
+        if !attempt.is_some_and(|attempt| attempt.end.is_none() || may_come(&state, attempt, &[])) {
             return false;
         }
         let file = file.clone();
@@ -289,11 +293,8 @@ impl Hub {
     }
 
     pub(super) async fn cache(&self, key: LogKey) -> io::Result<Arc<LogFile>> {
-        let name = format!("{}-{}-{:016x}.log", key.job, key.attempt, rand::random::<u64>());
-        let path = self.inner.dir.join(CACHE).join(name);
-        // On a full disk, the file is there and has no header.
-        let open = move || LogFile::open(&path, key, Kind::Cache).inspect_err(|_| drop(std::fs::remove_file(&path)));
-        blocking(open).await.map(Arc::new)
+        let store = self.store().clone();
+        blocking(move || store.create_cache(key)).await.map(Arc::new)
     }
 
     /// Queues a batch for a file; see [`Writer::append`].
@@ -319,28 +320,21 @@ impl Hub {
         source
     }
 
-    /// Removes the copies of jobs that are no longer in the state. `state` must be from a linearizable read. A replica
-    /// that lags does not know the newest jobs, and would remove their logs.
+    /// Removes the copies of jobs that are no longer in the state. Does nothing without a majority.
     ///
     /// # Errors
-    /// The directory cannot be read.
-    pub async fn sweep(&self, state: State) -> io::Result<()> {
-        let dir = self.inner.dir.clone();
-        blocking(move || {
-            for entry in std::fs::read_dir(dir)? {
-                let entry = entry?;
-                let job = entry.file_name().to_str().and_then(|name| name.parse::<JobId>().ok());
-                if job.is_some_and(|job| state.job(job).is_none()) {
-                    std::fs::remove_dir_all(entry.path())?;
-                }
-            }
-            Ok(())
-        })
-        .await
+    /// Something cannot be read, removed or rewritten.
+    pub async fn sweep(&self) -> io::Result<()> {
+        let (store, listed) = (self.store().clone(), self.store().clone());
+        let inventory = blocking(move || listed.inventory()).await?;
+        // The state must be newer than the inventory. An older one would take the newest jobs for removed.
+        if !self.inner.ledger.reaches_majority(Instant::now() + SWEEP_READ_TIMEOUT).await {
+            return Ok(());
+        }
+        let state = self.inner.ledger.state();
+        blocking(move || store.sweep(inventory, |job| state.job(job).is_some())).await
     }
 }
-
-const CACHE: &str = "cache";
 
 /// Runs blocking file work off the runtime's threads.
 pub(crate) async fn blocking<T: Send + 'static>(

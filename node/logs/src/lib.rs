@@ -8,7 +8,8 @@
 //! - A **log** is one attempt's entries, numbered by its agent across both streams ([`hodei_objects::log_entries`]).
 //! - A **copy** is a node's file with a log ([`mod@file`]). The gateway on that node appends to it; the file is synced
 //!   and kept. The replicated state says which nodes hold copies. The last holder is where the agent
-//!   delivers now. A long log has an [`index`], so that it opens at once.
+//!   delivers now. A long log has an [`index`], so that it opens at once. Small logs share [`segments`] instead of
+//!   having a file each ([`store`]).
 //! - A **cache** is a file on a node without a copy. One pull from another node fills it, for all subscribers of that
 //!   log on this node.
 //!   Who wants only a part of a log that has ended, or some of its lines, gets them without a cache ([`part`]).
@@ -16,10 +17,11 @@
 //!   with the next one. Everybody continues from a sequence, so what was sent is never sent again.
 //! - A **subscriber** ([`subscribe`]) always reads a file and waits until it grows, so a slow subscriber slows nobody
 //!   else. If nothing comes, and this node reaches no majority ([`contact`]) or does not reach the gateway, the
-//!   subscriber is sent to another node. [`merge`] reads the logs of several jobs for one client.
+//!   subscriber is sent to another node. [`merge`] reads the logs of several jobs for one client, the small ones in [`bulk`].
 //!
 //! Each log has a second copy on another node ([`copies`]).
 
+pub mod bulk;
 mod contact;
 pub mod copies;
 pub mod cursor;
@@ -34,8 +36,10 @@ pub mod output;
 mod part;
 pub mod pull;
 mod recover;
+mod segments;
 pub mod source;
 pub mod space;
+mod store;
 pub mod subscribe;
 mod tail;
 pub mod tally;

@@ -14,7 +14,7 @@ use futures::{
     stream::{self, BoxStream, FuturesUnordered, SelectAll},
 };
 use hodei_objects::{clock, convert::to_proto, error, log_entries};
-use hodei_proto::v1::{JobSelector, LogBatch, LogEvent, MergedLog, SubscribeLogsRequest, log_event::Kind};
+use hodei_proto::v1::{LogBatch, LogEvent, MergedLog, SubscribeLogsRequest, log_event::Kind};
 use hodei_state::{State, array::TaskState, ids::JobId};
 use tokio::{
     sync::mpsc,
@@ -23,7 +23,12 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::{filter::Filter, hub::Hub, subscribe};
+use super::{
+    bulk::{self, Bulk, Fetch},
+    filter::Filter,
+    hub::Hub,
+    subscribe,
+};
 
 /// The most logs that are open at the same time.
 const OPEN: usize = 256;
@@ -81,7 +86,8 @@ pub fn serve(hub: &Hub, request: Request) -> mpsc::Receiver<Item> {
         let known = jobs.iter().map(|wanted| wanted.job).collect();
         let jobs = jobs.into_iter().map(|wanted| WaitingJob { wanted, is_alone, next: 0 }).collect();
         let each = SubscribeLogsRequest { follow, since_ms, tail, attempt, ..SubscribeLogsRequest::default() };
-        let mut queue = Queue { hub, jobs, follow, to_come, known, each, filter };
+        let (bulk, ahead) = (Bulk::new(&hub), VecDeque::new());
+        let mut queue = Queue { hub, bulk, ahead, jobs, follow, to_come, known, each, filter };
         let merging = async {
             let running = queue.by_time(&events).await?;
             queue.live(running, &events).await
@@ -100,6 +106,9 @@ pub fn serve(hub: &Hub, request: Request) -> mpsc::Receiver<Item> {
 /// The logs that are not open yet.
 struct Queue {
     hub: Hub,
+    bulk: Bulk,
+    /// The next logs, which can all be opened.
+    ahead: VecDeque<(NamedJob, Option<Fetch>)>,
     jobs: VecDeque<WaitingJob>,
     follow: bool,
     to_come: Option<Selection>,
@@ -120,8 +129,8 @@ struct WaitingJob {
     next: u32,
 }
 
-enum NextLog {
-    Log(NamedJob),
+enum NextLog<T> {
+    Log(T),
     /// These jobs have not started, or may start further tasks.
     Wait(Vec<JobId>),
     Nothing,
@@ -139,9 +148,29 @@ impl Queue {
         self.jobs.extend(come.map(|wanted| WaitingJob { wanted, is_alone: false, next: 0 }));
     }
 
+    /// Opens the next log.
+    fn next(&mut self) -> NextLog<OrderedLog> {
+        loop {
+            if let Some((wanted, fetch)) = self.ahead.pop_front() {
+                let receiver = subscribe::serve_fetched(&self.hub, wanted.job, &self.each, self.filter.clone(), fetch);
+                return NextLog::Log(OrderedLog { receiver, wanted, head: None });
+            }
+            let (state, mut page) = (self.hub.ledger().state(), Vec::new());
+            while page.len() < bulk::PAGE {
+                match self.find(&state) {
+                    NextLog::Log(wanted) => page.push(wanted),
+                    _ if !page.is_empty() => break,
+                    NextLog::Wait(jobs) => return NextLog::Wait(jobs),
+                    NextLog::Nothing => return NextLog::Nothing,
+                }
+            }
+            let fetches = self.bulk.fetch(page.iter().map(|wanted| wanted.job), self.each.attempt);
+            self.ahead.extend(page.into_iter().zip(fetches));
+        }
+    }
+
     /// The next log that can be opened.
-    fn next(&mut self) -> NextLog {
-        let state = self.hub.ledger().state();
+    fn find(&mut self, state: &State) -> NextLog<NamedJob> {
         let mut waiting = Vec::new();
         for _ in 0..self.jobs.len() {
             let Some(mut first) = self.jobs.pop_front() else { break };
@@ -150,7 +179,7 @@ impl Queue {
             if !is_array && row.attempt > 0 {
                 return NextLog::Log(first.wanted);
             }
-            if let Some(task) = next_task(&state, &mut first) {
+            if let Some(task) = next_task(state, &mut first) {
                 self.jobs.push_front(first);
                 return NextLog::Log(task);
             }
@@ -160,16 +189,6 @@ impl Queue {
             }
         }
         if waiting.is_empty() && self.to_come.is_none() { NextLog::Nothing } else { NextLog::Wait(waiting) }
-    }
-
-    fn open(&self, wanted: NamedJob) -> OrderedLog {
-        let job = Some(JobSelector { text: wanted.job.to_string() });
-        let request = SubscribeLogsRequest { job, ..self.each.clone() };
-        OrderedLog {
-            receiver: subscribe::serve(&self.hub, wanted.job, &request, self.filter.clone()),
-            wanted,
-            head: None,
-        }
     }
 
     /// Passes everything on as it comes, until all jobs have ended. `running` are the logs that are open already.
@@ -186,7 +205,7 @@ impl Queue {
                 changes.clear();
                 while open.len() < OPEN {
                     match self.next() {
-                        NextLog::Log(wanted) => open.push(self.open(wanted).into_stream()),
+                        NextLog::Log(log) => open.push(log.into_stream()),
                         NextLog::Wait(jobs) => {
                             let watches = jobs.into_iter().map(|job| self.hub.ledger().watch_job(job));
                             changes.extend(watches.map(|mut change| async move { drop(change.changed().await) }));
@@ -227,9 +246,8 @@ impl Queue {
         let mut empty = Vec::new();
         loop {
             while open.len() + empty.len() + running.len() < OPEN
-                && let NextLog::Log(wanted) = self.next()
+                && let NextLog::Log(log) = self.next()
             {
-                let log = self.open(wanted);
                 let is_young = may_pause(&log) && started(&log).is_none_or(|at| at > now_ms - MIN_AGE_MS);
                 if is_young { &mut running } else { &mut empty }.push(log);
             }

@@ -65,7 +65,7 @@ pub async fn is_little(dir: &Path) -> bool {
 pub async fn run(hub: Hub, limit: Option<u64>, told: Arc<AtomicBool>) {
     let measuring = async {
         loop {
-            let dir = hub.dir().to_owned();
+            let dir = hub.store().dir().to_owned();
             let measured = blocking(move || Ok((Disk::of(&dir)?, bytes_in(&dir)?))).await;
             match measured {
                 Ok((disk, logs)) => told.store(disk.is_filled_by(logs, limit), Ordering::Relaxed),

@@ -3,8 +3,11 @@
 //! For each attempt, a subscriber reads the file that the attempt's [`source`](super::source) offers. When it has sent
 //! all of it, [`verdict`] says whether to wait for more.
 
+mod attempt;
+
 use std::{sync::Arc, time::Duration};
 
+use futures::future::OptionFuture;
 use hodei_objects::{convert::to_proto, error, log_entries};
 use hodei_proto::v1::{AttemptLogEnd, LogBatch, LogEvent, LogNotice, SubscribeLogsRequest, log_event::Kind};
 use hodei_state::{
@@ -17,11 +20,12 @@ use tokio::{
 };
 use tonic::Status;
 
+use self::attempt::{AttemptReader, grown};
 pub use super::contact::NO_QUORUM_TIMEOUT;
 use super::{
+    bulk::Fetch,
     contact::{Contact, MAX_GATEWAY_NO_QUORUM_TIMEOUT, SILENT_GATEWAY_TIMEOUT},
-    cursor::Cursor,
-    file::{LogFile, Progress},
+    file::LogFile,
     filter::{Filter, Last, Sieve},
     frame::LogKey,
     hub::{Hub, blocking},
@@ -30,7 +34,7 @@ use super::{
     tail,
     tally::Tally,
     unreached::Unreached,
-    verdict::{MissingEntriesTimer, Situation, Verdict, is_awaited, is_gone, may_come, verdict},
+    verdict::{Situation, Verdict, is_awaited, is_gone, may_come, verdict},
 };
 use crate::instruments::Following;
 
@@ -48,10 +52,22 @@ pub fn serve(
     request: &SubscribeLogsRequest,
     filter: Filter,
 ) -> mpsc::Receiver<Result<LogEvent, Status>> {
+    serve_fetched(hub, job, request, filter, None)
+}
+
+/// The same for a job of which one attempt's log may come with those of other jobs.
+pub(super) fn serve_fetched(
+    hub: &Hub,
+    job: JobId,
+    request: &SubscribeLogsRequest,
+    filter: Filter,
+    fetch: Option<Fetch>,
+) -> mpsc::Receiver<Result<LogEvent, Status>> {
     let (events, receiver) = mpsc::channel(QUEUE);
     let subscriber = Subscriber {
         hub: hub.clone(),
         job,
+        fetch,
         follow: request.follow,
         since_ms: request.since_ms,
         tail: if filter.is_all() { request.tail } else { 0 },
@@ -80,6 +96,7 @@ pub fn serve(
 struct Subscriber {
     hub: Hub,
     job: JobId,
+    fetch: Option<Fetch>,
     follow: bool,
     since_ms: i64,
     tail: u64,
@@ -154,24 +171,18 @@ impl Subscriber {
 
     async fn read_attempt(&mut self, attempt: u32) -> Result<(), StreamClosed> {
         let key = LogKey { job: self.job, attempt };
+        let whole = OptionFuture::from(self.fetch.take_if(|fetch| fetch.key == key).map(Fetch::log)).await.flatten();
         let state = self.hub.ledger().state();
-        if let Some(part) = Part::new(&self.hub, &state, key, (self.next, self.tail), &self.filter)
+        if whole.is_none()
+            && let Some(part) = Part::new(&self.hub, &state, key, (self.next, self.tail), &self.filter)
             && self.read_part(part, key, &state).await?
         {
             return self.attempt_end(key, &state, true, &[], None).await;
         }
-        let source = self.hub.source(key);
+        let source = whole.is_none().then(|| self.hub.source(key));
         let mut job = self.hub.ledger().watch_job(self.job);
-        let mut reading = AttemptReader {
-            key,
-            feed: source.feed(),
-            progress: None,
-            cursor: Cursor::default(),
-            pulled: 0,
-            patience: MissingEntriesTimer::new(Instant::now()),
-            positioned: self.tail == 0,
-            seen: 0,
-        };
+        let feed = source.as_ref().map_or_else(|| watch::channel(Feed::of_whole(whole)).1, |source| source.feed());
+        let mut reading = AttemptReader::new(key, feed, self.tail == 0);
         loop {
             job.borrow_and_update();
             let feed = self.opened(&mut reading).await?;
@@ -435,45 +446,4 @@ impl Subscriber {
         let _ = self.events.send(Err(status)).await;
         Err(StreamClosed)
     }
-}
-
-/// One attempt's log while it is read.
-struct AttemptReader {
-    key: LogKey,
-    feed: watch::Receiver<Feed>,
-    progress: Option<watch::Receiver<Progress>>,
-    cursor: Cursor,
-    pulled: u64,
-    patience: MissingEntriesTimer,
-    /// Whether it is known where the last `tail` lines begin.
-    positioned: bool,
-    /// How long the file was before that. While it grows, its end is waited for.
-    seen: u64,
-}
-
-impl AttemptReader {
-    /// What the source offers now. Only later changes wake the subscriber.
-    fn look(&mut self) -> Feed {
-        let feed = self.feed.borrow_and_update().clone();
-        // Entries that this node cannot keep come again and again, so they do not count.
-        if std::mem::replace(&mut self.pulled, feed.pulled) != feed.pulled && feed.broken.is_none() {
-            self.patience.came(Instant::now());
-        }
-        self.progress = feed.file.as_ref().map(|file| {
-            let mut progress = file.watch();
-            progress.borrow_and_update();
-            progress
-        });
-        feed
-    }
-}
-
-/// Waits until the file grows; for ever if there is none.
-async fn grown(progress: &mut Option<watch::Receiver<Progress>>) {
-    if let Some(progress) = progress
-        && progress.changed().await.is_ok()
-    {
-        return;
-    }
-    std::future::pending::<()>().await;
 }

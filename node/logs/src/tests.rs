@@ -4,6 +4,8 @@ mod copies;
 mod long;
 mod lost;
 mod running;
+mod small;
+mod surroundings;
 
 use std::{
     collections::{HashMap, HashSet},
@@ -31,12 +33,16 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
+use self::surroundings::Others;
 use super::{
-    copies::receive,
+    bulk,
+    copies::{receive, repair},
     filter::Filter,
     frame::LogKey,
     hub::{Copied, Hub, Ledger, Open, Pulled, Upstream},
-    pull, subscribe,
+    pull,
+    store::SEGMENTS_LEVEL,
+    subscribe,
     tally::Tally,
 };
 use crate::{
@@ -44,92 +50,9 @@ use crate::{
     testing::{ADMIN, JOB, Replica, WORKER},
 };
 
-impl Ledger for Replica {
-    fn state(&self) -> State {
-        Replica::state(self)
-    }
-
-    fn watch_job(&self, _: JobId) -> watch::Receiver<u64> {
-        self.watch()
-    }
-
-    fn watch_worker(&self, _: WorkerId) -> watch::Receiver<u64> {
-        self.watch()
-    }
-
-    fn reaches_majority(&self, _: Instant) -> BoxFuture<'_, bool> {
-        async { !self.is_alone.load(Ordering::Relaxed) }.boxed()
-    }
-
-    fn describe(&self, job: JobId) -> BoxFuture<'_, Option<v1::JobEnd>> {
-        let state = Replica::state(self);
-        let job = state.job(job).map(|row| to_proto::job(row, state.attempts(job), None));
-        async move { Some(v1::JobEnd { job, position: None }) }.boxed()
-    }
-}
-
-/// The other nodes: each has a log plane of its own over the same state. A dead one refuses and breaks its streams, a frozen
-/// one does not answer, a hanging one begins to, a slow one takes half a second for each message.
-#[derive(Clone, Default)]
-struct Others {
-    frozen: Arc<Mutex<HashSet<NodeId>>>,
-    hanging: Arc<Mutex<HashSet<NodeId>>>,
-    slow: Arc<Mutex<HashSet<NodeId>>>,
-    /// Nodes of an earlier release, which cannot search.
-    earlier: Arc<Mutex<HashSet<NodeId>>>,
-    nodes: Arc<Mutex<HashMap<NodeId, (Hub, CancellationToken)>>>,
-    pulls: Arc<Mutex<Vec<(NodeId, u64)>>>,
-}
-
-impl Upstream for Others {
-    fn copy_logs(
-        &self,
-        partner: NodeId,
-        requests: mpsc::Receiver<v1::CopyLogsRequest>,
-    ) -> BoxFuture<'_, Result<Copied, Status>> {
-        let node = self.nodes.lock().get(&partner).cloned();
-        async move {
-            let (hub, dead) = node.ok_or_else(|| Status::unavailable("dead"))?;
-            let answers = ReceiverStream::new(receive::serve(&hub, ReceiverStream::new(requests).map(Ok)));
-            Ok(answers.take_until(dead.cancelled_owned()).boxed())
-        }
-        .boxed()
-    }
-
-    fn silent_for(&self, _: NodeId) -> Duration {
-        Duration::ZERO
-    }
-
-    fn pull(&self, holder: NodeId, request: v1::PullLogRequest) -> BoxFuture<'_, Result<Pulled, Status>> {
-        self.pulls.lock().push((holder, request.from_sequence));
-        let request = if self.earlier.lock().contains(&holder) {
-            v1::PullLogRequest { grep: String::new(), stream: 0, ..request }
-        } else {
-            request
-        };
-        let node = self.nodes.lock().get(&holder).cloned();
-        let [is_frozen, is_hanging] = [&self.frozen, &self.hanging].map(|these| these.lock().contains(&holder));
-        let pause = Duration::from_millis(if self.slow.lock().contains(&holder) { 500 } else { 0 });
-        async move {
-            if is_frozen {
-                return std::future::pending().await;
-            }
-            if is_hanging {
-                return Ok(futures::stream::pending().boxed());
-            }
-            let (hub, dead) = node.ok_or_else(|| Status::unavailable("dead"))?;
-            let answers = ReceiverStream::new(pull::serve(&hub, &request)?).then(move |answer| async move {
-                tokio::time::sleep(pause).await;
-                answer
-            });
-            Ok(answers.take_until(dead.cancelled_owned()).boxed())
-        }
-        .boxed()
-    }
-}
-
 struct Nodes {
     replica: Replica,
+    level: u32,
     others: Others,
     stop: CancellationToken,
     dir: tempfile::TempDir,
@@ -138,12 +61,18 @@ struct Nodes {
 impl Nodes {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        Self { replica: Replica::new(), others: Others::default(), stop: CancellationToken::new(), dir }
+        Self {
+            replica: Replica::new(),
+            level: SEGMENTS_LEVEL,
+            others: Others::default(),
+            stop: CancellationToken::new(),
+            dir,
+        }
     }
 
     fn start(&self, node: NodeId) -> Hub {
         let dir = self.dir.path().join(node.to_string());
-        let (ledger, upstream) = (Arc::new(self.replica.clone()), Arc::new(self.others.clone()));
+        let (ledger, upstream) = (Arc::new((self.replica.clone(), self.level)), Arc::new(self.others.clone()));
         let hub = Hub::start(node, &dir, ledger, upstream, Background::new(self.stop.clone())).unwrap();
         self.others.nodes.lock().insert(node, (hub.clone(), CancellationToken::new()));
         hub
@@ -184,7 +113,7 @@ async fn write(hub: &Hub, attempt: AttemptRef, batch: LogBatch) {
     let file = hub.copy(key, Open::OrCreate).await.unwrap().unwrap();
     let last = log_entries::last_sequence(&batch);
     hub.append(&file, batch, 0).await.unwrap();
-    file.watch().wait_for(|progress| progress.tally.last_sequence >= last).await.unwrap();
+    file.watch().wait_for(|progress| progress.kept() >= last).await.unwrap();
 }
 
 /// What a client has seen.

@@ -1,7 +1,8 @@
 //! The two threads that write log files, so that a slow disk never blocks the runtime.
 //!
 //! The writer appends batches to files as they come, and readers see them at once. The syncer makes them durable. It
-//! runs at most once every [`SYNC_INTERVAL`], so that many lines share one sync.
+//! runs at most once every [`SYNC_INTERVAL`], so that many lines share one sync. Small logs need no writer: they grow in memory,
+//! and the syncer writes all of them to one segment.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -15,7 +16,11 @@ use hodei_proto::v1::LogBatch;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::mpsc;
 
-use super::{file::LogFile, frame::LogKey};
+use super::{
+    file::{LogFile, small},
+    frame::LogKey,
+    store::Store,
+};
 
 /// How long written lines may wait, to be synced together with others.
 pub const SYNC_INTERVAL: Duration = Duration::from_millis(25);
@@ -26,6 +31,8 @@ const QUEUE: usize = 256;
 #[derive(Clone)]
 pub struct Writer {
     queue: mpsc::Sender<Append>,
+    dirty: Arc<Dirty>,
+    store: Arc<Store>,
 }
 
 struct Append {
@@ -44,13 +51,13 @@ impl Writer {
     ///
     /// # Errors
     /// The system gives no thread.
-    pub fn start() -> io::Result<Self> {
+    pub(super) fn start(store: Arc<Store>) -> io::Result<Self> {
         let (queue, appends) = mpsc::channel(QUEUE);
-        let dirty = Arc::new(Dirty::default());
-        let to_sync = dirty.clone();
-        thread::Builder::new().name("log-sync".into()).spawn(move || sync(&to_sync))?;
+        let writer = Self { queue, dirty: Arc::default(), store: store.clone() };
+        let (to_sync, dirty) = (writer.dirty.clone(), writer.dirty.clone());
+        thread::Builder::new().name("log-sync".into()).spawn(move || sync(&to_sync, &store))?;
         thread::Builder::new().name("log-write".into()).spawn(move || write(appends, &dirty))?;
-        Ok(Self { queue })
+        Ok(writer)
     }
 
     /// Queues a batch. The file's progress shows whether and when it is written.
@@ -58,6 +65,18 @@ impl Writer {
     /// # Errors
     /// The writer has stopped.
     pub async fn append(&self, file: Arc<LogFile>, batch: LogBatch, flags: u32) -> Result<(), Stopped> {
+        let batch = match file.append_small(batch, flags) {
+            Ok(has_grown) => {
+                if has_grown {
+                    self.dirty.add(file);
+                }
+                return Ok(());
+            }
+            Err(batch) => *batch,
+        };
+        if file.progress().is_small {
+            self.store.note_file(file.key());
+        }
         self.queue.send(Append { file, batch, flags }).await.map_err(|_| Stopped)
     }
 }
@@ -75,21 +94,28 @@ struct DirtyState {
     ended: bool,
 }
 
+impl Dirty {
+    fn add(&self, file: Arc<LogFile>) {
+        let mut state = self.state.lock();
+        if state.files.is_empty() {
+            self.changed.notify_one();
+        }
+        state.files.insert(file.key(), file);
+    }
+}
+
 fn write(mut appends: mpsc::Receiver<Append>, dirty: &Dirty) {
     let mut buffer = Vec::new();
     while let Some(Append { file, batch, flags }) = appends.blocking_recv() {
         if file.append(batch, flags, &mut buffer) {
-            let mut state = dirty.state.lock();
-            if state.files.insert(file.key(), file).is_none() {
-                dirty.changed.notify_one();
-            }
+            dirty.add(file);
         }
     }
     dirty.state.lock().ended = true;
     dirty.changed.notify_one();
 }
 
-fn sync(dirty: &Dirty) {
+fn sync(dirty: &Dirty, store: &Store) {
     loop {
         let (files, ended) = {
             let mut state = dirty.state.lock();
@@ -102,6 +128,7 @@ fn sync(dirty: &Dirty) {
             }
             (std::mem::take(&mut state.files), state.ended)
         };
+        small::sync(files.values(), &store.segments);
         // All logs share the directory above their own.
         let mut directories = HashSet::new();
         for file in files.values() {
@@ -125,7 +152,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let key = LogKey { job: JobId(1), attempt: 1 };
         let file = Arc::new(LogFile::open(&dir.path().join("log"), key, Kind::Copy).unwrap());
-        let writer = Writer::start().unwrap();
+        let writer = Writer::start(Arc::new(Store::open(dir.path()).unwrap())).unwrap();
         for sequence in 1..=100 {
             writer.append(file.clone(), lines(sequence, &["x\n"]), 0).await.unwrap();
         }

@@ -351,6 +351,7 @@ serve! {
         current_metrics(call; StreamMetricsRequest) -> StreamMetricsResponse;
         metric_parts(call; GetTimeSeriesMetricsRequest) -> MetricPartsResponse;
         inspect_provider(call; GetProviderHealthRequest) -> RegisterProviderResponse;
+        pull_small_logs(call; PullSmallLogsRequest) -> PullSmallLogsResponse;
         [LivenessStream] liveness(call; Streaming<LivenessRequest>) -> LivenessResponse;
         [PullLogStream] pull_log(call; PullLogRequest) -> PullLogResponse;
         [OpenTerminalStream] open_terminal(call; Streaming<TerminalInput>) -> TerminalOutput;

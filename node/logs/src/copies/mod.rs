@@ -10,6 +10,9 @@
 //! (`Attempt::acknowledgement` in the gateway). Nobody waits long for that: a partner that
 //! leaves something unconfirmed for ten seconds is not waited for.
 //!
+//! Small logs are sent after their sync, and confirmed after the partner's. So all that came in one interval share one write to the
+//! connection in each direction.
+//!
 //! What is missing then, and the logs of a node that is gone, come from [`repair`]: each node looks for logs that it should have
 //! and fetches them. The state does not name second copies. Readers ask the holders in the state first, and then all others.
 

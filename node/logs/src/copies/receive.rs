@@ -1,12 +1,15 @@
 //! Keeps copies of logs for another node.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use futures::{Stream, StreamExt as _};
 use hodei_objects::{error, log_entries};
 use hodei_proto::v1::{CopyLogsRequest, CopyLogsResponse, LogBatch};
 use hodei_state::{State, ids::NodeId};
-use tokio::sync::{Notify, mpsc};
+use tokio::{
+    sync::{Notify, mpsc},
+    time::Instant,
+};
 use tonic::Status;
 
 use crate::{
@@ -22,6 +25,8 @@ const QUEUE: usize = 512;
 const OPEN: usize = 256;
 /// How many bytes may come before the disk is looked at again.
 pub(super) const DISK_CHECK_BYTES: usize = 16 << 20;
+/// Further logs that begin within this time do not look at the disk again.
+const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Begins to take the logs of another node. Each answer says how far a copy is written.
 #[must_use]
@@ -30,8 +35,15 @@ pub fn serve(
     requests: impl Stream<Item = Result<CopyLogsRequest, Status>> + Send + Unpin + 'static,
 ) -> mpsc::Receiver<Result<CopyLogsResponse, Status>> {
     let (answers, receiver) = mpsc::channel(QUEUE);
-    let receiving =
-        Receiver { hub: hub.clone(), answers, logs: HashMap::new(), progress: Arc::default(), turn: 0, unlooked: 0 };
+    let receiving = Receiver {
+        hub: hub.clone(),
+        answers,
+        logs: HashMap::new(),
+        progress: Arc::default(),
+        turn: 0,
+        unlooked: 0,
+        room_until: Instant::now(),
+    };
     let stop = hub.stop().clone();
     hub.spawn(async move {
         tokio::select! {
@@ -65,6 +77,8 @@ struct Receiver {
     turn: u64,
     /// Bytes that came since the disk was looked at.
     unlooked: usize,
+    /// Until when the disk counts as having room for new logs.
+    room_until: Instant,
 }
 
 /// The stream is over.
@@ -107,11 +121,12 @@ impl Receiver {
             }
         }
         self.unlooked += batch.as_ref().map_or(0, |batch| batch.data.len());
-        if !self.logs.contains_key(&key) || self.unlooked >= DISK_CHECK_BYTES {
+        let may_lack_room = self.hub.is_full() || Instant::now() >= self.room_until;
+        if (may_lack_room && !self.logs.contains_key(&key)) || self.unlooked >= DISK_CHECK_BYTES {
             if self.hub.has_little_room().await {
                 return self.refuse(key, "its log size limit is reached, or its disk is full".to_owned()).await;
             }
-            self.unlooked = 0;
+            (self.unlooked, self.room_until) = (0, Instant::now() + DISK_CHECK_INTERVAL);
         }
         if !self.logs.contains_key(&key) {
             let file = match self.hub.copy(key, Open::OrCreate).await {
@@ -140,7 +155,7 @@ impl Receiver {
         log.handed = log.handed.max(log_entries::last_sequence(&batch));
         log.is_awaited = true;
         let file = log.file.clone();
-        let is_known = file.progress().tally.last_sequence >= log.handed;
+        let is_known = file.progress().kept() >= log.handed;
         if self.hub.append(&file, batch, 0).await.is_err() {
             return Err(StreamClosed);
         }
@@ -163,7 +178,7 @@ impl Receiver {
     async fn answer_written(&mut self) -> Result<(), StreamClosed> {
         let is_done = |log: &&mut Log| {
             let progress = log.file.progress();
-            log.is_awaited && (progress.failed || progress.tally.last_sequence >= log.handed)
+            log.is_awaited && (progress.failed || progress.kept() >= log.handed)
         };
         let mut done = Vec::new();
         for (key, log) in &mut self.logs {

@@ -94,6 +94,11 @@ impl Repair {
         if !self.hub.ledger().reaches_majority(Instant::now() + HOLDER_TIMEOUT).await {
             return None;
         }
+        if self.hub.store().segments.take_loss() {
+            // Other logs of the same segment may be gone, too.
+            (self.since, self.whole) = (None, HashSet::new());
+            self.hub.received().lock().clear();
+        }
         let (state, begun) = (self.hub.ledger().state(), Instant::now());
         let lacking = self.lacking(&state).await?;
         // What was on removed nodes or on this one, and nobody has any more, is lost.
@@ -172,7 +177,7 @@ fn wanted(hub: &Hub, state: &State, since: Millis, whole: &mut HashSet<LogKey>) 
         // An agent that was lost may have given more to an earlier holder than to the last one.
         let mut may_lack = last_holder != me || (last_sequence.is_none() && location.holders.len() > 1);
         if !may_lack && last_sequence.is_some() && attempt.end.as_ref().is_some_and(|end| end.at <= since) {
-            may_lack = !hub.path(key).exists();
+            may_lack = !hub.store().path(key).exists();
             whole.extend((!may_lack).then_some(key));
         }
         if may_lack && homes(state, last_holder, is_gone).contains(&me) {

@@ -2,7 +2,10 @@ use crate::batches::lines;
 use hodei_state::ids::JobId;
 use proptest::prelude::*;
 
-use super::{super::index, *};
+use super::{
+    super::{frame::FILE_HEADER, index},
+    *,
+};
 
 const KEY: LogKey = LogKey { job: JobId(7), attempt: 1 };
 
@@ -57,7 +60,7 @@ fn the_end_is_read_at_once_only_if_it_is_short_and_whole() {
     };
     assert_eq!(read, (batches, end));
     assert_eq!(file.read_end(0, 50), None);
-    file.file.write_all_at(b"x", end - 1).unwrap();
+    file.file.get().unwrap().write_all_at(b"x", end - 1).unwrap();
     assert_eq!(file.read_end(0, 1_000), None, "damaged");
     assert!(file.read(0, 1_000).is_err() && file.is_cut());
 }

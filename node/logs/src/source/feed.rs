@@ -33,6 +33,13 @@ pub struct Feed {
     pub silent: Option<Silent>,
 }
 
+impl Feed {
+    /// Offers the complete log of an attempt that has ended.
+    pub(crate) fn of_whole(file: Option<Arc<LogFile>>) -> Self {
+        Self { file, settled: true, ended: true, ..Self::default() }
+    }
+}
+
 /// The gateway of a running attempt, if it does not answer this node. Other nodes may still reach it, and so the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Silent {

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::{
-    copies::{homes, partner, repair, send::Copies},
+    copies::{homes, partner, send::Copies},
     file::LogFile,
 };
 

@@ -4,12 +4,13 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use futures::Stream;
 use hodei_common::background::Background;
-use hodei_logs::{copies::receive, hub::Hub, pull};
+use hodei_logs::{bulk, copies::receive, hub::Hub, pull};
 use hodei_proto::v1::{
     CopyLogsRequest, CopyLogsResponse, GetProviderHealthRequest, GetQueueStatusRequest, GetQueueStatusResponse,
     GetSchedulingDecisionRequest, GetSchedulingDecisionResponse, GetTimeSeriesMetricsRequest, HelloRequest,
     HelloResponse, LivenessRequest, LivenessResponse, MetricPartsResponse, PullLogRequest, PullLogResponse,
-    RegisterProviderResponse, StreamMetricsRequest, StreamMetricsResponse, TerminalInput, TerminalOutput,
+    PullSmallLogsRequest, PullSmallLogsResponse, RegisterProviderResponse, StreamMetricsRequest, StreamMetricsResponse,
+    TerminalInput, TerminalOutput,
 };
 use hodei_raft::Handle;
 use hodei_state::{
@@ -111,6 +112,18 @@ impl Peer {
     /// The request names no log.
     pub async fn pull_log(&self, _: Call, request: PullLogRequest) -> Result<Answers<PullLogResponse>, Status> {
         pull::serve(&self.jobs.hub, &request)
+    }
+
+    /// This node's copies of many small logs.
+    ///
+    /// # Errors
+    /// Bad input.
+    pub async fn pull_small_logs(
+        &self,
+        _: Call,
+        request: PullSmallLogsRequest,
+    ) -> Result<PullSmallLogsResponse, Status> {
+        bulk::serve(&self.jobs.hub, request).await
     }
 
     /// Runs a command inside a job of this node's agents.

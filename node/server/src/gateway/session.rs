@@ -412,8 +412,8 @@ impl Session {
         let key = LogKey { job: attempt.id.job, attempt: attempt.id.attempt };
         match self.gateway.hub.copy(key, open).await {
             Ok(Some(file)) => {
-                file.listen(self.log_progress.clone());
                 self.gateway.copies.follow(&file);
+                file.listen(self.log_progress.clone());
                 attempt.next = file.progress().tally.next();
                 attempt.file = Some(file);
                 attempt.cannot_open = false;

@@ -15,7 +15,10 @@ use hodei_logs::{
     copies::{repair, send::Copies},
     hub::{Copied, Hub, Ledger, Pulled, Upstream},
 };
-use hodei_proto::v1::{CopyLogsRequest, JobEnd, PullLogRequest, peer_service_client::PeerServiceClient};
+use hodei_proto::v1::{
+    CopyLogsRequest, JobEnd, PullLogRequest, PullSmallLogsRequest, PullSmallLogsResponse,
+    peer_service_client::PeerServiceClient,
+};
 use hodei_raft::{Dialer, Handle, Topic};
 use hodei_state::{
     State,
@@ -48,7 +51,6 @@ use crate::{
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 const FULL_DISK_SWEEP_INTERVAL: Duration = Duration::from_secs(10);
-const SWEEP_READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long streams may take to end. After that they are cut off with their connection.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -97,7 +99,7 @@ pub fn start(
     let schedules = Schedules::new(handle.clone(), Pipelines::new(handle.clone()));
     background.spawn(schedule_runner::supervise(handle.clone(), schedules, stop.clone()));
     background.spawn(leader::supervise(handle.clone(), leader.clone(), vault.clone(), warnings.clone(), stop.clone()));
-    background.spawn(sweep(handle.clone(), hub.clone(), stop.clone()));
+    background.spawn(sweep(hub.clone(), stop.clone()));
     let repairing = stop.run_until_cancelled_owned(repair::run(hub.clone(), warnings.lacking_logs.clone()));
     background.spawn(repairing.map(drop));
     let gateway = Gateway {
@@ -138,6 +140,10 @@ struct ReplicaLedger {
 impl Ledger for ReplicaLedger {
     fn state(&self) -> State {
         self.handle.view().state
+    }
+
+    fn feature_level(&self) -> u32 {
+        self.handle.inspect(State::feature_level)
     }
 
     fn watch_job(&self, job: JobId) -> watch::Receiver<u64> {
@@ -187,6 +193,14 @@ impl Upstream for PeerUpstream {
         async move { Ok(messages(self.client(holder)?.pull_log(request).await?.into_inner())) }.boxed()
     }
 
+    fn pull_small(
+        &self,
+        holder: NodeId,
+        request: PullSmallLogsRequest,
+    ) -> BoxFuture<'_, Result<PullSmallLogsResponse, Status>> {
+        async move { Ok(self.client(holder)?.pull_small_logs(request).await?.into_inner()) }.boxed()
+    }
+
     fn copy_logs(
         &self,
         partner: NodeId,
@@ -202,7 +216,7 @@ impl Upstream for PeerUpstream {
 }
 
 /// Removes the logs of removed jobs every [`SWEEP_INTERVAL`], and soon if there is no room.
-async fn sweep(handle: Handle, hub: Hub, stop: CancellationToken) {
+async fn sweep(hub: Hub, stop: CancellationToken) {
     let mut last = Instant::now();
     loop {
         tokio::select! {
@@ -213,13 +227,7 @@ async fn sweep(handle: Handle, hub: Hub, stop: CancellationToken) {
             continue;
         }
         last = Instant::now();
-        // This read must be linearizable. A replica that lags does not know the newest jobs yet, and would take them
-        // for removed.
-        let swept = match handle.read(Instant::now() + SWEEP_READ_TIMEOUT).await {
-            Ok(view) => hub.sweep(view.state).await,
-            Err(_) => continue,
-        };
-        if let Err(error) = swept {
+        if let Err(error) = hub.sweep().await {
             tracing::warn!(%error, "cannot remove the logs of removed jobs");
         }
     }

@@ -116,10 +116,13 @@ impl Replica {
 
     /// Assigns another attempt of [`JOB`].
     pub fn assign(&self, attempt: u32) -> AttemptRef {
-        match self.apply(
-            Caller::Node(1),
-            Command::Assign { job: JOB, attempt, on: ON, heartbeat: 1, choice: Choice::default() },
-        ) {
+        self.assign_job(JOB, attempt)
+    }
+
+    pub fn assign_job(&self, job: JobId, attempt: u32) -> AttemptRef {
+        match self
+            .apply(Caller::Node(1), Command::Assign { job, attempt, on: ON, heartbeat: 1, choice: Choice::default() })
+        {
             Outcome::Assigned { attempt } => attempt,
             other => panic!("{other:?}"),
         }

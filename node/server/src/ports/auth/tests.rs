@@ -202,6 +202,7 @@ const EXPECTED: &str = "\
 /hodei.v1.PeerService/Explain: node
 /hodei.v1.PeerService/QueueStatus: node
 /hodei.v1.PeerService/PullLog: node
+/hodei.v1.PeerService/PullSmallLogs: node
 /hodei.v1.PeerService/CopyLogs: node
 /hodei.v1.PeerService/OpenTerminal: node
 /hodei.v1.TerminalService/Open: user admin

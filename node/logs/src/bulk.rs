@@ -1,0 +1,149 @@
+//! Reads many small logs of ended attempts at once: in one pass over this node's disk, and with one request to each other node.
+//!
+//! A log is taken only if it matches the figures at the end of its attempt. For any other, the reader asks its
+//! [`source`](super::source), which also finds out what is wrong.
+
+use std::{
+    collections::{BTreeMap, HashMap, HashSet},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
+
+use futures::{
+    FutureExt as _,
+    future::{BoxFuture, Shared},
+};
+use hodei_objects::{
+    convert::{from_proto, to_proto},
+    error,
+};
+use hodei_proto::v1::{AttemptRef, LogEnd, PullSmallLogsRequest, PullSmallLogsResponse};
+use hodei_state::{
+    State,
+    ids::{JobId, NodeId},
+};
+use parking_lot::Mutex;
+use tokio::time::timeout;
+use tonic::Status;
+
+use super::{
+    copies::partner,
+    file::{LogFile, small::SMALL_BYTES},
+    frame::LogKey,
+    hub::{Hub, blocking},
+};
+
+/// The most logs in one request.
+pub(super) const PAGE: usize = 256;
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+type Page = Shared<BoxFuture<'static, Arc<HashMap<LogKey, Arc<LogFile>>>>>;
+
+/// A log that is read together with others.
+pub(super) struct Fetch {
+    pub key: LogKey,
+    page: Page,
+}
+
+impl Fetch {
+    /// The whole log, if some node has given it.
+    pub async fn log(self) -> Option<Arc<LogFile>> {
+        self.page.await.get(&self.key).cloned()
+    }
+}
+
+/// Fetches pages of logs for one client.
+#[derive(Clone)]
+pub(super) struct Bulk {
+    hub: Hub,
+    /// The nodes that have failed once. Waiting for them again would delay every page.
+    failed: Arc<Mutex<HashSet<NodeId>>>,
+}
+
+struct Wanted {
+    key: LogKey,
+    figures: LogEnd,
+    /// The nodes that were not asked yet, the next one last.
+    nodes: Vec<NodeId>,
+}
+
+impl Bulk {
+    pub fn new(hub: &Hub) -> Self {
+        Self { hub: hub.clone(), failed: Arc::default() }
+    }
+
+    /// For each of at most [`PAGE`] jobs the log of `attempt` (0: of its newest), if that has ended and is small.
+    pub fn fetch(&self, jobs: impl Iterator<Item = JobId>, attempt: u32) -> Vec<Option<Fetch>> {
+        let state = self.hub.ledger().state();
+        let wanted: Vec<_> = jobs.map(|job| self.wanted(&state, job, attempt)).collect();
+        let keys: Vec<_> = wanted.iter().map(|wanted| wanted.as_ref().map(|wanted| wanted.key)).collect();
+        let page = self.clone().page(wanted.into_iter().flatten().collect()).map(Arc::new).boxed().shared();
+        keys.into_iter().map(|key| Some(Fetch { key: key?, page: page.clone() })).collect()
+    }
+
+    fn wanted(&self, state: &State, job: JobId, attempt: u32) -> Option<Wanted> {
+        let attempt = if attempt == 0 { state.job(job)?.attempt } else { attempt };
+        let figures = to_proto::log_end(state.attempt(job, attempt)?.end.as_ref()?.log.as_ref()?);
+        let last = state.log_location(job, attempt).last;
+        let mut nodes: Vec<_> = last.and_then(|last| partner(state, last, |_| false)).into_iter().chain(last).collect();
+        nodes.sort_by_key(|node| *node == self.hub.node());
+        (figures.bytes <= SMALL_BYTES as u64).then_some(Wanted { key: LogKey { job, attempt }, figures, nodes })
+    }
+
+    async fn page(self, wanted: Vec<Wanted>) -> HashMap<LogKey, Arc<LogFile>> {
+        let mut found = HashMap::new();
+        // An empty log is whole without asking anybody.
+        let mut answers: Vec<_> = wanted.into_iter().map(|wanted| (wanted, Vec::new())).collect();
+        while !answers.is_empty() {
+            let mut asks = BTreeMap::<NodeId, Vec<Wanted>>::new();
+            for (mut wanted, frames) in answers.drain(..) {
+                let log = (!frames.is_empty() || wanted.figures.last_sequence == 0)
+                    .then(|| LogFile::small(PathBuf::new(), wanted.key, frames));
+                if let Some(log) = log.filter(|log| log.progress().tally.is(&wanted.figures)) {
+                    found.insert(wanted.key, Arc::new(log));
+                } else if let Some(node) = wanted.nodes.pop() {
+                    asks.entry(node).or_default().push(wanted);
+                }
+            }
+            for (node, wanted) in asks {
+                let logs = self.ask(node, wanted.iter().map(|wanted| wanted.key).collect()).await.unwrap_or_default();
+                answers.extend(wanted.into_iter().zip(logs.into_iter().chain(std::iter::repeat(Vec::new()))));
+            }
+        }
+        found
+    }
+
+    async fn ask(&self, node: NodeId, keys: Vec<LogKey>) -> Option<Vec<Vec<u8>>> {
+        if node == self.hub.node() {
+            return read(&self.hub, keys).await.ok();
+        }
+        if self.failed.lock().contains(&node) {
+            return None;
+        }
+        let name = |key: LogKey| AttemptRef { job_id: key.job.to_string(), attempt: key.attempt, fence: 0 };
+        let request = PullSmallLogsRequest { attempts: keys.into_iter().map(name).collect() };
+        let answer = timeout(RESPONSE_TIMEOUT, self.hub.upstream().pull_small(node, request)).await;
+        let logs = answer.ok().and_then(Result::ok).map(|answer| answer.logs);
+        self.failed.lock().extend(logs.is_none().then_some(node));
+        logs
+    }
+}
+
+/// Answers another node.
+///
+/// # Errors
+/// The request names too many logs, or something else than logs.
+pub async fn serve(hub: &Hub, request: PullSmallLogsRequest) -> Result<PullSmallLogsResponse, Status> {
+    if request.attempts.len() > PAGE {
+        return Err(error::invalid("attempts", "at most 256"));
+    }
+    let key = |of: &AttemptRef| Ok(LogKey { job: from_proto::id(&of.job_id, "job_id")?, attempt: of.attempt });
+    let keys = request.attempts.iter().map(key).collect::<Result<_, Status>>()?;
+    Ok(PullSmallLogsResponse { logs: read(hub, keys).await.map_err(error::internal)? })
+}
+
+async fn read(hub: &Hub, keys: Vec<LogKey>) -> std::io::Result<Vec<Vec<u8>>> {
+    let store = hub.store().clone();
+    blocking(move || Ok(store.read_small(&keys))).await
+}

@@ -1,0 +1,126 @@
+//! A log before it has a file of its own. Its bytes are in memory, and each sync writes all of them to a segment.
+
+use std::{
+    fs::File,
+    io,
+    os::unix::fs::FileExt as _,
+    path::PathBuf,
+    sync::{Arc, atomic::Ordering},
+};
+
+use bytes::{Buf as _, Bytes};
+use hodei_proto::v1::LogBatch;
+use prost::Message as _;
+
+use super::{Kind, LogFile, Progress};
+use crate::{
+    frame::{self, FILE_HEADER, FRAME_HEADER, LogKey},
+    index::Index,
+    segments::Segments,
+    tally::Continuation,
+};
+
+/// The most bytes of frames in a small log.
+pub const SMALL_BYTES: usize = 16 << 10;
+/// A log that goes on after so many syncs gets a file, because each record repeats the one before it.
+const MAX_RECORDS: u8 = 4;
+
+#[derive(Default)]
+pub(super) struct Small {
+    /// What the file will have after its header. Empty once there is a file.
+    pub(super) frames: Vec<u8>,
+    records: u8,
+    /// A batch has gone to the writer thread. All further ones must follow it.
+    is_outgrown: bool,
+}
+
+impl LogFile {
+    /// A log with these durable frames, as far as they are intact. If it grows too much, it moves to `path`.
+    #[must_use]
+    pub(crate) fn small(path: PathBuf, key: LogKey, frames: Vec<u8>) -> Self {
+        let index = Index::new(key, Some(path.with_extension("index")));
+        let mut progress = Progress { len: FILE_HEADER, is_small: true, ..Progress::default() };
+        let all = Bytes::from(frames);
+        let mut rest = all.clone();
+        while let Some((header, batch)) = frame::read(&rest)
+            && let Continuation::With(batch) = progress.tally.continues(batch)
+        {
+            progress.pass(&batch, header.frame_len(), &index);
+            rest.advance(FRAME_HEADER + header.len);
+        }
+        (progress.durable, progress.durable_len) = (progress.tally.last_sequence, progress.len);
+        let log = Self::new(key, path, Kind::Copy, index, progress);
+        log.small.lock().frames = all[..all.len() - rest.len()].to_vec();
+        log
+    }
+
+    /// Appends the new entries of `batch` without blocking, and returns whether there are any. Gives the batch back if it needs a
+    /// file.
+    pub(crate) fn append_small(&self, batch: LogBatch, flags: u32) -> Result<bool, Box<LogBatch>> {
+        let mut small = self.small.lock();
+        small.is_outgrown = small.is_outgrown
+            || self.file.get().is_some()
+            || small.records >= MAX_RECORDS
+            || small.frames.len() + FRAME_HEADER + batch.encoded_len() > SMALL_BYTES;
+        if small.is_outgrown {
+            return Err(Box::new(batch));
+        }
+        let Some(batch) = self.new_part(batch) else { return Ok(false) };
+        let before = small.frames.len();
+        frame::write(&batch, flags, &mut small.frames);
+        let progress = self.progress_after(&batch, small.frames.len() - before);
+        // Only readers are woken. The gateway and the sender of copies deal with many logs at once, after their sync.
+        self.progress.send_modify(|current| (current.len, current.tally) = (progress.len, progress.tally));
+        Ok(true)
+    }
+
+    /// The log's own file. A small log moves there now. Blocking; only the writer thread calls this.
+    pub(super) fn own_file(&self) -> io::Result<&File> {
+        if let Some(file) = self.file.get() {
+            return Ok(file);
+        }
+        self.path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+        let file = File::options().read(true).write(true).create(true).truncate(true).open(&self.path)?;
+        let bytes = [&frame::file_header(self.key)[..], &self.small.lock().frames].concat();
+        file.write_all_at(&bytes, 0)?;
+        let mut small = self.small.lock();
+        small.frames = Vec::new();
+        self.progress.send_modify(|progress| progress.is_small = false);
+        Ok(self.file.get_or_init(|| file))
+    }
+
+    /// Fills `bytes` from memory, or else returns the file to read them from.
+    pub(super) fn read_small(&self, bytes: &mut [u8], offset: u64) -> Option<&File> {
+        let small = self.small.lock();
+        if self.file.get().is_none() {
+            let start = usize::try_from(offset - FILE_HEADER).expect("the log is small");
+            bytes.copy_from_slice(&small.frames[start..start + bytes.len()]);
+        }
+        self.file.get()
+    }
+}
+
+/// Makes the small ones among these logs durable with one sync. Blocking; only the sync thread calls this.
+pub(crate) fn sync<'a>(logs: impl Iterator<Item = &'a Arc<LogFile>>, segments: &Segments) {
+    let mut written = Vec::new();
+    let record = |log: &'a Arc<LogFile>| {
+        let (mut small, progress) = (log.small.lock(), log.progress());
+        if !progress.is_small || progress.failed || progress.len == progress.durable_len {
+            return None;
+        }
+        small.records += 1;
+        written.push((log, progress));
+        Some((log.key, small.frames.clone()))
+    };
+    let synced = segments.write(|| logs.filter_map(record).collect());
+    if let Err(error) = &synced {
+        tracing::error!(%error, logs = written.len(), "cannot write small logs");
+    }
+    for (log, Progress { len, tally, .. }) in written {
+        log.is_cut.fetch_or(synced.is_err(), Ordering::Relaxed);
+        log.update(|progress| match synced {
+            Ok(()) => (progress.durable, progress.durable_len) = (tally.last_sequence, len),
+            Err(_) => progress.failed = true,
+        });
+    }
+}

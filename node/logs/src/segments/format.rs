@@ -1,0 +1,142 @@
+//! The format of a segment: records, and once it is sealed, a footer that lists them.
+//!
+//! ```text
+//! name   = number "-" salt ".segment"
+//! record = magic "HLR1" | crc32c u32 | len u32 | attempt u32 | job u128 | frames (len bytes)       (32 + len bytes)
+//! footer = (offset u32 | len u32 | attempt u32 | job u128) for each record | count u32 | crc32c u32
+//! ```
+//! All numbers are little endian. Each CRC starts from the segment's random salt, and that of a record from its offset, too. So
+//! neither a block of another file nor a job that prints something like a record can pass for one.
+
+use std::{fmt, fs::File, io, os::unix::fs::FileExt as _};
+
+use bytes::{Buf as _, BufMut as _};
+use hodei_state::ids::JobId;
+
+use crate::frame::LogKey;
+
+const MAGIC: &[u8; 4] = b"HLR1";
+pub const RECORD_HEADER: usize = 32;
+const FOOTER_ENTRY: usize = 28;
+
+/// A segment with a higher number has newer records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Name {
+    pub number: u32,
+    salt: u32,
+}
+
+impl Name {
+    pub fn new(number: u32) -> Self {
+        Self { number, salt: rand::random() }
+    }
+
+    pub fn parse(file: &str) -> Option<Self> {
+        let (number, salt) = file.strip_suffix(".segment")?.split_once('-')?;
+        let name = Self { number: number.parse().ok()?, salt: u32::from_str_radix(salt, 16).ok()? };
+        (name.to_string() == file).then_some(name)
+    }
+}
+
+impl fmt::Display for Name {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:010}-{:08x}.segment", self.number, self.salt)
+    }
+}
+
+/// Where a record lies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Extent {
+    pub segment: Name,
+    pub offset: u32,
+    /// Bytes of its frames.
+    pub len: u32,
+}
+
+impl Extent {
+    fn crc(self, covered: &[u8]) -> u32 {
+        crc32c::crc32c_append(self.segment.salt ^ self.offset, covered)
+    }
+}
+
+pub type Record = (LogKey, Extent);
+
+fn put_key(out: &mut Vec<u8>, (key, extent): Record) {
+    out.put_u32_le(extent.len);
+    out.put_u32_le(key.attempt);
+    out.put_u128_le(key.job.0);
+}
+
+fn get_key(mut bytes: &[u8], segment: Name, offset: u32) -> Record {
+    let (len, attempt, job) = (bytes.get_u32_le(), bytes.get_u32_le(), JobId(bytes.get_u128_le()));
+    (LogKey { job, attempt }, Extent { segment, offset, len })
+}
+
+fn length(bytes: usize) -> u32 {
+    u32::try_from(bytes).expect("segments are bounded")
+}
+
+/// Appends a record to `out`, which will be written at offset `base`.
+pub fn write_record(out: &mut Vec<u8>, segment: Name, base: u32, key: LogKey, frames: &[u8]) -> Record {
+    let start = out.len();
+    let extent = Extent { segment, offset: base + length(start), len: length(frames.len()) };
+    out.put_slice(MAGIC);
+    out.put_u32_le(0);
+    put_key(out, (key, extent));
+    out.put_slice(frames);
+    let crc = extent.crc(&out[start + 8..]);
+    out[start + 4..start + 8].copy_from_slice(&crc.to_le_bytes());
+    (key, extent)
+}
+
+/// The record with which `bytes` begin, and its frames; `None` if it is incomplete or damaged.
+pub fn read_record(bytes: &[u8], segment: Name, offset: u32) -> Option<(Record, &[u8])> {
+    let mut header = bytes.get(..RECORD_HEADER)?.strip_prefix(MAGIC)?;
+    let (crc, (key, extent)) = (header.get_u32_le(), get_key(header, segment, offset));
+    let record = bytes.get(..RECORD_HEADER + extent.len as usize)?;
+    (extent.crc(&record[8..]) == crc).then(|| ((key, extent), &record[RECORD_HEADER..]))
+}
+
+/// The intact records of a whole segment. Damage costs only the records that it touches.
+pub fn scan(bytes: &[u8], segment: Name) -> impl Iterator<Item = (Record, &[u8])> {
+    let mut at = 0;
+    std::iter::from_fn(move || {
+        while at < bytes.len() {
+            if let Some((record, frames)) = read_record(&bytes[at..], segment, u32::try_from(at).ok()?) {
+                at += RECORD_HEADER + frames.len();
+                return Some((record, frames));
+            }
+            at += 1;
+        }
+        None
+    })
+}
+
+pub fn footer(segment: Name, records: &[Record]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(records.len() * FOOTER_ENTRY + 8);
+    for record in records {
+        out.put_u32_le(record.1.offset);
+        put_key(&mut out, *record);
+    }
+    out.put_u32_le(length(records.len()));
+    out.put_u32_le(crc32c::crc32c_append(segment.salt, &out));
+    out
+}
+
+/// The records that a segment's footer lists; `None` if it has no intact footer.
+pub fn read_footer(file: &File, segment: Name) -> io::Result<Option<Vec<Record>>> {
+    let (size, mut end) = (file.metadata()?.len(), [0; 8]);
+    let Some(at) = size.checked_sub(8) else { return Ok(None) };
+    file.read_exact_at(&mut end, at)?;
+    let mut end = &end[..];
+    let (len, crc) = (end.get_u32_le() as usize * FOOTER_ENTRY, end.get_u32_le());
+    let Some(at) = at.checked_sub(len as u64) else { return Ok(None) };
+    let mut bytes = vec![0; len + 4];
+    file.read_exact_at(&mut bytes, at)?;
+    let entry = |mut entry: &[u8]| {
+        let offset = entry.get_u32_le();
+        get_key(entry, segment, offset)
+    };
+    Ok((crc32c::crc32c_append(segment.salt, &bytes) == crc)
+        .then(|| bytes.chunks_exact(FOOTER_ENTRY).map(entry).collect()))
+}

@@ -1,0 +1,313 @@
+//! Files that small logs share, so that many of them cost one write and one sync.
+//!
+//! A record holds all that a log had when it was written, and the newest record of a log counts. An empty one says that the log
+//! was discarded. A table in memory knows the newest records, and only those that are durable.
+//!
+//! Records are appended to the active segment. It is sealed when it is full, and never continued after a failure or a restart.
+//! [`Segments::compact`] rewrites the segments that hold anything else than newest records.
+
+mod format;
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    io,
+    os::unix::fs::{FileExt as _, MetadataExt as _},
+    path::{Path, PathBuf},
+    sync::atomic::{AtomicBool, Ordering},
+};
+
+use hodei_common::durable;
+use parking_lot::Mutex;
+
+use self::format::{Extent, Name, RECORD_HEADER, Record};
+use crate::frame::LogKey;
+
+/// A segment is sealed once it has so many bytes. The removal of one job rewrites about that much.
+const SEAL_BYTES: u32 = if cfg!(test) { 4 << 10 } else { 4 << 20 };
+
+/// All segments of a node. Whatever touches a file blocks.
+pub struct Segments {
+    dir: PathBuf,
+    /// Never held during a call of the file system.
+    table: Mutex<Table>,
+    /// Taken before the table.
+    appender: Mutex<Appender>,
+    has_lost: AtomicBool,
+}
+
+#[derive(Default)]
+struct Table {
+    newest: BTreeMap<LogKey, Extent>,
+    /// All segments but the active one, and how many records their footers list.
+    closed: BTreeMap<Name, Option<usize>>,
+}
+
+struct Appender {
+    active: Option<Active>,
+    next_number: u32,
+}
+
+struct Active {
+    name: Name,
+    file: File,
+    /// Durable bytes.
+    len: u32,
+    records: Vec<Record>,
+}
+
+impl Active {
+    /// Somebody has made room on the disk.
+    fn is_deleted(&self) -> bool {
+        self.file.metadata().is_ok_and(|found| found.nlink() == 0)
+    }
+}
+
+impl Segments {
+    /// Reads the footers, and the whole of segments without one. The directory is made with the first segment.
+    pub fn open(dir: PathBuf) -> io::Result<Self> {
+        let mut names = Vec::new();
+        for entry in if dir.try_exists()? { Some(fs::read_dir(&dir)?) } else { None }.into_iter().flatten() {
+            let entry = entry?;
+            let file = entry.file_name().to_string_lossy().into_owned();
+            if file.ends_with(".segment.new") {
+                // A crash has interrupted a rewrite. If this fails, the file only takes space.
+                let _ = fs::remove_file(entry.path());
+            }
+            names.extend(Name::parse(&file));
+        }
+        names.sort_unstable();
+        let mut table = Table::default();
+        for &name in &names {
+            let path = dir.join(name.to_string());
+            match list(&path, name) {
+                Ok((records, has_footer)) => {
+                    table.closed.insert(name, has_footer.then_some(records.len()));
+                    table.newest.extend(records);
+                }
+                // It is not in the table, and so is never removed. The next start may be able to read it.
+                Err(error) => tracing::error!(path = %path.display(), %error, "cannot read a segment of small logs"),
+            }
+        }
+        let appender = Appender { active: None, next_number: names.last().map_or(0, |last| last.number) + 1 };
+        Ok(Self { dir, table: Mutex::new(table), appender: Mutex::new(appender), has_lost: AtomicBool::new(false) })
+    }
+
+    /// Does not block.
+    pub fn contains(&self, key: LogKey) -> bool {
+        self.extent(key).is_some()
+    }
+
+    fn extent(&self, key: LogKey) -> Option<Extent> {
+        self.table.lock().newest.get(&key).copied().filter(|extent| extent.len > 0)
+    }
+
+    pub fn keys(&self) -> Vec<LogKey> {
+        self.table.lock().newest.keys().copied().collect()
+    }
+
+    /// Whether a record was found damaged or missing since the last call.
+    pub fn take_loss(&self) -> bool {
+        self.has_lost.swap(false, Ordering::Relaxed)
+    }
+
+    pub fn reader(&self) -> Reader<'_> {
+        Reader { segments: self, open: None }
+    }
+
+    fn path(&self, name: Name) -> PathBuf {
+        self.dir.join(name.to_string())
+    }
+
+    /// Makes the frames of these logs durable: all of them, or none. No other write comes between the call of `logs` and the return.
+    pub fn write(&self, logs: impl FnOnce() -> Vec<(LogKey, Vec<u8>)>) -> io::Result<()> {
+        let mut appender = self.appender.lock();
+        let logs = logs();
+        if logs.is_empty() {
+            return Ok(());
+        }
+        if let Some(deleted) = appender.active.take_if(|active| active.is_deleted()) {
+            self.forget(deleted.name);
+        }
+        let mut active = match appender.active.take() {
+            Some(active) => active,
+            None => self.create(&mut appender.next_number)?,
+        };
+        let mut bytes = Vec::new();
+        let write =
+            |(key, frames): &(LogKey, Vec<u8>)| format::write_record(&mut bytes, active.name, active.len, *key, frames);
+        let records: Vec<Record> = logs.iter().map(write).collect();
+        if let Err(error) = self.append(&active, &bytes) {
+            // After a failed sync, the kernel takes the pages for clean. The next process must not find them.
+            let _ = active.file.set_len(active.len.into());
+            self.table.lock().closed.insert(active.name, None);
+            if active.len == 0 && fs::remove_file(self.path(active.name)).is_ok() {
+                self.table.lock().closed.remove(&active.name);
+            }
+            return Err(at(&self.path(active.name), &error));
+        }
+        self.table.lock().newest.extend(records.iter().copied());
+        active.len += u32::try_from(bytes.len()).expect("segments are bounded");
+        active.records.extend(records);
+        if active.len >= SEAL_BYTES {
+            self.seal(&active);
+        } else {
+            appender.active = Some(active);
+        }
+        Ok(())
+    }
+
+    fn create(&self, next_number: &mut u32) -> io::Result<Active> {
+        let name = Name::new(*next_number);
+        let file = fs::create_dir_all(&self.dir).and_then(|()| File::create_new(self.path(name)));
+        let file = file.map_err(|error| at(&self.path(name), &error))?;
+        *next_number += 1;
+        Ok(Active { name, file, len: 0, records: Vec::new() })
+    }
+
+    fn append(&self, active: &Active, bytes: &[u8]) -> io::Result<()> {
+        hodei_state::failpoint!("output::before-write");
+        active.file.write_all_at(bytes, active.len.into())?;
+        hodei_state::failpoint!("output::before-fsync");
+        if !hodei_state::armed!("bug::segment-not-synced") {
+            active.file.sync_data()?;
+        }
+        if active.len == 0 {
+            self.dir.ancestors().take(2).try_for_each(durable::sync_directory)?;
+        }
+        hodei_state::failpoint!("output::after-fsync");
+        Ok(())
+    }
+
+    /// The footer is not synced: without it, the segment is only slower to open.
+    fn seal(&self, active: &Active) {
+        let written = active.file.write_all_at(&format::footer(active.name, &active.records), active.len.into());
+        self.table.lock().closed.insert(active.name, written.is_ok().then_some(active.records.len()));
+    }
+
+    /// Forgets these logs, and frees the space of all records that are not the newest of a log.
+    ///
+    /// # Errors
+    /// The first one. The other segments are compacted all the same.
+    pub fn compact(&self, removed: &[LogKey]) -> io::Result<()> {
+        for key in removed {
+            self.table.lock().newest.remove(key);
+        }
+        let mut appender = self.appender.lock();
+        let mut live = BTreeMap::<Name, usize>::new();
+        self.table.lock().newest.values().for_each(|extent| *live.entry(extent.segment).or_default() += 1);
+        let live = |name: &Name| live.get(name).copied().unwrap_or_default();
+        if let Some(active) = appender.active.take_if(|active| live(&active.name) < active.records.len()) {
+            self.seal(&active);
+        }
+        let closed = self.table.lock().closed.clone();
+        drop(appender);
+        let is_wasteful = |(name, records): &(Name, Option<usize>)| *records != Some(live(name));
+        let mut wasteful: Vec<_> =
+            closed.into_iter().filter(is_wasteful).map(|(name, _)| (live(&name), name)).collect();
+        // On a full disk, those that need the least room make room for the others.
+        wasteful.sort_unstable();
+        let rewrite = |(live, name)| self.rewrite(name, live).map_err(|error| at(&self.path(name), &error));
+        wasteful.into_iter().map(rewrite).fold(Ok(()), Result::and)
+    }
+
+    /// Replaces a segment by one with the same number and only its `live` newest records. After a crash both may be there.
+    fn rewrite(&self, old: Name, live: usize) -> io::Result<()> {
+        let content = match if live == 0 { Ok(Vec::new()) } else { fs::read(self.path(old)) } {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            content => content?,
+        };
+        let is_newest = |(key, extent): &Record| self.table.lock().newest.get(key) == Some(extent);
+        let (new, mut bytes) = (Name::new(old.number), Vec::new());
+        let kept = format::scan(&content, old).filter(|(record, _)| is_newest(record));
+        let moved: Vec<_> =
+            kept.map(|((key, _), frames)| format::write_record(&mut bytes, new, 0, key, frames)).collect();
+        if !moved.is_empty() {
+            bytes.extend(format::footer(new, &moved));
+            durable::write(&self.path(new), &bytes, durable::PUBLIC)?;
+            let mut table = self.table.lock();
+            table.closed.insert(new, Some(moved.len()));
+            for (key, to) in &moved {
+                // The log may have a newer record by now.
+                table.newest.get_mut(key).into_iter().filter(|from| from.segment == old).for_each(|from| *from = *to);
+            }
+        }
+        if moved.len() < live {
+            self.forget(old);
+        }
+        durable::remove(&self.path(old))?;
+        self.table.lock().closed.remove(&old);
+        Ok(())
+    }
+
+    /// Gives up the logs whose newest record is in this segment.
+    fn forget(&self, segment: Name) {
+        let lost = self.table.lock().newest.extract_if(.., |_, extent| extent.segment == segment).count();
+        self.note_loss(segment, lost);
+    }
+
+    fn note_loss(&self, segment: Name, logs: usize) {
+        if logs > 0 {
+            tracing::error!(logs, "{} is damaged or missing", self.path(segment).display());
+            self.has_lost.store(true, Ordering::Relaxed);
+        }
+    }
+}
+
+/// Reads logs, and keeps the segment of the last one open.
+pub struct Reader<'a> {
+    segments: &'a Segments,
+    open: Option<(Name, File)>,
+}
+
+impl Reader<'_> {
+    /// The frames of a log. One whose record is damaged is forgotten.
+    pub fn read(&mut self, key: LogKey) -> io::Result<Option<Vec<u8>>> {
+        let segments = self.segments;
+        while let Some(extent) = segments.extent(key) {
+            match self.read_at((key, extent)) {
+                Ok(Some(frames)) => return Ok(Some(frames)),
+                Err(error) if !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof) => {
+                    return Err(at(&segments.path(extent.segment), &error));
+                }
+                // It is lost, unless a rewrite has moved it meanwhile.
+                _ => {
+                    let lost = segments.table.lock().newest.extract_if(key..=key, |_, now| *now == extent).count();
+                    segments.note_loss(extent.segment, lost);
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    fn read_at(&mut self, wanted: Record) -> io::Result<Option<Vec<u8>>> {
+        let Extent { segment, offset, len } = wanted.1;
+        let (_, file) = match self.open.take().filter(|(name, _)| *name == segment) {
+            Some(open) => self.open.insert(open),
+            None => self.open.insert((segment, File::open(self.segments.path(segment))?)),
+        };
+        let mut bytes = vec![0; RECORD_HEADER + len as usize];
+        file.read_exact_at(&mut bytes, offset.into())?;
+        let found = format::read_record(&bytes, segment, offset).filter(|(record, _)| *record == wanted);
+        Ok(found.map(|(_, frames)| frames.to_vec()))
+    }
+}
+
+/// The records of a segment of an earlier process, and whether it has a footer.
+fn list(path: &Path, name: Name) -> io::Result<(Vec<Record>, bool)> {
+    let file = File::open(path)?;
+    if let Some(records) = format::read_footer(&file, name)? {
+        return Ok((records, true));
+    }
+    // Its last records may not be synced, and they count as durable from now on.
+    file.sync_all()?;
+    path.ancestors().skip(1).take(2).try_for_each(durable::sync_directory)?;
+    Ok((format::scan(&fs::read(path)?, name).map(|(record, _)| record).collect(), false))
+}
+
+fn at(path: &Path, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+}
+
+#[cfg(test)]
+mod tests;

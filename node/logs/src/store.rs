@@ -1,0 +1,159 @@
+//! Where this node's copies of logs lie on its disk.
+//!
+//! ```text
+//! logs/JOB/ATTEMPT.1.log    a log with a file of its own, and beside it the index of a long one
+//! logs/segments/            small logs, from feature level 4 on
+//! logs/cache/               logs of other nodes, while somebody reads them
+//! ```
+//!
+//! A log that has outgrown the segments keeps its last record there. After a loss of power, that may hold more than its file.
+
+use std::{
+    collections::HashSet,
+    fs::{self, File},
+    io::{self, Read as _},
+    path::{Path, PathBuf},
+};
+
+use hodei_common::durable;
+use hodei_state::ids::JobId;
+use parking_lot::Mutex;
+
+use super::{
+    file::{Kind, LogFile, small::SMALL_BYTES},
+    frame::{self, FILE_HEADER, LogKey},
+    segments::Segments,
+};
+
+/// The feature level from which on small logs share segments. Earlier releases cannot read them.
+pub const SEGMENTS_LEVEL: u32 = 4;
+const CACHE: &str = "cache";
+
+/// Whatever touches a file blocks.
+pub struct Store {
+    dir: PathBuf,
+    pub segments: Segments,
+    /// The jobs that may have a directory.
+    directories: Mutex<HashSet<JobId>>,
+}
+
+/// What a store held at some time.
+pub struct Inventory {
+    directories: HashSet<JobId>,
+    records: Vec<LogKey>,
+}
+
+impl Store {
+    /// Removes the caches of earlier processes.
+    pub fn open(dir: &Path) -> io::Result<Self> {
+        fs::create_dir_all(dir)?;
+        remove_directory(&dir.join(CACHE))?;
+        let (segments, directories) = (Segments::open(dir.join("segments"))?, Mutex::new(jobs_in(dir)?));
+        Ok(Self { dir: dir.to_owned(), segments, directories })
+    }
+
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    pub fn path(&self, key: LogKey) -> PathBuf {
+        self.dir.join(key.job.to_string()).join(format!("{}.1.log", key.attempt))
+    }
+
+    /// Notes that a log gets a file of its own. Does not block.
+    pub fn note_file(&self, key: LogKey) {
+        self.directories.lock().insert(key.job);
+    }
+
+    /// Whether nothing of a log is on the disk. Does not block.
+    pub fn lacks(&self, key: LogKey) -> bool {
+        !self.directories.lock().contains(&key.job) && !self.segments.contains(key)
+    }
+
+    /// The copy of a log, if there is one. This process has synced `synced` bytes of it.
+    pub fn existing(&self, key: LogKey, synced: u64) -> io::Result<Option<LogFile>> {
+        let path = self.path(key);
+        let small = self.segments.reader().read(key)?.map(|frames| LogFile::small(path.clone(), key, frames));
+        if !path.try_exists()? {
+            return Ok(small);
+        }
+        self.note_file(key);
+        let own = LogFile::open_synced(&path, key, Kind::Copy, synced)?;
+        match small.filter(|small| small.progress().durable > own.progress().durable) {
+            Some(small) => self.remove_file(key).map(|()| Some(small)),
+            None => Ok(Some(own)),
+        }
+    }
+
+    pub fn create_file(&self, key: LogKey) -> io::Result<LogFile> {
+        self.note_file(key);
+        LogFile::open(&self.path(key), key, Kind::Copy)
+    }
+
+    pub fn create_cache(&self, key: LogKey) -> io::Result<LogFile> {
+        let name = format!("{}-{}-{:016x}.log", key.job, key.attempt, rand::random::<u64>());
+        let path = self.dir.join(CACHE).join(name);
+        // On a full disk, the file is there and has no header.
+        LogFile::open(&path, key, Kind::Cache).inspect_err(|_| drop(fs::remove_file(&path)))
+    }
+
+    /// The frames of these logs, unchecked. Nothing of a log that is not here, is not small, or cannot be read.
+    pub fn read_small(&self, keys: &[LogKey]) -> Vec<Vec<u8>> {
+        let mut segments = self.segments.reader();
+        let read = |key: &LogKey| self.read_small_file(*key).or_else(|| segments.read(*key).ok()?).unwrap_or_default();
+        keys.iter().map(read).collect()
+    }
+
+    fn read_small_file(&self, key: LogKey) -> Option<Vec<u8>> {
+        let may_exist = self.directories.lock().contains(&key.job);
+        let (file, mut bytes) = (may_exist.then(|| File::open(self.path(key)))?.ok()?, Vec::new());
+        file.take(FILE_HEADER + SMALL_BYTES as u64).read_to_end(&mut bytes).ok()?;
+        bytes.strip_prefix(&frame::file_header(key)[..]).map(<[u8]>::to_vec)
+    }
+
+    /// Removes the copy of a log for good.
+    pub fn discard(&self, key: LogKey) -> io::Result<()> {
+        self.remove_file(key)?;
+        self.segments.write(|| self.segments.contains(key).then_some((key, Vec::new())).into_iter().collect())
+    }
+
+    fn remove_file(&self, key: LogKey) -> io::Result<()> {
+        let path = self.path(key);
+        if !path.try_exists()? {
+            return Ok(());
+        }
+        durable::remove(&path.with_extension("index"))?;
+        durable::remove(&path)?;
+        path.parent().map_or(Ok(()), durable::sync_directory)
+    }
+
+    pub fn inventory(&self) -> io::Result<Inventory> {
+        let mut directories = jobs_in(&self.dir)?;
+        directories.extend(self.directories.lock().iter());
+        Ok(Inventory { directories, records: self.segments.keys() })
+    }
+
+    /// Removes the logs of an inventory whose jobs do not exist.
+    pub fn sweep(&self, mut inventory: Inventory, exists: impl Fn(JobId) -> bool) -> io::Result<()> {
+        let remove = |job: JobId| {
+            self.directories.lock().remove(&job);
+            remove_directory(&self.dir.join(job.to_string()))
+        };
+        let removed =
+            inventory.directories.into_iter().filter(|job| !exists(*job)).map(remove).fold(Ok(()), Result::and);
+        inventory.records.retain(|key| !exists(key.job));
+        removed.and(self.segments.compact(&inventory.records))
+    }
+}
+
+fn jobs_in(dir: &Path) -> io::Result<HashSet<JobId>> {
+    let job = |entry: fs::DirEntry| entry.file_name().to_str()?.parse().ok();
+    fs::read_dir(dir)?.filter_map(|entry| entry.map(job).transpose()).collect()
+}
+
+fn remove_directory(path: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}

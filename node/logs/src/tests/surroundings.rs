@@ -1,0 +1,110 @@
+//! What a hub finds around it: the replicated state, and other nodes.
+
+use super::*;
+
+/// A replica, and the feature level that it claims.
+impl Ledger for (Replica, u32) {
+    fn feature_level(&self) -> u32 {
+        self.1
+    }
+
+    fn state(&self) -> State {
+        self.0.state()
+    }
+
+    fn watch_job(&self, _: JobId) -> watch::Receiver<u64> {
+        self.0.watch()
+    }
+
+    fn watch_worker(&self, _: WorkerId) -> watch::Receiver<u64> {
+        self.0.watch()
+    }
+
+    fn reaches_majority(&self, _: Instant) -> BoxFuture<'_, bool> {
+        async { !self.0.is_alone.load(Ordering::Relaxed) }.boxed()
+    }
+
+    fn describe(&self, job: JobId) -> BoxFuture<'_, Option<v1::JobEnd>> {
+        let state = self.0.state();
+        let job = state.job(job).map(|row| to_proto::job(row, state.attempts(job), None));
+        async move { Some(v1::JobEnd { job, position: None }) }.boxed()
+    }
+}
+
+/// The other nodes: each has a log plane of its own over the same state. A dead one refuses and breaks its streams, a frozen
+/// one does not answer, a hanging one begins to, a slow one takes half a second for each message.
+#[derive(Clone, Default)]
+pub struct Others {
+    pub frozen: Arc<Mutex<HashSet<NodeId>>>,
+    pub hanging: Arc<Mutex<HashSet<NodeId>>>,
+    pub slow: Arc<Mutex<HashSet<NodeId>>>,
+    /// Nodes of an earlier release, which cannot search.
+    pub earlier: Arc<Mutex<HashSet<NodeId>>>,
+    pub nodes: Arc<Mutex<HashMap<NodeId, (Hub, CancellationToken)>>>,
+    pub small_pulls: Arc<Mutex<Vec<NodeId>>>,
+    pub pulls: Arc<Mutex<Vec<(NodeId, u64)>>>,
+}
+
+impl Upstream for Others {
+    fn copy_logs(
+        &self,
+        partner: NodeId,
+        requests: mpsc::Receiver<v1::CopyLogsRequest>,
+    ) -> BoxFuture<'_, Result<Copied, Status>> {
+        let node = self.nodes.lock().get(&partner).cloned();
+        async move {
+            let (hub, dead) = node.ok_or_else(|| Status::unavailable("dead"))?;
+            let answers = ReceiverStream::new(receive::serve(&hub, ReceiverStream::new(requests).map(Ok)));
+            Ok(answers.take_until(dead.cancelled_owned()).boxed())
+        }
+        .boxed()
+    }
+
+    fn pull_small(
+        &self,
+        holder: NodeId,
+        request: v1::PullSmallLogsRequest,
+    ) -> BoxFuture<'_, Result<v1::PullSmallLogsResponse, Status>> {
+        self.small_pulls.lock().push(holder);
+        let node = self.nodes.lock().get(&holder).cloned().filter(|_| !self.earlier.lock().contains(&holder));
+        let is_frozen = self.frozen.lock().contains(&holder);
+        async move {
+            if is_frozen {
+                return std::future::pending().await;
+            }
+            bulk::serve(&node.ok_or_else(|| Status::unavailable("dead"))?.0, request).await
+        }
+        .boxed()
+    }
+
+    fn silent_for(&self, _: NodeId) -> Duration {
+        Duration::ZERO
+    }
+
+    fn pull(&self, holder: NodeId, request: v1::PullLogRequest) -> BoxFuture<'_, Result<Pulled, Status>> {
+        self.pulls.lock().push((holder, request.from_sequence));
+        let request = if self.earlier.lock().contains(&holder) {
+            v1::PullLogRequest { grep: String::new(), stream: 0, ..request }
+        } else {
+            request
+        };
+        let node = self.nodes.lock().get(&holder).cloned();
+        let [is_frozen, is_hanging] = [&self.frozen, &self.hanging].map(|these| these.lock().contains(&holder));
+        let pause = Duration::from_millis(if self.slow.lock().contains(&holder) { 500 } else { 0 });
+        async move {
+            if is_frozen {
+                return std::future::pending().await;
+            }
+            if is_hanging {
+                return Ok(futures::stream::pending().boxed());
+            }
+            let (hub, dead) = node.ok_or_else(|| Status::unavailable("dead"))?;
+            let answers = ReceiverStream::new(pull::serve(&hub, &request)?).then(move |answer| async move {
+                tokio::time::sleep(pause).await;
+                answer
+            });
+            Ok(answers.take_until(dead.cancelled_owned()).boxed())
+        }
+        .boxed()
+    }
+}
