@@ -17,9 +17,9 @@ pub const GAP: u32 = 3;
 pub const UNCOUNTED: [u8; 8] = 0_u64.to_le_bytes();
 
 /// A batch is full at this many entries …
-pub const MAX_ENTRIES: usize = 1_000;
-/// … or at this many bytes.
-pub const MAX_BYTES: usize = 64 << 10;
+pub const MAX_ENTRIES: usize = 3_000;
+/// … or at this many bytes. With its columns, it fits into the 256 KiB that a node reads at once.
+pub const MAX_BYTES: usize = 240 << 10;
 
 /// Builds the batches of one attempt, with one sequence for both streams, and keeps the figures of the log.
 #[derive(Debug, Default)]
@@ -165,15 +165,15 @@ mod tests {
     use super::{super::entries, *};
 
     #[test]
-    fn a_batch_leaves_at_a_thousand_entries_or_64_kib() {
+    fn a_batch_leaves_when_it_has_the_most_entries_or_bytes() {
         let mut batcher = Batcher::default();
-        for _ in 0..2_500 {
+        for _ in 0..6_500 {
             batcher.push(STDOUT, b"line\n", 5);
         }
         let full = batcher.take_full();
         assert_eq!(
             full.iter().map(|batch| (batch.first_sequence, batch.lens.len())).collect::<Vec<_>>(),
-            [(1, 1_000), (1_001, 1_000)]
+            [(1, 3_000), (3_001, 3_000)]
         );
         batcher.push(STDOUT, &vec![0; MAX_BYTES], 5);
         let sizes: Vec<_> = batcher.take_full().iter().map(|batch| (batch.lens.len(), batch.data.len())).collect();

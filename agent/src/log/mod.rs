@@ -398,13 +398,13 @@ mod tests {
     #[test]
     fn a_new_log_is_sent_at_once_and_a_new_stream_waits_for_the_gateways_request() {
         let mut fixture = Fixture::new();
-        fixture.write(1_500, 10);
-        assert_eq!(fixture.sent(), [(1, 1_000), (1_001, 1_500)]);
+        fixture.write(3_500, 10);
+        assert_eq!(fixture.sent(), [(1, 3_000), (3_001, 3_500)]);
         fixture.log.detach();
         fixture.write(10, 10);
         assert_eq!(fixture.sent(), []);
         fixture.log.wanted(42);
-        assert_eq!(fixture.sent(), [(42, 1_000), (1_001, 1_500), (1_501, 1_510)]);
+        assert_eq!(fixture.sent(), [(42, 3_000), (3_001, 3_500), (3_501, 3_510)]);
     }
 
     #[test]

@@ -208,7 +208,7 @@ fn frame(batch: &LogBatch, out: &mut Vec<u8>) -> u64 {
     out.extend_from_slice(&[0; HEAD]);
     batch.encode_raw(out);
     let payload = &out[start + HEAD..];
-    let len = u32::try_from(payload.len()).expect("a batch is about 64 KiB");
+    let len = u32::try_from(payload.len()).expect("batches are bounded");
     let crc = crc32c::crc32c(payload);
     out[start..start + 4].copy_from_slice(&len.to_le_bytes());
     out[start + 4..start + HEAD].copy_from_slice(&crc.to_le_bytes());
@@ -316,6 +316,9 @@ mod tests {
         let mut batcher = Batcher::default();
         for line in 0..count {
             batcher.push(STDOUT, format!("line {line}\n").as_bytes(), 1);
+            if line % 1_000 == 999 {
+                batcher.flush(1);
+            }
         }
         batcher.flush(1);
         batcher.take_full()

@@ -20,12 +20,19 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
 const COALESCE_DELAY: Duration = Duration::from_millis(5);
 /// The pause before a spool that could not be read is read again.
 const DISK_RETRY_DELAY: Duration = Duration::from_secs(1);
+const LONG_BATCH_BYTES: usize = 64 << 10;
 
 /// Sends messages until the stream takes no more.
 pub async fn pump(shared: Arc<Shared>, messages: mpsc::Sender<WorkerMessage>) {
     let mut last = None;
     while let Ok(room) = messages.reserve().await {
-        room.send(next(&shared, &mut last).await);
+        let message = next(&shared, &mut last).await;
+        let is_long = matches!(&message.kind, Some(Kind::LogBatch(batch)) if batch.data.len() > LONG_BATCH_BYTES);
+        room.send(message);
+        if is_long {
+            // On a slow network, the next heartbeat must not wait behind many of these.
+            let _ = messages.reserve_many(messages.max_capacity() - 1).await;
+        }
     }
 }
 

@@ -18,7 +18,7 @@ use super::{
 };
 
 /// Most answers that may wait for a slow reader.
-const QUEUE: usize = 16;
+const QUEUE: usize = 4;
 /// How often a reader learns how far a search is.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 

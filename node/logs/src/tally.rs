@@ -45,10 +45,11 @@ impl Tally {
 
     /// Adds a batch that [`Tally::continues`] has passed.
     pub fn add(&mut self, batch: &LogBatch) {
+        let entries = log_entries::entries(batch);
+        let entries = entries.map(|entry| (entry.sequence, u8::try_from(entry.kind).unwrap_or(u8::MAX), entry.data));
+        self.checksum = checksum::add_all(self.checksum, entries);
         for entry in log_entries::entries(batch) {
             let len = u32::try_from(entry.data.len()).unwrap_or(u32::MAX);
-            let kind = u8::try_from(entry.kind).unwrap_or(u8::MAX);
-            self.checksum = checksum::add(self.checksum, entry.sequence, kind, entry.data);
             if entry.kind == GAP {
                 self.dropped = self.dropped.saturating_add(entry.lost());
                 self.uncounted |= entry.lost() == 0;

@@ -25,7 +25,7 @@ use super::{
 /// How long written lines may wait, to be synced together with others.
 pub const SYNC_INTERVAL: Duration = Duration::from_millis(25);
 /// Most batches that may wait for the writer. When the queue is full, senders wait.
-const QUEUE: usize = 256;
+const QUEUE: usize = 64;
 
 /// Hands batches to the writer thread. The threads end when the last clone is dropped and everything is synced.
 #[derive(Clone)]

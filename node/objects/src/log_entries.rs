@@ -13,7 +13,7 @@ pub const STDERR: u32 = 2;
 /// Lines that are lost; the data is their number, u64 LE.
 pub const GAP: u32 = 3;
 
-/// Largest batch in bytes. Agents stay far below: they send at 64 KiB, and one part of a line has at most 64 KiB.
+/// Largest batch in bytes. Agents stay far below: they send at 240 KiB, and one part of a line has at most 64 KiB.
 pub const MAX_BATCH_BYTES: usize = 1 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

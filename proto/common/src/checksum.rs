@@ -4,15 +4,37 @@
 //! One checksum covers the whole log, because checksums of single batches would not show that a batch is missing. A CRC is
 //! enough: agents and nodes are authenticated, and a cryptographic hash would cost more than the rest of the path.
 
+/// So much stays in the processor's first cache.
+const GATHER_BYTES: usize = 12 << 10;
+
 /// Adds an entry to the checksum: CRC32C over sequence (u64), kind (u8) and length (u32), little endian, and the data.
 #[must_use]
 pub fn add(checksum: u32, sequence: u64, kind: u8, data: &[u8]) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c_append(checksum, &head(sequence, kind, data)), data)
+}
+
+/// [`add`] for many entries. They are gathered first, because a CRC is several times as fast over long pieces.
+#[must_use]
+pub fn add_all<'a>(mut checksum: u32, entries: impl Iterator<Item = (u64, u8, &'a [u8])>) -> u32 {
+    let mut gathered = Vec::new();
+    for (sequence, kind, data) in entries {
+        gathered.extend_from_slice(&head(sequence, kind, data));
+        gathered.extend_from_slice(data);
+        if gathered.len() >= GATHER_BYTES {
+            checksum = crc32c::crc32c_append(checksum, &gathered);
+            gathered.clear();
+        }
+    }
+    crc32c::crc32c_append(checksum, &gathered)
+}
+
+fn head(sequence: u64, kind: u8, data: &[u8]) -> [u8; 13] {
     let len = u32::try_from(data.len()).unwrap_or(u32::MAX);
     let mut head = [0; 13];
     head[..8].copy_from_slice(&sequence.to_le_bytes());
     head[8] = kind;
     head[9..].copy_from_slice(&len.to_le_bytes());
-    crc32c::crc32c_append(crc32c::crc32c_append(checksum, &head), data)
+    head
 }
 
 #[cfg(test)]
@@ -21,5 +43,13 @@ mod tests {
     fn it_is_the_one_on_the_wire() {
         let flat = [&1u64.to_le_bytes()[..], &[1], &3u32.to_le_bytes(), b"hi\n"].concat();
         assert_eq!(super::add(0, 1, 1, b"hi\n"), crc32c::crc32c(&flat));
+    }
+
+    #[test]
+    fn many_entries_have_the_checksum_of_one_after_the_other() {
+        let data: Vec<u8> = (0..=255).cycle().take(500).collect();
+        let entries = || (0..500).map(|len| (len as u64 + 1, 2, &data[..len]));
+        let singly = entries().fold(7, |checksum, (sequence, kind, data)| super::add(checksum, sequence, kind, data));
+        assert_eq!(super::add_all(7, entries()), singly);
     }
 }

@@ -42,7 +42,7 @@ const REFUSAL_BACKOFF: Duration = Duration::from_secs(60);
 /// The most messages without an answer.
 const WINDOW: usize = 256;
 /// The most messages of a log in one turn.
-const TURN: usize = 16;
+const TURN: usize = 4;
 /// The most bytes without an answer.
 const WINDOW_BYTES: usize = 16 << 20;
 
