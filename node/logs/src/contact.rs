@@ -97,7 +97,7 @@ mod tests {
     async fn a_majority_that_is_away_for_a_moment_is_waited_for() {
         let (replica, alone) = (Replica::new(), Alone::new(None));
         let mut contact = Contact::new(&alone, Instant::now());
-        let looking = tokio::spawn(look(Arc::new(replica.clone()), alone.clone()));
+        let looking = tokio::spawn(look(Arc::new((replica.clone(), 1)), alone.clone()));
         // Whatever else the reader has to look at meanwhile.
         let within = async |contact: &mut Contact, seconds: u64| {
             for _ in 0..seconds * 10 {

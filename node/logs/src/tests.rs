@@ -70,6 +70,13 @@ impl Nodes {
         }
     }
 
+    /// Each log has a file of its own, however short it is.
+    fn without_segments() -> Self {
+        let mut nodes = Self::new();
+        nodes.level = SEGMENTS_LEVEL - 1;
+        nodes
+    }
+
     fn start(&self, node: NodeId) -> Hub {
         let dir = self.dir.path().join(node.to_string());
         let (ledger, upstream) = (Arc::new((self.replica.clone(), self.level)), Arc::new(self.others.clone()));

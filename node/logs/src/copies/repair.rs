@@ -94,7 +94,8 @@ impl Repair {
         if !self.hub.ledger().reaches_majority(Instant::now() + HOLDER_TIMEOUT).await {
             return None;
         }
-        if self.hub.store().segments.take_loss() {
+        let store = self.hub.store().clone();
+        if blocking(move || Ok(store.segments.find_losses())).await.ok()? {
             // Other logs of the same segment may be gone, too.
             (self.since, self.whole) = (None, HashSet::new());
             self.hub.received().lock().clear();

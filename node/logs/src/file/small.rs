@@ -22,14 +22,14 @@ use crate::{
 
 /// The most bytes of frames in a small log.
 pub const SMALL_BYTES: usize = 16 << 10;
-/// A log that goes on after so many syncs gets a file, because each record repeats the one before it.
-const MAX_RECORDS: u8 = 4;
+/// The most batches in a small log. Each may cost a record, which repeats all before it.
+const SMALL_BATCHES: usize = 4;
 
 #[derive(Default)]
 pub(super) struct Small {
     /// What the file will have after its header. Empty once there is a file.
     pub(super) frames: Vec<u8>,
-    records: u8,
+    batches: usize,
     /// A batch has gone to the writer thread. All further ones must follow it.
     is_outgrown: bool,
 }
@@ -41,16 +41,17 @@ impl LogFile {
         let index = Index::new(key, Some(path.with_extension("index")));
         let mut progress = Progress { len: FILE_HEADER, is_small: true, ..Progress::default() };
         let all = Bytes::from(frames);
-        let mut rest = all.clone();
+        let (mut rest, mut batches) = (all.clone(), 0);
         while let Some((header, batch)) = frame::read(&rest)
             && let Continuation::With(batch) = progress.tally.continues(batch)
         {
             progress.pass(&batch, header.frame_len(), &index);
             rest.advance(FRAME_HEADER + header.len);
+            batches += 1;
         }
         (progress.durable, progress.durable_len) = (progress.tally.last_sequence, progress.len);
         let log = Self::new(key, path, Kind::Copy, index, progress);
-        log.small.lock().frames = all[..all.len() - rest.len()].to_vec();
+        *log.small.lock() = Small { frames: all[..all.len() - rest.len()].to_vec(), batches, is_outgrown: false };
         log
     }
 
@@ -60,7 +61,7 @@ impl LogFile {
         let mut small = self.small.lock();
         small.is_outgrown = small.is_outgrown
             || self.file.get().is_some()
-            || small.records >= MAX_RECORDS
+            || small.batches >= SMALL_BATCHES
             || small.frames.len() + FRAME_HEADER + batch.encoded_len() > SMALL_BYTES;
         if small.is_outgrown {
             return Err(Box::new(batch));
@@ -68,6 +69,7 @@ impl LogFile {
         let Some(batch) = self.new_part(batch) else { return Ok(false) };
         let before = small.frames.len();
         frame::write(&batch, flags, &mut small.frames);
+        small.batches += 1;
         let progress = self.progress_after(&batch, small.frames.len() - before);
         // Only readers are woken. The gateway and the sender of copies deal with many logs at once, after their sync.
         self.progress.send_modify(|current| (current.len, current.tally) = (progress.len, progress.tally));
@@ -104,11 +106,10 @@ impl LogFile {
 pub(crate) fn sync<'a>(logs: impl Iterator<Item = &'a Arc<LogFile>>, segments: &Segments) {
     let mut written = Vec::new();
     let record = |log: &'a Arc<LogFile>| {
-        let (mut small, progress) = (log.small.lock(), log.progress());
+        let (small, progress) = (log.small.lock(), log.progress());
         if !progress.is_small || progress.failed || progress.len == progress.durable_len {
             return None;
         }
-        small.records += 1;
         written.push((log, progress));
         Some((log.key, small.frames.clone()))
     };

@@ -54,6 +54,10 @@ pub struct Extent {
 }
 
 impl Extent {
+    pub fn end(self) -> u64 {
+        u64::from(self.offset) + RECORD_HEADER as u64 + u64::from(self.len)
+    }
+
     fn crc(self, covered: &[u8]) -> u32 {
         crc32c::crc32c_append(self.segment.salt ^ self.offset, covered)
     }

@@ -57,9 +57,9 @@ struct Active {
 }
 
 impl Active {
-    /// Somebody has made room on the disk.
-    fn is_deleted(&self) -> bool {
-        self.file.metadata().is_ok_and(|found| found.nlink() == 0)
+    /// Somebody has deleted or truncated the file, perhaps to make room on the disk.
+    fn is_cut(&self) -> bool {
+        self.file.metadata().is_ok_and(|found| found.nlink() == 0 || found.len() < self.len.into())
     }
 }
 
@@ -106,8 +106,21 @@ impl Segments {
         self.table.lock().newest.keys().copied().collect()
     }
 
-    /// Whether a record was found damaged or missing since the last call.
-    pub fn take_loss(&self) -> bool {
+    /// Forgets the logs that their segment is too short for. Returns whether any log was found damaged or missing since the last
+    /// call.
+    pub fn find_losses(&self) -> bool {
+        let mut ends = BTreeMap::<Name, u64>::new();
+        for extent in self.table.lock().newest.values() {
+            let end = ends.entry(extent.segment).or_default();
+            *end = extent.end().max(*end);
+        }
+        for (name, end) in ends {
+            match fs::metadata(self.path(name)) {
+                Ok(found) if found.len() < end => self.forget(name, found.len()),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => self.forget(name, 0),
+                _ => {}
+            }
+        }
         self.has_lost.swap(false, Ordering::Relaxed)
     }
 
@@ -126,8 +139,8 @@ impl Segments {
         if logs.is_empty() {
             return Ok(());
         }
-        if let Some(deleted) = appender.active.take_if(|active| active.is_deleted()) {
-            self.forget(deleted.name);
+        if let Some(cut) = appender.active.take_if(|active| active.is_cut()) {
+            self.table.lock().closed.insert(cut.name, None);
         }
         let mut active = match appender.active.take() {
             Some(active) => active,
@@ -233,16 +246,21 @@ impl Segments {
             }
         }
         if moved.len() < live {
-            self.forget(old);
+            self.forget(old, 0);
         }
         durable::remove(&self.path(old))?;
         self.table.lock().closed.remove(&old);
         Ok(())
     }
 
-    /// Gives up the logs whose newest record is in this segment.
-    fn forget(&self, segment: Name) {
-        let lost = self.table.lock().newest.extract_if(.., |_, extent| extent.segment == segment).count();
+    /// Gives up the logs whose newest record ends after the first `kept` bytes of this segment.
+    fn forget(&self, segment: Name, kept: u64) {
+        let lost = self
+            .table
+            .lock()
+            .newest
+            .extract_if(.., |_, extent| extent.segment == segment && extent.end() > kept)
+            .count();
         self.note_loss(segment, lost);
     }
 

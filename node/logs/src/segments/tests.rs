@@ -89,7 +89,7 @@ proptest! {
             for job in 0..12 {
                 prop_assert_eq!(get(&segments, job), model.get(&job).filter(|frames| !frames.is_empty()).cloned());
             }
-            prop_assert!(!segments.take_loss());
+            prop_assert!(!segments.find_losses());
         }
     }
 }
@@ -116,8 +116,24 @@ fn nothing_is_written_to_a_deleted_segment() {
     put(&segments, 1, b"one");
     fs::remove_dir_all(dir.path().join("segments")).unwrap();
     put(&segments, 2, b"two");
-    assert!(segments.take_loss() && !segments.contains(key(1)));
+    assert!(segments.find_losses() && !segments.contains(key(1)));
     assert_eq!(get(&open(&dir.path().join("segments")), 2).unwrap(), b"two");
+}
+
+#[test]
+fn a_truncated_segment_is_noticed_without_a_reader_and_not_continued() {
+    for is_written_first in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let segments = open(dir.path());
+        (1..=2).for_each(|job| put(&segments, job, &[job; 10]));
+        let (path, bytes) = files(dir.path()).pop_first().unwrap();
+        fs::write(path, &bytes[..bytes.len() - 1]).unwrap();
+        if is_written_first {
+            put(&segments, 3, b"new");
+        }
+        assert!(segments.find_losses() && !segments.find_losses());
+        assert_eq!([1, 2, 3].map(|job| segments.contains(key(job))), [true, false, is_written_first]);
+    }
 }
 
 #[test]
@@ -129,7 +145,7 @@ fn a_compaction_keeps_the_neighbours_of_a_damaged_record_and_reports_its_loss() 
     let damaged = segments.extent(key(2)).unwrap().offset;
     File::options().write(true).open(path).unwrap().write_all_at(b"x", u64::from(damaged) + 9).unwrap();
     segments.compact(&[key(4)]).unwrap();
-    assert!(segments.take_loss());
+    assert!(segments.find_losses());
     assert_eq!([1, 2, 3, 4].map(|job| get(&segments, job)), [Some(vec![1; 10]), None, Some(vec![3; 10]), None]);
 }
 
@@ -153,6 +169,6 @@ fn readers_and_writers_lose_nothing_to_compactions() {
             segments.compact(&[]).unwrap();
         }
     });
-    assert!(!segments.take_loss());
+    assert!(!segments.find_losses());
     assert_eq!(get(&open(dir.path()), 2).unwrap(), 1_999_u32.to_le_bytes());
 }

@@ -29,7 +29,7 @@ async fn ended(nodes: &Nodes, hubs: &[&Hub]) -> LogKey {
 
 #[tokio::test]
 async fn the_end_of_a_log_comes_without_its_beginning() {
-    let nodes = Nodes::new();
+    let nodes = Nodes::without_segments();
     let (gateway, elsewhere) = (nodes.start(1), nodes.start(2));
     ended(&nodes, &[&gateway]).await;
     for follow in [false, true] {
@@ -48,7 +48,7 @@ async fn the_end_of_a_log_comes_without_its_beginning() {
 #[tokio::test]
 async fn a_log_is_searched_where_it_is() {
     for is_earlier in [false, true] {
-        let nodes = Nodes::new();
+        let nodes = Nodes::without_segments();
         let (gateway, elsewhere) = (nodes.start(1), nodes.start(2));
         let attempt = nodes.replica.assigned();
         let batches = [lines(1, &["error 1\n", "fine\n"]), lines(3, &["fine\n"]), lines(4, &["error 2\n", "fine\n"])];
@@ -73,7 +73,7 @@ async fn a_log_is_searched_where_it_is() {
 #[tokio::test]
 async fn the_end_of_a_log_comes_from_whoever_has_it() {
     for is_dead in [false, true] {
-        let nodes = Nodes::new();
+        let nodes = Nodes::without_segments();
         let [gateway, whole, elsewhere] = [1, 2, 3].map(|node| nodes.start(node));
         let attempt = nodes.replica.assigned();
         let (batches, figures) = long();
@@ -96,7 +96,7 @@ async fn the_end_of_a_log_comes_from_whoever_has_it() {
 /// Nobody reads the beginning of a long log to open it. Whoever finds damage there gets the rest from another node.
 #[tokio::test]
 async fn what_is_damaged_on_one_node_is_read_from_another() {
-    let nodes = Nodes::new();
+    let nodes = Nodes::without_segments();
     let (reading, other) = (nodes.start(1), nodes.start(2));
     let key = ended(&nodes, &[&reading, &other]).await;
     let path = nodes.dir.path().join("1").join(key.job.to_string()).join("1.1.log");
@@ -115,7 +115,7 @@ async fn what_is_damaged_on_one_node_is_read_from_another() {
 #[tokio::test]
 async fn a_log_is_not_empty_while_it_is_opened() {
     for follow in [true, false] {
-        let nodes = Nodes::new();
+        let nodes = Nodes::without_segments();
         let hub = nodes.start(1);
         let key = ended(&nodes, &[&hub]).await;
         let slot = hub.slot(key);
@@ -132,7 +132,7 @@ async fn a_log_is_not_empty_while_it_is_opened() {
 /// It has taken the request, and its disk hangs.
 #[tokio::test(start_paused = true)]
 async fn a_log_is_not_empty_while_its_holder_begins_to_answer() {
-    let nodes = Nodes::new();
+    let nodes = Nodes::without_segments();
     let reading = nodes.start(1);
     let attempt = nodes.replica.assigned();
     nodes.place(attempt, 2);
@@ -145,7 +145,7 @@ async fn a_log_is_not_empty_while_its_holder_begins_to_answer() {
 /// While the attempt runs, nobody may read the damaged part before the agent has forgotten it.
 #[tokio::test]
 async fn damage_to_a_running_log_is_found_without_a_reader() {
-    let nodes = Nodes::new();
+    let nodes = Nodes::without_segments();
     let attempt = nodes.replica.assigned();
     let key = LogKey { job: attempt.job, attempt: attempt.attempt };
     let before = nodes.start(1);
@@ -177,7 +177,7 @@ async fn damage_to_a_running_log_is_found_without_a_reader() {
 /// The gateway of an ended attempt's worker has only the beginning of its log: the last lines are those of the whole.
 #[tokio::test]
 async fn the_tail_is_that_of_the_longest_copy() {
-    let nodes = Nodes::new();
+    let nodes = Nodes::without_segments();
     let (first, second, reading) = (nodes.start(1), nodes.start(2), nodes.start(3));
     let attempt = nodes.replica.assigned();
     let batches = [lines(1, &["a\n", "b\n"]), lines(3, &["c\n", "d\n", "e\n"])];

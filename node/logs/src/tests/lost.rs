@@ -65,7 +65,7 @@ async fn a_lost_attempt_names_the_holders_that_may_have_more() {
         let hub = nodes.start(1);
         let attempt = nodes.replica.assigned();
         let key = LogKey { job: attempt.job, attempt: attempt.attempt };
-        hub.copy(key, Open::OrCreate).await.unwrap().unwrap();
+        let _empty = hub.copy(key, Open::OrCreate).await.unwrap().unwrap();
         nodes.hand_on(attempt, holders);
         if let Some(node) = gone {
             nodes.replica.done(Caller::Admin(ADMIN), Command::RemoveNode { node });
