@@ -46,6 +46,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     tonic_prost_build::configure()
         .extern_path(".hodei.v1.LogBatch", "crate::v1::LogBatch")
+        // Otherwise each event in a queue takes the room of a whole job.
+        .boxed(".hodei.v1.LogEvent.kind.job_end")
         .bytes(".hodei.v1.LogEntry.data")
         .bytes(".hodei.v1.RaftMessage.payload")
         .btree_map(".")

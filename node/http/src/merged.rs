@@ -101,6 +101,7 @@ pub async fn lines(
         pipeline: wanted.pipeline,
         grep: if wanted.regex { wanted.q } else { regex::escape(&wanted.q) },
         stream,
+        without_job_ends: true,
         ..MergeLogsRequest::default()
     };
     let by = Instant::now() + SEARCH_TIMEOUT;

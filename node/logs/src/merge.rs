@@ -3,6 +3,8 @@
 //! Each job has a subscriber of its own ([`super::subscribe`]). What the jobs have printed is ordered by the
 //! clocks of the agents. With `follow`, further lines are then passed on as they come. Logs are opened in the order in
 //! which their jobs started, so the order is exact unless more than [`OPEN`] jobs ran at once.
+//!
+//! A log that cannot be read hides no other: the stream fails only after all that is there.
 
 use std::{
     collections::{HashSet, VecDeque},
@@ -27,18 +29,20 @@ use super::{
     bulk::{self, Bulk, Fetch},
     filter::Filter,
     hub::Hub,
-    subscribe,
+    subscribe::{self, Among},
 };
 
-/// The most logs that are open at the same time.
+/// The most logs that are open at the same time, besides one page of small ones.
 const OPEN: usize = 256;
 /// With `follow`, the lines of jobs that are younger than this are not ordered, so that nobody waits for them.
 const MIN_AGE_MS: i64 = 2_000;
 /// With `follow`: how long the logs of running jobs may take to open, and then each to give its next entries.
 const OPEN_TIMEOUT: Duration = Duration::from_millis(500);
 const IDLE_TIMEOUT: Duration = Duration::from_millis(10);
+/// For so long after the first log that cannot be read, further ones are passed over. Each takes seconds.
+const FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// The most events that wait for a slow client.
-const QUEUE: usize = 16;
+const QUEUE: usize = 64;
 /// How long to wait for news of jobs before looking all the same.
 const JOB_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to collect the starts and ends of tasks before looking at them.
@@ -71,11 +75,12 @@ pub struct Request {
     /// The attempt of each job; 0: as for a single job.
     pub attempt: u32,
     pub filter: Filter,
+    pub without_job_ends: bool,
 }
 
 #[must_use]
 pub fn serve(hub: &Hub, request: Request) -> mpsc::Receiver<Item> {
-    let Request { mut jobs, follow, to_come, since_ms, tail, attempt, filter } = request;
+    let Request { mut jobs, follow, to_come, since_ms, tail, attempt, filter, without_job_ends } = request;
     let state = hub.ledger().state();
     jobs.sort_by_key(|wanted| state.job(wanted.job).and_then(|job| job.started_at).map_or(u64::MAX, |at| at.0));
     let (events, receiver) = mpsc::channel(QUEUE);
@@ -87,7 +92,7 @@ pub fn serve(hub: &Hub, request: Request) -> mpsc::Receiver<Item> {
         let jobs = jobs.into_iter().map(|wanted| WaitingJob { wanted, is_alone, next: 0 }).collect();
         let each = SubscribeLogsRequest { follow, since_ms, tail, attempt, ..SubscribeLogsRequest::default() };
         let (bulk, ahead) = (Bulk::new(&hub), VecDeque::new());
-        let mut queue = Queue { hub, bulk, ahead, jobs, follow, to_come, known, each, filter };
+        let mut queue = Queue { hub, bulk, ahead, jobs, follow, to_come, known, each, filter, without_job_ends };
         let merging = async {
             let running = queue.by_time(&events).await?;
             queue.live(running, &events).await
@@ -107,8 +112,8 @@ pub fn serve(hub: &Hub, request: Request) -> mpsc::Receiver<Item> {
 struct Queue {
     hub: Hub,
     bulk: Bulk,
-    /// The next logs, which can all be opened.
-    ahead: VecDeque<(NamedJob, Option<Fetch>)>,
+    /// The next logs. The small ones are being read already.
+    ahead: VecDeque<(NamedJob, Option<LogEvents>)>,
     jobs: VecDeque<WaitingJob>,
     follow: bool,
     to_come: Option<Selection>,
@@ -117,9 +122,11 @@ struct Queue {
     /// What is wanted of each log.
     each: SubscribeLogsRequest,
     filter: Filter,
+    without_job_ends: bool,
 }
 
 type Events = mpsc::Sender<Item>;
+type LogEvents = mpsc::Receiver<Result<LogEvent, Status>>;
 
 struct WaitingJob {
     wanted: NamedJob,
@@ -136,7 +143,7 @@ enum NextLog<T> {
     Nothing,
 }
 
-/// The client is gone.
+/// The client is gone, or was sent an error.
 struct ClientGone;
 
 impl Queue {
@@ -151,8 +158,8 @@ impl Queue {
     /// Opens the next log.
     fn next(&mut self) -> NextLog<OrderedLog> {
         loop {
-            if let Some((wanted, fetch)) = self.ahead.pop_front() {
-                let receiver = subscribe::serve_fetched(&self.hub, wanted.job, &self.each, self.filter.clone(), fetch);
+            if let Some((wanted, receiver)) = self.ahead.pop_front() {
+                let receiver = receiver.unwrap_or_else(|| self.open(wanted.job, None));
                 return NextLog::Log(OrderedLog { receiver, wanted, head: None });
             }
             let (state, mut page) = (self.hub.ledger().state(), Vec::new());
@@ -165,8 +172,16 @@ impl Queue {
                 }
             }
             let fetches = self.bulk.fetch(page.iter().map(|wanted| wanted.job), self.each.attempt);
-            self.ahead.extend(page.into_iter().zip(fetches));
+            for (wanted, fetch) in page.into_iter().zip(fetches) {
+                let receiver = fetch.is_some().then(|| self.open(wanted.job, fetch));
+                self.ahead.push_back((wanted, receiver));
+            }
         }
+    }
+
+    fn open(&self, job: JobId, fetch: Option<Fetch>) -> LogEvents {
+        let among = Among { fetch, without_job_end: self.without_job_ends };
+        subscribe::serve_among(&self.hub, job, &self.each, self.filter.clone(), among)
     }
 
     /// The next log that can be opened.
@@ -243,7 +258,7 @@ impl Queue {
         let started = |log: &OrderedLog| state.job(log.wanted.job).and_then(|job| job.started_at).map(to_proto::ms);
         let may_pause =
             |log: &OrderedLog| follow && state.job(log.wanted.job).is_none_or(|job| !job.state.is_terminal());
-        let mut empty = Vec::new();
+        let (mut empty, mut failure) = (Vec::new(), None);
         loop {
             while open.len() + empty.len() + running.len() < OPEN
                 && let NextLog::Log(log) = self.next()
@@ -258,11 +273,22 @@ impl Queue {
                         FillOutcome::Head if pause.is_none() || log.time() < now_ms => open.push(log),
                         FillOutcome::Head | FillOutcome::Paused => running.push(log),
                         FillOutcome::Ended => {}
+                        FillOutcome::Failed(status) => {
+                            let (since, _) = failure.get_or_insert((Instant::now(), status.clone()));
+                            if since.elapsed() > FAILURE_GRACE_PERIOD {
+                                return Err(fail(events, status).await);
+                            }
+                        }
                     }
                 }
                 continue;
             }
-            let Some(first) = (0..open.len()).min_by_key(|at| open[*at].time()) else { return Ok(running) };
+            let Some(first) = (0..open.len()).min_by_key(|at| open[*at].time()) else {
+                return match failure {
+                    Some((_, status)) => Err(fail(events, status).await),
+                    None => Ok(running),
+                };
+            };
             let mut log = open.swap_remove(first);
             // Up to the time of the next log, all entries are from this one.
             let until = open.iter().map(OrderedLog::time).min();
@@ -296,7 +322,7 @@ fn next_task(state: &State, waiting: &mut WaitingJob) -> Option<NamedJob> {
 /// A log that is read in the order of time.
 struct OrderedLog {
     wanted: NamedJob,
-    receiver: mpsc::Receiver<Result<LogEvent, Status>>,
+    receiver: LogEvents,
     /// The next entries.
     head: Option<LogBatch>,
 }
@@ -306,6 +332,7 @@ enum FillOutcome {
     /// The job runs, and has printed nothing more.
     Paused,
     Ended,
+    Failed(Status),
 }
 
 impl OrderedLog {
@@ -323,6 +350,7 @@ impl OrderedLog {
                     self.head = Some(batch);
                     return Ok(FillOutcome::Head);
                 }
+                Some(Err(status)) => return Ok(FillOutcome::Failed(status)),
                 Some(other) => send(events, &self.wanted, other).await?,
             }
         }
@@ -350,9 +378,16 @@ impl OrderedLog {
 }
 
 async fn send(events: &Events, wanted: &NamedJob, event: Result<LogEvent, Status>) -> Result<(), ClientGone> {
-    let log =
-        event.map(|event| MergedLog { job_id: wanted.job.to_string(), name: wanted.name.clone(), event: Some(event) });
-    let has_failed = log.is_err();
-    events.send(log).await.map_err(|_| ClientGone)?;
-    if has_failed { Err(ClientGone) } else { Ok(()) }
+    match event {
+        Ok(event) => {
+            let log = MergedLog { job_id: wanted.job.to_string(), name: wanted.name.clone(), event: Some(event) };
+            events.send(Ok(log)).await.map_err(|_| ClientGone)
+        }
+        Err(status) => Err(fail(events, status).await),
+    }
+}
+
+async fn fail(events: &Events, status: Status) -> ClientGone {
+    let _ = events.send(Err(status)).await;
+    ClientGone
 }

@@ -39,7 +39,7 @@ use super::{
 use crate::instruments::Following;
 
 /// Most events that may wait for a slow client. The rest stays in the file.
-const QUEUE: usize = 16;
+const QUEUE: usize = 4;
 /// How long to wait until this node has opened its copy.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -52,22 +52,28 @@ pub fn serve(
     request: &SubscribeLogsRequest,
     filter: Filter,
 ) -> mpsc::Receiver<Result<LogEvent, Status>> {
-    serve_fetched(hub, job, request, filter, None)
+    serve_among(hub, job, request, filter, Among::default())
 }
 
-/// The same for a job of which one attempt's log may come with those of other jobs.
-pub(super) fn serve_fetched(
+/// How a job is read among many others.
+#[derive(Default)]
+pub(super) struct Among {
+    pub fetch: Option<Fetch>,
+    pub without_job_end: bool,
+}
+
+pub(super) fn serve_among(
     hub: &Hub,
     job: JobId,
     request: &SubscribeLogsRequest,
     filter: Filter,
-    fetch: Option<Fetch>,
+    among: Among,
 ) -> mpsc::Receiver<Result<LogEvent, Status>> {
     let (events, receiver) = mpsc::channel(QUEUE);
     let subscriber = Subscriber {
         hub: hub.clone(),
         job,
-        fetch,
+        among,
         follow: request.follow,
         since_ms: request.since_ms,
         tail: if filter.is_all() { request.tail } else { 0 },
@@ -96,7 +102,7 @@ pub(super) fn serve_fetched(
 struct Subscriber {
     hub: Hub,
     job: JobId,
-    fetch: Option<Fetch>,
+    among: Among,
     follow: bool,
     since_ms: i64,
     tail: u64,
@@ -160,8 +166,10 @@ impl Subscriber {
     /// look at lines only.
     async fn end(&self) -> Result<(), StreamClosed> {
         let Some((newest, true)) = self.job_now() else { return Ok(()) };
-        if let Some(end) = self.hub.ledger().describe(self.job).await {
-            self.send(Kind::JobEnd(end)).await?;
+        if !self.among.without_job_end
+            && let Some(end) = self.hub.ledger().describe(self.job).await
+        {
+            self.send(Kind::JobEnd(Box::new(end))).await?;
         }
         match self.unreached.why(newest) {
             Some(status) => self.fail(status).await,
@@ -171,7 +179,8 @@ impl Subscriber {
 
     async fn read_attempt(&mut self, attempt: u32) -> Result<(), StreamClosed> {
         let key = LogKey { job: self.job, attempt };
-        let whole = OptionFuture::from(self.fetch.take_if(|fetch| fetch.key == key).map(Fetch::log)).await.flatten();
+        let whole =
+            OptionFuture::from(self.among.fetch.take_if(|fetch| fetch.key == key).map(Fetch::log)).await.flatten();
         let state = self.hub.ledger().state();
         if whole.is_none()
             && let Some(part) = Part::new(&self.hub, &state, key, (self.next, self.tail), &self.filter)

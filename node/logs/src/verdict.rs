@@ -118,17 +118,17 @@ pub fn may_come(state: &State, attempt: &Attempt, missing: &[NodeId]) -> bool {
 /// agent has a stream.
 #[must_use]
 pub fn is_awaited(state: &State, attempt: &Attempt, missing: &[NodeId]) -> bool {
-    let gateway = state.log_location(attempt.id.job, attempt.id.attempt).gateway;
-    may_come(state, attempt, missing) && gateway.is_some_and(|gateway| state.is_member(gateway))
+    let gateway = || state.log_location(attempt.id.job, attempt.id.attempt).gateway;
+    may_come(state, attempt, missing) && gateway().is_some_and(|gateway| state.is_member(gateway))
 }
 
 /// Whether the missing entries of an attempt's log have left the cluster. All holders were asked, those that do not
 /// answer are no longer members, and the last holder, which has the whole log, is one of them.
 #[must_use]
 pub fn is_gone(state: &State, attempt: &Attempt, asked_all: bool, missing: &[NodeId]) -> bool {
-    let last = state.log_location(attempt.id.job, attempt.id.attempt).last;
+    let last = || state.log_location(attempt.id.job, attempt.id.attempt).last;
     let left = missing.iter().all(|holder| !state.is_member(*holder));
-    asked_all && left && last.is_some_and(|last| missing.contains(&last))
+    asked_all && left && last().is_some_and(|last| missing.contains(&last))
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

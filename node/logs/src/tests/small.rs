@@ -58,28 +58,34 @@ async fn ended_jobs(nodes: &Nodes, count: u32, hubs: &[&Hub]) -> Vec<LogKey> {
     keys
 }
 
+fn merge(hub: &Hub, keys: &[LogKey]) -> mpsc::Receiver<Result<v1::MergedLog, Status>> {
+    let jobs = keys.iter().map(|key| NamedJob { job: key.job, name: String::new() }).collect();
+    let (to_come, filter, without_job_ends) = (None, Filter::default(), false);
+    merge::serve(
+        hub,
+        merge::Request { jobs, follow: false, to_come, since_ms: 0, tail: 0, attempt: 0, filter, without_job_ends },
+    )
+}
+
 /// The numbers that these jobs have printed, sorted. Each log must end as complete.
 async fn merged(hub: &Hub, keys: &[LogKey]) -> Vec<u32> {
-    let jobs = keys.iter().map(|key| NamedJob { job: key.job, name: String::new() }).collect();
-    let (to_come, filter) = (None, Filter::default());
-    let request = merge::Request { jobs, follow: false, to_come, since_ms: 0, tail: 0, attempt: 0, filter };
-    let (mut logs, mut numbers, mut complete) = (merge::serve(hub, request), Vec::new(), 0);
+    let (mut logs, mut numbers, mut complete, mut ended) = (merge(hub, keys), Vec::new(), 0, 0);
     while let Some(log) = timeout(Duration::from_secs(20), logs.recv()).await.expect("an event in time") {
         match log.unwrap().event.unwrap().kind.unwrap() {
             Kind::Batch(batch) => numbers.push(std::str::from_utf8(&batch.data).unwrap().trim().parse().unwrap()),
             Kind::AttemptEnd(end) => complete += usize::from(end.complete),
-            _ => {}
+            Kind::JobEnd(_) => ended += 1,
+            Kind::Notice(notice) => panic!("{notice:?}"),
         }
     }
-    assert_eq!(complete, keys.len());
+    assert_eq!((complete, ended), (keys.len(), keys.len()));
     numbers.sort_unstable();
     numbers
 }
 
 #[tokio::test]
 async fn small_logs_share_a_file_from_level_4_on_and_earlier_ones_stay_readable() {
-    let mut nodes = Nodes::new();
-    nodes.level = 3;
+    let mut nodes = Nodes::without_segments();
     let hub = nodes.start(1);
     let old = ended_jobs(&nodes, 3, &[&hub]).await;
     assert!(files(&hub).iter().filter(|path| path.ends_with("1.1.log")).count() == 3 && files(&hub).len() == 3);
@@ -114,6 +120,18 @@ async fn a_log_that_grows_or_goes_on_moves_to_a_file_while_it_is_read() {
             let whole = line.repeat(usize::try_from(count).unwrap());
             assert_eq!(text(&nodes.start(node), key(attempt)).await, Some(whole), "node {node} after a restart");
         }
+    }
+}
+
+/// A partner with many logs closes each of them between its batches.
+#[tokio::test]
+async fn a_log_that_is_opened_again_for_each_batch_moves_to_a_file_too() {
+    let nodes = Nodes::new();
+    let attempt = nodes.replica.assigned();
+    for sequence in 1..=5 {
+        let hub = nodes.start(1);
+        write(&hub, attempt, lines(sequence, &["x\n"])).await;
+        assert_eq!(hub.store().path(key(attempt)).exists(), sequence == 5);
     }
 }
 
@@ -223,7 +241,24 @@ async fn logs_come_from_the_partner_if_a_segment_is_lost_and_singly_from_an_earl
 }
 
 #[tokio::test]
-async fn a_node_that_notices_a_lost_segment_fetches_all_its_logs_again() {
+async fn a_log_that_nobody_has_hides_no_other() {
+    let nodes = Nodes::new();
+    let hubs = [1, 2, 3].map(|node| nodes.start(node));
+    let keys = ended_jobs(&nodes, 3, &[&hubs[0]]).await;
+    hubs[0].discard(keys[0]).await.unwrap();
+    let mut logs = merge(&hubs[2], &keys);
+    let mut batches = 0;
+    let failure = loop {
+        match logs.recv().await.expect("the stream fails in the end") {
+            Ok(log) => batches += usize::from(matches!(log.event.unwrap().kind, Some(Kind::Batch(_)))),
+            Err(status) => break status,
+        }
+    };
+    assert_eq!((batches, failure.code()), (2, tonic::Code::Unavailable));
+}
+
+#[tokio::test]
+async fn a_running_node_fetches_the_logs_of_a_deleted_segment_again() {
     let nodes = Nodes::new();
     let (hub, partner) = (nodes.start(1), nodes.start(2));
     let keys = ended_jobs(&nodes, 3, &[&hub, &partner]).await;
@@ -236,8 +271,9 @@ async fn a_node_that_notices_a_lost_segment_fetches_all_its_logs_again() {
     };
     until(&|| told.lock().looked_at_ms > 0).await;
     files(&hub).iter().for_each(|path| fs::remove_file(path).unwrap());
-    assert_eq!(text(&hub, keys[0]).await, None);
-    let is_whole = || keys.iter().all(|key| hub.store().segments.reader().read(*key).unwrap().is_some());
+    let is_whole = || {
+        !files(&hub).is_empty() && keys.iter().all(|key| hub.store().segments.reader().read(*key).unwrap().is_some())
+    };
     timeout(Duration::from_secs(40), until(&is_whole)).await.expect("the logs are back");
     repairing.abort();
 }

@@ -79,7 +79,8 @@ impl Logs {
     /// Bad input, no such job, no quorum.
     #[boxed]
     pub async fn merge_logs(&self, call: Call, request: MergeLogsRequest) -> Result<Answers<MergedLog>, Status> {
-        let MergeLogsRequest { jobs, follow, since_ms, label, pipeline, grep, stream, tail, attempt } = request;
+        let MergeLogsRequest { jobs, follow, since_ms, label, pipeline, grep, stream, tail, attempt, without_job_ends } =
+            request;
         let filter = Filter::new(&grep, stream)?;
         if jobs.is_empty() && label.is_empty() && pipeline.is_empty() {
             return Err(error::invalid("jobs", "a job, a label or a pipeline"));
@@ -105,7 +106,10 @@ impl Logs {
             return Err(error::invalid("jobs", "at most 10,000 jobs"));
         }
         let to_come = labelled.filter(|_| follow);
-        Ok(merge::serve(&self.hub, merge::Request { jobs, follow, to_come, since_ms, tail, attempt, filter }))
+        Ok(merge::serve(
+            &self.hub,
+            merge::Request { jobs, follow, to_come, since_ms, tail, attempt, filter, without_job_ends },
+        ))
     }
 
     /// The output of one attempt, as far as it is there.

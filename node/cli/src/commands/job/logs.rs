@@ -146,6 +146,7 @@ impl Args {
             stream: self.stream.as_ref().map_or(0, |stream| if stream == "stdout" { 1 } else { 2 }),
             tail: self.tail.unwrap_or_default(),
             attempt: self.attempt.unwrap_or_default(),
+            ..MergeLogsRequest::default()
         };
         let is_bare =
             matches!(&jobs[..], [job] if job.array.is_none()) && wanted.label.is_empty() && wanted.pipeline.is_empty();

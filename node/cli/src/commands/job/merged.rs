@@ -64,7 +64,8 @@ impl MergedLogs {
     /// # Errors
     /// A definite refusal; no server answers (only without `follow`); or the output cannot be written.
     pub async fn run(self, client: &Client) -> Result<bool, Failure> {
-        let (mut message, follow) = (self.wanted.clone(), self.wanted.follow);
+        let (mut message, follow) =
+            (MergeLogsRequest { without_job_ends: true, ..self.wanted.clone() }, self.wanted.follow);
         let mut completeness = Completeness::default();
         let mut printed: BTreeMap<String, JobPrinter> = BTreeMap::new();
         let mut is_told = false;
