@@ -28,7 +28,7 @@ use tonic::Status;
 
 use super::{
     contact::{self, Alone},
-    file::LogFile,
+    file::{LogFile, Progress},
     frame::LogKey,
     source::{self, Source},
     space,
@@ -232,7 +232,12 @@ impl Hub {
         let slot = self.slot(key);
         let mut slot = slot.lock().await;
         if let Some(file) = slot.file.upgrade().filter(|file| !file.progress().failed) {
-            return Ok(Some(file));
+            let Progress { is_small, durable, .. } = file.progress();
+            if !is_small || durable == 0 || self.store().segments.contains(key) {
+                return Ok(Some(file));
+            }
+            // Its record is lost, so it must not pass for a copy.
+            file.abandon();
         }
         let (store, synced) = (self.store().clone(), slot.synced);
         let begins_small = open == Open::OrCreate && self.inner.ledger.feature_level() >= SEGMENTS_LEVEL;

@@ -262,6 +262,8 @@ async fn a_running_node_fetches_the_logs_of_a_deleted_segment_again() {
     let nodes = Nodes::new();
     let (hub, partner) = (nodes.start(1), nodes.start(2));
     let keys = ended_jobs(&nodes, 3, &[&hub, &partner]).await;
+    // Its bytes in memory are no copy.
+    let _open = open(&hub, keys[0]).await;
     let told = repair::SharedMissingLogs::default();
     let repairing = tokio::spawn(repair::run(hub.clone(), told.clone()));
     let until = async |is_so: &dyn Fn() -> bool| {
