@@ -27,7 +27,7 @@ async fn use_all(folder: &Path, name: &str) {
     let (mut cluster, record) = release::unpack(folder, name);
     let alone = release::start_again(&mut cluster, record.nodes).await;
     assert_eq!(alone, record.alone, "index and hash of the state before anything new is written");
-    let changed = release::changed(&cluster, &record.answers).await;
+    let changed = release::changed(&cluster, &record.answers, &record.interrupted).await;
     assert!(changed.is_empty(), "{}: {}", folder.display(), changed.join("\n"));
     jobs_go_on(&mut cluster, &record).await;
     people_and_tokens_are_known(&mut cluster, &record).await;

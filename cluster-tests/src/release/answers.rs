@@ -62,7 +62,11 @@ pub async fn ask(cluster: &Cluster) -> Vec<(String, Value)> {
 ///
 /// # Panics
 /// If a command fails.
-pub async fn changed(cluster: &Cluster, released: &[(String, Value)]) -> Vec<String> {
+pub async fn changed(cluster: &Cluster, released: &[(String, Value)], interrupted: &str) -> Vec<String> {
+    // Most commands are about other jobs. They come last, because the end of the lease changes the answers of the rest.
+    let is_of_other = |command: &str, verb: &str| command.starts_with(verb) && !command.contains(interrupted);
+    let mut released: Vec<_> = released.iter().collect();
+    released.sort_by_key(|(command, _)| (is_of_other(command, "job logs"), is_of_other(command, "job explain")));
     let commands = released.iter().map(|(command, _)| command.clone()).collect();
     let now = answer_all(cluster, commands).await;
     let both = released.iter().zip(&now);
