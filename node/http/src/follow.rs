@@ -215,24 +215,25 @@ async fn read(
 
 /// What there is to read next.
 enum NextRead {
-    Log(Option<Result<LogEvent, Status>>),
-    Job(Option<Result<WatchJobsResponse, Status>>),
+    Log(Option<Result<Box<LogEvent>, Status>>),
+    /// `None`: no more changes come.
+    Job(Option<Box<Job>>),
 }
 
 impl Source for Follow {
     async fn next(&mut self) -> Option<Events> {
         while !self.over {
             let next = match self.first.take() {
-                Some(event) => NextRead::Log(Some(Ok(event))),
+                Some(event) => NextRead::Log(Some(Ok(Box::new(event)))),
                 None => tokio::select! {
                     biased;
-                    event = self.answers.recv() => NextRead::Log(event),
-                    job = changed(&mut self.changes) => NextRead::Job(job),
+                    event = self.answers.recv() => NextRead::Log(event.map(|event| event.map(Box::new))),
+                    change = changed(&mut self.changes) => NextRead::Job(change),
                 },
             };
             let mut events = Events::default();
             match next {
-                NextRead::Log(Some(Ok(event))) => self.add(event, &mut events).await,
+                NextRead::Log(Some(Ok(event))) => self.add(*event, &mut events).await,
                 // An error after the last event only repeats what the events have said.
                 NextRead::Log(Some(Err(_))) if self.is_read && !self.options.follow => {
                     self.attempt_read(&mut events).await;
@@ -243,10 +244,8 @@ impl Source for Follow {
                     self.over = true;
                 }
                 NextRead::Log(None) => self.attempt_read(&mut events).await,
-                NextRead::Job(Some(Ok(WatchJobsResponse { job: Some(job), .. }))) => {
-                    events.add("job", None, &Job::from(&job));
-                }
-                NextRead::Job(_) => self.changes = None,
+                NextRead::Job(Some(job)) => events.add("job", None, &job),
+                NextRead::Job(None) => self.changes = None,
             }
             if !events.is_empty() {
                 return Some(events);
@@ -256,9 +255,9 @@ impl Source for Follow {
     }
 }
 
-async fn changed(changes: &mut Option<Answers<WatchJobsResponse>>) -> Option<Result<WatchJobsResponse, Status>> {
+async fn changed(changes: &mut Option<Answers<WatchJobsResponse>>) -> Option<Box<Job>> {
     match changes {
-        Some(changes) => changes.recv().await,
+        Some(changes) => Some(Box::new(Job::from(&changes.recv().await?.ok()?.job?))),
         None => std::future::pending().await,
     }
 }

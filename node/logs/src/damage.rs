@@ -1,4 +1,5 @@
-//! Damage to a stopped node's copy of a log, to its index, and to segments of small logs. What is read afterwards is whole, or a prefix whose totals say so.
+//! Damage to a stopped node's copy of a log, to its index, and to segments of small logs. What is read afterwards is whole, or a
+//! prefix whose totals say so.
 
 use std::{
     collections::BTreeMap,

@@ -238,8 +238,8 @@ impl LogFile {
         progress
     }
 
-    /// Makes durable what is written to the log's own file. Blocking; only the sync thread calls this. `directories` are those that were synced
-    /// after this file was made.
+    /// Makes durable what is written to the log's own file. Blocking; only the sync thread calls this. `directories` are those that
+    /// were synced after this file was made.
     pub(super) fn sync(&self, directories: &mut HashSet<PathBuf>) {
         // An append may have been under way when the file was cut. The entries before it are gone, so do not make it durable.
         let Some(file) = self.file.get().filter(|_| !self.is_cut()) else { return };
