@@ -26,6 +26,8 @@ use super::{
 pub const SYNC_INTERVAL: Duration = Duration::from_millis(25);
 /// Most batches that may wait for the writer. When the queue is full, senders wait.
 const QUEUE: usize = 64;
+/// While so many logs wait for a sync, small ones take the writer's queue, too. Otherwise a disk that hangs would fill the memory.
+const MAX_UNSYNCED: usize = 4_096;
 
 /// Hands batches to the writer thread. The threads end when the last clone is dropped and everything is synced.
 #[derive(Clone)]
@@ -65,7 +67,8 @@ impl Writer {
     /// # Errors
     /// The writer has stopped.
     pub async fn append(&self, file: Arc<LogFile>, batch: LogBatch, flags: u32) -> Result<(), Stopped> {
-        let batch = match file.append_small(batch, flags) {
+        let has_room = self.dirty.state.lock().files.len() < MAX_UNSYNCED;
+        let batch = match file.append_small(batch, flags, has_room) {
             Ok(has_grown) => {
                 if has_grown {
                     self.dirty.add(file);
@@ -146,6 +149,21 @@ mod tests {
 
     use super::{super::file::Kind, *};
     use crate::batches::lines;
+
+    #[tokio::test]
+    async fn only_so_many_small_logs_wait_in_memory_for_a_disk_that_hangs() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Arc::new(Store::open(dir.path()).unwrap());
+        let (dirty, (queue, appends)) = (Arc::default(), mpsc::channel(QUEUE));
+        // It has no threads, so nothing is ever written.
+        let writer = Writer { queue, dirty, store: store.clone() };
+        for job in 0..MAX_UNSYNCED + QUEUE {
+            let key = LogKey { job: JobId(job as u128), attempt: 1 };
+            let file = Arc::new(LogFile::small(store.path(key), key, Vec::new()));
+            writer.append(file, lines(1, &["x\n"]), 0).await.unwrap();
+        }
+        assert_eq!((writer.dirty.state.lock().files.len(), appends.len()), (MAX_UNSYNCED, QUEUE));
+    }
 
     #[tokio::test]
     async fn what_is_appended_becomes_durable() {

@@ -56,10 +56,11 @@ impl LogFile {
     }
 
     /// Appends the new entries of `batch` without blocking, and returns whether there are any. Gives the batch back if it needs a
-    /// file.
-    pub(crate) fn append_small(&self, batch: LogBatch, flags: u32) -> Result<bool, Box<LogBatch>> {
+    /// file, or if there is no room in memory.
+    pub(crate) fn append_small(&self, batch: LogBatch, flags: u32, has_room: bool) -> Result<bool, Box<LogBatch>> {
         let mut small = self.small.lock();
         small.is_outgrown = small.is_outgrown
+            || !has_room
             || self.file.get().is_some()
             || small.batches >= SMALL_BATCHES
             || small.frames.len() + FRAME_HEADER + batch.encoded_len() > SMALL_BYTES;
