@@ -137,8 +137,10 @@ async fn a_job_that_uses_all_memory_of_the_container_is_reported_as_out_of_memor
     let cluster = Cluster::new(COOPERATIVE);
     let node = Node::start(&cluster);
     let _agent = Agent::with(&dir, vec![node.address.clone()], 1, Duration::ZERO);
-    // Each of these processes uses less memory than the test process, which contains the agent.
-    let many = "for i in $(seq 60); do (x=$(head -c 5000000 /dev/zero | tr '\\0' a); sleep 2) & done; wait; exit 3";
+    // Each of these processes uses less memory than the test process, which contains the agent. They block on a full pipe,
+    // and the job ends when the kernel has killed one.
+    let many =
+        "exec 3> >(sleep 600); for i in $(seq 60); do dd if=/dev/zero bs=5M count=1 >&3 & done; wait -n || exit 3";
     let mut reasons = Vec::new();
     for job in ["kill -9 $$", "exec tail -c 2G < <(cat /dev/zero)", many, "kill -9 $$"] {
         let key = cluster.run(script(job)).await;
