@@ -1,0 +1,84 @@
+//! Reads the files of a [`Selection`] into a bundle.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{self, ErrorKind, Write};
+use std::os::fd::OwnedFd;
+use std::path::Path;
+
+use rustix::fs::{FileType, Mode, OFlags};
+
+use crate::entry::parent;
+use crate::selection::{Root, meta, open_folder, open_root};
+use crate::writer::Writer;
+use crate::{Error, Kind, Result, Selection, Summary};
+
+/// `progress` gets the bytes of file contents that are done, in all: at last [`Selection::bytes`].
+///
+/// A file that is not as it was when it was selected is an [`Error::Changed`]. After any error, what was written has no
+/// footer, so nobody takes it for a bundle.
+pub fn pack(selection: &Selection, mut out: impl Write, progress: &mut dyn FnMut(u64)) -> Result<Summary> {
+    write(selection, &mut out, progress)
+}
+
+fn write(selection: &Selection, out: &mut dyn Write, progress: &mut dyn FnMut(u64)) -> Result<Summary> {
+    selection.tree.check()?;
+    let mut writer = Writer::new(out, progress)?;
+    let mut folders = OpenFolders::default();
+    for (path, (selected, origin)) in selection.tree.entries() {
+        if selected.kind != Kind::File {
+            writer.add(path, selected, io::empty(), Error::Stream)?;
+            continue;
+        }
+        let root = &selection.roots[origin.root];
+        let file = folders.open_file(root, path)?;
+        let check_unchanged = || {
+            let stat = rustix::fs::fstat(&file).map_err(|error| root.unreadable(path, error))?;
+            let is_same_file =
+                FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile && stat.st_ino == origin.inode;
+            if is_same_file && meta(Kind::File, &stat) == *selected {
+                Ok(())
+            } else {
+                Err(Error::Changed(root.source(path)))
+            }
+        };
+        check_unchanged()?;
+        writer.add(path, selected, &file, |error| match error.kind() {
+            ErrorKind::UnexpectedEof => Error::Changed(root.source(path)),
+            _ => Error::file("read", &root.source(path), error),
+        })?;
+        check_unchanged()?;
+    }
+    writer.finish()
+}
+
+/// A root and the folders from there to the last file. The next file mostly shares them.
+#[derive(Default)]
+struct OpenFolders<'a>(Vec<(&'a OsStr, OwnedFd)>);
+
+impl<'a> OpenFolders<'a> {
+    /// Follows no link below the root.
+    fn open_file(&mut self, root: &'a Root, entry: &'a Path) -> Result<File> {
+        // What is there by now may be a FIFO or a terminal.
+        let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK | OFlags::NOCTTY;
+        let unreadable = |error| root.unreadable(entry, error);
+        let way = root.way_to(entry);
+        let Some(file_name) = way.file_name() else {
+            return rustix::fs::open(&root.path, flags, Mode::empty()).map(File::from).map_err(unreadable);
+        };
+        let names = || std::iter::once(root.path.as_os_str()).chain(parent(way));
+        let shared = self.0.iter().zip(names()).take_while(|((open, _), name)| open == name).count();
+        self.0.truncate(shared);
+        for name in names().skip(shared) {
+            let folder = match self.0.last() {
+                Some((_, outer)) => open_folder(outer, name).map_err(unreadable)?,
+                None => open_root(&root.path)?,
+            };
+            self.0.push((name, folder));
+        }
+        let (_, folder) = self.0.last().expect("the root is open");
+        rustix::fs::openat(folder, file_name, flags | OFlags::NOFOLLOW, Mode::empty())
+            .map(File::from)
+            .map_err(unreadable)
+    }
+}

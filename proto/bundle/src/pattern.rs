@@ -1,0 +1,209 @@
+//! Patterns for outputs, inputs and downloads.
+
+use std::ffi::OsStr;
+use std::fmt;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Component, Path};
+use std::str::{Chars, FromStr};
+
+use crate::entry::MAX_PATH;
+use crate::{Error, Result};
+
+/// Chooses files by their relative path. A pattern that matches a folder matches all below it, and `.` matches everything.
+///
+/// Within a name, `*` is any characters, a leading dot too, `?` is one, `[a-z]` and `[!a-z]` are one of a set, and `\`
+/// takes the next character as it is. `**` between slashes is any number of folders, or none.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Pattern {
+    text: String,
+    parts: Vec<Part>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Part {
+    AnyFolders,
+    Name(Vec<Token>),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Token {
+    Star,
+    Char(char),
+    Set { negated: bool, ranges: Vec<(char, char)> },
+}
+
+/// How far a path has come in a pattern: the parts that its next name may meet, ascending.
+pub(crate) struct Position(Vec<usize>);
+
+impl Pattern {
+    pub fn parse(text: &str) -> Result<Self> {
+        if text.len() > MAX_PATH {
+            return Err(Error::Invalid(format!("a pattern must not be longer than {MAX_PATH} bytes")));
+        }
+        let parts = parse_parts(text).map_err(|reason| Error::Invalid(format!("the pattern `{text}` {reason}")))?;
+        Ok(Self { text: text.to_owned(), parts })
+    }
+
+    /// The text as it was given.
+    pub fn as_str(&self) -> &str {
+        &self.text
+    }
+
+    pub fn matches(&self, path: impl AsRef<Path>) -> bool {
+        let names = path.as_ref().components().filter(|name| *name != Component::CurDir);
+        self.is_match(&names.fold(self.start(), |position, name| self.step(&position, name.as_os_str())))
+    }
+
+    pub(crate) fn start(&self) -> Position {
+        let mut position = Position(Vec::new());
+        self.reach(&mut position, 0);
+        position
+    }
+
+    pub(crate) fn step(&self, from: &Position, name: &OsStr) -> Position {
+        let mut to = Position(Vec::new());
+        for &part in &from.0 {
+            match self.parts.get(part) {
+                None | Some(Part::AnyFolders) => self.reach(&mut to, part),
+                Some(Part::Name(tokens)) if name_matches(tokens, name.as_bytes()) => self.reach(&mut to, part + 1),
+                Some(Part::Name(_)) => {}
+            }
+        }
+        to
+    }
+
+    pub(crate) fn is_match(&self, position: &Position) -> bool {
+        position.0.last() == Some(&self.parts.len())
+    }
+
+    fn reach(&self, position: &mut Position, part: usize) {
+        if position.0.last() < Some(&part) {
+            position.0.push(part);
+            if self.parts.get(part) == Some(&Part::AnyFolders) {
+                position.0.push(part + 1);
+            }
+        }
+    }
+}
+
+impl Position {
+    /// Nothing at or below this path matches.
+    pub fn is_dead(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl fmt::Display for Pattern {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+impl FromStr for Pattern {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        Self::parse(text)
+    }
+}
+
+fn parse_parts(text: &str) -> Result<Vec<Part>, &'static str> {
+    if text.is_empty() {
+        return Err("is empty; `.` means everything");
+    } else if text.starts_with('/') {
+        return Err("must be relative to the job's directory");
+    } else if text.contains('\0') {
+        return Err("must not contain a zero byte");
+    }
+    let mut parts = Vec::new();
+    for name in text.split('/') {
+        match name {
+            ".." => return Err("must not contain `..`"),
+            "" | "." => {}
+            "**" if parts.last() == Some(&Part::AnyFolders) => {}
+            "**" => parts.push(Part::AnyFolders),
+            _ => parts.push(Part::Name(parse_name(name)?)),
+        }
+    }
+    // `dist/**` is what `dist` holds, and not a file or an empty folder of that name.
+    if let Some(last @ Part::AnyFolders) = parts.last_mut() {
+        *last = Part::Name(vec![Token::Star]);
+    }
+    Ok(parts)
+}
+
+fn parse_name(name: &str) -> Result<Vec<Token>, &'static str> {
+    let (mut chars, mut tokens) = (name.chars(), Vec::new());
+    while let Some(char) = chars.next() {
+        tokens.push(match char {
+            '*' => Token::Star,
+            '?' => Token::Set { negated: true, ranges: Vec::new() },
+            '[' => parse_set(&mut chars)?,
+            '\\' => Token::Char(chars.next().ok_or("has a `\\` at the end of a name")?),
+            _ => Token::Char(char),
+        });
+    }
+    Ok(tokens)
+}
+
+fn parse_set(chars: &mut Chars<'_>) -> Result<Token, &'static str> {
+    let member = |chars: &mut Chars<'_>| {
+        let char = chars.next().and_then(|char| if char == '\\' { chars.next() } else { Some(char) });
+        char.ok_or("has a `[` without `]`; write `\\[` for the character")
+    };
+    let negated = chars.as_str().starts_with(['!', '^']);
+    if negated {
+        chars.next();
+    }
+    let mut ranges = Vec::new();
+    while ranges.is_empty() || !chars.as_str().starts_with(']') {
+        if chars.as_str().starts_with("[:") {
+            return Err("has a class like `[:digit:]`; write a range like `[0-9]`");
+        }
+        let first = member(chars)?;
+        let is_range = chars.as_str().starts_with('-') && !chars.as_str().starts_with("-]");
+        let last = if is_range { member(chars).and_then(|_| member(chars))? } else { first };
+        if last < first {
+            return Err("has a range that runs backwards");
+        }
+        ranges.push((first, last));
+    }
+    chars.next();
+    Ok(Token::Set { negated, ranges })
+}
+
+/// Goes back only to the last star, so the time is at most the product of the two lengths.
+fn name_matches(mut tokens: &[Token], mut name: &[u8]) -> bool {
+    let mut after_star: Option<(&[Token], &[u8])> = None;
+    while !name.is_empty() {
+        let (char, rest) = first_char(name);
+        match (tokens.split_first(), after_star) {
+            (Some((Token::Star, later)), _) => (tokens, after_star) = (later, Some((later, name))),
+            (Some((token, later)), _) if token.accepts(char) => (tokens, name) = (later, rest),
+            (_, Some((later, tried))) => {
+                (tokens, name) = (later, first_char(tried).1);
+                after_star = Some((tokens, name));
+            }
+            (_, None) => return false,
+        }
+    }
+    tokens.iter().all(|token| *token == Token::Star)
+}
+
+/// A byte that is not UTF-8 counts as one character. `name` is not empty.
+fn first_char(name: &[u8]) -> (Option<char>, &[u8]) {
+    let char = name[..name.len().min(4)].utf8_chunks().next().and_then(|chunk| chunk.valid().chars().next());
+    (char, &name[char.map_or(1, char::len_utf8)..])
+}
+
+impl Token {
+    fn accepts(&self, char: Option<char>) -> bool {
+        match self {
+            Self::Star => true,
+            Self::Char(own) => char == Some(*own),
+            Self::Set { negated, ranges } => {
+                *negated != char.is_some_and(|char| ranges.iter().any(|(first, last)| (*first..=*last).contains(&char)))
+            }
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! Reads the contents of files from a bundle.
+
+use std::io::{Read, Seek, Write};
+use std::ops::Range;
+use std::sync::Arc;
+
+use zstd::bulk::Decompressor;
+
+use crate::index::{FRAME_LEN, in_tar, read_range};
+use crate::{Entry, Error, Index, Result};
+
+/// Decodes only the frames that it needs, and keeps the last one. If files are asked for in the order of the index, it
+/// reads forwards, and no byte twice. It gives out nothing of a frame before that has passed its checksum.
+pub struct Reader<R> {
+    source: R,
+    index: Arc<Index>,
+    decompressor: Decompressor<'static>,
+    compressed: Vec<u8>,
+    plain: Vec<u8>,
+    /// The frame that is in `plain`.
+    loaded: Option<usize>,
+}
+
+impl<R: Read + Seek> Reader<R> {
+    pub fn new(mut source: R) -> Result<Self> {
+        let index = Index::read(&mut source)?;
+        Ok(Self::with_index(source, index))
+    }
+
+    /// Of `source` it reads only what [`Index::span`] names, and it seeks only from the start.
+    pub fn with_index(source: R, index: impl Into<Arc<Index>>) -> Self {
+        let decompressor = Decompressor::default();
+        Self { source, index: index.into(), decompressor, compressed: Vec::new(), plain: Vec::new(), loaded: None }
+    }
+
+    /// Clone it to hold entries while you copy.
+    pub fn index(&self) -> &Arc<Index> {
+        &self.index
+    }
+
+    /// Writes a part of a file. The range is cut at the file's end.
+    pub fn copy(&mut self, entry: &Entry, range: Range<u64>, mut out: impl Write) -> Result<()> {
+        self.read(entry, range, &mut |bytes| Ok(out.write_all(bytes)?))
+    }
+
+    pub(crate) fn read(
+        &mut self,
+        entry: &Entry,
+        range: Range<u64>,
+        take: &mut dyn FnMut(&[u8]) -> Result<()>,
+    ) -> Result<()> {
+        let foreign = || Error::Invalid(format!("{} is not of this bundle", entry.path.display()));
+        let mut part = in_tar(entry, range);
+        while !part.is_empty() {
+            let number = (part.start / FRAME_LEN as u64) as usize;
+            let start = (part.start % FRAME_LEN as u64) as usize;
+            let len = (part.end - part.start).min((FRAME_LEN - start) as u64);
+            if self.loaded != Some(number) {
+                let (place, plain_len) = self.index.frame(number).ok_or_else(foreign)?;
+                self.load(number, place, plain_len)?;
+            }
+            take(self.plain.get(start..start + len as usize).ok_or_else(foreign)?)?;
+            part.start += len;
+        }
+        Ok(())
+    }
+
+    fn load(&mut self, number: usize, place: Range<u64>, plain_len: usize) -> Result<()> {
+        self.loaded = None;
+        read_range(&mut self.source, place, &mut self.compressed)?;
+        self.plain.clear();
+        self.plain.reserve(plain_len);
+        match self.decompressor.decompress_to_buffer(&self.compressed, &mut self.plain) {
+            Ok(len) if len == plain_len => self.loaded = Some(number),
+            Ok(len) => return Err(Error::Damaged(format!("frame {number} has {len} bytes instead of {plain_len}"))),
+            Err(error) => return Err(Error::Damaged(format!("frame {number}: {error}"))),
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,127 @@
+//! The entries of a bundle that is yet to be written, in their order, and the limits on them.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::path::Path;
+
+use crate::entry::{Meta, bytes, parent, refusal};
+use crate::{Error, Kind, MAX_ENTRIES, MAX_NAMES, MAX_UNPACKED, Result};
+
+const NAMED_IN_REFUSAL: usize = 5;
+
+/// `T` says where the content of an entry is.
+#[derive(Debug, Default)]
+pub(crate) struct Tree<T> {
+    entries: BTreeMap<Box<Path>, (Meta, T)>,
+    /// Wide, because a few sparse files overflow 64 bits.
+    bytes: u128,
+    names: usize,
+}
+
+impl<T> Tree<T> {
+    pub fn entries(&self) -> &BTreeMap<Box<Path>, (Meta, T)> {
+        &self.entries
+    }
+
+    /// The entry that follows `path`.
+    pub fn after(&self, path: &Path) -> Option<(&Path, &Meta)> {
+        self.entries
+            .range::<Path, _>((Bound::Excluded(path), Bound::Unbounded))
+            .next()
+            .map(|(path, (meta, _))| (&**path, meta))
+    }
+
+    /// Replaces an entry of the same path.
+    pub fn insert(&mut self, path: &Path, meta: Meta, place: T) -> Result<()> {
+        check_entry(path, &meta)?;
+        self.bytes += u128::from(meta.size);
+        self.names += bytes(path).len() + meta.target().len();
+        if let Some((replaced, _)) = self.entries.insert(path.into(), (meta, place)) {
+            self.bytes -= u128::from(replaced.size);
+            self.names -= bytes(path).len() + replaced.target().len();
+        }
+        self.check_count()
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.bytes.try_into().unwrap_or(u64::MAX)
+    }
+
+    pub fn files(&self) -> u64 {
+        self.entries.values().filter(|(meta, _)| meta.kind != Kind::Directory).count() as u64
+    }
+
+    pub fn check(&self) -> Result<()> {
+        self.check_count()?;
+        match self.bytes() {
+            ..=MAX_UNPACKED => Ok(()),
+            bytes => Err(self.too_large(bytes)),
+        }
+    }
+
+    pub fn too_large(&self, bytes: u64) -> Error {
+        let sizes = self.entries.iter().map(|(path, (meta, _))| (&**path, meta.size)).filter(|(_, size)| *size > 0);
+        let (has, limit, largest) = (size_text(bytes), size_text(MAX_UNPACKED), largest(sizes.collect(), size_text));
+        Error::TooLarge(format!("the files have {has}, and the limit is {limit}; the largest: {largest}"))
+    }
+
+    fn check_count(&self) -> Result<()> {
+        let mut message = if self.entries.len() > MAX_ENTRIES {
+            format!("there are more than {MAX_ENTRIES} files and folders, which is the limit")
+        } else if self.names > MAX_NAMES {
+            format!(
+                "the paths of the files have more than {} together, which is the limit",
+                size_text(MAX_NAMES as u64)
+            )
+        } else {
+            return Ok(());
+        };
+        let crowded = self.crowded_folders();
+        if !crowded.is_empty() {
+            message = format!("{message}; most are in: {}", largest(crowded, |count| format!("at least {count}")));
+        }
+        Err(Error::TooLarge(message))
+    }
+
+    /// The innermost folders that hold a tenth of all entries: `web/node_modules`, and not `web`.
+    fn crowded_folders(&self) -> Vec<(&Path, u64)> {
+        let mut counts: BTreeMap<&Path, u64> = BTreeMap::new();
+        for path in self.entries.keys() {
+            *counts.entry(parent(path)).or_default() += 1;
+        }
+        let mut crowded: Vec<(&Path, u64)> = Vec::new();
+        // Backwards, a folder comes right after all that is below it.
+        while let Some((folder, count)) = counts.pop_last().filter(|(folder, _)| !bytes(folder).is_empty()) {
+            *counts.entry(parent(folder)).or_default() += count;
+            if count >= self.entries.len() as u64 / 10
+                && !crowded.last().is_some_and(|(last, _)| last.starts_with(folder))
+            {
+                crowded.push((folder, count));
+            }
+        }
+        crowded
+    }
+}
+
+pub(crate) fn check_entry(path: &Path, meta: &Meta) -> Result<()> {
+    refusal(path, meta)
+        .map_or(Ok(()), |reason| Err(Error::Invalid(format!("cannot pack {}: {reason}", path.display()))))
+}
+
+fn largest(mut amounts: Vec<(&Path, u64)>, text: fn(u64) -> String) -> String {
+    amounts.sort_unstable_by_key(|(path, amount)| (Reverse(*amount), *path));
+    let named =
+        amounts.iter().take(NAMED_IN_REFUSAL).map(|(path, amount)| format!("{} ({})", path.display(), text(*amount)));
+    named.collect::<Vec<String>>().join(", ")
+}
+
+/// Rounds up, so that what is over a limit does not look equal to it.
+fn size_text(bytes: u64) -> String {
+    let Some((shift, unit)) = [(30, "GiB"), (20, "MiB"), (10, "KiB")].into_iter().find(|(shift, _)| bytes >> shift > 0)
+    else {
+        return format!("{bytes} B");
+    };
+    let tenths = bytes.saturating_mul(10).div_ceil(1 << shift);
+    format!("{}.{} {unit}", tenths / 10, tenths % 10)
+}

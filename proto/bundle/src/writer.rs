@@ -1,0 +1,122 @@
+//! Writes entries as a bundle. The caller gives them sorted and within the limits, which a `Tree` ensures.
+
+use std::io::{self, ErrorKind, Read, Write};
+use std::path::Path;
+
+use zstd::bulk::Compressor;
+
+use crate::entry::{Meta, TAR_END, padding};
+use crate::index::{FRAME_LEN, IndexWriter, trailer};
+use crate::{Digest, Error, Hasher, Kind, Result};
+
+/// The fastest level that still codes literals.
+const LEVEL: i32 = 1;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Summary {
+    pub digest: Digest,
+    /// Bytes of the bundle.
+    pub size: u64,
+    /// Bytes of file contents.
+    pub unpacked: u64,
+    /// Entries that are not folders.
+    pub files: u64,
+}
+
+/// Buffers and zstd's tables grow with the content, so a small bundle is cheap.
+pub(crate) struct Writer<'a> {
+    out: &'a mut dyn Write,
+    progress: &'a mut dyn FnMut(u64),
+    compressor: Compressor<'static>,
+    hasher: Hasher,
+    /// The part of the tar that is not yet written. Always shorter than a frame between two calls.
+    plain: Vec<u8>,
+    compressed: Vec<u8>,
+    frame_lens: Vec<u32>,
+    index: IndexWriter,
+    unpacked: u64,
+    files: u64,
+}
+
+impl<'a> Writer<'a> {
+    pub fn new(out: &'a mut dyn Write, progress: &'a mut dyn FnMut(u64)) -> Result<Self> {
+        let mut compressor = Compressor::new(LEVEL)?;
+        compressor.include_checksum(true)?;
+        Ok(Self {
+            out,
+            progress,
+            compressor,
+            hasher: Hasher::new(),
+            plain: Vec::new(),
+            compressed: Vec::new(),
+            frame_lens: Vec::new(),
+            index: IndexWriter::new(),
+            unpacked: 0,
+            files: 0,
+        })
+    }
+
+    /// `unreadable` explains an error of `content`; that is `UnexpectedEof` if it has less than `meta.size` bytes.
+    pub fn add(
+        &mut self,
+        path: &Path,
+        meta: &Meta,
+        mut content: impl Read,
+        unreadable: impl Fn(io::Error) -> Error,
+    ) -> Result<()> {
+        self.index.add(path, meta);
+        self.files += u64::from(meta.kind != Kind::Directory);
+        self.append(&meta.header(path))?;
+        let mut left = meta.size;
+        while left > 0 {
+            let len = left.min((FRAME_LEN - self.plain.len()) as u64);
+            self.plain.reserve(len as usize);
+            if content.by_ref().take(len).read_to_end(&mut self.plain).map_err(&unreadable)? < len as usize {
+                return Err(unreadable(ErrorKind::UnexpectedEof.into()));
+            }
+            self.write_full_frame()?;
+            left -= len;
+            self.unpacked += len;
+            (self.progress)(self.unpacked);
+        }
+        self.append(padding(meta.size))
+    }
+
+    pub fn finish(mut self) -> Result<Summary> {
+        self.append(TAR_END)?;
+        if !self.plain.is_empty() {
+            self.write_frame()?;
+        }
+        let index = self.index.finish(&self.frame_lens);
+        let trailer = trailer(&self.compressor.compress(&index)?);
+        self.hasher.update(&trailer);
+        self.out.write_all(&trailer)?;
+        self.out.flush()?;
+        let size = self.frame_lens.iter().copied().map(u64::from).sum::<u64>() + trailer.len() as u64;
+        Ok(Summary { digest: self.hasher.finish(), size, unpacked: self.unpacked, files: self.files })
+    }
+
+    fn append(&mut self, mut bytes: &[u8]) -> Result<()> {
+        while !bytes.is_empty() {
+            let (now, later) = bytes.split_at(bytes.len().min(FRAME_LEN - self.plain.len()));
+            self.plain.extend_from_slice(now);
+            self.write_full_frame()?;
+            bytes = later;
+        }
+        Ok(())
+    }
+
+    fn write_full_frame(&mut self) -> Result<()> {
+        if self.plain.len() == FRAME_LEN { self.write_frame() } else { Ok(()) }
+    }
+
+    fn write_frame(&mut self) -> Result<()> {
+        self.compressed.clear();
+        self.compressed.reserve(zstd::zstd_safe::compress_bound(self.plain.len()));
+        self.compressor.compress_to_buffer(&self.plain, &mut self.compressed)?;
+        self.plain.clear();
+        self.frame_lens.push(self.compressed.len() as u32);
+        self.hasher.update(&self.compressed);
+        Ok(self.out.write_all(&self.compressed)?)
+    }
+}
