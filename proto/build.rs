@@ -4,9 +4,10 @@ use std::{env, error::Error, fs, io::Write as _, path::PathBuf};
 
 use prost::Message as _;
 
-const FILES: [&str; 16] = [
+const FILES: [&str; 17] = [
     "hodei/v1/cluster.proto",
     "hodei/v1/common.proto",
+    "hodei/v1/file.proto",
     "hodei/v1/job.proto",
     "hodei/v1/key.proto",
     "hodei/v1/limit.proto",
@@ -50,6 +51,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".hodei.v1.LogEvent.kind.job_end")
         .bytes(".hodei.v1.LogEntry.data")
         .bytes(".hodei.v1.RaftMessage.payload")
+        .bytes(".hodei.v1.UploadRequest.data")
+        .bytes(".hodei.v1.ReadBundlesResponse.data")
         .btree_map(".")
         // What carries secrets is never shown by accident.
         .skip_debug(["hodei.v1.EnrollResponse", "hodei.v1.PutSecretRequest", "hodei.v1.SecretValue"])
