@@ -128,6 +128,8 @@ fn topics_of(key: &RowKey) -> ChangedItem {
         | RowKey::Entries(job, _)
         | RowKey::Need(_, job)
         | RowKey::Values(job)
+        | RowKey::JobFiles(job, _)
+        | RowKey::Uploading(job, _)
         | RowKey::Tombstone(job) => ChangedItem::Job(*job),
         RowKey::Worker(worker) => ChangedItem::Worker(*worker),
         RowKey::Cluster
@@ -142,6 +144,11 @@ fn topics_of(key: &RowKey) -> ChangedItem {
         | RowKey::SecretUse(..)
         | RowKey::Pipeline(_)
         | RowKey::PipelineFile(_)
+        | RowKey::Bundle(_)
+        | RowKey::Outputs(_)
+        | RowKey::OutputBundle(..)
+        | RowKey::RunOutputs(_)
+        | RowKey::ArchiveMark
         | RowKey::Template(_)
         | RowKey::TemplateVersion(..) => ChangedItem::Nothing,
         RowKey::Limit(_) => ChangedItem::Queue,

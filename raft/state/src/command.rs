@@ -16,8 +16,11 @@ mod workers;
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    files::{BundleInfo, Digest},
     flapping::SetAsideChange,
-    ids::{AttemptRef, Caller, JobId, KeyId, NodeId, PipelineId, SecretId, TokenId, UserId, WallTime, WorkerId},
+    ids::{
+        AttemptRef, Caller, JobId, KeyId, Millis, NodeId, PipelineId, SecretId, TokenId, UserId, WallTime, WorkerId,
+    },
     job::{LogEnd, Reason},
     more::More,
     provider::{Failure, Phase, ProviderState},
@@ -422,8 +425,42 @@ pub enum Command {
         now: WallTime,
         more: More,
     },
-    /// Records the ends of a schedule's runs. Level 4.
+    /// Records the ends of a schedule's runs. Level 4, like all commands below.
     SettleRuns(SettleRuns),
+
+    /// A bundle was uploaded, and stays for a day. For a known digest, the day begins again and the holders are added.
+    AddBundle {
+        info: BundleInfo,
+        /// The members that have it durably. Empty: those that are recorded; refused if there are none any more.
+        holders: Vec<NodeId>,
+        more: More,
+    },
+    /// A member has got copies of bundles, or has lost them. At most 1,000 of each; unknown bundles are skipped.
+    PlaceBundles {
+        node: NodeId,
+        added: Vec<Digest>,
+        lost: Vec<Digest>,
+        more: More,
+    },
+    /// Deletes the next 1,000 rows of bundles and outputs that nothing needs (retention). `apply` chooses them.
+    RemoveFiles {
+        more: More,
+    },
+    /// Nothing of an attempt runs any more, and the upload of its outputs lasts. From now on it does not time out, and is neither
+    /// preempted nor taken back by a drain.
+    ProcessEnded {
+        attempt: AttemptRef,
+        /// The session that reports it.
+        by: SessionRef,
+        more: More,
+    },
+    /// The archive has all jobs up to this end and id.
+    MarkArchived {
+        /// Stands for the place of the archive. With another place, the mark begins anew. 0: there is no archive.
+        place: u64,
+        through: (Millis, JobId),
+        more: More,
+    },
 }
 
 /// The caller that a worker's certificate names.

@@ -194,6 +194,8 @@ pub enum End {
     TakenBack(TakenBack),
     /// See [`Reason::Skipped`]. Whether a job that it needs has failed. Level 3.
     Skipped(bool),
+    /// See [`Reason::OutputsMissing`]. Level 4.
+    OutputsMissing,
 }
 
 impl From<&Reason> for End {
@@ -209,6 +211,7 @@ impl From<&Reason> for End {
             Reason::CouldNotStart { cause, .. } => Self::CouldNotStart(*cause),
             Reason::TakenBack { why, .. } => Self::TakenBack(*why),
             Reason::Skipped { failed } => Self::Skipped(failed.is_some()),
+            Reason::OutputsMissing { .. } => Self::OutputsMissing,
         }
     }
 }

@@ -1,7 +1,9 @@
 //! Indexes over the rows, so that no query has to read all of them. Indexes are never stored. They are rebuilt from the
 //! rows, and the result must equal the indexes that single writes have updated (`invariants` checks this).
 
+mod attempts;
 mod counts;
+mod files;
 
 use std::sync::Arc;
 
@@ -9,12 +11,17 @@ use imbl::{OrdMap, OrdSet};
 use xxhash_rust::xxh3::xxh3_64;
 
 pub use self::counts::Counts;
-pub(crate) use self::counts::body_len;
+use self::files::FileIndexes;
+pub(crate) use self::{
+    attempts::{Live, LiveKey},
+    counts::body_len,
+    files::{BundleUse, Owner, Taker},
+};
 use crate::{
     array::Array,
     groups::Groups,
     ids::{Caller, JobId, KeyId, Millis, PipelineId, SecretId, TokenId, WallTime, WorkerId},
-    job::{Attempt, Job, JobState, TakenBack},
+    job::{Job, JobState},
     key::ApiKey,
     limit::Group,
     pipeline::{Pipeline, Terms},
@@ -23,20 +30,6 @@ use crate::{
     spec::JobSpec,
     start_time::deferred_until,
 };
-
-/// What the leader's lease table needs to know about a live attempt. The lease table finds changes by comparing this
-/// index with an older copy, which is cheap because the copies share their unchanged parts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Live {
-    pub(crate) fence: u64,
-    pub(crate) started_at: Option<Millis>,
-    pub(crate) overdue: bool,
-    /// The job's priority, if the job is preemptible.
-    pub(crate) preemptible: Option<i32>,
-}
-
-/// Worker, job, attempt.
-pub(crate) type LiveKey = (WorkerId, JobId, u32);
 
 /// The index that contains a job because of its state. Jobs with a live attempt are in none of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -142,6 +135,9 @@ pub(crate) struct Indexes {
     pub(crate) start_times: OrdSet<(WallTime, JobId)>,
     /// Jobs that wait only for their start time.
     pub(crate) deferred: OrdSet<Position>,
+    /// All ended jobs, tasks too, by the time of their end.
+    pub(crate) ended: OrdSet<(Millis, JobId)>,
+    pub(crate) files: FileIndexes,
 }
 
 impl Indexes {
@@ -228,6 +224,7 @@ impl Indexes {
         if let Some(by) = start_by(job, terms) {
             self.start_by.insert((by, job.id));
         }
+        self.ended.extend(job.finished_at.map(|at| (at, job.id)));
         self.cancellable.extend(cancellable(job, terms));
         if let Some(at) = deferred_until(job, terms) {
             self.start_times.insert((at, job.id));
@@ -251,6 +248,9 @@ impl Indexes {
         self.counts.sub(job, if is_task { 0 } else { body_len(spec) });
         if let Some(end) = end_of_task(job).filter(|_| is_task) {
             self.ended_tasks.remove(&end);
+        }
+        if let Some(at) = job.finished_at {
+            self.ended.remove(&(at, job.id));
         }
         if let Some(key) = cancellable(job, terms) {
             self.cancellable.remove(&key);
@@ -331,32 +331,6 @@ impl Indexes {
         self.forgotten_keys.remove(&(key.forgotten_at(), key.id));
     }
 
-    /// Updates the indexes for a new or changed attempt. `spec` is called only once in an attempt's life, because it
-    /// decodes the spec.
-    pub(crate) fn set_attempt(&mut self, attempt: &Attempt, spec: impl FnOnce() -> Option<JobSpec>) {
-        let key = (attempt.worker, attempt.id.job, attempt.id.attempt);
-        let old = self.live.get(&key).copied();
-        let preemptible = match old {
-            Some(old) => old.preemptible,
-            None if attempt.is_live() => spec().filter(|spec| spec.preemptible).map(|spec| spec.priority),
-            None => None,
-        };
-        self.set_preemption(attempt, key, preemptible);
-        let was_live = old.is_some();
-        if attempt.is_live() {
-            let overdue = attempt.overdue_at.is_some();
-            let live = Live { fence: attempt.id.fence, started_at: attempt.started_at, overdue, preemptible };
-            self.live.insert(key, live);
-        } else {
-            self.live.remove(&key);
-        }
-        match (was_live, attempt.is_live()) {
-            (false, true) => self.counts.live_attempts += 1,
-            (true, false) => self.counts.live_attempts = self.counts.live_attempts.saturating_sub(1),
-            _ => {}
-        }
-    }
-
     pub(crate) fn add_token(&mut self, token: &Token) {
         self.secrets.insert(token.secret, token.id);
         self.forgotten.insert((token.forgotten_at(), token.id));
@@ -365,33 +339,6 @@ impl Indexes {
     pub(crate) fn remove_token(&mut self, token: &Token) {
         self.secrets.remove(&token.secret);
         self.forgotten.remove(&(token.forgotten_at(), token.id));
-    }
-
-    /// Takes a new priority of the job into account.
-    pub(crate) fn change_priority(&mut self, attempt: &Attempt, priority: i32) {
-        let key = (attempt.worker, attempt.id.job, attempt.id.attempt);
-        let Some(live) = self.live.get_mut(&key) else { return };
-        let Some(old) = live.preemptible else { return };
-        live.preemptible = Some(priority);
-        self.victims.remove(&(old, key));
-        self.set_preemption(attempt, key, Some(priority));
-    }
-
-    fn set_preemption(&mut self, attempt: &Attempt, key: LiveKey, preemptible: Option<i32>) {
-        if let Some(priority) = preemptible {
-            if attempt.is_live() && attempt.taken_back.is_none() {
-                self.victims.insert((priority, key));
-            } else {
-                self.victims.remove(&(priority, key));
-            }
-        }
-        if let Some(TakenBack::Preempted { for_job }) = attempt.taken_back {
-            if attempt.is_live() {
-                self.preempted.insert((for_job, key));
-            } else {
-                self.preempted.remove(&(for_job, key));
-            }
-        }
     }
 
     pub(crate) fn set_worker(&mut self, old: Option<&Worker>, worker: &Worker) {

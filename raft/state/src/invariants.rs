@@ -4,8 +4,11 @@
 use std::{collections::BTreeMap, fmt};
 
 use crate::{
+    agent,
     array::TaskCounts,
     codec,
+    files::Totals,
+    fit,
     ids::Caller,
     job::{Attempt, EndedBy, Job, JobState},
     key::Scope,
@@ -47,6 +50,7 @@ pub fn check(state: &State) -> Vec<Violation> {
     check_pipelines(state, &mut found);
     check_arrays(state, &mut found);
     check_needs(state, &mut found);
+    check_files(state, &mut found);
     check_secrets(state, &mut found);
     check_queue(state, &mut found);
     check_workers(state, &mut found);
@@ -247,6 +251,25 @@ fn check_workers(state: &State, found: &mut Findings) {
         let reason = worker.set_aside.is_none_or(|aside| aside.until > aside.since && worker.removed_at.is_none());
         found.check(reason, || format!("worker {id} is set aside for no time, or although it is gone"));
         found.check(!worker.past_sessions.contains(&worker.session), || format!("worker {id}: its session is over"));
+    }
+}
+
+/// Checks that jobs with files wait for an agent that knows them, and that totals are the sum of the outputs.
+fn check_files(state: &State, found: &mut Findings) {
+    for ((job, _), _) in state.job_files.iter() {
+        let oldest =
+            state.spec(*job).and_then(|spec| fit::constraints(&spec).iter().filter_map(agent::required_by).max());
+        let asks = oldest >= Some(agent::FILES);
+        found.check(asks, || format!("job {job} has files, but may run on any agent"));
+    }
+    for (owner, outputs) in state.outputs.iter().filter(|(owner, _)| state.kept_outputs(**owner).is_some()) {
+        let mut sum = Totals::default();
+        state.outputs(*owner, None).for_each(|output| sum.add(&output.bundle));
+        found.check(sum == outputs.all, || format!("the outputs of {owner} are {sum:?}, not {:?}", outputs.all));
+    }
+    for (owner, _) in &state.indexes.files.takers {
+        found
+            .check(!state.indexes.files.orphans.contains(owner), || format!("{owner:?} is needed while it is removed"));
     }
 }
 

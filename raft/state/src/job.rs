@@ -271,6 +271,12 @@ pub enum Reason {
         /// The job that has failed; `None`: what has to hold for this job does not.
         failed: Option<JobId>,
     },
+    /// The command succeeded, but its outputs could not be kept. Level 4.
+    OutputsMissing {
+        /// The exit code of the command.
+        code: i32,
+        message: String,
+    },
 }
 
 impl Reason {
@@ -283,7 +289,7 @@ impl Reason {
     #[must_use]
     pub fn exit_code(&self) -> Option<i32> {
         match self {
-            Self::Exited { code } | Self::ExitedAfterKill { code } => Some(*code),
+            Self::Exited { code } | Self::ExitedAfterKill { code } | Self::OutputsMissing { code, .. } => Some(*code),
             Self::Cancelled { exit_code, .. } | Self::TakenBack { exit_code, .. } => *exit_code,
             _ => None,
         }
@@ -295,6 +301,7 @@ impl Reason {
         match self {
             Self::Exited { .. }
             | Self::ExitedAfterKill { .. }
+            | Self::OutputsMissing { .. }
             | Self::Signaled { .. }
             | Self::OutOfMemory
             | Self::Timeout { deadline: Deadline::Run } => true,
@@ -333,6 +340,8 @@ pub enum StartFailure {
     NoSecret,
     /// The working directory does not exist or is no directory: exit code 126.
     NoDirectory,
+    /// An input is gone, or matches nothing and is not optional: exit code 126. Level 4.
+    NoInput,
 }
 
 /// The figures that an attempt's complete log must match.

@@ -23,7 +23,7 @@
 
 use crate::{
     array::TaskNumbers,
-    command::{Command, CreatePipeline, JobFinished, SubmitOnTerms},
+    command::{Command, CreatePipeline, SubmitOnTerms},
     ids::Role,
     job::{Deadline, Reason, StartFailure, TakenBack},
     more::More,
@@ -48,6 +48,7 @@ impl Command {
             Self::SubmitOnTerms(submission)
                 if submission.more.has(SubmitOnTerms::CONDITION)
                     || submission.more.has(SubmitOnTerms::RESUMES)
+                    || submission.more.has(SubmitOnTerms::FILES)
                     || has_entries_with_gaps(submission) => 4,
             Self::CreatePipeline(create)
                 if create.more.has(CreatePipeline::ANCESTRY)
@@ -125,10 +126,16 @@ impl Command {
             | Self::Fired(_)
             | Self::PutTemplate(_)
             | Self::RemoveTemplate(_) => 3,
-            Self::JobFinished(finished) => if finished.more.has(JobFinished::USAGE) { 4 } else { 3 },
+            Self::JobFinished(finished) => if finished.more == More::default() { reason(&finished.reason).max(3) } else { 4 },
             Self::PutSchedule(put) => if put.more == More::default() { 3 } else { 4 },
             Self::PauseSchedule(pause) => if pause.more == More::default() { 3 } else { 4 },
-            Self::ReachTime { .. } | Self::SettleRuns(_) => 4,
+            Self::ReachTime { .. }
+            | Self::SettleRuns(_)
+            | Self::AddBundle { .. }
+            | Self::PlaceBundles { .. }
+            | Self::RemoveFiles { .. }
+            | Self::ProcessEnded { .. }
+            | Self::MarkArchived { .. } => 4,
         }
     }
 }
@@ -182,12 +189,14 @@ fn reason(reason: &Reason) -> u32 {
         | Reason::TakenBack { why: TakenBack::Drained | TakenBack::Preempted { .. }, .. } => 1,
         Reason::TakenBack { why: TakenBack::Lacking | TakenBack::NoRoom, .. } => 2,
         Reason::ExitedAfterKill { .. } | Reason::Skipped { .. } | Reason::Timeout { deadline: Deadline::Start } => 3,
+        Reason::OutputsMissing { .. } => 4,
         Reason::CouldNotStart { cause, .. } => match cause {
             StartFailure::NotFound
             | StartFailure::NotPermitted
             | StartFailure::Other
             | StartFailure::NoSecret
             | StartFailure::NoDirectory => 1,
+            StartFailure::NoInput => 4,
         },
     }
 }

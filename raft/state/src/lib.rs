@@ -13,7 +13,7 @@
 //! provision(state, memory, now, plan)       -> Provision     which workers the cluster creates and releases
 //! backlog(state, memory, now)               -> Backlog       the whole queue, grouped by what blocks the jobs
 //! Liveness::confirm, Liveness::expire                        which leases are extended, and which have expired
-//! retention(state, now, policy)             -> Command       which finished jobs are removed
+//! retention(state, now, policy)             -> Command       which finished jobs and unused files are removed
 //! ```
 //!
 //! These functions depend only on their arguments. The callers (crates `raft` and `node`) do the I/O and read the
@@ -33,6 +33,8 @@
 //!   **Need**: a dependency on a job that has to end first (`needs.rs`).
 //! - **Limit**: the concurrency limit of a group of jobs (`limit.rs`). **Schedule**: a recurring job or pipeline
 //!   (`schedule.rs`). **Template**: a pipeline file with a name (`template.rs`).
+//! - **Bundle**: packed files, named by their digest. **Input**, **output**: files that a job gets from another one, and that it
+//!   leaves (`files.rs`).
 //! - **Provider**: an engine that provisions workers. **Pool**: the size, image and number of such workers (`provider.rs`).
 //! - **Worker**: an installation of the agent. **Session**: one agent process; it owns attempts. **Stream**: the
 //!   connection of the agent to its **gateway**, the node that relays its messages.
@@ -68,6 +70,7 @@
 //!
 #![forbid(unsafe_code)]
 
+pub mod agent;
 pub mod array;
 pub mod attended;
 pub mod backlog;
@@ -76,6 +79,7 @@ pub mod command;
 pub mod condition;
 pub mod events;
 pub mod explain;
+pub mod files;
 pub mod flapping;
 pub mod ids;
 pub mod invariants;

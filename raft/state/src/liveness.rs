@@ -215,7 +215,9 @@ impl Liveness {
         let Some(lease) = self.leases.get_mut(&(id.job, id.attempt)).filter(|_| owned) else {
             return false;
         };
-        if job.cancel.is_some() || state.attempt(id.job, id.attempt).is_some_and(|one| one.taken_back.is_some()) {
+        // The grace period is for processes. If the work is done, its upload may take longer.
+        let is_taken_back = state.attempt(id.job, id.attempt).is_some_and(|one| one.taken_back.is_some());
+        if job.cancel.is_some() || (is_taken_back && !state.has_process_ended(id.job, id.attempt)) {
             let seen = *lease.stop_seen.get_or_insert(now);
             let grace_period_ms = state.spec(id.job).map_or(0, |spec| spec.grace_period_ms);
             if now >= seen.plus(grace_period_ms) {
@@ -370,7 +372,7 @@ impl Lease {
 /// When the leader enforces a running attempt's time-out. The time that had passed before this term is computed from
 /// stamps. The newest stamp is now or a little earlier, so the result is never too early.
 fn backstop(spec: &JobSpec, live: Live, stamp: Millis, now: Mono) -> Option<Mono> {
-    let started_at = live.started_at.filter(|_| !live.overdue)?;
+    let started_at = live.started_at.filter(|_| !live.overdue && !live.is_uploading)?;
     let allowed = spec.timeout_ms?.saturating_add(spec.grace_period_ms).saturating_add(BACKSTOP_DELAY_MS);
     let passed = stamp.0.saturating_sub(started_at.0);
     Some(now.plus(allowed.saturating_sub(passed)))

@@ -6,18 +6,28 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::DeserializeOwn
 
 use crate::{codec, invalid::Invalid};
 
+/// Maximum size in memory of the value of a [`Field::large`].
+const MAX_LARGE_FIELD: usize = 1 << 20;
+
 /// The number and the type of a field in [`More`]. Errors use the name, which is not stored.
 #[derive(Debug)]
 pub struct Field<T> {
     number: u16,
     name: &'static str,
+    is_large: bool,
     value: PhantomData<T>,
 }
 
 impl<T> Field<T> {
     #[must_use]
     pub const fn new(number: u16, name: &'static str) -> Self {
-        Self { number, name, value: PhantomData }
+        Self { number, name, is_large: false, value: PhantomData }
+    }
+
+    /// A field of a command whose value may take many rows.
+    #[must_use]
+    pub const fn large(number: u16, name: &'static str) -> Self {
+        Self { number, name, is_large: true, value: PhantomData }
     }
 }
 
@@ -100,7 +110,8 @@ impl<const KNOWN: u16> More<KNOWN> {
     pub fn get<T: DeserializeOwned>(&self, field: Field<T>) -> Result<Option<T>, Invalid> {
         let invalid =
             |_| Invalid { field: field.name.into(), expected: "a well-formed value within its size limit".into() };
-        self.bytes(field.number).map(codec::decode_row).transpose().map_err(invalid)
+        let decode = if field.is_large { codec::decode::<T, MAX_LARGE_FIELD> } else { codec::decode_row };
+        self.bytes(field.number).map(decode).transpose().map_err(invalid)
     }
 
     /// Reads a field of a row; `None` if it is not set.

@@ -2,13 +2,14 @@
 //! [`crate::explain::explain`] tells people.
 
 use crate::{
-    fit,
+    agent, fit,
     flapping::Flaps,
     ids::{Millis, SessionId, WorkerId},
     provider::{Failure, MadeWorker, Phase, Pool, Provider, ProviderState, Trouble},
     registry::{Capacity, Worker, WorkerState},
     spec::JobSpec,
     state::State,
+    validate::MAX_MEMORY_MB,
     verdict::{Blocker, PoolVerdict},
 };
 
@@ -35,7 +36,9 @@ pub fn verdict(state: &State, pool: &Pool, spec: &JobSpec, now: Millis) -> PoolV
     let size = with_default(pool.size_for(&needed));
     let suits = |provider: &Provider| {
         let worker = prospect(pool, Some(provider), WorkerId(0), size);
-        worker.capacity.holds(&needed) && fit::suits(spec, &worker)
+        worker.capacity.holds(&needed)
+            && fit::suits(spec, &worker)
+            && (needed.storage_mb == 0 || !has_small_disks(state, pool, provider, needed.storage_mb))
     };
     let (provider, one) = match provider_of(state, pool, image, size, now) {
         Ok(found) => found,
@@ -52,6 +55,13 @@ pub fn verdict(state: &State, pool: &Pool, spec: &JobSpec, now: Millis) -> PoolV
         RetryAllowance::One => PoolVerdict::Serves { provider: provider.name.clone(), size, one: true },
         RetryAllowance::Fails(verdict) => verdict,
     }
+}
+
+/// Whether a provider has made workers for the pool lately, and none of them had so much storage. Another one would not either.
+fn has_small_disks(state: &State, pool: &Pool, provider: &Provider, storage_mb: u64) -> bool {
+    let made = state.made_workers().filter(|made| made.pool == pool.name && made.provider == provider.name);
+    let disks = made.filter_map(|made| state.worker(made.id)).map(|worker| worker.capacity.storage_mb);
+    disks.max().is_some_and(|largest| largest < storage_mb)
 }
 
 /// The pools that a spec names and that do not exist.
@@ -349,12 +359,17 @@ pub fn with_default(size: Capacity) -> Capacity {
     }
 }
 
+/// What a worker of this size is expected to offer. A disk of unknown size counts as large enough, until the agent reports it.
+pub(crate) fn with_disk(size: Capacity) -> Capacity {
+    if size.storage_mb == 0 { Capacity { storage_mb: MAX_MEMORY_MB, ..size } } else { size }
+}
+
 /// The worker as it will probably be, so that constraints can be checked before it exists.
 pub(crate) fn prospect(pool: &Pool, provider: Option<&Provider>, id: WorkerId, capacity: Capacity) -> Worker {
     let mut labels = pool.labels.clone();
     labels.insert(Pool::LABEL.to_string(), pool.name.clone());
     // What every agent of this release says of itself.
-    labels.insert("hodei.agent".to_string(), "2".to_string());
+    labels.insert("hodei.agent".to_string(), agent::FILES.to_string());
     let architecture = provider.and_then(|provider| provider.settings.get("architecture")).cloned();
     Worker {
         id,
@@ -363,7 +378,7 @@ pub(crate) fn prospect(pool: &Pool, provider: Option<&Provider>, id: WorkerId, c
         past_sessions: Vec::new(),
         stream: 0,
         gateway: None,
-        capacity,
+        capacity: with_disk(capacity),
         used: Capacity::default(),
         labels,
         version: String::new(),

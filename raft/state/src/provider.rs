@@ -302,7 +302,8 @@ impl Pool {
         }
     }
 
-    /// The size of a worker for a job: what the job asks for, and the pool's size for what it does not say.
+    /// The size of a worker for a job: what the job asks for, and the pool's size for what it does not say. No provider
+    /// sizes a disk, so a job that asks for storage gets no smaller worker than others, and shares it with them.
     #[must_use]
     pub fn size_for(&self, needed: &Capacity) -> Capacity {
         let or = |asked: u64, own: u64| if asked > 0 { asked } else { own };
@@ -310,7 +311,7 @@ impl Pool {
             slots: self.size.slots,
             cpu_millis: or(needed.cpu_millis, self.size.cpu_millis),
             memory_mb: or(needed.memory_mb, self.size.memory_mb),
-            storage_mb: or(needed.storage_mb, self.size.storage_mb),
+            storage_mb: if self.size.storage_mb == 0 { 0 } else { needed.storage_mb.max(self.size.storage_mb) },
             gpu: needed.gpu.max(self.size.gpu),
         }
     }

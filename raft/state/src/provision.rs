@@ -30,7 +30,7 @@ use crate::{
     leader_memory::LeaderMemory,
     more::More,
     plan::Plan,
-    pools::{prospect, verdict, warm},
+    pools::{prospect, verdict, warm, with_disk},
     preemption::preempts_for,
     provider::{Failure, MadeWorker, Phase, Pool, ProviderState},
     queue::{Class, Order},
@@ -288,7 +288,7 @@ impl<'a> Provisioner<'a> {
                 | PoolVerdict::NoProvider
                 | PoolVerdict::Full { .. } => continue,
             };
-            let per_worker = size.times(needed).max(1);
+            let per_worker = with_disk(size).times(needed).max(1);
             let per_worker = match pool.jobs_per_worker {
                 0 => per_worker,
                 jobs => per_worker.min(jobs.into()),

@@ -1,5 +1,5 @@
 //! Retention: chooses which finished jobs to remove. The leader proposes the removal as `RemoveJobs`. The jobs of a
-//! pipeline are removed together with it, by `RemovePipelines`.
+//! pipeline are removed together with it, by `RemovePipelines`. Bundles and outputs go when nothing needs them, by `RemoveFiles`.
 
 use crate::{
     apply::{IDEMPOTENCY_KEY_TTL_MS, MAX_ALL_ENTRIES, MAX_REMOVALS},
@@ -24,23 +24,53 @@ pub struct Retention {
     pub age_ms: u64,
     /// Maximum number of finished jobs.
     pub count: u64,
+    /// Whether jobs stay until the archive has them.
+    pub awaits_archive: bool,
 }
 
 impl Default for Retention {
     /// Seven days, 100,000 jobs.
     fn default() -> Self {
-        Self { age_ms: 7 * 24 * 3_600_000, count: 100_000 }
+        Self { age_ms: 7 * 24 * 3_600_000, count: 100_000, awaits_archive: false }
     }
 }
 
-/// The next removal: at most 1,000 ended jobs, or one pipeline whose jobs have all ended. `None`: there is nothing to
-/// remove. What ended first goes first. The cost depends only on the number of removed jobs.
+/// The next removal: at most 1,000 ended jobs or rows of files, or one pipeline whose jobs have all ended. `None`: there is
+/// nothing to remove. What ended first goes first. The cost depends only on the number of removed jobs.
 #[must_use]
 pub fn retention(state: &State, now: Millis, keep: Retention) -> Option<Command> {
-    let Counts { succeeded, failed, cancelled, timeout, .. } = state.counts();
     if let Some(command) = unfinished(state, now) {
         return Some(command);
     }
+    if state.indexes.files.has_garbage(now) {
+        return Some(Command::RemoveFiles { more: More::default() });
+    }
+    let removal = due(state, now, keep)?;
+    if keep.awaits_archive { only_archived(state, removal) } else { Some(removal) }
+}
+
+/// The part of a removal that ended before the first job that the archive lacks. Times are compared, not ids, because an array
+/// or a pipeline takes jobs with it that ended at the same time.
+fn only_archived(state: &State, mut removal: Command) -> Option<Command> {
+    let lacks = state.ended_after(state.archive_mark()?.through).next().and_then(|job| job.finished_at);
+    let is_archived = |at: Millis| lacks.is_none_or(|lacks| at < lacks);
+    let is_left = match &mut removal {
+        Command::RemoveJobs { jobs } => {
+            jobs.retain(|job| state.job(*job).and_then(|job| job.finished_at).is_some_and(is_archived));
+            !jobs.is_empty()
+        }
+        Command::RemovePipelines { pipelines, .. } => {
+            pipelines.retain(|id| state.pipelines.get(id).is_some_and(|pipeline| is_archived(pipeline.updated_at)));
+            !pipelines.is_empty()
+        }
+        _ => true,
+    };
+    is_left.then_some(removal)
+}
+
+/// The jobs or the pipeline that are next by age and number.
+fn due(state: &State, now: Millis, keep: Retention) -> Option<Command> {
+    let Counts { succeeded, failed, cancelled, timeout, .. } = state.counts();
     if !state.indexes.settling.is_empty() {
         // Some ended jobs are still needed.
         return None;

@@ -1,6 +1,9 @@
 //! The keys of rows. Encoded keys sort like the keys themselves, so storage keeps each table together and in key order.
 
-use crate::ids::{Caller, JobId, KeyId, NodeId, PipelineId, SecretId, TokenId, UserId, WallTime, WorkerId};
+use crate::{
+    files::Digest,
+    ids::{Caller, JobId, KeyId, NodeId, PipelineId, SecretId, TokenId, UserId, WallTime, WorkerId},
+};
 
 /// The key of one row. The number of a variant is stored on disk, so new variants go to the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -64,8 +67,20 @@ pub enum RowKey {
     TemplateVersion(u128, u32),
     /// An open run that is no longer in the history of its schedule, by its due time. Level 4.
     OpenRun(u128, WallTime),
-    /// What an attempt used. Level 4.
+    /// What an attempt used. Level 4, like all variants below.
     AttemptUsage(JobId, u32),
+    Bundle(Digest),
+    /// A part of the files that a job was submitted with.
+    JobFiles(JobId, u32),
+    /// The sum of the outputs of a job or an array.
+    Outputs(JobId),
+    /// The outputs of a job, or of an array's task with this number.
+    OutputBundle(JobId, u32),
+    /// What keeps the outputs of a pipeline with a file.
+    RunOutputs(PipelineId),
+    /// A live attempt whose processes have ended.
+    Uploading(JobId, u32),
+    ArchiveMark,
 }
 
 impl RowKey {
@@ -114,6 +129,13 @@ impl RowKey {
             Self::TemplateVersion(name, n) => put(&mut bytes, 32, &[&name.to_be_bytes(), &n.to_be_bytes()]),
             Self::OpenRun(name, at) => put(&mut bytes, 33, &[&name.to_be_bytes(), &at.0.to_be_bytes()]),
             Self::AttemptUsage(job, n) => put(&mut bytes, 34, &[&job.0.to_be_bytes(), &n.to_be_bytes()]),
+            Self::Bundle(digest) => put(&mut bytes, 35, &[&digest]),
+            Self::JobFiles(job, n) => put(&mut bytes, 36, &[&job.0.to_be_bytes(), &n.to_be_bytes()]),
+            Self::Outputs(job) => put(&mut bytes, 37, &[&job.0.to_be_bytes()]),
+            Self::OutputBundle(job, n) => put(&mut bytes, 38, &[&job.0.to_be_bytes(), &n.to_be_bytes()]),
+            Self::RunOutputs(pipeline) => put(&mut bytes, 39, &[&pipeline.0.to_be_bytes()]),
+            Self::Uploading(job, n) => put(&mut bytes, 40, &[&job.0.to_be_bytes(), &n.to_be_bytes()]),
+            Self::ArchiveMark => bytes.push(41),
         }
         bytes
     }
@@ -159,6 +181,13 @@ impl RowKey {
             32 => Self::TemplateVersion(parts.u128()?, parts.u32()?),
             33 => Self::OpenRun(parts.u128()?, WallTime(parts.u64()?)),
             34 => Self::AttemptUsage(JobId(parts.u128()?), parts.u32()?),
+            35 => Self::Bundle(parts.take()?),
+            36 => Self::JobFiles(JobId(parts.u128()?), parts.u32()?),
+            37 => Self::Outputs(JobId(parts.u128()?)),
+            38 => Self::OutputBundle(JobId(parts.u128()?), parts.u32()?),
+            39 => Self::RunOutputs(PipelineId(parts.u128()?)),
+            40 => Self::Uploading(JobId(parts.u128()?), parts.u32()?),
+            41 => Self::ArchiveMark,
             _ => return None,
         };
         parts.0.is_empty().then_some(key)

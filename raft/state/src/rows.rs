@@ -3,6 +3,7 @@
 use crate::{
     array::{Array, Entries, TaskStates},
     events::EventPosition,
+    files::{ArchiveMark, Bundle, Digest, FilesPart, OutputBundle, Outputs, RunOutputs, Uploading},
     ids::{Caller, JobId, KeyId, Millis, NodeId, PipelineId, SecretId, TokenId, WallTime, WorkerId},
     job::{Attempt, AttemptUsage, Job, LogPart},
     key::ApiKey,
@@ -84,4 +85,11 @@ rows! {
     TemplateVersion, (u128, u32), (name, n) => TemplateVersion(name, n), row => row.version == n;
     OpenRun, (u128, WallTime), (name, at) => OpenRun(name, at), row => row.run.at == at;
     AttemptUsage, (JobId, u32), (job, n) => AttemptUsage(job, n), _ => true;
+    Bundle, Digest, digest => Bundle(digest), row => row.info.digest == digest;
+    FilesPart, (JobId, u32), (job, n) => JobFiles(job, n), _ => true;
+    Outputs, JobId, job => Outputs(job), _ => true;
+    OutputBundle, (JobId, u32), (job, number) => OutputBundle(job, number), _ => true;
+    RunOutputs, PipelineId, id => RunOutputs(id), _ => true;
+    Uploading, (JobId, u32), (job, n) => Uploading(job, n), _ => true;
+    ArchiveMark, (), () => ArchiveMark, _ => true;
 }

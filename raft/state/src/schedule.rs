@@ -19,6 +19,7 @@ pub use self::{
     step::{Calendar, Step, step},
 };
 use crate::{
+    files::Digest,
     ids::{Caller, Millis, WallTime},
     invalid::{Invalid, check},
     more::{Field, More},
@@ -141,7 +142,27 @@ pub enum RunResult {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduledWork {
     pub body: Body,
-    pub more: More,
+    #[serde(deserialize_with = "ScheduledWork::deserialize_more")]
+    pub more: More<1>,
+}
+
+impl ScheduledWork {
+    /// The uploads that each run gets. Level 4.
+    const BUNDLES: Field<Vec<Digest>> = Field::new(1, "bundles");
+
+    fn deserialize_more<'de, D: Deserializer<'de>>(deserializer: D) -> Result<More<1>, D::Error> {
+        More::deserialize_checked(deserializer, &[&Self::BUNDLES])
+    }
+
+    pub(crate) fn new(body: Body, bundles: &[Digest]) -> Self {
+        let more =
+            if bundles.is_empty() { More::default() } else { More::default().with(Self::BUNDLES, &bundles.to_vec()) };
+        Self { body, more }
+    }
+
+    pub(crate) fn bundles(&self) -> Vec<Digest> {
+        self.more.stored(Self::BUNDLES).unwrap_or_default()
+    }
 }
 
 /// What [`crate::command::Fire`] says of the time at which a schedule was due.

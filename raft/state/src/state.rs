@@ -2,6 +2,8 @@
 
 mod api_keys;
 mod arrays;
+mod file_store;
+mod files;
 mod limits;
 mod needs;
 mod pipelines;
@@ -16,6 +18,7 @@ use std::{collections::BTreeMap, iter};
 use crate::{
     array::{Array, Entries, TaskStates},
     events::{Compacted, EventPosition, Events, Occurred},
+    files::{ArchiveMark, Bundle, FilesPart, OutputBundle, Outputs, RunOutputs, Uploading},
     flapping::SetAsidePolicy,
     ids::{Caller, JobId, Millis, NodeId, SecretId, TokenId, WorkerId},
     index::{Counts, Indexes},
@@ -124,6 +127,13 @@ tables! {
     template_versions: Table<TemplateVersion>,
     open_runs: Table<OpenRun>,
     attempt_usage: Table<AttemptUsage>,
+    bundles: Table<Bundle>,
+    job_files: Table<FilesPart>,
+    outputs: Table<Outputs>,
+    output_bundles: Table<OutputBundle>,
+    run_outputs: Table<RunOutputs>,
+    uploading: Table<Uploading>,
+    archive_mark: Table<ArchiveMark>,
 }
 
 /// The result of [`State::take_changes`].

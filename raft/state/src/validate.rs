@@ -25,7 +25,7 @@ const MAX_SPEC_ROW: usize = 2000;
 /// A million cores.
 const MAX_CPU_MILLIS: u64 = 1_000_000 * 1000;
 /// One PiB in MiB.
-const MAX_MEMORY_MB: u64 = 1 << 30;
+pub(crate) const MAX_MEMORY_MB: u64 = 1 << 30;
 const MAX_GPU: u32 = 1024;
 const MAX_NAME: usize = 128;
 const MAX_LABELS: usize = 64;

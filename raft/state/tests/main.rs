@@ -4,6 +4,7 @@
 
 mod crowds;
 mod events;
+mod files;
 mod golden;
 mod leases;
 mod malformed;

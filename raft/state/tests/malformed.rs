@@ -7,7 +7,7 @@ use hodei_state::{
     more::{Field, More},
     outcome::{Outcome, Refusal},
     pipeline::{Pipeline, Terms},
-    schedule::Schedule,
+    schedule::{Schedule, ScheduledWork},
 };
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -49,6 +49,7 @@ fn a_row_with_a_malformed_field_is_not_loaded() {
     check_row(|key| matches!(key, RowKey::Terms(_)), |terms: &mut Terms| &mut terms.more);
     check_row(|key| matches!(key, RowKey::Pipeline(_)), |pipeline: &mut Pipeline| &mut pipeline.more);
     check_row(|key| matches!(key, RowKey::Schedule(_)), |schedule: &mut Schedule| &mut schedule.more);
+    check_row(|key| matches!(key, RowKey::ScheduledWork(_)), |work: &mut ScheduledWork| &mut work.more);
 }
 
 /// Applies a history up to the first command that `change` accepts, and then that command as changed. Returns the field
@@ -91,7 +92,9 @@ fn a_command_with_a_malformed_field_is_rejected_and_changes_nothing() {
         ("CreatePipeline", 3, "limits"),
         ("CreatePipeline", 4, "limits"),
         ("SubmitOnTerms", 1, "array"),
+        ("SubmitOnTerms", 7, "files"),
         ("JobFinished", 1, "usage"),
+        ("PutSchedule", 3, "bundles"),
         ("PutSchedule", 1, "now"),
         ("PutSchedule", 2, "expect_success_within"),
         ("PauseSchedule", 1, "now"),

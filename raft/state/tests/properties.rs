@@ -84,6 +84,9 @@ fn row_key() -> impl Strategy<Value = RowKey> {
         any::<u128>().prop_map(|id| RowKey::Terms(JobId(id))),
         any::<u128>().prop_map(|id| RowKey::Pipeline(PipelineId(id))),
         any::<u128>().prop_map(|id| RowKey::ApiKey(KeyId(id))),
+        any::<[u8; 32]>().prop_map(RowKey::Bundle),
+        any::<(u128, u32)>().prop_map(|(id, n)| RowKey::OutputBundle(JobId(id), n)),
+        Just(RowKey::ArchiveMark),
     ]
 }
 

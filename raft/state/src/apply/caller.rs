@@ -61,6 +61,9 @@ fn right(command: &Command) -> Right {
         | Command::Fire(_)
         | Command::Fired(_)
         | Command::SettleRuns(_)
+        | Command::AddBundle { .. }
+        | Command::PlaceBundles { .. }
+        | Command::MarkArchived { .. }
         | Command::RetireNode(_) => Right::Node,
         Command::RemoveNode { .. }
         | Command::CreateToken(_)
@@ -77,6 +80,7 @@ fn right(command: &Command) -> Right {
         // A node makes its first provider by itself, with the secret that it needs.
         Command::SetFeatureLevel { .. }
         | Command::RemoveJobs { .. }
+        | Command::RemoveFiles { .. }
         | Command::PutSecret(_)
         | Command::RemovePipelines { .. }
         | Command::PutProvider(_)
@@ -109,6 +113,7 @@ fn right(command: &Command) -> Right {
         | Command::JobDeclined { by, .. }
         | Command::JobTurnedAway { by, .. }
         | Command::JobGivenBack { by, .. }
+        | Command::ProcessEnded { by, .. }
         | Command::JobResult { by, .. } => Right::AgentOrGateway(by.worker),
         Command::JobFinished(finished) => Right::AgentOrGateway(finished.by.worker),
     }

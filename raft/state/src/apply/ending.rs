@@ -73,7 +73,11 @@ impl State {
         let has_failed = !reason.is_success()
             && matches!(
                 reason,
-                Reason::Exited { .. } | Reason::ExitedAfterKill { .. } | Reason::Signaled { .. } | Reason::OutOfMemory
+                Reason::Exited { .. }
+                    | Reason::ExitedAfterKill { .. }
+                    | Reason::Signaled { .. }
+                    | Reason::OutOfMemory
+                    | Reason::OutputsMissing { .. }
             );
         job.cancel.is_some() && has_failed && self.feature_level() >= KEPT_LEVEL && is_kept()
     }
@@ -224,7 +228,9 @@ pub(super) fn cancelled(request: &CancelRequest, end: Option<&Reason>) -> Reason
 /// The exit code and the signal of an ended attempt.
 fn exit_of(reason: &Reason) -> (Option<i32>, Option<i32>) {
     match reason {
-        Reason::Exited { code } | Reason::ExitedAfterKill { code } => (Some(*code), None),
+        Reason::Exited { code } | Reason::ExitedAfterKill { code } | Reason::OutputsMissing { code, .. } => {
+            (Some(*code), None)
+        }
         Reason::Signaled { signal } => (None, Some(*signal)),
         Reason::Cancelled { exit_code, signal, .. } | Reason::TakenBack { exit_code, signal, .. } => {
             (*exit_code, *signal)
@@ -240,7 +246,9 @@ fn budget(reason: &Reason, retry: &Retry) -> Option<Budget> {
     match reason {
         reason if reason.is_success() => None,
         Reason::Cancelled { .. } | Reason::Skipped { .. } => None,
-        Reason::Exited { code } | Reason::ExitedAfterKill { code } => failure(*code),
+        Reason::Exited { code } | Reason::ExitedAfterKill { code } | Reason::OutputsMissing { code, .. } => {
+            failure(*code)
+        }
         // The exit code that a shell reports for a signal.
         Reason::Signaled { signal } => failure(signal.saturating_add(128)),
         Reason::OutOfMemory => failure(137),

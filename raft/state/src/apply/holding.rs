@@ -7,6 +7,7 @@ use crate::{
     command::{StartJob, SubmitOnTerms},
     condition::Condition,
     events::Event,
+    files::JobFiles,
     ids::JobId,
     invalid::check,
     job::{Job, JobState},
@@ -35,6 +36,8 @@ impl State {
         let condition = more.get(SubmitOnTerms::CONDITION)?;
         condition.iter().try_for_each(Condition::check)?;
         let resumes = more.get(SubmitOnTerms::RESUMES)?;
+        let files = more.get(SubmitOnTerms::FILES)?.filter(|files| !files.is_empty());
+        files.iter().try_for_each(JobFiles::check)?;
         tasks.iter().try_for_each(|tasks| array::check_numbers(&tasks.numbers))?;
         needs.iter().try_for_each(|needs| needs::check_needs(needs, id))?;
         if let Some(known) = self.known_submission(context.caller, submitted) {
@@ -42,9 +45,12 @@ impl State {
         }
         if self.planned(*pipeline).is_none() {
             self.check_id(id)?;
+        } else {
+            self.check_no_outputs(id)?;
         }
         self.check_pipeline(*pipeline)?;
         self.check_needs(*pipeline, needs.as_ref())?;
+        files.iter().try_for_each(|files| self.check_files(files, *pipeline, needs.as_ref()))?;
         self.check_secrets(&submitted.spec)?;
         self.check_queued_bytes(&submitted.spec)?;
         let idempotency_key = submitted.idempotency_key.clone();
@@ -67,7 +73,7 @@ impl State {
         if let Some((array, of)) = array.as_mut().zip(resumes) {
             job.retry_of = self.resume_array(array, of).then(|| Box::new(of));
         }
-        self.insert_dependent(NewJob { job, spec: &submitted.spec, terms, array }, needs);
+        self.insert_dependent(NewJob { job, spec: &submitted.spec, terms, array, files }, needs);
         Ok(Outcome::Submitted { job: id, existing: false })
     }
 
@@ -151,7 +157,7 @@ impl State {
             spec.extras.get_or_insert_default().constraints.extend_from_slice(&start.constraints);
         }
         validate::stored_spec(&spec)?;
-        Ok(Some(spec))
+        Ok(Some(self.spec_with_files_of(start.job, spec)))
     }
 
     pub(super) fn terms_of(&self, job: JobId) -> Terms {

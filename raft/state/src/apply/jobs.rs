@@ -77,12 +77,12 @@ impl State {
         self.job(id).ok_or(if removed { Refusal::JobRemoved { job: id } } else { Refusal::UnknownJob { job: id } })
     }
 
-    /// Checks that the id of a new job is none that the cluster derives.
+    /// Checks that the id of a new job is none that the cluster derives or still uses.
     pub(super) fn check_id(&self, id: JobId) -> std::result::Result<(), Refusal> {
         if self.feature_level() >= DERIVED_IDS_LEVEL {
             self.check_not_derived(id)?;
         }
-        Ok(())
+        self.check_no_outputs(id)
     }
 
     pub(super) fn check_queued_bytes(&self, spec: &JobSpec) -> std::result::Result<(), Refusal> {

@@ -4,8 +4,10 @@
 //! panics on any input: commands come from the log, and a refusal is an outcome that must be the same on every replica.
 
 mod arrays;
+mod bundles;
 mod caller;
 mod ending;
+mod files;
 mod holding;
 mod jobs;
 mod keys;
@@ -201,6 +203,12 @@ impl State {
             Command::SettleRuns(settle) => self.settle_runs(settle),
             Command::PutTemplate(put) => self.put_template(context, put),
             Command::RemoveTemplate(template) => self.remove_template(context, template),
+
+            Command::AddBundle { info, holders, more: _ } => self.add_bundle(info, holders),
+            Command::PlaceBundles { node, added, lost, more: _ } => self.place_bundles(*node, added, lost),
+            Command::RemoveFiles { more: _ } => Ok(self.remove_files()),
+            Command::ProcessEnded { attempt, by, more: _ } => self.process_ended(*attempt, *by),
+            Command::MarkArchived { place, through, more: _ } => Ok(self.mark_archived(*place, *through)),
         }
     }
 }

@@ -5,6 +5,7 @@ use crate::{
     array::{Array, MAX_TASKS},
     command::StartPipeline,
     events::{End, Event},
+    files::JobFiles,
     ids::{JobId, PipelineId},
     invalid::check,
     job::{Job, JobState, Reason},
@@ -29,6 +30,8 @@ pub(super) struct NewJob<'a> {
     pub spec: &'a JobSpec,
     pub terms: Terms,
     pub array: Option<Array>,
+    /// They are checked, and not empty.
+    pub files: Option<JobFiles>,
 }
 
 impl State {
@@ -58,7 +61,9 @@ impl State {
 
     /// Inserts a new job or array with its needs, and skips it if they have decided that already.
     pub(super) fn insert_dependent(&mut self, new: NewJob<'_>, needs: Option<Needs>) {
-        let NewJob { job, spec, mut terms, array } = new;
+        let NewJob { job, spec, mut terms, array, files } = new;
+        let with_files = files.as_ref().map(|files| self.spec_with(spec.clone(), &files.bundles, files.inputs.iter()));
+        let spec = with_files.as_ref().unwrap_or(spec);
         let (id, is_held) = (job.id, terms.hold.is_some());
         let planned = terms.pipeline.and_then(|id| self.pipeline(id)).filter(|it| it.planned().is_some());
         let has_ancestry = planned.map_or(self.feature_level() >= ANCESTRY_LEVEL, Pipeline::has_ancestry);
@@ -77,6 +82,9 @@ impl State {
         match array {
             Some(array) => self.insert_array(job, spec, terms, array),
             None => self.insert_job(job, spec, Some(terms)),
+        }
+        if let Some(files) = files {
+            self.attach_files(id, files, spec.name.as_deref());
         }
         if is_held {
             self.emit(&Event::JobHeld { job: id, by });
@@ -158,7 +166,8 @@ impl State {
             return self.skip(id, why);
         }
         let released = Some(self.released((context.index, context.offset), place));
-        self.update_terms(Terms { released, ..terms }, None);
+        let spec = self.spec_with_known_inputs(id);
+        self.update_terms(Terms { released, ..terms }, spec.as_ref());
         self.started_in_pipeline(id);
     }
 

@@ -10,6 +10,7 @@ use crate::{
     command::CreatePipeline,
     events::Event,
     ids::{JobId, PipelineId},
+    index::Owner,
     invalid::check,
     limit::{Queuing, check_job_limits},
     more::More,
@@ -53,6 +54,8 @@ impl State {
             let is_free = [start_of, rest_of].iter().all(|part| self.job(part(create.pipeline)).is_none());
             check(is_free, "id", "a new UUIDv7")?;
         }
+        let resumed = planned.flatten().filter(|_| has_ancestry);
+        self.check_run(create.pipeline, resumed)?;
         let limits = create.more.get(CreatePipeline::LIMITS)?.unwrap_or_default();
         check(limits.is_empty() || (has_ancestry && planned.is_some()), "limits", "a pipeline with a file")?;
         Queuing { limits: limits.clone(), ..Queuing::default() }.check()?;
@@ -89,6 +92,7 @@ impl State {
             Some(retry_of) => pipeline.with_planned(Planned { retry_of, ..Planned::default() }),
             None => pipeline,
         });
+        self.take_over_run(create.pipeline, resumed);
         self.emit(&Event::PipelineCreated { pipeline: create.pipeline, by: context.caller });
         Ok(Outcome::PipelineCreated { pipeline: create.pipeline, existing: false })
     }
@@ -173,6 +177,7 @@ impl State {
                 let removed_at = rest.removed_at.or(Some(self.stamp()));
                 self.put_pipeline(Pipeline { removed_at, ..rest });
             }
+            self.may_be_orphan(Owner::Run(*id));
         }
         if !changed {
             return Ok(Outcome::Unchanged);

@@ -69,11 +69,13 @@ impl State {
         self.check_secrets(&spec)?;
         self.check_queued_bytes(&spec)?;
         let needs = self.retried_needs(of)?;
+        let files = self.retried_files(of);
+        files.iter().try_for_each(|files| self.check_files(files, pipeline, needs.as_ref()))?;
         match terms {
             Some(terms) => {
                 let job = Job { not_before: self.not_before_for(terms.start_at), ..job };
                 let array = self.retried_array(id, of);
-                self.insert_dependent(NewJob { job, spec: &spec, terms, array }, needs);
+                self.insert_dependent(NewJob { job, spec: &spec, terms, array, files }, needs);
             }
             None => self.insert_job(job, &spec, None),
         }

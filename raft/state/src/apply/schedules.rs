@@ -26,6 +26,8 @@ impl State {
         check(known.is_some() || self.schedules.len() < MAX_SCHEDULES, "name", "at most 10,000 schedules")?;
         let now = self.wall_clock(&put.more, PutSchedule::NOW)?;
         let within_ms = put.more.get(PutSchedule::EXPECT_SUCCESS_WITHIN)?;
+        let bundles = put.more.get(PutSchedule::BUNDLES)?.unwrap_or_default();
+        self.check_bundles(&bundles)?;
         let (due, runs) = known.as_ref().map_or((None, Vec::new()), |known| (known.due, known.runs.clone()));
         let mut schedule = Schedule {
             name: put.name.clone(),
@@ -48,7 +50,7 @@ impl State {
             schedule.set_expectation(within_ms.map(|within_ms| Expectation { within_ms, since }));
         }
         self.write_schedule(schedule);
-        self.write_work(&put.name, ScheduledWork { body: put.work.clone(), more: More::default() });
+        self.write_work(&put.name, ScheduledWork::new(put.work.clone(), &bundles));
         self.emit(&Event::SchedulePut { name: put.name.clone(), by: context.caller });
         Ok(Outcome::Done)
     }

@@ -171,6 +171,9 @@ impl State {
         if !attempt.is_live() || attempt.taken_back.is_some() {
             return Ok(Outcome::Unchanged);
         }
+        if self.has_process_ended(id.job, id.attempt) {
+            return Err(out_of_date("its processes have ended"));
+        }
         if job.state != JobState::Pending || self.hold(job).is_some() {
             return Err(out_of_date("the preempting job is not pending"));
         }
@@ -208,7 +211,7 @@ impl State {
     /// expiry frees the capacity.
     pub(super) fn attempt_overdue(&mut self, id: AttemptRef) -> Result {
         let attempt = self.known_attempt(id)?;
-        if !attempt.is_live() || attempt.overdue_at.is_some() {
+        if !attempt.is_live() || attempt.overdue_at.is_some() || self.has_process_ended(id.job, id.attempt) {
             return Ok(Outcome::Unchanged);
         }
         let attempt = Attempt { overdue_at: Some(self.stamp()), ..attempt.clone() };

@@ -305,22 +305,38 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// The same for a job that wrote values for later jobs. They count if this attempt ends the job.
+    /// The same for a job that wrote values for later jobs, or left outputs. They count if this attempt ends the job.
     pub(super) fn job_finished(&mut self, finished: &JobFinished) -> Result {
         let JobFinished { attempt, by, reason, log, part, values, more } = finished;
         check_values(values)?;
         let usage = more.get(JobFinished::USAGE)?;
+        let reported = more.get(JobFinished::OUTPUTS)?;
+        let (reason, outputs) = self.with_outputs(reason, reported);
         let was_live = self.attempt(attempt.job, attempt.attempt).is_some_and(Attempt::is_live);
-        let outcome = self.job_result(*attempt, *by, reason, *log, *part)?;
-        // Without usage, the command is sent only for its values.
-        let has_values = usage.is_none() || !values.is_empty();
+        let outcome = self.job_result(*attempt, *by, &reason, *log, *part)?;
+        // Without usage and outputs, the command is sent only for its values.
+        let has_values = (usage.is_none() && reported.is_none()) || !values.is_empty();
         if let Some(usage) = usage.filter(|_| was_live) {
             self.put_usage(attempt.job, attempt.attempt, usage);
         }
-        if was_live && has_values && self.job(attempt.job).is_some_and(|job| job.state.is_terminal()) {
+        let ends_job = was_live && self.job(attempt.job).is_some_and(|job| job.state.is_terminal());
+        if ends_job && has_values {
             self.put_values(attempt.job, values.clone());
         }
+        if let Some(digest) = outputs.filter(|_| ends_job) {
+            self.record_outputs(attempt.job, digest);
+        }
         Ok(outcome)
+    }
+
+    /// Records that only the upload of an attempt's outputs is left, and that it had a process if its start was not reported.
+    pub(super) fn process_ended(&mut self, id: AttemptRef, by: SessionRef) -> Result {
+        let attempt =
+            self.owned_attempt(id, by, EndedBy::Result)?.filter(|_| !self.has_process_ended(id.job, id.attempt));
+        let Some(attempt) = attempt.cloned() else { return Ok(Outcome::Unchanged) };
+        let attempt = if attempt.started_at.is_none() { self.begin(attempt) } else { attempt };
+        self.put_uploading(&attempt);
+        Ok(Outcome::Done)
     }
 
     /// Why the worker may return the attempt without costing the job a retry: the attempt was taken back, or the worker
@@ -450,6 +466,9 @@ fn as_reported(
             Reason::Cancelled { by: *by, reason: shorten(reason, 256), exit_code: *exit_code, signal: *signal }
         }
         Reason::WorkerLost { message } => Reason::WorkerLost { message: shorten(message, MAX_MESSAGE) },
+        Reason::OutputsMissing { code, message } => {
+            Reason::OutputsMissing { code: *code, message: shorten(message, MAX_MESSAGE) }
+        }
         Reason::CouldNotStart { cause, message } => {
             Reason::CouldNotStart { cause: *cause, message: shorten(message, MAX_MESSAGE) }
         }

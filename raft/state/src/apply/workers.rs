@@ -162,9 +162,13 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// Takes back all live attempts of a worker: they are to be stopped, and their jobs go back to the queue.
+    /// Takes back all live attempts of a worker: they are to be stopped, and their jobs go back to the queue. Those that
+    /// only upload their outputs may finish, unless the worker is removed and cannot.
     fn take_back(&mut self, id: WorkerId) {
-        let live: Vec<Attempt> = self.live_attempts(id).filter(|one| one.taken_back.is_none()).cloned().collect();
+        let may_finish =
+            |one: &Attempt| self.has_process_ended(one.id.job, one.id.attempt) && !self.is_revoked(Caller::Agent(id));
+        let live: Vec<Attempt> =
+            self.live_attempts(id).filter(|one| one.taken_back.is_none() && !may_finish(one)).cloned().collect();
         for attempt in live {
             self.put_attempt(Attempt { taken_back: Some(TakenBack::Drained), ..attempt });
         }

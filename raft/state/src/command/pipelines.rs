@@ -7,6 +7,7 @@ use crate::{
     array::{Entries, TaskSet},
     attended::Attended,
     condition::Condition,
+    files::JobFiles,
     ids::{JobId, PipelineId},
     limit::Queuing,
     more::{Field, More},
@@ -51,7 +52,7 @@ pub struct SubmitOnTerms {
     pub description: Option<String>,
     /// Whether the job waits until somebody starts it.
     pub hold: bool,
-    pub more: More<6>,
+    pub more: More<7>,
 }
 
 impl SubmitOnTerms {
@@ -67,6 +68,8 @@ impl SubmitOnTerms {
     pub const CONDITION: Field<Condition> = Field::new(5, "if");
     /// The job is a retry of this ended array, and leaves out the tasks that succeeded there.
     pub const RESUMES: Field<JobId> = Field::new(6, "retry_of");
+    /// What goes into the job's directory, and what comes out of it.
+    pub const FILES: Field<JobFiles> = Field::large(7, "files");
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    files::Digest,
     ids::WallTime,
     more::{Field, More},
     schedule::{Due, RunResult, Timing},
@@ -18,7 +19,7 @@ pub struct PutSchedule {
     pub next: Option<WallTime>,
     /// What it starts ([`crate::schedule::ScheduledWork`]).
     pub work: Body,
-    pub more: More<2>,
+    pub more: More<3>,
 }
 
 impl PutSchedule {
@@ -26,6 +27,8 @@ impl PutSchedule {
     pub const NOW: Field<WallTime> = Field::new(1, "now");
     /// The field with the longest expected time without a success, in milliseconds. Level 4.
     pub const EXPECT_SUCCESS_WITHIN: Field<u64> = Field::new(2, "expect_success_within");
+    /// The field with the uploads that each run gets. They stay as long as the schedule names them. Level 4.
+    pub const BUNDLES: Field<Vec<Digest>> = Field::new(3, "bundles");
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

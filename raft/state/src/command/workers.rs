@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    files::Digest,
     ids::{AttemptRef, NodeId, SessionId, WorkerId},
     job::{AttemptUsage, LogEnd, Reason},
     more::{Field, More},
@@ -52,12 +53,14 @@ pub struct JobFinished {
     pub part: Option<PlacePart>,
     /// What the job wrote.
     pub values: BTreeMap<String, String>,
-    pub more: More<1>,
+    pub more: More<2>,
 }
 
 impl JobFinished {
     /// Level 4.
     pub const USAGE: Field<AttemptUsage> = Field::new(1, "usage");
+    /// The bundle of the attempt's outputs. It is recorded if the attempt ends the job. Level 4.
+    pub const OUTPUTS: Field<Digest> = Field::new(2, "outputs");
 }
 
 /// Where a part of an attempt's log is.

@@ -137,6 +137,7 @@ impl State {
         let mut needed: Vec<_> = self.unsettled_needs().map(|(earlier, _)| earlier).collect();
         needed.dedup();
         needed.into_iter().for_each(|earlier| self.may_settle(earlier));
+        self.rebuild_files()?;
         self.check_capacity()
     }
 

@@ -3,6 +3,7 @@
 use super::State;
 use crate::{
     ids::Caller,
+    index::BundleUse,
     provider::name_key,
     schedule::{Schedule, ScheduledWork, TRACKING_LEVEL},
     spec::Body,
@@ -30,6 +31,8 @@ impl State {
     }
 
     pub(crate) fn write_work(&mut self, schedule: &str, work: ScheduledWork) {
+        self.remove_uses(&self.schedule_bundles(schedule), BundleUse::Sent);
+        self.add_uses(&work.bundles(), BundleUse::Sent);
         self.scheduled_work.put(name_key(schedule), work, &mut self.dirty);
     }
 
@@ -38,6 +41,7 @@ impl State {
             self.delete_open_run(name, run.at);
         }
         self.schedules.remove(&name_key(name), &mut self.dirty);
+        self.remove_uses(&self.schedule_bundles(name), BundleUse::Sent);
         self.scheduled_work.remove(&name_key(name), &mut self.dirty);
     }
 

@@ -200,6 +200,9 @@ impl State {
             self.indexes.groups.count(groups, &Capacity::needed(&spec.resources), attempt.is_live());
         }
         self.indexes.set_attempt(&attempt, || spec);
+        if !attempt.is_live() {
+            self.uploading.remove(&key, &mut self.dirty);
+        }
         self.attempts.put(key, attempt, &mut self.dirty);
     }
 
@@ -359,6 +362,7 @@ impl State {
     /// Deletes a job with its spec, its terms, its attempts and the places of its logs. Its idempotency key stays in
     /// the index, because the tombstone has it.
     pub(crate) fn remove_job(&mut self, id: JobId) {
+        self.count_if_unarchived(id);
         let stamp = self.stamp();
         let (Some(job), Some(spec)) = (self.jobs.get(&id), self.specs.get(&id)) else {
             return;
@@ -384,6 +388,7 @@ impl State {
         self.terms.remove(&id, &mut self.dirty);
         self.jobs.remove(&id, &mut self.dirty);
         self.specs.remove(&id, &mut self.dirty);
+        self.delete_job_files(id);
     }
 
     pub(crate) fn put_tombstone(&mut self, job: JobId, tombstone: Tombstone) {

@@ -2,6 +2,7 @@
 
 #![allow(dead_code, reason = "each test crate uses its part")]
 
+mod files;
 mod pipelines;
 mod providers;
 mod queueing;

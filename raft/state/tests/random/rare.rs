@@ -35,7 +35,7 @@ impl Dice {
     pub fn rare(&self, state: &State) -> Envelope {
         let (node, job) = (Caller::Node(1), JobId(1 + u128::from(self.a % 12)));
         let name = ["s0", "S0", "s1"][usize::from(self.a % 3)].to_string();
-        let (caller, command) = match self.kind % 16 {
+        let (caller, command) = match self.kind % 22 {
             0 => {
                 let put =
                     PutTemplate { name, digest: [self.c % 3; 32], file: Body::Inline(vec![1]), more: More::default() };
@@ -76,7 +76,8 @@ impl Dice {
             10 | 11 => self.tasks(state, job),
             12 => self.waiting(job, PipelineId(4 + u128::from(self.c % 2))),
             13 | 14 => self.queueing(job),
-            _ => return self.respelled_limit(),
+            15 => return self.respelled_limit(),
+            _ => self.files(state, job),
         };
         Envelope { caller, command }
     }

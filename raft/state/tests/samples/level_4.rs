@@ -8,19 +8,21 @@ use hodei_state::{
         PutTemplate, RemoveByName, SettleRuns, StartPipeline, SubmitOnTerms,
     },
     condition::{Condition, Test},
-    ids::{Caller, JobId, PipelineId, WallTime},
-    job::{AttemptUsage, LogEnd, Reason},
+    files::{BundleInfo, Input, JobFiles, Output},
+    ids::{AttemptRef, Caller, JobId, Millis, PipelineId, WallTime},
+    job::{AttemptUsage, LogEnd, Reason, StartFailure},
     limit::Queuing,
     more::More,
     needs::Needs,
     schedule::{Due, MAX_RUNS, MissedRuns, Overlap, RunResult, Timing},
+    score::Choice,
     spec::Body,
 };
 
 use super::{ADMIN, History, NODE, level_3::submit};
 
 /// The rolling hash after the whole history.
-pub const HASH: &str = "a3ba1fd39361af1c2adedf6cf77ef066";
+pub const HASH: &str = "2f501eafa9a34c701b866d0d8747c2c4";
 
 pub fn history() -> Vec<(u64, Envelope)> {
     let mut history = History { entries: Vec::new() };
@@ -46,7 +48,57 @@ pub fn history() -> Vec<(u64, Envelope)> {
         more: More::default().with(JobFinished::USAGE, &usage),
     };
     history.push(NODE, Command::JobFinished(Box::new(finished)));
+    files(&mut history);
     history.entries
+}
+
+/// Jobs and a schedule with files, each way in which such a job ends, a retried pipeline, and the mark of the archive.
+fn files(history: &mut History) {
+    let more = More::default;
+    let info = BundleInfo { digest: [7; 32], size: 900, unpacked: 3 << 20, files: 12 };
+    history.push(NODE, Command::AddBundle { info, holders: vec![1], more: more() });
+    history.push(NODE, Command::PlaceBundles { node: 2, added: vec![info.digest], lost: vec![[8; 32]], more: more() });
+    let schedule = history.entries.iter().find_map(|(_, envelope)| match &envelope.command {
+        Command::PutSchedule(put) => Some(PutSchedule { name: "files".to_string(), ..*put.clone() }),
+        _ => None,
+    });
+    let with_bundles = More::default().with(PutSchedule::BUNDLES, &vec![info.digest]);
+    history.push(ADMIN, Command::PutSchedule(Box::new(PutSchedule { more: with_bundles, ..schedule.unwrap() })));
+    let outputs = vec![Output { path: "dist/*".to_string(), optional: true }];
+    let files = JobFiles { bundles: vec![info.digest], inputs: Vec::new(), outputs };
+    let reasons = [
+        Some(Reason::Exited { code: 0 }),
+        Some(Reason::OutputsMissing { code: 0, message: "nothing matches".to_string() }),
+        Some(Reason::CouldNotStart { cause: StartFailure::NoInput, message: "it is gone".to_string() }),
+        None,
+    ];
+    for (job, reason) in (80..).zip(reasons) {
+        submit(history, job, None, More::default().with(SubmitOnTerms::FILES, &files));
+        let (job, by) = (JobId(job), super::NEXT);
+        let fence =
+            history.push(NODE, Command::Assign { job, attempt: 1, on: by, heartbeat: 77, choice: Choice::default() });
+        let attempt = AttemptRef { job, attempt: 1, fence };
+        history.push(NODE, Command::ProcessEnded { attempt, by, more: more() });
+        if let Some(reason) = reason {
+            let more = More::default().with(JobFinished::OUTPUTS, &info.digest);
+            let finished =
+                JobFinished { attempt, by, reason, log: LogEnd::default(), part: None, values: [].into(), more };
+            history.push(NODE, Command::JobFinished(Box::new(finished)));
+        }
+    }
+    let inputs = vec![Input { job: JobId(80), path: "*.deb".to_string(), to: "debs".to_string(), optional: true }];
+    let files = JobFiles { inputs, ..files };
+    for (id, retry_of) in [(90, None), (92, Some(PipelineId(90)))] {
+        let more = More::default().with(CreatePipeline::PLANNED, &retry_of).with(CreatePipeline::ANCESTRY, &());
+        let (pipeline, name) = (PipelineId(id), "ci".to_string());
+        let create = CreatePipeline { pipeline, name, description: None, idempotency_key: None, digest: [5; 32], more };
+        history.push(ADMIN, Command::CreatePipeline(Box::new(create)));
+        let more = More::default().with(SubmitOnTerms::NEEDS, &Needs::default()).with(SubmitOnTerms::FILES, &files);
+        submit(history, id + 1, Some(pipeline), more);
+    }
+    history.push(NODE, Command::MarkArchived { place: 0xa2c, through: (Millis(9), JobId(70)), more: more() });
+    history.push(NODE, Command::RemoveJobs { jobs: vec![JobId(80)] });
+    history.push(NODE, Command::RemoveFiles { more: more() });
 }
 
 /// A pipeline that holds a limit, with a condition and the retry of an array; a cancelled task; a deferred job.

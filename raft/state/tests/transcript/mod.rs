@@ -1,5 +1,6 @@
 //! Runs the commands of one transcript and shows their outcomes.
 
+mod files;
 mod limits;
 mod names;
 mod parse;
@@ -146,7 +147,9 @@ impl Runner {
                 Some(shown) => Ok(shown),
                 None => match pipelines::query(&self.state, &arguments, self.now)? {
                     Some(shown) => Ok(shown),
-                    None => show::query(&self.state, &arguments),
+                    None => {
+                        files::query(&self.state, &arguments)?.map_or_else(|| show::query(&self.state, &arguments), Ok)
+                    }
                 },
             },
         }
@@ -403,10 +406,13 @@ impl Runner {
         show::backlog(&backlog(&self.state, memory, now), self.now)
     }
 
-    /// retain age=MS count=N: the next removals, applied.
+    /// retain age=MS count=N [archive=true]: the next removals, applied.
     fn retain(&mut self, arguments: &Arguments<'_>) -> Shown {
-        let keep =
-            Retention { age_ms: arguments.number("age", u64::MAX)?, count: arguments.number("count", u64::MAX)? };
+        let keep = Retention {
+            age_ms: arguments.number("age", u64::MAX)?,
+            count: arguments.number("count", u64::MAX)?,
+            awaits_archive: arguments.number("archive", false)?,
+        };
         let command = retention(&self.state, Millis(self.now), keep);
         Ok(command.map_or("nothing to remove".to_string(), |command| self.apply_all(vec![command])))
     }

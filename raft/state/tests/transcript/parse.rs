@@ -128,7 +128,7 @@ impl<'a> Arguments<'a> {
             "declined" => ("n1", self.declined()?),
             "turned-away" => ("n1", self.turned_away()?),
             "given-back" => ("n1", self.given_back()?),
-            "result" => ("n1", super::pipelines::with_values(self, self.result()?)),
+            "result" => ("n1", super::pipelines::with_values(self, super::files::with_outputs(self, self.result()?)?)),
             "place" => {
                 let part = self.part()?.ok_or("expected holder=NODE")?;
                 ("n1", Command::PlaceLog { attempt: self.attempt(self.word(0)?)?, part })
@@ -402,6 +402,8 @@ impl<'a> Arguments<'a> {
                 "not-provisioned" => Reason::NotProvisioned { message },
                 "not-found" => Reason::CouldNotStart { cause: StartFailure::NotFound, message },
                 "no-directory" => Reason::CouldNotStart { cause: StartFailure::NoDirectory, message },
+                "no-input" => Reason::CouldNotStart { cause: StartFailure::NoInput, message },
+                "outputs-missing" => Reason::OutputsMissing { code: 0, message },
                 "no-secret" => Reason::CouldNotStart { cause: StartFailure::NoSecret, message },
                 "not-permitted" => Reason::CouldNotStart { cause: StartFailure::NotPermitted, message },
                 "cancelled" => Reason::Cancelled {
@@ -459,7 +461,7 @@ pub(super) fn setup(arguments: &Arguments<'_>) -> Parsed<Vec<Envelope>> {
         "token tff role=node uses=10".to_string(),
     ];
     for node in 2..=nodes {
-        lines.push(format!("use tff nonce={node} key={} address=\"127.0.0.{node}:1\"", 100 + node));
+        lines.push(format!("use tff nonce={node} level={level} key={} address=\"127.0.0.{node}:1\"", 100 + node));
     }
     for at in 1..=workers {
         lines.push(format!("use tfe id=w{at} nonce={at} key={}", 50 + at));

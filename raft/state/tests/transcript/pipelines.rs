@@ -101,9 +101,13 @@ fn create(arguments: &Arguments<'_>) -> Parsed<Command> {
     })))
 }
 
-/// submit-on J [pipeline=P] [hold=true] [description=D] and all of `submit`, `tasks`, `needs`, `attended` and `queuing`
+/// submit-on J [pipeline=P] [hold=true] [description=D] [resumes=J] and all of `submit`, `with_files`,
+/// `tasks`, `needs`, `attended` and `queuing`
 fn submit(arguments: &Arguments<'_>) -> Parsed<Command> {
-    let mut more = super::queueing::queuing(arguments, More::default())?;
+    let mut more = super::queueing::queuing(arguments, super::files::with_files(arguments, More::default())?)?;
+    if let Some(array) = arguments.text("resumes") {
+        more = more.with(SubmitOnTerms::RESUMES, &names::job(array)?);
+    }
     if let Some(tasks) = tasks(arguments)? {
         more = more.with(SubmitOnTerms::TASKS, &tasks);
     }

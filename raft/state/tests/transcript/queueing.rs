@@ -23,14 +23,14 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
             let (job, priority) = (names::job(arguments.word(0)?)?, arguments.word(1)?.parse()?);
             ("u1", Command::SetPriority(SetPriority { job, priority, more: More::default() }))
         }
-        _ => return super::limits::envelope(arguments),
+        _ => return super::files::envelope(arguments),
     };
     let caller = names::caller(arguments.text("by").unwrap_or(default_caller))?;
     Ok(Some(Envelope { caller, command }))
 }
 
 /// [queue=NAME] [limit=NAME]… [start-at=MS] [start-within=MS]
-pub(super) fn queuing(arguments: &Arguments<'_>, more: More<6>) -> Parsed<More<6>> {
+pub(super) fn queuing(arguments: &Arguments<'_>, more: More<7>) -> Parsed<More<7>> {
     let queuing = Queuing {
         queue: arguments.text("queue").map(str::to_string),
         limits: arguments.all("limit").map(str::to_string).collect(),

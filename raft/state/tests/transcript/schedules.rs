@@ -37,8 +37,9 @@ pub(super) fn time(arguments: &Arguments<'_>, key: &str) -> Parsed<Option<WallTi
     Ok(arguments.text(key).map(str::parse).transpose()?.map(WallTime))
 }
 
-/// put-schedule NAME next=MS [missed=never] [overlap=replace|allow]
+/// put-schedule NAME next=MS [missed=never] [overlap=replace|allow] [send=B]…
 fn put_schedule(arguments: &Arguments<'_>) -> Parsed<Command> {
+    let bundles = super::files::digests(arguments, "send")?;
     Ok(Command::PutSchedule(Box::new(PutSchedule {
         name: arguments.word(0)?.to_string(),
         timing: Timing {
@@ -53,7 +54,7 @@ fn put_schedule(arguments: &Arguments<'_>) -> Parsed<Command> {
         },
         next: time(arguments, "next")?,
         work: Body::Inline(b"work".to_vec()),
-        more: More::default(),
+        more: if bundles.is_empty() { More::default() } else { More::default().with(PutSchedule::BUNDLES, &bundles) },
     })))
 }
 

@@ -52,6 +52,7 @@ pub(super) fn command(command: &Command) -> String {
         Command::Preempt { attempt, for_job } => format!("preempt {} for {for_job}", reference(attempt)),
         Command::RemoveJobs { jobs } => format!("remove {jobs:?}"),
         Command::RemovePipelines { pipelines, .. } => format!("remove {pipelines:?}"),
+        Command::RemoveFiles { .. } => "remove files".to_string(),
         Command::ReleaseWorker { worker, .. } => format!("release {worker}"),
         Command::FailJobs { jobs, more, .. } if more.has(Command::TOO_LATE) => format!("too late for {jobs:?}"),
         Command::FailJobs { jobs, message, .. } => format!("fail {jobs:?}: {message}"),

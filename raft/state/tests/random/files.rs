@@ -1,0 +1,105 @@
+//! Random commands about bundles, the files of jobs and the archive.
+
+use hodei_state::{
+    State,
+    array::{TaskNumbers, TaskSet},
+    command::{Command, CreatePipeline, JobFinished, PutSchedule, SubmitOnTerms},
+    files::{BundleInfo, Digest, Input, JobFiles, Output},
+    ids::{Caller, JobId, Millis, PipelineId},
+    job::{LogEnd, Reason, StartFailure},
+    more::More,
+    needs::Needs,
+};
+
+use super::{ADMIN, Dice, pipelines::on_terms};
+
+fn digest(of: u8) -> Digest {
+    [of % 4; 32]
+}
+
+impl Dice {
+    pub(super) fn files(&self, state: &State, job: JobId) -> (Caller, Command) {
+        let more = More::default();
+        let holder = u64::from(1 + self.c % 3);
+        let attempt =
+            state.all_live_attempts().nth(usize::from(self.a % 2)).map(|attempt| attempt.id).unwrap_or_default();
+        let by = self.owner(state, attempt);
+        let command = match self.b % 16 {
+            0 | 1 => {
+                let info =
+                    BundleInfo { digest: digest(self.a), size: 9, unpacked: u64::from(self.a % 4) << 19, files: 2 };
+                Command::AddBundle { info, holders: [1, holder][..usize::from(self.c % 3)].to_vec(), more }
+            }
+            2 => Command::PlaceBundles { node: holder, added: vec![digest(self.a)], lost: vec![digest(self.c)], more },
+            3 => Command::RemoveFiles { more },
+            4 => Command::ProcessEnded { attempt, by, more },
+            5 => Command::MarkArchived {
+                place: u64::from(self.c % 3),
+                through: (Millis(self.number(1_050_000)), job),
+                more,
+            },
+            6..=8 => {
+                let message = "é".repeat(usize::from(self.c) * 4);
+                let reason = match self.a % 8 {
+                    0 => Reason::OutputsMissing { code: 0, message },
+                    1 => Reason::CouldNotStart { cause: StartFailure::NoInput, message },
+                    code => Reason::Exited { code: i32::from(code % 2) },
+                };
+                let more = More::default().with(JobFinished::OUTPUTS, &digest(self.c));
+                let (log, part, values) = (LogEnd::default(), None, [].into());
+                Command::JobFinished(Box::new(JobFinished { attempt, by, reason, log, part, values, more }))
+            }
+            9 => Command::RemovePipelines { pipelines: vec![self.run()], more },
+            10 => return (ADMIN, self.retried_run()),
+            11 => {
+                let (caller, mut command) = Self { b: 11, ..self.clone() }.queueing(job);
+                if let Command::PutSchedule(put) = &mut command {
+                    put.more = More::default().with(PutSchedule::BUNDLES, &vec![digest(self.c)]);
+                }
+                return (caller, command);
+            }
+            _ => return (ADMIN, self.with_files(state, job)),
+        };
+        (Caller::Node(1), command)
+    }
+
+    fn run(&self) -> PipelineId {
+        PipelineId(4 + u128::from(self.c % 3))
+    }
+
+    fn retried_run(&self) -> Command {
+        let retry_of = self.a.is_multiple_of(2).then(|| PipelineId(4 + u128::from(self.a % 3)));
+        let more = More::default().with(CreatePipeline::PLANNED, &retry_of).with(CreatePipeline::ANCESTRY, &());
+        let (name, description, idempotency_key) = ("release".to_string(), None, None);
+        Command::CreatePipeline(Box::new(CreatePipeline {
+            pipeline: self.run(),
+            name,
+            description,
+            idempotency_key,
+            digest: [1; 32],
+            more,
+        }))
+    }
+
+    fn with_files(&self, state: &State, job: JobId) -> Command {
+        let Command::SubmitJob(mut submitted) = self.submit(job) else { unreachable!("it is a submission") };
+        submitted.spec.name = Some(format!("job {}", self.a % 3));
+        let has_outputs = |job: &JobId| {
+            state.job_files(*job).is_some_and(|files| !files.outputs.is_empty()) || state.output_totals(*job).is_some()
+        };
+        let earlier = (1..=12).map(JobId).filter(has_outputs).nth(usize::from(self.c % 3));
+        let files = JobFiles {
+            bundles: vec![digest(self.c); usize::from(self.x.is_multiple_of(3)) * 2],
+            inputs: earlier.map(|job| Input { job, ..Input::default() }).into_iter().collect(),
+            outputs: vec![Output { path: "out".to_string(), optional: false }],
+        };
+        let needs =
+            Needs { jobs: earlier.filter(|_| self.x.is_multiple_of(5)).into_iter().collect(), ..Needs::default() };
+        let mut more = More::default().with(SubmitOnTerms::FILES, &files).with(SubmitOnTerms::NEEDS, &needs);
+        if self.b % 16 == 12 {
+            let tasks = TaskSet { numbers: vec![TaskNumbers { first: 0, step: 1, count: 2 }], ..TaskSet::default() };
+            more = more.with(SubmitOnTerms::TASKS, &tasks).with(SubmitOnTerms::RESUMES, &earlier.unwrap_or(job));
+        }
+        on_terms(*submitted, self.x.is_multiple_of(4).then(|| self.run()), more)
+    }
+}

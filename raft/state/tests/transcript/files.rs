@@ -1,0 +1,134 @@
+//! Lines about bundles, the files of jobs and the archive. The bundle `b7` has a digest of sevens, and seven files.
+
+use std::{error::Error, fmt::Write as _};
+
+use hodei_state::{
+    State,
+    command::{Command, Envelope, JobFinished, SubmitOnTerms},
+    files::{BundleInfo, Digest, Input, JobFiles, Output},
+    ids::{JobId, Millis},
+    more::More,
+};
+
+use super::{names, parse::Arguments};
+
+type Parsed<T> = Result<T, Box<dyn Error>>;
+
+fn digest(name: &str) -> Parsed<Digest> {
+    Ok([name.strip_prefix('b').ok_or("expected a bundle such as b1")?.parse()?; 32])
+}
+
+pub(super) fn digests(arguments: &Arguments<'_>, key: &str) -> Parsed<Vec<Digest>> {
+    arguments.all(key).map(digest).collect()
+}
+
+/// The command that the line proposes; `None` if the line is about something else.
+pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
+    let more = More::default();
+    let command = match arguments.line.name.as_str() {
+        "upload" => {
+            let digest = digest(arguments.word(0)?)?;
+            let info =
+                BundleInfo { digest, size: 100, unpacked: arguments.number("bytes", 3_000)?, files: digest[0].into() };
+            let holders = arguments.words()[1..].iter().map(|name| names::node(name)).collect::<Parsed<_>>()?;
+            Command::AddBundle { info, holders, more }
+        }
+        "place-bundles" => {
+            let (added, lost) = (digests(arguments, "added")?, digests(arguments, "lost")?);
+            Command::PlaceBundles { node: names::node(arguments.word(0)?)?, added, lost, more }
+        }
+        "remove-files" => Command::RemoveFiles { more },
+        "process-ended" => {
+            let (attempt, by) = (arguments.attempt(arguments.word(0)?)?, names::session_ref(arguments.word(1)?)?);
+            Command::ProcessEnded { attempt, by, more }
+        }
+        "archived" => {
+            let through = (Millis(arguments.number_at(0)?), names::job(arguments.word(1)?)?);
+            Command::MarkArchived { place: arguments.number("place", 1)?, through, more }
+        }
+        _ => return super::limits::envelope(arguments),
+    };
+    Ok(Some(Envelope { caller: names::caller(arguments.text("by").unwrap_or("n1"))?, command }))
+}
+
+/// [send=B]… [from=J[/PATTERN]]… [output=PATTERN]…
+pub(super) fn with_files(arguments: &Arguments<'_>, more: More<7>) -> Parsed<More<7>> {
+    let inputs = arguments.all("from").map(|text| {
+        let (job, path) = text.split_once('/').unwrap_or((text, ""));
+        Ok(Input { job: names::job(job)?, path: path.to_string(), ..Input::default() })
+    });
+    let outputs = arguments.all("output").map(|path| Output { path: path.to_string(), optional: false }).collect();
+    let files = JobFiles { bundles: digests(arguments, "send")?, inputs: inputs.collect::<Parsed<_>>()?, outputs };
+    Ok(if files.is_empty() { more } else { more.with(SubmitOnTerms::FILES, &files) })
+}
+
+/// left=B: the attempt has uploaded these outputs.
+pub(super) fn with_outputs(arguments: &Arguments<'_>, result: Command) -> Parsed<Command> {
+    Ok(match (result, digests(arguments, "left")?.pop()) {
+        (Command::JobResult { attempt, by, reason, log, part }, Some(digest)) => {
+            let more = More::default().with(JobFinished::OUTPUTS, &digest);
+            Command::JobFinished(Box::new(JobFinished { attempt, by, reason, log, part, values: [].into(), more }))
+        }
+        (result, _) => result,
+    })
+}
+
+fn name(digest: &Digest) -> String {
+    format!("b{}", digest[0])
+}
+
+fn list(items: impl IntoIterator<Item = String>) -> String {
+    format!("[{}]", items.into_iter().collect::<Vec<_>>().join(" "))
+}
+
+/// What a transcript shows of files.
+pub(super) fn query(state: &State, arguments: &Arguments<'_>) -> Parsed<Option<String>> {
+    let all = || state.bundles().map(|bundle| bundle.info.digest);
+    let shown = match arguments.line.name.as_str() {
+        "bundles" => {
+            list(state.bundles().map(|bundle| format!("{} on {:?}", name(&bundle.info.digest), state.holders(bundle))))
+        }
+        "copies" => {
+            let short = state.bundles_held(|holders| holders.len() == 1).map(|bundle| name(&bundle.info.digest));
+            let node = names::node(arguments.word(0)?)?;
+            format!(
+                "with one copy {}, {} only on this node",
+                list(short),
+                state.count_bundles_held(|holders| holders == [node])
+            )
+        }
+        "needed" => {
+            let uploads = list(state.used_uploads().map(|info| name(&info.digest)));
+            let pinned = list(state.pinned_bundles().iter().map(name));
+            format!("uploads {uploads}, pinned {pinned}, open jobs and schedules {:?}", state.without_inputs())
+        }
+        "files" => {
+            let job = names::job(arguments.word(0)?)?;
+            let (files, spec) = (state.job_files(job).unwrap_or_default(), state.spec(job).ok_or("no such job")?);
+            let from = list(files.inputs.iter().map(|input| input.job.to_string()));
+            let reads = list(all().filter(|digest| state.is_input_of(job, digest)).map(|digest| name(&digest)));
+            let constraints = spec.extras.iter().flat_map(|extras| &extras.constraints);
+            let constraints = list(constraints.map(|it| format!("{}{}{}", it.attribute, it.operator, it.value)));
+            format!("from {from}, may read {reads}, {} MB, {constraints}", spec.resources.storage_mb)
+        }
+        "outputs" => {
+            let job = names::job(arguments.word(0)?)?;
+            let mut shown = format!("totals {:?}", state.output_totals(job));
+            for output in state.outputs(job, arguments.text("after").map(str::parse).transpose()?) {
+                let task = output.task.map(|number| format!(".{number}")).unwrap_or_default();
+                write!(shown, ", {} of {}{task}", name(&output.bundle.digest), output.owner)?;
+            }
+            shown
+        }
+        "taken-over" => {
+            list(state.taken_over(names::pipeline(arguments.word(0)?)?).map(|(job, name)| format!("{name}={job}")))
+        }
+        "archive" => {
+            let after = state.archive_mark().map_or((Millis(0), JobId(0)), |mark| mark.through);
+            let lacks = list(state.ended_after(after).map(|job| job.id.to_string()));
+            format!("lacks {lacks}, lost {:?}", state.archive_mark().map(|mark| mark.lost))
+        }
+        _ => return Ok(None),
+    };
+    Ok(Some(names::shorten(&shown)))
+}
