@@ -56,6 +56,8 @@ pub mod code {
     pub const UNKNOWN_SCHEDULE: &str = "unknown_schedule";
     /// No such template, or not in this version.
     pub const UNKNOWN_TEMPLATE: &str = "unknown_template";
+    /// No such upload, or it was removed.
+    pub const UNKNOWN_BUNDLE: &str = "unknown_bundle";
     pub const UNKNOWN_KEY: &str = "unknown_key";
     pub const UNKNOWN_USER: &str = "unknown_user";
     /// The caller's feature level is below that of the cluster.
@@ -81,6 +83,8 @@ pub mod code {
     pub const NOT_READY: &str = "not_ready";
     /// The nodes that hold the output do not answer the node that was asked.
     pub const OUTPUT_AWAY: &str = "output_away";
+    /// Too few nodes have disk space for an upload.
+    pub const NO_SPACE: &str = "no_space";
     /// A bug or a local fault of the node; its log says more.
     pub const INTERNAL: &str = "internal";
 }
@@ -310,6 +314,7 @@ pub fn refusal(refusal: &Refusal) -> Status {
         R::UnknownPerson { .. } => not_found(code::UNKNOWN_USER, message),
         R::Unknown { what } => {
             let code = match what.split(' ').next() {
+                Some("bundle") => code::UNKNOWN_BUNDLE,
                 Some("limit") => code::UNKNOWN_LIMIT,
                 Some("schedule") => code::UNKNOWN_SCHEDULE,
                 Some("template") => code::UNKNOWN_TEMPLATE,

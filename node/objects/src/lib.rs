@@ -6,6 +6,7 @@ pub mod clock;
 pub mod convert;
 pub mod cron;
 pub mod error;
+pub mod files;
 pub mod jobfile;
 pub mod json;
 pub mod log_entries;

@@ -19,6 +19,7 @@ pub fn reason_text(reason: &Reason) -> String {
         "timeout" if reason.deadline == "start" => "not started in time".to_owned(),
         "timeout" => "timed out".to_owned(),
         "could_not_start" => with("could not start"),
+        "outputs_missing" => with(&ended_as("outputs missing", reason)),
         other => with(other),
     }
 }

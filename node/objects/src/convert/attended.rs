@@ -2,11 +2,15 @@
 
 use hodei_proto::v1;
 use hodei_state::{
+    agent,
     attended::{Attended, Terminal},
     more::More,
 };
 
-use super::from_proto::Bad;
+use super::{
+    from_proto::{self, Bad},
+    to_proto,
+};
 
 /// What a spec says of it, if anything. Adds to the spec what such a job needs: a new agent, and no second attempt if input
 /// would have to be repeated.
@@ -45,8 +49,9 @@ pub fn prepare(spec: &mut v1::JobSpec) -> Result<Option<Attended>, Bad> {
         }
         retry.max_attempts = 1;
     }
-    let (attribute, operator, value) = ("label.hodei.agent".to_owned(), ">=".to_owned(), "2".to_owned());
-    spec.constraints.push(v1::Constraint { attribute, operator, value });
+    let mut constraints = spec.constraints.drain(..).map(from_proto::constraint).collect();
+    agent::require(&mut constraints, agent::ATTENDED);
+    spec.constraints.extend(constraints.iter().map(to_proto::constraint));
     Ok(Some(attended))
 }
 

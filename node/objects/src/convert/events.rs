@@ -329,6 +329,7 @@ fn reason(end: &End) -> v1::Reason {
                 StartFailure::NotPermitted => "not_permitted",
                 StartFailure::NoSecret => "no_secret",
                 StartFailure::NoDirectory => "no_directory",
+                StartFailure::NoInput => "no_input",
                 StartFailure::Other => "other",
             };
             v1::Reason { cause: cause.into(), ..kind("could_not_start") }
@@ -342,6 +343,7 @@ fn reason(end: &End) -> v1::Reason {
             };
             v1::Reason { cause: cause.into(), ..kind("taken_back") }
         }
+        End::OutputsMissing => kind("outputs_missing"),
         End::Skipped(failed) => to_proto::skipped(*failed),
     }
 }

@@ -2,9 +2,10 @@
 
 use hodei_proto::v1;
 use hodei_state::{
-    State,
+    State, agent,
     explain::{Explanation, JobStanding, Start},
     ids::{JobId, Millis, WorkerId},
+    job::Reason,
     score::{Choice, Score},
     verdict::{Blocker, PoolVerdict, Shortage, WorkerVerdict},
 };
@@ -57,6 +58,13 @@ pub fn response(
         response.start = name.to_owned();
         response.start_at_ms = to_proto::optional_ms(at);
     }
+    response.note = match explanation.blocker {
+        Some(Blocker::NoneSuits) => old_agents(&explanation.workers),
+        Some(Blocker::TooSmall) => large_inputs(&explanation.workers, job.map_or(0, |job| state.input_bytes(job))),
+        _ => None,
+    }
+    .or_else(|| declined(state, row.filter(|job| !job.state.is_terminal())?.id))
+    .unwrap_or_default();
     response.standing = standing(&explanation.standing).to_owned();
     match &explanation.standing {
         JobStanding::Placed { attempt, .. } => {
@@ -69,6 +77,41 @@ pub fn response(
         JobStanding::NotSubmitted | JobStanding::Pending => {}
     }
     response
+}
+
+/// The agent's reason if it declined the last attempt, such as a full disk. It holds until another attempt has a process.
+fn declined(state: &State, job: JobId) -> Option<String> {
+    let last = state.attempts(job).rev().find(|attempt| !attempt.is_live() || attempt.started_at.is_some())?;
+    match &last.end.as_ref()?.reason {
+        Reason::WorkerLost { message } if last.was_declined() => {
+            Some(format!("attempt {} was {message}", last.id.attempt))
+        }
+        _ => None,
+    }
+}
+
+/// A sentence if a worker fails the constraint that a job with files gets. It is the last one, so the worker meets all others.
+fn old_agents(workers: &[(WorkerId, WorkerVerdict)]) -> Option<String> {
+    let is_old = |(_, verdict): &(WorkerId, WorkerVerdict)| match verdict {
+        WorkerVerdict::Constraint { constraint, .. } => agent::required_by(constraint) == Some(agent::FILES),
+        _ => false,
+    };
+    let note = "the job has files, and the workers that could run it have an agent too old to transfer them; upgrade hodei-agent";
+    workers.iter().any(is_old).then(|| note.to_owned())
+}
+
+/// A sentence if the inputs alone exceed the storage of each worker that meets the job's constraints.
+fn large_inputs(workers: &[(WorkerId, WorkerVerdict)], bytes: u64) -> Option<String> {
+    let (needed, mut most) = (bytes >> 20, None);
+    for (_, verdict) in workers {
+        if let WorkerVerdict::TooSmall(lacks) = verdict {
+            most = most.max(Some(lacks.iter().find(|lack| lack.what == "storage_mb")?.there));
+        }
+    }
+    let most = most.filter(|most| *most < needed)?;
+    Some(format!(
+        "its input files take {needed} MiB, and no worker that could run it offers more than {most} MiB of disk space"
+    ))
 }
 
 /// When a job is expected to start: the kind of expectation as the wire names it, and the time if there is one.
@@ -212,4 +255,28 @@ pub fn choice(choice: &Choice) -> v1::Choice {
 fn score(score: &Score) -> v1::Score {
     let Score { bin_packing, spread, load, affinity, reliability } = *score;
     v1::Score { total: score.total(), bin_packing, spread, load, affinity, reliability }
+}
+
+#[cfg(test)]
+mod tests {
+    use hodei_state::spec::Constraint;
+
+    use super::*;
+
+    #[test]
+    fn files_are_blamed_only_if_they_are_the_cause() {
+        let fails = |constraint| (WorkerId(1), WorkerVerdict::Constraint { constraint, actual: None });
+        let elsewhere = || fails(Constraint { attribute: "label.zone".into(), ..agent::at_least(agent::FILES) });
+        assert!(
+            old_agents(&[elsewhere(), fails(agent::at_least(agent::FILES))]).unwrap().ends_with("upgrade hodei-agent")
+        );
+        assert_eq!(old_agents(&[elsewhere()]), None);
+
+        let lacks = |what, there| (WorkerId(1), WorkerVerdict::TooSmall(vec![Shortage { what, needed: 900, there }]));
+        let small = [elsewhere(), lacks("storage_mb", 100), lacks("storage_mb", 500)];
+        let note = large_inputs(&small, 900 << 20).unwrap();
+        assert!(note.contains("take 900 MiB") && note.contains("more than 500 MiB"), "{note}");
+        assert_eq!(large_inputs(&small, 500 << 20), None, "the job has asked for the rest");
+        assert_eq!(large_inputs(&[lacks("storage_mb", 100), lacks("memory_mb", 1)], 900 << 20), None);
+    }
 }

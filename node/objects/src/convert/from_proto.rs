@@ -66,7 +66,7 @@ pub fn id<T: FromStr + Default + PartialEq>(text: &str, field: &str) -> Result<T
 ///
 /// # Errors
 /// The first field that is wrong.
-pub fn submission(request: v1::QueueJobRequest) -> Result<SubmitJob, Bad> {
+pub(super) fn submission(request: v1::QueueJobRequest) -> Result<SubmitJob, Bad> {
     let job: JobId = id(&request.id, "id")?;
     let received = request.spec.ok_or_else(|| Bad::new("command", "a command"))?;
     let digest = digest(&received);
@@ -215,10 +215,15 @@ pub fn reason(reason: v1::Reason, by: Caller) -> Result<Reason, Bad> {
                 "not_permitted" => StartFailure::NotPermitted,
                 "no_secret" => StartFailure::NoSecret,
                 "no_directory" => StartFailure::NoDirectory,
+                "no_input" => StartFailure::NoInput,
                 _ => StartFailure::Other,
             };
             Reason::CouldNotStart { cause, message: reason.message }
         }
+        "outputs_missing" => Reason::OutputsMissing {
+            code: reason.exit_code.ok_or_else(|| missing("exit_code"))?,
+            message: reason.message,
+        },
         _ => return Err(Bad::new("reason.kind", "a kind of reason that this node supports")),
     })
 }

@@ -7,6 +7,7 @@ pub mod attended;
 pub mod backlog;
 pub mod events;
 pub mod explanation;
+pub mod files;
 pub mod from_proto;
 pub mod keys;
 pub mod limits;

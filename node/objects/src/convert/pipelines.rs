@@ -17,6 +17,7 @@ use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
 use super::{
+    files,
     from_proto::{self, Bad, id, optional},
     queueing,
     to_proto::{self, identity, ms, optional_ms},
@@ -137,6 +138,10 @@ pub const ENTRIES: &str = "array.entries";
 /// Adds to a converted job what it is subject to besides its spec.
 pub fn add_terms(wire: &mut v1::Job, state: &State, job: &Job) {
     wire.runs_alone = true;
+    wire.outputs = files::totals(state, job.id);
+    if let Some(spec) = &mut wire.spec {
+        spec.files = files::of_job(state, job.id);
+    }
     let Some(terms) = state.terms(job.id) else { return };
     let pipeline = terms.pipeline.and_then(|pipeline| state.pipeline(pipeline));
     let is_planned = pipeline.is_some_and(|pipeline| pipeline.planned().is_some());

@@ -9,19 +9,20 @@ use hodei_state::{
 };
 
 use super::{
-    attended,
+    attended, files,
     from_proto::{Bad, optional},
     to_proto::{ms, optional_ms},
 };
 
 /// What a spec may use that earlier releases would ignore.
-pub const FEATURES: [&str; 4] = ["queue", "limits", "start_time", "attended"];
+pub const FEATURES: [&str; 5] = ["queue", "limits", "start_time", "attended", "files"];
 
 /// Which of [`FEATURES`] a spec uses.
 #[must_use]
 pub fn features(spec: &v1::JobSpec) -> Vec<String> {
     let has_start = spec.start_at_ms != 0 || spec.start_within_ms.is_some();
-    let used = [!spec.queue.is_empty(), !spec.limits.is_empty(), has_start, spec.attended.is_some()];
+    let has_files = files::of_spec(spec).is_some();
+    let used = [!spec.queue.is_empty(), !spec.limits.is_empty(), has_start, spec.attended.is_some(), has_files];
     let used = FEATURES.into_iter().zip(used).filter(|(_, used)| *used);
     used.map(|(feature, _)| feature.to_owned()).collect()
 }

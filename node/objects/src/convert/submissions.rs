@@ -1,4 +1,4 @@
-//! Converts submissions: plain jobs, and those that belong to a pipeline, are held, need others or have tasks.
+//! Converts submissions: plain jobs, and those that belong to a pipeline, are held, need others, or have tasks or files.
 
 use std::collections::BTreeSet;
 
@@ -6,6 +6,7 @@ use hodei_proto::v1;
 use hodei_state::{
     array::{self, TaskNumbers, TaskSet},
     command::{Command, SubmitOnTerms},
+    files::JobFiles,
     ids::{JobId, PipelineId},
     more::More,
     needs::{Needs, When},
@@ -16,7 +17,7 @@ use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
 use super::{
-    attended,
+    attended, files,
     from_proto::{self, Bad, id, optional},
     queueing,
 };
@@ -48,6 +49,12 @@ impl Submission {
             _ => None,
         }
     }
+
+    #[must_use]
+    pub fn files(&self) -> Option<JobFiles> {
+        let Command::SubmitOnTerms(submission) = &self.command else { return None };
+        submission.more.get(SubmitOnTerms::FILES).ok()?
+    }
 }
 
 /// Checks a submission. `pipeline` is the one that the request names. The digest is over what was received, except the
@@ -59,16 +66,18 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
     let v1::SubmitJobRequest { job, pipeline: named, description, hold } = request;
     let mut job = job.unwrap_or_default();
     let attended = job.spec.as_mut().map(attended::prepare).transpose()?.flatten();
+    job.spec.iter().try_for_each(files::check_directory)?;
     let spec = job.spec.as_ref();
+    let files = spec.and_then(files::of_spec).map(files::job_files).transpose()?;
     let tasks = spec.and_then(|spec| spec.array.as_ref()).map(tasks).transpose()?;
-    let needs = spec.map(needs).transpose()?.flatten();
+    let needs = spec.map(|spec| needs(spec, files.as_ref())).transpose()?.flatten();
     let queuing = spec.map(queueing::queuing).transpose()?.flatten();
     let variables: BTreeSet<String> = spec.map(|spec| spec.env.keys().cloned().collect()).unwrap_or_default();
     let mut job = from_proto::submission(job)?;
     validate::description(optional(description.clone()).as_deref())?;
     let terms = v1::SubmitJobRequest { job: None, pipeline: named, description: description.clone(), hold };
     let (id, key) = (job.job, job.idempotency_key.clone());
-    let is_plain = tasks.is_none() && needs.is_none() && queuing.is_none() && attended.is_none();
+    let is_plain = tasks.is_none() && needs.is_none() && queuing.is_none() && attended.is_none() && files.is_none();
     if terms == v1::SubmitJobRequest::default() && is_plain {
         return Ok(Submission { job: id, key, command: Command::SubmitJob(Box::new(job)), entries: Vec::new() });
     }
@@ -91,6 +100,9 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
     }
     if let Some(attended) = attended {
         more = more.with(SubmitOnTerms::ATTENDED, &attended);
+    }
+    if let Some(files) = files {
+        more = more.with(SubmitOnTerms::FILES, &files);
     }
     let submission = SubmitOnTerms { job, pipeline, description: optional(description), hold, more };
     Ok(Submission { job: id, key, command: Command::SubmitOnTerms(Box::new(submission)), entries })
@@ -140,20 +152,21 @@ pub fn check_entries(entries: &[String], first: usize) -> Result<(), Bad> {
     }
 }
 
-/// What a job needs; `None` if nothing.
-fn needs(spec: &v1::JobSpec) -> Result<Option<Needs>, Bad> {
+/// What a job needs: the jobs in `depends_on` and those of its inputs. `None` if nothing.
+fn needs(spec: &v1::JobSpec, files: Option<&JobFiles>) -> Result<Option<Needs>, Bad> {
     let when = match spec.run_if.as_str() {
         "" | "success" => When::Success,
         "failure" => When::Failure,
         "always" => When::Always,
         _ => return Err(Bad::new("if", "success, failure or always")),
     };
-    if spec.depends_on.is_empty() {
+    let jobs = spec.depends_on.iter().enumerate().map(|(at, job)| id(job, &format!("depends_on[{at}]")));
+    let mut jobs: Vec<JobId> = jobs.collect::<Result<_, _>>()?;
+    jobs.extend(files.iter().flat_map(|files| &files.inputs).map(|input| input.job));
+    if jobs.is_empty() {
         let fits = when == When::Success;
         return if fits { Ok(None) } else { Err(Bad::new("if", "depends_on to be set as well")) };
     }
-    let jobs = spec.depends_on.iter().enumerate().map(|(at, job)| id(job, &format!("depends_on[{at}]")));
-    let mut jobs: Vec<JobId> = jobs.collect::<Result<_, _>>()?;
     jobs.sort_unstable();
     jobs.dedup();
     Ok(Some(Needs { jobs, when, ..Needs::default() }))

@@ -69,6 +69,8 @@ fn reasons_survive() {
         Reason::Timeout { deadline: Deadline::Run },
         Reason::CouldNotStart { cause: StartFailure::NotFound, message: "no such file".into() },
         Reason::CouldNotStart { cause: StartFailure::NoDirectory, message: "no such directory".into() },
+        Reason::CouldNotStart { cause: StartFailure::NoInput, message: "nothing matches".into() },
+        Reason::OutputsMissing { code: 0, message: "nothing matches".into() },
     ] {
         assert_eq!(from_proto::reason(to_proto::reason(&reason), by).unwrap(), reason);
     }

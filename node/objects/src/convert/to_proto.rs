@@ -98,6 +98,7 @@ pub fn job<'a>(
         omitted: Vec::new(),
         values: BTreeMap::new(),
         start_by_ms: 0,
+        outputs: None,
     }
 }
 
@@ -225,12 +226,16 @@ pub fn reason(reason: &Reason) -> v1::Reason {
         Reason::Skipped { failed: None } => {
             v1::Reason { message: "its condition does not hold".to_owned(), ..skipped(false) }
         }
+        Reason::OutputsMissing { code, message } => {
+            v1::Reason { exit_code: Some(*code), message: message.clone(), ..kind("outputs_missing") }
+        }
         Reason::CouldNotStart { cause, message } => {
             let cause = match cause {
                 StartFailure::NotFound => "not_found",
                 StartFailure::NotPermitted => "not_permitted",
                 StartFailure::NoSecret => "no_secret",
                 StartFailure::NoDirectory => "no_directory",
+                StartFailure::NoInput => "no_input",
                 StartFailure::Other => "other",
             };
             v1::Reason { cause: cause.into(), message: message.clone(), ..kind("could_not_start") }
@@ -300,6 +305,7 @@ pub fn spec(spec: &JobSpec, execution: Option<&Execution>) -> v1::JobSpec {
         start_at_ms: 0,
         start_within_ms: None,
         attended: None,
+        files: None,
     }
 }
 

@@ -15,6 +15,7 @@ use serde::{Deserialize, Deserializer, de};
 pub mod array;
 mod constraint;
 pub mod encoding;
+mod files;
 pub(crate) mod hidden;
 mod instant;
 pub(crate) mod read;
@@ -25,6 +26,7 @@ pub mod units;
 mod yaml;
 
 pub use array::{Array, Ids};
+pub use files::{Input, Output};
 pub use instant::Instant;
 pub use read::{parse, parse_stored};
 pub(crate) use scalar::Texts;
@@ -131,6 +133,18 @@ pub struct JobFile {
     pub start_at: Option<Instant>,
     /// The job ends if it has not started so long after it could. With `0s`, it needs a free worker at once.
     pub start_within: Option<Duration>,
+    /// The digests of at most 8 uploads that are unpacked into the job's working directory. Later ones overwrite earlier ones.
+    #[serde(default, deserialize_with = "scalar::texts")]
+    #[schemars(with = "Texts")]
+    pub bundles: Vec<String>,
+    /// Outputs of earlier jobs that this job gets. A string is short for `{job = …}`.
+    #[serde(default, deserialize_with = "files::list")]
+    #[schemars(with = "files::List<Input>")]
+    pub inputs: Vec<Input>,
+    /// Files that are kept when the job ends, also if it fails. A string is short for `{path = …}`.
+    #[serde(default, deserialize_with = "files::list")]
+    #[schemars(with = "files::List<Output>")]
+    pub outputs: Vec<Output>,
     /// If the same key is used again with the same content, no new job is made.
     pub idempotency_key: Option<String>,
 }
@@ -314,7 +328,7 @@ impl<'de> Deserialize<'de> for JobFile {
 
 impl JobFile {
     /// Refuses an explicit zero or empty text in a field where the wire would take that for "not given", and a command or
-    /// an array that is given in two ways.
+    /// an array that is given in two ways. Checks the paths of inputs and outputs.
     ///
     /// # Errors
     /// The first such field.
@@ -343,6 +357,7 @@ impl JobFile {
             return Err(BadJobFile::Field { field: "run".to_owned(), problem });
         }
         self.array.as_ref().map_or(Ok(()), Array::check)?;
+        self.check_files()?;
         if let Some(at) = self.secrets.iter().position(|secret| secret.env.as_deref() == Some("")) {
             let problem = "expected the name of a variable; without one, the secret is passed on stdin";
             return Err(BadJobFile::Field { field: format!("secrets[{at}].env"), problem: problem.to_owned() });
@@ -362,6 +377,7 @@ impl JobFile {
     pub fn into_spec(self) -> v1::JobSpec {
         let ms = |duration: Option<Duration>| duration.map_or(0, |duration| duration.0);
         v1::JobSpec {
+            files: self.files(),
             name: self.name.unwrap_or_default(),
             command: self.command.map(Command::into_proto),
             env: self.env,

@@ -94,7 +94,7 @@ pub struct Score {
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Reason {
     /// `exited`, `signaled`, `out_of_memory`, `worker_lost`, `not_provisioned`, `cancelled`, `timeout`,
-    /// `could_not_start` or `taken_back`.
+    /// `could_not_start`, `taken_back`, `skipped` or `outputs_missing`.
     pub kind: String,
     /// The exit code of the process.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -33,6 +33,8 @@ pub struct Explanation {
     /// first), `tasks_run` (of an array, as many tasks as may run at once), `entries` (some have not come), `limit` (as many
     /// jobs run as it allows), `share` (others have a smaller share) or `start_at` (its time has not come); null: nothing.
     pub blocker: Option<String>,
+    /// More about the blocker, for people.
+    pub note: Option<String>,
     /// When its backoff ends.
     pub backoff_until: Option<String>,
     /// The worker that would get it now.
@@ -191,6 +193,7 @@ impl From<&v1::GetSchedulingDecisionResponse> for Explanation {
             ahead: answer.ahead,
             blocker: text(&answer.blocker),
             open: Some(answer.open).filter(|open| *open > 0),
+            note: text(&answer.note),
             progress: text(&answer.progress),
             limit: answer.limit.as_ref().map(Limit::from),
             backoff_until: time(answer.backoff_until_ms),

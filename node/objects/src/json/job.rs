@@ -8,6 +8,7 @@ use utoipa::ToSchema;
 
 use super::{
     attempt::{Attempt, Reason},
+    file::OutputTotals,
     spec::Spec,
     text::{party, text, time},
 };
@@ -69,6 +70,8 @@ pub struct Job {
     pub values: BTreeMap<String, String>,
     /// It ends if it has not started by then.
     pub start_by: Option<String>,
+    /// The files that were kept of it, or of its tasks; null: none.
+    pub outputs: Option<OutputTotals>,
 }
 
 /// How many tasks of an array are in which state.
@@ -271,6 +274,7 @@ impl From<&v1::Job> for Job {
             open_needs: job.open_needs,
             values: job.values.clone(),
             start_by: time(job.start_by_ms),
+            outputs: job.outputs.as_ref().map(OutputTotals::from),
         }
     }
 }

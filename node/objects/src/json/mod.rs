@@ -17,6 +17,7 @@ mod event;
 #[path = "../../tests/inside/examples.rs"]
 mod examples;
 mod explanation;
+mod file;
 mod identity;
 mod job;
 mod key;
@@ -47,6 +48,7 @@ pub use self::{
     error::Error,
     event::{Event, position},
     explanation::Explanation,
+    file::{Bundle, Downloaded, File, OutputTotals},
     identity::{Enrolled, Renewed},
     job::{
         ArrayStatus, CancelledJob, Job, RefusedLine, RetriedJob, StartedJob, SubmittedJob, SubmittedLine, Task, state,

@@ -31,12 +31,14 @@ pub struct Pipeline {
     pub started_at: Option<String>,
     /// When its last job ended.
     pub finished_at: Option<String>,
-    /// The parameters that it was given. Empty in lists, like `template` and `schedule`.
+    /// The parameters that it was given. Empty in lists, like `template`, `schedule` and `bundles`.
     pub params: BTreeMap<String, String>,
     /// The template that it runs, as `NAME@VERSION`.
     pub template: Option<String>,
     /// The schedule that started it.
     pub schedule: Option<String>,
+    /// The digests of the uploads that each of its jobs gets.
+    pub bundles: Vec<String>,
     /// The number of its jobs.
     pub job_count: u32,
     /// How many of them have ended.
@@ -132,6 +134,7 @@ impl From<&v1::Pipeline> for Pipeline {
             params: pipeline.params.clone(),
             template: text(&pipeline.template),
             schedule: text(&pipeline.schedule),
+            bundles: pipeline.bundles.clone(),
             job_count: pipeline.jobs,
             jobs_ended: pipeline.jobs_ended,
             jobs_failed: pipeline.jobs_failed,

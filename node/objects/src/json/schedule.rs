@@ -76,6 +76,8 @@ pub struct Work {
     pub template: Option<String>,
     /// Values of parameters.
     pub params: BTreeMap<String, String>,
+    /// The digests of the uploads that each job of each run gets.
+    pub bundles: Vec<String>,
 }
 
 /// A time at which a schedule is due.
@@ -128,7 +130,12 @@ impl From<&v1::ScheduleRun> for Run {
 
 impl From<&v1::ScheduledWork> for Work {
     fn from(work: &v1::ScheduledWork) -> Self {
-        Self { file: text(&work.file), template: text(&work.template), params: work.params.clone() }
+        Self {
+            file: text(&work.file),
+            template: text(&work.template),
+            params: work.params.clone(),
+            bundles: work.bundles.clone(),
+        }
     }
 }
 

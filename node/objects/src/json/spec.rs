@@ -7,7 +7,10 @@ use serde::Serialize;
 use serde_json::Number;
 use utoipa::ToSchema;
 
-use super::text::{number, text, time};
+use super::{
+    file::{Input, Output},
+    text::{number, text, time},
+};
 use crate::jobfile::{array::ids_text, units::DurationText};
 
 /// What a job runs and needs. This is also a job file.
@@ -65,6 +68,12 @@ pub struct Spec {
     pub start_at: Option<String>,
     /// The job ends if it has not started so long after it could, such as `10m`; null: it waits for any time.
     pub start_within: Option<String>,
+    /// The digests of the uploads that are unpacked into the job's working directory.
+    pub bundles: Vec<String>,
+    /// Outputs of earlier jobs that the job gets.
+    pub inputs: Vec<Input>,
+    /// Files that are kept when the job ends.
+    pub outputs: Vec<Output>,
     /// Fields that were submitted and are missing here: `array.entries` in lists and above 256 KiB, `depends_on` of jobs from
     /// before feature level 4, and `task` for the number and entry of a task.
     /// Such a spec would mean another job, so submitting it is refused. Absent if the spec is complete.
@@ -187,6 +196,7 @@ pub struct SecretRef {
 
 impl From<&v1::JobSpec> for Spec {
     fn from(spec: &v1::JobSpec) -> Self {
+        let files = spec.files.as_ref();
         Self {
             name: text(&spec.name),
             command: spec.command.as_ref().and_then(|command| command.kind.as_ref()).map(Command::from),
@@ -213,6 +223,9 @@ impl From<&v1::JobSpec> for Spec {
             limits: spec.limits.clone(),
             start_at: time(spec.start_at_ms),
             start_within: spec.start_within_ms.map(|ms| DurationText(ms).to_string()),
+            bundles: files.map(|files| files.bundles.clone()).unwrap_or_default(),
+            inputs: files.iter().flat_map(|files| &files.inputs).map(Input::from).collect(),
+            outputs: files.iter().flat_map(|files| &files.outputs).map(Output::from).collect(),
             omitted: Vec::new(),
         }
     }

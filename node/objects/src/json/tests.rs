@@ -7,13 +7,15 @@ use serde_json::Value;
 
 use super::{attempt::Attempt, *};
 
-fn objects() -> [(&'static str, Value); 21] {
+fn objects() -> [(&'static str, Value); 23] {
     let scheduler =
         Scheduler { weights: (&examples::weights()).into(), set_aside: (&examples::set_aside_policy()).into() };
     let events = examples::EVENTS.map(|kind| Event::from(&examples::event(kind)));
     [
         ("attempt", value(Attempt::from(&examples::attempt()))),
         ("backup", value(Backup::from(&examples::backup()))),
+        ("bundle", value(Bundle::from(&examples::bundle()))),
+        ("file", value(File::from(&examples::file()))),
         ("finding", value(Finding::from(&examples::finding()))),
         ("cluster", value(Cluster::from(&examples::cluster()))),
         ("events", value(events.as_slice())),

@@ -15,6 +15,7 @@ use super::{
     condition::{self, Part},
     defaults::{JobFields, with_defaults},
     file::{Keys, bad, scalar},
+    inputs,
     matrix::{Combination, combinations},
     params::Params,
     references::{self, Reference, Replacement},
@@ -85,8 +86,15 @@ impl<'a> Job<'a> {
 
     /// Whether it is an array.
     pub(super) fn has_tasks(&self) -> bool {
-        let array = self.own.table.get("array").or_else(|| self.defaults.table.get("array"));
-        array.is_some_and(|array| !array.is_null())
+        self.field("array").is_some()
+    }
+
+    pub(super) fn has_outputs(&self) -> bool {
+        self.field("outputs").is_some_and(|outputs| outputs.as_array().is_none_or(|list| !list.is_empty()))
+    }
+
+    fn field(&self, key: &str) -> Option<&Value> {
+        self.own.table.get(key).or_else(|| self.defaults.table.get(key)).filter(|value| !value.is_null())
     }
 
     fn keys(&self) -> Result<Keys, BadJobFile> {
@@ -103,7 +111,7 @@ impl<'a> Job<'a> {
         let scope = Scope { params: self.params, matrix: &combination.values };
         let place = |field: &str, problem: String| self.place(bad(field, problem));
         let keys = self.shared.as_ref().map_or_else(|| self.keys().map(Cow::Owned), |keys| Ok(Cow::Borrowed(keys)))?;
-        let (needs, after_rest) = self.needs(&keys, scope, names)?;
+        let (mut needs, after_rest) = self.needs(&keys, scope, names)?;
         let mut compared = Vec::new();
         let (when, conditions) = self.condition(&keys, scope, names, &mut compared)?;
         let (comparisons, condition) = condition::stored(conditions);
@@ -126,6 +134,11 @@ impl<'a> Job<'a> {
         }
         file.name = Some(combination.name.clone());
         let mut spec = file.into_spec();
+        needs.extend(inputs::resolve(&mut spec, names, &self.params.budget).map_err(|bad| self.place(bad))?);
+        if needs.len() > MAX_NEEDS {
+            return Err(place("inputs", "expected at most 1,000 jobs, together with depends_on".to_owned()));
+        }
+        let needs = needs.into_iter().collect();
         let uses_values = !filler.used.is_empty();
         if !uses_values {
             references::finish(&mut spec);
@@ -140,7 +153,7 @@ impl<'a> Job<'a> {
     }
 
     /// The jobs that have to end first, and whether `*` is among them.
-    fn needs(&self, keys: &Keys, scope: Scope<'_>, names: &Names<'_>) -> Result<(Vec<u32>, bool), BadJobFile> {
+    fn needs(&self, keys: &Keys, scope: Scope<'_>, names: &Names<'_>) -> Result<(BTreeSet<u32>, bool), BadJobFile> {
         let (mut needs, mut named, mut after_rest) = (BTreeSet::new(), HashSet::new(), false);
         for (at, text) in keys.depends_on.each() {
             let wrong = |problem| self.place(bad(element("depends_on", at), problem));
@@ -157,7 +170,7 @@ impl<'a> Job<'a> {
                 return Err(self.place(bad("depends_on", "expected at most 1,000 jobs")));
             }
         }
-        Ok((needs.into_iter().collect(), after_rest))
+        Ok((needs, after_rest))
     }
 
     fn condition(
@@ -189,7 +202,8 @@ impl<'a> Job<'a> {
         let BadJobFile::Field { field, mut problem } = error else { return error };
         if problem.starts_with("unknown field") && !field.contains('.') {
             // These jobs have other keys than job files, whose reader has made the message.
-            problem = problem.replace("`name`, ", "`matrix`, `allow_failure`, ").replace(", `idempotency_key`", "");
+            problem = problem.replace("`name`, ", "`matrix`, `allow_failure`, ");
+            problem = problem.replace(", `idempotency_key`", "").replace(", `bundles`", "");
         }
         BadJobFile::Field { field: self.path(&field), problem }
     }

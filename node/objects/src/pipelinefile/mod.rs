@@ -35,6 +35,7 @@ mod defaults;
 mod describe;
 mod file;
 mod graph;
+mod inputs;
 mod job;
 mod limits;
 mod matrix;
@@ -88,7 +89,7 @@ pub struct Plan {
 pub struct PlannedJob {
     /// No other job has it. A combination of a matrix is `image/x86_64`.
     pub name: String,
-    /// With the name, but without `depends_on` and `run_if`.
+    /// With the name, but without `depends_on` and `run_if`. Each input has the name of one job in place of its id.
     pub spec: v1::JobSpec,
     /// Positions of the jobs that have to end first, sorted, each once.
     pub needs: Vec<u32>,
@@ -226,7 +227,7 @@ fn planned(jobs: &[Job<'_>], budget: &Budget, checks_jobs: bool) -> Result<Vec<P
     for job in jobs {
         let first = next;
         for combination in &job.combinations {
-            names.add_job(&combination.name, next);
+            names.add_job(&combination.name, job.has_outputs());
             if job.has_tasks() {
                 names.add_array(&combination.name);
             }

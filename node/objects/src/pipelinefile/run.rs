@@ -6,24 +6,23 @@
 //! | --- | --- |
 //! | did not succeed | runs again; an array only with the tasks that did not succeed |
 //! | is a `failure` or `always` job, or was skipped, and an ancestor runs again | is decided again, as a whole |
-//! | succeeded otherwise | is left out; its values are filled in |
+//! | succeeded otherwise | is left out; its values are filled in, and inputs from it name its job in the earlier run |
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use hodei_proto::v1::{JobSpec, JobValues, PipelineSource};
 use hodei_state::{
-    State,
+    State, agent,
     command::{Command, CreatePipeline, SubmitOnTerms},
     ids::{JobId, PipelineId},
     job::{JobState, Reason},
     more::More,
     needs::{self, ANCESTRY_LEVEL, Needs, planned_job},
-    spec::Constraint,
 };
 
 use super::{MAX_NEEDS, NEEDS, Plan, PlannedJob, When, file::bad, graph};
 use crate::{
-    convert::{from_proto::Bad, submissions::Submission},
+    convert::{files, from_proto::Bad, submissions::Submission},
     jobfile::BadJobFile,
 };
 
@@ -38,6 +37,8 @@ pub struct Run {
     retry_of: Option<PipelineId>,
     /// The arrays that leave out tasks, by name, with the array in which these have succeeded.
     resumes: BTreeMap<String, JobId>,
+    /// The jobs that have succeeded in earlier runs and are left out, by name.
+    taken_over: BTreeMap<String, JobId>,
 }
 
 impl Run {
@@ -55,10 +56,18 @@ impl Run {
         }
         for job in &mut plan.jobs {
             add_env(&mut job.spec, &source.env);
+            files::add_bundles(&mut job.spec, &source.bundles);
             // The job would wait for a slot that its own pipeline holds.
             job.spec.limits.retain(|limit| !plan.limits.contains(limit));
         }
-        Ok(Self { plan, source, held: Vec::new(), retry_of: None, resumes: BTreeMap::new() })
+        Ok(Self {
+            plan,
+            source,
+            held: Vec::new(),
+            retry_of: None,
+            resumes: BTreeMap::new(),
+            taken_over: BTreeMap::new(),
+        })
     }
 
     /// The retry of an ended pipeline, from its source and the whole plan of that.
@@ -71,6 +80,7 @@ impl Run {
         // Whether a job or one of its ancestors runs again; and whether any job without `*` does.
         let (mut is_affected, mut is_rest_affected) = (vec![false; plan.jobs.len()], false);
         let (mut resumes, mut held) = (BTreeMap::new(), Vec::new());
+        let mut taken_over: BTreeMap<_, _> = state.taken_over(of).map(|(job, name)| (name, job)).collect();
         for at in graph::order(&plan.jobs) {
             let job = &plan.jobs[at];
             let old = state.job(planned_job(of, &job.name)).filter(|_| !is_done(&source, at));
@@ -85,15 +95,28 @@ impl Run {
                 if let Some(values) = old.and_then(|old| state.values(old.id)).filter(|_| uses_values).cloned() {
                     source.values.insert(job.name.clone(), JobValues { values });
                 }
+                taken_over.extend(old.map(|old| (job.name.clone(), old.id)));
                 continue;
             }
             source.values.remove(&job.name);
+            taken_over.remove(&job.name);
             let hold = old.and_then(|old| state.terms(old.id)?.hold).filter(|hold| !hold.is_of_restore());
             held.extend(hold.map(|_| job.name.clone()));
             let array = old.filter(|old| !is_handler && state.array(old.id).is_some());
             resumes.extend(array.map(|array| (job.name.clone(), array.id)));
         }
-        Ok(Self { retry_of: Some(of), resumes, held, ..Self::new(plan, PipelineSource { done, ..source })? })
+        Ok(Self {
+            retry_of: Some(of),
+            resumes,
+            taken_over,
+            held,
+            ..Self::new(plan, PipelineSource { done, ..source })?
+        })
+    }
+
+    /// The jobs and arrays of earlier runs whose successes this one keeps.
+    pub fn taken_over(&self) -> impl Iterator<Item = JobId> {
+        self.taken_over.values().chain(self.resumes.values()).copied()
     }
 
     /// The command that creates the pipeline in a cluster of this feature level.
@@ -119,10 +142,11 @@ impl Run {
         let uses_values = uses_values(&self.plan);
         let ids: Vec<_> = self.plan.jobs.iter().map(|job| planned_job(pipeline, &job.name)).collect();
         let id = |at: u32| ids.get(at as usize).copied().unwrap_or_default();
+        let named = |name: &str| self.taken_over.get(name).copied().unwrap_or_else(|| planned_job(pipeline, name));
         let one = |job: &PlannedJob| {
             let own = planned_job(pipeline, &job.name);
             let submission = job
-                .submission(own, &id)
+                .submission(own, &id, &named)
                 .map_err(|bad| Bad::new(format!("jobs.{}.{}", job.name, bad.field), bad.expected))?;
             let resumes = self.resumes.get(&job.name).copied().filter(|_| level >= ANCESTRY_LEVEL);
             Ok(planned(submission, pipeline, &needs_of(job, id), uses_values, resumes))
@@ -209,10 +233,7 @@ fn planned(
         other => return Submission { job, key, command: other, entries },
     };
     if uses_values {
-        // Earlier agents do not read what a job writes for others.
-        let (attribute, operator, value) = ("label.hodei.agent".to_owned(), ">=".to_owned(), "2".to_owned());
-        let constraint = Constraint { attribute, operator, value };
-        submitted.spec.extras.get_or_insert_default().constraints.push(constraint);
+        agent::require(&mut submitted.spec.extras.get_or_insert_default().constraints, agent::VALUES);
     }
     if let Some(array) = resumes {
         more = more.with(SubmitOnTerms::RESUMES, &array);

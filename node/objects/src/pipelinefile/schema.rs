@@ -64,6 +64,7 @@ impl JsonSchema for Job {
         if let Some(properties) = job.get_mut("properties").and_then(Value::as_object_mut) {
             properties.remove("name");
             properties.remove("idempotency_key");
+            properties.remove("bundles");
             properties.extend(own.into_iter().flatten());
         }
         job.insert("description".into(), "A job of a pipeline. Texts may have `${params.NAME}` and the like.".into());

@@ -70,6 +70,8 @@ impl Scope<'_> {
 #[derive(Default)]
 pub(super) struct Names<'a> {
     jobs: HashMap<&'a str, u32>,
+    /// By position: the name of the job, and whether it declares outputs.
+    listed: Vec<(&'a str, bool)>,
     /// The combinations of jobs that have a matrix.
     matrices: HashMap<&'a str, Range<u32>>,
     /// Jobs with tasks, which write no values for others.
@@ -77,8 +79,10 @@ pub(super) struct Names<'a> {
 }
 
 impl<'a> Names<'a> {
-    pub(super) fn add_job(&mut self, name: &'a str, at: u32) {
-        self.jobs.insert(name, at);
+    /// Adds the job at the next position.
+    pub(super) fn add_job(&mut self, name: &'a str, has_outputs: bool) {
+        self.jobs.insert(name, self.listed.len() as u32);
+        self.listed.push((name, has_outputs));
     }
 
     pub(super) fn add_array(&mut self, name: &'a str) {
@@ -94,6 +98,15 @@ impl<'a> Names<'a> {
         let job = self.jobs.get(name).map(|&at| at..at + 1);
         job.or_else(|| self.matrices.get(name).cloned())
             .ok_or_else(|| format!("expected a job of this file{}", self.hint(name)))
+    }
+
+    /// As [`Names::all`], for an input: the positions and names.
+    pub(super) fn with_outputs(&self, name: &str) -> Result<impl ExactSizeIterator<Item = (u32, &'a str)>, String> {
+        let jobs = self.all(name)?;
+        if jobs.clone().any(|at| !self.listed[at as usize].1) {
+            return Err(format!("expected a job with outputs, but {name} declares none"));
+        }
+        Ok(jobs.map(|at| (at, self.listed[at as usize].0)))
     }
 
     /// The job whose value is used.

@@ -23,12 +23,21 @@ impl PlannedJob {
         self.uses_values || !self.comparisons.is_empty() || self.condition.is_some()
     }
 
-    /// The submission of the job with this id, without its dependencies. `upstream` gives the id of the job at a position.
+    /// The submission of the job with this id, without its dependencies. `upstream` gives the id of the job at a position,
+    /// and `named` that of a job whose outputs it gets.
     ///
     /// # Errors
     /// The first field that is wrong.
-    pub fn submission(&self, id: JobId, upstream: &dyn Fn(u32) -> JobId) -> Result<Submission, Bad> {
+    pub fn submission(
+        &self,
+        id: JobId,
+        upstream: &dyn Fn(u32) -> JobId,
+        named: &dyn Fn(&str) -> JobId,
+    ) -> Result<Submission, Bad> {
         let mut spec = self.spec.clone();
+        for input in spec.files.iter_mut().flat_map(|files| &mut files.inputs) {
+            input.job_id = named(&input.job_id).to_string();
+        }
         // Only `fill_values` can tell whether such a path is absolute.
         let begins_with_value = self.uses_values && references::begins_with_one(&spec.working_directory);
         if begins_with_value {
@@ -52,7 +61,7 @@ impl PlannedJob {
     pub(super) fn check(&self) -> Result<(), Bad> {
         // Ids are encoded shorter if their time is zero.
         let id = planned_job(PipelineId(1 << 120), &self.name);
-        self.submission(id, &|_| id)?;
+        self.submission(id, &|_| id, &|_| id)?;
         let comparisons = self.comparisons.iter().cloned().map(|comparison| {
             let super::Comparison { job: _, key, default, is_equal, other } = comparison;
             needs::Comparison { job: id, key, default, is_equal, other }

@@ -2,22 +2,25 @@
 //! given a value here, and is then seen to be missing in the golden files.
 
 mod cluster_examples;
+mod file_examples;
 mod limit_examples;
+mod pipeline_examples;
 mod schedule_examples;
 mod template_examples;
 
 use hodei_proto::v1::{
     ApiKey, Array, ArrayStatus, Attempt, AttemptRef, BlockedCount, CancelRequest, Capacity, Choice, Command,
-    Constraint, EventPosition, ExecutionEvent, GetPipelineResponse, GetQueueStatusResponse,
-    GetSchedulingDecisionResponse, Identity, Job, JobHold, JobSpec, JobState, KeyScope, Lack, LogEnd, MadeWorker, Next,
-    OutputPolicy, Pipeline, PipelineJob, PipelineState, Pool, PoolVerdict, Position, Preference, PriorityCount,
-    Provider, ProviderState, ProviderTrouble, PullPolicy, QueueClass, Reason, Resources, RetriesUsed, Retry, Role,
-    Score, Script, SecretRef, Shell, TaskOf, Worker, WorkerAttempt, WorkerCounts, WorkerDrain, WorkerSetAside,
-    WorkerVerdict, command,
+    Constraint, EventPosition, ExecutionEvent, GetQueueStatusResponse, GetSchedulingDecisionResponse, Identity, Job,
+    JobHold, JobSpec, JobState, KeyScope, Lack, LogEnd, MadeWorker, Next, OutputPolicy, OutputTotals, Pool,
+    PoolVerdict, Position, Preference, PriorityCount, Provider, ProviderState, ProviderTrouble, PullPolicy, QueueClass,
+    Reason, Resources, RetriesUsed, Retry, Role, Score, Script, SecretRef, Shell, TaskOf, Worker, WorkerAttempt,
+    WorkerCounts, WorkerDrain, WorkerSetAside, WorkerVerdict, command,
 };
 
 pub use cluster_examples::{backup, cluster, finding, secret, secret_use, set_aside_policy, token, user, weights};
+pub use file_examples::{bundle, file, files};
 pub use limit_examples::limit;
+pub use pipeline_examples::pipeline;
 pub use schedule_examples::{run, schedule};
 pub use template_examples::template;
 
@@ -161,6 +164,7 @@ pub fn spec(command: Command) -> JobSpec {
         start_at_ms: NOON,
         start_within_ms: Some(600_000),
         attended: None,
+        files: Some(files()),
     }
 }
 
@@ -233,6 +237,7 @@ pub fn job(command: Command) -> Job {
         start_by_ms: NOON + 600_000,
         has_dependencies: true,
         runs_alone: true,
+        outputs: Some(OutputTotals { files: 3, bytes: 12_000 }),
         omitted: Vec::new(),
     }
 }
@@ -249,6 +254,7 @@ pub fn explanation() -> GetSchedulingDecisionResponse {
         ahead: Some(12),
         blocker: "no_room".into(),
         open: 3,
+        note: "upgrade hodei-agent".into(),
         progress: "40/100 copying".into(),
         backoff_until_ms: NOON + 10_000,
         chosen_worker_id: WORKER.into(),
@@ -436,50 +442,6 @@ pub fn pool() -> Pool {
         jobs_per_worker: Some(1),
         pull: PullPolicy::Always.into(),
     }
-}
-
-fn pipeline_job() -> PipelineJob {
-    PipelineJob {
-        id: JOB.into(),
-        name: "nightly".into(),
-        state: JobState::Pending.into(),
-        held: true,
-        submitted_at_ms: NOON,
-        started_at_ms: NOON + 1_000,
-        finished_at_ms: NOON + 2_000,
-        depends_on: vec!["build".into()],
-        reason: Some(reason("exited")),
-        array: array_status(),
-        allowed_failure: false,
-    }
-}
-
-pub fn pipeline() -> GetPipelineResponse {
-    let pipeline = Pipeline {
-        id: PIPELINE.into(),
-        name: "release".into(),
-        description: "each night".into(),
-        state: PipelineState::Active.into(),
-        created_by: admin(),
-        created_at_ms: NOON,
-        updated_at_ms: NOON + 2_000,
-        jobs: 3,
-        jobs_ended: 2,
-        jobs_failed: 1,
-        jobs_running: 1,
-        last_started: Some(pipeline_job()),
-        retry_of: PIPELINE.into(),
-        limits: Vec::new(),
-        waits_for_limits: false,
-        started_at_ms: NOON,
-        ended_at_ms: NOON + 9_000,
-        has_file: true,
-        params: [("channel".into(), "beta".into())].into(),
-        template: "release@3".into(),
-        schedule: "nightly".into(),
-    };
-    let jobs = vec![pipeline_job()];
-    GetPipelineResponse { pipeline: Some(pipeline), jobs, position: position(), next_page_token: "7.1".into() }
 }
 
 /// It can be used until the year 2100.

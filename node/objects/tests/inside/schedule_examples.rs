@@ -2,7 +2,7 @@
 
 use hodei_proto::v1::{Schedule, ScheduleRun, ScheduledWork};
 
-use super::{JOB, NOON, admin};
+use super::{JOB, NOON, admin, bundle};
 
 pub fn run() -> ScheduleRun {
     ScheduleRun {
@@ -31,6 +31,7 @@ pub fn schedule() -> Schedule {
             file: "name = \"nightly\"\n".into(),
             template: "release@4".into(),
             params: [("version".to_owned(), "1.4".to_owned())].into(),
+            bundles: vec![bundle().digest],
         }),
         health: "refused".into(),
         failure: "job dump in the run of 2023-11-13T22:13:20Z: exit code 1".into(),

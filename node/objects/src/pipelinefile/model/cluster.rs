@@ -35,7 +35,9 @@ impl Cluster {
         let (address, version) = (String::new(), String::new());
         let used = UseToken { secret, role, nonce: [1; 16], key: [9; 32], id: 1, address, version, feature_level };
         cluster.apply(NODE, Command::UseToken(used));
-        let info = AgentInfo { capacity: Capacity { slots: 100, ..Capacity::default() }, ..AgentInfo::default() };
+        let (capacity, labels) =
+            (Capacity { slots: 100, ..Capacity::default() }, [("hodei.agent".into(), "3".into())].into());
+        let info = AgentInfo { capacity, labels, ..AgentInfo::default() };
         let open = OpenSession { on: WORKER, previous: None, info, adopted: Vec::new(), dead: Vec::new() };
         cluster.apply(Caller::Agent(WORKER.worker), Command::OpenSession(Box::new(open)));
         cluster.apply(NODE, Command::AttachWorker { worker: WORKER, stream: 1, gateway: 1 });
@@ -84,7 +86,11 @@ impl Cluster {
     }
 
     pub fn exit(&mut self, job: JobId, is_success: bool, writes: bool) {
-        let finished = JobFinished {
+        self.apply(NODE, Command::JobFinished(Box::new(self.result(job, is_success, writes))));
+    }
+
+    pub fn result(&self, job: JobId, is_success: bool, writes: bool) -> JobFinished {
+        JobFinished {
             attempt: self.state.attempt(job, 1).unwrap().id,
             by: WORKER,
             reason: Reason::Exited { code: i32::from(!is_success) },
@@ -92,7 +98,6 @@ impl Cluster {
             part: None,
             values: writes.then(|| ("v".to_owned(), "yes".to_owned())).into_iter().collect(),
             more: More::default(),
-        };
-        self.apply(NODE, Command::JobFinished(Box::new(finished)));
+        }
     }
 }

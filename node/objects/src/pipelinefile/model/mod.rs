@@ -1,7 +1,9 @@
 //! Runs random pipeline files with random outcomes, cancels and retries, from the file to the result. After each step, the
-//! core must agree with the [`reference`] on which jobs may start, and on how each job and the pipeline have ended.
+//! core must agree with the [`reference`] on which jobs may start, and on how each job and the pipeline have ended. Some
+//! dependencies are written as inputs, which must name the newest run of their job.
 
 mod cluster;
+mod files;
 mod reference;
 
 use std::{
@@ -11,7 +13,14 @@ use std::{
 
 use hodei_proto::v1::PipelineSource;
 use hodei_state::{
-    array::task_id, command::Command, ids::PipelineId, invariants, level::FEATURE_LEVEL, more::More, needs::planned_job,
+    array::task_id,
+    command::Command,
+    files::FILES_LEVEL,
+    ids::{JobId, PipelineId},
+    invariants,
+    level::FEATURE_LEVEL,
+    more::More,
+    needs::planned_job,
 };
 
 use self::{
@@ -37,8 +46,11 @@ impl Random {
 }
 
 /// A pipeline file, and the same jobs for the reference.
-fn generate(random: &mut Random) -> (String, Reference) {
+fn generate(random: &mut Random, has_files: bool) -> (String, Reference) {
     let mut file = "name = 'p'\nparams.on = {type = 'bool', default = false}\n".to_owned();
+    if has_files {
+        file.push_str("defaults.outputs = {path = 'out', optional = true}\n");
+    }
     let (mut jobs, mut entries) = (Vec::<Job>::new(), Vec::<(String, Vec<usize>)>::new());
     let count = 2 + random.below(6);
     for number in 0..count {
@@ -59,8 +71,10 @@ fn generate(random: &mut Random) -> (String, Reference) {
         let reads = parents.iter().copied().find(writes).filter(|_| when != If::Always && random.one_in(3));
         conditions.extend(reads.map(|at| format!("${{{}.v:-no}} == yes", jobs[at].name)));
         let allow_failure = random.one_in(4);
+        let (inputs, depends_on): (Vec<_>, Vec<_>) =
+            depends_on.into_iter().partition(|job| has_files && *job != "*" && random.one_in(3));
         writeln!(file, "[jobs.{name}]\nrun = 'x'\ndepends_on = {depends_on:?}\nif = {conditions:?}").unwrap();
-        writeln!(file, "allow_failure = {allow_failure}").unwrap();
+        writeln!(file, "allow_failure = {allow_failure}\ninputs = {inputs:?}").unwrap();
         let (mut names, mut tasks) = (vec![name.clone()], BTreeSet::new());
         if random.one_in(5) {
             file.push_str("matrix.m = ['a', 'b']\n");
@@ -186,19 +200,34 @@ impl Trial<'_> {
     }
 }
 
+/// `newest` has the job of the newest run for each name.
+fn compare_inputs(cluster: &Cluster, run: &Run, newest: &BTreeMap<String, JobId>) -> Result<(), String> {
+    run.plan.jobs.iter().try_for_each(|job| {
+        let stored = cluster.state.job_files(newest[&job.name]).unwrap_or_default().inputs;
+        let named = job.spec.files.iter().flat_map(|files| &files.inputs).map(|input| newest[&input.job_id]);
+        agree(
+            &format!("the inputs of {}", job.name),
+            &stored.iter().map(|input| input.job).collect::<Vec<_>>(),
+            &named.collect(),
+        )
+    })
+}
+
 fn check(seed: u64, level: u32) -> Result<(), String> {
     let mut random = Random(seed);
-    let (file, mut reference) = generate(&mut random);
+    let (file, mut reference) = generate(&mut random, level >= FILES_LEVEL);
     let plan = parse(&file, &BTreeMap::new()).unwrap();
     let mut cluster = Cluster::new(level);
     let mut run = Run::new(plan.clone(), PipelineSource::default()).unwrap();
-    let mut pipelines = Vec::new();
+    let (mut pipelines, mut newest) = (Vec::new(), BTreeMap::new());
     for retry in 0..=RETRIES {
         let pipeline = PipelineId(0x0199_a1b2_0001_7000_8000_0000_0000_0001 + retry);
         pipelines.push(pipeline);
         cluster.submit(pipeline, &run);
+        newest.extend(run.plan.jobs.iter().map(|job| (job.name.clone(), planned_job(pipeline, &job.name))));
+        let inputs = compare_inputs(&cluster, &run, &newest);
         let mut trial = Trial { cluster: &mut cluster, reference: &mut reference, random: &mut random, pipeline };
-        trial.run().map_err(|why| format!("seed {seed}, retry {retry}: {why}\n{file}"))?;
+        inputs.and_then(|()| trial.run()).map_err(|why| format!("seed {seed}, retry {retry}: {why}\n{file}"))?;
         reference = reference.retry();
         run = Run::retry(&cluster.state, pipeline, plan.clone(), run.source).unwrap();
         if run.plan.jobs.is_empty() {

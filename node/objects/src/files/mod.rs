@@ -1,0 +1,10 @@
+//! Rules for the files of jobs that the core leaves to nodes and clients.
+
+mod available;
+mod folders;
+
+pub(crate) use self::folders::folder_of_combination;
+pub use self::{
+    available::{check_available, check_retry, check_taken_over},
+    folders::folder_of,
+};

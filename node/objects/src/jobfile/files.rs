@@ -1,0 +1,175 @@
+//! `inputs` and `outputs`. Each is a list of tables. A table can be shortened to a string, and a list to its only element.
+
+use std::{borrow::Cow, fmt, marker::PhantomData};
+
+use hodei_proto::v1;
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
+use serde::{
+    Deserialize, Deserializer,
+    de::{self, value::MapAccessDeserializer},
+};
+
+use super::{BadJobFile, JobFile};
+use crate::convert::files;
+
+/// Outputs of an earlier job that this job gets.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Input {
+    /// The earlier job, named as in `depends_on`. This job then depends on it. The outputs of an array or a whole matrix arrive
+    /// in a folder for each task or combination.
+    pub job: String,
+    /// Only the files that match this pattern, such as `dist/*.deb`. If absent, all.
+    pub path: Option<String>,
+    /// The relative folder in which the files arrive. If absent, the working directory.
+    pub to: Option<String>,
+    /// Whether this job also starts if no file matches, for example because the earlier job was skipped.
+    #[serde(default, deserialize_with = "flag")]
+    #[schemars(with = "bool")]
+    pub optional: bool,
+}
+
+/// Files that are kept when the job ends.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Output {
+    /// A pattern such as `dist/*.deb`, relative to the working directory. A folder is kept with its content.
+    pub path: String,
+    /// Whether the job also succeeds if no file matches.
+    #[serde(default, deserialize_with = "flag")]
+    #[schemars(with = "bool")]
+    pub optional: bool,
+}
+
+impl From<&str> for Input {
+    fn from(job: &str) -> Self {
+        Self { job: job.to_owned(), path: None, to: None, optional: false }
+    }
+}
+
+impl From<&str> for Output {
+    fn from(path: &str) -> Self {
+        Self { path: path.to_owned(), optional: false }
+    }
+}
+
+impl JobFile {
+    /// Its files; `None` if it has none. The inputs name their jobs as the file does.
+    pub(super) fn files(&self) -> Option<v1::JobFiles> {
+        let input = |Input { job, path, to, optional }| v1::Input {
+            job_id: job,
+            path: path.unwrap_or_default(),
+            to: to.unwrap_or_default(),
+            optional,
+        };
+        let files = v1::JobFiles {
+            bundles: self.bundles.clone(),
+            inputs: self.inputs.iter().cloned().map(input).collect(),
+            outputs: self
+                .outputs
+                .iter()
+                .cloned()
+                .map(|Output { path, optional }| v1::Output { path, optional })
+                .collect(),
+        };
+        (files != v1::JobFiles::default()).then_some(files)
+    }
+
+    pub(super) fn check_files(&self) -> Result<(), BadJobFile> {
+        // The wire would take it for all files.
+        if let Some(at) = self.inputs.iter().position(|input| input.path.as_deref() == Some("")) {
+            let problem = "expected a pattern such as dist/*.deb".to_owned();
+            return Err(BadJobFile::Field { field: format!("inputs[{at}].path"), problem });
+        }
+        let checked = self.files().as_ref().map_or(Ok(()), files::check_paths);
+        checked.map_err(|bad| BadJobFile::Field { field: bad.field, problem: format!("expected {}", bad.expected) })
+    }
+}
+
+/// The schema of what [`list`] reads.
+pub(super) struct List<T>(PhantomData<T>);
+
+struct Element<T>(T);
+
+/// Reads a list in any of its spellings.
+pub(super) fn list<'de, D, T>(deserializer: D) -> Result<Vec<T>, D::Error>
+where
+    D: Deserializer<'de>,
+    T: Deserialize<'de> + for<'a> From<&'a str>,
+{
+    deserializer.deserialize_any(ListVisitor(PhantomData))
+}
+
+impl<'de, T: Deserialize<'de> + for<'a> From<&'a str>> Deserialize<'de> for Element<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(ElementVisitor(PhantomData)).map(Self)
+    }
+}
+
+impl<T: JsonSchema> JsonSchema for List<T> {
+    fn inline_schema() -> bool {
+        true
+    }
+
+    fn schema_name() -> Cow<'static, str> {
+        format!("{}s", T::schema_name()).into()
+    }
+
+    fn json_schema(generator: &mut SchemaGenerator) -> Schema {
+        let (table, text) = (generator.subschema_for::<T>(), generator.subschema_for::<String>());
+        json_schema!({ "anyOf": [{ "type": "array", "items": { "anyOf": [table, text] } }, table, text] })
+    }
+}
+
+struct ListVisitor<T>(PhantomData<T>);
+
+impl<'de, T: Deserialize<'de> + for<'a> From<&'a str>> de::Visitor<'de> for ListVisitor<T> {
+    type Value = Vec<T>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a list of strings or tables")
+    }
+
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<Vec<T>, E> {
+        Ok(vec![text.into()])
+    }
+
+    fn visit_map<A: de::MapAccess<'de>>(self, access: A) -> Result<Vec<T>, A::Error> {
+        Ok(vec![T::deserialize(MapAccessDeserializer::new(access))?])
+    }
+
+    fn visit_seq<A: de::SeqAccess<'de>>(self, mut access: A) -> Result<Vec<T>, A::Error> {
+        let mut all = Vec::new();
+        while let Some(Element(one)) = access.next_element()? {
+            all.push(one);
+        }
+        Ok(all)
+    }
+}
+
+struct ElementVisitor<T>(PhantomData<T>);
+
+impl<'de, T: Deserialize<'de> + for<'a> From<&'a str>> de::Visitor<'de> for ElementVisitor<T> {
+    type Value = T;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a string or a table")
+    }
+
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<T, E> {
+        Ok(text.into())
+    }
+
+    fn visit_map<A: de::MapAccess<'de>>(self, access: A) -> Result<T, A::Error> {
+        T::deserialize(MapAccessDeserializer::new(access))
+    }
+}
+
+/// Reads true or false. A reference in a pipeline file leaves it in quotes.
+fn flag<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
+    let flag = match serde_json::Value::deserialize(deserializer)? {
+        serde_json::Value::String(text) => text.trim().to_ascii_lowercase().parse().ok(),
+        other => other.as_bool(),
+    };
+    flag.ok_or_else(|| de::Error::custom("expected true or false"))
+}

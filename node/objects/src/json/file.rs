@@ -1,0 +1,117 @@
+//! Files that go into jobs and come out of them.
+
+use hodei_proto::v1;
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use super::text::{text, time};
+
+/// A file, a directory or a symbolic link among the inputs or outputs of a job.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct File {
+    /// Its relative path. The outputs of an array or a pipeline have a folder for each task or job.
+    pub path: String,
+    /// `file`, `directory` or `link`.
+    pub kind: String,
+    /// Its size in bytes.
+    pub size: u64,
+    /// Its permission bits: 493 is octal 755.
+    pub mode: u32,
+    /// When it was modified.
+    pub modified_at: Option<String>,
+    /// What a link points to.
+    pub target: Option<String>,
+}
+
+/// Files that were uploaded together.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Bundle {
+    /// The SHA-256 of the packed bytes, in hex. A job names it in `bundles`.
+    pub digest: String,
+    /// Its packed size in bytes.
+    pub size: u64,
+    /// The size of its files in bytes.
+    pub unpacked: u64,
+    /// The number of its files.
+    pub files: u32,
+}
+
+/// The sum of a job's outputs, or of those of its tasks.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct OutputTotals {
+    /// The number of files.
+    pub files: u64,
+    /// Their size in bytes.
+    pub bytes: u64,
+}
+
+/// Files that were downloaded.
+#[derive(Debug, Serialize)]
+pub struct Downloaded {
+    /// The directory that has them.
+    pub to: String,
+    /// Their number.
+    pub files: u64,
+    /// Their size in bytes.
+    pub bytes: u64,
+}
+
+/// Outputs of an earlier job that a job gets.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Input {
+    /// The earlier job.
+    pub job: String,
+    /// Only the files that match this pattern; null: all.
+    pub path: Option<String>,
+    /// The relative folder in which they arrive; null: the working directory.
+    pub to: Option<String>,
+    /// Whether the job also starts if no file matches.
+    pub optional: bool,
+}
+
+/// Files that are kept when a job ends.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Output {
+    /// A pattern, relative to the working directory.
+    pub path: String,
+    /// Whether the job also succeeds if no file matches.
+    pub optional: bool,
+}
+
+impl From<&v1::File> for File {
+    fn from(file: &v1::File) -> Self {
+        Self {
+            path: file.path.clone(),
+            kind: file.kind.clone(),
+            size: file.size,
+            mode: file.mode,
+            modified_at: time(file.modified_at_ms),
+            target: text(&file.target),
+        }
+    }
+}
+
+impl From<&v1::Bundle> for Bundle {
+    fn from(bundle: &v1::Bundle) -> Self {
+        let v1::Bundle { digest, size, unpacked, files } = bundle.clone();
+        Self { digest, size, unpacked, files }
+    }
+}
+
+impl From<&v1::OutputTotals> for OutputTotals {
+    fn from(totals: &v1::OutputTotals) -> Self {
+        Self { files: totals.files, bytes: totals.bytes }
+    }
+}
+
+impl From<&v1::Input> for Input {
+    fn from(input: &v1::Input) -> Self {
+        Self { job: input.job_id.clone(), path: text(&input.path), to: text(&input.to), optional: input.optional }
+    }
+}
+
+impl From<&v1::Output> for Output {
+    fn from(output: &v1::Output) -> Self {
+        Self { path: output.path.clone(), optional: output.optional }
+    }
+}

@@ -1,0 +1,172 @@
+//! The files of jobs on their way through the state.
+
+use std::collections::BTreeMap;
+
+use hodei_proto::v1;
+use hodei_state::{
+    Now,
+    array::task_id,
+    codec,
+    command::{Command, JobFinished},
+    explain::{Subject, explain},
+    files::{BundleInfo, FILES_LEVEL},
+    ids::{JobId, Mono, PipelineId},
+    more::More,
+    needs::planned_job,
+    spec::Body,
+};
+
+use super::cluster::{ADMIN, Cluster, NODE};
+use crate::{
+    convert::{
+        explanation,
+        files::hex,
+        pipelines::add_terms,
+        submissions::{Submission, submission},
+        to_proto,
+    },
+    files::{check_available, check_retry, check_taken_over},
+    jobfile, json,
+    pipelinefile::{Run, parse},
+};
+
+const PIPELINE: PipelineId = PipelineId(0x0199_a1b2_0001_7000_8000_0000_0000_0001);
+const FILE: &str = "name = 'p'
+    jobs.build = {run = 'x', outputs = 'dist'}
+    jobs.test = {run = 'x', inputs = {job = 'build', path = 'dist/*', to = 'in/'}, outputs = {path = 'report', optional = true}}";
+
+/// A cluster in which [`FILE`] runs with an upload.
+fn started() -> (Cluster, Run) {
+    let mut cluster = Cluster::new(FILES_LEVEL);
+    let info = BundleInfo { digest: [7; 32], size: 100, unpacked: 100, files: 1 };
+    cluster.apply(NODE, Command::AddBundle { info, holders: vec![1], more: More::default() });
+    let source = v1::PipelineSource { bundles: vec![hex(&info.digest)], ..v1::PipelineSource::default() };
+    let run = Run::new(parse(FILE, &BTreeMap::new()).unwrap(), source).unwrap();
+    cluster.submit(PIPELINE, &run);
+    (cluster, run)
+}
+
+fn shown(cluster: &Cluster, id: JobId) -> v1::JobSpec {
+    let (state, spec) = (&cluster.state, cluster.state.spec(id).unwrap());
+    let Body::Inline(body) = &spec.body else { panic!("the body is short") };
+    let (job, execution) = (state.job(id).unwrap(), codec::decode_execution(body).unwrap());
+    let mut wire = to_proto::job(job, state.attempts(id), Some((&spec, Some(&execution))));
+    add_terms(&mut wire, state, job);
+    wire.spec.unwrap()
+}
+
+#[test]
+fn a_shown_spec_can_be_submitted_again() {
+    let (mut cluster, _) = started();
+    let first = shown(&cluster, planned_job(PIPELINE, "test"));
+    let (build, files) = (planned_job(PIPELINE, "build").to_string(), first.files.clone().unwrap());
+    assert_eq!((files.bundles, &files.inputs[0].job_id, first.constraints.len()), (vec![hex(&[7; 32])], &build, 1));
+    // Outside of a pipeline file, the dependency is shown, too.
+    let expected = v1::JobSpec { depends_on: vec![build], ..first.clone() };
+    for (id, spec) in [(JobId(PIPELINE.0 + 100), &first), (JobId(PIPELINE.0 + 101), &expected)] {
+        let spec = jobfile::parse(&json::value(json::Spec::from(spec)).to_string()).unwrap().into_spec();
+        let job = Some(v1::QueueJobRequest { id: id.to_string(), spec: Some(spec), ..v1::QueueJobRequest::default() });
+        cluster.apply(ADMIN, submission(v1::SubmitJobRequest { job, ..Default::default() }, None).unwrap().command);
+        assert_eq!(shown(&cluster, id), expected);
+    }
+}
+
+#[test]
+fn retries_keep_their_files_when_earlier_runs_are_removed() {
+    let (mut cluster, mut run) = started();
+    let files = shown(&cluster, planned_job(PIPELINE, "test")).files;
+    let finish = |cluster: &mut Cluster, job: JobId, is_success: bool| {
+        cluster.settle();
+        cluster.start(job);
+        cluster.exit(job, is_success, false);
+        cluster.settle();
+    };
+    finish(&mut cluster, planned_job(PIPELINE, "build"), true);
+    for (old, new) in (0..3).map(|retry| (PipelineId(PIPELINE.0 + retry), PipelineId(PIPELINE.0 + retry + 1))) {
+        finish(&mut cluster, planned_job(old, "test"), false);
+        run = Run::retry(&cluster.state, old, parse(FILE, &BTreeMap::new()).unwrap(), run.source).unwrap();
+        cluster.submit(new, &run);
+        cluster.apply(NODE, Command::RemovePipelines { pipelines: vec![old], more: More::default() });
+        cluster.apply(NODE, Command::RemoveFiles { more: More::default() });
+        assert!(cluster.state.pipeline(old).is_none());
+        assert_eq!(shown(&cluster, planned_job(new, "test")).files, files);
+    }
+}
+
+#[test]
+fn a_retry_is_refused_if_its_files_are_gone() {
+    let (mut cluster, run) = started();
+    let (build, test) = (planned_job(PIPELINE, "build"), planned_job(PIPELINE, "test"));
+    let info = BundleInfo { digest: [8; 32], size: 100, unpacked: 100, files: 1 };
+    cluster.apply(NODE, Command::AddBundle { info, holders: vec![1], more: More::default() });
+    cluster.settle();
+    cluster.start(build);
+    let more = More::default().with(JobFinished::OUTPUTS, &info.digest);
+    cluster.apply(NODE, Command::JobFinished(Box::new(JobFinished { more, ..cluster.result(build, true, false) })));
+    cluster.settle();
+    cluster.start(test);
+    cluster.exit(test, false, false);
+    let retry = Run::retry(&cluster.state, PIPELINE, parse(FILE, &BTreeMap::new()).unwrap(), run.source).unwrap();
+    let jobs = retry.submissions(PipelineId(PIPELINE.0 + 1), FILES_LEVEL).unwrap();
+    let mut refusal_without = |lost| {
+        cluster.apply(NODE, Command::PlaceBundles { node: 1, added: Vec::new(), lost, more: More::default() });
+        let checked = check_available(&cluster.state, jobs.iter().filter_map(Submission::files));
+        checked.err().map(|status| status.message().to_owned())
+    };
+    assert_eq!(refusal_without(Vec::new()), None);
+    assert!(refusal_without(vec![[8; 32]]).unwrap().contains(&format!("the outputs of job {build}")));
+    assert!(refusal_without(vec![[7; 32]]).unwrap().contains("the upload 0707"));
+    let unknown = check_available(&Cluster::new(FILES_LEVEL).state, jobs[0].files()).unwrap_err();
+    assert_eq!(crate::error::detail(&unknown).unwrap().code, crate::error::code::UNKNOWN_BUNDLE);
+}
+
+#[test]
+fn a_retry_is_refused_if_it_cannot_take_over_what_has_succeeded() {
+    let file = "name = 'p'
+        jobs.report = {run = 'x', outputs = 'out'}
+        jobs.sweep = {run = 'x', array.ids = '1-2', outputs = 'out'}";
+    let plan = parse(file, &BTreeMap::new()).unwrap();
+    let (mut cluster, run) =
+        (Cluster::new(FILES_LEVEL), Run::new(plan.clone(), v1::PipelineSource::default()).unwrap());
+    let (report, sweep) = (planned_job(PIPELINE, "report"), planned_job(PIPELINE, "sweep"));
+    cluster.submit(PIPELINE, &run);
+    cluster.settle();
+    cluster.start(report);
+    cluster.start(sweep);
+    for (job, byte, is_success) in [(report, 0, true), (task_id(sweep, 1), 1, true), (task_id(sweep, 2), 2, false)] {
+        let info = BundleInfo { digest: [byte; 32], size: 100, unpacked: 100, files: 1 };
+        cluster.apply(NODE, Command::AddBundle { info, holders: vec![1], more: More::default() });
+        let more = More::default().with(JobFinished::OUTPUTS, &info.digest);
+        let finished = JobFinished { more, ..cluster.result(job, is_success, false) };
+        cluster.apply(NODE, Command::JobFinished(Box::new(finished)));
+    }
+    cluster.settle();
+    let retry = Run::retry(&cluster.state, PIPELINE, plan, run.source).unwrap();
+    let mut may_retry_without = |byte: u8| {
+        let (added, lost) =
+            ((0..3).filter(|other| *other != byte).map(|other| [other; 32]).collect(), vec![[byte; 32]]);
+        cluster.apply(NODE, Command::PlaceBundles { node: 1, added, lost, more: More::default() });
+        let state = &cluster.state;
+        (check_taken_over(state, retry.taken_over()).is_ok(), check_retry(state, JobId(1), sweep).is_ok())
+    };
+    assert_eq!(may_retry_without(0), (false, true), "the job that has succeeded");
+    assert_eq!(may_retry_without(1), (false, false), "the task that has succeeded");
+    assert_eq!(may_retry_without(2), (true, true), "the task that runs again");
+}
+
+#[test]
+fn an_explanation_says_why_the_job_was_declined() {
+    let (mut cluster, _) = started();
+    let build = planned_job(PIPELINE, "build");
+    let note = |cluster: &Cluster| {
+        let (state, now) = (&cluster.state, Now { stamp: cluster.state.stamp(), mono: Mono(0) });
+        let explained = explain(state, None, now, Subject::Job(build)).unwrap();
+        explanation::response(state, v1::Position::default(), Some(build), &explained).note
+    };
+    cluster.settle();
+    cluster.start(build);
+    assert_eq!(note(&cluster), "");
+    let JobFinished { attempt, by, .. } = cluster.result(build, true, false);
+    cluster.apply(NODE, Command::JobDeclined { attempt, by, reason: "the disk is full".to_owned() });
+    assert_eq!(note(&cluster), "attempt 1 was declined: the disk is full");
+}
