@@ -50,6 +50,7 @@ const STATE: Shown = Shown::By("raft/tests/state_damage.rs");
 const TRANSFER: Shown = Shown::By("raft/src/network/receive.rs");
 const NODE: Shown = Shown::By("node/server/tests/inside/damage.rs");
 const JOB_LOGS: Shown = Shown::By("node/logs/src/damage.rs");
+const BUNDLES: Shown = Shown::By("node/logs/src/bundles/damage.rs");
 const AGENT: Shown = Shown::By("agent/tests/damage.rs");
 
 const WRITTEN_ONCE: Stale = Stale::Never("the file is written only once");
@@ -240,6 +241,30 @@ pub const FILES: &[Row] = &[
         "logs/segments/*.new",
         "a segment that is being rewritten",
         Shown::Needless("the next start removes the file"),
+        NOT_READ,
+    ),
+    node(
+        "logs/bundles/*.bundle",
+        "a large bundle of files: CRC32C over each block; the state has its size",
+        BUNDLES,
+        WRITTEN_ONCE,
+    ),
+    node(
+        "logs/bundles/segments/*.segment",
+        "small bundles of files: a salted CRC32C over each record and over the footer",
+        BUNDLES,
+        Stale::Tried("bundles are missing, and their other holder copies them again"),
+    ),
+    node(
+        "logs/bundles/segments/*.new",
+        "a segment that is being rewritten",
+        Shown::Needless("the next start removes the file"),
+        NOT_READ,
+    ),
+    node(
+        "logs/bundles/partial/*",
+        "an upload under way",
+        Shown::Needless("the next start removes the files"),
         NOT_READ,
     ),
     node("damaged/**", "files of a replaced replica", Shown::Needless("only people read the file"), NOT_READ),

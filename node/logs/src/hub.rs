@@ -16,6 +16,7 @@ use hodei_common::background::Background;
 use hodei_proto::v1;
 use hodei_state::{
     State,
+    command::Command,
     ids::{JobId, NodeId, WorkerId},
 };
 use parking_lot::Mutex;
@@ -31,7 +32,7 @@ use super::{
     file::{LogFile, Progress},
     frame::LogKey,
     source::{self, Source},
-    space,
+    space::{self, Space},
     store::{SEGMENTS_LEVEL, Store},
     verdict::may_come,
     writer::{Stopped, Writer},
@@ -50,6 +51,8 @@ pub trait Ledger: Send + Sync + 'static {
     /// Whether a linearizable read succeeds before `by`: a majority answers through the leader, and this node has
     /// applied what the majority has committed.
     fn reaches_majority(&self, by: Instant) -> BoxFuture<'_, bool>;
+    /// Commits a command of this node. A refusal is an error.
+    fn commit(&self, command: Command, by: Instant) -> BoxFuture<'_, Result<(), Status>>;
     /// How the job ended, as clients are told; `None` if the job was removed.
     fn describe(&self, job: JobId) -> BoxFuture<'_, Option<v1::JobEnd>>;
 }
@@ -101,6 +104,7 @@ struct Inner {
     received: Mutex<HashMap<LogKey, u64>>,
     /// Whether the logs take too much of the disk.
     is_full: AtomicBool,
+    space: Arc<Space>,
     background: Background,
 }
 
@@ -150,6 +154,7 @@ impl Hub {
             alone: Alone::new(None),
             received: Mutex::default(),
             is_full: AtomicBool::new(false),
+            space: Arc::new(Space::new(dir)),
             background,
         };
         let looking = contact::look(inner.ledger.clone(), inner.alone.clone());
@@ -177,6 +182,16 @@ impl Hub {
 
     pub(super) fn set_full(&self, is_full: bool) {
         self.inner.is_full.store(is_full, Ordering::Relaxed);
+    }
+
+    pub(super) fn space(&self) -> &Arc<Space> {
+        &self.inner.space
+    }
+
+    /// Whether logs and bundles have used up their space, so that this node refuses uploads.
+    #[must_use]
+    pub fn is_space_used_up(&self) -> bool {
+        self.space().is_used_up()
     }
 
     /// Whether this node takes no second copies.

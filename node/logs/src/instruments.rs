@@ -14,6 +14,8 @@ pub struct Instruments {
     pub log_followers: Gauge,
     /// Bytes of output that the partner has not confirmed.
     pub log_copy_lag: Gauge,
+    /// Bytes of the bundles that this node holds.
+    pub bundle_bytes: Gauge,
 }
 
 pub fn instruments() -> &'static Instruments {

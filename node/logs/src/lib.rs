@@ -19,9 +19,10 @@
 //!   else. If nothing comes, and this node reaches no majority ([`contact`]) or does not reach the gateway, the
 //!   subscriber is sent to another node. [`merge`] reads the logs of several jobs for one client, the small ones in [`bulk`].
 //!
-//! Each log has a second copy on another node ([`copies`]).
+//! Each log has a second copy on another node ([`copies`]). The files of jobs lie beside the logs ([`bundles`]).
 
 pub mod bulk;
+pub mod bundles;
 mod contact;
 pub mod copies;
 pub mod cursor;

@@ -20,8 +20,14 @@ impl Output {
     /// Begins to read. Whatever the request says, the reader does not wait for lines that are still to come.
     #[must_use]
     pub fn read(hub: &Hub, job: JobId, request: SubscribeLogsRequest, filter: Filter) -> Self {
-        let next = request.from_sequence.max(1);
-        let events = subscribe::serve(hub, job, &SubscribeLogsRequest { follow: false, ..request }, filter);
+        let request = SubscribeLogsRequest { follow: false, ..request };
+        Self::of(subscribe::serve(hub, job, &request, filter), request.from_sequence)
+    }
+
+    /// The output in the events of a subscription that begins at `from_sequence`.
+    #[must_use]
+    pub fn of(events: mpsc::Receiver<Result<LogEvent, Status>>, from_sequence: u64) -> Self {
+        let next = from_sequence.max(1);
         Self { events, next, is_empty: next == 1 }
     }
 

@@ -1,13 +1,13 @@
-//! The disk space that this node has for logs. Raft needs the rest of the disk.
+//! The disk space that this node has for logs and bundles. Raft needs the rest of the disk.
 //!
 //! A node whose logs have reached their limit, or whose disk is almost full, takes no second copies. If the logs are what fills it,
 //! it tells the others, and the leader removes the oldest jobs when too few members have room
-//! (`leader::retention` in the server).
+//! (`leader::retention` in the server). Bundles that are still needed cost no history: if they fill the space, uploads are refused.
 
 use std::{
     fs, io,
     os::unix::fs::MetadataExt as _,
-    path::Path,
+    path::{Path, PathBuf},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -17,9 +17,13 @@ use std::{
 
 use async_recursion::async_recursion as boxed;
 use nix::sys::statvfs::statvfs;
-use tokio::time::sleep;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
 
-use super::hub::{Hub, blocking};
+use super::{
+    bundles,
+    hub::{Hub, blocking},
+};
 
 const MEASURE_INTERVAL: Duration = Duration::from_secs(60);
 /// The interval while the logs exceed their limit.
@@ -50,7 +54,17 @@ impl Disk {
 
     /// Whether logs of so many bytes take too much of the disk. If something else fills it, removing logs would not help.
     fn is_filled_by(self, logs: u64, limit: Option<u64>) -> bool {
-        logs >= limit.unwrap_or(self.size / 2) || (self.is_full() && logs >= self.size / 100 * FREE)
+        logs >= self.limit(limit) || (self.is_full() && logs >= self.size / 100 * FREE)
+    }
+
+    /// Whether it helps to remove ended jobs from a filled disk, if `spared` of the `used` bytes stay even without them. If those
+    /// exceed the limit by themselves, only the rest is judged.
+    fn is_helped_by_removal(self, used: u64, spared: u64, limit: Option<u64>) -> bool {
+        self.is_filled_by(used - spared, limit) || (spared < self.limit(limit) && used >= self.limit(limit))
+    }
+
+    fn limit(self, configured: Option<u64>) -> u64 {
+        configured.unwrap_or(self.size / 2)
     }
 }
 
@@ -60,25 +74,132 @@ pub async fn is_little(dir: &Path) -> bool {
     blocking(move || Disk::of(&dir)).await.is_ok_and(Disk::is_full)
 }
 
-/// Measures the logs until the node stops, and tells whether they take too much. `limit`: in bytes; by default half of the disk.
+/// Decides whether a bundle fits, by the last measurement and what has come since.
+pub(crate) struct Space {
+    dir: PathBuf,
+    budget: Mutex<Budget>,
+}
+
+#[derive(Default)]
+struct Budget {
+    /// In bytes; by default half of the disk.
+    limit: Option<u64>,
+    used: u64,
+    /// Bytes that transfers under way will still write.
+    claimed: u64,
+    /// Whether a bundle was refused for the limit since the last measurement.
+    is_used_up: bool,
+    /// Whether bundles were removed since then.
+    has_shrunk: bool,
+}
+
+impl Budget {
+    /// Claims the rest of a bundle of which `present` bytes are here. As with logs, the last one may exceed the limit. Otherwise
+    /// it would never be reached, no old job would go, and large bundles would be refused for good.
+    fn claim(&mut self, disk: Disk, size: u64, present: u64) -> Result<(), String> {
+        let limit = disk.limit(self.limit);
+        if size > limit {
+            return Err(format!("they have {} MiB, and log_space is {} MiB", size.div_ceil(1 << 20), limit >> 20));
+        }
+        if (self.used + self.claimed).saturating_sub(present) >= limit {
+            self.is_used_up = true;
+            return Err(format!("logs and files have used up its log_space of {} MiB", limit >> 20));
+        }
+        if (Disk { free: disk.free.saturating_sub(self.claimed + size - present), ..disk }).is_full() {
+            return Err(format!("less than {FREE} % of its disk would stay free"));
+        }
+        self.claimed += size - present;
+        Ok(())
+    }
+}
+
+impl Space {
+    pub fn new(dir: &Path) -> Self {
+        Self { dir: dir.to_owned(), budget: Mutex::default() }
+    }
+
+    /// See [`Budget::claim`]. Blocks. A refusal is `StorageFull`.
+    pub fn claim(self: &Arc<Self>, size: u64, present: u64) -> io::Result<Claim> {
+        let disk = Disk::of(&self.dir)?;
+        let claimed = self.budget.lock().claim(disk, size, present);
+        claimed.map_err(|why| io::Error::new(io::ErrorKind::StorageFull, why))?;
+        Ok(Claim { space: self.clone(), bytes: size - present })
+    }
+
+    pub fn is_used_up(&self) -> bool {
+        self.budget.lock().is_used_up
+    }
+
+    /// Has the next measurement come soon.
+    pub fn note_removal(&self) {
+        self.budget.lock().has_shrunk = true;
+    }
+}
+
+/// Disk space that is set aside, until it is spent or dropped.
+pub(crate) struct Claim {
+    space: Arc<Space>,
+    bytes: u64,
+}
+
+impl Claim {
+    /// So many of its bytes are written.
+    pub fn spend(&mut self, bytes: u64) {
+        let mut budget = self.space.budget.lock();
+        (self.bytes, budget.claimed, budget.used) = (self.bytes - bytes, budget.claimed - bytes, budget.used + bytes);
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.space.budget.lock().claimed -= self.bytes;
+    }
+}
+
+/// Measures logs and bundles until the node stops, and tells whether old jobs must go. `limit`: in bytes; by default half of the disk.
 #[boxed]
 pub async fn run(hub: Hub, limit: Option<u64>, told: Arc<AtomicBool>) {
+    hub.space().budget.lock().limit = limit;
+    let is_due = || {
+        let budget = hub.space().budget.lock();
+        hub.is_full() || budget.is_used_up || budget.has_shrunk
+    };
     let measuring = async {
         loop {
-            let dir = hub.store().dir().to_owned();
-            let measured = blocking(move || Ok((Disk::of(&dir)?, bytes_in(&dir)?))).await;
-            match measured {
-                Ok((disk, logs)) => told.store(disk.is_filled_by(logs, limit), Ordering::Relaxed),
+            let measured = hub.clone();
+            match blocking(move || measure(&measured, limit)).await {
+                Ok(is_full) => told.store(is_full, Ordering::Relaxed),
                 Err(error) => tracing::warn!(%error, "cannot measure the logs"),
             }
             hub.set_full(told.load(Ordering::Relaxed));
-            sleep(if told.load(Ordering::Relaxed) { FULL_MEASURE_INTERVAL } else { MEASURE_INTERVAL }).await;
+            let next = Instant::now() + MEASURE_INTERVAL;
+            sleep(FULL_MEASURE_INTERVAL).await;
+            while !is_due() && Instant::now() < next {
+                sleep(FULL_MEASURE_INTERVAL).await;
+            }
         }
     };
     tokio::select! {
         () = hub.stop().cancelled() => {}
         () = measuring => {}
     }
+}
+
+/// Whether old jobs must go. Blocks.
+fn measure(hub: &Hub, limit: Option<u64>) -> io::Result<bool> {
+    let dir = hub.store().dir();
+    let (disk, used) = (Disk::of(dir)?, bytes_in(dir)?);
+    let mut budget = hub.space().budget.lock();
+    *budget = Budget { limit, used, claimed: budget.claimed, is_used_up: used >= disk.limit(limit), has_shrunk: false };
+    drop(budget);
+    if !disk.is_filled_by(used, limit) {
+        return Ok(false);
+    }
+    let state = hub.ledger().state();
+    let (pinned, held) = (state.pinned_bundles(), state.bundles_held(|holders| holders.contains(&hub.node())));
+    let freeable = held.filter(|bundle| !pinned.contains(&bundle.info.digest)).map(|bundle| bundle.info.size).sum();
+    let spared = bytes_in(&dir.join(bundles::DIRECTORY)).unwrap_or_default().saturating_sub(freeable);
+    Ok(disk.is_helped_by_removal(used, spared.min(used), limit))
 }
 
 /// What the files below a directory take on the disk. Files that go meanwhile do not count.
@@ -105,6 +226,28 @@ mod tests {
         assert!(disk(9_000).is_filled_by(100, Some(100)) && !disk(9_000).is_filled_by(99, Some(100)));
         assert!(disk(400).is_filled_by(600, Some(9_000)));
         assert!(!disk(400).is_filled_by(300, Some(9_000)), "something else fills the disk");
+    }
+
+    #[test]
+    fn bundles_that_are_still_needed_cost_no_history() {
+        let helps = |free, used, spared| Disk { free, size: 10_000 }.is_helped_by_removal(used, spared, Some(1_000));
+        assert!(helps(5_000, 1_100, 0) && helps(5_000, 1_100, 900));
+        assert!(!helps(5_000, 1_100, 1_000), "the limit stays exceeded without any job");
+        assert!(helps(5_000, 2_000, 1_000), "the rest exceeds it by itself");
+        assert!(!helps(400, 900, 800) && helps(400, 900, 300), "the disk is full below the limit");
+    }
+
+    #[test]
+    fn a_bundle_may_cross_the_limit_but_leaves_the_reserve_of_the_disk() {
+        let (disk, mut budget) =
+            (Disk { free: 2_000, size: 10_000 }, Budget { limit: Some(1_000), ..Budget::default() });
+        assert!(budget.claim(disk, 1_001, 0).is_err());
+        assert!(budget.claim(disk, 900, 0).is_ok());
+        assert!(budget.claim(disk, 700, 0).unwrap_err().contains("5 %"));
+        assert!(budget.claim(disk, 500, 0).is_ok());
+        assert!(budget.claim(disk, 1, 0).unwrap_err().contains("used up"));
+        (budget.used, budget.claimed) = (1_300, 0);
+        assert!(budget.claim(disk, 500, 400).is_ok(), "it resumes");
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! logs/JOB/ATTEMPT.1.log    a log with a file of its own, and beside it the index of a long one
 //! logs/segments/            small logs, from feature level 4 on
 //! logs/cache/               logs of other nodes, while somebody reads them
+//! logs/bundles/             the files of jobs
 //! ```
 //!
 //! A log that has outgrown the segments keeps its last record there. After a loss of power, that may hold more than its file.
@@ -32,7 +33,7 @@ const CACHE: &str = "cache";
 /// Whatever touches a file blocks.
 pub struct Store {
     dir: PathBuf,
-    pub segments: Segments,
+    pub segments: Segments<LogKey>,
     /// The jobs that may have a directory.
     directories: Mutex<HashSet<JobId>>,
 }
@@ -151,7 +152,7 @@ fn jobs_in(dir: &Path) -> io::Result<HashSet<JobId>> {
     fs::read_dir(dir)?.filter_map(|entry| entry.map(job).transpose()).collect()
 }
 
-fn remove_directory(path: &Path) -> io::Result<()> {
+pub fn remove_directory(path: &Path) -> io::Result<()> {
     match fs::remove_dir_all(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),

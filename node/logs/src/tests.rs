@@ -1,5 +1,6 @@
 //! The log plane as its clients see it, over a scripted state and other nodes' copies that are kept in memory.
 
+mod bundles;
 mod copies;
 mod long;
 mod lost;

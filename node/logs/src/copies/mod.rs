@@ -31,9 +31,13 @@ pub const MEMBER_SILENCE_TIMEOUT: Duration = Duration::from_secs(600);
 /// holds are passed over.
 #[must_use]
 pub fn partner(state: &State, of: NodeId, skips: impl Fn(NodeId) -> bool) -> Option<NodeId> {
+    partners(state, of).find(|id| !skips(*id))
+}
+
+/// All other members, in the order in which they become the partner of `of`.
+pub fn partners(state: &State, of: NodeId) -> impl Iterator<Item = NodeId> {
     let members = || state.members().filter(|member| member.removed_at.is_none()).map(|member| member.id);
-    let others = members().filter(|id| *id > of).chain(members().filter(|id| *id < of));
-    others.into_iter().find(|id| !skips(*id))
+    members().filter(move |id| *id > of).chain(members().filter(move |id| *id < of))
 }
 
 /// The nodes that should have the log of an ended attempt, if `last` is its last holder.

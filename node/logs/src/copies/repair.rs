@@ -28,11 +28,11 @@ use crate::{
 };
 
 /// The pause between two looks for missing logs is so many times as long as a look, which reads every attempt.
-const REST: u32 = 200;
+pub(crate) const REST: u32 = 200;
 /// The lower limit of the time between two rounds.
-const MIN_ROUND_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const MIN_ROUND_INTERVAL: Duration = Duration::from_secs(5);
 /// The upper limit of the time between two rounds.
-const MAX_ROUND_INTERVAL: Duration = Duration::from_secs(60);
+pub(crate) const MAX_ROUND_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a log is left to its gateway, which sends it by itself.
 const GATEWAY_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// How long a holder may be silent.

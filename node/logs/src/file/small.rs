@@ -104,7 +104,7 @@ impl LogFile {
 }
 
 /// Makes the small ones among these logs durable with one sync. Blocking; only the sync thread calls this.
-pub(crate) fn sync<'a>(logs: impl Iterator<Item = &'a Arc<LogFile>>, segments: &Segments) {
+pub(crate) fn sync<'a>(logs: impl Iterator<Item = &'a Arc<LogFile>>, segments: &Segments<LogKey>) {
     let mut written = Vec::new();
     let record = |log: &'a Arc<LogFile>| {
         let (small, progress) = (log.small.lock(), log.progress());

@@ -2,8 +2,9 @@
 //!
 //! ```text
 //! name   = number "-" salt ".segment"
-//! record = magic "HLR1" | crc32c u32 | len u32 | attempt u32 | job u128 | frames (len bytes)       (32 + len bytes)
-//! footer = (offset u32 | len u32 | attempt u32 | job u128) for each record | count u32 | crc32c u32
+//! record = magic "HLR1" | crc32c u32 | len u32 | key | content (len bytes)
+//! footer = (offset u32 | len u32 | key) for each record | count u32 | crc32c u32
+//! key    = attempt u32 | job u128 in the segments of logs, a SHA-256 in those of bundles
 //! ```
 //! All numbers are little endian. Each CRC starts from the segment's random salt, and that of a record from its offset, too. So
 //! neither a block of another file nor a job that prints something like a record can pass for one.
@@ -11,13 +12,47 @@
 use std::{fmt, fs::File, io, os::unix::fs::FileExt as _};
 
 use bytes::{Buf as _, BufMut as _};
-use hodei_state::ids::JobId;
+use hodei_state::{files::Digest, ids::JobId};
 
 use crate::frame::LogKey;
 
 const MAGIC: &[u8; 4] = b"HLR1";
-pub const RECORD_HEADER: usize = 32;
-const FOOTER_ENTRY: usize = 28;
+
+/// What a record is the content of.
+pub trait Key: Copy + Ord {
+    const BYTES: usize;
+    const RECORD_HEADER: usize = 12 + Self::BYTES;
+    const FOOTER_ENTRY: usize = 8 + Self::BYTES;
+
+    fn put(self, out: &mut Vec<u8>);
+    fn get(bytes: &[u8]) -> Self;
+}
+
+impl Key for LogKey {
+    const BYTES: usize = 20;
+
+    fn put(self, out: &mut Vec<u8>) {
+        out.put_u32_le(self.attempt);
+        out.put_u128_le(self.job.0);
+    }
+
+    fn get(mut bytes: &[u8]) -> Self {
+        let attempt = bytes.get_u32_le();
+        Self { job: JobId(bytes.get_u128_le()), attempt }
+    }
+}
+
+impl Key for Digest {
+    const BYTES: usize = 32;
+
+    fn put(self, out: &mut Vec<u8>) {
+        out.put_slice(&self);
+    }
+
+    fn get(bytes: &[u8]) -> Self {
+        std::array::from_fn(|at| bytes[at])
+    }
+}
 
 /// A segment with a higher number has newer records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,13 +84,13 @@ impl fmt::Display for Name {
 pub struct Extent {
     pub segment: Name,
     pub offset: u32,
-    /// Bytes of its frames.
+    /// Bytes of its content.
     pub len: u32,
 }
 
 impl Extent {
-    pub fn end(self) -> u64 {
-        u64::from(self.offset) + RECORD_HEADER as u64 + u64::from(self.len)
+    pub fn end<K: Key>(self) -> u64 {
+        u64::from(self.offset) + K::RECORD_HEADER as u64 + u64::from(self.len)
     }
 
     fn crc(self, covered: &[u8]) -> u32 {
@@ -63,17 +98,16 @@ impl Extent {
     }
 }
 
-pub type Record = (LogKey, Extent);
+pub type Record<K> = (K, Extent);
 
-fn put_key(out: &mut Vec<u8>, (key, extent): Record) {
+fn put_key<K: Key>(out: &mut Vec<u8>, (key, extent): Record<K>) {
     out.put_u32_le(extent.len);
-    out.put_u32_le(key.attempt);
-    out.put_u128_le(key.job.0);
+    key.put(out);
 }
 
-fn get_key(mut bytes: &[u8], segment: Name, offset: u32) -> Record {
-    let (len, attempt, job) = (bytes.get_u32_le(), bytes.get_u32_le(), JobId(bytes.get_u128_le()));
-    (LogKey { job, attempt }, Extent { segment, offset, len })
+fn get_key<K: Key>(mut bytes: &[u8], segment: Name, offset: u32) -> Record<K> {
+    let len = bytes.get_u32_le();
+    (K::get(bytes), Extent { segment, offset, len })
 }
 
 fn length(bytes: usize) -> u32 {
@@ -81,34 +115,34 @@ fn length(bytes: usize) -> u32 {
 }
 
 /// Appends a record to `out`, which will be written at offset `base`.
-pub fn write_record(out: &mut Vec<u8>, segment: Name, base: u32, key: LogKey, frames: &[u8]) -> Record {
+pub fn write_record<K: Key>(out: &mut Vec<u8>, segment: Name, base: u32, key: K, content: &[u8]) -> Record<K> {
     let start = out.len();
-    let extent = Extent { segment, offset: base + length(start), len: length(frames.len()) };
+    let extent = Extent { segment, offset: base + length(start), len: length(content.len()) };
     out.put_slice(MAGIC);
     out.put_u32_le(0);
     put_key(out, (key, extent));
-    out.put_slice(frames);
+    out.put_slice(content);
     let crc = extent.crc(&out[start + 8..]);
     out[start + 4..start + 8].copy_from_slice(&crc.to_le_bytes());
     (key, extent)
 }
 
-/// The record with which `bytes` begin, and its frames; `None` if it is incomplete or damaged.
-pub fn read_record(bytes: &[u8], segment: Name, offset: u32) -> Option<(Record, &[u8])> {
-    let mut header = bytes.get(..RECORD_HEADER)?.strip_prefix(MAGIC)?;
+/// The record with which `bytes` begin, and its content; `None` if it is incomplete or damaged.
+pub fn read_record<K: Key>(bytes: &[u8], segment: Name, offset: u32) -> Option<(Record<K>, &[u8])> {
+    let mut header = bytes.get(..K::RECORD_HEADER)?.strip_prefix(MAGIC)?;
     let (crc, (key, extent)) = (header.get_u32_le(), get_key(header, segment, offset));
-    let record = bytes.get(..RECORD_HEADER + extent.len as usize)?;
-    (extent.crc(&record[8..]) == crc).then(|| ((key, extent), &record[RECORD_HEADER..]))
+    let record = bytes.get(..K::RECORD_HEADER + extent.len as usize)?;
+    (extent.crc(&record[8..]) == crc).then(|| ((key, extent), &record[K::RECORD_HEADER..]))
 }
 
 /// The intact records of a whole segment. Damage costs only the records that it touches.
-pub fn scan(bytes: &[u8], segment: Name) -> impl Iterator<Item = (Record, &[u8])> {
+pub fn scan<K: Key>(bytes: &[u8], segment: Name) -> impl Iterator<Item = (Record<K>, &[u8])> {
     let mut at = 0;
     std::iter::from_fn(move || {
         while at < bytes.len() {
-            if let Some((record, frames)) = read_record(&bytes[at..], segment, u32::try_from(at).ok()?) {
-                at += RECORD_HEADER + frames.len();
-                return Some((record, frames));
+            if let Some((record, content)) = read_record(&bytes[at..], segment, u32::try_from(at).ok()?) {
+                at += K::RECORD_HEADER + content.len();
+                return Some((record, content));
             }
             at += 1;
         }
@@ -116,8 +150,8 @@ pub fn scan(bytes: &[u8], segment: Name) -> impl Iterator<Item = (Record, &[u8])
     })
 }
 
-pub fn footer(segment: Name, records: &[Record]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(records.len() * FOOTER_ENTRY + 8);
+pub fn footer<K: Key>(segment: Name, records: &[Record<K>]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(records.len() * K::FOOTER_ENTRY + 8);
     for record in records {
         out.put_u32_le(record.1.offset);
         put_key(&mut out, *record);
@@ -128,12 +162,12 @@ pub fn footer(segment: Name, records: &[Record]) -> Vec<u8> {
 }
 
 /// The records that a segment's footer lists; `None` if it has no intact footer.
-pub fn read_footer(file: &File, segment: Name) -> io::Result<Option<Vec<Record>>> {
+pub fn read_footer<K: Key>(file: &File, segment: Name) -> io::Result<Option<Vec<Record<K>>>> {
     let (size, mut end) = (file.metadata()?.len(), [0; 8]);
     let Some(at) = size.checked_sub(8) else { return Ok(None) };
     file.read_exact_at(&mut end, at)?;
     let mut end = &end[..];
-    let (len, crc) = (end.get_u32_le() as usize * FOOTER_ENTRY, end.get_u32_le());
+    let (len, crc) = (end.get_u32_le() as usize * K::FOOTER_ENTRY, end.get_u32_le());
     let Some(at) = at.checked_sub(len as u64) else { return Ok(None) };
     let mut bytes = vec![0; len + 4];
     file.read_exact_at(&mut bytes, at)?;
@@ -142,5 +176,5 @@ pub fn read_footer(file: &File, segment: Name) -> io::Result<Option<Vec<Record>>
         get_key(entry, segment, offset)
     };
     Ok((crc32c::crc32c_append(segment.salt, &bytes) == crc)
-        .then(|| bytes.chunks_exact(FOOTER_ENTRY).map(entry).collect()))
+        .then(|| bytes.chunks_exact(K::FOOTER_ENTRY).map(entry).collect()))
 }

@@ -1,7 +1,8 @@
-//! Files that small logs share, so that many of them cost one write and one sync.
+//! Files that small logs share, so that many of them cost one write and one sync. Small bundles share others.
 //!
-//! A record holds all that a log had when it was written, and the newest record of a log counts. An empty one says that the log
-//! was discarded. A table in memory knows the newest records, and only those that are durable.
+//! A record holds all that a log or bundle had when it was written, and the newest record of a key counts. An empty one says that
+//! it was discarded.
+//! A table in memory knows the newest records, and only those that are durable.
 //!
 //! Records are appended to the active segment. It is sealed when it is full, and never continued after a failure or a restart.
 //! [`Segments::compact`] rewrites the segments that hold anything else than newest records.
@@ -20,50 +21,48 @@ use std::{
 use hodei_common::durable;
 use parking_lot::Mutex;
 
-use self::format::{Extent, Name, RECORD_HEADER, Record};
-use crate::frame::LogKey;
+use self::format::{Extent, Key, Name, Record};
 
 /// A segment is sealed once it has so many bytes. The removal of one job rewrites about that much.
 const SEAL_BYTES: u32 = if cfg!(test) { 4 << 10 } else { 4 << 20 };
 
-/// All segments of a node. Whatever touches a file blocks.
-pub struct Segments {
+/// The segments in one directory. Whatever touches a file blocks.
+pub struct Segments<K> {
     dir: PathBuf,
     /// Never held during a call of the file system.
-    table: Mutex<Table>,
+    table: Mutex<Table<K>>,
     /// Taken before the table.
-    appender: Mutex<Appender>,
+    appender: Mutex<Appender<K>>,
     has_lost: AtomicBool,
 }
 
-#[derive(Default)]
-struct Table {
-    newest: BTreeMap<LogKey, Extent>,
+struct Table<K> {
+    newest: BTreeMap<K, Extent>,
     /// All segments but the active one, and how many records their footers list.
     closed: BTreeMap<Name, Option<usize>>,
 }
 
-struct Appender {
-    active: Option<Active>,
+struct Appender<K> {
+    active: Option<Active<K>>,
     next_number: u32,
 }
 
-struct Active {
+struct Active<K> {
     name: Name,
     file: File,
     /// Durable bytes.
     len: u32,
-    records: Vec<Record>,
+    records: Vec<Record<K>>,
 }
 
-impl Active {
+impl<K> Active<K> {
     /// Somebody has deleted or truncated the file, perhaps to make room on the disk.
     fn is_cut(&self) -> bool {
         self.file.metadata().is_ok_and(|found| found.nlink() == 0 || found.len() < self.len.into())
     }
 }
 
-impl Segments {
+impl<K: Key> Segments<K> {
     /// Reads the footers, and the whole of segments without one. The directory is made with the first segment.
     pub fn open(dir: PathBuf) -> io::Result<Self> {
         let mut names = Vec::new();
@@ -77,7 +76,7 @@ impl Segments {
             names.extend(Name::parse(&file));
         }
         names.sort_unstable();
-        let mut table = Table::default();
+        let mut table = Table { newest: BTreeMap::new(), closed: BTreeMap::new() };
         for &name in &names {
             let path = dir.join(name.to_string());
             match list(&path, name) {
@@ -86,7 +85,7 @@ impl Segments {
                     table.newest.extend(records);
                 }
                 // It is not in the table, and so is never removed. The next start may be able to read it.
-                Err(error) => tracing::error!(path = %path.display(), %error, "cannot read a segment of small logs"),
+                Err(error) => tracing::error!(path = %path.display(), %error, "cannot read a segment"),
             }
         }
         let appender = Appender { active: None, next_number: names.last().map_or(0, |last| last.number) + 1 };
@@ -94,25 +93,25 @@ impl Segments {
     }
 
     /// Does not block.
-    pub fn contains(&self, key: LogKey) -> bool {
+    pub fn contains(&self, key: K) -> bool {
         self.extent(key).is_some()
     }
 
-    fn extent(&self, key: LogKey) -> Option<Extent> {
+    fn extent(&self, key: K) -> Option<Extent> {
         self.table.lock().newest.get(&key).copied().filter(|extent| extent.len > 0)
     }
 
-    pub fn keys(&self) -> Vec<LogKey> {
+    pub fn keys(&self) -> Vec<K> {
         self.table.lock().newest.keys().copied().collect()
     }
 
-    /// Forgets the logs that their segment is too short for. Returns whether any log was found damaged or missing since the last
+    /// Forgets the records that their segment is too short for. Returns whether any was found damaged or missing since the last
     /// call.
     pub fn find_losses(&self) -> bool {
         let mut ends = BTreeMap::<Name, u64>::new();
         for extent in self.table.lock().newest.values() {
             let end = ends.entry(extent.segment).or_default();
-            *end = extent.end().max(*end);
+            *end = extent.end::<K>().max(*end);
         }
         for (name, end) in ends {
             match fs::metadata(self.path(name)) {
@@ -124,7 +123,7 @@ impl Segments {
         self.has_lost.swap(false, Ordering::Relaxed)
     }
 
-    pub fn reader(&self) -> Reader<'_> {
+    pub fn reader(&self) -> Reader<'_, K> {
         Reader { segments: self, open: None }
     }
 
@@ -132,11 +131,11 @@ impl Segments {
         self.dir.join(name.to_string())
     }
 
-    /// Makes the frames of these logs durable: all of them, or none. No other write comes between the call of `logs` and the return.
-    pub fn write(&self, logs: impl FnOnce() -> Vec<(LogKey, Vec<u8>)>) -> io::Result<()> {
+    /// Makes these records durable: all of them, or none. No other write comes between the call of `contents` and the return.
+    pub fn write(&self, contents: impl FnOnce() -> Vec<(K, Vec<u8>)>) -> io::Result<()> {
         let mut appender = self.appender.lock();
-        let logs = logs();
-        if logs.is_empty() {
+        let contents = contents();
+        if contents.is_empty() {
             return Ok(());
         }
         if let Some(cut) = appender.active.take_if(|active| active.is_cut()) {
@@ -148,8 +147,8 @@ impl Segments {
         };
         let mut bytes = Vec::new();
         let write =
-            |(key, frames): &(LogKey, Vec<u8>)| format::write_record(&mut bytes, active.name, active.len, *key, frames);
-        let records: Vec<Record> = logs.iter().map(write).collect();
+            |(key, content): &(K, Vec<u8>)| format::write_record(&mut bytes, active.name, active.len, *key, content);
+        let records: Vec<Record<K>> = contents.iter().map(write).collect();
         if let Err(error) = self.append(&active, &bytes) {
             // After a failed sync, the kernel takes the pages for clean. The next process must not find them.
             let _ = active.file.set_len(active.len.into());
@@ -170,7 +169,7 @@ impl Segments {
         Ok(())
     }
 
-    fn create(&self, next_number: &mut u32) -> io::Result<Active> {
+    fn create(&self, next_number: &mut u32) -> io::Result<Active<K>> {
         let name = Name::new(*next_number);
         let file = fs::create_dir_all(&self.dir).and_then(|()| File::create_new(self.path(name)));
         let file = file.map_err(|error| at(&self.path(name), &error))?;
@@ -178,7 +177,7 @@ impl Segments {
         Ok(Active { name, file, len: 0, records: Vec::new() })
     }
 
-    fn append(&self, active: &Active, bytes: &[u8]) -> io::Result<()> {
+    fn append(&self, active: &Active<K>, bytes: &[u8]) -> io::Result<()> {
         hodei_state::failpoint!("output::before-write");
         active.file.write_all_at(bytes, active.len.into())?;
         hodei_state::failpoint!("output::before-fsync");
@@ -193,19 +192,22 @@ impl Segments {
     }
 
     /// The footer is not synced: without it, the segment is only slower to open.
-    fn seal(&self, active: &Active) {
+    fn seal(&self, active: &Active<K>) {
         let written = active.file.write_all_at(&format::footer(active.name, &active.records), active.len.into());
         self.table.lock().closed.insert(active.name, written.is_ok().then_some(active.records.len()));
     }
 
-    /// Forgets these logs, and frees the space of all records that are not the newest of a log.
+    /// Forgets a key. [`Segments::compact`] frees its space. Does not block.
+    pub fn remove(&self, key: K) {
+        self.table.lock().newest.remove(&key);
+    }
+
+    /// Forgets these keys, and frees the space of all records that are not the newest of a key.
     ///
     /// # Errors
     /// The first one. The other segments are compacted all the same.
-    pub fn compact(&self, removed: &[LogKey]) -> io::Result<()> {
-        for key in removed {
-            self.table.lock().newest.remove(key);
-        }
+    pub fn compact(&self, removed: &[K]) -> io::Result<()> {
+        removed.iter().for_each(|key| self.remove(*key));
         let mut appender = self.appender.lock();
         let mut live = BTreeMap::<Name, usize>::new();
         self.table.lock().newest.values().for_each(|extent| *live.entry(extent.segment).or_default() += 1);
@@ -230,18 +232,18 @@ impl Segments {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             content => content?,
         };
-        let is_newest = |(key, extent): &Record| self.table.lock().newest.get(key) == Some(extent);
+        let is_newest = |(key, extent): &Record<K>| self.table.lock().newest.get(key) == Some(extent);
         let (new, mut bytes) = (Name::new(old.number), Vec::new());
         let kept = format::scan(&content, old).filter(|(record, _)| is_newest(record));
         let moved: Vec<_> =
-            kept.map(|((key, _), frames)| format::write_record(&mut bytes, new, 0, key, frames)).collect();
+            kept.map(|((key, _), content)| format::write_record(&mut bytes, new, 0, key, content)).collect();
         if !moved.is_empty() {
             bytes.extend(format::footer(new, &moved));
             durable::write(&self.path(new), &bytes, durable::PUBLIC)?;
             let mut table = self.table.lock();
             table.closed.insert(new, Some(moved.len()));
             for (key, to) in &moved {
-                // The log may have a newer record by now.
+                // The key may have a newer record by now.
                 table.newest.get_mut(key).into_iter().filter(|from| from.segment == old).for_each(|from| *from = *to);
             }
         }
@@ -253,38 +255,38 @@ impl Segments {
         Ok(())
     }
 
-    /// Gives up the logs whose newest record ends after the first `kept` bytes of this segment.
+    /// Gives up the keys whose newest record ends after the first `kept` bytes of this segment.
     fn forget(&self, segment: Name, kept: u64) {
         let lost = self
             .table
             .lock()
             .newest
-            .extract_if(.., |_, extent| extent.segment == segment && extent.end() > kept)
+            .extract_if(.., |_, extent| extent.segment == segment && extent.end::<K>() > kept)
             .count();
         self.note_loss(segment, lost);
     }
 
-    fn note_loss(&self, segment: Name, logs: usize) {
-        if logs > 0 {
-            tracing::error!(logs, "{} is damaged or missing", self.path(segment).display());
+    fn note_loss(&self, segment: Name, records: usize) {
+        if records > 0 {
+            tracing::error!(records, "{} is damaged or missing", self.path(segment).display());
             self.has_lost.store(true, Ordering::Relaxed);
         }
     }
 }
 
-/// Reads logs, and keeps the segment of the last one open.
-pub struct Reader<'a> {
-    segments: &'a Segments,
+/// Reads records, and keeps the segment of the last one open.
+pub struct Reader<'a, K> {
+    segments: &'a Segments<K>,
     open: Option<(Name, File)>,
 }
 
-impl Reader<'_> {
-    /// The frames of a log. One whose record is damaged is forgotten.
-    pub fn read(&mut self, key: LogKey) -> io::Result<Option<Vec<u8>>> {
+impl<K: Key> Reader<'_, K> {
+    /// The content of a key. One whose record is damaged is forgotten.
+    pub fn read(&mut self, key: K) -> io::Result<Option<Vec<u8>>> {
         let segments = self.segments;
         while let Some(extent) = segments.extent(key) {
             match self.read_at((key, extent)) {
-                Ok(Some(frames)) => return Ok(Some(frames)),
+                Ok(Some(content)) => return Ok(Some(content)),
                 Err(error) if !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof) => {
                     return Err(at(&segments.path(extent.segment), &error));
                 }
@@ -298,21 +300,21 @@ impl Reader<'_> {
         Ok(None)
     }
 
-    fn read_at(&mut self, wanted: Record) -> io::Result<Option<Vec<u8>>> {
+    fn read_at(&mut self, wanted: Record<K>) -> io::Result<Option<Vec<u8>>> {
         let Extent { segment, offset, len } = wanted.1;
         let (_, file) = match self.open.take().filter(|(name, _)| *name == segment) {
             Some(open) => self.open.insert(open),
             None => self.open.insert((segment, File::open(self.segments.path(segment))?)),
         };
-        let mut bytes = vec![0; RECORD_HEADER + len as usize];
+        let mut bytes = vec![0; K::RECORD_HEADER + len as usize];
         file.read_exact_at(&mut bytes, offset.into())?;
-        let found = format::read_record(&bytes, segment, offset).filter(|(record, _)| *record == wanted);
-        Ok(found.map(|(_, frames)| frames.to_vec()))
+        let found = format::read_record::<K>(&bytes, segment, offset).filter(|(record, _)| *record == wanted);
+        Ok(found.map(|(_, content)| content.to_vec()))
     }
 }
 
 /// The records of a segment of an earlier process, and whether it has a footer.
-fn list(path: &Path, name: Name) -> io::Result<(Vec<Record>, bool)> {
+fn list<K: Key>(path: &Path, name: Name) -> io::Result<(Vec<Record<K>>, bool)> {
     let file = File::open(path)?;
     if let Some(records) = format::read_footer(&file, name)? {
         return Ok((records, true));

@@ -2,6 +2,9 @@ use hodei_state::ids::JobId;
 use proptest::prelude::*;
 
 use super::*;
+use crate::frame::LogKey;
+
+type Segments = super::Segments<LogKey>;
 
 fn key(job: u8) -> LogKey {
     LogKey { job: JobId(job.into()), attempt: 1 }
@@ -74,7 +77,7 @@ proptest! {
                     model.retain(|job, _| !removed.contains(job));
                     let files = files(dir);
                     let name = |path: &Path| Name::parse(path.file_name().unwrap().to_str().unwrap()).unwrap();
-                    let records: usize = files.iter().map(|(path, bytes)| format::scan(bytes, name(path)).count()).sum();
+                    let records: usize = files.iter().map(|(path, bytes)| format::scan::<LogKey>(bytes, name(path)).count()).sum();
                     prop_assert_eq!(records, model.len());
                     prop_assert!(files.len() <= records);
                 }
@@ -100,7 +103,7 @@ fn a_job_cannot_print_a_record_of_another_job() {
     let segments = open(dir.path());
     put(&segments, 1, b"true");
     // It knows where its output will lie, but not the salt.
-    let (mut forged, at) = (Vec::new(), u32::try_from(2 * RECORD_HEADER + 4).unwrap());
+    let (mut forged, at) = (Vec::new(), u32::try_from(2 * LogKey::RECORD_HEADER + 4).unwrap());
     format::write_record(&mut forged, Name::new(1), at, key(1), b"false");
     put(&segments, 2, &[&forged[..], b"torn off"].concat());
     let (path, bytes) = files(dir.path()).pop_first().unwrap();

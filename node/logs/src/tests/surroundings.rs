@@ -1,6 +1,10 @@
 //! What a hub finds around it: the replicated state, and other nodes.
 
+use hodei_objects::error;
+use hodei_state::outcome::Outcome;
+
 use super::*;
+use crate::bundles::{BundlePeers, Bundles, Received};
 
 /// A replica, and the feature level that it claims.
 impl Ledger for (Replica, u32) {
@@ -24,6 +28,16 @@ impl Ledger for (Replica, u32) {
         async { !self.0.is_alone.load(Ordering::Relaxed) }.boxed()
     }
 
+    fn commit(&self, command: Command, _: Instant) -> BoxFuture<'_, Result<(), Status>> {
+        async move {
+            match self.0.apply(Caller::Node(1), command) {
+                Outcome::Refused(refusal) => Err(error::refusal(&refusal)),
+                _ => Ok(()),
+            }
+        }
+        .boxed()
+    }
+
     fn describe(&self, job: JobId) -> BoxFuture<'_, Option<v1::JobEnd>> {
         let state = self.0.state();
         let job = state.job(job).map(|row| to_proto::job(row, state.attempts(job), None));
@@ -43,6 +57,50 @@ pub struct Others {
     pub nodes: Arc<Mutex<HashMap<NodeId, (Hub, CancellationToken)>>>,
     pub small_pulls: Arc<Mutex<Vec<NodeId>>>,
     pub pulls: Arc<Mutex<Vec<(NodeId, u64)>>>,
+    pub bundles: Arc<Mutex<HashMap<NodeId, Bundles>>>,
+    pub bundle_calls: Arc<Mutex<usize>>,
+}
+
+impl Others {
+    async fn bundles_of(&self, node: NodeId) -> Result<(Bundles, CancellationToken), Status> {
+        *self.bundle_calls.lock() += 1;
+        if self.frozen.lock().contains(&node) {
+            return std::future::pending().await;
+        }
+        let (_, dead) = self.nodes.lock().get(&node).cloned().ok_or_else(|| Status::unavailable("dead"))?;
+        Ok((self.bundles.lock()[&node].clone(), dead))
+    }
+}
+
+impl BundlePeers for Others {
+    fn copy_bundle(
+        &self,
+        node: NodeId,
+        requests: mpsc::Receiver<v1::UploadRequest>,
+    ) -> BoxFuture<'_, Result<Received, Status>> {
+        async move {
+            let (bundles, dead) = self.bundles_of(node).await?;
+            let answers = ReceiverStream::new(bundles.keep(ReceiverStream::new(requests).map(Ok)));
+            Ok(answers.take_until(dead.cancelled_owned()).boxed())
+        }
+        .boxed()
+    }
+
+    fn copy_small_bundles(
+        &self,
+        node: NodeId,
+        request: v1::CopySmallBundlesRequest,
+    ) -> BoxFuture<'_, Result<(), Status>> {
+        async move { self.bundles_of(node).await?.0.keep_small(request).await }.boxed()
+    }
+
+    fn pull_bundles(
+        &self,
+        node: NodeId,
+        request: v1::ReadBundlesRequest,
+    ) -> BoxFuture<'_, Result<v1::PullBundlesResponse, Status>> {
+        async move { self.bundles_of(node).await?.0.serve(request).await }.boxed()
+    }
 }
 
 impl Upstream for Others {

@@ -1,0 +1,163 @@
+//! The file of a large bundle: its bytes, and then a CRC32C (little endian) for each block of 64 KiB.
+//!
+//! The digest covers only the whole. With the CRCs, a node notices damage in any range before it sends that range.
+
+use std::{
+    fs::{self, File},
+    io,
+    ops::Range,
+    os::unix::fs::FileExt as _,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use hodei_bundle::Hasher;
+use hodei_state::files::{BundleInfo, Digest};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+const BLOCK: u64 = 64 << 10;
+const CRC: u64 = 4;
+
+/// The length of the file of a bundle.
+pub fn file_len(size: u64) -> u64 {
+    size + size.div_ceil(BLOCK) * CRC
+}
+
+/// Where the CRC of a block starts, so that no other block can pass for it.
+fn seed(digest: &Digest, block: u64) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(digest), &block.to_le_bytes())
+}
+
+/// Whether a sync has failed. The kernel tells that only once, so all who open a partial upload share this, and sync under its lock.
+type SyncFailure = Arc<Mutex<Option<io::ErrorKind>>>;
+
+/// An open file. Its calls block.
+pub struct BundleFile {
+    file: File,
+    digest: Digest,
+    pub size: u64,
+    /// Only an upload under way has it, and that has no CRCs yet.
+    sync_failure: Option<SyncFailure>,
+}
+
+impl BundleFile {
+    pub fn open(path: &Path, digest: Digest) -> io::Result<Self> {
+        let file = File::open(path)?;
+        let len = file.metadata()?.len();
+        Ok(Self { file, digest, size: len.saturating_sub(len.div_ceil(BLOCK + CRC) * CRC), sync_failure: None })
+    }
+
+    pub fn sync(&self) -> io::Result<()> {
+        let Some(mut failure) = self.sync_failure.as_ref().map(|failure| failure.lock()) else { return Ok(()) };
+        failure
+            .map_or_else(|| self.file.sync_data(), |kind| Err(kind.into()))
+            .inspect_err(|error| *failure = Some(error.kind()))
+    }
+
+    /// # Errors
+    /// `InvalidData` if the file is damaged, `InvalidInput` if the range is not within it.
+    pub fn read(&self, range: Range<u64>) -> io::Result<Bytes> {
+        if range.is_empty() || range.end > self.size {
+            return Err(io::ErrorKind::InvalidInput.into());
+        }
+        if self.sync_failure.is_some() {
+            return self.read_unchecked(range);
+        }
+        let blocks = range.start / BLOCK..range.end.div_ceil(BLOCK);
+        let start = blocks.start * BLOCK;
+        let bytes = self.read_unchecked(start..self.size.min(blocks.end * BLOCK))?;
+        let crcs = self.read_unchecked(self.size + blocks.start * CRC..self.size + blocks.end * CRC)?;
+        for ((block, content), crc) in blocks.zip(bytes.chunks(BLOCK as usize)).zip(crcs.chunks(CRC as usize)) {
+            if crc32c::crc32c_append(seed(&self.digest, block), content).to_le_bytes() != crc {
+                return Err(io::Error::new(io::ErrorKind::InvalidData, format!("wrong checksum in block {block}")));
+            }
+        }
+        Ok(bytes.slice((range.start - start) as usize..(range.end - start) as usize))
+    }
+
+    fn read_unchecked(&self, range: Range<u64>) -> io::Result<Bytes> {
+        let mut bytes = vec![0; (range.end - range.start) as usize];
+        self.file.read_exact_at(&mut bytes, range.start)?;
+        Ok(bytes.into())
+    }
+}
+
+/// The beginning of a bundle. Its file goes with it, so no other process continues one. Its calls block.
+pub struct Partial {
+    path: PathBuf,
+    pub info: BundleInfo,
+    pub len: u64,
+    pub written_at: Instant,
+    hasher: Hasher,
+    crcs: Vec<u32>,
+    sync_failure: SyncFailure,
+}
+
+impl Partial {
+    pub fn create(dir: &Path, info: BundleInfo) -> io::Result<Self> {
+        let path = dir.join(format!("{:016x}.partial", rand::random::<u64>()));
+        fs::create_dir_all(dir)?;
+        File::create_new(&path)?;
+        Ok(Self {
+            path,
+            info,
+            len: 0,
+            written_at: Instant::now(),
+            hasher: Hasher::new(),
+            crcs: Vec::new(),
+            sync_failure: Arc::default(),
+        })
+    }
+
+    /// An upload that waits to be resumed keeps no file open.
+    pub fn open(&self) -> io::Result<BundleFile> {
+        let file = File::options().read(true).write(true).open(&self.path)?;
+        if file.metadata()?.len() != self.len {
+            return Err(io::Error::other(format!("{} was changed", self.path.display())));
+        }
+        Ok(BundleFile {
+            file,
+            digest: self.info.digest,
+            size: self.info.size,
+            sync_failure: Some(self.sync_failure.clone()),
+        })
+    }
+
+    pub fn append(&mut self, to: &BundleFile, mut bytes: &[u8]) -> io::Result<()> {
+        to.file.write_all_at(bytes, self.len)?;
+        self.hasher.update(bytes);
+        self.written_at = Instant::now();
+        while !bytes.is_empty() {
+            let (block, filled) = (self.len / BLOCK, self.len % BLOCK);
+            let (part, rest) = bytes.split_at(bytes.len().min((BLOCK - filled) as usize));
+            let before = self.crcs.pop_if(|_| filled > 0).unwrap_or_else(|| seed(&self.info.digest, block));
+            self.crcs.push(crc32c::crc32c_append(before, part));
+            (self.len, bytes) = (self.len + part.len() as u64, rest);
+        }
+        Ok(())
+    }
+
+    pub fn has_its_digest(&self) -> bool {
+        self.hasher.clone().finish().0 == self.info.digest
+    }
+
+    /// Syncs the file and moves it to `path`. Returns false if the bytes have another digest.
+    pub fn finish(self, file: &BundleFile, path: &Path) -> io::Result<bool> {
+        if !self.has_its_digest() {
+            return Ok(false);
+        }
+        let crcs: Vec<u8> = self.crcs.iter().flat_map(|crc| crc.to_le_bytes()).collect();
+        file.file.write_all_at(&crcs, self.len)?;
+        file.sync()?;
+        fs::rename(&self.path, path).map(|()| true)
+    }
+}
+
+impl Drop for Partial {
+    fn drop(&mut self) {
+        // If this fails, the next start removes the file.
+        let _ = fs::remove_file(&self.path);
+    }
+}

@@ -1,0 +1,244 @@
+//! Keeps the files of jobs, as bundles, on two nodes each, and makes them readable from any node.
+//!
+//! ```text
+//! client ─Upload→ receive ─ disk ─ copy ══ CopyBundle ══► receive ─ disk      then AddBundle, then `stored`
+//! client ◄─ReadBundles─ read ◄─ this disk, or a holder (PullBundles), or the archive
+//! ```
+//!
+//! - The state has a row for each bundle, which names its **holders**. It alone decides how long a bundle stays.
+//! - An [`upload`] ends when two members have the bundle durably and the row is committed. A large bundle goes on to the second
+//!   node while it arrives ([`copy`]). Small ones share a sync and a message with all that came since the previous sync.
+//! - Each node compares its disk ([`store`]) with the state ([`repair`]). It deletes what the state does not have, reports what
+//!   it has lost, and copies the bundles of which it is the last living holder.
+
+mod copy;
+#[cfg(test)]
+mod damage;
+mod file;
+mod read;
+mod receive;
+pub mod repair;
+mod store;
+mod upload;
+
+use std::{
+    collections::HashMap,
+    io,
+    ops::Range,
+    path::Path,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures::{FutureExt as _, future::BoxFuture, stream::BoxStream};
+use hodei_objects::error;
+use hodei_proto::v1;
+use hodei_state::{
+    State,
+    files::Digest,
+    ids::{JobId, NodeId},
+};
+use parking_lot::Mutex;
+use tokio::{
+    sync::{Semaphore, mpsc},
+    time::{Instant, timeout},
+};
+use tonic::{Code, Status};
+
+use self::store::BundleStore;
+pub use self::{
+    read::{BundleReader, Span},
+    receive::named_bundle,
+};
+use crate::{
+    copies::{MEMBER_SILENCE_TIMEOUT, partners},
+    hub::{Hub, blocking},
+    space::Claim,
+};
+
+/// The directory of bundles, below that of logs.
+pub(crate) const DIRECTORY: &str = "bundles";
+/// A bundle of at most so many bytes travels in one message and lies in a segment.
+pub const SMALL_BYTES: u64 = 64 << 10;
+/// The most bytes that are read and sent at once.
+const CHUNK_BYTES: u64 = 512 << 10;
+/// The most large bundles that a node receives at once, and the most long reads. Each takes about 2 MB of memory.
+const MAX_TRANSFERS: usize = 64;
+/// How long the other side of a transfer may send or read nothing.
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
+/// A member that was silent for so long may be dead: it is asked last, and no upload counts on its copy.
+const SUSPECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a member that has failed a call is asked last.
+const FAILURE_BACKOFF: Duration = Duration::from_secs(60);
+
+/// The bytes of a bundle, in order.
+pub type Chunks = BoxStream<'static, Result<Bytes, Status>>;
+/// What a node answers that receives a bundle.
+pub type Received = BoxStream<'static, Result<v1::UploadResponse, Status>>;
+
+/// Access to the bundles on other nodes: the calls of `PeerService` with these names.
+pub trait BundlePeers: Send + Sync + 'static {
+    fn copy_bundle(
+        &self,
+        node: NodeId,
+        requests: mpsc::Receiver<v1::UploadRequest>,
+    ) -> BoxFuture<'_, Result<Received, Status>>;
+    fn copy_small_bundles(
+        &self,
+        node: NodeId,
+        request: v1::CopySmallBundlesRequest,
+    ) -> BoxFuture<'_, Result<(), Status>>;
+    fn pull_bundles(
+        &self,
+        node: NodeId,
+        request: v1::ReadBundlesRequest,
+    ) -> BoxFuture<'_, Result<v1::PullBundlesResponse, Status>>;
+}
+
+/// Where bundles are read that no node has. `None`: the archive does not have the bundle either.
+pub trait BundleArchive: Send + Sync + 'static {
+    /// A range of at most 512 KiB.
+    fn read(&self, job: JobId, digest: Digest, range: Range<u64>) -> BoxFuture<'_, Result<Option<Bytes>, Status>>;
+    fn size(&self, job: JobId, digest: Digest) -> BoxFuture<'_, Result<Option<u64>, Status>>;
+}
+
+/// Gives access to the bundles of the cluster; cheap to clone.
+#[derive(Clone)]
+pub struct Bundles {
+    hub: Hub,
+    store: Arc<BundleStore>,
+    shared: Arc<Shared>,
+}
+
+struct Shared {
+    peers: Arc<dyn BundlePeers>,
+    archive: OnceLock<Arc<dyn BundleArchive>>,
+    small: mpsc::Sender<upload::Queued>,
+    receptions: Arc<Semaphore>,
+    reads: Arc<Semaphore>,
+    /// An index may take tens of megabytes while it is checked.
+    index_checks: Arc<Semaphore>,
+    /// When members have last failed a call.
+    failed: Mutex<HashMap<NodeId, Instant>>,
+}
+
+impl Bundles {
+    /// Opens the bundles beside the logs of `hub`, with which they stop. Removes the partial uploads of earlier processes.
+    ///
+    /// # Errors
+    /// The directory cannot be read.
+    pub fn start(hub: &Hub, peers: Arc<dyn BundlePeers>) -> io::Result<Self> {
+        let (small, queue) = mpsc::channel(upload::QUEUE);
+        let shared = Shared {
+            peers,
+            archive: OnceLock::new(),
+            small,
+            receptions: Arc::new(Semaphore::new(MAX_TRANSFERS)),
+            reads: Arc::new(Semaphore::new(MAX_TRANSFERS)),
+            index_checks: Arc::new(Semaphore::new(2)),
+            failed: Mutex::default(),
+        };
+        let store = Arc::new(BundleStore::open(hub.store().dir().join(DIRECTORY))?);
+        let bundles = Self { hub: hub.clone(), store, shared: Arc::new(shared) };
+        bundles.spawn(bundles.clone().store_queued(queue));
+        Ok(bundles)
+    }
+
+    /// Only the first call counts.
+    pub fn use_archive(&self, archive: Arc<dyn BundleArchive>) {
+        let _ = self.shared.archive.set(archive);
+    }
+
+    /// A directory for temporary files, which each start empties. [`Bundles::reserve`] says whether they fit.
+    #[must_use]
+    pub fn scratch_dir(&self) -> &Path {
+        self.store.partial_dir()
+    }
+
+    /// Sets disk space aside.
+    ///
+    /// # Errors
+    /// This node has too little.
+    pub fn reserve(&self, bytes: u64) -> BoxFuture<'_, Result<Reservation, Status>> {
+        let mut reservation = Reservation { bundles: self.clone(), claims: Vec::new() };
+        async move { reservation.grow(bytes).await.map(|()| reservation) }.boxed()
+    }
+
+    /// Runs a task until the node stops.
+    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.hub.spawn(self.hub.stop().clone().run_until_cancelled_owned(task).map(drop));
+    }
+
+    /// Whether this node's state has all that was committed before the call.
+    async fn catch_up(&self) -> bool {
+        self.hub.ledger().reaches_majority(Instant::now() + QUORUM_TIMEOUT).await
+    }
+
+    /// How many of these holders count. A silent one does for as long as it would for logs.
+    fn living(&self, state: &State, holders: &[NodeId]) -> usize {
+        holders.iter().filter(|node| self.is_heard(state, **node, MEMBER_SILENCE_TIMEOUT)).count()
+    }
+
+    fn is_heard(&self, state: &State, node: NodeId, within: Duration) -> bool {
+        state.is_member(node) && (node == self.hub.node() || self.hub.upstream().silent_for(node) <= within)
+    }
+
+    /// On how many nodes a bundle belongs.
+    fn wanted_copies(&self, state: &State) -> usize {
+        1 + partners(state, self.hub.node()).take(1).count()
+    }
+
+    /// The other members in the order in which to ask them: as partners, but those last that will probably not answer.
+    fn others(&self, state: &State) -> Vec<NodeId> {
+        let mut others: Vec<_> = partners(state, self.hub.node()).collect();
+        let has_failed = |node| self.shared.failed.lock().get(&node).is_some_and(|at| at.elapsed() < FAILURE_BACKOFF);
+        others.sort_by_cached_key(|node| (!self.is_heard(state, *node, SUSPECT_TIMEOUT), has_failed(*node)));
+        others
+    }
+
+    fn note_failure(&self, node: NodeId, status: &Status) {
+        tracing::debug!(node, %status, "a call for bundles failed");
+        self.shared.failed.lock().insert(node, Instant::now());
+    }
+
+    /// The error with which clients go to another node if this node's disk fails them.
+    fn disk_error(&self, error: &io::Error) -> Status {
+        let node = self.hub.node();
+        if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
+            return no_space(format!("node {node} has no disk space for the files: {error}"));
+        }
+        tracing::error!(%error, "cannot read or write a bundle");
+        error::unavailable(format!("node {node} cannot use its disk: {error}"))
+    }
+}
+
+/// Disk space for temporary files, until it is dropped.
+pub struct Reservation {
+    bundles: Bundles,
+    claims: Vec<Claim>,
+}
+
+impl Reservation {
+    /// Sets further space aside.
+    ///
+    /// # Errors
+    /// This node has too little.
+    pub async fn grow(&mut self, bytes: u64) -> Result<(), Status> {
+        let space = self.bundles.hub.space().clone();
+        let claim = blocking(move || space.claim(bytes, 0)).await;
+        self.claims.push(claim.map_err(|error| self.bundles.disk_error(&error))?);
+        Ok(())
+    }
+}
+
+fn no_space(message: String) -> Status {
+    error::refused(Code::Unavailable, error::code::NO_SPACE, message)
+}
+
+/// Gives a step of a transfer its deadline.
+async fn within<T>(limit: Duration, step: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    let late = |_| Err(error::unavailable(format!("the transfer made no progress for {} s", limit.as_secs())));
+    timeout(limit, step).await.unwrap_or_else(late)
+}

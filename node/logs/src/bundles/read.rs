@@ -1,0 +1,296 @@
+//! Reads ranges of bundles: from this disk, else from a holder, else from the archive.
+//!
+//! Ranges are cut and joined into pages, and each page is fetched by itself. So a reader continues at another holder if one fails,
+//! many small bundles cost one request, and a slow reader never blocks a connection between nodes.
+
+use std::{
+    io::{self, Read, Seek, SeekFrom},
+    ops::Range,
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::{Buf as _, Bytes};
+use futures::{FutureExt as _, StreamExt as _, TryFutureExt as _, TryStreamExt as _, future::BoxFuture, stream};
+use hodei_objects::{convert::files, error};
+use hodei_proto::v1::{BundleRange, PullBundlesResponse, ReadBundlesRequest, ReadBundlesResponse};
+use hodei_state::{
+    State,
+    files::{BundleInfo, Digest},
+    ids::{JobId, NodeId},
+};
+use tokio::{runtime, time::timeout};
+use tokio_util::task::AbortOnDropHandle;
+use tonic::Status;
+
+use super::{Bundles, CHUNK_BYTES, Chunks, SMALL_BYTES, within};
+use crate::hub::blocking;
+
+/// The most spans in a page.
+const PAGE_SPANS: usize = 1_000;
+/// How many pages of one reader are under way.
+const READ_AHEAD: usize = 3;
+/// How many spans of a page are read from the archive at once.
+const ARCHIVE_READS: usize = 8;
+const PULL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a reader waits for its turn before it is sent to another node.
+const TURN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Bytes of a bundle.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Span {
+    /// The job or array under which the archive has the bundle. `None`: the archive is not asked.
+    pub job: Option<JobId>,
+    pub digest: Digest,
+    pub range: Range<u64>,
+}
+
+impl Span {
+    #[must_use]
+    pub fn whole(info: BundleInfo, job: Option<JobId>) -> Self {
+        Self { job, digest: info.digest, range: 0..info.size }
+    }
+
+    fn len(&self) -> u64 {
+        self.range.end.saturating_sub(self.range.start)
+    }
+}
+
+/// Pages of at most [`CHUNK_BYTES`], with no empty span.
+fn pages(spans: Vec<Span>) -> impl Iterator<Item = Vec<Span>> + Send {
+    let cut = |span: Span| {
+        let starts = span.range.clone().step_by(CHUNK_BYTES as usize);
+        starts.map(move |start| Span {
+            range: start..span.range.end.min(start.saturating_add(CHUNK_BYTES)),
+            ..span.clone()
+        })
+    };
+    let mut spans = spans.into_iter().flat_map(cut).peekable();
+    std::iter::from_fn(move || {
+        let (mut page, mut bytes) = (Vec::new(), 0);
+        while let Some(span) = spans.next_if(|span| page.len() < PAGE_SPANS && bytes + span.len() <= CHUNK_BYTES) {
+            bytes += span.len();
+            page.push(span);
+        }
+        (!page.is_empty()).then_some(page)
+    })
+}
+
+/// A page while it is fetched.
+struct Page {
+    spans: Arc<[Span]>,
+    found: Vec<Option<Bytes>>,
+    /// The nodes that did not answer.
+    silent: Vec<NodeId>,
+}
+
+impl Page {
+    fn missing(&self) -> impl Iterator<Item = (usize, &Span)> {
+        self.spans.iter().enumerate().filter(|(at, _)| self.found[*at].is_none())
+    }
+
+    fn fill(&mut self, at: usize, bytes: Bytes) {
+        self.found[at] = Some(bytes).filter(|bytes| bytes.len() as u64 == self.spans[at].len());
+    }
+}
+
+impl Bundles {
+    /// The bytes of these spans, one after the other. No chunk has bytes of two spans, and a span of at most 512 KiB is one chunk.
+    ///
+    /// An error is `NotFound` if a bundle is gone for good, and otherwise `Unavailable`.
+    #[must_use]
+    pub fn read(&self, spans: Vec<Span>) -> Chunks {
+        let is_long = spans.iter().map(Span::len).fold(0, u64::saturating_add) > CHUNK_BYTES;
+        let bundles = self.clone();
+        let reading = async move {
+            let busy = |_| error::unavailable(format!("node {} serves too many downloads", bundles.hub.node()));
+            let turn = bundles.shared.reads.clone().acquire_many_owned(is_long.into());
+            let permit = timeout(TURN_TIMEOUT, turn).await.map_err(busy)?;
+            // Each page has a task, which takes its answer off the connection even if nobody polls the stream.
+            let fetch = move |page| {
+                let _ = &permit;
+                let task = AbortOnDropHandle::new(tokio::spawn(bundles.clone().fetch(page)));
+                task.unwrap_or_else(|_| Err(error::unavailable("the node is stopping")))
+            };
+            let pages = stream::iter(pages(spans)).map(fetch).buffered(READ_AHEAD);
+            Ok::<Chunks, Status>(pages.map_ok(|page| stream::iter(page).map(Ok::<Bytes, Status>)).try_flatten().boxed())
+        };
+        reading.try_flatten_stream().boxed()
+    }
+
+    /// A bundle for a blocking thread to read. Call this on the runtime. The reader's errors wrap a [`Status`].
+    #[must_use]
+    pub fn open(&self, info: BundleInfo, job: Option<JobId>) -> BundleReader {
+        let (bundles, runtime) = (self.clone(), runtime::Handle::current());
+        BundleReader { bundles, runtime, info, job, position: 0, buffer: (0, Bytes::new()) }
+    }
+
+    /// The size of a bundle that the state does not have.
+    ///
+    /// # Errors
+    /// The archive does not have it either, or does not answer.
+    pub fn archived_size(&self, job: Option<JobId>, digest: Digest) -> BoxFuture<'_, Result<u64, Status>> {
+        async move {
+            let Some((archive, job)) = self.shared.archive.get().zip(job) else { return Err(gone(&digest)) };
+            archive.size(job, digest).await?.ok_or_else(|| gone(&digest))
+        }
+        .boxed()
+    }
+
+    fn fetch(self, spans: Vec<Span>) -> BoxFuture<'static, Result<Vec<Bytes>, Status>> {
+        async move {
+            let spans: Arc<[Span]> = spans.into();
+            let mut page = Page { found: self.read_here(spans.clone()).await?, spans, silent: Vec::new() };
+            let mut is_current = true;
+            if page.missing().next().is_some() {
+                self.pull(&mut page, |holders, node| holders.contains(&node)).await;
+            }
+            if page.missing().next().is_some() {
+                // This node may be behind, or a copy may not be recorded yet.
+                is_current = self.catch_up().await;
+                self.pull(&mut page, |_, _| true).await;
+                self.read_archive(&mut page).await?;
+            }
+            if let Some((_, span)) = page.missing().next() {
+                return Err(why_missing(&self.hub.ledger().state(), &span.digest, is_current));
+            }
+            Ok(page.found.into_iter().flatten().collect())
+        }
+        .boxed()
+    }
+
+    pub(super) async fn read_here(&self, spans: Arc<[Span]>) -> Result<Vec<Option<Bytes>>, Status> {
+        let store = self.store.clone();
+        blocking(move || Ok(store.read(&spans))).await.map_err(|error| self.disk_error(&error))
+    }
+
+    /// Asks each other node for the missing spans that it `may_have`, given their holders.
+    async fn pull(&self, page: &mut Page, may_have: fn(&[NodeId], NodeId) -> bool) {
+        let state = self.hub.ledger().state();
+        for node in self.others(&state) {
+            let (mut positions, mut request) = (Vec::new(), ReadBundlesRequest::default());
+            for (at, span) in page.missing() {
+                if state.bundle(&span.digest).is_some_and(|bundle| may_have(&state.holders(bundle), node)) {
+                    positions.push(at);
+                    let (digest, offset, length) = (files::hex(&span.digest), span.range.start, span.len());
+                    request.ranges.push(BundleRange { digest, offset, length, job_id: String::new() });
+                }
+            }
+            if positions.is_empty() || page.silent.contains(&node) {
+                continue;
+            }
+            match within(PULL_TIMEOUT, self.shared.peers.pull_bundles(node, request)).await {
+                Ok(answer) => {
+                    positions.into_iter().zip(answer.ranges).for_each(|(at, range)| page.fill(at, range.data));
+                }
+                Err(status) => {
+                    self.note_failure(node, &status);
+                    page.silent.push(node);
+                }
+            }
+        }
+    }
+
+    async fn read_archive(&self, page: &mut Page) -> Result<(), Status> {
+        let Some(archive) = self.shared.archive.get() else { return Ok(()) };
+        let mut reads = Vec::new();
+        for (at, Span { job, digest, range }) in page.missing() {
+            reads.extend(
+                job.map(|job| archive.read(job, *digest, range.clone()).map_ok(move |bytes| (at, bytes)).boxed()),
+            );
+        }
+        let mut reads = stream::iter(reads).buffer_unordered(ARCHIVE_READS);
+        while let Some((at, bytes)) = reads.try_next().await? {
+            page.fill(at, bytes.unwrap_or_default());
+        }
+        Ok(())
+    }
+
+    /// Answers another node from this disk.
+    ///
+    /// # Errors
+    /// The request asks for more than a page.
+    pub fn serve(&self, request: ReadBundlesRequest) -> BoxFuture<'_, Result<PullBundlesResponse, Status>> {
+        let span = |BundleRange { digest, offset, length, .. }| -> Result<Span, Status> {
+            Ok(Span {
+                job: None,
+                digest: files::digest(&digest, "ranges.digest")?,
+                range: offset..offset.saturating_add(length),
+            })
+        };
+        let spans: Result<Arc<[Span]>, Status> = request.ranges.into_iter().map(span).collect();
+        async move {
+            let spans = spans?;
+            if spans.len() > PAGE_SPANS || spans.iter().map(Span::len).fold(0, u64::saturating_add) > 1 << 20 {
+                return Err(error::invalid("ranges", "at most 1,000, with at most 1 MiB"));
+            }
+            let ranges = self.read_here(spans).await?.into_iter().map(Option::unwrap_or_default);
+            Ok(PullBundlesResponse { ranges: ranges.map(|data| ReadBundlesResponse { data }).collect() })
+        }
+        .boxed()
+    }
+}
+
+/// A bundle is gone only when it has no holder. One that cannot read its copy may recover, and otherwise soon reports the loss.
+fn why_missing(state: &State, digest: &Digest, is_current: bool) -> Status {
+    let holders = state.bundle(digest).into_iter().flat_map(|bundle| state.holders(bundle));
+    let (name, holders) = (files::hex(digest), holders.map(|node| node.to_string()).collect::<Vec<_>>());
+    if !holders.is_empty() {
+        error::output_away(format!(
+            "bundle {name} is on nodes that do not answer or cannot read it: {}",
+            holders.join(", ")
+        ))
+    } else if is_current {
+        gone(digest)
+    } else {
+        error::no_quorum(format!("this node cannot find out where bundle {name} is"))
+    }
+}
+
+fn gone(digest: &Digest) -> Status {
+    let message = format!("no node has bundle {}: it was removed, or its copies are lost", files::hex(digest));
+    error::not_found(error::code::UNKNOWN_BUNDLE, message)
+}
+
+/// See [`Bundles::open`].
+pub struct BundleReader {
+    bundles: Bundles,
+    runtime: runtime::Handle,
+    info: BundleInfo,
+    job: Option<JobId>,
+    position: u64,
+    /// The last page, and where it starts.
+    buffer: (u64, Bytes),
+}
+
+impl Read for BundleReader {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        if self.position >= self.info.size {
+            return Ok(0);
+        }
+        if !(self.buffer.0..self.buffer.0 + self.buffer.1.len() as u64).contains(&self.position) {
+            // Readers begin at the end, where the index is. So that of a small bundle, or a small index, costs one page.
+            let start = self.position.min(self.info.size.saturating_sub(SMALL_BYTES));
+            let range = start..self.info.size.min(start + CHUNK_BYTES);
+            let fetching = self.bundles.clone().fetch(vec![Span { job: self.job, digest: self.info.digest, range }]);
+            let page = self.runtime.block_on(self.bundles.hub.stop().run_until_cancelled(fetching));
+            let page = page.unwrap_or_else(|| Err(error::unavailable("the node is stopping")));
+            self.buffer = (start, page.map_err(io::Error::other)?.pop().unwrap_or_default());
+        }
+        let read = self.buffer.1.slice((self.position - self.buffer.0) as usize..).reader().read(out)?;
+        self.position += read as u64;
+        Ok(read)
+    }
+}
+
+impl Seek for BundleReader {
+    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
+        let position = match to {
+            SeekFrom::Start(position) => Some(position),
+            SeekFrom::End(by) => self.info.size.checked_add_signed(by),
+            SeekFrom::Current(by) => self.position.checked_add_signed(by),
+        };
+        self.position = position.ok_or(io::ErrorKind::InvalidInput)?;
+        Ok(self.position)
+    }
+}

@@ -1,0 +1,264 @@
+//! Puts bundles on this node's disk, whether a client or another node sends them.
+
+use std::{io, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures::{
+    FutureExt as _, Stream, StreamExt as _, TryStreamExt as _,
+    future::{BoxFuture, OptionFuture},
+};
+use hodei_objects::{convert::files, error};
+use hodei_proto::v1::{CopySmallBundlesRequest, UploadRequest, UploadResponse, upload_response::Kind};
+use hodei_state::files::BundleInfo;
+use tokio::{
+    sync::{OwnedMutexGuard, OwnedSemaphorePermit, mpsc, watch},
+    task::{JoinHandle, spawn_blocking},
+    time::{Instant, timeout},
+};
+use tonic::Status;
+
+use super::{
+    Bundles, Chunks, IDLE_TIMEOUT, SMALL_BYTES,
+    copy::Source,
+    file::{BundleFile, Partial},
+    store::{Pin, Slot},
+    within,
+};
+use crate::{hub::blocking, space::Claim};
+
+/// A stream that is silent for so long gives its partial upload to another one that asks for it: it is probably broken.
+const STALE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a stream waits for that. Then it begins a file of its own.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_millis(2_500);
+/// A sync begins after so many bytes, and must end before the next. So Raft's syncs never queue behind gigabytes.
+const SYNC_BYTES: u64 = 16 << 20;
+
+pub(super) type Answers = mpsc::Receiver<Result<UploadResponse, Status>>;
+
+/// A whole small bundle.
+#[derive(Clone)]
+pub(super) struct Small {
+    pub info: BundleInfo,
+    pub bytes: Bytes,
+}
+
+impl Small {
+    pub fn check(&self) -> Result<(), Status> {
+        if self.info.size > SMALL_BYTES || self.bytes.len() as u64 != self.info.size {
+            return Err(error::invalid("data", "exactly `bundle.size` bytes, and in the first request at most 64 KiB"));
+        }
+        if hodei_bundle::Digest::of(&self.bytes).0 == self.info.digest { Ok(()) } else { Err(wrong_digest()) }
+    }
+}
+
+fn wrong_digest() -> Status {
+    error::invalid("bundle.digest", "the SHA-256 of the bytes that were sent")
+}
+
+pub(super) fn ended_early() -> Status {
+    error::unavailable("the stream ended before the bundle did")
+}
+
+/// A large bundle on its way to this disk.
+pub(super) struct Reception {
+    /// So many bytes were here before.
+    pub offset: u64,
+    pub source: Source,
+    /// `None`: the bundle is durable already.
+    writer: Option<Writer>,
+    _pin: Pin,
+}
+
+/// It moves to a blocking thread for each write, so a stream that is dropped meanwhile leaves a consistent partial upload.
+struct Writer {
+    slot: OwnedMutexGuard<Option<Partial>>,
+    file: Arc<BundleFile>,
+    claim: Claim,
+    written: watch::Sender<u64>,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Writer {
+    fn append(mut self, bytes: &[u8]) -> io::Result<Self> {
+        // After a failure, the partial upload is not put back.
+        let mut partial = self.slot.take().ok_or(io::ErrorKind::NotFound)?;
+        partial.append(&self.file, bytes)?;
+        self.claim.spend(bytes.len() as u64);
+        // Otherwise one node after the other would get the wrong bytes, and be blamed for refusing them.
+        if partial.len < partial.info.size || partial.has_its_digest() {
+            self.written.send_replace(partial.len);
+        }
+        *self.slot = Some(partial);
+        Ok(self)
+    }
+
+    /// The next bytes of the stream.
+    async fn next(&self, chunks: &mut Chunks) -> Result<Bytes, Status> {
+        let begun = Instant::now();
+        // The store and this writer have one reference each.
+        let is_wanted = |slot: &Slot| Arc::strong_count(slot) > 2;
+        loop {
+            match timeout(STALE_TIMEOUT, chunks.try_next()).await {
+                Ok(next) => return next?.ok_or_else(ended_early),
+                Err(_) if is_wanted(OwnedMutexGuard::mutex(&self.slot)) || begun.elapsed() >= IDLE_TIMEOUT => {
+                    return Err(error::unavailable(format!("no bytes came for {} s", begun.elapsed().as_secs())));
+                }
+                Err(_) => {}
+            }
+        }
+    }
+}
+
+impl Bundles {
+    /// Finds what this node has of a large bundle, and reserves the space for the rest.
+    pub(super) async fn begin(&self, info: BundleInfo) -> Result<Reception, Status> {
+        let pin = self.store.pin(info.digest);
+        let busy = |_| error::unavailable(format!("node {} receives too many uploads", self.hub.node()));
+        let permit = self.shared.receptions.clone().try_acquire_owned().map_err(busy)?;
+        let mut slot = match timeout(TAKEOVER_TIMEOUT, self.store.slot(info.digest).lock_owned()).await {
+            Ok(slot) => slot,
+            Err(_) => Slot::default().lock_owned().await,
+        };
+        let (store, space) = (self.store.clone(), self.hub.space().clone());
+        let opening = blocking(move || {
+            if let Some(file) = store.existing(&info)? {
+                *slot = None;
+                return Ok(Reception { offset: info.size, source: Source::whole(info, file), writer: None, _pin: pin });
+            }
+            let resumed = slot.take().filter(|partial| partial.info == info);
+            let resumed = resumed.and_then(|partial| Some((partial.open().ok()?, partial)));
+            let offset = resumed.as_ref().map_or(0, |(_, partial)| partial.len);
+            let claim = space.claim(info.size, offset)?;
+            let (file, partial) = match resumed {
+                Some(resumed) => resumed,
+                None => Partial::create(store.partial_dir(), info).and_then(|new| Ok((new.open()?, new)))?,
+            };
+            *slot = Some(partial);
+            let (file, written) = (Arc::new(file), watch::Sender::new(offset));
+            let source = Source { info, file: file.clone(), written: written.subscribe() };
+            let writer = Writer { slot, file, claim, written, _permit: permit };
+            Ok(Reception { offset, source, writer: Some(writer), _pin: pin })
+        });
+        opening.await.map_err(|error| self.disk_error(&error))
+    }
+
+    /// Takes the rest of a large bundle from `chunks`, and makes the bundle durable.
+    pub(super) async fn receive(&self, reception: Reception, mut chunks: Chunks) -> Result<(), Status> {
+        let Reception { offset, source, writer, _pin } = reception;
+        let Some(mut writer) = writer else { return Ok(()) };
+        let failed = |error| self.disk_error(&error);
+        let (mut len, mut synced, mut sync) = (offset, offset, None::<JoinHandle<()>>);
+        while len < source.info.size {
+            let bytes = writer.next(&mut chunks).await?;
+            len += bytes.len() as u64;
+            if len > source.info.size {
+                return Err(error::invalid("data", "no more than `bundle.size` bytes"));
+            }
+            writer = blocking(move || writer.append(&bytes)).await.map_err(failed)?;
+            if len - synced >= SYNC_BYTES {
+                OptionFuture::from(sync).await;
+                let file = source.file.clone();
+                // A failure shows at the last sync.
+                (synced, sync) = (len, Some(spawn_blocking(move || drop(file.sync()))));
+            }
+        }
+        let store = self.store.clone();
+        let keeping = blocking(move || {
+            let partial = writer.slot.take().ok_or(io::ErrorKind::NotFound)?;
+            let kept = store.keep(partial, &writer.file);
+            drop(writer);
+            kept
+        });
+        match keeping.await.map_err(failed)? {
+            true => Ok(()),
+            false if offset == 0 => Err(wrong_digest()),
+            false => Err(error::unavailable("the resumed upload has another digest, and was dropped")),
+        }
+    }
+
+    /// Makes small bundles durable with one sync: all of them, or none.
+    pub(super) async fn write_small(&self, bundles: &[Small]) -> Result<(), Status> {
+        let pins: Vec<_> = bundles.iter().map(|small| self.store.pin(small.info.digest)).collect();
+        let records: Vec<_> = bundles.iter().map(|small| (small.info.digest, small.bytes.to_vec())).collect();
+        let bytes = bundles.iter().map(|small| small.info.size).sum();
+        let (store, space) = (self.store.clone(), self.hub.space().clone());
+        let writing = blocking(move || {
+            let (_pins, mut claim) = (pins, space.claim(bytes, 0)?);
+            store.segments.write(|| records).map(|()| claim.spend(bytes))
+        });
+        writing.await.map_err(|error| self.disk_error(&error))
+    }
+
+    /// Keeps copies of small bundles for another node.
+    ///
+    /// # Errors
+    /// Bad input, or no disk space.
+    pub fn keep_small(&self, request: CopySmallBundlesRequest) -> BoxFuture<'_, Result<(), Status>> {
+        let small = |request: UploadRequest| {
+            let small = Small { info: named_bundle(&request)?, bytes: request.data };
+            small.check().map(|()| small)
+        };
+        let bundles: Result<Vec<_>, Status> = request.bundles.into_iter().map(small).collect();
+        async move { self.write_small(&bundles?).await }.boxed()
+    }
+
+    /// Keeps a copy of a large bundle for another node.
+    pub fn keep(
+        &self,
+        mut requests: impl Stream<Item = Result<UploadRequest, Status>> + Send + Unpin + 'static,
+    ) -> Answers {
+        self.answer(move |bundles, offset| async move {
+            let first = within(IDLE_TIMEOUT, requests.try_next()).await?.ok_or_else(ended_early)?;
+            let info = named_bundle(&first)?;
+            if info.size <= SMALL_BYTES {
+                return Err(error::invalid("bundle.size", "more than 64 KiB"));
+            }
+            let reception = bundles.begin(info).await?;
+            offset.ask_from(reception.offset);
+            bundles.receive(reception, data(requests)).await.map(|()| info)
+        })
+    }
+
+    /// Runs a transfer until it ends or its caller is gone, and sends the answers of `Upload`.
+    pub(super) fn answer<F>(&self, transfer: impl FnOnce(Self, OffsetAnswer) -> F) -> Answers
+    where
+        F: Future<Output = Result<BundleInfo, Status>> + Send + 'static,
+    {
+        // It has space for both answers.
+        let (answers, receiver) = mpsc::channel(2);
+        let transfer = transfer(self.clone(), OffsetAnswer(answers.clone()));
+        self.spawn(async move {
+            tokio::select! {
+                () = answers.closed() => {}
+                stored = transfer => {
+                    let kind = stored.map(|info| Kind::Stored(files::bundle(&info)));
+                    let _ = answers.try_send(kind.map(|kind| UploadResponse { kind: Some(kind) }));
+                }
+            }
+        });
+        receiver
+    }
+}
+
+/// The answer that asks the sender for bytes.
+pub(super) struct OffsetAnswer(mpsc::Sender<Result<UploadResponse, Status>>);
+
+impl OffsetAnswer {
+    pub fn ask_from(self, offset: u64) {
+        let _ = self.0.try_send(Ok(UploadResponse { kind: Some(Kind::Offset(offset)) }));
+    }
+}
+
+/// The bundle that the first request of an upload names.
+///
+/// # Errors
+/// It names none, or one beyond the limits.
+pub fn named_bundle(first: &UploadRequest) -> Result<BundleInfo, Status> {
+    let bundle = first.bundle.as_ref().ok_or_else(|| error::invalid("bundle", "a bundle in the first request"))?;
+    Ok(files::bundle_info(bundle, "bundle")?)
+}
+
+/// The bytes in further requests. Empty ones are no progress.
+pub(super) fn data(requests: impl Stream<Item = Result<UploadRequest, Status>> + Send + 'static) -> Chunks {
+    requests.map_ok(|request| request.data).try_filter(|data| std::future::ready(!data.is_empty())).boxed()
+}

@@ -1,0 +1,184 @@
+//! Compares this node's disk with the state, and corrects the one or the other.
+//!
+//! | the state | this disk | what this node does |
+//! | --- | --- | --- |
+//! | has no such bundle, or enough other holders | has a copy | deletes it |
+//! | has too few holders, and not this node | has a copy | records that it holds one |
+//! | names this node | has none | records that it has lost it |
+//! | names this node as the only living holder | has a copy | sends it to another node, and records that |
+
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
+
+use async_recursion::async_recursion as boxed;
+use hodei_state::{
+    State,
+    command::Command,
+    files::{BundleInfo, Digest, MAX_PLACED},
+    ids::NodeId,
+    more::More,
+};
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep, timeout},
+};
+use tonic::Status;
+
+use super::{
+    Bundles, QUORUM_TIMEOUT, SMALL_BYTES, Span,
+    copy::{BATCH, Source},
+    receive::Small,
+    store::COMMIT_GRACE_PERIOD,
+};
+use crate::{
+    copies::repair::{MAX_ROUND_INTERVAL, MIN_ROUND_INTERVAL, REST},
+    hub::blocking,
+    instruments::instruments,
+};
+
+/// How long a broken upload can be resumed, unless the node lacks disk space.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(900);
+/// After so much time, a round begins no further copy, so that removals do not wait for all of them.
+const COPY_TIME_LIMIT: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+struct Differences {
+    held_bytes: u64,
+    unused: Vec<Digest>,
+    found: Vec<Digest>,
+    lost: Vec<Digest>,
+    single: Vec<BundleInfo>,
+}
+
+/// Runs rounds until it is dropped.
+#[boxed]
+pub async fn run(bundles: Bundles) {
+    loop {
+        let rest = bundles.round().await.unwrap_or_else(|status| {
+            tracing::warn!(error = status.message(), "cannot repair or remove bundles");
+            MAX_ROUND_INTERVAL / 2
+        });
+        sleep(MIN_ROUND_INTERVAL).await;
+        let _ = timeout(rest.saturating_sub(MIN_ROUND_INTERVAL), bundles.store.damaged.notified()).await;
+    }
+}
+
+impl Bundles {
+    /// Returns how long to rest.
+    pub(crate) async fn round(&self) -> Result<Duration, Status> {
+        let (as_of, failed) = (Instant::now(), |error: io::Error| Status::unavailable(error.to_string()));
+        let (store, is_short) = (self.store.clone(), self.hub.space().is_used_up());
+        let listing = blocking(move || {
+            store.sweep_partial(if is_short { COMMIT_GRACE_PERIOD } else { RESUME_TIMEOUT });
+            store.inventory()
+        });
+        let inventory = listing.await.map_err(failed)?;
+        if inventory.is_empty() && self.hub.ledger().state().bundles().next().is_none() {
+            instruments().bundle_bytes.set(0);
+            return Ok(Duration::ZERO);
+        }
+        // The state must be newer than the inventory. An older one would take the newest bundles for removed.
+        if !self.catch_up().await {
+            return Ok(Duration::ZERO);
+        }
+        let (bundles, state, begun) = (self.clone(), self.hub.ledger().state(), Instant::now());
+        let differences = blocking(move || Ok(bundles.compare(&state, inventory))).await.map_err(failed)?;
+        let Differences { held_bytes, unused, found, lost, single } = differences;
+        let rest = if single.is_empty() { (begun.elapsed() * REST).min(MAX_ROUND_INTERVAL) } else { Duration::ZERO };
+        instruments().bundle_bytes.set(held_bytes.cast_signed());
+        let (store, space) = (self.store.clone(), self.hub.space().clone());
+        let swept = blocking(move || {
+            let removed = store.sweep(&unused, as_of).and(store.segments.compact(&[]));
+            if !unused.is_empty() {
+                space.note_removal();
+            }
+            removed
+        });
+        let swept = swept.await.map_err(failed);
+        for lost in lost.chunks(MAX_PLACED) {
+            tracing::error!(bundles = lost.len(), "copies of bundles are damaged or missing");
+            self.record(self.hub.node(), &[], lost).await?;
+        }
+        for found in found.chunks(MAX_PLACED) {
+            self.record(self.hub.node(), found, &[]).await?;
+        }
+        self.replicate(single).await.and(swept).map(|()| rest)
+    }
+
+    /// Blocks.
+    fn compare(&self, state: &State, inventory: Vec<Digest>) -> Differences {
+        let (me, wanted, mut differences) = (self.hub.node(), self.wanted_copies(state), Differences::default());
+        for bundle in state.bundles_held(|holders| holders.contains(&me)) {
+            if self.store.has(&bundle.info) {
+                differences.held_bytes += bundle.info.size;
+                differences.single.extend((self.living(state, &state.holders(bundle)) < wanted).then_some(bundle.info));
+            } else {
+                differences.lost.push(bundle.info.digest);
+            }
+        }
+        for digest in inventory {
+            match state.bundle(&digest).map(|bundle| (bundle.info, state.holders(bundle))) {
+                Some((_, holders)) if holders.contains(&me) => {}
+                Some((info, holders)) if self.living(state, &holders) < 2 && self.store.has(&info) => {
+                    differences.found.push(digest);
+                }
+                _ => differences.unused.push(digest),
+            }
+        }
+        differences
+    }
+
+    async fn record(&self, node: NodeId, added: &[Digest], lost: &[Digest]) -> Result<(), Status> {
+        let command = Command::PlaceBundles { node, added: added.to_vec(), lost: lost.to_vec(), more: More::default() };
+        self.hub.ledger().commit(command, Instant::now() + QUORUM_TIMEOUT).await
+    }
+
+    /// Makes second copies, of the smallest bundles first: if one does not fit on any node, the rest would not either.
+    async fn replicate(&self, mut bundles: Vec<BundleInfo>) -> Result<(), Status> {
+        bundles.sort_unstable_by_key(|info| info.size);
+        let (small, large) = bundles.split_at(bundles.partition_point(|info| info.size <= SMALL_BYTES));
+        let until = Instant::now() + COPY_TIME_LIMIT;
+        for group in small.chunks(MAX_PLACED).chain(large.chunks(1)) {
+            let mut copies = BTreeMap::<NodeId, Vec<Digest>>::new();
+            let mut copied = Ok(());
+            for batch in group.chunks(BATCH) {
+                if copied.is_ok() && Instant::now() < until {
+                    copied = self.copy_stored(batch, &mut copies).await;
+                }
+            }
+            for (node, added) in copies {
+                self.record(node, &added, &[]).await?;
+            }
+            copied?;
+        }
+        Ok(())
+    }
+
+    /// Copies one large bundle or some small ones, and notes where to. Skips what cannot be read here.
+    async fn copy_stored(
+        &self,
+        batch: &[BundleInfo],
+        copies: &mut BTreeMap<NodeId, Vec<Digest>>,
+    ) -> Result<(), Status> {
+        let (node, digests) = match *batch {
+            [info] if info.size > SMALL_BYTES => {
+                let store = self.store.clone();
+                let Ok(Some(file)) = blocking(move || store.existing(&info)).await else { return Ok(()) };
+                (self.copy_large(&Source::whole(info, file), &Notify::new()).await?, vec![info.digest])
+            }
+            _ => {
+                let spans: Arc<[Span]> = batch.iter().map(|info| Span::whole(*info, None)).collect();
+                let read = self.read_here(spans).await?.into_iter().zip(batch);
+                let small: Vec<_> =
+                    read.filter_map(|(bytes, info)| Some(Small { info: *info, bytes: bytes? })).collect();
+                if small.is_empty() {
+                    return Ok(());
+                }
+                (self.copy_small(&small).await?, small.iter().map(|small| small.info.digest).collect())
+            }
+        };
+        if let Some(node) = node {
+            copies.entry(node).or_default().extend(digests);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,212 @@
+//! Where this node's copies of bundles lie on its disk.
+//!
+//! ```text
+//! logs/bundles/DIGEST.bundle    a large bundle
+//! logs/bundles/segments/        small ones
+//! logs/bundles/partial/         uploads under way or broken off
+//! ```
+//!
+//! A copy is on the disk before the state names it. So whoever stores one, or counts on one that is there, first takes a [`Pin`].
+
+use std::{
+    collections::HashMap,
+    fs, io,
+    ops::Range,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use hodei_common::durable;
+use hodei_state::files::{BundleInfo, Digest};
+use parking_lot::Mutex;
+use tokio::{sync::Notify, time::Instant};
+
+use super::{
+    SMALL_BYTES, Span,
+    file::{BundleFile, Partial, file_len},
+};
+use crate::{segments::Segments, store::remove_directory};
+
+/// How long a pin outlasts its owner. Within this time, the node that has sent a copy has committed it, or has given up.
+pub const COMMIT_GRACE_PERIOD: Duration = Duration::from_secs(60);
+
+/// The partial upload of a digest. The stream that continues it has the lock.
+pub type Slot = Arc<tokio::sync::Mutex<Option<Partial>>>;
+
+/// Whatever touches a file blocks.
+pub struct BundleStore {
+    dir: PathBuf,
+    partial_dir: PathBuf,
+    pub segments: Segments<Digest>,
+    /// An earlier process may have had any pin until then.
+    opened_at: Instant,
+    /// For each digest, how many pins it has, and when the last one was dropped.
+    pins: Mutex<HashMap<Digest, (usize, Instant)>>,
+    /// Held from the look at the pins until a file is removed.
+    removal: Mutex<()>,
+    slots: Mutex<HashMap<Digest, Slot>>,
+    /// Notified when a reader has found damage.
+    pub damaged: Notify,
+}
+
+/// Keeps [`BundleStore::sweep`] from removing a bundle.
+pub struct Pin {
+    store: Arc<BundleStore>,
+    digest: Digest,
+}
+
+impl Drop for Pin {
+    fn drop(&mut self) {
+        self.store.pins.lock().entry(self.digest).and_modify(|pins| *pins = (pins.0 - 1, Instant::now()));
+    }
+}
+
+impl BundleStore {
+    pub fn open(dir: PathBuf) -> io::Result<Self> {
+        let partial_dir = dir.join("partial");
+        remove_directory(&partial_dir)?;
+        // A node starts on a full disk, too.
+        let _ = fs::create_dir_all(&partial_dir);
+        dir.parent().map_or(Ok(()), durable::sync_directory)?;
+        Ok(Self {
+            segments: Segments::open(dir.join("segments"))?,
+            dir,
+            partial_dir,
+            opened_at: Instant::now(),
+            pins: Mutex::default(),
+            removal: Mutex::default(),
+            slots: Mutex::default(),
+            damaged: Notify::new(),
+        })
+    }
+
+    pub fn partial_dir(&self) -> &Path {
+        &self.partial_dir
+    }
+
+    fn path(&self, digest: Digest) -> PathBuf {
+        self.dir.join(format!("{}.bundle", hodei_bundle::Digest(digest)))
+    }
+
+    /// Does not block.
+    pub fn pin(self: &Arc<Self>, digest: Digest) -> Pin {
+        self.pins.lock().entry(digest).or_insert((0, self.opened_at)).0 += 1;
+        Pin { store: self.clone(), digest }
+    }
+
+    /// Does not block.
+    pub fn slot(&self, digest: Digest) -> Slot {
+        self.slots.lock().entry(digest).or_default().clone()
+    }
+
+    /// Whether a copy is here, as far as is known without reading it.
+    pub fn has(&self, info: &BundleInfo) -> bool {
+        if info.size <= SMALL_BYTES {
+            return self.segments.contains(info.digest);
+        }
+        match fs::metadata(self.path(info.digest)) {
+            Ok(found) => found.len() == file_len(info.size),
+            Err(error) => error.kind() != io::ErrorKind::NotFound,
+        }
+    }
+
+    /// The durable file of a large bundle that the caller has pinned.
+    pub fn existing(&self, info: &BundleInfo) -> io::Result<Option<BundleFile>> {
+        drop(self.removal.lock());
+        if !self.has(info) {
+            return Ok(None);
+        }
+        let file = BundleFile::open(&self.path(info.digest), info.digest)?;
+        // Whoever has put it there may not have come that far.
+        self.sync_directories().map(|()| Some(file))
+    }
+
+    /// Makes a whole upload durable. Returns false if its bytes have another digest.
+    pub fn keep(&self, partial: Partial, file: &BundleFile) -> io::Result<bool> {
+        let path = self.path(partial.info.digest);
+        Ok(partial.finish(file, &path)? && self.sync_directories().map(|()| true)?)
+    }
+
+    fn sync_directories(&self) -> io::Result<()> {
+        self.dir.ancestors().take(2).try_for_each(durable::sync_directory)
+    }
+
+    /// Reads from the file of a bundle, and removes the file if it is damaged.
+    pub fn read_file(&self, digest: Digest, file: &BundleFile, range: Range<u64>) -> io::Result<Bytes> {
+        file.read(range).inspect_err(|error| {
+            if error.kind() == io::ErrorKind::InvalidData {
+                tracing::error!(%error, "{} is damaged", self.path(digest).display());
+                let _ = fs::remove_file(self.path(digest));
+                self.damaged.notify_one();
+            }
+        })
+    }
+
+    /// The bytes of each span of which an intact copy is here.
+    pub fn read(&self, spans: &[Span]) -> Vec<Option<Bytes>> {
+        let mut segments = self.segments.reader();
+        let mut read = |Span { digest, range, .. }: &Span| -> io::Result<Bytes> {
+            if !self.segments.contains(*digest) {
+                return self.read_file(*digest, &BundleFile::open(&self.path(*digest), *digest)?, range.clone());
+            }
+            let Some(bytes) = segments.read(*digest)? else {
+                self.damaged.notify_one();
+                return Err(io::ErrorKind::NotFound.into());
+            };
+            let part = bytes.get(range.start as usize..range.end as usize).ok_or(io::ErrorKind::InvalidInput)?;
+            Ok(Bytes::copy_from_slice(part))
+        };
+        let report = |error: &io::Error| {
+            if error.raw_os_error().is_some() && error.kind() != io::ErrorKind::NotFound {
+                tracing::warn!(%error, "cannot read a bundle");
+            }
+        };
+        spans.iter().map(|span| read(span).inspect_err(report).ok()).collect()
+    }
+
+    /// The digests of all copies.
+    pub fn inventory(&self) -> io::Result<Vec<Digest>> {
+        self.segments.find_losses();
+        let mut digests = self.segments.keys();
+        for entry in if self.dir.try_exists()? { Some(fs::read_dir(&self.dir)?) } else { None }.into_iter().flatten() {
+            let name = entry?.file_name();
+            let digest = name.to_str().and_then(|name| name.strip_suffix(".bundle")?.parse().ok());
+            digests.extend(digest.map(|digest: hodei_bundle::Digest| digest.0));
+        }
+        Ok(digests)
+    }
+
+    /// Removes copies that a state from after `as_of` has no use for, unless they may have been on their way into it.
+    pub fn sweep(&self, unused: &[Digest], as_of: Instant) -> io::Result<()> {
+        let is_over = |dropped_at: Instant| dropped_at + COMMIT_GRACE_PERIOD <= as_of;
+        self.pins.lock().retain(|_, (count, dropped_at)| *count > 0 || !is_over(*dropped_at));
+        if !is_over(self.opened_at) || unused.is_empty() {
+            return Ok(());
+        }
+        let remove = |digest: &Digest| {
+            let (_removal, pins) = (self.removal.lock(), self.pins.lock());
+            if pins.contains_key(digest) {
+                return Ok(());
+            }
+            if self.segments.contains(*digest) {
+                self.segments.remove(*digest);
+                return Ok(());
+            }
+            drop(pins);
+            durable::remove(&self.path(*digest))
+        };
+        unused.iter().map(remove).fold(Ok(()), Result::and)
+    }
+
+    /// Removes the partial uploads that nobody has continued for `age`.
+    pub fn sweep_partial(&self, age: Duration) {
+        let is_kept = |partial: &Partial| partial.written_at.elapsed() < age;
+        let is_over = |slot: &Slot| {
+            Arc::strong_count(slot) == 1 && slot.try_lock().is_ok_and(|partial| !partial.as_ref().is_some_and(is_kept))
+        };
+        // Their files go after the lock is released.
+        let _over: Vec<_> = self.slots.lock().extract_if(|_, slot| is_over(slot)).collect();
+    }
+}

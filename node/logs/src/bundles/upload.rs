@@ -1,0 +1,200 @@
+//! Takes a bundle into the cluster: checks it, has it stored on two nodes, and commits its row.
+
+use std::{
+    error::Error,
+    fs::File,
+    io::{Cursor, Read, Seek},
+    os::unix::fs::FileExt as _,
+    sync::Arc,
+};
+
+use bytes::{Bytes, BytesMut};
+use futures::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
+use hodei_bundle::{Index, Summary};
+use hodei_objects::error;
+use hodei_proto::v1::UploadRequest;
+use hodei_state::{command::Command, files::BundleInfo, ids::NodeId, more::More};
+use tokio::{
+    sync::{Notify, mpsc, oneshot},
+    time::{Instant, timeout_at},
+};
+use tonic::Status;
+
+use super::{
+    Bundles, CHUNK_BYTES, Chunks, IDLE_TIMEOUT, QUORUM_TIMEOUT, SMALL_BYTES, SUSPECT_TIMEOUT,
+    copy::BATCH,
+    receive::{Answers, Small, data, ended_early},
+    within,
+};
+use crate::{hub::blocking, writer::SYNC_INTERVAL};
+
+/// The most small bundles that wait for a sync. When the queue is full, uploads wait.
+pub(super) const QUEUE: usize = 256;
+
+/// Asks the sender for the bytes from an offset on.
+type Ask = Box<dyn FnOnce(u64) -> Chunks + Send>;
+/// A small bundle, and who waits to learn which other node has it.
+pub(super) type Queued = (Small, oneshot::Sender<Result<Option<NodeId>, Status>>);
+
+impl Bundles {
+    /// Answers an `Upload` whose first request has named `info` and had the bytes `whole`.
+    pub fn upload(
+        &self,
+        info: BundleInfo,
+        whole: Bytes,
+        requests: impl Stream<Item = Result<UploadRequest, Status>> + Send + 'static,
+    ) -> Answers {
+        self.answer(move |bundles, answer| async move {
+            let ask = move |offset| {
+                answer.ask_from(offset);
+                data(requests)
+            };
+            bundles.take(info, whole, Box::new(ask)).await.map(|()| info)
+        })
+    }
+
+    /// Uploads a bundle that this node has made.
+    ///
+    /// # Errors
+    /// As for an `Upload`.
+    pub fn put_file(&self, summary: Summary, file: File) -> BoxFuture<'_, Result<BundleInfo, Status>> {
+        let Summary { digest, size, unpacked, files } = summary;
+        let info = BundleInfo { digest: digest.0, size, unpacked, files: u32::try_from(files).unwrap_or(u32::MAX) };
+        let file = Arc::new(file);
+        let read = move |offset: u64| {
+            let (file, mut bytes) = (file.clone(), vec![0; CHUNK_BYTES.min(size - offset) as usize]);
+            blocking(move || file.read_exact_at(&mut bytes, offset).map(|()| Bytes::from(bytes)))
+        };
+        let ask = move |offset| -> Chunks {
+            stream::iter((offset..size).step_by(CHUNK_BYTES as usize)).then(read).map_err(error::internal).boxed()
+        };
+        async move { self.take(info, Bytes::new(), Box::new(ask)).await.map(|()| info) }.boxed()
+    }
+
+    /// `whole` is empty, unless the bytes of a small bundle came unasked.
+    fn take(&self, info: BundleInfo, whole: Bytes, ask: Ask) -> BoxFuture<'_, Result<(), Status>> {
+        async move {
+            let _pin = self.store.pin(info.digest);
+            // The other members may know the bundle, and without them all bytes would move in vain.
+            if info.size > SMALL_BYTES && !self.catch_up().await {
+                return Err(error::no_quorum("the upload could not be recorded"));
+            }
+            // Until it is renewed, the bundle may be removed at any time.
+            if self.is_kept(info).await
+                && self.add(info, Vec::new()).await.is_ok()
+                && self.catch_up().await
+                && self.is_kept(info).await
+            {
+                return Ok(());
+            }
+            let second = if !whole.is_empty() {
+                self.take_small(Small { info, bytes: whole }).await?
+            } else if info.size <= SMALL_BYTES {
+                let bytes = within(IDLE_TIMEOUT, collect(ask(0), info.size)).await?;
+                self.take_small(Small { info, bytes }).await?
+            } else {
+                self.take_large(info, ask).await?
+            };
+            hodei_state::failpoint!("bundle::before-commit");
+            self.add(info, [self.hub.node()].into_iter().chain(second).collect()).await
+        }
+        .boxed()
+    }
+
+    /// Whether enough nodes have a bundle, by this node's state.
+    async fn is_kept(&self, info: BundleInfo) -> bool {
+        let state = self.hub.ledger().state();
+        let Some(bundle) = state.bundle(&info.digest).filter(|bundle| bundle.info == info) else { return false };
+        let store = self.store.clone();
+        let is_here = blocking(move || Ok(store.has(&info))).await.unwrap_or(false);
+        let counts = |node: &&NodeId| {
+            if **node == self.hub.node() { is_here } else { self.is_heard(&state, **node, SUSPECT_TIMEOUT) }
+        };
+        state.holders(bundle).iter().filter(counts).count() >= self.wanted_copies(&state)
+    }
+
+    /// Commits a bundle's row, or without holders only renews it.
+    async fn add(&self, info: BundleInfo, holders: Vec<NodeId>) -> Result<(), Status> {
+        let command = Command::AddBundle { info, holders, more: More::default() };
+        self.hub.ledger().commit(command, Instant::now() + QUORUM_TIMEOUT).await
+    }
+
+    async fn take_large(&self, info: BundleInfo, ask: Ask) -> Result<Option<NodeId>, Status> {
+        let reception = self.begin(info).await?;
+        let (source, accepted) = (reception.source.clone(), Notify::new());
+        let receiving = async {
+            accepted.notified().await;
+            let chunks = ask(reception.offset).enumerate().map(|(written, chunk)| {
+                if written > 0 {
+                    hodei_state::failpoint!("bundle::chunk-received");
+                }
+                chunk
+            });
+            self.receive(reception, chunks.boxed()).await?;
+            self.check_index(info, self.open(info, None)).await
+        };
+        let ((), second) = futures::future::try_join(receiving, self.copy_large(&source, &accepted)).await?;
+        Ok(second)
+    }
+
+    async fn take_small(&self, small: Small) -> Result<Option<NodeId>, Status> {
+        small.check()?;
+        self.check_index(small.info, Cursor::new(small.bytes.clone())).await?;
+        let (told, stored) = oneshot::channel();
+        let storing = async {
+            let _ = self.shared.small.send((small, told)).await;
+            stored.await.unwrap_or_else(|_| Err(error::unavailable("the node is stopping")))
+        };
+        within(IDLE_TIMEOUT, storing).await
+    }
+
+    /// Stores small bundles here and on another node. The first after a quiet time goes at once. Later ones wait for a
+    /// full batch or for the [`SYNC_INTERVAL`], so that they share the syncs, the message and an entry of the Raft log.
+    pub(super) async fn store_queued(self, mut queue: mpsc::Receiver<Queued>) {
+        let (mut batch, mut due) = (Vec::new(), Instant::now());
+        while queue.recv_many(&mut batch, BATCH).await > 0 {
+            while batch.len() < BATCH
+                && let Ok(Some(queued)) = timeout_at(due, queue.recv()).await
+            {
+                batch.push(queued);
+            }
+            due = Instant::now() + SYNC_INTERVAL;
+            let (bundles, waiting): (Vec<_>, Vec<_>) = batch.drain(..).unzip();
+            let (here, there) = tokio::join!(self.write_small(&bundles), self.copy_small(&bundles));
+            let stored = here.and(there);
+            for told in waiting {
+                let _ = told.send(stored.clone());
+            }
+        }
+    }
+
+    /// Refuses what is no bundle, or has other figures than its sender says: jobs are placed by them.
+    async fn check_index(&self, info: BundleInfo, bundle: impl Read + Seek + Send + 'static) -> Result<(), Status> {
+        let permit = self.shared.index_checks.clone().acquire_owned().await;
+        let reading = blocking(move || {
+            let _permit = permit;
+            Ok(Index::read(bundle).map(|index| (index.unpacked(), index.files())))
+        });
+        match reading.await.map_err(error::internal)? {
+            Ok(figures) if figures == (info.unpacked, info.files.into()) => Ok(()),
+            Ok((unpacked, files)) => {
+                Err(error::invalid("bundle", format!("`unpacked` {unpacked} and `files` {files}, as in its index")))
+            }
+            Err(hodei_bundle::Error::Stream(error))
+                if error.get_ref().is_some_and(<dyn Error + Send + Sync>::is::<Status>) =>
+            {
+                Err(self.disk_error(&error))
+            }
+            Err(error) => Err(error::invalid("data", format!("a valid bundle ({error})"))),
+        }
+    }
+}
+
+/// At least `size` bytes.
+async fn collect(mut chunks: Chunks, size: u64) -> Result<Bytes, Status> {
+    let mut bytes = BytesMut::new();
+    while (bytes.len() as u64) < size {
+        bytes.extend_from_slice(&chunks.try_next().await?.ok_or_else(ended_early)?);
+    }
+    Ok(bytes.freeze())
+}
