@@ -5,18 +5,20 @@
 
 use std::{
     fs::{self, File},
-    io::{self, Read as _, Write as _},
+    io::{self, Write as _},
     path::{Path, PathBuf},
 };
 
-use crate::{Checksummer, Sum};
+use futures::TryStreamExt as _;
+
+use crate::{Checksummer, Pieces, Sum};
 
 /// The bytes between two syncs.
-const PIECE: u64 = 512 << 10;
+const SYNC_BYTES: usize = 512 << 10;
 
-/// Copies a file to `to`, which is below `root`. It is durable on return, and nobody sees it before it is whole. Calls
+/// Writes the file `to`, which is below `root`. It is durable on return, and nobody sees it before it is whole. Calls
 /// `progress` after each piece. Blocks.
-pub fn copy(from: &Path, root: &Path, to: &Path, progress: impl Fn()) -> io::Result<Sum> {
+pub async fn write(from: Pieces<'_>, root: &Path, to: &Path, progress: impl Fn()) -> io::Result<Sum> {
     // Not the root itself: a file system that is not mounted would go unnoticed.
     let directories: Vec<_> = to.ancestors().skip(1).take_while(|directory| directory.starts_with(root)).collect();
     for directory in directories.iter().rev().skip(1) {
@@ -26,18 +28,32 @@ pub fn copy(from: &Path, root: &Path, to: &Path, progress: impl Fn()) -> io::Res
         }
     }
     let (unfinished, file) = begin(to)?;
-    let copied = fill(from, file, progress).and_then(|sum| fs::rename(&unfinished, to).map(|()| sum));
-    if copied.is_err() {
-        // The first error says more.
-        let _ = fs::remove_file(unfinished);
-    }
-    let sum = copied?;
+    let sum = fill(from, file, progress).await?;
+    unfinished.rename(to)?;
     directories.iter().try_for_each(|directory| File::open(directory)?.sync_all())?;
     Ok(sum)
 }
 
+/// Removes a file that was not renamed, also if the caller gives up.
+struct Unfinished(Option<PathBuf>);
+
+impl Unfinished {
+    fn rename(mut self, to: &Path) -> io::Result<()> {
+        self.0.iter().try_for_each(|path| fs::rename(path, to))?;
+        self.0 = None;
+        Ok(())
+    }
+}
+
+impl Drop for Unfinished {
+    fn drop(&mut self) {
+        // The first error says more.
+        let _ = self.0.as_ref().map(fs::remove_file);
+    }
+}
+
 /// A new file beside `to`. Its name ends with `#` and a number, as the unfinished files of `object_store` do: no list has it.
-fn begin(to: &Path) -> io::Result<(PathBuf, File)> {
+fn begin(to: &Path) -> io::Result<(Unfinished, File)> {
     let mut number = 0_u64;
     loop {
         number += 1;
@@ -45,24 +61,24 @@ fn begin(to: &Path) -> io::Result<(PathBuf, File)> {
         name.push(format!("#{number}"));
         match File::create_new(&name) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            file => return Ok((name.into(), file?)),
+            file => return file.map(|file| (Unfinished(Some(name.into())), file)),
         }
     }
 }
 
-fn fill(from: &Path, mut file: File, progress: impl Fn()) -> io::Result<Sum> {
-    let (from, mut piece, mut sum) = (File::open(from)?, Vec::new(), Checksummer::default());
-    let len = from.metadata()?.len();
-    while (&from).take(PIECE).read_to_end(&mut piece)? > 0 {
-        sum.add(&piece);
-        file.write_all(&piece)?;
-        file.sync_data()?;
-        piece.clear();
-        progress();
-    }
-    // A caller that has given up may be removing the file.
-    if sum.bytes != len {
-        return Err(io::Error::other("the file has changed while it was copied"));
+async fn fill(mut from: Pieces<'_>, mut file: File, progress: impl Fn()) -> io::Result<Sum> {
+    let (mut sum, mut unsynced) = (Checksummer::default(), 0);
+    while let Some(bytes) = from.try_next().await.map_err(io::Error::other)? {
+        sum.add(&bytes);
+        for piece in bytes.chunks(SYNC_BYTES) {
+            file.write_all(piece)?;
+            unsynced += piece.len();
+            if unsynced >= SYNC_BYTES {
+                file.sync_data()?;
+                unsynced = 0;
+            }
+            progress();
+        }
     }
     file.sync_all()?;
     Ok(sum.end())

@@ -30,10 +30,11 @@ pub struct Deadline {
 }
 
 impl Deadline {
-    /// Notes progress. The store now has its idle time again, and the time to receive `uploading` bytes.
+    /// Notes progress. The store now has at least its idle time again, and the time to receive `uploading` bytes.
     pub fn extend(&self, uploading: u64) {
         let at = Instant::now() + self.idle + Duration::from_secs(uploading / MIN_UPLOAD_RATE);
-        *self.at.lock().unwrap_or_else(PoisonError::into_inner) = at;
+        let mut current = self.at.lock().unwrap_or_else(PoisonError::into_inner);
+        *current = at.max(*current);
     }
 
     fn at(&self) -> Instant {

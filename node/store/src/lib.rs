@@ -3,32 +3,29 @@
 //! A [`Place`] is what the configuration says. [`Store`] reads, writes, lists and deletes objects there. [`sealed`] makes one
 //! encrypted file of several, which opens with `age`, `zstd` and `tar`.
 
+mod check;
 mod directory;
 mod isolated;
 mod place;
 pub mod sealed;
+mod upload;
 
 use std::{
     fs::File,
-    io::{self, Read as _, Write as _},
+    io::{self, Write as _},
+    ops::Range,
     path::Path as FilePath,
     time::Duration,
 };
 
 use bytes::Bytes;
-use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, future::BoxFuture, stream};
-use object_store::{ObjectStore, ObjectStoreExt as _, path::Path};
+use futures::{TryStreamExt as _, future::BoxFuture, stream::BoxStream};
+use object_store::{GetOptions, ObjectStore, ObjectStoreExt as _, path::Path};
 use sha2::{Digest as _, Sha256};
 
 use self::isolated::Deadline;
 pub use self::place::{Credentials, Place, Setting};
 
-/// Files up to this size are one request. Larger ones are sent in parts of this size, or of more if there were too many.
-const PART: u64 = 10 << 20;
-/// The most parts of one object, for S3.
-const MOST_PARTS: u64 = 10_000;
-/// How many parts are sent at once.
-const AT_ONCE: usize = 4;
 /// How long a small request may take.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a transfer may make no progress.
@@ -44,12 +41,17 @@ pub struct StoreError {
 /// A call of a [`Store`]. It is boxed, so that its code is compiled here and not in each crate that awaits it.
 pub type Call<'a, T> = BoxFuture<'a, Result<T, StoreError>>;
 
+/// The content of an object, piece by piece.
+pub type Pieces<'a> = BoxStream<'a, Result<Bytes, String>>;
+
 /// An object, as a list shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Object {
     /// Its name below the place.
     pub name: String,
     pub bytes: u64,
+    /// When it was written, in Unix milliseconds by the clock of the store.
+    pub modified_ms: u64,
 }
 
 /// Length and SHA-256 of a file.
@@ -89,11 +91,76 @@ impl Store {
     /// # Errors
     /// The store cannot be reached, or refuses, or the file cannot be read.
     pub fn put_file(&self, name: &str, file: &FilePath) -> Call<'_, Sum> {
-        let (path, file, root) = (self.place.path(name), file.to_owned(), self.place.directory());
-        self.call(IDLE_TIMEOUT, async move |objects, deadline| match root {
-            Some(root) => directory::copy(&file, &root, &root.join(path.as_ref()), || deadline.extend(0))
-                .map_err(|error| explained(&error)),
-            None => upload(&*objects, &path, &file, &deadline).await,
+        let file = file.to_owned();
+        self.write(name, move || upload::pieces_of(&file))
+    }
+
+    /// As [`Store::put_file`], for up to 97 GiB that arrive in pieces. It holds at most 50 MiB of them in memory.
+    ///
+    /// # Errors
+    /// The store cannot be reached, or refuses, or `pieces` has an error. No object is written then.
+    pub fn put_stream<'a>(&'a self, name: &str, pieces: Pieces<'a>) -> Call<'a, Sum> {
+        let (feed, received) = upload::relay(pieces);
+        let mut writing = self.write(name, move || Ok((received, 0)));
+        Box::pin(async move {
+            tokio::select! {
+                written = &mut writing => written,
+                () = feed => writing.await,
+            }
+        })
+    }
+
+    /// `open` gives the content, and its length if that is known. It runs in the thread of the call.
+    fn write(
+        &self,
+        name: &str,
+        open: impl FnOnce() -> Result<(Pieces<'static>, u64), String> + Send + 'static,
+    ) -> Call<'_, Sum> {
+        let (path, root) = (self.place.path(name), self.place.directory());
+        self.call(IDLE_TIMEOUT, async move |objects, deadline| {
+            let (pieces, len) = open()?;
+            let Some(root) = root else { return upload::send(&*objects, &path, pieces, len, &deadline).await };
+            let written = directory::write(pieces, &root, &root.join(path.as_ref()), || deadline.extend(0)).await;
+            written.map_err(|error| explained(&error))
+        })
+    }
+
+    /// Reads a part of an object into memory. The range must not be empty, and must lie within the object.
+    pub fn get_range(&self, name: &str, range: Range<u64>) -> Call<'_, Bytes> {
+        let path = self.place.path(name);
+        self.call(REQUEST_TIMEOUT, async move |objects, deadline| {
+            let options = GetOptions { range: Some(range.clone().into()), ..GetOptions::default() };
+            let parts = objects.get_opts(&path, options).await.map_err(failed)?.into_stream();
+            let parts: Vec<Bytes> = parts.inspect_ok(|_| deadline.extend(0)).try_collect().await.map_err(failed)?;
+            let content = Bytes::from(parts.concat());
+            let is_whole = content.len() as u64 == range.end - range.start;
+            is_whole.then_some(content).ok_or_else(|| format!("{path} is too short"))
+        })
+    }
+
+    /// The size of an object; `None` if there is none.
+    pub fn size(&self, name: &str) -> Call<'_, Option<u64>> {
+        let path = self.place.path(name);
+        self.call(REQUEST_TIMEOUT, async move |objects, _| match objects.head(&path).await {
+            Ok(meta) => Ok(Some(meta.size)),
+            Err(object_store::Error::NotFound { .. }) => Ok(None),
+            Err(error) => Err(failed(error)),
+        })
+    }
+
+    /// Reads a new object again. If it is not what was `sent`, it is deleted, so that it does not look like a good one.
+    ///
+    /// # Errors
+    /// The object cannot be read, or differs.
+    pub fn read_back(&self, name: &str, sent: Sum) -> Call<'_, ()> {
+        let (reading, deleting) = (self.get_file(name, None), self.delete(name));
+        Box::pin(async move {
+            if reading.await? == sent {
+                return Ok(());
+            }
+            // The first error says more.
+            let _ = deleting.await;
+            Err(self.error("the store has kept something else"))
         })
     }
 
@@ -140,7 +207,10 @@ impl Store {
                 |path: &Path| Some(path.as_ref().strip_prefix(root.as_ref())?.trim_start_matches('/').to_owned());
             let mut found: Vec<_> = found
                 .iter()
-                .filter_map(|meta| Some(Object { name: name(&meta.location)?, bytes: meta.size }))
+                .filter_map(|meta| {
+                    let modified_ms = u64::try_from(meta.last_modified.timestamp_millis()).unwrap_or_default();
+                    Some(Object { name: name(&meta.location)?, bytes: meta.size, modified_ms })
+                })
                 .collect();
             found.sort_by(|one, other| one.name.cmp(&other.name));
             Ok(found)
@@ -193,38 +263,13 @@ impl Store {
         let place = self.place.clone();
         Box::pin(async move {
             let result = isolated::run(idle, move |deadline| async move { call(place.open()?, deadline).await }).await;
-            result.map_err(|why| StoreError { place: self.place.to.clone(), why: self.place.redact(&why) })
+            result.map_err(|why| self.error(&why))
         })
     }
-}
 
-async fn upload(objects: &dyn ObjectStore, path: &Path, file: &FilePath, deadline: &Deadline) -> Result<Sum, String> {
-    let unread = |error: io::Error| format!("{}: {error}", file.display());
-    let input = File::open(file).map_err(unread)?;
-    let len = input.metadata().map_err(unread)?.len();
-    let (part, mut sum) = (PART.max(len.div_ceil(MOST_PARTS)), Checksummer::default());
-    let mut next = || -> Result<Bytes, String> {
-        let mut content = Vec::new();
-        (&input).take(part).read_to_end(&mut content).map_err(unread)?;
-        sum.add(&content);
-        deadline.extend(len.min(part * AT_ONCE as u64));
-        Ok(content.into())
-    };
-    if len <= PART {
-        objects.put(path, next()?.into()).await.map_err(failed)?;
-        return Ok(sum.end());
+    fn error(&self, why: &str) -> StoreError {
+        StoreError { place: self.place.to.clone(), why: self.place.redact(why) }
     }
-    let mut upload = objects.put_multipart(path).await.map_err(failed)?;
-    let parts = stream::iter(0..len.div_ceil(part)).map(|_| Ok(upload.put_part(next()?.into()).map_err(failed)));
-    let sent = match parts.try_buffer_unordered(AT_ONCE).try_collect().await {
-        Ok(()) => upload.complete().await.map_err(failed),
-        Err(why) => Err(why),
-    };
-    if sent.is_err() {
-        // Parts of an open upload cost money and appear in no list. The first error says more.
-        let _ = upload.abort().await;
-    }
-    sent.map(|_| sum.end())
 }
 
 #[allow(clippy::needless_pass_by_value, reason = "for `map_err`")]
@@ -291,14 +336,18 @@ mod tests {
         store.put("b/other", Bytes::new()).await.unwrap();
         assert_eq!(store.get("a/alive").await.unwrap().as_deref(), Some(&b"now"[..]));
         let (large, back) = (dir.path().join("large"), dir.path().join("back"));
-        std::fs::write(&large, vec![7; usize::try_from(PART).unwrap() + 3]).unwrap();
+        std::fs::write(&large, vec![7; (1 << 20) + 3]).unwrap();
         let sent = store.put_file("a/0/large", &large).await.unwrap();
         assert_eq!(store.get_file("a/0/large", Some(&back)).await.unwrap(), sent);
         assert_eq!(std::fs::read(back).unwrap(), std::fs::read(large).unwrap());
         let names: Vec<_> =
             store.list("a").await.unwrap().into_iter().map(|object| (object.name, object.bytes)).collect();
         assert_eq!(names, [("a/0/large".to_owned(), sent.bytes), ("a/alive".to_owned(), 3)]);
-        store.delete("a/alive").await.unwrap();
+        assert_eq!(store.get_range("a/alive", 1..3).await.unwrap(), "ow");
+        assert!(store.get_range("a/alive", 1..4).await.is_err());
+        assert_eq!((store.size("a/alive").await.unwrap(), store.size("a/none").await.unwrap()), (Some(3), None));
+        store.read_back("a/0/large", sent).await.unwrap();
+        assert!(store.read_back("a/alive", sent).await.is_err() && store.size("a/alive").await.unwrap().is_none());
         store.delete("a/alive").await.unwrap();
         assert_eq!(store.list("a").await.unwrap().len(), 1);
         assert!(store.get_file("a/none", None).await.unwrap_err().to_string().contains("there is no"));

@@ -1,0 +1,144 @@
+//! Sends content of any size to a bucket, with a bounded amount of it in memory.
+
+use std::{fs::File, io::Read as _, path::Path as FilePath};
+
+use bytes::Bytes;
+use futures::{FutureExt as _, StreamExt as _, TryFutureExt as _, TryStreamExt as _, future::BoxFuture, stream};
+use object_store::{ObjectStore, ObjectStoreExt as _, path::Path};
+use tokio::sync::mpsc;
+
+use crate::{Checksummer, Pieces, Sum, failed, isolated::Deadline};
+
+/// Smaller content is one request. Larger content is sent in parts of this size, or of more if there were too many.
+const PART: u64 = 10 << 20;
+/// The most parts of one object, for S3.
+const MOST_PARTS: u64 = 10_000;
+/// How many parts are sent at once.
+const AT_ONCE: usize = 4;
+/// The bytes that are read from a file at once.
+const PIECE: u64 = 512 << 10;
+
+/// The content of a file, and its length. This and the stream block.
+pub fn pieces_of(path: &FilePath) -> Result<(Pieces<'static>, u64), String> {
+    let name = path.display().to_string();
+    let opened = File::open(path).and_then(|file| Ok((file.metadata()?.len(), file)));
+    let (len, file) = opened.map_err(|error| format!("{name}: {error}"))?;
+    let pieces = (0..len.div_ceil(PIECE)).map(move |number| {
+        let mut piece = vec![0; usize::try_from(PIECE.min(len - number * PIECE)).expect("a piece is small")];
+        (&file).read_exact(&mut piece).map_err(|error| format!("{name}: {error}"))?;
+        Ok(piece.into())
+    });
+    Ok((stream::iter(pieces).boxed(), len))
+}
+
+/// Passes pieces to another runtime for as long as the future is polled. If that is dropped early, the stream fails.
+pub fn relay(mut pieces: Pieces<'_>) -> (BoxFuture<'_, ()>, Pieces<'static>) {
+    let (sender, receiver) = mpsc::channel(2);
+    let feed = async move {
+        loop {
+            let piece = pieces.try_next().await;
+            let is_last = !matches!(piece, Ok(Some(_)));
+            if sender.send(piece).await.is_err() || is_last {
+                return;
+            }
+        }
+    };
+    let received = stream::try_unfold(receiver, |mut receiver| async move {
+        let piece = receiver.recv().await.unwrap_or_else(|| Err("the upload was abandoned".to_owned()));
+        piece.map(|piece| piece.map(|piece| (piece, receiver)))
+    });
+    (feed.boxed(), received.boxed())
+}
+
+/// Cuts pieces into parts of one size, as some stores demand. Only the last part is shorter.
+struct Parts<'a> {
+    pieces: stream::Fuse<Pieces<'a>>,
+    rest: Bytes,
+    size: usize,
+    deadline: &'a Deadline,
+}
+
+impl Parts<'_> {
+    /// Empty at the end.
+    async fn next(&mut self) -> Result<Bytes, String> {
+        let mut part = Vec::new();
+        while part.len() < self.size {
+            if self.rest.is_empty() {
+                let Some(piece) = self.pieces.try_next().await? else { break };
+                self.deadline.extend(0);
+                self.rest = piece;
+            }
+            part.extend_from_slice(&self.rest.split_to(self.rest.len().min(self.size - part.len())));
+        }
+        Ok(part.into())
+    }
+}
+
+/// Writes an object. `len` is its length, or 0 if that is not known.
+pub async fn send(
+    objects: &dyn ObjectStore,
+    path: &Path,
+    pieces: Pieces<'static>,
+    len: u64,
+    deadline: &Deadline,
+) -> Result<Sum, String> {
+    let size = usize::try_from(PART.max(len.div_ceil(MOST_PARTS))).map_err(|error| error.to_string())?;
+    let mut parts = Parts { pieces: pieces.fuse(), rest: Bytes::new(), size, deadline };
+    let (first, mut sum) = (parts.next().await?, Checksummer::default());
+    if first.len() < size {
+        sum.add(&first);
+        deadline.extend(first.len() as u64);
+        objects.put(path, first.into()).await.map_err(failed)?;
+        return Ok(sum.end());
+    }
+    let mut upload = objects.put_multipart(path).await.map_err(failed)?;
+    let further = stream::try_unfold(parts, |mut parts| async move {
+        parts.next().await.map(|part| (!part.is_empty()).then_some((part, parts)))
+    });
+    let sending = stream::iter([Ok(first)]).chain(further).map_ok(|part| {
+        sum.add(&part);
+        deadline.extend((size * AT_ONCE) as u64);
+        upload.put_part(part.into()).map_err(failed)
+    });
+    let sent = match sending.try_buffer_unordered(AT_ONCE).try_collect().await {
+        Ok(()) => upload.complete().await.map_err(failed),
+        Err(why) => Err(why),
+    };
+    if sent.is_err() {
+        // Parts of an open upload cost money and appear in no list. The first error says more.
+        let _ = upload.abort().await;
+    }
+    sent.map(|_| sum.end())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{sync::Arc, time::Duration};
+
+    use object_store::memory::InMemory;
+
+    use super::*;
+    use crate::isolated;
+
+    async fn sent(pieces: Vec<Result<Bytes, String>>) -> (Result<u64, String>, Option<Bytes>) {
+        let (objects, path) = (Arc::new(InMemory::new()), Path::from("object"));
+        let (feed, received) = relay(stream::iter(pieces).boxed());
+        let (to, at) = (objects.clone(), path.clone());
+        let sending = isolated::run(Duration::from_secs(600), async move |deadline| {
+            send(&*to, &at, received, 0, &deadline).await
+        });
+        let sum = tokio::join!(sending, feed).0;
+        (sum.map(|sum| sum.bytes), objects.get(&path).and_then(object_store::GetResult::bytes).await.ok())
+    }
+
+    #[tokio::test]
+    async fn a_stream_becomes_a_whole_object_or_none() {
+        let pieces = [1, 2, 3].map(|byte| Bytes::from(vec![byte; 4 << 20]));
+        let (bytes, object) = sent(pieces.iter().cloned().map(Ok).collect()).await;
+        assert!(bytes == Ok(12 << 20) && object.unwrap() == pieces.concat());
+        assert_eq!(sent(vec![Ok("half".into()), Err("lost".into())]).await, (Err("lost".into()), None));
+        let (feed, mut received) = relay(stream::empty().boxed());
+        drop(feed);
+        assert!(received.try_next().await.is_err(), "an abandoned stream has no end");
+    }
+}
