@@ -92,11 +92,9 @@ impl Backups {
         hodei_state::failpoint!("backup::before-upload");
         let object = name.to_string();
         let sent = store.put_file(&object, &sealed).await.map_err(|error| error.to_string())?;
-        let back = store.get_file(&object, None).await;
-        if back.as_ref().ok() != Some(&sent) {
+        if let Err(why) = store.read_back(&object, sent).await {
             // Best effort: it must not look like a good one.
             let _ = store.delete(&object).await;
-            let why = back.map_or_else(|error| error.to_string(), |_| "the store has kept something else".to_owned());
             return Err(format!("the new backup cannot be read again: {why}"));
         }
         Ok((name, sent.bytes))

@@ -5,9 +5,10 @@ use std::{
     time::Duration,
 };
 
-use hodei_objects::jobfile::units;
 use hodei_store::{Credentials, Place, Setting, sealed::Recipients};
 use serde::{Deserialize, Serialize};
+
+use super::{fingerprint, periods::at_least};
 
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(3_600);
 const DEFAULT_RETENTION: Duration = Duration::from_secs(30 * 86_400);
@@ -53,14 +54,8 @@ impl Backup {
     /// The first setting that is wrong, and what was expected.
     pub fn read(settings: BackupSettings) -> Result<Self, String> {
         let BackupSettings { to, recipients, every, keep, credentials, settings } = settings;
-        let span = |field: &str, text: Option<String>, default: Duration, least: Duration| match text {
-            None => Ok(default),
-            Some(text) => {
-                let span = units::duration_ms(&text).ok().map(Duration::from_millis).filter(|span| *span >= least);
-                span.ok_or_else(|| {
-                    format!("backup.{field}: {text:?}: expected {} or more", humantime::format_duration(least))
-                })
-            }
+        let span = |field: &str, text: Option<String>, default: Duration, least: Duration| {
+            text.map_or(Ok(default), |text| at_least(&text, least).map_err(|why| format!("backup.{field}: {why}")))
         };
         let place = Place { to, settings, credentials };
         place.check().map_err(|why| format!("backup.{why}"))?;
@@ -74,9 +69,7 @@ impl Backup {
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
         let recipients: BTreeSet<_> = self.recipients.iter().map(|recipient| recipient.trim()).collect();
-        let parts: Vec<_> = [self.place.to.trim_end_matches('/')].into_iter().chain(recipients).collect();
-        let [a, b, c, d, e, f, g, h, ..] = hodei_common::sha256(parts.join("\n").as_bytes());
-        u64::from_be_bytes([a, b, c, d, e, f, g, h]).max(1)
+        fingerprint(&self.place, recipients)
     }
 }
 

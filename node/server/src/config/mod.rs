@@ -10,16 +10,19 @@ use std::{
 
 use hodei_client::failure::Failure;
 use hodei_objects::jobfile::units::size_mb;
+use hodei_store::Place;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 pub use self::periods::{AuditRetention, FinalizeAfter};
 use self::{
+    archive::ArchiveConfig,
     backup::Backup,
     sources::{Settings, Sources},
     web::Web,
 };
 
+pub mod archive;
 pub mod backup;
 mod periods;
 pub mod sources;
@@ -85,6 +88,9 @@ pub struct Config {
     /// Backups. Earlier releases do not know this key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup: Option<Backup>,
+    /// The archive of logs and files. Earlier releases do not know this key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub archive: Option<ArchiveConfig>,
     /// What is run when somebody has to act. Earlier releases do not know this key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub alerts: Option<Alerts>,
@@ -131,6 +137,13 @@ fn as_mebibytes<S: serde::Serializer>(value: &Option<u64>, serializer: S) -> Res
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
+}
+
+/// A hash of a place and further settings, by which nodes compare them. Never 0.
+fn fingerprint<'a>(place: &'a Place, more: impl IntoIterator<Item = &'a str>) -> u64 {
+    let parts: Vec<_> = [place.to.trim_end_matches('/')].into_iter().chain(more).collect();
+    let [a, b, c, d, e, f, g, h, ..] = hodei_common::sha256(parts.join("\n").as_bytes());
+    u64::from_be_bytes([a, b, c, d, e, f, g, h]).max(1)
 }
 
 impl Config {
@@ -185,6 +198,7 @@ impl Config {
             },
             audit: Audit { keep },
             backup: given.backup.map(Backup::read).transpose()?,
+            archive: given.archive.map(ArchiveConfig::read).transpose()?,
             alerts: given.alerts,
         })
     }
@@ -200,6 +214,9 @@ impl Config {
         self.web.check()?;
         if let Some(Alerts { command }) = self.alerts.as_ref().filter(|alerts| !alerts.command.is_absolute()) {
             return Err(format!("alerts.command: {}: expected an absolute path", command.display()));
+        }
+        if let (Some(archive), Some(backup)) = (&self.archive, &self.backup) {
+            archive.check_outside(&backup.place)?;
         }
         for peer in &self.peers {
             address_and_port(peer).map_err(|error| format!("peer: {error}"))?;
@@ -217,10 +234,13 @@ impl Config {
     /// A path is not valid UTF-8.
     pub fn dump(&self) -> Result<String, Failure> {
         let text = toml::to_string(self).map_err(|error| Failure::other(error.to_string()))?;
-        Ok(match &self.backup {
-            Some(backup) => backup.place.redact(&text),
-            None => text,
-        })
+        Ok(self.places().fold(text, |text, place| place.redact(&text)))
+    }
+
+    /// The stores outside of the cluster.
+    pub fn places(&self) -> impl Iterator<Item = &Place> {
+        let archive = self.archive.iter().map(|archive| &archive.place);
+        archive.chain(self.backup.iter().map(|backup| &backup.place))
     }
 
     /// Where others reach this node, if it listens on `bound`.
@@ -342,7 +362,7 @@ mod tests {
     #[test]
     fn what_is_dumped_can_be_loaded() {
         let config =
-            from_file(&"peers = [\"a:1\"]\nhttp = \"off\"\nfinalize_after = \"never\"\nlog_space = \"2G\"\nhttp_names = [\"b\"]\n[audit]\nkeep = \"30d\"\n[backup]\nto = \"s3://b/h\"\nrecipients = [\"RECIPIENT\"]\nsettings = {allow_http = true}".replace("RECIPIENT", &hodei_store::sealed::new_key().1), args())
+            from_file(&"peers = [\"a:1\"]\nhttp = \"off\"\nfinalize_after = \"never\"\nlog_space = \"2G\"\nhttp_names = [\"b\"]\n[audit]\nkeep = \"30d\"\n[archive]\nto = \"s3://b/a\"\nkeep = \"400d\"\n[backup]\nto = \"s3://b/h\"\nrecipients = [\"RECIPIENT\"]\nsettings = {allow_http = true}".replace("RECIPIENT", &hodei_store::sealed::new_key().1), args())
                 .unwrap();
         assert_eq!(from_file(&config.dump().unwrap(), Settings::default()).unwrap(), config);
     }
@@ -367,6 +387,8 @@ mod tests {
             ("[backup]\nto = \"s3://b\"\nrecipients = [\"me\"]", "backup.recipients"),
             ("[backup]\nto = \"s3://b\"", "recipients"),
             ("[backup]\nto = \"s3://b\"\nrecipients = []\nsettings = {token = \"x\"}", "backup.settings.token"),
+            ("[archive]\nto = \"/mnt\"", "archive.to"),
+            ("[archive]\nto = \"s3://b\"\nkeep = \"1h\"", "archive.keep"),
             ("peers = [\":1\"]", "peer"),
         ] {
             let failure = from_file(text, args()).unwrap_err();

@@ -4,7 +4,13 @@ use std::{fmt, str::FromStr, time::Duration};
 
 use hodei_objects::jobfile::units;
 
-const ONE_DAY: Duration = Duration::from_secs(86_400);
+pub(super) const ONE_DAY: Duration = Duration::from_secs(86_400);
+
+/// Reads a period that must not be shorter than `least`.
+pub(super) fn at_least(text: &str, least: Duration) -> Result<Duration, String> {
+    let span = units::duration_ms(text).ok().map(Duration::from_millis).filter(|span| *span >= least);
+    span.ok_or_else(|| format!("{text:?}: expected {} or more", humantime::format_duration(least)))
+}
 
 /// How long the files of the audit log are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use hodei_client::{failure::Failure, files::Files};
 use hodei_objects::bad_toml::tell;
 use serde::{Deserialize, Serialize};
 
-use super::{Alerts, backup::BackupSettings};
+use super::{Alerts, archive::ArchiveSettings, backup::BackupSettings};
 
 /// What the node was made with, in its data directory.
 pub const KEPT: &str = "settings.toml";
@@ -55,6 +55,8 @@ pub struct Settings {
     pub audit: AuditSettings,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupSettings>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub archive: Option<ArchiveSettings>,
     /// What is run when somebody has to act.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub alerts: Option<Alerts>,
@@ -158,6 +160,7 @@ impl Settings {
             raft,
             audit: AuditSettings { keep: self.audit.keep.or(below.audit.keep) },
             backup: self.backup.or(below.backup),
+            archive: self.archive.or(below.archive),
             alerts: self.alerts.or(below.alerts),
         }
     }
@@ -177,6 +180,7 @@ impl Settings {
             http_key,
             audit,
             backup: None,
+            archive: None,
             alerts: None,
             ..self.clone()
         }

@@ -1,0 +1,85 @@
+//! Logs and files come back from the archive when the cluster has them no more.
+
+use std::{
+    fs::{self, File},
+    path::Path,
+};
+
+use cluster_tests::{Cluster, Node, cli::Cli, cluster::SETTLE_TIMEOUT, wait};
+use serde_json::Value;
+
+/// What `zstd -dc | jq` reads from all finished records below a directory.
+fn lines(path: &Path) -> Vec<Value> {
+    if path.is_dir() {
+        return fs::read_dir(path).unwrap().flat_map(|entry| lines(&entry.unwrap().path())).collect();
+    }
+    if !path.to_string_lossy().ends_with(".jsonl.zst") {
+        return Vec::new();
+    }
+    let text = String::from_utf8(zstd::decode_all(File::open(path).unwrap()).unwrap()).unwrap();
+    text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+}
+
+/// A restore stands for retention, which looks once a minute: the restored cluster knows the first job without its log and
+/// files, and nothing of the later ones.
+#[tokio::test]
+async fn logs_and_files_outlive_their_jobs_and_all_disks() {
+    let dir = tempfile::tempdir().unwrap();
+    let [archive, backups, key, config] =
+        ["archive", "backups", "key", "node.toml"].map(|name| dir.path().join(name).display().to_string());
+    [&archive, &backups].iter().for_each(|store| fs::create_dir(store).unwrap());
+    let recipient = Cli::nobody(dir.path()).ok(&["backup", "keygen", &key]).await;
+    let text = format!(
+        "[archive]\nto = \"file://{archive}\"\n[backup]\nto = \"file://{backups}\"\nrecipients = [\"{recipient}\"]\n"
+    );
+    fs::write(&config, text).unwrap();
+    assert_eq!(Cli::nobody(dir.path()).ok(&["store", "check", "--config", &config]).await.lines().count(), 2);
+    let configure = |node: &mut Node, _| node.env.push(("HODEI_CONFIG".to_owned(), config.clone()));
+    let mut cluster = Cluster::start_with(0..1, configure).await;
+    cluster.keep_admin(&dir.path().join("admin"));
+    cluster.agent(&[0], &[]).await;
+
+    fs::write(cluster.dir().join("sent"), "there").unwrap();
+    let flags = ["--input-file", "sent", "--output-file", "copy"];
+    let known = cluster.submit(&flags, &["sh", "-c", "cp sent copy; echo known"]).await;
+    cluster.wait_state(&known, "Succeeded").await;
+    let backup = cluster.cli().ok(&["backup", "now", "--output", "quiet"]).await;
+    let job = cluster.submit(&flags, &["sh", "-c", r"echo back > copy; printf 'one\n\377two'; exit 3"]).await;
+    let flags = ["--array", "1-3", "--output-file", "n"];
+    let array = cluster.submit(&flags, &["sh", "-c", "echo task $HODEI_TASK_ID | tee n"]).await;
+    let archived = wait::until("all six jobs are archived", SETTLE_TIMEOUT, || async {
+        Some(lines(Path::new(&archive)))
+            .filter(|lines| lines.iter().filter(|line| line["job"].is_object()).count() == 6)
+    });
+    let archived = archived.await;
+    let of_job = &archived[archived.iter().position(|line| line["job"]["id"] == job.as_str()).unwrap()..];
+    assert_eq!((&of_job[0]["job"]["exit_code"], &of_job[1]["line"]), (&3.into(), &"one".into()));
+    assert!(of_job[3]["end"]["complete"] == true && of_job[3]["end"]["checksum"].is_u64(), "{}", of_job[3]);
+
+    cluster.agents[0].stop().await;
+    cluster.nodes[0].kill();
+    fs::remove_dir_all(&cluster.nodes[0].data).unwrap();
+    let restore = ["restore", &backup, "--key", &key, "--force", "--accept-data-loss"];
+    let restored = cluster.nodes[0].command(&restore).output().unwrap();
+    assert!(restored.status.success(), "{}", String::from_utf8_lossy(&restored.stderr));
+    cluster.nodes[0].restart().await;
+    cluster.wait_healthy(1).await;
+
+    let cli = cluster.cli();
+    assert_eq!(cli.ok(&["job", "list", "--output", "quiet"]).await, known);
+    assert_eq!(cli.ok(&["job", "logs", &known]).await, "known");
+    assert_eq!(cli.run(&["job", "logs", "-f", &job]).await.expect(3).stdout, b"one\n\xfftwo");
+    assert_eq!(cli.ok(&["job", "logs", &array, "--task", "2"]).await, "task 2");
+    let all = cli.ok(&["job", "logs", &array, "--grep", "task [13]"]).await;
+    assert_eq!(all.lines().map(|line| line.rsplit("task ").next().unwrap()).collect::<Vec<_>>(), ["1", "3"]);
+    assert_eq!(cli.ok(&["job", "files", &array, "--output", "quiet"]).await, "1/n\n2/n\n3/n");
+    for (id, flags, file, content) in [
+        (&known, &[][..], "copy", "there"),
+        (&job, &[], "copy", "back\n"),
+        (&job, &["--inputs"], "sent", "there"),
+        (&array, &[], "3/n", "task 3\n"),
+    ] {
+        cli.ok(&[&["job", "download", id, "--to", "out"], flags].concat()).await;
+        assert_eq!(fs::read_to_string(cluster.dir().join("out").join(file)).unwrap(), content);
+    }
+}

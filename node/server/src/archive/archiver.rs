@@ -1,0 +1,317 @@
+//! The leader's loop that archives ended jobs in batches, and the uploads that unended work refers to.
+//!
+//! The mark in the state moves only over jobs whose objects were read back. So a new leader repeats at most a part of a batch.
+
+use std::{
+    collections::HashSet,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use futures::{FutureExt as _, StreamExt as _, stream};
+use hodei_logs::{bundles::Bundles, hub::Hub};
+use hodei_raft::{Handle, Leadership};
+use hodei_state::{
+    State,
+    command::Command,
+    files::{BundleInfo, Digest, FILES_LEVEL},
+    ids::{JobId, Millis},
+    more::More,
+    outcome::Outcome,
+};
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use super::{
+    Archive,
+    batch::{Batch, Interruption, Members, Progress},
+    expiry, recording,
+};
+use crate::{error, leader::while_leading, members::peers::warnings::Warnings};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(15);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often followers try the store, and the leader looks for new uploads.
+const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a log or a bundle that cannot be read holds up the archive.
+const UNREADABLE_TIMEOUT: Duration = Duration::from_secs(3_600);
+/// How often the markers of what jobs refer to are written again. Well within [`expiry::REFERENCE_GRACE_PERIOD_MS`].
+const MARKER_INTERVAL: Duration = Duration::from_secs(12 * 3_600);
+/// How long the tasks of a running array wait for others to share their pack.
+const GATHER_DELAY_MS: u64 = 300_000;
+const MAX_BATCH_JOBS: usize = 1_024;
+const PARALLEL_JOBS: usize = 16;
+/// Packs are written once so many bytes wait for them.
+const MAX_UNPACKED_BYTES: usize = 3 << 20;
+/// The most uploads of unended work between two batches.
+const MAX_BATCH_UPLOADS: usize = 16;
+
+/// The end and the id of a job: its place in the order of archiving.
+type Position = (Millis, JobId);
+const START: Position = (Millis(0), JobId(0));
+
+pub struct Archiver {
+    pub handle: Handle,
+    /// `None`: this node has no archive.
+    pub archive: Option<Archive>,
+    pub hub: Hub,
+    pub bundles: Bundles,
+    pub warnings: Arc<Warnings>,
+}
+
+impl Archiver {
+    /// Archives while this node leads, and watches the store while it does not, until `stop`.
+    pub async fn run(self, stop: CancellationToken) {
+        let Some(archive) = &self.archive else {
+            return while_leading(&self.handle, &stop, |term| self.release(term), || ()).await;
+        };
+        let resign = || archive.0.status.lock().undeleted = None;
+        let leading = while_leading(&self.handle, &stop, |term| self.lead(archive, term).boxed(), resign);
+        tokio::join!(leading, stop.run_until_cancelled(self.watch(archive)));
+    }
+
+    async fn lead(&self, archive: &Archive, term: u64) {
+        let term = Term {
+            archiver: self,
+            archive,
+            term,
+            unreadable_since: None,
+            marked_since: Instant::now(),
+            marked_uploads: HashSet::new(),
+            marked_jobs: HashSet::new(),
+            uploads: Vec::new(),
+            next_upload_scan: Instant::now(),
+        };
+        tokio::join!(term.run(), expiry::run(archive, &self.handle));
+    }
+
+    /// A follower must be able to read the archive, and to take over.
+    async fn watch(&self, archive: &Archive) {
+        loop {
+            sleep(STORE_CHECK_INTERVAL).await;
+            let through = self.handle.inspect(|state| archived_through(state, archive));
+            let read = archive.ledger(through > Some(START)).await;
+            if !matches!(*self.handle.leadership().borrow(), Leadership::Leading { .. }) {
+                archive.note_trouble(read.err().map(|status| status.message().to_owned()));
+            }
+        }
+    }
+
+    /// Deletes the mark once no node has an archive, so that retention goes on.
+    async fn release(&self, term: u64) {
+        loop {
+            // Also the time to hear the other nodes.
+            sleep(STORE_CHECK_INTERVAL).await;
+            let is_unused = self.warnings.archive_settings(self.handle.node_id()).iter().all(|(_, hash)| *hash == 0);
+            if is_unused
+                && self.handle.inspect(|state| state.archive_mark().is_some())
+                && let Err(status) = self.mark(term, 0, START).await
+            {
+                tracing::debug!(%status, "cannot delete the mark of the archive yet");
+            }
+        }
+    }
+
+    async fn mark(&self, term: u64, place: u64, through: Position) -> Result<(), Status> {
+        let command = Command::MarkArchived { place, through, more: More::default() };
+        let outcomes = self.handle.propose_in_term(term, vec![command], Instant::now() + PROPOSE_TIMEOUT).await;
+        match outcomes.map_err(error::propose)?.first() {
+            Some(Outcome::Refused(refusal)) => Err(error::refusal(refusal)),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// How far this archive has come; `None` if the state knows none, or another one.
+fn archived_through(state: &State, archive: &Archive) -> Option<Position> {
+    state.archive_mark().filter(|mark| mark.place == archive.0.config.place_id()).map(|mark| mark.through)
+}
+
+/// The jobs of the next batch, unless the tasks among them should wait for more.
+fn due(state: &State, through: Position, now: Millis) -> Vec<Position> {
+    let ended = state.ended_after(through).take(MAX_BATCH_JOBS);
+    let jobs: Vec<_> = ended.filter_map(|job| Some((job.finished_at?, job.id))).collect();
+    let runs = |array: JobId| state.job(array).is_some_and(|array| !array.state.is_terminal());
+    let may_grow = jobs.len() < MAX_BATCH_JOBS && jobs.first().is_some_and(|(end, _)| now < end.plus(GATHER_DELAY_MS));
+    let gathers = may_grow && jobs.iter().any(|(_, job)| state.task(*job).is_some_and(|(array, _)| runs(array)));
+    if gathers { Vec::new() } else { jobs }
+}
+
+/// What a leader remembers.
+struct Term<'a> {
+    archiver: &'a Archiver,
+    archive: &'a Archive,
+    term: u64,
+    /// Since when no batch got through without something that could not be read.
+    unreadable_since: Option<Instant>,
+    /// Since when the two sets are filled.
+    marked_since: Instant,
+    marked_uploads: HashSet<Digest>,
+    marked_jobs: HashSet<JobId>,
+    /// Those of unended work that are still to be written.
+    uploads: Vec<BundleInfo>,
+    next_upload_scan: Instant,
+}
+
+impl<'a> Term<'a> {
+    async fn run(mut self) {
+        loop {
+            let trouble = match self.step().await {
+                Ok(()) | Err(Interruption::AlreadyArchived) => None,
+                Err(Interruption::Failed(status)) => Some(status.message().to_owned()),
+                Err(Interruption::Unreadable(why)) => {
+                    self.unreadable_since.get_or_insert_with(Instant::now);
+                    Some(why)
+                }
+            };
+            let has_failed = trouble.is_some();
+            self.archive.note_trouble(trouble);
+            if has_failed {
+                sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+
+    async fn step(&mut self) -> Result<(), Interruption> {
+        let handle = &self.archiver.handle;
+        let (state, now) = (handle.view().state, handle.next_stamp().unwrap_or_default());
+        if state.feature_level() < FILES_LEVEL {
+            sleep(POLL_INTERVAL).await;
+            return Ok(());
+        }
+        // From this mark on, retention waits, even if the store has never answered.
+        let Some(through) = archived_through(&state, self.archive) else { return Ok(self.mark(START).await?) };
+        if self.marked_since.elapsed() > MARKER_INTERVAL {
+            (self.marked_since, self.marked_uploads, self.marked_jobs) =
+                (Instant::now(), HashSet::new(), HashSet::new());
+        }
+        let mut jobs = due(&state, through, now);
+        let is_full = jobs.len() == MAX_BATCH_JOBS;
+        // Another job may still end in the millisecond of the newest stamp, and would then lie behind the mark.
+        let has_newest = jobs.last().is_some_and(|(end, _)| *end >= state.stamp());
+        jobs.retain(|(end, _)| *end < state.stamp());
+        let is_scan_due = self.uploads.is_empty() && self.next_upload_scan <= Instant::now();
+        if is_scan_due || !jobs.is_empty() || !self.uploads.is_empty() {
+            self.archive.update_ledger(through > START, |_| ()).await?;
+            let batch = self.batch(state, now);
+            if is_scan_due {
+                let new = batch.state.used_uploads().filter(|info| !self.marked_uploads.contains(&info.digest));
+                (self.uploads, self.next_upload_scan) = (new.collect(), Instant::now() + STORE_CHECK_INTERVAL);
+            }
+            self.write_uploads(&batch).await?;
+            self.write_jobs(&batch, &jobs).await?;
+        }
+        if !is_full || jobs.is_empty() {
+            sleep(POLL_INTERVAL).await;
+        }
+        if has_newest && jobs.is_empty() {
+            // Any entry moves the stamp on.
+            self.mark(through).await?;
+        }
+        Ok(())
+    }
+
+    fn batch(&self, state: State, now: Millis) -> Batch<'a> {
+        let Archiver { handle, hub, bundles, .. } = self.archiver;
+        let gives_up = self.unreadable_since.is_some_and(|since| since.elapsed() > UNREADABLE_TIMEOUT);
+        Batch { archive: self.archive, handle, hub, bundles, state, now, gives_up, progress: Progress::default() }
+    }
+
+    /// One that cannot be read holds up nothing: the next scan finds it again, and so does the end of its job.
+    async fn write_uploads(&mut self, batch: &Batch<'_>) -> Result<(), Status> {
+        for info in self.uploads.split_off(self.uploads.len().saturating_sub(MAX_BATCH_UPLOADS)) {
+            match batch.bundle(info).await {
+                Ok(true) => drop(self.marked_uploads.insert(info.digest)),
+                Err(Interruption::Failed(status)) => return Err(status),
+                Ok(false) | Err(_) => {}
+            }
+        }
+        batch.progress.losses.store(0, Relaxed);
+        Ok(())
+    }
+
+    /// Writes the uploads of jobs, and the markers of the earlier jobs whose outputs they have used.
+    async fn write_references(&mut self, batch: &Batch<'_>, jobs: &[JobId]) -> Result<(), Interruption> {
+        let state = &batch.state;
+        let owners: HashSet<_> = jobs.iter().map(|job| state.task(*job).map_or(*job, |(array, _)| array)).collect();
+        for owner in owners {
+            let files = state.job_files(owner).unwrap_or_default();
+            for digest in &files.bundles {
+                if let Some(info) = state.bundle(digest).map(|bundle| bundle.info)
+                    && !self.marked_uploads.contains(digest)
+                {
+                    batch.bundle(info).await?;
+                    self.marked_uploads.insert(*digest);
+                }
+            }
+            let retried = state.array(owner).and_then(|_| state.job(owner)?.retry_of.as_deref().copied());
+            let earlier: Vec<_> = files.inputs.iter().map(|input| input.job).chain(retried).collect();
+            for job in earlier {
+                if !self.marked_jobs.contains(&job) {
+                    batch.mark_used(&self.archive.keys().job(job)).await?;
+                    self.marked_jobs.insert(job);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves the mark up to the first job that cannot be written.
+    async fn write_jobs(&mut self, batch: &Batch<'_>, jobs: &[Position]) -> Result<(), Interruption> {
+        if jobs.is_empty() {
+            return Ok(());
+        }
+        let ids: Vec<_> = jobs.iter().map(|(_, job)| *job).collect();
+        self.write_references(batch, &ids).await?;
+        let mut logs = recording::prefetch(batch.hub, &batch.state, &ids).await;
+        let writes: Vec<_> = ids.iter().map(|job| batch.job(*job, logs.remove(job)).boxed()).collect();
+        let mut written = stream::iter(writes).buffered(PARALLEL_JOBS).boxed();
+        let (mut members, mut bytes, mut through, mut losses) = (Members::new(), 0, None, 0);
+        for position in jobs {
+            match written.next().await {
+                Some(Ok(Some((array, member)))) => {
+                    bytes += member.record.len() + member.outputs.as_ref().map_or(0, bytes::Bytes::len);
+                    members.entry(array).or_default().push(member);
+                }
+                Some(Ok(None) | Err(Interruption::AlreadyArchived)) | None => {}
+                Some(Err(interruption)) => {
+                    drop(written);
+                    self.commit(batch, members, through).await?;
+                    return Err(interruption);
+                }
+            }
+            through = Some(*position);
+            if bytes >= MAX_UNPACKED_BYTES {
+                bytes = 0;
+                losses += self.commit(batch, std::mem::take(&mut members), through.take()).await?;
+            }
+        }
+        // While nodes stay away, later batches do not wait for them again.
+        if losses + self.commit(batch, members, through).await? == 0 || !batch.gives_up {
+            self.unreadable_since = None;
+        }
+        Ok(())
+    }
+
+    /// Writes the packs, and moves the mark. Returns how many losses it has noted.
+    async fn commit(
+        &self,
+        batch: &Batch<'_>,
+        members: Members,
+        through: Option<Position>,
+    ) -> Result<u64, Interruption> {
+        let Some(through) = through else { return Ok(0) };
+        batch.packs(members).await?;
+        let losses = batch.progress.losses.swap(0, Relaxed);
+        // This also shows that the store was mounted all the time.
+        self.archive.update_ledger(true, |ledger| ledger.incomplete += losses).await?;
+        self.mark(through).await?;
+        Ok(losses)
+    }
+
+    async fn mark(&self, through: Position) -> Result<(), Status> {
+        self.archiver.mark(self.term, self.archive.0.config.place_id(), through).await
+    }
+}

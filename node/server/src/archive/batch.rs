@@ -1,0 +1,252 @@
+//! Writes the objects for some ended jobs. Each is read back, and writing it again does no harm.
+
+use std::{
+    collections::BTreeMap,
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+};
+
+use bytes::Bytes;
+use futures::{
+    StreamExt as _, TryStreamExt as _,
+    stream::{self, BoxStream},
+};
+use hodei_logs::{
+    bundles::{Bundles, Span},
+    hub::Hub,
+};
+use hodei_objects::convert::files;
+use hodei_proto::v1::{JobState, LogEvent};
+use hodei_raft::Handle;
+use hodei_state::{
+    State,
+    files::BundleInfo,
+    ids::{JobId, Millis},
+};
+use hodei_store::Sum;
+use tokio::sync::{Mutex, Semaphore};
+use tonic::{Code, Status};
+
+use super::{
+    Archive,
+    keys::USED,
+    pack::{self, Member, Task},
+    record::Header,
+    recording::Recording,
+    unusable,
+};
+use crate::{describe, error};
+
+/// A task's record or outputs up to this size go into a pack.
+const MAX_MEMBER_BYTES: usize = 256 << 10;
+/// Objects beyond this size are written one at a time, which bounds the memory for them.
+const MAX_SMALL_OBJECT_BYTES: u64 = 4 << 20;
+/// Leaves most of the store's calls to readers and backups.
+const PARALLEL_OBJECTS: usize = 6;
+const WRONG_DIGEST: &str = "it does not match its digest";
+
+/// Why a job was not written.
+pub enum Interruption {
+    /// The store, or the cluster's majority, does not answer.
+    Failed(Status),
+    /// A log or a bundle cannot be read now.
+    Unreadable(String),
+    /// The cluster has lost something of the job, but the archive has it from before.
+    AlreadyArchived,
+}
+
+impl From<Status> for Interruption {
+    fn from(status: Status) -> Self {
+        Self::Failed(status)
+    }
+}
+
+pub struct Batch<'a> {
+    pub archive: &'a Archive,
+    pub handle: &'a Handle,
+    pub hub: &'a Hub,
+    pub bundles: &'a Bundles,
+    pub state: State,
+    pub now: Millis,
+    /// What cannot be read now counts as lost.
+    pub gives_up: bool,
+    pub progress: Progress,
+}
+
+/// What the jobs of a batch share while they are written.
+pub struct Progress {
+    /// How many logs and bundles were lost, and are not in the ledger yet.
+    pub losses: AtomicU64,
+    objects: Semaphore,
+    large_object: Mutex<()>,
+}
+
+impl Default for Progress {
+    fn default() -> Self {
+        Self { losses: AtomicU64::new(0), objects: Semaphore::new(PARALLEL_OBJECTS), large_object: Mutex::new(()) }
+    }
+}
+
+/// Tasks that wait for their packs, by array.
+pub type Members = BTreeMap<JobId, Vec<Member>>;
+
+impl Batch<'_> {
+    /// Writes a job and its outputs. Of a task, it returns what belongs into a pack of its array.
+    pub async fn job(&self, id: JobId, logs: Option<Vec<LogEvent>>) -> Result<Option<(JobId, Member)>, Interruption> {
+        let state = &self.state;
+        let job = describe::job_with_entry(self.handle, state, id).await;
+        let job = job.ok_or_else(|| error::internal("an ended job is missing from the state"))?;
+        // The job may have run after the backup from which the cluster was restored. Its cancellation must not erase that.
+        let restored_at = state.cluster().and_then(|cluster| cluster.recovered_at);
+        let has_no_result = job.attempts.last().is_none_or(|attempt| attempt.log.is_none());
+        if has_no_result
+            && state.job(id).map(|job| job.submitted_at) <= restored_at
+            && self.archive.job(id).await?.is_some()
+        {
+            return Err(Interruption::AlreadyArchived);
+        }
+        let of_array = state.task(id);
+        let outputs = state.array(id).is_none().then(|| state.outputs(id, None).next()).flatten();
+        let uploads = state.job_files(id).map(|files| files.bundles).unwrap_or_default();
+        let uploads = uploads.iter().filter_map(|digest| Some(files::bundle(&state.bundle(digest)?.info))).collect();
+        let mut task = Task {
+            number: of_array.map_or(0, |(_, number)| number),
+            has_succeeded: job.state() == JobState::Succeeded,
+            finished_at_ms: job.finished_at_ms.unsigned_abs(),
+            outputs: outputs.map(|output| files::bundle(&output.bundle)),
+            is_whole: true,
+            ..Task::default()
+        };
+        let mut packed_outputs = None;
+        if let Some(info) = outputs.map(|output| output.bundle) {
+            if of_array.is_some() && info.size <= MAX_MEMBER_BYTES as u64 {
+                packed_outputs = self.small_bundle(info, id).await?;
+                task.is_whole = packed_outputs.is_some();
+            } else {
+                task.is_whole = self.bundle(info).await?;
+            }
+        }
+        let header = Header { job, uploads, outputs: task.outputs.clone() };
+        let mut recording = Recording::new(self, id, header, logs);
+        let mut record = Vec::new();
+        while record.len() <= MAX_MEMBER_BYTES
+            && let Some(frames) = recording.next().await?
+        {
+            record.extend_from_slice(&frames);
+        }
+        let is_large = record.len() > MAX_MEMBER_BYTES;
+        if is_large || of_array.is_none() {
+            let (first, has_more) = (Bytes::from(std::mem::take(&mut record)), !recording.is_over());
+            self.write(&self.archive.keys().job(id), frames(first, &mut recording), has_more).await?;
+        }
+        task.is_whole &= recording.incomplete == 0;
+        Ok(of_array.map(|(array, _)| (array, Member { task, record: record.into(), outputs: packed_outputs })))
+    }
+
+    /// Writes a pack for each array. It takes no turn among the other objects, whose writers wait for it.
+    pub async fn packs(&self, members: Members) -> Result<(), Interruption> {
+        for (array, members) in members {
+            let (name, content) = pack::encode(array, members);
+            self.write_now(&self.archive.keys().pack(&name), stream::iter([Ok(content)]).boxed()).await?;
+        }
+        Ok(())
+    }
+
+    /// Writes a bundle unless the archive has it. Returns false if it is lost.
+    pub async fn bundle(&self, info: BundleInfo) -> Result<bool, Interruption> {
+        let key = self.archive.keys().bundle(&files::hex(&info.digest));
+        let expected = Sum { bytes: info.size, sha256: info.digest };
+        if self.reuse(&key, expected).await? {
+            return Ok(true);
+        }
+        let pieces = self.bundles.read(vec![Span::whole(info, None)]).map_err(Interruption::Failed);
+        let _turn = self.turn(info.size > MAX_SMALL_OBJECT_BYTES).await;
+        let store = self.archive.store()?;
+        let unreadable = match self.upload(&key, pieces.boxed()).await? {
+            Ok(sent) if sent == expected => {
+                return Ok(store.read_back(&key, sent).await.map(|()| true).map_err(unusable)?);
+            }
+            Ok(_) => store.delete(&key).await.map(|()| error::unavailable(WRONG_DIGEST)).map_err(unusable)?,
+            Err(Interruption::Failed(status)) => status,
+            Err(other) => return Err(other),
+        };
+        self.lose_bundle(info, &unreadable).map(|()| false)
+    }
+
+    /// Whether the archive has a bundle. If so, this renews its marker. A bundle without one may never have been read back.
+    async fn reuse(&self, key: &str, expected: Sum) -> Result<bool, Status> {
+        let (_turn, store) = (self.turn(false).await, self.archive.store()?);
+        if store.size(key).await.map_err(unusable)? != Some(expected.bytes) {
+            return Ok(false);
+        }
+        if store.size(&format!("{key}{USED}")).await.map_err(unusable)?.is_none() {
+            store.read_back(key, expected).await.map_err(unusable)?;
+        }
+        self.mark_used(key).await.map(|()| true)
+    }
+
+    /// Keeps an object from expiring before the jobs of this batch.
+    pub async fn mark_used(&self, key: &str) -> Result<(), Status> {
+        self.archive.store()?.put(&format!("{key}{USED}"), Bytes::new()).await.map_err(unusable)
+    }
+
+    /// `None`: it is lost. After a restore it comes from the archive.
+    async fn small_bundle(&self, info: BundleInfo, task: JobId) -> Result<Option<Bytes>, Interruption> {
+        let pieces: Result<Vec<Bytes>, _> = self.bundles.read(vec![Span::whole(info, Some(task))]).try_collect().await;
+        match pieces.map(|pieces| pieces.concat()) {
+            Ok(bytes) if hodei_common::sha256(&bytes) == info.digest => Ok(Some(bytes.into())),
+            Ok(_) => self.lose_bundle(info, &error::unavailable(WRONG_DIGEST)).map(|()| None),
+            Err(status) => self.lose_bundle(info, &status).map(|()| None),
+        }
+    }
+
+    fn lose_bundle(&self, info: BundleInfo, status: &Status) -> Result<(), Interruption> {
+        let what = format!("bundle {}: {}", files::hex(&info.digest), status.message());
+        self.accept_loss(&what, status.code() == Code::NotFound)
+    }
+
+    /// Counts a loss, unless waiting may help.
+    pub fn accept_loss(&self, what: &str, is_lasting: bool) -> Result<(), Interruption> {
+        if !is_lasting && !self.gives_up {
+            return Err(Interruption::Unreadable(format!("cannot read {what}")));
+        }
+        tracing::warn!(what, "the archive lacks something that was lost");
+        self.progress.losses.fetch_add(1, Relaxed);
+        Ok(())
+    }
+
+    async fn turn(&self, is_large: bool) -> impl Send {
+        let large = if is_large { Some(self.progress.large_object.lock().await) } else { None };
+        (large, self.progress.objects.acquire().await)
+    }
+
+    async fn write(&self, key: &str, content: Content<'_>, is_large: bool) -> Result<(), Interruption> {
+        let _turn = self.turn(is_large).await;
+        self.write_now(key, content).await
+    }
+
+    async fn write_now(&self, key: &str, content: Content<'_>) -> Result<(), Interruption> {
+        let sent = self.upload(key, content).await??;
+        Ok(self.archive.store()?.read_back(key, sent).await.map_err(unusable)?)
+    }
+
+    /// The outer error is the store's, and the inner one that of the content.
+    async fn upload(&self, key: &str, content: Content<'_>) -> Result<Result<Sum, Interruption>, Status> {
+        let mut interruption = None;
+        let pieces = content.map_err(|why| {
+            interruption = Some(why);
+            "the content cannot be read".to_owned()
+        });
+        let sent = self.archive.store()?.put_stream(key, pieces.boxed()).await;
+        interruption.map_or_else(|| sent.map(Ok).map_err(unusable), |why| Ok(Err(why)))
+    }
+}
+
+type Content<'a> = BoxStream<'a, Result<Bytes, Interruption>>;
+
+/// The first frames of a record, and all that follow.
+fn frames<'a>(first: Bytes, recording: &'a mut Recording<'_>) -> Content<'a> {
+    let rest = stream::try_unfold(recording, |recording| async move {
+        recording.next().await.map(|frames| frames.map(|frames| (frames, recording)))
+    });
+    stream::iter([Ok(first)]).chain(rest).boxed()
+}

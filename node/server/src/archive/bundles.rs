@@ -1,0 +1,98 @@
+//! Lists and reads the bundles of archived jobs.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use futures::{FutureExt as _, future::BoxFuture};
+use hodei_logs::bundles::BundleArchive;
+use hodei_objects::convert::files::hex;
+use hodei_proto::v1::{self, PlacedBundle};
+use hodei_state::{files::Digest, ids::JobId};
+use tonic::Status;
+
+use super::{Archive, ArchivedJob, Extent};
+
+fn placed(bundle: &v1::Bundle, owner: JobId, folder: String) -> PlacedBundle {
+    PlacedBundle { bundle: Some(bundle.clone()), job_id: owner.to_string(), folder, ..PlacedBundle::default() }
+}
+
+impl Archive {
+    /// The bundles that came out of a job or an array, or with `inputs` those that went in, in the order of unpacking.
+    ///
+    /// # Errors
+    /// The store cannot be read, or an object is damaged.
+    pub async fn bundles_of(&self, found: &ArchivedJob, inputs: bool) -> Result<Vec<PlacedBundle>, Status> {
+        if !inputs {
+            return self.outputs(found).await;
+        }
+        let mut all: Vec<_> = found.uploads.iter().map(|upload| placed(upload, found.id, String::new())).collect();
+        let files = found.job.spec.as_ref().and_then(|spec| spec.files.as_ref());
+        for (input, position) in files.map_or(&[][..], |files| &files.inputs).iter().zip(0..) {
+            let Ok(id) = input.job_id.parse() else { continue };
+            let Some(upstream) = self.job(id).await? else { continue };
+            for output in self.outputs(&upstream).await? {
+                let folder = format!("{}/{}", input.to, output.folder).trim_matches('/').to_owned();
+                all.push(PlacedBundle { folder, pattern: input.path.clone(), input: Some(position), ..output });
+            }
+        }
+        Ok(all)
+    }
+
+    async fn outputs(&self, found: &ArchivedJob) -> Result<Vec<PlacedBundle>, Status> {
+        let mut all: Vec<_> = found.outputs.iter().map(|bundle| placed(bundle, found.id, String::new())).collect();
+        if found.job.array.is_some() {
+            let mut tasks = self.tasks(found.id, found.retry_of(), 0..=u32::MAX).await?;
+            while let Some(task) = tasks.next().await? {
+                let entry = task.entry();
+                all.extend(entry.outputs.iter().map(|bundle| placed(bundle, task.array(), entry.number.to_string())));
+            }
+        }
+        Ok(all)
+    }
+
+    /// `owner` is the job, task or array that the bundle belongs to.
+    async fn locate(&self, owner: JobId, digest: String) -> Result<Option<Extent>, Status> {
+        let cached = || self.0.bundles.get(&digest).or_else(|| self.0.packs.find(|_, pack| pack.bundle(&digest)));
+        if let Some(extent) = cached() {
+            return Ok(Some(extent));
+        }
+        let _one_at_a_time = self.0.searching.lock().await;
+        if let Some(extent) = cached() {
+            return Ok(Some(extent));
+        }
+        if let Some(extent) = self.object(self.keys().bundle(&digest)).await? {
+            self.0.bundles.put(digest, extent.clone(), 1);
+            return Ok(Some(extent));
+        }
+        let mut packs = self.packs_near(owner).await?;
+        // Outputs are mostly read in the order of their tasks, so the search begins at the pack that was used last.
+        let last_used = self.0.packs.find(|key, _| packs.iter().position(|pack| pack.key == *key));
+        packs.rotate_left(last_used.unwrap_or_default());
+        for object in &packs {
+            if let Some(extent) = self.pack(object).await?.bundle(&digest) {
+                return Ok(Some(extent));
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl BundleArchive for Archive {
+    fn read(&self, job: JobId, digest: Digest, range: Range<u64>) -> BoxFuture<'_, Result<Option<Bytes>, Status>> {
+        async move {
+            let Some(mut extent) = self.locate(job, hex(&digest)).await? else { return Ok(None) };
+            let [start, end] = [range.start, range.end].map(|offset| extent.range.start + offset.min(extent.len()));
+            extent.range = start..end;
+            let mut bytes = Vec::new();
+            while !extent.range.is_empty() {
+                bytes.extend_from_slice(&self.take(&mut extent).await?);
+            }
+            Ok(Some(bytes.into()))
+        }
+        .boxed()
+    }
+
+    fn size(&self, job: JobId, digest: Digest) -> BoxFuture<'_, Result<Option<u64>, Status>> {
+        async move { Ok(self.locate(job, hex(&digest)).await?.map(|extent| extent.len())) }.boxed()
+    }
+}

@@ -1,0 +1,176 @@
+//! Deletes what is older than `keep`, once a day.
+//!
+//! The age of an object counts from when it was written. A job that refers to an older upload or to an older job's outputs writes
+//! a marker beside these, which keeps them as long as itself. What the state refers to stays, too.
+//!
+//! The clock of the cluster may jump. So expiry has a clock of its own in the [ledger](super::ledger), which follows the majority's
+//! at twice the speed of real time at most: a clock that is years ahead for a day deletes one day too much.
+
+use std::{
+    collections::{HashMap, HashSet},
+    time::Duration,
+};
+
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use hodei_objects::convert::files;
+use hodei_raft::Handle;
+use hodei_state::{State, ids::JobId};
+use hodei_store::Object;
+use tokio::time::sleep;
+use tonic::Status;
+
+use super::{
+    Archive,
+    keys::{BUNDLES, JOBS, TASKS, USED, stem},
+    pack::PackObject,
+    unusable,
+};
+
+const CLOCK_INTERVAL: Duration = Duration::from_secs(600);
+const MAX_CLOCK_STEP_MS: u64 = 2 * 1_000 * CLOCK_INTERVAL.as_secs();
+const SWEEP_INTERVAL_MS: u64 = 86_400_000;
+/// Bundles and markers stay so much longer, because they are written before the jobs that refer to them.
+pub const REFERENCE_GRACE_PERIOD_MS: u64 = 2 * 86_400_000;
+const PARALLEL_DELETIONS: usize = 4;
+
+/// Runs for as long as this node leads.
+pub async fn run(archive: &Archive, handle: &Handle) {
+    loop {
+        sleep(CLOCK_INTERVAL).await;
+        let undeleted = step(archive, handle).await.err().map(|status| status.message().to_owned());
+        undeleted.iter().for_each(|why| tracing::warn!(why, "cannot delete expired objects of the archive"));
+        archive.0.status.lock().undeleted = undeleted;
+    }
+}
+
+async fn step(archive: &Archive, handle: &Handle) -> Result<(), Status> {
+    let Some(keep) = archive.0.config.keep else { return Ok(()) };
+    // The archiver reports a store that cannot be read.
+    let (Some(now), Ok(Some(_))) = (handle.majority_clock().await, archive.ledger(false).await) else { return Ok(()) };
+    let ledger = archive.update_ledger(true, |ledger| ledger.clock_ms = advance(ledger.clock_ms, now.0)).await?;
+    let clock_ms = ledger.clock_ms.min(now.0);
+    if clock_ms.abs_diff(ledger.swept_ms) >= SWEEP_INTERVAL_MS {
+        let keep_ms = u64::try_from(keep.as_millis()).unwrap_or(u64::MAX);
+        sweep(archive, &|| handle.view().state, clock_ms.saturating_sub(keep_ms)).await?;
+        archive.update_ledger(true, |ledger| ledger.swept_ms = clock_ms).await?;
+    }
+    Ok(())
+}
+
+/// The clock of expiry after one more interval.
+pub fn advance(clock_ms: u64, now_ms: u64) -> u64 {
+    if clock_ms == 0 { now_ms } else { now_ms.clamp(clock_ms, clock_ms.saturating_add(MAX_CLOCK_STEP_MS)) }
+}
+
+/// Deletes what was written before `cutoff_ms` and is not referred to. What refers goes before what it refers to.
+pub async fn sweep(archive: &Archive, state: &(dyn Fn() -> State + Sync), cutoff_ms: u64) -> Result<(), Status> {
+    let mut sweep = Sweep { archive, state, cutoff_ms, spared_jobs: HashSet::new(), spared_bundles: HashSet::new() };
+    sweep.jobs().await?;
+    for shard in 0..=u8::MAX {
+        sweep.packs(shard).await?;
+    }
+    for shard in 0..=u8::MAX {
+        sweep.bundles(shard).await?;
+    }
+    Ok(())
+}
+
+struct Sweep<'a> {
+    archive: &'a Archive,
+    state: &'a (dyn Fn() -> State + Sync),
+    cutoff_ms: u64,
+    /// Old jobs that stay.
+    spared_jobs: HashSet<JobId>,
+    /// The digests of their bundles.
+    spared_bundles: HashSet<String>,
+}
+
+impl Sweep<'_> {
+    async fn jobs(&mut self) -> Result<(), Status> {
+        let mut expired = Vec::new();
+        for shard in 0..=u8::MAX {
+            let (objects, state) = (self.list(JOBS, shard).await?, (self.state)());
+            let (markers, jobs): (Vec<_>, Vec<_>) = objects.iter().partition(|object| object.name.ends_with(USED));
+            let (stale, fresh): (Vec<_>, Vec<_>) = markers.into_iter().partition(|marker| self.is_stale(marker));
+            let used: HashSet<_> = fresh.into_iter().map(|marker| stem(&marker.name)).collect();
+            for object in jobs {
+                let name = stem(&object.name);
+                match name.parse() {
+                    Ok(_) if object.modified_ms >= self.cutoff_ms => {}
+                    Ok(id) if used.contains(name) || is_needed(&state, id) => self.spare(id).await?,
+                    id => expired.extend(id.ok()),
+                }
+            }
+            self.delete(stale.into_iter().map(|marker| marker.name.clone()).collect()).await?;
+        }
+        expired.retain(|id| !self.spared_jobs.contains(id));
+        for ids in expired.chunks(1_000) {
+            self.delete(ids.iter().map(|id| self.archive.keys().job(*id)).collect()).await?;
+        }
+        Ok(())
+    }
+
+    async fn spare(&mut self, id: JobId) -> Result<(), Status> {
+        let Some(job) = self.archive.own_object(id).await? else { return Ok(()) };
+        self.spared_jobs.extend(self.archive.lineage(id, job.retry_of()).await?);
+        self.spared_bundles.extend(job.uploads.into_iter().chain(job.outputs).map(|bundle| bundle.digest));
+        Ok(())
+    }
+
+    /// Tasks stay as long as their array.
+    async fn packs(&mut self, shard: u8) -> Result<(), Status> {
+        let (objects, state) = (self.list(TASKS, shard).await?, (self.state)());
+        let (mut stays, mut expired) = (HashMap::new(), Vec::new());
+        let old: Vec<_> =
+            objects.iter().filter(|it| it.modified_ms < self.cutoff_ms).filter_map(PackObject::of).collect();
+        for object in old {
+            let array = object.name.array;
+            let is_kept = match stays.get(&array) {
+                Some(is_kept) => *is_kept,
+                None => {
+                    is_needed(&state, array) || self.archive.object(self.archive.keys().job(array)).await?.is_some()
+                }
+            };
+            stays.insert(array, is_kept);
+            if is_kept {
+                let pack = self.archive.pack(&object).await?;
+                let large = pack.tasks.iter().filter(|task| task.outputs_offset.is_none());
+                self.spared_bundles.extend(large.filter_map(|task| Some(task.outputs.as_ref()?.digest.clone())));
+            } else {
+                expired.push(object.key);
+            }
+        }
+        self.delete(expired).await
+    }
+
+    async fn bundles(&self, shard: u8) -> Result<(), Status> {
+        let (objects, state) = (self.list(BUNDLES, shard).await?, (self.state)());
+        let used: HashSet<_> = objects.iter().filter(|it| !self.is_stale(it)).map(|it| stem(&it.name)).collect();
+        let is_expired = |object: &&Object| {
+            let name = stem(&object.name);
+            let is_unknown = files::digest(name, "digest").is_ok_and(|digest| state.bundle(&digest).is_none());
+            is_unknown && !used.contains(name) && !self.spared_bundles.contains(name)
+        };
+        let expired: Vec<_> = objects.iter().filter(is_expired).map(|object| object.name.clone()).collect();
+        self.delete(expired).await
+    }
+
+    /// Whether a bundle or a marker is old.
+    fn is_stale(&self, object: &Object) -> bool {
+        object.modified_ms.saturating_add(REFERENCE_GRACE_PERIOD_MS) < self.cutoff_ms
+    }
+
+    async fn list(&self, kind: &str, shard: u8) -> Result<Vec<Object>, Status> {
+        self.archive.store()?.list(&self.archive.keys().shard(kind, shard)).await.map_err(unusable)
+    }
+
+    async fn delete(&self, keys: Vec<String>) -> Result<(), Status> {
+        let store = self.archive.store()?;
+        let deletions: Vec<_> = keys.iter().map(|key| store.delete(key)).collect();
+        stream::iter(deletions).buffer_unordered(PARALLEL_DELETIONS).boxed().try_collect().await.map_err(unusable)
+    }
+}
+
+fn is_needed(state: &State, job: JobId) -> bool {
+    state.job(job).is_some() || state.outputs(job, None).next().is_some()
+}

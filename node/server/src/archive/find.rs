@@ -1,0 +1,248 @@
+//! Finds jobs and tasks in the archive.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, VecDeque},
+    ops::RangeInclusive,
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use hodei_proto::v1;
+use hodei_state::{array::task_id, ids::JobId};
+use hodei_store::Object;
+use tonic::Status;
+
+use super::{
+    Archive, Extent, damaged,
+    keys::PackName,
+    pack::{Pack, PackObject, Task},
+    record::{self, Header},
+    unusable,
+};
+
+/// No frame that a node writes is larger.
+const MAX_FRAME_BYTES: usize = 64 << 20;
+/// The most retries of one array that are followed.
+const MAX_LINEAGE: usize = 1_000;
+/// The weight of a small pack in the cache.
+const MIN_PACK_WEIGHT: usize = 256;
+
+/// A job as it was when it was archived.
+pub struct ArchivedJob {
+    pub id: JobId,
+    pub job: v1::Job,
+    pub(super) uploads: Vec<v1::Bundle>,
+    pub(super) outputs: Option<v1::Bundle>,
+    /// The frames after the header.
+    pub(super) logs: Frames,
+}
+
+impl ArchivedJob {
+    /// The job that this one has tried once more.
+    #[must_use]
+    pub fn retry_of(&self) -> Option<JobId> {
+        self.job.retry_of.parse().ok()
+    }
+}
+
+/// Reads the zstd frames of an extent.
+pub(super) struct Frames {
+    archive: Archive,
+    pub unread: Extent,
+    buffer: Bytes,
+}
+
+impl Frames {
+    pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        loop {
+            if let Ok(len) = zstd::zstd_safe::find_frame_compressed_size(&self.buffer) {
+                return Ok(Some(self.buffer.split_to(len)));
+            }
+            if self.unread.range.is_empty() && self.buffer.is_empty() {
+                return Ok(None);
+            }
+            if self.unread.range.is_empty() || self.buffer.len() > MAX_FRAME_BYTES {
+                return Err(damaged(&self.unread.key, "a frame has no end"));
+            }
+            let more = self.archive.take(&mut self.unread).await?;
+            self.buffer = if self.buffer.is_empty() { more } else { [&self.buffer[..], &more[..]].concat().into() };
+        }
+    }
+}
+
+impl PackObject {
+    pub(super) fn of(object: &Object) -> Option<Self> {
+        Some(Self { name: PackName::read(&object.name)?, key: object.name.clone(), bytes: object.bytes })
+    }
+}
+
+impl Archive {
+    /// The job, array or task with this id.
+    ///
+    /// # Errors
+    /// The store cannot be read, or the object is damaged.
+    pub async fn job(&self, id: JobId) -> Result<Option<ArchivedJob>, Status> {
+        if let Some(job) = self.own_object(id).await? {
+            return Ok(Some(job));
+        }
+        let packs = self.packs_near(id).await?;
+        let task = packs.iter().find_map(|pack| Some((pack.name.array, pack.name.number_of(id)?)));
+        let Some((array, number)) = task else { return Ok(None) };
+        Tasks::of(self, &[array], packs, number..=number).next_job().await
+    }
+
+    /// The task of an array, which is a retry of `retry_of`.
+    ///
+    /// # Errors
+    /// As [`Archive::job`].
+    pub async fn task(
+        &self,
+        array: JobId,
+        retry_of: Option<JobId>,
+        number: u32,
+    ) -> Result<Option<ArchivedJob>, Status> {
+        self.tasks(array, retry_of, number..=number).await?.next_job().await
+    }
+
+    /// The tasks of an array, with those that had succeeded before it was retried.
+    pub(super) async fn tasks(
+        &self,
+        array: JobId,
+        retry_of: Option<JobId>,
+        numbers: RangeInclusive<u32>,
+    ) -> Result<Tasks, Status> {
+        let (arrays, mut packs) = (self.lineage(array, retry_of).await?, Vec::new());
+        for array in &arrays {
+            packs.extend(self.packs_near(*array).await?.into_iter().filter(|pack| pack.name.array == *array));
+        }
+        Ok(Tasks::of(self, &arrays, packs, numbers))
+    }
+
+    /// An array, and the earlier ones whose successes it has taken over, newest first.
+    pub(super) async fn lineage(&self, array: JobId, mut retry_of: Option<JobId>) -> Result<Vec<JobId>, Status> {
+        let mut arrays = vec![array];
+        while let Some(id) = retry_of.filter(|_| arrays.len() < MAX_LINEAGE) {
+            let earlier = self.own_object(id).await?;
+            // If all tasks have succeeded, a retry runs all of them again.
+            let has_failures = |earlier: &ArchivedJob| earlier.job.array.iter().any(|it| it.succeeded < it.tasks);
+            let Some(earlier) = earlier.filter(has_failures) else { break };
+            arrays.push(id);
+            retry_of = earlier.retry_of();
+        }
+        Ok(arrays)
+    }
+
+    pub(super) async fn own_object(&self, id: JobId) -> Result<Option<ArchivedJob>, Status> {
+        match self.object(self.keys().job(id)).await? {
+            Some(extent) => self.open(id, extent).await.map(Some),
+            None => Ok(None),
+        }
+    }
+
+    async fn open(&self, id: JobId, unread: Extent) -> Result<ArchivedJob, Status> {
+        let mut logs = Frames { archive: self.clone(), unread, buffer: Bytes::new() };
+        let header = record::decode_header(&logs.next().await?.unwrap_or_default());
+        let Header { job, uploads, outputs } = header.map_err(|why| damaged(&logs.unread.key, why))?;
+        if job.id != id.to_string() {
+            return Err(damaged(&logs.unread.key, format!("it has job {} in place of {id}", job.id)));
+        }
+        Ok(ArchivedJob { id, job, uploads, outputs, logs })
+    }
+
+    /// The packs of all arrays whose ids have the time of this one, in the order of their first tasks.
+    pub(super) async fn packs_near(&self, id: JobId) -> Result<Vec<PackObject>, Status> {
+        let listed = self.store()?.list(&self.keys().packs(id)).await.map_err(unusable)?;
+        let mut packs: Vec<_> = listed.iter().filter_map(PackObject::of).collect();
+        packs.sort_by_key(|pack| pack.name.first);
+        Ok(packs)
+    }
+
+    pub(super) async fn pack(&self, object: &PackObject) -> Result<Arc<Pack>, Status> {
+        if let Some(pack) = self.0.packs.get(&object.key) {
+            return Ok(pack);
+        }
+        let index = self.store()?.get_range(&object.key, 0..object.name.index_bytes).await.map_err(unusable)?;
+        let pack = Arc::new(Pack::decode(object.clone(), &index).map_err(|why| damaged(&object.key, why))?);
+        self.0.packs.put(object.key.clone(), pack.clone(), pack.tasks.len().max(MIN_PACK_WEIGHT));
+        Ok(pack)
+    }
+}
+
+/// A task in the index of a pack.
+pub(super) struct PackedTask {
+    pack: Arc<Pack>,
+    position: usize,
+    /// How many retries lie between its array and the one that is read.
+    age: usize,
+}
+
+impl PackedTask {
+    pub fn array(&self) -> JobId {
+        self.pack.object.name.array
+    }
+
+    pub fn entry(&self) -> &Task {
+        &self.pack.tasks[self.position]
+    }
+
+    pub fn id(&self) -> JobId {
+        task_id(self.array(), self.entry().number)
+    }
+
+    /// `None`: its record was an object of its own, and has expired.
+    pub async fn open(&self, archive: &Archive) -> Result<Option<ArchivedJob>, Status> {
+        match self.pack.record(self.entry()) {
+            Some(extent) => archive.open(self.id(), extent).await.map(Some),
+            None => archive.own_object(self.id()).await,
+        }
+    }
+
+    /// A task is in several packs if a leader has repeated a batch, or if it ran again after a restore. The highest rank counts.
+    fn rank(&self) -> (Reverse<usize>, u64, bool) {
+        (Reverse(self.age), self.entry().finished_at_ms, self.entry().is_whole)
+    }
+}
+
+/// Merges the indexes of packs, to give each task once, in the order of the numbers.
+pub(super) struct Tasks {
+    archive: Archive,
+    numbers: RangeInclusive<u32>,
+    /// With the ages of their arrays, in the order of their first tasks.
+    unread: VecDeque<(PackObject, usize)>,
+    pending: BTreeMap<u32, PackedTask>,
+}
+
+impl Tasks {
+    fn of(archive: &Archive, lineage: &[JobId], mut packs: Vec<PackObject>, numbers: RangeInclusive<u32>) -> Self {
+        packs.retain(|pack| pack.name.first <= *numbers.end() && pack.name.last >= *numbers.start());
+        packs.sort_by_key(|pack| pack.name.first);
+        let with_age = |pack: PackObject| lineage.iter().position(|id| *id == pack.name.array).map(|age| (pack, age));
+        let unread = packs.into_iter().filter_map(with_age).collect();
+        Self { archive: archive.clone(), numbers, unread, pending: BTreeMap::new() }
+    }
+
+    pub async fn next(&mut self) -> Result<Option<PackedTask>, Status> {
+        loop {
+            let lowest = self.pending.first_key_value().map_or(u32::MAX, |(number, _)| *number);
+            let Some((object, age)) = self.unread.pop_front_if(|(pack, _)| pack.name.first <= lowest) else {
+                return Ok(self.pending.pop_first().map(|(_, task)| task));
+            };
+            let pack = self.archive.pack(&object).await?;
+            for (position, entry) in pack.tasks.iter().enumerate() {
+                let task = PackedTask { pack: pack.clone(), position, age };
+                let counts = self.numbers.contains(&entry.number) && (age == 0 || entry.has_succeeded);
+                if counts && self.pending.get(&entry.number).is_none_or(|other| other.rank() < task.rank()) {
+                    self.pending.insert(entry.number, task);
+                }
+            }
+        }
+    }
+
+    async fn next_job(mut self) -> Result<Option<ArchivedJob>, Status> {
+        match self.next().await? {
+            Some(task) => task.open(&self.archive).await,
+            None => Ok(None),
+        }
+    }
+}

@@ -1,0 +1,176 @@
+//! Keeps the logs and files of ended jobs in a bucket or a directory, and reads them when the cluster has them no more.
+//!
+//! The leader archives jobs in the order of their ends ([`archiver`]), and notes in the state how far it has come. Retention
+//! removes nothing beyond that mark unless disks are full. Every node reads ([`find`], [`replay`], [`bundles`]). A key follows
+//! from the ids alone ([`keys`]), so a restored cluster needs no catalogue.
+//!
+//! ```text
+//! CLUSTER/archive.toml                        the archive's own notes ([`ledger`])
+//! CLUSTER/jobs/7f/JOB.jsonl.zst               a job and its logs ([`record`])
+//! CLUSTER/tasks/c3/TIME/ARRAY_1_900_….zst     the records and small outputs of many tasks ([`pack`])
+//! CLUSTER/bundles/9a/DIGEST.tar.zst           an upload, or outputs
+//! CLUSTER/…/NAME.used                         when a later job has last referred to NAME ([`expiry`])
+//! ```
+
+mod archiver;
+mod batch;
+mod bundles;
+mod expiry;
+mod find;
+mod keys;
+mod ledger;
+mod pack;
+mod recent;
+mod record;
+mod recording;
+mod replay;
+#[cfg(test)]
+mod tests;
+
+use std::{fmt::Display, ops::Range, sync::Arc, time::Instant};
+
+use bytes::Bytes;
+use hodei_state::ids::ClusterId;
+use hodei_store::Store;
+use parking_lot::Mutex;
+use tokio::sync::OnceCell;
+use tonic::Status;
+
+pub use self::{archiver::Archiver, find::ArchivedJob};
+use self::{keys::Keys, pack::Pack, recent::Recent};
+use crate::{config::archive::ArchiveConfig, error};
+
+/// Objects are read and cached in blocks of this size.
+const BLOCK_BYTES: u64 = 4 << 20;
+const MAX_CACHED_BYTES: usize = 32 << 20;
+/// The weight of a small block in the cache.
+const MIN_BLOCK_WEIGHT: usize = 64 << 10;
+const MAX_CACHED_TASKS: usize = 200_000;
+const MAX_CACHED_BUNDLES: usize = 64;
+
+/// The archive of one cluster. A cheap handle.
+#[derive(Clone)]
+pub struct Archive(Arc<Inner>);
+
+struct Inner {
+    config: ArchiveConfig,
+    keys: Keys,
+    /// Wrong credentials fail each use of the archive, not the node's start.
+    store: Result<Store, String>,
+    /// By the key and size of the object, and the block's offset. Readers of one block share its request.
+    blocks: Recent<(String, u64, u64), Arc<OnceCell<Bytes>>>,
+    packs: Recent<String, Arc<Pack>>,
+    /// By digest.
+    bundles: Recent<String, Extent>,
+    /// Held while a bundle is searched, so that parallel reads of one pack list it once.
+    searching: tokio::sync::Mutex<()>,
+    status: Mutex<ArchiveStatus>,
+    /// Held while the ledger is changed.
+    ledger: tokio::sync::Mutex<()>,
+}
+
+/// What a node knows of the archive's health.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ArchiveStatus {
+    /// Why the last try to archive or to reach the store failed, and since when all tries have.
+    pub trouble: Option<(String, Instant)>,
+    /// Why expired objects could not be deleted.
+    pub undeleted: Option<String>,
+    /// How many logs and bundles were lost before they could be archived.
+    pub incomplete: u64,
+}
+
+/// Some bytes of an object.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Extent {
+    key: String,
+    object_bytes: u64,
+    range: Range<u64>,
+}
+
+impl Extent {
+    fn whole(key: String, bytes: u64) -> Self {
+        Self { key, object_bytes: bytes, range: 0..bytes }
+    }
+
+    fn len(&self) -> u64 {
+        self.range.end - self.range.start
+    }
+}
+
+impl Archive {
+    /// `None` without settings, and for a copy of a cluster, which must not touch the original's store. This asks neither the
+    /// network nor the disk.
+    #[must_use]
+    pub fn new(cluster: ClusterId, config: Option<&ArchiveConfig>) -> Option<Self> {
+        let config = config.filter(|_| !cluster.is_copy())?.clone();
+        Some(Self(Arc::new(Inner {
+            store: Store::open(&config.place),
+            config,
+            keys: Keys(cluster),
+            blocks: Recent::new(MAX_CACHED_BYTES),
+            packs: Recent::new(MAX_CACHED_TASKS),
+            bundles: Recent::new(MAX_CACHED_BUNDLES),
+            searching: tokio::sync::Mutex::default(),
+            status: Mutex::default(),
+            ledger: tokio::sync::Mutex::default(),
+        })))
+    }
+
+    /// A hash of the settings that must be equal on all nodes. Never 0.
+    #[must_use]
+    pub fn fingerprint(&self) -> u64 {
+        self.0.config.fingerprint()
+    }
+
+    #[must_use]
+    pub fn status(&self) -> ArchiveStatus {
+        self.0.status.lock().clone()
+    }
+
+    fn note_trouble(&self, trouble: Option<String>) {
+        trouble.iter().for_each(|why| tracing::warn!(why, "the archive is failing"));
+        let mut status = self.0.status.lock();
+        let since = status.trouble.as_ref().map_or_else(Instant::now, |(_, since)| *since);
+        status.trouble = trouble.map(|why| (why, since));
+    }
+
+    fn keys(&self) -> Keys {
+        self.0.keys
+    }
+
+    fn store(&self) -> Result<&Store, Status> {
+        self.0.store.as_ref().map_err(unusable)
+    }
+
+    /// A whole object; `None` if there is none.
+    async fn object(&self, key: String) -> Result<Option<Extent>, Status> {
+        let size = self.store()?.size(&key).await.map_err(unusable)?;
+        Ok(size.map(|bytes| Extent::whole(key, bytes)))
+    }
+
+    /// Takes the next bytes of an extent that is not empty, up to the end of their block.
+    async fn take(&self, extent: &mut Extent) -> Result<Bytes, Status> {
+        if extent.range.end > extent.object_bytes {
+            return Err(damaged(&extent.key, "it is too short"));
+        }
+        let start = extent.range.start / BLOCK_BYTES * BLOCK_BYTES;
+        let end = extent.object_bytes.min(start + BLOCK_BYTES);
+        let name = (extent.key.clone(), extent.object_bytes, start);
+        let block = self.0.blocks.get(&name).unwrap_or_default();
+        self.0.blocks.put(name, block.clone(), MIN_BLOCK_WEIGHT.max((end - start) as usize));
+        let store = self.store()?;
+        let block = block.get_or_try_init(|| store.get_range(&extent.key, start..end)).await.map_err(unusable)?;
+        let until = extent.range.end.min(end);
+        let from = std::mem::replace(&mut extent.range.start, until);
+        Ok(block.slice((from - start) as usize..(until - start) as usize))
+    }
+}
+
+fn unusable(why: impl Display) -> Status {
+    error::unavailable(format!("cannot use the archive: {why}"))
+}
+
+fn damaged(key: &str, why: impl Display) -> Status {
+    error::failed_precondition(format!("the object {key} in the archive is damaged: {why}"))
+}

@@ -1,0 +1,41 @@
+//! A small cache that drops what was used least recently.
+
+use std::collections::VecDeque;
+
+use parking_lot::Mutex;
+
+pub struct Recent<K, V> {
+    max_weight: usize,
+    /// With their weights, the last used first.
+    entries: Mutex<VecDeque<(K, V, usize)>>,
+}
+
+impl<K: PartialEq, V: Clone> Recent<K, V> {
+    pub fn new(max_weight: usize) -> Self {
+        Self { max_weight, entries: Mutex::default() }
+    }
+
+    pub fn get(&self, key: &K) -> Option<V> {
+        self.find(|other, value| (other == key).then(|| value.clone()))
+    }
+
+    /// The first answer of `look`, which sees the last used entry first.
+    pub fn find<T>(&self, mut look: impl FnMut(&K, &V) -> Option<T>) -> Option<T> {
+        let mut entries = self.entries.lock();
+        let (at, found) = entries.iter().enumerate().find_map(|(at, (key, value, _))| Some((at, look(key, value)?)))?;
+        let entry = entries.remove(at)?;
+        entries.push_front(entry);
+        Some(found)
+    }
+
+    pub fn put(&self, key: K, value: V, weight: usize) {
+        let mut entries = self.entries.lock();
+        entries.retain(|(other, ..)| *other != key);
+        entries.push_front((key, value, weight));
+        let mut total = 0;
+        entries.retain(|(.., weight)| {
+            total += weight;
+            total <= self.max_weight
+        });
+    }
+}

@@ -1,0 +1,159 @@
+//! Reads the logs of an ended job from the cluster, and makes the frames of its [record](super::record).
+
+use std::collections::{HashMap, VecDeque};
+
+use bytes::Bytes;
+use futures::{
+    StreamExt as _,
+    stream::{self, BoxStream},
+};
+use hodei_logs::{
+    filter::Filter,
+    hub::Hub,
+    merge::{self, NamedJob},
+    subscribe,
+    tally::Tally,
+    unreached::Unreached,
+};
+use hodei_proto::v1::{AttemptLogEnd, LogEvent, SubscribeLogsRequest, log_event::Kind};
+use hodei_state::{State, ids::JobId};
+use tokio::task::spawn_blocking;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Status};
+
+use super::{
+    batch::{Batch, Interruption},
+    record::{self, End, Header, Item},
+};
+use crate::error;
+
+/// About the bytes of JSON in a frame.
+const FRAME_WEIGHT: usize = 512 << 10;
+/// Logs up to this weight are read ahead, many with one request.
+const MAX_PREFETCHED_BYTES: u64 = 16 << 10;
+/// How long after a job's end its agent may still deliver output.
+const LATE_OUTPUT_WINDOW_MS: u64 = 120_000;
+
+/// The events of the small logs among these jobs, as far as they are complete.
+pub async fn prefetch(hub: &Hub, state: &State, jobs: &[JobId]) -> HashMap<JobId, Vec<LogEvent>> {
+    let is_small = |job: &JobId| {
+        let log = state.attempt(*job, 1).and_then(|attempt| attempt.end.as_ref()?.log.as_ref());
+        log.is_some_and(|log| log.bytes + 16 * log.last_sequence <= MAX_PREFETCHED_BYTES)
+    };
+    let request = merge::Request {
+        jobs: jobs.iter().copied().filter(is_small).map(|job| NamedJob { job, name: String::new() }).collect(),
+        follow: false,
+        to_come: None,
+        since_ms: 0,
+        tail: 0,
+        attempt: 1,
+        filter: Filter::default(),
+        without_job_ends: true,
+    };
+    let (mut merged, mut logs) = (merge::serve(hub, request), HashMap::<JobId, Vec<LogEvent>>::new());
+    while let Some(Ok(log)) = merged.recv().await {
+        if let Ok(job) = log.job_id.parse() {
+            logs.entry(job).or_default().extend(log.event);
+        }
+    }
+    logs.retain(
+        |_, events| matches!(events.last(), Some(LogEvent { kind: Some(Kind::AttemptEnd(end)) }) if end.complete),
+    );
+    logs
+}
+
+pub struct Recording<'a> {
+    batch: &'a Batch<'a>,
+    job: JobId,
+    /// Until the first frame is made.
+    header: Option<Header>,
+    finished_at_ms: i64,
+    /// Those that are still to be read; the first one is being read.
+    attempts: VecDeque<u32>,
+    events: Option<BoxStream<'static, Result<LogEvent, Status>>>,
+    tally: Tally,
+    /// How many logs lack something that the cluster once had.
+    pub incomplete: u64,
+}
+
+impl<'a> Recording<'a> {
+    /// `prefetched` has the events of the first attempt.
+    pub fn new(batch: &'a Batch<'a>, job: JobId, header: Header, prefetched: Option<Vec<LogEvent>>) -> Self {
+        Self {
+            batch,
+            job,
+            finished_at_ms: header.job.finished_at_ms,
+            attempts: (1..=header.job.attempt).collect(),
+            header: Some(header),
+            events: prefetched.map(|events| stream::iter(events).map(Ok).boxed()),
+            tally: Tally::default(),
+            incomplete: 0,
+        }
+    }
+
+    pub fn is_over(&self) -> bool {
+        self.header.is_none() && self.attempts.is_empty()
+    }
+
+    /// The next frames; `None` at the end.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, Interruption> {
+        if self.is_over() {
+            return Ok(None);
+        }
+        let (mut items, mut weight) = (Vec::new(), 0);
+        while let Some(&attempt) = self.attempts.front().filter(|_| weight < FRAME_WEIGHT) {
+            let request = SubscribeLogsRequest { attempt, ..SubscribeLogsRequest::default() };
+            let (hub, job) = (self.batch.hub, self.job);
+            let subscribe = || ReceiverStream::new(subscribe::serve(hub, job, &request, Filter::default())).boxed();
+            let event = self.events.get_or_insert_with(subscribe).next().await;
+            let end =
+                match event.unwrap_or_else(|| Err(error::unavailable("the log has no end"))).map(|event| event.kind) {
+                    Ok(Some(Kind::Batch(batch))) => {
+                        self.tally.add(&batch);
+                        weight += record::weight(&batch);
+                        items.push(Item::Batch(attempt, batch));
+                        continue;
+                    }
+                    Ok(Some(Kind::AttemptEnd(end))) => Ok(end),
+                    Ok(_) => continue,
+                    Err(status) => Err(status),
+                };
+            items.push(Item::End(attempt, self.end_attempt(attempt, end).await?));
+        }
+        let header = self.header.take();
+        let frames = spawn_blocking(move || record::encode(header.as_ref(), &items)).await.map_err(error::internal)?;
+        Ok(Some(frames.map_err(error::internal)?))
+    }
+
+    async fn end_attempt(&mut self, attempt: u32, end: Result<AttemptLogEnd, Status>) -> Result<End, Interruption> {
+        if let Some((why, is_lasting)) = self.lack(&end) {
+            let archived = self.batch.archive.job(self.job).await?;
+            if archived.is_some_and(|archived| Some(&archived.job.attempt) >= self.attempts.back()) {
+                return Err(Interruption::AlreadyArchived);
+            }
+            self.batch.accept_loss(&format!("the log of job {}, attempt {attempt}: {why}", self.job), is_lasting)?;
+            self.incomplete += 1;
+        }
+        self.attempts.pop_front();
+        self.events = None;
+        let end = end.unwrap_or_default();
+        Ok(End::of(&std::mem::take(&mut self.tally), end.complete, end.missing_holders))
+    }
+
+    /// Why a log lacks something, and whether waiting cannot help. Of an attempt that was lost with its worker, the nodes never
+    /// had more than they give.
+    fn lack(&self, end: &Result<AttemptLogEnd, Status>) -> Option<(String, bool)> {
+        let end = match end {
+            Ok(end) => end,
+            Err(status) => return Some((status.message().to_owned(), status.code() == Code::NotFound)),
+        };
+        let mut unreached = Unreached::default();
+        unreached.note(end);
+        if let Some(status) = unreached.why(self.attempts.back().copied().unwrap_or_default()) {
+            return Some((status.message().to_owned(), false));
+        }
+        let is_late = self.batch.now.0.saturating_sub(self.finished_at_ms.unsigned_abs()) > LATE_OUTPUT_WINDOW_MS;
+        let is_cut = !end.complete && (end.log.is_some() || end.gone);
+        is_cut.then(|| ("no node has all of it".to_owned(), is_late))
+    }
+}

@@ -1,0 +1,178 @@
+//! Turns an archived job into the events that a subscriber of its logs gets.
+
+use std::collections::VecDeque;
+
+use futures::{
+    StreamExt as _, TryStreamExt as _,
+    stream::{self, BoxStream},
+};
+use hodei_logs::{
+    filter::{Filter, Last, Sieve},
+    tally::Tally,
+};
+use hodei_objects::log_entries;
+use hodei_proto::v1::{AttemptLogEnd, AttemptRef, JobEnd, LogBatch, LogEvent, SubscribeLogsRequest, log_event::Kind};
+use hodei_state::{State, ids::JobId};
+use tokio::task::spawn_blocking;
+use tonic::Status;
+
+use super::{
+    Archive, ArchivedJob, damaged,
+    find::Tasks,
+    record::{self, End, Item},
+};
+use crate::error;
+
+impl Archive {
+    /// Whether the cluster may have lost the logs of a job that it still knows: the job ended before a restore, or the node that
+    /// got its output has left.
+    #[must_use]
+    pub fn is_preferred_for(state: &State, job: JobId) -> bool {
+        let Some((newest, Some(end))) = state.job(job).map(|job| (job.attempt, job.finished_at)) else { return false };
+        let has_left = |attempt| state.log_location(job, attempt).last.is_some_and(|node| !state.is_member(node));
+        state.cluster().is_some_and(|cluster| cluster.recovered_at >= Some(end)) || (1..=newest).any(has_left)
+    }
+
+    /// The tasks of an array in the order of their numbers, without those for which `skips` holds.
+    pub fn task_jobs(
+        &self,
+        array: JobId,
+        retry_of: Option<JobId>,
+        skips: impl Fn(JobId) -> bool + Send + 'static,
+    ) -> BoxStream<'static, Result<ArchivedJob, Status>> {
+        let (listing, opening) = (self.clone(), self.clone());
+        let next = |mut tasks: Tasks| async move { tasks.next().await.map(|task| task.map(|task| (task, tasks))) };
+        let tasks = stream::once(async move { listing.tasks(array, retry_of, 0..=u32::MAX).await });
+        let tasks = tasks.map_ok(move |tasks| stream::try_unfold(tasks, next)).try_flatten();
+        let jobs = tasks.try_filter_map(move |task| {
+            let (archive, is_skipped) = (opening.clone(), skips(task.id()));
+            async move { if is_skipped { Ok(None) } else { task.open(&archive).await } }
+        });
+        jobs.boxed()
+    }
+}
+
+impl ArchivedJob {
+    /// The events that the cluster would send for this request. The last one is the job's end.
+    #[must_use]
+    pub fn events(
+        self,
+        request: &SubscribeLogsRequest,
+        filter: Filter,
+    ) -> BoxStream<'static, Result<LogEvent, Status>> {
+        let newest = self.job.attempt;
+        let attempt = match request.attempt {
+            0 if request.follow && request.tail == 0 => 1,
+            0 => newest.max(1),
+            asked => asked,
+        };
+        let replay = Replay {
+            found: self,
+            attempt,
+            last_attempt: if request.follow { newest } else { attempt.min(newest) },
+            from_sequence: request.from_sequence,
+            since_ms: request.since_ms,
+            last: (request.tail > 0).then(|| Last::new(request.tail)),
+            sieve: Sieve::new(filter),
+            tally: Tally::default(),
+            ready: VecDeque::new(),
+            is_over: false,
+        };
+        let next = |mut replay: Replay| async move {
+            replay.next().await.map(|kind| kind.map(|kind| (LogEvent { kind: Some(kind) }, replay)))
+        };
+        stream::try_unfold(replay, next).boxed()
+    }
+}
+
+struct Replay {
+    found: ArchivedJob,
+    /// The attempt that is read.
+    attempt: u32,
+    last_attempt: u32,
+    from_sequence: u64,
+    since_ms: i64,
+    last: Option<Last>,
+    sieve: Sieve,
+    tally: Tally,
+    ready: VecDeque<Kind>,
+    is_over: bool,
+}
+
+impl Replay {
+    async fn next(&mut self) -> Result<Option<Kind>, Status> {
+        while self.ready.is_empty() && !self.is_over {
+            if self.attempt > self.last_attempt {
+                self.is_over = true;
+                let job = Some(std::mem::take(&mut self.found.job));
+                return Ok(Some(Kind::JobEnd(Box::new(JobEnd { job, position: None }))));
+            }
+            let frame = self.found.logs.next().await?.ok_or_else(|| self.damaged("it ends within a log"))?;
+            let items = spawn_blocking(move || record::decode(&frame)).await.map_err(error::internal)?;
+            for item in items.map_err(|why| self.damaged(&why.to_string()))? {
+                match item {
+                    _ if self.attempt > self.last_attempt => break,
+                    Item::Batch(attempt, batch) if attempt == self.attempt => self.add(batch),
+                    Item::End(attempt, end) if attempt == self.attempt => self.end_attempt(end)?,
+                    Item::Batch(..) | Item::End(..) => {}
+                }
+            }
+        }
+        Ok(self.ready.pop_front())
+    }
+
+    fn add(&mut self, batch: LogBatch) {
+        self.tally.add(&batch);
+        let batch =
+            log_entries::from_sequence(LogBatch { attempt: Some(self.attempt_ref()), ..batch }, self.from_sequence);
+        let batch =
+            if self.since_ms > 0 { batch.and_then(|batch| log_entries::since(batch, self.since_ms)) } else { batch };
+        if let Some(batch) = batch {
+            self.since_ms = 0;
+            let lines = self.sieve.lines(batch);
+            self.pass(lines);
+        }
+    }
+
+    fn pass(&mut self, lines: Vec<LogBatch>) {
+        match &mut self.last {
+            Some(last) => lines.into_iter().for_each(|part| last.push(part)),
+            None => self.ready.extend(lines.into_iter().map(Kind::Batch)),
+        }
+    }
+
+    fn end_attempt(&mut self, end: End) -> Result<(), Status> {
+        let tally = std::mem::take(&mut self.tally);
+        if (tally.last_sequence, tally.checksum) != (end.last_sequence, end.checksum) {
+            return Err(self.damaged("a log does not match its checksum"));
+        }
+        let unfinished = self.sieve.finish();
+        self.pass(unfinished);
+        self.ready.extend(self.last.take().into_iter().flat_map(Last::take).map(Kind::Batch));
+        let attempt = self.found.job.attempts.iter().find(|attempt| attempt.number == self.attempt);
+        let log = attempt.and_then(|attempt| attempt.log);
+        let lost = log.map_or(0, |log| log.last_sequence.saturating_sub(end.last_sequence));
+        self.ready.push_back(Kind::AttemptEnd(AttemptLogEnd {
+            attempt: Some(self.attempt_ref()),
+            complete: end.complete,
+            log,
+            reason: attempt.and_then(|attempt| attempt.reason.clone()),
+            gone: !end.missing_nodes.is_empty(),
+            missing_holders: end.missing_nodes,
+            lost,
+        }));
+        (self.attempt, self.from_sequence) = (self.attempt + 1, 0);
+        Ok(())
+    }
+
+    fn attempt_ref(&self) -> AttemptRef {
+        let job = &self.found.job;
+        let fence =
+            job.attempts.iter().find(|attempt| attempt.number == self.attempt).map_or(0, |attempt| attempt.fence);
+        AttemptRef { job_id: job.id.clone(), attempt: self.attempt, fence }
+    }
+
+    fn damaged(&self, why: &str) -> Status {
+        damaged(&self.found.logs.unread.key, why)
+    }
+}

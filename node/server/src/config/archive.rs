@@ -1,0 +1,88 @@
+//! Where the logs and files of ended jobs go, and how long they stay there.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use hodei_store::{Credentials, Place, Setting};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    fingerprint,
+    periods::{ONE_DAY, at_least},
+};
+
+/// `[archive]` in the configuration file.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ArchiveSettings {
+    /// `s3://BUCKET/PREFIX` or `file:///DIRECTORY`.
+    pub to: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keep: Option<String>,
+    #[serde(default)]
+    pub credentials: Credentials,
+    /// Settings of the bucket.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub settings: BTreeMap<String, Setting>,
+}
+
+/// The same, checked.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(into = "ArchiveSettings")]
+pub struct ArchiveConfig {
+    pub place: Place,
+    /// How long a job stays in the archive; `None`: for ever.
+    pub keep: Option<Duration>,
+}
+
+impl ArchiveConfig {
+    /// Checks the settings. This asks neither the network nor the disk.
+    ///
+    /// # Errors
+    /// The first setting that is wrong, and what was expected.
+    pub fn read(ArchiveSettings { to, keep, credentials, settings }: ArchiveSettings) -> Result<Self, String> {
+        let place = Place { to, settings, credentials };
+        place.check().map_err(|why| format!("archive.{why}"))?;
+        let keep = keep.map(|text| at_least(&text, ONE_DAY).map_err(|why| format!("archive.keep: {why}")));
+        Ok(Self { place, keep: keep.transpose()? })
+    }
+
+    /// Refuses an archive among the backups: each search for a backup would list all of it.
+    pub(super) fn check_outside(&self, backups: &Place) -> Result<(), String> {
+        let [inner, outer] = [&self.place, backups].map(|place| format!("{}/", place.to.trim_end_matches('/')));
+        if inner.starts_with(&outer) && self.place.settings.get("endpoint") == backups.settings.get("endpoint") {
+            return Err(format!("archive.to: {:?}: expected a location outside of backup.to", self.place.to));
+        }
+        Ok(())
+    }
+
+    /// A hash of the place. Never 0.
+    #[must_use]
+    pub fn place_id(&self) -> u64 {
+        fingerprint(&self.place, [])
+    }
+
+    /// A hash of what must be equal on all nodes: the place and `keep`. Never 0.
+    #[must_use]
+    pub fn fingerprint(&self) -> u64 {
+        fingerprint(&self.place, self.keep.map(|keep| keep.as_secs().to_string()).as_deref())
+    }
+}
+
+impl From<ArchiveConfig> for ArchiveSettings {
+    fn from(ArchiveConfig { place: Place { to, settings, credentials }, keep }: ArchiveConfig) -> Self {
+        Self { to, keep: keep.map(|keep| format!("{}s", keep.as_secs())), credentials, settings }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_archive_lies_outside_of_the_backups() {
+        let place = |to: &str| Place { to: to.to_owned(), ..Place::default() };
+        let is_ok =
+            |to: &str| ArchiveConfig { place: place(to), keep: None }.check_outside(&place("s3://b/h/")).is_ok();
+        assert_eq!(["s3://b/h", "s3://b/h/logs", "s3://b/hodei", "s3://b"].map(is_ok), [false, false, true, true]);
+    }
+}

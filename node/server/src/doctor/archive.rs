@@ -1,0 +1,71 @@
+//! Checks the archive: whether this node can use its store, and on the leader what waits and what was lost.
+
+use std::time::Duration;
+
+use hodei_proto::v1::Finding;
+use hodei_raft::Handle;
+use hodei_state::{State, files::FILES_LEVEL, ids::Millis};
+
+use super::{
+    Severity::{Notice, Warning},
+    finding,
+};
+use crate::archive::{Archive, ArchiveStatus};
+
+/// How long the archive may fail without a finding.
+const TROUBLE_GRACE_PERIOD: Duration = Duration::from_secs(150);
+/// How long a job may wait without a finding.
+const WAIT_GRACE_PERIOD_MS: u64 = 900_000;
+const MAX_COUNTED_JOBS: usize = 10_000;
+const CHECK_COMMAND: &str = "hodei-node store check --config /etc/hodei/node.toml";
+
+pub fn examine(archive: Option<&Archive>, handle: &Handle, leads: bool) -> Vec<Finding> {
+    let Some(status) = archive.map(Archive::status) else { return Vec::new() };
+    let mut found: Vec<_> = store(handle.node_id(), &status).into_iter().collect();
+    if let Some(now) = handle.next_stamp().filter(|_| leads) {
+        let state = handle.view().state;
+        let removed = state.archive_mark().map_or(0, |mark| mark.lost);
+        found.extend(waiting(&state, now, &status).into_iter().chain(lost(removed, status.incomplete)));
+    }
+    found
+}
+
+fn store(node: u64, status: &ArchiveStatus) -> Option<Finding> {
+    let message = match (&status.trouble, &status.undeleted) {
+        (Some((why, since)), _) if since.elapsed() >= TROUBLE_GRACE_PERIOD => {
+            format!("the archive fails on node {node}: {why}")
+        }
+        (_, Some(why)) => format!("node {node} cannot delete expired objects: {why}"),
+        _ => return None,
+    };
+    Some(finding("archive_store", Warning, format!("node/{node}"), message, CHECK_COMMAND))
+}
+
+fn waiting(state: &State, now: Millis, status: &ArchiveStatus) -> Option<Finding> {
+    if state.feature_level() < FILES_LEVEL {
+        let message = "nothing is archived until the upgrade is finalized".to_owned();
+        return Some(finding("archive_waits", Warning, String::new(), message, "hodei-node cluster upgrade finalize"));
+    }
+    let mut jobs = state.ended_after(state.archive_mark()?.through);
+    let oldest = jobs.next()?.finished_at.filter(|end| end.plus(WAIT_GRACE_PERIOD_MS) < now)?;
+    let count = 1 + jobs.take(MAX_COUNTED_JOBS - 1).count();
+    let why = status.trouble.as_ref().map_or("it is catching up", |(why, _)| why);
+    let message = format!(
+        "{}{count} ended jobs wait for the archive, the oldest for {} minutes: {why}. They are not removed unless disks are full",
+        if count == MAX_COUNTED_JOBS { "at least " } else { "" },
+        (now.0 - oldest.0) / 60_000
+    );
+    let severity = if status.trouble.is_some() || count == MAX_COUNTED_JOBS { Warning } else { Notice };
+    Some(finding("archive_waits", severity, String::new(), message, CHECK_COMMAND))
+}
+
+/// A notice, because nothing brings them back. The causes have findings of their own.
+fn lost(removed: u64, incomplete: u64) -> Option<Finding> {
+    let parts = [
+        (removed > 0).then(|| format!("{removed} jobs that were removed while disks were full")),
+        (incomplete > 0).then(|| format!("all or a part of {incomplete} logs or bundles that no node could give")),
+    ];
+    let parts: Vec<_> = parts.into_iter().flatten().collect();
+    let message = format!("the archive lacks {}", parts.join(", and "));
+    (!parts.is_empty()).then(|| finding("archive_lost", Notice, String::new(), message, ""))
+}
