@@ -11,6 +11,7 @@ use hodei_proto::{
     DESCRIPTOR_SET,
     v1::{
         cluster_service_server::{ClusterService, ClusterServiceServer},
+        file_service_server::{FileService, FileServiceServer},
         job_execution_service_server::{JobExecutionService, JobExecutionServiceServer},
         key_service_server::{KeyService, KeyServiceServer},
         limit_service_server::{LimitService, LimitServiceServer},
@@ -44,6 +45,7 @@ use crate::{
         Call, Rights, Services,
         cluster::Cluster,
         deadline,
+        files::Files,
         jobs::{Jobs, Submissions},
         keys::Keys,
         limits::Limits,
@@ -66,13 +68,14 @@ use crate::{
 /// All gRPC services of a node: those of `services`, Raft's, health and reflection.
 #[must_use]
 pub fn routes(services: &Services, raft: &Handle, unready: health::Unready) -> Routes {
-    let Services { cluster, jobs, keys, limits, logs, metrics, pipelines, peer, providers, .. } = services;
+    let Services { cluster, files, jobs, keys, limits, logs, metrics, pipelines, peer, providers, .. } = services;
     let Services { schedules, scheduler, secrets, templates, terminals, workers, .. } = services;
     let raft = RaftServiceServer::new(raft.service());
     let mut routes = Routes::builder();
     routes.add_service(ClusterServiceServer::from_arc(cluster.clone()).accept_compressed(Gzip));
     routes.add_service(PeerServiceServer::new(peer.clone()).max_decoding_message_size(MAX_MESSAGE));
     routes.add_service(raft.max_decoding_message_size(MAX_MESSAGE).max_encoding_message_size(MAX_MESSAGE));
+    routes.add_service(FileServiceServer::new(files.clone()).accept_compressed(Gzip));
     routes.add_service(JobExecutionServiceServer::new(jobs.clone()).accept_compressed(Gzip));
     routes.add_service(PipelineServiceServer::new(pipelines.clone()).accept_compressed(Gzip));
     routes.add_service(KeyServiceServer::new(keys.clone()).accept_compressed(Gzip));
@@ -292,6 +295,15 @@ serve! {
 }
 
 serve! {
+    FileService for Files {
+        [UploadStream] upload(call; Streaming<UploadRequest>) -> UploadResponse;
+        [ListBundlesStream] list_bundles(call; ListBundlesRequest) -> ListBundlesResponse;
+        [ListFilesStream] list_files(call; ListFilesRequest) -> ListFilesResponse;
+        [ReadBundlesStream] read_bundles(call; ReadBundlesRequest) -> ReadBundlesResponse;
+    }
+}
+
+serve! {
     MetricsService for Metrics {
         get_aggregated_metrics(call; GetAggregatedMetricsRequest) -> GetAggregatedMetricsResponse;
         get_time_series_metrics(call; GetTimeSeriesMetricsRequest) -> GetTimeSeriesMetricsResponse;
@@ -352,6 +364,9 @@ serve! {
         metric_parts(call; GetTimeSeriesMetricsRequest) -> MetricPartsResponse;
         inspect_provider(call; GetProviderHealthRequest) -> RegisterProviderResponse;
         pull_small_logs(call; PullSmallLogsRequest) -> PullSmallLogsResponse;
+        copy_small_bundles(call; CopySmallBundlesRequest) -> CopySmallBundlesResponse;
+        pull_bundles(call; ReadBundlesRequest) -> PullBundlesResponse;
+        [CopyBundleStream] copy_bundle(call; Streaming<UploadRequest>) -> UploadResponse;
         [LivenessStream] liveness(call; Streaming<LivenessRequest>) -> LivenessResponse;
         [PullLogStream] pull_log(call; PullLogRequest) -> PullLogResponse;
         [OpenTerminalStream] open_terminal(call; Streaming<TerminalInput>) -> TerminalOutput;

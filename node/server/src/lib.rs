@@ -7,7 +7,7 @@
 //! | builds the node | [`startup`] |
 //! | accepts requests | [`grpc`], [`ports`] |
 //! | answers them | [`schedule_runner`], [`api`] |
-//! | watches the node | [`metrics`], [`doctor`], [`backup`], [`audit`] |
+//! | watches the node | [`metrics`], [`doctor`], [`archive`], [`backup`], [`audit`] |
 //! | runs jobs | [`gateway`], [`leader`], [`provisioning`], [`definitions`], [`describe`] |
 //! | keeps the cluster together | [`pki`], [`members`] |
 //! | is used by all | [`config`], [`data_dir`], [`operations`], [`secrets`], [`instruments`], [`logging`], [`error`], [`mod@size`] |
@@ -15,6 +15,7 @@
 //! The output of jobs is in `hodei-logs`, below this crate. The HTTP API is in `hodei-http`, above it.
 
 pub mod api;
+pub mod archive;
 mod audit;
 pub mod backup;
 pub mod config;

@@ -7,14 +7,14 @@ mod follow;
 
 use std::{sync::Arc, time::Duration};
 
-use hodei_objects::convert::{self, explanation, from_proto};
+use hodei_objects::convert::{self, explanation, files, from_proto};
 use hodei_proto::v1::{
     GetQueueStatusRequest, GetQueueStatusResponse, GetSchedulingDecisionRequest, GetSchedulingDecisionResponse,
     JobSelector, peer_service_client::PeerServiceClient,
 };
 use hodei_raft::{Dialer, Handle, Leadership, View};
 use hodei_state::{
-    LeaderMemory, Now,
+    LeaderMemory, Now, agent,
     backlog::backlog,
     explain::{Subject, explain},
     ids::{JobId, Mono, NodeId},
@@ -217,7 +217,14 @@ impl Explainer {
 
 fn checked(request: &GetSchedulingDecisionRequest) -> Result<JobSpec, Status> {
     let spec = request.spec.clone().unwrap_or_default();
-    let spec = from_proto::spec(spec)?;
+    spec.files.iter().try_for_each(files::check_paths)?;
+    files::check_directory(&spec)?;
+    let has_files = files::of_spec(&spec).is_some();
+    let mut spec = from_proto::spec(spec)?;
     validate::supported(&spec).map_err(from_proto::Bad::from)?;
+    if has_files {
+        // As the core would at the submission.
+        agent::require(&mut spec.extras.get_or_insert_default().constraints, agent::FILES);
+    }
     Ok(spec)
 }

@@ -7,9 +7,14 @@ use hodei_state::{
     ids::{Caller, JobId, UserId},
     registry::Worker,
 };
+use tokio::time::timeout_at;
 use tonic::Status;
 
-use crate::error;
+use super::Call;
+use crate::{
+    archive::{Archive, ArchivedJob},
+    error,
+};
 
 const EXPECTED_JOB: &str = "a job's id, its name, at least four of its last hex digits, or `last`";
 const EXPECTED_WORKER: &str = "a worker's id, at least four of its last hex digits, or its host's name";
@@ -37,6 +42,48 @@ pub fn job(state: &State, selector: Option<&JobSelector>, caller: Caller) -> Res
             error::ambiguous(format!("several jobs end in {text:?}"), candidates)
         }
     })
+}
+
+/// Where a job is.
+pub enum Found {
+    Kept(JobId),
+    Archived(Box<ArchivedJob>),
+}
+
+/// As [`job`], but a full id or a task of an array may also name a job that only the archive has.
+///
+/// # Errors
+/// As [`job`], or the archive cannot be read.
+pub async fn job_or_archived(
+    state: &State,
+    selector: Option<&JobSelector>,
+    call: Call,
+    archive: Option<&Archive>,
+) -> Result<Found, Status> {
+    let (unknown, archive, selector) = match (job(state, selector, call.caller), archive, selector) {
+        (Err(unknown), Some(archive), Some(selector)) => (unknown, archive, selector),
+        (found, ..) => return found.map(Found::Kept),
+    };
+    let found = timeout_at(call.by, archived(state, &selector.text, call.caller, archive)).await;
+    let found = found.map_err(|_| error::unavailable("the archive does not answer in time"))??;
+    found.map(|job| Found::Archived(Box::new(job))).ok_or(unknown)
+}
+
+async fn archived(state: &State, text: &str, caller: Caller, archive: &Archive) -> Result<Option<ArchivedJob>, Status> {
+    if let Ok(id) = text.parse() {
+        return archive.job(id).await;
+    }
+    if let Err(SelectError::NoJob { array, number, state: task }) = state.find_job(text, caller) {
+        let retry_of = state.job(array).and_then(|array| array.retry_of.as_deref().copied());
+        let has_ended = task.is_some_and(|task| task != TaskState::Open);
+        return if has_ended { archive.task(array, retry_of, number).await } else { Ok(None) };
+    }
+    let task = text.strip_suffix(']').and_then(|text| text.split_once('['));
+    let Some((Ok(array), Ok(number))) = task.map(|(array, number)| (array.parse(), number.parse())) else {
+        return Ok(None);
+    };
+    let retry_of = archive.job(array).await?.and_then(|array| array.retry_of());
+    archive.task(array, retry_of, number).await
 }
 
 /// The array and the number of the task that a selector names, if that task has not started.

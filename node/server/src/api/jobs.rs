@@ -11,7 +11,10 @@ use std::future::ready;
 use async_recursion::async_recursion as boxed;
 use futures::FutureExt as _;
 use hodei_common::background::Background;
-use hodei_objects::convert::{self, from_proto, to_proto};
+use hodei_objects::{
+    convert::{self, from_proto, to_proto},
+    files::check_retry,
+};
 use hodei_proto::v1::{
     self, AddEntriesRequest, AddEntriesResponse, CancelJobRequest, CancelJobResponse, EventPosition, ExecutionEvent,
     ExecutionEventStreamRequest, ExecutionEventStreamResponse, GetJobRequest, GetJobResponse, JobSelector,
@@ -38,19 +41,21 @@ use super::{
     pipelines::pipeline_of,
     submit::{add_entries, submit},
 };
-use crate::{api::Rights, describe, error};
+use crate::{api::Rights, archive::Archive, describe, error};
 
 #[derive(Clone)]
 pub struct Jobs {
     handle: Handle,
     background: Background,
+    archive: Option<Archive>,
 }
 
 impl Jobs {
-    /// `handle` reads and changes the state. `background` owns the tasks that write to streams.
+    /// `handle` reads and changes the state. `background` owns the tasks that write to streams. `archive` has jobs that
+    /// were removed.
     #[must_use]
-    pub fn new(handle: Handle, background: Background) -> Self {
-        Self { handle, background }
+    pub fn new(handle: Handle, background: Background, archive: Option<Archive>) -> Self {
+        Self { handle, background, archive }
     }
 
     /// Submits a job. The client has made the job's id, so a repeated request submits nothing new.
@@ -118,8 +123,10 @@ impl Jobs {
         let job = if let Some((array, number)) = find::open_task(&state, request.job.as_ref(), call.caller) {
             describe::open_task(&self.handle, &state, array, number).await
         } else {
-            let id = find::job(&state, request.job.as_ref(), call.caller)?;
-            describe::job_with_entry(&self.handle, &state, id).await
+            match find::job_or_archived(&state, request.job.as_ref(), call, self.archive.as_ref()).await? {
+                find::Found::Kept(id) => describe::job_with_entry(&self.handle, &state, id).await,
+                find::Found::Archived(found) => Some(found.job),
+            }
         };
         Ok(GetJobResponse { job, position: Some(describe::position(position)) })
     }
@@ -221,6 +228,7 @@ impl Jobs {
         let View { state, .. } = call.view(&self.handle, false).await?;
         let of = find::job(&state, request.job.as_ref(), call.caller)?;
         check_dependency(&state, job, of)?;
+        check_retry(&state, job, of)?;
         let memory_mb = request.memory_mb;
         let command = match memory_mb {
             Some(memory_mb) => self.retry_with_memory(&state, job, of, memory_mb).await?,

@@ -1,9 +1,12 @@
-//! `LogStreamService`: streams the output of jobs.
+//! `LogStreamService`: streams the output of jobs, from the nodes or from the archive.
+
+mod archived;
 
 use std::{collections::HashSet, time::Duration};
 
 use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
+use hodei_common::background::Background;
 use hodei_logs::{
     filter::Filter,
     frame::LogKey,
@@ -22,8 +25,12 @@ use hodei_state::{State, ids::JobId, job::Job};
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Status;
 
-use super::{Answers, Call, find, pipelines::find_pipeline};
-use crate::error;
+use super::{
+    Answers, Call,
+    find::{self, Found},
+    pipelines::find_pipeline,
+};
+use crate::{archive::Archive, error};
 
 /// The most entries on a page.
 const MOST: u32 = 1_000;
@@ -40,13 +47,15 @@ const HOLDER_GRACE_PERIOD: Duration = Duration::from_millis(500);
 pub struct Logs {
     handle: Handle,
     hub: Hub,
+    archive: Option<Archive>,
+    background: Background,
 }
 
 impl Logs {
-    /// `handle` reads the state, and `hub` has the logs.
+    /// `handle` reads the state, and `hub` has the logs. `background` owns the tasks that read the archive.
     #[must_use]
-    pub fn new(handle: Handle, hub: Hub) -> Self {
-        Self { handle, hub }
+    pub fn new(handle: Handle, hub: Hub, archive: Option<Archive>, background: Background) -> Self {
+        Self { handle, hub, archive, background }
     }
 
     /// Sends the output of a job: what there is, and with `follow` also what is still to come.
@@ -64,13 +73,28 @@ impl Logs {
             // nothing by waiting longer than an election takes.
             call.by = call.by.min(Instant::now() + subscribe::NO_QUORUM_TIMEOUT);
         }
-        Ok(subscribe::serve(&self.hub, self.find(call, &request).await?, &request, Filter::default()))
+        self.events(call, &request, Filter::default()).await
     }
 
-    async fn find(&self, call: Call, request: &SubscribeLogsRequest) -> Result<JobId, Status> {
-        let view = call.view(&self.handle, false).await?;
-        let job = find::job(&view.state, request.job.as_ref(), call.caller)?;
-        exists(&view.state, job, request).map(|()| job)
+    async fn events(
+        &self,
+        call: Call,
+        request: &SubscribeLogsRequest,
+        filter: Filter,
+    ) -> Result<Answers<LogEvent>, Status> {
+        let View { state, .. } = call.view(&self.handle, false).await?;
+        let archived = match find::job_or_archived(&state, request.job.as_ref(), call, self.archive.as_ref()).await? {
+            Found::Archived(archived) => *archived,
+            Found::Kept(job) => {
+                exists(job, state.job(job).map_or(0, |job| job.attempt), request)?;
+                match self.preferred(&state, job).await {
+                    Some(archived) => archived,
+                    None => return Ok(subscribe::serve(&self.hub, job, request, filter)),
+                }
+            }
+        };
+        exists(archived.id, archived.job.attempt, request)?;
+        Ok(self.serve(archived.events(request, filter)))
     }
 
     /// Sends the output of several jobs. An array stands for its tasks.
@@ -86,11 +110,13 @@ impl Logs {
             return Err(error::invalid("jobs", "a job, a label or a pipeline"));
         }
         let View { state, .. } = call.view(&self.handle, false).await?;
-        let selected = jobs.iter().map(|selector| {
-            let job = find::job(&state, Some(selector), call.caller)?;
-            Ok(wanted(&state, job))
-        });
-        let mut jobs = selected.collect::<Result<Vec<_>, Status>>()?;
+        let (selectors, mut jobs) = (jobs, Vec::new());
+        for selector in &selectors {
+            jobs.push(match find::job_or_archived(&state, Some(selector), call, self.archive.as_ref()).await? {
+                Found::Kept(job) => wanted(&state, job),
+                Found::Archived(found) => named(found.id, Some(found.job.name).filter(|name| !name.is_empty())),
+            });
+        }
         if !pipeline.is_empty() {
             let pipeline = find_pipeline(&state, &pipeline)?;
             let of_pipeline = state.pipeline_jobs(pipeline.id, None).chain(state.jobs_before_retry(pipeline));
@@ -106,10 +132,8 @@ impl Logs {
             return Err(error::invalid("jobs", "at most 10,000 jobs"));
         }
         let to_come = labelled.filter(|_| follow);
-        Ok(merge::serve(
-            &self.hub,
-            merge::Request { jobs, follow, to_come, since_ms, tail, attempt, filter, without_job_ends },
-        ))
+        Ok(self
+            .merge(state, merge::Request { jobs, follow, to_come, since_ms, tail, attempt, filter, without_job_ends }))
     }
 
     /// The output of one attempt, as far as it is there.
@@ -119,13 +143,18 @@ impl Logs {
     #[boxed]
     pub async fn read(&self, call: Call, request: SubscribeLogsRequest, filter: Filter) -> Result<Output, Status> {
         let request = SubscribeLogsRequest { follow: false, ..request };
-        Ok(Output::read(&self.hub, self.find(call, &request).await?, request, filter))
+        Ok(Output::of(self.events(call, &request, filter).await?, request.from_sequence))
     }
 
     /// Waits until it is clear that nothing of an attempt's output can be read here, because nodes that have it do not
     /// answer. Readers of the log itself wait longer, because such a node may come back. Returns what to tell the client.
     #[boxed]
     pub async fn unreached(&self, job: JobId, attempt: u32) -> Status {
+        let state = self.handle.view().state;
+        if state.job(job).is_none() || self.preferred(&state, job).await.is_some() {
+            return std::future::pending().await;
+        }
+        drop(state);
         let source = self.hub.source(LogKey { job, attempt });
         let mut feed = source.feed();
         let is_unreached = |feed: &Feed| {
@@ -184,8 +213,11 @@ impl Logs {
 
 /// A job with the name of its lines.
 fn wanted(state: &State, job: JobId) -> NamedJob {
-    let name = state.spec(job).and_then(|spec| spec.name).unwrap_or_else(|| job.to_string());
-    NamedJob { job, name }
+    named(job, state.spec(job).and_then(|spec| spec.name))
+}
+
+fn named(job: JobId, name: Option<String>) -> NamedJob {
+    NamedJob { job, name: name.unwrap_or_else(|| job.to_string()) }
 }
 
 /// Finds the newest jobs with a label, oldest first.
@@ -207,12 +239,11 @@ fn with_label(label: String) -> Selection {
 
 /// Checks that the requested attempt exists. A client that follows the log may also ask for the attempt after the
 /// newest one, even if the job has ended: that is how it goes on after the end of the newest attempt.
-fn exists(state: &State, job: JobId, request: &SubscribeLogsRequest) -> Result<(), Status> {
-    let Some(row) = state.job(job) else { return Ok(()) };
-    if request.attempt <= row.attempt + u32::from(request.follow) {
+fn exists(job: JobId, newest: u32, request: &SubscribeLogsRequest) -> Result<(), Status> {
+    if request.attempt <= newest + u32::from(request.follow) {
         return Ok(());
     }
-    let newest = match row.attempt {
+    let newest = match newest {
         0 => "it has not been started".to_owned(),
         newest => format!("its newest is {newest}"),
     };

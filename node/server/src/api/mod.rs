@@ -8,10 +8,12 @@
 //!
 //! A handler that the HTTP API calls is `#[boxed]`. Otherwise that crate would compile its body a second time.
 
+mod answers;
 pub mod call;
 pub mod cluster;
 pub mod deadline;
 pub mod explain;
+pub mod files;
 pub mod find;
 pub mod jobs;
 pub mod keys;
@@ -41,6 +43,7 @@ pub type Answers<T> = mpsc::Receiver<Result<T, Status>>;
 
 pub struct Services {
     pub cluster: Arc<cluster::Cluster>,
+    pub files: files::Files,
     pub jobs: jobs::Jobs,
     pub keys: keys::Keys,
     pub limits: limits::Limits,

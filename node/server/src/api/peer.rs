@@ -4,13 +4,14 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use futures::Stream;
 use hodei_common::background::Background;
-use hodei_logs::{bulk, copies::receive, hub::Hub, pull};
+use hodei_logs::{bulk, bundles::Bundles, copies::receive, hub::Hub, pull};
 use hodei_proto::v1::{
-    CopyLogsRequest, CopyLogsResponse, GetProviderHealthRequest, GetQueueStatusRequest, GetQueueStatusResponse,
-    GetSchedulingDecisionRequest, GetSchedulingDecisionResponse, GetTimeSeriesMetricsRequest, HelloRequest,
-    HelloResponse, LivenessRequest, LivenessResponse, MetricPartsResponse, PullLogRequest, PullLogResponse,
-    PullSmallLogsRequest, PullSmallLogsResponse, RegisterProviderResponse, StreamMetricsRequest, StreamMetricsResponse,
-    TerminalInput, TerminalOutput,
+    CopyLogsRequest, CopyLogsResponse, CopySmallBundlesRequest, CopySmallBundlesResponse, GetProviderHealthRequest,
+    GetQueueStatusRequest, GetQueueStatusResponse, GetSchedulingDecisionRequest, GetSchedulingDecisionResponse,
+    GetTimeSeriesMetricsRequest, HelloRequest, HelloResponse, LivenessRequest, LivenessResponse, MetricPartsResponse,
+    PullBundlesResponse, PullLogRequest, PullLogResponse, PullSmallLogsRequest, PullSmallLogsResponse,
+    ReadBundlesRequest, RegisterProviderResponse, StreamMetricsRequest, StreamMetricsResponse, TerminalInput,
+    TerminalOutput, UploadRequest, UploadResponse,
 };
 use hodei_raft::Handle;
 use hodei_state::{
@@ -51,6 +52,7 @@ pub struct Peer {
 #[derive(Clone)]
 pub struct JobParts {
     pub hub: Hub,
+    pub bundles: Bundles,
     /// Takes heartbeats if this node leads.
     pub leader: LeaderClient,
     pub explainer: Explainer,
@@ -148,6 +150,38 @@ impl Peer {
         requests: impl Stream<Item = Result<CopyLogsRequest, Status>> + Send + Unpin + 'static,
     ) -> Result<Answers<CopyLogsResponse>, Status> {
         Ok(receive::serve(&self.jobs.hub, requests))
+    }
+
+    /// Keeps a copy of a large bundle.
+    ///
+    /// # Errors
+    /// None but in the last answer.
+    pub async fn copy_bundle(
+        &self,
+        _: Call,
+        requests: impl Stream<Item = Result<UploadRequest, Status>> + Send + Unpin + 'static,
+    ) -> Result<Answers<UploadResponse>, Status> {
+        Ok(self.jobs.bundles.keep(requests))
+    }
+
+    /// Keeps copies of small bundles.
+    ///
+    /// # Errors
+    /// Bad input, no disk space.
+    pub async fn copy_small_bundles(
+        &self,
+        _: Call,
+        request: CopySmallBundlesRequest,
+    ) -> Result<CopySmallBundlesResponse, Status> {
+        self.jobs.bundles.keep_small(request).await.map(|()| CopySmallBundlesResponse {})
+    }
+
+    /// Ranges of this node's copies of bundles.
+    ///
+    /// # Errors
+    /// Bad input.
+    pub async fn pull_bundles(&self, _: Call, request: ReadBundlesRequest) -> Result<PullBundlesResponse, Status> {
+        self.jobs.bundles.serve(request).await
     }
 
     /// The newest values of this node's metrics.

@@ -6,7 +6,10 @@ mod run;
 use std::collections::BTreeMap;
 
 use async_recursion::async_recursion as boxed;
-use hodei_objects::convert::{pipelines, queueing, submissions};
+use hodei_objects::{
+    convert::{files, pipelines, queueing, submissions},
+    files::check_retry,
+};
 use hodei_proto::v1::{
     CancelPipelineRequest, CancelPipelineResponse, CreatePipelineRequest, CreatePipelineResponse, GetPipelineRequest,
     GetPipelineResponse, HoldJobRequest, HoldJobResponse, ListPipelinesRequest, ListPipelinesResponse, PipelineJob,
@@ -102,7 +105,7 @@ impl Pipelines {
         let mut shown = pipelines::pipeline(&state, pipeline);
         if let Ok(Some(mut source)) = run::source(&self.handle, &state, pipeline.id).await {
             shown.schedule = source.env.remove("HODEI_SCHEDULE").unwrap_or_default();
-            (shown.params, shown.template) = (source.params, source.template);
+            (shown.params, shown.template, shown.bundles) = (source.params, source.template, source.bundles);
         }
         Ok(GetPipelineResponse {
             pipeline: Some(shown),
@@ -182,13 +185,17 @@ impl Pipelines {
     /// # Errors
     /// Bad input, no such job, the job has ended, no quorum.
     #[boxed]
-    pub async fn start_job(&self, call: Call, request: StartJobRequest) -> Result<StartJobResponse, Status> {
+    pub async fn start_job(&self, call: Call, mut request: StartJobRequest) -> Result<StartJobResponse, Status> {
         let View { state, .. } = call.view(&self.handle, false).await?;
         let job = find::job(&state, request.job.as_ref(), call.caller)?;
-        if let (Some(spec), Some(known)) = (&request.spec, state.job(job)) {
+        if let (Some(spec), Some(known)) = (&mut request.spec, state.job(job)) {
             queueing::check_kept(spec, state.terms(job), known.submitted_at)?;
+            files::keep(spec, state.job_files(job))?;
         }
         let start = pipelines::start(request, job)?;
+        if start.again {
+            check_retry(&state, start.request, job)?;
+        }
         start.spec.iter().try_for_each(|spec| image::check_job(&state, spec))?;
         match call.commit(&self.handle, Command::StartJob(Box::new(start))).await? {
             (Outcome::Submitted { job, .. }, position) => {

@@ -71,8 +71,13 @@ impl Schedules {
         let times = Times::checked(&cron, &timezone)?;
         let work = work.ok_or_else(|| error::invalid("work", "a file or a template"))?;
         let View { state, .. } = call.view(&self.handle, false).await?;
-        check(&state, Source::new(&self.handle, &state, call.caller, work.clone()).await?).await?;
+        let source = Source::new(&self.handle, &state, call.caller, work.clone()).await?;
+        check(&state, source.clone()).await?;
+        let uploads = source.uploads()?;
         let (now, mut more) = self.wall_clock(&state, PutSchedule::NOW).await;
+        if !uploads.is_empty() {
+            more = more.with(PutSchedule::BUNDLES, &uploads);
+        }
         let next = Some(times.after(now).ok_or_else(|| error::invalid("cron", "a time that will occur"))?);
         if expect_success_within_ms > 0 {
             more = more.with(PutSchedule::EXPECT_SUCCESS_WITHIN, &expect_success_within_ms);
@@ -200,16 +205,17 @@ impl Schedules {
         let due = i64::try_from(at.0).ok().and_then(json::time).unwrap_or_default();
         let env = Values::from([("HODEI_SCHEDULE".to_owned(), name.to_owned()), ("HODEI_DUE_TIME".to_owned(), due)]);
         if !source.is_pipeline() {
-            let request = definitions::job(JobId(id), name, &source.file, &env)?;
+            let request = definitions::job(JobId(id), name, &source, &env)?;
             return submit(&self.handle, call, request).await.map(|_| RunResult::Job);
         }
-        let Source { file, params, template, .. } = source;
+        let Source { file, params, bundles, template, .. } = source;
         let template = template.map(|(name, version)| format!("{name}@{version}")).unwrap_or_default();
         let request = RunPipelineRequest {
             id: PipelineId(id).to_string(),
             file,
             params,
             template,
+            bundles,
             ..RunPipelineRequest::default()
         };
         self.pipelines.run_scheduled(call, request, env).await.map(|_| RunResult::Pipeline)

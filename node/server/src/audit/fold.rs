@@ -1,4 +1,4 @@
-//! Keeps submissions and refused requests from filling the disk. There can be thousands a second, and each job says itself
+//! Keeps submissions, uploads and refused requests from filling the disk. There can be thousands a second, and each job says itself
 //! who submitted it. After [`FULL`] lines a minute of one caller about the same, the rest of the minute is one line with
 //! their number.
 

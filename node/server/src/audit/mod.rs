@@ -6,8 +6,8 @@
 //! ```
 //!
 //! The entry of a request belongs to the request's task, so that no handler has to pass it on. Its line is written when the
-//! answer begins. Only a stream of submissions has its line at its end, with their number. No line has a value, an argument
-//! or a variable. Requests never wait for the log: lines that it cannot take are counted.
+//! answer begins. Only an upload and a stream of submissions have their line at their end, the latter with their number. No
+//! line has a value, an argument or a variable. Requests never wait for the log: lines that it cannot take are counted.
 
 mod fold;
 mod line;
@@ -19,7 +19,7 @@ use std::{
     pin::Pin,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     task::{Context, Poll},
 };
@@ -84,11 +84,17 @@ impl Log {
         did: Endpoint,
         answering: impl Future<Output = Result<http::Response<Body>, Infallible>>,
     ) -> Result<http::Response<Body>, Infallible> {
-        let entry = Arc::new(Entry { log: self.clone(), line: Mutex::new(Some(Line::new(by, did))) });
+        let line = Mutex::new(Some(Line::new(by, did)));
+        let entry = Arc::new(Entry { log: self.clone(), line, is_upload: AtomicBool::new(false) });
         let response = CURRENT.scope(entry.clone(), answering).await?;
-        entry.end(failure(&response));
-        if response.extensions().get::<EndsByItself>().is_none() {
-            return Ok(response);
+        let failure = failure(&response);
+        // Over gRPC, the answer to an upload begins before the bytes have arrived.
+        let is_open = failure.is_none() && matches!(did, Endpoint::Rpc(_)) && entry.is_upload.load(Ordering::Relaxed);
+        if !is_open {
+            entry.end(failure);
+            if response.extensions().get::<EndsByItself>().is_none() {
+                return Ok(response);
+            }
         }
         Ok(response.map(|inner| Body::new(AuditedBody { inner, entry })))
     }
@@ -110,6 +116,7 @@ pub struct Lines {
 struct Entry {
     log: Log,
     line: Mutex<Option<Line>>,
+    is_upload: AtomicBool,
 }
 
 impl Entry {
@@ -143,6 +150,14 @@ pub fn about(object: impl FnOnce() -> Option<String>) {
     });
 }
 
+/// Notes that the present request uploads the bundle with this digest. There may be an upload for each submission.
+pub fn uploads(digest: impl std::fmt::Display) {
+    let _ = CURRENT.try_with(|entry| {
+        entry.is_upload.store(true, Ordering::Relaxed);
+        entry.change(|line| (line.on, line.many) = (Some(digest.to_string()), true));
+    });
+}
+
 /// Notes what a command of the present request is about. Call this before the command, because later the state may no
 /// longer know the object.
 pub fn asks(handle: &Handle, command: &Command) {
@@ -167,7 +182,7 @@ pub fn made(outcome: &Outcome) {
     });
 }
 
-/// The answers to a stream of submissions. They are made while they are read, so that they need the request's entry.
+/// The answers to an upload or a stream of submissions. The latter are made while they are read, so they need the request's entry.
 struct AuditedBody {
     inner: Body,
     entry: Arc<Entry>,

@@ -77,6 +77,16 @@ async fn a_stream_of_submissions_is_one_line_with_their_number() {
 }
 
 #[tokio::test]
+async fn an_upload_that_breaks_off_is_not_done() {
+    let line = line(|| {
+        uploads("ab12");
+        http::Response::new(Body::empty())
+    })
+    .await;
+    assert_eq!((line.on.as_deref(), line.result.as_str(), line.many), (Some("ab12"), "unanswered", true));
+}
+
+#[tokio::test]
 async fn requests_never_wait_for_the_log() {
     let (log, lines) = Log::new();
     for _ in 0..WAITING + 5 {

@@ -10,8 +10,13 @@ use std::{
 };
 
 use hodei_objects::{
-    convert::{submissions::Submission, templates::template_and_version},
+    convert::{
+        files::{add_bundles, digests},
+        submissions::Submission,
+        templates::template_and_version,
+    },
     cron::Times,
+    files::check_available,
     jobfile::{self, BadJobFile},
     pipelinefile::{self, Run, add_env},
 };
@@ -19,6 +24,7 @@ use hodei_proto::v1::{PipelineSource, Position, QueueJobRequest, ScheduledWork, 
 use hodei_raft::{Handle, NotDone};
 use hodei_state::{
     State,
+    files::Digest,
     ids::{Caller, JobId, PipelineId},
     needs::ANCESTRY_LEVEL,
     pools,
@@ -42,10 +48,13 @@ const MAX_WARNINGS: usize = 100;
 pub type Values = BTreeMap<String, String>;
 
 /// What a schedule starts, with its template looked up.
+#[derive(Clone)]
 pub struct Source {
     /// The job file or pipeline file.
     pub file: String,
     pub params: Values,
+    /// The digests of uploads that each job gets.
+    pub bundles: Vec<String>,
     /// The template and version that the file is from.
     pub template: Option<(String, u32)>,
     /// Why that is not the newest version, although none is pinned.
@@ -56,6 +65,17 @@ impl Source {
     #[must_use]
     pub fn is_pipeline(&self) -> bool {
         self.template.is_some() || pipelinefile::is_pipeline(&self.file)
+    }
+
+    /// The uploads that a schedule has to keep for its runs: its own, and those that its job file names.
+    ///
+    /// # Errors
+    /// The first mistake in the file or in a digest.
+    pub fn uploads(&self) -> Result<Vec<Digest>, Status> {
+        if self.is_pipeline() {
+            return Ok(digests(&self.bundles)?);
+        }
+        Ok(job(JobId(1), "", self, &Values::new())?.files().unwrap_or_default().bundles)
     }
 
     /// The source of a schedule that `owner` puts now.
@@ -78,13 +98,13 @@ impl Source {
     async fn resolve<'a>(
         handle: &Handle,
         state: &'a State,
-        ScheduledWork { file, template, params }: ScheduledWork,
+        ScheduledWork { file, template, params, bundles }: ScheduledWork,
         choose: impl FnOnce(&str, Option<u32>) -> Option<&'a TemplateVersion>,
     ) -> Result<Self, Status> {
         match (file.is_empty(), template.is_empty()) {
             (true, true) => return Err(error::invalid("work", "a file or a template")),
             (false, false) => return Err(error::invalid("work", "either a file or a template")),
-            (false, true) => return Ok(Self { file, params, template: None, held_back: None }),
+            (false, true) => return Ok(Self { file, params, bundles, template: None, held_back: None }),
             (true, false) => {}
         }
         let (name, pinned) = template_and_version(&template)?;
@@ -97,7 +117,7 @@ impl Source {
         let version = chosen.version;
         let held_back = (version != named.version).then(|| format!("stays on {name}@{version}: {untrusted}"));
         let file = templates::text(handle, chosen).await?;
-        Ok(Self { file, params, template: Some((name.to_owned(), version)), held_back })
+        Ok(Self { file, params, bundles, template: Some((name.to_owned(), version)), held_back })
     }
 }
 
@@ -116,12 +136,13 @@ pub async fn work(handle: &Handle, state: &State, schedule: &str) -> Result<Sche
 ///
 /// # Errors
 /// The first mistake in the file.
-pub fn job(id: JobId, schedule: &str, file: &str, env: &Values) -> Result<Submission, Status> {
-    let mut spec = jobfile::parse_stored(file).map_err(bad_file)?.into_spec();
+pub fn job(id: JobId, schedule: &str, source: &Source, env: &Values) -> Result<Submission, Status> {
+    let mut spec = jobfile::parse_stored(&source.file).map_err(bad_file)?.into_spec();
     if spec.name.is_empty() {
         schedule.clone_into(&mut spec.name);
     }
     add_env(&mut spec, env);
+    add_bundles(&mut spec, &source.bundles);
     let job = QueueJobRequest { id: id.to_string(), spec: Some(spec), ..QueueJobRequest::default() };
     let request = SubmitJobRequest { job: Some(job), ..SubmitJobRequest::default() };
     Ok(hodei_objects::convert::submissions::submission(request, None)?)
@@ -171,7 +192,8 @@ fn check_now(state: &State, source: &Source, is_stored: bool) -> Result<Missing,
     let jobs = if source.is_pipeline() {
         let parse = if is_stored { pipelinefile::parse_stored } else { pipelinefile::parse };
         let plan = parse(&source.file, &source.params).map_err(bad_file)?;
-        let run = Run::new(plan, PipelineSource::default()).map_err(bad_file)?;
+        let bundles = source.bundles.clone();
+        let run = Run::new(plan, PipelineSource { bundles, ..PipelineSource::default() }).map_err(bad_file)?;
         // Any node may start a run, also one of the previous release.
         if !run.plan.limits.is_empty() || (run.plan.has_compound_condition && !is_stored) {
             needed = ANCESTRY_LEVEL;
@@ -181,15 +203,12 @@ fn check_now(state: &State, source: &Source, is_stored: bool) -> Result<Missing,
         if !is_stored {
             jobfile::parse(&source.file).map_err(bad_file)?;
         }
-        vec![job(JobId(1), "", &source.file, &Values::new())?]
+        vec![job(JobId(1), "", source, &Values::new())?]
     } else {
         return Err(error::invalid("params", "none for a job file; pipeline files have parameters"));
     };
-    let (needed, level) =
-        (jobs.iter().map(|job| job.command.feature_level()).fold(needed, u32::max), state.feature_level());
-    if needed > level {
-        return Err(error::failed_precondition(NotDone::FeatureLevel { needed, level }.to_string()));
-    }
+    check_level(state, jobs.iter().map(|job| job.command.feature_level()).fold(needed, u32::max))?;
+    check_available(state, jobs.iter().filter_map(Submission::files))?;
     let mut missing = Missing::default();
     for spec in jobs.iter().filter_map(Submission::spec) {
         image::check_job(state, spec)?;
@@ -198,6 +217,18 @@ fn check_now(state: &State, source: &Source, is_stored: bool) -> Result<Missing,
         missing.pools.extend(pools::missing(state, spec).map(str::to_owned));
     }
     Ok(missing)
+}
+
+/// Refuses what needs a higher feature level than the cluster has, in the words of a refused command.
+///
+/// # Errors
+/// The level is too low.
+pub fn check_level(state: &State, needed: u32) -> Result<(), Status> {
+    let level = state.feature_level();
+    if needed > level {
+        return Err(error::failed_precondition(NotDone::FeatureLevel { needed, level }.to_string()));
+    }
+    Ok(())
 }
 
 /// Validates a template, and returns phrases for what may keep it from running.
@@ -213,8 +244,8 @@ pub async fn check_template(state: &State, file: &str) -> Result<Vec<String>, St
     let check_with = async |string: &str| {
         let value = |param: &TemplateParam| known(param).unwrap_or_else(|| sample(&param.r#type, string).to_owned());
         let params = params.iter().map(|param| (param.name.clone(), value(param))).collect();
-        check(state, Source { file: file.to_owned(), params, template: Some(Default::default()), held_back: None })
-            .await
+        let template = Some(Default::default());
+        check(state, Source { file: file.to_owned(), params, bundles: Vec::new(), template, held_back: None }).await
     };
     if params.iter().all(|param| known(param).is_some()) {
         return Ok(check_with("").await?.phrases().collect());

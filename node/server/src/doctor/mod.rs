@@ -6,6 +6,7 @@
 //! runs the command for [`alerts`].
 
 pub mod alerts;
+mod archive;
 mod local;
 mod rules;
 mod schedules;
@@ -26,6 +27,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::{alerts::AlertHistory, local::LocalChecks, rules::Facts, schedules::Definitions};
 use crate::{
+    archive::Archive,
     backup::Backups,
     config::{Alerts, backup::Backup},
     members::upgrade::Finalizer,
@@ -85,6 +87,7 @@ pub struct Doctor {
     alerts: Option<Alerts>,
     /// Reads the output of failed runs for alerts.
     logs: Hub,
+    archive: Option<Archive>,
     definitions: Definitions,
 }
 
@@ -96,6 +99,7 @@ impl Doctor {
         authority_ends: i64,
         alerts: Option<Alerts>,
         logs: Hub,
+        archive: Option<Archive>,
     ) -> Self {
         let handle = finalizer.handle.clone();
         finalizer.peers.warnings.backs_up_to(backups.config().map_or(0, Backup::fingerprint));
@@ -108,6 +112,7 @@ impl Doctor {
             leaderless: Mutex::new(Some(Instant::now())),
             alerts,
             logs,
+            archive,
             definitions: Definitions::default(),
         }
     }
@@ -132,6 +137,7 @@ impl Doctor {
             upgrade: self.finalizer.pending().and(self.finalizer.myself.own.upgraded_at()),
             late: peers.warnings.late(me),
             backup_settings: peers.warnings.backup_settings(me),
+            archive_settings: peers.warnings.archive_settings(me),
             healthy: &|node| node == me || peers.heard_within(node, just_now),
             silent: &|node| if node == me { Duration::ZERO } else { peers.silent_since(node).elapsed() },
         };
@@ -172,7 +178,20 @@ impl Doctor {
                     if self.handle.status().quorum { None } else { leaderless.or_else(|| Some(Instant::now())) };
             }
             let leads = matches!(*self.handle.leadership().borrow(), Leadership::Leading { .. });
-            let found = own.check(&self.handle, self.finalizer.dir.path(), &self.backups, leads).await;
+            let mut found = own.check(&self.handle, self.finalizer.dir.path(), &self.backups, leads).await;
+            found.extend(archive::examine(self.archive.as_ref(), &self.handle, leads));
+            // Logs alone fill their space in normal operation, and retention then removes old jobs.
+            if self.logs.is_space_used_up() && self.handle.inspect(|state| state.bundles().next().is_some()) {
+                let node = self.handle.node_id();
+                let message = format!("node {node} rejects files, because its log_space is used up: raise log_space");
+                found.push(finding(
+                    "files_space",
+                    Severity::Warning,
+                    format!("node/{node}"),
+                    message,
+                    "hodei-node cluster status",
+                ));
+            }
             self.finalizer.peers.warnings.found(found);
             let Some(alerts) = &self.alerts else { continue };
             let is_responsible =

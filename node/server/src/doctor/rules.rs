@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use hodei_logs::copies::MEMBER_SILENCE_TIMEOUT;
 use hodei_proto::v1::Finding;
 use hodei_state::{
     State,
@@ -35,6 +36,8 @@ pub struct Facts<'a> {
     pub late: Vec<(String, String)>,
     /// A hash of each node's backup settings; 0: it has none.
     pub backup_settings: Vec<(NodeId, u64)>,
+    /// The same for the archive.
+    pub archive_settings: Vec<(NodeId, u64)>,
     /// Whether a node was heard just now.
     pub healthy: &'a dyn Fn(NodeId) -> bool,
     /// For how long nothing was heard of a node.
@@ -74,6 +77,8 @@ pub fn examine(facts: &Facts<'_>) -> Vec<Finding> {
     }
     found.extend(agents(facts));
     found.extend(backup_settings(&facts.backup_settings));
+    found.extend(differing(&facts.archive_settings, "archive", "another place or another keep"));
+    found.extend(bundles(facts));
     let held = facts.state.held_since_restore().count();
     if held > 0 {
         let message = format!("{held} jobs are held since the restore; cancel those that must not run again");
@@ -126,12 +131,45 @@ fn nodes(facts: &Facts<'_>) -> Vec<Finding> {
 
 /// Backups must not depend on which node leads.
 fn backup_settings(settings: &[(NodeId, u64)]) -> Option<Finding> {
+    differing(settings, "backup", "another place or other recipients")
+}
+
+/// Compares the hashes of a table of the configuration. `other`: what a different hash means.
+fn differing(settings: &[(NodeId, u64)], table: &str, other: &str) -> Option<Finding> {
     let (first, wanted) = settings.iter().find(|(_, hash)| *hash != 0)?;
     let (node, hash) = settings.iter().find(|(_, hash)| hash != wanted)?;
-    let what = if *hash == 0 { "no [backup]" } else { "another place or other recipients in [backup]" };
+    let what = if *hash == 0 { format!("no [{table}]") } else { format!("{other} in [{table}]") };
     let message =
         format!("node {node} has {what}, unlike node {first}: give all nodes the same table, and restart them");
-    Some(finding("backup_settings", Warning, String::new(), message, "systemctl restart hodei-node"))
+    Some(finding(&format!("{table}_settings"), Warning, String::new(), message, "systemctl restart hodei-node"))
+}
+
+/// Bundles with too few copies. A silent holder counts until the others replace its copies.
+fn bundles(facts: &Facts<'_>) -> Vec<Finding> {
+    let is_living = |node: &&NodeId| (facts.silent)(**node) <= MEMBER_SILENCE_TIMEOUT;
+    let with = |copies| facts.state.count_bundles_held(|holders| holders.iter().filter(is_living).count() == copies);
+    let have =
+        |count| if count == 1 { "1 bundle of files has".to_owned() } else { format!("{count} bundles of files have") };
+    let (lost, single, mut found) = (with(0), with(1), Vec::new());
+    if lost > 0 && facts.state.archive_mark().is_some() {
+        let message =
+            format!("{} no copy on any node that answers; readers get those that the archive has", have(lost));
+        found.push(finding("files_lost", Notice, String::new(), message, "hodei-node cluster status"));
+    } else if lost > 0 {
+        let message = format!(
+            "{} no copy on any node that answers: start the nodes that are off, or upload the files again",
+            have(lost)
+        );
+        found.push(finding("files_lost", Warning, String::new(), message, "hodei-node cluster status"));
+    }
+    if single > 0 && facts.state.members().filter(|member| member.removed_at.is_none()).count() > 1 {
+        let message = format!(
+            "{} only one copy; the second one needs another node that answers and has disk space",
+            have(single)
+        );
+        found.push(finding("files_one_copy", Warning, String::new(), message, "hodei-node cluster status"));
+    }
+    found
 }
 
 /// Agents that have gone and that nobody has removed. The state does not say since when they are away, only since when they had
@@ -201,6 +239,7 @@ mod tests {
             upgrade: None,
             late: Vec::new(),
             backup_settings: vec![(1, 7), (2, 7)],
+            archive_settings: Vec::new(),
             healthy: &|_| true,
             silent: &|_| Duration::ZERO,
         };

@@ -109,6 +109,8 @@ pub struct Attempt {
     pub lacks: bool,
     /// The agent gave it back because there was no room for it in time.
     pub no_room: bool,
+    /// The proposal that commits that its process has ended, while its outputs are uploaded.
+    pub process_ended: Proposal,
     /// The proposal that commits its result.
     pub result: Proposal,
     pub report: Option<v1::JobResult>,
@@ -143,6 +145,7 @@ impl Attempt {
             decline_reason: String::new(),
             lacks: false,
             no_room: false,
+            process_ended: Proposal::Idle,
             result: Proposal::Idle,
             report: None,
             place: Proposal::Idle,
@@ -251,7 +254,7 @@ impl Attempt {
     /// When to act on this attempt next, if nothing happens before.
     #[must_use]
     pub fn due(&self) -> Option<Instant> {
-        let proposals = [self.started, self.declined, self.result, self.place];
+        let proposals = [self.started, self.declined, self.process_ended, self.result, self.place];
         proposals.into_iter().filter_map(Proposal::due).chain(self.wanted_at()).chain(self.quiet_until).min()
     }
 

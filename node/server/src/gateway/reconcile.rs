@@ -52,7 +52,9 @@ impl CommittedState {
             None => {
                 let cancelled = state.job(id.job).and_then(|job| job.cancel.as_ref());
                 let cancelled = cancelled.map(|cancel| cancel.reason.clone());
-                let taken_back = attempt.taken_back.map(|why| match why {
+                // An attempt that only uploads its outputs is left to finish.
+                let taken_back = attempt.taken_back.filter(|_| !state.has_process_ended(id.job, id.attempt));
+                let taken_back = taken_back.map(|why| match why {
                     TakenBack::Drained => "its worker is drained".to_owned(),
                     TakenBack::Lacking => "its worker cannot run jobs".to_owned(),
                     TakenBack::NoRoom => "its worker has no free capacity".to_owned(),

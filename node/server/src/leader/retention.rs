@@ -13,12 +13,12 @@ const RETENTION_INTERVAL: Duration = Duration::from_secs(60);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What to keep. If fewer than two members have room for logs, a hundredth of the ended jobs goes in each turn: logs need two
-/// copies.
+/// copies. Only then does retention not wait for the archive.
 fn keep(state: &State, is_full: impl Fn(NodeId) -> bool) -> Retention {
     let members = || state.members().filter(|member| member.removed_at.is_none());
     let room = members().filter(|member| !is_full(member.id)).count();
     if room >= members().count().min(2) {
-        return Retention::default();
+        return Retention { awaits_archive: state.archive_mark().is_some(), ..Retention::default() };
     }
     let Counts { succeeded, failed, cancelled, timeout, .. } = state.counts();
     let ended = succeeded + failed + cancelled + timeout;

@@ -49,6 +49,7 @@ const ENDS: &[(&str, &str)] = &[
     ("failed", "worker_lost"),
     ("failed", "not_provisioned"),
     ("failed", "could_not_start"),
+    ("failed", "outputs_missing"),
     ("failed", "taken_back"),
     ("cancelled", "cancelled"),
     ("completed", "skipped"),
@@ -263,6 +264,7 @@ fn reason(end: End) -> &'static str {
         End::Cancelled => "cancelled",
         End::Timeout => "timeout",
         End::CouldNotStart(_) => "could_not_start",
+        End::OutputsMissing => "outputs_missing",
         End::TakenBack(_) => "taken_back",
         End::Skipped(_) => "skipped",
     }

@@ -69,6 +69,7 @@ impl NodeGauges {
         to.add("log_followers", logs.log_followers.clone());
         to.add("logs_to_copy", this.logs_to_copy.clone());
         to.add("log_copy_lag_bytes", logs.log_copy_lag.clone());
+        to.add("bundle_bytes", logs.bundle_bytes.clone());
         to.add("commit_seconds", hodei_raft::measured::commits().clone());
         to.add("fsync_seconds", hodei_raft::measured::fsyncs().clone());
         to.add("request_seconds", written.requests.family.clone());

@@ -59,6 +59,7 @@ pub const OF_NODE: &[Metric] = &[
     gauge("log_followers", &[], "Readers of job output that are connected to this node"),
     gauge("logs_to_copy", &[], "Logs of which this node should have a second copy and has none yet"),
     gauge("log_copy_lag_bytes", &[], "Output on this node that its partner has not confirmed yet"),
+    gauge("bundle_bytes", &[], "Size of the bundles of files that this node holds"),
     histogram("commit_seconds", &[], "Time from the proposal of a log entry by this node to its result"),
     histogram("fsync_seconds", &[], "Time of an fdatasync of the Raft log"),
     histogram("request_seconds", &["route", "code"], "Time from a request to the head of its response"),

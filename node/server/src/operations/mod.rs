@@ -162,6 +162,8 @@ mod tests {
         assert_eq!(ask("GET", "/jobs/1"), Ok(Some(Scope::Read)));
         assert_eq!(ask("HEAD", "/api/v1/jobs/1"), Ok(Some(Scope::Read)));
         assert_eq!(ask("POST", "/api/v1/workers/1/drain"), Ok(Some(Scope::Admin)));
+        assert_eq!(ask("POST", "/api/v1/bundles"), Ok(Some(Scope::User)));
+        assert_eq!(ask("POST", "/api/v1/jobs/1/files/download"), Ok(Some(Scope::Read)));
         assert_eq!(ask("GET", "/"), Ok(None));
         assert!(ask("DELETE", "/api/v1/jobs").unwrap_err().contains("GET or POST"));
         assert!(ask("GET", "/api/v1/jobs/check").unwrap_err().contains("expected POST"));

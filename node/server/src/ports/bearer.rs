@@ -21,7 +21,7 @@ pub async fn shown(request: &mut http::Request<Body>, by: Instant) -> Result<Opt
         let key = key.ok_or_else(|| error::unauthenticated("expected `Authorization: Bearer KEY`"))?;
         return Ok(Some(key.to_owned()));
     }
-    let is_download = request.method() == Method::POST && request.uri().path().ends_with("/logs/download");
+    let is_download = request.method() == Method::POST && request.uri().path().ends_with("/download");
     if !is_download || !is_form(request.headers()) {
         return Ok(None);
     }
@@ -67,6 +67,7 @@ mod tests {
         assert_eq!(ask("/jobs", ("authorization", "bearer  hodei-key-a "), "").await, Ok(key.clone()));
         assert_eq!(ask("/jobs", ("authorization", "Basic eA=="), "").await, Err(401));
         let form = ("content-type", "application/x-www-form-urlencoded");
+        assert_eq!(ask("/jobs/x/files/download?path=a", form, "key=hodei-key-a").await, Ok(key.clone()));
         assert_eq!(ask("/executions/x/logs/download", form, "x=1&key=hodei-key-a").await, Ok(key));
         assert_eq!(ask("/executions/x/logs/download", form, "key=").await, Ok(None), "a certificate will do");
         assert_eq!(ask("/jobs", form, "key=hodei-key-a").await, Ok(None));

@@ -10,9 +10,12 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header
 use tonic::body::Body;
 
 const METHODS: HeaderValue = HeaderValue::from_static("GET, POST, PUT, PATCH, DELETE");
-const HEADERS: HeaderValue = HeaderValue::from_static("authorization, content-type, idempotency-key, last-event-id");
+const HEADERS: HeaderValue = HeaderValue::from_static(
+    "authorization, content-type, idempotency-key, last-event-id, range, if-range, if-none-match",
+);
 /// Headers of answers that the page reads, beside those that every page may read.
-const SHOWN: HeaderValue = HeaderValue::from_static("hodei-scope, date, retry-after");
+const SHOWN: HeaderValue =
+    HeaderValue::from_static("hodei-scope, date, retry-after, etag, content-range, content-disposition");
 /// How long a browser may remember the answer to its question, in seconds.
 const AGE: HeaderValue = HeaderValue::from_static("600");
 

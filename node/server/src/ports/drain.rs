@@ -1,6 +1,6 @@
 //! Ends open streams when the node stops or when their caller is revoked. Without this, a stream would go on for ever.
 //! The status at the end of a stream tells its reader why it ends. A plain answer is not cut off; it ends with its
-//! handler.
+//! handler. A download has no such status: its connection breaks, so that a part of a file never looks complete.
 
 use std::{
     future::Future,
@@ -45,7 +45,8 @@ fn ending(
     if response.body().is_end_stream() {
         return response;
     }
-    response.map(|inner| Body::new(DrainBody { inner, end: Box::pin(end), at_once, ended: false }))
+    let is_download = response.headers().contains_key(http::header::CONTENT_DISPOSITION);
+    response.map(|inner| Body::new(DrainBody { inner, end: Box::pin(end), at_once, is_download, ended: false }))
 }
 
 struct DrainBody {
@@ -53,6 +54,7 @@ struct DrainBody {
     end: Pin<Box<dyn Future<Output = Status> + Send>>,
     /// Whether to end although there is more to send.
     at_once: bool,
+    is_download: bool,
     ended: bool,
 }
 
@@ -77,6 +79,9 @@ impl HttpBody for DrainBody {
         }
         let Poll::Ready(status) = end else { return Poll::Pending };
         self.ended = true;
+        if self.is_download {
+            return Poll::Ready(Some(Err(status)));
+        }
         let mut trailers = http::HeaderMap::new();
         match status.add_header(&mut trailers) {
             Ok(()) => Poll::Ready(Some(Ok(Frame::trailers(trailers)))),
@@ -118,6 +123,16 @@ mod tests {
         let trailers = frame(&mut body).await.unwrap().into_trailers().unwrap();
         assert_eq!(trailers["grpc-status"], "14");
         assert!(frame(&mut body).await.is_none());
+    }
+
+    #[tokio::test]
+    async fn an_interrupted_download_does_not_look_complete() {
+        let stalled = axum::body::Body::from_stream(futures::stream::pending::<Result<bytes::Bytes, axum::BoxError>>());
+        let response = http::Response::builder().header("content-disposition", "attachment").body(Body::new(stalled));
+        let stop = CancellationToken::new();
+        stop.cancel();
+        let body = axum::body::Body::new(until(&stop, response.unwrap()).into_body());
+        assert!(axum::body::to_bytes(body, 100).await.is_err());
     }
 
     #[tokio::test]

@@ -20,8 +20,9 @@ pub type Unready = Arc<dyn Fn() -> Option<&'static str> + Send + Sync>;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Services that can do their work only while the node can take jobs. The empty name is the node as a whole.
-const NEED_READY: [&str; 13] = [
+const NEED_READY: [&str; 14] = [
     "",
+    "hodei.v1.FileService",
     "hodei.v1.JobExecutionService",
     "hodei.v1.KeyService",
     "hodei.v1.LimitService",

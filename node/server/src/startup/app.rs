@@ -51,6 +51,7 @@ use crate::{
         secrets::Secrets,
         templates::Templates,
     },
+    archive::Archive,
     audit,
     backup::{self, Backups},
     config::{Config, Reach},
@@ -177,6 +178,7 @@ impl App {
             &dir.join("logs"),
             credentials.vault.clone(),
             peers.warnings.clone(),
+            Archive::new(identity.cluster_id, config.archive.as_ref()),
             stop.child_token(),
         )
         .map_err(|error| Failure::other(format!("{}: {error}", dir.join("logs").display())))?;
@@ -201,6 +203,7 @@ impl App {
             authority_ends,
             config.alerts.clone(),
             work.peer.hub.clone(),
+            work.files.archive.clone(),
         );
         let doctor = Arc::new(doctor);
         let sources = Sources {
@@ -341,6 +344,7 @@ impl App {
                 },
                 self.founded.clone(),
             )),
+            files: self.work.files.clone(),
             jobs: self.work.jobs.clone(),
             keys: Keys::new(self.handle.clone()),
             limits: Limits::new(self.handle.clone()),

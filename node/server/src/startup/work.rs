@@ -12,17 +12,20 @@ use futures::{
 };
 use hodei_common::background::Background;
 use hodei_logs::{
+    bundles::{self, BundlePeers, Bundles, Received},
     copies::{repair, send::Copies},
     hub::{Copied, Hub, Ledger, Pulled, Upstream},
 };
 use hodei_proto::v1::{
-    CopyLogsRequest, JobEnd, PullLogRequest, PullSmallLogsRequest, PullSmallLogsResponse,
-    peer_service_client::PeerServiceClient,
+    CopyLogsRequest, CopySmallBundlesRequest, JobEnd, PullBundlesResponse, PullLogRequest, PullSmallLogsRequest,
+    PullSmallLogsResponse, ReadBundlesRequest, UploadRequest, peer_service_client::PeerServiceClient,
 };
 use hodei_raft::{Dialer, Handle, Topic};
 use hodei_state::{
     State,
-    ids::{JobId, NodeId, WorkerId},
+    command::{Command, Envelope},
+    ids::{Caller, JobId, NodeId, WorkerId},
+    outcome::Outcome,
 };
 use tokio::{
     sync::{mpsc, watch},
@@ -34,9 +37,10 @@ use tonic::{Status, Streaming, transport::Channel};
 
 use crate::{
     api::{
-        explain::Explainer, jobs::Jobs, logs::Logs, peer::JobParts, pipelines::Pipelines, scheduler::Scheduler,
-        schedules::Schedules, terminals::Terminals, workers::Workers,
+        explain::Explainer, files::Files, jobs::Jobs, logs::Logs, peer::JobParts, pipelines::Pipelines,
+        scheduler::Scheduler, schedules::Schedules, terminals::Terminals, workers::Workers,
     },
+    archive::{Archive, Archiver},
     describe, error,
     gateway::{
         self, Relay,
@@ -55,6 +59,7 @@ const FULL_DISK_SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct Work {
+    pub files: Files,
     pub jobs: Jobs,
     pub logs: Logs,
     pub scheduler: Scheduler,
@@ -66,7 +71,7 @@ pub struct Work {
     background: Background,
 }
 
-/// Starts all parts; they run until `stop` is cancelled. They keep job logs in the directory `logs` and open secrets
+/// Starts all parts; they run until `stop` is cancelled. They keep logs and bundles in the directory `logs` and open secrets
 /// with `vault`. Needs a tokio runtime.
 ///
 /// # Errors
@@ -77,6 +82,7 @@ pub fn start(
     logs: &Path,
     vault: Arc<Vault>,
     warnings: Arc<Warnings>,
+    archive: Option<Archive>,
     stop: CancellationToken,
 ) -> io::Result<Work> {
     let ledger = Arc::new(ReplicaLedger { handle: handle.clone() });
@@ -90,7 +96,21 @@ pub fn start(
     };
     let dialer: Arc<dyn Dialer> = members;
     let background = Background::new(stop.clone());
-    let hub = Hub::start(handle.node_id(), logs, ledger, upstream, background.clone())?;
+    let hub = Hub::start(handle.node_id(), logs, ledger, upstream.clone(), background.clone())?;
+    let bundles = Bundles::start(&hub, upstream)?;
+    bundles.spawn(bundles::repair::run(bundles.clone()));
+    if let Some(archive) = &archive {
+        bundles.use_archive(Arc::new(archive.clone()));
+    }
+    warnings.archives_to(archive.as_ref().map_or(0, Archive::fingerprint));
+    let archiver = Archiver {
+        handle: handle.clone(),
+        archive: archive.clone(),
+        hub: hub.clone(),
+        bundles: bundles.clone(),
+        warnings: warnings.clone(),
+    };
+    background.spawn(archiver.run(stop.clone()));
     let leader = LeaderClient::default();
     let (relay, relaying) = Relay::new(&handle, dialer.clone(), leader.clone(), stop.clone());
     let notes = Notes::default();
@@ -114,11 +134,12 @@ pub fn start(
         sent_away: SentAway::default(),
     };
     Ok(Work {
-        jobs: Jobs::new(handle.clone(), background.clone()),
-        logs: Logs::new(handle.clone(), hub.clone()),
+        files: Files::new(handle.clone(), bundles.clone(), archive.clone()),
+        jobs: Jobs::new(handle.clone(), background.clone(), archive.clone()),
+        logs: Logs::new(handle.clone(), hub.clone(), archive, background.clone()),
         scheduler: Scheduler::new(handle, explainer.clone(), warnings, background.clone()),
         workers: Workers::new(gateway),
-        peer: JobParts { hub, leader, explainer, terminals, background: background.clone() },
+        peer: JobParts { hub, bundles, leader, explainer, terminals, background: background.clone() },
         notes,
         background,
     })
@@ -156,6 +177,17 @@ impl Ledger for ReplicaLedger {
 
     fn reaches_majority(&self, by: Instant) -> BoxFuture<'_, bool> {
         self.handle.read(by).map(|read| read.is_ok()).boxed()
+    }
+
+    fn commit(&self, command: Command, by: Instant) -> BoxFuture<'_, Result<(), Status>> {
+        let proposal = self.handle.propose(Envelope { caller: Caller::Node(self.handle.node_id()), command }, by);
+        async move {
+            match proposal.await.map_err(error::propose)?.outcome {
+                Outcome::Refused(refusal) => Err(error::refusal(&refusal)),
+                _ => Ok(()),
+            }
+        }
+        .boxed()
     }
 
     fn describe(&self, job: JobId) -> BoxFuture<'_, Option<JobEnd>> {
@@ -212,6 +244,29 @@ impl Upstream for PeerUpstream {
 
     fn silent_for(&self, node: NodeId) -> Duration {
         self.members.silent_for(node)
+    }
+}
+
+impl BundlePeers for PeerUpstream {
+    fn copy_bundle(
+        &self,
+        node: NodeId,
+        requests: mpsc::Receiver<UploadRequest>,
+    ) -> BoxFuture<'_, Result<Received, Status>> {
+        let requests = ReceiverStream::new(requests);
+        async move { Ok(messages(self.client(node)?.copy_bundle(requests).await?.into_inner())) }.boxed()
+    }
+
+    fn copy_small_bundles(&self, node: NodeId, request: CopySmallBundlesRequest) -> BoxFuture<'_, Result<(), Status>> {
+        async move { self.client(node)?.copy_small_bundles(request).await.map(drop) }.boxed()
+    }
+
+    fn pull_bundles(
+        &self,
+        node: NodeId,
+        request: ReadBundlesRequest,
+    ) -> BoxFuture<'_, Result<PullBundlesResponse, Status>> {
+        async move { Ok(self.client(node)?.pull_bundles(request).await?.into_inner()) }.boxed()
     }
 }
 

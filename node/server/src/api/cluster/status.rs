@@ -166,6 +166,21 @@ impl Cluster {
         by_holder.iter().try_for_each(|(last, logs)| self.another_has(state, node, *last, logs))
     }
 
+    /// The same for bundles. A copy on a member that has been silent for long does not count.
+    fn keeps_no_bundle_alone(&self, state: &State, node: NodeId) -> Result<(), Status> {
+        let stays = |other: &NodeId| {
+            *other != node && self.peers.silent_since(*other).elapsed() <= copies::MEMBER_SILENCE_TIMEOUT
+        };
+        match state.count_bundles_held(|holders| holders.contains(&node) && !holders.iter().any(stays)) {
+            0 => Ok(()),
+            count => Err(error::failed_precondition(format!(
+                "node {node} holds the only copy of {count} bundle{} of files, which would be lost with it; while it runs, it makes \
+                 second copies, so try again soon; --lose-logs removes it anyway",
+                if count == 1 { "" } else { "s" }
+            ))),
+        }
+    }
+
     /// Refuses unless a member other than `node` has said that it has these logs, whose last holder is `last`.
     fn another_has(&self, state: &State, node: NodeId, last: NodeId, logs: &[(JobId, u32)]) -> Result<(), Status> {
         let me = self.myself.node;
@@ -214,11 +229,13 @@ impl Cluster {
     /// that: until then the member's vote may be needed, and the administrator will probably stop the node next.
     ///
     /// # Errors
-    /// The node has the only copy of some output; a refusal of the state, no quorum.
+    /// The node has the only copy of some output or files; a refusal of the state, no quorum.
     pub async fn remove(&self, call: Call, request: RemoveRequest) -> Result<RemoveResponse, Status> {
         let node = request.node_id;
         if !request.lose_logs {
-            self.keeps_no_log_alone(&call.view(&self.handle, false).await?.state, node)?;
+            let state = call.view(&self.handle, false).await?.state;
+            self.keeps_no_log_alone(&state, node)?;
+            self.keeps_no_bundle_alone(&state, node)?;
         }
         let (_, position) = self.commit(call, Command::RemoveNode { node }).await?;
         timeout_at(call.by, self.votes_no_more(node)).await.map_err(|_| {

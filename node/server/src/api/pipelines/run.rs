@@ -12,7 +12,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use async_recursion::async_recursion as boxed;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use hodei_objects::{
-    convert::{from_proto, submissions},
+    convert::{
+        files::{digests, of_spec},
+        from_proto,
+        submissions::Submission,
+    },
+    files::{check_available, check_taken_over},
     jobfile::Dialect,
     pipelinefile::{self, PlannedJob, Run},
 };
@@ -23,6 +28,7 @@ use hodei_raft::{Handle, View};
 use hodei_state::{
     State,
     command::{Command, StartPipeline},
+    files::FILES_LEVEL,
     ids::{JobId, PipelineId},
     more::More,
     needs::planned_job,
@@ -38,7 +44,7 @@ use tonic::Status;
 use super::{Pipelines, find_pipeline};
 use crate::{
     api::{Call, submit::submit},
-    definitions::{bad_file, image, templates},
+    definitions::{bad_file, check_level, image, templates},
     describe, error,
 };
 
@@ -80,7 +86,8 @@ impl Pipelines {
         request: RunPipelineRequest,
         schedule_env: Option<BTreeMap<String, String>>,
     ) -> Result<RunPipelineResponse, Status> {
-        let RunPipelineRequest { id, mut file, params, idempotency_key, check_only, mut template } = request;
+        let RunPipelineRequest { id, mut file, params, idempotency_key, check_only, mut template, bundles } = request;
+        digests(&bundles)?;
         // A schedule has chosen the version already.
         if !template.is_empty() && schedule_env.is_none() {
             if !file.is_empty() {
@@ -98,12 +105,16 @@ impl Pipelines {
         let env = schedule_env.unwrap_or_default();
         let parse = if is_stored { pipelinefile::parse_stored } else { pipelinefile::parse };
         let plan = parse(&file, &params).map_err(bad_file)?;
+        let source = PipelineSource { file, params, env, template, bundles, ..PipelineSource::default() };
+        let run = Run::new(plan, source).map_err(bad_file)?;
         if check_only {
-            return Ok(RunPipelineResponse { jobs: count(plan.jobs.len()), ..RunPipelineResponse::default() });
+            // The file was checked without them.
+            if !run.source.bundles.is_empty() {
+                run.submissions(PipelineId(1), FILES_LEVEL)?;
+            }
+            return Ok(RunPipelineResponse { jobs: count(run.plan.jobs.len()), ..RunPipelineResponse::default() });
         }
         let id = from_proto::id(&id, "id")?;
-        let run = Run::new(plan, PipelineSource { file, params, env, template, ..PipelineSource::default() })
-            .map_err(bad_file)?;
         let key = Some(idempotency_key).filter(|key| !key.is_empty());
         self.start(call, id, key, run).await
     }
@@ -158,9 +169,16 @@ impl Pipelines {
         run: Run,
     ) -> Result<RunPipelineResponse, Status> {
         // Check everything before anything is written.
-        let state = self.handle.view().state;
+        let mut state = self.handle.view().state;
+        if run.plan.jobs.iter().any(|job| of_spec(&job.spec).is_some()) {
+            // Another node may have taken the upload a moment ago.
+            state = call.view(&self.handle, false).await?.state;
+            check_level(&state, FILES_LEVEL)?;
+        }
         let level = state.feature_level();
         let jobs = run.submissions(id, level)?;
+        check_available(&state, jobs.iter().filter_map(Submission::files))?;
+        check_taken_over(&state, run.taken_over())?;
         jobs.iter().try_for_each(|job| job.spec().map_or(Ok(()), |spec| image::check_job(&state, spec)))?;
         // Earlier releases store neither dialect nor template, and a repetition after an upgrade must have the same digest.
         let mut source = PipelineSource { is_current_dialect: false, template: String::new(), ..run.source.clone() };
@@ -195,7 +213,7 @@ impl Pipelines {
             }
         }
         let jobs = if pipeline == id { jobs } else { run.submissions(pipeline, level)? };
-        let one = async |job: submissions::Submission| {
+        let one = async |job: Submission| {
             let name = job.spec().and_then(|spec| spec.name.clone()).unwrap_or_default();
             submit(&self.handle, call, job).await.map_err(|status| error::of_part(&format!("jobs.{name}"), &status))
         };

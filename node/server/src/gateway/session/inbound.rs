@@ -47,6 +47,9 @@ impl Session {
                 })
                 .await
             }
+            Kind::ProcessEnded(ended) => {
+                self.reported(ended.attempt.as_ref(), |attempt| attempt.process_ended.want(Instant::now())).await
+            }
             Kind::JobResult(result) => {
                 let (id, at) = (result.attempt.clone(), self.next_results());
                 self.reported(id.as_ref(), |attempt| attempt.reported(result, at)).await

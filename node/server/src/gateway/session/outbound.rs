@@ -109,6 +109,7 @@ impl Session {
         }
         let attended = state.terms(id.job).and_then(hodei_state::pipeline::Terms::attended);
         sent.attended = attended.as_ref().map(convert::attended::to_wire);
+        sent.files = convert::files::of_job(state, id.job);
         let (secrets, missing_secret) = match self.secrets(state, &spec) {
             Ok(secrets) => (secrets, String::new()),
             Err(missing) => (Vec::new(), missing),

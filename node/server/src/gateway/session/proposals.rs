@@ -1,15 +1,16 @@
 //! Commands that the gateway proposes on behalf of the agent.
 
 use futures::FutureExt as _;
-use hodei_objects::convert::from_proto;
+use hodei_objects::convert::{files, from_proto};
 use hodei_proto::v1;
 use hodei_state::{
     State,
     command::{Command, Envelope, JobFinished, PlacePart},
     ids::{AttemptRef, Caller},
-    job::AttemptUsage,
+    job::{AttemptUsage, Reason},
     more::More,
     outcome::Outcome,
+    registry::SessionRef,
 };
 use tokio::time::Instant;
 
@@ -25,6 +26,7 @@ const USAGE_LEVEL: u32 = 4;
 pub(super) enum ProposalKind {
     Started,
     Declined,
+    ProcessEnded,
     /// `places`: the command also says where the log lies.
     Result {
         places: bool,
@@ -64,29 +66,19 @@ impl Session {
             let command = command.unwrap_or_else(declined);
             begun.push((ProposalKind::Declined, command));
         }
+        if attempt.process_ended.begin(now) {
+            begun.push((ProposalKind::ProcessEnded, Command::ProcessEnded { attempt: id, by, more: More::default() }));
+        }
         if attempt.result.begin(now) {
-            match result(attempt.report.clone(), by.worker.into()) {
-                Some((reason, log)) => {
-                    let places = attempt.result_places_log() && attempt.place != Proposal::Running;
+            let places = attempt.result_places_log() && attempt.place != Proposal::Running;
+            match attempt.report.clone() {
+                Some(report) => {
                     if places {
                         attempt.place = Proposal::Running;
                     }
-                    let part = places.then_some(here);
                     let level = self.gateway.handle.inspect(State::feature_level);
-                    let reason = reason.at_level(level);
-                    let values = attempt.report.as_ref().map(|report| report.values.clone()).unwrap_or_default();
-                    let usage =
-                        attempt.report.as_ref().and_then(|report| report.usage).filter(|_| level >= USAGE_LEVEL);
-                    let command = if (values.is_empty() && usage.is_none()) || level < VALUES_LEVEL {
-                        Command::JobResult { attempt: id, by, reason, log, part }
-                    } else {
-                        let more = usage.map_or_else(More::default, |v1::AttemptUsage { cpu_ms, peak_memory_kib }| {
-                            let usage = AttemptUsage { cpu_ms, peak_memory_kib, more: More::default() };
-                            More::default().with(JobFinished::USAGE, &usage)
-                        });
-                        Command::JobFinished(Box::new(JobFinished { attempt: id, by, reason, log, part, values, more }))
-                    };
-                    begun.push((ProposalKind::Result { places }, command));
+                    begun
+                        .push((ProposalKind::Result { places }, result(report, id, by, places.then_some(here), level)));
                 }
                 None => attempt.result = Proposal::Settled,
             }
@@ -139,6 +131,7 @@ impl Session {
         match what {
             ProposalKind::Started => settle(&mut attempt.started),
             ProposalKind::Declined => settle(&mut attempt.declined),
+            ProposalKind::ProcessEnded => settle(&mut attempt.process_ended),
             ProposalKind::Place => settle(&mut attempt.place),
             ProposalKind::Result { places } => {
                 settle(&mut attempt.result);
@@ -155,14 +148,26 @@ impl Session {
     }
 }
 
-/// Translates the agent's report for the core. If the core does not know the reason, for example because the agent is
-/// newer than this node, the attempt counts as lost. Otherwise its job would run for ever.
-fn result(report: Option<v1::JobResult>, by: Caller) -> Option<(hodei_state::job::Reason, hodei_state::job::LogEnd)> {
-    let report = report?;
-    let log = from_proto::log_end(report.log.as_ref());
-    let reason = report.reason.unwrap_or_default();
-    let reason = from_proto::reason(reason, by).unwrap_or_else(|bad| hodei_state::job::Reason::WorkerLost {
-        message: format!("the agent's report is not understood: {bad}"),
+/// The command for the agent's report, in a cluster of this feature level. If the core does not understand the report, for
+/// example because the agent is newer than this node, the attempt counts as lost. Otherwise its job would run for ever.
+fn result(report: v1::JobResult, attempt: AttemptRef, by: SessionRef, part: Option<PlacePart>, level: u32) -> Command {
+    let v1::JobResult { attempt: _, reason, log, values, usage, outputs } = report;
+    let log = from_proto::log_end(log.as_ref());
+    let understood = from_proto::reason(reason.unwrap_or_default(), by.worker.into()).and_then(|reason| {
+        Ok((reason.at_level(level), (!outputs.is_empty()).then(|| files::digest(&outputs, "outputs")).transpose()?))
     });
-    Some((reason, log))
+    let (reason, outputs) = understood.unwrap_or_else(|bad| {
+        (Reason::WorkerLost { message: format!("the agent's report is not understood: {bad}") }, None)
+    });
+    let mut more = More::default();
+    if let Some(v1::AttemptUsage { cpu_ms, peak_memory_kib }) = usage.filter(|_| level >= USAGE_LEVEL) {
+        more = more.with(JobFinished::USAGE, &AttemptUsage { cpu_ms, peak_memory_kib, more: More::default() });
+    }
+    if let Some(digest) = outputs {
+        more = more.with(JobFinished::OUTPUTS, &digest);
+    }
+    if (values.is_empty() && more == More::default()) || level < VALUES_LEVEL {
+        return Command::JobResult { attempt, by, reason, log, part };
+    }
+    Command::JobFinished(Box::new(JobFinished { attempt, by, reason, log, part, values, more }))
 }

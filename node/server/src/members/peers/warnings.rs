@@ -48,6 +48,8 @@ pub struct Warnings {
     findings: Mutex<Vec<Finding>>,
     /// The fingerprint of this node's backup settings.
     backup_settings: OnceLock<u64>,
+    /// That of its archive settings.
+    archive_settings: OnceLock<u64>,
 }
 
 /// Reports about agents, by worker id, with the time when they came.
@@ -118,6 +120,7 @@ impl Warnings {
             findings,
             full_logs,
             backup_settings,
+            archive_settings: self.archive_settings.get().copied(),
         }
     }
 
@@ -205,6 +208,17 @@ impl Warnings {
     #[must_use]
     pub fn backup_settings(&self, me: NodeId) -> Vec<(NodeId, u64)> {
         self.all(me).into_iter().filter_map(|(node, told)| Some((node, told.backup_settings?))).collect()
+    }
+
+    /// Notes the fingerprint of this node's archive settings, or 0 if it has none.
+    pub fn archives_to(&self, fingerprint: u64) {
+        let _ = self.archive_settings.set(fingerprint);
+    }
+
+    /// The fingerprints of the nodes that report one.
+    #[must_use]
+    pub fn archive_settings(&self, me: NodeId) -> Vec<(NodeId, u64)> {
+        self.all(me).into_iter().filter_map(|(node, told)| Some((node, told.archive_settings?))).collect()
     }
 
     /// What the nodes have found about themselves.

@@ -185,6 +185,10 @@ const EXPECTED: &str = "\
 /hodei.v1.LogStreamService/SubscribeLogs: user admin
 /hodei.v1.LogStreamService/GetLogs: user admin
 /hodei.v1.LogStreamService/MergeLogs: user admin
+/hodei.v1.FileService/Upload: agent user admin
+/hodei.v1.FileService/ListBundles: agent user admin
+/hodei.v1.FileService/ListFiles: user admin
+/hodei.v1.FileService/ReadBundles: agent user admin
 /hodei.v1.MetricsService/StreamMetrics: user admin
 /hodei.v1.MetricsService/GetAggregatedMetrics: user admin
 /hodei.v1.MetricsService/GetTimeSeriesMetrics: user admin
@@ -204,6 +208,9 @@ const EXPECTED: &str = "\
 /hodei.v1.PeerService/PullLog: node
 /hodei.v1.PeerService/PullSmallLogs: node
 /hodei.v1.PeerService/CopyLogs: node
+/hodei.v1.PeerService/CopyBundle: node
+/hodei.v1.PeerService/CopySmallBundles: node
+/hodei.v1.PeerService/PullBundles: node
 /hodei.v1.PeerService/OpenTerminal: node
 /hodei.v1.TerminalService/Open: user admin
 /hodei.v1.WorkerAgentService/Terminal: agent

@@ -73,6 +73,7 @@ impl Node {
             &logs,
             Arc::new(Vault::new(ClusterId(1), new_key())),
             Arc::default(),
+            None,
             CancellationToken::new(),
         )
         .unwrap();

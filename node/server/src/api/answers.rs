@@ -1,0 +1,69 @@
+//! Streams of answers that never look complete unless they are. A stream that just ends means success to the client.
+
+use futures::{FutureExt as _, future::BoxFuture};
+use tokio::sync::mpsc::{self, OwnedPermit};
+use tonic::Status;
+
+use super::Answers;
+use crate::error;
+
+pub type Sender<T> = mpsc::Sender<Result<T, Status>>;
+
+/// Answers of which at most `queue` wait for the reader, and the work that makes them with `send`. If that fails, or the work is
+/// dropped before its end, the last answer is an error, even if the queue is full.
+pub fn produce<T, F>(queue: usize, send: impl FnOnce(Sender<T>) -> F) -> (Answers<T>, BoxFuture<'static, ()>)
+where
+    T: Send + 'static,
+    F: Future<Output = Result<(), Status>> + Send + 'static,
+{
+    let (sender, receiver) = mpsc::channel(queue + 1);
+    let mut last = LastAnswer(sender.clone().try_reserve_owned().ok());
+    (receiver, send(sender).map(move |outcome| last.end(outcome)).boxed())
+}
+
+/// The place in the queue that is kept for an error.
+struct LastAnswer<T>(Option<OwnedPermit<Result<T, Status>>>);
+
+impl<T> LastAnswer<T> {
+    fn end(&mut self, outcome: Result<(), Status>) {
+        if let (Some(place), Err(status)) = (self.0.take(), outcome) {
+            place.send(Err(status));
+        }
+    }
+}
+
+impl<T> Drop for LastAnswer<T> {
+    fn drop(&mut self) {
+        if self.0.is_some() {
+            self.end(Err(error::unavailable("the node is stopping")));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::iter;
+
+    use tonic::Code;
+
+    use super::*;
+
+    /// What a reader gets if the work sends `count` answers into a queue of two, and is dropped as soon as it has to wait.
+    fn read(count: u8, outcome: Result<(), Status>) -> Vec<Result<u8, Code>> {
+        let (mut answers, work) = produce(2, |sender| async move {
+            for answer in 0..count {
+                sender.send(Ok(answer)).await.unwrap();
+            }
+            outcome
+        });
+        work.now_or_never();
+        iter::from_fn(|| answers.try_recv().ok()).map(|answer| answer.map_err(|status| status.code())).collect()
+    }
+
+    #[test]
+    fn only_complete_answers_end_without_an_error() {
+        assert_eq!(read(2, Ok(())), [Ok(0), Ok(1)]);
+        assert_eq!(read(2, Err(Status::not_found(""))), [Ok(0), Ok(1), Err(Code::NotFound)]);
+        assert_eq!(read(3, Ok(())), [Ok(0), Ok(1), Err(Code::Unavailable)]);
+    }
+}

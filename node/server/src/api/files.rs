@@ -1,0 +1,178 @@
+//! `FileService`: the files that go into jobs and come out of them. Users read any bundle, agents only the inputs of their attempts.
+
+mod list;
+
+use std::fs::File;
+
+use async_recursion::async_recursion as boxed;
+use futures::{Stream, StreamExt as _, TryStreamExt as _};
+use hodei_logs::bundles::{self, Bundles, IDLE_TIMEOUT, Span};
+use hodei_objects::convert::{files, from_proto};
+use hodei_proto::v1::{self, BundleRange, ReadBundlesRequest, ReadBundlesResponse, UploadRequest, UploadResponse};
+use hodei_raft::Handle;
+use hodei_state::{
+    State,
+    files::{BundleInfo, FILES_LEVEL},
+    ids::{Caller, JobId},
+};
+use tokio::{task, time::timeout};
+use tonic::Status;
+
+pub use self::list::*;
+use super::{Answers, Call, answers::produce};
+use crate::{archive::Archive, audit, error};
+
+/// The most ranges in a request.
+const MAX_RANGES: usize = 1_000;
+
+#[derive(Clone)]
+pub struct Files {
+    pub handle: Handle,
+    pub bundles: Bundles,
+    pub archive: Option<Archive>,
+}
+
+impl Files {
+    #[must_use]
+    pub fn new(handle: Handle, bundles: Bundles, archive: Option<Archive>) -> Self {
+        Self { handle, bundles, archive }
+    }
+
+    /// Stores a bundle.
+    ///
+    /// # Errors
+    /// Bad input, a feature level below 4, an agent without a live attempt that has outputs. Later ones are the last answer.
+    pub async fn upload(
+        &self,
+        call: Call,
+        mut requests: impl Stream<Item = Result<UploadRequest, Status>> + Send + Unpin + 'static,
+    ) -> Result<Answers<UploadResponse>, Status> {
+        let first = timeout(IDLE_TIMEOUT, requests.next()).await.map_err(|_| error::unavailable("no request came"))?;
+        let (first, call) = (first.transpose()?.unwrap_or_default(), call.again());
+        let info = bundles::named_bundle(&first)?;
+        audit::uploads(hodei_bundle::Digest(info.digest));
+        self.check_level(call).await?;
+        if matches!(call.caller, Caller::Agent(_)) {
+            let has_outputs = |state: &State, job| state.job_files(job).is_some_and(|files| !files.outputs.is_empty());
+            self.live_attempt(call, first.attempt.as_ref(), has_outputs).await?;
+        }
+        Ok(self.bundles.upload(info, first.data, requests))
+    }
+
+    /// Stores a bundle that this node has packed for the caller.
+    ///
+    /// # Errors
+    /// No disk space, no second node, no quorum.
+    #[boxed]
+    pub async fn put_packed(&self, summary: hodei_bundle::Summary, file: File) -> Result<BundleInfo, Status> {
+        audit::uploads(summary.digest);
+        self.bundles.put_file(summary, file).await
+    }
+
+    /// Sends ranges of bundles.
+    ///
+    /// # Errors
+    /// Bad input, an unknown bundle, an agent that asks for other bundles than its inputs. Later ones are the last answer.
+    pub async fn read_bundles(
+        &self,
+        call: Call,
+        request: ReadBundlesRequest,
+    ) -> Result<Answers<ReadBundlesResponse>, Status> {
+        if request.ranges.len() > MAX_RANGES {
+            return Err(error::invalid("ranges", "at most 1,000"));
+        }
+        let digest = |range: &BundleRange| files::digest(&range.digest, "ranges.digest");
+        let digests = request.ranges.iter().map(digest).collect::<Result<Vec<_>, _>>()?;
+        let mut state = if matches!(call.caller, Caller::Agent(_)) {
+            let are_inputs = |state: &State, job| digests.iter().all(|digest| state.is_input_of(job, digest));
+            self.live_attempt(call, request.attempt.as_ref(), are_inputs).await?.0
+        } else {
+            self.handle.view().state
+        };
+        if digests.iter().any(|digest| state.bundle(digest).is_none()) {
+            state = call.view(&self.handle, false).await?.state;
+        }
+        let mut spans = Vec::new();
+        for (BundleRange { job_id, offset, length, .. }, digest) in request.ranges.into_iter().zip(digests) {
+            let job = (!job_id.is_empty()).then(|| from_proto::id::<JobId>(&job_id, "ranges.job_id")).transpose()?;
+            let size = match state.bundle(&digest) {
+                Some(bundle) => bundle.info.size,
+                None if length > 0 => hodei_bundle::MAX_SIZE,
+                None => self.bundles.archived_size(job, digest).await?,
+            };
+            let end = if length == 0 { size } else { offset.saturating_add(length) };
+            if offset > end || end > size {
+                return Err(error::invalid("ranges", format!("a range within {size} bytes")));
+            }
+            spans.push(Span { job, digest, range: offset..end });
+        }
+        Ok(self.send(self.bundles.read(spans).enumerate().map(|(sent, chunk)| {
+            if sent > 0 {
+                hodei_state::failpoint!("bundle::chunk-sent");
+            }
+            chunk.map(|data| ReadBundlesResponse { data })
+        })))
+    }
+
+    /// Makes answers as fast as the reader takes them, up to the first error.
+    fn send<T: Send + 'static>(&self, answers: impl Stream<Item = Result<T, Status>> + Send + 'static) -> Answers<T> {
+        let (receiver, sending) = produce(1, |sender| async move {
+            let mut answers = std::pin::pin!(answers);
+            while let Some(answer) = answers.try_next().await? {
+                let unread = |_| error::too_slow("the answers were not read for a minute");
+                sender.send_timeout(Ok(answer), IDLE_TIMEOUT).await.map_err(unread)?;
+                task::yield_now().await;
+            }
+            Ok(())
+        });
+        self.bundles.spawn(sending);
+        receiver
+    }
+
+    /// Checks that the cluster can keep files.
+    ///
+    /// # Errors
+    /// Its feature level is too low; no quorum.
+    #[boxed]
+    pub async fn check_level(&self, call: Call) -> Result<(), Status> {
+        if self.handle.inspect(State::feature_level) >= FILES_LEVEL {
+            return Ok(());
+        }
+        match call.view(&self.handle, false).await?.state.feature_level() {
+            level if level >= FILES_LEVEL => Ok(()),
+            level => Err(error::failed_precondition(format!(
+                "files need feature level {FILES_LEVEL}, and the cluster has level {level}: upgrade all nodes, and run \
+                 `hodei-node cluster upgrade finalize`"
+            ))),
+        }
+    }
+
+    /// The job of a live attempt of the calling agent, and a state in which `is_allowed` holds for that job.
+    async fn live_attempt(
+        &self,
+        call: Call,
+        attempt: Option<&v1::AttemptRef>,
+        is_allowed: impl Fn(&State, JobId) -> bool,
+    ) -> Result<(State, JobId), Status> {
+        let Caller::Agent(worker) = call.caller else { return Err(error::not_allowed("only agents name an attempt")) };
+        let id = from_proto::attempt(attempt)?;
+        let check = |state: State| match state.attempt(id.job, id.attempt) {
+            Some(attempt) if attempt.worker != worker => {
+                Err(error::not_allowed("the attempt belongs to another worker"))
+            }
+            Some(attempt) if attempt.id == id && attempt.end.is_none() => {
+                if is_allowed(&state, id.job) {
+                    Ok((state, id.job))
+                } else {
+                    Err(error::not_allowed(format!("job {} has no such inputs or outputs", id.job)))
+                }
+            }
+            _ => Err(error::failed_precondition(format!("attempt {} of job {} is not live", id.attempt, id.job))),
+        };
+        // The agent may have heard of its attempt from a node that is ahead of this one.
+        match check(self.handle.view().state) {
+            Err(_) => check(call.view(&self.handle, false).await?.state),
+            allowed => allowed,
+        }
+    }
+}

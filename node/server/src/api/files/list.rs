@@ -1,0 +1,127 @@
+//! `ListBundles` and `ListFiles`: what went into a job or a pipeline, and what came out.
+//!
+//! ```text
+//! FileSelector ─ Listing: bundles with their folders, from the state ─ Contents: their files, from the bundles' indexes
+//! ```
+//!
+//! Both are read in pages from one snapshot of the state, so an array of any size takes the memory of a page.
+
+mod contents;
+mod listing;
+
+use async_recursion::async_recursion as boxed;
+use futures::stream;
+use hodei_proto::v1::{
+    FileSelector, ListBundlesRequest, ListBundlesResponse, ListFilesRequest, ListFilesResponse, file_selector::Of,
+};
+use hodei_raft::View;
+use hodei_state::{SelectError, ids::Caller};
+use tokio::task;
+use tonic::Status;
+
+pub use self::contents::{Contents, FilePosition, OpenBundle, bundle_error, parse_patterns};
+use self::listing::Listing;
+use super::Files;
+use crate::{
+    api::{
+        Answers, Call,
+        find::{self, Found},
+        pipelines::find_pipeline,
+    },
+    error,
+};
+
+/// The most bundles in an answer. With the longest folders and patterns, they still fit into a message.
+const BUNDLES_PER_ANSWER: usize = 500;
+const FILES_PER_ANSWER: usize = 5_000;
+
+impl Files {
+    /// Sends the bundles of a job, an array or a pipeline, in the order in which to unpack them.
+    ///
+    /// # Errors
+    /// Bad input, no such job or pipeline, an agent without a live attempt, no quorum.
+    pub async fn list_bundles(
+        &self,
+        call: Call,
+        request: ListBundlesRequest,
+    ) -> Result<Answers<ListBundlesResponse>, Status> {
+        let listing = self.listing(call, request.files).await?;
+        Ok(self.send(stream::unfold(Some(listing), async |listing| {
+            let mut listing = listing?;
+            let bundles = listing.take(BUNDLES_PER_ANSWER).into_iter().map(Into::into).collect();
+            let unfinished = if listing.is_done() { listing.unfinished } else { 0 };
+            Some((Ok(ListBundlesResponse { bundles, unfinished }), (!listing.is_done()).then_some(listing)))
+        })))
+    }
+
+    /// Sends the files in these bundles.
+    ///
+    /// # Errors
+    /// As [`Files::list_bundles`]. The last answer is an error if a bundle cannot be read.
+    pub async fn list_files(
+        &self,
+        call: Call,
+        request: ListFilesRequest,
+    ) -> Result<Answers<ListFilesResponse>, Status> {
+        let patterns = parse_patterns("patterns", &request.patterns)?;
+        let contents = self.contents(call, request.files).await?.matching(patterns);
+        Ok(self.send(stream::try_unfold(Some(contents), move |contents| async move {
+            let Some(contents) = contents else { return Ok(None) };
+            let (files, contents) = contents.page(FILES_PER_ANSWER, call.again().by).await?;
+            let is_last = contents.position().is_none();
+            let unfinished = if is_last { contents.unfinished() } else { 0 };
+            Ok(Some((ListFilesResponse { files, unfinished }, (!is_last).then_some(contents))))
+        })))
+    }
+
+    /// The files that a selector names. No bundle has been read yet.
+    ///
+    /// # Errors
+    /// As [`Files::list_bundles`].
+    #[boxed]
+    pub async fn contents(&self, call: Call, selector: Option<FileSelector>) -> Result<Contents, Status> {
+        Ok(Contents::new(self.listing(call, selector).await?, self.bundles.clone()))
+    }
+
+    async fn listing(&self, call: Call, selector: Option<FileSelector>) -> Result<Listing, Status> {
+        let FileSelector { of, inputs } = selector.unwrap_or_default();
+        match of {
+            Some(Of::Attempt(attempt)) => {
+                // The inputs were complete when the attempt was assigned, so every state that has the attempt has them all.
+                let (state, job) = self.live_attempt(call, Some(&attempt), |_, _| true).await?;
+                Listing::of_job(state, job, true)
+            }
+            _ if matches!(call.caller, Caller::Agent(_)) => {
+                Err(error::not_allowed("an agent may list only the inputs of its own live attempts"))
+            }
+            Some(Of::Job(selector)) => {
+                let View { state, .. } = call.view(&self.handle, false).await?;
+                // A task has files although its job is not there yet, or was removed.
+                if let Err(SelectError::NoJob { array, number, state: Some(task) }) =
+                    state.find_job(&selector.text, call.caller)
+                {
+                    return Listing::of_task(state, array, number, task, inputs);
+                }
+                match (
+                    find::job_or_archived(&state, Some(&selector), call, self.archive.as_ref()).await?,
+                    &self.archive,
+                ) {
+                    (Found::Kept(job), _) => Listing::of_job(state, job, inputs),
+                    (Found::Archived(job), Some(archive)) => {
+                        Listing::of_bundles(state, archive.bundles_of(&job, inputs).await?)
+                    }
+                    (Found::Archived(_), None) => Err(error::internal("an archived job without an archive")),
+                }
+            }
+            Some(Of::Pipeline(text)) => {
+                let View { state, .. } = call.view(&self.handle, false).await?;
+                let pipeline = find_pipeline(&state, &text)?.id;
+                // This decodes the spec of each job.
+                task::spawn_blocking(move || Listing::of_pipeline(state, pipeline, inputs))
+                    .await
+                    .map_err(error::internal)?
+            }
+            None => Err(error::invalid("files", "a job, a pipeline or an attempt")),
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! Serves logs from the archive: those of removed jobs and tasks, and those that the nodes may have lost.
+
+use std::time::Duration;
+
+use futures::{
+    StreamExt as _, TryStreamExt as _, future,
+    stream::{self, BoxStream},
+};
+use hodei_logs::merge::{self, NamedJob};
+use hodei_proto::v1::{MergedLog, SubscribeLogsRequest, log_event::Kind};
+use hodei_state::{State, array::TaskState, ids::JobId};
+use tokio::{task::spawn_blocking, time::timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+use super::Logs;
+use crate::{
+    api::{
+        Answers,
+        answers::{Sender, produce},
+    },
+    archive::{Archive, ArchivedJob},
+    error,
+};
+
+/// The most events that wait for a slow client.
+const QUEUE: usize = 4;
+/// How long the archive may take before a job that the cluster still knows is read from the nodes.
+const PREFERRED_TIMEOUT: Duration = Duration::from_secs(3);
+
+type Events<T> = BoxStream<'static, Result<T, Status>>;
+
+impl Logs {
+    /// The archived form of a job that the cluster still knows, if that is the safer source.
+    pub(super) async fn preferred(&self, state: &State, job: JobId) -> Option<ArchivedJob> {
+        let archive = self.archive.as_ref().filter(|_| Archive::is_preferred_for(state, job))?;
+        let found = timeout(PREFERRED_TIMEOUT, archive.job(job)).await.ok()?.ok()??;
+        // A job that ran again after a restore is archived again.
+        let end = state.job(job)?.finished_at?;
+        (found.job.finished_at_ms.unsigned_abs() == end.0).then_some(found)
+    }
+
+    pub(super) fn serve<T: Send + 'static>(&self, events: Events<T>) -> Answers<T> {
+        self.spawn(|sender| async move { forward(events, &sender).await })
+    }
+
+    /// Archived logs come first, one job after the other. The logs on the nodes follow in the order of time.
+    pub(super) fn merge(&self, state: State, mut request: merge::Request) -> Answers<MergedLog> {
+        let is_on_nodes = |wanted: &NamedJob| {
+            let job = wanted.job;
+            state.job(job).is_some() && state.array(job).is_none() && !Archive::is_preferred_for(&state, job)
+        };
+        let Some(archive) = self.archive.clone().filter(|_| !request.jobs.iter().all(is_on_nodes)) else {
+            return merge::serve(&self.hub, request);
+        };
+        let this = self.clone();
+        self.spawn(|sender| async move {
+            let is_alone = request.jobs.len() == 1 && request.to_come.is_none();
+            let mut on_nodes = Vec::new();
+            for wanted in request.jobs.clone() {
+                let (mut jobs, is_all) = this.archived(&archive, &state, wanted.job).await?;
+                while let Some(job) = jobs.try_next().await? {
+                    let number = job.job.task.as_ref().filter(|_| job.id != wanted.job).map(|task| task.number);
+                    let name = match number {
+                        Some(number) if is_alone => number.to_string(),
+                        Some(number) => format!("{}[{number}]", wanted.name),
+                        None => wanted.name.clone(),
+                    };
+                    forward(merged(job, name, &request), &sender).await?;
+                }
+                // The job stays in the list even if it has no log on the nodes, because the names of tasks depend on its length.
+                on_nodes.push(if is_all { NamedJob { job: JobId(0), ..wanted } } else { wanted });
+            }
+            drop(state);
+            request.jobs = on_nodes;
+            forward(ReceiverStream::new(merge::serve(&this.hub, request)).boxed(), &sender).await
+        })
+    }
+
+    /// What to read from the archive of a job or an array, and whether that is all of it.
+    async fn archived(
+        &self,
+        archive: &Archive,
+        state: &State,
+        id: JobId,
+    ) -> Result<(Events<ArchivedJob>, bool), Status> {
+        let Some(kept) = state.job(id) else { return Ok((whole(archive, archive.job(id).await?), true)) };
+        if let Some(job) = self.preferred(state, id).await {
+            return Ok((whole(archive, Some(job)), true));
+        }
+        let (retry_of, state) = (kept.retry_of.as_deref().copied(), state.clone());
+        let lacking = spawn_blocking(move || has_removed_tasks(&state, id).then_some(state)).await;
+        Ok(match lacking.map_err(error::internal)? {
+            Some(state) => (archive.task_jobs(id, retry_of, move |task| state.job(task).is_some()), false),
+            None => (stream::empty().boxed(), false),
+        })
+    }
+
+    fn spawn<T, F>(&self, send: impl FnOnce(Sender<T>) -> F) -> Answers<T>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<(), Status>> + Send + 'static,
+    {
+        let (receiver, sending) = produce(QUEUE, |sender| {
+            let sending = send(sender.clone());
+            async move {
+                tokio::select! {
+                    () = sender.closed() => Ok(()),
+                    sent = sending => sent,
+                }
+            }
+        });
+        let stop = self.background.stop().clone();
+        self.background.spawn(async move {
+            // The stop comes first, because it also ends the streams that are passed on.
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => {}
+                () = sending => {}
+            }
+        });
+        receiver
+    }
+}
+
+async fn forward<T: Send>(mut events: Events<T>, sender: &Sender<T>) -> Result<(), Status> {
+    while let Some(event) = events.try_next().await? {
+        sender.send(Ok(event)).await.map_err(|_| Status::cancelled("the client is gone"))?;
+    }
+    Ok(())
+}
+
+/// A job, or the tasks of an array.
+fn whole(archive: &Archive, job: Option<ArchivedJob>) -> Events<ArchivedJob> {
+    match job {
+        Some(job) if job.job.array.is_some() => archive.task_jobs(job.id, job.retry_of(), |_| false),
+        job => stream::iter(job.map(Ok)).boxed(),
+    }
+}
+
+fn merged(job: ArchivedJob, name: String, request: &merge::Request) -> Events<MergedLog> {
+    let merge::Request { follow, since_ms, tail, attempt, without_job_ends, .. } = *request;
+    let each = SubscribeLogsRequest { follow, since_ms, tail, attempt, ..SubscribeLogsRequest::default() };
+    let job_id = job.id.to_string();
+    job.events(&each, request.filter.clone())
+        .try_filter(move |event| future::ready(!(without_job_ends && matches!(event.kind, Some(Kind::JobEnd(_))))))
+        .map_ok(move |event| MergedLog { job_id: job_id.clone(), name: name.clone(), event: Some(event) })
+        .boxed()
+}
+
+/// Whether retention has removed the job of a task that ran. This looks at all tasks.
+fn has_removed_tasks(state: &State, id: JobId) -> bool {
+    let Some(array) = state.array(id) else { return false };
+    (0..array.tasks.all).any(|position| {
+        matches!(state.task_state(id, position), TaskState::Succeeded | TaskState::Failed | TaskState::Timeout)
+            && array.number(position).is_some_and(|number| state.task_job(id, number).is_none())
+    })
+}
