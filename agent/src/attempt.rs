@@ -7,7 +7,7 @@ use std::{
 };
 
 use hodei_proto::v1::{
-    AttemptRef, AttemptStatus, JobResult, JobStarted, LogResume, Progress, WorkerMessage,
+    AttemptRef, AttemptStatus, JobResult, JobStarted, LogResume, ProcessEnded, Progress, WorkerMessage,
     attempt_status::Phase as WirePhase, worker_message::Kind,
 };
 use parking_lot::Mutex;
@@ -31,10 +31,11 @@ pub enum Phase {
     Waiting,
     /// The attempt is queued at a place. The watchdog there starts it when the jobs before it have ended.
     Queued,
-    /// The attempt has a place. The agent writes the intent, and the watchdog starts the process.
+    /// The attempt has a place. The agent writes the intent and fetches the inputs, and the watchdog starts the process.
     Starting,
     Running,
-    /// No process is left, and the result is being written. Another attempt may already use the place.
+    /// No process is left. The outputs are being uploaded, or the result is being written. Another attempt may already use
+    /// the place.
     Ending,
     /// There is no process any more, or there never was one.
     Ended,
@@ -73,6 +74,11 @@ struct State {
     /// Whether the attempt may have more files on disk than its records in the journal.
     has_record: bool,
     tell_started: bool,
+    /// What is happening to the job's files, for people.
+    transfer: Option<String>,
+    /// Whether the upload of the outputs lasts, so that the cluster has to know that the process has ended.
+    upload_lasts: bool,
+    tell_process_ended: bool,
     result: Option<JobResult>,
     tell_result: bool,
     released: Option<Instant>,
@@ -126,6 +132,12 @@ impl Attempt {
         Self::new(key, log, Phase::Ended, result)
     }
 
+    /// An attempt found on disk whose outputs are still to be uploaded.
+    #[must_use]
+    pub fn exited(key: AttemptKey, log: Log) -> Self {
+        Self::new(key, log, Phase::Ending, None)
+    }
+
     fn new(key: AttemptKey, log: Log, phase: Phase, result: Option<JobResult>) -> Self {
         let tell_result = result.is_some();
         let state = State {
@@ -137,6 +149,9 @@ impl Attempt {
             orders: None,
             has_record: phase != Phase::Waiting,
             tell_started: false,
+            transfer: None,
+            upload_lasts: false,
+            tell_process_ended: false,
             result,
             tell_result,
             released: None,
@@ -185,11 +200,17 @@ impl Attempt {
         self.mask.get()
     }
 
-    /// What the job last said of its progress. Reads a small file.
+    pub fn set_transfer(&self, text: Option<String>) {
+        self.state.lock().transfer = text;
+    }
+
+    /// What is happening to the job's files, or else what the job last said of its progress. Reads a small file.
     #[must_use]
     pub fn progress(&self) -> Option<Progress> {
-        let private = self.private.get().filter(|_| self.phase() == Phase::Running)?;
-        Some(Progress { attempt: Some(self.wire.clone()), text: notes::progress(private, self.mask()?)? })
+        let said = || notes::progress(self.private.get().filter(|_| self.phase() == Phase::Running)?, self.mask()?);
+        let transfer = self.state.lock().transfer.clone();
+        let text = transfer.or_else(said)?;
+        Some(Progress { attempt: Some(self.wire.clone()), text })
     }
 
     /// The GPUs of the attempt. No other attempt gets them while this one lives.
@@ -292,6 +313,15 @@ impl Attempt {
         self.state.lock().has_record
     }
 
+    pub fn gets_record(&self) {
+        self.state.lock().has_record = true;
+    }
+
+    pub fn upload_lasts(&self) {
+        let mut state = self.state.lock();
+        (state.upload_lasts, state.tell_process_ended) = (true, true);
+    }
+
     pub fn processes_gone(&self) {
         self.state.lock().phase = Phase::Ending;
     }
@@ -328,6 +358,7 @@ impl Attempt {
     pub fn asked_again(&self) {
         let mut state = self.state.lock();
         state.tell_started = state.phase == Phase::Running;
+        state.tell_process_ended = state.upload_lasts;
         state.tell_result = state.result.is_some() && state.released.is_none();
     }
 
@@ -348,6 +379,11 @@ impl Attempt {
         state.released.get_or_insert_with(Instant::now);
         state.tell_started = false;
         state.tell_result = false;
+    }
+
+    #[must_use]
+    pub fn is_released(&self) -> bool {
+        self.state.lock().released.is_some()
     }
 
     /// Whether the attempt can be forgotten: it was released and has ended, and its log is durable on the nodes or has
@@ -411,6 +447,9 @@ impl Attempt {
         let mut state = self.state.lock();
         if std::mem::take(&mut state.tell_started) {
             return Some(Kind::JobStarted(JobStarted { attempt: Some(self.wire.clone()), pid: state.pid }));
+        }
+        if std::mem::take(&mut state.tell_process_ended) && state.phase == Phase::Ending {
+            return Some(Kind::ProcessEnded(ProcessEnded { attempt: Some(self.wire.clone()) }));
         }
         if std::mem::take(&mut state.tell_result) {
             return state.result.clone().map(Kind::JobResult);

@@ -22,6 +22,9 @@ pub struct Needs {
     /// Whether the job has secrets. No other job gets its slot afterwards.
     #[serde(skip)]
     has_secrets: bool,
+    /// Whether the job has inputs. It needs a place of its own while they are fetched.
+    #[serde(skip)]
+    pub has_inputs: bool,
 }
 
 impl Needs {
@@ -30,7 +33,7 @@ impl Needs {
         let Some(Resources { cpu_millis, memory_mb, storage_mb, gpu, .. }) = resources else { return Self::default() };
         let (cpu_millis, memory_mb, storage_mb) = (*cpu_millis, *memory_mb, *storage_mb);
         let gpu = usize::try_from(*gpu).unwrap_or(usize::MAX);
-        Self { cpu_millis, memory_mb, storage_mb, gpu, has_secrets: false }
+        Self { cpu_millis, memory_mb, storage_mb, gpu, ..Self::default() }
     }
 
     #[must_use]
@@ -38,10 +41,15 @@ impl Needs {
         Self { has_secrets, ..self }
     }
 
+    #[must_use]
+    pub fn with_inputs(self, has_inputs: bool) -> Self {
+        Self { has_inputs, ..self }
+    }
+
     /// Whether a job with these needs can take over the place of a job with the needs `other`.
     #[must_use]
     pub fn can_follow(&self, other: &Self) -> bool {
-        self == other && !self.has_secrets && self.gpu == 0
+        self == other && !self.has_secrets && !self.has_inputs && self.gpu == 0
     }
 
     /// Whether a job asks for nothing but a slot.
@@ -56,7 +64,7 @@ impl Needs {
             memory_mb: self.memory_mb.saturating_add(other.memory_mb),
             storage_mb: self.storage_mb.saturating_add(other.storage_mb),
             gpu: self.gpu.saturating_add(other.gpu),
-            has_secrets: false,
+            ..Self::default()
         }
     }
 }
@@ -73,7 +81,7 @@ impl WorkerCapacity {
     #[must_use]
     pub fn new(capacity: &Capacity, gpus: Vec<String>) -> Self {
         let Capacity { cpu_millis, memory_mb, storage_mb, .. } = *capacity;
-        let total = Needs { cpu_millis, memory_mb, storage_mb, gpu: gpus.len(), has_secrets: false };
+        let total = Needs { cpu_millis, memory_mb, storage_mb, gpu: gpus.len(), ..Needs::default() };
         Self { slots: usize::try_from(capacity.slots).unwrap_or(usize::MAX), total, gpus }
     }
 

@@ -66,6 +66,9 @@ pub struct Config {
     /// Reject `hodei-node job exec` on this worker
     #[arg(long, env = "HODEI_NO_EXEC")]
     pub no_exec: bool,
+    /// Disk space for input files that later jobs may need again, in MiB; default: a fifth of the disk, at most 20 GiB
+    #[arg(long, env = "HODEI_INPUT_CACHE_MB", value_name = "MIB")]
+    pub input_cache_mb: Option<u64>,
     /// How long running jobs may continue after SIGTERM
     #[arg(long, value_parser = humantime::parse_duration, default_value = "10s")]
     pub drain_timeout: Duration,

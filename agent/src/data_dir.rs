@@ -8,7 +8,7 @@
 //! reserve/                 disk space for the agent's own records
 //! journal                  the intent and the result of each attempt
 //! attempts/<job>-<n>/      the stored output of an attempt, and the final report of its watchdog
-//! work/<job>-<n>/          the job's private directory
+//! work/<job>-<n>/          the job's private directory; a job with files works in `files` below it
 //! work/<id>-<n>/           a private directory that several short jobs use, one after the other
 //! slots/<id>/              a watchdog and its guardian
 //! ```
@@ -248,6 +248,7 @@ pub fn discard(dir: &Path) {
             make_writable(&trash);
             fs::remove_dir_all(&trash)
         }
+        Err(error) if error.kind() == io::ErrorKind::NotADirectory => fs::remove_file(&trash),
         removed => removed,
     });
     if let Err(error) = gone

@@ -16,8 +16,8 @@ use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    capacity::Needs, cgroup::Cgroup, clock::start_time, container, disk, key::AttemptKey, log::capture::WhenFull,
-    watchdog::handle::WatchdogAddress,
+    capacity::Needs, cgroup::Cgroup, clock::start_time, container, disk, files::outputs::Outputs, key::AttemptKey,
+    log::capture::WhenFull, watchdog::handle::WatchdogAddress,
 };
 
 /// The file in which version 0.1.0 has an [`Intent`]. Since then, intents are in the [journal](crate::journal).
@@ -52,6 +52,8 @@ pub struct Intent {
     /// The agent's container, if the agent is its first process; see [`container::first_process`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     container: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outputs: Option<Outputs>,
 }
 
 /// What the agent has to know of a job while it runs.
@@ -84,6 +86,7 @@ impl Intent {
             slot: None,
             private: None,
             container: container::first_process(),
+            outputs: None,
         }
     }
 

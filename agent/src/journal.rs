@@ -4,7 +4,7 @@
 //! An attempt has up to four records: the attempt waits for free capacity; its [`Intent`], which is durable before the
 //! attempt has a process; its result, which is durable before a node gets it; the attempt is forgotten. If only the
 //! first one exists, the attempt never had a process, and the next agent can report this. The result of a short job may
-//! have its whole output with it.
+//! have its whole output with it. A job with output files has a preliminary result, its exit, until they are uploaded.
 //!
 //! A thread makes the records durable. While many records come, it waits two milliseconds between two syncs, so that
 //! the records of many short jobs share a sync. A caller that may block can sync at once.
@@ -62,11 +62,13 @@ const FORGOTTEN: u8 = 3;
 const WAITS: u8 = 4;
 const SESSION: u8 = 5;
 
-/// A further field behind those of a `JobResult`. An earlier release skips it, and reports the lines as lost.
+/// Further fields behind those of a `JobResult`. An earlier release skips them, and reports the lines as lost.
 #[derive(prost::Message)]
 struct Output {
     #[prost(message, optional, tag = "1000")]
     short: Option<LogBatch>,
+    #[prost(bool, tag = "1001")]
+    awaits_outputs: bool,
 }
 
 /// The records of all attempts that are not forgotten.
@@ -154,8 +156,18 @@ impl Journal {
     /// The output that was written with the result of an attempt.
     #[must_use]
     pub fn output(&self, key: AttemptKey) -> Option<LogBatch> {
+        self.beside_result(key)?.short
+    }
+
+    /// Whether the result of an attempt is only its [exit](Self::exited).
+    #[must_use]
+    pub fn awaits_outputs(&self, key: AttemptKey) -> bool {
+        self.beside_result(key).is_some_and(|beside| beside.awaits_outputs)
+    }
+
+    fn beside_result(&self, key: AttemptKey) -> Option<Output> {
         let state = self.shared.state.lock();
-        Output::decode(&state.live.get(&key)?.result.as_ref()?[1..]).ok()?.short
+        Output::decode(&state.live.get(&key)?.result.as_ref()?[1..]).ok()
     }
 
     #[must_use]
@@ -216,9 +228,18 @@ impl Journal {
     /// # Errors
     /// It was not written.
     pub fn conclude(&self, key: AttemptKey, result: &JobResult, short: Option<LogBatch>) -> io::Result<Written> {
+        self.append_result(key, result, &Output { short, awaits_outputs: false })
+    }
+
+    /// Like [`Self::conclude`], for an attempt whose output files are not uploaded yet.
+    pub fn exited(&self, key: AttemptKey, result: &JobResult, short: Option<LogBatch>) -> io::Result<Written> {
+        self.append_result(key, result, &Output { short, awaits_outputs: true })
+    }
+
+    fn append_result(&self, key: AttemptKey, result: &JobResult, beside: &Output) -> io::Result<Written> {
         let mut payload = vec![RESULT];
         result.encode(&mut payload).map_err(io::Error::other)?;
-        Output { short }.encode(&mut payload).map_err(io::Error::other)?;
+        beside.encode(&mut payload).map_err(io::Error::other)?;
         self.append(key, payload)
     }
 

@@ -15,7 +15,7 @@
 //!    ([`trust::enrol`]).
 //! 2. It takes over the jobs of an earlier process ([`recover`]) and opens a session ([`session`]).
 //! 3. The node sends `RunJob`. The [`roster`] and the lease table ([`lease`]) admit the attempt, and the [`executor`]
-//!    runs it, captures its output ([`log`]) and writes its result to disk.
+//!    runs it, captures its output ([`log`]), moves its [`files`] and writes its result to disk.
 //! 4. When the stream has room, the agent derives the next message from the state of its attempts. So nothing is lost
 //!    with a stream, and no queue grows.
 //! 5. When the node has acknowledged the end of an attempt, the agent forgets the attempt.
@@ -57,6 +57,7 @@ pub mod decline;
 pub mod disk;
 pub mod error;
 pub mod executor;
+pub mod files;
 pub mod gpu;
 pub mod holder;
 pub mod intent;
@@ -107,9 +108,10 @@ use crate::{
     data_dir::DataDir,
     error::Exit,
     executor::{Executor, account::Accounts, limits::Limiter, slots::Slots},
+    files::{Files, cache::Cache, nodes::Nodes},
     lease_keeper::LeaseKeeper,
     metrics::Metrics,
-    recover::{LiveAttempt, Recovered},
+    recover::{ExitedAttempt, LiveAttempt, Recovered},
     roster::{Heartbeat, Roster},
     session::{
         Session, Shared,
@@ -136,8 +138,8 @@ pub const ISOLATION: &str = "hodei.isolation";
 pub const LIMITS: &str = "hodei.limits";
 /// The label that lists the users that jobs may run as. It is absent if jobs may run as any user.
 pub const USERS: &str = "hodei.users";
-/// The label that says what an agent can do: since 2, it reads what jobs write for the cluster.
-pub const KIND: (&str, &str) = ("hodei.agent", "2");
+/// The label that says what an agent can do: since 2, it reads what jobs write for the cluster; since 3, it moves files.
+pub const KIND: (&str, &str) = ("hodei.agent", "3");
 /// The longest value of a label.
 const LONGEST_LABEL: usize = 256;
 
@@ -190,6 +192,7 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), Exit> {
         labels: config.labels(),
         drain_timeout: config.drain_timeout,
         allows_exec: !config.no_exec,
+        input_cache_mb: config.input_cache_mb,
         accounts: config.accounts(),
         cgroup: config.cgroup.clone(),
         watchdog: Program::default(),
@@ -259,6 +262,8 @@ pub struct Options {
     /// How long running jobs may continue after the agent is asked to stop.
     pub drain_timeout: Duration,
     pub allows_exec: bool,
+    /// The limit of the cache for inputs; `None`: it depends on the size of the disk.
+    pub input_cache_mb: Option<u64>,
     pub accounts: Accounts,
     /// The control group below which jobs get theirs, as a path from the top of the hierarchy; `None`: the agent's own.
     pub cgroup: Option<String>,
@@ -288,12 +293,20 @@ pub async fn serve<D: Dial>(dir: Arc<DataDir>, dialer: D, options: Options, shut
     let users = options.accounts.names().join(",");
     let own = [(ISOLATION, isolation), (LIMITS, limiter.kinds()), (USERS, &users)];
     let registration = registration(&id, &options, own, &found, &dir);
-    let room = WorkerCapacity::new(&registration.capacity.unwrap_or_default(), options.gpus.clone());
-    let shared = share(id, &dir, &options, &keeper, (cgroups, limiter), room);
+    let capacity = registration.capacity.unwrap_or_default();
+    let room = WorkerCapacity::new(&capacity, options.gpus.clone());
+    let (dialer, servers) = (Arc::new(dialer), Servers::new(options.servers.clone(), &dir.remembered().peers));
+    let files = Files {
+        nodes: Nodes::new(Arc::clone(&dialer), servers.clone()),
+        cache: Arc::new(Cache::new(options.input_cache_mb, capacity.storage_mb)),
+        work: dir.work(),
+        program: options.watchdog.clone(),
+    };
+    let shared = share(id, &dir, &options, &keeper, (cgroups, limiter), room, files);
     found.ended.into_iter().for_each(|attempt| shared.roster.insert(Arc::new(attempt)));
     found.alive.into_iter().for_each(|alive| take_over(&shared, alive));
+    found.exited.into_iter().for_each(|exited| resume_outputs(&shared, exited));
     found.declined.into_iter().for_each(|(key, why)| shared.roster.decline(key, why));
-    let servers = Servers::new(options.servers, &dir.remembered().peers);
     let session = Session::new(Arc::clone(&shared), dialer, servers, registration);
     let ended = tokio::select! {
         exit = session.run() => Err(exit),
@@ -334,6 +347,16 @@ fn take_over(shared: &Arc<Shared>, alive: LiveAttempt) {
     shared.tasks.spawn(async move { executor.adopt(attempt, live_job, intent).await }.instrument(span));
 }
 
+/// Uploads the outputs of an attempt of an earlier process. Its lease only sets the pace of heartbeats.
+fn resume_outputs(shared: &Arc<Shared>, ExitedAttempt { attempt, intent, exit }: ExitedAttempt) {
+    let attempt = Arc::new(attempt);
+    shared.leases.adopt(attempt.key, intent.terms.lost_after, clock::Boot::now());
+    shared.leases.ended(attempt.key);
+    shared.roster.insert(Arc::clone(&attempt));
+    let (executor, span) = (Arc::clone(&shared.executor), attempt.key.span());
+    shared.tasks.spawn(async move { executor.resume_outputs(attempt, intent, exit).await }.instrument(span));
+}
+
 fn share(
     id: String,
     dir: &Arc<DataDir>,
@@ -341,6 +364,7 @@ fn share(
     keeper: &LeaseKeeper,
     (cgroups, limiter): (Option<CgroupRoot>, Limiter),
     room: WorkerCapacity,
+    files: Files,
 ) -> Arc<Shared> {
     let roster = Arc::new(Roster::new(room));
     let heartbeats = Arc::clone(&roster);
@@ -356,8 +380,11 @@ fn share(
         has_gpus: !options.gpus.is_empty(),
         container: options.container.clone(),
         is_alone: options.container.is_some() && options.capacity == 1,
-        shortage: Shortage::new(dir.work(), dir.reserve(), move || heartbeats.heartbeat(Heartbeat::Changed)),
+        shortage: Shortage::new(dir.work(), dir.reserve(), Arc::clone(&files.cache), move || {
+            heartbeats.heartbeat(Heartbeat::Changed);
+        }),
         disk_queue: BlockingQueue::default(),
+        files,
     };
     Arc::new(Shared {
         id,

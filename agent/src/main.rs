@@ -1,13 +1,13 @@
 //! `hodei-agent` runs the agent and turns its end into an exit code. It sets up what a process has only one of: logger,
 //! TLS provider, signals. The same program is also the watchdog of each job, the process that holds the jobs' control
-//! groups, and those through which people take part in jobs.
+//! groups, those through which people take part in jobs, and the one that moves files as a job's user.
 
 use std::{io::IsTerminal as _, process::ExitCode};
 
 use hodei_agent::{
     config::Config,
     error::Exit,
-    holder,
+    files, holder,
     shutdown::Shutdown,
     terminal::{self, attend},
     users, watchdog,
@@ -28,6 +28,7 @@ fn main() -> ExitCode {
         Some(command) if command == terminal::command::COMMAND => return terminal::command::main(),
         Some(command) if command == attend::COMMAND => return attend::main(),
         Some(command) if command == terminal::program::COMMAND => return terminal::program::main(),
+        Some(command) if command == files::child::COMMAND => return files::child::main(),
         _ => {}
     }
     users::use_built_in_services();

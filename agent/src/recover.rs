@@ -2,6 +2,7 @@
 //!
 //! - If a job's watchdog still runs, the job continues in this process.
 //! - If a watchdog has left a final report on disk, the report becomes the result of the attempt.
+//! - If a job has ended and its outputs are not uploaded, its directory stays, and this process uploads them.
 //! - Results and logs on disk are kept until they are delivered.
 //! - If an attempt certainly never had a process, the agent declines it.
 //! - All other processes of jobs are killed.
@@ -35,8 +36,11 @@ use crate::{
         orphans::{kill_orphans, never_began},
         outcome,
         slots::group_name,
+        transfers::Exit,
     },
+    files::outputs::Outputs,
     intent::{INTENT, Intent, PROCESS},
+    journal::Journal,
     key::AttemptKey,
     log::{Log, mask::Mask, progress::Progress, rest, spool},
     watchdog::{
@@ -61,6 +65,7 @@ pub struct Recovered {
     pub ended: Vec<Attempt>,
     /// Attempts whose processes still run.
     pub alive: Vec<LiveAttempt>,
+    pub exited: Vec<ExitedAttempt>,
     /// The attempts that this session takes over from the earlier one: they run, have a result, or are declined.
     pub adopted: Vec<AttemptRef>,
     /// The attempts that have no result and of which no process is left: this agent or a guardian has killed them all.
@@ -86,6 +91,13 @@ pub struct LiveAttempt {
     pub intent: Intent,
 }
 
+/// An attempt whose outputs are still to be uploaded.
+pub struct ExitedAttempt {
+    pub attempt: Attempt,
+    pub intent: Intent,
+    pub exit: Exit,
+}
+
 /// Takes over from an earlier process. Blocking.
 pub fn recover(dir: &DataDir) -> io::Result<Recovered> {
     let (mut records, mut damaged, mut unbegun) = (Vec::new(), Vec::new(), Vec::new());
@@ -95,6 +107,9 @@ pub fn recover(dir: &DataDir) -> io::Result<Recovered> {
         let record = dir.of(key).record;
         known.insert(record.clone());
         match (intent, result) {
+            (Some(intent), Some(result)) if dir.journal().awaits_outputs(key) => {
+                found.add(uploads(dir, intent, result)?);
+            }
             (_, Some(result)) => {
                 let delivered = delivers(&record, key, result)?;
                 if let (Some(short), [attempt]) = (dir.journal().output(key), &delivered.ended[..]) {
@@ -148,7 +163,8 @@ pub fn recover(dir: &DataDir) -> io::Result<Recovered> {
         tracing::error!(%error, "cannot read the record of an attempt");
         found.add(without_intent(&record)?);
     }
-    let in_use: BTreeSet<OsString> = found.alive.iter().map(|alive| alive.intent.private().into()).collect();
+    let intents = found.alive.iter().map(|alive| &alive.intent).chain(found.exited.iter().map(|exited| &exited.intent));
+    let in_use: BTreeSet<OsString> = intents.map(|intent| intent.private().into()).collect();
     for entry in fs::read_dir(dir.work())? {
         let entry = entry?;
         if !in_use.contains(&entry.file_name()) && entry.file_name() != "lost+found" {
@@ -331,7 +347,8 @@ fn recover_ended(
     match inherited {
         Ok(Some(result)) => {
             intent.remove_cgroups();
-            return delivers(record, key, result);
+            let awaits_outputs = dir.journal().awaits_outputs(key);
+            return if awaits_outputs { uploads(dir, intent.clone(), result) } else { delivers(record, key, result) };
         }
         Ok(None) => {}
         Err(error) => {
@@ -380,8 +397,10 @@ fn inherit(dir: &DataDir, left: &UnfinishedAttempt, final_report: FinalReport) -
     let values = notes::Values::read(&private, is_free_of_secrets.then(Mask::default).as_ref());
     let mut result =
         JobResult { attempt: Some(key.to_wire()), reason: Some(reason), log: Some(log), usage, ..JobResult::default() };
+    let has_outputs = left.intent.outputs.is_some() && Outputs::are_kept_after(result.reason.as_ref());
     values.add_to(&mut result);
-    dir.journal().sync(dir.journal().conclude(key, &result, None)?)?;
+    let write = if has_outputs { Journal::exited } else { Journal::conclude };
+    dir.journal().sync(write(dir.journal(), key, &result, None)?)?;
     Ok(result)
 }
 
@@ -389,6 +408,7 @@ impl Recovered {
     fn add(&mut self, other: Self) {
         self.ended.extend(other.ended);
         self.alive.extend(other.alive);
+        self.exited.extend(other.exited);
         self.adopted.extend(other.adopted);
         self.dead.extend(other.dead);
         self.declined.extend(other.declined);
@@ -403,6 +423,17 @@ fn delivers(record: &Path, key: AttemptKey, result: JobResult) -> io::Result<Rec
     tracing::info!(parent: &key.span(), last, "found an attempt that has ended");
     let ended = vec![Attempt::recovered(key, Log::recovered(index, last, promised), Some(result))];
     Ok(Recovered { ended, adopted: vec![key.to_wire()], ..Recovered::default() })
+}
+
+/// An attempt of which the journal has only the exit.
+fn uploads(dir: &DataDir, intent: Intent, result: JobResult) -> io::Result<Recovered> {
+    let (key, short) = (intent.key(), dir.journal().output(intent.key()));
+    let spooled = if short.is_some() { 0 } else { result.log.unwrap_or_default().last_sequence };
+    let (index, last) = spool::recover(&dir.of(key).record, spooled)?;
+    tracing::info!(parent: &key.span(), last, "found an attempt whose outputs are not uploaded");
+    let attempt = Attempt::exited(key, Log::recovered(index, last, spooled));
+    let exited = vec![ExitedAttempt { attempt, intent, exit: Exit { result, short } }];
+    Ok(Recovered { exited, adopted: vec![key.to_wire()], ..Recovered::default() })
 }
 
 /// Declines an attempt that certainly never had a process. The files that prove this stay until the cluster knows the

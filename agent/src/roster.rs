@@ -352,6 +352,11 @@ impl Roster {
         }
     }
 
+    #[must_use]
+    pub fn is_draining(&self) -> bool {
+        self.inner.lock().draining
+    }
+
     /// Waits until no attempt is left.
     pub async fn empty(&self) {
         loop {

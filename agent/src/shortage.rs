@@ -26,6 +26,7 @@ use nix::{
 use parking_lot::Mutex;
 
 use crate::{
+    files::cache::Cache,
     metrics,
     reserve::{Reserve, is_full},
 };
@@ -51,8 +52,12 @@ struct Stock {
 
 impl Stock {
     fn is_short(&self, was_short: bool) -> bool {
+        self.left < self.least(was_short)
+    }
+
+    fn least(&self, was_short: bool) -> u64 {
         let floor = self.floor.min(self.of / self.part);
-        self.left < if was_short { 2 * floor } else { floor }
+        if was_short { 2 * floor } else { floor }
     }
 
     fn text(&self, dir: &Path) -> String {
@@ -90,6 +95,8 @@ pub struct Shortage {
     /// Where jobs work.
     dir: PathBuf,
     reserve: Reserve,
+    /// It is given up before the disk counts as short.
+    cache: Arc<Cache>,
     /// Called when the agent begins to take jobs again, or to take none.
     changed: Arc<dyn Fn() + Send + Sync>,
 }
@@ -97,8 +104,8 @@ pub struct Shortage {
 impl Shortage {
     /// Reads the stocks for the first time. `dir` is the directory in which jobs work.
     #[must_use]
-    pub fn new(dir: PathBuf, reserve: Reserve, changed: impl Fn() + Send + Sync + 'static) -> Self {
-        let this = Self { known: Arc::default(), dir, reserve, changed: Arc::new(changed) };
+    pub fn new(dir: PathBuf, reserve: Reserve, cache: Arc<Cache>, changed: impl Fn() + Send + Sync + 'static) -> Self {
+        let this = Self { known: Arc::default(), dir, reserve, cache, changed: Arc::new(changed) };
         this.look();
         this
     }
@@ -139,7 +146,10 @@ impl Shortage {
     }
 
     fn look(&self) {
-        let stocks = stocks(&self.dir);
+        let mut stocks = stocks(&self.dir);
+        if stocks.iter().any(|stock| stock.what == DISK && stock.is_short(true)) && self.cache.clear() {
+            stocks = self::stocks(&self.dir);
+        }
         let unwritable = if self.is_doubtful() { try_to_write(&self.dir).err() } else { None };
         let mut known = self.known.lock();
         known.failed.take_if(|(_, at)| at.elapsed() >= START_FAILURE_BACKOFF);
@@ -194,6 +204,13 @@ fn stocks(dir: &Path) -> Vec<Stock> {
         metrics::free_memory().map(|memory| in_mib(stock("memory", memory, 64 << 20, 20))),
     ];
     stocks.into_iter().flatten().collect()
+}
+
+/// The bytes that the agent may write to the disk of `dir` without making it short. Blocking.
+#[must_use]
+pub fn spare_disk_space(dir: &Path) -> u64 {
+    let disk = stocks(dir).into_iter().find(|stock| stock.what == DISK);
+    disk.map_or(u64::MAX, |disk| disk.left.saturating_sub(disk.least(true)))
 }
 
 /// The file descriptors of this process: how many are left, and the limit.
@@ -267,7 +284,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let work = root.path().join("work");
         fs::create_dir(&work).unwrap();
-        let shortage = Shortage::new(work.clone(), Reserve::of(root.path()), || {});
+        let shortage = Shortage::new(work.clone(), Reserve::of(root.path()), Arc::new(Cache::new(None, 0)), || {});
         let lacks = || shortage.known.lock().short.contains(WRITABLE);
         fs::remove_dir(&work).unwrap();
         shortage.look();
@@ -287,7 +304,8 @@ mod tests {
     #[tokio::test]
     async fn a_failed_start_keeps_jobs_away_for_a_while() {
         let dir = tempfile::tempdir().unwrap();
-        let shortage = Shortage::new(dir.path().to_owned(), Reserve::of(dir.path()), || {});
+        let shortage =
+            Shortage::new(dir.path().to_owned(), Reserve::of(dir.path()), Arc::new(Cache::new(None, 0)), || {});
         shortage.failed("cannot start jobs: no space");
         assert!(shortage.current().contains(':'));
         let long_ago = Instant::now().checked_sub(START_FAILURE_BACKOFF).unwrap();

@@ -12,11 +12,11 @@ use crate::fake::{self, Agent, COOPERATIVE, Cluster, Dir, Node, WAIT_TIMEOUT, sc
 use nix::mount::{MntFlags, MsFlags, mount, umount, umount2};
 
 /// A small tmpfs, mounted until this is dropped.
-struct Disk(PathBuf);
+pub struct Disk(pub PathBuf);
 
 impl Disk {
     /// Returns `None` if `HODEI_SKIP_ROOT_TESTS` is set and this process is not root.
-    fn new(below: &Path) -> Option<Self> {
+    pub fn new(below: &Path) -> Option<Self> {
         if !nix::unistd::geteuid().is_root() {
             assert!(std::env::var_os("HODEI_SKIP_ROOT_TESTS").is_some(), "mounting a disk needs root");
             eprintln!("skipped: HODEI_SKIP_ROOT_TESTS is set");

@@ -7,6 +7,7 @@ mod container;
 mod damage;
 mod enrol;
 mod fake;
+mod files;
 mod full_disk;
 mod guardian;
 mod leftovers;

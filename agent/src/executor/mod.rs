@@ -6,7 +6,7 @@
 //! result. [`Executor::adopt`] continues an attempt that an earlier agent process has started.
 //!
 //! If a watchdog dies, [`orphans`] kills what is left of its job. [`outcome`] translates the end of an attempt for the
-//! cluster. [`notes`] reads what the job itself wrote for the cluster.
+//! cluster. [`notes`] reads what the job itself wrote for the cluster. [`transfers`] adds the steps of a job with files.
 //!
 //! A job has ended when its main process has ended. The end is reported only when no process of the job is left.
 
@@ -21,9 +21,10 @@ mod script;
 pub mod secrets;
 pub mod slots;
 pub mod spawn;
+pub mod transfers;
 pub mod turn;
 
-use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
 use hodei_proto::v1::{JobResult, LogBatch, LogEnd};
 use tokio::{
@@ -38,6 +39,7 @@ use self::{
     orphans::{kill_orphans, never_began},
     reader::Reader,
     slots::{Slot, Slots, Workspace},
+    transfers::Exit,
     turn::SteppedBack,
 };
 use crate::{
@@ -47,6 +49,7 @@ use crate::{
     data_dir::{AttemptDirs, DataDir, discard},
     decline::Decline,
     disk::make_dir,
+    files::Files,
     intent::{Intent, ProcessMark},
     lease_keeper::{Leases, Tree},
     log::{capture::Captured, mask::Mask, output::Output},
@@ -93,6 +96,7 @@ pub struct Executor {
     pub shortage: Shortage,
     /// Runs short writes to disk for many short jobs.
     pub disk_queue: BlockingQueue,
+    pub files: Files,
 }
 
 /// A started job with everything that this process needs to follow it.
@@ -145,7 +149,12 @@ impl Executor {
         attempt.works_in(&job.dirs.private);
         let mut reader = output.map(|output| self.read(attempt, &job, output, false));
         attempt.set_orders(Some(job.orders.clone()));
-        let mut outcome = self.follow(attempt, &job, reports, &mut reader).await;
+        let mut packed = None;
+        let mut outcome = tokio::select! {
+            biased;
+            outcome = self.follow(attempt, &job, reports, &mut reader) => outcome,
+            never = self.pack_during_stay(attempt, &job, &mut packed) => match never {},
+        };
         attempt.set_orders(None);
         if let Some(AttemptOutcome::Ended(end)) = &mut outcome
             && matches!(end.cause, Cause::Cancelled(_) | Cause::HandedBack)
@@ -165,7 +174,7 @@ impl Executor {
         }
         let lease_lost = self.leases.ended(attempt.key);
         let mut values = Values::default();
-        if gone && reader.is_some() {
+        if gone && reader.is_some() && job.intent.outputs.is_none() {
             // Do this before the rest of the log is written: the job's files may fill the disk.
             let mask = attempt.mask().cloned();
             (values, job) = blocking(move || (job.finish(mask.as_ref()), job)).await;
@@ -203,9 +212,13 @@ impl Executor {
             None => outcome::lost("its watchdog died, and its remaining processes were killed"),
         };
         let (wire, reason) = (Some(attempt.wire.clone()), Some(reason));
-        let mut result = JobResult { attempt: wire, reason, log: Some(log), values: BTreeMap::new(), usage };
+        let mut result = JobResult { attempt: wire, reason, log: Some(log), usage, ..JobResult::default() };
         values.add_to(&mut result);
-        self.conclude(attempt, result, short, Some(job)).await;
+        if job.intent.outputs.is_some() {
+            Box::pin(self.keep_outputs(attempt, Exit { result, short }, job, packed)).await;
+        } else {
+            self.conclude(attempt, result, short, Some(job)).await;
+        }
         Ok(())
     }
 
@@ -304,8 +317,8 @@ impl Executor {
         }
         self.leases.ended(attempt.key);
         let reason = Some(outcome::could_not_start(why));
-        let (log, values) = (Some(LogEnd::default()), BTreeMap::new());
-        let result = JobResult { attempt: Some(attempt.wire.clone()), reason, log, values, usage: None };
+        let (wire, log) = (Some(attempt.wire.clone()), Some(LogEnd::default()));
+        let result = JobResult { attempt: wire, reason, log, ..JobResult::default() };
         self.conclude(attempt, result, None, job).await;
     }
 
@@ -360,13 +373,19 @@ impl Executor {
         job: &mut Option<Running>,
     ) -> io::Result<()> {
         let (key, dir, mut whole, mut own) = (attempt.key, Arc::clone(&self.dir), std::mem::take(result), job.take());
-        // A job that ran for longer may have left many files.
-        let may_take_long = attempt.has_record() && own.as_ref().is_some_and(|job| !job.cleared);
+        // A job that ran for longer, or has inputs, may have left many files.
+        let may_take_long =
+            (attempt.has_record() || attempt.needs.has_inputs) && own.as_ref().is_some_and(|job| !job.cleared);
         let mask = attempt.mask().cloned();
         let write = move || {
-            // Clear the job's directory first, because its files may fill the disk.
-            own.iter_mut().for_each(|job| job.finish(mask.as_ref()).add_to(&mut whole));
-            (dir.reserve().retry_when_full(|| dir.journal().conclude(key, &whole, short.clone())), whole, own)
+            // Clear the job's directory first, because its files may fill the disk. Outputs stay for one try of the write,
+            // because the next agent process would pack them again.
+            own.iter_mut()
+                .filter(|job| job.intent.outputs.is_none())
+                .for_each(|job| job.finish(mask.as_ref()).add_to(&mut whole));
+            let written = dir.reserve().retry_when_full(|| dir.journal().conclude(key, &whole, short.clone()));
+            own.iter_mut().filter(|job| !job.cleared).for_each(Running::clear);
+            (written, whole, own)
         };
         let written;
         (written, *result, *job) = if may_take_long { blocking(write).await } else { self.disk_queue.run(write).await };
@@ -409,11 +428,15 @@ impl Running {
 
     /// Takes the values that the job has written, and clears its private directory. Blocking.
     fn finish(&mut self, mask: Option<&Mask>) -> Values {
-        let no_secrets = (!self.intent.terms.has_secrets).then(Mask::default);
-        let mask = mask.or(no_secrets.as_ref());
-        let values = if self.cleared { Values::default() } else { Values::read(&self.dirs.private, mask) };
+        let values = if self.cleared { Values::default() } else { self.values(mask) };
         self.clear();
         values
+    }
+
+    /// Blocking.
+    fn values(&self, mask: Option<&Mask>) -> Values {
+        let no_secrets = (!self.intent.terms.has_secrets).then(Mask::default);
+        Values::read(&self.dirs.private, mask.or(no_secrets.as_ref()))
     }
 
     /// Removes what the job has left in its private directory. Blocking.

@@ -100,7 +100,7 @@ impl Values {
     /// Adds the accepted values to a result. After a refusal, a job that would have succeeded fails.
     pub fn add_to(self, result: &mut JobResult) {
         result.values.extend(self.accepted);
-        let success = result.reason.as_mut().filter(|reason| reason.kind == "exited" && reason.exit_code == Some(0));
+        let success = result.reason.as_mut().filter(|reason| outcome::is_success(reason));
         if let Some((reason, why)) = success.zip(self.refusal) {
             // Of the failures that nodes of all releases know, only this one has a message.
             let message = format!("{}: {why}", hodei_common::VALUES_REFUSED);

@@ -32,6 +32,11 @@ pub fn reason(cause: Cause, status: ExitStatus, out_of_memory: bool) -> Reason {
     Reason { kind: kind.to_owned(), message, deadline: deadline.to_owned(), ..reason }
 }
 
+#[must_use]
+pub fn is_success(reason: &Reason) -> bool {
+    reason.kind == "exited" && reason.exit_code == Some(0)
+}
+
 /// What an attempt used, if it ran.
 #[must_use]
 pub fn usage(outcome: &AttemptOutcome) -> Option<AttemptUsage> {
@@ -48,6 +53,7 @@ pub fn could_not_start(why: NotStarted) -> Reason {
         Obstacle::Other => "other",
         Obstacle::NoSecret => "no_secret",
         Obstacle::NoDirectory => "no_directory",
+        Obstacle::NoInput => "no_input",
         Obstacle::TooLate
         | Obstacle::Withdrawn
         | Obstacle::Unclear

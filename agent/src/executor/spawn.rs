@@ -1,14 +1,17 @@
 //! Starts an attempt.
 //!
 //! The steps have a fixed order, so that the next agent process can clean up after a crash at any point: a slot with
-//! its watchdog, the control group, the intent on disk, the private directory, the process.
+//! its watchdog, the control group, the intent on disk, the private directory, the inputs, the process.
 
 use std::{
     collections::BTreeMap,
     env,
     ffi::CString,
     fs, io,
-    os::{fd::OwnedFd, unix::fs::chown},
+    os::{
+        fd::OwnedFd,
+        unix::fs::{chown, lchown},
+    },
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -29,6 +32,7 @@ use crate::{
     cgroup::Cgroup,
     container::Container,
     data_dir::{AttemptDirs, discard},
+    files::{self, outputs::Outputs},
     gpu,
     intent::{Intent, Terms},
     journal::{Journal, Written},
@@ -60,6 +64,7 @@ pub struct Job {
 }
 
 /// Everything that is needed to start an attempt.
+#[derive(Clone)]
 pub struct Plan {
     pub key: AttemptKey,
     pub job: Arc<Job>,
@@ -92,8 +97,14 @@ pub struct Prepared {
     /// Where it will run.
     pub allocation: Allocation,
     pub intent: Intent,
-    /// The input for the watchdog, or why the process cannot be started.
-    pub ready: Result<Ready, NotStarted>,
+    /// An error says why the process cannot be started.
+    pub ready: Result<Readiness, NotStarted>,
+}
+
+pub enum Readiness {
+    Ready(Ready),
+    /// The private directory is there, and belongs to this user. [`Plan::ready`] follows the inputs.
+    AwaitsInputs(Option<Account>),
 }
 
 /// The input from which the watchdog starts the process.
@@ -132,14 +143,17 @@ impl Plan {
     ) -> io::Result<(Prepared, Written)> {
         let limits = self.bounds(&self.key.full_name(), workspace.cgroup.as_ref());
         crate::failpoint!("agent::before-intent");
-        let intent = Intent::new(self.key, &self.session, self.terms(), workspace.cgroup.as_ref(), &limits)
+        let mut intent = Intent::new(self.key, &self.session, self.terms(), workspace.cgroup.as_ref(), &limits)
             .in_slot(&slot.id)
             .working_in(&self.dirs.private)
             .having(Needs::of(self.job.spec.resources.as_ref()), self.gpus.as_deref().unwrap_or_default());
+        let user = self.user();
+        intent.outputs =
+            user.as_ref().ok().and_then(|user| Outputs::of(&self.job.spec, user.as_ref().map(|user| &user.ids)));
         let mut allocation = Allocation { slot, workspace, limits };
         match journal.intend(&intent) {
             Ok(written) => {
-                let ready = self.ready(&mut allocation.workspace);
+                let ready = user.and_then(|user| self.furnish(&mut allocation.workspace, user));
                 Ok((Prepared { allocation, intent, ready }, written))
             }
             Err(error) => {
@@ -229,27 +243,46 @@ impl Plan {
         }
     }
 
-    /// Creates what the process needs on disk. Returns what the process is started from.
-    fn ready(&self, workspace: &mut Workspace) -> Result<Ready, NotStarted> {
+    /// The user of a job that may be started; `None`: the agent's.
+    fn user(&self) -> Result<Option<Account>, NotStarted> {
         if !self.job.cannot_start.is_empty() {
             return Err(NotStarted::other(self.job.cannot_start.clone()));
         }
         self.job.secrets.check(&self.job.spec)?;
-        let user = self.accounts.of(&self.job.spec.user)?;
-        workspace.prepare_dir(&self.dirs.private, user.as_ref().map(|user| &user.ids)).map_err(
-            |error| match &user {
+        self.accounts.of(&self.job.spec.user)
+    }
+
+    /// Creates what the process needs on disk.
+    fn furnish(&self, workspace: &mut Workspace, user: Option<Account>) -> Result<Readiness, NotStarted> {
+        let ids = user.as_ref().map(|user| &user.ids);
+        let make_folder = |folder: PathBuf| {
+            fs::create_dir(&folder)?;
+            ids.map_or(Ok(()), |ids| lchown(&folder, Some(ids.uid), Some(ids.gid)))
+        };
+        workspace
+            .prepare_dir(&self.dirs.private, ids)
+            .and_then(|()| self.folder().map_or(Ok(()), make_folder))
+            .map_err(|error| match &user {
                 // In a container, the agent may not be permitted to change owners, or the user's id may not exist.
                 Some(user) if matches!(error.raw_os_error(), Some(libc::EPERM | libc::EINVAL)) => {
                     NotStarted::not_permitted(format!("user {}: {error}", user.login.name))
                 }
                 _ => NotStarted::lacking("private directory", &error),
-            },
-        )?;
-        Ok(Ready {
-            image: self.image(user.as_ref())?,
-            stdin: self.job.secrets.stdin()?,
-            masked: self.job.secrets.masked()?,
-        })
+            })?;
+        if files::has_inputs(&self.job.spec) {
+            return Ok(Readiness::AwaitsInputs(user));
+        }
+        self.ready(user.as_ref()).map(Readiness::Ready)
+    }
+
+    /// The folder for the files of a job that has some.
+    fn folder(&self) -> Option<PathBuf> {
+        files::of(&self.job.spec).map(|_| self.dirs.private.join(files::FOLDER))
+    }
+
+    /// What the process is started from. Blocking.
+    pub fn ready(&self, user: Option<&Account>) -> Result<Ready, NotStarted> {
+        Ok(Ready { image: self.image(user)?, stdin: self.job.secrets.stdin()?, masked: self.job.secrets.masked()? })
     }
 
     fn image(&self, user: Option<&Account>) -> Result<Image, NotStarted> {
@@ -326,7 +359,7 @@ impl Plan {
             let of_image = self.container.as_ref().and_then(|container| container.directory.as_ref());
             // An image may name a directory that its user cannot enter. Its programs can use no file there.
             let of_image = of_image.filter(|dir| lookup::may_enter(dir, user.map(|user| &user.ids)));
-            return Ok(of_image.unwrap_or(&self.dirs.private).clone());
+            return Ok(self.folder().unwrap_or_else(|| of_image.unwrap_or(&self.dirs.private).clone()));
         }
         let dir = Path::new(named);
         let not_there = |why: &str| NotStarted::no_directory(format!("working directory {named}: {why}"));

@@ -10,13 +10,12 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{
     Executor, Running, Supervisor,
-    spawn::{Job, Plan, Prepared},
+    spawn::{Job, Plan, Prepared, Readiness},
 };
 use crate::{
-    attempt::{Attempt, Phase, Stop},
+    attempt::{Attempt, Phase},
     blocking_queue::blocking,
     decline::Decline,
-    roster::{DRAINING, UNSTARTED},
     watchdog::wire::Obstacle,
 };
 
@@ -85,6 +84,11 @@ impl Executor {
                 self.decline(attempt, self.lacks(&why)).await;
                 return Ok(());
             }
+        };
+        let ready = match ready {
+            Ok(Readiness::Ready(ready)) => Ok(ready),
+            Ok(Readiness::AwaitsInputs(user)) => Box::pin(self.fetch_inputs(attempt, &plan, user)).await,
+            Err(why) => Err(why),
         };
         match ready.and_then(|ready| plan.order(&allocation, ready, &self.leases)) {
             Ok((orders, mut reports)) => {
@@ -161,16 +165,7 @@ impl Executor {
             job.release();
         })
         .await;
-        let stopped = match &*attempt.stops().borrow() {
-            Stop::No => None,
-            Stop::Cancel { .. } => Some(UNSTARTED),
-            Stop::HandBack { .. } => Some(DRAINING),
-        };
-        let declined = match self.leases.deadline(attempt.key) {
-            None => Some("its lease was over before it started"),
-            Some(_) => stopped,
-        };
-        match declined {
+        match self.why_not_start(attempt) {
             Some(why) => {
                 self.decline(attempt, why.into()).await;
                 Ok(())

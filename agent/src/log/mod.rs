@@ -152,6 +152,12 @@ impl Log {
         inner.last.max(inner.promised)
     }
 
+    /// Whether this is the newest entry that has been published.
+    #[must_use]
+    pub fn ends_at(&self, last: u64) -> bool {
+        self.inner.lock().last == last
+    }
+
     /// Notes that the job's result names `last` as the newest entry, although the spool does not go that far.
     pub fn promise(&self, last: u64) {
         self.inner.lock().promised = last;

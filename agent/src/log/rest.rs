@@ -1,17 +1,17 @@
 //! Completes the log of a job that ended without an agent. The output that the watchdog has left goes into the spool.
-//! Blocking.
+//! Also adds a line of the agent to a log that has ended. Blocking.
 
 use std::{io, path::Path};
 
-use hodei_proto::v1::LogEnd;
+use hodei_proto::v1::{LogBatch, LogEnd};
 
 use super::{
-    Figures,
+    Figures, Log,
     batch::{Batcher, GAP, STDERR, STDOUT, UNCOUNTED},
     entries,
     progress::Progress,
     split::Splitter,
-    spool::{self, Index, Writer},
+    spool::{self, FramePosition, Index, Writer},
 };
 use crate::{clock::wall_ms, disk::damaged};
 
@@ -46,6 +46,36 @@ pub fn incomplete(dir: &Path) -> io::Result<(Index, LogEnd)> {
     batcher.lose(wall_ms());
     let end = append(dir, &mut index, batcher)?;
     Ok((index, end))
+}
+
+/// The end of a log with a [`remark`]. It is durable, and not published yet.
+pub struct Remarked {
+    pub end: LogEnd,
+    batches: Vec<LogBatch>,
+    placed: Vec<FramePosition>,
+    index: Index,
+}
+
+/// Adds a line to the standard error of a log that has ended with these figures. A `short` log gets a spool for this.
+pub fn remark(dir: &Path, end: LogEnd, short: Option<LogBatch>, line: &str) -> io::Result<Remarked> {
+    let mut batcher = Batcher::resume(&Progress::of(&Figures { end, ..Figures::default() }, 0, [0; 2]));
+    batcher.push(STDERR, line.as_bytes(), wall_ms());
+    batcher.flush(wall_ms());
+    let batches: Vec<_> = short.into_iter().chain(batcher.take_full()).collect();
+    let (mut writer, index) = Writer::new(dir);
+    let placed = writer.append(&batches)?;
+    writer.sync()?;
+    Ok(Remarked { end: batcher.figures(), batches, placed, index })
+}
+
+impl Remarked {
+    pub fn publish(self, log: &Log) {
+        if log.ends_at(0) {
+            log.begin(self.index);
+        }
+        // Files that the spool has outgrown go with the record.
+        log.publish(self.batches, self.placed);
+    }
 }
 
 /// The figures of a spool as far as it can be read, and whether it ends with a gap record without a count.

@@ -13,6 +13,7 @@ use crate::{
     data_dir::discard,
     decline::Decline,
     executor::{secrets::Secrets, slots::SLOT_IDLE_TIMEOUT, spawn::Job},
+    files,
     key::AttemptKey,
     roster::{Admission, Heartbeat, UNSTARTED},
 };
@@ -47,6 +48,7 @@ fn run_job(shared: &Arc<Shared>, run: RunJob) {
     crate::failpoint!("agent::before-admit");
     let needs = Needs::of(run.spec.as_ref().and_then(|spec| spec.resources.as_ref()));
     let needs = needs.with_secrets(run.spec.as_ref().is_some_and(|spec| !spec.secrets.is_empty()));
+    let needs = needs.with_inputs(run.spec.as_ref().is_some_and(files::has_inputs));
     let Admission::New(attempt) = shared.roster.admit(key, needs) else { return };
     let Some(spec) = run.spec else {
         return shared.roster.decline(key, "the request contains no job");

@@ -15,10 +15,15 @@ const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(2);
 pub trait Dial: Send + Sync + 'static {
     /// Returns an established connection, which must not reconnect by itself.
     fn dial(&self, address: &str) -> impl Future<Output = io::Result<Channel>> + Send;
+
+    /// Like [`Dial::dial`], for a connection that carries much data.
+    fn dial_for_files(&self, address: &str) -> impl Future<Output = io::Result<Channel>> + Send {
+        self.dial(address)
+    }
 }
 
 /// The pauses between two tries: from 50 ms to 2 s, with jitter.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Backoff {
     pause: Duration,
 }
@@ -40,7 +45,7 @@ impl Backoff {
 }
 
 /// The nodes, in the order in which the agent tries them.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Servers {
     given: Vec<String>,
     all: Vec<String>,

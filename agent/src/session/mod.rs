@@ -136,9 +136,9 @@ struct Progress {
 
 impl<D: Dial> Session<D> {
     #[must_use]
-    pub fn new(shared: Arc<Shared>, dialer: D, servers: Servers, registration: RegisterRequest) -> Self {
+    pub fn new(shared: Arc<Shared>, dialer: Arc<D>, servers: Servers, registration: RegisterRequest) -> Self {
         let (connected, left) = (Mutex::new(None), Mutex::new(Instant::now()));
-        let (dialer, cluster) = (Arc::new(dialer), Mutex::new(shared.dir.remembered()));
+        let cluster = Mutex::new(shared.dir.remembered());
         Self { shared, dialer, servers: Mutex::new(servers), registration, connected, left, cluster }
     }
 
@@ -294,6 +294,7 @@ impl<D: Dial> Session<D> {
         tracing::info!(stream = progress.stream, "attached");
         progress.refused_since = None;
         self.servers.lock().succeeded();
+        self.shared.executor.files.nodes.follow(self.servers.lock().clone());
         *self.shared.answered.lock() = Instant::now();
         self.shared.roster.heartbeat(Heartbeat::Asked);
         let pump = outbound::pump(Arc::clone(&self.shared), messages);

@@ -23,6 +23,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a node is pinged. If a node does not answer a ping within [`PING_TIMEOUT`], the connection is closed.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
+/// On a connection for files, a ping waits behind their bytes.
+const FILES_PING_TIMEOUT: Duration = Duration::from_secs(15);
+/// So large that only the windows of the streams count: a job with a slow disk must not hold up the others.
+const FILES_CONNECTION_WINDOW: u32 = 1 << 30;
 
 /// TLS with the agent's identity. The newest configuration is used for each new connection, so that a renewed
 /// certificate takes effect without a restart.
@@ -44,6 +48,12 @@ impl Dial for TlsDialer {
         let config = Arc::clone(&self.config.borrow());
         connect(address, config).await
     }
+
+    async fn dial_for_files(&self, address: &str) -> io::Result<Channel> {
+        let config = Arc::clone(&self.config.borrow());
+        let endpoint = endpoint()?.keep_alive_timeout(FILES_PING_TIMEOUT).keep_alive_while_idle(false);
+        connect_as(address, config, endpoint.initial_connection_window_size(FILES_CONNECTION_WINDOW)).await
+    }
 }
 
 /// The TLS configuration of an agent that has an identity.
@@ -64,9 +74,13 @@ pub fn enrolling_config(token: &Token) -> Result<(Arc<ClientConfig>, Arc<NodeVer
 
 /// Connects to a node and waits until it has let this agent in. An error says in one line why there is no connection.
 pub async fn connect(address: &str, config: Arc<ClientConfig>) -> io::Result<Channel> {
+    connect_as(address, config, endpoint()?).await
+}
+
+async fn connect_as(address: &str, config: Arc<ClientConfig>, endpoint: Endpoint) -> io::Result<Channel> {
     let name = ServerName::try_from(ANY_NODE).map_err(io::Error::other)?;
     let connected = connection::dial(address, name, config, CONNECT_TIMEOUT).await;
-    over(TokioIo::new(connected.map_err(|error| ConnectError::of(&error))?)).await
+    over_as(TokioIo::new(connected.map_err(|error| ConnectError::of(&error))?), endpoint).await
 }
 
 /// HTTP/2 over an established connection. The channel never reconnects, so that its user learns when the connection has
@@ -75,12 +89,19 @@ pub async fn over<S>(stream: TokioIo<S>) -> io::Result<Channel>
 where
     S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin + 'static,
 {
+    over_as(stream, endpoint()?).await
+}
+
+fn endpoint() -> io::Result<Endpoint> {
+    let endpoint = Endpoint::from_shared(format!("http://{ANY_NODE}")).map_err(io::Error::other)?;
+    Ok(endpoint.http2_keep_alive_interval(PING_INTERVAL).keep_alive_timeout(PING_TIMEOUT).keep_alive_while_idle(true))
+}
+
+async fn over_as<S>(stream: TokioIo<S>, endpoint: Endpoint) -> io::Result<Channel>
+where
+    S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin + 'static,
+{
     let mut once = Some(stream);
-    let endpoint = Endpoint::from_shared(format!("http://{ANY_NODE}"))
-        .map_err(io::Error::other)?
-        .http2_keep_alive_interval(PING_INTERVAL)
-        .keep_alive_timeout(PING_TIMEOUT)
-        .keep_alive_while_idle(true);
     let connector = service_fn(move |_| {
         let stream = once.take();
         async move { stream.ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected)) }

@@ -169,12 +169,15 @@ pub enum Obstacle {
     Other,
     /// The lease ran out before the start.
     TooLate,
-    /// The watchdog was told to end the job, or ended itself, before it was the job's turn.
+    /// The watchdog was told to end the job, or ended itself, before it was the job's turn. Or the agent has given up
+    /// fetching the inputs, and another worker may get them.
     Withdrawn,
     /// A secret that the job names does not exist any more.
     NoSecret,
     /// The working directory does not exist, or is no directory.
     NoDirectory,
+    /// An input is gone, matches nothing, or cannot be unpacked.
+    NoInput,
     /// It is not known whether the attempt has a process. Only watchdogs of version 0.1.0 report this.
     Unclear,
     /// The watchdog did not start, has died, or takes no further job. It is not known whether the attempt has a

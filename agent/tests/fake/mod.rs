@@ -5,8 +5,8 @@
 #![allow(dead_code, unused_imports, reason = "not every test uses all of it")]
 
 mod dir;
+mod files;
 mod jobs;
-
 mod service;
 
 use std::{
@@ -38,6 +38,7 @@ use hodei_proto::v1::{
     RegisterRequest, RegisterResponse, RunJob, SecretRef, SecretValue, TerminalInput, TerminalOutput,
     UnregisterWorkerRequest, UnregisterWorkerResponse, UpdateWorkerStatusRequest, UpdateWorkerStatusResponse,
     WorkerMessage,
+    file_service_server::FileServiceServer,
     node_message::Kind,
     worker_agent_service_server::{WorkerAgentService, WorkerAgentServiceServer},
     worker_message::Kind as Said,
@@ -54,6 +55,7 @@ use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::{Request, Response, Status, Streaming, transport::Channel, transport::Server};
 
 pub use dir::Dir;
+pub use files::{Bundles, pack};
 pub use jobs::*;
 
 /// The timeout for everything that a test waits for. It is long enough for a busy machine.
@@ -98,6 +100,9 @@ pub struct Seen {
     pub declined: BTreeMap<AttemptKey, String>,
     pub results: BTreeMap<AttemptKey, JobResult>,
     pub ended: BTreeSet<AttemptKey>,
+    /// One entry for each `ProcessEnded`.
+    pub uploading: Vec<AttemptKey>,
+    pub bundles: Bundles,
     pub heartbeats: Vec<(u64, Vec<AttemptKey>)>,
     /// What the agent lacks according to its last heartbeat.
     pub lacks: String,
@@ -237,11 +242,17 @@ impl Node {
             addresses.len() - 1
         };
         let service = WorkerAgentServiceServer::new(Service { cluster: Arc::clone(cluster), index });
+        let files = FileServiceServer::new(Service { cluster: Arc::clone(cluster), index });
         runtime.spawn(async move {
             let listener = TcpListener::from_std(listener).unwrap();
             let mut server =
                 Server::builder().initial_stream_window_size(4 << 20).initial_connection_window_size(8 << 20);
-            server.add_service(service).serve_with_incoming(TcpListenerStream::new(listener)).await.unwrap();
+            server
+                .add_service(service)
+                .add_service(files)
+                .serve_with_incoming(TcpListenerStream::new(listener))
+                .await
+                .unwrap();
         });
         Self { runtime: Some(runtime), address }
     }
@@ -314,6 +325,10 @@ impl Gateway {
                     seen.results.insert(key, result);
                 });
                 self.ack(key)
+            }
+            Said::ProcessEnded(ended) => {
+                self.cluster.notice(|seen| seen.uploading.extend(AttemptKey::from_wire(ended.attempt.as_ref())));
+                Vec::new()
             }
             Said::Stats(_) => Vec::new(),
         }
@@ -399,6 +414,12 @@ impl Dial for WithoutTls {
     async fn dial(&self, address: &str) -> io::Result<Channel> {
         tls::over(TokioIo::new(TcpStream::connect(address).await?)).await
     }
+
+    /// Without pings, so that a busy machine breaks no transfer.
+    async fn dial_for_files(&self, address: &str) -> io::Result<Channel> {
+        let endpoint = Channel::from_shared(format!("http://{address}")).map_err(io::Error::other)?;
+        endpoint.connect().await.map_err(io::Error::other)
+    }
 }
 
 /// An agent. Dropping it stops all its tasks and leaves its jobs running, as SIGKILL would.
@@ -431,6 +452,7 @@ impl Agent {
             labels: BTreeMap::new(),
             drain_timeout: Duration::from_secs(60),
             allows_exec: true,
+            input_cache_mb: None,
             accounts: Accounts::default(),
             cgroup: None,
             watchdog: Program(env!("CARGO_BIN_EXE_hodei-agent").into()),

@@ -1,0 +1,113 @@
+//! The inputs that jobs have used last, by digest. The cache ends with the agent's process.
+
+use std::sync::Arc;
+
+use hodei_proto::v1::Bundle;
+use parking_lot::Mutex;
+
+use super::Scratch;
+
+/// Each entry takes a file descriptor.
+const MAX_ENTRIES: usize = 64;
+const MAX_DEFAULT_LIMIT_MB: u64 = 20 << 10;
+
+pub struct Cache {
+    /// In bytes. Entries that are in use may exceed it.
+    limit: u64,
+    /// The one that was used last is at the end.
+    entries: Mutex<Vec<Arc<Entry>>>,
+}
+
+pub(super) struct Entry {
+    pub bundle: Bundle,
+    /// Whoever finds no file downloads it, and holds the lock meanwhile.
+    pub file: tokio::sync::Mutex<Option<Arc<Scratch>>>,
+}
+
+impl Cache {
+    /// Without a limit, the cache takes a fifth of the disk, and at most 20 GiB.
+    #[must_use]
+    pub fn new(limit_mb: Option<u64>, disk_mb: u64) -> Self {
+        let limit_mb = limit_mb.unwrap_or((disk_mb / 5).min(MAX_DEFAULT_LIMIT_MB));
+        Self { limit: limit_mb.saturating_mul(1 << 20), entries: Mutex::default() }
+    }
+
+    /// The entry of a bundle, which may be new. It stays as long as the caller holds it; [trim](Self::trim) the cache after that.
+    pub(super) fn entry(&self, bundle: Bundle) -> Arc<Entry> {
+        let mut entries = self.entries.lock();
+        let entry = match entries.iter().position(|entry| entry.bundle.digest == bundle.digest) {
+            Some(at) => entries.remove(at),
+            None => Arc::new(Entry { bundle, file: tokio::sync::Mutex::default() }),
+        };
+        entries.push(Arc::clone(&entry));
+        entry
+    }
+
+    /// The bundle with this digest, if the cache has all of it.
+    pub(super) fn find(&self, digest: &str) -> Option<Bundle> {
+        let entries = self.entries.lock();
+        entries.iter().find(|entry| entry.bundle.digest == digest && has_file(entry)).map(|entry| entry.bundle.clone())
+    }
+
+    /// Removes unused entries until the cache is within its limits.
+    pub(super) fn trim(&self) {
+        let mut entries = self.entries.lock();
+        // An entry that is too large by itself must not push the others out.
+        entries.retain(|entry| is_used(entry) || (entry.bundle.size <= self.limit && has_file(entry)));
+        let size = |entries: &[Arc<Entry>]| -> u64 {
+            entries.iter().map(|entry| entry.bundle.size).filter(|size| *size <= self.limit).sum()
+        };
+        while (entries.len() > MAX_ENTRIES || size(&entries) > self.limit)
+            && let Some(oldest) = entries.iter().position(|entry| !is_used(entry))
+        {
+            entries.remove(oldest);
+        }
+    }
+
+    /// Removes all unused entries, and returns whether there were any. Blocking: their space is free afterwards.
+    pub fn clear(&self) -> bool {
+        let unused: Vec<_> = self.entries.lock().extract_if(.., |entry| !is_used(entry)).collect();
+        let has_freed = !unused.is_empty();
+        let files = unused.into_iter().filter_map(|entry| Arc::into_inner(entry)?.file.into_inner());
+        files.filter_map(Arc::into_inner).for_each(|mut scratch| scratch.0 = None);
+        has_freed
+    }
+}
+
+fn has_file(entry: &Entry) -> bool {
+    entry.file.try_lock().is_ok_and(|file| file.is_some())
+}
+
+fn is_used(entry: &Arc<Entry>) -> bool {
+    Arc::strong_count(entry) > 1
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_oldest_unused_entries_go_first() {
+        let cache = Cache::new(Some(3), 0);
+        let fill = |digest: &str, size_mb: u64| {
+            let entry = cache.entry(Bundle { digest: digest.to_owned(), size: size_mb << 20, ..Bundle::default() });
+            *entry.file.try_lock().unwrap() = Some(Arc::new(tempfile::tempfile().unwrap().into()));
+            entry
+        };
+        let kept = || {
+            cache.trim();
+            cache.entries.lock().iter().map(|entry| entry.bundle.digest.as_str()).collect::<String>()
+        };
+        let used = fill("a", 1);
+        for (digest, size_mb) in [("b", 1), ("c", 1), ("b", 1), ("x", 4), ("d", 1)] {
+            fill(digest, size_mb);
+        }
+        cache.entry(Bundle { digest: "never downloaded".to_owned(), size: 1, ..Bundle::default() });
+        assert!(cache.find("a").is_some() && cache.find("never downloaded").is_none());
+        assert_eq!(kept(), "abd");
+        assert!(cache.clear());
+        assert_eq!(kept(), "a");
+        drop(used);
+        assert!(cache.clear() && !cache.clear());
+    }
+}

@@ -1,0 +1,377 @@
+//! Checks the files that go into jobs and come out of them.
+
+use std::{
+    fs,
+    io::Cursor,
+    os::unix::fs::{FileExt as _, PermissionsExt as _},
+    path::Path,
+    sync::Arc,
+};
+
+use hodei_agent::{container::Container, key::AttemptKey};
+use hodei_bundle::{Kind as EntryKind, Reader};
+use hodei_proto::v1::{
+    Attended, CancelAttempt, Drain, Input, JobFiles, JobSpec, Output, PlacedBundle, Release, node_message::Kind,
+};
+use rand::RngCore as _;
+use tonic::Status;
+
+use crate::{
+    fake::{self, Agent, COOPERATIVE, Cluster, Dir, Node, pack, script, shell, text},
+    full_disk::Disk,
+};
+
+/// An agent with its nodes. The fields are dropped in this order.
+struct World {
+    agent: Option<Agent>,
+    nodes: Vec<Node>,
+    cluster: Arc<Cluster>,
+    dir: Dir,
+}
+
+impl World {
+    /// With one node: on a busy machine, an agent may move on to another one at any time.
+    fn new() -> Self {
+        Self::with_nodes(1)
+    }
+
+    fn with_nodes(count: usize) -> Self {
+        let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
+        fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o711)).unwrap();
+        let nodes = (0..count).map(|_| Node::start(&cluster)).collect();
+        let mut world = Self { agent: None, nodes, cluster, dir };
+        world.start_agent();
+        world
+    }
+
+    /// Its jobs are like those in an image with a working directory.
+    fn start_agent(&mut self) {
+        let image = Container { environment: Default::default(), directory: Some("/".into()) };
+        let servers = vec![self.nodes[0].address.clone()];
+        self.agent =
+            Some(Agent::changed(&self.dir.path().join("agent"), servers, |options| options.container = Some(image)));
+    }
+
+    fn send(&self, files: &[(&str, &[u8])]) {
+        self.cluster.change_bundles(|bundles| bundles.add(pack(files), PlacedBundle::default()));
+    }
+
+    /// The kind of an attempt's reason, its message, and its outputs.
+    async fn end(&self, key: AttemptKey) -> (String, String, Vec<String>) {
+        let result = self.cluster.result(key).await;
+        let (reason, mut outputs) = (result.reason.unwrap(), Vec::new());
+        if !result.outputs.is_empty() {
+            let bytes = self.cluster.seen.lock().bundles.stored[&result.outputs].clone();
+            let mut reader = Reader::new(Cursor::new(bytes)).unwrap();
+            for entry in Arc::clone(reader.index()).entries() {
+                let (path, mut content) = (entry.path.display(), Vec::new());
+                outputs.push(match &entry.kind {
+                    EntryKind::Directory => format!("{path}/"),
+                    EntryKind::Link(target) => format!("{path} -> {}", target.display()),
+                    EntryKind::File => {
+                        reader.copy(entry, 0..entry.size.min(100), &mut content).unwrap();
+                        format!("{path}: {}", text(&content).trim())
+                    }
+                });
+            }
+        }
+        (reason.kind, reason.message, outputs)
+    }
+
+    async fn outputs(&self, key: AttemptKey) -> Vec<String> {
+        let (kind, message, outputs) = self.end(key).await;
+        assert_eq!((kind.as_str(), message.as_str()), ("exited", ""));
+        outputs
+    }
+
+    async fn cancel(&self, key: AttemptKey) {
+        let session_id = self.cluster.seen.lock().registrations.last().unwrap().session_id.clone();
+        self.cluster
+            .send(Kind::Cancel(CancelAttempt { attempt: Some(key.to_wire()), session_id, ..Default::default() }))
+            .await;
+    }
+
+    async fn until_cleared(&self) {
+        fake::until_empty(&self.dir.path().join("agent/work")).await;
+    }
+}
+
+fn keeping(patterns: &[&str], spec: JobSpec) -> JobSpec {
+    let outputs = patterns.iter().map(|path| Output { path: (*path).to_owned(), optional: false }).collect();
+    JobSpec { files: Some(JobFiles { outputs, ..JobFiles::default() }), ..spec }
+}
+
+/// The job gets what the fake nodes list.
+fn with_inputs(mut spec: JobSpec) -> JobSpec {
+    spec.files.get_or_insert_default().bundles.push("listed".to_owned());
+    spec
+}
+
+fn noise(len: usize) -> Vec<u8> {
+    let mut bytes = vec![0; len];
+    rand::rng().fill_bytes(&mut bytes);
+    bytes
+}
+
+#[tokio::test]
+async fn jobs_that_start_together_fetch_once_and_return_only_their_own_files() {
+    let world = World::new();
+    let fit = b"#!/bin/sh\necho $1 >>data; echo a=b >$HODEI_VALUES; mv .hodei-values fit; mkdir -m 500 closed";
+    world.send(&[("fit", fit), ("data", b"sent "), (".hodei-values", b"not ours")]);
+    let mut keys = Vec::new();
+    for (at, spec) in [shell("./fit", &["0"]), script("./fit 1"), shell("./fit", &["2"])].into_iter().enumerate() {
+        keys.push((at, world.cluster.run(with_inputs(keeping(&["."], spec))).await));
+    }
+    for (at, key) in keys {
+        assert_eq!(world.outputs(key).await, ["closed/", &format!("data: sent {at}"), "fit: not ours"]);
+        assert_eq!(world.cluster.result(key).await.values["a"], "b");
+    }
+    assert_eq!(world.cluster.seen.lock().bundles.reads.len(), 1);
+    world.until_cleared().await;
+}
+
+#[tokio::test]
+async fn a_cached_upload_is_not_listed_and_a_damaged_one_is_fetched_again() {
+    let world = World::new();
+    world.send(&[("data", b"sent")]);
+    let mut job = keeping(&["data"], shell("true", &[]));
+    job.files.as_mut().unwrap().bundles = world.cluster.seen.lock().bundles.stored.keys().cloned().collect();
+    world.outputs(world.cluster.run(job.clone()).await).await;
+    // The agent runs in this process.
+    let is_cached = |fd: &Path| {
+        let is_bundle =
+            |file: &Path| file.starts_with(world.dir.path()) && file.to_string_lossy().contains("/work/bundle-");
+        fs::read_link(fd).is_ok_and(|file| is_bundle(&file))
+    };
+    let cached = fs::read_dir("/proc/self/fd").unwrap().flatten().map(|fd| fd.path()).find(|fd| is_cached(fd)).unwrap();
+    fs::File::options().write(true).open(cached).unwrap().write_all_at(b"damage", 20).unwrap();
+    assert_eq!(world.outputs(world.cluster.run(job).await).await, ["data: sent"]);
+    let seen = world.cluster.seen.lock();
+    assert_eq!((seen.bundles.lists, seen.bundles.reads.len()), (1, 2));
+}
+
+#[tokio::test]
+async fn a_job_collects_many_bundles_in_batches_and_needs_each_required_input() {
+    let (world, bundle) = (World::new(), pack(&[("wanted", b"1"), ("other", b"2")]));
+    for task in 0..1_020 {
+        let placed =
+            PlacedBundle { folder: task.to_string(), pattern: "wanted".into(), input: Some(0), ..Default::default() };
+        world.cluster.change_bundles(|bundles| bundles.add(bundle.clone(), placed));
+    }
+    let input = |optional| Input { job_id: "sweep".into(), path: "wanted".into(), optional, ..Input::default() };
+    let mut job = keeping(&["count"], script("cat */* | wc -c >count"));
+    job.files.as_mut().unwrap().inputs = vec![input(false), input(true)];
+    assert_eq!(world.outputs(world.cluster.run(job.clone()).await).await, ["count: 1020"]);
+    assert_eq!(world.cluster.seen.lock().bundles.reads, [(0, 0, 1), (0, 0, 1_000), (0, 0, 4)]);
+    world.cluster.change_bundles(|bundles| {
+        bundles.inputs.truncate(1);
+        bundles.inputs[0].pattern = "absent".into();
+    });
+    let reason = world.cluster.result(world.cluster.run(job).await).await.reason.unwrap();
+    assert_eq!(
+        (reason.cause.as_str(), reason.message.as_str()),
+        ("no_input", "no output of job sweep matches `wanted`")
+    );
+}
+
+#[tokio::test]
+async fn an_input_that_arrives_damaged_or_is_gone_starts_no_job() {
+    let world = World::new();
+    world.send(&[("data", b"sent")]);
+    world.cluster.change_bundles(|bundles| bundles.stored.values_mut().for_each(|bytes| bytes[20] ^= 1));
+    let key = world.cluster.run(with_inputs(shell("true", &[]))).await;
+    world.cluster.until("a second try", |seen| (seen.bundles.reads.len() > 1).then_some(())).await;
+    world.cluster.change_bundles(|bundles| bundles.stored.clear());
+    assert_eq!(world.cluster.result(key).await.reason.unwrap().cause, "no_input");
+}
+
+#[tokio::test]
+async fn files_are_moved_as_the_jobs_user_and_no_link_is_followed() {
+    if !nix::unistd::geteuid().is_root() {
+        return eprintln!("skipped: needs root");
+    }
+    let world = World::new();
+    let secret = world.dir.path().join("secret");
+    fs::create_dir(&secret).unwrap();
+    fs::write(secret.join("key"), "private").unwrap();
+    world.send(&[("data", b"")]);
+    let run = |user: &str, patterns: &[&str], text: &str| {
+        let spec = JobSpec { user: user.to_owned(), ..script(&text.replace("SECRET", secret.to_str().unwrap())) };
+        world.cluster.run(with_inputs(keeping(patterns, spec)))
+    };
+    let key = run("nobody", &["data", "key"], "stat -c %U data >data; ln -s SECRET/key key").await;
+    assert_eq!(world.outputs(key).await, ["data: nobody", &format!("key -> {}/key", secret.display())]);
+    for (name, text) in [("data", "chmod 0 data"), ("closed", "rm data; mkdir -m 0 closed")] {
+        let end = world.end(run("nobody", &["."], &format!("echo 1 >good; {text}")).await).await;
+        let message = format!("cannot read {name}: Permission denied");
+        assert_eq!(end, ("outputs_missing".to_owned(), message, vec!["good: 1".to_owned()]));
+    }
+    for (user, pattern, text, message) in [
+        ("nobody", "dir/key", "ln -s SECRET dir", "nothing matches `dir/key`"),
+        ("nobody", "key", "cd ..; mv files old; ln -s SECRET files", "the working directory was removed or replaced"),
+        ("", "key", "cd ..; mv files old; ln -s SECRET files", "the working directory was removed or replaced"),
+    ] {
+        assert_eq!(
+            world.end(run(user, &[pattern], text).await).await,
+            ("outputs_missing".into(), message.into(), Vec::new())
+        );
+    }
+    world.until_cleared().await;
+    assert!(secret.join("key").exists());
+}
+
+#[tokio::test]
+async fn broken_transfers_go_on_at_their_offset_on_another_node() {
+    let world = World::with_nodes(2);
+    world.send(&[("data", &noise(1_100_000))]);
+    world.cluster.change_bundles(|bundles| bundles.breaks = true);
+    let go = world.dir.path().join("go");
+    let job = script(&format!("mv data back; until [ -e {} ]; do sleep 0.01; done", go.display()));
+    let key = world.cluster.run(with_inputs(keeping(&["back"], job))).await;
+    fake::started(&world.cluster, key).await;
+    world.cluster.change_bundles(|bundles| bundles.breaks = true);
+    fs::write(go, "").unwrap();
+    assert_eq!(world.outputs(key).await.len(), 1);
+    let seen = world.cluster.seen.lock();
+    let (reads, uploads) = (&seen.bundles.reads, &seen.bundles.uploads);
+    assert!(matches!(reads[..], [(_, 0, 1), (_, 100_000, 1)]), "{reads:?}");
+    assert!(matches!(uploads[..], [(_, 0), (_, offset)] if offset == 256 << 10), "{uploads:?}");
+    // Transfers follow the session, so one that has moved may have taken them back to the same node.
+    assert!((reads[0].0 != reads[1].0 && uploads[0].0 != uploads[1].0) || seen.attaches.len() > 1);
+}
+
+#[tokio::test]
+async fn a_success_without_its_outputs_fails_and_a_failure_says_so_in_its_log() {
+    let world = World::new();
+    let key = world.cluster.run(keeping(&["a", "b"], script("echo 1 >a"))).await;
+    assert_eq!(world.end(key).await, ("outputs_missing".into(), "nothing matches `b`".into(), vec!["a: 1".into()]));
+    for (prints, out) in [("true", 0), ("echo short", 6), ("seq 10000", 48_894)] {
+        let key = world.cluster.run(keeping(&["a", "b"], script(&format!("echo 1 >a; {prints}; exit 3")))).await;
+        assert_eq!(world.outputs(key).await, ["a: 1"]);
+        let log = world.cluster.complete_log(0, key).await;
+        assert_eq!(
+            (log.out.len(), text(&log.err).as_str()),
+            (out, "hodei: outputs are missing: nothing matches `b`\n")
+        );
+    }
+    let key = world.cluster.run(keeping(&["a"], script("echo 1 >a; echo refused >$HODEI_VALUES"))).await;
+    let (kind, _, outputs) = world.end(key).await;
+    assert_eq!((kind.as_str(), outputs), ("could_not_start", vec!["a: 1".to_owned()]));
+    world.cluster.change_bundles(|bundles| bundles.refusal = Some(Status::invalid_argument("too large")));
+    let key = world.cluster.run(keeping(&["a"], script("echo 2 >a"))).await;
+    assert_eq!(world.end(key).await, ("outputs_missing".into(), "too large".into(), Vec::new()));
+}
+
+#[tokio::test]
+async fn the_next_agent_uploads_the_outputs_and_no_job_runs_twice() {
+    let mut world = World::new();
+    let (runs, go) = (world.dir.path().join("runs"), world.dir.path().join("go"));
+    let job =
+        |wait: &str| keeping(&["a"], script(&format!("echo run >>{}; {wait}; echo 1 >a; echo done", runs.display())));
+    world.cluster.change_bundles(|bundles| bundles.hangs = true);
+    let uploads = world.cluster.run(job("true")).await;
+    let waits = world.cluster.run(job(&format!("until [ -e {} ]; do sleep 0.01; done", go.display()))).await;
+    let pid = fake::started(&world.cluster, waits).await;
+    world.cluster.until("the process has ended", |seen| seen.uploading.contains(&uploads).then_some(())).await;
+    world.agent = None;
+    fs::write(go, "").unwrap();
+    fake::until_gone(pid).await;
+    world.cluster.change_bundles(|bundles| bundles.hangs = false);
+    world.start_agent();
+    for key in [uploads, waits] {
+        assert_eq!(world.outputs(key).await, ["a: 1"]);
+        assert_eq!(text(&world.cluster.complete_log(0, key).await.out), "done\n");
+    }
+    assert_eq!(fs::read_to_string(runs).unwrap(), "run\nrun\n");
+    world.until_cleared().await;
+}
+
+#[tokio::test]
+async fn transfers_end_when_they_are_not_wanted_any_more() {
+    let world = World::new();
+    world.send(&[("data", b"")]);
+    world.cluster.change_bundles(|bundles| bundles.hangs = true);
+    let key = world.cluster.run(keeping(&["a"], shell("touch", &["a"]))).await;
+    world.cluster.until("an upload", |seen| seen.bundles.uploads.first().copied()).await;
+    world.cancel(key).await;
+    assert_eq!(world.end(key).await.0, "cancelled");
+    for (at, why) in ["cancelled", "lease", "draining"].into_iter().enumerate() {
+        let key = world.cluster.run(with_inputs(shell("true", &[]))).await;
+        world.cluster.until("a download", |seen| seen.bundles.reads.get(at).copied()).await;
+        match why {
+            "cancelled" => world.cancel(key).await,
+            "lease" => {
+                world.cluster.send(Kind::Release(Release { attempt: Some(key.to_wire()), ..Default::default() })).await;
+            }
+            _ => world.cluster.send(Kind::Drain(Drain::default())).await,
+        }
+        let declined = world.cluster.until("it is declined", |seen| seen.declined.get(&key).cloned()).await;
+        assert!(declined.contains(why), "{declined}");
+    }
+    world.until_cleared().await;
+}
+
+#[tokio::test]
+async fn a_job_that_stays_after_its_failure_has_the_outputs_of_its_command() {
+    for restarts in [false, true] {
+        let mut world = World::new();
+        let attended = Some(Attended { keep_on_failure_ms: 600_000, ..Attended::default() });
+        let key = world.cluster.run(JobSpec { attended, ..keeping(&["a"], script("echo 1 >a; exit 3")) }).await;
+        let digest = world.cluster.until("an upload", |seen| seen.bundles.stored.keys().next().cloned()).await;
+        fs::write(format!("/proc/{}/cwd/a", fake::started(&world.cluster, key).await), "2").unwrap();
+        if restarts {
+            let journal = world.dir.path().join("agent/journal");
+            let is_noted = || fs::read(&journal).is_ok_and(|bytes| text(&bytes).contains(&digest));
+            fake::until_true("the journal has the digest", is_noted).await;
+            world.agent = None;
+            let old = world.cluster.seen.lock().registrations[0].session_id.clone();
+            world.cluster.seen.lock().heartbeats.clear();
+            world.start_agent();
+            let is_new = |seen: &fake::Seen| {
+                (seen.attaches.last()?.1.session_id != old && !seen.heartbeats.is_empty()).then_some(())
+            };
+            world.cluster.until("the next agent has attached", is_new).await;
+        }
+        world.cancel(key).await;
+        assert_eq!(world.outputs(key).await, ["a: 1"]);
+    }
+}
+
+#[tokio::test]
+async fn a_job_that_fills_the_disk_keeps_its_outputs_and_learns_what_is_missing() {
+    let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
+    let Some(disk) = Disk::new(dir.path()) else { return };
+    let node = Node::start(&cluster);
+    let _agent = Agent::start(&disk.0.join("agent"), vec![node.address.clone()]);
+    // The second try of the upload begins in the middle of the bundle.
+    cluster.change_bundles(|bundles| bundles.breaks = true);
+    let fills = "head -c 1100K /dev/urandom >b; head -c 40M /dev/zero >big 2>/dev/null; exit 5";
+    let key = cluster.run(keeping(&["a", "b"], script(fills))).await;
+    assert_eq!(text(&cluster.complete_log(0, key).await.err), "hodei: outputs are missing: nothing matches `a`\n");
+    assert!(!cluster.result(key).await.outputs.is_empty());
+    fake::until_empty(&disk.0.join("agent/work")).await;
+}
+
+#[tokio::test]
+async fn the_cache_yields_to_inputs_and_a_disk_that_is_too_small_declines() {
+    let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
+    let Some(disk) = Disk::new(dir.path()) else { return };
+    let node = Node::start(&cluster);
+    let _agent = Agent::start(&disk.0.join("agent"), vec![node.address.clone()]);
+    let run = async |bundle| {
+        cluster.change_bundles(|bundles| {
+            bundles.inputs.clear();
+            bundles.add(bundle, PlacedBundle::default());
+        });
+        cluster.run(with_inputs(shell("true", &[]))).await
+    };
+    cluster.result(run(pack(&[("cached", &noise(2 << 20))])).await).await;
+    let free = nix::sys::statvfs::statvfs(&disk.0).map(|disk| disk.blocks_available() * disk.fragment_size()).unwrap();
+    let (mut bundle, bytes) = pack(&[("claims more than is free", b"")]);
+    bundle.unpacked = free + (1 << 20);
+    assert_eq!(cluster.result(run((bundle.clone(), bytes.clone())).await).await.reason.unwrap().kind, "exited");
+    bundle.unpacked = 100 << 20;
+    let key = run((bundle, bytes)).await;
+    let declined = cluster.until("it is declined", |seen| seen.declined.get(&key).cloned()).await;
+    assert!(declined.contains("100 MiB of disk space are needed"), "{declined}");
+}
