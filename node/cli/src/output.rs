@@ -191,6 +191,25 @@ fn render_table(header: &[&str], rows: &mut dyn Iterator<Item = Vec<String>>) ->
     table.lines().map(|line| line.trim_end().to_owned()).collect::<Vec<_>>().join("\n")
 }
 
+/// Whether a terminal would hide this character, or take it as a command.
+#[must_use]
+pub fn is_hidden(c: char) -> bool {
+    !matches!(c, '\'' | '"' | '\\') && c.escape_debug().len() > 1
+}
+
+/// A text from elsewhere, such as the name of a file, with its hidden characters escaped.
+#[must_use]
+pub fn printable(text: &str) -> String {
+    text.chars().fold(String::with_capacity(text.len()), |mut shown, c| {
+        if is_hidden(c) {
+            shown.extend(c.escape_debug());
+        } else {
+            shown.push(c);
+        }
+        shown
+    })
+}
+
 /// The last eight digits of an id, as tables show it.
 #[must_use]
 pub fn short(id: &str) -> String {

@@ -1,6 +1,6 @@
 //! Reports wrong usage in one or two lines.
 
-use std::ffi::OsString;
+use std::{ffi::OsString, path::Path};
 
 use clap::{
     Command,
@@ -51,6 +51,11 @@ fn hint(error: &clap::Error, text: &str, root: &Command) -> Option<String> {
         _ => None,
     };
     match error.kind() {
+        ErrorKind::UnknownArgument
+            if context(ContextKind::InvalidArg).is_some_and(|word| is_expanded(word, std::env::args_os())) =>
+        {
+            Some("tip: put the pattern in quotes, so that the shell does not expand it".to_owned())
+        }
         ErrorKind::UnknownArgument if text.contains("-- <CMD>") => context(ContextKind::InvalidArg)
             .filter(|word| !word.starts_with('-'))
             .map(|word| format!("tip: the job's command goes after --, as in `-- {word}`")),
@@ -62,6 +67,15 @@ fn hint(error: &clap::Error, text: &str, root: &Command) -> Option<String> {
         }
         _ => None,
     }
+}
+
+/// Whether a stray word is the second of the files that a shell has made of a pattern for outputs.
+fn is_expanded(word: &str, args: impl Iterator<Item = OsString>) -> bool {
+    let args: Vec<_> = args.collect();
+    let is_pattern = |flag: &OsString| flag == "--output-file" || flag == "--optional-output-file";
+    let exist = |paths: &[OsString]| paths.iter().all(|path| Path::new(path).exists());
+    // `./build` is more likely a command without its `--`.
+    !word.starts_with("./") && args.windows(3).any(|args| is_pattern(&args[0]) && args[2] == word && exist(&args[1..]))
 }
 
 /// The flag that has a bad value.

@@ -12,7 +12,11 @@
 //! first the next time ([`crate::known_servers`]).
 
 mod call;
+pub mod download;
+pub mod listing;
 pub mod submitter;
+mod transfer;
+mod upload;
 
 use std::{future::Future, sync::Arc, time::Duration};
 

@@ -1,7 +1,7 @@
 //! Connections to a cluster, and the identities of people.
 //!
-//! [`Client`] tries all servers within one deadline. [`enrol`] gets an identity for a token, [`pki`] reads, checks and renews
-//! identities, and [`net`] makes the connections.
+//! [`Client`] tries all servers within one deadline; [`listing`] and [`download`] read the files of jobs with it. [`enrol`] gets an
+//! identity for a token, [`pki`] reads, checks and renews identities, and [`net`] makes the connections.
 
 mod client;
 pub mod enrol;
@@ -13,7 +13,7 @@ pub mod pki;
 mod race;
 pub mod stdio;
 
-pub use client::{Client, Conn, submitter, with_default_port};
+pub use client::{Client, Conn, download, listing, submitter, with_default_port};
 
 /// Installs one cryptography provider for the whole process. Every TLS configuration uses it.
 pub fn install_crypto() {

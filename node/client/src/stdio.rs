@@ -24,7 +24,12 @@ pub fn line(text: &str) -> Result<(), Failure> {
 
 /// As [`line()`], for a command that has more lines to print. Returns whether anybody still reads them.
 pub fn line_to_reader(text: &str) -> Result<bool, Failure> {
-    match write(io::stdout().lock(), format!("{text}\n").as_bytes()) {
+    text_to_reader(&format!("{text}\n"))
+}
+
+/// As [`line_to_reader`], without adding a line end.
+pub fn text_to_reader(text: &str) -> Result<bool, Failure> {
+    match write(io::stdout().lock(), text.as_bytes()) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
         Err(error) => Err(Failure::other(format!("cannot write to stdout: {error}"))),

@@ -8,6 +8,7 @@ mod recover;
 mod restore;
 mod run;
 mod serve;
+mod store;
 
 use clap::Subcommand;
 use hodei_cli::{Global, exit::CommandFuture};
@@ -30,6 +31,9 @@ pub enum Command {
     /// Manage backups
     #[command(subcommand)]
     Backup(backup::Command),
+    /// Check the stores for the archive and for backups
+    #[command(subcommand)]
+    Store(store::Command),
 }
 
 impl Command {
@@ -42,6 +46,7 @@ impl Command {
             Self::Recover(args) => Box::pin(args.run(global)),
             Self::Restore(args) => Box::pin(args.run(global)),
             Self::Backup(command) => command.run(global),
+            Self::Store(command) => command.run(),
         }
     }
 }

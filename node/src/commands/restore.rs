@@ -132,6 +132,13 @@ pub fn summary(opened: &OpenedBackup) -> String {
         "\njobs: {waiting} waited, {running} ran, {ended} had ended; agents: {}",
         state.known_workers().count()
     );
+    let (jobs, schedules) = state.without_inputs();
+    if jobs + schedules > 0 {
+        let _ = write!(
+            text,
+            "\nfiles: {jobs} jobs and {schedules} schedules have inputs, which no backup has; they fail unless the archive has them"
+        );
+    }
     let nodes: Vec<_> = about.members.iter().map(|member| format!("node {} ({})", member.id, member.address)).collect();
     let _ = write!(text, "\nnodes: {}", nodes.join(", "));
     text

@@ -21,6 +21,7 @@ mod secret;
 pub mod signals;
 mod template;
 mod token;
+mod transfer;
 pub mod ui;
 mod user;
 mod worker;

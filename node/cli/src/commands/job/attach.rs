@@ -51,6 +51,6 @@ impl Args {
         }
         terminal::mute(!input);
         follower.follow();
-        run_session(&client, &id, attend_output(&client, &mut follower, &id), session).await
+        run_session(&client, &id, attend_output(&client, &mut follower, &id), session).await.map(|end| end.exit)
     }
 }

@@ -31,6 +31,8 @@ pub fn exit_code(job: &Job) -> u8 {
         "skipped" if job.state() == JobState::Cancelled => CANCELLED,
         "could_not_start" if reason.cause == "not_found" => NOT_FOUND,
         "could_not_start" => COULD_NOT_START,
+        // The command's own code is 0.
+        "outputs_missing" => code::FAILURE,
         _ if job.state() == JobState::Succeeded => 0,
         _ => code::INFRASTRUCTURE,
     }
@@ -57,6 +59,8 @@ mod tests {
         assert_eq!(code_of("cancelled", Some(143), None, ""), 130);
         assert_eq!(code_of("could_not_start", None, None, "not_found"), 127);
         assert_eq!(code_of("could_not_start", None, None, "not_permitted"), 126);
+        assert_eq!(code_of("could_not_start", None, None, "no_input"), 126);
+        assert_eq!(code_of("outputs_missing", Some(0), None, ""), 1);
         assert_eq!(code_of("worker_lost", None, None, ""), 125);
         assert_eq!(code_of("not_provisioned", None, None, ""), 125);
     }

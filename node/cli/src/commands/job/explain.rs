@@ -60,6 +60,7 @@ impl Output for SchedulingDecision {
         add("id", answer.job_id.clone());
         add("standing", answer.standing.replace('_', " "));
         add("because", because(answer));
+        add("note", answer.note.clone());
         add("ahead", ahead(answer));
         add("start", start_text(&answer.start, answer.start_at_ms));
         if let Some(attempt) = &answer.attempt {
@@ -146,7 +147,7 @@ pub fn blocker_text(blocker: &str) -> &str {
         "preempting" => "jobs of lower priority are being stopped to make room for it",
         "heartbeat" => "the worker that it fits on has to send a heartbeat first",
         "awaits_better" => "the best worker has half a second to answer; otherwise the job goes to the next best",
-        "avoids" => "it has just failed on the worker that has room, and another worker may still answer",
+        "avoids" => "it has just failed or was declined on the worker that has room, and another may still answer",
         "making" => "a worker is being made for it",
         "not_made" => "no worker can be made for it now",
         "held" => "held: `hodei-node job release` starts it",
@@ -210,7 +211,7 @@ fn verdict_text(worker: &WorkerVerdict) -> String {
     };
     match worker.verdict.as_str() {
         "fits" => format!("fits; {}", score()),
-        "avoided" => format!("fits, but the job has just failed there; {}", score()),
+        "avoided" => format!("fits, but the job has just failed or was declined there; {}", score()),
         "unheard" => match worker.heard_ms_ago {
             Some(ms) => format!("fits, but its last heartbeat was {} s ago; {}", ms / 1_000, score()),
             None => format!("fits, but has sent no heartbeat yet; {}", score()),

@@ -4,10 +4,12 @@ mod array;
 mod attach;
 pub mod cancel;
 mod completeness;
+mod download;
 pub mod ending;
 mod exec;
 pub mod explain;
 pub mod failed_tasks;
+mod files;
 mod follow;
 pub mod get;
 mod hold;
@@ -51,6 +53,10 @@ pub enum Command {
     Tasks(tasks::Args),
     /// Show a job's output
     Logs(logs::Args),
+    /// List a job's files
+    Files(files::Args),
+    /// Download a job's files
+    Download(download::Args),
     /// Run a command inside a running job
     Exec(exec::Args),
     /// Attach to the terminal of a running job
@@ -82,6 +88,8 @@ impl Command {
             Self::Get(args) => Box::pin(args.run(global)),
             Self::Tasks(args) => Box::pin(args.run(global)),
             Self::Logs(args) => Box::pin(args.run(global)),
+            Self::Files(args) => Box::pin(args.run(global)),
+            Self::Download(args) => Box::pin(args.run(global)),
             Self::Exec(args) => Box::pin(args.run(global)),
             Self::Attach(args) => Box::pin(args.run(global)),
             Self::Cancel(args) => Box::pin(args.run(global)),

@@ -9,10 +9,13 @@ use std::{
 };
 
 use hodei_objects::{
-    convert::submissions::submission,
+    convert::{
+        files::{add_bundles, upstream_jobs},
+        submissions::submission,
+    },
     jobfile::{
-        self, Array, BadJobFile, Command, Constraint, Cores, Duration, Ids, Instant, JobFile, Preference, Secret,
-        Shell, Size, array::BadIds, encoding, units,
+        self, Array, BadJobFile, Command, Constraint, Cores, Duration, Ids, Instant, JobFile, Output, Preference,
+        Secret, Shell, Size, array::BadIds, encoding, units,
     },
 };
 use hodei_proto::v1::{QueueJobRequest, SubmitJobRequest};
@@ -20,7 +23,7 @@ use hodei_state::{ids::JobId, provider::Pool};
 use uuid::Uuid;
 
 use super::array::read_entries;
-use crate::exit::Failure;
+use crate::{commands::transfer::send::Uploads, exit::Failure};
 
 /// The size limit of a job file, in bytes. A job that is larger would be refused anyway.
 const MAX_FILE: u64 = 8 << 20;
@@ -136,6 +139,14 @@ pub struct Options {
     /// Directory in which the job runs (default: a private directory)
     #[arg(long, value_name = "DIR")]
     working_directory: Option<String>,
+    #[command(flatten)]
+    pub uploads: Uploads,
+    /// Keep the files that match when the job ends: 'dist/*.deb'. The job fails if there is none; may be repeated
+    #[arg(long, value_name = "PATTERN")]
+    output_file: Vec<String>,
+    /// Like --output-file, but the job also succeeds if nothing matches
+    #[arg(long, value_name = "PATTERN")]
+    optional_output_file: Vec<String>,
     /// Run as this user of the worker's machine; the agent must run as root
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
@@ -201,9 +212,9 @@ pub fn duration(text: &str) -> Result<Duration, units::BadUnit> {
 
 impl Options {
     /// Makes a submission from the file and the flags, which override the file. Checks it here already, so that bad
-    /// input is reported even if no server can be reached.
+    /// input is reported even if no server can be reached, and before anything is uploaded. [`attach`] adds the uploads.
     pub fn submission(self, file: JobFile, command: Vec<String>) -> Result<QueueJobRequest, Failure> {
-        let run_if = self.run_if.clone();
+        let (run_if, uploads) = (self.run_if.clone(), self.uploads.placeholders());
         let mut file = self.apply(file)?;
         let mut words = command.into_iter();
         if let Some(cmd) = words.next() {
@@ -219,8 +230,9 @@ impl Options {
         spec.run_if = run_if.unwrap_or(spec.run_if);
         let request = QueueJobRequest { id, spec: Some(spec), idempotency_key };
         let mut whole = SubmitJobRequest { job: Some(request.clone()), ..SubmitJobRequest::default() };
-        // Names of jobs become ids when there is a connection.
-        let needs = whole.job.iter_mut().flat_map(|job| &mut job.spec).flat_map(|spec| &mut spec.depends_on);
+        // Files become digests, and names of jobs become ids, when there is a connection.
+        whole.job.iter_mut().for_each(|job| attach(job, &uploads));
+        let needs = whole.job.iter_mut().flat_map(|job| &mut job.spec).flat_map(upstream_jobs);
         needs.filter(|job| job.parse::<JobId>().is_err()).for_each(|job| *job = Uuid::now_v7().to_string());
         submission(whole, None).map_err(|bad| Failure::bad_input(bad.to_string()).of(bad.field))?;
         Ok(request)
@@ -264,6 +276,8 @@ impl Options {
             None => Secret { name: text, env: None },
         }));
         file.working_directory = self.working_directory.or(file.working_directory);
+        file.outputs.extend(self.output_file.into_iter().map(|path| Output { path, optional: false }));
+        file.outputs.extend(self.optional_output_file.into_iter().map(|path| Output { path, optional: true }));
         file.user = self.user.or(file.user);
         file.queue = self.queue.or(file.queue);
         file.limits.extend(self.limit);
@@ -293,6 +307,11 @@ impl Options {
         }
         Ok(file)
     }
+}
+
+/// Gives a job the uploads with these digests.
+pub fn attach(job: &mut QueueJobRequest, digests: &[String]) {
+    job.spec.iter_mut().for_each(|spec| add_bundles(spec, digests));
 }
 
 /// Reads a job file; `-` is stdin.
@@ -367,6 +386,27 @@ mod tests {
         // Its own concern, as long as Hodei does not have one.
         let line = Line::try_parse_from(["job", "--env", "HODEI_SERVER=a", "--env", "CUDA_VISIBLE_DEVICES="]).unwrap();
         line.options.submission(JobFile::default(), vec!["true".to_owned()]).unwrap();
+    }
+
+    #[test]
+    fn files_are_checked_before_they_are_packed() {
+        let submission = |flags: &[&str]| {
+            let line = Line::try_parse_from([&["job"], flags].concat()).unwrap();
+            line.options.submission(JobFile::default(), vec!["true".to_owned()]).map(|job| job.spec.unwrap().files)
+        };
+        assert_eq!(submission(&["--send", "."]), Ok(None));
+        assert!(
+            submission(&["--send", ".", "--working-directory", "/srv"])
+                .unwrap_err()
+                .message
+                .contains("working_directory")
+        );
+        assert_eq!(submission(&["--output-file", "../a"]).unwrap_err().exit, 2);
+        let outputs = submission(&["--optional-output-file", "b", "--output-file", "a"]).unwrap().unwrap().outputs;
+        assert_eq!(
+            outputs.iter().map(|output| (&*output.path, output.optional)).collect::<Vec<_>>(),
+            [("a", false), ("b", true)]
+        );
     }
 
     #[test]

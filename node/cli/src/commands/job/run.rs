@@ -1,13 +1,13 @@
 //! `job run`.
 
-use std::{future::pending, time};
+use std::{future::pending, path::PathBuf, time};
 
 use futures::{FutureExt as _, future::Fuse};
 use hodei_objects::{
     convert::attended,
     jobfile::{Duration, JobFile},
 };
-use hodei_proto::v1::{Attended, GetSchedulingDecisionRequest, Job, SubmitJobRequest, TerminalSize};
+use hodei_proto::v1::{Attended, GetSchedulingDecisionRequest, Job, JobState, SubmitJobRequest, TerminalSize};
 use tokio::time::{sleep, timeout};
 
 use super::{
@@ -16,7 +16,7 @@ use super::{
     ending::{self, exit_code},
     explain::waits_for,
     follow::{FollowEnd, Follower, OutputSelection},
-    options::{Options, duration},
+    options::{Options, attach, duration, read_file},
     selector,
     session::{
         InputMode, Session, SessionAction,
@@ -31,7 +31,13 @@ use super::{
 use crate::{
     Global,
     client::Client,
-    commands::signals::Signals,
+    commands::{
+        signals::Signals,
+        transfer::{
+            Owner,
+            fetch::{Fetch, has_outputs},
+        },
+    },
     exit::{CommandResult, Failure, code},
     output::{self, Format},
 };
@@ -46,9 +52,12 @@ const PENDING_NOTICE_DELAY: time::Duration = time::Duration::from_secs(2);
 /// Submit a job, follow its output, exit with its exit code; Ctrl-C cancels it.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "With -it, Enter ~. cancels the job, and Enter ~d detaches from it; `job attach` reattaches.\n\nExample:\n  hodei-node job run --timeout 10m -- make test\n  hodei-node job run -it --image debian:12 -- bash\n  gzip -dc dump.gz | hodei-node job run -i -- psql"
+    after_help = "With -it, Enter ~. cancels the job, and Enter ~d detaches from it; `job attach` reattaches.\n\nExample:\n  hodei-node job run --timeout 10m -- make test\n  hodei-node job run --send . --output-file 'dist/*' --fetch out -- make dist\n  hodei-node job run --send . -f job.toml\n  hodei-node job run -it --image debian:12 -- bash\n  gzip -dc dump.gz | hodei-node job run -i -- psql"
 )]
 pub struct Args {
+    /// A job file in TOML, YAML or JSON; `-` reads stdin
+    #[arg(short, long, value_name = "FILE")]
+    file: Option<PathBuf>,
     /// Forward stdin to the job; the job is then never retried
     #[arg(short, long)]
     interactive: bool,
@@ -60,8 +69,10 @@ pub struct Args {
     keep_on_failure: Option<Duration>,
     #[command(flatten)]
     options: Options,
+    #[command(flatten)]
+    fetch: Fetch,
     /// The command and its arguments, executed as given
-    #[arg(last = true, value_name = "CMD", required = true)]
+    #[arg(last = true, value_name = "CMD", required_unless_present = "file")]
     command: Vec<String>,
 }
 
@@ -72,13 +83,20 @@ impl Args {
             terminal::check()?;
         }
         let keep = self.keep_on_failure.map_or(0, |time| time.0);
-        let mut request = self.options.submission(JobFile::default(), self.command)?;
+        if part.input && self.file.as_ref().is_some_and(|file| file.as_os_str() == "-") {
+            return Err(Failure::bad_input("--file: expected a path, because --interactive needs stdin").of("--file"));
+        }
+        let file = self.file.as_ref().map_or_else(|| Ok(JobFile::default()), read_file)?;
+        let uploads = self.options.uploads.clone();
+        let mut request = self.options.submission(file, self.command)?;
+        self.fetch.check(request.spec.as_ref().is_some_and(has_outputs))?;
         if let Some(spec) = request.spec.as_mut().filter(|_| part.input || part.tty || keep > 0) {
             spec.attended = Some(attended(part, keep));
             attended::prepare(&mut spec.clone()).map_err(|bad| Failure::bad_input(bad.to_string()).of(bad.field))?;
         }
         let has_tasks = request.spec.as_ref().is_some_and(|spec| spec.array.is_some());
         let client = global.client()?;
+        attach(&mut request, &uploads.upload(&client, self.fetch.folder(), global.output).await?);
         // From here on, a signal means to cancel the job.
         let mut signals = Signals::listen()?;
         let id = request.id.clone();
@@ -97,29 +115,37 @@ impl Args {
             output::note("hodei: warning: the job with this idempotency key already has its input; stdin is ignored");
             part = InputMode::NONE;
         }
-        if has_tasks {
+        let end = if has_tasks {
             let tasks = async {
                 let ended = array::attend(&client, &answer.id).await?;
                 super::failed_tasks::tell(&client, &ended).await;
                 Ok(FollowEnd::Ended(Box::new(ended)))
             };
-            return run_session(
-                &client,
-                &answer.id,
-                tasks,
-                Session::begin(Role::Owner, InputMode::NONE, Some(signals))?,
-            )
-            .await;
+            run_session(&client, &answer.id, tasks, Session::begin(Role::Owner, InputMode::NONE, Some(signals))?)
+                .await?
+        } else {
+            let wanted = OutputSelection { job: answer.id.clone(), follow: true, ..OutputSelection::default() };
+            let mut follower = Follower::new(&client, wanted);
+            let following = attend_output(&client, &mut follower, &answer.id);
+            run_session(&client, &answer.id, following, Session::begin(Role::Owner, part, Some(signals))?).await?
+        };
+        if end.state.is_none_or(|state| state == JobState::Cancelled) {
+            return Ok(end.exit);
         }
-        let wanted = OutputSelection { job: answer.id.clone(), follow: true, ..OutputSelection::default() };
-        let mut follower = Follower::new(&client, wanted);
-        run_session(
-            &client,
-            &answer.id,
-            attend_output(&client, &mut follower, &answer.id),
-            Session::begin(Role::Owner, part, Some(signals))?,
-        )
-        .await
+        self.fetch.after(&client, &Owner::Job(answer.id), end.exit, global.output).await
+    }
+}
+
+/// How a session has ended.
+pub struct SessionEnd {
+    pub exit: u8,
+    /// The state in which the job has ended; `None` if the user has left before.
+    state: Option<JobState>,
+}
+
+impl SessionEnd {
+    fn early(exit: u8) -> Self {
+        Self { exit, state: None }
     }
 }
 
@@ -136,7 +162,7 @@ pub async fn run_session(
     job: &str,
     following: impl Future<Output = Result<FollowEnd, Failure>>,
     mut session: Session,
-) -> CommandResult {
+) -> Result<SessionEnd, Failure> {
     let part = session.part();
     let mut link = Link::new(client, job, part != InputMode::NONE);
     let cancelling = Fuse::terminated();
@@ -186,9 +212,9 @@ pub async fn run_session(
                 };
                 let _ = timeout(INPUT_FLUSH_TIMEOUT, flushing).await;
                 output::note(format_args!("\nhodei: the job keeps running; `hodei-node job attach {job}` reattaches"));
-                return Ok(code);
+                return Ok(SessionEnd::early(code));
             }
-            Step::Leave(code) => return Ok(code),
+            Step::Leave(code) => return Ok(SessionEnd::early(code)),
         }
     };
     drop(session);
@@ -200,9 +226,9 @@ pub async fn run_session(
             if let Some(reason) = show::beside_output(job.reason.as_ref()) {
                 output::note(format_args!("hodei: {reason}"));
             }
-            Ok(exit)
+            Ok(SessionEnd { exit, state: Some(job.state()) })
         }
-        FollowEnd::Printed | FollowEnd::Lacking => Ok(code::FAILURE),
+        FollowEnd::Printed | FollowEnd::Lacking => Ok(SessionEnd::early(code::FAILURE)),
     }
 }
 

@@ -2,12 +2,18 @@
 
 use hodei_objects::json::{self, state};
 pub use hodei_objects::reason::reason_text;
-use hodei_proto::v1::{Job, JobSpec, Reason, command};
+use hodei_proto::v1::{Job, JobFiles, JobSpec, Reason, command};
 use serde::Serialize;
 
-use crate::output::{self, Output};
+use crate::{
+    commands::transfer::amount,
+    output::{self, Output, is_hidden},
+};
 
 mod attempts;
+
+/// A matrix has an input for each cell.
+const MAX_SHOWN_INPUTS: usize = 10;
 
 pub struct JobDetails(pub Job);
 
@@ -20,6 +26,7 @@ impl Output for JobDetails {
         let log = job.attempts.last().and_then(|attempt| attempt.log);
         let log = log.map(|log| format!("{} lines, {} dropped", log.lines, log.dropped));
         let usage = job.attempts.last().and_then(|attempt| attempt.usage).map(json::AttemptUsage::from);
+        let files = job.spec.as_ref().and_then(|spec| spec.files.as_ref());
         let rows = [
             ("id", job.id.clone()),
             ("name", job.name.clone()),
@@ -32,6 +39,8 @@ impl Output for JobDetails {
             ("attempt", attempt),
             ("worker", job.worker_id.clone()),
             ("command", job.spec.as_ref().map(command_text).unwrap_or_default()),
+            ("inputs", files.map(inputs_text).unwrap_or_default()),
+            ("outputs", files.map(outputs_text).unwrap_or_default()),
             ("retry of", job.retry_of.clone()),
             ("cancel", job.cancel.as_ref().map(attempts::cancel_text).unwrap_or_default()),
             ("waits till", time(job.not_before_ms)),
@@ -47,6 +56,7 @@ impl Output for JobDetails {
             ("cpu time", usage.as_ref().map(|usage| output::span_text(usage.cpu_ms)).unwrap_or_default()),
             ("memory", usage.map(|usage| format!("{} MiB at the peak", usage.peak_memory_mb)).unwrap_or_default()),
             ("log", log.unwrap_or_default()),
+            ("files", job.outputs.map(|kept| amount(kept.files, kept.bytes)).unwrap_or_default()),
         ];
         let shown = rows.into_iter().filter(|(_, value)| !value.is_empty());
         let mut lines: Vec<_> = shown.map(|(name, value)| format!("{name:<11}{value}")).collect();
@@ -68,6 +78,27 @@ impl Output for JobDetails {
     fn quiet(&self) -> String {
         self.0.id.clone()
     }
+}
+
+fn inputs_text(files: &JobFiles) -> String {
+    let uploads = files.bundles.iter().map(|digest| format!("upload {}", output::short(digest)));
+    let inputs = files.inputs.iter().take(MAX_SHOWN_INPUTS).map(|input| {
+        let what = if input.path.is_empty() { "all".to_owned() } else { word(&input.path) };
+        let to = if input.to.is_empty() { String::new() } else { format!(" to {}", word(&input.to)) };
+        format!("{what} of job {}{to}{}", output::short(&input.job_id), optional(input.optional))
+    });
+    let more =
+        (files.inputs.len() > MAX_SHOWN_INPUTS).then(|| format!("{} more", files.inputs.len() - MAX_SHOWN_INPUTS));
+    uploads.chain(inputs).chain(more).collect::<Vec<_>>().join(", ")
+}
+
+fn outputs_text(files: &JobFiles) -> String {
+    let outputs = files.outputs.iter().map(|output| word(&output.path) + optional(output.optional));
+    outputs.collect::<Vec<_>>().join(", ")
+}
+
+fn optional(is_optional: bool) -> &'static str {
+    if is_optional { " (optional)" } else { "" }
 }
 
 /// The entry of a task, safe to print.
@@ -129,15 +160,14 @@ fn command_text(spec: &JobSpec) -> String {
 }
 
 /// One word of a command, in quotes if a shell needs them.
-fn word(word: &str) -> String {
+pub fn word(word: &str) -> String {
     let plain = |c: char| c.is_alphanumeric() || "_@%+=:,./-".contains(c);
     if !word.is_empty() && word.chars().all(plain) { word.to_owned() } else { quoted(word) }
 }
 
 /// A word in quotes. Characters that a terminal does not show are escaped.
 fn quoted(word: &str) -> String {
-    let hidden = |c: char| !matches!(c, '\'' | '"' | '\\') && c.escape_debug().len() > 1;
-    if !word.chars().any(hidden) {
+    if !word.chars().any(is_hidden) {
         return format!("'{}'", word.replace('\'', "'\\''"));
     }
     let escaped = word.chars().map(|c| match c {
@@ -145,8 +175,8 @@ fn quoted(word: &str) -> String {
         '\t' => "\\t".to_owned(),
         '\r' => "\\r".to_owned(),
         '\'' | '\\' => format!("\\{c}"),
-        c if c.is_ascii() && hidden(c) => format!("\\x{:02x}", u32::from(c)),
-        c if hidden(c) => format!("\\U{:08x}", u32::from(c)),
+        c if c.is_ascii() && is_hidden(c) => format!("\\x{:02x}", u32::from(c)),
+        c if is_hidden(c) => format!("\\U{:08x}", u32::from(c)),
         c => c.to_string(),
     });
     format!("$'{}'", escaped.collect::<String>())

@@ -5,7 +5,11 @@ mod lines;
 
 use std::path::PathBuf;
 
-use hodei_objects::{convert::queueing::features, jobfile::JobFile, json::SubmittedJob};
+use hodei_objects::{
+    convert::{files::upstream_jobs, queueing::features},
+    jobfile::JobFile,
+    json::SubmittedJob,
+};
 use hodei_proto::v1::{GetSchedulingDecisionRequest, JobSubmission, QueueJobResponse, SubmitJobRequest};
 use hodei_state::ids::JobId;
 use serde::Serialize;
@@ -14,7 +18,7 @@ use super::{
     array::{send_entries, split_entries},
     explain::SchedulingDecision,
     get::get,
-    options::{Options, read_file},
+    options::{Options, attach, read_file},
 };
 use crate::{
     Global,
@@ -34,6 +38,7 @@ const EXAMPLES: &str = r#"Example:
   hodei-node job submit --hold --name deploy -- /srv/deploy.sh
   hodei-node job submit --each jobs.jsonl --timeout 1h
   hodei-node job submit --name scan --array 1-1000 --max-parallel 50 -- sh -c './scan "$HODEI_TASK_ID"'
+  hodei-node job submit --name sweep --input-file data.csv --array 1-500 --output-file result.json -- fit data.csv
   hodei-node job submit --depends-on nightly --if failure -- ./notify
 
 A line of jobs.jsonl is a job file in JSON. With an idempotency_key, the command can be run again after it was interrupted:
@@ -90,13 +95,16 @@ impl Args {
             return Err(Failure::bad_input(NO_COMMAND).coded("usage").of("command"));
         }
         let file = self.file.as_ref().map_or_else(|| Ok(JobFile::default()), read_file)?;
-        let request = self.options.submission(file, self.command)?;
+        let uploads = self.options.uploads.clone();
+        let mut request = self.options.submission(file, self.command)?;
         let client = global.client()?;
         if self.dry_run {
+            uploads.select(None, global.output).await?;
             let question = GetSchedulingDecisionRequest { job: None, spec: request.spec };
             output::print(global.output, &SchedulingDecision(client.read(&question).await?))?;
             return Ok(0);
         }
+        attach(&mut request, &uploads.upload(&client, None, global.output).await?);
         let hold = self.hold.unwrap_or(self.pipeline.is_some());
         let pipeline = self.pipeline.unwrap_or_default();
         let message = SubmitJobRequest { job: Some(request), pipeline, description: String::new(), hold };
@@ -118,7 +126,7 @@ pub async fn submit(client: &Client, mut message: SubmitJobRequest) -> Result<Qu
     let mut entries = Vec::new();
     if let Some(spec) = message.job.as_mut().and_then(|job| job.spec.as_mut()) {
         entries = split_entries(spec);
-        for job in spec.depends_on.iter_mut().filter(|job| job.parse::<JobId>().is_err()) {
+        for job in upstream_jobs(spec).filter(|job| job.parse::<JobId>().is_err()) {
             *job = get(client, job, false).await?.id;
         }
     }

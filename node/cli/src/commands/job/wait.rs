@@ -16,7 +16,13 @@ use super::{
 use crate::{
     Global,
     client::Client,
-    commands::progress,
+    commands::{
+        progress,
+        transfer::{
+            Owner,
+            fetch::{Fetch, has_outputs},
+        },
+    },
     exit::{CommandResult, Failure, code},
     output,
 };
@@ -29,7 +35,7 @@ const MAX_WATCHED_JOBS: usize = 1_000;
 /// Wait until jobs have ended; exit with the first exit code that is not zero, in the order given.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "If --timeout passes first, nothing is printed and the exit code is 124.\nThe command keeps waiting while the cluster cannot be reached.\n\nExample:\n  hodei-node job wait nightly 3f2a91c4 --timeout 1h"
+    after_help = "If --timeout passes first, nothing is printed and the exit code is 124.\nThe command keeps waiting while the cluster cannot be reached.\n\nExample:\n  hodei-node job wait nightly 3f2a91c4 --timeout 1h\n  hodei-node job wait sweep --fetch results"
 )]
 pub struct Args {
     #[command(flatten)]
@@ -37,45 +43,55 @@ pub struct Args {
     /// Stop waiting after this time; the jobs keep running
     #[arg(long, value_name = "TIME", value_parser = crate::duration)]
     timeout: Option<Duration>,
+    #[command(flatten)]
+    fetch: Fetch,
 }
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let client = global.client()?;
         let jobs = self.jobs.named(&client).await?.texts();
-        let Some(within) = self.timeout else { return wait(global, &client, &jobs).await };
-        // A request must time out before the wait does. Only then is it known why there is no answer.
-        let client = client.at_most((within / 2).max(MIN_REQUEST_TIMEOUT));
-        match timeout(within, wait(global, &client, &jobs)).await {
-            Ok(result) => result,
-            Err(_) => {
-                let known = format!("after {within:?}, not all jobs are known to have ended");
-                let message = match client.trouble() {
-                    Some(why) => format!("{known}, and the cluster does not answer: {why}"),
-                    None => format!("{known}; they keep running"),
-                };
-                Err(Failure::new(TIMED_OUT, "timeout", message))
-            }
+        if self.fetch.folder().is_some() && jobs.len() != 1 {
+            return Err(Failure::bad_input("--fetch: expected one job").of("--fetch"));
         }
+        let ended = match self.timeout {
+            None => wait(&client, &jobs, &self.fetch).await?,
+            Some(within) => wait_at_most(within, global.client()?, &jobs, &self.fetch).await?,
+        };
+        let exit = ended.iter().map(exit_code).find(|exit| *exit != 0).unwrap_or(0);
+        let first = Owner::Job(ended.first().map(|job| job.id.clone()).unwrap_or_default());
+        output::print(global.output, &JobList(ended))?;
+        self.fetch.after(&client, &first, exit, global.output).await
     }
 }
 
-async fn wait(global: &Global, client: &Client, named: &[String]) -> CommandResult {
+async fn wait_at_most(within: Duration, client: Client, named: &[String], fetch: &Fetch) -> Result<Vec<Job>, Failure> {
+    // A request must time out before the wait does. Only then is it known why there is no answer.
+    let client = client.at_most((within / 2).max(MIN_REQUEST_TIMEOUT));
+    timeout(within, wait(&client, named, fetch)).await.unwrap_or_else(|_| {
+        let known = format!("after {within:?}, not all jobs are known to have ended");
+        let message = match client.trouble() {
+            Some(why) => format!("{known}, and the cluster does not answer: {why}"),
+            None => format!("{known}; they keep running"),
+        };
+        Err(Failure::new(TIMED_OUT, "timeout", message))
+    })
+}
+
+async fn wait(client: &Client, named: &[String], fetch: &Fetch) -> Result<Vec<Job>, Failure> {
     let mut jobs = Vec::with_capacity(named.len());
     for text in named {
         jobs.push(get_with_retries(client, text).await?);
     }
+    fetch.check(jobs.iter().flat_map(|job| &job.spec).any(has_outputs))?;
     let has_tasks = jobs.iter().any(|job| job.array.is_some());
     let ids: Vec<_> = jobs.iter().map(|job| job.id.clone()).collect();
-    let jobs = tokio::select! {
+    let ended = tokio::select! {
         ended = wait_until_ended(client, jobs) => ended,
         never = progress::show(|| array::progress(client, &ids)), if has_tasks => match never {},
     };
     output::clear_status();
-    let jobs = jobs?;
-    let exit = jobs.iter().map(exit_code).find(|exit| *exit != 0).unwrap_or(0);
-    output::print(global.output, &JobList(jobs))?;
-    Ok(exit)
+    ended
 }
 
 /// Waits until jobs have ended, through outages of the cluster. Returns the ended jobs in the same order.

@@ -40,6 +40,7 @@ impl Output for PipelineAndJobs {
                 "params",
                 pipeline.params.iter().map(|(name, value)| format!("{name}={value:?}")).collect::<Vec<_>>().join(" "),
             ),
+            ("uploads", pipeline.bundles.iter().map(|digest| output::short(digest)).collect::<Vec<_>>().join(", ")),
             ("created", pipeline.created_at.clone().unwrap_or_default()),
             ("updated", pipeline.updated_at.clone().unwrap_or_default()),
         ];

@@ -16,7 +16,7 @@ use crate::{Global, exit::CommandFuture};
 #[command(after_help = "Example:\n  hodei-node pipeline run -f release.toml")]
 pub enum Command {
     /// Run a pipeline file, follow its output, exit with the code of the first job that fails; Ctrl-C cancels it
-    Run(run::Args),
+    Run(run::Run),
     /// Submit a pipeline file without waiting for it to finish
     Submit(run::Args),
     /// Validate a pipeline file

@@ -10,6 +10,7 @@ use super::{
 };
 use crate::{
     Global,
+    commands::transfer::fetch::Fetch,
     exit::{CommandResult, Failure},
     output,
 };
@@ -23,12 +24,15 @@ pub struct Args {
     #[arg(value_name = "ID", help = pipeline_help!())]
     pipeline: String,
     /// Print the new pipeline's id and do not wait
-    #[arg(long)]
+    #[arg(long, conflicts_with = "fetch")]
     detach: bool,
+    #[command(flatten)]
+    fetch: Fetch,
 }
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
+        self.fetch.check(true)?;
         let client = global.client()?.at_least(SUBMIT_TIMEOUT);
         // Once the new pipeline exists, its name means the new one, also for a repeated request.
         let old = brief(&client, &self.pipeline).await?.pipeline.unwrap_or_default().id;
@@ -45,6 +49,6 @@ impl Args {
             output::print(global.output, &StartedPipeline::from(&starting.await?))?;
             return Ok(0);
         }
-        run(global, &client, &id, starting).await
+        run(global, &client, &id, starting, &self.fetch).await
     }
 }

@@ -33,6 +33,11 @@ use crate::{
         },
         progress::{self, Counts},
         signals::Signals,
+        transfer::{
+            Owner,
+            fetch::{Fetch, has_outputs},
+            send::Uploads,
+        },
     },
     exit::{CommandResult, Failure, code},
     output::{self, Format, Output},
@@ -59,14 +64,34 @@ pub struct File {
     param: Vec<Pair>,
 }
 
+const EXAMPLES: &str =
+    "`run` prints the output of all jobs, prefixed with their names, and exits with the code of the first that fails.
+`submit` prints the pipeline's id and does not wait. Every job gets the files of --send and --input-file.
+
+Example:
+  hodei-node pipeline run -f release.toml --param channel=beta
+  hodei-node pipeline run -f ci.toml --send . --fetch out
+  hodei-node pipeline submit -f release.toml
+  hodei-node pipeline run --template release@3";
+
+/// Run the jobs of a pipeline file in dependency order, and wait for them.
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Run {
+    #[command(flatten)]
+    start: Args,
+    #[command(flatten)]
+    fetch: Fetch,
+}
+
 /// Run the jobs of a pipeline file in dependency order.
 #[derive(Debug, clap::Args)]
-#[command(
-    after_help = "`run` prints the output of all jobs, prefixed with their names, and exits with the code of the first that fails.\n`submit` prints the pipeline's id and does not wait.\n\nExample:\n  hodei-node pipeline run -f release.toml --param channel=beta\n  hodei-node pipeline submit -f release.toml\n  hodei-node pipeline run --template release@3"
-)]
+#[command(after_help = EXAMPLES)]
 pub struct Args {
     #[command(flatten)]
     file: File,
+    #[command(flatten)]
+    uploads: Uploads,
     /// Repeating the command with the same key and file creates no second pipeline
     #[arg(long, value_name = "KEY", default_value = "", hide_default_value = true)]
     idempotency_key: String,
@@ -96,19 +121,6 @@ impl Output for StartedPipeline {
 
     fn quiet(&self) -> String {
         self.id.clone()
-    }
-}
-
-impl File {
-    /// The request, after a check that needs no server.
-    fn request(self, idempotency_key: String) -> Result<RunPipelineRequest, Failure> {
-        let params = Pair::map(self.param);
-        let file = match &self.file {
-            Some(path) => checked(path, &params)?.0,
-            None => String::new(),
-        };
-        let (id, template) = (Uuid::now_v7().to_string(), self.template.unwrap_or_default());
-        Ok(RunPipelineRequest { id, file, template, params, idempotency_key, check_only: false })
     }
 }
 
@@ -146,19 +158,39 @@ impl Check {
 }
 
 impl Args {
+    /// Checks what needs no server, and then uploads the files.
+    async fn prepare(self, global: &Global, fetch: &Fetch) -> Result<(Client, RunPipelineRequest), Failure> {
+        let params = Pair::map(self.file.param);
+        let (file, plan) = self.file.file.as_ref().map(|path| checked(path, &params)).transpose()?.unzip();
+        fetch.check(plan.as_ref().is_none_or(|plan| plan.jobs.iter().any(|job| has_outputs(&job.spec))))?;
+        plan.iter().try_for_each(|plan| self.uploads.check_plan(plan))?;
+        let client = global.client()?;
+        let request = RunPipelineRequest {
+            bundles: self.uploads.upload(&client, fetch.folder(), global.output).await?,
+            id: Uuid::now_v7().to_string(),
+            file: file.unwrap_or_default(),
+            template: self.file.template.unwrap_or_default(),
+            params,
+            idempotency_key: self.idempotency_key,
+            check_only: false,
+        };
+        Ok((client.at_least(SUBMIT_TIMEOUT), request))
+    }
+
     /// Starts the pipeline and prints its id.
     pub async fn submit(self, global: &Global) -> CommandResult {
-        let request = self.file.request(self.idempotency_key)?;
-        let answer = global.client()?.at_least(SUBMIT_TIMEOUT).write(&request).await?;
+        let (client, request) = self.prepare(global, &Fetch::default()).await?;
+        let answer = client.write(&request).await?;
         output::print(global.output, &StartedPipeline::from(&answer))?;
         Ok(0)
     }
+}
 
+impl Run {
     /// Starts the pipeline and follows it to its end.
     pub async fn run(self, global: &Global) -> CommandResult {
-        let request = self.file.request(self.idempotency_key)?;
-        let client = global.client()?.at_least(SUBMIT_TIMEOUT);
-        run(global, &client, &request.id, client.write(&request)).await
+        let (client, request) = self.start.prepare(global, &self.fetch).await?;
+        run(global, &client, &request.id, client.write(&request), &self.fetch).await
     }
 }
 
@@ -171,6 +203,7 @@ pub async fn run(
     client: &Client,
     id: &str,
     starting: impl Future<Output = Result<RunPipelineResponse, Failure>>,
+    fetch: &Fetch,
 ) -> CommandResult {
     let mut signals = Signals::listen()?;
     let answer = tokio::select! {
@@ -180,7 +213,7 @@ pub async fn run(
             return Ok(ending::CANCELLED);
         }
     };
-    follow(global, client, &answer, &mut signals).await
+    follow(global, client, &answer, &mut signals, fetch).await
 }
 
 async fn follow(
@@ -188,6 +221,7 @@ async fn follow(
     client: &Client,
     started: &RunPipelineResponse,
     signals: &mut Signals,
+    fetch: &Fetch,
 ) -> CommandResult {
     let id = &started.id;
     if global.output != Format::Quiet {
@@ -217,7 +251,12 @@ async fn follow(
         }
     }
     output::clear_status();
-    conclude(client, id).await
+    let state = brief(client, id).await?.pipeline.as_ref().map(hodei_proto::v1::Pipeline::state).unwrap_or_default();
+    let exit = conclude(client, id, state).await?;
+    if state == PipelineState::Cancelled {
+        return Ok(exit);
+    }
+    fetch.after(client, &Owner::Pipeline(id.clone()), exit, global.output).await
 }
 
 /// Prints the output of all jobs until the pipeline has ended.
@@ -251,9 +290,7 @@ pub async fn first_failure(client: &Client, id: &str) -> Result<Option<Job>, Fai
 }
 
 /// Says how the pipeline has ended, and returns the exit code of the first job that failed.
-async fn conclude(client: &Client, id: &str) -> CommandResult {
-    let ended = brief(client, id).await?;
-    let state = ended.pipeline.as_ref().map(hodei_proto::v1::Pipeline::state).unwrap_or_default();
+async fn conclude(client: &Client, id: &str, state: PipelineState) -> CommandResult {
     if state == PipelineState::Succeeded {
         return Ok(0);
     }

@@ -38,6 +38,7 @@ impl Output for Schedule {
         ];
         if let Some(work) = &self.work {
             lines.extend(work.template.as_ref().map(|template| ("template", template.clone())));
+            lines.extend(work.bundles.iter().map(|digest| ("upload", output::short(digest))));
             lines.extend(work.params.iter().map(|(name, value)| ("param", format!("{name}={value}"))));
         }
         lines.extend(self.problem.as_ref().map(|problem| ("problem", problem.clone())));

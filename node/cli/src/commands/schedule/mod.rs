@@ -19,7 +19,7 @@ use crate::{Global, exit::CommandFuture};
 )]
 pub enum Command {
     /// Create or replace a schedule
-    Put(put::Args),
+    Put(Box<put::Args>),
     /// List schedules
     List(list::Args),
     /// Show a schedule with its newest runs

@@ -12,7 +12,10 @@ use hodei_proto::v1::{PutScheduleRequest, ScheduledWork};
 
 use crate::{
     Global,
-    commands::job::options::{Pair, bad_file, read_text},
+    commands::{
+        job::options::{Pair, bad_file, read_text},
+        transfer::send::Uploads,
+    },
     exit::{CommandResult, Failure},
     output,
 };
@@ -20,7 +23,7 @@ use crate::{
 /// Add a schedule, or replace its definition. Its runs belong to you. A paused schedule stays paused.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "`schedule test` shows the times without storing anything.\n\nExample:\n  hodei-node schedule put backup -f backup.toml --cron '30 2 * * *' --timezone Europe/Madrid\n  hodei-node schedule put release --template release@3 --param channel=beta --cron '0 6 * * MON'\n  hodei-node schedule put purge --cron @daily --expect-success-within 26h -- /usr/local/bin/purge --days 30"
+    after_help = "`schedule test` shows the times without storing anything. Every run gets the files of --send and --input-file as they are\nat the time of this command.\n\nExample:\n  hodei-node schedule put backup -f backup.toml --cron '30 2 * * *' --timezone Europe/Madrid\n  hodei-node schedule put report --send reports --cron @weekly -- ./report.sh\n  hodei-node schedule put release --template release@3 --param channel=beta --cron '0 6 * * MON'\n  hodei-node schedule put purge --cron @daily --expect-success-within 26h -- /usr/local/bin/purge --days 30"
 )]
 pub struct Args {
     /// The schedule's name
@@ -49,6 +52,8 @@ pub struct Args {
     /// Warn in `doctor` and alerts if no run has succeeded for this long, such as 26h
     #[arg(long, value_name = "TIME", value_parser = units::duration_ms)]
     expect_success_within: Option<u64>,
+    #[command(flatten)]
+    uploads: Uploads,
     /// Run a command instead of a file, without a shell
     #[arg(last = true, value_name = "COMMAND", conflicts_with_all = ["file", "template", "param"])]
     command: Vec<String>,
@@ -62,11 +67,11 @@ impl Args {
             Some(path) => {
                 let (text, name) = read_text(path, "job or pipeline")?;
                 let checked = if pipelinefile::is_pipeline(&text) {
-                    pipelinefile::parse(&text, &params).map(drop)
+                    pipelinefile::parse(&text, &params).map(|plan| self.uploads.check_plan(&plan))
                 } else {
-                    jobfile::parse(&text).map(drop)
+                    jobfile::parse(&text).map(|job| self.uploads.check_job("", &job.into_spec()))
                 };
-                checked.map_err(|bad| bad_file(&bad, format!("{name}: {bad}")))?;
+                checked.map_err(|bad| bad_file(&bad, format!("{name}: {bad}")))??;
                 text
             }
             None => self.command.split_first().map_or_else(String::new, |(cmd, args)| {
@@ -77,16 +82,18 @@ impl Args {
             Some(0) => return Err(Failure::bad_input("--expect-success-within: expected more than 0s")),
             within => within.unwrap_or_default(),
         };
+        let client = global.client()?;
+        let bundles = self.uploads.upload(&client, None, global.output).await?;
         let message = PutScheduleRequest {
             name: self.name,
             cron: self.cron,
             timezone: self.timezone,
             missed: self.missed,
             overlap: self.overlap,
-            work: Some(ScheduledWork { file, template: self.template.unwrap_or_default(), params }),
+            work: Some(ScheduledWork { file, template: self.template.unwrap_or_default(), params, bundles }),
             expect_success_within_ms,
         };
-        let answer = global.client()?.write(&message).await?;
+        let answer = client.write(&message).await?;
         let schedule = answer.schedule.unwrap_or_default();
         if schedule.expect_success_within_ms != expect_success_within_ms {
             return Err(Failure::other("the schedule was stored without --expect-success-within: upgrade the nodes"));

@@ -29,7 +29,8 @@ use crate::{client::Client, exit::Failure};
 /// The header that makes it safe to send a request to a second node.
 const IDEMPOTENCY_KEY: &str = "idempotency-key";
 /// Headers of requests that the nodes get. Everything else is between the browser and this process.
-const PASSED: [&str; 5] = ["accept", "content-type", IDEMPOTENCY_KEY, "last-event-id", "user-agent"];
+const PASSED: [&str; 8] =
+    ["accept", "content-type", IDEMPOTENCY_KEY, "if-none-match", "if-range", "last-event-id", "range", "user-agent"];
 /// Headers of answers that are about the connection to the node.
 const KEPT_BACK: [&str; 4] = ["connection", "transfer-encoding", "keep-alive", SERVERS_KEY];
 
@@ -76,10 +77,11 @@ impl Proxy {
 /// Passes a request with a key to the cluster.
 async fn pass(State(shared): State<Shared>, request: Request) -> Result<Response, Failed> {
     let (head, body) = request.into_parts();
-    let bytes = axum::body::to_bytes(body, LARGEST)
-        .await
-        .map_err(|_| Failed::invalid("body", "at most 1 MiB").with(StatusCode::PAYLOAD_TOO_LARGE))?;
-    let is_download = head.method == Method::POST && head.uri.path().ends_with("/logs/download");
+    let bytes = axum::body::to_bytes(body, LARGEST).await.map_err(|_| {
+        Failed::invalid("body", "at most 1 MiB; upload larger files to a node directly")
+            .with(StatusCode::PAYLOAD_TOO_LARGE)
+    })?;
+    let is_download = head.method == Method::POST && head.uri.path().ends_with("/download");
     let in_form = if is_download { form_key(&bytes) } else { None };
     let shown = in_form.or_else(|| bearer(&head.headers));
     let Some(shown) = shown else {

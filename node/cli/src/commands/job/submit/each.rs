@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     Global,
-    commands::job::options::{Options, bad_file},
+    commands::job::options::{Options, attach, bad_file},
     exit::{CommandResult, Failure, code},
     output::{self, Format, Output as _},
 };
@@ -48,11 +48,13 @@ pub async fn run(global: &Global, path: &Path, options: Options) -> CommandResul
             lines.map(|Line { number, text }| (number, text.and_then(|text| request(&text, options.clone())))).boxed()
         }
     };
+    let digests = &options.uploads.upload(&client, None, global.output).await?;
     let (submitter, work) = Submitter::new(&client);
     let client = &client;
     let submitting = async move {
         let enough = CancellationToken::new();
-        let one = |(number, request): Request| {
+        let one = |(number, mut request): Request| {
+            request.iter_mut().for_each(|job| attach(job, digests));
             let submitter = submitter.clone();
             async move {
                 let is_new =

@@ -1,0 +1,50 @@
+//! `job download`.
+
+use std::path::PathBuf;
+
+use hodei_objects::json;
+
+use super::files::Files;
+use crate::{
+    Global,
+    commands::transfer::{
+        amount,
+        fetch::{Download, check_writable},
+    },
+    exit::{CommandResult, Failure},
+    output,
+};
+
+/// Download the files that came out of a job, an array or a pipeline.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Files of the same name are overwritten, and nothing is deleted. The exit code is 1 if there is no file, if a pattern\nmatches nothing, or if a job with outputs has not ended; the other files are downloaded.\n\nExample:\n  hodei-node job download last 'dist/*' --to out\n  hodei-node job download sweep --task 7\n  hodei-node job download --pipeline release 'build/dist/*.deb'"
+)]
+pub struct Args {
+    #[command(flatten)]
+    files: Files,
+    /// The directory to write to; it is created if necessary
+    #[arg(long, value_name = "DIR", default_value = ".")]
+    to: PathBuf,
+}
+
+impl Args {
+    pub async fn run(self, global: &Global) -> CommandResult {
+        let (owner, patterns) = self.files.resolve()?;
+        check_writable("--to", &self.to)?;
+        let wanted = Download { to: self.to, inputs: self.files.inputs, patterns };
+        let done = wanted.run(&global.client()?, &owner).await?;
+        if done.bundles == 0 && done.unfinished == 0 {
+            return Err(Failure::other(self.files.none(&owner)));
+        }
+        let (to, files, bytes) = (wanted.to.display().to_string(), done.files, done.bytes);
+        let text = format!("downloaded {} to {to}", amount(files, bytes));
+        let unmatched = wanted.patterns.iter().zip(done.matched).filter(|(_, matched)| !matched);
+        let complete =
+            owner.check_complete(done.unfinished, &unmatched.map(|(pattern, _)| pattern).collect::<Vec<_>>());
+        if complete.is_ok() || files > 0 {
+            output::print_value(global.output, &text, json::Downloaded { to, files, bytes }, "")?;
+        }
+        complete.map(|()| 0)
+    }
+}

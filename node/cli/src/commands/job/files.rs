@@ -1,0 +1,156 @@
+//! `job files`.
+
+use hodei_bundle::Pattern;
+use hodei_client::stdio::text_to_reader;
+use hodei_objects::json;
+use hodei_proto::v1::{File, ListFilesRequest};
+use indicatif::HumanBytes;
+
+use super::{job_help, task_of};
+use crate::{
+    Global,
+    client::Client,
+    commands::transfer::Owner,
+    exit::{CommandResult, Failure},
+    output::{self, Format},
+};
+
+/// List the files that came out of a job, an array or a pipeline.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "The exit code is 1 if a pattern matches nothing, or if a job with outputs has not ended.\n--output json prints an array of objects: path, kind, size, mode, modified_at, target.\n\nExample:\n  hodei-node job files last\n  hodei-node job files sweep --task 7 '*.json'\n  hodei-node job files --pipeline release --inputs"
+)]
+pub struct Args {
+    #[command(flatten)]
+    files: Files,
+}
+
+/// The files that a command line names.
+#[derive(Debug, clap::Args)]
+pub struct Files {
+    #[arg(value_name = "ID", help = concat!(job_help!(), "; omitted with --pipeline"), required_unless_present = "pipeline")]
+    job: Option<String>,
+    /// Only files that match, with or without the directory of their task or job: 'dist/*.deb', '**/*.json'
+    #[arg(value_name = "PATTERN")]
+    patterns: Vec<String>,
+    /// The files of all jobs of this pipeline, in a directory for each job
+    #[arg(long, value_name = "PIPELINE")]
+    pipeline: Option<String>,
+    /// Only this task of an array, by its number. By default, each task has a directory
+    #[arg(long, value_name = "N", conflicts_with = "pipeline")]
+    task: Option<u32>,
+    /// The files that went in, instead of those that came out
+    #[arg(long)]
+    pub inputs: bool,
+}
+
+impl Files {
+    pub fn resolve(&self) -> Result<(Owner, Vec<Pattern>), Failure> {
+        let (owner, first) = match &self.pipeline {
+            Some(pipeline) => (Owner::Pipeline(pipeline.clone()), self.job.as_ref()),
+            None => (Owner::Job(task_of(self.job.as_deref().unwrap_or_default(), self.task)), None),
+        };
+        let patterns = first.into_iter().chain(&self.patterns).map(|text| Pattern::parse(text));
+        let patterns = patterns.collect::<Result<_, _>>();
+        Ok((owner, patterns.map_err(|error| Failure::bad_input(error.to_string()).of("pattern"))?))
+    }
+
+    /// What to say if there is no file at all.
+    pub fn none(&self, owner: &Owner) -> String {
+        format!("{owner} has no {} files", if self.inputs { "input" } else { "output" })
+    }
+}
+
+impl Args {
+    /// Prints the files as they come: an array may have millions.
+    pub async fn run(self, global: &Global) -> CommandResult {
+        let (owner, patterns) = self.files.resolve()?;
+        let (client, format) = (global.client()?, global.output);
+        let request = |patterns: &[Pattern]| ListFilesRequest {
+            files: Some(owner.selector(self.files.inputs)),
+            patterns: patterns.iter().map(Pattern::to_string).collect(),
+        };
+        let (mut is_empty, mut has_reader) = (true, true);
+        let mut take = |files: &[File]| {
+            let text: String = files.iter().map(|file| entry(file, format, std::mem::take(&mut is_empty))).collect();
+            has_reader = text_to_reader(&text)?;
+            Ok(has_reader)
+        };
+        let unfinished = client.list_files(request(&patterns), &mut take).await?;
+        if !has_reader {
+            return Ok(0);
+        }
+        if format == Format::Json {
+            text_to_reader(if is_empty { "[]\n" } else { "\n]\n" })?;
+        }
+        let mut unmatched = Vec::new();
+        for pattern in &patterns {
+            if is_empty || (patterns.len() > 1 && !has_files(&client, request(std::slice::from_ref(pattern))).await?) {
+                unmatched.push(pattern);
+            }
+        }
+        owner.check_complete(unfinished, &unmatched)?;
+        if is_empty && format == Format::Table {
+            output::note(format_args!("hodei: {}", self.files.none(&owner)));
+        }
+        Ok(0)
+    }
+}
+
+async fn has_files(client: &Client, request: ListFilesRequest) -> Result<bool, Failure> {
+    let mut is_empty = true;
+    let mut take = |files: &[File]| {
+        is_empty &= files.is_empty();
+        Ok(is_empty)
+    };
+    client.list_files(request, &mut take).await?;
+    Ok(!is_empty)
+}
+
+/// The text of one file in the list, with what goes before it.
+fn entry(file: &File, format: Format, is_first: bool) -> String {
+    let path = output::printable(&file.path);
+    match (format, file.kind.as_str()) {
+        (Format::Json, _) => format!("{}\n  {}", if is_first { "[" } else { "," }, json::value(json::File::from(file))),
+        (Format::Quiet, "directory") => String::new(),
+        (Format::Quiet, _) => format!("{path}\n"),
+        (Format::Table | Format::Csv, kind) => {
+            let (size, name) = match kind {
+                "directory" => (String::new(), format!("{path}/")),
+                "link" => (String::new(), format!("{path} -> {}", output::printable(&file.target))),
+                _ => (HumanBytes(file.size).to_string(), path),
+            };
+            format!("{}{size:>11}  {name}\n", if is_first { "       SIZE  NAME\n" } else { "" })
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+
+    #[derive(clap::Parser)]
+    struct Line {
+        #[command(flatten)]
+        files: Files,
+    }
+
+    #[test]
+    fn with_a_pipeline_every_argument_is_a_pattern() {
+        let resolve = |line: &str| {
+            let (owner, patterns) = Line::try_parse_from(line.split(' ')).unwrap().files.resolve().unwrap();
+            (owner.to_string(), patterns.len())
+        };
+        assert_eq!(resolve("files a b --task 7"), ("job a[7]".to_owned(), 1));
+        assert_eq!(resolve("files a b --pipeline p"), ("pipeline p".to_owned(), 2));
+    }
+
+    #[test]
+    fn names_cannot_control_the_terminal() {
+        let link =
+            File { path: "a\n\u{1b}[2J".into(), kind: "link".into(), target: "\u{202e}ü".into(), ..File::default() };
+        assert_eq!(entry(&link, Format::Table, false).trim(), r"a\n\u{1b}[2J -> \u{202e}ü");
+    }
+}

@@ -1,0 +1,221 @@
+//! Downloads the files of a job, an array or a pipeline into a directory: `job download` and `--fetch`.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
+
+use hodei_bundle::{Error, Pattern, unpack_if};
+use hodei_client::{
+    download::{BundleReader, Source},
+    listing::BundleList,
+};
+use hodei_proto::v1::{JobSpec, PlacedBundle};
+
+use super::{Owner, amount, bar::Bar, blocking, describe};
+use crate::{
+    client::Client,
+    commands::{
+        job::{ending::CANCELLED, show::word},
+        signals::Signals,
+    },
+    exit::{CommandResult, Failure},
+    output::{self, Format},
+};
+
+/// The flag of commands that wait for an end.
+#[derive(Clone, Debug, Default, clap::Args)]
+pub struct Fetch {
+    /// At the end, download the output files into this directory, also after a failure
+    #[arg(long, value_name = "DIR")]
+    fetch: Option<PathBuf>,
+}
+
+impl Fetch {
+    pub fn folder(&self) -> Option<&Path> {
+        self.fetch.as_deref()
+    }
+
+    /// Refuses what would otherwise fail only when all work is done.
+    pub fn check(&self, may_have_outputs: bool) -> Result<(), Failure> {
+        match self.folder() {
+            None => Ok(()),
+            Some(folder) if may_have_outputs => check_writable("--fetch", folder),
+            Some(_) => {
+                let message = "--fetch: expected a job with output files: use --output-file, or `outputs` in the file";
+                Err(Failure::bad_input(message).of("--fetch"))
+            }
+        }
+    }
+
+    /// Downloads the outputs of what has ended with the code `exit`. Returns that code, unless it would hide a failed download.
+    pub async fn after(&self, client: &Client, owner: &Owner, exit: u8, format: Format) -> CommandResult {
+        let Some(to) = self.folder() else { return Ok(exit) };
+        let fetched = async {
+            let wanted = Download { to: to.to_owned(), inputs: false, patterns: Vec::new() };
+            let done = wanted.run(client, owner).await?;
+            owner.check_complete(done.unfinished, &[]).map(|()| done)
+        };
+        match fetched.await {
+            Ok(done) => {
+                if format != Format::Quiet {
+                    output::note(format_args!("hodei: fetched {} to {}", amount(done.files, done.bytes), to.display()));
+                }
+                Ok(exit)
+            }
+            Err(failure) => {
+                let (Owner::Job(id) | Owner::Pipeline(id)) = owner;
+                let flag = if matches!(owner, Owner::Pipeline(_)) { "--pipeline " } else { "" };
+                let again = format!("job download {flag}{id} --to {}", word(&to.to_string_lossy()));
+                let message = format!("cannot fetch the files: {failure}; `hodei-node {again}` tries again");
+                if exit == 0 {
+                    return Err(Failure { message, ..failure });
+                }
+                output::note(format_args!("hodei: {message}"));
+                Ok(exit)
+            }
+        }
+    }
+}
+
+pub fn has_outputs(spec: &JobSpec) -> bool {
+    spec.files.as_ref().is_some_and(|files| !files.outputs.is_empty())
+}
+
+/// Checks that a directory can be written to, or created, and leaves nothing behind.
+pub fn check_writable(flag: &str, folder: &Path) -> Result<(), Failure> {
+    let existing = folder.ancestors().find(|path| path.symlink_metadata().is_ok()).unwrap_or(Path::new("."));
+    let refused = |error| Failure::bad_input(format!("{flag}: cannot write to {}: {error}", folder.display())).of(flag);
+    tempfile::tempfile_in(existing).map(drop).map_err(|error: io::Error| refused(error.kind()))
+}
+
+/// Which files go where.
+#[derive(Clone, Debug)]
+pub struct Download {
+    pub to: PathBuf,
+    pub inputs: bool,
+    /// For paths with or without the folder of their task or job. None means all files.
+    pub patterns: Vec<Pattern>,
+}
+
+/// What a download has written.
+#[derive(Debug, Default)]
+pub struct Downloaded {
+    pub bundles: u64,
+    pub files: u64,
+    pub bytes: u64,
+    /// For each pattern, whether it has matched.
+    pub matched: Vec<bool>,
+    /// So many jobs or tasks with outputs have not ended.
+    pub unfinished: u32,
+}
+
+impl Download {
+    /// After a failure or a signal, the complete files stay and the incomplete one is removed.
+    pub async fn run(&self, client: &Client, owner: &Owner) -> Result<Downloaded, Failure> {
+        let mut signals = Signals::listen()?;
+        let interrupted = || Failure::new(CANCELLED, "interrupted", "the download was interrupted");
+        let list = tokio::select! {
+            list = client.list_bundles(owner.selector(self.inputs)) => list?,
+            _ = signals.next() => return Err(interrupted()),
+        };
+        let (wanted, (reader, work)) = (self.clone(), BundleReader::new(client));
+        let unpacking = blocking(move || wanted.unpack_all(list, &reader));
+        // Without the work, the next read fails. So the thread ends, too.
+        let reading = async {
+            tokio::select! {
+                read = work => read,
+                _ = signals.next() => Err(interrupted()),
+            }
+        };
+        let (unpacked, read) = tokio::join!(unpacking, reading);
+        unpacked.map_err(|error| match (read, &error) {
+            (Err(cause), Error::Stream(_)) => cause,
+            _ => Failure::other(describe(&error)),
+        })
+    }
+
+    fn unpack_all(&self, list: BundleList, reader: &BundleReader) -> Result<Downloaded, Error> {
+        let matched = vec![false; self.patterns.len()];
+        let mut done = Downloaded { matched, unfinished: list.unfinished, ..Downloaded::default() };
+        let (bar, mut passed) = (Bar::new("downloading", list.unpacked), 0);
+        for page in list.pages() {
+            reader.each::<Error>(&page, &mut |placed, source| {
+                self.unpack(placed, source, &mut done, &mut |bytes| bar.set(passed + bytes))?;
+                passed += placed.bundle.as_ref().map_or(0, |bundle| bundle.unpacked);
+                Ok(())
+            })?;
+        }
+        Ok(done)
+    }
+
+    fn unpack(
+        &self,
+        placed: &PlacedBundle,
+        source: &mut dyn Source,
+        done: &mut Downloaded,
+        progress: &mut dyn FnMut(u64),
+    ) -> Result<(), Error> {
+        let folder = Path::new(&placed.folder);
+        let part = (!placed.pattern.is_empty()).then(|| Pattern::parse(&placed.pattern)).transpose()?;
+        let mut is_wanted = |path: &Path| {
+            if part.as_ref().is_some_and(|part| !part.matches(path)) {
+                return false;
+            }
+            let mut is_wanted = self.patterns.is_empty();
+            for (pattern, matched) in self.patterns.iter().zip(&mut done.matched) {
+                if pattern.matches(path) || pattern.matches(folder.join(path)) {
+                    (is_wanted, *matched) = (true, true);
+                }
+            }
+            is_wanted
+        };
+        let unpacked = unpack_if(source, &self.to, folder, &mut is_wanted, progress)?;
+        done.bundles += 1;
+        done.files += unpacked.files;
+        done.bytes += unpacked.bytes;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, io::Cursor};
+
+    use hodei_bundle::{Selection, pack};
+
+    use super::*;
+
+    #[test]
+    fn a_file_must_match_the_input_and_a_pattern_with_or_without_its_folder() {
+        let (from, mut selection, mut bundle) = (tempfile::tempdir().unwrap(), Selection::default(), Vec::new());
+        let names = ["a.deb", "a.txt", "b.deb"];
+        names.iter().for_each(|name| fs::write(from.path().join(name), name).unwrap());
+        selection.add_contents(from.path()).unwrap();
+        pack(&selection, &mut bundle, &mut |_| {}).unwrap();
+        let download = |part: &str, patterns: &[&str]| {
+            let to = tempfile::tempdir().unwrap();
+            let placed = PlacedBundle { folder: "7".into(), pattern: part.into(), ..PlacedBundle::default() };
+            let mut done = Downloaded { matched: vec![false; patterns.len()], ..Downloaded::default() };
+            let patterns = patterns.iter().map(|text| text.parse().unwrap()).collect();
+            let wanted = Download { to: to.path().to_owned(), inputs: false, patterns };
+            wanted.unpack(&placed, &mut Cursor::new(&bundle), &mut done, &mut |_| {}).unwrap();
+            let written: Vec<_> = names.into_iter().filter(|name| to.path().join("7").join(name).exists()).collect();
+            (written, done.matched)
+        };
+        assert_eq!(download("", &[]), (names.to_vec(), vec![]));
+        assert_eq!(download("", &["7/b.*", "*.txt", "8"]), (vec!["a.txt", "b.deb"], vec![true, true, false]));
+        assert_eq!(download("*.deb", &["a.*", "*.txt"]), (vec!["a.deb"], vec![true, false]));
+    }
+
+    #[test]
+    fn the_directory_is_checked_and_not_created() {
+        let root = tempfile::tempdir().unwrap();
+        let check = |name: &str, has_outputs| Fetch { fetch: Some(root.path().join(name)) }.check(has_outputs);
+        check("new/deep", true).unwrap();
+        assert_eq!(fs::read_dir(root.path()).unwrap().count(), 0);
+        assert!(check("new", false).unwrap_err().message.contains("--output-file"));
+        fs::write(root.path().join("file"), "").unwrap();
+        assert_eq!(check("file/below", true).unwrap_err().exit, 2);
+    }
+}

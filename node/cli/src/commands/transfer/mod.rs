@@ -1,0 +1,66 @@
+//! Moves files between this machine and the cluster: [`send`] packs and uploads them, [`fetch`] downloads and unpacks them.
+
+mod bar;
+pub mod fetch;
+pub mod send;
+
+use std::fmt;
+
+use hodei_bundle::Pattern;
+use hodei_proto::v1::{FileSelector, JobSelector, file_selector::Of};
+use indicatif::HumanBytes;
+
+use crate::{exit::Failure, output};
+
+/// Whose files are meant, by any text that the cluster resolves.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Owner {
+    Job(String),
+    Pipeline(String),
+}
+
+impl Owner {
+    pub fn selector(&self, inputs: bool) -> FileSelector {
+        let of = match self.clone() {
+            Self::Job(text) => Of::Job(JobSelector { text }),
+            Self::Pipeline(text) => Of::Pipeline(text),
+        };
+        FileSelector { of: Some(of), inputs }
+    }
+
+    /// A result is incomplete if jobs have not ended, or if a pattern has matched nothing.
+    pub fn check_complete(&self, unfinished: u32, unmatched: &[&Pattern]) -> Result<(), Failure> {
+        let unmatched: Vec<_> = unmatched.iter().map(|pattern| format!("{:?}", pattern.as_str())).collect();
+        let message = match unfinished {
+            0 if unmatched.is_empty() => return Ok(()),
+            0 => format!("no file of {self} matches {}", unmatched.join(", ")),
+            1 => format!("the files of {self} are incomplete: 1 job has not ended"),
+            _ => format!("the files of {self} are incomplete: {unfinished} jobs have not ended"),
+        };
+        Err(Failure::other(message))
+    }
+}
+
+impl fmt::Display for Owner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Job(text) => write!(f, "job {text}"),
+            Self::Pipeline(text) => write!(f, "pipeline {text}"),
+        }
+    }
+}
+
+/// `3 files (1.50 KiB)`.
+pub fn amount(files: u64, bytes: u64) -> String {
+    format!("{files} file{} ({})", if files == 1 { "" } else { "s" }, HumanBytes(bytes))
+}
+
+/// The message of an error, which may have any name of a file in it.
+fn describe(error: &hodei_bundle::Error) -> String {
+    error.to_string().lines().map(output::printable).collect::<Vec<_>>().join("\n")
+}
+
+/// Runs file operations outside the runtime.
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+}

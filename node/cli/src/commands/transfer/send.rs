@@ -1,0 +1,198 @@
+//! `--send` and `--input-file`.
+
+use std::{
+    env,
+    fs::File,
+    io::{self, BufWriter, Write as _},
+    path::{Path, PathBuf},
+};
+
+use hodei_bundle::{Error, Selection, pack};
+use hodei_objects::{convert::files, pipelinefile::Plan};
+use hodei_proto::v1::{Bundle, JobSpec};
+
+use super::{amount, bar::Bar, blocking, describe};
+use crate::{
+    client::Client,
+    exit::Failure,
+    output::{self, Format},
+};
+
+const MAX_NAMED: usize = 5;
+/// Unlike `/tmp`, it is rarely in memory.
+const LARGE_TEMPORARY_FILES: &str = "/var/tmp";
+
+/// The files that go into the working directory of each job.
+#[derive(Clone, Debug, Default, clap::Args)]
+pub struct Uploads {
+    /// Put the content of this directory into the working directory, without .git and what .gitignore or .hodeiignore
+    /// lists; may be repeated
+    #[arg(long, value_name = "DIR")]
+    send: Vec<PathBuf>,
+    /// Put this file or directory into the working directory under its own name, even if it is ignored; may be repeated
+    #[arg(long, value_name = "PATH")]
+    input_file: Vec<PathBuf>,
+}
+
+impl Uploads {
+    /// As many digests as [`Self::upload`] returns, to check a job before its files are packed.
+    pub fn placeholders(&self) -> Vec<String> {
+        let used = [&self.send, &self.input_file].into_iter().enumerate().filter(|(_, paths)| !paths.is_empty());
+        used.map(|(number, _)| format!("{number:064}")).collect()
+    }
+
+    /// Refuses a pipeline with a job that cannot take the files.
+    pub fn check_plan(&self, plan: &Plan) -> Result<(), Failure> {
+        plan.jobs.iter().try_for_each(|job| self.check_job(&format!("jobs.{}.", job.name), &job.spec))
+    }
+
+    /// Refuses a job that cannot take the files. `prefix` goes before the field in the message.
+    pub fn check_job(&self, prefix: &str, spec: &JobSpec) -> Result<(), Failure> {
+        let mut spec = spec.clone();
+        files::add_bundles(&mut spec, &self.placeholders());
+        files::check_directory(&spec)
+            .map_err(|bad| Failure::bad_input(format!("{prefix}{bad}")).of(format!("{prefix}{}", bad.field)))
+    }
+
+    /// Finds the files without reading them, and says what they amount to. `--send` leaves out the directory `fetched`.
+    ///
+    /// Each flag gets a bundle of its own, so that a large input is not sent again when only the sources change.
+    pub async fn select(&self, fetched: Option<&Path>, format: Format) -> Result<Vec<Selection>, Failure> {
+        if self.send.is_empty() && self.input_file.is_empty() {
+            return Ok(Vec::new());
+        }
+        let (uploads, fetched) = (self.clone(), fetched.map(Path::to_owned));
+        blocking(move || {
+            let selections = uploads.walk(fetched.as_deref())?;
+            warn_of_left_out(&selections);
+            if format != Format::Quiet {
+                let sum = |part: fn(&Selection) -> u64| selections.iter().map(part).sum::<u64>();
+                output::note(format_args!("hodei: {} to send", amount(sum(Selection::files), sum(Selection::bytes))));
+            }
+            Ok(selections)
+        })
+        .await
+    }
+
+    /// Packs and uploads what [`Self::select`] finds, and returns the digests.
+    pub async fn upload(
+        &self,
+        client: &Client,
+        fetched: Option<&Path>,
+        format: Format,
+    ) -> Result<Vec<String>, Failure> {
+        let mut digests = Vec::new();
+        for selection in self.select(fetched, format).await? {
+            let (bundle, file) = blocking(move || pack_to_file(&selection)).await?;
+            digests.push(bundle.digest.clone());
+            let bar = Bar::new("uploading", bundle.size);
+            let uploaded = client.upload(bundle, file, &|done| bar.set(done)).await;
+            uploaded
+                .map_err(|failure| Failure { message: format!("cannot upload the files: {failure}"), ..failure })?;
+        }
+        Ok(digests)
+    }
+
+    fn walk(&self, fetched: Option<&Path>) -> Result<Vec<Selection>, Failure> {
+        let refused = |flag: &str, error: Error| Failure::bad_input(format!("{flag}: {}", describe(&error))).of(flag);
+        let (mut contents, mut named) = (Selection::default(), Selection::default());
+        if let Some(fetched) = fetched.filter(|fetched| self.send.iter().any(|folder| is_below(fetched, folder))) {
+            output::note(format_args!("warning: {} is not sent, because --fetch writes to it", shown(fetched)));
+            contents.exclude(fetched);
+        }
+        for folder in &self.send {
+            if folder.is_file() {
+                let message = format!("--send: expected a directory; --input-file sends the file {}", shown(folder));
+                return Err(Failure::bad_input(message).of("--send"));
+            }
+            contents.add_contents(folder).map_err(|error| refused("--send", error))?;
+        }
+        if !self.send.is_empty() && contents.files() == 0 {
+            output::note("warning: --send finds no file that is not ignored");
+        }
+        for path in &self.input_file {
+            named.add_path(path).map_err(|error| refused("--input-file", error))?;
+            // Such as `<(command)`: the job would start without the file that it was told to get.
+            if named.left_out().contains(path) {
+                let message = format!("--input-file: expected a regular file or a directory, not {}", shown(path));
+                return Err(Failure::bad_input(message).of("--input-file"));
+            }
+        }
+        let used =
+            [(contents, &self.send), (named, &self.input_file)].into_iter().filter(|(_, paths)| !paths.is_empty());
+        Ok(used.map(|(selection, _)| selection).collect())
+    }
+}
+
+fn is_below(path: &Path, folder: &Path) -> bool {
+    matches!((path.canonicalize(), folder.canonicalize()), (Ok(path), Ok(folder)) if path != folder && path.starts_with(&folder))
+}
+
+fn shown(path: &Path) -> String {
+    output::printable(&path.to_string_lossy())
+}
+
+fn warn_of_left_out(selections: &[Selection]) {
+    let left_out: Vec<_> = selections.iter().flat_map(Selection::left_out).collect();
+    if !left_out.is_empty() {
+        let named: Vec<_> = left_out.iter().take(MAX_NAMED).map(|path| shown(path)).collect();
+        let more = left_out.len() - named.len();
+        let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+        output::note(format_args!("warning: sockets, FIFOs and devices are not sent: {}{more}", named.join(", ")));
+    }
+}
+
+/// The file has no name, so it disappears however this process ends.
+fn pack_to_file(selection: &Selection) -> Result<(Bundle, File), Failure> {
+    let create = |folder: PathBuf| (tempfile::tempfile_in(&folder), folder);
+    let (file, folder) = match env::var_os("TMPDIR").filter(|folder| !folder.is_empty()) {
+        Some(folder) => create(folder.into()),
+        None => match create(LARGE_TEMPORARY_FILES.into()) {
+            (Err(_), _) => create("/tmp".into()),
+            created => created,
+        },
+    };
+    let unwritable = |error: io::Error| {
+        Failure::other(format!(
+            "cannot pack the files in {}: {error}; TMPDIR selects another directory",
+            shown(&folder)
+        ))
+    };
+    let file = file.map_err(unwritable)?;
+    let (bar, mut out) = (Bar::new("packing", selection.bytes()), BufWriter::new(&file));
+    let summary = pack(selection, &mut out, &mut |done| bar.set(done)).map_err(|error| match error {
+        Error::Stream(error) => unwritable(error),
+        error => Failure::other(describe(&error)),
+    })?;
+    out.flush().map_err(unwritable)?;
+    drop(out);
+    let (digest, files) = (summary.digest.to_string(), u32::try_from(summary.files).unwrap_or(u32::MAX));
+    Ok((Bundle { digest, size: summary.size, unpacked: summary.unpacked, files }, file))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn each_flag_has_its_bundle_and_fetched_files_stay_here() {
+        let root = tempfile::tempdir().unwrap();
+        let at = |name: &str| root.path().join(name);
+        fs::create_dir(at("out")).unwrap();
+        for (name, content) in [(".gitignore", "data"), ("data", "1234567"), ("out/result", "1")] {
+            fs::write(at(name), content).unwrap();
+        }
+        let uploads = Uploads { send: vec![at("")], input_file: vec![at("data")] };
+        let bytes =
+            |fetched| uploads.walk(Some(&at(fetched))).unwrap().iter().map(Selection::bytes).collect::<Vec<_>>();
+        assert_eq!((bytes("out"), bytes("new"), bytes(".")), (vec![4, 7], vec![5, 7], vec![5, 7]));
+        assert_eq!(uploads.placeholders().len(), 2);
+
+        let refusal = |send, input_file| Uploads { send, input_file }.walk(None).unwrap_err().message;
+        assert!(refusal(vec![at("data")], vec![]).contains("--input-file sends the file"));
+        assert!(refusal(vec![], vec!["/dev/null".into()]).contains("expected a regular file"));
+        assert!(refusal(vec![], vec![at("no\u{1b}such")]).contains(r"no\u{1b}such"));
+    }
+}

@@ -1,0 +1,269 @@
+//! Lets a blocking thread read bundles that are in the cluster, without a copy on disk.
+//!
+//! ```text
+//! thread: BundleReader ── Demand { ranges } ──► runtime: Client::transfer ── ReadBundles, resumed on any node
+//!                      ◄── chunks ────────────
+//! ```
+//!
+//! The thread ends a demand by dropping its chunks. If the other side fails or is dropped, the thread's next read fails.
+
+use std::{
+    collections::VecDeque,
+    io::{self, Cursor, Read, Seek, SeekFrom},
+};
+
+use futures::future::BoxFuture;
+use hodei_proto::v1::{BundleRange, PlacedBundle, ReadBundlesRequest};
+use prost::bytes::{Buf as _, Bytes};
+use tokio::sync::mpsc;
+
+use super::{
+    Client, Reply, TryError,
+    transfer::{Link, Transfer},
+};
+
+/// Bundles up to this size are read whole, many in one request.
+const MAX_SMALL_BYTES: u64 = 1 << 20;
+const MAX_RANGES: usize = 1_000;
+const READ_AHEAD_CHUNKS: usize = 4;
+/// A seek forwards by at most this reads on, because these bytes are probably on their way.
+const MAX_SKIPPED_BYTES: u64 = 4 << 20;
+
+/// The bytes of one bundle.
+pub trait Source: Read + Seek {}
+
+impl<T: Read + Seek> Source for T {}
+
+/// Reads bundles. Blocking.
+pub struct BundleReader(mpsc::Sender<Demand>);
+
+struct Demand {
+    /// What is still to be read. No length is 0, which would mean "to the end".
+    ranges: VecDeque<BundleRange>,
+    chunks: mpsc::Sender<Bytes>,
+}
+
+impl BundleReader {
+    /// A reader, and the work behind it. The work ends when the reader is gone, or with the failure that explains why reads fail.
+    pub fn new(client: &Client) -> (Self, Reply<'_, ()>) {
+        let (demands, mut queue) = mpsc::channel::<Demand>(1);
+        let work = async move {
+            while let Some(mut demand) = queue.recv().await {
+                let chunks = demand.chunks.clone();
+                tokio::select! {
+                    read = client.transfer(&mut demand) => read?,
+                    () = chunks.closed() => {}
+                }
+            }
+            Ok(())
+        };
+        (Self(demands), Box::pin(work))
+    }
+
+    /// Calls `visit` with each bundle, in order.
+    ///
+    /// # Errors
+    /// The first one of `visit`, or the work has ended.
+    pub fn each<E: From<io::Error>>(
+        &self,
+        bundles: &[PlacedBundle],
+        visit: &mut dyn FnMut(&PlacedBundle, &mut dyn Source) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let is_small = |placed: &PlacedBundle| size(placed) <= MAX_SMALL_BYTES;
+        for batch in bundles.chunk_by(|a, b| is_small(a) && is_small(b)).flat_map(|run| run.chunks(MAX_RANGES)) {
+            if !is_small(&batch[0]) {
+                visit(&batch[0], &mut LargeBundle { reader: self, placed: &batch[0], position: 0, stream: None })?;
+                continue;
+            }
+            let mut chunks = self.demand(batch.iter().map(|placed| rest_of(placed, 0)).collect())?;
+            for placed in batch {
+                let mut bytes = vec![0; size(placed) as usize];
+                chunks.read_exact(&mut bytes)?;
+                visit(placed, &mut Cursor::new(bytes))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn demand(&self, mut ranges: VecDeque<BundleRange>) -> io::Result<Chunks> {
+        ranges.retain(|range| range.length > 0);
+        let (chunks, queue) = mpsc::channel(READ_AHEAD_CHUNKS);
+        self.0.blocking_send(Demand { ranges, chunks }).map_err(|_| stopped())?;
+        Ok(Chunks { queue, chunk: Bytes::new() })
+    }
+}
+
+fn size(placed: &PlacedBundle) -> u64 {
+    placed.bundle.as_ref().map_or(0, |bundle| bundle.size)
+}
+
+fn rest_of(placed: &PlacedBundle, offset: u64) -> BundleRange {
+    let digest = placed.bundle.as_ref().map(|bundle| bundle.digest.clone()).unwrap_or_default();
+    BundleRange { digest, job_id: placed.job_id.clone(), offset, length: size(placed) - offset }
+}
+
+fn stopped() -> io::Error {
+    io::Error::other("the download has stopped")
+}
+
+/// The bytes of a demand. Reading past them is an error.
+struct Chunks {
+    queue: mpsc::Receiver<Bytes>,
+    chunk: Bytes,
+}
+
+impl Read for Chunks {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.chunk.is_empty() {
+            self.chunk = self.queue.blocking_recv().ok_or_else(stopped)?;
+        }
+        let len = buffer.len().min(self.chunk.len());
+        self.chunk.copy_to_slice(&mut buffer[..len]);
+        Ok(len)
+    }
+}
+
+/// Streams from where it is read, so the parts that a seek jumps over are not transferred.
+struct LargeBundle<'a> {
+    reader: &'a BundleReader,
+    placed: &'a PlacedBundle,
+    position: u64,
+    /// With the offset of its next byte.
+    stream: Option<(u64, Chunks)>,
+}
+
+impl Read for LargeBundle<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.position >= size(self.placed) {
+            return Ok(0);
+        }
+        let near = self.stream.take().filter(|(at, _)| (*at..=at + MAX_SKIPPED_BYTES).contains(&self.position));
+        let (at, mut chunks) = match near {
+            Some(stream) => stream,
+            None => (self.position, self.reader.demand([rest_of(self.placed, self.position)].into())?),
+        };
+        io::copy(&mut chunks.by_ref().take(self.position - at), &mut io::sink())?;
+        let len = chunks.read(buffer)?;
+        self.position += len as u64;
+        self.stream = Some((self.position, chunks));
+        Ok(len)
+    }
+}
+
+impl Seek for LargeBundle<'_> {
+    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
+        let position = match to {
+            SeekFrom::Start(position) => Some(position),
+            SeekFrom::End(delta) => size(self.placed).checked_add_signed(delta),
+            SeekFrom::Current(delta) => self.position.checked_add_signed(delta),
+        };
+        self.position = position.ok_or(io::ErrorKind::InvalidInput)?;
+        Ok(self.position)
+    }
+}
+
+impl Demand {
+    /// Takes bytes that have arrived off the ranges.
+    fn advance(&mut self, mut bytes: u64) {
+        while let Some(range) = self.ranges.front_mut() {
+            if bytes < range.length {
+                (range.offset, range.length) = (range.offset + bytes, range.length - bytes);
+                return;
+            }
+            bytes -= range.length;
+            self.ranges.pop_front();
+        }
+    }
+}
+
+impl Transfer for Demand {
+    fn resume<'a>(&'a mut self, link: &'a mut Link) -> BoxFuture<'a, Result<(), TryError>> {
+        Box::pin(async move {
+            let request = ReadBundlesRequest { ranges: self.ranges.iter().cloned().collect(), attempt: None };
+            let mut answers = link.step(link.service().read_bundles(request)).await?.into_inner();
+            while !self.ranges.is_empty() {
+                let answer = link.step(answers.message()).await?;
+                let data = answer.ok_or_else(|| link.broken("the stream ended early"))?.data;
+                link.has_advanced |= !data.is_empty();
+                self.advance(data.len() as u64);
+                if self.chunks.send(data).await.is_err() {
+                    return Ok(());
+                }
+            }
+            Ok(())
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+
+    use hodei_proto::v1::Bundle;
+
+    use super::*;
+
+    fn byte(offset: u64) -> u8 {
+        (offset % 251) as u8
+    }
+
+    /// Visits bundles of these sizes, and returns the offsets in each demand.
+    fn demands(sizes: &[u64], mut visit: impl FnMut(&mut dyn Source)) -> Vec<Vec<u64>> {
+        let (demands, mut queue) = mpsc::channel::<Demand>(1);
+        let node = thread::spawn(move || {
+            let mut seen = Vec::new();
+            while let Some(Demand { ranges, chunks }) = queue.blocking_recv() {
+                seen.push(ranges.iter().map(|range| range.offset).collect());
+                let mut bytes = ranges.iter().flat_map(|range| range.offset..range.offset + range.length).map(byte);
+                let mut next = || Some(bytes.by_ref().take(1_000).collect::<Bytes>()).filter(|chunk| !chunk.is_empty());
+                while next().is_some_and(|chunk| chunks.blocking_send(chunk).is_ok()) {}
+            }
+            seen
+        });
+        let placed =
+            |&size: &u64| PlacedBundle { bundle: Some(Bundle { size, ..Bundle::default() }), ..Default::default() };
+        let bundles: Vec<_> = sizes.iter().map(placed).collect();
+        let mut visit = |_: &PlacedBundle, source: &mut dyn Source| {
+            visit(source);
+            io::Result::Ok(())
+        };
+        BundleReader(demands).each(&bundles, &mut visit).unwrap();
+        node.join().unwrap()
+    }
+
+    fn check(source: &mut dyn Source, at: SeekFrom) {
+        let (offset, mut bytes) = (source.seek(at).unwrap(), [0; 3]);
+        source.read_exact(&mut bytes).unwrap();
+        assert_eq!(bytes, [offset, offset + 1, offset + 2].map(byte));
+    }
+
+    #[test]
+    fn small_bundles_share_requests() {
+        let sizes = [vec![7; 1_001], vec![1 << 30, 1 << 30, 300, 2_000]].concat();
+        let seen = demands(&sizes, |source| check(source, SeekFrom::End(-3)));
+        assert_eq!(seen.iter().map(Vec::len).collect::<Vec<_>>(), [1_000, 1, 1, 1, 2]);
+    }
+
+    #[test]
+    fn only_a_long_or_backward_seek_starts_a_new_request() {
+        let seen = demands(&[1 << 30], |source| {
+            check(source, SeekFrom::End(-3));
+            assert_eq!(source.read(&mut [0]).unwrap(), 0);
+            [0, 3, 5_000, 1 << 29].into_iter().for_each(|offset| check(source, SeekFrom::Start(offset)));
+        });
+        assert_eq!(seen, [[(1 << 30) - 3], [0], [1 << 29]]);
+    }
+
+    #[test]
+    fn a_demand_resumes_after_the_last_byte() {
+        let range = |length| BundleRange { length, ..BundleRange::default() };
+        let mut demand = Demand { ranges: [5, 5, 5].map(range).into(), chunks: mpsc::channel(1).0 };
+        let mut left = |bytes| {
+            demand.advance(bytes);
+            demand.ranges.iter().map(|range| (range.offset, range.length)).collect::<Vec<_>>()
+        };
+        assert_eq!(left(7), [(2, 3), (0, 5)]);
+        assert_eq!(left(3), [(0, 5)]);
+        assert_eq!(left(5), []);
+    }
+}

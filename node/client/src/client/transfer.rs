@@ -1,0 +1,106 @@
+//! Repeats a streamed call for as long as it makes progress. A transfer may take hours, so only its pauses have a deadline.
+
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use hodei_objects::error;
+use hodei_proto::{MAX_MESSAGE, v1::file_service_client::FileServiceClient};
+use tokio::time::{Instant, sleep, timeout};
+use tonic::{Code, Status, transport::Channel};
+
+use super::{Client, FailedTries, Kind, RETRY_DELAY, TryError, classify};
+use crate::failure::Failure;
+
+/// How long a transfer that has begun may stand still, unless the request timeout is longer. Keepalives notice a dead node sooner.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The state of a transfer, which outlives its tries.
+pub(super) trait Transfer: Send {
+    /// Continues on this link, to the end.
+    fn resume<'a>(&'a mut self, link: &'a mut Link) -> BoxFuture<'a, Result<(), TryError>>;
+}
+
+/// One try on one server.
+pub(super) struct Link {
+    pub server: String,
+    channel: Channel,
+    pub stall_timeout: Duration,
+    /// Set by a try that got further than those before it. That must not be possible for ever.
+    pub has_advanced: bool,
+}
+
+impl Link {
+    pub fn service(&self) -> FileServiceClient<Channel> {
+        FileServiceClient::new(self.channel.clone()).max_decoding_message_size(MAX_MESSAGE)
+    }
+
+    /// Waits for the next step of a call.
+    pub async fn step<T>(&self, step: impl Future<Output = Result<T, Status>>) -> Result<T, TryError> {
+        match timeout(self.stall_timeout, step).await {
+            Ok(done) => done.map_err(|status| self.refused(&status)),
+            Err(_) => Err(self.broken("the transfer has stalled")),
+        }
+    }
+
+    pub fn refused(&self, status: &Status) -> TryError {
+        match (status.code(), classify(&self.server, status)) {
+            (_, TryError::Retryable { code: Some(code), .. }) if code == error::code::NO_SPACE => {
+                TryError::AskAnother(Failure::from_status(status))
+            }
+            // The disk here was slow, or this process was suspended.
+            (_, TryError::Definite(failure)) if failure.code == error::code::TOO_SLOW => self.broken(&failure.message),
+            (Code::Unimplemented, _) => TryError::AskAnother(Failure::other(format!(
+                "{} runs a release without files for jobs: upgrade the cluster",
+                self.server
+            ))),
+            (_, other) => other,
+        }
+    }
+
+    pub fn broken(&self, why: &str) -> TryError {
+        TryError::Retryable { sent: true, code: None, why: format!("{}: {why}", self.server) }
+    }
+}
+
+impl Client {
+    /// Gives up when every server has been tried since the last progress, and the deadline has passed or all have refused.
+    pub(super) async fn transfer(&self, transfer: &mut dyn Transfer) -> Result<(), Failure> {
+        let stall_timeout = self.request_timeout.max(STALL_TIMEOUT);
+        let mut deadline = Instant::now() + self.request_timeout;
+        let (mut tries, mut refusals, mut refusal, mut failed) = (0, 0, None, FailedTries::default());
+        loop {
+            let (tried, has_advanced) = match self.connected(Instant::now() + self.request_timeout).await {
+                Ok((server, channel)) => {
+                    let mut link = Link { server, channel, stall_timeout, has_advanced: false };
+                    (transfer.resume(&mut link).await, link.has_advanced)
+                }
+                Err(unconnected) => (Err(unconnected), false),
+            };
+            match tried {
+                Ok(()) => return Ok(()),
+                Err(TryError::Definite(failure)) => return Err(failure),
+                Err(TryError::AskAnother(failure)) => (refusals, refusal) = (refusals + 1, Some(failure)),
+                Err(TryError::Retryable { code, why, .. }) => {
+                    refusals = 0;
+                    failed.add(false, code, why);
+                }
+            }
+            if has_advanced {
+                (tries, deadline) = (0, Instant::now() + stall_timeout);
+            }
+            if has_advanced && refusals == 0 {
+                // This server has the first part of an upload, so it is asked again, on a new connection.
+                self.current.lock().1 = None;
+                continue;
+            }
+            self.next_server();
+            tries += 1;
+            if refusals >= self.count() || (tries >= self.count() && Instant::now() >= deadline) {
+                return Err(refusal.unwrap_or_else(|| failed.failure(Kind::Read)));
+            }
+            if tries % self.count() == 0 {
+                sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+}

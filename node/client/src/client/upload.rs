@@ -1,0 +1,131 @@
+//! Uploads a bundle from a file. Each node says from which offset it needs the bytes.
+
+use std::{collections::BTreeMap, fs::File, io, os::unix::fs::FileExt as _, sync::Arc, time::Duration};
+
+use futures::future::BoxFuture;
+use hodei_proto::v1::{Bundle, UploadRequest, UploadResponse, upload_response::Kind};
+use prost::bytes::Bytes;
+use tokio::{sync::mpsc, task::spawn_blocking, time::timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Streaming;
+
+use super::{
+    Client, Reply, TryError,
+    transfer::{Link, Transfer},
+};
+use crate::failure::Failure;
+
+/// A bundle of at most this size travels in the first request.
+const MAX_INLINE_BYTES: u64 = 64 << 10;
+const CHUNK_BYTES: u64 = 256 << 10;
+const READ_AHEAD_CHUNKS: usize = 8;
+/// A node is silent while it hashes what it has, and while it syncs and copies a bundle. It does that at least at this rate.
+const MIN_NODE_BYTES_PER_SECOND: u64 = 4 << 20;
+
+impl Client {
+    /// Returns when the cluster has stored the bundle that `file` holds. `progress` gets the position in the file; it is not
+    /// called if the cluster has the bundle already, or if the bundle is tiny.
+    ///
+    /// # Errors
+    /// A definite refusal, all nodes are full, or the upload makes no progress (exit code 69).
+    pub fn upload<'a>(&'a self, bundle: Bundle, file: File, progress: &'a (dyn Fn(u64) + Sync)) -> Reply<'a, ()> {
+        let mut upload = Upload { bundle, file: Arc::new(file), progress, furthest: BTreeMap::new() };
+        Box::pin(async move { self.transfer(&mut upload).await })
+    }
+}
+
+struct Upload<'a> {
+    bundle: Bundle,
+    file: Arc<File>,
+    progress: &'a (dyn Fn(u64) + Sync),
+    /// By server, because each has its own part of the bundle.
+    furthest: BTreeMap<String, Reach>,
+}
+
+/// How far tries have come. Both numbers count as progress: a node tells what it has kept only in the next try.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct Reach {
+    kept: u64,
+    sent: u64,
+}
+
+impl Transfer for Upload<'_> {
+    fn resume<'a>(&'a mut self, link: &'a mut Link) -> BoxFuture<'a, Result<(), TryError>> {
+        Box::pin(async move {
+            let before = self.furthest.get(&link.server).copied().unwrap_or_default();
+            let mut reach = before;
+            let stored = self.store(link, &mut reach).await;
+            link.has_advanced = reach != before;
+            self.furthest.insert(link.server.clone(), reach);
+            stored
+        })
+    }
+}
+
+impl Upload<'_> {
+    async fn store(&self, link: &Link, reach: &mut Reach) -> Result<(), TryError> {
+        let is_inline = self.bundle.size <= MAX_INLINE_BYTES;
+        let data = if is_inline { self.read(0).await? } else { Bytes::new() };
+        let (requests, queue) = mpsc::channel(READ_AHEAD_CHUNKS);
+        let first = UploadRequest { bundle: Some(self.bundle.clone()), attempt: None, data };
+        requests.try_send(first).expect("the queue is new");
+        let requests = (!is_inline).then_some(requests);
+        let mut answers = link.step(link.service().upload(ReceiverStream::new(queue))).await?.into_inner();
+        let Kind::Offset(offset) = self.in_time(link, answer(link, &mut answers)).await? else { return Ok(()) };
+        reach.kept = reach.kept.max(offset);
+        let stored = async {
+            while let Kind::Offset(_) = answer(link, &mut answers).await? {}
+            Ok(())
+        };
+        tokio::pin!(stored);
+        if let Some(requests) = requests {
+            tokio::select! {
+                stored = &mut stored => return stored,
+                sent = self.send(link, offset, requests, reach) => sent?,
+            }
+        }
+        self.in_time(link, stored).await
+    }
+
+    /// Also returns `Ok` if the call has ended: its answers say why.
+    async fn send(
+        &self,
+        link: &Link,
+        from: u64,
+        requests: mpsc::Sender<UploadRequest>,
+        reach: &mut Reach,
+    ) -> Result<(), TryError> {
+        for offset in (from..self.bundle.size).step_by(CHUNK_BYTES as usize) {
+            let data = self.read(offset).await?;
+            let end = offset + data.len() as u64;
+            let request = UploadRequest { data, ..UploadRequest::default() };
+            if !link.step(async { Ok(requests.send(request).await.is_ok()) }).await? {
+                break;
+            }
+            reach.sent = reach.sent.max(end);
+            (self.progress)(end);
+        }
+        Ok(())
+    }
+
+    async fn read(&self, offset: u64) -> Result<Bytes, TryError> {
+        let (file, len) = (self.file.clone(), CHUNK_BYTES.min(self.bundle.size - offset));
+        let read = spawn_blocking(move || {
+            let mut chunk = vec![0; len as usize];
+            file.read_exact_at(&mut chunk, offset).map(|()| Bytes::from(chunk))
+        });
+        let read = read.await.unwrap_or_else(|error| Err(io::Error::other(error)));
+        read.map_err(|error| TryError::Definite(Failure::other(format!("cannot read the packed files: {error}"))))
+    }
+
+    /// Waits for an answer for which the node may have to go through the whole bundle.
+    async fn in_time<T>(&self, link: &Link, answer: impl Future<Output = Result<T, TryError>>) -> Result<T, TryError> {
+        let within = 2 * link.stall_timeout + Duration::from_secs(self.bundle.size / MIN_NODE_BYTES_PER_SECOND);
+        timeout(within, answer).await.unwrap_or_else(|_| Err(link.broken("no answer in time")))
+    }
+}
+
+async fn answer(link: &Link, answers: &mut Streaming<UploadResponse>) -> Result<Kind, TryError> {
+    let answer = answers.message().await.map_err(|status| link.refused(&status))?;
+    answer.and_then(|answer| answer.kind).ok_or_else(|| link.broken("the stream ended early"))
+}
