@@ -2,6 +2,9 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
+#[path = "http/files.rs"]
+mod files;
+
 use std::{
     net::{SocketAddr, TcpListener},
     sync::Arc,
@@ -26,6 +29,7 @@ use serde_json::Value;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader},
     net::TcpStream,
+    task::AbortHandle,
     time::{Instant, sleep, timeout},
 };
 use tokio_rustls::TlsConnector;
@@ -49,8 +53,18 @@ async fn ask(mut stream: impl AsyncRead + AsyncWrite + Unpin, line: &str, header
     (head.split(' ').nth(1).unwrap().parse().unwrap(), json.unwrap_or_default())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_api_is_served_on_all_ways() {
+/// A node that founds a cluster of its own.
+struct Started {
+    secure: SocketAddr,
+    plain: SocketAddr,
+    /// The administrator's.
+    tls: Arc<tokio_rustls::rustls::ClientConfig>,
+    authority: [u8; 32],
+    node: AbortHandle,
+    root: tempfile::TempDir,
+}
+
+fn start() -> Started {
     hodei_client::install_crypto();
     let root = tempfile::tempdir().unwrap();
     let dir = DataDir::open(root.path()).unwrap();
@@ -73,11 +87,18 @@ async fn the_api_is_served_on_all_ways() {
         raft: Raft { heartbeat_ms: 50, election_min_ms: 200, election_max_ms: 400 },
         audit: Audit::default(),
         backup: None,
+        archive: None,
         alerts: None,
     };
     let sockets = Some(Sockets { grpc, http: Some(http) });
     let node = Node { config, dir, sockets, sources: Sources::default() };
-    let node = tokio::spawn(app::serve(node, identity, Ready::Accepts, hodei_http::router));
+    let node = tokio::spawn(app::serve(node, identity, Ready::Accepts, hodei_http::router)).abort_handle();
+    Started { secure, plain, tls, authority, node, root }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_api_is_served_on_all_ways() {
+    let Started { secure, plain, tls, authority, node, root: _root } = start();
 
     // Through the proxy, over HTTP/2. The first server of the list does not exist.
     let client = Client::to(vec!["127.0.0.1:1".to_owned(), secure.to_string()], tls.clone(), RESPONSE_TIMEOUT);

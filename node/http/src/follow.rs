@@ -134,13 +134,20 @@ pub async fn begin(
     if execution.attempt.is_some_and(|attempt| attempt != first) {
         return Err(Failed::invalid("Last-Event-ID", "an id of this execution's events"));
     }
-    let watch = v1::WatchJobsRequest { jobs: vec![selector(execution)] };
-    let changes = if options.follow { Some(api.jobs.watch_jobs(call, watch).await?) } else { None };
     let is_past = ended && job.finished_at_ms.saturating_add(LATE_OUTPUT_WINDOW_MS) < clock::unix_seconds() * 1_000;
     let options = Options {
         tail: if resume.is_some() { 0 } else { options.tail },
         follow: options.follow && !is_past,
         ..options
+    };
+    let watch = v1::WatchJobsRequest { jobs: vec![selector(execution)] };
+    let changes = match options.follow.then(|| api.jobs.watch_jobs(call, watch)) {
+        Some(watching) => match watching.await {
+            // Only the archive has the job.
+            Err(status) if ended && status.code() == tonic::Code::NotFound => None,
+            changes => Some(changes?),
+        },
+        None => None,
     };
     let is_empty = job.attempt == 0 && !options.follow;
     let mut answers = if is_empty { none() } else { read(&api, call, execution, options, first, from).await? };

@@ -61,6 +61,8 @@ pub struct Job {
     pub open_needs: u32,
     /// What it wrote for later jobs of its pipeline.
     pub values: BTreeMap<String, String>,
+    /// The files that it has kept, or that its tasks have; null: none.
+    pub outputs: Option<json::OutputTotals>,
     /// It ends if it has not started by then.
     pub start_by: Option<String>,
     /// Whether it can run again by itself. Tasks, jobs of pipeline files and jobs that read input cannot.
@@ -223,6 +225,7 @@ impl From<&v1::Job> for Job {
             task: job.task.as_ref().map(|task| task.number),
             open_needs: job.open_needs,
             values: shown.values,
+            outputs: shown.outputs,
             start_by: shown.start_by,
             runs_alone: job.runs_alone,
             spec: json::value(shown.spec),

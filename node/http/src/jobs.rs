@@ -78,7 +78,10 @@ pub struct NewJob {
     /// Labels by which to select jobs.
     #[serde(default)]
     labels: BTreeMap<String, String>,
-    /// A whole job file.
+    /// Digests of uploads (`POST /bundles`), which are unpacked into its directory after those of `spec`.
+    #[serde(default)]
+    bundles: Vec<String>,
+    /// A whole job file, which also has `inputs` and `outputs`.
     #[schema(value_type = Option<Object>)]
     spec: Option<JobFile>,
     /// In place of `spec`: the text of a job file in TOML, YAML or JSON.
@@ -238,6 +241,7 @@ impl FieldPaths {
             ("name", new.name.is_some()),
             ("priority", new.priority.is_some()),
             ("labels", !new.labels.is_empty()),
+            ("bundles", !new.bundles.is_empty()),
         ];
         let beside = given.into_iter().filter(|(_, given)| *given).map(|(field, _)| field).collect();
         let whole = if new.spec.is_some() { Some("spec") } else { new.file.is_some().then_some("file") };
@@ -298,6 +302,7 @@ impl NewJob {
         }
         file.env.extend(self.environment);
         file.labels.extend(self.labels);
+        file.bundles.extend(self.bundles);
         if self.name.as_deref() == Some("") {
             return Err(Failed::invalid("name", "1 to 128 bytes without control characters"));
         }
@@ -327,7 +332,10 @@ pub fn named(id: &str) -> Result<String, Failed> {
 }
 
 /// As [`named`], or a task as `ID[NUMBER]`, which need not have started.
-fn job_or_task(id: &str) -> Result<String, Failed> {
+///
+/// # Errors
+/// As [`named`].
+pub fn job_or_task(id: &str) -> Result<String, Failed> {
     let (job, task) = id.split_at(id.find('[').unwrap_or(id.len()));
     Ok(named(job)? + task)
 }

@@ -16,6 +16,7 @@
 mod cluster;
 mod events;
 mod executions;
+mod files;
 mod follow;
 mod formats;
 mod ids;
@@ -96,6 +97,11 @@ fn all() -> OpenApiRouter<Api> {
         .routes(routes!(executions::numbers))
         .routes(routes!(executions::download))
         .routes(routes!(merged::lines))
+        .routes(routes!(files::upload::bundle))
+        .routes(routes!(files::of_job))
+        .routes(routes!(files::of_pipeline))
+        .routes(routes!(files::download::of_job, files::download::of_job_by_form))
+        .routes(routes!(files::download::of_pipeline, files::download::of_pipeline_by_form))
         .routes(routes!(workers::list))
         .routes(routes!(workers::get))
         .routes(routes!(workers::drain))

@@ -56,9 +56,7 @@ pub fn document() -> Value {
             operation["operationId"] = operation_id(method, path).into();
             describe_input(operation);
             for (status, response) in operation["responses"].as_object_mut().into_iter().flatten() {
-                if let Some(download) = response.pointer_mut("/content/application~1octet-stream") {
-                    download["schema"] = json!({ "type": "string", "format": "binary" });
-                }
+                describe_bytes(response);
                 if response["description"].as_str().unwrap_or_default().is_empty() {
                     response["description"] = if status == "201" { "Created" } else { "OK" }.into();
                 }
@@ -67,6 +65,13 @@ pub fn document() -> Value {
     }
     sort(&mut document);
     document
+}
+
+/// Says that a request or a response is bytes. `utoipa` says that it is a list of numbers.
+fn describe_bytes(message: &mut Value) {
+    if let Some(content) = message.pointer_mut("/content/application~1octet-stream") {
+        content["schema"] = json!({ "type": "string", "format": "binary" });
+    }
 }
 
 /// The name of an operation, such as `get_jobs_id`. Those of the handlers are not unique.
@@ -83,6 +88,7 @@ fn describe_input(operation: &mut Value) {
             parameter["schema"] = json!({ "type": "string", "minLength": 1, "maxLength": 128 });
         }
     }
+    operation.get_mut("requestBody").into_iter().for_each(describe_bytes);
     let schema = operation.pointer_mut("/requestBody/content/application~1json/schema");
     if let Some(schema) = schema
         && let Some(body) = schema["oneOf"].as_array().and_then(|all| all.iter().find(|one| one.get("$ref").is_some()))

@@ -50,6 +50,8 @@ pub struct Pipeline {
     pub template: Option<String>,
     /// The schedule that started it.
     pub schedule: Option<String>,
+    /// Digests of the uploads that its jobs get. Empty in lists.
+    pub bundles: Vec<String>,
     /// Whether it was run from a file or a template. Only then can it be retried.
     pub has_file: bool,
     /// The number of its jobs.
@@ -127,6 +129,7 @@ impl From<&v1::Pipeline> for Pipeline {
             params: shown.params,
             template: shown.template,
             schedule: shown.schedule,
+            bundles: shown.bundles,
             has_file: pipeline.has_file,
             job_count: shown.job_count,
             jobs_ended: shown.jobs_ended,

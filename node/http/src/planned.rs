@@ -43,6 +43,9 @@ pub struct NewRun {
     /// The values of its parameters.
     #[serde(default)]
     params: BTreeMap<String, String>,
+    /// Digests of uploads (`POST /bundles`) that every job gets.
+    #[serde(default)]
+    bundles: Vec<String>,
 }
 
 /// A pipeline file that was checked.
@@ -113,11 +116,12 @@ pub async fn run(
     State(api): State<Api>,
     call: Call,
     headers: HeaderMap,
-    Body(NewRun { file, template, params }): Body<NewRun>,
+    Body(NewRun { file, template, params, bundles }): Body<NewRun>,
 ) -> Result<(StatusCode, Json<Pipeline>), Failed> {
     let id = Uuid::now_v7().to_string();
     let idempotency_key = idempotency_key(&headers)?.unwrap_or_default();
-    let request = RunPipelineRequest { id: id.clone(), file, template, params, idempotency_key, check_only: false };
+    let request =
+        RunPipelineRequest { id: id.clone(), file, template, params, bundles, idempotency_key, check_only: false };
     started(&api, call, &id, api.pipelines.run_pipeline(call, request).await).await
 }
 
@@ -126,9 +130,10 @@ pub async fn run(
 pub async fn check(
     State(api): State<Api>,
     call: Call,
-    Body(NewRun { file, template, params }): Body<NewRun>,
+    Body(NewRun { file, template, params, bundles }): Body<NewRun>,
 ) -> Result<Json<Checked>, Failed> {
-    let request = RunPipelineRequest { file, template, params, check_only: true, ..RunPipelineRequest::default() };
+    let request =
+        RunPipelineRequest { file, template, params, bundles, check_only: true, ..RunPipelineRequest::default() };
     Ok(Json(Checked { jobs: api.pipelines.run_pipeline(call, request).await?.jobs }))
 }
 
@@ -207,6 +212,9 @@ pub async fn jobs(
 }
 
 /// Reads the id of a pipeline from a path.
-fn named(id: &str) -> Result<String, Failed> {
+///
+/// # Errors
+/// There can be no such pipeline.
+pub fn named(id: &str) -> Result<String, Failed> {
     ids::parse_pipeline(id).map(|id| id.to_string()).ok_or_else(|| Failed::not_found("pipeline", id))
 }

@@ -49,10 +49,13 @@ pub struct NewSchedule {
     /// Values of parameters.
     #[serde(default)]
     params: BTreeMap<String, String>,
+    /// Digests of uploads (`POST /bundles`) that every job gets.
+    #[serde(default)]
+    bundles: Vec<String>,
     /// After this time without a success, the schedule is overdue and `doctor` warns.
     #[serde(default)]
     expect_success_within_ms: Option<u64>,
-    /// In place of `file`, `template` and `params`: the same as a schedule shows them.
+    /// In place of `file`, `template`, `params` and `bundles`: the same as a schedule shows them.
     work: Option<NewWork>,
     /// Pauses or resumes the schedule. Without it, a pause stays.
     paused: Option<bool>,
@@ -69,6 +72,9 @@ pub struct NewWork {
     /// Values of parameters.
     #[serde(default)]
     params: BTreeMap<String, String>,
+    /// Digests of uploads (`POST /bundles`) that every job gets.
+    #[serde(default)]
+    bundles: Vec<String>,
 }
 
 impl Writable for NewSchedule {
@@ -151,16 +157,27 @@ pub async fn put(
     Path(name): Path<String>,
     Object(new): Object<NewSchedule>,
 ) -> Result<Json<Value>, Failed> {
-    let NewSchedule { cron, timezone, missed, overlap, file, template, params, expect_success_within_ms, work, paused } =
-        new;
+    let NewSchedule {
+        cron,
+        timezone,
+        missed,
+        overlap,
+        file,
+        template,
+        params,
+        bundles,
+        expect_success_within_ms,
+        work,
+        paused,
+    } = new;
     let expect_success_within_ms = expect_success_within_ms.unwrap_or_default();
-    let beside = ScheduledWork { file, template, params };
+    let beside = ScheduledWork { file, template, params, bundles };
     let work = Some(match work {
         None => beside,
-        Some(NewWork { file, template, params }) if beside == ScheduledWork::default() => {
-            ScheduledWork { file: file.unwrap_or_default(), template: template.unwrap_or_default(), params }
+        Some(NewWork { file, template, params, bundles }) if beside == ScheduledWork::default() => {
+            ScheduledWork { file: file.unwrap_or_default(), template: template.unwrap_or_default(), params, bundles }
         }
-        Some(_) => return Err(Failed::invalid("work", "either work, or file, template and params")),
+        Some(_) => return Err(Failed::invalid("work", "either work, or file, template, params and bundles")),
     });
     let request =
         PutScheduleRequest { name: name.clone(), cron, timezone, missed, overlap, work, expect_success_within_ms };

@@ -1,5 +1,6 @@
 //! The document, and requests to a node in this process.
 
+mod files;
 mod limits;
 mod metrics;
 mod output;
@@ -116,7 +117,8 @@ impl Node {
         }
         let (vault, stop) = (credentials.vault.clone(), CancellationToken::new());
         let work =
-            work::start(handle.clone(), peers.clone(), &root.path().join("logs"), vault, Arc::default(), stop).unwrap();
+            work::start(handle.clone(), peers.clone(), &root.path().join("logs"), vault, Arc::default(), None, stop)
+                .unwrap();
         let own = Arc::new(Announcer::start(&dir, &identity, "127.0.0.1:1", 0, FinalizeAfter::Never).unwrap());
         let myself =
             Arc::new(LocalNode { cluster: identity.cluster_id, founding: credentials.vault.founding(), node: 1, own });
@@ -132,8 +134,14 @@ impl Node {
             Backups::new(handle.clone(), identity.cluster_id, finalizer.dir.clone(), authority, None, background);
         let backups = Arc::new(backups);
         let authority_ends = credentials.authority.not_after();
-        let doctor =
-            Arc::new(Doctor::new(finalizer.clone(), backups.clone(), authority_ends, None, work.peer.hub.clone()));
+        let doctor = Arc::new(Doctor::new(
+            finalizer.clone(),
+            backups.clone(),
+            authority_ends,
+            None,
+            work.peer.hub.clone(),
+            None,
+        ));
         let sources = Sources {
             handle: handle.clone(),
             warnings: peers.warnings.clone(),
@@ -153,6 +161,7 @@ impl Node {
                 NodeParts { backups, doctor, metrics: metrics.clone(), settings: String::new() },
                 CancellationToken::new(),
             )),
+            files: work.files.clone(),
             jobs: work.jobs.clone(),
             limits: api::limits::Limits::new(handle.clone()),
             schedules: api::schedules::Schedules::new(handle.clone(), api::pipelines::Pipelines::new(handle.clone())),

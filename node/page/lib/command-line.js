@@ -13,7 +13,8 @@ const DEFAULTS = {
 export function commandLine({ spec, pipeline_id: pipeline }) {
   const submit = ["hodei-node job submit", pipeline && `--pipeline ${short(pipeline)} --hold=false`].filter(Boolean).join(" ");
   const run = command(spec?.command);
-  if (!spec || !run || spec.array || spec.depends_on?.length || spec.output_policy === "drop") {
+  const hasFiles = spec?.bundles?.length || spec?.inputs?.length || spec?.outputs?.some(({ optional }) => optional);
+  if (!spec || !run || spec.array || spec.depends_on?.length || hasFiles || spec.output_policy === "drop") {
     return `${submit} --file - <<'END'\n${JSON.stringify(given(spec), null, 2)}\nEND`;
   }
   return [pipeline ? submit : "hodei-node job run", ...flags(spec), "--", ...run].join(" ");
@@ -51,6 +52,7 @@ function flags(spec) {
     timeout: spec.timeout, priority: spec.priority, queue: spec.queue, limit: spec.limits, "start-at": spec.start_at, "start-within": spec.start_within, label: pairs(spec.labels), env: pairs(spec.env),
     secret: spec.secrets?.map(({ name, env }) => (env ? `${name}=${env}` : name)),
     "lost-after": spec.lost_after, "grace-period": spec.grace_period, user: spec.user,
+    "output-file": spec.outputs?.map(({ path }) => path),
     "working-directory": spec.working_directory, preemptible: spec.preemptible || null,
     "retry-failure": retry.failure, "retry-exit-codes": retry.exit_codes?.join(",") || null, "retry-timeout": retry.timeout,
     "retry-infrastructure": retry.infrastructure, "retry-preemption": retry.preemption,

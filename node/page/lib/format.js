@@ -36,6 +36,9 @@ export const bare = (id) => (id ?? "").replace(/^[a-z]+_/, "");
 /** 1.5 GiB. */
 export const size = (mib) => (mib >= 1024 ? `${trim(mib / 1024)} GiB` : `${trim(mib)} MiB`);
 
+/** 12 B, 1.5 KiB. */
+export const bytes = (value) => (value < 1024 ? `${value} B` : value < 2 ** 20 ? `${trim(value / 1024)} KiB` : size(value / 2 ** 20));
+
 export const cores = (millis) => trim(millis / 1000);
 
 const trim = (value) => String(Math.round(value * 10) / 10);

@@ -16,7 +16,7 @@ const BLOCKERS = {
   preempting: "jobs of lower priority are being stopped to make room for it",
   heartbeat: "the worker that it fits on has to send a heartbeat first",
   awaits_better: "the best worker has half a second to answer; otherwise the job goes to the next best",
-  avoids: "it has just failed on the worker that has room, and another worker may still answer",
+  avoids: "it has just failed or was declined on the worker that has room, and another worker may still answer",
   making: "a worker is being made for it",
   not_made: "no worker can be made for it now",
   behind: "jobs that need the same are before it, and take all the room",
@@ -48,10 +48,11 @@ export function reason(reason) {
     case "exited": return `exit code ${reason.exit_code}${message}`;
     case "signaled": return `ended by signal ${reason.signal}${message}`;
     case "cancelled": return `cancelled${reason.by ? ` by ${who(reason.by)}` : ""}${message}`;
+    case "outputs_missing": return `exit code ${reason.exit_code}, but its outputs are missing${message}`;
     case "skipped": return `skipped${message}`;
     case "timeout": return { backstop: "stopped by its worker", start: "not started in time" }[reason.deadline ?? ""] ?? "took longer than its time-out";
     default: {
-      const cause = words(reason.cause ?? "");
+      const cause = reason.cause === "no_input" ? "an input is missing" : words(reason.cause ?? "");
       return words(reason.kind) + (message.includes(cause) ? "" : `, ${cause}`) + message;
     }
   }
@@ -70,7 +71,7 @@ export function verdict(worker) {
   const until = (at) => (at ? ` until ${exact(at)}` : "");
   switch (worker.verdict) {
     case "fits": return "fits";
-    case "avoided": return "fits, but the job has just failed there";
+    case "avoided": return "fits, but the job has just failed or was declined there";
     case "unheard": return typeof worker.heard_ms_ago !== "number" ? "fits, but has sent no heartbeat yet"
       : `fits, but its last heartbeat was ${Math.round(worker.heard_ms_ago / 1000)} s ago`;
     case "no_room": return `no room now: ${lacks()}${worker.free_by ? `; free by ${exact(worker.free_by)}` : ""}`;

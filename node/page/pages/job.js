@@ -1,10 +1,11 @@
-// One job: its log, why it waits, its attempts or tasks, and what was submitted.
+// One job: its log, why it waits, its attempts or tasks, its files, and what was submitted.
 
 import {
-  ago, attempt as attempted, button, code, command, el, empty, ended, exact, facts, heading, link, may, pager, post, progress, reason,
+  ago, attempt as attempted, button, code, command, count, el, empty, ended, exact, facts, heading, link, may, pager, post, progress, reason,
   route, size, span, stateOf, status, table, tags, took, waiting, who,
 } from "../lib/all.js";
 import { commandLine, condition, pairs, quote } from "../lib/command-line.js";
+import { filesTab } from "./files.js";
 import { jobLog } from "./job-log.js";
 import { cancelButton, GROUPS, jobLink, jobName, priorityButton, retryButton, statusFilter } from "./jobs.js";
 import { placement } from "./placement.js";
@@ -24,6 +25,7 @@ export function job(view) {
     job = await view.get(`jobs/${id}`);
     if (tab() === "placement" || job.status === "RUNNING" && !job.array) explanation = await view.get(`jobs/${id}/explain`);
     if (tab() === "tasks") tasks = await view.get(`jobs/${id}/tasks`, filter);
+    if (tab() === "files") await files.load();
     view.title(jobName(job));
     log.update(job);
     draw();
@@ -33,6 +35,7 @@ export function job(view) {
   const tab = () => view.query.get("tab") ?? (waiting(job.status) && !job.attempts.length ? "placement" : job.array ? "tasks" : "log");
 
   const log = jobLog(view, id);
+  const files = filesTab(view, "jobs", id);
 
   const draw = () => {
     const shown = tab();
@@ -44,12 +47,14 @@ export function job(view) {
       summary(job, explanation?.progress, view.reload),
       el("nav.tabs", { "aria-label": "Parts of the job" },
         array ? link("tasks", "Tasks") : link("log", "Log"), !(array && ended(job.status)) && link("placement", waits ? "Why it waits" : "Placement"),
-        !array && link("attempts", attempts.length > 1 ? `Attempts (${attempts.length})` : "Attempts"), link("definition", "Definition")),
+        !array && link("attempts", attempts.length > 1 ? `Attempts (${attempts.length})` : "Attempts"),
+        link("files", job.outputs ? `Files (${count(job.outputs.files)})` : "Files"), link("definition", "Definition")),
       el("div", { key: "log", hidden: shown !== "log", class: "fill", mount: log.element }),
       shown === "placement" && el("div", { key: "placement" }, placement(explanation, job)),
       shown === "tasks" && el("div", { key: "tasks" }, taskList(id, tasks, filter)),
       shown === "attempts" && el("div", { key: "attempts" }, attempts.length
         ? runs("Attempt", attempts.toReversed(), ({ number }) => route.to(`jobs/${id}`, { tab: "log", attempt: number })) : empty("No worker has been chosen yet.")),
+      shown === "files" && files.draw(job),
       shown === "definition" && el("div", { key: "definition" }, definition(job.spec),
         job.runs_alone && job.spec && !job.spec.omitted && [el("h2", "The same from the command line"), command(commandLine(job))]));
   };
@@ -135,6 +140,10 @@ function definition(spec) {
       ["Directory", spec.working_directory], ["Must hold", spec.constraints?.map(condition).join(", ")], ["Preferred", spec.preferences?.map(condition).join(", ")],
       ["Secrets", spec.secrets?.map((secret) => secret.name).join(", ")],
       ["Depends on", spec.depends_on.length > 0 && spec.depends_on.map((id) => [link("jobs", `job_${id}`), " "])], ["If", spec.if],
+      ["Uploads", spec.bundles.map((digest) => digest.slice(0, 12)).join(", ")],
+      ["Inputs", spec.inputs.length > 0 && spec.inputs.map(({ job, path, to, optional }) =>
+        [el("div", link("jobs", `job_${job}`)), el("small", [path ?? "all files", to && `to ${to}`, optional && "(optional)"].filter(Boolean).join(" "))])],
+      ["Outputs", spec.outputs.length > 0 && spec.outputs.map(({ path, optional }) => el("div", code(path), optional && " (optional)"))],
     ]),
     el("h2", script ? "Script" : "Command"),
     el("pre", { tabindex: 0 }, script ? script.content : [shell?.cmd, ...(shell?.args ?? [])].map(quote).join(" ")),

@@ -4,6 +4,7 @@ import {
   ago, button, code, count, el, empty, ended, facts, head, heading, link, may, pager, plural, post, route, show, status, table,
   tags, took,
 } from "../lib/all.js";
+import { filesTab } from "./files.js";
 import { graph } from "./graph.js";
 import { cancelButton, jobTable, retryButton, statusFilter } from "./jobs.js";
 import { wrong } from "./submit.js";
@@ -64,8 +65,10 @@ export function pipeline(view) {
   const id = view.path[1];
   const filter = { status: view.query.get("status"), cursor: view.query.get("cursor") };
   const address = (changed) => route.to(`pipelines/${id}`, { ...filter, ...changed });
+  const files = view.query.get("tab") === "files" ? filesTab(view, "pipelines", id) : null;
+  const tab = (word, query, current) => el("a", { href: route.to(`pipelines/${id}`, query), "aria-current": current ? "page" : null }, word);
   view.keep(async () => {
-    const [pipeline, jobs] = await Promise.all([view.get(`pipelines/${id}`), view.get("jobs", { pipeline: id, ...filter })]);
+    const [pipeline, jobs] = await Promise.all([view.get(`pipelines/${id}`), files ? null : view.get("jobs", { pipeline: id, ...filter }), files?.load()]);
     const drawn = pipeline.job_count > MOST ? [] : (await view.get(`pipelines/${id}/jobs`, { limit: MOST })).items;
     view.title(pipeline.name);
     view.show(
@@ -79,9 +82,13 @@ export function pipeline(view) {
         ["Runs again", pipeline.retry_of_pipeline_id && link("pipelines", pipeline.retry_of_pipeline_id)], ["Id", code(pipeline.id)]]),
       graph(drawn, (status) => address({ status, cursor: "" })),
       pipeline.job_count > 0 && el("p", el("a", { href: route.to("logs", { pipeline: id }) }, "Output of all jobs")),
-      statusFilter(filter, address),
-      jobs.items.length ? jobTable(jobs.items) : filter.status || filter.cursor ? empty("No job of the pipeline is in this state.")
-        : empty("The pipeline has no jobs.", "Add one with its ", code("pipeline_id"), "."),
-      pager(address, filter.cursor, jobs.next_cursor));
+      el("nav.tabs", { "aria-label": "Parts of the pipeline" }, tab("Jobs", {}, !files), tab("Files", { tab: "files" }, files)),
+      files?.draw(),
+      jobs && [
+        statusFilter(filter, address),
+        jobs.items.length ? jobTable(jobs.items) : filter.status || filter.cursor ? empty("No job of the pipeline is in this state.")
+          : empty("The pipeline has no jobs.", "Add one with its ", code("pipeline_id"), "."),
+        pager(address, filter.cursor, jobs.next_cursor),
+      ]);
   }, "job");
 }

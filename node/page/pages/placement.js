@@ -14,6 +14,7 @@ export function placement(told, job) {
   const ahead = typeof told.ahead !== "number" ? null : told.ahead >= MOST ? `${count(MOST)} jobs or more` : told.ahead ? plural(told.ahead, "job") : "nobody, it is the first";
   return [
     el("p.lead", told.blocker ? "It waits because " : "It starts now: ", el("strong", blocker(told.blocker, told.open)), "."),
+    told.note && el("p", told.note),
     facts([["Limit", told.limit && `${told.limit.name}: ${count(told.limit.now)} of ${plural(told.limit.running ?? 0, "job")}`],
       ["Before it in the queue", ahead], ["Expected start", start(told.start)]]),
     !told.heard && el("p.quiet", "The leader was not reached. Only the leader knows which workers it has heard from lately."),

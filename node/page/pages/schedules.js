@@ -1,7 +1,7 @@
 // Schedules: jobs and pipelines that start again and again.
 
 import {
-  ago, ask, attempt, button, code, el, empty, exact, facts, field, head, heading, link, may, now, post, request, route, section, select, send,
+  ago, ask, attempt, button, code, el, empty, exact, facts, field, head, heading, link, may, now, plural, post, request, route, section, select, send,
   show, status, submitted, table, who, words,
 } from "../lib/all.js";
 import { wrong } from "./submit.js";
@@ -90,7 +90,7 @@ export function schedule(view) {
       facts([
         ["Times", [code(found.cron), " ", found.timezone]], ["Next run", found.next_at ? [ago(found.next_at), ` (${exact(found.next_at)})`] : found.paused ? "paused" : "never"],
         ["Last success", ago(found.last_success?.at)],
-        ["Starts", work?.template ? link("templates", work.template, work.template) : "a file"],
+        ["Starts", work?.template ? link("templates", work.template, work.template) : "a file"], ["Sent files", work?.bundles?.length ? plural(work.bundles.length, "upload") : null],
         ["If the last run has not ended", OVERLAP[found.overlap]], ["If nobody could start it", MISSED[found.missed]], ["For", who(found.owner)],
       ]),
       runs.length ? table("Runs", [["Due", "num"], ["Started", "main"], ["Outcome", ""]], runs.map((run) => ({
@@ -126,7 +126,7 @@ function form(view, known) {
     if (known && (!present || terms(/** @type {any} */ (present)) !== terms(known)) && !await ask(`Somebody has ${present ? "changed" : "removed"} ${name} meanwhile. Save this all the same?`, "Save")) return;
     const expect_success_within_ms = Math.round(Number(hours) * HOUR) || null;
     try {
-      const what = { ...(template ? { template } : { file: file.value }), params: params.values() };
+      const what = { ...(template ? { template } : { file: file.value }), params: params.values(), bundles: work?.bundles };
       await send("PUT", path, { cron, timezone, missed, overlap, expect_success_within_ms, ...what });
       show(said);
       delete element.dataset.touched;

@@ -116,6 +116,7 @@ function said(checked, text) {
   return [
     el("p.strong", status("COMPLETED", "The job file is valid")),
     el("p", told.blocker ? `It would wait: ${blocker(told.blocker)}.` : "It would start now."),
+    told.note && el("p", told.note),
     fits.length > 0 && el("p", `It fits on ${fits.length} of ${told.workers.length} workers.`),
     !fits.length && el("ul.verdicts", told.workers.slice(0, 8).map((worker) => el("li", { key: bare(worker.worker_id) }, el("strong", worker.hostname), " ", verdict(worker)))),
   ];

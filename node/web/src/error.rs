@@ -73,6 +73,9 @@ impl From<Status> for Failed {
             Code::AlreadyExists | Code::FailedPrecondition => StatusCode::CONFLICT,
             Code::OutOfRange => StatusCode::GONE,
             Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+            Code::Unavailable if error::detail(&status).is_some_and(|detail| detail.code == error::code::NO_SPACE) => {
+                StatusCode::INSUFFICIENT_STORAGE
+            }
             Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
             Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
@@ -161,9 +164,11 @@ impl Failed {
             StatusCode::GONE => "GONE",
             StatusCode::PAYLOAD_TOO_LARGE => "PAYLOAD_TOO_LARGE",
             StatusCode::UNSUPPORTED_MEDIA_TYPE => "UNSUPPORTED_MEDIA_TYPE",
+            StatusCode::RANGE_NOT_SATISFIABLE => "RANGE_NOT_SATISFIABLE",
             StatusCode::TOO_MANY_REQUESTS => "TOO_MANY_REQUESTS",
             StatusCode::SERVICE_UNAVAILABLE if code == error::code::NO_QUORUM => "NO_QUORUM",
             StatusCode::SERVICE_UNAVAILABLE => "UNAVAILABLE",
+            StatusCode::INSUFFICIENT_STORAGE => "INSUFFICIENT_STORAGE",
             StatusCode::GATEWAY_TIMEOUT => "OUTCOME_UNKNOWN",
             _ => "INTERNAL_ERROR",
         }

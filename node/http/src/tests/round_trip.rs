@@ -99,6 +99,8 @@ impl Dice {
             start_within_ms: Some(self.seconds()),
             // Job files have no key for it.
             attended: None,
+            // They exclude a working directory.
+            files: None,
         }
     }
 }
@@ -150,6 +152,7 @@ async fn a_put_of_what_was_read_changes_nothing() {
             file: file.into(),
             template: template.into(),
             params: [("value".into(), dice.text())].into(),
+            bundles: Vec::new(),
         };
         let v1::PutScheduleRequest { name, cron, timezone, missed, overlap, work, expect_success_within_ms } =
             v1::PutScheduleRequest {

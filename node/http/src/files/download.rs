@@ -1,0 +1,222 @@
+//! Sends one file, or many as a tar.
+//!
+//! An error has a status only before the first byte. Later it breaks the connection, so that no part looks complete.
+
+use std::{
+    io::{self, BufWriter, ErrorKind, Write},
+    path::PathBuf,
+    sync::Arc,
+};
+
+use axum::{
+    body::{Body, Bytes},
+    extract::{Path, State},
+    http::{HeaderMap, HeaderValue, StatusCode, header},
+    response::{IntoResponse as _, Response},
+};
+use futures::{StreamExt as _, future, stream};
+use hodei_bundle::{Hasher, Kind, Reader, TarWriter, choose_if};
+use hodei_objects::error;
+use hodei_server::api::{
+    Call,
+    files::{Contents, OpenBundle, bundle_error},
+};
+use hodei_web::error::Failed;
+use serde::Deserialize;
+use tokio::{runtime::Handle, sync::mpsc};
+use tonic::Status;
+use utoipa::IntoParams;
+
+use super::{
+    IDLE_TIMEOUT, Owner,
+    headers::{self, Wanted, attachment, value},
+    transfer,
+};
+use crate::{Api, input::Params};
+
+/// A transfer holds a few chunks of at most this size.
+const CHUNK_SIZE: usize = 256 << 10;
+
+/// What to download.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct DownloadQuery {
+    /// The files that went in; by default, those that came out.
+    #[serde(default)]
+    inputs: bool,
+    /// One file, as the list names it. The request may have `Range`, `If-Range` and `If-None-Match`. Without it, the answer is a tar.
+    #[param(example = "dist/app.deb")]
+    path: Option<String>,
+    /// In place of `path`: the tar has only the files that match, as in the list.
+    pattern: Option<String>,
+}
+
+/// A route for GET, and the same for POST.
+macro_rules! download_routes {
+    ($get:ident, $post:ident, $path:literal, $owner:path, $summary:literal) => {
+        download_routes!(get $get, $path, $owner, $summary);
+        download_routes!(post $post, $path, $owner, "The same as GET, for a browser, which posts the API key as the field `key` of a form.");
+    };
+    ($method:ident $name:ident, $path:literal, $owner:path, $summary:literal) => {
+        #[doc = $summary]
+        #[utoipa::path(
+            $method, path = $path, tag = "files", params(("id" = String, Path), DownloadQuery),
+            responses(
+                (status = 200, content_type = "application/octet-stream", body = Vec<u8>),
+                (status = 206, description = "The range of a file", content_type = "application/octet-stream", body = Vec<u8>),
+                (status = 304, description = "The file has the `ETag` of `If-None-Match`"),
+            )
+        )]
+        pub async fn $name(
+            State(api): State<Api>,
+            call: Call,
+            Path(id): Path<String>,
+            Params(query): Params<DownloadQuery>,
+            headers: HeaderMap,
+        ) -> Result<Response, Failed> {
+            download(&api, call, $owner(id)?, query, &headers).await
+        }
+    };
+}
+
+download_routes!(
+    of_job,
+    of_job_by_form,
+    "/jobs/{id}/files/download",
+    Owner::job,
+    "Download a file of a job, or all as a tar."
+);
+download_routes!(
+    of_pipeline,
+    of_pipeline_by_form,
+    "/pipelines/{id}/files/download",
+    Owner::pipeline,
+    "Download a file of a pipeline, or all as a tar."
+);
+
+async fn download(
+    api: &Api,
+    call: Call,
+    owner: Owner,
+    query: DownloadQuery,
+    request: &HeaderMap,
+) -> Result<Response, Failed> {
+    if query.path.is_some() && query.pattern.is_some() {
+        return Err(Failed::invalid("pattern", "either `path` or `pattern`"));
+    }
+    let contents = owner.contents(api, call, query.inputs, query.pattern).await?;
+    let response = match query.path {
+        Some(path) => file(call, contents, &path, request).await,
+        None => {
+            let name = format!("{}-{}.tar", owner.id, if query.inputs { "inputs" } else { "outputs" });
+            tar(call, contents, &name).await
+        }
+    };
+    response.map_err(owner.failed())
+}
+
+async fn file(call: Call, contents: Contents, path: &str, request: &HeaderMap) -> Result<Response, Status> {
+    let unfinished = contents.unfinished();
+    let found = contents.find(PathBuf::from(path), call.by).await?;
+    let (OpenBundle { info, source, .. }, index, entry) =
+        found.ok_or_else(|| missing(&format!("no file {path:?}"), unfinished))?;
+    let refusal = match &entry.kind {
+        Kind::File => None,
+        Kind::Directory => Some(format!("{path:?} is a folder: download it with `pattern`")),
+        Kind::Link(target) => Some(format!("{path:?} is a link to {target:?}, and links are not followed")),
+    };
+    if let Some(refusal) = refusal {
+        return Err(error::failed_precondition(refusal));
+    }
+    let mut etag = Hasher::new();
+    etag.update(&info.digest);
+    etag.update(entry.path.as_os_str().as_encoded_bytes());
+    let (etag, size) = (format!("\"{}\"", etag.finish()), entry.size);
+    let wanted = headers::wanted(request, &etag, size);
+    let mut headers = attachment(&entry.path.file_name().unwrap_or_default().to_string_lossy());
+    headers.insert(header::ETAG, value(etag));
+    headers.insert(header::ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+    let (status, range) = match wanted {
+        Wanted::Whole => (StatusCode::OK, 0..size),
+        Wanted::Part(range) => {
+            headers.insert(header::CONTENT_RANGE, value(format!("bytes {}-{}/{size}", range.start, range.end - 1)));
+            (StatusCode::PARTIAL_CONTENT, range)
+        }
+        Wanted::Nothing => return Ok((StatusCode::NOT_MODIFIED, headers).into_response()),
+        Wanted::Unsatisfiable => {
+            let failed = Failed::invalid("Range", format!("a range within {size} bytes"))
+                .with(StatusCode::RANGE_NOT_SATISFIABLE);
+            return Ok(([(header::CONTENT_RANGE, format!("bytes */{size}"))], failed).into_response());
+        }
+    };
+    headers.insert(header::CONTENT_LENGTH, (range.end - range.start).into());
+    let body =
+        stream_body(call, move |out| Reader::with_index(source, index).copy(&entry, range, out).map_err(bundle_error));
+    Ok((status, headers, body.await?).into_response())
+}
+
+async fn tar(call: Call, mut contents: Contents, name: &str) -> Result<Response, Status> {
+    let body = stream_body(call, move |out| {
+        let (mut tar, mut is_empty) = (TarWriter::new(out), true);
+        while let Some(OpenBundle { source, filter, .. }) = contents.next_bundle()? {
+            let mut reader = Reader::new(source).map_err(bundle_error)?;
+            let index = Arc::clone(reader.index());
+            let entries = choose_if(&index, &mut |path| filter.selects(path)).0;
+            is_empty &= entries.is_empty();
+            tar.append_entries(&mut reader, &filter.folder, entries).map_err(bundle_error)?;
+        }
+        if is_empty {
+            return Err(missing("no files", contents.unfinished()));
+        }
+        tar.finish().map(drop).map_err(bundle_error)
+    });
+    Ok((attachment(name), body.await?).into_response())
+}
+
+fn missing(what: &str, unfinished: u32) -> Status {
+    match unfinished {
+        0 => error::not_found("unknown_file", what),
+        1 => error::failed_precondition(format!("{what} so far: a job has not ended")),
+        _ => error::failed_precondition(format!("{what} so far: {unfinished} jobs have not ended")),
+    }
+}
+
+/// The bytes that `write` makes on a thread. Waits for the first of them, so that an early error has a status.
+/// The thread ends when the body is dropped, as it is for HEAD.
+async fn stream_body(
+    call: Call,
+    write: impl FnOnce(&mut BufWriter<Chunks>) -> Result<(), Status> + Send + 'static,
+) -> Result<Body, Status> {
+    let (sender, mut chunks) = mpsc::channel(2);
+    let writing = transfer(call, move || {
+        let mut out = BufWriter::with_capacity(CHUNK_SIZE, Chunks(sender));
+        let written = write(&mut out).and_then(|()| out.flush().map_err(|why| bundle_error(why.into())));
+        // Dropping the writer would send what it has buffered.
+        drop(out.into_parts());
+        written
+    })
+    .await?;
+    let outcome = async { writing.await.map_err(error::internal)? };
+    let Some(first) = chunks.recv().await else { return outcome.await.map(|()| Body::empty()) };
+    let rest = stream::poll_fn(move |context| chunks.poll_recv(context));
+    let failure = stream::once(outcome).filter_map(|outcome| future::ready(outcome.err().map(Err)));
+    Ok(Body::from_stream(stream::iter([first]).chain(rest).map(Ok).chain(failure)))
+}
+
+/// The body of the response, for a blocking thread.
+struct Chunks(mpsc::Sender<Bytes>);
+
+impl Write for Chunks {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let len = bytes.len().min(CHUNK_SIZE);
+        let sending = self.0.send_timeout(Bytes::copy_from_slice(&bytes[..len]), IDLE_TIMEOUT);
+        // A client that leaves is no fault of the node, so this is not an internal error.
+        let gone = |_| io::Error::new(ErrorKind::BrokenPipe, error::too_slow("the download is not being read"));
+        Handle::current().block_on(sending).map(|()| len).map_err(gone)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

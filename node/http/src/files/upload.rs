@@ -1,0 +1,145 @@
+//! Makes a bundle of a plain tar while that arrives, and stores it.
+
+use std::{
+    cell::{Cell, RefCell},
+    fs::File,
+    io::{self, Read, Write},
+};
+
+use axum::{
+    Json,
+    body::{Body, Bytes},
+    extract::State,
+    http::StatusCode,
+};
+use futures::StreamExt as _;
+use hodei_bundle::{Error, Summary};
+use hodei_logs::bundles::{Bundles, Reservation};
+use hodei_objects::{convert, error, json};
+use hodei_server::api::Call;
+use hodei_web::error::Failed;
+use tokio::{runtime::Handle, sync::mpsc, time::timeout};
+use tonic::{Code, Status};
+
+use super::{IDLE_TIMEOUT, transfer};
+use crate::Api;
+
+/// Disk space is reserved in steps of this size.
+const RESERVATION_STEP: u64 = 4 << 20;
+
+/// Upload files for jobs. Name the digest in `bundles` of a job, a pipeline or a schedule within a day.
+///
+/// The request may take any time as long as bytes arrive. The same files give the same digest, so it can be repeated.
+#[utoipa::path(
+    post, path = "/bundles", tag = "files",
+    request_body(content = Vec<u8>, content_type = "application/octet-stream", description = "A tar that is not compressed"),
+    responses((status = 201, body = json::Bundle))
+)]
+pub async fn bundle(
+    State(api): State<Api>,
+    call: Call,
+    body: Body,
+) -> Result<(StatusCode, Json<json::Bundle>), Failed> {
+    api.files.check_level(call).await?;
+    let bundles = api.files.bundles.clone();
+    let reservation = bundles.reserve(0).await?;
+    let (sender, chunks) = mpsc::channel(8);
+    let packing = transfer(call, move || pack(&bundles, reservation, Arriving { chunks, rest: Bytes::new() })).await?;
+    receive(body, sender).await?;
+    let (summary, file) = packing.await.map_err(error::internal)??;
+    let stored = api.files.put_packed(summary, file).await?;
+    Ok((StatusCode::CREATED, Json(json::Bundle::from(&convert::files::bundle(&stored)))))
+}
+
+/// Passes the body on until it ends, or until the thread has refused it. If this fails or is dropped, the thread sees a
+/// truncated tar and ends.
+async fn receive(body: Body, sender: mpsc::Sender<Bytes>) -> Result<(), Status> {
+    let mut body = body.into_data_stream();
+    loop {
+        let next = tokio::select! {
+            next = timeout(IDLE_TIMEOUT, body.next()) => next,
+            () = sender.closed() => return Ok(()),
+        };
+        let Some(chunk) = next.map_err(|_| error::unavailable("no byte of the tar arrived for a minute"))? else {
+            return Ok(());
+        };
+        let chunk = chunk.map_err(|why| error::invalid("body", format!("a complete tar: {why}")))?;
+        if sender.send(chunk).await.is_err() {
+            return Ok(());
+        }
+    }
+}
+
+fn pack(bundles: &Bundles, reservation: Reservation, mut tar: Arriving) -> Result<(Summary, File), Failed> {
+    let space = Space { reservation: RefCell::new(reservation), left: Cell::new(0) };
+    let file = tempfile::tempfile_in(bundles.scratch_dir()).map_err(|why| refusal(why.into()))?;
+    let mut out = Reserving { file, space: &space };
+    let packed = hodei_bundle::from_tar_within(&mut tar, bundles.scratch_dir(), &mut out, &|len| space.take(len));
+    Ok((packed.map_err(refusal)?, out.file))
+}
+
+fn refusal(why: Error) -> Failed {
+    match why {
+        Error::Invalid(why) => Failed::invalid("body", format!("a plain tar: {why}")),
+        Error::TooLarge(why) => {
+            Failed::invalid("body", format!("a smaller tar: {why}")).with(StatusCode::PAYLOAD_TOO_LARGE)
+        }
+        why if why.is_no_space() => {
+            error::refused(Code::Unavailable, error::code::NO_SPACE, "this node's disk is full").into()
+        }
+        Error::Stream(why) => why.downcast::<Status>().unwrap_or_else(error::internal).into(),
+        why => error::internal(why).into(),
+    }
+}
+
+/// The body of the request, for a blocking thread.
+struct Arriving {
+    chunks: mpsc::Receiver<Bytes>,
+    rest: Bytes,
+}
+
+impl Read for Arriving {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.rest.is_empty() {
+            let Some(chunk) = self.chunks.blocking_recv() else { return Ok(0) };
+            self.rest = chunk;
+        }
+        let len = buffer.len().min(self.rest.len());
+        buffer[..len].copy_from_slice(&self.rest.split_to(len));
+        Ok(len)
+    }
+}
+
+/// The disk space of one upload: for the contents of the tar, and for the bundle.
+struct Space {
+    reservation: RefCell<Reservation>,
+    /// Reserved and not used yet.
+    left: Cell<u64>,
+}
+
+impl Space {
+    fn take(&self, len: usize) -> io::Result<()> {
+        let more = (len as u64).saturating_sub(self.left.get()).next_multiple_of(RESERVATION_STEP);
+        if more > 0 {
+            Handle::current().block_on(self.reservation.borrow_mut().grow(more)).map_err(io::Error::other)?;
+        }
+        self.left.set(self.left.get() + more - len as u64);
+        Ok(())
+    }
+}
+
+struct Reserving<'a> {
+    file: File,
+    space: &'a Space,
+}
+
+impl Write for Reserving<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.space.take(bytes.len())?;
+        self.file.write_all(bytes).map(|()| bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
+}
