@@ -10,8 +10,13 @@ target=$(uname -m)-unknown-linux-gnu
 # The flag must not reach proc-macros and build scripts, hence the explicit target.
 # The linker keeps one of all functions with the same code, which saves forty kilobytes, and packs the list of addresses that
 # are set at the start.
-RUSTFLAGS="-C target-feature=+crt-static" cargo rustc --profile agent --target "$target" -p hodei-agent --bin hodei-agent -- \
-    -C link-arg=-Wl,--icf=all -C link-arg=-Wl,--pack-dyn-relocs=relr
+# Bundles use only zstd's fastest compressor, and need only one decoder.
+zstd=(-DZSTD_EXCLUDE_{DFAST,GREEDY,LAZY,LAZY2,BTLAZY2,BTOPT,BTULTRA}_BLOCK_COMPRESSOR -DHUF_FORCE_DECOMPRESS_X1
+  -DZSTD_FORCE_DECOMPRESS_SEQUENCES_SHORT -DDYNAMIC_BMI2=0)
+CFLAGS="${CFLAGS:-} ${zstd[*]}" RUSTFLAGS="-C target-feature=+crt-static" \
+  cargo rustc --profile agent --target "$target" -p hodei-agent --bin hodei-agent -- \
+  -C link-arg=-Wl,--icf=all -C link-arg=-Wl,--pack-dyn-relocs=relr \
+  -C "link-arg=-Wl,--no-eh-frame-hdr,-T,$PWD/scripts/no-unwind-tables.ld"
 binary=${CARGO_TARGET_DIR:-target}/$target/agent/hodei-agent
 size=$(stat -c %s "$binary") limit=$((5 * 1000 * 1000))
 say "$binary: $size bytes"
