@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Measures Hodei on this machine beside etcd, HyperQueue, `docker run` and a pipe, and prints tables. `nomad` compares with Nomad;
-# it needs root, and is no part of `all`. All systems keep their data on the disk of this repository.
+# Measures Hodei on this machine beside etcd, HyperQueue, `docker run` and a pipe, and prints tables. `nomad` compares with Nomad,
+# `files` with rsync; both need root, and are no part of `all`. All systems keep their data on the disk of this repository.
 #
-# usage: scripts/bench.sh [all|submit|started|noop|array|print|nomad|failover|images|http|logs|backup] [OPTION…]      see --help
+# usage: scripts/bench.sh [all|submit|started|noop|array|print|nomad|failover|images|http|logs|files|backup] [OPTION…]      see --help
 #
 # HODEI_BIN_DIR: measure the programs in this directory, with its `bench`, instead of building them.
 set -euo pipefail
@@ -53,6 +53,12 @@ if measures all noop array print && ! has --beside && ! command -v hq > /dev/nul
     touch "$python/installed"
   fi
   export PATH=$python/bin:$PATH
+fi
+
+if measures files; then
+  need rsync rsync
+  need_idle sshd openssh-server
+  mkdir -p /run/sshd
 fi
 
 isolated=()

@@ -16,6 +16,7 @@
 //! - [`images`]: jobs in images compared with `docker run` on the same engine.
 //! - [`http`]: the HTTP API compared with gRPC, a page of a long list, and logs as event streams.
 //! - [`logs`]: lines per second compared with a pipe, and the delay of a line and of a key's echo.
+//! - [`files`]: files in and out of jobs, compared with `rsync` and with tasks that print.
 //! - [`backup`]: a backup of many jobs, submissions meanwhile, and the restore.
 //! - [`cpu`]: the processor time of servers and clients. Other load on the machine changes it far less than it changes
 //!   rates.
@@ -25,6 +26,7 @@ pub mod backup;
 pub mod cpu;
 pub mod etcd;
 pub mod failover;
+pub mod files;
 pub mod http;
 pub mod hyperqueue;
 pub mod images;

@@ -3,7 +3,7 @@
 use std::{env, path::PathBuf, time::Duration};
 
 use clap::{Args, Parser, Subcommand};
-use cluster_tests::bench::{backup, failover, http, images, logs, machine, nomad, noop, started, submit, table};
+use cluster_tests::bench::{backup, failover, files, http, images, logs, machine, nomad, noop, started, submit, table};
 
 /// The allocator that nodes use, so that the clients cost no more than they do.
 #[global_allocator]
@@ -40,6 +40,8 @@ enum Command {
     Http(Options),
     /// The output of jobs and their terminals: lines per second, and delays
     Logs(Options),
+    /// Files in and out of jobs, compared with rsync over ssh. Needs root
+    Files(Options),
     /// A backup of many jobs, and its restore
     Backup(Options),
     /// Prints the time repeatedly. The jobs of `http` and `logs` run this
@@ -90,6 +92,9 @@ struct Options {
     /// The number of lines in the log that `http` and `logs` read
     #[arg(long, default_value_t = 2_000_000)]
     lines: u64,
+    /// The size of the large file of `files`, in MiB
+    #[arg(long, default_value_t = 1_024)]
+    mib: u32,
     /// Measures Hodei without etcd
     #[arg(long)]
     without_etcd: bool,
@@ -127,6 +132,7 @@ fn main() -> std::io::Result<()> {
         Command::Images(options) => run(|| workers(&options)),
         Command::Http(options) => run(|| api(&options)),
         Command::Logs(options) => run(|| output(&options)),
+        Command::Files(options) => run(|| transfers(&options)),
         Command::Backup(options) => run(|| backups(&options)),
         Command::Ticker { lines, pause } => return http::ticker(lines, Duration::from_millis(pause)),
     }
@@ -192,6 +198,12 @@ async fn noops(options: &Options, program: &str, is_array: bool) {
     if figures.hyperqueue.is_none() && plan.beside.is_none() {
         println!("HyperQueue was not measured: there is neither `hq` on the PATH nor the Python package `hyperqueue`.");
     }
+}
+
+async fn transfers(options: &Options) {
+    let plan = files::Plan { rounds: options.rounds, mib: options.mib, tasks: options.jobs };
+    let table = files::run(plan, &env::current_dir().expect("there is a working directory")).await;
+    println!("\n## Files, three nodes, one agent; the large file has {} MiB\n\n{table}", plan.mib);
 }
 
 async fn beside_nomad(options: &Options) {
