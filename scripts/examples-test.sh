@@ -12,7 +12,7 @@ readonly bin reference=$PWD/docs/configuration.md
 for program in hodei-node hodei-agent; do
   [[ -x $bin/$program ]] || die "$bin/$program is missing: run \`cargo build --bins\`"
 done
-need_all git:git make:make python3:python3 jq:jq
+need_all git:git make:make cc:gcc python3:python3 jq:jq
 
 work=$(mktemp -d)
 nodes=() agents=()
@@ -54,7 +54,7 @@ documented() {
 
 say "==> the configuration reference"
 # A node rejects an unknown key with a list of the valid ones.
-for table in "" raft audit backup alerts; do
+for table in "" raft audit backup archive alerts; do
   printf '%s\nno_such_key = 1\n' "${table:+[$table]}" > "$work/node.toml"
   error=$(hodei-node run --config "$work/node.toml" --data-dir "$work/none" --dump-config 2>&1) && die "an unknown key was accepted"
   keys=$(grep -oE '`[a-z_]+`' <<< "$error" | tr -d '`' | grep -vx no_such_key) || die "no keys in: $error"
@@ -81,9 +81,12 @@ workers_ready() { [[ $(hodei-node worker list --output json | jq '[.. | select(.
 start_node node1 init
 server=$(grep -oE '127\.0\.0\.1:[0-9]+' "$XDG_CONFIG_HOME/hodei/client.toml")
 for name in node2 node3; do start_node "$name" join "$server" --token "$(token node)"; done
+# Workers cannot see the user's files.
+apart=(unshare --mount sh -c 'mount -t tmpfs none "$0" && cd / && exec "$@"' "$PWD")
+[[ $(id -u) == 0 ]] || { say "skipped: hiding the user's files from workers needs root"; apart=(); }
 for role in storage compute; do
-  hodei-agent --server "$server" --token "$(token agent)" --data-dir "$work/$role" --capacity 2 --label "role=$role" \
-    > "$work/$role.log" 2>&1 &
+  "${apart[@]}" hodei-agent --server "$server" --token "$(token agent)" --data-dir "$work/$role" --capacity 2 \
+    --label "role=$role" > "$work/$role.log" 2>&1 &
   agents+=("$!")
 done
 wait_for "two workers" workers_ready
@@ -147,5 +150,24 @@ archive=$(hodei-node job logs nightly | sed -n 's/^wrote //p')
 [[ $archive =~ /data-[0-9]{4}-[0-9]{2}-[0-9]{2}\.tar\.gz$ ]] || die "the archive '$archive' is not named after a date"
 expect "the archive's content" "$(seq 1000 | cksum)" "$(tar --extract --to-stdout --file "$archive" ./numbers | cksum)"
 expect "the archives" "${archive##*/} data-recent.tar.gz" "$(cd "$work/srv/archive" && echo *)"
+
+say "==> build.toml, while a node is killed for good"
+# The compiler waits for the kill.
+cat > project/GNUmakefile << END
+CC = touch $work/compiling; until test -e $work/killed; do sleep 0.05; done; cc
+include Makefile
+END
+documented "pipeline run -f build.toml" > "$work/build.log" &
+client=$!
+wait_for "the first build" test -e "$work/compiling"
+kill -KILL "${nodes[0]}"
+touch "$work/killed"
+wait "$client" || die "the build failed"
+expect "the program's answer" 25 "$(out/compile/O2/dist/primes 100)"
+for level in O0 O2 Os; do
+  make --silent --always-make -C project CFLAGS="-$level"
+  cmp project/dist/primes "out/compile/$level/dist/primes" || die "the program of -$level differs from a local build"
+done
+expect "the tested programs" 3 "$(sed 's|built/|out/compile/|' out/test/checksums.txt | sha256sum --check | grep -c OK)"
 
 say "all examples work"

@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeSet,
+    fs,
     time::{Duration, Instant},
 };
 
@@ -17,8 +18,12 @@ async fn a_job_runs_in_its_image_and_leaves_nothing() {
     let said = docker.ok(&["job", "run", "--image", BUSYBOX, "--", "sh", "-c", "busybox | head -c 7; hostname"]);
     assert!(said.starts_with("BusyBox"), "{said}");
     // Each job gets a new worker.
-    let other = docker.ok(&["job", "run", "--image", BUSYBOX, "--", "sh", "-c", "hostname"]);
+    let [sent, out] = ["sent", "out"].map(|name| docker.dir().join(name).display().to_string());
+    fs::write(&sent, "there and back").unwrap();
+    let run = ["job", "run", "--image", BUSYBOX, "--input-file", &sent, "--output-file", "copy", "--fetch", &out];
+    let other = docker.ok(&[&run[..], &["--", "sh", "-c", "hostname; busybox cp sent copy"]].concat());
     assert!(!said.ends_with(&other), "{said} {other}");
+    assert_eq!(fs::read_to_string(format!("{out}/copy")).unwrap(), "there and back");
     docker.nothing_is_left().await;
     // The engine is cleaned while the agent of a worker starts. With so little CPU, the start takes long.
     let job = docker.ok(&["job", "submit", "--output", "quiet", "--image", BUSYBOX, "--cpu", "0.02", "--", "true"]);

@@ -97,7 +97,12 @@ async fn live(cluster: &mut Cluster, dirs: &[PathBuf]) -> SeenPaths {
     let file = cluster.dir().join("large.json");
     let text = serde_json::json!({"command": {"script": {"content": fs::read_to_string(&script).unwrap_or_default()}}});
     fs::write(&file, text.to_string()).expect("the same");
-    let job = cluster.cli().ok(&["--output", "quiet", "job", "submit", "-f", &file.to_string_lossy()]).await;
+    // A bundle that is too large for a segment, and a small one.
+    fs::create_dir(cluster.dir().join("sent")).expect("the same");
+    let noise: Vec<u8> = rand::random_iter().take(100_000).collect();
+    fs::write(cluster.dir().join("sent/noise"), noise).expect("the same");
+    let submit = ["--output", "quiet", "job", "submit", "--send", "sent", "--input-file", "large.sh", "-f"];
+    let job = cluster.cli().ok(&[&submit[..], &[&file.to_string_lossy()]].concat()).await;
     cluster.wait_job(job.trim(), "ended", |job| job["finished_at"].is_string()).await;
 
     // One job ends while no node takes its output, and one loses its watchdog together with its agent.

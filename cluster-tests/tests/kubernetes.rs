@@ -25,6 +25,8 @@ async fn a_job_runs_in_a_pod_whoever_leads_and_nothing_is_left() {
     docker.ok(&[&["provider", "add", "cloud", "--kind", "kubernetes"], settings.as_slice()].concat());
     docker.ok(&["pool", "set", "cloud", "--provider", "cloud", "--idle", "1s"]);
 
+    let [sent, out] = ["sent", "out"].map(|name| docker.dir().join(name).display().to_string());
+    fs::write(&sent, "there and back").unwrap();
     let job = docker.ok(&[
         "job",
         "submit",
@@ -34,10 +36,14 @@ async fn a_job_runs_in_a_pod_whoever_leads_and_nothing_is_left() {
         "cloud",
         "--image",
         BUSYBOX,
+        "--input-file",
+        &sent,
+        "--output-file",
+        "copy",
         "--",
         "sh",
         "-c",
-        "while [ ! -e /gate ]; do sleep 0.05; done; echo through",
+        "while [ ! -e /gate ]; do sleep 0.05; done; busybox cp sent copy; echo through",
     ]);
     docker.runs(&job).await;
     let pods = || cluster.list("pods");
@@ -50,6 +56,8 @@ async fn a_job_runs_in_a_pod_whoever_leads_and_nothing_is_left() {
     docker.engine.docker(&["exec", &container, "touch", "/gate"]);
     assert_eq!(docker.run(&["job", "wait", &job]).status.code(), Some(0));
     assert_eq!(docker.ok(&["job", "logs", &job]), "through");
+    docker.ok(&["job", "download", &job, "--to", &out]);
+    assert_eq!(fs::read_to_string(format!("{out}/copy")).unwrap(), "there and back");
     assert_eq!(docker.json(&["job", "get", &job])["attempt"], 1, "a busy worker was ended");
     wait::until_true("no Pod and no Secret is left", WAIT_TIMEOUT, || async {
         pods().is_empty() && cluster.list("secrets").is_empty()

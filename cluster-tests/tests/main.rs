@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod agents;
+mod archive;
 mod arrays;
 mod attended;
 mod audit;
@@ -19,6 +20,7 @@ mod events;
 mod exec;
 mod failover;
 mod faults;
+mod files;
 mod held;
 mod http;
 mod identity;

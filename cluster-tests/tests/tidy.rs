@@ -11,6 +11,8 @@ use cluster_tests::{
     nemesis::{self, Class},
 };
 
+use crate::files;
+
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_path_buf()
 }
@@ -173,12 +175,13 @@ fn every_failpoint_is_tried() {
     let tried: BTreeSet<_> = kinds.map(|kind| kind.name.to_owned()).collect();
     assert!(tried.len() >= 30, "{} failpoints", tried.len());
     let beside_an_engine = docker_cluster::SITES.iter().map(|site| (*site).to_owned());
-    let in_tests = crate::restore::SITES.iter().chain([&crate::schedules::BETWEEN]).map(|site| (*site).to_owned());
+    let in_tests = [&crate::restore::SITES[..], &[crate::schedules::BETWEEN], &files::NODE_SITES, &files::AGENT_SITES];
+    let in_tests = in_tests.concat().into_iter().map(str::to_owned);
     let tried = tried.into_iter().chain(beside_an_engine).chain(in_tests).collect();
     assert_eq!(
         named("failpoint", ""),
         tried,
-        "left: failpoints in the sources; right: nemesis/points.rs, docker_cluster.rs, tests/schedules.rs and tests/restore.rs"
+        "left: failpoints in the sources; right: nemesis/points.rs, docker_cluster.rs, and schedules.rs, restore.rs and files.rs in tests"
     );
 }
 

@@ -20,7 +20,7 @@ jobs:
       echo "$BRANCH is at $commit"
       echo "commit=$commit" >> "$HODEI_VALUES"
 
-  # Jobs share no files, so each one clones the repository.
+  # Each job clones the repository.
   check:
     depends_on: [resolve]
     matrix:

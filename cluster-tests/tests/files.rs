@@ -1,0 +1,211 @@
+//! Files go into jobs and come out of them, whatever dies meanwhile.
+
+use std::{
+    fs,
+    os::unix::fs::{PermissionsExt as _, symlink},
+    path::Path,
+};
+
+use cluster_tests::{
+    Cluster,
+    cluster::SETTLE_TIMEOUT,
+    disk::{self, Disk},
+    failpoints::Failpoints,
+    wait,
+};
+use rand::{RngCore as _, SeedableRng as _, rngs::SmallRng};
+
+/// Where a node dies in a transfer.
+pub const NODE_SITES: [&str; 3] = ["bundle::chunk-received", "bundle::before-commit", "bundle::chunk-sent"];
+/// Where an agent does.
+pub const AGENT_SITES: [&str; 3] = ["inputs::chunk-received", "outputs::before-upload", "outputs::before-result"];
+const MIB: usize = 1 << 20;
+
+/// Writes bytes that do not compress, and returns them.
+fn write_random(path: &Path, len: usize, seed: u64) -> Vec<u8> {
+    let mut bytes = vec![0; len];
+    SmallRng::seed_from_u64(seed).fill_bytes(&mut bytes);
+    fs::write(path, &bytes).unwrap();
+    bytes
+}
+
+#[track_caller]
+fn assert_content(path: &Path, wanted: &[u8]) {
+    let found = fs::read(path).unwrap();
+    assert!(found == wanted, "{} differs: {} bytes instead of {}", path.display(), found.len(), wanted.len());
+}
+
+/// Three nodes and an agent, all with failpoints.
+async fn mortal_cluster() -> Cluster {
+    let mut cluster = Cluster::empty();
+    cluster.failpoints = Some(cluster.dir().to_owned());
+    let first = cluster.prepare();
+    cluster.nodes[first].start(&["init"]).await;
+    cluster.join().await;
+    cluster.join().await;
+    cluster.wait_healthy(3).await;
+    cluster.agent(&[0, 1, 2], &[]).await;
+    cluster
+}
+
+#[tokio::test]
+async fn a_directory_goes_there_and_results_come_back_although_any_node_is_lost() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.agent(&[0, 1, 2], &[]).await;
+    let (project, key) = (cluster.dir().join("project"), cluster.agents[0].data.join("pki/key.pem"));
+    fs::create_dir_all(project.join("empty")).unwrap();
+    let data = write_random(&project.join("data"), 2 * MIB, 1);
+    fs::write(project.join(".gitignore"), "*.o\n").unwrap();
+    fs::write(project.join("stale.o"), "").unwrap();
+    symlink("data", project.join("link")).unwrap();
+    let script = format!("#!/bin/sh\nls -A; mkdir dist; cp -a data link empty dist; ln -s {} dist/key", key.display());
+    fs::write(project.join("build"), script).unwrap();
+    fs::set_permissions(project.join("build"), fs::Permissions::from_mode(0o755)).unwrap();
+
+    let run = ["job", "run", "--name", "big", "--send", "project", "--output-file", "dist/*", "--fetch", "out"];
+    let listed = cluster.cli().ok(&[&run[..], &["--", "./build"]].concat()).await;
+    assert_eq!(listed, ".gitignore\nbuild\ndata\nempty\nlink");
+    let dist = cluster.dir().join("out/dist");
+    assert_content(&dist.join("link"), &data);
+    assert_eq!(fs::read_link(dist.join("key")).unwrap(), key, "the link comes back, not the content");
+    assert!(dist.join("empty").is_dir());
+    let modified = |path: &Path| fs::metadata(path).unwrap().modified().unwrap();
+    assert_eq!(modified(&dist.join("data")), modified(&project.join("data")));
+    let sweep = ["job", "run", "--name", "small", "--array", "1-3", "--output-file", "n", "--", "sh", "-c"];
+    cluster.cli().ok(&[&sweep[..], &["echo $HODEI_TASK_ID > n"]].concat()).await;
+
+    for lost in 0..3 {
+        cluster.nodes[lost].kill();
+        cluster.leader().await;
+        let (cli, to) = (cluster.cli(), format!("without-{lost}"));
+        cli.ok(&["job", "download", "big", "--to", &to]).await;
+        cli.ok(&["job", "download", "big", "--inputs", "--to", &to]).await;
+        cli.ok(&["job", "download", "small", "--to", &to]).await;
+        let to = cluster.dir().join(to);
+        assert_content(&to.join("dist/data"), &data);
+        assert_content(&to.join("data"), &data);
+        assert_content(&to.join("3/n"), b"3\n");
+        cluster.nodes[lost].restart().await;
+        cluster.wait_healthy(3).await;
+    }
+}
+
+#[tokio::test]
+async fn a_failed_job_has_outputs_and_a_missing_output_fails_a_job() {
+    let mut cluster = Cluster::one().await;
+    cluster.agent(&[0], &[]).await;
+    let run = async |options: &[&str], script: &str| {
+        let head = ["job", "run", "--output-file", "report", "--fetch", "out"];
+        cluster.cli().run(&[&head, options, &["--", "sh", "-c", script]].concat()).await
+    };
+    run(&[], "echo failed > report; exit 7").await.expect(7);
+    assert_content(&cluster.dir().join("out/report"), b"failed\n");
+    let missing = run(&[], "true").await;
+    assert!(missing.code != 0 && missing.stderr.contains("report"), "{missing:?}");
+    let job = cluster.job("last").await;
+    assert!(job["state"] == "Failed" && job["reason"]["kind"] == "outputs_missing" && job["exit_code"] == 0, "{job}");
+}
+
+/// The second task fails until the file `mended` exists.
+const SWEEP: &str = r#"
+name = "sweep"
+params.dir = {type = "string"}
+defaults.env.DIR = "${params.dir}"
+
+[jobs.fit]
+array = {count = 3}
+run = 'echo $HODEI_TASK_ID >> "$DIR/runs"; echo $(cat seed) $HODEI_TASK_ID > result; [ $HODEI_TASK_ID != 2 ] || [ -e "$DIR/mended" ]'
+outputs = ["result"]
+
+[jobs.collect]
+inputs = [{job = "fit", to = "results"}]
+run = "cat results/*/result > all"
+outputs = ["all"]
+"#;
+
+#[tokio::test]
+async fn a_retry_keeps_its_inputs_and_a_later_job_collects_the_outputs_of_both_runs() {
+    let mut cluster = Cluster::one().await;
+    cluster.agent(&[0], &[]).await;
+    let (cli, dir) = (cluster.cli(), cluster.dir());
+    fs::write(dir.join("sweep.toml"), SWEEP).unwrap();
+    fs::write(dir.join("seed"), "s").unwrap();
+    let param = format!("dir={}", dir.display());
+    cli.run(&["pipeline", "run", "-f", "sweep.toml", "--param", &param, "--input-file", "seed"]).await.expect(1);
+    fs::remove_file(dir.join("seed")).unwrap();
+    fs::write(dir.join("mended"), "").unwrap();
+    cli.ok(&["pipeline", "retry", "sweep", "--fetch", "out"]).await;
+    assert_content(&dir.join("out/collect/all"), b"s 1\ns 2\ns 3\n");
+    assert_content(&dir.join("out/fit/1/result"), b"s 1\n");
+    assert_eq!(fs::read_to_string(dir.join("runs")).unwrap().lines().count(), 4);
+}
+
+/// Runs a job that copies its input to its output, while the process with these failpoints dies at `site`. Checks that the
+/// job runs once, and that the bytes come back.
+async fn round_trip(cluster: &mut Cluster, failpoints: &Failpoints, site: &str, revive: impl AsyncFn(&mut Cluster)) {
+    let (dir, name) = (cluster.dir().to_owned(), site.replace("::", "-"));
+    let data = write_random(&dir.join("data"), 3 * MIB, site.bytes().map(u64::from).sum());
+    failpoints.arm(site, u32::from(site.contains("chunk")));
+    let script = format!("echo ran >> {}/{name}.runs; cp data copy", dir.display());
+    let run = ["job", "run", "--input-file", "data", "--output-file", "copy", "--fetch", &name, "--", "sh", "-c"];
+    let mut client = cluster.cli().spawn(&name, &[&run[..], &[&script]].concat());
+    wait::until_true(site, SETTLE_TIMEOUT, || async { failpoints.ended_at(site) > 0 }).await;
+    failpoints.disarm(site);
+    revive(cluster).await;
+    assert!(client.exit(2 * SETTLE_TIMEOUT).await.success(), "{site}: {}", client.stderr_text());
+    assert_content(&dir.join(&name).join("copy"), &data);
+    assert_content(&dir.join(format!("{name}.runs")), b"ran\n");
+}
+
+#[tokio::test]
+async fn transfers_go_on_when_a_node_dies_in_them() {
+    let mut cluster = mortal_cluster().await;
+    for site in NODE_SITES {
+        // Client and agent try this node first.
+        let failpoints = cluster.nodes[0].failpoints.clone().unwrap();
+        let revive = async |cluster: &mut Cluster| {
+            cluster.nodes[0].kill();
+            cluster.nodes[0].restart().await;
+        };
+        round_trip(&mut cluster, &failpoints, site, revive).await;
+        cluster.wait_healthy(3).await;
+    }
+}
+
+#[tokio::test]
+async fn a_job_runs_once_when_its_agent_dies_in_a_transfer() {
+    let mut cluster = mortal_cluster().await;
+    let failpoints = cluster.agents[0].failpoints.clone().unwrap();
+    for site in AGENT_SITES {
+        let revive = async |cluster: &mut Cluster| {
+            cluster.agents[0].kill();
+            cluster.agents[0].start();
+        };
+        round_trip(&mut cluster, &failpoints, site, revive).await;
+    }
+}
+
+#[tokio::test]
+async fn uploads_go_past_a_full_disk_or_are_refused() {
+    if !disk::permitted() {
+        return;
+    }
+    disk::mount_apart();
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Disk::new(dir.path(), "disk", 256);
+    let places = [dir.path().join("first"), disk.path().join("data"), dir.path().join("third")];
+    let mut cluster = Cluster::start_on(places.to_vec()).await;
+    cluster.lead(0).await;
+    disk::fill(&disk.path().join("filler")).unwrap();
+    let addresses = [1, 0, 2].map(|node| cluster.nodes[node].address.to_string());
+    let cli = cluster.cli().at(addresses);
+    let submit = ["job", "submit", "--input-file", "data", "--", "true"];
+    write_random(&cluster.dir().join("data"), 2 * MIB, 1);
+    cli.ok(&submit).await;
+
+    cluster.nodes[2].kill();
+    write_random(&cluster.dir().join("data"), 2 * MIB, 2);
+    let refused = cli.clone().request_timeout(std::time::Duration::from_secs(3)).run(&submit).await;
+    assert!(refused.code != 0 && refused.stderr.contains("disk"), "{refused:?}");
+    cli.ok(&["job", "submit", "--", "true"]).await;
+}

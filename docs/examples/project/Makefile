@@ -1,0 +1,5 @@
+CFLAGS = -O2
+
+dist/primes: primes.c
+	mkdir -p dist
+	$(CC) $(CFLAGS) -o $@ primes.c
