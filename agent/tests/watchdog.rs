@@ -102,6 +102,19 @@ async fn a_job_that_ends_without_an_agent_is_reported_by_the_next_one_and_not_ru
     until_empty(&dir.path().join("attempts")).await;
 }
 
+#[tokio::test]
+async fn values_of_a_job_that_ends_at_once_are_checked_for_secrets() {
+    let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
+    let node = Node::start(&cluster);
+    let _agent = Agent::start(dir.path(), vec![node.address.clone()]);
+    for (value, is_accepted) in [("plain", true), ("$S", false)] {
+        let secret = SecretValue { name: "s".into(), env: "S".into(), value: "xylophone-zanzibar".into() };
+        let key = cluster.run_with(script(&format!("echo v={value} > $HODEI_VALUES")), vec![secret]).await;
+        let result = cluster.result(key).await;
+        assert_eq!(result.values.contains_key("v"), is_accepted, "{result:?}");
+    }
+}
+
 /// The next agent does not know the secret, so the watchdog checks the values.
 #[tokio::test]
 async fn values_of_a_job_that_ends_without_an_agent_are_checked_for_secrets() {

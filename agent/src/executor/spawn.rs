@@ -111,7 +111,7 @@ pub enum Readiness {
 pub struct Ready {
     image: Image,
     stdin: Option<OwnedFd>,
-    masked: Vec<CString>,
+    pub masked: Vec<CString>,
 }
 
 impl Plan {

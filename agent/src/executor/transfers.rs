@@ -167,11 +167,12 @@ impl Executor {
         result: &mut JobResult,
     ) -> Option<String> {
         let (outputs, reason) = (intent.outputs.as_ref()?, result.reason.as_mut()?);
-        let missing = |message: String| Reason {
-            kind: "outputs_missing".to_owned(),
-            exit_code: Some(0),
-            message,
-            ..Reason::default()
+        let missing = |message: String| {
+            // The job has chosen the names of its files.
+            let mut message = message.into_bytes();
+            attempt.mask().inspect(|mask| mask.apply(&mut message));
+            let message = String::from_utf8_lossy(&message).into_owned();
+            Reason { kind: "outputs_missing".to_owned(), exit_code: Some(0), message, ..Reason::default() }
         };
         let upload = async {
             if let Some(uploaded) = &outputs.uploaded {

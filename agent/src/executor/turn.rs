@@ -4,7 +4,7 @@
 //! it needs a slot, the intent on disk, and an order to the watchdog. A queued attempt may miss something, such as a
 //! program that the job before it creates. Then the agent tries again when the attempt has a place of its own.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{ffi::CString, io, sync::Arc, time::Duration};
 
 use tokio::time::{Instant, timeout_at};
 
@@ -16,6 +16,7 @@ use crate::{
     attempt::{Attempt, Phase},
     blocking_queue::blocking,
     decline::Decline,
+    log::mask::Mask,
     watchdog::wire::Obstacle,
 };
 
@@ -90,6 +91,12 @@ impl Executor {
             Ok(Readiness::AwaitsInputs(user)) => Box::pin(self.fetch_inputs(attempt, &plan, user)).await,
             Err(why) => Err(why),
         };
+        // The values of a job that ends without output are checked, too, and such a job gets no reader.
+        if let Some(ready) = ready.as_ref().ok().filter(|_| !job.spec.secrets.is_empty())
+            && let Ok(mask) = Mask::of(ready.masked.iter().map(CString::as_bytes))
+        {
+            attempt.set_mask(mask);
+        }
         match ready.and_then(|ready| plan.order(&allocation, ready, &self.leases)) {
             Ok((orders, mut reports)) => {
                 if attempt.ordered() {

@@ -59,7 +59,12 @@ impl Mask {
     pub fn read(file: &File) -> io::Result<Self> {
         let mut bytes = vec![0; usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?];
         file.read_exact_at(&mut bytes, 0)?;
-        let texts: Vec<_> = bytes.split(|byte| *byte == 0).filter(|text| !text.is_empty()).collect();
+        Self::of(bytes.split(|byte| *byte == 0))
+    }
+
+    /// The mask for these [`texts`].
+    pub fn of<'a>(texts: impl Iterator<Item = &'a [u8]>) -> io::Result<Self> {
+        let texts: Vec<_> = texts.filter(|text| !text.is_empty()).collect();
         if texts.is_empty() {
             return Ok(Self(None));
         }
