@@ -125,20 +125,23 @@ impl State {
         }
     }
 
-    /// The end of an attempt that reports these outputs, and the outputs if a member has them. Otherwise a success is none.
-    pub(super) fn with_outputs(&self, reason: &Reason, outputs: Option<Digest>) -> (Reason, Option<Digest>) {
-        match outputs {
+    /// The end of an attempt that reports these outputs, and the outputs if a member has them. A success without the outputs that
+    /// the job requires is none: an older agent may have taken the attempt over.
+    pub(super) fn with_outputs(
+        &self,
+        job: JobId,
+        reason: &Reason,
+        outputs: Option<Digest>,
+    ) -> (Reason, Option<Digest>) {
+        let message = match outputs {
             Some(digest) if self.bundle(&digest).is_none_or(|bundle| self.holders(bundle).is_empty()) => {
-                let message =
-                    format!("its outputs were lost after the upload: no node has bundle {}", files::hex(&digest));
-                let missing = reason
-                    .exit_code()
-                    .filter(|_| reason.is_success())
-                    .map(|code| Reason::OutputsMissing { code, message });
-                (missing.unwrap_or_else(|| reason.clone()), None)
+                format!("its outputs were lost after the upload: no node has bundle {}", files::hex(&digest))
             }
-            outputs => (reason.clone(), outputs),
-        }
+            None if self.requires_outputs(job) => "its agent has reported none, and may be too old".to_owned(),
+            outputs => return (reason.clone(), outputs),
+        };
+        let code = reason.exit_code().filter(|_| reason.is_success());
+        (code.map_or_else(|| reason.clone(), |code| Reason::OutputsMissing { code, message }), None)
     }
 
     /// Records the outputs of the attempt that has just ended a job. Those of a task belong to its array.

@@ -133,7 +133,8 @@ impl State {
             Command::JobTurnedAway { attempt, by, more: _ } => self.job_turned_away(*attempt, *by),
             Command::JobGivenBack { attempt, by, more: _ } => self.job_given_back(*attempt, *by),
             Command::JobResult { attempt, by, reason, log, part } => {
-                self.job_result(*attempt, *by, reason, *log, *part)
+                let (reason, _) = self.with_outputs(attempt.job, reason, None);
+                self.job_result(*attempt, *by, &reason, *log, *part)
             }
             Command::JobFinished(finished) => self.job_finished(finished),
             Command::PlaceLog { attempt, part } => self.place_log(*attempt, *part),

@@ -311,7 +311,7 @@ impl State {
         check_values(values)?;
         let usage = more.get(JobFinished::USAGE)?;
         let reported = more.get(JobFinished::OUTPUTS)?;
-        let (reason, outputs) = self.with_outputs(reason, reported);
+        let (reason, outputs) = self.with_outputs(attempt.job, reason, reported);
         let was_live = self.attempt(attempt.job, attempt.attempt).is_some_and(Attempt::is_live);
         let outcome = self.job_result(*attempt, *by, &reason, *log, *part)?;
         // Without usage and outputs, the command is sent only for its values.

@@ -88,6 +88,12 @@ impl State {
         })
     }
 
+    /// Whether a job has outputs that are not optional.
+    pub(crate) fn requires_outputs(&self, job: JobId) -> bool {
+        let first = self.job_files.get(&(self.whole(job), 0));
+        first.is_some_and(|part| part.files.outputs.iter().any(|output| !output.optional))
+    }
+
     /// The array of a task; any other job itself.
     fn whole(&self, job: JobId) -> JobId {
         self.terms(job).and_then(Terms::task).map_or(job, |(array, _)| array)
