@@ -248,7 +248,8 @@ fn why_missing(state: &State, digest: &Digest, is_current: bool) -> Status {
 }
 
 fn gone(digest: &Digest) -> Status {
-    let message = format!("no node has bundle {}: it was removed, or its copies are lost", files::hex(digest));
+    let message =
+        format!("no node has bundle {}: it was removed, or its copies are lost or damaged", files::hex(digest));
     error::not_found(error::code::UNKNOWN_BUNDLE, message)
 }
 

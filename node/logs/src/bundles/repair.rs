@@ -4,7 +4,8 @@
 //! | --- | --- | --- |
 //! | has no such bundle, or enough other holders | has a copy | deletes it |
 //! | has too few holders, and not this node | has a copy | records that it holds one |
-//! | names this node | has none | records that it has lost it |
+//! | has too few holders | has a damaged copy | keeps it, because the others may be damaged elsewhere |
+//! | names this node | has none, or a damaged one | records that it has lost it |
 //! | names this node as the only living holder | has a copy | sends it to another node, and records that |
 
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
@@ -121,6 +122,7 @@ impl Bundles {
                 Some((info, holders)) if self.living(state, &holders) < 2 && self.store.has(&info) => {
                     differences.found.push(digest);
                 }
+                Some((_, holders)) if self.store.is_flawed(&digest) && self.living(state, &holders) < wanted => {}
                 _ => differences.unused.push(digest),
             }
         }

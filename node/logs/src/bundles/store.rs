@@ -9,7 +9,7 @@
 //! A copy is on the disk before the state names it. So whoever stores one, or counts on one that is there, first takes a [`Pin`].
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, HashSet},
     fs, io,
     ops::Range,
     path::{Path, PathBuf},
@@ -47,6 +47,8 @@ pub struct BundleStore {
     /// Held from the look at the pins until a file is removed.
     removal: Mutex<()>,
     slots: Mutex<HashMap<Digest, Slot>>,
+    /// Large bundles in which a reader has found damage. They count as no copy, but their other blocks are still read.
+    flawed: Mutex<HashSet<Digest>>,
     /// Notified when a reader has found damage.
     pub damaged: Notify,
 }
@@ -78,6 +80,7 @@ impl BundleStore {
             pins: Mutex::default(),
             removal: Mutex::default(),
             slots: Mutex::default(),
+            flawed: Mutex::default(),
             damaged: Notify::new(),
         })
     }
@@ -107,9 +110,13 @@ impl BundleStore {
             return self.segments.contains(info.digest);
         }
         match fs::metadata(self.path(info.digest)) {
-            Ok(found) => found.len() == file_len(info.size),
+            Ok(found) => found.len() == file_len(info.size) && !self.is_flawed(&info.digest),
             Err(error) => error.kind() != io::ErrorKind::NotFound,
         }
+    }
+
+    pub fn is_flawed(&self, digest: &Digest) -> bool {
+        self.flawed.lock().contains(digest)
     }
 
     /// The durable file of a large bundle that the caller has pinned.
@@ -125,20 +132,23 @@ impl BundleStore {
 
     /// Makes a whole upload durable. Returns false if its bytes have another digest.
     pub fn keep(&self, partial: Partial, file: &BundleFile) -> io::Result<bool> {
-        let path = self.path(partial.info.digest);
-        Ok(partial.finish(file, &path)? && self.sync_directories().map(|()| true)?)
+        let digest = partial.info.digest;
+        if !partial.finish(file, &self.path(digest))? {
+            return Ok(false);
+        }
+        self.flawed.lock().remove(&digest);
+        self.sync_directories().map(|()| true)
     }
 
     fn sync_directories(&self) -> io::Result<()> {
         self.dir.ancestors().take(2).try_for_each(durable::sync_directory)
     }
 
-    /// Reads from the file of a bundle, and removes the file if it is damaged.
+    /// Reads from the file of a bundle, and notes damage.
     pub fn read_file(&self, digest: Digest, file: &BundleFile, range: Range<u64>) -> io::Result<Bytes> {
         file.read(range).inspect_err(|error| {
-            if error.kind() == io::ErrorKind::InvalidData {
+            if error.kind() == io::ErrorKind::InvalidData && self.flawed.lock().insert(digest) {
                 tracing::error!(%error, "{} is damaged", self.path(digest).display());
-                let _ = fs::remove_file(self.path(digest));
                 self.damaged.notify_one();
             }
         })
@@ -195,6 +205,7 @@ impl BundleStore {
                 return Ok(());
             }
             drop(pins);
+            self.flawed.lock().remove(digest);
             durable::remove(&self.path(*digest))
         };
         unused.iter().map(remove).fold(Ok(()), Result::and)

@@ -319,6 +319,28 @@ async fn lost_and_damaged_copies_are_replaced() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn damaged_copies_stay_and_give_their_intact_parts_while_there_are_no_better_ones() {
+    let (cluster, large) = (Cluster::new(), Packed::new(LARGE));
+    cluster.upload(1, &large).await.unwrap();
+    for (node, at) in [(1, 0), (2, LARGE - 1)] {
+        let mut bytes = fs::read(cluster.file(node, &large)).unwrap();
+        bytes[at] ^= 1;
+        fs::write(cluster.file(node, &large), bytes).unwrap();
+    }
+    for node in [1, 2, 3] {
+        assert!(cluster.read(node, large.whole()).await.unwrap() == large.bytes, "at node {node}");
+        sleep(PIN_EXPIRY).await;
+        for holder in [1, 2] {
+            // A copy of a damaged file fails.
+            let _ = cluster.node(holder).round().await;
+        }
+    }
+    assert!(cluster.holders(&large).is_empty());
+    cluster.upload(1, &large).await.unwrap();
+    assert_eq!(cluster.holders(&large).len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_copy_goes_only_when_a_current_state_lacks_it_and_no_commit_can_come() {
     let (cluster, all) = (Cluster::new(), [SMALL, LARGE, LARGE].map(Packed::new));
     let [small, large, kept] = &all;
