@@ -187,7 +187,8 @@ impl Cluster {
         let is_gone = |other| self.peers.silent_since(other).elapsed() > copies::MEMBER_SILENCE_TIMEOUT;
         let partner = copies::homes(state, last, is_gone).into_iter().find(|home| *home != node);
         let ends = logs.iter().filter_map(|(job, attempt)| Some(state.attempt(*job, *attempt)?.end.as_ref()?.at));
-        let newest = ends.max().unwrap_or_default();
+        // Before a removal, another member may have been the partner.
+        let newest = ends.chain(state.members().filter_map(|member| member.removed_at)).max().unwrap_or_default();
         let told = |partner| Some((partner, self.peers.warnings.logs_to_copy(me, partner, last, newest)?));
         match partner.and_then(told) {
             Some((_, 0)) => Ok(()),
