@@ -70,6 +70,7 @@ async fn logs_and_files_outlive_their_jobs_and_all_disks() {
     assert_eq!(cli.ok(&["job", "logs", &known]).await, "known");
     assert_eq!(cli.run(&["job", "logs", "-f", &job]).await.expect(3).stdout, b"one\n\xfftwo");
     assert_eq!(cli.ok(&["job", "logs", &array, "--task", "2"]).await, "task 2");
+    assert_eq!(cli.ok(&["job", "tasks", &array, "--output", "quiet"]).await, "1\n2\n3");
     let all = cli.ok(&["job", "logs", &array, "--grep", "task [13]"]).await;
     assert_eq!(all.lines().map(|line| line.rsplit("task ").next().unwrap()).collect::<Vec<_>>(), ["1", "3"]);
     assert_eq!(cli.ok(&["job", "files", &array, "--output", "quiet"]).await, "1/n\n2/n\n3/n");

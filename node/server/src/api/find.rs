@@ -64,7 +64,15 @@ pub async fn job_or_archived(
         (Err(unknown), Some(archive), Some(selector)) => (unknown, archive, selector),
         (found, ..) => return found.map(Found::Kept),
     };
-    let found = timeout_at(call.by, archived(state, &selector.text, call.caller, archive)).await;
+    let searching = async {
+        match archived(state, &selector.text, call.caller, archive).await? {
+            None if selector.text.split('[').next().is_some_and(|id| id.parse::<JobId>().is_ok()) => {
+                archive.check_presence(state).await.map(|()| None)
+            }
+            found => Ok(found),
+        }
+    };
+    let found = timeout_at(call.by, searching).await;
     let found = found.map_err(|_| error::unavailable("the archive does not answer in time"))??;
     found.map(|job| Found::Archived(Box::new(job))).ok_or(unknown)
 }

@@ -177,8 +177,16 @@ impl Jobs {
     #[boxed]
     pub async fn list_tasks(&self, call: Call, request: ListTasksRequest) -> Result<ListTasksResponse, Status> {
         let view = call.view(&self.handle, false).await?;
-        let array = find::job(&view.state, request.array.as_ref(), call.caller)?;
-        tasks::page(&self.handle, view, array, &request).await
+        let archive = self.archive.as_ref();
+        match (find::job_or_archived(&view.state, request.array.as_ref(), call, archive).await?, archive) {
+            (find::Found::Archived(array), Some(archive)) => {
+                tasks::archived_page(archive, &array, call, &request).await
+            }
+            _ => {
+                let array = find::job(&view.state, request.array.as_ref(), call.caller)?;
+                tasks::page(&self.handle, view, array, &request).await
+            }
+        }
     }
 
     /// Brings entries of an array.

@@ -105,6 +105,20 @@ impl Archive {
         self.tasks(array, retry_of, number..=number).await?.next_job().await
     }
 
+    /// The first tasks of an archived array from a number on, at most `most`. Tasks that never started have no record.
+    ///
+    /// # Errors
+    /// As [`Archive::job`].
+    pub async fn task_page(&self, array: &ArchivedJob, from: u32, most: usize) -> Result<Vec<(u32, v1::Job)>, Status> {
+        let (mut tasks, mut jobs) = (self.tasks(array.id, array.retry_of(), from..=u32::MAX).await?, Vec::new());
+        while jobs.len() < most
+            && let Some(task) = tasks.next().await?
+        {
+            jobs.extend(task.open(self).await?.map(|found| (task.entry().number, found.job)));
+        }
+        Ok(jobs)
+    }
+
     /// The tasks of an array, with those that had succeeded before it was retried.
     pub(super) async fn tasks(
         &self,

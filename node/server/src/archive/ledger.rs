@@ -1,5 +1,6 @@
 //! The object `archive.toml`. It is written before all others, so it also shows that a node sees the right store.
 
+use hodei_state::{State, ids::Millis};
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
@@ -32,6 +33,15 @@ impl Archive {
             toml::from_str(&String::from_utf8_lossy(&text)).map_err(|why| damaged(&key, why.message()))?;
         self.0.status.lock().incomplete = ledger.incomplete;
         Ok(Some(ledger))
+    }
+
+    /// Checks that this node sees the store to which the cluster has archived, before it says that the archive lacks something.
+    ///
+    /// # Errors
+    /// It does not.
+    pub async fn check_presence(&self, state: &State) -> Result<(), Status> {
+        let has_begun = state.archive_mark().is_some_and(|mark| mark.through.0 > Millis(0));
+        self.ledger(has_begun).await.map(drop)
     }
 
     /// Reads the ledger as [`Archive::ledger`] does, and writes it if it is new or changed.

@@ -10,9 +10,14 @@ use hodei_state::{
     job::{Job, JobState, Reason},
 };
 use prost::Message as _;
+use tokio::time::timeout_at;
 use tonic::Status;
 
-use crate::{describe, error};
+use crate::{
+    api::Call,
+    archive::{Archive, ArchivedJob},
+    describe, error,
+};
 
 const DEFAULT_LIMIT: usize = 100;
 const MAX_LIMIT: u32 = 1_000;
@@ -33,15 +38,7 @@ pub async fn page(
 ) -> Result<ListTasksResponse, Status> {
     let View { state, position } = view;
     let states = from_proto::states(&request.states)?;
-    let limit = match request.limit {
-        0 => DEFAULT_LIMIT,
-        limit @ 1..=MAX_LIMIT => limit as usize,
-        _ => return Err(error::invalid("limit", "at most 1,000")),
-    };
-    let from: u32 = match request.page_token.as_str() {
-        "" => 0,
-        token => token.parse().map_err(|_| error::invalid("page_token", "a token from a previous response"))?,
-    };
+    let (from, limit) = bounds(request)?;
     let tasks = state.array(array).ok_or_else(|| error::invalid("array", "a job with tasks"))?;
     let until = tasks.tasks.all.min(from.saturating_add(LOOKS));
     let (mut page, mut next) = (Vec::new(), from);
@@ -58,6 +55,76 @@ pub async fn page(
     }
     let next_page_token = if next < tasks.tasks.all { next.to_string() } else { String::new() };
     Ok(ListTasksResponse { tasks: page, position: Some(describe::position(position)), next_page_token })
+}
+
+/// The same for an array that only the archive has. Its page tokens are numbers of tasks, not positions.
+///
+/// # Errors
+/// Bad input, the job is no array, or the archive cannot be read.
+pub async fn archived_page(
+    archive: &Archive,
+    array: &ArchivedJob,
+    call: Call,
+    request: &ListTasksRequest,
+) -> Result<ListTasksResponse, Status> {
+    let ((from, limit), states) = (bounds(request)?, from_proto::states(&request.states)?);
+    array.job.array.as_ref().ok_or_else(|| error::invalid("array", "a job with tasks"))?;
+    let most = if states.is_empty() { limit } else { MAX_LIMIT as usize };
+    let jobs = timeout_at(call.by, archive.task_page(array, from, most + 1)).await;
+    let jobs = jobs.map_err(|_| error::unavailable("the archive does not answer in time"))??;
+    let (mut page, mut bytes) = (ListTasksResponse::default(), 0);
+    for (looked, (number, job)) in jobs.into_iter().enumerate() {
+        if looked == most || page.tasks.len() == limit || bytes >= MAX_PAGE_BYTES {
+            page.next_page_token = number.to_string();
+            break;
+        }
+        if states.is_empty() || states.iter().any(|wanted| to_proto::state(*wanted) == job.state()) {
+            let v1::Job {
+                id,
+                state,
+                attempt,
+                exit_code,
+                reason,
+                worker_id,
+                started_at_ms,
+                finished_at_ms,
+                values,
+                task,
+                ..
+            } = job;
+            let entry = task.and_then(|task| task.entry);
+            let task = v1::Task {
+                number,
+                state,
+                job_id: id,
+                attempt,
+                exit_code,
+                reason,
+                worker_id,
+                started_at_ms,
+                finished_at_ms,
+                entry,
+                values,
+            };
+            bytes += task.encoded_len();
+            page.tasks.push(task);
+        }
+    }
+    Ok(page)
+}
+
+/// Where a page begins, and the most tasks on it.
+fn bounds(request: &ListTasksRequest) -> Result<(u32, usize), Status> {
+    let limit = match request.limit {
+        0 => DEFAULT_LIMIT,
+        limit @ 1..=MAX_LIMIT => limit as usize,
+        _ => return Err(error::invalid("limit", "at most 1,000")),
+    };
+    let from: u32 = match request.page_token.as_str() {
+        "" => 0,
+        token => token.parse().map_err(|_| error::invalid("page_token", "a token from a previous response"))?,
+    };
+    Ok((from, limit))
 }
 
 /// Reads the entries of an array. It keeps the last stored part, which also has the neighbours of an entry.
