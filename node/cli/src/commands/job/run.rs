@@ -130,6 +130,7 @@ impl Args {
             run_session(&client, &answer.id, following, Session::begin(Role::Owner, part, Some(signals))?).await?
         };
         if end.state.is_none_or(|state| state == JobState::Cancelled) {
+            self.fetch.skip(&Owner::Job(answer.id));
             return Ok(end.exit);
         }
         self.fetch.after(&client, &Owner::Job(answer.id), end.exit, global.output).await

@@ -254,6 +254,7 @@ async fn follow(
     let state = brief(client, id).await?.pipeline.as_ref().map(hodei_proto::v1::Pipeline::state).unwrap_or_default();
     let exit = conclude(client, id, state).await?;
     if state == PipelineState::Cancelled {
+        fetch.skip(&Owner::Pipeline(id.clone()));
         return Ok(exit);
     }
     fetch.after(client, &Owner::Pipeline(id.clone()), exit, global.output).await

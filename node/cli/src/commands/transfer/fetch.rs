@@ -48,6 +48,16 @@ impl Fetch {
         }
     }
 
+    /// Says how to get the outputs of what was cancelled or left running.
+    pub fn skip(&self, owner: &Owner) {
+        if let Some(to) = self.folder() {
+            output::note(format_args!(
+                "hodei: nothing was fetched; `{}` gets what there is",
+                download_command(owner, to)
+            ));
+        }
+    }
+
     /// Downloads the outputs of what has ended with the code `exit`. Returns that code, unless it would hide a failed download.
     pub async fn after(&self, client: &Client, owner: &Owner, exit: u8, format: Format) -> CommandResult {
         let Some(to) = self.folder() else { return Ok(exit) };
@@ -64,10 +74,8 @@ impl Fetch {
                 Ok(exit)
             }
             Err(failure) => {
-                let (Owner::Job(id) | Owner::Pipeline(id)) = owner;
-                let flag = if matches!(owner, Owner::Pipeline(_)) { "--pipeline " } else { "" };
-                let again = format!("job download {flag}{id} --to {}", word(&to.to_string_lossy()));
-                let message = format!("cannot fetch the files: {failure}; `hodei-node {again}` tries again");
+                let message =
+                    format!("cannot fetch the files: {failure}; `{}` tries again", download_command(owner, to));
                 if exit == 0 {
                     return Err(Failure { message, ..failure });
                 }
@@ -76,6 +84,12 @@ impl Fetch {
             }
         }
     }
+}
+
+fn download_command(owner: &Owner, to: &Path) -> String {
+    let (Owner::Job(id) | Owner::Pipeline(id)) = owner;
+    let flag = if matches!(owner, Owner::Pipeline(_)) { "--pipeline " } else { "" };
+    format!("hodei-node job download {flag}{id} --to {}", word(&to.to_string_lossy()))
 }
 
 pub fn has_outputs(spec: &JobSpec) -> bool {
