@@ -1,6 +1,6 @@
 //! The object `archive.toml`. It is written before all others, so it also shows that a node sees the right store.
 
-use hodei_state::{State, ids::Millis};
+use hodei_state::State;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
@@ -40,8 +40,7 @@ impl Archive {
     /// # Errors
     /// It does not.
     pub async fn check_presence(&self, state: &State) -> Result<(), Status> {
-        let has_begun = state.archive_mark().is_some_and(|mark| mark.through.0 > Millis(0));
-        self.ledger(has_begun).await.map(drop)
+        self.ledger(state.archive_mark().is_some()).await.map(drop)
     }
 
     /// Reads the ledger as [`Archive::ledger`] does, and writes it if it is new or changed.
