@@ -60,9 +60,10 @@ impl Files {
         fetched?;
         let is_missing = |(at, input): &(u32, &Input)| !input.optional && !fetch.matched.contains(at);
         match (0..).zip(&wanted.inputs).find(is_missing) {
-            Some((_, input)) if input.path.is_empty() => {
-                Err(Trouble::Refused(format!("job {} has no outputs", input.job_id)))
-            }
+            Some((_, input)) if input.path.is_empty() => Err(Trouble::Refused(format!(
+                "job {} has no outputs; if it may be skipped, mark the input `optional`",
+                input.job_id
+            ))),
             Some((_, input)) => {
                 Err(Trouble::Refused(format!("no output of job {} matches `{}`", input.job_id, input.path)))
             }
