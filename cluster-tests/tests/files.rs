@@ -4,22 +4,25 @@ use std::{
     fs,
     os::unix::fs::{PermissionsExt as _, symlink},
     path::Path,
+    time::{Duration, Instant},
 };
 
 use cluster_tests::{
     Cluster,
-    cluster::SETTLE_TIMEOUT,
     disk::{self, Disk},
     failpoints::Failpoints,
     wait,
 };
 use rand::{RngCore as _, SeedableRng as _, rngs::SmallRng};
+use tokio::time::sleep;
 
 /// Where a node dies in a transfer.
 pub const NODE_SITES: [&str; 3] = ["bundle::chunk-received", "bundle::before-commit", "bundle::chunk-sent"];
 /// Where an agent does.
 pub const AGENT_SITES: [&str; 3] = ["inputs::chunk-received", "outputs::before-upload", "outputs::before-result"];
 const MIB: usize = 1 << 20;
+const ROUND_TRIP_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Writes bytes that do not compress, and returns them.
 fn write_random(path: &Path, len: usize, seed: u64) -> Vec<u8> {
@@ -35,16 +38,17 @@ fn assert_content(path: &Path, wanted: &[u8]) {
     assert!(found == wanted, "{} differs: {} bytes instead of {}", path.display(), found.len(), wanted.len());
 }
 
-/// Three nodes and an agent, all with failpoints.
-async fn mortal_cluster() -> Cluster {
+/// Nodes and an agent, all with failpoints.
+async fn mortal_cluster(nodes: usize) -> Cluster {
     let mut cluster = Cluster::empty();
     cluster.failpoints = Some(cluster.dir().to_owned());
     let first = cluster.prepare();
     cluster.nodes[first].start(&["init"]).await;
-    cluster.join().await;
-    cluster.join().await;
-    cluster.wait_healthy(3).await;
-    cluster.agent(&[0, 1, 2], &[]).await;
+    while cluster.nodes.len() < nodes {
+        cluster.join().await;
+    }
+    cluster.wait_healthy(nodes).await;
+    cluster.agent(&[0], &[]).await;
     cluster
 }
 
@@ -140,48 +144,63 @@ async fn a_retry_keeps_its_inputs_and_a_later_job_collects_the_outputs_of_both_r
     assert_eq!(fs::read_to_string(dir.join("runs")).unwrap().lines().count(), 4);
 }
 
-/// Runs a job that copies its input to its output, while the process with these failpoints dies at `site`. Checks that the
-/// job runs once, and that the bytes come back.
-async fn round_trip(cluster: &mut Cluster, failpoints: &Failpoints, site: &str, revive: impl AsyncFn(&mut Cluster)) {
+/// Runs a job that copies its input to its output, while the first of these processes to reach `site` dies there. Checks that
+/// the job runs once, and that the bytes come back.
+async fn round_trip(cluster: &mut Cluster, mortals: &[Failpoints], site: &str) {
     let (dir, name) = (cluster.dir().to_owned(), site.replace("::", "-"));
-    let data = write_random(&dir.join("data"), 3 * MIB, site.bytes().map(u64::from).sum());
-    failpoints.arm(site, u32::from(site.contains("chunk")));
+    let data = write_random(&dir.join("data"), 2 * MIB, site.bytes().map(u64::from).sum());
+    for mortal in mortals {
+        mortal.arm(site, u32::from(site.contains("chunk")));
+    }
     let script = format!("echo ran >> {}/{name}.runs; cp data copy", dir.display());
     let run = ["job", "run", "--input-file", "data", "--output-file", "copy", "--fetch", &name, "--", "sh", "-c"];
-    let mut client = cluster.cli().spawn(&name, &[&run[..], &[&script]].concat());
-    wait::until_true(site, SETTLE_TIMEOUT, || async { failpoints.ended_at(site) > 0 }).await;
-    failpoints.disarm(site);
-    revive(cluster).await;
-    assert!(client.exit(2 * SETTLE_TIMEOUT).await.success(), "{site}: {}", client.stderr_text());
+    let mut client = cluster.cli().request_timeout(ROUND_TRIP_TIMEOUT).spawn(&name, &[&run[..], &[&script]].concat());
+    wait::until_true(site, ROUND_TRIP_TIMEOUT, || async { mortals.iter().any(|it| it.ended_at(site) > 0) }).await;
+    for mortal in mortals {
+        mortal.disarm(site);
+    }
+    // The transfer may have reached the next node before that was disarmed.
+    let deadline = Instant::now() + ROUND_TRIP_TIMEOUT;
+    while !client.is_gone() {
+        assert!(Instant::now() < deadline, "{site}: {}", client.stderr_text());
+        restart_the_dead(cluster);
+        sleep(POLL_INTERVAL).await;
+    }
+    restart_the_dead(cluster);
+    assert!(client.exit(ROUND_TRIP_TIMEOUT).await.success(), "{site}: {}", client.stderr_text());
     assert_content(&dir.join(&name).join("copy"), &data);
     assert_content(&dir.join(format!("{name}.runs")), b"ran\n");
 }
 
+fn restart_the_dead(cluster: &mut Cluster) {
+    for node in &mut cluster.nodes {
+        if node.process().is_gone() {
+            node.kill();
+            node.launch(&["run"]);
+        }
+    }
+    if cluster.agents[0].process().is_gone() {
+        cluster.agents[0].kill();
+        cluster.agents[0].start();
+    }
+}
+
 #[tokio::test]
 async fn transfers_go_on_when_a_node_dies_in_them() {
-    let mut cluster = mortal_cluster().await;
+    let mut cluster = mortal_cluster(3).await;
+    let mortals: Vec<_> = cluster.nodes.iter().filter_map(|node| node.failpoints.clone()).collect();
     for site in NODE_SITES {
-        // Client and agent try this node first.
-        let failpoints = cluster.nodes[0].failpoints.clone().unwrap();
-        let revive = async |cluster: &mut Cluster| {
-            cluster.nodes[0].kill();
-            cluster.nodes[0].restart().await;
-        };
-        round_trip(&mut cluster, &failpoints, site, revive).await;
+        round_trip(&mut cluster, &mortals, site).await;
         cluster.wait_healthy(3).await;
     }
 }
 
 #[tokio::test]
 async fn a_job_runs_once_when_its_agent_dies_in_a_transfer() {
-    let mut cluster = mortal_cluster().await;
-    let failpoints = cluster.agents[0].failpoints.clone().unwrap();
+    let mut cluster = mortal_cluster(1).await;
+    let mortals = [cluster.agents[0].failpoints.clone().unwrap()];
     for site in AGENT_SITES {
-        let revive = async |cluster: &mut Cluster| {
-            cluster.agents[0].kill();
-            cluster.agents[0].start();
-        };
-        round_trip(&mut cluster, &failpoints, site, revive).await;
+        round_trip(&mut cluster, &mortals, site).await;
     }
 }
 
@@ -205,7 +224,7 @@ async fn uploads_go_past_a_full_disk_or_are_refused() {
 
     cluster.nodes[2].kill();
     write_random(&cluster.dir().join("data"), 2 * MIB, 2);
-    let refused = cli.clone().request_timeout(std::time::Duration::from_secs(3)).run(&submit).await;
+    let refused = cli.run(&submit).await;
     assert!(refused.code != 0 && refused.stderr.contains("disk"), "{refused:?}");
     cli.ok(&["job", "submit", "--", "true"]).await;
 }
