@@ -286,10 +286,12 @@ fn a_large_array_is_taken_over_without_copies_and_removed_in_parts() {
 
     cluster.apply(ADMIN, Command::CancelJob { job: collector, reason: String::new() });
     cluster.remove(collector);
-    assert!(cluster.sweep_once().is_some_and(|rows| rows <= 1_001));
+    // The retries go first. Until then they keep the first run whole.
+    while !cluster.outputs(first).is_empty() {
+        assert!(cluster.sweep_once().is_some_and(|rows| rows <= 1_001));
+    }
     assert!(cluster.state.bundles().next().is_some(), "the removal has only begun");
     assert_eq!(invariants::check(&cluster.state), []);
-    assert_eq!(cluster.outputs(first), []);
     assert_eq!(
         cluster.submit(late, 1, &files(Vec::new(), Some(first))),
         Outcome::Refused(Refusal::JobRemoved { job: first })
