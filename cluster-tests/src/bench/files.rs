@@ -32,13 +32,19 @@ pub struct Plan {
 /// # Panics
 /// If a command fails.
 pub async fn run(plan: Plan, checkout: &Path) -> String {
+    // The large file goes last, because the disk is busy with it for long.
+    let cluster = start().await;
+    let mut rows =
+        vec![unchanged(&cluster, checkout, plan.rounds), tasks(&cluster, plan), small_files(&cluster, plan.rounds)];
+    drop(cluster);
+    rows.extend(large_file(&mut start().await, plan).await);
+    table::render(&["", "median", "beside", "ratio"], &rows)
+}
+
+async fn start() -> Cluster {
     let mut cluster = Cluster::start(3).await;
     cluster.agent(&[0, 1, 2], &["--capacity", &SLOTS.to_string()]).await;
-    let mut rows = large_file(&mut cluster, plan).await;
-    rows.push(small_files(&cluster, plan.rounds));
-    rows.push(unchanged(&cluster, checkout, plan.rounds));
-    rows.push(tasks(&cluster, plan));
-    table::render(&["", "median", "beside", "ratio"], &rows)
+    cluster
 }
 
 /// The seconds that a command takes.
