@@ -15,7 +15,7 @@ zstd=(-DZSTD_EXCLUDE_{DFAST,GREEDY,LAZY,LAZY2,BTLAZY2,BTOPT,BTULTRA}_BLOCK_COMPR
   -DZSTD_FORCE_DECOMPRESS_SEQUENCES_SHORT -DDYNAMIC_BMI2=0)
 CFLAGS="${CFLAGS:-} ${zstd[*]}" RUSTFLAGS="-C target-feature=+crt-static" \
   cargo rustc --profile agent --target "$target" -p hodei-agent --bin hodei-agent -- \
-  -C link-arg=-Wl,--icf=all -C link-arg=-Wl,--pack-dyn-relocs=relr \
+  -C link-arg=-Wl,--icf=all,-O2 -C link-arg=-Wl,--pack-dyn-relocs=relr \
   -C "link-arg=-Wl,--no-eh-frame-hdr,-T,$PWD/scripts/no-unwind-tables.ld"
 binary=${CARGO_TARGET_DIR:-target}/$target/agent/hodei-agent
 size=$(stat -c %s "$binary") limit=$((5 * 1000 * 1000))
