@@ -1,5 +1,5 @@
 //! The work inside a job's directory: unpacking and packing. It is the same on a thread of the agent and in a
-//! [child](super::child) that runs as the job's user. Blocking.
+//! [child] that runs as the job's user. Blocking.
 
 use std::{
     collections::BTreeSet,

@@ -1,4 +1,4 @@
-//! Reads the logs of an ended job from the cluster, and makes the frames of its [record](super::record).
+//! Reads the logs of an ended job from the cluster, and makes the frames of its [record].
 
 use std::collections::{HashMap, VecDeque};
 
