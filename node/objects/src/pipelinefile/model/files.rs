@@ -71,19 +71,27 @@ fn a_shown_spec_can_be_submitted_again() {
     }
 }
 
+/// Runs a job that leaves the bundle `[8; 32]`.
+fn succeed_with_outputs(cluster: &mut Cluster, job: JobId) {
+    let info = BundleInfo { digest: [8; 32], size: 100, unpacked: 100, files: 1 };
+    cluster.apply(NODE, Command::AddBundle { info, holders: vec![1], more: More::default() });
+    cluster.settle();
+    cluster.start(job);
+    let more = More::default().with(JobFinished::OUTPUTS, &info.digest);
+    cluster.apply(NODE, Command::JobFinished(Box::new(JobFinished { more, ..cluster.result(job, true, false) })));
+    cluster.settle();
+}
+
 #[test]
 fn retries_keep_their_files_when_earlier_runs_are_removed() {
     let (mut cluster, mut run) = started();
     let files = shown(&cluster, planned_job(PIPELINE, "test")).files;
-    let finish = |cluster: &mut Cluster, job: JobId, is_success: bool| {
-        cluster.settle();
-        cluster.start(job);
-        cluster.exit(job, is_success, false);
-        cluster.settle();
-    };
-    finish(&mut cluster, planned_job(PIPELINE, "build"), true);
+    succeed_with_outputs(&mut cluster, planned_job(PIPELINE, "build"));
     for (old, new) in (0..3).map(|retry| (PipelineId(PIPELINE.0 + retry), PipelineId(PIPELINE.0 + retry + 1))) {
-        finish(&mut cluster, planned_job(old, "test"), false);
+        cluster.settle();
+        cluster.start(planned_job(old, "test"));
+        cluster.exit(planned_job(old, "test"), false, false);
+        cluster.settle();
         run = Run::retry(&cluster.state, old, parse(FILE, &BTreeMap::new()).unwrap(), run.source).unwrap();
         cluster.submit(new, &run);
         cluster.apply(NODE, Command::RemovePipelines { pipelines: vec![old], more: More::default() });
@@ -97,13 +105,7 @@ fn retries_keep_their_files_when_earlier_runs_are_removed() {
 fn a_retry_is_refused_if_its_files_are_gone() {
     let (mut cluster, run) = started();
     let (build, test) = (planned_job(PIPELINE, "build"), planned_job(PIPELINE, "test"));
-    let info = BundleInfo { digest: [8; 32], size: 100, unpacked: 100, files: 1 };
-    cluster.apply(NODE, Command::AddBundle { info, holders: vec![1], more: More::default() });
-    cluster.settle();
-    cluster.start(build);
-    let more = More::default().with(JobFinished::OUTPUTS, &info.digest);
-    cluster.apply(NODE, Command::JobFinished(Box::new(JobFinished { more, ..cluster.result(build, true, false) })));
-    cluster.settle();
+    succeed_with_outputs(&mut cluster, build);
     cluster.start(test);
     cluster.exit(test, false, false);
     let retry = Run::retry(&cluster.state, PIPELINE, parse(FILE, &BTreeMap::new()).unwrap(), run.source).unwrap();
