@@ -92,7 +92,7 @@ describe("jobs", { concurrency: 3 }, () => {
     const file = 'name = "p"\nparams.a.default = "x"\nparams.b.default = "y"\njobs.a.run = "true"';
     await api("templates/kept", { file }, "PUT");
     for (const work of [{ file, template: null }, { file: null, template: "kept" }]) {
-      const given = { ...work, params: { a: "two\nlines" } };
+      const given = { ...work, bundles: [], params: { a: "two\nlines" } };
       await api("schedules/kept", { cron: "0 3 29 2 *", work: given }, "PUT");
       await page.go("schedules");
       await page.go("schedules/kept");
