@@ -36,7 +36,7 @@ pub async fn run(plan: Plan, checkout: &Path) -> String {
     let cluster = start().await;
     let mut rows =
         vec![unchanged(&cluster, checkout, plan.rounds), tasks(&cluster, plan), small_files(&cluster, plan.rounds)];
-    drop(cluster);
+    // That cluster stays: once its nodes have ended, they count among the children whose memory is the command line's.
     rows.extend(large_file(&mut start().await, plan).await);
     table::render(&["", "median", "beside", "ratio"], &rows)
 }
