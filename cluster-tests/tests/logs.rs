@@ -8,6 +8,7 @@ use std::{
 use cluster_tests::{
     Cluster, cli,
     client::{STDERR, STDOUT},
+    cluster::Node,
     wait,
 };
 
@@ -147,9 +148,13 @@ async fn output_survives_a_node_and_is_reported_as_missing_without_its_second_co
         assert_eq!((read.text(), read.stderr), ("kept".to_owned(), String::new()), "node {node}");
     }
 
-    for node in [0, 1] {
-        let _ = fs::remove_dir_all(cluster.nodes[node].data.join("logs/segments"));
+    // A running node may have a small log in memory, too, and gives it to a node that lacks it.
+    cluster.nodes[..2].iter_mut().for_each(Node::kill);
+    for node in &mut cluster.nodes[..2] {
+        fs::remove_dir_all(node.data.join("logs")).unwrap();
+        node.restart().await;
     }
+    cluster.leader_other_than(Some(2)).await;
     let output = cluster.cli_at(0).run(&["job", "logs", &job]).await.expect(69);
     assert!(output.stderr.contains("do not answer"), "{}", output.stderr);
     assert!(output.stdout.is_empty(), "{}", output.text());
