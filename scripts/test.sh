@@ -11,14 +11,14 @@ cd "$(dirname "$0")/.."
 # In this order. Those of one line run side by side.
 readonly order=(
   "format scripts"
-  "packages clippy"
-  "docs"
-  "build"
+  "packages build"
   "tests"
   "agent units doctests monitoring api quickstart examples release runbooks"
   "page"
   "compose"
 )
+# These run beside all others, whenever a core would be idle.
+readonly lints="clippy docs"
 
 run_format() { cargo fmt --all --check; }
 
@@ -38,9 +38,12 @@ run_packages() {
   need docker docker-cli # a part of docker.io before Debian 13
 }
 
-run_clippy() { cargo clippy --workspace --all-targets --locked -- -D warnings; }
+# In a directory of its own, because cargo locks the one that it builds in.
+idle_cargo() { CARGO_TARGET_DIR=$target/lints chrt --idle 0 ionice --class idle cargo "$@"; }
 
-run_docs() { RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --document-private-items; }
+run_clippy() { idle_cargo clippy --workspace --all-targets --locked -- -D warnings; }
+
+run_docs() { RUSTDOCFLAGS="-D warnings" idle_cargo doc --workspace --no-deps --document-private-items; }
 
 run_build() { cargo build --workspace --bins --tests --locked; }
 
@@ -92,10 +95,11 @@ run_units() {
 
 wanted=" $* "
 for step in "$@"; do
-  [[ " ${order[*]} " == *" $step "* ]] || die "no step $step; there are: ${order[*]}"
+  [[ " ${order[*]} $lints " == *" $step "* ]] || die "no step $step; there are: ${order[*]} $lints"
 done
 need_rust
-bin=${CARGO_TARGET_DIR:-$PWD/target}/debug
+target=${CARGO_TARGET_DIR:-$PWD/target}
+bin=$target/debug
 # Nodes and agents flush all that they write. In memory, a slow disk does not decide how long the tests take.
 memory='' room=$(df --output=avail -B1G /dev/shm 2> /dev/null | tail -n 1)
 if ((${room:-0} >= 8)); then
@@ -114,38 +118,39 @@ clean_up() {
 trap clean_up EXIT
 trap 'exit 130' INT TERM
 report=() failed=0
+declare -A pids
 
-# begin STEP: runs it in the background, with its output in a file.
+# begin STEP: runs it in the background if it is wanted, with its output in a file.
 begin() {
+  [[ -z ${wanted// /} || $wanted == *" $1 "* ]] || return 0
   (
     start=$SECONDS status=0
     "run_$1" > "$logs/$1" 2>&1 || status=$?
     printf '%s %s\n' "$status" $((SECONDS - start)) > "$logs/$1.end"
   ) &
+  pids[$1]=$!
 }
 
-# finish STEP: shows its output as it comes, and remembers how it ended.
+# finish STEP: if it has begun, shows its output as it comes, and remembers how it ended.
 finish() {
-  local step=$1 status seconds closing
+  local step=$1 pid=${pids[$1]:-} status seconds closing
+  [[ -n $pid ]] || return 0
   printf '\n==> %s\n' "$step"
   until [[ -e $logs/$step ]]; do sleep 0.1; done
-  tail -n +1 --follow --pid="$2" "$logs/$step"
-  wait "$2"
+  tail -n +1 --follow --pid="$pid" "$logs/$step"
+  wait "$pid"
   read -r status seconds < "$logs/$step.end"
   closing=$(sed 's/\x1b\[[0-9;]*m//g; s/^ *//' "$logs/$step" | grep -aE '^(Summary|test result:|ℹ (pass|fail) )' | tail -n 3 | paste -sd ';' || true)
   [[ $status == 0 ]] || failed=1
   report+=("$(printf '%-7s %-11s %4d s  %s' "$([[ $status == 0 ]] && echo ok || echo FAILED)" "$step" "$seconds" "$closing")")
 }
 
+for step in $lints; do begin "$step"; done
 for line in "${order[@]}"; do
-  running=() pids=()
-  for step in $line; do
-    [[ $# == 0 || $wanted == *" $step "* ]] || continue
-    begin "$step"
-    running+=("$step") pids+=("$!")
-  done
-  for at in "${!running[@]}"; do finish "${running[at]}" "${pids[at]}"; done
+  for step in $line; do begin "$step"; done
+  for step in $line; do finish "$step"; done
 done
+for step in $lints; do finish "$step"; done
 
 printf '\n'
 if [[ -e $logs/tests ]]; then scripts/bars.sh "$logs/tests" || failed=1; fi
