@@ -135,7 +135,9 @@ async fn following_ends_with_the_jobs_own_exit_code() {
 async fn output_survives_a_node_and_is_reported_as_missing_without_its_second_copy() {
     let mut cluster = Cluster::start(3).await;
     cluster.agent(&[2], &[]).await;
-    let job = cluster.submit(&[], &["bash", "-c", "echo kept; exit 3"]).await;
+    // Too long for the agent's journal, so the attempt has a directory until it is forgotten. For nodes it is still a small log.
+    let line = "kept".repeat(1_250);
+    let job = cluster.submit(&[], &["bash", "-c", &format!("echo {line}; exit 3")]).await;
     cluster.wait_state(&job, "Failed").await;
     // Until the end of the attempt is acknowledged, the agent also has the log, and would send it to another node.
     let attempts = cluster.agents[0].data.join("attempts");
@@ -145,7 +147,7 @@ async fn output_survives_a_node_and_is_reported_as_missing_without_its_second_co
     cluster.leader_other_than(Some(2)).await;
     for node in [0, 1] {
         let read = cluster.cli_at(node).run(&["job", "logs", &job]).await.expect(0);
-        assert_eq!((read.text(), read.stderr), ("kept".to_owned(), String::new()), "node {node}");
+        assert_eq!((read.text(), read.stderr), (line.clone(), String::new()), "node {node}");
     }
 
     // A running node may have a small log in memory, too, and gives it to a node that lacks it.
@@ -166,7 +168,7 @@ async fn output_survives_a_node_and_is_reported_as_missing_without_its_second_co
     .await;
     cluster.nodes[2].restart().await;
     let status = following.exit(WAIT_TIMEOUT).await;
-    assert_eq!((cli::exit_code(status), following.stdout_text().as_str()), (3, "kept\n"));
+    assert_eq!((cli::exit_code(status), following.stdout_text()), (3, format!("{line}\n")));
     cluster.cli_at(0).run(&["job", "logs", &job]).await.expect(0);
 }
 

@@ -81,6 +81,12 @@ impl Drop for BackedUpCluster {
     }
 }
 
+/// A cluster without any backup makes one by itself.
+async fn wait_for_first_backup(cluster: &Cluster) {
+    let (cli, listed) = (cluster.cli(), ["backup", "list", "--output", "quiet"]);
+    wait::until_true("a first backup", WAIT_TIMEOUT, || async { !cli.ok(&listed).await.is_empty() }).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_that_lost_all_nodes_comes_back_while_its_agents_go_on() {
     let buckets = tempfile::tempdir().unwrap();
@@ -89,7 +95,8 @@ async fn a_cluster_that_lost_all_nodes_comes_back_while_its_agents_go_on() {
     let mut kept = BackedUpCluster::start(3, |_| to.clone()).await;
     let cluster = &mut kept.cluster;
     cluster.agent(&[0], &["--capacity", "1"]).await;
-    cluster.cli().ok(&["job", "run", "--name", "ended", "--", "echo", "lost"]).await;
+    // The output is too long for the agent's journal, so the attempt has a directory until it is forgotten.
+    cluster.cli().ok(&["job", "run", "--name", "ended", "--", "seq", "2000"]).await;
     let attempts = cluster.agents[0].data.join("attempts");
     let forgotten = async || fs::read_dir(&attempts).is_ok_and(|mut left| left.next().is_none());
     wait::until_true("only nodes have the output", WAIT_TIMEOUT, forgotten).await;
@@ -175,6 +182,8 @@ async fn a_damaged_backup_names_the_older_one_and_a_killed_restore_is_repeated()
         format!("to = \"file://{}\"\n", place.display())
     })
     .await;
+    // Otherwise it could come between the two of this test, or replace the damaged one.
+    wait_for_first_backup(&kept.cluster).await;
     let now = ["backup", "now", "--output", "quiet"];
     let older = kept.cluster.cli().ok(&now).await;
     // Names have whole seconds.
@@ -227,10 +236,8 @@ async fn a_leader_that_dies_while_it_sends_a_backup_leaves_none() {
     let cluster = &mut kept.cluster;
     let orders = cluster.dir().join("orders");
     fs::create_dir(&orders).unwrap();
-    // Without any, the cluster makes one by itself.
+    wait_for_first_backup(cluster).await;
     let listed = ["backup", "list", "--output", "quiet"];
-    let cli = cluster.cli();
-    wait::until_true("a first backup", WAIT_TIMEOUT, || async { !cli.ok(&listed).await.is_empty() }).await;
     cluster.nodes[0].stop().await;
     cluster.nodes[0].die_by(Some(&orders));
     cluster.nodes[0].restart().await;
