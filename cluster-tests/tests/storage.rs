@@ -106,6 +106,8 @@ async fn cut_power(cluster: &mut Cluster, disks: &[Disk]) {
 /// A job whose last lines do not fit on the disk of its gateway, which is the second node.
 struct OverflowingJob {
     agent: usize,
+    /// The id of the agent's gateway when the disk was filled.
+    gateway: u64,
     job: String,
     filler: PathBuf,
     log: String,
@@ -120,11 +122,13 @@ impl OverflowingJob {
         // The next lines are one batch, which does not fit into the first block of the file.
         let began = || async { cluster.cli().run(&["job", "logs", &job]).await.text() == "0" };
         wait::until_true("the first line is there", WAIT_TIMEOUT, began).await;
+        let row = cluster.wait_worker(&cluster.agents[agent].worker, |row| row["gateway"].is_u64()).await;
+        let gateway = row["gateway"].as_u64().unwrap();
         disk::fill(&filler).expect("a disk can be filled");
         fs::write(&gate, "").expect("a gate can be opened");
         cluster.wait_state(&job, "Succeeded").await;
         let lines: String = (1..=50).map(|line| format!("{line:0200}\n")).collect();
-        Self { agent, job, filler, log: format!("0\n{lines}") }
+        Self { agent, gateway, job, filler, log: format!("0\n{lines}") }
     }
 
     /// Waits until the third node has the whole log, and the agent has forgotten the attempt.
@@ -189,13 +193,15 @@ async fn an_agent_leaves_a_gateway_whose_disk_is_full() {
     wait::until_true("some of the job's lines", WAIT_TIMEOUT, || async { read.stdout().len() > 1_000 }).await;
     disk::fill(&small.disk.path().join("filler")).expect("a disk can be filled");
     let before = read.stdout().len();
+    let full = cluster.id_of(1).await;
+    cluster.wait_worker(&cluster.agents[agent].worker, |row| !row["gateway"].is_null() && row["gateway"] != full).await;
     // More lines than can have been on their way.
     wait::until_true("lines that another gateway forwards", WAIT_TIMEOUT, || async {
         read.stdout().len() > before + 5_000
     })
     .await;
     let row = cluster.wait_worker(&cluster.agents[agent].worker, |row| !row["gateway"].is_null()).await;
-    assert_ne!(row["gateway"], cluster.id_of(1).await, "{row}");
+    assert_ne!(row["gateway"], full, "{row}");
     assert_eq!(cluster.job(&job).await["attempt"], 1);
     let text = read.stdout_text();
     let whole: Vec<_> = text.rsplit_once('\n').unwrap().0.lines().collect();
@@ -236,14 +242,13 @@ async fn the_last_lines_of_a_log_go_to_another_node_if_the_disk_is_full() {
     disk::mount_apart();
     let mut small = SmallDiskCluster::new().await;
     small.cluster.lead(0).await;
-    let short = small.short(&[1, 0]).await;
+    let short = small.short(&[1]).await;
     let cluster = &mut small.cluster;
     let worker = cluster.agents[short.agent].worker.clone();
-    let row = cluster.wait_worker(&worker, |row| !row["gateway"].is_null()).await;
-    let status = cluster.wait_status(0).await;
-    assert_eq!(cluster.index_of(&status, &row["gateway"]), Some(1), "the agent stays connected to its first node");
+    // At once, because after a few seconds the node sends the agent away by itself.
     cluster.nodes[1].freeze();
-    cluster.wait_worker(&worker, |new| !new["gateway"].is_null() && new["gateway"] != row["gateway"]).await;
+    assert_eq!(short.gateway, cluster.id_of(1).await, "the full disk is that of the gateway");
+    cluster.wait_worker(&worker, |row| !row["gateway"].is_null() && row["gateway"] != short.gateway).await;
     fs::remove_file(&short.filler).unwrap();
     cluster.nodes[1].thaw();
     short.is_whole_in_the_end(cluster).await;
