@@ -113,16 +113,17 @@ async fn a_node_is_only_removed_when_others_have_its_logs() {
     // A gateway that has just closed the log could still send it to a node that joins at once.
     cluster.nodes[0].stop().await;
     cluster.nodes[0].restart().await;
-    cluster.join().await;
-    cluster.join().await;
-    cluster.wait_healthy(3).await;
     let id = cluster.id_of(0).await.to_string();
+    // Ask at once: the new node fetches the log ten seconds after it has joined.
+    cluster.join().await;
     let refused = cluster.cli_at(1).run(&["cluster", "remove", &id]).await.expect(1);
     assert!(
         refused.stderr.contains("the only copy of the output of 1 attempt") && refused.stderr.contains("--lose-logs"),
         "{}",
         refused.stderr
     );
+    cluster.join().await;
+    cluster.wait_healthy(3).await;
     remove_when_copied(&cluster, 1, &id).await;
     cluster.nodes[0].kill();
     for node in [1, 2] {
