@@ -128,7 +128,8 @@ async fn a_restarted_agent_adopts_its_jobs_and_not_a_line_is_lost() {
 async fn a_job_that_ended_without_its_agent_is_reported_and_not_run_again() {
     let mut cluster = Cluster::one().await;
     let agent = cluster.agent(&[0], &[]).await;
-    let job = Job::start(&cluster, "job", &["--lost-after", "5s"], 7).await;
+    // The lease must last until the next agent has reported the end.
+    let job = Job::start(&cluster, "job", &["--lost-after", "10m"], 7).await;
     job.witness.beats().await;
     cluster.agents[agent].kill();
     job.open_gate();

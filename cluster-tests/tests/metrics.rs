@@ -1,6 +1,6 @@
 //! Any node returns the metrics of the whole cluster.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use cluster_tests::{Cluster, wait};
 use hodei_proto::v1::{
@@ -42,14 +42,22 @@ async fn any_node_returns_the_metrics_of_all_and_names_those_that_do_not_answer(
     let request = StreamMetricsRequest { metrics: vec!["hodei_raft_leader".to_owned()], interval_ms: 1_000 };
     let mut client = MetricsServiceClient::new(cluster.client(0).channel());
     let mut stream = client.stream_metrics(request).await.unwrap().into_inner();
-    for _ in 0..2 {
+    // A sample may fall into an election, or miss a slow node.
+    let (deadline, mut in_a_row) = (Instant::now() + WAIT_TIMEOUT, 0);
+    while in_a_row < 2 {
         let now = stream.message().await.unwrap().unwrap();
         let leaders: f64 = now.values.iter().map(|value| value.value).sum();
-        assert_eq!((now.values.len(), leaders, now.silent_nodes.as_slice()), (3, 1.0, &[][..]));
+        let is_whole = (now.values.len(), leaders, now.silent_nodes.len()) == (3, 1.0, 0);
+        assert!(is_whole || Instant::now() < deadline, "{now:?}");
+        in_a_row = if is_whole { in_a_row + 1 } else { 0 };
     }
 
     let gone = cluster.id_of(2).await;
     cluster.nodes[2].kill();
-    let answer = ask(&cluster, 0, "hodei_raft_applied_index", "node").await;
+    let answer = wait::until("the node that lives answers in time", WAIT_TIMEOUT, || async {
+        let answer = ask(&cluster, 0, "hodei_raft_applied_index", "node").await;
+        answer.silent_nodes.iter().all(|node| *node == gone).then_some(answer)
+    })
+    .await;
     assert_eq!((answer.items.len(), answer.silent_nodes), (2, vec![gone]));
 }

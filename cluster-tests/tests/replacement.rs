@@ -15,8 +15,7 @@ use crate::log_damage::flip_a_bit_of_the_log;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn members(cluster: &Cluster, node: usize) -> Vec<Value> {
-    let status = cluster.status(node).await;
-    status.and_then(|status| status["nodes"].as_array().cloned()).unwrap_or_default()
+    cluster.wait_status(node).await["nodes"].as_array().unwrap().clone()
 }
 
 async fn ids(cluster: &Cluster) -> Vec<u64> {

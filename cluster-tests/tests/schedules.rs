@@ -48,8 +48,9 @@ async fn a_missed_run_is_made_up_for_once_although_its_leader_dies_and_clocks_go
 
     let controls: Vec<_> = cluster.nodes.iter().map(|node| node.failpoints.clone().unwrap()).collect();
     controls.iter().for_each(|control| control.arm(BETWEEN, 0));
-    clock.set_ahead(3);
+    // A leader that is elected between the jump and the kill would die at the failpoint too early.
     let leader = cluster.leader().await;
+    clock.set_ahead(3);
     cluster.nodes[leader].kill();
     wait::until_true("the next leader dies before the submission", WAIT_TIMEOUT, async || {
         controls[0].ended_at(BETWEEN) == 1

@@ -259,12 +259,16 @@ async fn every_node_shows_what_blocks_the_queue() {
         cluster.submit(options, &["true"]).await;
     }
     for node in 0..3 {
-        let answer = queue(node).await;
+        // During an election, a node answers without what only the leader knows.
+        let answer = wait::until("the leader is heard", WAIT_TIMEOUT, || async {
+            Some(queue(node).await).filter(|answer| answer["heard"] == true)
+        })
+        .await;
         let blocked = answer["blocked"].as_array().unwrap();
         let blocked: Vec<_> = blocked.iter().map(|one| (one["blocker"].as_str().unwrap(), &one["jobs"])).collect();
         let (one, two) = (Value::from(1), Value::from(2));
         assert_eq!(blocked, [("none_suits", &one), ("too_small", &two), ("no_room", &one)], "{answer}");
-        assert_eq!((&answer["running"], &answer["used"]["slots"], &answer["heard"]), (&one, &one, &true.into()));
+        assert_eq!((&answer["running"], &answer["used"]["slots"]), (&one, &one));
         assert_eq!((&answer["classes"][0]["lowest_priority"], &answer["classes"][0]["jobs"]), (&(-2).into(), &two));
         assert!(answer["oldest_submitted_at"].is_string());
     }

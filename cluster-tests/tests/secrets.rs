@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    io::Write as _,
+    io::{Read as _, Write as _},
     path::{Path, PathBuf},
     process::{Command, Stdio},
     time::Duration,
@@ -55,11 +55,14 @@ fn assert_nowhere(cluster: &Cluster, may: &str) {
             assert!(!contains(&bytes, needle), "{needle} is in {}", path.display());
         }
     }
+    // One read for each file. If a process ended between two, the part with a value might lack `may`.
+    let mut buffer = vec![0; 8 << 20];
     for process in fs::read_dir("/proc").into_iter().flatten().flatten().map(|entry| entry.path()) {
         for name in ["cmdline", "environ"] {
-            let bytes = fs::read(process.join(name)).unwrap_or_default();
-            let own = name == "environ" && !may.is_empty() && contains(&bytes, may);
-            let seen = NEEDLES.iter().find(|needle| contains(&bytes, needle));
+            let len = fs::File::open(process.join(name)).and_then(|mut file| file.read(&mut buffer));
+            let bytes = &buffer[..len.unwrap_or_default()];
+            let own = name == "environ" && !may.is_empty() && contains(bytes, may);
+            let seen = NEEDLES.iter().find(|needle| contains(bytes, needle));
             assert!(own || seen.is_none(), "{seen:?} is in {}", process.join(name).display());
         }
     }
