@@ -130,7 +130,10 @@ async fn a_node_without_a_majority_sends_its_readers_elsewhere_once_nothing_come
         nodes.replica.is_alone.store(true, Ordering::Relaxed);
         let mut reader = Reader::follow(reading);
         assert_eq!(reader.text(1).await, "a\n");
-        write(&gateway, attempt, lines(2, &["b\n"])).await;
+        // The reader's patience begins with this line, so the test does not wait for its sync.
+        let key = LogKey { job: attempt.job, attempt: attempt.attempt };
+        let copy = gateway.copy(key, Open::Existing).await.unwrap().unwrap();
+        gateway.append(&copy, lines(2, &["b\n"]), 0).await.unwrap();
         assert_eq!(reader.text(1).await, "b\n");
         tokio::time::pause();
         let begun = Instant::now();
@@ -157,25 +160,25 @@ async fn a_node_without_a_majority_sends_its_readers_elsewhere_once_nothing_come
 /// Its sync failed while a slow reader had yet to read the end of it: what was cut off has to come once more.
 #[tokio::test]
 async fn a_log_is_not_complete_for_a_reader_that_has_not_read_what_was_cut_off() {
-    let nodes = Nodes::new();
+    let nodes = Nodes::without_segments();
     let gateway = nodes.start(1);
     let attempt = nodes.replica.assigned();
     let line = format!("{}\n", "x".repeat(63 << 10));
     let batches: Vec<_> = (1..=30).map(|sequence| lines(sequence, &[&line])).collect();
     let (last, before) = batches.split_last().unwrap();
-    for batch in before {
-        write(&gateway, attempt, batch.clone()).await;
-    }
-    nodes.place(attempt, 1);
     let key = LogKey { job: attempt.job, attempt: attempt.attempt };
-    let copy = gateway.copy(key, Open::Existing).await.unwrap().unwrap();
-    copy.watch().wait_for(|progress| progress.durable == 29).await.unwrap();
+    let copy = gateway.copy(key, Open::OrCreate).await.unwrap().unwrap();
+    // The test writes and syncs by itself. The hub's threads could sync the last batch before it is cut off.
+    let append = |batch: &LogBatch| assert!(copy.append(batch.clone(), 0, &mut Vec::new()));
+    before.iter().for_each(append);
+    copy.sync(&mut HashSet::new());
+    nodes.place(attempt, 1);
     let mut slow = Reader::follow(&gateway);
     let mut quick = Reader::follow(&gateway);
     quick.text(29).await;
-    write(&gateway, attempt, last.clone()).await;
+    append(last);
     copy.give_up();
-    assert_eq!(copy.progress().durable, 29, "too slow to fail before it is synced");
+    assert_eq!((copy.progress().durable, copy.progress().tally.last_sequence), (29, 30));
     nodes.replica.result(attempt, figures(&batches));
     // It has seen all of it, by way of another node.
     let request = v1::SubscribeLogsRequest { follow: true, from_sequence: 31, ..Default::default() };
