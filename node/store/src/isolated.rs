@@ -86,22 +86,35 @@ mod tests {
 
     #[tokio::test]
     async fn a_call_that_panics_or_blocks_only_fails() {
-        let panicked: Result<(), _> = run(IDLE_TIMEOUT, async |_| panic!("in a library")).await;
+        // Printing a backtrace can take seconds.
+        let panicked: Result<(), _> = run(60 * IDLE_TIMEOUT, async |_| panic!("in a library")).await;
         assert_eq!(panicked.unwrap_err(), "the store's client has crashed");
         let (_release, blocked) = mpsc::channel::<()>();
         let hung = run(IDLE_TIMEOUT, async move |_| blocked.recv().map_err(|error| error.to_string())).await;
         assert_eq!(hung.unwrap_err(), "no answer for 1 s");
     }
 
-    #[tokio::test]
+    /// The test notes the progress in place of the call, because only its own runtime has the paused clock.
+    #[tokio::test(start_paused = true)]
     async fn only_idle_time_counts() {
-        let steady = async |deadline: Deadline| {
+        let (give, take) = mpsc::channel::<Deadline>();
+        let (finish, finished) = oneshot::channel::<()>();
+        let call = move |deadline: Deadline| async move {
+            assert!(give.send(deadline).is_ok());
+            finished.await.map_err(|error| error.to_string())
+        };
+        let steady = async move {
+            // The clock stands still while a blocking task runs.
+            let deadline = tokio::task::spawn_blocking(move || take.recv().unwrap()).await.unwrap();
             for _ in 0..30 {
                 tokio::time::sleep(IDLE_TIMEOUT / 20).await;
                 deadline.extend(0);
             }
-            Ok(())
+            // The call's thread has a minute for its answer.
+            deadline.extend(60 * MIN_UPLOAD_RATE);
+            tokio::time::resume();
+            let _ = finish.send(());
         };
-        assert_eq!(run(IDLE_TIMEOUT, steady).await, Ok(()));
+        assert_eq!(tokio::join!(run(IDLE_TIMEOUT, call), steady).0, Ok(()));
     }
 }
