@@ -4,7 +4,7 @@ use crate::nodes::{self, Cluster, until};
 use hodei_raft::Config;
 
 /// The election time-outs are longer than the test, so they elect nobody.
-fn slow_elections(config: &mut Config) {
+pub fn slow_elections(config: &mut Config) {
     (config.timing.election_min, config.timing.election_max) =
         (2 * nodes::OPERATION_TIMEOUT, 3 * nodes::OPERATION_TIMEOUT);
 }

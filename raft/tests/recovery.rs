@@ -69,8 +69,11 @@ async fn a_restarted_node_has_the_same_state() {
     for job in 1..=50 {
         cluster.submit(1 + (job % 3) as u64, job).await;
     }
+    // The leader stops last. Otherwise the other two could elect one of them, and apply its first entry.
+    let (leader, mut order) = (cluster.leader().await, [1, 2, 3]);
+    order.sort_by_key(|id| *id == leader);
     let before = cluster.converged().await;
-    for id in 1..=3 {
+    for id in order {
         stored(cluster.node(id)).await;
         cluster.stop(id).await;
     }

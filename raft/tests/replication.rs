@@ -8,7 +8,10 @@ use std::{
     time::Duration,
 };
 
-use crate::nodes::{self, Cluster, Flow, soon, submission, until};
+use crate::{
+    failover::slow_elections,
+    nodes::{self, Cluster, Flow, soon, submission, until},
+};
 use hodei_raft::{
     Config, Handle, MembershipError, NotDone, ProposeError, ReadError,
     os::{Clock, SystemClock},
@@ -50,7 +53,8 @@ async fn every_node_accepts_writes_and_reads_all_writes() {
 
 #[tokio::test]
 async fn concurrent_callers_get_their_own_outcomes() {
-    let cluster = Cluster::start(3, as_is).await;
+    // After an election, a command may be sent again and find its job.
+    let cluster = Cluster::start(3, slow_elections).await;
     let mut asked = tokio::task::JoinSet::new();
     for job in 1..=600u128 {
         let handle = cluster.node(1 + (job % 3) as u64).clone();
@@ -406,15 +410,17 @@ async fn the_next_leader_finishes_a_membership_change() {
         tokio::task::yield_now().await;
     }
     begun.abort();
-    cluster.stop(old).await;
-    let new = cluster.leader().await;
-    until("the first step is committed", || cluster.node(new).status().half_changed).await;
-    cluster.node(new).finish_change().await.unwrap();
-    let status = cluster.node(new).status();
+    // A step that only the leader has would die with it.
+    until("all have the first step", || cluster.nodes.values().all(|node| node.handle.status().voters.contains(&4)))
+        .await;
+    let dead = cluster.leader().await;
+    cluster.stop(dead).await;
+    until("the first step is committed", || cluster.nodes.values().all(|node| node.handle.status().half_changed)).await;
+    let status = cluster.on_leader(async |leader| leader.finish_change().await.map(|()| leader.status())).await;
     assert!(!status.half_changed && status.voters == [1, 2, 3, 4], "{status:?}");
-    until("all of it", || !cluster.node(new).status().changing).await;
-    cluster.node(new).remove_member(old).await.unwrap();
-    cluster.submit(new, 1).await;
+    until("all of it", || cluster.nodes.values().all(|node| !node.handle.status().changing)).await;
+    cluster.on_leader(async |leader| leader.remove_member(dead).await).await;
+    cluster.submit(cluster.leader().await, 1).await;
     cluster.shutdown().await;
 }
 
