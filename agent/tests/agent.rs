@@ -201,12 +201,14 @@ async fn arguments_are_passed_as_given() {
 
 #[tokio::test]
 async fn without_extensions_an_attempt_is_killed_at_its_deadline() {
-    let (cluster, dir) = (Cluster::new(Behaviour { extends: false, ..COOPERATIVE }), Dir::new());
+    let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
     let node = Node::start(&cluster);
     let _agent = Agent::start(dir.path(), vec![node.address.clone()]);
     let begun = Instant::now();
     let key = cluster.run_for(script("sleep 600 & echo $!; wait"), Duration::from_millis(1_500)).await;
     let child = printed_pid(&cluster, key).await;
+    // Only now, because the start may take longer than the lease.
+    cluster.behaviour.lock().extends = false;
     let reason = cluster.result(key).await.reason.unwrap();
     assert_eq!(reason.kind, "worker_lost");
     assert!(begun.elapsed() < Duration::from_secs(10));

@@ -7,15 +7,17 @@ use hodei_proto::v1::{CancelAttempt, node_message::Kind};
 
 /// How long the remaining processes may continue to write output.
 const MAX_LINGER_TIME: Duration = Duration::from_secs(5);
+/// Defines `pause`, which starts no process. On a busy machine, starting `sleep` can take longer than the 200 ms of silence
+/// after which the remaining processes are killed.
+const PAUSE: &str = "exec 3<> <(:); pause() { read -rt 0.02 -u 3 || :; }";
 
 #[tokio::test]
 async fn an_output_filter_can_write_the_last_lines() {
     let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
     let node = Node::start(&cluster);
     let _agent = Agent::start(dir.path(), vec![node.address.clone()]);
-    let slow =
-        r#"exec > >(while read -r line; do sleep 0.02; echo "$line"; done) 2>&1; seq 30; echo error >&2; exit 3"#;
-    let key = cluster.run(script(slow)).await;
+    let slow = r#"exec > >(while read -r line; do pause; echo "$line"; done) 2>&1; seq 30; echo error >&2; exit 3"#;
+    let key = cluster.run(script(&format!("{PAUSE}; {slow}"))).await;
     let expected: String = (1..=30).map(|line| format!("{line}\n")).chain(["error\n".to_owned()]).collect();
     assert_eq!(text(&cluster.complete_log(0, key).await.out), expected);
     assert_eq!(cluster.result(key).await.reason.unwrap().exit_code, Some(3));
@@ -26,16 +28,16 @@ async fn remaining_processes_that_keep_writing_are_killed_after_a_limit_or_by_a_
     let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
     let node = Node::start(&cluster);
     let _agent = Agent::start(dir.path(), vec![node.address.clone()]);
-    let talks = "(echo $BASHPID; while :; do sleep 0.05; echo more; done) &";
+    let talks = script(&format!("{PAUSE}; (echo $BASHPID; while :; do pause; echo more; done) &"));
     let begun = Instant::now();
-    let key = cluster.run(script(talks)).await;
+    let key = cluster.run(talks.clone()).await;
     let child = printed_pid(&cluster, key).await;
     assert_eq!(cluster.result(key).await.reason.unwrap().exit_code, Some(0));
     assert!(begun.elapsed() >= MAX_LINGER_TIME, "{:?}", begun.elapsed());
     until_gone(child).await;
 
     let begun = Instant::now();
-    let key = cluster.run(script(talks)).await;
+    let key = cluster.run(talks).await;
     let child = printed_pid(&cluster, key).await;
     cluster.until("more output", |seen| (seen.logs.get(&(0, key))?.last >= 4).then_some(())).await;
     until_gone(started(&cluster, key).await).await;

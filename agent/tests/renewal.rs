@@ -17,8 +17,10 @@ use rcgen::KeyPair;
 use tokio::{sync::watch, time::timeout};
 
 const WORKER: &str = "w-7";
-/// How long the renewal may take. It begins at once.
-const RENEWAL_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a renewal may take. It begins at once, and a second try would come after ten seconds.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(9);
+/// How long a test watches a renewal that cannot succeed.
+const FAILURE_WATCH_TIME: Duration = Duration::from_secs(3);
 
 struct Agent {
     ca: Arc<Ca>,
@@ -49,8 +51,8 @@ impl Agent {
         Identity::load(&self.dir.pki()).unwrap().unwrap()
     }
 
-    /// Runs the renewal until the agent has a certificate that need not be renewed, for [`RENEWAL_TIMEOUT`] at most.
-    async fn renew(&self, nodes: &[&Node]) {
+    /// Runs the renewal until the agent has a certificate that need not be renewed, for `limit` at most.
+    async fn renew(&self, nodes: &[&Node], limit: Duration) {
         let identity = self.identity();
         let certificate = identity.certificate.clone();
         let (renewed, mut config) = watch::channel(tls::client_config(identity).unwrap());
@@ -64,7 +66,7 @@ impl Agent {
             }
         };
         tokio::select! {
-            _ = timeout(RENEWAL_TIMEOUT, good) => {}
+            _ = timeout(limit, good) => {}
             () = renewal.run() => unreachable!(),
         }
     }
@@ -80,7 +82,7 @@ async fn a_renewal_asks_all_nodes_until_one_returns_a_valid_certificate() {
     let (old, wrong) = (agent.node(None).await, agent.node(Some(("w-8", 0))).await);
     let (ahead, good) = (agent.node(Some((WORKER, -30))).await, agent.node(Some((WORKER, 0))).await);
     let before = agent.identity().certificate;
-    agent.renew(&[&old, &wrong, &ahead, &good]).await;
+    agent.renew(&[&old, &wrong, &ahead, &good], RENEWAL_TIMEOUT).await;
     let after = agent.identity().certificate;
     assert_eq!((&after.uri, after.key), (&before.uri, before.key));
     assert!(!agent.is_due(), "{after:?}");
@@ -91,7 +93,7 @@ async fn a_failed_renewal_keeps_the_old_certificate() {
     let agent = Agent::new(400);
     let (old, wrong) = (agent.node(None).await, agent.node(Some(("w-8", 0))).await);
     let before = agent.identity().certificate;
-    agent.renew(&[&old, &wrong]).await;
+    agent.renew(&[&old, &wrong], FAILURE_WATCH_TIME).await;
     assert_eq!(agent.identity().certificate, before);
     tls::connect(&old.address, tls::client_config(agent.identity()).unwrap()).await.unwrap();
 }

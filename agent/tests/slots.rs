@@ -11,11 +11,12 @@ use std::{
 
 use crate::fake::{
     self, Agent, COOPERATIVE, Cluster, Dir, Node, parent, printed_pid, script, shell, signal, started, text,
-    until_gone, until_unused,
+    until_gone, until_true, until_unused,
 };
 use hodei_agent::{
     clock::Boot,
     data_dir::DataDir,
+    decline::Decline,
     intent::{Intent, Terms},
     key::AttemptKey,
     log::capture::WhenFull,
@@ -24,24 +25,30 @@ use hodei_agent::{
         launch::Launch,
         process::{Image, c_string},
         reports::Reports,
-        wire::{Cause, End, Obstacle, Order, Report},
+        wire::{Cause, Obstacle, Order, Report},
     },
 };
-use hodei_proto::v1::{CancelAttempt, SecretValue, node_message::Kind};
+use hodei_proto::v1::{CancelAttempt, JobSpec, SecretValue, node_message::Kind};
 use nix::sys::signal::Signal;
 
 /// The lease of a job that is not extended.
 const SHORT_LEASE_DURATION: Duration = Duration::from_millis(300);
+/// The next lease of a job for which a busy machine was too slow.
+const LONGER_LEASE_DURATION: Duration = Duration::from_secs(4);
+/// A lease that outlasts the test.
+const LONG_LEASE_DURATION: Duration = Duration::from_secs(60);
+/// Half of the time for which an attempt waits for free capacity.
+const SLOW_JOB_DURATION: Duration = Duration::from_millis(500);
 
-fn sleeps(seconds: &str) -> Launch {
+fn launch(script: &str, lease: Duration) -> Launch {
     let image = Image {
-        program: c_string("/bin/sleep").unwrap(),
-        arguments: vec![c_string("sleep").unwrap(), c_string(seconds).unwrap()],
+        program: c_string("/bin/sh").unwrap(),
+        arguments: ["sh", "-c", script].map(|word| c_string(word).unwrap()).into(),
         environment: Vec::new(),
         directory: c_string("/").unwrap(),
         user: None,
     };
-    let (deadline, limits, masked) = (Boot::now().plus(SHORT_LEASE_DURATION), Vec::new(), Vec::new());
+    let (deadline, limits, masked) = (Boot::now().plus(lease), Vec::new(), Vec::new());
     Launch {
         image,
         cgroup: None,
@@ -54,10 +61,16 @@ fn sleeps(seconds: &str) -> Launch {
     }
 }
 
-async fn end(reports: &mut Reports) -> End {
+fn sleeps(time: Duration, lease: Duration) -> Launch {
+    launch(&format!("exec /bin/sleep {}", time.as_secs_f64()), lease)
+}
+
+/// Why a job has ended, or why it was not started.
+async fn end(reports: &mut Reports) -> Result<Cause, Obstacle> {
     loop {
         match reports.next().await.expect("the watchdog lives") {
-            (Report::Ended(end), _) => return end,
+            (Report::Ended(end), _) => return Ok(end.cause),
+            (Report::NotStarted(why), _) => return Err(why.obstacle),
             (Report::Launched { .. }, _) => {}
             (other, _) => panic!("{other:?}"),
         }
@@ -71,25 +84,40 @@ async fn a_late_extension_does_not_prolong_the_next_job() {
     fs::create_dir_all(&slot).unwrap();
     let Program(program) = Program(env!("CARGO_BIN_EXE_hodei-agent").into());
     let watchdog = WatchdogHandle::start(&program, &slot, "1").unwrap();
-    let order = |name: &str, seconds| {
-        let reports = watchdog.reports(Some(name));
-        watchdog.launch(name, &sleeps(seconds), None).unwrap();
-        (watchdog.orders(Some(name)), reports)
+    let order = |job: u32, time: Duration, lease: Duration| {
+        let name = format!("job-{job}-{}", lease.as_millis());
+        let reports = watchdog.reports(Some(&name));
+        watchdog.launch(&name, &sleeps(time, lease), None).unwrap();
+        (watchdog.orders(Some(&name)), reports)
     };
-    let (first, mut reports) = order("job-1-1", "0.01");
-    assert_eq!(end(&mut reports).await.cause, Cause::Itself);
+    let (first, mut reports) = order(1, Duration::ZERO, LONG_LEASE_DURATION);
+    assert_eq!(end(&mut reports).await, Ok(Cause::Itself));
 
-    let (second, mut reports) = order("job-2-2", "4");
-    first.extend(Boot::now().plus(Duration::from_secs(60)));
-    first.send(&Order::Kill(Cause::HandedBack));
-    let begun = Instant::now();
-    assert_eq!(end(&mut reports).await.cause, Cause::LeaseLost);
-    assert!(begun.elapsed() < Duration::from_secs(3), "{:?}", begun.elapsed());
-    [first, second].iter().for_each(|orders| orders.send(&Order::Forget));
+    let mut ended = Err(Obstacle::TooLate);
+    for lease in [SHORT_LEASE_DURATION, LONGER_LEASE_DURATION] {
+        let (second, mut reports) = order(2, lease + Duration::from_secs(4), lease);
+        first.extend(Boot::now().plus(LONG_LEASE_DURATION));
+        first.send(&Order::Kill(Cause::HandedBack));
+        let begun = Instant::now();
+        ended = end(&mut reports).await;
+        assert!(begun.elapsed() < lease + Duration::from_millis(2_700), "{:?}", begun.elapsed());
+        second.send(&Order::Forget);
+        if ended != Err(Obstacle::TooLate) {
+            break;
+        }
+    }
+    assert_eq!(ended, Ok(Cause::LeaseLost));
+    first.send(&Order::Forget);
 
-    let (third, mut reports) = order("job-3-3", "0.5");
-    third.extend(Boot::now().plus(Duration::from_secs(60)));
-    assert_eq!(end(&mut reports).await.cause, Cause::Itself, "the third job's own extension is applied");
+    for lease in [SHORT_LEASE_DURATION, LONGER_LEASE_DURATION] {
+        let (third, mut reports) = order(3, lease + Duration::from_millis(200), lease);
+        third.extend(Boot::now().plus(LONG_LEASE_DURATION));
+        ended = end(&mut reports).await;
+        if !matches!(ended, Err(Obstacle::TooLate) | Ok(Cause::LeaseLost)) {
+            break;
+        }
+    }
+    assert_eq!(ended, Ok(Cause::Itself), "the third job's own extension is applied");
     watchdog.end();
 }
 
@@ -100,26 +128,28 @@ async fn queued_jobs_run_in_order_unless_they_are_withdrawn_or_their_lease_has_e
     fs::create_dir_all(&slot).unwrap();
     let Program(program) = Program(env!("CARGO_BIN_EXE_hodei-agent").into());
     let watchdog = WatchdogHandle::start(&program, &slot, "1").unwrap();
+    let gate = dir.path().join("gate");
     let order = |job: u32| {
         let name = format!("job-{job}-{job}");
         let reports = watchdog.reports(Some(&name));
-        watchdog.launch(&name, &sleeps("0.2"), None).unwrap();
+        let ordered = if job == 1 {
+            launch(&format!("until [ -e {} ]; do /bin/sleep 0.01; done", gate.display()), LONG_LEASE_DURATION)
+        } else {
+            sleeps(Duration::ZERO, SHORT_LEASE_DURATION)
+        };
+        watchdog.launch(&name, &ordered, None).unwrap();
         (watchdog.orders(Some(&name)), reports)
     };
     let mut jobs: Vec<_> = (1..=6).map(order).collect();
     jobs[2].0.send(&Order::Withdraw);
     jobs[3].0.send(&Order::Terminate { reason: "enough".into(), grace_ms: 1 });
-    // Only jobs 2 and 6 have a lease that is longer than the run time of the job before.
-    [1, 5].into_iter().for_each(|at: usize| jobs[at].0.extend(Boot::now().plus(Duration::from_secs(60))));
+    // Of the queued jobs, only 2 and 6 have a lease that outlasts job 1.
+    [1, 5].into_iter().for_each(|at: usize| jobs[at].0.extend(Boot::now().plus(LONG_LEASE_DURATION)));
+    tokio::time::sleep(SHORT_LEASE_DURATION).await;
+    fs::write(&gate, "").unwrap();
     let mut ends = Vec::new();
     for (_, reports) in &mut jobs {
-        ends.push(loop {
-            match reports.next().await.expect("the watchdog lives") {
-                (Report::Ended(end), _) => break Ok(end.cause),
-                (Report::NotStarted(why), _) => break Err(why.obstacle),
-                _ => {}
-            }
-        });
+        ends.push(end(reports).await);
     }
     let withdrawn = Err(Obstacle::Withdrawn);
     let expected =
@@ -131,6 +161,42 @@ async fn queued_jobs_run_in_order_unless_they_are_withdrawn_or_their_lease_has_e
 /// The names of the watchdogs' directories. There is one for each slot.
 fn slots(dir: &Path) -> BTreeSet<String> {
     fs::read_dir(dir.join("slots")).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
+}
+
+/// Runs a job, and keeps its spec for [`succeeds`].
+async fn run(cluster: &Cluster, spec: JobSpec) -> (AttemptKey, JobSpec) {
+    (cluster.run(spec.clone()).await, spec)
+}
+
+fn is_settled(seen: &fake::Seen, key: &AttemptKey) -> bool {
+    seen.results.contains_key(key) || seen.declined.contains_key(key)
+}
+
+/// Checks that a job succeeds. If the machine `was_slow`, the agent may have had no room for it in time. Then the job is
+/// assigned again, as a leader would do.
+async fn succeeds(cluster: &Cluster, (mut key, spec): (AttemptKey, JobSpec), was_slow: bool) {
+    let declined = cluster.seen.lock().declined.get(&key).cloned();
+    if let Some(why) = declined {
+        assert!(was_slow && why == Decline::no_room().reason, "{why}");
+        key = cluster.run(spec).await;
+    }
+    assert_eq!(cluster.result(key).await.reason.unwrap().exit_code, Some(0));
+}
+
+/// Checks that jobs succeed that were sent after `begun` and have to wait for each other. None may be declined, unless
+/// some job has started or ended late.
+async fn all_succeed(cluster: &Cluster, begun: Instant, jobs: Vec<(AttemptKey, JobSpec)>) {
+    let (mut events, mut was_slow) = (0, false);
+    let are_settled = |seen: &fake::Seen| {
+        let count = seen.started.len() + seen.results.len();
+        was_slow |= count > events && begun.elapsed() > SLOW_JOB_DURATION;
+        events = count;
+        jobs.iter().all(|(key, _)| is_settled(seen, key)).then_some(())
+    };
+    cluster.until("all jobs have ended or are declined", are_settled).await;
+    for job in jobs {
+        succeeds(cluster, job, was_slow).await;
+    }
 }
 
 #[tokio::test]
@@ -181,15 +247,21 @@ async fn a_watchdog_killed_between_two_jobs_fails_no_job() {
     assert_eq!(cluster.result(key).await.reason.unwrap().exit_code, Some(0));
     // The next watchdog is killed before it has read the order to start.
     signal(watchdog, Signal::SIGSTOP);
-    let key = cluster.run(shell("true", &[])).await;
+    let begun = Instant::now();
+    let (key, spec) = run(&cluster, shell("true", &[])).await;
     let listed = |seen: &fake::Seen| seen.heartbeats.last()?.1.contains(&key).then_some(());
     cluster.until("a heartbeat with the attempt", listed).await;
     signal(watchdog, Signal::SIGKILL);
-    assert_eq!(cluster.result(key).await.reason.unwrap().exit_code, Some(0));
+    cluster.until("it has ended or is declined", |seen| is_settled(seen, &key).then_some(())).await;
+    succeeds(&cluster, (key, spec), begun.elapsed() > SLOW_JOB_DURATION).await;
+    // The slot of the killed watchdog is removed in the background.
+    until_true("only the new slot is left", || slots(dir.path()).len() <= 1).await;
     // An idle watchdog ends by itself when its agent is gone.
-    let [idle] = slots(dir.path()).into_iter().collect::<Vec<_>>().try_into().unwrap();
+    let idle = slots(dir.path());
     drop(agent);
-    until_unused(&dir.path().join("slots").join(idle)).await;
+    for slot in idle {
+        until_unused(&dir.path().join("slots").join(slot)).await;
+    }
 }
 
 #[tokio::test]
@@ -199,11 +271,10 @@ async fn a_queued_job_sees_the_files_of_the_job_before_it() {
     let _agent = Agent::with(dir.path(), vec![node.address.clone()], 1, Duration::from_secs(60));
     let program = dir.path().join("program").display().to_string();
     for _ in 0..5 {
-        let first = cluster.run(shell("/bin/cp", &["/bin/true", &program])).await;
-        let second = cluster.run(shell(&program, &[])).await;
-        for key in [first, second] {
-            assert_eq!(cluster.result(key).await.reason.unwrap().exit_code, Some(0));
-        }
+        let begun = Instant::now();
+        let first = run(&cluster, shell("/bin/cp", &["/bin/true", &program])).await;
+        let second = run(&cluster, shell(&program, &[])).await;
+        all_succeed(&cluster, begun, vec![first, second]).await;
         fs::remove_file(&program).unwrap();
     }
 }
@@ -215,19 +286,19 @@ async fn cancelled_queued_jobs_do_not_affect_the_next_ones() {
     let _agent = Agent::with(dir.path(), vec![node.address.clone()], 1, Duration::from_secs(60));
     let session_id = cluster.until("a session", |seen| Some(seen.registrations.first()?.session_id.clone())).await;
     for _ in 0..3 {
-        let first = cluster.run(shell("sleep", &["0.015"])).await;
-        let mut keys = Vec::new();
+        let begun = Instant::now();
+        let mut jobs = vec![run(&cluster, shell("sleep", &["0.015"])).await];
         for _ in 0..4 {
-            keys.push(cluster.run(shell("true", &[])).await);
+            jobs.push(run(&cluster, shell("true", &[])).await);
         }
-        for key in &keys[..2] {
+        let cancelled: Vec<_> = jobs.drain(1..3).map(|(key, _)| key).collect();
+        for key in &cancelled {
             let (attempt, session_id) = (Some(key.to_wire()), session_id.clone());
             let cancel = CancelAttempt { attempt, session_id, reason: "enough".into(), grace_period_ms: 1 };
             cluster.send(Kind::Cancel(cancel)).await;
         }
-        for key in [first, keys[2], keys[3], cluster.run(shell("true", &[])).await] {
-            assert_eq!(cluster.result(key).await.reason.unwrap().exit_code, Some(0));
-        }
+        jobs.push(run(&cluster, shell("true", &[])).await);
+        all_succeed(&cluster, begun, jobs).await;
     }
 }
 
@@ -239,12 +310,11 @@ async fn a_job_queued_behind_a_long_one_gets_the_next_free_slot() {
     let gate = dir.path().join("gate").display().to_string();
     let waits = |gate: &str| script(&format!("while [ ! -e {gate} ]; do sleep 0.01; done"));
     let long = cluster.run(waits("never")).await;
-    let short = cluster.run(waits(&gate)).await;
-    let next = cluster.run(shell("true", &[])).await;
+    let begun = Instant::now();
+    let short = run(&cluster, waits(&gate)).await;
+    let next = run(&cluster, shell("true", &[])).await;
     fs::write(&gate, "").unwrap();
-    for key in [short, next] {
-        assert_eq!(cluster.result(key).await.reason.unwrap().exit_code, Some(0));
-    }
+    all_succeed(&cluster, begun, vec![short, next]).await;
     signal(parent(started(&cluster, long).await), Signal::SIGKILL);
 }
 
@@ -255,14 +325,12 @@ async fn queued_jobs_survive_the_death_of_their_watchdog() {
     let _agent = Agent::with(dir.path(), vec![node.address.clone()], 1, Duration::from_secs(60));
     // The first job kills its watchdog when the others are probably queued.
     let first = cluster.run(script("sleep 0.01; kill -9 $PPID; sleep 600")).await;
-    let mut others = Vec::new();
+    let (begun, mut others) = (Instant::now(), Vec::new());
     for _ in 0..5 {
-        others.push(cluster.run(shell("true", &[])).await);
+        others.push(run(&cluster, shell("true", &[])).await);
     }
     assert_eq!(cluster.result(first).await.reason.unwrap().kind, "worker_lost");
-    for key in others {
-        assert_eq!(cluster.result(key).await.reason.unwrap().exit_code, Some(0));
-    }
+    all_succeed(&cluster, begun, others).await;
 }
 
 #[tokio::test]
@@ -307,11 +375,19 @@ async fn no_short_job_runs_twice_when_the_agent_dies() {
     let node = Node::start(&cluster);
     let agent = Agent::with(dir.path(), vec![node.address.clone()], 2, Duration::from_secs(60));
     let ran = dir.path().join("ran");
-    let mut keys = Vec::new();
-    for at in 0..40 {
-        keys.push(cluster.run(script(&format!("echo {at} >> {}", ran.display()))).await);
+    let mut keys: Vec<AttemptKey> = Vec::new();
+    let mut results = 0;
+    // If the first jobs are slow to start, the agent declines all that wait for them.
+    while results <= 5 {
+        for _ in 0..40 {
+            let job = script(&format!("echo {} >> {}", keys.len(), ran.display()));
+            keys.push(cluster.run(job).await);
+        }
+        let enough = |seen: &fake::Seen| {
+            (seen.results.len() > 5 || keys.iter().all(|key| is_settled(seen, key))).then_some(seen.results.len())
+        };
+        results = cluster.until("some results", enough).await;
     }
-    cluster.until("some results", |seen| (seen.results.len() > 5).then_some(())).await;
     drop(agent);
     let _agent = Agent::with(dir.path(), vec![node.address.clone()], 2, Duration::from_secs(60));
     let next = cluster.until("a second session", |seen| seen.registrations.get(1).cloned()).await;

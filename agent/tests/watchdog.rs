@@ -324,7 +324,10 @@ async fn a_result_survives_an_agent_that_has_not_confirmed_it() {
         // The agent is killed at about the time at which the job ends.
         let agent = Agent::start(dir.path(), vec![node.address.clone()]);
         let key = cluster.run(script("sleep 0.05; echo done; exit 4")).await;
-        started(&cluster, key).await;
+        // The agent does not report the start of a job whose result it has already.
+        let has_run =
+            |seen: &fake::Seen| (seen.started.contains_key(&key) || seen.results.contains_key(&key)).then_some(());
+        cluster.until("the start or the result", has_run).await;
         tokio::time::sleep(Duration::from_millis(40 + round * 6)).await;
         drop(agent);
         let _agent = Agent::start(dir.path(), vec![node.address.clone()]);
