@@ -30,16 +30,8 @@ target=${CARGO_TARGET_DIR:-$PWD/target}
 build_programs dev
 
 # The only steps that need the internet.
-readonly wanted=scripts/api-test/requirements.txt packages=scripts/api-test/package.json tools=$target/api-test
-if ! cmp -s "$wanted" "$tools/installed.txt"; then
-  need python3 python3
-  need_library python3-venv
-  say "installing schemathesis and openapi-python-client"
-  rm -rf "$tools"
-  python3 -m venv "$tools"
-  "$tools/bin/pip" install --quiet --disable-pip-version-check --requirement "$wanted"
-  cp "$wanted" "$tools/installed.txt"
-fi
+readonly packages=scripts/api-test/package.json tools=$target/api-test
+need_venv "$tools" scripts/api-test/requirements.txt
 if ! cmp -s "$packages" "$tools/installed.json"; then
   say "installing openapi-typescript"
   cp "$packages" "$tools/"

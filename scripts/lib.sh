@@ -68,6 +68,16 @@ need_all() {
   ((${#missing[@]} == 0)) || install_idle "${missing[@]}"
 }
 
+# need_venv DIRECTORY REQUIREMENTS_FILE: makes sure that a virtual environment has these packages. It is replaced when the file changes.
+need_venv() {
+  ! cmp -s "$2" "$1/installed.txt" || return 0
+  need python3 python3
+  need_library python3-venv
+  say "installing $2"
+  python3 -m venv --clear "$1" && "$1/bin/pip" install --quiet --disable-pip-version-check --requirement "$2" || die "cannot install $2"
+  cp "$2" "$1/installed.txt"
+}
+
 # Debian's Rust is too old.
 need_rust() {
   [[ -f $HOME/.cargo/env ]] && ! command -v cargo > /dev/null && . "$HOME/.cargo/env"
