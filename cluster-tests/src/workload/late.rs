@@ -113,9 +113,10 @@ async fn round(
     let late = std::mem::take(&mut first.held);
     let has = |held: &[AttemptRef]| late.iter().all(|old| held.iter().any(|new| is_newer(new, old)));
     let connection = second.hold(context, Instant::now() + REASSIGN_TIMEOUT, has).await;
+    // The checker counts a result as late only if the history has shown the new fence before.
+    let mut are_fences_shown = true;
     for attempt in &late {
-        // Reads the job, so that the history shows the new fence.
-        let _ = jobs::get(context, proc, context.any_node(rng), &attempt.job_id, false).await;
+        are_fences_shown &= jobs::get(context, proc, context.any_node(rng), &attempt.job_id, false).await.is_ok();
     }
     let mut was_late = false;
     if !late.is_empty() && connection.is_some() {
@@ -129,7 +130,7 @@ async fn round(
         }
     }
     give_up(context, proc, rng, left).await;
-    was_late
+    was_late && are_fences_shown
 }
 
 fn is_newer(new: &AttemptRef, old: &AttemptRef) -> bool {
