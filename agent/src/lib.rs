@@ -145,6 +145,7 @@ const LONGEST_LABEL: usize = 256;
 
 /// How long an agent that a provider has started continues without a job and without a node.
 const ABANDONED_AGENT_TIMEOUT: Duration = Duration::from_secs(600);
+const CAPACITY_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs the agent, from its configuration to the end of the process.
 pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), Exit> {
@@ -188,6 +189,7 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), Exit> {
         issued,
         servers,
         capacity: config.capacity(),
+        capacity_wait: CAPACITY_WAIT_TIMEOUT,
         gpus,
         labels: config.labels(),
         drain_timeout: config.drain_timeout,
@@ -255,6 +257,8 @@ pub struct Options {
     pub servers: Vec<String>,
     /// How many jobs may run at the same time.
     pub capacity: u32,
+    /// How long an attempt waits for free capacity before the agent gives it back.
+    pub capacity_wait: Duration,
     /// The GPUs for jobs, by the names that CUDA has for them; at most 1,024.
     pub gpus: Vec<String>,
     /// Labels by which jobs select workers.
@@ -377,6 +381,7 @@ fn share(
         leases: keeper.leases(),
         roster: Arc::clone(&roster),
         accounts: options.accounts.clone(),
+        capacity_wait: options.capacity_wait,
         has_gpus: !options.gpus.is_empty(),
         container: options.container.clone(),
         is_alone: options.container.is_some() && options.capacity == 1,

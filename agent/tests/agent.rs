@@ -3,14 +3,15 @@
 use std::time::{Duration, Instant};
 
 use crate::fake::{
-    self, Agent, Behaviour, COOPERATIVE, Cluster, Dir, Node, printed_pid, script, shell, started, text, until_empty,
-    until_gone,
+    self, Agent, Behaviour, COOPERATIVE, Cluster, Dir, Node, printed_pid, script, shell, signal, started, text,
+    until_empty, until_gone,
 };
 use hodei_agent::{error::UNREACHABLE, key::AttemptKey};
 use hodei_proto::v1::{
     CancelAttempt, KeepAlive, OutputPolicy, Release, attempt_status::Phase, node_message::Kind,
     update_worker_status_request::Wish,
 };
+use nix::sys::signal::Signal;
 
 #[tokio::test]
 async fn output_arrives_byte_for_byte_and_the_attempt_is_forgotten() {
@@ -280,6 +281,20 @@ async fn no_attempt_starts_twice_too_late_or_for_another_session() {
 }
 
 #[tokio::test]
+async fn an_attempt_that_gets_no_slot_in_time_is_declined() {
+    let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
+    let node = Node::start(&cluster);
+    let impatient =
+        |options: &mut hodei_agent::Options| (options.capacity, options.capacity_wait) = (1, Duration::from_secs(1));
+    let _agent = Agent::changed(dir.path(), vec![node.address.clone()], impatient);
+    let first = started(&cluster, cluster.run(script("exec sleep 600")).await).await;
+    let late = cluster.run(shell("true", &[])).await;
+    let reason = cluster.until("the attempt is declined", |seen| seen.declined.get(&late).cloned()).await;
+    assert_eq!(reason, "the agent had no room in time");
+    signal(first, Signal::SIGKILL);
+}
+
+#[tokio::test]
 async fn a_full_agent_queues_attempts_and_runs_no_more_than_its_capacity() {
     let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
     let node = Node::start(&cluster);
@@ -287,11 +302,6 @@ async fn a_full_agent_queues_attempts_and_runs_no_more_than_its_capacity() {
     let gate = dir.path().join("gate");
     let first = cluster.run(script(&format!("while [ ! -e {} ]; do sleep 0.01; done", gate.display()))).await;
     started(&cluster, first).await;
-    // An attempt that cannot start within a second is declined. This does not count as a failed attempt of the job.
-    let late = cluster.run(shell("true", &[])).await;
-    let reason = cluster.until("the attempt is declined", |seen| seen.declined.get(&late).cloned()).await;
-    assert_eq!(reason, "the agent had no room in time");
-
     let (cancelled, released) = (cluster.run(shell("true", &[])).await, cluster.run(shell("true", &[])).await);
     let session_id = cluster.seen.lock().registrations[0].session_id.clone();
     let cancel = CancelAttempt { attempt: Some(cancelled.to_wire()), session_id, ..CancelAttempt::default() };

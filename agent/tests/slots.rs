@@ -16,7 +16,6 @@ use crate::fake::{
 use hodei_agent::{
     clock::Boot,
     data_dir::DataDir,
-    decline::Decline,
     intent::{Intent, Terms},
     key::AttemptKey,
     log::capture::WhenFull,
@@ -28,7 +27,7 @@ use hodei_agent::{
         wire::{Cause, Obstacle, Order, Report},
     },
 };
-use hodei_proto::v1::{CancelAttempt, JobSpec, SecretValue, node_message::Kind};
+use hodei_proto::v1::{CancelAttempt, SecretValue, node_message::Kind};
 use nix::sys::signal::Signal;
 
 /// The lease of a job that is not extended.
@@ -37,8 +36,6 @@ const SHORT_LEASE_DURATION: Duration = Duration::from_millis(300);
 const LONGER_LEASE_DURATION: Duration = Duration::from_secs(4);
 /// A lease that outlasts the test.
 const LONG_LEASE_DURATION: Duration = Duration::from_secs(60);
-/// Half of the time for which an attempt waits for free capacity.
-const SLOW_JOB_DURATION: Duration = Duration::from_millis(500);
 
 fn launch(script: &str, lease: Duration) -> Launch {
     let image = Image {
@@ -163,42 +160,6 @@ fn slots(dir: &Path) -> BTreeSet<String> {
     fs::read_dir(dir.join("slots")).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
 }
 
-/// Runs a job, and keeps its spec for [`succeeds`].
-async fn run(cluster: &Cluster, spec: JobSpec) -> (AttemptKey, JobSpec) {
-    (cluster.run(spec.clone()).await, spec)
-}
-
-fn is_settled(seen: &fake::Seen, key: &AttemptKey) -> bool {
-    seen.results.contains_key(key) || seen.declined.contains_key(key)
-}
-
-/// Checks that a job succeeds. If the machine `was_slow`, the agent may have had no room for it in time. Then the job is
-/// assigned again, as a leader would do.
-async fn succeeds(cluster: &Cluster, (mut key, spec): (AttemptKey, JobSpec), was_slow: bool) {
-    let declined = cluster.seen.lock().declined.get(&key).cloned();
-    if let Some(why) = declined {
-        assert!(was_slow && why == Decline::no_room().reason, "{why}");
-        key = cluster.run(spec).await;
-    }
-    assert_eq!(cluster.result(key).await.reason.unwrap().exit_code, Some(0));
-}
-
-/// Checks that jobs succeed that were sent after `begun` and have to wait for each other. None may be declined, unless
-/// some job has started or ended late.
-async fn all_succeed(cluster: &Cluster, begun: Instant, jobs: Vec<(AttemptKey, JobSpec)>) {
-    let (mut events, mut was_slow) = (0, false);
-    let are_settled = |seen: &fake::Seen| {
-        let count = seen.started.len() + seen.results.len();
-        was_slow |= count > events && begun.elapsed() > SLOW_JOB_DURATION;
-        events = count;
-        jobs.iter().all(|(key, _)| is_settled(seen, key)).then_some(())
-    };
-    cluster.until("all jobs have ended or are declined", are_settled).await;
-    for job in jobs {
-        succeeds(cluster, job, was_slow).await;
-    }
-}
-
 #[tokio::test]
 async fn jobs_in_one_slot_see_no_files_of_the_last_one() {
     let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
@@ -247,13 +208,11 @@ async fn a_watchdog_killed_between_two_jobs_fails_no_job() {
     assert_eq!(cluster.result(key).await.reason.unwrap().exit_code, Some(0));
     // The next watchdog is killed before it has read the order to start.
     signal(watchdog, Signal::SIGSTOP);
-    let begun = Instant::now();
-    let (key, spec) = run(&cluster, shell("true", &[])).await;
+    let key = cluster.run(shell("true", &[])).await;
     let listed = |seen: &fake::Seen| seen.heartbeats.last()?.1.contains(&key).then_some(());
     cluster.until("a heartbeat with the attempt", listed).await;
     signal(watchdog, Signal::SIGKILL);
-    cluster.until("it has ended or is declined", |seen| is_settled(seen, &key).then_some(())).await;
-    succeeds(&cluster, (key, spec), begun.elapsed() > SLOW_JOB_DURATION).await;
+    assert_eq!(cluster.result(key).await.reason.unwrap().exit_code, Some(0));
     // The slot of the killed watchdog is removed in the background.
     until_true("only the new slot is left", || slots(dir.path()).len() <= 1).await;
     // An idle watchdog ends by itself when its agent is gone.
@@ -271,10 +230,11 @@ async fn a_queued_job_sees_the_files_of_the_job_before_it() {
     let _agent = Agent::with(dir.path(), vec![node.address.clone()], 1, Duration::from_secs(60));
     let program = dir.path().join("program").display().to_string();
     for _ in 0..5 {
-        let begun = Instant::now();
-        let first = run(&cluster, shell("/bin/cp", &["/bin/true", &program])).await;
-        let second = run(&cluster, shell(&program, &[])).await;
-        all_succeed(&cluster, begun, vec![first, second]).await;
+        let first = cluster.run(shell("/bin/cp", &["/bin/true", &program])).await;
+        let second = cluster.run(shell(&program, &[])).await;
+        for key in [first, second] {
+            assert_eq!(cluster.result(key).await.reason.unwrap().exit_code, Some(0));
+        }
         fs::remove_file(&program).unwrap();
     }
 }
@@ -286,19 +246,19 @@ async fn cancelled_queued_jobs_do_not_affect_the_next_ones() {
     let _agent = Agent::with(dir.path(), vec![node.address.clone()], 1, Duration::from_secs(60));
     let session_id = cluster.until("a session", |seen| Some(seen.registrations.first()?.session_id.clone())).await;
     for _ in 0..3 {
-        let begun = Instant::now();
-        let mut jobs = vec![run(&cluster, shell("sleep", &["0.015"])).await];
+        let first = cluster.run(shell("sleep", &["0.015"])).await;
+        let mut keys = Vec::new();
         for _ in 0..4 {
-            jobs.push(run(&cluster, shell("true", &[])).await);
+            keys.push(cluster.run(shell("true", &[])).await);
         }
-        let cancelled: Vec<_> = jobs.drain(1..3).map(|(key, _)| key).collect();
-        for key in &cancelled {
+        for key in &keys[..2] {
             let (attempt, session_id) = (Some(key.to_wire()), session_id.clone());
             let cancel = CancelAttempt { attempt, session_id, reason: "enough".into(), grace_period_ms: 1 };
             cluster.send(Kind::Cancel(cancel)).await;
         }
-        jobs.push(run(&cluster, shell("true", &[])).await);
-        all_succeed(&cluster, begun, jobs).await;
+        for key in [first, keys[2], keys[3], cluster.run(shell("true", &[])).await] {
+            assert_eq!(cluster.result(key).await.reason.unwrap().exit_code, Some(0));
+        }
     }
 }
 
@@ -310,11 +270,12 @@ async fn a_job_queued_behind_a_long_one_gets_the_next_free_slot() {
     let gate = dir.path().join("gate").display().to_string();
     let waits = |gate: &str| script(&format!("while [ ! -e {gate} ]; do sleep 0.01; done"));
     let long = cluster.run(waits("never")).await;
-    let begun = Instant::now();
-    let short = run(&cluster, waits(&gate)).await;
-    let next = run(&cluster, shell("true", &[])).await;
+    let short = cluster.run(waits(&gate)).await;
+    let next = cluster.run(shell("true", &[])).await;
     fs::write(&gate, "").unwrap();
-    all_succeed(&cluster, begun, vec![short, next]).await;
+    for key in [short, next] {
+        assert_eq!(cluster.result(key).await.reason.unwrap().exit_code, Some(0));
+    }
     signal(parent(started(&cluster, long).await), Signal::SIGKILL);
 }
 
@@ -325,12 +286,14 @@ async fn queued_jobs_survive_the_death_of_their_watchdog() {
     let _agent = Agent::with(dir.path(), vec![node.address.clone()], 1, Duration::from_secs(60));
     // The first job kills its watchdog when the others are probably queued.
     let first = cluster.run(script("sleep 0.01; kill -9 $PPID; sleep 600")).await;
-    let (begun, mut others) = (Instant::now(), Vec::new());
+    let mut others = Vec::new();
     for _ in 0..5 {
-        others.push(run(&cluster, shell("true", &[])).await);
+        others.push(cluster.run(shell("true", &[])).await);
     }
     assert_eq!(cluster.result(first).await.reason.unwrap().kind, "worker_lost");
-    all_succeed(&cluster, begun, others).await;
+    for key in others {
+        assert_eq!(cluster.result(key).await.reason.unwrap().exit_code, Some(0));
+    }
 }
 
 #[tokio::test]
@@ -375,19 +338,11 @@ async fn no_short_job_runs_twice_when_the_agent_dies() {
     let node = Node::start(&cluster);
     let agent = Agent::with(dir.path(), vec![node.address.clone()], 2, Duration::from_secs(60));
     let ran = dir.path().join("ran");
-    let mut keys: Vec<AttemptKey> = Vec::new();
-    let mut results = 0;
-    // If the first jobs are slow to start, the agent declines all that wait for them.
-    while results <= 5 {
-        for _ in 0..40 {
-            let job = script(&format!("echo {} >> {}", keys.len(), ran.display()));
-            keys.push(cluster.run(job).await);
-        }
-        let enough = |seen: &fake::Seen| {
-            (seen.results.len() > 5 || keys.iter().all(|key| is_settled(seen, key))).then_some(seen.results.len())
-        };
-        results = cluster.until("some results", enough).await;
+    let mut keys = Vec::new();
+    for at in 0..40 {
+        keys.push(cluster.run(script(&format!("echo {at} >> {}", ran.display()))).await);
     }
+    cluster.until("some results", |seen| (seen.results.len() > 5).then_some(())).await;
     drop(agent);
     let _agent = Agent::with(dir.path(), vec![node.address.clone()], 2, Duration::from_secs(60));
     let next = cluster.until("a second session", |seen| seen.registrations.get(1).cloned()).await;

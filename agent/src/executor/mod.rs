@@ -87,6 +87,7 @@ pub struct Executor {
     pub leases: Leases,
     pub roster: Arc<Roster>,
     pub accounts: Accounts,
+    pub capacity_wait: Duration,
     pub has_gpus: bool,
     /// What the agent's container sets for jobs.
     pub container: Option<Container>,

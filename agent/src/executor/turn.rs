@@ -4,7 +4,7 @@
 //! it needs a slot, the intent on disk, and an order to the watchdog. A queued attempt may miss something, such as a
 //! program that the job before it creates. Then the agent tries again when the attempt has a place of its own.
 
-use std::{ffi::CString, io, sync::Arc, time::Duration};
+use std::{ffi::CString, io, sync::Arc};
 
 use tokio::time::{Instant, timeout_at};
 
@@ -20,16 +20,13 @@ use crate::{
     watchdog::wire::Obstacle,
 };
 
-/// How long an attempt waits for free capacity before the agent gives it back.
-const CAPACITY_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// The attempt was not started, and waits again.
 pub(super) struct SteppedBack;
 
 impl Executor {
     /// Runs an admitted attempt to its end, once there is free capacity for it. If that takes too long, gives it back.
     pub async fn run(&self, attempt: Arc<Attempt>, job: Job) {
-        let (until, job) = (Instant::now() + CAPACITY_WAIT_TIMEOUT, Arc::new(job));
+        let (until, job) = (Instant::now() + self.capacity_wait, Arc::new(job));
         loop {
             match timeout_at(until, attempt.turn()).await {
                 Ok(Some(place)) => {

@@ -448,6 +448,8 @@ impl Agent {
             issued: IssueTime::default(),
             servers,
             capacity: 4,
+            // A busy machine must not decide which attempts are declined.
+            capacity_wait: Duration::from_secs(60),
             gpus: Vec::new(),
             labels: BTreeMap::new(),
             drain_timeout: Duration::from_secs(60),
