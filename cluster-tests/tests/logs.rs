@@ -206,7 +206,8 @@ async fn nobody_waits_long_for_the_second_copy() {
     cluster.nodes[2].freeze();
     let mut took = Vec::new();
     for _ in 0..3 {
-        let job = cluster.submit(&[], &["echo", "kept"]).await;
+        // Too much output for the agent's journal, so the attempt has a directory.
+        let job = cluster.submit(&[], &["seq", "2000"]).await;
         cluster.wait_state(&job, "Succeeded").await;
         let ended = Instant::now();
         wait::until_true("the agent forgets the attempt", WAIT_TIMEOUT, forgotten).await;
