@@ -1,6 +1,6 @@
 //! The cluster's two clocks: the stamps of the log, and the voters' wall clocks, which one wrong clock does not change.
 
-use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use hodei_state::ids::{Millis, WallTime};
 use openraft::async_runtime::WatchReceiver as _;
 
@@ -22,6 +22,15 @@ impl Handle {
     /// The lower median of the voters' wall clocks. Unlike the stamps of the log, it goes back with the clocks. `None`: no
     /// majority answers.
     pub fn majority_clock(&self) -> BoxFuture<'_, Option<WallTime>> {
+        Box::pin(self.median_clock().map(|median| median.map(|(time, _)| time)))
+    }
+
+    /// The same, but `None` also if the voters that do not answer could change the median.
+    pub fn certain_clock(&self) -> BoxFuture<'_, Option<WallTime>> {
+        Box::pin(self.median_clock().map(|median| median.and_then(|(time, is_certain)| is_certain.then_some(time))))
+    }
+
+    fn median_clock(&self) -> BoxFuture<'_, Option<(WallTime, bool)>> {
         Box::pin(async move {
             let (peers, clock) = (&self.inner.peers, &self.inner.config.clock);
             let voters: Vec<_> = self.inner.raft.metrics().borrow_watched().membership_config.voter_ids().collect();
@@ -32,13 +41,17 @@ impl Handle {
             let others = voters.iter().copied().filter(|id| *id != peers.me);
             let mut asked: FuturesUnordered<_> = others.map(|id| probe(peers, id, u64::MAX, PROBE_TIMEOUT)).collect();
             // Once a majority agrees, the median is one of its clocks.
-            while !ahead.windows(needed).any(|most| most[0].abs_diff(most[needed - 1]) <= CLOCK_TOLERANCE_MS) {
+            let agree = |ahead: &[i64]| {
+                ahead.windows(needed).any(|most| most[0].abs_diff(most[needed - 1]) <= CLOCK_TOLERANCE_MS)
+            };
+            while !agree(&ahead) {
                 let Some(answer) = asked.next().await else { break };
                 ahead.extend(answer.and_then(|answer| answer.wall_clock.checked_signed_diff(clock.wall().0)));
                 ahead.sort_unstable();
             }
+            let is_certain = agree(&ahead) || ahead.len() == voters.len();
             (ahead.len() >= needed)
-                .then(|| WallTime(clock.wall().0.saturating_add_signed(ahead[(ahead.len() - 1) / 2])))
+                .then(|| (WallTime(clock.wall().0.saturating_add_signed(ahead[(ahead.len() - 1) / 2])), is_certain))
         })
     }
 }

@@ -37,7 +37,7 @@ pub struct LocalChecks {
 }
 
 impl LocalChecks {
-    /// Keeps the finding for one more check. If a peer misses a probe, the median can be this node's own wrong clock, and a
+    /// Keeps the finding for one more check. If a peer misses a probe, nobody knows which clock is wrong, and a
     /// finding that comes and goes is never sent as an alert.
     fn hold_clock_finding(&mut self, current: Option<Finding>) -> Option<Finding> {
         let previous = std::mem::replace(&mut self.clock, current.clone());
@@ -50,7 +50,7 @@ impl LocalChecks {
         if seldom {
             self.looked = Some(Instant::now());
         }
-        let median = handle.majority_clock().await;
+        let median = handle.certain_clock().await;
         let clock = median.and_then(|median| clock_is_wrong(&about, WallTime(now().0), median));
         let mut found: Vec<_> = self.hold_clock_finding(clock).into_iter().collect();
         let path = dir.to_owned();
