@@ -144,6 +144,27 @@ async fn a_retry_keeps_its_inputs_and_a_later_job_collects_the_outputs_of_both_r
     assert_eq!(fs::read_to_string(dir.join("runs")).unwrap().lines().count(), 4);
 }
 
+#[tokio::test]
+async fn a_task_gets_only_its_own_part_of_an_upload() {
+    let mut cluster = Cluster::one().await;
+    cluster.agent(&[0], &[]).await;
+    let project = cluster.dir().join("project");
+    fs::create_dir_all(project.join(".hodei-tasks/10")).unwrap();
+    for name in ["all", ".hodei-tasks/1", ".hodei-tasks/10/part", ".hodei-tasks/2"] {
+        fs::write(project.join(name), "").unwrap();
+    }
+    let (cli, list) = (cluster.cli(), ["--send", "project", "--", "sh", "-c", "find . -type f | LC_ALL=C sort"]);
+    cli.ok(&[&["job", "run", "--array", "1,10,11"], &list[..]].concat()).await;
+    for (task, files) in [("1", "./.hodei-tasks/1\n./all"), ("10", "./.hodei-tasks/10/part\n./all"), ("11", "./all")] {
+        assert_eq!(cli.ok(&["job", "logs", "-f", "last", "--task", task]).await, files);
+    }
+    assert_eq!(
+        cli.ok(&[&["job", "run"], &list[..]].concat()).await.lines().count(),
+        4,
+        "a job that is no task gets all"
+    );
+}
+
 /// Runs a job that copies its input to its output, while the first of these processes to reach `site` dies there. Checks that
 /// the job runs once, and that the bytes come back.
 async fn round_trip(cluster: &mut Cluster, mortals: &[Failpoints], site: &str) {

@@ -56,7 +56,9 @@ impl Executor {
     ) -> Result<Ready, NotStarted> {
         let (stop, none) = (CancellationToken::new(), Default::default());
         let to = (plan.dirs.private.as_path(), user.as_ref().map(|user| &user.ids));
-        let mut fetch = Box::pin(self.files.fetch(attempt, files::of(&plan.job.spec).unwrap_or(&none), to, &stop));
+        let wanted =
+            (files::of(&plan.job.spec).unwrap_or(&none), plan.job.spec.env.get("HODEI_TASK_ID").map(String::as_str));
+        let mut fetch = Box::pin(self.files.fetch(attempt, wanted, to, &stop));
         let fetched = loop {
             tokio::select! {
                 fetched = &mut fetch => break fetched,

@@ -38,6 +38,8 @@ const BATCH_BYTES: u64 = 32 << 20;
 struct Fetch<'a> {
     files: &'a Files,
     attempt: &'a Attempt,
+    /// The job's number in its array.
+    task: Option<&'a str>,
     private: &'a Path,
     user: Option<&'a User>,
     stop: &'a CancellationToken,
@@ -50,11 +52,11 @@ impl Files {
     pub async fn fetch(
         &self,
         attempt: &Attempt,
-        wanted: &JobFiles,
+        (wanted, task): (&JobFiles, Option<&str>),
         (private, user): (&Path, Option<&User>),
         stop: &CancellationToken,
     ) -> Result<(), Trouble> {
-        let mut fetch = Fetch { files: self, attempt, private, user, stop, matched: BTreeSet::new() };
+        let mut fetch = Fetch { files: self, attempt, task, private, user, stop, matched: BTreeSet::new() };
         let fetched = fetch.all(wanted).await;
         self.cache.trim();
         fetched?;
@@ -176,7 +178,8 @@ impl Fetch<'_> {
             end += bundle(placed).size;
             Piece { start, end, folder: placed.folder.clone(), pattern: placed.pattern.clone(), input: placed.input }
         };
-        let task = Task::Unpack { private: self.private.to_owned(), pieces: batch.iter().map(piece).collect() };
+        let (private, pieces) = (self.private.to_owned(), batch.iter().map(piece).collect());
+        let task = Task::Unpack { private, pieces, task: self.task.map(str::to_owned) };
         let (work, cache, needed) = (self.files.work.clone(), Arc::clone(&self.files.cache), known_size(batch));
         let (program, user, stop) = (self.files.program.clone(), self.user.cloned(), self.stop.clone());
         self.attempt.set_transfer(Some("unpacking inputs".to_owned()));

@@ -10,7 +10,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use hodei_bundle::{Error, Pattern, Selection, Summary, Unpack};
+use hodei_bundle::{Error, Pattern, Selection, Summary};
 use nix::libc::{EIO, ENOMEM, EROFS};
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
@@ -27,11 +27,13 @@ const MAX_MESSAGE_BYTES: usize = 1_000;
 /// The limits of outputs that are packed in memory.
 const MAX_MEMORY_BYTES: u64 = 1 << 20;
 const MAX_MEMORY_FILES: u64 = 100;
+/// In this folder of an upload, a task gets only the entry that has its number as the name.
+const TASKS_FOLDER: &str = ".hodei-tasks";
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Task {
-    /// Reads bundles from the file.
-    Unpack { private: PathBuf, pieces: Vec<Piece> },
+    /// Reads bundles from the file. `task` is the number of the job in its array.
+    Unpack { private: PathBuf, pieces: Vec<Piece>, task: Option<String> },
     /// Makes a bundle, and appends this part of it to the file. Without a part the file is in memory, and gets all of a small
     /// bundle or nothing.
     Pack { private: PathBuf, outputs: Outputs, part: Option<Range<u64>> },
@@ -80,7 +82,7 @@ impl Task {
         let (Self::Pack { private, .. } | Self::Unpack { private, .. }) = self;
         let dir = folder(private)?;
         let done = match self {
-            Self::Unpack { pieces, .. } => unpack(pieces, &dir, file, stop),
+            Self::Unpack { pieces, task, .. } => unpack(pieces, task.as_deref(), &dir, file, stop),
             Self::Pack { outputs, part, .. } => pack(outputs, &dir, part.clone(), file, stop),
         };
         done.map_err(|error| trouble(&error, &dir))
@@ -96,17 +98,32 @@ fn folder(private: &Path) -> Result<PathBuf, Trouble> {
     Err(Trouble::Refused("the working directory was removed or replaced".to_owned()))
 }
 
-fn unpack(pieces: &[Piece], dir: &Path, file: &File, stop: &CancellationToken) -> Result<Done, Error> {
+fn unpack(
+    pieces: &[Piece],
+    task: Option<&str>,
+    dir: &Path,
+    file: &File,
+    stop: &CancellationToken,
+) -> Result<Done, Error> {
     let mut done = Done::default();
     for Piece { start, end, folder, pattern, input } in pieces {
         let pattern = (!pattern.is_empty()).then(|| Pattern::parse(pattern)).transpose()?;
-        let options = Unpack { prefix: Path::new(folder), patterns: pattern.as_slice() };
+        let (task, mut has_match) = (task.filter(|_| input.is_none()), pattern.is_none());
+        let mut wanted = |path: &Path| {
+            let is_match = pattern.as_ref().is_none_or(|pattern| pattern.matches(path));
+            has_match |= is_match;
+            is_match && !task.is_some_and(|task| is_for_another_task(path, task))
+        };
         let source = Window { file, start: *start, end: *end, at: *start, stop };
-        if !hodei_bundle::unpack(source, dir, &options, &mut |_| {})?.matched.contains(&false) {
-            done.matched.extend(input);
-        }
+        hodei_bundle::unpack_if(source, dir, Path::new(folder), &mut wanted, &mut |_| {})?;
+        done.matched.extend(input.filter(|_| has_match));
     }
     Ok(done)
+}
+
+fn is_for_another_task(path: &Path, task: &str) -> bool {
+    let mut names = path.iter();
+    names.next().is_some_and(|name| name == TASKS_FOLDER) && names.next().is_some_and(|name| name != task)
 }
 
 fn pack(
