@@ -144,8 +144,15 @@ async fn a_job_runs_in_a_clean_environment() {
     let output = cluster.cli().run(&["job", "run", "--env", "COLOUR=red", "--", "env"]).await.expect(0);
     let mut names: Vec<_> = output.text().lines().filter_map(|l| Some(l.split_once('=')?.0.to_owned())).collect();
     names.sort();
-    let of_hodei =
-        ["HODEI_ATTEMPT", "HODEI_FENCE", "HODEI_JOB_ID", "HODEI_PROGRESS", "HODEI_VALUES", "HODEI_WORKER_ID"];
+    let of_hodei = [
+        "HODEI_ATTEMPT",
+        "HODEI_CPUS",
+        "HODEI_FENCE",
+        "HODEI_JOB_ID",
+        "HODEI_PROGRESS",
+        "HODEI_VALUES",
+        "HODEI_WORKER_ID",
+    ];
     let of_logins = ["HOME", "LANG", "LOGNAME", "PATH", "SHELL", "TMPDIR", "USER"];
     assert_eq!(names, [&["COLOUR"][..], &of_hodei, &of_logins].concat());
     assert!(output.text().contains("COLOUR=red") && output.text().contains("HODEI_ATTEMPT=1"));

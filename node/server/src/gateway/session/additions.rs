@@ -1,12 +1,12 @@
-//! What a job gets besides its own spec when it is sent to its worker: variables about its pipeline and its task, and
-//! values that earlier jobs of its pipeline wrote.
+//! What a job gets besides its own spec when it is sent to its worker: variables about its cores, its pipeline and its task,
+//! and values that earlier jobs of its pipeline wrote.
 
 use std::io;
 
 use hodei_objects::{convert::to_proto, pipelinefile::fill_values, reason::reason_text};
 use hodei_proto::v1;
 use hodei_raft::Handle;
-use hodei_state::{State, ids::JobId, job::Job, needs::planned_job, pipeline::Terms};
+use hodei_state::{State, ids::JobId, job::Job, needs::planned_job, pipeline::Terms, registry::Capacity};
 
 use crate::describe;
 
@@ -31,6 +31,13 @@ pub async fn add_variables(handle: &Handle, state: &State, job: JobId, spec: &mu
         add("HODEI_ENTRY", entry);
     }
     Ok(())
+}
+
+/// Tells a job how many cores it may keep busy: what it has asked for, rounded up, or else a slot's share of its worker.
+pub fn add_cores(requested_millis: u64, worker: Capacity, spec: &mut v1::JobSpec) {
+    let share = worker.cpu_millis / 1_000 / u64::from(worker.slots.max(1));
+    let cores = if requested_millis > 0 { requested_millis.div_ceil(1_000) } else { share.max(1) };
+    spec.env.entry("HODEI_CPUS".to_owned()).or_insert_with(|| cores.to_string());
 }
 
 fn pipeline_variables(state: &State, job: JobId) -> Vec<(&'static str, String)> {
@@ -65,4 +72,22 @@ pub fn add_values(state: &State, job: JobId, spec: &mut v1::JobSpec) -> Result<(
     let terms = state.terms(job).filter(|terms| terms.dependent().is_some_and(|dependent| dependent.uses_values));
     let Some(pipeline) = terms.and_then(|terms: &Terms| terms.pipeline) else { return Ok(()) };
     fill_values(spec, &|name, key| state.values(planned_job(pipeline, name))?.get(key).cloned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_job_gets_the_cores_that_it_asked_for_or_those_of_a_slot() {
+        let cores = |requested, cpu_millis, slots, own: Option<&str>| {
+            let env = own.map(|own| ("HODEI_CPUS".to_owned(), own.to_owned())).into_iter().collect();
+            let mut spec = v1::JobSpec { env, ..v1::JobSpec::default() };
+            add_cores(requested, Capacity { slots, cpu_millis, ..Capacity::default() }, &mut spec);
+            spec.env["HODEI_CPUS"].clone()
+        };
+        assert_eq!([cores(2_500, 64_000, 1, None), cores(100, 64_000, 1, None)], ["3", "1"]);
+        assert_eq!([cores(0, 64_000, 4, None), cores(0, 2_000, 8, None), cores(0, 0, 0, None)], ["16", "1", "1"]);
+        assert_eq!(cores(2_000, 64_000, 1, Some("all")), "all");
+    }
 }

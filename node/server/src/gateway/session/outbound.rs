@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout};
 
 use super::{
     CommittedState, ReportedPhase, Session, SessionEnd,
-    additions::{add_values, add_variables},
+    additions::{add_cores, add_values, add_variables},
 };
 use crate::gateway::{
     attempt::{START_DELAY, span},
@@ -107,6 +107,7 @@ impl Session {
             tracing::error!(parent: &span(id), %error, "cannot read the entry of a task");
             return None;
         }
+        add_cores(spec.resources.cpu_millis, state.worker(attempt.worker)?.capacity, &mut sent);
         let attended = state.terms(id.job).and_then(hodei_state::pipeline::Terms::attended);
         sent.attended = attended.as_ref().map(convert::attended::to_wire);
         sent.files = convert::files::of_job(state, id.job);
