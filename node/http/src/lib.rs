@@ -39,6 +39,7 @@ mod sse;
 mod start;
 mod tasks;
 mod templates;
+mod wait;
 mod workers;
 
 #[cfg(test)]
@@ -85,6 +86,7 @@ fn all() -> OpenApiRouter<Api> {
         .routes(routes!(jobs::set_priority))
         .routes(routes!(jobs::explain))
         .routes(routes!(jobs::check))
+        .routes(routes!(wait::jobs))
         .routes(routes!(tasks::list))
         .routes(routes!(planned::run))
         .routes(routes!(planned::check))

@@ -8,6 +8,7 @@ mod pipelines;
 mod providers;
 mod round_trip;
 mod schedules;
+mod wait;
 
 use std::{collections::BTreeSet, fs, path::Path, sync::Arc, time::Duration};
 

@@ -4,6 +4,7 @@ mod events;
 mod list;
 mod submissions;
 mod tasks;
+pub mod wait;
 mod watch;
 
 use std::future::ready;

@@ -62,7 +62,7 @@ pub const OPERATIONS: &[Operation] = &[
     write("/hodei.v1.JobExecutionService/AddEntries", USERS),
     write("/hodei.v1.JobExecutionService/CancelJob", USERS).at(&[route("POST", "/jobs/{id}/cancel")]),
     write("/hodei.v1.JobExecutionService/RetryJob", USERS).at(&[route("POST", "/jobs/{id}/retry")]),
-    read("/hodei.v1.JobExecutionService/WatchJobs", USERS),
+    read("/hodei.v1.JobExecutionService/WatchJobs", USERS).at(&[route("POST", "/jobs/wait")]),
     read("/hodei.v1.JobExecutionService/ExecutionEventStream", USERS).at(&[route("GET", "/events"), route("GET", "/events/stream")]),
     write("/hodei.v1.PipelineService/CreatePipeline", USERS).at(&[short("POST", "/pipelines")]),
     read("/hodei.v1.PipelineService/ListPipelines", USERS).at(&[short("GET", "/pipelines")]),

@@ -52,6 +52,8 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 const REVOCATION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The header of answers that says what the caller may do: `read`, `user` or `admin`. The page offers only that.
 const SCOPE: &str = "hodei-scope";
+/// Names the caller as `submitted_by` does.
+const CALLER: &str = "hodei-caller";
 
 /// The authenticated caller, put into the request's extensions by the auth layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -282,6 +284,9 @@ where
     }
     if !is_rpc {
         response.headers_mut().insert(SCOPE, HeaderValue::from_static(scope.as_str()));
+        if let Ok(caller) = allowed.peer.caller.to_string().parse() {
+            response.headers_mut().insert(CALLER, caller);
+        }
     }
     Ok(drain::when(revocation(registry, allowed), response))
 }

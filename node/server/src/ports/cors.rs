@@ -15,7 +15,7 @@ const HEADERS: HeaderValue = HeaderValue::from_static(
 );
 /// Headers of answers that the page reads, beside those that every page may read.
 const SHOWN: HeaderValue =
-    HeaderValue::from_static("hodei-scope, date, retry-after, etag, content-range, content-disposition");
+    HeaderValue::from_static("hodei-scope, hodei-caller, date, retry-after, etag, content-range, content-disposition");
 /// How long a browser may remember the answer to its question, in seconds.
 const AGE: HeaderValue = HeaderValue::from_static("600");
 

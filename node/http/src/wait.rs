@@ -1,0 +1,89 @@
+//! Waits for jobs with one request, so that a client need not poll them.
+
+use std::{ops::RangeInclusive, time::Duration};
+
+use axum::{Json, extract::State};
+use hodei_server::api::{Call, jobs::wait};
+use hodei_web::error::Failed;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+use utoipa::ToSchema;
+
+use super::{Api, ids, input::Body, job::Job};
+
+/// Shorter than the timeouts of clients and proxies.
+const MAX_WAIT_MS: u64 = 5_000;
+
+/// What to wait for.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Wait {
+    /// Up to 1,000 jobs.
+    #[schema(min_items = 1, max_items = 1000)]
+    jobs: Vec<AwaitedJob>,
+    /// How long to wait, in milliseconds: at most 5,000, which is the default.
+    #[schema(maximum = 5000)]
+    timeout_ms: Option<u64>,
+}
+
+/// A job to wait for.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AwaitedJob {
+    /// Its id.
+    job: String,
+    /// For an array: the wait also ends when more than so many tasks have succeeded, failed or been cancelled.
+    ended_tasks: Option<u32>,
+}
+
+/// The jobs for which the wait is over; none after the timeout.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Advances {
+    /// In the order of the request.
+    items: Vec<Advance>,
+}
+
+/// A job for which the wait is over.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Advance {
+    /// Its id.
+    id: String,
+    /// The job; null if there is none, or it was removed.
+    job: Option<Job>,
+    /// Which tasks have ended; null if the job is no array, or only the archive has it.
+    tasks: Option<EndedTasks>,
+}
+
+/// Ranges of task numbers, each with its first and last. A range also spans the numbers that no task has.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct EndedTasks {
+    /// Tasks that succeeded.
+    succeeded: Vec<[u32; 2]>,
+    /// Tasks that failed, timed out or were cancelled.
+    unsuccessful: Vec<[u32; 2]>,
+}
+
+impl From<wait::Advance> for Advance {
+    fn from(wait::Advance { id, job, tasks }: wait::Advance) -> Self {
+        let pairs = |ranges: Vec<RangeInclusive<u32>>| ranges.iter().map(|it| [*it.start(), *it.end()]).collect();
+        let tasks = tasks
+            .map(|tasks| EndedTasks { succeeded: pairs(tasks.succeeded), unsuccessful: pairs(tasks.unsuccessful) });
+        Self { id: ids::job(&id.to_string()), job: job.as_ref().map(Job::from), tasks }
+    }
+}
+
+/// Wait until one of some jobs has ended, or until more tasks of an array have.
+#[utoipa::path(post, path = "/jobs/wait", tag = "jobs", request_body = Wait, responses((status = 200, body = Advances)))]
+pub async fn jobs(State(api): State<Api>, call: Call, Body(wait): Body<Wait>) -> Result<Json<Advances>, Failed> {
+    let timeout_ms = wait.timeout_ms.unwrap_or(MAX_WAIT_MS);
+    if timeout_ms > MAX_WAIT_MS {
+        return Err(Failed::invalid("timeout_ms", "at most 5,000"));
+    }
+    let awaited = |(at, AwaitedJob { job, ended_tasks }): (usize, AwaitedJob)| match ids::parse_job(&job) {
+        Some(job) => Ok(wait::Awaited { job, ended_tasks }),
+        None => Err(Failed::invalid(format!("jobs[{at}].job"), "a job's id")),
+    };
+    let awaited = wait.jobs.into_iter().enumerate().map(awaited).collect::<Result<_, _>>()?;
+    let advances = api.jobs.wait(call, awaited, Instant::now() + Duration::from_millis(timeout_ms)).await?;
+    Ok(Json(Advances { items: advances.into_iter().map(Advance::from).collect() }))
+}
