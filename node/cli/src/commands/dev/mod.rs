@@ -16,6 +16,7 @@ use hodei_proto::v1::GetAvailableWorkersRequest;
 use hodei_state::ids::Role;
 use tokio::{
     signal::unix::{SignalKind, signal},
+    sync::oneshot,
     time::{Instant, sleep},
 };
 
@@ -55,6 +56,13 @@ pub struct Args {
     /// Directory of the cluster; must be empty or not exist [default: a temporary directory]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
+    /// Number of jobs that each agent runs at once [default: the number of cores]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    capacity: Option<u32>,
+    /// For a program that owns the cluster: print how to reach it as JSON, leave the default cluster alone, and stop when
+    /// stdin is closed
+    #[arg(long)]
+    embedded: bool,
 }
 
 impl Args {
@@ -76,6 +84,7 @@ impl Args {
             _ = interrupt.recv() => Ok(0),
             _ = terminate.recv() => Ok(0),
             _ = hangup.recv() => Ok(0),
+            () = stdin_closed(), if self.embedded => Ok(0),
         };
         // First remove the user's default, so that no command goes to a cluster that is about to end.
         drop(default);
@@ -121,7 +130,10 @@ impl Args {
         if has_images {
             images::ready(&client, &programs.agent).await;
         }
-        *default = ClientDefault::set(&addresses, &directory.path().join("node1/admin")).await;
+        let identity = directory.path().join("node1/admin");
+        if !self.embedded {
+            *default = ClientDefault::set(&addresses, &identity).await;
+        }
         output::note(format_args!(
             "{} node(s) at {}, {} agent(s); everything is in {}, and Ctrl-C removes it",
             self.nodes,
@@ -131,7 +143,8 @@ impl Args {
         ));
         let page = Proxy::open(client, 0).await?;
         output::note(format_args!("dashboard: {}", page.url()));
-        output::line("ready")?;
+        let access = serde_json::json!({"servers": addresses, "identity": text(&identity)?, "dashboard": page.url()});
+        output::line(&if self.embedded { access.to_string() } else { "ready".to_owned() })?;
         tokio::select! {
             outlived = children.outlived() => Err(outlived),
             broken = page.serve() => Err(broken),
@@ -154,7 +167,8 @@ impl Args {
             servers.rotate_left(index % addresses.len());
             let data_dir = text(&directory.path().join(&name))?;
             let arguments = ["--server", &servers.join(","), "--data-dir", &data_dir, "--drain-timeout", "1s"];
-            let arguments: Vec<_> = arguments.into_iter().map(str::to_owned).collect();
+            let mut arguments: Vec<_> = arguments.into_iter().map(str::to_owned).collect();
+            arguments.extend(self.capacity.map(|capacity| format!("--capacity={capacity}")));
             children.start(&name, &programs.agent, &arguments, &[(TOKEN, token.reveal())])?;
         }
         let deadline = Instant::now() + START_TIMEOUT;
@@ -169,6 +183,16 @@ impl Args {
         }
         Ok(())
     }
+}
+
+/// Reads on a thread of its own, because the runtime would wait for a blocking task at the exit.
+async fn stdin_closed() {
+    let (reading, closed) = oneshot::channel::<()>();
+    std::thread::spawn(move || {
+        let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
+        drop(reading);
+    });
+    let _ = closed.await;
 }
 
 /// The programs that a cluster is made of.
