@@ -1,0 +1,221 @@
+"""Calls as an array. Each task gets one chunk of the items, and returns a file with their outcomes (`_runner`)."""
+
+import functools
+import importlib.util
+import io
+import itertools
+import marshal
+import pickle
+import sys
+import threading
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from importlib import resources
+from pathlib import Path
+from types import CodeType
+from typing import Any, NamedTuple
+from urllib.parse import quote
+
+import cloudpickle
+
+from . import _files, _options, _runner
+from ._connection import Connection, Json
+from ._errors import Conflict, NotFound, RemoteError, RemoteTraceback, TaskFailed, WorkerError
+from ._files import Bundle
+from ._jobs import Job, reason_text
+from ._options import CallOptions
+
+# A bundle holds 200,000 files.
+MAX_TASKS = 190_000
+NO_PYTHON_EXIT_CODE = 127
+FIND_PYTHON = """\
+for python in python{0}.{1} python3 python; do
+  if command -v $python > /dev/null; then exec $python -u "$@"; fi
+done
+echo "no Python in $PATH" >&2
+exit {2}"""
+
+# The states of tasks.
+OPEN, SUCCEEDED, UNSUCCESSFUL = range(3)
+
+
+class Outcome(NamedTuple):
+    value: Any = None
+    error: BaseException | None = None
+
+
+class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+    def reducer_override(self, value: object) -> object:
+        """Keeps the file names of functions for tracebacks. cloudpickle replaces them."""
+        if not isinstance(value, CodeType):
+            return super().reducer_override(value)
+        return marshal.loads, (marshal.dumps(value),)
+
+
+def pickled(value: object, what: str) -> bytes:
+    file = io.BytesIO()
+    try:
+        _Pickler(file).dump(value)
+    except Exception as error:
+        raise pickle.PicklingError(f"cannot pickle {what}: {error}") from error
+    return file.getvalue()
+
+
+@functools.cache
+def _runtime() -> list[tuple[str, bytes]]:
+    """The runner, and cloudpickle as byte code, which the same version of Python loads faster."""
+    files = [(_runner.RUNNER, resources.files(__package__).joinpath("_runner.py").read_bytes())]
+    for module, name in ((cloudpickle, "__init__"), (cloudpickle.cloudpickle, "cloudpickle")):
+        code = marshal.dumps(module.__loader__.get_code(module.__name__))
+        files.append((f"{_runner.HOME}/cloudpickle/{name}.pyc", importlib.util.MAGIC_NUMBER + bytes(12) + code))
+    return files
+
+
+def call_spec(options: CallOptions, base: Json | None = None) -> Json:
+    """The job file of the tasks, but for their number and their files."""
+    spec = _options.job_file(options, base)
+    arguments = [_runner.RUNNER, _runner.python_version()]
+    if python := options.get("python"):
+        spec["command"] = {"shell": {"cmd": python, "args": ["-u", *arguments]}}
+    elif not base:
+        script = FIND_PYTHON.format(*sys.version_info[:2], NO_PYTHON_EXIT_CODE)
+        spec["command"] = {"shell": {"cmd": "/bin/sh", "args": ["-c", script, "sh", *arguments]}}
+    return {**spec, "outputs": [{"path": _runner.RESULT, "optional": True}]}
+
+
+def requirements(options: CallOptions) -> list[str]:
+    given = options.get("requirements")
+    if isinstance(given, str | Path) and str(given).endswith(".txt"):
+        return Path(given).read_text("utf-8-sig").splitlines()
+    return [str(line) for line in _options.as_list(given)]
+
+
+def call_bundle(function: bytes, chunks: Iterable[bytes], required: list[str], more: Iterable[tuple[str, bytes]] = ()) -> Bundle:
+    files = [*_runtime(), (_runner.FUNCTION, function), *more]
+    if required:
+        files.append((_runner.REQUIREMENTS, "\n".join(required).encode()))
+    return Bundle(itertools.chain(files, ((f"{_runner.CHUNKS}/{task}", chunk) for task, chunk in enumerate(chunks))))
+
+
+def with_tasks(spec: Json, tasks: int) -> Json:
+    return _options.merged(spec, {"array": {"ids": f"0-{tasks - 1}"}})
+
+
+def count_slots(connection: Connection, spec: Json) -> int:
+    """How many tasks with this job file could run at once, on the workers that there are and those that pools may create."""
+    capacity = connection.get("/queue")["capacity"] or {}
+    slots, asked = capacity.get("slots", 0), spec.get("resources", {})
+    for has, needs in ((capacity.get("cpu_millis", 0) / 1000, asked.get("cpu_cores")), (capacity.get("gpu", 0), asked.get("gpu"))):
+        if isinstance(needs, int | float) and needs > 0:
+            slots = min(slots, int(has / needs))
+    pools = sum(pool["max"] * max(pool["slots"], 1) for pool in connection.get("/pools")["items"])
+    return int(max(slots, pools if spec.get("image") or not slots else 0, 1))
+
+
+class Batch(Job):
+    """An array of calls, and which of its tasks have ended."""
+
+    def __init__(self, connection: Connection, info: Json, *, cancel_on_interrupt: bool = False) -> None:
+        super().__init__(connection, info, cancel_on_interrupt=cancel_on_interrupt)
+        self.states = bytearray(info["array"]["tasks"])
+        # Whether `states` is final. Tasks that are open then never started.
+        self.is_over = False
+        self.is_removed = False
+        self._ended_tasks = 0
+
+    def has_ended(self, task: int) -> bool:
+        return self.is_over or self.states[task] != OPEN
+
+    def read_input(self, path: str) -> bytes:
+        content = io.BytesIO()
+        _files.download_file(self._connection, self.id, path, content, inputs=True)
+        return content.getvalue()
+
+    def task_id(self, task: int) -> str:
+        return f"{self.id}[{task}]"
+
+    def _awaited(self) -> Json:
+        return {"job": self.id, "ended_tasks": self._ended_tasks}
+
+    def _update(self, advance: Json) -> None:
+        if not advance["job"]:
+            self.states[:] = bytes(len(self.states))
+            self.is_over = self.is_removed = True
+            return
+        counts, all_tasks = advance["job"]["array"], [[0, len(self.states) - 1]]
+        # The archive does not say which tasks have failed.
+        ranges = advance["tasks"] or {"succeeded" if counts["succeeded"] == counts["tasks"] else "unsuccessful": all_tasks}
+        for name, state in (("succeeded", SUCCEEDED), ("unsuccessful", UNSUCCESSFUL)):
+            for first, last in ranges.get(name, []):
+                self.states[first : last + 1] = bytes([state]) * (last + 1 - first)
+        self._ended_tasks = counts["succeeded"] + counts["failed"] + counts["cancelled"]
+        self._info = advance["job"]
+        self.is_over = self._has_ended
+
+    def explain_task(self, task: int) -> TaskFailed | WorkerError:
+        """Why an item of a task that has ended has no outcome."""
+        if self.is_removed:
+            return TaskFailed(f"{self} was removed, with its results")
+        if self.states[task] == OPEN:
+            return TaskFailed(f"task {task} of {self} did not start: {reason_text(self._info['reason'])}")
+        try:
+            reason = self._connection.get(f"/jobs/{quote(self.task_id(task))}")["reason"]
+        except NotFound:
+            reason = None
+        if reason and reason.get("exit_code") == NO_PYTHON_EXIT_CODE:
+            return WorkerError(f"the worker has no {_runner.python_version()} in its PATH: install it, or pass python= or image=")
+        if self.states[task] == SUCCEEDED:
+            return TaskFailed(f"the result of task {task} of {self} is lost")
+        return TaskFailed(f"task {task} of {self} did not succeed: {reason_text(reason)}")
+
+
+class Chunk:
+    """The outcomes of a task that has ended. They are downloaded at once, and unpickled one by one."""
+
+    def __init__(self, connection: Connection, batch: Batch, task: int) -> None:
+        self._batch, self._task = batch, task
+        self._file = _files.spool(self)
+        self._lock = threading.Lock()
+        if batch.states[task] != OPEN:
+            try:
+                _files.download_file(connection, quote(batch.task_id(task)), _runner.RESULT, self._file)
+            except (NotFound, Conflict):
+                self._file.truncate(0)
+        self._records = [record for record in _runner.records(self._file) if record[0] != _runner.RUNNING]
+
+    def failed(self, count: int) -> Iterator[int]:
+        """Which of its `count` items have no value."""
+        return (at for at in range(count) if at >= len(self._records) or self._records[at][0] != _runner.RETURNED)
+
+    def outcome(self, at: int) -> Outcome:
+        if at >= len(self._records) and not (self._records and self._records[-1][0] == _runner.CANNOT_LOAD):
+            return Outcome(error=type(self._missing)(*self._missing.args))
+        kind, start, size = self._records[min(at, len(self._records) - 1)]
+        with self._lock:
+            self._file.seek(start)
+            if kind == _runner.RETURNED:
+                try:
+                    return Outcome(pickle.load(self._file))
+                except Exception as cause:
+                    error = RemoteError(f"this process cannot unpickle the result: {type(cause).__name__}: {cause}")
+                    error.__cause__ = cause
+                    return Outcome(error=error)
+            content = self._file.read(size)
+        if kind == _runner.RAISED:
+            return Outcome(error=_raised(*pickle.loads(content)))
+        return Outcome(error=(TaskFailed if kind == _runner.CRASHED else WorkerError)(content.decode()))
+
+    @functools.cached_property
+    def _missing(self) -> Exception:
+        return self._batch.explain_task(self._task)
+
+
+def _raised(summary: str, traceback: str, exception: bytes | None) -> BaseException:
+    error: object = None
+    with suppress(Exception):
+        error = pickle.loads(exception or b"")
+    # SystemExit would end this process, and StopIteration a loop over results.
+    if not isinstance(error, Exception) or isinstance(error, StopIteration):
+        error = RemoteError(summary)
+    error.__cause__ = RemoteTraceback(f"on the worker\n{traceback.rstrip()}")
+    return error

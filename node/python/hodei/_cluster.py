@@ -1,0 +1,188 @@
+"""`Cluster`, and the ways to get one."""
+
+import codecs
+import os
+import weakref
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from . import _batch, _files, _jobs, _options, _results, _target
+from ._connection import Connection
+from ._errors import ConfigError, NotFound
+from ._executor import Executor
+from ._jobs import Job, Pipeline
+from ._local import DevCluster
+from ._options import CallOptions, JobOptions, Sendable
+from ._results import Results
+from ._target import StrPath
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+T = TypeVar("T")
+
+# A local cluster that stops answering does not come back.
+LOCAL_OUTAGE = 10.0
+
+# In the order in which they were opened.
+_clusters: "weakref.WeakKeyDictionary[Cluster, None]" = weakref.WeakKeyDictionary()
+
+
+class Cluster:
+    """A connection to a cluster, from `connect` or `local`. Threads may share it."""
+
+    def __init__(self, connection: Connection, dashboard: str | None = None) -> None:
+        self._connection = connection
+        # The URL of a local cluster's dashboard.
+        self.dashboard = dashboard
+        _clusters[self] = None
+
+    def __repr__(self) -> str:
+        return f"<Cluster {','.join(self._connection.target.servers)}>"
+
+    def __enter__(self) -> "Cluster":
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Cancels the maps without a name and the calls of executors, and stops a local cluster."""
+        _clusters.pop(self, None)
+        self._connection.close()
+
+    def map(
+        self,
+        function: Callable[..., T],
+        items: Iterable[Any],
+        /,
+        *more: Iterable[Any],
+        chunksize: int | None = None,
+        max_parallel: int | None = None,
+        progress: bool | None = None,
+        **options: "Unpack[CallOptions]",
+    ) -> Results[T]:
+        """Starts a call of `function` for each item, and returns at once. Further iterables give further arguments.
+
+        With a `name`, the calls outlive this process, and `attach` returns to them. Without one, Ctrl-C and `close` cancel them.
+        """
+        _options.check(options, CallOptions)
+        listed = list(zip(items, *more, strict=False) if more else items)
+        return _results.start(self._connection, function, listed, bool(more), chunksize, max_parallel, progress, options)
+
+    def attach(self, name: str, *, trust: bool = False, progress: bool | None = None) -> Results[Any]:
+        """The results of your newest map with this name, or of the map with this id.
+
+        Reading results runs code that their owner chose. So those of other users need `trust=True`.
+        """
+        return _results.attach(self._connection, name, trust, progress)
+
+    def executor(self, max_workers: int | None = None, **options: "Unpack[CallOptions]") -> Executor:
+        """A `concurrent.futures.Executor` that runs at most `max_workers` calls at once."""
+        return Executor(self._connection, max_workers, options)
+
+    def run(self, command: str | Sequence[StrPath], *, outputs: str | Sequence[str] = (), **options: "Unpack[JobOptions]") -> Job:
+        """Submits a job. `command` is a program with its arguments, or a Bash script."""
+        _options.check(options, JobOptions)
+        spec = _options.merged(_options.job_file(options), {"outputs": _options.as_list(outputs) or None})
+        if isinstance(command, str):
+            spec["command"] = {"script": {"content": command}}
+        else:
+            words = [os.fspath(word) for word in command]
+            spec["command"] = {"shell": {"cmd": words[0] if words else "", "args": words[1:]}}
+        bundles, keep = _files.sent(_options.as_list(options.get("send")), keep_packages=False), bool(spec.get("name"))
+        return Job(
+            self._connection, _jobs.submit(self._connection, "/jobs", {"spec": spec}, bundles, keep=keep), cancel_on_interrupt=not keep
+        )
+
+    def job(self, name: str) -> Job:
+        """The job with this id, or the newest one with this name."""
+        if _jobs.is_id(name):
+            return Job(self._connection, self._connection.get(f"/jobs/{name}"))
+        for info in self._connection.pages("/jobs", name=name):
+            if not info["array_id"]:
+                return Job(self._connection, info)
+        raise NotFound(f"no job named {name!r}", code="unknown_job")
+
+    def run_pipeline(
+        self, file: StrPath, *, params: Mapping[str, object] | None = None, send: Sendable | Sequence[Sendable] | None = None
+    ) -> Pipeline:
+        """Starts the pipeline in a file."""
+        content = Path(file).expanduser().read_bytes()
+        text = content.decode("utf-16" if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig")
+        values = {name: str(value).lower() if isinstance(value, bool) else str(value) for name, value in (params or {}).items()}
+        bundles = _files.sent(_options.as_list(send), keep_packages=False)
+        info = _jobs.submit(self._connection, "/pipelines/run", {"file": text, "params": values}, bundles, keep=False)
+        return Pipeline(self._connection, info, cancel_on_interrupt=True)
+
+    def pipeline(self, name: str) -> Pipeline:
+        """The pipeline with this id, or the newest one with this name."""
+        if _jobs.is_id(name):
+            return Pipeline(self._connection, self._connection.get(f"/pipelines/{name}"))
+        for info in self._connection.pages("/pipelines"):
+            if info["name"] == name:
+                return Pipeline(self._connection, info)
+        raise NotFound(f"no pipeline named {name!r}", code="unknown_pipeline")
+
+    def _count_slots(self, options: CallOptions) -> int:
+        return _batch.count_slots(self._connection, _options.job_file(options))
+
+
+def connect(
+    url: str | Sequence[str] | None = None,
+    *,
+    key: str | None = None,
+    ca: StrPath | None = None,
+    identity: StrPath | None = None,
+    timeout: float = 60.0,
+    outage: float = 900.0,
+) -> Cluster:
+    """Connects to the cluster of the command line, or to `url`: addresses of nodes, or URLs of the HTTP API.
+
+    `key` is an API key, `identity` a directory with a certificate. A request tries the nodes for `timeout` seconds. A wait for
+    results outlasts `outage` seconds in which no node answers.
+    """
+    return Cluster(_connected(_target.resolve(url, key, ca, identity), timeout, outage))
+
+
+def local(workers: int | None = None, *, nodes: int = 1) -> Cluster:
+    """Starts a cluster on this machine that runs `workers` jobs at once, by default one for each core. `close` removes it."""
+    dev = DevCluster(_options.positive("workers", workers), nodes)
+    try:
+        connection = _connected(_target.resolve(dev.access["servers"], None, None, dev.access["identity"]), LOCAL_OUTAGE, LOCAL_OUTAGE)
+    except BaseException:
+        dev.stop()
+        raise
+    connection.defer(dev.stop)
+    return Cluster(connection, dev.access["dashboard"])
+
+
+def _connected(target: _target.Target, timeout: float, outage: float) -> Connection:
+    """Checks the credentials, and learns of the other nodes."""
+    connection = Connection(target, timeout, outage)
+    try:
+        connection.get("/pools")
+        if not connection.caller:
+            raise ConfigError(f"{connection.servers[0]} is not a node of Hodei 0.4.0 or newer")
+    except BaseException:
+        connection.close()
+        raise
+    return connection
+
+
+def register_joblib(cluster: Cluster | None = None, **options: "Unpack[CallOptions]") -> None:
+    """Makes `joblib.parallel_config(backend="hodei")` work. That takes `cluster` and the options, too.
+
+    Without a cluster, it uses the newest one that is open, or else `connect()`.
+    """
+    import joblib
+
+    from ._joblib import Backend
+
+    _options.check(options, CallOptions)
+
+    def backend(cluster: Cluster | None = cluster, **more: Any) -> Backend:
+        return Backend(cluster or next(reversed(list(_clusters)), None) or connect(), **{**options, **more})
+
+    joblib.register_parallel_backend("hodei", backend)

@@ -1,0 +1,245 @@
+"""Requests to the HTTP API that survive the loss of a node.
+
+Every request may be repeated: it reads, has an idempotency key, or has no further effect. So `Retry` tries one node after the other
+until a deadline. A `Connection` also knows what has to be stopped when it is closed or the process exits.
+"""
+
+import atexit
+import logging
+import os
+import ssl
+import threading
+import time
+import uuid
+from collections.abc import Callable, Iterator
+from types import TracebackType
+from typing import Any
+
+import httpx
+
+from ._errors import ApiError, ConfigError, Conflict, HodeiError, InvalidRequest, NotAllowed, NotFound, OutcomeUnknown, Unavailable
+from ._target import Target, is_url
+
+Json = dict[str, Any]
+
+CONNECT_TIMEOUT = 3.0
+# Nodes answer within 15 seconds, and streams have a keep-alive at that interval.
+READ_TIMEOUT = 20.0
+MIN_RETRY_DELAY = 0.05
+MAX_RETRY_DELAY = 1.0
+# An outage that lasts longer is logged.
+QUIET_OUTAGE = 30.0
+REPEATED_WARNING_INTERVAL = 60.0
+# Every node's certificate has this name.
+NODE_NAME = "node.hodei.internal"
+ERRORS: dict[int, type[ApiError]] = {
+    **dict.fromkeys((400, 413), InvalidRequest),
+    **dict.fromkeys((401, 403), NotAllowed),
+    **dict.fromkeys((429, 502, 503, 504, 507), Unavailable),
+    404: NotFound,
+    409: Conflict,
+}
+
+log = logging.getLogger("hodei")
+# The connections that have something to stop.
+_pending: dict["Connection", None] = {}
+
+
+class Connection:
+    def __init__(self, target: Target, timeout: float, outage: float) -> None:
+        self.target = target
+        self.timeout = timeout
+        self.outage = outage
+        self.servers = list(target.servers)
+        self.caller = ""
+        self.is_closed = False
+        self._lock = threading.RLock()
+        self._deferred: dict[Callable[[], None], None] = {}
+        self._warned: dict[str, float] = {}
+        self._clients: dict[int, httpx.Client] = {}
+
+    def __reduce__(self) -> str:
+        raise TypeError("a connection to a cluster cannot be pickled")
+
+    def client(self) -> httpx.Client:
+        """A forked process gets its own, and leaves the sockets of its parent alone."""
+        with self._lock:
+            if os.getpid() not in self._clients:
+                self._clients[os.getpid()] = httpx.Client(
+                    verify=self.target.tls,
+                    headers={"Authorization": f"Bearer {self.target.key}"} if self.target.key else None,
+                    timeout=httpx.Timeout(READ_TIMEOUT, connect=CONNECT_TIMEOUT),
+                    limits=httpx.Limits(max_connections=None, max_keepalive_connections=16),
+                    trust_env=False,
+                )
+            return self._clients[os.getpid()]
+
+    def get(self, path: str, **params: str | int) -> Json:
+        return Retry(self).json("GET", path, params=params)
+
+    def create(self, path: str, body: Json, key: str | None = None) -> Json:
+        return Retry(self, writes=True).json("POST", path, json=body, headers={"Idempotency-Key": key or uuid.uuid4().hex})
+
+    def pages(self, path: str, **params: str | int) -> Iterator[Json]:
+        while True:
+            page = self.get(path, limit=1000, **params)
+            yield from page["items"]
+            if not page["next_cursor"]:
+                return
+            params["cursor"] = page["next_cursor"]
+
+    def learn(self, headers: httpx.Headers) -> None:
+        """Each response names the caller and all nodes."""
+        self.caller = headers.get("hodei-caller", self.caller)
+        if self.target.reaches_nodes and (members := headers.get("hodei-servers")):
+            wanted = dict.fromkeys([*self.target.servers, *members.split(",")])
+            with self._lock:
+                self.servers = list(dict.fromkeys([server for server in self.servers if server in wanted] + list(wanted)))
+
+    def demote(self, server: str) -> None:
+        with self._lock:
+            self.servers = sorted(self.servers, key=lambda other: other == server)
+
+    def warn(self, topic: str, message: str) -> None:
+        """Logs at most one warning a minute about a topic."""
+        now = time.monotonic()
+        if topic not in self._warned or now > self._warned[topic] + REPEATED_WARNING_INTERVAL:
+            self._warned[topic] = now
+            log.warning("hodei: %s", message)
+
+    def defer(self, stop: Callable[[], None]) -> None:
+        """Runs `stop` when the connection is closed, at the latest when the process exits."""
+        with self._lock:
+            self._deferred[stop] = None
+            _pending[self] = None
+
+    def forget(self, stop: Callable[[], None]) -> None:
+        with self._lock:
+            self._deferred.pop(stop, None)
+            if not self._deferred:
+                _pending.pop(self, None)
+
+    def close(self) -> None:
+        for stop in reversed(list(self._deferred)):
+            self.forget(stop)
+            stop()
+        self.is_closed = True
+        if client := self._clients.pop(os.getpid(), None):
+            client.close()
+
+
+class Retry:
+    """The attempts of one request. Its `with` block is one attempt, and swallows the errors that another node may not have:
+
+        while True:
+            with retry:
+                return retry.send("GET", path).read()
+
+    It raises an error when nothing has worked for `patience` seconds.
+    """
+
+    def __init__(self, connection: Connection, patience: float | None = None, *, writes: bool = False) -> None:
+        self._connection = connection
+        self._patience = connection.timeout if patience is None else patience
+        self._writes = writes
+        self._may_be_done = False
+        self._server = ""
+        self._response: httpx.Response | None = None
+        self.note_progress()
+
+    def note_progress(self) -> None:
+        """Gives a stream a new deadline."""
+        self._failures = 0
+        self._failing_since = 0.0
+        self._errors: dict[str, BaseException] = {}
+
+    def json(self, method: str, path: str, **request: Any) -> Json:
+        while True:
+            with self:
+                response = self.send(method, path, **request)
+                response.read()
+                answer: Json = response.json()
+                return answer
+
+    def send(self, method: str, path: str, **request: Any) -> httpx.Response:
+        """A successful response, whose body is not read yet."""
+        client, server = self._connection.client(), self._server
+        base, extensions = (server, {}) if is_url(server) else (f"https://{server}", {"sni_hostname": NODE_NAME})
+        request = {**request, "extensions": extensions}
+        self._response = response = client.send(client.build_request(method, f"{base}/api/v1{path}", **request), stream=True)
+        if not response.is_success:
+            raise _api_error(response)
+        self._connection.learn(response.headers)
+        return response
+
+    def __enter__(self) -> None:
+        rounds, tried = divmod(self._failures, len(self._connection.servers))
+        if rounds and not tried:
+            self._give_up_if_hopeless()
+            time.sleep(min(MIN_RETRY_DELAY * 2 ** min(rounds, 10), MAX_RETRY_DELAY))
+        if self._connection.is_closed:
+            raise HodeiError("the connection to the cluster is closed")
+        self._server = self._connection.servers[0]
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None) -> bool:
+        if self._response:
+            self._response.close()
+            self._response = None
+        if not isinstance(error, httpx.TransportError | ssl.SSLError | Unavailable):
+            if isinstance(error, ApiError):
+                error.not_done = not self._may_be_done and (error.not_done or not self._writes)
+            return False
+        was_not_sent = isinstance(error, httpx.ConnectError | httpx.ConnectTimeout)
+        self._may_be_done |= self._writes and not (error.not_done if isinstance(error, ApiError) else was_not_sent)
+        self._failing_since = self._failing_since or time.monotonic()
+        self._failures += 1
+        self._errors[self._server] = error
+        self._connection.demote(self._server)
+        return True
+
+    def _give_up_if_hopeless(self) -> None:
+        errors, waited = self._errors, time.monotonic() - self._failing_since
+        reasons = "; ".join(f"{server}: {str(error) or type(error).__name__}" for server, error in errors.items())
+        is_complete = errors.keys() >= set(self._connection.servers)
+        if is_complete and all(map(_is_rejected_certificate, errors.values())):
+            raise ConfigError(f"TLS failed; check that the identity or `ca` belongs to this cluster, and is not expired ({reasons})")
+        codes = {error.code for error in errors.values() if isinstance(error, ApiError)}
+        if waited < self._patience:
+            if waited > QUIET_OUTAGE:
+                self._connection.warn("outage", f"the cluster is unavailable; still trying ({reasons})")
+        elif self._may_be_done:
+            raise OutcomeUnknown(f"the request may have taken effect, but no node confirms it ({reasons})", not_done=False)
+        else:
+            raise Unavailable(f"no node could serve the request for {waited:.0f} s ({reasons})", code=min(codes, default=""))
+
+
+def _is_rejected_certificate(error: BaseException) -> bool:
+    return any(reason in str(error) for reason in ("CERTIFICATE_", "_CERTIFICATE", "UNKNOWN_CA", "WRONG_VERSION_NUMBER"))
+
+
+def _api_error(response: httpx.Response) -> ApiError:
+    response.read()
+    kind = ERRORS.get(response.status_code, ApiError)
+    try:
+        body = response.json()
+        return kind(body["message"], code=body["code"], field=(body["details"] or {}).get("field"), not_done=body["not_done"])
+    except (ValueError, KeyError, TypeError):
+        # A proxy has answered, or another program.
+        message = f"{response.url} answered {response.status_code} {response.reason_phrase}"
+        return kind(message, not_done=response.status_code < 500)
+
+
+@atexit.register
+def _close_all() -> None:
+    for connection in list(_pending):
+        connection.close()
+
+
+def _disown_all() -> None:
+    for connection in list(_pending):
+        connection._deferred.clear()
+    _pending.clear()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_disown_all)

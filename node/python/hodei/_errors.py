@@ -1,0 +1,78 @@
+"""The exceptions of the package."""
+
+
+class HodeiError(Exception):
+    """The base of all of them."""
+
+    __module__ = "hodei"
+
+    def __init_subclass__(cls) -> None:
+        cls.__module__ = "hodei"
+
+
+class ConfigError(HodeiError):
+    """The address, the identity or a program is missing or wrong."""
+
+
+class ApiError(HodeiError):
+    """A request failed. If `not_done` is true, it certainly had no effect."""
+
+    def __init__(self, message: str, *, code: str = "", field: str | None = None, not_done: bool = True) -> None:
+        super().__init__(message)
+        self.code = code
+        self.field = field
+        self.not_done = not_done
+
+
+class InvalidRequest(ApiError, ValueError):
+    """Bad input, which `field` names."""
+
+
+class NotAllowed(ApiError):
+    """The identity or the API key is invalid, or lacks the permission."""
+
+
+class NotFound(ApiError):
+    """There is no such job, pipeline or file."""
+
+
+class Conflict(ApiError):
+    """The current state does not permit the request."""
+
+
+class Unavailable(ApiError):
+    """No node could serve the request in time. It had no effect."""
+
+
+class OutcomeUnknown(ApiError):
+    """No node answered in time, and the request may have taken effect."""
+
+
+class Untrusted(HodeiError):
+    """Results belong to another user, so reading them would run that user's code."""
+
+
+class JobFailed(HodeiError):
+    """A job or a pipeline did not succeed."""
+
+    def __init__(self, message: str, *, exit_code: int | None = None) -> None:
+        super().__init__(message)
+        self.exit_code = exit_code
+
+
+class TaskFailed(HodeiError):
+    """A call has no outcome: its process crashed, or its task timed out, was lost or was cancelled."""
+
+
+class WorkerError(HodeiError):
+    """The worker cannot load the call: it has another Python, or lacks a module."""
+
+
+class RemoteError(HodeiError):
+    """A call's result or exception cannot be passed to this process."""
+
+
+class RemoteTraceback(Exception):
+    """The `__cause__` of an exception from a worker. Its text is the worker's traceback."""
+
+    __module__ = "hodei"

@@ -1,0 +1,177 @@
+"""Tars: the bundles that jobs get, and the downloads of what they return."""
+
+import io
+import os
+import shutil
+import tarfile
+import tempfile
+import weakref
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from types import ModuleType
+from typing import IO
+
+import httpx
+
+from . import _ignore
+from ._connection import CONNECT_TIMEOUT, READ_TIMEOUT, Connection, Retry, log
+from ._errors import HodeiError
+from ._options import Sendable
+
+BLOCK_SIZE = 1 << 20
+# Larger bundles and results are kept on disk.
+MAX_MEMORY_BYTES = 16 << 20
+# After an upload's last byte, the node packs it and copies it to another node. So much a second is assumed.
+MIN_STORE_RATE = 5 << 20
+
+
+def spool(owner: object) -> IO[bytes]:
+    """A temporary file that lives as long as its owner."""
+    file = tempfile.SpooledTemporaryFile(MAX_MEMORY_BYTES)  # noqa: SIM115
+    weakref.finalize(owner, file.close).atexit = False
+    return file
+
+
+class Bundle:
+    """Files for jobs. A value is the content of a file, or a path to copy."""
+
+    def __init__(self, files: Iterable[tuple[str, bytes | Path]]) -> None:
+        self._file = spool(self)
+        self._digest: str | None = None
+        with tarfile.open(fileobj=self._file, mode="w") as tar:
+            for name, content in files:
+                if isinstance(content, Path):
+                    _add_path(tar, name, content)
+                else:
+                    entry = tarfile.TarInfo(name)
+                    entry.size = len(content)
+                    tar.addfile(entry, io.BytesIO(content))
+        self._size = self._file.tell()
+
+    def upload(self, connection: Connection, *, again: bool = False) -> str:
+        """Returns its digest."""
+        if again or not self._digest:
+            timeout = httpx.Timeout(READ_TIMEOUT, connect=CONNECT_TIMEOUT, read=READ_TIMEOUT + self._size / MIN_STORE_RATE)
+            headers = {"Content-Length": str(self._size)}
+            self._digest = str(Retry(connection).json("POST", "/bundles", content=self, headers=headers, timeout=timeout)["digest"])
+        return self._digest
+
+    def __iter__(self) -> Iterator[bytes]:
+        self._file.seek(0)
+        return iter(lambda: self._file.read(BLOCK_SIZE), b"")
+
+
+def _add_path(tar: tarfile.TarFile, name: str, path: Path) -> None:
+    # Hard links become copies.
+    tar.inodes.clear()  # type: ignore[attr-defined]
+    entry = tar.gettarinfo(path, name)
+    if not entry or entry.isdev():
+        log.warning("hodei: %s is not sent: it is a socket, a FIFO or a device", path)
+        return
+    entry.mtime = int(entry.mtime)
+    if entry.isreg():
+        with path.open("rb") as file:
+            tar.addfile(entry, file)
+    else:
+        tar.addfile(entry)
+
+
+def sent(sources: list[Sendable], *, keep_packages: bool) -> list[Bundle]:
+    """The bundle for `send`, if it names anything. With `keep_packages`, a directory with `__init__.py` stays importable."""
+    return [Bundle(file for source in sources for file in _files_of(source, keep_packages))] if sources else []
+
+
+def _files_of(source: Sendable, keep_packages: bool) -> Iterator[tuple[str, Path]]:
+    if isinstance(source, ModuleType):
+        top = __import__(source.__name__)
+        places = list(getattr(top, "__path__", [])) or [getattr(top, "__file__", None)]
+        if not places[0]:
+            raise ValueError(f"send: module {source.__name__} has no file")
+        given, is_package = Path(places[0]), True
+    else:
+        given = Path(source).expanduser()
+        is_package = keep_packages and given.resolve() != Path.cwd() and (given / "__init__.py").is_file()
+    if not given.exists():
+        raise FileNotFoundError(f"send: {given} does not exist")
+    root, name = given.resolve(), Path(os.path.abspath(given)).name
+    if not root.is_dir():
+        yield name, root
+        return
+    for path in _ignore.contents(root):
+        yield Path(name if is_package else "", path.relative_to(root)).as_posix(), path
+
+
+class _Body(io.RawIOBase):
+    """The body of a response as a file."""
+
+    def __init__(self, response: httpx.Response) -> None:
+        self._blocks = response.iter_bytes()
+        self._rest = memoryview(b"")
+
+    def read(self, size: int = -1) -> bytes:
+        self._rest = self._rest or memoryview(next(self._blocks, b""))
+        part, self._rest = self._rest[:size], self._rest[size:]
+        return bytes(part)
+
+
+def download(connection: Connection, path: str, pattern: str | None, to: Path) -> list[Path]:
+    """Unpacks a tar of outputs. If the connection breaks, it starts again on another node."""
+    retry, most = Retry(connection), 0
+    while True:
+        with retry:
+            response = retry.send("GET", path, params={"pattern": pattern} if pattern else {})
+            files = []
+            with tarfile.open(fileobj=_Body(response), mode="r|", bufsize=1 << 16) as tar:
+                for entry in tar:
+                    target = _unpack(tar, entry, to)
+                    files += [] if entry.isdir() else [target]
+                    if len(files) > most:
+                        most = len(files)
+                        retry.note_progress()
+            return files
+
+
+def _unpack(tar: tarfile.TarFile, entry: tarfile.TarInfo, to: Path) -> Path:
+    """Replaces a file or a link, and never writes through a link below `to`."""
+    relative = Path(entry.name)
+    if relative.anchor or ".." in relative.parts:
+        raise HodeiError(f"{entry.name!r} would be written outside of {to}")
+    to.mkdir(parents=True, exist_ok=True)
+    directory = to
+    for name in relative.parts if entry.isdir() else relative.parts[:-1]:
+        directory /= name
+        if directory.is_symlink() or directory.is_file():
+            directory.unlink()
+        directory.mkdir(exist_ok=True)
+    if entry.isdir():
+        return directory
+    partial = directory / f".hodei-{os.urandom(8).hex()}"
+    try:
+        if entry.issym():
+            partial.symlink_to(entry.linkname)
+        elif content := tar.extractfile(entry):
+            with partial.open("xb") as file:
+                shutil.copyfileobj(content, file, BLOCK_SIZE)
+            partial.chmod(entry.mode & 0o777)
+            os.utime(partial, (entry.mtime, entry.mtime))
+        return partial.replace(to / relative)
+    finally:
+        partial.unlink(missing_ok=True)
+
+
+def download_file(connection: Connection, job: str, path: str, into: IO[bytes], *, inputs: bool = False) -> None:
+    """Writes one file of a job. If the connection breaks, it resumes on another node."""
+    retry, params = Retry(connection, connection.outage), {"path": path, "inputs": inputs}
+    size, etag = -1, ""
+    while into.tell() != size:
+        with retry:
+            headers = {"Range": f"bytes={into.tell()}-", "If-Range": etag} if into.tell() else {}
+            response = retry.send("GET", f"/jobs/{job}/files/download", params=params, headers=headers)
+            if response.status_code != httpx.codes.PARTIAL_CONTENT:
+                into.seek(0)
+                into.truncate()
+            etag = response.headers.get("etag", "")
+            for block in response.iter_bytes():
+                into.write(block)
+                retry.note_progress()
+            size = into.tell()

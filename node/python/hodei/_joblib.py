@@ -1,0 +1,62 @@
+"""The joblib back end: each of joblib's batches is a call on an `Executor`."""
+
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import TYPE_CHECKING, Any, cast
+
+from joblib.parallel import AutoBatchingMixin, ParallelBackendBase
+
+from ._executor import Executor
+from ._options import CallOptions
+
+if TYPE_CHECKING:
+    from ._cluster import Cluster
+
+
+class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
+    # Each batch starts Python and imports its modules, so batches grow until they take so many seconds.
+    MIN_IDEAL_BATCH_DURATION = 10.0
+    MAX_IDEAL_BATCH_DURATION = 60.0
+    default_n_jobs = -1
+    supports_retrieve_callback = True
+    supports_timeout = True
+
+    def __init__(self, cluster: "Cluster", nesting_level: int | None = None, **options: Any) -> None:
+        super().__init__(nesting_level=nesting_level)
+        self._cluster = cluster
+        self._options = cast("CallOptions", options)
+        self._executor: Executor | None = None
+
+    def effective_n_jobs(self, n_jobs: int | None) -> int:
+        if n_jobs == 0:
+            raise ValueError("n_jobs == 0 in Parallel has no meaning")
+        if n_jobs is not None and n_jobs > 0:
+            return n_jobs
+        # With one job, joblib would run the calls in this process.
+        return max(self._cluster._count_slots(self._options) + 1 + (n_jobs or -1), 2)
+
+    def configure(self, n_jobs: int | None = 1, parallel: object = None, **_: object) -> int:
+        self.parallel = parallel
+        self._executor = self._cluster.executor(n_jobs if n_jobs and n_jobs > 0 else None, **self._options)
+        return self.effective_n_jobs(n_jobs)
+
+    def submit(self, func: Callable[[], Any], callback: Callable[[Future[Any]], object] | None = None) -> Future[Any]:
+        assert self._executor, "joblib configures a back end first"
+        future = self._executor.submit(func)
+        if callback:
+            future.add_done_callback(callback)
+        return future
+
+    # Its name before joblib 1.5.
+    apply_async = submit
+
+    def retrieve_result_callback(self, out: Future[Any]) -> Any:
+        return out.result()
+
+    def abort_everything(self, ensure_ready: bool = True) -> None:
+        if self._executor:
+            self._executor._cancel_all()
+
+    def terminate(self) -> None:
+        self.abort_everything()
+        self.reset_batch_stats()

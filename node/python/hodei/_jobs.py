@@ -1,0 +1,343 @@
+"""Jobs and pipelines: submit, wait, read the output, download, cancel."""
+
+import json
+import math
+import re
+import time
+import uuid
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import ClassVar, TypeVar
+from urllib.parse import quote
+
+import httpx
+
+from . import _files
+from ._connection import Connection, Json, Retry, log
+from ._errors import Conflict, HodeiError, JobFailed, NotFound, Unavailable
+from ._files import Bundle
+from ._target import StrPath
+
+Self = TypeVar("Self", bound="_Work")
+
+ENDED = ("COMPLETED", "FAILED", "CANCELLED", "TIMEOUT")
+# The longest wait that the API allows.
+MAX_WAIT = 5.0
+MIN_POLL_INTERVAL = 0.05
+MAX_POLL_INTERVAL = 1.0
+# How long Ctrl-C and the exit wait for a cancellation.
+CANCEL_TIMEOUT = 5.0
+# A job that waits for one of these needs somebody to act.
+BLOCKERS = {
+    "no_worker": "there is no worker",
+    "none_suits": "no worker meets its constraints, and no pool can provide one",
+    "too_small": "no worker is large enough",
+    "draining": "the workers are draining",
+    "none_takes_jobs": "no worker takes jobs",
+    "lacking": "the workers lack a feature that it needs",
+    "not_made": "no worker can be provisioned",
+    "held": "it is held",
+}
+
+
+class _Work(ABC):
+    """What jobs and pipelines have in common."""
+
+    _noun: ClassVar[str]
+
+    def __init__(self, connection: Connection, info: Json, *, cancel_on_interrupt: bool = False) -> None:
+        self._connection = connection
+        self._info = info
+        self._cancel_on_interrupt = cancel_on_interrupt
+        self.id: str = info["id"]
+        self.name: str | None = info["name"]
+        self._path = f"/{self._noun}s/{quote(self.id)}"
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.id}{f' {self.name!r}' if self.name else ''}>"
+
+    def __str__(self) -> str:
+        return f"{self._noun} {self.id.partition('_')[2]}{f' ({self.name})' if self.name else ''}"
+
+    @property
+    def info(self) -> Json:
+        """What the HTTP API says about it now."""
+        if not self._has_ended:
+            self._info = self._connection.get(self._path)
+        return self._info
+
+    @property
+    def status(self) -> str:
+        """As in the HTTP API. The last one is `COMPLETED`, `FAILED`, `CANCELLED` or `TIMEOUT`."""
+        return str(self.info["status"])
+
+    def wait(self: Self, timeout: float | None = None) -> Self:
+        """Waits for its end, however it ends. Raises `TimeoutError` after `timeout` seconds, and leaves it running."""
+        deadline = Deadline(timeout, self)
+        with self._interruptible():
+            while not self._has_ended:
+                self._advance(deadline)
+        return self
+
+    def check(self: Self) -> Self:
+        """Waits for its end, and raises `JobFailed` unless it succeeded."""
+        if self.wait().status != "COMPLETED":
+            raise self._failure()
+        return self
+
+    def cancel(self) -> None:
+        """Asks for its end. Does nothing if it has ended."""
+        with suppress(Conflict):
+            Retry(self._connection, writes=True).json("POST", f"{self._path}/cancel")
+
+    def retry(self: Self) -> Self:
+        """Runs again what did not succeed, as a new job or pipeline."""
+        info = self._connection.create(f"{self._path}/retry", {})
+        return type(self)(self._connection, info, cancel_on_interrupt=self._cancel_on_interrupt)
+
+    def files(self, pattern: str | None = None) -> list[str]:
+        """Waits for its end, and lists its outputs."""
+        files = self.wait()._connection.pages(f"{self._path}/files", **({"pattern": pattern} if pattern else {}))
+        return [file["path"] for file in files if file["kind"] != "directory"]
+
+    def download(self, to: StrPath = ".", pattern: str | None = None) -> list[Path]:
+        """Waits for its end, writes its outputs into a directory, and returns their paths. Raises `NotFound` if there are none."""
+        return _files.download(self.wait()._connection, f"{self._path}/files/download", pattern, Path(to).expanduser())
+
+    @property
+    def _has_ended(self) -> bool:
+        return self._info["status"] in ENDED
+
+    @contextmanager
+    def _interruptible(self) -> Iterator[None]:
+        try:
+            yield
+        except KeyboardInterrupt:
+            if self._cancel_on_interrupt:
+                self._abandon()
+            raise
+
+    def _abandon(self) -> None:
+        if not self._has_ended:
+            try_to_cancel(self._connection, self._noun, self.id)
+
+    @abstractmethod
+    def _advance(self, deadline: "Deadline") -> None:
+        """Waits a while for a change."""
+
+    @abstractmethod
+    def _failure(self) -> JobFailed: ...
+
+
+class Job(_Work):
+    """A job or an array."""
+
+    _noun = "job"
+    _next_explanation = 0.0
+    _explanation_interval = MAX_WAIT
+
+    @property
+    def exit_code(self) -> int | None:
+        """None while it runs, or if no process exited."""
+        code: int | None = (self.info["reason"] or {}).get("exit_code")
+        return code
+
+    def logs(self, follow: bool = False) -> Iterator[str]:
+        """The lines of stdout and stderr of all attempts. With `follow`, until the job ends. An array's come task by task."""
+        with self._interruptible():
+            if self._info["array"]:
+                tasks = (self.wait() if follow else self)._connection.pages(f"{self._path}/tasks")
+                jobs: Iterable[str] = (task["job_id"] for task in tasks if task["job_id"])
+            else:
+                jobs = [self.id]
+            for job in jobs:
+                yield from _lines(self._log_events(job, follow))
+
+    def _log_events(self, job: str, follow: bool) -> Iterator[tuple[str, str, str]]:
+        retry, last = Retry(self._connection, self._connection.outage if follow else None), ""
+        params = {"follow": follow, "batch": True, "timestamps": False}
+        while True:
+            with retry:
+                response = retry.send("GET", f"/jobs/{job}/logs/stream", params=params, headers={"Last-Event-ID": last} if last else {})
+                if response.status_code == httpx.codes.NO_CONTENT:
+                    return
+                for event in _events(response):
+                    name, last = event.get("event", ""), event.get("id", last)
+                    if name == "done":
+                        if missing := json.loads(event["data"]).get("missing_nodes"):
+                            raise Unavailable(f"the rest of the output is on nodes that do not answer: {', '.join(missing)}")
+                        return
+                    if "id" in event or not event:
+                        retry.note_progress()
+                    if event:
+                        yield name, last.partition(".")[0], event["data"]
+                    elif not last:
+                        self._explain_if_stuck()
+                raise Unavailable("the stream of output ended early")
+
+    def _advance(self, deadline: "Deadline") -> None:
+        wait_for_any(self._connection, [self], deadline)
+
+    def _awaited(self) -> Json:
+        return {"job": self.id}
+
+    def _update(self, advance: Json) -> None:
+        if not advance["job"]:
+            raise NotFound(f"{self} was removed")
+        self._info = advance["job"]
+
+    def _explain_if_stuck(self) -> None:
+        """Warns if the job waits for something that will not come by itself. Asks less and less often."""
+        now = time.monotonic()
+        if self._next_explanation and now < self._next_explanation:
+            return
+        is_due, self._next_explanation = bool(self._next_explanation), now + self._explanation_interval * 0.8
+        if is_due and not self._has_ended:
+            self._explanation_interval *= 2
+            with suppress(HodeiError):
+                why = Retry(self._connection, 0).json("GET", f"{self._path}/explain")
+                if blocker := BLOCKERS.get(why["blocker"]):
+                    advice = f"see `hodei-node job explain {self.id.partition('_')[2]}`"
+                    self._connection.warn(blocker, f"{self} waits: {why['note'] or blocker}; {advice}")
+
+    def _failure(self) -> JobFailed:
+        return JobFailed(f"{self} did not succeed: {reason_text(self._info['reason'])}", exit_code=self.exit_code)
+
+
+class Pipeline(_Work):
+    """A run of a pipeline file."""
+
+    _noun = "pipeline"
+    _poll_interval = MIN_POLL_INTERVAL
+
+    def jobs(self) -> dict[str, Job]:
+        """Its jobs, by name."""
+        listed = self._connection.pages(f"{self._path}/jobs")
+        return {job["name"] or job["id"]: Job(self._connection, self._connection.get(f"/jobs/{job['id']}")) for job in listed}
+
+    def _advance(self, deadline: "Deadline") -> None:
+        time.sleep(deadline.limit(self._poll_interval))
+        self._poll_interval = min(self._poll_interval * 1.5, MAX_POLL_INTERVAL)
+        self._info = deadline.request(self._connection, "GET", self._path)
+        if not self._has_ended:
+            deadline.check()
+
+    def _failure(self) -> JobFailed:
+        jobs = reversed(list(self._connection.pages(f"{self._path}/jobs")))
+        failed = next((job for job in jobs if job["status"] in ("FAILED", "TIMEOUT") and not job["allowed_failure"]), None)
+        if not failed:
+            return JobFailed(f"{self} did not succeed: {self.status.lower()}")
+        message = f"{self} did not succeed: job {failed['name']}: {reason_text(failed['reason'])}"
+        return JobFailed(message, exit_code=(failed["reason"] or {}).get("exit_code"))
+
+
+class Deadline:
+    """The end of a wait, if the caller has set one."""
+
+    def __init__(self, timeout: float | None, awaited: object = None) -> None:
+        self._end = math.inf if timeout is None else time.monotonic() + timeout
+        self._awaited = awaited
+
+    def limit(self, seconds: float) -> float:
+        return max(0.0, min(seconds, self._end - time.monotonic()))
+
+    def check(self) -> None:
+        if time.monotonic() >= self._end:
+            raise TimeoutError(f"{self._awaited} has not ended in time")
+
+    def request(self, connection: Connection, method: str, path: str, body: Json | None = None) -> Json:
+        """A read that outlasts an outage of the cluster."""
+        try:
+            return Retry(connection, self.limit(connection.outage)).json(method, path, json=body)
+        except Unavailable:
+            self.check()
+            raise
+
+
+def wait_for_any(connection: Connection, jobs: Sequence[Job], deadline: Deadline, at_most: float = MAX_WAIT) -> None:
+    """Updates the jobs as soon as one of them has advanced, or returns after `at_most` seconds."""
+    for job in jobs:
+        job._explain_if_stuck()
+    request = {"jobs": [job._awaited() for job in jobs], "timeout_ms": math.ceil(deadline.limit(at_most) * 1000)}
+    advances = {advance["id"]: advance for advance in deadline.request(connection, "POST", "/jobs/wait", request)["items"]}
+    if not advances:
+        deadline.check()
+    for job in jobs:
+        if job.id in advances:
+            job._update(advances[job.id])
+
+
+def submit(connection: Connection, path: str, body: Json, bundles: Sequence[Bundle], *, keep: bool, key: str | None = None) -> Json:
+    """Creates a job or a pipeline. Unless `keep`, nothing of it stays if the call does not return."""
+    key = key or uuid.uuid4().hex
+    body = {**body, "bundles": [bundle.upload(connection) for bundle in bundles]}
+    try:
+        try:
+            return connection.create(path, body, key)
+        except NotFound as error:
+            if not (bundles and "bundle" in str(error)):
+                raise
+            # An upload is removed with the last job that has used it.
+            for bundle in bundles:
+                bundle.upload(connection, again=True)
+            return connection.create(path, body, key)
+    except KeyboardInterrupt:
+        if not keep:
+            # The request may have arrived. Repeating it tells the id.
+            with suppress(HodeiError):
+                info = Retry(connection, CANCEL_TIMEOUT).json("POST", path, json=body, headers={"Idempotency-Key": key})
+                try_to_cancel(connection, "job" if path == "/jobs" else "pipeline", info["id"])
+        raise
+
+
+def try_to_cancel(connection: Connection, noun: str, id: str, patience: float = CANCEL_TIMEOUT) -> None:
+    try:
+        Retry(connection, patience, writes=True).json("POST", f"/{noun}s/{quote(id)}/cancel")
+    except (Conflict, NotFound):
+        pass
+    except HodeiError as error:
+        log.warning("hodei: cannot cancel; run `hodei-node %s cancel %s`: %s", noun, id.partition("_")[2], error)
+
+
+def reason_text(reason: Json | None) -> str:
+    """Why a job ended, as the command line says it."""
+    if not reason:
+        return "unknown reason"
+    kinds = {"exited": f"exit code {reason.get('exit_code')}", "signaled": f"signal {reason.get('signal')}", "timeout": "timed out"}
+    text = "not started in time" if reason.get("deadline") == "start" else kinds.get(reason["kind"], reason["kind"].replace("_", " "))
+    return f"{text}: {reason['message']}" if reason.get("message") else str(text)
+
+
+def _events(response: httpx.Response) -> Iterator[dict[str, str]]:
+    """Server-sent events. A keep-alive is an empty one."""
+    rest = b""
+    for block in response.iter_bytes():
+        *events, rest = (rest + block).split(b"\n\n")
+        for event in events:
+            fields = (line.partition(": ") for line in event.decode().split("\n"))
+            yield {name: value for name, separator, value in fields if name and separator}
+
+
+def _lines(events: Iterable[tuple[str, str, str]]) -> Iterator[str]:
+    """Joins the parts of lines. An event is its name, its attempt and its data."""
+    begun: dict[str, list[str]] = {}
+    current = ""
+    for name, attempt, data in events:
+        if name == "gap":
+            log.warning("hodei: %s lines of output were lost", json.loads(data)["lost"] or "some")
+        if name:
+            continue
+        if attempt != current:
+            yield from map("".join, begun.values())
+            begun, current = {}, attempt
+        for part in json.loads(data):
+            begun.setdefault(part["stream"], []).append(part["line"])
+            if not part.get("partial"):
+                yield "".join(begun.pop(part["stream"]))
+    yield from map("".join, begun.values())
+
+
+def is_id(text: str) -> bool:
+    return bool(re.fullmatch(r"(job_|pipe_)?[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", text))

@@ -1,0 +1,56 @@
+"""A cluster on this machine: `hodei-node dev` as a child process."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import sysconfig
+import tempfile
+
+from ._errors import ConfigError
+
+# `dev` gives its agent eight seconds.
+STOP_TIMEOUT = 20.0
+
+
+class DevCluster:
+    """It ends with this process, however that ends, because its stdin is closed then."""
+
+    def __init__(self, workers: int | None, nodes: int) -> None:
+        scripts = sysconfig.get_path("scripts")
+        # Jobs inherit the PATH, and so get this Python.
+        path = os.pathsep.join([os.path.dirname(sys.executable), os.environ.get("PATH", os.defpath)])
+        program = shutil.which("hodei-node", path=os.pathsep.join([scripts, path]))
+        if not program:
+            raise ConfigError("hodei.local() needs hodei-node and hodei-agent: install the hodei_bin wheel, or put them in the PATH")
+        command = [program, "dev", "--embedded", f"--nodes={nodes}", *([f"--capacity={workers}"] if workers else [])]
+        with tempfile.TemporaryFile() as errors:
+            # In its own session, Ctrl-C does not reach it.
+            self._process = subprocess.Popen(
+                command,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=errors,
+                env={**os.environ, "PATH": path},
+                start_new_session=True,
+            )
+            try:
+                # `dev` has deadlines for its start.
+                line = self._process.stdout.readline() if self._process.stdout else b""
+            except BaseException:
+                self.stop()
+                raise
+            if not line:
+                self.stop()
+                errors.seek(0)
+                raise ConfigError(f"{program} did not start a cluster: {errors.read().decode(errors='replace').strip()}")
+        self.access: dict[str, str] = json.loads(line)
+
+    def stop(self) -> None:
+        self._process.terminate()
+        try:
+            self._process.communicate(timeout=STOP_TIMEOUT)
+        except subprocess.TimeoutExpired:
+            self._process.kill()
+            self._process.wait()

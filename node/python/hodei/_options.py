@@ -1,0 +1,84 @@
+"""The keyword arguments that describe a job, and the job file that they amount to."""
+
+import copy
+from collections.abc import Mapping, Sequence
+from datetime import timedelta
+from types import ModuleType
+from typing import Any, TypedDict
+
+from ._connection import Json
+from ._target import StrPath
+
+Sendable = StrPath | ModuleType
+
+
+class JobOptions(TypedDict, total=False):
+    name: str | None
+    cpu: float | None
+    memory: str | None
+    gpu: int | None
+    image: str | None
+    pool: str | None
+    timeout: float | timedelta | str | None
+    priority: int | None
+    env: Mapping[str, str] | None
+    secrets: Mapping[str, str] | None
+    labels: Mapping[str, str] | None
+    limits: str | Sequence[str] | None
+    send: Sendable | Sequence[Sendable] | None
+    spec: Mapping[str, Any] | None
+
+
+class CallOptions(JobOptions, total=False):
+    requirements: str | Sequence[str] | None
+    python: str | None
+
+
+def check(options: Mapping[str, Any], known: type) -> None:
+    names: frozenset[str] = known.__optional_keys__  # type: ignore[attr-defined]
+    if unknown := options.keys() - names:
+        raise TypeError(f"unknown option {min(unknown)!r}; there are {', '.join(sorted(names))}")
+    if not isinstance(options.get("memory") or "", str):
+        raise TypeError("memory: expected a size with a unit, such as '4GiB'")
+    if not isinstance(options.get("secrets") or {}, Mapping):
+        raise TypeError("secrets: expected a dict from variables to the names of secrets")
+
+
+def positive(name: str, value: int | None) -> int | None:
+    if value is not None and (not hasattr(value, "__index__") or value < 1):
+        raise ValueError(f"{name}: expected a whole number, 1 or more")
+    return value and int(value)
+
+
+def as_list(value: Any) -> list[Any]:
+    return [] if value is None else list(value) if isinstance(value, list | tuple | set) else [value]
+
+
+def job_file(options: JobOptions, base: Json | None = None) -> Json:
+    """`base` with these options."""
+    timeout, pool, secrets = options.get("timeout"), options.get("pool"), options.get("secrets")
+    if timeout is not None and not isinstance(timeout, str):
+        timeout = f"{round((timeout.total_seconds() if isinstance(timeout, timedelta) else timeout) * 1000)}ms"
+    fields = {
+        **{key: options.get(key) for key in ("name", "image", "priority", "env", "labels")},
+        "resources": {"cpu_cores": options.get("cpu"), "memory_mb": options.get("memory"), "gpu": options.get("gpu")},
+        "timeout": timeout,
+        "limits": as_list(options.get("limits")) or None,
+        "secrets": [{"name": name, "env": variable} for variable, name in secrets.items()] if secrets else None,
+    }
+    spec = merged(merged(base or {}, options.get("spec") or {}), fields)
+    if pool:
+        others = [other for other in spec.get("constraints", []) if other["attribute"] != "label.hodei.pool"]
+        spec["constraints"] = [*others, {"attribute": "label.hodei.pool", "operator": "=", "value": pool}]
+    return spec
+
+
+def merged(base: Mapping[str, Any], changes: Mapping[str, Any]) -> Json:
+    """Tables are merged, other values replaced. None changes nothing."""
+    result = dict(base)
+    for key, value in changes.items():
+        if isinstance(value, Mapping):
+            result[key] = merged(result.get(key) or {}, value)
+        elif value is not None:
+            result[key] = value.item() if hasattr(value, "item") else copy.deepcopy(value)
+    return result

@@ -1,0 +1,418 @@
+"""`map` and its results.
+
+A map is a chain of arrays. The first has all items, and each retry those that had failed. An array's inputs have a manifest that says
+which items it has and which array came before, so any process can pick the chain up. Nothing runs in the background: a `Results`
+asks the cluster when it is read, and keeps only the chunks that it is about to return.
+"""
+
+import json
+import math
+import pickle
+import sys
+import threading
+from collections.abc import Callable, Generator, Iterator, Sequence
+from concurrent.futures import Future
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
+
+from . import _batch, _files, _jobs, _options, _runner
+from ._batch import OPEN, SUCCEEDED, Batch, Chunk, Outcome
+from ._connection import Connection, Json, log
+from ._errors import Conflict, HodeiError, NotFound, RemoteTraceback, TaskFailed, Untrusted
+from ._jobs import Deadline, Job
+from ._options import CallOptions
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+T = TypeVar("T")
+
+MANIFEST = f"{_runner.HOME}/manifest.json"
+LABELS = {"python": "map"}
+# Enough tasks to balance the load, and few enough that starting Python does not count.
+TASKS_PER_SLOT = 8
+# So many chunks are downloaded ahead of the reader.
+READ_AHEAD = 4
+
+
+@dataclass(frozen=True)
+class Failure:
+    """An item without a result."""
+
+    index: int
+    exception: BaseException
+    _load_item: Callable[[int], Any] = field(repr=False, compare=False)
+
+    @property
+    def item(self) -> Any:
+        """The argument of the call; a tuple if `map` had several iterables."""
+        return self._load_item(self.index)
+
+    @property
+    def traceback(self) -> str | None:
+        """The worker's traceback, if the call raised the exception."""
+        cause = self.exception.__cause__
+        return str(cause).partition("\n")[2] if isinstance(cause, RemoteTraceback) else None
+
+
+class _Round:
+    """One array of a map."""
+
+    def __init__(self, connection: Connection, batch: Batch, manifest: Json) -> None:
+        self.connection, self.batch, self.manifest = connection, batch, manifest
+        self.chunksize: int = manifest["chunksize"]
+        # Which items of the map it has.
+        self.indexes: Sequence[int] = manifest["indexes"] or range(manifest["count"])
+        self._offsets = {index: offset for offset, index in enumerate(manifest["indexes"] or ())}
+        self._items: tuple[int, list[Any]] = (-1, [])
+
+    def place(self, index: int) -> tuple[int, int] | None:
+        """The task that has an item, and the item's position in that task."""
+        offset = self._offsets.get(index) if self._offsets else index
+        return None if offset is None else divmod(offset, self.chunksize)
+
+    def indexes_of(self, task: int) -> Sequence[int]:
+        return self.indexes[task * self.chunksize : (task + 1) * self.chunksize]
+
+    def count_open(self) -> int:
+        """How many items have not ended."""
+        states = self.batch.states
+        absent = len(states) * self.chunksize - len(self.indexes) if states[-1] == OPEN else 0
+        return 0 if self.batch.is_over else states.count(OPEN) * self.chunksize - absent
+
+    def item(self, task: int, at: int) -> Any:
+        items = self._items
+        if items[0] != task:
+            items = self._items = (task, pickle.loads(self.batch.read_input(f"{_runner.CHUNKS}/{task}")))
+        return items[1][at]
+
+
+class _Reader:
+    """Downloads the chunks of a round, with a few ahead of the one that is read."""
+
+    def __init__(self, round: _Round, read_ahead: int) -> None:
+        self._round, self._read_ahead = round, read_ahead
+        self._chunks: dict[int, Future[Chunk]] = {}
+        self._current: tuple[int, Chunk] | None = None
+
+    def chunk(self, task: int) -> Chunk:
+        if (current := self._current) and current[0] == task:
+            return current[1]
+        batch, started = self._round.batch, self._chunks.pop(task, None)
+        ahead = range(task + 1, min(task + 1 + self._read_ahead, len(batch.states)))
+        self._chunks = {later: self._chunks.get(later) or self._start(later) for later in ahead if batch.states[later] != OPEN}
+        chunk = started.result() if started else Chunk(self._round.connection, batch, task)
+        self._current = (task, chunk)
+        return chunk
+
+    def _start(self, task: int) -> Future[Chunk]:
+        future: Future[Chunk] = Future()
+
+        def download() -> None:
+            try:
+                future.set_result(Chunk(self._round.connection, self._round.batch, task))
+            except Exception as error:
+                future.set_exception(error)
+
+        threading.Thread(target=download, name="hodei-download", daemon=True).start()
+        return future
+
+
+class Results(Generic[T]):
+    """The results of `map`, in the order of its items. They stay on the cluster, and can be read more than once."""
+
+    def __init__(self, connection: Connection, rounds: list[_Round], progress: bool | None) -> None:
+        self._connection = connection
+        # The newest first.
+        self._rounds = rounds
+        self._progress = progress
+        self._readers: dict[_Round, _Reader] = {}
+
+    def __repr__(self) -> str:
+        return f"<Results of {len(self)} calls{f', {self.job}' if self._rounds else ''}>"
+
+    def __len__(self) -> int:
+        return int(self._rounds[0].manifest["count"]) if self._rounds else 0
+
+    def __iter__(self) -> Iterator[T]:
+        """Yields each result as soon as it is there. Raises the exception of the first item that failed."""
+        with closing(self._outcomes()) as outcomes:
+            for outcome in outcomes:
+                yield _value(outcome)
+
+    def __getitem__(self, index: int) -> T:
+        """Waits for one result."""
+        if isinstance(index, slice):
+            raise TypeError("results cannot be sliced: use list(results) or itertools.islice")
+        if not -len(self) <= index < len(self):
+            raise IndexError(f"index {index} is out of range for {len(self)} results")
+        with self._waiting(show_bar=False) as wait:
+            value: T = _value(self._outcome(index % len(self), self._readers, wait, read_ahead=0))
+            return value
+
+    @property
+    def job(self) -> Job:
+        """The newest array, for its id, status and logs."""
+        if not self._rounds:
+            raise NotFound("a map without items has no job")
+        batch = self._rounds[0].batch
+        return Job(self._connection, batch._info, cancel_on_interrupt=batch._cancel_on_interrupt)
+
+    @overload
+    def collect(self, *, return_exceptions: Literal[False] = False) -> list[T]: ...
+    @overload
+    def collect(self, *, return_exceptions: bool) -> list[T | BaseException]: ...
+    def collect(self, *, return_exceptions: bool = False) -> list[Any]:
+        """All results. With `return_exceptions`, a failed item has its exception in the list."""
+        if not return_exceptions:
+            return list(self)
+        return [value if error is None else error for value, error in self._outcomes()]
+
+    def done(self) -> bool:
+        """Whether all calls have ended."""
+        return not self._rounds or self._rounds[0].batch.is_over or self.job.status in _jobs.ENDED
+
+    def wait(self, timeout: float | None = None) -> "Results[T]":
+        """Waits until all calls have ended, however they end. Raises `TimeoutError` after `timeout` seconds, and lets them run."""
+        with self._waiting() as wait:
+            for round in self._rounds:
+                deadline = Deadline(timeout, round.batch)
+                while not round.batch.is_over:
+                    wait(round, deadline)
+                    if not round.batch.is_over:
+                        deadline.check()
+        return self
+
+    def cancel(self) -> None:
+        """Stops the calls that have not ended. `retry` runs them again."""
+        if self._rounds:
+            self.job.cancel()
+
+    def failures(self) -> list[Failure]:
+        """Waits until all calls have ended, and returns the items without a result."""
+        self.wait()
+        failures = [Failure(index, _removed(index), self._item) for index in self._orphans()]
+        for round in self._rounds[:1]:
+            for task in (task for task, state in enumerate(round.batch.states) if state != SUCCEEDED):
+                chunk, indexes = Chunk(self._connection, round.batch, task), round.indexes_of(task)
+                errors = ((indexes[at], chunk.outcome(at).error) for at in chunk.failed(len(indexes)))
+                failures += [Failure(index, error, self._item) for index, error in errors if error is not None]
+        return sorted(failures, key=lambda failure: failure.index)
+
+    def retry(
+        self, function: Callable[..., T] | None = None, *, chunksize: int | None = None, **options: "Unpack[CallOptions]"
+    ) -> "Results[T]":
+        """Waits until all calls have ended, and starts the failed ones again. From then on, these results include theirs.
+
+        They run as before, but for what is given here: a corrected function, more `memory`, new files to `send`.
+        """
+        _options.check(options, CallOptions)
+        indexes = [failure.index for failure in self.failures() if self._rounds[0].place(failure.index)]
+        if not indexes:
+            return self
+        last = self._rounds[0]
+        if last.manifest["python"] != _runner.python_version():
+            raise HodeiError(f"the map was started with {last.manifest['python']}: retry it with that version")
+        info = last.batch._info
+        base = {key: value for key, value in info["spec"].items() if key not in ("omitted", "array", "depends_on", "start_at")}
+        base["array"] = {"max_parallel": info["spec"]["array"]["max_parallel"]}
+        # The last bundle has the function and the items.
+        base["bundles"] = [] if "send" in options else base["bundles"][:-1]
+        manifest = {**last.manifest, "indexes": indexes, "previous": last.batch.id}
+        if "requirements" in options:
+            manifest["requirements"] = _batch.requirements(options)
+        pickled = _pickled_function(function, manifest) if function else last.batch.read_input(_runner.FUNCTION)
+        items = [self._item(index) for index in indexes]
+        keep = not last.batch._cancel_on_interrupt or bool(options.get("name"))
+        try:
+            spec, key = _batch.call_spec(options, base), f"retry of {last.batch.id}"
+            self._rounds = [_start(self._connection, pickled, items, manifest, spec, chunksize, options, keep, key), *self._rounds]
+        except Conflict as error:
+            if error.code == "payload_mismatch":
+                raise Conflict(f"{last.batch} was retried already: attach to it again", code=error.code) from None
+            raise
+        return self
+
+    def _outcomes(self) -> Generator[Outcome, None, None]:
+        readers: dict[_Round, _Reader] = {}
+        with self._waiting() as wait:
+            for index in range(len(self)):
+                yield self._outcome(index, readers, wait, READ_AHEAD)
+
+    def _outcome(self, index: int, readers: dict[_Round, _Reader], wait: Callable[[_Round, Deadline], None], read_ahead: int) -> Outcome:
+        for round in self._rounds:
+            if place := round.place(index):
+                while not round.batch.has_ended(place[0]):
+                    wait(round, Deadline(None))
+                if round not in readers:
+                    readers[round] = _Reader(round, read_ahead)
+                return readers[round].chunk(place[0]).outcome(place[1])
+        return Outcome(error=_removed(index))
+
+    def _item(self, index: int) -> Any:
+        for round in self._rounds:
+            if place := round.place(index):
+                return round.item(*place)
+        raise _removed(index)
+
+    def _orphans(self) -> list[int]:
+        """The items of earlier rounds that were removed."""
+        if not self._rounds or not self._rounds[-1].manifest["previous"]:
+            return []
+        return [index for index in range(len(self)) if not self._rounds[-1].place(index)]
+
+    @contextmanager
+    def _waiting(self, show_bar: bool = True) -> Iterator[Callable[[_Round, Deadline], None]]:
+        """Gives a function that waits for more tasks. Shows the progress bar, and handles Ctrl-C."""
+        bars: list[Any] = []
+
+        def wait(round: _Round, deadline: Deadline) -> None:
+            if show_bar and not bars and _wants_bar(self._progress):
+                from tqdm.auto import tqdm
+
+                bars.append(tqdm(desc=round.batch.name, total=len(self), initial=self._count_ended(), unit="call", smoothing=0))
+            _jobs.wait_for_any(self._connection, [round.batch], deadline)
+            if not round.count_open():
+                self._connection.forget(round.batch._abandon)
+            for bar in bars:
+                bar.update(self._count_ended() - bar.n)
+
+        try:
+            yield wait
+        except KeyboardInterrupt:
+            if self._rounds and self._rounds[0].batch._cancel_on_interrupt:
+                self._rounds[0].batch._abandon()
+            elif self._rounds and not self._rounds[0].batch.is_over:
+                log.warning("hodei: %s keeps running; `attach` returns to it", self._rounds[0].batch)
+            raise
+        finally:
+            for bar in bars:
+                bar.close()
+
+    def _count_ended(self) -> int:
+        return len(self) - self._rounds[0].count_open()
+
+
+def _value(outcome: Outcome) -> Any:
+    if outcome.error is not None:
+        raise outcome.error
+    return outcome.value
+
+
+def _removed(index: int) -> TaskFailed:
+    return TaskFailed(f"the array with item {index} was removed, with its results")
+
+
+def _wants_bar(progress: bool | None) -> bool:
+    return progress if progress is not None else "ipykernel" in sys.modules or bool(sys.stderr and sys.stderr.isatty())
+
+
+def _pickled_function(function: Callable[..., Any], manifest: Json) -> bytes:
+    if not callable(function):
+        raise TypeError(f"function: expected a callable, not {type(function).__name__}")
+    return _batch.pickled((function, manifest["spread"]), "the function or something that it refers to")
+
+
+def start(
+    connection: Connection,
+    function: Callable[..., T],
+    items: list[Any],
+    spread: bool,
+    chunksize: int | None,
+    max_parallel: int | None,
+    progress: bool | None,
+    options: CallOptions,
+) -> Results[T]:
+    manifest = {"python": _runner.python_version(), "count": len(items), "spread": spread, "indexes": None, "previous": None}
+    manifest["requirements"] = _batch.requirements(options)
+    pickled = _pickled_function(function, manifest)
+    spec = _options.merged(_batch.call_spec(options), {"array": {"max_parallel": _options.positive("max_parallel", max_parallel)}})
+    keep = bool(spec.get("name"))
+    spec.setdefault("name", f"map:{getattr(function, '__name__', type(function).__name__)[:30]}")
+    rounds = [_start(connection, pickled, items, manifest, spec, chunksize, options, keep, None)] if items else []
+    return Results(connection, rounds, progress)
+
+
+def _start(
+    connection: Connection,
+    function: bytes,
+    items: list[Any],
+    manifest: Json,
+    spec: Json,
+    chunksize: int | None,
+    options: CallOptions,
+    keep: bool,
+    key: str | None,
+) -> _Round:
+    size = _options.positive("chunksize", chunksize) or _default_chunksize(connection, len(items), spec)
+    tasks = math.ceil(len(items) / size)
+    if tasks > _batch.MAX_TASKS:
+        raise ValueError(f"chunksize: expected at least {math.ceil(len(items) / _batch.MAX_TASKS)} for {len(items)} items")
+    manifest = {**manifest, "chunksize": size}
+    chunks = (_batch.pickled(items[first : first + size], "an item") for first in range(0, len(items), size))
+    bundles = _files.sent(_options.as_list(options.get("send")), keep_packages=True)
+    bundles.append(_batch.call_bundle(function, chunks, manifest["requirements"], [(MANIFEST, json.dumps(manifest).encode())]))
+    body = {"spec": _batch.with_tasks(spec, tasks), "labels": LABELS}
+    batch = Batch(connection, _jobs.submit(connection, "/jobs", body, bundles, keep=keep, key=key), cancel_on_interrupt=not keep)
+    if not keep:
+        connection.defer(batch._abandon)
+    return _Round(connection, batch, manifest)
+
+
+def _default_chunksize(connection: Connection, count: int, spec: Json) -> int:
+    # A timeout is for a task, and users mean a call.
+    if count <= TASKS_PER_SLOT or spec.get("timeout"):
+        return math.ceil(count / _batch.MAX_TASKS)
+    slots = min(_batch.count_slots(connection, spec), spec.get("array", {}).get("max_parallel") or math.inf)
+    return math.ceil(count / min(slots * TASKS_PER_SLOT, _batch.MAX_TASKS))
+
+
+def attach(connection: Connection, name: str, trust: bool, progress: bool | None) -> Results[Any]:
+    rounds: list[_Round] = []
+    info: Json | None = _find(connection, name, trust)
+    while info:
+        if not trust:
+            _check_owners(connection, info)
+        batch = Batch(connection, info)
+        rounds.append(_Round(connection, batch, json.loads(batch.read_input(MANIFEST))))
+        _jobs.wait_for_any(connection, [batch], Deadline(None), at_most=0)
+        previous = rounds[-1].manifest["previous"]
+        info = _kept(connection, previous) if previous else None
+    if (python := rounds[0].manifest["python"]) != _runner.python_version():
+        log.warning("hodei: %s was started with %s; results that contain functions or classes may crash this one", rounds[0].batch, python)
+    return Results(connection, rounds, progress)
+
+
+def _find(connection: Connection, name: str, trust: bool) -> Json:
+    """The caller's newest map with this name, or the map with this id."""
+    if _jobs.is_id(name) and (info := _kept(connection, name)) and info["array"] and LABELS.items() <= info["labels"].items():
+        return info
+    foreign = None
+    for info in connection.pages("/jobs", name=name, label="python=map"):
+        if info["array"] and info["submitted_by"] == connection.caller:
+            return info
+        foreign = foreign or (info if info["array"] else None)
+    if foreign and trust:
+        return foreign
+    hint = f"; {foreign['submitted_by']} has one, which trust=True would read" if foreign else ""
+    raise NotFound(f"you have no map named {name!r}{hint}", code="unknown_job")
+
+
+def _check_owners(connection: Connection, info: Json) -> None:
+    """`job retry` takes over results of the array that it retries, whoever owns that."""
+    while True:
+        if info["submitted_by"] != connection.caller:
+            raise Untrusted(f"results of {info['id']} belong to {info['submitted_by']}, and unpickling runs code: pass trust=True")
+        if not (earlier := info["retry_of"]):
+            return
+        if not (found := _kept(connection, earlier)):
+            raise Untrusted(f"{info['id']} has results of {earlier}, which was removed, so their owner is unknown: pass trust=True")
+        info = found
+
+
+def _kept(connection: Connection, job: str) -> Json | None:
+    try:
+        return connection.get(f"/jobs/{job}")
+    except NotFound:
+        return None

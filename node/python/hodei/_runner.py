@@ -1,0 +1,311 @@
+"""The program that a task runs on its worker: it calls the function for each item of its chunk.
+
+It travels with the function, and needs only the standard library. Its syntax is that of Python 3.6, so that an old Python can say
+that it is the wrong one.
+
+The result file has a record for each item, in order. A record's header says RUNNING until the record is whole. The calls run in a
+child process. If that dies, the parent ends the open record as CRASHED, and starts another child for the remaining items.
+"""
+
+import os
+import pickle
+import struct
+import sys
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from typing import IO, Any, NoReturn
+
+HOME = ".hodei-call"
+RUNNER = HOME + "/runner.py"
+FUNCTION = HOME + "/function"
+REQUIREMENTS = HOME + "/requirements.txt"
+RESULT = HOME + "/result"
+# Of this directory, the agent unpacks only the file with the task's number.
+CHUNKS = ".hodei-tasks"
+
+# The kind of a record, and the size of what follows.
+HEADER = struct.Struct("<BQ")
+RUNNING = 0
+# A pickle.
+RETURNED = 1
+# A pickle of a summary, a traceback, and the pickled exception if there is one.
+RAISED = 2
+# A text.
+CRASHED = 3
+# A text, for this item and all after it.
+CANNOT_LOAD = 4
+
+THREAD_VARIABLES = ["OMP", "OPENBLAS", "MKL", "BLIS", "NUMEXPR", "NUMBA", "RAYON"]
+OTHER_THREAD_VARIABLES = ["VECLIB_MAXIMUM_THREADS", "POLARS_MAX_THREADS", "LOKY_MAX_CPU_COUNT"]
+MODULE_ADVICE = "pass send= for a module of your own, or requirements= or image= for a package"
+
+
+class SetupError(Exception):
+    """This worker cannot run the function. The text is for the user."""
+
+
+def python_version() -> str:
+    """What client and worker must have in common."""
+    name = "Python" if sys.implementation.name == "cpython" else sys.implementation.name
+    return f"{name} {sys.version_info[0]}.{sys.version_info[1]}"
+
+
+def records(file: "IO[bytes]") -> "Iterator[tuple[int, int, int]]":
+    """The kind, the offset of the content and the size of each record."""
+    start, end = 0, file.seek(0, os.SEEK_END)
+    while start + HEADER.size <= end:
+        file.seek(start)
+        kind, size = HEADER.unpack(file.read(HEADER.size))
+        start += HEADER.size
+        yield kind, start, size
+        if kind == RUNNING:
+            return
+        start += size
+
+
+class ResultFile:
+    def __init__(self, file: "IO[bytes]") -> None:
+        self.file = file
+        self.start = 0
+
+    def begin(self) -> None:
+        self.file.seek(0, os.SEEK_END)
+        self.file.write(HEADER.pack(RUNNING, 0))
+        self.file.flush()
+        self.start = self.file.tell()
+
+    def end(self, kind: int, write: "Callable[[IO[bytes]], object]") -> None:
+        """Replaces what the open record has."""
+        self.file.seek(self.start)
+        self.file.truncate()
+        write(self.file)
+        size = self.file.tell() - self.start
+        self.file.flush()
+        self.file.seek(self.start - HEADER.size)
+        self.file.write(HEADER.pack(kind, size))
+        self.file.flush()
+
+    def end_with_text(self, kind: int, text: str) -> None:
+        print(text, file=sys.stderr)
+        self.end(kind, lambda file: file.write(text.encode(errors="replace")))
+
+    def end_with_value(self, value: object) -> None:
+        # Importing cloudpickle takes longer than a short call.
+        try:
+            self.end(RETURNED, lambda file: pickle.dump(value, file, pickle.HIGHEST_PROTOCOL))
+        except Exception:
+            import cloudpickle
+
+            self.end(RETURNED, lambda file: cloudpickle.dump(value, file))
+
+    def end_with_error(self, error: BaseException, context: str = "") -> None:
+        """With a context, only the error's text is kept."""
+        import traceback
+
+        text = "".join(traceback.format_exception(type(error), error, error.__traceback__ and error.__traceback__.tb_next))
+        if isinstance(error, ModuleNotFoundError):
+            text += f"The worker lacks this module: {MODULE_ADVICE}.\n"
+        print(text, end="", file=sys.stderr)
+        summary = context + "".join(traceback.format_exception_only(type(error), error)).strip()
+        self.end(RAISED, lambda file: pickle.dump((summary, text, None if context else pickled_error(error)), file))
+
+
+def pickled_error(error: BaseException) -> "bytes | None":
+    import cloudpickle
+
+    def rebuild(kind: "type[BaseException]", args: "tuple[object, ...]", state: "dict[str, object]") -> BaseException:
+        copy = kind.__new__(kind)
+        copy.args = args
+        vars(copy).update(state)
+        return copy
+
+    def can_pickle(value: object) -> bool:
+        try:
+            pickle.loads(cloudpickle.dumps(value))
+        except Exception:
+            return False
+        return True
+
+    class Rebuilt:
+        """Skips `__init__`, whose parameters often differ from `args`, and attributes such as locks."""
+
+        def __reduce__(self) -> "tuple[Any, ...]":
+            return rebuild, (type(error), error.args, {name: value for name, value in vars(error).items() if can_pickle(value)})
+
+    for candidate in (error, Rebuilt()):
+        try:
+            pickled: bytes = cloudpickle.dumps(candidate)
+            copy = pickle.loads(pickled)
+            if candidate is not error or (type(copy) is type(error) and repr(copy.args) == repr(error.args)):
+                return pickled
+        except Exception:
+            continue
+    return None
+
+
+def load(path: str) -> "Any":
+    try:
+        with open(path, "rb") as file:
+            return pickle.load(file)
+    except ModuleNotFoundError as error:
+        raise SetupError(f"the worker has no module named {error.name!r}: {MODULE_ADVICE}") from None
+    except Exception as error:
+        import traceback
+
+        traceback.print_exc()
+        advice = "check that it has the same versions of your modules and packages"
+        raise SetupError(f"the worker cannot unpickle the call ({type(error).__name__}: {error}): {advice}") from None
+
+
+def call_all(result: ResultFile, done: int) -> None:
+    function, spread = load(FUNCTION)
+    for item in load(f"{CHUNKS}/{os.environ['HODEI_TASK_ID']}")[done:]:
+        result.begin()
+        try:
+            value = item[0](*item[1], **item[2]) if function is None else function(*item) if spread else function(item)
+        except BaseException as error:
+            result.end_with_error(error)
+            continue
+        try:
+            result.end_with_value(value)
+        except Exception as error:
+            result.end_with_error(error, f"the worker cannot pickle the result, a {type(value).__name__}: ")
+        del value
+
+
+def run_child(done: int) -> "NoReturn":
+    code = 1
+    try:
+        with open(RESULT, "r+b") as file:
+            result = ResultFile(file)
+            try:
+                call_all(result, done)
+            except SetupError as error:
+                result.begin()
+                result.end_with_text(CANNOT_LOAD, str(error))
+        code = 0
+    except BaseException as error:
+        sys.excepthook(type(error), error, error.__traceback__)
+    finally:
+        # As in multiprocessing: threads that the function has left must not keep the task alive.
+        os._exit(code)
+
+
+def death(status: int) -> str:
+    if not os.WIFSIGNALED(status):
+        return f"exited with code {os.WEXITSTATUS(status)}"
+    import signal
+
+    number = os.WTERMSIG(status)
+    if number == signal.SIGTERM:
+        # The whole task is being stopped, and its reason is that of the job.
+        os.kill(os.getpid(), number)
+    advice = "; if it ran out of memory, pass more as memory=" if number == signal.SIGKILL else ""
+    return f"was killed by signal {number} ({signal.strsignal(number)}){advice}"
+
+
+def run_chunk() -> bool:
+    """Returns whether all calls have returned."""
+    kinds: list[int] = []
+    while True:
+        child = os.fork()
+        if child == 0:
+            run_child(len(kinds))
+        status = os.waitpid(child, 0)[1]
+        with open(RESULT, "r+b") as file:
+            result, found = ResultFile(file), list(records(file))
+            kinds = [kind for kind, _, _ in found]
+            if kinds[-1:] == [RUNNING]:
+                result.start = found[-1][1]
+                result.end_with_text(CRASHED, f"the call's process {death(status)}")
+            elif status:
+                raise SetupError(f"the process that unpickles the call {death(status)}")
+            else:
+                return all(kind == RETURNED for kind in kinds)
+
+
+def enter_environment() -> None:
+    """Starts this program again in the virtual environment for the requirements. It is created once for each list."""
+    import fcntl
+    import hashlib
+    import shutil
+
+    with open(REQUIREMENTS, "rb") as file:
+        listed = file.read()
+    digest = hashlib.sha256(os.fsencode(os.path.realpath(sys.executable) + sys.version) + listed)
+    # A requirement may be a file or a directory that was sent.
+    for word in os.fsdecode(listed).split():
+        if not os.path.isabs(word) and (os.path.isfile(word) or (word.startswith(".") and os.path.isdir(word))):
+            found = [os.path.join(top, name) for top, _, names in os.walk(word) for name in names] or [word]
+            for path in sorted(path for path in found if HOME not in path and CHUNKS not in path and os.path.isfile(path)):
+                with open(path, "rb") as file:
+                    digest.update(os.fsencode(path) + file.read())
+    venv = os.path.join(cache_directory(), digest.hexdigest()[:24])
+    python, ready = os.path.join(venv, "bin", "python"), os.path.join(venv, "ready")
+    with open(venv + ".lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (os.path.exists(ready) and os.path.exists(python)):
+            shutil.rmtree(venv, ignore_errors=True)
+            set_up([sys.executable, "-m", "venv", venv], "the worker cannot create a virtual environment (Debian needs python3-venv)")
+            pip = [python, "-m", "pip", "install", "--quiet", "--no-input", "--disable-pip-version-check", "-r", "/dev/stdin"]
+            set_up(pip, "the worker cannot install the requirements", listed)
+            os.sync()
+            open(ready, "w").close()
+    os.environ.update(VIRTUAL_ENV=venv, PATH=os.path.dirname(python) + os.pathsep + os.environ.get("PATH", os.defpath))
+    os.remove(REQUIREMENTS)
+    os.execv(python, [python, "-u", *sys.argv])
+
+
+def cache_directory() -> str:
+    """A directory that outlives the job, and that no other user can write to."""
+    home = os.path.realpath(os.path.expanduser("~"))
+    # Without a home, a job gets the directory above its working directory.
+    places = [] if home == os.path.dirname(os.getcwd()) else [os.path.join(home, ".cache", "hodei", "venvs")]
+    places.append(os.path.join(os.environ.get("TMPDIR", "/tmp"), f"hodei-venvs-{os.getuid()}"))
+    for place in places:
+        try:
+            os.makedirs(place, 0o700, exist_ok=True)
+            found = os.lstat(place)
+        except OSError:
+            continue
+        if found.st_uid == os.getuid() and not found.st_mode & 0o022 and os.access(place, os.W_OK):
+            return place
+    raise SetupError(f"the job's user has no directory of its own for virtual environments: tried {' and '.join(places)}")
+
+
+def set_up(command: "list[str]", failure: str, stdin: bytes = b"") -> None:
+    import subprocess
+
+    done = subprocess.run(command, input=stdin, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False)
+    output = done.stdout.decode(errors="replace")
+    print(output, end="", file=sys.stderr)
+    if done.returncode:
+        lines = output.strip().splitlines()
+        raise SetupError(f"{failure}: {' '.join(([line for line in lines if line.lower().startswith('error')] or lines)[-2:])}")
+
+
+def main(wanted: str) -> bool:
+    open(RESULT, "wb").close()
+    try:
+        if python_version() != wanted:
+            advice = f"install it, name it with python=, or pass image='python:{wanted.split()[1]}'"
+            raise SetupError(f"the worker {os.uname()[1]} has {python_version()}, and the call needs {wanted}: {advice}")
+        if os.path.exists(REQUIREMENTS):
+            enter_environment()
+        for name in [f"{library}_NUM_THREADS" for library in THREAD_VARIABLES] + OTHER_THREAD_VARIABLES:
+            os.environ.setdefault(name, os.environ.get("HODEI_CPUS", "1"))
+        sys.path[:0] = [os.path.abspath(HOME), os.getcwd()]
+        del sys.argv[1:]
+        return run_chunk()
+    except SetupError as error:
+        with open(RESULT, "r+b") as file:
+            result = ResultFile(file)
+            result.begin()
+            result.end_with_text(CANNOT_LOAD, str(error))
+        return False
+
+
+if __name__ == "__main__":
+    os._exit(0 if main(sys.argv[1]) else 1)
