@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
 # Measures Hodei on this machine beside etcd, HyperQueue, `docker run` and a pipe, and prints tables. `nomad` compares with Nomad,
-# `files` with rsync; both need root, and are no part of `all`. All systems keep their data on the disk of this repository.
+# `files` with rsync, `python` with multiprocessing, Dask and Ray; these need root, and are no part of `all`. All systems keep their
+# data on the disk of this repository.
 #
-# usage: scripts/bench.sh [all|submit|started|noop|array|print|nomad|failover|images|http|logs|files|backup] [OPTION…]      see --help
+# usage: scripts/bench.sh [all|submit|started|noop|array|print|nomad|failover|images|http|logs|files|backup|python] [OPTION…]      see --help
 #
-# HODEI_BIN_DIR: measure the programs in this directory, with its `bench`, instead of building them.
+# HODEI_BIN_DIR: measure the programs in this directory, with its `bench`, instead of building them. `python` needs no `bench`.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib.sh
@@ -25,12 +26,20 @@ if [[ -z ${HODEI_BIN_DIR:-} ]]; then
   need_rust
   # Separately: binaries that are built together with the tests have failpoints.
   cargo build --profile dist --locked -p hodei-node -p hodei-agent
-  cargo build --profile dist --locked -p cluster-tests --bin bench
+  [[ $1 == python ]] || cargo build --profile dist --locked -p cluster-tests --bin bench
   export HODEI_BIN_DIR=$target/dist
 fi
 # The same disk for all systems, and not a RAM disk as /tmp may be.
 export TMPDIR=$target/bench
 mkdir -p "$TMPDIR"
+
+if [[ $1 == python ]]; then
+  build_programs dist
+  need_all unshare:util-linux ip:iproute2 mount:mount
+  need_venv "$target/python-bench" node/python/bench/requirements.txt
+  PATH=$bin:$PATH "$target/python-bench/bin/python" node/python/bench/compare.py "${@:2}" | tee "$TMPDIR/report.md"
+  exit
+fi
 
 if measures all submit && ! has --without-etcd; then need etcd etcd-server; fi
 
