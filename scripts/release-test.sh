@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Builds the files of a release and uses them as docs/install.md says, outside the checkout: verifies the checksums, installs from the
 # tar, and runs a job. It also runs a job with the programs of the packages; scripts/deb-test.sh tests their installation.
+# Then it runs a `map` with the wheels, and installs the Python package from the last commit as a Git URL.
 #
 # HODEI_BIN_DIR: the binaries to pack (default: target/debug, from `cargo build --workspace --bins`).
 set -euo pipefail
@@ -8,7 +9,9 @@ cd "$(dirname "$0")/.."
 . scripts/lib.sh
 
 bin=$(realpath "${HODEI_BIN_DIR:-${CARGO_TARGET_DIR:-target}/debug}")
+tools=$(realpath -m "${CARGO_TARGET_DIR:-target}/build-wheels")
 checkout=$PWD work=$(mktemp -d) cluster=''
+need git git
 stop_cluster() {
   [[ -z $cluster ]] || { kill "$cluster" && wait "$cluster"; } || true
   cluster=''
@@ -16,10 +19,12 @@ stop_cluster() {
 trap 'stop_cluster; rm -rf "$work"' EXIT
 trap 'exit 130' INT TERM
 
+empty_environment=(env -i "HOME=$work" "TMPDIR=$work" "DOCKER_HOST=unix://$work/no-engine")
+
 # run_job DIRECTORY: starts a cluster with the programs in this directory, in an empty environment, and runs a job.
 run_job() {
   local deadline=$((SECONDS + 120)) status=0 output
-  local as_user=(env -i "PATH=$1:/usr/bin:/bin" "HOME=$work" "TMPDIR=$work" "DOCKER_HOST=unix://$work/no-engine")
+  local as_user=("${empty_environment[@]}" "PATH=$1:/usr/bin:/bin")
   : > dev.log
   "${as_user[@]}" hodei-node dev --nodes 1 >> dev.log 2>&1 &
   cluster=$!
@@ -46,7 +51,7 @@ HODEI_BIN_DIR=$work/programs scripts/release.sh --quick "$work/files"
 
 cd "$work/files"
 sha256sum --check --strict SHA256SUMS
-for file in hodei-*; do grep -qF "  $file" SHA256SUMS || die "$file has no checksum"; done
+for file in hodei*; do grep -qF "  $file" SHA256SUMS || die "$file has no checksum"; done
 
 tar -xf hodei-*-linux.tar.gz
 install hodei-*-linux/bin/* "$work/bin"
@@ -62,3 +67,39 @@ for package in hodei-node hodei-agent; do
 done
 run_job "$work/root/usr/bin"
 say "unpacked the packages and ran a job"
+
+# The environment borrows the pip of the build's tools, because installing one takes seconds.
+python3 -m venv --without-pip "$work/venv"
+pip_install() { "$tools/bin/pip" --python "$work/venv" install --quiet --disable-pip-version-check --no-compile "$@"; }
+run_python() { timeout 120 "${empty_environment[@]}" PATH=/usr/bin:/bin "$work/venv/bin/python" -; }
+
+pip_install --constraint "$checkout/node/python/tests/requirements.txt" hodei-*.whl hodei_bin-*.whl
+run_python << END || die "the wheels do not work"
+import sys
+from importlib.metadata import distribution
+from pathlib import Path
+import hodei
+
+for wheel in distribution("hodei"), distribution("hodei_bin"):
+    assert wheel.version == hodei.__version__, wheel.version
+    assert "Private :: Do Not Upload" in wheel.metadata.get_all("Classifier"), wheel.name
+    assert wheel.read_text("licenses/LICENSE") == Path("$checkout/LICENSE").read_text(), wheel.name
+assert not distribution("hodei_bin").requires
+assert Path(hodei.__file__).with_name("py.typed").exists()
+
+with hodei.local(workers=2) as cluster:
+    results = list(cluster.map(lambda number: (number**2, sys.prefix), [2, 3]))
+assert results == [(4, sys.prefix), (9, sys.prefix)], results
+END
+say "installed the wheels and ran a map"
+
+# Unlike the option, the variable also pins what pip installs to build the package.
+PIP_CONSTRAINT=$checkout/scripts/build-wheels/requirements.txt \
+  pip_install --force-reinstall --no-deps "git+file://$checkout#subdirectory=node/python"
+run_python << 'END' || die "the package from Git does not work"
+from importlib.metadata import distribution
+import hodei
+
+assert "vcs_info" in distribution("hodei").read_text("direct_url.json")
+END
+say "installed the Python package from a Git URL"

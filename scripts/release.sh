@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the files of a release for this machine's architecture: a tar with both programs, the Debian packages, and SHA256SUMS.
+# Builds the files of a release for this machine's architecture: a tar with both programs, the Debian packages, the wheels, and SHA256SUMS.
 # hodei-node needs a glibc that is at least as new as this machine's, so build on the oldest distribution that you support.
 #
 # usage: scripts/release.sh [--quick] [DIRECTORY]     DIRECTORY: where they go (default: target/release-files)
@@ -37,6 +37,7 @@ tar --create --directory "$work" --sort=name --owner=0 --group=0 --numeric-owner
   gzip --no-name "-$gzip_level" > "$work/files/$name.tar.gz"
 
 HODEI_BIN_DIR=$work/$name/bin scripts/build-deb.sh "${quick[@]}" "$work/files"
+scripts/build-wheels.sh "${quick[@]}" "$work/$name/bin" "$work/files"
 
 (cd "$work/files" && sha256sum -- *) > "$work/SHA256SUMS"
 mkdir -p "$into"
