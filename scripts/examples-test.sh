@@ -13,12 +13,16 @@ for program in hodei-node hodei-agent; do
   [[ -x $bin/$program ]] || die "$bin/$program is missing: run \`cargo build --bins\`"
 done
 need_all git:git make:make cc:gcc python3:python3 jq:jq
+venv=$(realpath -m "${CARGO_TARGET_DIR:-target}/examples-test") failures=$PWD/scripts/examples-test/Snakefile
+need_venv "$venv" scripts/examples-test/requirements.txt
 
 work=$(mktemp -d)
-nodes=() agents=()
+nodes=() agents=() workflow=''
 cleanup() {
   local status=$?
   ((status == 0)) || tail -n 10 "$work"/*.log >&2 || true
+  [[ -z $workflow ]] || kill -KILL -- "-$workflow" 2> /dev/null || true
+  kill -CONT "${nodes[@]}" 2> /dev/null || true
   # Agents stop first, because they report to a node.
   if ((${#agents[@]})); then kill "${agents[@]}" 2> /dev/null || true; wait "${agents[@]}" || true; fi
   if ((${#nodes[@]})); then kill -KILL "${nodes[@]}" 2> /dev/null || true; wait "${nodes[@]}" 2> /dev/null || true; fi
@@ -86,7 +90,7 @@ apart=(unshare --mount sh -c 'mount -t tmpfs none "$0" && cd / && exec "$@"' "$P
 [[ $(id -u) == 0 ]] || { say "skipped: hiding the user's files from workers needs root"; apart=(); }
 for role in storage compute; do
   "${apart[@]}" hodei-agent --server "$server" --token "$(token agent)" --data-dir "$work/$role" --capacity 2 \
-    --label "role=$role" > "$work/$role.log" 2>&1 &
+    --label "role=$role" --drain-timeout 1s > "$work/$role.log" 2>&1 &
   agents+=("$!")
 done
 wait_for "two workers" workers_ready
@@ -150,6 +154,55 @@ archive=$(hodei-node job logs nightly | sed -n 's/^wrote //p')
 [[ $archive =~ /data-[0-9]{4}-[0-9]{2}-[0-9]{2}\.tar\.gz$ ]] || die "the archive '$archive' is not named after a date"
 expect "the archive's content" "$(seq 1000 | cksum)" "$(tar --extract --to-stdout --file "$archive" ./numbers | cksum)"
 expect "the archives" "${archive##*/} data-recent.tar.gz" "$(cd "$work/srv/archive" && echo *)"
+
+say "==> snakemake, through an outage"
+cp -r snakemake "$work/shared"
+cd "$work/shared"
+# start_workflow ARGUMENT…: runs the README's command as a terminal would: in a process group that gets Ctrl-C.
+start_workflow() {
+  local command
+  read -ra command < <(grep '^snakemake ' "$work/examples/README.md")
+  : > "$work/snakemake.log"
+  setsid env --default-signal=INT "PATH=$venv/bin:$PATH" "${command[@]}" "$@" >> "$work/snakemake.log" 2>&1 &
+  workflow=$!
+}
+logged() { grep -qF "$1" "$work/snakemake.log"; }
+has_exited() { ! kill -0 "$1" 2> /dev/null; }
+# job NAME FILTER
+job() { hodei-node job get "$1" --output json 2> /dev/null | jq --raw-output "$2"; }
+is() { [[ $(job "$1" .state) == "$2" ]]; }
+
+late=$(hodei-node job submit --timeout 1s --output quiet -- sleep 300)
+wait_for "a timeout" is "$late" Timeout
+kill -STOP "${nodes[@]}"
+start_workflow --max-threads "$(nproc)"
+expect "the status during an outage" running "$(profile/status.py "$late" 2>> "$work/commands.log")"
+wait_for "a submission to fail" logged "retrying the submission"
+kill -CONT "${nodes[@]}"
+for block in blocks/1.txt blocks/50001.txt primes.txt; do wait_for "$block" test -e "$block"; done
+wait_for "the workflow" has_exited "$workflow"
+wait "$workflow" || die "the workflow failed"
+expect "the primes" "9592 99991" "$(wc -l < primes.txt) $(tail -n 1 primes.txt)"
+expect "the workflow's jobs" 3 "$(hodei-node job list --label "snakemake=$(job merge .spec.labels.snakemake)" --output quiet | wc -l)"
+(cd "$work/examples" && documented "job logs") &> /dev/null || die "\`job logs\` failed"
+
+say "==> snakemake, with jobs that do not succeed"
+expect "the status after a timeout" failed "$(profile/status.py "$late" 2>> "$work/commands.log")"
+expect "the status of a removed job" failed "$(profile/status.py no-such-job 2>> "$work/commands.log")"
+# Without a pause between status checks, Snakemake itself omits the jobs when it cancels.
+start_workflow failing huge endless --snakefile "$failures" --keep-going --seconds-between-status-checks 0 --max-status-checks-per-second 2
+wait_for "the huge job" is huge Pending
+expect "its resources" "5000 954 2h" "$(job huge '.spec | "\(.resources.cpu_cores) \(.resources.memory_mb) \(.timeout)"')"
+hodei-node job cancel huge > /dev/null
+wait_for "the cancelled job to be reported" logged "Error in rule huge"
+wait_for "the failed job to be reported" logged "Error in rule failing"
+[[ $(hodei-node job logs failing 2>&1) == *"no luck"* ]] || die "the failed job's log lacks its output"
+wait_for "the endless job" is endless Running
+kill -INT -- "-$workflow"
+wait_for "Snakemake to stop" has_exited "$workflow"
+wait_for "Ctrl-C to cancel the job" is endless Cancelled
+workflow=''
+cd "$work/examples"
 
 say "==> build.toml, while a node is killed for good"
 # The compiler waits for the kill.
