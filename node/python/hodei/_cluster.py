@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 # A local cluster that stops answering does not come back.
-LOCAL_OUTAGE = 10.0
+LOCAL_OUTAGE = 30.0
 
 # In the order in which they were opened.
 _clusters: "weakref.WeakKeyDictionary[Cluster, None]" = weakref.WeakKeyDictionary()

@@ -8,9 +8,7 @@ import atexit
 import logging
 import os
 import ssl
-import threading
 import time
-import uuid
 from collections.abc import Callable, Iterator
 from types import TracebackType
 from typing import Any
@@ -25,6 +23,8 @@ Json = dict[str, Any]
 CONNECT_TIMEOUT = 3.0
 # Nodes answer within 15 seconds, and streams have a keep-alive at that interval.
 READ_TIMEOUT = 20.0
+# An attempt gets so long, however little time is left.
+MIN_READ_TIMEOUT = 3.0
 MIN_RETRY_DELAY = 0.05
 MAX_RETRY_DELAY = 1.0
 # An outage that lasts longer is logged.
@@ -35,14 +35,14 @@ NODE_NAME = "node.hodei.internal"
 ERRORS: dict[int, type[ApiError]] = {
     **dict.fromkeys((400, 413), InvalidRequest),
     **dict.fromkeys((401, 403), NotAllowed),
-    **dict.fromkeys((429, 502, 503, 504, 507), Unavailable),
+    **dict.fromkeys((429, 500, 502, 503, 504, 507), Unavailable),
     404: NotFound,
     409: Conflict,
 }
 
 log = logging.getLogger("hodei")
-# The connections that have something to stop.
-_pending: dict["Connection", None] = {}
+# What has to be stopped, and with which connection.
+_deferred: dict[Callable[[], None], "Connection"] = {}
 
 
 class Connection:
@@ -53,32 +53,21 @@ class Connection:
         self.servers = list(target.servers)
         self.caller = ""
         self.is_closed = False
-        self._lock = threading.RLock()
-        self._deferred: dict[Callable[[], None], None] = {}
         self._warned: dict[str, float] = {}
-        self._clients: dict[int, httpx.Client] = {}
+        self._pools: dict[int, httpx.HTTPTransport] = {}
 
     def __reduce__(self) -> str:
         raise TypeError("a connection to a cluster cannot be pickled")
 
-    def client(self) -> httpx.Client:
-        """A forked process gets its own, and leaves the sockets of its parent alone."""
-        with self._lock:
-            if os.getpid() not in self._clients:
-                self._clients[os.getpid()] = httpx.Client(
-                    verify=self.target.tls,
-                    headers={"Authorization": f"Bearer {self.target.key}"} if self.target.key else None,
-                    timeout=httpx.Timeout(READ_TIMEOUT, connect=CONNECT_TIMEOUT),
-                    limits=httpx.Limits(max_connections=None, max_keepalive_connections=16),
-                    trust_env=False,
-                )
-            return self._clients[os.getpid()]
+    def pool(self) -> httpx.HTTPTransport:
+        """A forked process gets its own, and leaves the sockets of its parent alone. An `httpx.Client` would log every request."""
+        if os.getpid() not in self._pools:
+            limits = httpx.Limits(max_connections=None, max_keepalive_connections=16)
+            self._pools.setdefault(os.getpid(), httpx.HTTPTransport(verify=self.target.tls, limits=limits, trust_env=False))
+        return self._pools[os.getpid()]
 
     def get(self, path: str, **params: str | int) -> Json:
         return Retry(self).json("GET", path, params=params)
-
-    def create(self, path: str, body: Json, key: str | None = None) -> Json:
-        return Retry(self, writes=True).json("POST", path, json=body, headers={"Idempotency-Key": key or uuid.uuid4().hex})
 
     def pages(self, path: str, **params: str | int) -> Iterator[Json]:
         while True:
@@ -93,12 +82,10 @@ class Connection:
         self.caller = headers.get("hodei-caller", self.caller)
         if self.target.reaches_nodes and (members := headers.get("hodei-servers")):
             wanted = dict.fromkeys([*self.target.servers, *members.split(",")])
-            with self._lock:
-                self.servers = list(dict.fromkeys([server for server in self.servers if server in wanted] + list(wanted)))
+            self.servers = list(dict.fromkeys([server for server in self.servers if server in wanted] + list(wanted)))
 
     def demote(self, server: str) -> None:
-        with self._lock:
-            self.servers = sorted(self.servers, key=lambda other: other == server)
+        self.servers = sorted(self.servers, key=lambda other: other == server)
 
     def warn(self, topic: str, message: str) -> None:
         """Logs at most one warning a minute about a topic."""
@@ -109,23 +96,18 @@ class Connection:
 
     def defer(self, stop: Callable[[], None]) -> None:
         """Runs `stop` when the connection is closed, at the latest when the process exits."""
-        with self._lock:
-            self._deferred[stop] = None
-            _pending[self] = None
+        _deferred[stop] = self
 
     def forget(self, stop: Callable[[], None]) -> None:
-        with self._lock:
-            self._deferred.pop(stop, None)
-            if not self._deferred:
-                _pending.pop(self, None)
+        _deferred.pop(stop, None)
 
     def close(self) -> None:
-        for stop in reversed(list(self._deferred)):
-            self.forget(stop)
-            stop()
+        for stop, connection in reversed(_deferred.copy().items()):
+            if connection is self and _deferred.pop(stop, None) is not None:
+                stop()
         self.is_closed = True
-        if client := self._clients.pop(os.getpid(), None):
-            client.close()
+        if pool := self._pools.pop(os.getpid(), None):
+            pool.close()
 
 
 class Retry:
@@ -142,7 +124,7 @@ class Retry:
         self._connection = connection
         self._patience = connection.timeout if patience is None else patience
         self._writes = writes
-        self._may_be_done = False
+        self.may_be_done = False
         self._server = ""
         self._response: httpx.Response | None = None
         self.note_progress()
@@ -150,23 +132,32 @@ class Retry:
     def note_progress(self) -> None:
         """Gives a stream a new deadline."""
         self._failures = 0
-        self._failing_since = 0.0
+        self._since = time.monotonic()
         self._errors: dict[str, BaseException] = {}
 
-    def json(self, method: str, path: str, **request: Any) -> Json:
+    def json(self, method: str, path: str, *, takes: float = 0.0, **request: Any) -> Json:
+        """The body of the response. `takes` is how long the request keeps a healthy node busy."""
         while True:
             with self:
-                response = self.send(method, path, **request)
+                left = self._since + self._patience - time.monotonic()
+                response = self.send(method, path, timeout=takes + min(max(left, MIN_READ_TIMEOUT), READ_TIMEOUT), **request)
                 response.read()
-                answer: Json = response.json()
-                return answer
+                try:
+                    return dict(response.json())
+                except (ValueError, TypeError):
+                    raise ConfigError(f"{self._server} is not the HTTP API of Hodei") from None
 
-    def send(self, method: str, path: str, **request: Any) -> httpx.Response:
+    def send(self, method: str, path: str, *, timeout: float = READ_TIMEOUT, **parts: Any) -> httpx.Response:
         """A successful response, whose body is not read yet."""
-        client, server = self._connection.client(), self._server
-        base, extensions = (server, {}) if is_url(server) else (f"https://{server}", {"sni_hostname": NODE_NAME})
-        request = {**request, "extensions": extensions}
-        self._response = response = client.send(client.build_request(method, f"{base}/api/v1{path}", **request), stream=True)
+        server, key = self._server, self._connection.target.key
+        extensions: Json = {"timeout": httpx.Timeout(timeout, connect=CONNECT_TIMEOUT).as_dict()}
+        if not is_url(server):
+            server, extensions["sni_hostname"] = f"https://{server}", NODE_NAME
+        request = httpx.Request(method, f"{server}/api/v1{path}", extensions=extensions, **parts)
+        if key:
+            request.headers["Authorization"] = f"Bearer {key}"
+        self._response = response = self._connection.pool().handle_request(request)
+        response.request = request
         if not response.is_success:
             raise _api_error(response)
         self._connection.learn(response.headers)
@@ -174,7 +165,8 @@ class Retry:
 
     def __enter__(self) -> None:
         rounds, tried = divmod(self._failures, len(self._connection.servers))
-        if rounds and not tried:
+        # Nodes that fail at once do not keep a short request from trying the others.
+        if self._failures and (not tried or time.monotonic() > self._since + self._patience + MIN_READ_TIMEOUT):
             self._give_up_if_hopeless()
             time.sleep(min(MIN_RETRY_DELAY * 2 ** min(rounds, 10), MAX_RETRY_DELAY))
         if self._connection.is_closed:
@@ -185,20 +177,21 @@ class Retry:
         if self._response:
             self._response.close()
             self._response = None
+        if isinstance(error, KeyboardInterrupt):
+            self.may_be_done = self._writes
         if not isinstance(error, httpx.TransportError | ssl.SSLError | Unavailable):
             if isinstance(error, ApiError):
-                error.not_done = not self._may_be_done and (error.not_done or not self._writes)
+                error.not_done = not self.may_be_done and (error.not_done or not self._writes)
             return False
         was_not_sent = isinstance(error, httpx.ConnectError | httpx.ConnectTimeout)
-        self._may_be_done |= self._writes and not (error.not_done if isinstance(error, ApiError) else was_not_sent)
-        self._failing_since = self._failing_since or time.monotonic()
+        self.may_be_done |= self._writes and not (error.not_done if isinstance(error, ApiError) else was_not_sent)
         self._failures += 1
         self._errors[self._server] = error
         self._connection.demote(self._server)
         return True
 
     def _give_up_if_hopeless(self) -> None:
-        errors, waited = self._errors, time.monotonic() - self._failing_since
+        errors, waited = self._errors, time.monotonic() - self._since
         reasons = "; ".join(f"{server}: {str(error) or type(error).__name__}" for server, error in errors.items())
         is_complete = errors.keys() >= set(self._connection.servers)
         if is_complete and all(map(_is_rejected_certificate, errors.values())):
@@ -207,7 +200,7 @@ class Retry:
         if waited < self._patience:
             if waited > QUIET_OUTAGE:
                 self._connection.warn("outage", f"the cluster is unavailable; still trying ({reasons})")
-        elif self._may_be_done:
+        elif self.may_be_done:
             raise OutcomeUnknown(f"the request may have taken effect, but no node confirms it ({reasons})", not_done=False)
         else:
             raise Unavailable(f"no node could serve the request for {waited:.0f} s ({reasons})", code=min(codes, default=""))
@@ -231,15 +224,9 @@ def _api_error(response: httpx.Response) -> ApiError:
 
 @atexit.register
 def _close_all() -> None:
-    for connection in list(_pending):
+    for connection in set(_deferred.copy().values()):
         connection.close()
 
 
-def _disown_all() -> None:
-    for connection in list(_pending):
-        connection._deferred.clear()
-    _pending.clear()
-
-
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_disown_all)
+    os.register_at_fork(after_in_child=_deferred.clear)

@@ -23,7 +23,7 @@ from typing import Any, ParamSpec, TypeVar
 
 from . import _batch, _files, _jobs, _options
 from ._batch import Batch, Chunk, Outcome
-from ._connection import Connection
+from ._connection import Connection, log
 from ._jobs import CANCEL_TIMEOUT, Deadline
 from ._options import CallOptions
 
@@ -36,8 +36,6 @@ MAX_POLLS = 4
 POLL_TIMEOUT = 1.0
 # Of the calls in an array, and of the arrays in a poll.
 MAX_BATCH = 1000
-# `submit` blocks while the queue holds more.
-MAX_QUEUED_BYTES = 256 << 20
 
 # The executors that have work.
 _busy: set["Executor"] = set()
@@ -54,12 +52,12 @@ class Executor(concurrent.futures.Executor):
         self._requirements = _batch.requirements(options)
         self._sent = _files.sent(_options.as_list(options.get("send")), keep_packages=True)
 
+        self._pid = os.getpid()
         self._changed = threading.Condition()
         self._is_shut_down = False
         # The futures that nobody has claimed, with their task once they have one.
         self._open: dict[Future[Any], tuple[Batch, int] | None] = {}
         self._queued: dict[Future[Any], bytes] = {}
-        self._queued_bytes = 0
         self._waiting: dict[Batch, dict[int, Future[Any]]] = {}
         self._unpolled: deque[Batch] = deque()
         self._ended: deque[tuple[Batch, int, Future[Any]]] = deque()
@@ -80,16 +78,18 @@ class Executor(concurrent.futures.Executor):
         except Exception as error:
             call = b""
             future.set_exception(error)
+        if os.getpid() != self._pid:
+            raise RuntimeError("an executor cannot be used after a fork: create another")
         with self._changed:
-            if threading.current_thread() not in self._threads:
-                self._changed.wait_for(lambda: self._queued_bytes < MAX_QUEUED_BYTES)
             if self._is_shut_down or self._connection.is_closed:
                 raise RuntimeError("cannot schedule new futures after shutdown")
             if call:
                 self._open[future], self._queued[future] = None, call
-                self._queued_bytes += len(call)
-                future.add_done_callback(self._on_done)
                 self._start_thread()
+                if not self._threads:
+                    del self._open[future], self._queued[future]
+                    raise RuntimeError("cannot schedule new futures: no thread can be started")
+                future.add_done_callback(self._on_done)
         return future
 
     def map(
@@ -104,6 +104,8 @@ class Executor(concurrent.futures.Executor):
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """With `cancel_futures`, calls that run are cancelled, too."""
+        if os.getpid() != self._pid:
+            return
         with self._changed:
             self._is_shut_down = True
         if cancel_futures:
@@ -123,7 +125,8 @@ class Executor(concurrent.futures.Executor):
 
     def _abandon(self) -> None:
         self.shutdown(wait=False, cancel_futures=True)
-        self._wait_until_idle(2 * CANCEL_TIMEOUT)
+        if os.getpid() == self._pid:
+            self._wait_until_idle(2 * CANCEL_TIMEOUT)
 
     def _cancel_all(self) -> None:
         with self._changed:
@@ -150,7 +153,7 @@ class Executor(concurrent.futures.Executor):
         with self._changed:
             if future not in self._open:
                 return
-            self._queued_bytes -= len(self._queued.pop(future, b""))
+            self._queued.pop(future, None)
             if (place := self._open.pop(future)) and self._waiting.get(place[0], {}).pop(place[1], None):
                 self._cancelled.setdefault(place[0], []).append(place[1])
             self._start_thread()
@@ -194,14 +197,17 @@ class Executor(concurrent.futures.Executor):
                 step = take()
                 self._start_thread()
                 self._changed.notify_all()
-            step()
+            try:
+                step()
+            except BaseException:
+                # Futures catch only an `Exception` of their callbacks.
+                log.exception("hodei: a callback of a future failed")
 
     def _free_places(self) -> int:
         return min(MAX_BATCH, self._limit - (len(self._open) - len(self._queued))) if self._limit else MAX_BATCH
 
     def _take_submit(self) -> Callable[[], None]:
         calls = {future: self._queued.pop(future) for future in list(itertools.islice(self._queued, self._free_places()))}
-        self._queued_bytes -= sum(map(len, calls.values()))
         self._is_submitting = True
         return functools.partial(self._submit, calls)
 
@@ -209,7 +215,8 @@ class Executor(concurrent.futures.Executor):
         try:
             bundle = _batch.call_bundle(_batch.pickled((None, False), "nothing"), calls.values(), self._requirements)
             body = {"spec": _batch.with_tasks(self._spec, len(calls))}
-            batch = Batch(self._connection, _jobs.submit(self._connection, "/jobs", body, [*self._sent, bundle], keep=False))
+            info = _jobs.submit(self._connection, "/jobs", body, [*self._sent, bundle], keep=False, patience=self._connection.outage)
+            batch = Batch(self._connection, info)
         except Exception as error:
             with self._changed:
                 self._is_submitting = False
@@ -264,7 +271,8 @@ class Executor(concurrent.futures.Executor):
 
     def _fail(self, futures: Iterable[Future[Any]], error: Exception) -> None:
         for future in futures:
-            self._settle(future, Outcome(error=error))
+            with suppress(SystemExit):
+                self._settle(future, Outcome(error=error))
 
 
 # Runs before the connections are closed, which cancels what is left.

@@ -14,14 +14,14 @@ from typing import IO
 import httpx
 
 from . import _ignore
-from ._connection import CONNECT_TIMEOUT, READ_TIMEOUT, Connection, Retry, log
+from ._connection import Connection, Json, Retry, log
 from ._errors import HodeiError
 from ._options import Sendable
 
 BLOCK_SIZE = 1 << 20
 # Larger bundles and results are kept on disk.
 MAX_MEMORY_BYTES = 16 << 20
-# After an upload's last byte, the node packs it and copies it to another node. So much a second is assumed.
+# Bytes a second at which a node is assumed to receive, pack and copy an upload.
 MIN_STORE_RATE = 5 << 20
 
 
@@ -48,12 +48,12 @@ class Bundle:
                     tar.addfile(entry, io.BytesIO(content))
         self._size = self._file.tell()
 
-    def upload(self, connection: Connection, *, again: bool = False) -> str:
+    def upload(self, connection: Connection, patience: float, *, again: bool = False) -> str:
         """Returns its digest."""
         if again or not self._digest:
-            timeout = httpx.Timeout(READ_TIMEOUT, connect=CONNECT_TIMEOUT, read=READ_TIMEOUT + self._size / MIN_STORE_RATE)
-            headers = {"Content-Length": str(self._size)}
-            self._digest = str(Retry(connection).json("POST", "/bundles", content=self, headers=headers, timeout=timeout)["digest"])
+            takes, headers = self._size / MIN_STORE_RATE, {"Content-Length": str(self._size)}
+            retry = Retry(connection, patience + takes)
+            self._digest = str(retry.json("POST", "/bundles", takes=takes, content=self, headers=headers)["digest"])
         return self._digest
 
     def __iter__(self) -> Iterator[bytes]:
@@ -114,12 +114,12 @@ class _Body(io.RawIOBase):
         return bytes(part)
 
 
-def download(connection: Connection, path: str, pattern: str | None, to: Path) -> list[Path]:
-    """Unpacks a tar of outputs. If the connection breaks, it starts again on another node."""
+def download(connection: Connection, path: str, params: Json, to: Path) -> list[Path]:
+    """Unpacks a tar of files. If the connection breaks, it starts again on another node."""
     retry, most = Retry(connection), 0
     while True:
         with retry:
-            response = retry.send("GET", path, params={"pattern": pattern} if pattern else {})
+            response = retry.send("GET", path, params=params)
             files = []
             with tarfile.open(fileobj=_Body(response), mode="r|", bufsize=1 << 16) as tar:
                 for entry in tar:

@@ -1,5 +1,6 @@
 """Which files `.gitignore` and `.hodeiignore` leave out. The rules are those of `--send`."""
 
+import os
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -7,13 +8,13 @@ from typing import NamedTuple
 
 # A rule in the second wins over any rule in the first, whatever directories they are in.
 RULE_FILES = (".gitignore", ".hodeiignore")
-TOKEN = re.compile(r"(?:^|(?<=/))\*\*(?:/|$)|\*+|\?|\[[!^]?.[^\]]*\]|\\?.", re.DOTALL)
+TOKEN = re.compile(r"(?:^|(?<=/))\*\*(?:/|$)|\*|\?|\[[!^]?.[^\]]*\]|\{[^{}]*\}|\\?.", re.DOTALL)
 
 
 class Rule(NamedTuple):
     file: int
     directory: Path
-    pattern: re.Pattern[str]
+    pattern: re.Pattern[bytes]
     only_directories: bool
     ignores: bool
 
@@ -39,7 +40,7 @@ def _is_ignored(path: Path, is_directory: bool, rules: list[Rule]) -> bool:
     text = path.as_posix()
     for rule in reversed(rules):
         relative = text[len(rule.directory.as_posix().rstrip("/")) + 1 :]
-        if (is_directory or not rule.only_directories) and rule.pattern.fullmatch(relative):
+        if (is_directory or not rule.only_directories) and rule.pattern.fullmatch(os.fsencode(relative)):
             return rule.ignores
     return False
 
@@ -54,7 +55,7 @@ def _read(directory: Path) -> Iterator[Rule]:
                 continue
             anywhere = "" if "/" in pattern else "(?:.*/)?"
             try:
-                regex = re.compile(anywhere + "".join(map(_translated, TOKEN.findall(pattern.removeprefix("/")))), re.DOTALL)
+                regex = re.compile((anywhere + "".join(map(_translated, TOKEN.findall(pattern.removeprefix("/"))))).encode(), re.DOTALL)
             except re.error as error:
                 # Git skips such a line. In our own file, that would send what was meant to stay here.
                 if path.name == RULE_FILES[-1]:
@@ -68,5 +69,7 @@ def _translated(token: str) -> str:
         is_negated = token[1] in "!^"
         members = "".join(char if char == "-" else re.escape(char) for char in token[1 + is_negated : -1])
         return f"[^/{members}]" if is_negated else f"[{members}]"
-    wildcards = {"**/": "(?:.*/)?", "**": ".+", "?": "[^/]"}
-    return wildcards.get(token) or ("[^/]*" if token.startswith("*") else re.escape(token[-1]))
+    if token.startswith("{") and len(token) > 1:
+        return f"(?:{'|'.join(''.join(map(_translated, TOKEN.findall(choice))) for choice in token[1:-1].split(','))})"
+    wildcards = {"**/": "(?:.*/)?", "**": ".+", "*": "[^/]*", "?": "[^/]"}
+    return wildcards.get(token) or re.escape(token[-1])

@@ -58,5 +58,4 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
             self._executor._cancel_all()
 
     def terminate(self) -> None:
-        self.abort_everything()
         self.reset_batch_stats()

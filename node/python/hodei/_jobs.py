@@ -27,6 +27,7 @@ ENDED = ("COMPLETED", "FAILED", "CANCELLED", "TIMEOUT")
 MAX_WAIT = 5.0
 MIN_POLL_INTERVAL = 0.05
 MAX_POLL_INTERVAL = 1.0
+MAX_EXPLANATION_INTERVAL = 600.0
 # How long Ctrl-C and the exit wait for a cancellation.
 CANCEL_TIMEOUT = 5.0
 # A job that waits for one of these needs somebody to act.
@@ -94,7 +95,7 @@ class _Work(ABC):
 
     def retry(self: Self) -> Self:
         """Runs again what did not succeed, as a new job or pipeline."""
-        info = self._connection.create(f"{self._path}/retry", {})
+        info = submit(self._connection, f"{self._path}/retry", {}, [], keep=not self._cancel_on_interrupt)
         return type(self)(self._connection, info, cancel_on_interrupt=self._cancel_on_interrupt)
 
     def files(self, pattern: str | None = None) -> list[str]:
@@ -104,7 +105,8 @@ class _Work(ABC):
 
     def download(self, to: StrPath = ".", pattern: str | None = None) -> list[Path]:
         """Waits for its end, writes its outputs into a directory, and returns their paths. Raises `NotFound` if there are none."""
-        return _files.download(self.wait()._connection, f"{self._path}/files/download", pattern, Path(to).expanduser())
+        params = {"pattern": pattern} if pattern else {}
+        return _files.download(self.wait()._connection, f"{self._path}/files/download", params, Path(to).expanduser())
 
     @property
     def _has_ended(self) -> bool:
@@ -135,8 +137,11 @@ class Job(_Work):
     """A job or an array."""
 
     _noun = "job"
-    _next_explanation = 0.0
-    _explanation_interval = MAX_WAIT
+
+    def __init__(self, connection: Connection, info: Json, *, cancel_on_interrupt: bool = False) -> None:
+        super().__init__(connection, info, cancel_on_interrupt=cancel_on_interrupt)
+        self._known_since = time.monotonic()
+        self._next_explanation = self._known_since + MAX_WAIT
 
     @property
     def exit_code(self) -> int | None:
@@ -191,16 +196,14 @@ class Job(_Work):
     def _explain_if_stuck(self) -> None:
         """Warns if the job waits for something that will not come by itself. Asks less and less often."""
         now = time.monotonic()
-        if self._next_explanation and now < self._next_explanation:
+        if now < self._next_explanation or self._has_ended:
             return
-        is_due, self._next_explanation = bool(self._next_explanation), now + self._explanation_interval * 0.8
-        if is_due and not self._has_ended:
-            self._explanation_interval *= 2
-            with suppress(HodeiError):
-                why = Retry(self._connection, 0).json("GET", f"{self._path}/explain")
-                if blocker := BLOCKERS.get(why["blocker"]):
-                    advice = f"see `hodei-node job explain {self.id.partition('_')[2]}`"
-                    self._connection.warn(blocker, f"{self} waits: {why['note'] or blocker}; {advice}")
+        self._next_explanation = now + min(now - self._known_since, MAX_EXPLANATION_INTERVAL)
+        with suppress(HodeiError):
+            why = Retry(self._connection, 0).json("GET", f"{self._path}/explain")
+            if blocker := BLOCKERS.get(why["blocker"]):
+                advice = f"see `hodei-node job explain {self.id.partition('_')[2]}`"
+                self._connection.warn(blocker, f"{self} waits: {why['note'] or blocker}; {advice}")
 
     def _failure(self) -> JobFailed:
         return JobFailed(f"{self} did not succeed: {reason_text(self._info['reason'])}", exit_code=self.exit_code)
@@ -247,10 +250,10 @@ class Deadline:
         if time.monotonic() >= self._end:
             raise TimeoutError(f"{self._awaited} has not ended in time")
 
-    def request(self, connection: Connection, method: str, path: str, body: Json | None = None) -> Json:
+    def request(self, connection: Connection, method: str, path: str, body: Json | None = None, takes: float = 0.0) -> Json:
         """A read that outlasts an outage of the cluster."""
         try:
-            return Retry(connection, self.limit(connection.outage)).json(method, path, json=body)
+            return Retry(connection, self.limit(connection.outage)).json(method, path, json=body, takes=takes)
         except Unavailable:
             self.check()
             raise
@@ -258,10 +261,10 @@ class Deadline:
 
 def wait_for_any(connection: Connection, jobs: Sequence[Job], deadline: Deadline, at_most: float = MAX_WAIT) -> None:
     """Updates the jobs as soon as one of them has advanced, or returns after `at_most` seconds."""
-    for job in jobs:
-        job._explain_if_stuck()
-    request = {"jobs": [job._awaited() for job in jobs], "timeout_ms": math.ceil(deadline.limit(at_most) * 1000)}
-    advances = {advance["id"]: advance for advance in deadline.request(connection, "POST", "/jobs/wait", request)["items"]}
+    min(jobs, key=lambda job: job._next_explanation)._explain_if_stuck()
+    wait = deadline.limit(at_most)
+    request = {"jobs": [job._awaited() for job in jobs], "timeout_ms": math.ceil(wait * 1000)}
+    advances = {advance["id"]: advance for advance in deadline.request(connection, "POST", "/jobs/wait", request, wait)["items"]}
     if not advances:
         deadline.check()
     for job in jobs:
@@ -269,26 +272,31 @@ def wait_for_any(connection: Connection, jobs: Sequence[Job], deadline: Deadline
             job._update(advances[job.id])
 
 
-def submit(connection: Connection, path: str, body: Json, bundles: Sequence[Bundle], *, keep: bool, key: str | None = None) -> Json:
-    """Creates a job or a pipeline. Unless `keep`, nothing of it stays if the call does not return."""
-    key = key or uuid.uuid4().hex
-    body = {**body, "bundles": [bundle.upload(connection) for bundle in bundles]}
+def submit(
+    connection: Connection, path: str, body: Json, bundles: Sequence[Bundle], *, keep: bool, key: str = "", patience: float = 0.0
+) -> Json:
+    """Creates a job or a pipeline. Unless `keep`, Ctrl-C cancels it."""
+    patience = patience or connection.timeout
+    digests = [bundle.upload(connection, patience) for bundle in bundles]
+    request: Json = {"json": {**body, "bundles": digests} if digests else body, "headers": {"Idempotency-Key": key or uuid.uuid4().hex}}
+    retry = Retry(connection, patience, writes=True)
     try:
         try:
-            return connection.create(path, body, key)
+            return retry.json("POST", path, **request)
         except NotFound as error:
             if not (bundles and "bundle" in str(error)):
                 raise
             # An upload is removed with the last job that has used it.
             for bundle in bundles:
-                bundle.upload(connection, again=True)
-            return connection.create(path, body, key)
+                bundle.upload(connection, patience, again=True)
+            retry.note_progress()
+            return retry.json("POST", path, **request)
     except KeyboardInterrupt:
-        if not keep:
-            # The request may have arrived. Repeating it tells the id.
+        if retry.may_be_done and not keep:
+            # Repeating the request tells the id.
             with suppress(HodeiError):
-                info = Retry(connection, CANCEL_TIMEOUT).json("POST", path, json=body, headers={"Idempotency-Key": key})
-                try_to_cancel(connection, "job" if path == "/jobs" else "pipeline", info["id"])
+                info = Retry(connection, CANCEL_TIMEOUT).json("POST", path, **request)
+                try_to_cancel(connection, "job" if path.startswith("/jobs") else "pipeline", info["id"])
         raise
 
 

@@ -10,16 +10,21 @@ import math
 import pickle
 import sys
 import threading
+import time
+import uuid
+import weakref
 from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
 from . import _batch, _files, _jobs, _options, _runner
 from ._batch import OPEN, SUCCEEDED, Batch, Chunk, Outcome
 from ._connection import Connection, Json, log
-from ._errors import Conflict, HodeiError, NotFound, RemoteTraceback, TaskFailed, Untrusted
+from ._errors import Conflict, HodeiError, NotFound, RemoteError, RemoteTraceback, TaskFailed, Untrusted
 from ._jobs import Deadline, Job
 from ._options import CallOptions
 
@@ -28,12 +33,19 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-MANIFEST = f"{_runner.HOME}/manifest.json"
-LABELS = {"python": "map"}
+# No task unpacks it.
+MANIFEST = f"{_runner.CHUNKS}/manifest.json"
+# The labels of an array: the same for all arrays of a map, and how many came before it.
+MAP_LABEL = "python.map"
+ROUND_LABEL = "python.round"
 # Enough tasks to balance the load, and few enough that starting Python does not count.
 TASKS_PER_SLOT = 8
 # So many chunks are downloaded ahead of the reader.
 READ_AHEAD = 4
+# After so many chunks of items, all are downloaded at once.
+MAX_SINGLE_INPUTS = 100
+# Each answer of a wait lists all tasks, so a large array is asked less often.
+POLL_DELAY_PER_TASK = 1e-6
 
 
 @dataclass(frozen=True)
@@ -66,6 +78,8 @@ class _Round:
         self.indexes: Sequence[int] = manifest["indexes"] or range(manifest["count"])
         self._offsets = {index: offset for offset, index in enumerate(manifest["indexes"] or ())}
         self._items: tuple[int, list[Any]] = (-1, [])
+        self._single_inputs = 0
+        self._all_inputs: TemporaryDirectory[str] | None = None
 
     def place(self, index: int) -> tuple[int, int] | None:
         """The task that has an item, and the item's position in that task."""
@@ -84,8 +98,19 @@ class _Round:
     def item(self, task: int, at: int) -> Any:
         items = self._items
         if items[0] != task:
-            items = self._items = (task, pickle.loads(self.batch.read_input(f"{_runner.CHUNKS}/{task}")))
+            items = self._items = (task, pickle.loads(self._read_input(f"{_runner.CHUNKS}/{task}")))
         return items[1][at]
+
+    def _read_input(self, path: str) -> bytes:
+        self._single_inputs += 1
+        if self._single_inputs <= MAX_SINGLE_INPUTS:
+            return self.batch.read_input(path)
+        if not self._all_inputs:
+            directory, params = TemporaryDirectory(), {"inputs": True, "pattern": _runner.CHUNKS}
+            weakref.finalize(self, directory.cleanup)
+            _files.download(self.connection, f"/jobs/{self.batch.id}/files/download", params, Path(directory.name))
+            self._all_inputs = directory
+        return Path(self._all_inputs.name, path).read_bytes()
 
 
 class _Reader:
@@ -122,12 +147,15 @@ class _Reader:
 class Results(Generic[T]):
     """The results of `map`, in the order of its items. They stay on the cluster, and can be read more than once."""
 
-    def __init__(self, connection: Connection, rounds: list[_Round], progress: bool | None) -> None:
+    def __init__(self, connection: Connection, rounds: list[_Round], progress: bool | None, trust: bool = False) -> None:
         self._connection = connection
+        self._trust = trust
         # The newest first.
         self._rounds = rounds
         self._progress = progress
         self._readers: dict[_Round, _Reader] = {}
+        # Items whose value this process could not get. Their task may have succeeded.
+        self._unreadable: dict[int, BaseException] = {}
 
     def __repr__(self) -> str:
         return f"<Results of {len(self)} calls{f', {self.job}' if self._rounds else ''}>"
@@ -192,23 +220,25 @@ class Results(Generic[T]):
     def failures(self) -> list[Failure]:
         """Waits until all calls have ended, and returns the items without a result."""
         self.wait()
-        failures = [Failure(index, _removed(index), self._item) for index in self._orphans()]
+        errors = dict(self._unreadable)
+        if self._rounds and self._rounds[-1].manifest["previous"]:
+            errors |= {index: _removed(index) for index in range(len(self)) if not self._find(index)}
         for round in self._rounds[:1]:
             for task in (task for task, state in enumerate(round.batch.states) if state != SUCCEEDED):
                 chunk, indexes = Chunk(self._connection, round.batch, task), round.indexes_of(task)
-                errors = ((indexes[at], chunk.outcome(at).error) for at in chunk.failed(len(indexes)))
-                failures += [Failure(index, error, self._item) for index, error in errors if error is not None]
-        return sorted(failures, key=lambda failure: failure.index)
+                errors |= {indexes[at]: error for at in chunk.failed(len(indexes)) if (error := chunk.outcome(at).error) is not None}
+        return [Failure(index, errors[index], self._item) for index in sorted(errors)]
 
     def retry(
         self, function: Callable[..., T] | None = None, *, chunksize: int | None = None, **options: "Unpack[CallOptions]"
     ) -> "Results[T]":
         """Waits until all calls have ended, and starts the failed ones again. From then on, these results include theirs.
 
-        They run as before, but for what is given here: a corrected function, more `memory`, new files to `send`.
+        They get new chunks, and otherwise run as before, but for what is given here: a corrected function, more `memory`, new files.
         """
         _options.check(options, CallOptions)
-        indexes = [failure.index for failure in self.failures() if self._rounds[0].place(failure.index)]
+        self._follow_retries()
+        indexes = [failure.index for failure in self.failures() if self._find(failure.index)]
         if not indexes:
             return self
         last = self._rounds[0]
@@ -216,7 +246,8 @@ class Results(Generic[T]):
             raise HodeiError(f"the map was started with {last.manifest['python']}: retry it with that version")
         info = last.batch._info
         base = {key: value for key, value in info["spec"].items() if key not in ("omitted", "array", "depends_on", "start_at")}
-        base["array"] = {"max_parallel": info["spec"]["array"]["max_parallel"]}
+        base["array"] = {key: info["spec"]["array"][key] for key in ("max_parallel", "max_fails")}
+        base["labels"] = {**base["labels"], ROUND_LABEL: str(int(base["labels"][ROUND_LABEL]) + 1)}
         # The last bundle has the function and the items.
         base["bundles"] = [] if "send" in options else base["bundles"][:-1]
         manifest = {**last.manifest, "indexes": indexes, "previous": last.batch.id}
@@ -228,11 +259,26 @@ class Results(Generic[T]):
         try:
             spec, key = _batch.call_spec(options, base), f"retry of {last.batch.id}"
             self._rounds = [_start(self._connection, pickled, items, manifest, spec, chunksize, options, keep, key), *self._rounds]
+            self._unreadable = {}
         except Conflict as error:
-            if error.code == "payload_mismatch":
-                raise Conflict(f"{last.batch} was retried already: attach to it again", code=error.code) from None
-            raise
+            if error.code != "payload_mismatch":
+                raise
+            raise Conflict(f"another process has just retried {last.batch}: call retry again to follow it", code=error.code) from None
         return self
+
+    def _follow_retries(self) -> None:
+        """Takes over what another process or the command line has retried."""
+        for batch in [round.batch for round in self._rounds[:1]]:
+            if (newest := _newest(self._connection, batch._info, self._connection.caller))["id"] != batch.id:
+                self._rounds, self._unreadable = _load_rounds(self._connection, newest, self._trust), {}
+                self._rounds[0].batch._cancel_on_interrupt = batch._cancel_on_interrupt
+
+    def _find(self, index: int) -> tuple[_Round, int, int] | None:
+        """The newest round that has an item, and the item's place there."""
+        for round in self._rounds:
+            if place := round.place(index):
+                return round, *place
+        return None
 
     def _outcomes(self) -> Generator[Outcome, None, None]:
         readers: dict[_Round, _Reader] = {}
@@ -241,26 +287,22 @@ class Results(Generic[T]):
                 yield self._outcome(index, readers, wait, READ_AHEAD)
 
     def _outcome(self, index: int, readers: dict[_Round, _Reader], wait: Callable[[_Round, Deadline], None], read_ahead: int) -> Outcome:
-        for round in self._rounds:
-            if place := round.place(index):
-                while not round.batch.has_ended(place[0]):
-                    wait(round, Deadline(None))
-                if round not in readers:
-                    readers[round] = _Reader(round, read_ahead)
-                return readers[round].chunk(place[0]).outcome(place[1])
-        return Outcome(error=_removed(index))
+        if not (found := self._find(index)):
+            return Outcome(error=_removed(index))
+        round, task, at = found
+        while not round.batch.has_ended(task):
+            wait(round, Deadline(None))
+        if round not in readers:
+            readers[round] = _Reader(round, read_ahead)
+        outcome = readers[round].chunk(task).outcome(at)
+        if isinstance(outcome.error, TaskFailed | RemoteError):
+            self._unreadable[index] = outcome.error
+        return outcome
 
     def _item(self, index: int) -> Any:
-        for round in self._rounds:
-            if place := round.place(index):
-                return round.item(*place)
-        raise _removed(index)
-
-    def _orphans(self) -> list[int]:
-        """The items of earlier rounds that were removed."""
-        if not self._rounds or not self._rounds[-1].manifest["previous"]:
-            return []
-        return [index for index in range(len(self)) if not self._rounds[-1].place(index)]
+        if not (found := self._find(index)):
+            raise _removed(index)
+        return found[0].item(*found[1:])
 
     @contextmanager
     def _waiting(self, show_bar: bool = True) -> Iterator[Callable[[_Round, Deadline], None]]:
@@ -272,6 +314,7 @@ class Results(Generic[T]):
                 from tqdm.auto import tqdm
 
                 bars.append(tqdm(desc=round.batch.name, total=len(self), initial=self._count_ended(), unit="call", smoothing=0))
+            time.sleep(deadline.limit(len(round.batch.states) * POLL_DELAY_PER_TASK))
             _jobs.wait_for_any(self._connection, [round.batch], deadline)
             if not round.count_open():
                 self._connection.forget(round.batch._abandon)
@@ -327,10 +370,11 @@ def start(
     manifest = {"python": _runner.python_version(), "count": len(items), "spread": spread, "indexes": None, "previous": None}
     manifest["requirements"] = _batch.requirements(options)
     pickled = _pickled_function(function, manifest)
-    spec = _options.merged(_batch.call_spec(options), {"array": {"max_parallel": _options.positive("max_parallel", max_parallel)}})
+    labels, array = {MAP_LABEL: uuid.uuid4().hex, ROUND_LABEL: "0"}, {"max_parallel": _options.positive("max_parallel", max_parallel)}
+    spec = _options.merged(_batch.call_spec(options), {"labels": labels, "array": array})
     keep = bool(spec.get("name"))
     spec.setdefault("name", f"map:{getattr(function, '__name__', type(function).__name__)[:30]}")
-    rounds = [_start(connection, pickled, items, manifest, spec, chunksize, options, keep, None)] if items else []
+    rounds = [_start(connection, pickled, items, manifest, spec, chunksize, options, keep, "")] if items else []
     return Results(connection, rounds, progress)
 
 
@@ -343,7 +387,7 @@ def _start(
     chunksize: int | None,
     options: CallOptions,
     keep: bool,
-    key: str | None,
+    key: str,
 ) -> _Round:
     size = _options.positive("chunksize", chunksize) or _default_chunksize(connection, len(items), spec)
     tasks = math.ceil(len(items) / size)
@@ -353,7 +397,7 @@ def _start(
     chunks = (_batch.pickled(items[first : first + size], "an item") for first in range(0, len(items), size))
     bundles = _files.sent(_options.as_list(options.get("send")), keep_packages=True)
     bundles.append(_batch.call_bundle(function, chunks, manifest["requirements"], [(MANIFEST, json.dumps(manifest).encode())]))
-    body = {"spec": _batch.with_tasks(spec, tasks), "labels": LABELS}
+    body = {"spec": _batch.with_tasks(spec, tasks)}
     batch = Batch(connection, _jobs.submit(connection, "/jobs", body, bundles, keep=keep, key=key), cancel_on_interrupt=not keep)
     if not keep:
         connection.defer(batch._abandon)
@@ -369,8 +413,45 @@ def _default_chunksize(connection: Connection, count: int, spec: Json) -> int:
 
 
 def attach(connection: Connection, name: str, trust: bool, progress: bool | None) -> Results[Any]:
-    rounds: list[_Round] = []
-    info: Json | None = _find(connection, name, trust)
+    found = _find_map(connection, name, trust)
+    rounds = _load_rounds(connection, _newest(connection, found, found["submitted_by"]), trust)
+    if (python := rounds[0].manifest["python"]) != _runner.python_version():
+        log.warning("hodei: %s was started with %s; results that contain functions or classes may crash this one", rounds[0].batch, python)
+    return Results(connection, rounds, progress, trust)
+
+
+def _find_map(connection: Connection, name: str, trust: bool) -> Json:
+    """An array of the map with this id, or of the caller's map with this name that was started last."""
+    if _jobs.is_id(name) and (info := _kept(connection, name)) and _is_map(info):
+        return info
+    own, foreign = None, None
+    for info in filter(_is_map, connection.pages("/jobs", name=name)):
+        if info["submitted_by"] != connection.caller:
+            foreign = foreign or info
+        elif info["labels"][ROUND_LABEL] == "0" and not info["retry_of"]:
+            return info
+        else:
+            own = own or info
+    if found := own or (foreign if trust else None):
+        return found
+    hint = f"; {foreign['submitted_by']} has one, which trust=True would read" if foreign else ""
+    raise NotFound(f"you have no map named {name!r}{hint}", code="unknown_job")
+
+
+def _is_map(info: Json) -> bool:
+    return bool(info["array"]) and info["labels"].keys() >= {MAP_LABEL, ROUND_LABEL}
+
+
+def _newest(connection: Connection, info: Json, owner: str) -> Json:
+    """The owner's newest array of the same map, or else this one."""
+    for other in connection.pages("/jobs", label=f"{MAP_LABEL}={info['labels'][MAP_LABEL]}"):
+        if other["id"] == info["id"] or (other["array"] and other["submitted_by"] == owner):
+            return other
+    return info
+
+
+def _load_rounds(connection: Connection, info: Json | None, trust: bool) -> list[_Round]:
+    rounds = []
     while info:
         if not trust:
             _check_owners(connection, info)
@@ -379,24 +460,7 @@ def attach(connection: Connection, name: str, trust: bool, progress: bool | None
         _jobs.wait_for_any(connection, [batch], Deadline(None), at_most=0)
         previous = rounds[-1].manifest["previous"]
         info = _kept(connection, previous) if previous else None
-    if (python := rounds[0].manifest["python"]) != _runner.python_version():
-        log.warning("hodei: %s was started with %s; results that contain functions or classes may crash this one", rounds[0].batch, python)
-    return Results(connection, rounds, progress)
-
-
-def _find(connection: Connection, name: str, trust: bool) -> Json:
-    """The caller's newest map with this name, or the map with this id."""
-    if _jobs.is_id(name) and (info := _kept(connection, name)) and info["array"] and LABELS.items() <= info["labels"].items():
-        return info
-    foreign = None
-    for info in connection.pages("/jobs", name=name, label="python=map"):
-        if info["array"] and info["submitted_by"] == connection.caller:
-            return info
-        foreign = foreign or (info if info["array"] else None)
-    if foreign and trust:
-        return foreign
-    hint = f"; {foreign['submitted_by']} has one, which trust=True would read" if foreign else ""
-    raise NotFound(f"you have no map named {name!r}{hint}", code="unknown_job")
+    return rounds
 
 
 def _check_owners(connection: Connection, info: Json) -> None:

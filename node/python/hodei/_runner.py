@@ -18,9 +18,11 @@ if TYPE_CHECKING:
     from typing import IO, Any, NoReturn
 
 HOME = ".hodei-call"
-RUNNER = HOME + "/runner.py"
+# No module of the user can have this name.
+RUNNER = HOME + "/hodei-runner.py"
 FUNCTION = HOME + "/function"
-REQUIREMENTS = HOME + "/requirements.txt"
+# The paths in it are relative to its directory.
+REQUIREMENTS = ".hodei-requirements.txt"
 RESULT = HOME + "/result"
 # Of this directory, the agent unpacks only the file with the task's number.
 CHUNKS = ".hodei-tasks"
@@ -160,14 +162,19 @@ def load(path: str) -> "Any":
 
 
 def call_all(result: ResultFile, done: int) -> None:
-    function, spread = load(FUNCTION)
+    pid, (function, spread) = os.getpid(), load(FUNCTION)
     for item in load(f"{CHUNKS}/{os.environ['HODEI_TASK_ID']}")[done:]:
         result.begin()
         try:
             value = item[0](*item[1], **item[2]) if function is None else function(*item) if spread else function(item)
         except BaseException as error:
+            # A process that the function has forked may get here, too.
+            if os.getpid() != pid:
+                os._exit(int(getattr(error, "code", 1) not in (0, None)))
             result.end_with_error(error)
             continue
+        if os.getpid() != pid:
+            os._exit(0)
         try:
             result.end_with_value(value)
         except Exception as error:
@@ -236,7 +243,7 @@ def enter_environment() -> None:
         listed = file.read()
     digest = hashlib.sha256(os.fsencode(os.path.realpath(sys.executable) + sys.version) + listed)
     # A requirement may be a file or a directory that was sent.
-    for word in os.fsdecode(listed).split():
+    for word in os.fsdecode(listed).replace("[", " ").split():
         if not os.path.isabs(word) and (os.path.isfile(word) or (word.startswith(".") and os.path.isdir(word))):
             found = [os.path.join(top, name) for top, _, names in os.walk(word) for name in names] or [word]
             for path in sorted(path for path in found if HOME not in path and CHUNKS not in path and os.path.isfile(path)):
@@ -249,8 +256,8 @@ def enter_environment() -> None:
         if not (os.path.exists(ready) and os.path.exists(python)):
             shutil.rmtree(venv, ignore_errors=True)
             set_up([sys.executable, "-m", "venv", venv], "the worker cannot create a virtual environment (Debian needs python3-venv)")
-            pip = [python, "-m", "pip", "install", "--quiet", "--no-input", "--disable-pip-version-check", "-r", "/dev/stdin"]
-            set_up(pip, "the worker cannot install the requirements", listed)
+            pip = [python, "-m", "pip", "install", "--quiet", "--no-input", "--disable-pip-version-check", "-r", REQUIREMENTS]
+            set_up(pip, "the worker cannot install the requirements")
             os.sync()
             open(ready, "w").close()
     os.environ.update(VIRTUAL_ENV=venv, PATH=os.path.dirname(python) + os.pathsep + os.environ.get("PATH", os.defpath))
@@ -275,10 +282,10 @@ def cache_directory() -> str:
     raise SetupError(f"the job's user has no directory of its own for virtual environments: tried {' and '.join(places)}")
 
 
-def set_up(command: "list[str]", failure: str, stdin: bytes = b"") -> None:
+def set_up(command: "list[str]", failure: str) -> None:
     import subprocess
 
-    done = subprocess.run(command, input=stdin, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False)
+    done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False)
     output = done.stdout.decode(errors="replace")
     print(output, end="", file=sys.stderr)
     if done.returncode:
