@@ -8,7 +8,7 @@ use hodei_proto::v1;
 use hodei_raft::{Handle, Topic, View};
 use hodei_state::{
     State,
-    array::{Array, TaskState},
+    array::{Array, MAX_TASKS, TaskState},
     ids::JobId,
 };
 use tokio::{
@@ -45,7 +45,8 @@ pub struct EndedTasks {
 }
 
 impl Jobs {
-    /// The jobs that have advanced, as soon as there is one. Nothing if there is none `until` then.
+    /// The jobs that have advanced, as soon as there is one. Nothing if there is none `until` then. After a million tasks,
+    /// the other jobs are left for the next request.
     ///
     /// # Errors
     /// Bad input, no quorum, or the archive cannot be read.
@@ -56,20 +57,28 @@ impl Jobs {
         }
         call.view(&self.handle, false).await?;
         let mut waits: FuturesUnordered<_> = awaited.iter().map(|awaited| awaited.advance(&self.handle)).collect();
-        self.background.stop().run_until_cancelled(timeout_at(until, waits.next())).await;
+        let waiting = self.background.stop().run_until_cancelled(timeout_at(until, waits.next()));
+        if waiting.await.is_none() {
+            return Err(error::unavailable("the node is stopping"));
+        }
 
-        let (View { state, .. }, mut advances) = (self.handle.view(), Vec::new());
+        let (View { state, .. }, mut advances, mut listed) = (self.handle.view(), Vec::new(), 0);
+        let by = call.again().by;
         for id in awaited.iter().filter(|awaited| awaited.has_advanced(&state)).map(|awaited| awaited.job) {
             let job = match (describe::job(&self.handle, &state, id).await, &self.archive) {
                 (None, Some(archive)) => {
-                    let archived = timeout_at(call.again().by, archive.job(id)).await;
+                    let archived = timeout_at(by, archive.job(id)).await;
                     archived.map_err(|_| error::unavailable("the archive does not answer in time"))??.map(|it| it.job)
                 }
                 (job, _) => job,
             };
+            listed += state.array(id).map_or(0, |array| array.tasks.all);
             let state = state.clone();
             let tasks = task::spawn_blocking(move || Some(EndedTasks::of(&state, state.array(id)?)));
             advances.push(Advance { id, job, tasks: tasks.await.map_err(error::internal)? });
+            if listed >= MAX_TASKS {
+                break;
+            }
         }
         Ok(advances)
     }
