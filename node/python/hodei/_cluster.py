@@ -101,8 +101,7 @@ class Cluster:
         if _jobs.is_id(name):
             return Job(self._connection, self._connection.get(f"/jobs/{name}"))
         for info in self._connection.pages("/jobs", name=name):
-            if not info["array_id"]:
-                return Job(self._connection, info)
+            return Job(self._connection, info)
         raise NotFound(f"no job named {name!r}", code="unknown_job")
 
     def run_pipeline(

@@ -445,7 +445,7 @@ def _is_map(info: Json) -> bool:
 def _newest(connection: Connection, info: Json, owner: str) -> Json:
     """The owner's newest array of the same map, or else this one."""
     for other in connection.pages("/jobs", label=f"{MAP_LABEL}={info['labels'][MAP_LABEL]}"):
-        if other["id"] == info["id"] or (other["array"] and other["submitted_by"] == owner):
+        if other["id"] == info["id"] or (_is_map(other) and other["submitted_by"] == owner):
             return other
     return info
 
