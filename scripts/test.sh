@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Every test of the workspace: formatting, lints, documentation, unit tests, storage under faults, clusters of real processes,
-# the dashboard, the systemd units, the Compose file, the quickstart, the examples and the release files. Ends with the runners'
-# closing lines and one line per step.
+# the dashboard, the Python package, the systemd units, the Compose file, the quickstart, the examples and the release files. Ends
+# with the runners' closing lines and one line per step.
 #
 # usage: scripts/test.sh [STEP…]      for example: scripts/test.sh tests api; without a step, all of them
 set -euo pipefail
@@ -15,7 +15,7 @@ readonly order=(
   "tests"
   "agent units doctests monitoring api quickstart examples release runbooks"
   "page"
-  "compose"
+  "compose python"
 )
 # These run beside all others, whenever a core would be idle.
 readonly lints="clippy docs"
@@ -36,6 +36,7 @@ run_packages() {
     :python3-venv git:git make:make docker-compose:docker-compose strip:binutils dpkg-shlibdeps:dpkg-dev systemd-analyze:systemd \
     "${HODEI_CHROMIUM:-chromium}:chromium"
   need docker docker-cli # a part of docker.io before Debian 13
+  scripts/python-test.sh install
 }
 
 # In a directory of its own, because cargo locks the one that it builds in.
@@ -70,6 +71,8 @@ run_api() { HODEI_BIN_DIR=$bin scripts/api-test.sh; }
 run_runbooks() { HODEI_BIN_DIR=$bin scripts/runbook-test.sh; }
 
 run_page() { HODEI_BIN_DIR=$bin scripts/page-test.sh; }
+
+run_python() { HODEI_BIN_DIR=$bin scripts/python-test.sh; }
 
 run_compose() { scripts/compose-test.sh; }
 
@@ -140,7 +143,8 @@ finish() {
   tail -n +1 --follow --pid="$pid" "$logs/$step"
   wait "$pid"
   read -r status seconds < "$logs/$step.end"
-  closing=$(sed 's/\x1b\[[0-9;]*m//g; s/^ *//' "$logs/$step" | grep -aE '^(Summary|test result:|ℹ (pass|fail) )' | tail -n 3 | paste -sd ';' || true)
+  closing=$(sed 's/\x1b\[[0-9;]*m//g; s/^ *//' "$logs/$step" | grep -aE '^(Summary|test result:|ℹ (pass|fail) |[0-9]+ (passed|failed))' |
+    tail -n 3 | paste -sd ';' || true)
   [[ $status == 0 ]] || failed=1
   report+=("$(printf '%-7s %-11s %4d s  %s' "$([[ $status == 0 ]] && echo ok || echo FAILED)" "$step" "$seconds" "$closing")")
 }

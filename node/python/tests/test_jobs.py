@@ -1,0 +1,138 @@
+"""Jobs and pipelines, with their logs and files."""
+
+import os
+import random
+from pathlib import Path
+
+import pytest
+
+import hodei
+
+PIPELINE = """
+name = "release"
+params.channel = {type = "string"}
+params.signed = {type = "bool"}
+
+[jobs.build]
+env = {CHANNEL = "${params.channel}", SIGNED = "${params.signed}"}
+run = 'echo "$(cat source) $CHANNEL $SIGNED" > built'
+outputs = ["built"]
+
+[jobs.test]
+inputs = ["build"]
+run = 'cat built; test -e "$(cat marker)" || exit 4'
+"""
+
+
+def test_a_job_from_its_files_to_its_outputs(cluster):
+    Path("project").mkdir()
+    Path("project/build").write_text(
+        "mkdir -p dist/bin; cp build dist/bin/tool; chmod 750 dist/bin/tool; ln -s bin/tool dist/$1; touch junk"
+    )
+    job = cluster.run(["sh", "build", "link"], send="project", outputs=["dist/*"], name="build")
+    assert job.wait().check() is job
+    assert (job.status, job.exit_code, job.info["name"]) == ("COMPLETED", 0, "build")
+    assert cluster.job("build").id == cluster.job(job.id).id == job.id
+    assert (job.files(), job.files("**/tool")) == (["dist/bin/tool", "dist/link"], ["dist/bin/tool"])
+    assert job.download("out") == [Path("out/dist/bin/tool"), Path("out/dist/link")]
+    assert Path("out/dist/link").is_symlink() and Path("out/dist/link").read_text() == Path("project/build").read_text()
+    assert Path("out/dist/bin/tool").stat().st_mode & 0o777 == 0o750
+    assert job.download("part", "**/tool") == [Path("part/dist/bin/tool")]
+    with pytest.raises(hodei.NotFound):
+        job.download("none", "junk")
+
+
+def test_a_download_does_not_write_through_a_link(cluster):
+    for directory in ("out", "elsewhere"):
+        Path(directory).mkdir()
+    Path("out/dist").symlink_to("../elsewhere")
+    cluster.run("mkdir dist; echo new > dist/file", outputs="dist").download("out")
+    assert (Path("out/dist/file").read_text(), os.listdir("elsewhere")) == ("new\n", [])
+
+
+def test_a_failed_job_and_its_retry(cluster, tmp_path):
+    job = cluster.run(f"[[ -e {tmp_path}/fixed ]] || exit 3")
+    with pytest.raises(hodei.JobFailed, match="exit code 3") as failed:
+        job.check()
+    assert (job.status, job.exit_code, failed.value.exit_code) == ("FAILED", 3, 3)
+    Path("fixed").touch()
+    assert job.retry().check().id != job.id
+
+
+def test_a_wait_times_out_and_a_job_is_cancelled(cluster):
+    job = cluster.run(["sleep", "1000"])
+    with pytest.raises(TimeoutError):
+        job.wait(0.05)
+    assert job.exit_code is None
+    job.cancel()
+    assert job.wait().status == "CANCELLED"
+    job.cancel()
+
+
+def test_logs_are_whole_lines_as_they_come(cluster, tmp_path):
+    job = cluster.run(f"echo first; until [[ -e {tmp_path}/go ]]; do sleep 0.02; done; printf 'é%.0s' {{1..100000}}; printf '\\n\\nlast'")
+    lines = job.logs(follow=True)
+    assert next(lines) == "first"
+    assert list(job.logs()) == ["first"]
+    Path("go").touch()
+    assert ["first", *lines] == list(job.logs()) == ["first", "é" * 100000, "", "last"]
+
+
+def test_logs_have_stderr_and_all_attempts(cluster):
+    job = cluster.run('printf "attempt $HODEI_ATTEMPT" >&2; false', spec={"retry": {"failure": 1, "backoff_initial": "1ms"}})
+    assert list(job.logs(follow=True)) == ["attempt 1", "attempt 2"]
+
+
+def test_a_pipeline_and_its_retry(cluster, tmp_path):
+    for name, text in {"ci.toml": PIPELINE, "source": "code", "marker": f"{tmp_path}/fixed"}.items():
+        Path(name).write_text(text)
+    with pytest.raises(hodei.InvalidRequest, match="channel"):
+        cluster.run_pipeline("ci.toml", params={"signed": True})
+    pipeline = cluster.run_pipeline("ci.toml", params={"channel": "beta", "signed": True}, send=".")
+    with pytest.raises(hodei.JobFailed, match="job test: exit code 4"):
+        pipeline.wait().check()
+    assert {name: job.status for name, job in pipeline.jobs().items()} == {"build": "COMPLETED", "test": "FAILED"}
+    assert list(pipeline.jobs()["test"].logs()) == ["code beta true"]
+    Path("fixed").touch()
+    retry = pipeline.retry().check()
+    assert cluster.pipeline("release").id == cluster.pipeline(retry.id).id == retry.id
+    assert retry.files() == ["build/built"]
+    assert [path.read_text() for path in retry.download("out")] == ["code beta true\n"]
+
+
+NAMES = ["a", "b", "ab", "a.o", "b.o", ".a", "a b", "é", "#a", "!a", "[a]", "*"]
+PATTERNS = [*NAMES, "*", "**", "*.o", "a*", "a**", "**b", "?", "??", "[ab]", "[!a]", "[^a]*", "[a-c].o", r"\#a", r"\!a", r"\*", "{a,b}"]
+
+
+def random_rule(rng):
+    pattern = "/".join(rng.choices(PATTERNS, k=rng.choice([1, 1, 1, 2, 2, 3])))
+    return rng.choice(["", "", "!"]) + rng.choice(["", "", "", "/"]) + pattern + rng.choice(["", "", "", "/", " "])
+
+
+def grow(rng, directory, depth):
+    directory.mkdir()
+    for name in (".gitignore", ".hodeiignore"):
+        if rng.random() < 0.5:
+            (directory / name).write_text(rng.choice(["\n", "\r\n"]).join(random_rule(rng) for _ in range(rng.randint(1, 4))))
+    for path in (directory / name for name in rng.sample([*NAMES, ".git"], rng.randint(0, 7))):
+        kind = rng.choice(["file", "file", "link", *["directory"] * depth])
+        if kind == "directory":
+            grow(rng, path, depth - 1)
+        elif kind == "link":
+            path.symlink_to(rng.choice([".", *NAMES]))
+        else:
+            path.touch(rng.choice([0o600, 0o644, 0o755]))
+
+
+def test_send_selects_the_files_that_the_command_line_does(cluster, fleet, tmp_path, seed):
+    rng, sent = random.Random(seed), tmp_path / "sent"
+    sent.mkdir()
+    for number in range(25):
+        grow(rng, sent / f"tree{number}", 3)
+    # The rules of a parent count only within a repository.
+    Path(".gitignore").write_text("/sent/tree0\nb.o\n")
+    if seed % 2:
+        Path(".git").mkdir()
+    listing = ["find", ".", "-mindepth", "1", "-printf", r"%p %y %m %l\n"]
+    ours, theirs = cluster.run(listing, send=sent), cluster.job(fleet.cli("job", "submit", "--send", sent, "--", *listing))
+    assert set(ours.check().logs()) == set(theirs.check().logs()) != set()
