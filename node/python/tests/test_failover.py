@@ -112,7 +112,9 @@ def test_a_grid_search_survives_the_death_of_the_leader_and_an_agent(fleet, gate
             gate.open()
 
     with ThreadPoolExecutor() as threads, fleet.connect(fleet.leader().address) as cluster:
-        hodei.register_joblib(cluster, python=sys.executable, spec={"lost_after": "5s", "retry": {"infrastructure": 10}})
+        hodei.register_joblib(
+            cluster, python=sys.executable, spec={"lost_after": "5s", "retry": {"infrastructure": 10, "backoff_max": "1s"}}
+        )
         killed = threads.submit(kill)
         with joblib.parallel_config(backend="hodei"):
             assert scores(scoring=held_score, n_jobs=-1) == scores(n_jobs=1)
