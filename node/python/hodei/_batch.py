@@ -5,20 +5,18 @@ import importlib.util
 import io
 import itertools
 import marshal
-import pickle
 import sys
 import threading
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from importlib import resources
 from pathlib import Path
-from types import CodeType
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
 import cloudpickle
 
-from . import _files, _options, _runner
+from . import _files, _options, _pickling, _runner
 from ._connection import Connection, Json
 from ._errors import Conflict, NotFound, RemoteError, RemoteTraceback, TaskFailed, WorkerError
 from ._files import Bundle
@@ -42,23 +40,6 @@ OPEN, SUCCEEDED, UNSUCCESSFUL = range(3)
 class Outcome(NamedTuple):
     value: Any = None
     error: BaseException | None = None
-
-
-class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-    def reducer_override(self, value: object) -> object:
-        """Keeps the file names of functions for tracebacks. cloudpickle replaces them."""
-        if not isinstance(value, CodeType):
-            return super().reducer_override(value)
-        return marshal.loads, (marshal.dumps(value),)
-
-
-def pickled(value: object, what: str) -> bytes:
-    file = io.BytesIO()
-    try:
-        _Pickler(file).dump(value)
-    except Exception as error:
-        raise pickle.PicklingError(f"cannot pickle {what}: {error}") from error
-    return file.getvalue()
 
 
 @functools.cache
@@ -181,7 +162,7 @@ class Chunk:
                 _files.download_file(connection, quote(batch.task_id(task)), _runner.RESULT, self._file)
             except (NotFound, Conflict):
                 self._file.truncate(0)
-        self._records = [record for record in _runner.records(self._file) if record[0] != _runner.RUNNING]
+        self._records = [record for record in _runner.records(self._file) if record[0] not in (_runner.RUNNING, _runner.FINISHED)]
 
     def failed(self, count: int) -> Iterator[int]:
         """Which of its `count` items have no value."""
@@ -195,14 +176,14 @@ class Chunk:
             self._file.seek(start)
             if kind == _runner.RETURNED:
                 try:
-                    return Outcome(pickle.load(self._file))
+                    return Outcome(_pickling.load(self._file))
                 except Exception as cause:
                     error = RemoteError(f"this process cannot unpickle the result: {type(cause).__name__}: {cause}")
                     error.__cause__ = cause
                     return Outcome(error=error)
             content = self._file.read(size)
         if kind == _runner.RAISED:
-            return Outcome(error=_raised(*pickle.loads(content)))
+            return Outcome(error=_raised(*_pickling.load(content)))
         return Outcome(error=(TaskFailed if kind == _runner.CRASHED else WorkerError)(content.decode()))
 
     @functools.cached_property
@@ -213,7 +194,7 @@ class Chunk:
 def _raised(summary: str, traceback: str, exception: bytes | None) -> BaseException:
     error: object = None
     with suppress(Exception):
-        error = pickle.loads(exception or b"")
+        error = _pickling.load(exception or b"")
     # SystemExit would end this process, and StopIteration a loop over results.
     if not isinstance(error, Exception) or isinstance(error, StopIteration):
         error = RemoteError(summary)

@@ -21,7 +21,7 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Any, ParamSpec, TypeVar
 
-from . import _batch, _files, _jobs, _options
+from . import _batch, _files, _jobs, _options, _pickling
 from ._batch import Batch, Chunk, Outcome
 from ._connection import Connection, log
 from ._jobs import CANCEL_TIMEOUT, Deadline
@@ -74,7 +74,7 @@ class Executor(concurrent.futures.Executor):
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         future: Future[T] = Future()
         try:
-            call = _batch.pickled([(fn, args, kwargs)], "the function or its arguments")
+            call = _pickling.dumps([(fn, args, kwargs)], "the function or its arguments")
         except Exception as error:
             call = b""
             future.set_exception(error)
@@ -213,7 +213,7 @@ class Executor(concurrent.futures.Executor):
 
     def _submit(self, calls: dict[Future[Any], bytes]) -> None:
         try:
-            bundle = _batch.call_bundle(_batch.pickled((None, False), "nothing"), calls.values(), self._requirements)
+            bundle = _batch.call_bundle(_pickling.dumps((None, False), "nothing"), calls.values(), self._requirements)
             body = {"spec": _batch.with_tasks(self._spec, len(calls))}
             info = _jobs.submit(self._connection, "/jobs", body, [*self._sent, bundle], keep=False, patience=self._connection.outage)
             batch = Batch(self._connection, info)

@@ -7,7 +7,6 @@ asks the cluster when it is read, and keeps only the chunks that it is about to 
 
 import json
 import math
-import pickle
 import sys
 import threading
 import time
@@ -19,14 +18,15 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from types import ModuleType
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
-from . import _batch, _files, _jobs, _options, _runner
+from . import _batch, _files, _jobs, _options, _pickling, _runner
 from ._batch import OPEN, SUCCEEDED, Batch, Chunk, Outcome
 from ._connection import Connection, Json, log
 from ._errors import Conflict, HodeiError, NotFound, RemoteError, RemoteTraceback, TaskFailed, Untrusted
 from ._jobs import Deadline, Job
-from ._options import CallOptions
+from ._options import CallOptions, Sendable
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -98,7 +98,7 @@ class _Round:
     def item(self, task: int, at: int) -> Any:
         items = self._items
         if items[0] != task:
-            items = self._items = (task, pickle.loads(self._read_input(f"{_runner.CHUNKS}/{task}")))
+            items = self._items = (task, _pickling.load(self._read_input(f"{_runner.CHUNKS}/{task}")))
         return items[1][at]
 
     def _read_input(self, path: str) -> bytes:
@@ -150,6 +150,7 @@ class Results(Generic[T]):
     def __init__(self, connection: Connection, rounds: list[_Round], progress: bool | None, trust: bool = False) -> None:
         self._connection = connection
         self._trust = trust
+        self._send: list[Sendable] = []
         # The newest first.
         self._rounds = rounds
         self._progress = progress
@@ -158,10 +159,10 @@ class Results(Generic[T]):
         self._unreadable: dict[int, BaseException] = {}
 
     def __repr__(self) -> str:
-        return f"<Results of {len(self)} calls{f', {self.job}' if self._rounds else ''}>"
+        return f"<Results of {len(self)} calls, {self.job}>"
 
     def __len__(self) -> int:
-        return int(self._rounds[0].manifest["count"]) if self._rounds else 0
+        return int(self._rounds[0].manifest["count"])
 
     def __iter__(self) -> Iterator[T]:
         """Yields each result as soon as it is there. Raises the exception of the first item that failed."""
@@ -182,8 +183,6 @@ class Results(Generic[T]):
     @property
     def job(self) -> Job:
         """The newest array, for its id, status and logs."""
-        if not self._rounds:
-            raise NotFound("a map without items has no job")
         batch = self._rounds[0].batch
         return Job(self._connection, batch._info, cancel_on_interrupt=batch._cancel_on_interrupt)
 
@@ -199,7 +198,7 @@ class Results(Generic[T]):
 
     def done(self) -> bool:
         """Whether all calls have ended."""
-        return not self._rounds or self._rounds[0].batch.is_over or self.job.status in _jobs.ENDED
+        return self._rounds[0].batch.is_over or self.job.status in _jobs.ENDED
 
     def wait(self, timeout: float | None = None) -> "Results[T]":
         """Waits until all calls have ended, however they end. Raises `TimeoutError` after `timeout` seconds, and lets them run."""
@@ -214,19 +213,18 @@ class Results(Generic[T]):
 
     def cancel(self) -> None:
         """Stops the calls that have not ended. `retry` runs them again."""
-        if self._rounds:
-            self.job.cancel()
+        self.job.cancel()
 
     def failures(self) -> list[Failure]:
         """Waits until all calls have ended, and returns the items without a result."""
         self.wait()
         errors = dict(self._unreadable)
-        if self._rounds and self._rounds[-1].manifest["previous"]:
+        if self._rounds[-1].manifest["previous"]:
             errors |= {index: _removed(index) for index in range(len(self)) if not self._find(index)}
-        for round in self._rounds[:1]:
-            for task in (task for task, state in enumerate(round.batch.states) if state != SUCCEEDED):
-                chunk, indexes = Chunk(self._connection, round.batch, task), round.indexes_of(task)
-                errors |= {indexes[at]: error for at in chunk.failed(len(indexes)) if (error := chunk.outcome(at).error) is not None}
+        round = self._rounds[0]
+        for task in (task for task, state in enumerate(round.batch.states) if state != SUCCEEDED):
+            chunk, indexes = Chunk(self._connection, round.batch, task), round.indexes_of(task)
+            errors |= {indexes[at]: error for at in chunk.failed(len(indexes)) if (error := chunk.outcome(at).error) is not None}
         return [Failure(index, errors[index], self._item) for index in sorted(errors)]
 
     def retry(
@@ -234,7 +232,7 @@ class Results(Generic[T]):
     ) -> "Results[T]":
         """Waits until all calls have ended, and starts the failed ones again. From then on, these results include theirs.
 
-        They get new chunks, and otherwise run as before, but for what is given here: a corrected function, more `memory`, new files.
+        They run with the same function, files and options, but for those given here. With a new function, `send` is read again.
         """
         _options.check(options, CallOptions)
         self._follow_retries()
@@ -248,7 +246,11 @@ class Results(Generic[T]):
         base = {key: value for key, value in info["spec"].items() if key not in ("omitted", "array", "depends_on", "start_at")}
         base["array"] = {key: info["spec"]["array"][key] for key in ("max_parallel", "max_fails")}
         base["labels"] = {**base["labels"], ROUND_LABEL: str(int(base["labels"][ROUND_LABEL]) + 1)}
-        # The last bundle has the function and the items.
+        # The last bundle has the function and the items, and one before it what was sent.
+        if function and len(base["bundles"]) > 1 and "send" not in options:
+            if not self._send:
+                raise ValueError("send: the map was started with files, and a new function needs them again")
+            options["send"] = self._send
         base["bundles"] = [] if "send" in options else base["bundles"][:-1]
         manifest = {**last.manifest, "indexes": indexes, "previous": last.batch.id}
         if "requirements" in options:
@@ -260,18 +262,25 @@ class Results(Generic[T]):
             spec, key = _batch.call_spec(options, base), f"retry of {last.batch.id}"
             self._rounds = [_start(self._connection, pickled, items, manifest, spec, chunksize, options, keep, key), *self._rounds]
             self._unreadable = {}
+            self._remember_send(options)
         except Conflict as error:
             if error.code != "payload_mismatch":
                 raise
             raise Conflict(f"another process has just retried {last.batch}: call retry again to follow it", code=error.code) from None
         return self
 
+    def _remember_send(self, options: CallOptions) -> None:
+        if "send" in options:
+            self._send = [
+                it if isinstance(it, ModuleType) else Path(it).expanduser().absolute() for it in _options.as_list(options["send"])
+            ]
+
     def _follow_retries(self) -> None:
         """Takes over what another process or the command line has retried."""
-        for batch in [round.batch for round in self._rounds[:1]]:
-            if (newest := _newest(self._connection, batch._info, self._connection.caller))["id"] != batch.id:
-                self._rounds, self._unreadable = _load_rounds(self._connection, newest, self._trust), {}
-                self._rounds[0].batch._cancel_on_interrupt = batch._cancel_on_interrupt
+        batch = self._rounds[0].batch
+        if (newest := _newest(self._connection, batch._info, self._connection.caller))["id"] != batch.id:
+            self._rounds, self._unreadable = _load_rounds(self._connection, newest, self._trust), {}
+            self._rounds[0].batch._cancel_on_interrupt = batch._cancel_on_interrupt
 
     def _find(self, index: int) -> tuple[_Round, int, int] | None:
         """The newest round that has an item, and the item's place there."""
@@ -324,9 +333,9 @@ class Results(Generic[T]):
         try:
             yield wait
         except KeyboardInterrupt:
-            if self._rounds and self._rounds[0].batch._cancel_on_interrupt:
+            if self._rounds[0].batch._cancel_on_interrupt:
                 self._rounds[0].batch._abandon()
-            elif self._rounds and not self._rounds[0].batch.is_over:
+            elif not self._rounds[0].batch.is_over:
                 log.warning("hodei: %s keeps running; `attach` returns to it", self._rounds[0].batch)
             raise
         finally:
@@ -354,7 +363,7 @@ def _wants_bar(progress: bool | None) -> bool:
 def _pickled_function(function: Callable[..., Any], manifest: Json) -> bytes:
     if not callable(function):
         raise TypeError(f"function: expected a callable, not {type(function).__name__}")
-    return _batch.pickled((function, manifest["spread"]), "the function or something that it refers to")
+    return _pickling.dumps((function, manifest["spread"]), "the function or something that it refers to")
 
 
 def start(
@@ -374,8 +383,9 @@ def start(
     spec = _options.merged(_batch.call_spec(options), {"labels": labels, "array": array})
     keep = bool(spec.get("name"))
     spec.setdefault("name", f"map:{getattr(function, '__name__', type(function).__name__)[:30]}")
-    rounds = [_start(connection, pickled, items, manifest, spec, chunksize, options, keep, "")] if items else []
-    return Results(connection, rounds, progress)
+    results: Results[T] = Results(connection, [_start(connection, pickled, items, manifest, spec, chunksize, options, keep, "")], progress)
+    results._remember_send(options)
+    return results
 
 
 def _start(
@@ -390,11 +400,12 @@ def _start(
     key: str,
 ) -> _Round:
     size = _options.positive("chunksize", chunksize) or _default_chunksize(connection, len(items), spec)
-    tasks = math.ceil(len(items) / size)
+    # A map without items has one task, so that its name can be found.
+    tasks = math.ceil(len(items) / size) or 1
     if tasks > _batch.MAX_TASKS:
         raise ValueError(f"chunksize: expected at least {math.ceil(len(items) / _batch.MAX_TASKS)} for {len(items)} items")
     manifest = {**manifest, "chunksize": size}
-    chunks = (_batch.pickled(items[first : first + size], "an item") for first in range(0, len(items), size))
+    chunks = (_pickling.dumps(items[task * size : (task + 1) * size], "an item") for task in range(tasks))
     bundles = _files.sent(_options.as_list(options.get("send")), keep_packages=True)
     bundles.append(_batch.call_bundle(function, chunks, manifest["requirements"], [(MANIFEST, json.dumps(manifest).encode())]))
     body = {"spec": _batch.with_tasks(spec, tasks)}
@@ -407,7 +418,7 @@ def _start(
 def _default_chunksize(connection: Connection, count: int, spec: Json) -> int:
     # A timeout is for a task, and users mean a call.
     if count <= TASKS_PER_SLOT or spec.get("timeout"):
-        return math.ceil(count / _batch.MAX_TASKS)
+        return math.ceil(count / _batch.MAX_TASKS) or 1
     slots = min(_batch.count_slots(connection, spec), spec.get("array", {}).get("max_parallel") or math.inf)
     return math.ceil(count / min(slots * TASKS_PER_SLOT, _batch.MAX_TASKS))
 

@@ -9,8 +9,10 @@ child process. If that dies, the parent ends the open record as CRASHED, and sta
 
 import os
 import pickle
+import signal
 import struct
 import sys
+import time
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -38,6 +40,13 @@ RAISED = 2
 CRASHED = 3
 # A text, for this item and all after it.
 CANNOT_LOAD = 4
+# Nothing: there are no more items.
+FINISHED = 5
+
+# Seconds for exit handlers, and for the threads that a function has left.
+EXIT_TIMEOUT = 10
+# The signal that stops a task may reach the child so much earlier.
+STOP_SIGNAL_DELAY = 0.5
 
 THREAD_VARIABLES = ["OMP", "OPENBLAS", "MKL", "BLIS", "NUMEXPR", "NUMBA", "RAYON"]
 OTHER_THREAD_VARIABLES = ["VECLIB_MAXIMUM_THREADS", "POLARS_MAX_THREADS", "LOKY_MAX_CPU_COUNT"]
@@ -162,10 +171,11 @@ def load(path: str) -> "Any":
 
 
 def call_all(result: ResultFile, done: int) -> None:
-    pid, (function, spread) = os.getpid(), load(FUNCTION)
+    pid, directory, (function, spread) = os.getpid(), os.getcwd(), load(FUNCTION)
     for item in load(f"{CHUNKS}/{os.environ['HODEI_TASK_ID']}")[done:]:
         result.begin()
         try:
+            os.chdir(directory)
             value = item[0](*item[1], **item[2]) if function is None else function(*item) if spread else function(item)
         except BaseException as error:
             # A process that the function has forked may get here, too.
@@ -183,54 +193,63 @@ def call_all(result: ResultFile, done: int) -> None:
 
 
 def run_child(done: int) -> "NoReturn":
-    code = 1
-    try:
-        with open(RESULT, "r+b") as file:
-            result = ResultFile(file)
-            try:
-                call_all(result, done)
-            except SetupError as error:
-                result.begin()
-                result.end_with_text(CANNOT_LOAD, str(error))
-        code = 0
-    except BaseException as error:
-        sys.excepthook(type(error), error, error.__traceback__)
-    finally:
-        # As in multiprocessing: threads that the function has left must not keep the task alive.
-        os._exit(code)
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    with open(RESULT, "r+b") as file:
+        result = ResultFile(file)
+        try:
+            call_all(result, done)
+        except SetupError as error:
+            result.begin()
+            result.end_with_text(CANNOT_LOAD, str(error))
+            os._exit(1)
+        result.begin()
+        result.end(FINISHED, lambda _: None)
+    signal.signal(signal.SIGALRM, signal.SIG_DFL)
+    signal.alarm(EXIT_TIMEOUT)
+    sys.exit()
 
 
 def death(status: int) -> str:
     if not os.WIFSIGNALED(status):
         return f"exited with code {os.WEXITSTATUS(status)}"
-    import signal
-
     number = os.WTERMSIG(status)
-    if number == signal.SIGTERM:
-        # The whole task is being stopped, and its reason is that of the job.
-        os.kill(os.getpid(), number)
     advice = "; if it ran out of memory, pass more as memory=" if number == signal.SIGKILL else ""
     return f"was killed by signal {number} ({signal.strsignal(number)}){advice}"
 
 
 def run_chunk() -> bool:
     """Returns whether all calls have returned."""
+    # When the task is stopped, the child gets the signal, too, and has the grace period to handle it.
+    stops: list[int] = []
+    signal.signal(signal.SIGTERM, lambda number, _: stops.append(number))
     kinds: list[int] = []
-    while True:
+    while not stops:
         child = os.fork()
         if child == 0:
             run_child(len(kinds))
         status = os.waitpid(child, 0)[1]
+        if os.WIFSIGNALED(status) and os.WTERMSIG(status) == signal.SIGTERM and not stops:
+            time.sleep(STOP_SIGNAL_DELAY)
         with open(RESULT, "r+b") as file:
             result, found = ResultFile(file), list(records(file))
             kinds = [kind for kind, _, _ in found]
-            if kinds[-1:] == [RUNNING]:
-                result.start = found[-1][1]
-                result.end_with_text(CRASHED, f"the call's process {death(status)}")
-            elif status:
+            if stops or kinds[-1:] in ([FINISHED], [CANNOT_LOAD]):
+                break
+            if kinds[-1:] != [RUNNING]:
                 raise SetupError(f"the process that unpickles the call {death(status)}")
-            else:
-                return all(kind == RETURNED for kind in kinds)
+            result.start = found[-1][1]
+            result.end_with_text(CRASHED, f"the call's process {death(status)}")
+    return kinds[-1:] == [FINISHED] and all(kind == RETURNED for kind in kinds[:-1])
+
+
+def fail_all(text: str) -> None:
+    """Gives this error to the items that have no record yet."""
+    with open(RESULT, "r+b") as file:
+        result = ResultFile(file)
+        if [kind for kind, _, _ in records(file)] == [CANNOT_LOAD]:
+            file.truncate(0)
+        result.begin()
+        result.end(CANNOT_LOAD, lambda file: file.write(text.encode(errors="replace")))
 
 
 def enter_environment() -> None:
@@ -251,9 +270,12 @@ def enter_environment() -> None:
                     digest.update(os.fsencode(path) + file.read())
     venv = os.path.join(cache_directory(), digest.hexdigest()[:24])
     python, ready = os.path.join(venv, "bin", "python"), os.path.join(venv, "ready")
+    # The next start of this program empties the result file.
+    fail_all("the task was stopped while it installed the requirements, which counts towards its timeout")
     with open(venv + ".lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not (os.path.exists(ready) and os.path.exists(python)):
+            print(f"installing the requirements into {venv}", file=sys.stderr)
             shutil.rmtree(venv, ignore_errors=True)
             set_up([sys.executable, "-m", "venv", venv], "the worker cannot create a virtual environment (Debian needs python3-venv)")
             pip = [python, "-m", "pip", "install", "--quiet", "--no-input", "--disable-pip-version-check", "-r", REQUIREMENTS]
@@ -307,10 +329,8 @@ def main(wanted: str) -> bool:
         del sys.argv[1:]
         return run_chunk()
     except SetupError as error:
-        with open(RESULT, "r+b") as file:
-            result = ResultFile(file)
-            result.begin()
-            result.end_with_text(CANNOT_LOAD, str(error))
+        print(error, file=sys.stderr)
+        fail_all(str(error))
         return False
 
 
