@@ -17,7 +17,7 @@ HODEI_BIN_DIR=$(realpath "$bin")
 export HODEI_BIN_DIR
 
 "$tools/bin/ruff" check
-"$tools/bin/ruff" format --check --exclude '*.md' # pages align their comments
+"$tools/bin/ruff" format --check
 cd node/python
 "$tools/bin/mypy" --strict
 exec "$tools/bin/pytest" "$@"

@@ -26,7 +26,7 @@ run_scripts() {
   local script
   for script in scripts/*.sh .ci/run; do bash -n "$script" || return 1; done
   need shellcheck shellcheck
-  shellcheck --severity=warning -x scripts/*.sh .ci/run deploy/alerts/webhook
+  shellcheck --severity=warning -x scripts/*.sh .ci/run deploy/alerts/webhook docs/examples/snakemake/profile/*.sh
 }
 
 # What the tests start: engines, registries, disks, networks, browsers.
