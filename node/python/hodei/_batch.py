@@ -25,6 +25,8 @@ from ._options import CallOptions
 
 # A bundle holds 200,000 files.
 MAX_TASKS = 190_000
+# Of a job file and its array.
+OWN_FIELDS = {"command", "run", "bundles", "idempotency_key", "ids", "count", "entries"}
 NO_PYTHON_EXIT_CODE = 127
 FIND_PYTHON = """\
 for python in python{0}.{1} python3 python; do
@@ -54,6 +56,9 @@ def _runtime() -> list[tuple[str, bytes]]:
 
 def call_spec(options: CallOptions, base: Json | None = None) -> Json:
     """The job file of the tasks, but for their number and their files."""
+    given = options.get("spec") or {}
+    if taken := (given.keys() & OWN_FIELDS) | (given.get("array", {}).keys() & OWN_FIELDS):
+        raise ValueError(f"spec: calls of functions set {min(taken)!r} themselves")
     spec = _options.job_file(options, base)
     arguments = [_runner.RUNNER, _runner.python_version()]
     if python := options.get("python"):
@@ -61,7 +66,8 @@ def call_spec(options: CallOptions, base: Json | None = None) -> Json:
     elif not base:
         script = FIND_PYTHON.format(*sys.version_info[:2], NO_PYTHON_EXIT_CODE)
         spec["command"] = {"shell": {"cmd": "/bin/sh", "args": ["-c", script, "sh", *arguments]}}
-    return {**spec, "outputs": [{"path": _runner.RESULT, "optional": True}]}
+    _options.extend(spec, "outputs", [{"path": _runner.RESULT, "optional": True}])
+    return spec
 
 
 def requirements(options: CallOptions) -> list[str]:
@@ -136,7 +142,7 @@ class Batch(Job):
     def explain_task(self, task: int) -> TaskFailed | WorkerError:
         """Why an item of a task that has ended has no outcome."""
         if self.is_removed:
-            return TaskFailed(f"{self} was removed, with its results")
+            return TaskFailed(f"{self} does not exist any more")
         if self.states[task] == OPEN:
             return TaskFailed(f"task {task} of {self} did not start: {reason_text(self._info['reason'])}")
         try:
@@ -145,6 +151,8 @@ class Batch(Job):
             reason = None
         if reason and reason.get("exit_code") == NO_PYTHON_EXIT_CODE:
             return WorkerError(f"the worker has no {_runner.python_version()} in its PATH: install it, or pass python= or image=")
+        if reason and reason["kind"] == "could_not_start" and "/bin/sh" in (reason.get("message") or ""):
+            return WorkerError("the worker has no /bin/sh to look for Python: name the interpreter with python=")
         if self.states[task] == SUCCEEDED:
             return TaskFailed(f"the result of task {task} of {self} is lost")
         return TaskFailed(f"task {task} of {self} did not succeed: {reason_text(reason)}")

@@ -85,20 +85,20 @@ class Cluster:
     def run(self, command: str | Sequence[StrPath], *, outputs: str | Sequence[str] = (), **options: "Unpack[JobOptions]") -> Job:
         """Submits a job. `command` is a program with its arguments, or a Bash script."""
         _options.check(options, JobOptions)
-        spec = _options.merged(_options.job_file(options), {"outputs": _options.as_list(outputs) or None})
+        spec = _options.job_file(options)
+        _options.extend(spec, "outputs", _options.as_list(outputs))
         if isinstance(command, str):
             spec["command"] = {"script": {"content": command}}
         else:
             words = [os.fspath(word) for word in command]
             spec["command"] = {"shell": {"cmd": words[0] if words else "", "args": words[1:]}}
         bundles, keep = _files.sent(_options.as_list(options.get("send")), keep_packages=False), bool(spec.get("name"))
-        return Job(
-            self._connection, _jobs.submit(self._connection, "/jobs", {"spec": spec}, bundles, keep=keep), cancel_on_interrupt=not keep
-        )
+        info = _jobs.submit(self._connection, "/jobs", {"spec": spec}, bundles, keep=keep, key=spec.pop("idempotency_key", ""))
+        return Job(self._connection, info, cancel_on_interrupt=not keep)
 
     def job(self, name: str) -> Job:
         """The job with this id, or the newest one with this name."""
-        if _jobs.is_id(name):
+        if _options.is_id(name):
             return Job(self._connection, self._connection.get(f"/jobs/{name}"))
         for info in self._connection.pages("/jobs", name=name):
             return Job(self._connection, info)
@@ -110,14 +110,15 @@ class Cluster:
         """Starts the pipeline in a file."""
         content = Path(file).expanduser().read_bytes()
         text = content.decode("utf-16" if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig")
-        values = {name: str(value).lower() if isinstance(value, bool) else str(value) for name, value in (params or {}).items()}
+        given = {name: value for name, value in (params or {}).items() if value is not None}
+        values = {name: str(value).lower() if isinstance(value, bool) else str(value) for name, value in given.items()}
         bundles = _files.sent(_options.as_list(send), keep_packages=False)
         info = _jobs.submit(self._connection, "/pipelines/run", {"file": text, "params": values}, bundles, keep=False)
         return Pipeline(self._connection, info, cancel_on_interrupt=True)
 
     def pipeline(self, name: str) -> Pipeline:
         """The pipeline with this id, or the newest one with this name."""
-        if _jobs.is_id(name):
+        if _options.is_id(name):
             return Pipeline(self._connection, self._connection.get(f"/pipelines/{name}"))
         for info in self._connection.pages("/pipelines"):
             if info["name"] == name:
@@ -180,6 +181,8 @@ def register_joblib(cluster: Cluster | None = None, **options: "Unpack[CallOptio
     from ._joblib import Backend
 
     _options.check(options, CallOptions)
+    if not hasattr(joblib, "parallel_config"):
+        raise ConfigError(f"the back end needs joblib 1.3 or newer, not {joblib.__version__}")
 
     def backend(cluster: Cluster | None = cluster, **more: Any) -> Backend:
         return Backend(cluster or next(reversed(list(_clusters)), None) or connect(), **{**options, **more})

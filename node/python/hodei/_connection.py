@@ -35,7 +35,7 @@ NODE_NAME = "node.hodei.internal"
 ERRORS: dict[int, type[ApiError]] = {
     **dict.fromkeys((400, 413), InvalidRequest),
     **dict.fromkeys((401, 403), NotAllowed),
-    **dict.fromkeys((429, 500, 502, 503, 504, 507), Unavailable),
+    **dict.fromkeys((408, 429), Unavailable),
     404: NotFound,
     409: Conflict,
 }
@@ -145,6 +145,8 @@ class Retry:
                 try:
                     return dict(response.json())
                 except (ValueError, TypeError):
+                    if "json" in response.headers.get("content-type", ""):
+                        raise cut_short() from None
                     raise ConfigError(f"{self._server} is not the HTTP API of Hodei") from None
 
     def send(self, method: str, path: str, *, timeout: float = READ_TIMEOUT, **parts: Any) -> httpx.Response:
@@ -206,13 +208,18 @@ class Retry:
             raise Unavailable(f"no node could serve the request for {waited:.0f} s ({reasons})", code=min(codes, default=""))
 
 
+def cut_short() -> Unavailable:
+    """A proxy may hide that its connection to the node broke."""
+    return Unavailable("the response ended early", not_done=False)
+
+
 def _is_rejected_certificate(error: BaseException) -> bool:
     return any(reason in str(error) for reason in ("CERTIFICATE_", "_CERTIFICATE", "UNKNOWN_CA", "WRONG_VERSION_NUMBER"))
 
 
 def _api_error(response: httpx.Response) -> ApiError:
     response.read()
-    kind = ERRORS.get(response.status_code, ApiError)
+    kind = ERRORS.get(response.status_code, Unavailable if response.is_server_error else ApiError)
     try:
         body = response.json()
         return kind(body["message"], code=body["code"], field=(body["details"] or {}).get("field"), not_done=body["not_done"])

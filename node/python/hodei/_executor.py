@@ -24,6 +24,7 @@ from typing import Any, ParamSpec, TypeVar
 from . import _batch, _files, _jobs, _options, _pickling
 from ._batch import Batch, Chunk, Outcome
 from ._connection import Connection, log
+from ._errors import OutcomeUnknown
 from ._jobs import CANCEL_TIMEOUT, Deadline
 from ._options import CallOptions
 
@@ -242,7 +243,7 @@ class Executor(concurrent.futures.Executor):
         except Exception as error:
             with self._changed:
                 futures = [future for batch in batches for future in self._waiting[batch].values()]
-            self._fail(futures, error)
+            self._fail(futures, _unknown(error))
         with self._changed:
             self._polls -= 1
             for batch in batches:
@@ -257,7 +258,7 @@ class Executor(concurrent.futures.Executor):
         try:
             outcome = None if future.cancelled() else Chunk(self._connection, batch, task).outcome(0)
         except Exception as error:
-            outcome = Outcome(error=error)
+            outcome = Outcome(error=_unknown(error))
         self._settle(future, outcome)
 
     def _take_cancel(self) -> Callable[[], None]:
@@ -273,6 +274,10 @@ class Executor(concurrent.futures.Executor):
         for future in futures:
             with suppress(SystemExit):
                 self._settle(future, Outcome(error=error))
+
+
+def _unknown(error: Exception) -> OutcomeUnknown:
+    return OutcomeUnknown(f"the call may have run, but its outcome cannot be read: {error}", not_done=False)
 
 
 # Runs before the connections are closed, which cancels what is left.

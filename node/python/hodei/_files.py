@@ -14,8 +14,8 @@ from typing import IO
 import httpx
 
 from . import _ignore
-from ._connection import Connection, Json, Retry, log
-from ._errors import HodeiError
+from ._connection import Connection, Json, Retry, cut_short, log
+from ._errors import ApiError, HodeiError
 from ._options import Sendable
 
 BLOCK_SIZE = 1 << 20
@@ -102,7 +102,7 @@ def _files_of(source: Sendable, keep_packages: bool) -> Iterator[tuple[str, Path
 
 
 class _Body(io.RawIOBase):
-    """The body of a response as a file."""
+    """The body of a response as a file. The reader of a whole tar stops at its end marker, and never gets to the end."""
 
     def __init__(self, response: httpx.Response) -> None:
         self._blocks = response.iter_bytes()
@@ -110,6 +110,8 @@ class _Body(io.RawIOBase):
 
     def read(self, size: int = -1) -> bytes:
         self._rest = self._rest or memoryview(next(self._blocks, b""))
+        if not self._rest:
+            raise cut_short()
         part, self._rest = self._rest[:size], self._rest[size:]
         return bytes(part)
 
@@ -162,11 +164,17 @@ def _unpack(tar: tarfile.TarFile, entry: tarfile.TarInfo, to: Path) -> Path:
 def download_file(connection: Connection, job: str, path: str, into: IO[bytes], *, inputs: bool = False) -> None:
     """Writes one file of a job. If the connection breaks, it resumes on another node."""
     retry, params = Retry(connection, connection.outage), {"path": path, "inputs": inputs}
-    size, etag = -1, ""
-    while into.tell() != size:
+    etag = ""
+    while True:
         with retry:
-            headers = {"Range": f"bytes={into.tell()}-", "If-Range": etag} if into.tell() else {}
-            response = retry.send("GET", f"/jobs/{job}/files/download", params=params, headers=headers)
+            # The answer to a range states the size of the file, whatever a proxy does.
+            headers = {"Range": f"bytes={into.tell()}-", **({"If-Range": etag} if etag else {})}
+            try:
+                response = retry.send("GET", f"/jobs/{job}/files/download", params=params, headers=headers)
+            except ApiError as error:
+                if error.field == "Range":
+                    return
+                raise
             if response.status_code != httpx.codes.PARTIAL_CONTENT:
                 into.seek(0)
                 into.truncate()
@@ -174,4 +182,6 @@ def download_file(connection: Connection, job: str, path: str, into: IO[bytes], 
             for block in response.iter_bytes():
                 into.write(block)
                 retry.note_progress()
-            size = into.tell()
+            if into.tell() < int(response.headers.get("content-range", "/0").rpartition("/")[2]):
+                raise cut_short()
+            return

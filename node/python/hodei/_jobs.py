@@ -2,7 +2,6 @@
 
 import json
 import math
-import re
 import time
 import uuid
 from abc import ABC, abstractmethod
@@ -15,7 +14,7 @@ from urllib.parse import quote
 import httpx
 
 from . import _files
-from ._connection import Connection, Json, Retry, log
+from ._connection import Connection, Json, Retry, cut_short, log
 from ._errors import Conflict, HodeiError, JobFailed, NotFound, Unavailable
 from ._files import Bundle
 from ._target import StrPath
@@ -180,7 +179,7 @@ class Job(_Work):
                         yield name, last.partition(".")[0], event["data"]
                     elif not last:
                         self._explain_if_stuck()
-                raise Unavailable("the stream of output ended early")
+                raise cut_short()
 
     def _advance(self, deadline: "Deadline") -> None:
         wait_for_any(self._connection, [self], deadline)
@@ -190,7 +189,7 @@ class Job(_Work):
 
     def _update(self, advance: Json) -> None:
         if not advance["job"]:
-            raise NotFound(f"{self} was removed")
+            raise NotFound(f"{self} does not exist any more")
         self._info = advance["job"]
 
     def _explain_if_stuck(self) -> None:
@@ -345,7 +344,3 @@ def _lines(events: Iterable[tuple[str, str, str]]) -> Iterator[str]:
             if not part.get("partial"):
                 yield "".join(begun.pop(part["stream"]))
     yield from map("".join, begun.values())
-
-
-def is_id(text: str) -> bool:
-    return bool(re.fullmatch(r"(job_|pipe_)?[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", text))

@@ -1,6 +1,7 @@
 """The keyword arguments that describe a job, and the job file that they amount to."""
 
 import copy
+import re
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from types import ModuleType
@@ -50,27 +51,39 @@ def positive(name: str, value: int | None) -> int | None:
     return value and int(value)
 
 
+def is_id(text: str) -> bool:
+    return bool(re.fullmatch(r"(job_|pipe_)?[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", text))
+
+
 def as_list(value: Any) -> list[Any]:
     return [] if value is None else list(value) if isinstance(value, list | tuple | set) else [value]
 
 
 def job_file(options: JobOptions, base: Json | None = None) -> Json:
     """`base` with these options."""
-    timeout, pool, secrets = options.get("timeout"), options.get("pool"), options.get("secrets")
+    timeout, pool, secrets = options.get("timeout"), options.get("pool"), options.get("secrets") or {}
     if timeout is not None and not isinstance(timeout, str):
         timeout = f"{round((timeout.total_seconds() if isinstance(timeout, timedelta) else timeout) * 1000)}ms"
     fields = {
         **{key: options.get(key) for key in ("name", "image", "priority", "env", "labels")},
         "resources": {"cpu_cores": options.get("cpu"), "memory_mb": options.get("memory"), "gpu": options.get("gpu")},
         "timeout": timeout,
-        "limits": as_list(options.get("limits")) or None,
-        "secrets": [{"name": name, "env": variable} for variable, name in secrets.items()] if secrets else None,
     }
     spec = merged(merged(base or {}, options.get("spec") or {}), fields)
+    # The package shows ids with a prefix, and job files have none.
+    spec["depends_on"] = [job.removeprefix("job_") if is_id(job) else job for job in as_list(spec.get("depends_on"))]
+    extend(spec, "limits", as_list(options.get("limits")))
+    spec["secrets"] = [other for other in spec.get("secrets", []) if other.get("env") not in secrets]
+    extend(spec, "secrets", [{"name": name, "env": variable} for variable, name in secrets.items()])
     if pool:
         others = [other for other in spec.get("constraints", []) if other["attribute"] != "label.hodei.pool"]
         spec["constraints"] = [*others, {"attribute": "label.hodei.pool", "operator": "=", "value": pool}]
     return spec
+
+
+def extend(spec: Json, field: str, more: list[Any]) -> None:
+    known = as_list(spec.get(field))
+    spec[field] = known + [item for item in more if item not in known]
 
 
 def merged(base: Mapping[str, Any], changes: Mapping[str, Any]) -> Json:

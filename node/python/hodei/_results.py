@@ -433,7 +433,7 @@ def attach(connection: Connection, name: str, trust: bool, progress: bool | None
 
 def _find_map(connection: Connection, name: str, trust: bool) -> Json:
     """An array of the map with this id, or of the caller's map with this name that was started last."""
-    if _jobs.is_id(name) and (info := _kept(connection, name)) and _is_map(info):
+    if _options.is_id(name) and (info := _kept(connection, name)) and _is_map(info):
         return info
     own, foreign = None, None
     for info in filter(_is_map, connection.pages("/jobs", name=name)):

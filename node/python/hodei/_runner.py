@@ -180,7 +180,8 @@ def call_all(result: ResultFile, done: int) -> None:
         except BaseException as error:
             # A process that the function has forked may get here, too.
             if os.getpid() != pid:
-                os._exit(int(getattr(error, "code", 1) not in (0, None)))
+                code = error.code if isinstance(error, SystemExit) else 1
+                os._exit(code if isinstance(code, int) else int(code is not None))
             result.end_with_error(error)
             continue
         if os.getpid() != pid:
@@ -188,7 +189,8 @@ def call_all(result: ResultFile, done: int) -> None:
         try:
             result.end_with_value(value)
         except Exception as error:
-            result.end_with_error(error, f"the worker cannot pickle the result, a {type(value).__name__}: ")
+            verb = "store" if isinstance(error, OSError) else "pickle"
+            result.end_with_error(error, f"the worker cannot {verb} the result, a {type(value).__name__}: ")
         del value
 
 

@@ -39,7 +39,7 @@ def eventually(condition):
     deadline = time.monotonic() + DEADLINE
     while not (value := condition()):
         assert time.monotonic() < deadline, "the condition did not come true"
-        time.sleep(0.02)
+        time.sleep(0.05)
     return value
 
 
