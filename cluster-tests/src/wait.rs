@@ -5,9 +5,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(400);
 
 /// Calls `probe` until it returns `Some`, for at most `within`.
+///
+/// A probe that runs a command takes more CPU time than its cluster does. So in a long wait, slow probes are repeated less
+/// often: otherwise the waiting tests starve the clusters of all others.
 ///
 /// # Panics
 /// If the time is over. The message contains `what`.
@@ -17,11 +21,13 @@ where
 {
     let start = Instant::now();
     loop {
+        let asked = Instant::now();
         if let Some(value) = probe().await {
             return value;
         }
         assert!(start.elapsed() < within, "not within {within:?}: {what}");
-        tokio::time::sleep(POLL_INTERVAL).await;
+        let interval = (asked.elapsed() * 5).min(start.elapsed() / 3);
+        tokio::time::sleep(interval.clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)).await;
     }
 }
 
