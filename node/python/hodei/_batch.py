@@ -26,7 +26,7 @@ from ._options import CallOptions
 # A bundle holds 200,000 files.
 MAX_TASKS = 190_000
 # Of a job file and its array.
-OWN_FIELDS = {"command", "run", "bundles", "idempotency_key", "ids", "count", "entries"}
+OWN_FIELDS = {"command", "run", "bundles", "outputs", "idempotency_key", "ids", "count", "entries"}
 NO_PYTHON_EXIT_CODE = 127
 FIND_PYTHON = """\
 for python in python{0}.{1} python3 python; do
@@ -66,15 +66,17 @@ def call_spec(options: CallOptions, base: Json | None = None) -> Json:
     elif not base:
         script = FIND_PYTHON.format(*sys.version_info[:2], NO_PYTHON_EXIT_CODE)
         spec["command"] = {"shell": {"cmd": "/bin/sh", "args": ["-c", script, "sh", *arguments]}}
-    _options.extend(spec, "outputs", [{"path": _runner.RESULT, "optional": True}])
-    return spec
+    return {**spec, "outputs": [{"path": _runner.RESULT, "optional": True}]}
 
 
 def requirements(options: CallOptions) -> list[str]:
     given = options.get("requirements")
     if isinstance(given, str | Path) and str(given).endswith(".txt"):
-        return Path(given).read_text("utf-8-sig").splitlines()
-    return [str(line) for line in _options.as_list(given)]
+        given = Path(given).read_text("utf-8-sig").splitlines()
+    lines = [str(line) for line in _options.as_list(given)]
+    if any(line.lstrip().startswith(("-e", "--editable")) for line in lines):
+        raise ValueError("requirements: an editable install would refer to the directory of one task; leave out -e")
+    return lines
 
 
 def call_bundle(function: bytes, chunks: Iterable[bytes], required: list[str], more: Iterable[tuple[str, bytes]] = ()) -> Bundle:

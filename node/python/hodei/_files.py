@@ -78,7 +78,11 @@ def _add_path(tar: tarfile.TarFile, name: str, path: Path) -> None:
 
 def sent(sources: list[Sendable], *, keep_packages: bool) -> list[Bundle]:
     """The bundle for `send`, if it names anything. With `keep_packages`, a directory with `__init__.py` stays importable."""
-    return [Bundle(file for source in sources for file in _files_of(source, keep_packages))] if sources else []
+    files: dict[str, Path] = {}
+    for name, path in (file for source in sources for file in _files_of(source, keep_packages)):
+        if (other := files.setdefault(name, path)) != path and not (other.is_dir() and path.is_dir()):
+            raise ValueError(f"send: {other} and {path} would both arrive as {name}; send a directory that contains both")
+    return [Bundle(files.items())] if sources else []
 
 
 def _files_of(source: Sendable, keep_packages: bool) -> Iterator[tuple[str, Path]]:

@@ -12,6 +12,9 @@ from ._target import StrPath
 
 Sendable = StrPath | ModuleType
 
+# The options that are fields of `resources`.
+RESOURCES = {"cpu": "cpu_cores", "memory": "memory_mb", "gpu": "gpu"}
+
 
 class JobOptions(TypedDict, total=False):
     name: str | None
@@ -66,7 +69,7 @@ def job_file(options: JobOptions, base: Json | None = None) -> Json:
         timeout = f"{round((timeout.total_seconds() if isinstance(timeout, timedelta) else timeout) * 1000)}ms"
     fields = {
         **{key: options.get(key) for key in ("name", "image", "priority", "env", "labels")},
-        "resources": {"cpu_cores": options.get("cpu"), "memory_mb": options.get("memory"), "gpu": options.get("gpu")},
+        "resources": {field: options.get(name) for name, field in RESOURCES.items()},
         "timeout": timeout,
     }
     spec = merged(merged(base or {}, options.get("spec") or {}), fields)
@@ -79,6 +82,13 @@ def job_file(options: JobOptions, base: Json | None = None) -> Json:
         others = [other for other in spec.get("constraints", []) if other["attribute"] != "label.hodei.pool"]
         spec["constraints"] = [*others, {"attribute": "label.hodei.pool", "operator": "=", "value": pool}]
     return spec
+
+
+def without(spec: Json, options: list[str]) -> Json:
+    """A job file without what these options have set, except for its name and labels."""
+    fields = {RESOURCES.get(name, name) for name in options} - {"name", "labels"}
+    resources = {field: value for field, value in spec["resources"].items() if field not in fields}
+    return {**{field: value for field, value in spec.items() if field not in fields}, "resources": resources}
 
 
 def extend(spec: Json, field: str, more: list[Any]) -> None:

@@ -1,5 +1,6 @@
 """cloudpickle, without its surprises for a client that keeps running."""
 
+import functools
 import io
 import marshal
 import pickle
@@ -19,6 +20,10 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         if isinstance(value, CodeType):
             # Tracebacks need the name of the file, which cloudpickle replaces.
             return marshal.loads, (marshal.dumps(value),)
+        if isinstance(value, functools._lru_cache_wrapper) and value.__module__ == "__main__":
+            # It would be pickled by its name, which the worker does not have.
+            settings = value.cache_parameters()
+            return functools.lru_cache(settings["maxsize"], settings["typed"]), (value.__wrapped__,)
         place = GLOBAL_GENERATORS.get(type(value).__name__)
         if place and value is getattr(sys.modules.get(place[0]), place[1], None):
             return pkgutil.resolve_name, (":".join(place),)

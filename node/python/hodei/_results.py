@@ -246,6 +246,7 @@ class Results(Generic[T]):
         base = {key: value for key, value in info["spec"].items() if key not in ("omitted", "array", "depends_on", "start_at")}
         base["array"] = {key: info["spec"]["array"][key] for key in ("max_parallel", "max_fails")}
         base["labels"] = {**base["labels"], ROUND_LABEL: str(int(base["labels"][ROUND_LABEL]) + 1)}
+        base = _options.without(base, [name for name, value in options.items() if value is None])
         # The last bundle has the function and the items, and one before it what was sent.
         if function and len(base["bundles"]) > 1 and "send" not in options:
             if not self._send:

@@ -196,6 +196,8 @@ def call_all(result: ResultFile, done: int) -> None:
 
 def run_child(done: int) -> "NoReturn":
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    # A pickle that refers to the user's script must not find the names of this one.
+    sys.modules["__main__"] = type(sys)("__main__")
     with open(RESULT, "r+b") as file:
         result = ResultFile(file)
         try:

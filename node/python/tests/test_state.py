@@ -79,12 +79,31 @@ def test_a_name_stays_with_the_map_that_was_started_last(cluster):
 
 
 def test_fields_of_spec_are_kept_or_refused(cluster):
-    results = cluster.map(lambda text: Path("made").write_text(text), ["text"], spec={"outputs": ["made"]})
-    assert results.job.files("made") == ["0/made"]
-    with pytest.raises(ValueError, match="idempotency_key"):
-        cluster.map(abs, [1], spec={"idempotency_key": "once"})
+    for refused in ({"spec": {"idempotency_key": "once"}}, {"spec": {"outputs": ["made"]}}, {"requirements": ["-e ."]}):
+        with pytest.raises(ValueError, match=f"{next(iter(refused))}: "):
+            cluster.map(abs, [1], **refused)
     first, second = (cluster.run("true", spec={"idempotency_key": "once"}) for _ in range(2))
     assert first.id == second.id
+
+
+def test_two_files_cannot_arrive_under_one_name(cluster):
+    for directory in map(Path, ("train", "test")):
+        directory.mkdir()
+        (directory / "data").touch()
+    with pytest.raises(ValueError, match="would both arrive as data"):
+        cluster.run("true", send=["train", "test"])
+
+
+def test_a_retry_can_remove_an_option(cluster):
+    results = cluster.map(lambda n: 1 / n, [0], timeout="1h", cpu=1).retry(str, timeout=None, cpu=None)
+    spec = results.job.info["spec"]
+    assert (list(results), spec["timeout"], spec["resources"]["cpu_cores"]) == (["0"], None, None)
+
+
+def test_a_cached_function_of_a_script_travels(cluster):
+    script = {"__name__": "__main__"}
+    exec("import functools\n@functools.cache\ndef load(n): return n if n < 2 else load(n - 1) + load(n - 2)", script)
+    assert list(cluster.map(script["load"], [80])) == [23416728348467685]
 
 
 def test_one_parallel_call_does_not_cancel_another(cluster, gate):
