@@ -34,7 +34,7 @@ send() { curl -fsS -H "Authorization: Bearer $key" "$@"; }
 
 # start_node: a new cluster of one node. $key is an administrator's API key, and $node its process.
 start_node() {
-  rm -rf "$work/node"
+  rm -rf "$work/node" "$work/node.out"
   "$work/bin/hodei-node" init --data-dir "$work/node" --listen 127.0.0.1:50051 --http 127.0.0.1:8080 \
     > "$work/node.out" 2> "$work/node.err" &
   node=$!
