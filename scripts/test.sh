@@ -8,17 +8,18 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib.sh
 
-# In this order. Those of one line run side by side.
+# These begin first, and run whenever a core would be idle.
+readonly lints="clippy docs"
+# In this order. Those of one line run side by side. The dashboard's tests measure times, so nothing runs beside them.
 readonly order=(
   "format scripts"
   "packages build"
   "tests"
   "agent units doctests monitoring api quickstart examples release runbooks"
-  "page"
   "compose python"
+  "$lints"
+  "page"
 )
-# These run beside all others, whenever a core would be idle.
-readonly lints="clippy docs"
 
 run_format() { cargo fmt --all --check; }
 
@@ -98,7 +99,7 @@ run_units() {
 
 wanted=" $* "
 for step in "$@"; do
-  [[ " ${order[*]} $lints " == *" $step "* ]] || die "no step $step; there are: ${order[*]} $lints"
+  [[ " ${order[*]} " == *" $step "* ]] || die "no step $step; there are: ${order[*]}"
 done
 need_rust
 target=${CARGO_TARGET_DIR:-$PWD/target}
@@ -123,8 +124,9 @@ trap 'exit 130' INT TERM
 report=() failed=0
 declare -A pids
 
-# begin STEP: runs it in the background if it is wanted, with its output in a file.
+# begin STEP: runs it in the background if it is wanted and has not begun, with its output in a file.
 begin() {
+  [[ -z ${pids[$1]:-} ]] || return 0
   [[ -z ${wanted// /} || $wanted == *" $1 "* ]] || return 0
   (
     start=$SECONDS status=0
@@ -154,7 +156,6 @@ for line in "${order[@]}"; do
   for step in $line; do begin "$step"; done
   for step in $line; do finish "$step"; done
 done
-for step in $lints; do finish "$step"; done
 
 printf '\n'
 if [[ -e $logs/tests ]]; then scripts/bars.sh "$logs/tests" || failed=1; fi
