@@ -2,6 +2,7 @@
 //! command goes to the end.
 
 mod batch;
+mod envelope;
 mod jobs;
 mod keys;
 mod limits;
@@ -18,9 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     files::{BundleInfo, Digest},
     flapping::SetAsideChange,
-    ids::{
-        AttemptRef, Caller, JobId, KeyId, Millis, NodeId, PipelineId, SecretId, TokenId, UserId, WallTime, WorkerId,
-    },
+    ids::{AttemptRef, JobId, KeyId, Millis, NodeId, PipelineId, SecretId, TokenId, UserId, WallTime, WorkerId},
     job::{LogEnd, Reason},
     more::More,
     provider::{Failure, Phase, ProviderState},
@@ -29,9 +28,10 @@ use crate::{
 };
 
 pub use batch::{decode_batch, encode_batch};
+pub use envelope::Envelope;
 pub use jobs::{SetPriority, SubmitJob};
 pub use keys::CreateKey;
-pub use limits::PutLimit;
+pub use limits::{PutLimit, RemoveByName};
 pub use members::{CreateToken, Init, NodeHello, ReplaceNode, RetireNode, UseToken};
 pub use pipelines::{AddEntries, CreatePipeline, StartJob, StartPipeline, SubmitOnTerms};
 pub use providers::{PutPool, PutProvider, WantWorker};
@@ -39,20 +39,6 @@ pub use schedules::{Fire, Fired, PauseSchedule, PutSchedule, SettleRuns};
 pub use secrets::PutSecret;
 pub use templates::PutTemplate;
 pub use workers::{DrainWorker, JobFinished, OpenSession, PlacePart};
-
-/// Removes a limit, a schedule or a template.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RemoveByName {
-    pub name: String,
-    pub more: More,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Envelope {
-    /// The party that asks for the command. `apply` checks that it is not revoked and may give this command.
-    pub caller: Caller,
-    pub command: Command,
-}
 
 /// A change of the state. The proposer puts ids, nonces and random choices into the command, so that every node applies
 /// the same values.
@@ -461,11 +447,4 @@ pub enum Command {
         through: (Millis, JobId),
         more: More,
     },
-}
-
-/// The caller that a worker's certificate names.
-impl From<WorkerId> for Caller {
-    fn from(worker: WorkerId) -> Self {
-        Self::Agent(worker)
-    }
 }

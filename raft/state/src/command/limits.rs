@@ -1,4 +1,4 @@
-//! The larger command about limits.
+//! The larger commands about limits.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,5 +12,12 @@ pub struct PutLimit {
     pub running: Option<Option<u32>>,
     /// How much a queue or a user gets compared to others; `None`: as before.
     pub weight: Option<u32>,
+    pub more: More,
+}
+
+/// Removes a limit, a schedule or a template.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RemoveByName {
+    pub name: String,
     pub more: More,
 }

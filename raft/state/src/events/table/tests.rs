@@ -1,7 +1,10 @@
 //! Rows of events: what is kept, and what a reader that comes back gets.
 
 use super::*;
-use crate::ids::UserId;
+use crate::{
+    events::*,
+    ids::{Caller, JobId, UserId},
+};
 
 /// Ids of a real length.
 const ID: u128 = 0x0199_a1b2_c3d4_7e5f_8a9b_0000_0000_0000;

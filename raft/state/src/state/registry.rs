@@ -1,0 +1,72 @@
+//! Reads tokens, members and identities.
+
+use super::State;
+use crate::{
+    ids::{Caller, NodeId, TokenId},
+    registry::{Identity, Member, Token, TokenUse},
+};
+
+impl State {
+    #[must_use]
+    pub fn token(&self, token: TokenId) -> Option<&Token> {
+        self.tokens.get(&token)
+    }
+
+    /// All tokens, including those that are no longer valid.
+    pub fn tokens(&self) -> impl Iterator<Item = &Token> {
+        self.tokens.iter().map(|(_, token)| token)
+    }
+
+    /// The uses of a token: which parties it has registered.
+    pub fn token_uses(&self, token: TokenId) -> impl Iterator<Item = &TokenUse> {
+        self.token_uses.range((token, [0; 16])..=(token, [0xff; 16])).map(|(_, used)| used)
+    }
+
+    /// A member, even if it was removed.
+    #[must_use]
+    pub fn member(&self, node: NodeId) -> Option<&Member> {
+        self.members.get(&node)
+    }
+
+    /// Whether the node is a member now.
+    #[must_use]
+    pub fn is_member(&self, node: NodeId) -> bool {
+        self.member(node).is_some_and(|member| member.removed_at.is_none())
+    }
+
+    /// The older member whose address `newcomer` has. If `newcomer` has just joined and can be reached there, both are
+    /// the same machine, which has lost its disk: an address leads to one node only.
+    #[must_use]
+    pub fn old_self(&self, newcomer: NodeId) -> Option<&Member> {
+        let newcomer = self.member(newcomer).filter(|member| member.removed_at.is_none())?;
+        let mut older = self.members().take_while(|member| member.id < newcomer.id);
+        older.find(|old| old.removed_at.is_none() && old.address.eq_ignore_ascii_case(&newcomer.address))
+    }
+
+    /// All members, including removed ones.
+    pub fn members(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().map(|(_, member)| member)
+    }
+
+    /// The identity of a party to which a certificate was issued.
+    #[must_use]
+    pub fn identity(&self, who: Caller) -> Option<&Identity> {
+        self.identities.get(&who)
+    }
+
+    /// All parties to which certificates were issued, including revoked ones.
+    pub fn identities(&self) -> impl Iterator<Item = &Identity> {
+        self.identities.iter().map(|(_, identity)| identity)
+    }
+
+    /// Users and administrators, including revoked ones.
+    pub fn people(&self) -> impl Iterator<Item = &Identity> {
+        self.identities.iter().map(|(_, identity)| identity).filter(|identity| identity.who.is_person())
+    }
+
+    /// Whether requests of this party must be refused, because its identity is unknown or was revoked.
+    #[must_use]
+    pub fn is_revoked(&self, who: Caller) -> bool {
+        self.identity(who).is_none_or(|identity| identity.revoked_at.is_some())
+    }
+}
