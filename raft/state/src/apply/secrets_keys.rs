@@ -1,0 +1,66 @@
+//! Commands that rotate the secrets key ([`crate::secrets_key`]).
+
+use super::{Context, Result};
+use crate::{
+    invalid::check,
+    more::More,
+    outcome::Outcome,
+    secret::{MAX_SEAL, Secret},
+    secrets_key::{AddSecretsKey, FIRST_KEY, MAX_KEYS, Reseal, SealedItem, SecretsKey},
+    state::State,
+};
+
+/// Maximum size of a sealed key of 256 bits.
+const MAX_SEALED_KEY: usize = 32 + MAX_SEAL;
+
+impl State {
+    pub(super) fn add_secrets_key(&mut self, context: Context, add: &AddSecretsKey) -> Result {
+        let AddSecretsKey { request, link, more: _ } = add;
+        if self.secrets_keys().any(|key| key.request == *request) {
+            return Ok(Outcome::Unchanged);
+        }
+        let newest = self.newest_secrets_key();
+        let number = newest.map_or(FIRST_KEY, |key| key.number) + 1;
+        check(number <= MAX_KEYS, "key", "at most 10,000 keys")?;
+        check(newest.is_none_or(|key| key.link.new_id() == link.old_id()), "key", "a successor of the newest key")?;
+        let mut older = self.secrets_keys().map(|key| key.link.old_id()).chain([link.old_id()]);
+        check(older.all(|id| id != link.new_id()), "key", "a key that was not used before")?;
+        let fits = [&link.new, &link.old].iter().all(|sealed| (1..=MAX_SEALED_KEY).contains(&sealed.bytes.len()));
+        check(fits, "key", "a sealed key of 256 bits")?;
+        let (added_at, added_by) = (self.stamp(), context.caller);
+        let key =
+            SecretsKey { number, request: *request, link: link.clone(), added_at, added_by, more: More::default() };
+        self.secrets_keys.put(number, key, &mut self.dirty);
+        Ok(Outcome::Done)
+    }
+
+    /// Replaces a seal and nothing else. A command that another `put`, a removal or a rotation has overtaken changes nothing.
+    pub(super) fn reseal(&mut self, Reseal { item, sealed, more: _ }: &Reseal) -> Result {
+        let is_newest = self.newest_secrets_key().is_some_and(|key| key.link.new_id() == sealed.key);
+        if !is_newest || !self.stale_seals().any(|stale| stale == *item) {
+            return Ok(Outcome::Unchanged);
+        }
+        let check_length = |old: usize| check(old == sealed.bytes.len(), "sealed", "a value of the same length");
+        match *item {
+            SealedItem::Secret(id) => {
+                let Some(secret) = self.secret(id).cloned() else { return Ok(Outcome::Unchanged) };
+                check_length(secret.len as usize)?;
+                // The new parts overwrite all old ones, because the length is the same.
+                self.insert_secret(Secret { key: sealed.key, ..secret }, &sealed.bytes);
+            }
+            SealedItem::CaKey(number) => {
+                let old = self.sealed_ca_keys().find(|(of, ..)| *of == number).map(|(.., old)| old.bytes.len());
+                check_length(old.unwrap_or_default())?;
+                self.set_sealed_ca_key(number, sealed.clone());
+            }
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// For a copy of the cluster, which starts with a first key of its own.
+    pub(super) fn forget_secrets_keys(&mut self) {
+        for number in self.secrets_keys().map(|key| key.number).collect::<Vec<_>>() {
+            self.secrets_keys.remove(&number, &mut self.dirty);
+        }
+    }
+}
