@@ -4,7 +4,8 @@ use std::{env, error::Error, fs, io::Write as _, path::PathBuf};
 
 use prost::Message as _;
 
-const FILES: [&str; 17] = [
+const FILES: [&str; 19] = [
+    "hodei/v1/audit.proto",
     "hodei/v1/cluster.proto",
     "hodei/v1/common.proto",
     "hodei/v1/file.proto",
@@ -19,6 +20,7 @@ const FILES: [&str; 17] = [
     "hodei/v1/schedule.proto",
     "hodei/v1/scheduler.proto",
     "hodei/v1/secret.proto",
+    "hodei/v1/secrets_key.proto",
     "hodei/v1/template.proto",
     "hodei/v1/terminal.proto",
     "hodei/v1/worker.proto",

@@ -28,6 +28,8 @@ pub enum Topic {
     Providers,
     /// Schedules.
     Schedules,
+    /// Secrets and secrets keys.
+    Secrets,
 }
 
 #[derive(Default)]
@@ -59,7 +61,7 @@ impl Topics {
             return;
         }
         let (mut queue, mut members, mut any, mut events) = (false, false, false, false);
-        let (mut providers, mut schedules) = (false, false);
+        let (mut providers, mut schedules, mut secrets) = (false, false, false);
         for key in keys {
             any = true;
             match topics_of(key) {
@@ -80,6 +82,7 @@ impl Topics {
                 ChangedItem::Providers => (queue, providers) = (true, true),
                 ChangedItem::Queue => queue = true,
                 ChangedItem::Schedules => schedules = true,
+                ChangedItem::Secrets => secrets = true,
                 ChangedItem::Nothing => {}
             }
         }
@@ -90,6 +93,7 @@ impl Topics {
             (events, Topic::Events),
             (providers, Topic::Providers),
             (schedules, Topic::Schedules),
+            (secrets, Topic::Secrets),
         ];
         for (touched, topic) in shared {
             if touched {
@@ -112,6 +116,7 @@ enum ChangedItem {
     Providers,
     Queue,
     Schedules,
+    Secrets,
     Nothing,
 }
 
@@ -139,7 +144,6 @@ fn topics_of(key: &RowKey) -> ChangedItem {
         | RowKey::Identity(_)
         | RowKey::ApiKey(_) => ChangedItem::Members,
         RowKey::Meta
-        | RowKey::Secret(_)
         | RowKey::SecretPart(..)
         | RowKey::SecretUse(..)
         | RowKey::Pipeline(_)
@@ -153,6 +157,7 @@ fn topics_of(key: &RowKey) -> ChangedItem {
         | RowKey::TemplateVersion(..) => ChangedItem::Nothing,
         RowKey::Limit(_) => ChangedItem::Queue,
         RowKey::Schedule(_) | RowKey::ScheduledWork(_) | RowKey::OpenRun(..) => ChangedItem::Schedules,
+        RowKey::Secret(_) | RowKey::SecretsKey(_) => ChangedItem::Secrets,
         RowKey::Events(..) => ChangedItem::Events,
         RowKey::MadeWorker(worker) => ChangedItem::MadeWorker(*worker),
         RowKey::Provider(_) | RowKey::Pool(_) => ChangedItem::Providers,

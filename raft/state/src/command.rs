@@ -25,6 +25,7 @@ use crate::{
     provider::{Failure, Phase, ProviderState},
     registry::SessionRef,
     score::{Choice, WeightsChange},
+    secrets_key::{AddSecretsKey, Reseal},
 };
 
 pub use batch::{decode_batch, encode_batch};
@@ -447,4 +448,8 @@ pub enum Command {
         through: (Millis, JobId),
         more: More,
     },
+    /// Rotates the secrets key.
+    AddSecretsKey(Box<AddSecretsKey>),
+    /// The leader has sealed a secret or the private key of a CA with the newest secrets key.
+    Reseal(Box<Reseal>),
 }

@@ -134,6 +134,8 @@ impl Command {
             | Self::AddBundle { .. }
             | Self::PlaceBundles { .. }
             | Self::RemoveFiles { .. }
+            | Self::AddSecretsKey(_)
+            | Self::Reseal(_)
             | Self::ProcessEnded { .. }
             | Self::MarkArchived { .. } => 4,
         }

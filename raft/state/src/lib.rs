@@ -97,6 +97,7 @@ pub mod registry;
 pub mod schedule;
 pub mod score;
 pub mod secret;
+pub mod secrets_key;
 pub mod silence;
 pub mod spec;
 pub mod template;

@@ -81,6 +81,8 @@ pub enum RowKey {
     /// A live attempt whose processes have ended.
     Uploading(JobId, u32),
     ArchiveMark,
+    /// A secrets key that a rotation has added, by its number.
+    SecretsKey(u32),
 }
 
 impl RowKey {
@@ -136,6 +138,7 @@ impl RowKey {
             Self::RunOutputs(pipeline) => put(&mut bytes, 39, &[&pipeline.0.to_be_bytes()]),
             Self::Uploading(job, n) => put(&mut bytes, 40, &[&job.0.to_be_bytes(), &n.to_be_bytes()]),
             Self::ArchiveMark => bytes.push(41),
+            Self::SecretsKey(n) => put(&mut bytes, 42, &[&n.to_be_bytes()]),
         }
         bytes
     }
@@ -188,6 +191,7 @@ impl RowKey {
             39 => Self::RunOutputs(PipelineId(parts.u128()?)),
             40 => Self::Uploading(JobId(parts.u128()?), parts.u32()?),
             41 => Self::ArchiveMark,
+            42 => Self::SecretsKey(parts.u32()?),
             _ => return None,
         };
         parts.0.is_empty().then_some(key)

@@ -15,6 +15,7 @@ use crate::{
     row_key::RowKey,
     schedule::{OpenRun, Schedule, ScheduledWork},
     secret::{Secret, SecretPart, SecretUse},
+    secrets_key::SecretsKey,
     table::RowValue,
     template::{Template, TemplateVersion},
 };
@@ -92,4 +93,5 @@ rows! {
     RunOutputs, PipelineId, id => RunOutputs(id), _ => true;
     Uploading, (JobId, u32), (job, n) => Uploading(job, n), _ => true;
     ArchiveMark, (), () => ArchiveMark, _ => true;
+    SecretsKey, u32, n => SecretsKey(n), row => row.number == n;
 }

@@ -36,6 +36,7 @@ use crate::{
     schedule::{OpenRun, Schedule, ScheduledWork},
     score::Weights,
     secret::{Secret, SecretPart, SecretUse},
+    secrets_key::SecretsKey,
     spec::{Body, JobSpec},
     specs::Specs,
     table::{Dirty, Table},
@@ -135,6 +136,7 @@ tables! {
     run_outputs: Table<RunOutputs>,
     uploading: Table<Uploading>,
     archive_mark: Table<ArchiveMark>,
+    secrets_keys: Table<SecretsKey>,
 }
 
 /// The result of [`State::take_changes`].

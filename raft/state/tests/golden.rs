@@ -202,5 +202,7 @@ fn kind(command: &Command) -> &'static str {
         Command::RemoveFiles { .. } => "RemoveFiles",
         Command::ProcessEnded { .. } => "ProcessEnded",
         Command::MarkArchived { .. } => "MarkArchived",
+        Command::AddSecretsKey(_) => "AddSecretsKey",
+        Command::Reseal(_) => "Reseal",
     }
 }

@@ -23,6 +23,7 @@ mod retries;
 mod schedules;
 mod scheduling;
 mod secrets;
+mod secrets_keys;
 mod sessions;
 mod templates;
 mod tokens;
@@ -150,6 +151,8 @@ impl State {
 
             Command::PutSecret(put) => self.put_secret(context, put),
             Command::RemoveSecret { secret } => self.remove_secret(*secret),
+            Command::AddSecretsKey(add) => self.add_secrets_key(context, add),
+            Command::Reseal(reseal) => self.reseal(reseal),
 
             Command::PutProvider(put) => self.put_provider(context, put),
             Command::SetProviderState { provider, state, more: _ } => {

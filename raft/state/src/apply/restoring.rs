@@ -75,6 +75,7 @@ impl State {
         for secret in self.secrets().map(|secret| secret.id).collect::<Vec<_>>() {
             self.delete_secret(secret);
         }
+        self.forget_secrets_keys();
         for key in self.api_keys().map(|key| key.id).collect::<Vec<_>>() {
             self.forget_api_key(key);
         }

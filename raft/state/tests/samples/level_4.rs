@@ -16,6 +16,7 @@ use hodei_state::{
     needs::Needs,
     schedule::{Due, MAX_RUNS, MissedRuns, Overlap, RunResult, Timing},
     score::Choice,
+    secrets_key::{AddSecretsKey, KeyLink, Reseal, Sealed, SealedItem},
     spec::Body,
 };
 
@@ -49,7 +50,18 @@ pub fn history() -> Vec<(u64, Envelope)> {
     };
     history.push(NODE, Command::JobFinished(Box::new(finished)));
     files(&mut history);
+    secrets_keys(&mut history);
     history.entries
+}
+
+/// A rotation of the secrets key, and a resealing of each kind of item.
+fn secrets_keys(history: &mut History) {
+    let sealed = |key: u8| Sealed { key: [key; 8], bytes: vec![key; 60] };
+    let add = AddSecretsKey { request: 0x5e4, link: KeyLink { new: sealed(8), old: sealed(9) }, more: More::default() };
+    history.push(ADMIN, Command::AddSecretsKey(Box::new(add)));
+    for item in [SealedItem::Secret(hodei_state::ids::SecretId(0x5e5)), SealedItem::CaKey(77)] {
+        history.push(NODE, Command::Reseal(Box::new(Reseal { item, sealed: sealed(9), more: More::default() })));
+    }
 }
 
 /// Jobs and a schedule with files, each way in which such a job ends, a retried pipeline, and the mark of the archive.
