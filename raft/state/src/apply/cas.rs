@@ -1,0 +1,141 @@
+//! Commands for the cluster's CAs: add, use and remove. Each may be repeated.
+
+use super::Result;
+use crate::{
+    ca::{CaNumber, CaRequest, CaState, ClusterCa, FIRST_CA, MAX_BYTES, MAX_CAS},
+    command::{AddCa, CaChange},
+    invalid::{Invalid, check},
+    more::More,
+    outcome::{Outcome, Refusal},
+    secrets_key::Sealed,
+    state::State,
+};
+
+/// How many workers a refusal names.
+const MAX_NAMED_WORKERS: usize = 10;
+
+impl State {
+    pub(super) fn change_ca(&mut self, change: &CaChange) -> Result {
+        match change {
+            CaChange::Add(add) => self.add_ca(add),
+            CaChange::Request(request) => self.request_ca(request),
+            CaChange::Use { ca, more: _ } => self.use_ca(*ca),
+            CaChange::Remove { ca, force, more: _ } => self.remove_ca(*ca, *force),
+        }
+    }
+
+    fn add_ca(&mut self, add: &AddCa) -> Result {
+        if let Some(known) = self.cas().find(|ca| ca.certificate == add.certificate) {
+            check(known.state != CaState::Removed, "certificate", "a certificate that was not removed")?;
+            return Ok(Outcome::Unchanged);
+        }
+        match &add.csr {
+            None if self.spare_ca(add.key.key).is_some() => return Ok(Outcome::Unchanged),
+            Some(csr) if self.ca_request().is_none_or(|request| request.csr != *csr) => {
+                return Err(Refusal::OutOfDate { why: "the signing request was answered or replaced".to_owned() });
+            }
+            _ => {}
+        }
+        if add.cross.signed_by != self.ca_in_use().map_or(FIRST_CA, |ca| ca.number) {
+            return Err(Refusal::OutOfDate { why: format!("CA {} is not in use", add.cross.signed_by) });
+        }
+        check_size(&[&add.certificate, &add.cross.certificate, &add.key.bytes])?;
+        let trusted = self.cas().filter(|ca| ca.state != CaState::Removed).count();
+        check(trusted < MAX_CAS, "ca", "at most 32 CAs; remove one first")?;
+        if self.ca(FIRST_CA).is_none() {
+            let expected = || Invalid { field: "first".to_owned(), expected: "the CA in use".to_owned() };
+            let (certificate, key) = add.first.as_ref().ok_or_else(expected)?;
+            check_size(&[certificate, &key.bytes])?;
+            self.put_ca(ClusterCa { state: CaState::InUse, ..self.next_ca(certificate, key) });
+        }
+        let (cross, external) = (Some(add.cross.clone()), add.csr.is_some());
+        self.put_ca(ClusterCa { cross, external, ..self.next_ca(&add.certificate, &add.key) });
+        if external {
+            self.set_ca_request(None);
+        }
+        Ok(Outcome::Done)
+    }
+
+    fn next_ca(&self, certificate: &[u8], key: &Sealed) -> ClusterCa {
+        ClusterCa {
+            number: self.cas().next_back().map_or(FIRST_CA, |newest| newest.number + 1),
+            certificate: certificate.to_vec(),
+            cross: None,
+            key: Some(key.clone()),
+            external: false,
+            state: CaState::Unused,
+            added_at: self.stamp(),
+            changed_at: self.stamp(),
+            more: More::default(),
+        }
+    }
+
+    fn request_ca(&mut self, request: &CaRequest) -> Result {
+        check_size(&[&request.csr, &request.key.bytes])?;
+        if self.ca_request().is_some_and(|waiting| waiting.key.key == request.key.key) {
+            return Ok(Outcome::Unchanged);
+        }
+        self.set_ca_request(Some(request.clone()));
+        Ok(Outcome::Done)
+    }
+
+    fn use_ca(&mut self, number: CaNumber) -> Result {
+        let Some(ca) = self.stored_ca(number)?.filter(|ca| ca.state != CaState::InUse) else {
+            return Ok(Outcome::Unchanged);
+        };
+        check(ca.state != CaState::Removed, "ca", "a CA that was not removed")?;
+        let changed_at = self.stamp();
+        if let Some(former) = self.ca_in_use().cloned() {
+            self.put_ca(ClusterCa { state: CaState::Retired, changed_at, ..former });
+        }
+        self.put_ca(ClusterCa { state: CaState::InUse, changed_at, ..ca });
+        Ok(Outcome::Done)
+    }
+
+    fn remove_ca(&mut self, number: CaNumber, force: bool) -> Result {
+        let in_use = |by| Refusal::InUse { what: format!("CA {number}"), by };
+        let Some(ca) = self.stored_ca(number)?.filter(|ca| ca.state != CaState::InUse) else {
+            return Err(in_use("the nodes: `ca use` another CA first".to_owned()));
+        };
+        if ca.state == CaState::Removed {
+            return Ok(Outcome::Unchanged);
+        }
+        // No token names a CA that was never in use.
+        if ca.state == CaState::Retired
+            && !force
+            && let Some(workers) = self.name_bound_workers()
+        {
+            return Err(in_use(format!(
+                "agents of an earlier release, on {workers}. They do not start again with a --token that names a removed CA: \
+                 upgrade them, or use --force"
+            )));
+        }
+        self.put_ca(ClusterCa { state: CaState::Removed, key: None, changed_at: self.stamp(), ..ca });
+        Ok(Outcome::Done)
+    }
+
+    /// `None` for the first CA while it is the only one, and therefore in use.
+    fn stored_ca(&self, number: CaNumber) -> std::result::Result<Option<ClusterCa>, Refusal> {
+        match self.ca(number) {
+            None if number != FIRST_CA => Err(Refusal::Unknown { what: format!("CA {number}") }),
+            stored => Ok(stored.cloned()),
+        }
+    }
+
+    fn name_bound_workers(&self) -> Option<String> {
+        let mut workers = self.workers_bound_to_token_ca();
+        let named =
+            workers.by_ref().take(MAX_NAMED_WORKERS).map(|worker| format!("{} ({})", worker.hostname, worker.id));
+        let named = named.collect::<Vec<_>>().join(", ");
+        match workers.count() {
+            0 => (!named.is_empty()).then_some(named),
+            others => Some(format!("{named} and {others} more")),
+        }
+    }
+}
+
+/// Checks that the parts fit into one row.
+fn check_size(parts: &[&[u8]]) -> std::result::Result<(), Invalid> {
+    let fits = parts.iter().map(|part| part.len()).sum::<usize>() <= MAX_BYTES;
+    check(fits, "certificate", "at most 2,900 bytes, together with its cross certificate and its key")
+}

@@ -1,0 +1,41 @@
+//! Commands about the cluster's CAs.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    ca::{CaNumber, CaRequest, CrossCertificate},
+    more::More,
+    secrets_key::Sealed,
+};
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CaChange {
+    /// Adds a CA that is not in use yet.
+    Add(AddCa),
+    /// Stores a key that waits for its certificate. A request that is sealed with the same secrets key stays instead.
+    Request(CaRequest),
+    Use {
+        ca: CaNumber,
+        more: More,
+    },
+    Remove {
+        ca: CaNumber,
+        /// Remove the CA even if agents of earlier releases may need it to start.
+        force: bool,
+        more: More,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AddCa {
+    /// The certificate and the key of the first CA. Ignored if the state has them.
+    pub first: Option<(Vec<u8>, Sealed)>,
+    /// DER.
+    pub certificate: Vec<u8>,
+    /// Signed by the CA in use.
+    pub cross: CrossCertificate,
+    pub key: Sealed,
+    /// The signing request that an external CA has answered with `certificate`.
+    pub csr: Option<Vec<u8>>,
+    pub more: More,
+}

@@ -1,0 +1,72 @@
+//! Reads and writes the cluster's CAs.
+
+use std::iter;
+
+use super::State;
+use crate::{
+    agent,
+    ca::{CaNumber, CaRequest, CaState, ClusterCa},
+    registry::Worker,
+};
+
+impl State {
+    /// All CAs, oldest first, including removed ones. Empty until a second CA is added.
+    pub fn cas(&self) -> impl DoubleEndedIterator<Item = &ClusterCa> {
+        self.cas.iter().map(|(_, ca)| ca)
+    }
+
+    #[must_use]
+    pub fn ca(&self, number: CaNumber) -> Option<&ClusterCa> {
+        self.cas.get(&number)
+    }
+
+    /// `None` until a second CA is added.
+    #[must_use]
+    pub fn ca_in_use(&self) -> Option<&ClusterCa> {
+        self.cas().rev().find(|ca| ca.state == CaState::InUse)
+    }
+
+    /// The cross certificates that lead from a CA back to the first one, newest first.
+    pub fn cross_certificates(&self, number: CaNumber) -> impl Iterator<Item = &[u8]> {
+        let cross_of = |number| self.ca(number)?.cross.as_ref();
+        iter::successors(cross_of(number), move |cross| cross_of(cross.signed_by)).map(|cross| &cross.certificate[..])
+    }
+
+    /// The CA that makes it needless to create another one: it was never used, and this secrets key has sealed its key. An older
+    /// one does not count, because the secrets key is rotated after a theft, and the thief has the keys that it had sealed.
+    #[must_use]
+    pub fn spare_ca(&self, secrets_key: [u8; 8]) -> Option<&ClusterCa> {
+        let mut unused = self.cas().filter(|ca| ca.state == CaState::Unused && !ca.external);
+        unused.find(|ca| ca.key.as_ref().is_some_and(|sealed| sealed.key == secrets_key))
+    }
+
+    /// The key that waits for its certificate from an external CA.
+    #[must_use]
+    pub fn ca_request(&self) -> Option<&CaRequest> {
+        self.ca_request.get(&())
+    }
+
+    /// The workers whose agents do not start without the CA that their token names. Workers that are stopped count, too.
+    pub fn workers_bound_to_token_ca(&self) -> impl Iterator<Item = &Worker> {
+        self.workers()
+            .filter(|worker| worker.removed_at.is_none() && agent::version(&worker.labels) < agent::CA_REMOVAL)
+    }
+
+    pub(crate) fn put_ca(&mut self, ca: ClusterCa) {
+        self.cas.put(ca.number, ca, &mut self.dirty);
+    }
+
+    pub(crate) fn set_ca_request(&mut self, request: Option<CaRequest>) {
+        match request {
+            Some(request) => self.ca_request.put((), request, &mut self.dirty),
+            None => self.ca_request.remove(&(), &mut self.dirty),
+        }
+    }
+
+    pub(crate) fn delete_cas(&mut self) {
+        for number in self.cas().map(|ca| ca.number).collect::<Vec<_>>() {
+            self.cas.remove(&number, &mut self.dirty);
+        }
+        self.set_ca_request(None);
+    }
+}

@@ -1,0 +1,34 @@
+//! Random commands about CAs.
+
+use hodei_state::{
+    State,
+    ca::{CaRequest, CrossCertificate},
+    command::{AddCa, CaChange, Command},
+    more::More,
+    secrets_key::Sealed,
+};
+
+use super::Dice;
+
+impl Dice {
+    pub(super) fn ca_change(&self, state: &State) -> Command {
+        let (ca, more) = (u32::from(self.a % 5), More::default());
+        let key = Sealed { key: [self.b % 2; 8], bytes: vec![self.a] };
+        Command::ChangeCa(Box::new(match self.c % 5 {
+            0 => CaChange::Use { ca, more },
+            1 => CaChange::Remove { ca, force: self.b.is_multiple_of(2), more },
+            2 => CaChange::Request(CaRequest { csr: vec![self.a % 2], key, more }),
+            kind => CaChange::Add(AddCa {
+                first: Some((vec![0, 0], key.clone())),
+                certificate: vec![self.a % 8],
+                cross: CrossCertificate {
+                    signed_by: state.ca_in_use().map_or(1, |ca| ca.number),
+                    certificate: vec![self.b],
+                },
+                key,
+                csr: (kind == 3).then(|| vec![self.b % 2]),
+                more,
+            }),
+        }))
+    }
+}
