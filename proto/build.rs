@@ -6,6 +6,7 @@ use prost::Message as _;
 
 const FILES: [&str; 19] = [
     "hodei/v1/audit.proto",
+    "hodei/v1/ca.proto",
     "hodei/v1/cluster.proto",
     "hodei/v1/common.proto",
     "hodei/v1/file.proto",

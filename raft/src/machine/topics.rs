@@ -138,6 +138,8 @@ fn topics_of(key: &RowKey) -> ChangedItem {
         | RowKey::Tombstone(job) => ChangedItem::Job(*job),
         RowKey::Worker(worker) => ChangedItem::Worker(*worker),
         RowKey::Cluster
+        | RowKey::Ca(_)
+        | RowKey::CaRequest
         | RowKey::Member(_)
         | RowKey::Token(_)
         | RowKey::TokenUse(..)

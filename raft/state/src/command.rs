@@ -2,6 +2,7 @@
 //! command goes to the end.
 
 mod batch;
+mod cas;
 mod envelope;
 mod jobs;
 mod keys;
@@ -29,6 +30,7 @@ use crate::{
 };
 
 pub use batch::{decode_batch, encode_batch};
+pub use cas::{AddCa, CaChange};
 pub use envelope::Envelope;
 pub use jobs::{SetPriority, SubmitJob};
 pub use keys::CreateKey;
@@ -448,6 +450,8 @@ pub enum Command {
         through: (Millis, JobId),
         more: More,
     },
+    /// Adds, uses or removes a CA.
+    ChangeCa(Box<CaChange>),
     /// Rotates the secrets key.
     AddSecretsKey(Box<AddSecretsKey>),
     /// The leader has sealed a secret or the private key of a CA with the newest secrets key.

@@ -130,6 +130,7 @@ impl Command {
             Self::PutSchedule(put) => if put.more == More::default() { 3 } else { 4 },
             Self::PauseSchedule(pause) => if pause.more == More::default() { 3 } else { 4 },
             Self::ReachTime { .. }
+            | Self::ChangeCa(_)
             | Self::SettleRuns(_)
             | Self::AddBundle { .. }
             | Self::PlaceBundles { .. }

@@ -74,6 +74,7 @@ pub mod agent;
 pub mod array;
 pub mod attended;
 pub mod backlog;
+pub mod ca;
 pub mod codec;
 pub mod command;
 pub mod condition;

@@ -275,7 +275,7 @@ pub struct Member {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cluster {
     pub id: ClusterId,
-    /// DER certificates of the trusted authorities. The last one issues new certificates.
+    /// The DER certificate of the CA with which the cluster was founded. It never changes: [`crate::ca`] has the later CAs.
     pub ca_bundle: Vec<Vec<u8>>,
     /// The feature level that every member can read.
     pub feature_level: u32,

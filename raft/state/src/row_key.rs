@@ -81,6 +81,9 @@ pub enum RowKey {
     /// A live attempt whose processes have ended.
     Uploading(JobId, u32),
     ArchiveMark,
+    Ca(u32),
+    /// The key that waits for its certificate from an external CA.
+    CaRequest,
     /// A secrets key that a rotation has added, by its number.
     SecretsKey(u32),
 }
@@ -138,6 +141,8 @@ impl RowKey {
             Self::RunOutputs(pipeline) => put(&mut bytes, 39, &[&pipeline.0.to_be_bytes()]),
             Self::Uploading(job, n) => put(&mut bytes, 40, &[&job.0.to_be_bytes(), &n.to_be_bytes()]),
             Self::ArchiveMark => bytes.push(41),
+            Self::Ca(number) => put(&mut bytes, 42, &[&number.to_be_bytes()]),
+            Self::CaRequest => bytes.push(43),
             Self::SecretsKey(n) => put(&mut bytes, 42, &[&n.to_be_bytes()]),
         }
         bytes
@@ -191,6 +196,8 @@ impl RowKey {
             39 => Self::RunOutputs(PipelineId(parts.u128()?)),
             40 => Self::Uploading(JobId(parts.u128()?), parts.u32()?),
             41 => Self::ArchiveMark,
+            42 => Self::Ca(parts.u32()?),
+            43 => Self::CaRequest,
             42 => Self::SecretsKey(parts.u32()?),
             _ => return None,
         };

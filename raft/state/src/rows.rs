@@ -2,6 +2,7 @@
 
 use crate::{
     array::{Array, Entries, TaskStates},
+    ca::{CaNumber, CaRequest, ClusterCa},
     events::EventPosition,
     files::{ArchiveMark, Bundle, Digest, FilesPart, OutputBundle, Outputs, RunOutputs, Uploading},
     ids::{Caller, JobId, KeyId, Millis, NodeId, PipelineId, SecretId, TokenId, WallTime, WorkerId},
@@ -93,5 +94,7 @@ rows! {
     RunOutputs, PipelineId, id => RunOutputs(id), _ => true;
     Uploading, (JobId, u32), (job, n) => Uploading(job, n), _ => true;
     ArchiveMark, (), () => ArchiveMark, _ => true;
+    ClusterCa, CaNumber, number => Ca(number), row => row.number == number;
+    CaRequest, (), () => CaRequest, _ => true;
     SecretsKey, u32, n => SecretsKey(n), row => row.number == n;
 }

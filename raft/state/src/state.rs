@@ -2,6 +2,7 @@
 
 mod api_keys;
 mod arrays;
+mod cas;
 mod file_store;
 mod files;
 mod limits;
@@ -18,6 +19,7 @@ use std::{collections::BTreeMap, iter};
 
 use crate::{
     array::{Array, Entries, TaskStates},
+    ca::{CaRequest, ClusterCa},
     events::{Compacted, EventPosition, Events, Occurred},
     files::{ArchiveMark, Bundle, FilesPart, OutputBundle, Outputs, RunOutputs, Uploading},
     flapping::SetAsidePolicy,
@@ -136,6 +138,8 @@ tables! {
     run_outputs: Table<RunOutputs>,
     uploading: Table<Uploading>,
     archive_mark: Table<ArchiveMark>,
+    cas: Table<ClusterCa>,
+    ca_request: Table<CaRequest>,
     secrets_keys: Table<SecretsKey>,
 }
 

@@ -1,11 +1,16 @@
 //! Names the object and the action of a command for the audit log.
 
+use hodei_state::command::CaChange;
 use hodei_state::{State, command::Command, provider::ProviderState};
 
 /// The name or the id of the object that a person's command changes. `None` if the outcome says it.
 pub fn of(state: &State, command: &Command) -> Option<String> {
     Some(match command {
         Command::RemoveNode { node } => format!("node/{node}"),
+        Command::ChangeCa(change) => match &**change {
+            CaChange::Use { ca, .. } | CaChange::Remove { ca, .. } => format!("ca/{ca}"),
+            CaChange::Add(_) | CaChange::Request(_) => return None,
+        },
         Command::CreateToken(create) => format!("{}, for role {}", create.token, create.role.as_str()),
         Command::RevokeToken { token } => token.to_string(),
         Command::RevokePerson { person, .. } => person.to_string(),

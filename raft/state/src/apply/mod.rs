@@ -6,6 +6,7 @@
 mod arrays;
 mod bundles;
 mod caller;
+mod cas;
 mod ending;
 mod files;
 mod holding;
@@ -110,6 +111,7 @@ impl State {
             Command::RevokeToken { token } => self.revoke_token(context, *token),
             Command::UseToken(used) => self.use_token(used),
             Command::RevokePerson { person, more: _ } => self.revoke_person(context, *person),
+            Command::ChangeCa(change) => self.change_ca(change),
 
             Command::SubmitJob(submission) => self.submit_job(context, submission),
             Command::CancelJob { job, reason } => self.cancel_job(context, *job, reason),

@@ -61,6 +61,7 @@ impl State {
     pub fn become_copy(&mut self, id: ClusterId, admin: UserId) {
         let Some(cluster) = self.cluster().cloned() else { return };
         self.put_cluster(Cluster { id, ..cluster });
+        self.delete_cas();
         for name in self.pools().map(|pool| pool.name.clone()).collect::<Vec<_>>() {
             self.delete_pool(&name);
         }

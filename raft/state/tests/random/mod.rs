@@ -2,6 +2,7 @@
 
 #![allow(dead_code, reason = "each test crate uses its part")]
 
+mod cas;
 mod files;
 mod pipelines;
 mod providers;

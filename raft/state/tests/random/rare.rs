@@ -67,6 +67,7 @@ impl Dice {
             }
             4 if self.c.is_multiple_of(16) => (node, Command::Recover { survivor: 1 }),
             4 => self.parties(state),
+            5 if self.x.is_multiple_of(3) => (ADMIN, self.ca_change(state)),
             5 => self.administration(),
             6 => {
                 let pipeline = PipelineId(1 + u128::from(self.c % 5));

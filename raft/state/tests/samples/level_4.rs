@@ -50,6 +50,7 @@ pub fn history() -> Vec<(u64, Envelope)> {
     };
     history.push(NODE, Command::JobFinished(Box::new(finished)));
     files(&mut history);
+    cas(&mut history);
     secrets_keys(&mut history);
     history.entries
 }
@@ -61,6 +62,26 @@ fn secrets_keys(history: &mut History) {
     history.push(ADMIN, Command::AddSecretsKey(Box::new(add)));
     for item in [SealedItem::Secret(hodei_state::ids::SecretId(0x5e5)), SealedItem::CaKey(77)] {
         history.push(NODE, Command::Reseal(Box::new(Reseal { item, sealed: sealed(9), more: More::default() })));
+    }
+}
+
+/// A second CA in use, the first one removed, and a signing request.
+fn cas(history: &mut History) {
+    use hodei_state::{
+        ca::{CaRequest, CrossCertificate},
+        command::{AddCa, CaChange},
+    };
+    let (key, more) = (|| hodei_state::secrets_key::Sealed { key: [3; 8], bytes: vec![4; 40] }, More::default);
+    let cross = CrossCertificate { signed_by: 1, certificate: vec![5; 3] };
+    let add =
+        AddCa { first: Some((vec![1; 3], key())), certificate: vec![2; 3], cross, key: key(), csr: None, more: more() };
+    for change in [
+        CaChange::Add(add),
+        CaChange::Use { ca: 2, more: more() },
+        CaChange::Remove { ca: 1, force: true, more: more() },
+        CaChange::Request(CaRequest { csr: vec![6; 3], key: key(), more: more() }),
+    ] {
+        history.push(ADMIN, Command::ChangeCa(Box::new(change)));
     }
 }
 

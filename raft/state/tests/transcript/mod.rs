@@ -1,5 +1,6 @@
 //! Runs the commands of one transcript and shows their outcomes.
 
+mod cas;
 mod files;
 mod limits;
 mod names;
@@ -420,6 +421,7 @@ impl Runner {
 
 fn query(state: &State, name: &str) -> Option<String> {
     match name {
+        "cas" => Some(cas::show(state)),
         "limits" => limits::show(state),
         "schedules" => schedules::show(state),
         "templates" => templates::show(state),

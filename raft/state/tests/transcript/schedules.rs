@@ -27,7 +27,7 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
         }
         "fire" => ("n1", fire(arguments)?),
         "fired" => ("n1", fired(arguments)?),
-        _ => return super::templates::envelope(arguments),
+        _ => return super::cas::envelope(arguments),
     };
     let caller = names::caller(arguments.text("by").unwrap_or(default_caller))?;
     Ok(Some(Envelope { caller, command }))
