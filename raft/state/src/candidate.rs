@@ -3,7 +3,7 @@
 
 use crate::{
     fit,
-    ids::Mono,
+    ids::{Millis, Mono, Now},
     leader_memory::LeaderMemory,
     provider::MadeWorker,
     registry::{Capacity, Worker},
@@ -26,6 +26,7 @@ pub(crate) struct Candidate<'a> {
     pub(crate) awaited_until: Option<Mono>,
     /// The part of the worker's score that does not depend on the job.
     own_score: Score,
+    now: Millis,
 }
 
 impl<'a> Candidate<'a> {
@@ -34,7 +35,7 @@ impl<'a> Candidate<'a> {
         worker: &'a Worker,
         weights: &Weights,
         memory: Option<&LeaderMemory>,
-        now: Mono,
+        now: Now,
     ) -> Self {
         let on = worker.session_ref();
         let usage = memory.and_then(|memory| memory.usage(on));
@@ -42,9 +43,10 @@ impl<'a> Candidate<'a> {
             worker,
             made: state.made_worker(worker.id),
             free: worker.free(),
-            heartbeat: memory.and_then(|memory| memory.heartbeat(on, now)),
-            awaited_until: memory.and_then(|memory| memory.awaited_until(on, now)),
+            heartbeat: memory.and_then(|memory| memory.heartbeat(on, now.mono)),
+            awaited_until: memory.and_then(|memory| memory.awaited_until(on, now.mono)),
             own_score: own_score(weights, worker, usage),
+            now: now.stamp,
         }
     }
 
@@ -55,9 +57,9 @@ impl<'a> Candidate<'a> {
         (age <= spec.lost_after_ms / 3 || crate::armed!("bug::old-heartbeat-taken")).then_some(sequence)
     }
 
-    /// Whether the worker meets the job's constraints and was made for its image.
+    /// Whether the worker meets the job's constraints, was made for its image, and lasts for its timeout.
     pub(crate) fn suits(&self, spec: &JobSpec) -> bool {
-        fit::suits(spec, self.worker) && fit::suits_image(spec, self.made)
+        fit::suits(spec, self.worker) && fit::suits_image(spec, self.made) && fit::lasts(spec, self.worker, self.now)
     }
 
     pub(crate) fn score(&self, weights: &Weights, spec: &JobSpec) -> Score {

@@ -22,6 +22,7 @@
 use std::cmp::Ordering;
 
 use crate::{
+    ids::Millis,
     invalid::{Invalid, check},
     provider::{MadeWorker, Pool},
     registry::Worker,
@@ -36,6 +37,11 @@ const MAX_WEIGHT: u32 = 100;
 /// Whether the worker has the architecture that the spec asks for and meets all its constraints.
 pub(crate) fn suits(spec: &JobSpec, worker: &Worker) -> bool {
     suits_architecture(spec, worker) && constraints(spec).iter().all(|constraint| holds(constraint, worker))
+}
+
+/// Whether the job's timeout, if it has one, passes before the worker ends.
+pub(crate) fn lasts(spec: &JobSpec, worker: &Worker, now: Millis) -> bool {
+    spec.timeout_ms.is_none_or(|timeout| worker.time_left_ms(now).is_none_or(|left| timeout <= left))
 }
 
 /// Whether the worker runs jobs with the spec's image. Workers that nobody made for an image run jobs that name none.

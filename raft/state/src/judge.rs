@@ -78,6 +78,9 @@ impl<'a> Judge<'a> {
         if !worker.serves() || self.state.is_revoked(Caller::Agent(worker.id)) {
             return WorkerVerdict::TakesNone(worker.state);
         }
+        if let Some(at) = worker.ends_at().filter(|_| !fit::lasts(self.spec, worker, self.now.stamp)) {
+            return WorkerVerdict::EndsSoon { at };
+        }
         if let Some(set_aside) = worker.set_aside {
             return WorkerVerdict::SetAside(set_aside);
         }
@@ -98,7 +101,7 @@ impl<'a> Judge<'a> {
             let held_by = self.reserved.for_jobs(worker.id, self.rank).take(MAX_HOLDERS).collect();
             return WorkerVerdict::NoRoom { lacks: shortages(&left, &self.needed), held_by, free_by: None };
         }
-        let candidate = Candidate::new(self.state, worker, &self.state.weights(), self.memory, self.now.mono);
+        let candidate = Candidate::new(self.state, worker, &self.state.weights(), self.memory, self.now);
         if self.memory.is_some() && candidate.fresh(self.spec).is_none() {
             let (age, awaited) = (candidate.heartbeat.map(|(_, age)| age), candidate.awaited_until.is_some());
             return WorkerVerdict::Unheard { age, score: candidate.score(&self.state.weights(), self.spec), awaited };
@@ -128,6 +131,8 @@ impl<'a> Judge<'a> {
             Blocker::Lacking
         } else if let Some(until) = set_aside_until(workers) {
             Blocker::SetAside { until }
+        } else if any(|verdict| matches!(verdict, WorkerVerdict::EndsSoon { .. })) {
+            Blocker::EndsSoon
         } else if any(|verdict| matches!(verdict, WorkerVerdict::TakesNone(state) if *state != WorkerState::Draining)) {
             Blocker::NoneTakesJobs
         } else if any(|verdict| matches!(verdict, WorkerVerdict::TakesNone(_))) {

@@ -4,7 +4,7 @@
 //! time: where jobs are short, they end soon.
 
 use crate::{
-    fit::{suits, suits_image},
+    fit::{lasts, suits, suits_image},
     ids::{Now, WorkerId},
     job::Job,
     leader_memory::LeaderMemory,
@@ -32,6 +32,7 @@ pub(crate) fn choose_worker(
             && memory.may_take_jobs(state, worker)
             && memory.may_answer(worker, spec, now.mono)
             && suits(spec, worker)
+            && lasts(spec, worker, now.stamp)
             && suits_image(spec, state.made_worker(worker.id))
     });
     let mut able: Vec<&Worker> = able.collect();

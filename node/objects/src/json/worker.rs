@@ -48,6 +48,8 @@ pub struct Worker {
     pub drain: Option<Drain>,
     /// Until when it gets no jobs, if it is set aside.
     pub set_aside: Option<SetAside>,
+    /// When it hands back its jobs, if its agent has `--ends-in`. It takes only jobs whose timeout passes before that.
+    pub ends_at: Option<String>,
 }
 
 /// A worker and what it runs.
@@ -159,6 +161,7 @@ impl From<&v1::Worker> for Worker {
             recent: worker.recent,
             drain: worker.drain.as_ref().map(Drain::from),
             set_aside: worker.set_aside.as_ref().map(SetAside::from),
+            ends_at: time(worker.ends_at_ms),
         }
     }
 }

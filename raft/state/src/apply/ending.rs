@@ -1,6 +1,7 @@
 //! Decides what happens to a job when one of its attempts ends: the job ends too, or it gets another attempt.
 
 use crate::{
+    agent::STOPPED_LEVEL,
     events::{End, Event},
     flapping::{Loss, SetAside},
     ids::{AttemptRef, Millis, WorkerId},
@@ -37,7 +38,9 @@ impl State {
         // An attempt that was taken back is nobody's fault, whether the worker returned it or its lease expired.
         let taken_back = match reason {
             Reason::TakenBack { why, .. } => Some(why),
-            Reason::WorkerLost { .. } => attempt.taken_back,
+            Reason::WorkerLost { .. } => {
+                attempt.taken_back.or_else(|| self.is_stopped(worker).then_some(TakenBack::Drained))
+            }
             _ => None,
         };
         let learnt = job.cancel.is_none() && taken_back.is_none();
@@ -65,6 +68,11 @@ impl State {
         self.update_job(job);
         self.tell_end(id, worker, by, state, end);
         self.tell_set_aside(worker, set_aside);
+    }
+
+    /// Whether the worker's agent has announced its end. It may be killed before it has handed back its attempts.
+    fn is_stopped(&self, worker: WorkerId) -> bool {
+        self.feature_level() >= STOPPED_LEVEL && self.worker(worker).is_some_and(Worker::is_ending)
     }
 
     /// Whether a cancel has only ended the stay of a job that was kept after its failure. The failure is then its end.

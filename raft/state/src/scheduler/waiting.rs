@@ -4,7 +4,7 @@ use super::{MAX_PREEMPTIONS, Planner};
 use crate::{
     blocked::{Obstacle, Target, Waiting},
     command::Command,
-    fit::{suits, suits_image},
+    fit::{lasts, suits, suits_image},
     job::Job,
     keep_free::choose_worker,
     pools,
@@ -70,8 +70,11 @@ impl Planner<'_> {
     /// Gives a job its reservation, if it has waited long enough and would be the next to use what is reserved.
     fn reserve(&mut self, job: &Job, class: Class, rank: Rank, obstacle: &Obstacle) {
         let mut waiting = self.blocked.waiting((rank.order, class), obstacle, self.now.mono);
-        let may_take_jobs = |id| self.state.worker(id).is_some_and(|it| self.memory.may_take_jobs(self.state, it));
-        if matches!(waiting.target, Some(Target::Worker(id)) if !may_take_jobs(id)) {
+        let may_take_job = |id| {
+            let both = self.state.worker(id).zip(self.state.spec(job.id));
+            both.is_some_and(|(worker, spec)| self.may_take(worker, &spec))
+        };
+        if matches!(waiting.target, Some(Target::Worker(id)) if !may_take_job(id)) {
             (waiting.target, waiting.choose_at) = (None, self.now.mono);
         }
         // A job that waits for its first limit has nothing to keep: each plan offers it a free place before later jobs.
@@ -89,6 +92,11 @@ impl Planner<'_> {
             None => self.reserved.release(job.id),
         }
         self.blocked.put(class, waiting);
+    }
+
+    /// Whether a worker that suits a job may still get it once it has room.
+    fn may_take(&self, worker: &Worker, spec: &JobSpec) -> bool {
+        self.memory.may_take_jobs(self.state, worker) && lasts(spec, worker, self.now.stamp)
     }
 
     fn choose_target(&mut self, job: &Job, rank: Rank) -> Option<Target> {
@@ -126,7 +134,10 @@ impl Planner<'_> {
     fn rivals_on(&self, worker: &Worker) -> impl Iterator<Item = (&Rival, Capacity)> {
         let rivals = self.rivals.iter().map(|rival| (rival, Capacity::needed(&rival.spec.resources)));
         rivals.filter(|(Rival { spec, .. }, wanted)| {
-            worker.capacity.holds(wanted) && suits(spec, worker) && suits_image(spec, self.state.made_worker(worker.id))
+            worker.capacity.holds(wanted)
+                && suits(spec, worker)
+                && lasts(spec, worker, self.now.stamp)
+                && suits_image(spec, self.state.made_worker(worker.id))
         })
     }
 
@@ -169,7 +180,7 @@ impl Planner<'_> {
         let freed = free.or_more(&Capacity::needed(&spec.resources));
         let is_contested = self.shares.is_some()
             && self.rivals_on(worker).any(|(rival, wanted)| rival.party != rank.party && freed.holds(&wanted));
-        let may_preempt = !is_contested && self.memory.may_take_jobs(self.state, worker);
+        let may_preempt = !is_contested && self.may_take(worker, spec);
         may_preempt.then(|| (free, self.reserved.on_worker(worker.id, rank)))
     }
 }

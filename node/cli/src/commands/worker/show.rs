@@ -17,6 +17,7 @@ impl Output for WorkerDetails {
             ("id", worker.id.clone()),
             ("state", state(worker)),
             ("drain", worker.drain.as_ref().map(drain_text).unwrap_or_default()),
+            ("ends", time(worker.ends_at_ms)),
             ("set aside", worker.set_aside.as_ref().map(set_aside_text).unwrap_or_default()),
             ("removed", time(worker.removed_at_ms)),
             ("host", worker.hostname.clone()),
@@ -88,6 +89,9 @@ fn state(worker: &Worker) -> String {
         (Some(_), 0) if worker.removed_at_ms == 0 => format!("{}, drained", worker.state),
         (Some(_), running) if worker.removed_at_ms == 0 => format!("{}, {running} to go", worker.state),
         _ if worker.set_aside.is_some() => format!("{}, set aside", worker.state),
+        _ if worker.ends_at_ms > 0 && worker.gateway.is_some() => {
+            format!("{}, ends {}", worker.state, time(worker.ends_at_ms))
+        }
         _ => worker.state.clone(),
     }
 }

@@ -5,9 +5,10 @@ use hodei_objects::convert::{files, from_proto};
 use hodei_proto::v1;
 use hodei_state::{
     State,
+    agent::STOPPED_LEVEL,
     command::{Command, Envelope, JobFinished, PlacePart},
     ids::{AttemptRef, Caller},
-    job::{AttemptUsage, Reason},
+    job::{AttemptUsage, Reason, TakenBack},
     more::More,
     outcome::Outcome,
     registry::SessionRef,
@@ -21,6 +22,8 @@ use crate::gateway::attempt::{Proposal, span};
 const VALUES_LEVEL: u32 = 3;
 /// The feature level from which on the state keeps what attempts used.
 const USAGE_LEVEL: u32 = 4;
+/// The cause of `worker_lost` with which an agent reports an attempt that was stopped with the agent or its machine.
+const STOPPED: &str = "stopped";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ProposalKind {
@@ -153,7 +156,13 @@ impl Session {
 fn result(report: v1::JobResult, attempt: AttemptRef, by: SessionRef, part: Option<PlacePart>, level: u32) -> Command {
     let v1::JobResult { attempt: _, reason, log, values, usage, outputs } = report;
     let log = from_proto::log_end(log.as_ref());
-    let understood = from_proto::reason(reason.unwrap_or_default(), by.worker.into()).and_then(|reason| {
+    let reason = match reason.unwrap_or_default() {
+        v1::Reason { cause, exit_code, signal, .. } if cause == STOPPED && level >= STOPPED_LEVEL => {
+            Ok(Reason::TakenBack { why: TakenBack::Drained, exit_code, signal })
+        }
+        reason => from_proto::reason(reason, by.worker.into()),
+    };
+    let understood = reason.and_then(|reason| {
         Ok((reason.at_level(level), (!outputs.is_empty()).then(|| files::digest(&outputs, "outputs")).transpose()?))
     });
     let (reason, outputs) = understood.unwrap_or_else(|bad| {
