@@ -21,6 +21,8 @@ pub type CaNumber = u32;
 pub const FIRST_CA: CaNumber = 1;
 /// Maximum number of CAs that are not removed. Every agent and user stores their certificates.
 pub const MAX_CAS: usize = 32;
+/// Maximum number of certificates above an intermediate CA.
+pub const MAX_ISSUERS: usize = 4;
 /// Maximum size of the certificates and the sealed key of one row, in bytes.
 pub const MAX_BYTES: usize = 2_900;
 
@@ -61,11 +63,19 @@ pub struct CrossCertificate {
     pub certificate: Vec<u8>,
 }
 
+/// A certificate above an intermediate CA. Browsers need it to reach a root that they trust; Hodei never trusts it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CaIssuer {
+    /// DER.
+    pub certificate: Vec<u8>,
+    pub more: More,
+}
+
 /// A key that waits for its certificate from an external CA. There is at most one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CaRequest {
-    /// The certificate signing request, DER.
-    pub csr: Vec<u8>,
+    /// The certificate signing request, PEM.
+    pub csr: String,
     pub key: Sealed,
     pub more: More,
 }

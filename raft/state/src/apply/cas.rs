@@ -2,7 +2,7 @@
 
 use super::Result;
 use crate::{
-    ca::{CaNumber, CaRequest, CaState, ClusterCa, FIRST_CA, MAX_BYTES, MAX_CAS},
+    ca::{CaNumber, CaRequest, CaState, ClusterCa, FIRST_CA, MAX_BYTES, MAX_CAS, MAX_ISSUERS},
     command::{AddCa, CaChange},
     invalid::{Invalid, check},
     more::More,
@@ -40,6 +40,8 @@ impl State {
             return Err(Refusal::OutOfDate { why: format!("CA {} is not in use", add.cross.signed_by) });
         }
         check_size(&[&add.certificate, &add.cross.certificate, &add.key.bytes])?;
+        check(add.issuers.len() <= MAX_ISSUERS, "certificate", "a chain with at most 4 CAs above the intermediate")?;
+        add.issuers.iter().try_for_each(|issuer| check_size(&[issuer]))?;
         let trusted = self.cas().filter(|ca| ca.state != CaState::Removed).count();
         check(trusted < MAX_CAS, "ca", "at most 32 CAs; remove one first")?;
         if self.ca(FIRST_CA).is_none() {
@@ -49,7 +51,9 @@ impl State {
             self.put_ca(ClusterCa { state: CaState::InUse, ..self.next_ca(certificate, key) });
         }
         let (cross, external) = (Some(add.cross.clone()), add.csr.is_some());
-        self.put_ca(ClusterCa { cross, external, ..self.next_ca(&add.certificate, &add.key) });
+        let ca = ClusterCa { cross, external, ..self.next_ca(&add.certificate, &add.key) };
+        self.put_ca_issuers(ca.number, &add.issuers);
+        self.put_ca(ca);
         if external {
             self.set_ca_request(None);
         }
@@ -71,7 +75,7 @@ impl State {
     }
 
     fn request_ca(&mut self, request: &CaRequest) -> Result {
-        check_size(&[&request.csr, &request.key.bytes])?;
+        check_size(&[request.csr.as_bytes(), &request.key.bytes])?;
         if self.ca_request().is_some_and(|waiting| waiting.key.key == request.key.key) {
             return Ok(Outcome::Unchanged);
         }

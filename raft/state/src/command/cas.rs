@@ -36,6 +36,8 @@ pub struct AddCa {
     pub cross: CrossCertificate,
     pub key: Sealed,
     /// The signing request that an external CA has answered with `certificate`.
-    pub csr: Option<Vec<u8>>,
+    pub csr: Option<String>,
+    /// The certificates of that external CA and of those above it, DER.
+    pub issuers: Vec<Vec<u8>>,
     pub more: More,
 }

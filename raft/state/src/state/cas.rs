@@ -5,7 +5,8 @@ use std::iter;
 use super::State;
 use crate::{
     agent,
-    ca::{CaNumber, CaRequest, CaState, ClusterCa},
+    ca::{CaIssuer, CaNumber, CaRequest, CaState, ClusterCa},
+    more::More,
     registry::Worker,
 };
 
@@ -32,6 +33,11 @@ impl State {
         iter::successors(cross_of(number), move |cross| cross_of(cross.signed_by)).map(|cross| &cross.certificate[..])
     }
 
+    /// The certificates above an intermediate CA, DER.
+    pub fn ca_issuers(&self, number: CaNumber) -> impl Iterator<Item = &[u8]> {
+        self.ca_issuers.range((number, 0)..=(number, u32::MAX)).map(|(_, issuer)| &issuer.certificate[..])
+    }
+
     /// The CA that makes it needless to create another one: it was never used, and this secrets key has sealed its key. An older
     /// one does not count, because the secrets key is rotated after a theft, and the thief has the keys that it had sealed.
     #[must_use]
@@ -56,6 +62,13 @@ impl State {
         self.cas.put(ca.number, ca, &mut self.dirty);
     }
 
+    pub(crate) fn put_ca_issuers(&mut self, number: CaNumber, certificates: &[Vec<u8>]) {
+        for (position, certificate) in (0..).zip(certificates) {
+            let issuer = CaIssuer { certificate: certificate.clone(), more: More::default() };
+            self.ca_issuers.put((number, position), issuer, &mut self.dirty);
+        }
+    }
+
     pub(crate) fn set_ca_request(&mut self, request: Option<CaRequest>) {
         match request {
             Some(request) => self.ca_request.put((), request, &mut self.dirty),
@@ -66,6 +79,9 @@ impl State {
     pub(crate) fn delete_cas(&mut self) {
         for number in self.cas().map(|ca| ca.number).collect::<Vec<_>>() {
             self.cas.remove(&number, &mut self.dirty);
+        }
+        for key in self.ca_issuers.iter().map(|(key, _)| *key).collect::<Vec<_>>() {
+            self.ca_issuers.remove(&key, &mut self.dirty);
         }
         self.set_ca_request(None);
     }

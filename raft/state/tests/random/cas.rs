@@ -17,7 +17,7 @@ impl Dice {
         Command::ChangeCa(Box::new(match self.c % 5 {
             0 => CaChange::Use { ca, more },
             1 => CaChange::Remove { ca, force: self.b.is_multiple_of(2), more },
-            2 => CaChange::Request(CaRequest { csr: vec![self.a % 2], key, more }),
+            2 => CaChange::Request(CaRequest { csr: (self.a % 2).to_string(), key, more }),
             kind => CaChange::Add(AddCa {
                 first: Some((vec![0, 0], key.clone())),
                 certificate: vec![self.a % 8],
@@ -26,7 +26,8 @@ impl Dice {
                     certificate: vec![self.b],
                 },
                 key,
-                csr: (kind == 3).then(|| vec![self.b % 2]),
+                csr: (kind == 3).then(|| (self.b % 2).to_string()),
+                issuers: vec![vec![1]; usize::from(self.b % 6)],
                 more,
             }),
         }))

@@ -27,7 +27,8 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
                 certificate: name.repeat(arguments.number("times", 1)?).into_bytes(),
                 cross: CrossCertificate { signed_by, certificate: format!("{name}<{signed_by}").into_bytes() },
                 key: key()?,
-                csr: arguments.text("csr").map(Vec::from),
+                csr: arguments.text("csr").map(String::from),
+                issuers: arguments.all("issuer").map(Vec::from).collect(),
                 more,
             })
         }
@@ -45,9 +46,9 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
 pub(super) fn show(state: &State) -> String {
     let word = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let cas = state.cas().map(|ca| {
-        let chain: Vec<_> = state.cross_certificates(ca.number).map(word).collect();
+        let chain: Vec<_> = state.cross_certificates(ca.number).chain(state.ca_issuers(ca.number)).map(word).collect();
         let key = if ca.key.is_some() { "key" } else { "no key" };
         format!("{} {}: {:?}, {key}, chain [{}]\n", ca.number, word(&ca.certificate), ca.state, chain.join(" "))
     });
-    cas.chain(state.ca_request().map(|request| format!("request {}\n", word(&request.csr)))).collect()
+    cas.chain(state.ca_request().map(|request| format!("request {}\n", request.csr))).collect()
 }
