@@ -12,6 +12,7 @@ const BLOCKERS = {
   none_takes_jobs: "the workers that it would fit on take no jobs now",
   set_aside: "the workers that it would fit on are set aside for a while",
   lacking: "the workers that it would fit on lack something, such as disk space",
+  ends_soon: "the workers that it would fit on end before its timeout would pass",
   no_room: "other jobs hold what it needs",
   preempting: "jobs of lower priority are being stopped to make room for it",
   heartbeat: "the worker that it fits on has to send a heartbeat first",
@@ -77,6 +78,7 @@ export function verdict(worker) {
     case "no_room": return `no room now: ${lacks()}${worker.free_by ? `; free by ${exact(worker.free_by)}` : ""}`;
     case "set_aside": return `gets no jobs${until(worker.set_aside?.until)}, because it has lost some`;
     case "lacking": return `gets no jobs; it lacks ${worker.lacking}`;
+    case "ends_soon": return `runs jobs only${until(worker.ends_at)}, which is too short for the timeout`;
     case "takes_none": return `takes no jobs: ${(worker.state ?? "").toLowerCase()}`;
     case "too_small": return `too small: ${lacks()}`;
     case "constraint":

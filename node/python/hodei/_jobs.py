@@ -37,6 +37,7 @@ BLOCKERS = {
     "draining": "the workers are draining",
     "none_takes_jobs": "no worker takes jobs",
     "lacking": "the workers lack a feature that it needs",
+    "ends_soon": "the workers end before its timeout would pass",
     "not_made": "no worker can be provisioned",
     "held": "it is held",
 }

@@ -157,7 +157,7 @@ impl<'a> Planner<'a> {
         let available = state.indexes.available.iter().filter(|_| !nothing_to_do).filter_map(|id| state.worker(*id));
         let candidates: Vec<_> = available
             .filter(|worker| memory.may_take_jobs(state, worker))
-            .map(|worker| Candidate::new(state, worker, &weights, Some(memory), now.mono))
+            .map(|worker| Candidate::new(state, worker, &weights, Some(memory), now))
             .collect();
         let free = candidates.iter().map(|candidate| candidate.free);
         Self {

@@ -161,6 +161,7 @@ pub fn blocker(blocker: Blocker) -> &'static str {
         Blocker::Entries { .. } => "entries",
         Blocker::Limit => "limit",
         Blocker::Share => "share",
+        Blocker::EndsSoon => "ends_soon",
         Blocker::StartAt { .. } => "start_at",
     }
 }
@@ -194,6 +195,7 @@ fn verdict(state: &State, worker: WorkerId, verdict: &WorkerVerdict) -> v1::Work
         WorkerVerdict::SetAside(aside) => {
             v1::WorkerVerdict { set_aside: Some(to_proto::set_aside(aside)), ..named("set_aside") }
         }
+        WorkerVerdict::EndsSoon { at } => v1::WorkerVerdict { ends_at_ms: to_proto::ms(*at), ..named("ends_soon") },
         WorkerVerdict::Lacking { what } => v1::WorkerVerdict { lacking: what.clone(), ..named("lacking") },
         WorkerVerdict::TooSmall(lacks) => {
             v1::WorkerVerdict { lacks: lacks.iter().map(lack).collect(), ..named("too_small") }

@@ -399,6 +399,7 @@ pub fn worker(worker: &Worker) -> v1::Worker {
         running: 0,
         attempts: Vec::new(),
         set_aside: worker.set_aside.as_ref().map(set_aside),
+        ends_at_ms: optional_ms(worker.ends_at()),
     }
 }
 

@@ -28,7 +28,7 @@ pub struct Explanation {
     /// The number of jobs before it in the queue, counted up to 10,000; null if it is not in the queue.
     pub ahead: Option<u64>,
     /// What keeps it waiting: `backoff`, `no_worker`, `none_suits`, `too_small`, `draining`, `none_takes_jobs`,
-    /// `set_aside`, `lacking`, `no_room`, `preempting`, `heartbeat`, `awaits_better`, `avoids`, `making` (a worker is
+    /// `set_aside`, `lacking`, `ends_soon`, `no_room`, `preempting`, `heartbeat`, `awaits_better`, `avoids`, `making` (a worker is
     /// being made), `not_made` (workers cannot be made now), `held` (until somebody starts it), `needs` (jobs have to end
     /// first), `tasks_run` (of an array, as many tasks as may run at once), `entries` (some have not come), `limit` (as many
     /// jobs run as it allows), `share` (others have a smaller share) or `start_at` (its time has not come); null: nothing.
@@ -76,7 +76,7 @@ pub struct Verdict {
     /// The name of its machine.
     pub hostname: String,
     /// `fits`, `avoided` (the job has just failed there), `unheard`, `no_room`, `takes_none`, `set_aside`, `lacking`,
-    /// `too_small`, `architecture` or `constraint`.
+    /// `ends_soon`, `too_small`, `architecture` or `constraint`.
     pub verdict: String,
     /// How well it suits the job, for `fits`, `avoided` and `unheard`.
     pub score: Option<Score>,
@@ -98,6 +98,8 @@ pub struct Verdict {
     pub set_aside: Option<SetAside>,
     /// What its machine lacks, for `lacking`.
     pub lacking: Option<String>,
+    /// When it hands back its jobs, for `ends_soon`.
+    pub ends_at: Option<String>,
 }
 
 /// What a pool could do for a job.
@@ -225,6 +227,7 @@ impl From<&v1::WorkerVerdict> for Verdict {
             awaited: worker.awaited,
             set_aside: worker.set_aside.as_ref().map(SetAside::from),
             lacking: text(&worker.lacking),
+            ends_at: time(worker.ends_at_ms),
         }
     }
 }

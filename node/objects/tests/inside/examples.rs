@@ -275,6 +275,7 @@ pub fn explanation() -> GetSchedulingDecisionResponse {
             set_aside: set_aside(),
             awaited: true,
             lacking: "disk space".into(),
+            ends_at_ms: 1_800_000_000_000,
         }],
         workers_left_off: 3,
         heard: true,
@@ -344,6 +345,7 @@ pub fn worker() -> Worker {
         removed_at_ms: NOON + 90_000,
         recent: 987,
         running: 1,
+        ends_at_ms: 1_800_000_000_000,
         attempts: vec![WorkerAttempt {
             attempt: Some(AttemptRef { job_id: JOB.into(), attempt: 2, fence: 1_040 }),
             name: "nightly".into(),

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::Result;
 use crate::{
+    agent::STOPPED_LEVEL,
     command::{JobFinished, OpenSession, PlacePart},
     events::Event,
     flapping::{Flaps, Loss},
@@ -75,12 +76,11 @@ impl State {
     /// all of them.
     fn is_lost(&self, worker: &Worker, open: &OpenSession) -> bool {
         let closed = matches!(worker.state, WorkerState::Terminating | WorkerState::Terminated);
-        let ending = worker.drain.is_some_and(|drain| matches!(drain.by, Caller::Agent(_)));
         let adopted: BTreeSet<_> = open.adopted.iter().collect();
         let own = self.live_attempts(worker.id).filter(|attempt| attempt.session == worker.session);
         let mut own = own.map(|attempt| adopted.contains(&attempt.id)).peekable();
         let handed_over = own.peek().is_some() && own.all(|adopted| adopted);
-        !closed && !ending && !handed_over
+        !closed && !worker.is_ending() && !handed_over
     }
 
     /// Ends an attempt that the new session reports dead. Ignored if the attempt now belongs to the new session,
@@ -295,7 +295,14 @@ impl State {
         };
         let mut attempt = attempt.clone();
         let cancelled = self.job(id.job).is_some_and(|job| job.cancel.is_some());
-        let reason = as_reported(reason, cancelled, self.taken_back(&attempt))?;
+        let reason = match *reason {
+            Reason::TakenBack { why: why @ TakenBack::Drained, exit_code, signal }
+                if self.feature_level() >= STOPPED_LEVEL =>
+            {
+                Reason::TakenBack { why: attempt.taken_back.unwrap_or(why), exit_code, signal }
+            }
+            _ => as_reported(reason, cancelled, self.taken_back(&attempt))?,
+        };
         let part = part.map(|part| self.placed(id, part)).transpose()?.flatten();
         self.put_parts(part);
         if attempt.started_at.is_none() && reason.had_process() {

@@ -17,7 +17,7 @@ use crate::{
 /// Explain why a job is pending, how each worker fits it and when it should start; or why its worker was chosen.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example:\n  hodei-node job explain nightly\n\nIn JSON, `standing` is pending, scheduled, running or ended; `blocker` is null or one of backoff, no_worker,\nnone_suits, too_small, draining, none_takes_jobs, set_aside, lacking, no_room, preempting, heartbeat, awaits_better,\navoids, making, not_made, held, needs,\ntasks_run, entries, limit, share, start_at; `start.kind` is now, after_backoff, by_timeouts or unknown; each worker has a `verdict`: fits, avoided,\nunheard, no_room, takes_none, set_aside, lacking, too_small, architecture or constraint."
+    after_help = "Example:\n  hodei-node job explain nightly\n\nIn JSON, `standing` is pending, scheduled, running or ended; `blocker` is null or one of backoff, no_worker,\nnone_suits, too_small, draining, none_takes_jobs, set_aside, lacking, no_room, preempting, heartbeat, awaits_better,\navoids, making, not_made, held, needs,\ntasks_run, entries, limit, share, start_at, ends_soon; `start.kind` is now, after_backoff, by_timeouts or unknown; each worker has a `verdict`: fits, avoided,\nunheard, no_room, takes_none, set_aside, lacking, ends_soon, too_small, architecture or constraint."
 )]
 pub struct Args {
     #[arg(value_name = "ID", help = job_help!())]
@@ -143,6 +143,7 @@ pub fn blocker_text(blocker: &str) -> &str {
         "none_takes_jobs" => "the workers that it would fit on take no jobs now",
         "set_aside" => "the workers that it would fit on are set aside for a while",
         "lacking" => "the workers that it would fit on lack something, such as disk space",
+        "ends_soon" => "the workers that it would fit on end before its timeout would pass",
         "no_room" => "other jobs hold what it needs",
         "preempting" => "jobs of lower priority are being stopped to make room for it",
         "heartbeat" => "the worker that it fits on has to send a heartbeat first",
@@ -226,6 +227,9 @@ fn verdict_text(worker: &WorkerVerdict) -> String {
             format!("set aside {aside}")
         }
         "lacking" => format!("gets no jobs; it lacks {}", worker.lacking),
+        "ends_soon" => {
+            format!("ends {}, too soon for the job's timeout", output::time_text(worker.ends_at_ms).unwrap_or_default())
+        }
         "takes_none" => format!("takes no jobs: {}", worker.state),
         "too_small" => format!("too small: {}", lacks()),
         "constraint" | "architecture" => {
