@@ -139,6 +139,7 @@ fn topics_of(key: &RowKey) -> ChangedItem {
         RowKey::Worker(worker) => ChangedItem::Worker(*worker),
         RowKey::Cluster
         | RowKey::Ca(_)
+        | RowKey::CaIssuer(..)
         | RowKey::CaRequest
         | RowKey::Member(_)
         | RowKey::Token(_)

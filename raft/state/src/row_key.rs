@@ -82,6 +82,8 @@ pub enum RowKey {
     Uploading(JobId, u32),
     ArchiveMark,
     Ca(u32),
+    /// A certificate above an intermediate CA.
+    CaIssuer(u32, u32),
     /// The key that waits for its certificate from an external CA.
     CaRequest,
     /// A secrets key that a rotation has added, by its number.
@@ -142,6 +144,7 @@ impl RowKey {
             Self::Uploading(job, n) => put(&mut bytes, 40, &[&job.0.to_be_bytes(), &n.to_be_bytes()]),
             Self::ArchiveMark => bytes.push(41),
             Self::Ca(number) => put(&mut bytes, 42, &[&number.to_be_bytes()]),
+            Self::CaIssuer(number, n) => put(&mut bytes, 99, &[&number.to_be_bytes(), &n.to_be_bytes()]),
             Self::CaRequest => bytes.push(43),
             Self::SecretsKey(n) => put(&mut bytes, 42, &[&n.to_be_bytes()]),
         }
@@ -197,6 +200,7 @@ impl RowKey {
             40 => Self::Uploading(JobId(parts.u128()?), parts.u32()?),
             41 => Self::ArchiveMark,
             42 => Self::Ca(parts.u32()?),
+            99 => Self::CaIssuer(parts.u32()?, parts.u32()?),
             43 => Self::CaRequest,
             42 => Self::SecretsKey(parts.u32()?),
             _ => return None,

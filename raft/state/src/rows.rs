@@ -2,7 +2,7 @@
 
 use crate::{
     array::{Array, Entries, TaskStates},
-    ca::{CaNumber, CaRequest, ClusterCa},
+    ca::{CaIssuer, CaNumber, CaRequest, ClusterCa},
     events::EventPosition,
     files::{ArchiveMark, Bundle, Digest, FilesPart, OutputBundle, Outputs, RunOutputs, Uploading},
     ids::{Caller, JobId, KeyId, Millis, NodeId, PipelineId, SecretId, TokenId, WallTime, WorkerId},
@@ -95,6 +95,7 @@ rows! {
     Uploading, (JobId, u32), (job, n) => Uploading(job, n), _ => true;
     ArchiveMark, (), () => ArchiveMark, _ => true;
     ClusterCa, CaNumber, number => Ca(number), row => row.number == number;
+    CaIssuer, (CaNumber, u32), (number, n) => CaIssuer(number, n), _ => true;
     CaRequest, (), () => CaRequest, _ => true;
     SecretsKey, u32, n => SecretsKey(n), row => row.number == n;
 }

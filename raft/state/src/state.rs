@@ -19,7 +19,7 @@ use std::{collections::BTreeMap, iter};
 
 use crate::{
     array::{Array, Entries, TaskStates},
-    ca::{CaRequest, ClusterCa},
+    ca::{CaIssuer, CaRequest, ClusterCa},
     events::{Compacted, EventPosition, Events, Occurred},
     files::{ArchiveMark, Bundle, FilesPart, OutputBundle, Outputs, RunOutputs, Uploading},
     flapping::SetAsidePolicy,
@@ -139,6 +139,7 @@ tables! {
     uploading: Table<Uploading>,
     archive_mark: Table<ArchiveMark>,
     cas: Table<ClusterCa>,
+    ca_issuers: Table<CaIssuer>,
     ca_request: Table<CaRequest>,
     secrets_keys: Table<SecretsKey>,
 }

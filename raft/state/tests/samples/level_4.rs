@@ -73,13 +73,20 @@ fn cas(history: &mut History) {
     };
     let (key, more) = (|| hodei_state::secrets_key::Sealed { key: [3; 8], bytes: vec![4; 40] }, More::default);
     let cross = CrossCertificate { signed_by: 1, certificate: vec![5; 3] };
-    let add =
-        AddCa { first: Some((vec![1; 3], key())), certificate: vec![2; 3], cross, key: key(), csr: None, more: more() };
+    let add = AddCa {
+        first: Some((vec![1; 3], key())),
+        certificate: vec![2; 3],
+        cross,
+        key: key(),
+        csr: None,
+        issuers: vec![vec![7; 3]],
+        more: more(),
+    };
     for change in [
         CaChange::Add(add),
         CaChange::Use { ca: 2, more: more() },
         CaChange::Remove { ca: 1, force: true, more: more() },
-        CaChange::Request(CaRequest { csr: vec![6; 3], key: key(), more: more() }),
+        CaChange::Request(CaRequest { csr: "csr".to_string(), key: key(), more: more() }),
     ] {
         history.push(ADMIN, Command::ChangeCa(Box::new(change)));
     }
