@@ -26,6 +26,14 @@ pub const ATTENDED: u32 = 2;
 pub const VALUES: u32 = 2;
 /// The first agents that transfer files.
 pub const FILES: u32 = 3;
+/// The first agents that start although the CA of their token was removed.
+pub const CA_REMOVAL: u32 = 3;
+
+/// The version in a worker's labels. The first agents have no such label.
+#[must_use]
+pub fn version(labels: &std::collections::BTreeMap<String, String>) -> u32 {
+    labels.get("hodei.agent").and_then(|version| version.parse().ok()).unwrap_or(0)
+}
 
 /// The constraint that admits no agent older than `version`.
 #[must_use]
