@@ -116,13 +116,17 @@ impl Node {
             }
             handle.propose(envelope, Instant::now() + Duration::from_secs(20)).await.unwrap();
         }
-        let (vault, stop) = (credentials.vault.clone(), CancellationToken::new());
+        let (key_ring, stop) = (credentials.key_ring.clone(), CancellationToken::new());
         let work =
-            work::start(handle.clone(), peers.clone(), &root.path().join("logs"), vault, Arc::default(), None, stop)
+            work::start(handle.clone(), peers.clone(), &root.path().join("logs"), key_ring, Arc::default(), None, stop)
                 .unwrap();
         let own = Arc::new(Announcer::start(&dir, &identity, "127.0.0.1:1", 0, FinalizeAfter::Never).unwrap());
-        let myself =
-            Arc::new(LocalNode { cluster: identity.cluster_id, founding: credentials.vault.founding(), node: 1, own });
+        let myself = Arc::new(LocalNode {
+            cluster: identity.cluster_id,
+            founding: credentials.key_ring.founding(),
+            node: 1,
+            own,
+        });
         let finalizer = Finalizer {
             myself: myself.clone(),
             handle: handle.clone(),
@@ -152,8 +156,8 @@ impl Node {
         };
         let metrics = Arc::new(Metrics::new(sources, work.peer.leader.clone()));
         let background = work.peer.background.clone();
-        let (vault, engines) = (credentials.vault.clone(), root.path().join("providers"));
-        let inspector = Inspector::new(handle.clone(), peers.clone(), identity.cluster_id, vault, engines);
+        let (key_ring, engines) = (credentials.key_ring.clone(), root.path().join("providers"));
+        let inspector = Inspector::new(handle.clone(), peers.clone(), identity.cluster_id, key_ring, engines);
         let all_metrics = api::metrics::Metrics::new(metrics.clone(), handle.clone(), peers.clone(), background);
         let api = Arc::new(api::Services {
             cluster: Arc::new(Cluster::new(
@@ -181,7 +185,7 @@ impl Node {
                 metrics.clone(),
                 inspector,
             ),
-            secrets: api::secrets::Secrets::new(handle.clone(), credentials.vault.clone()),
+            secrets: api::secrets::Secrets::new(handle.clone(), credentials.key_ring.clone()),
             terminals: work.peer.terminals.clone(),
             scheduler: work.scheduler.clone(),
             workers: work.workers.clone(),

@@ -35,7 +35,7 @@ use crate::{
     },
     metrics::Metrics,
     pki::credentials::Credentials,
-    secrets::Vault,
+    secrets::KeyRing,
 };
 
 /// The most enrolments at once. There is a limit because anybody may try to enrol.
@@ -56,7 +56,7 @@ pub struct Cluster {
     handle: Handle,
     peers: Arc<Peers>,
     authority: Arc<Authority>,
-    vault: Arc<Vault>,
+    key_ring: Arc<KeyRing>,
     /// A member is healthy if this node has heard from it within this time.
     healthy: Duration,
     enrolments: Semaphore,
@@ -71,9 +71,9 @@ impl Cluster {
     #[must_use]
     pub fn new(finalizer: Finalizer, credentials: &Credentials, this: NodeParts, founded: CancellationToken) -> Self {
         let enrolments = Semaphore::new(ENROLMENTS);
-        let (authority, vault) = (credentials.authority.clone(), credentials.vault.clone());
+        let (authority, key_ring) = (credentials.authority.clone(), credentials.key_ring.clone());
         let Finalizer { myself, handle, peers, just_now: healthy, .. } = finalizer.clone();
-        Self { myself, handle, peers, authority, vault, healthy, enrolments, finalizer, this, founded }
+        Self { myself, handle, peers, authority, key_ring, healthy, enrolments, finalizer, this, founded }
     }
 
     /// Why this node cannot commit jobs at present, as far as it knows. `None` if it can.

@@ -51,7 +51,7 @@ use super::{
     relay::{Registration, Relay, WorkerOrder},
     terminals::Terminals,
 };
-use crate::{error, instruments::instruments, members::peers::warnings::Warnings, secrets::Vault};
+use crate::{error, instruments::instruments, members::peers::warnings::Warnings, secrets::KeyRing};
 
 /// Most messages that may wait for the agent to read them.
 pub const OUT_QUEUE: usize = 256;
@@ -73,7 +73,7 @@ pub struct Gateway {
     pub copies: Copies,
     pub terminals: Terminals,
     pub relay: Relay,
-    pub vault: Arc<Vault>,
+    pub key_ring: Arc<KeyRing>,
     pub warnings: Arc<Warnings>,
     /// The agents that this node has sent away because it cannot keep their logs.
     pub sent_away: SentAway,

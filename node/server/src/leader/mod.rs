@@ -16,23 +16,27 @@ use hodei_raft::{Handle, Leadership};
 use tokio_util::sync::CancellationToken;
 
 use self::client::LeaderClient;
-use crate::{members::peers::warnings::Warnings, secrets::Vault};
+use crate::{
+    members::peers::warnings::Warnings,
+    secrets::{KeyRing, reseal},
+};
 
 /// Runs the leader's loops whenever this node leads, until `stop`.
 pub async fn supervise(
     handle: Handle,
     leader: LeaderClient,
-    vault: Arc<Vault>,
+    key_ring: Arc<KeyRing>,
     warnings: Arc<Warnings>,
     stop: CancellationToken,
 ) {
-    let (handle, leader, vault, warnings) = (&handle, &leader, &vault, &warnings);
+    let (handle, leader, key_ring, warnings) = (&handle, &leader, &key_ring, &warnings);
     let lead = |term| async move {
         tracing::info!(term, "leading");
         let inbox = leader.open();
         tokio::join!(
-            term::Term::new(handle.clone(), vault.clone(), term).run(inbox),
+            term::Term::new(handle.clone(), key_ring.clone(), term).run(inbox),
             start_times::run(handle.clone(), term),
+            reseal::run(handle, key_ring, term),
             retention::run(handle.clone(), warnings, term),
         );
     };

@@ -31,7 +31,7 @@ use tokio::{
 };
 
 use super::client::Message;
-use crate::{instruments::instruments, secrets::Vault, size};
+use crate::{instruments::instruments, secrets::KeyRing, size};
 
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -65,7 +65,7 @@ struct Link {
 pub struct Term {
     handle: Handle,
     /// Makes the tokens of wanted workers.
-    vault: Arc<Vault>,
+    key_ring: Arc<KeyRing>,
     term: u64,
     clock: Clock,
     liveness: Liveness,
@@ -103,7 +103,7 @@ impl Clock {
 impl Term {
     /// Starts the table of leases for a new term.
     #[must_use]
-    pub fn new(handle: Handle, vault: Arc<Vault>, term: u64) -> Self {
+    pub fn new(handle: Handle, key_ring: Arc<KeyRing>, term: u64) -> Self {
         let state = handle.view().state;
         let now = Instant::now();
         // The origin lies a little in the past, so that no time is 0.
@@ -111,7 +111,7 @@ impl Term {
         let liveness = Liveness::elected(term, &state, clock.mono(now));
         Self {
             handle,
-            vault,
+            key_ring,
             term,
             clock,
             liveness,
@@ -293,7 +293,7 @@ impl Term {
         self.liveness.provisioned(&provision);
         commands.extend(plan.commands);
         self.ask(&state, plan.ask_heartbeat, at);
-        commands.extend(provision.wants.into_iter().map(|want| self.want(want)));
+        commands.extend(provision.wants.into_iter().filter_map(|want| self.want(&state, want)));
         commands.extend(provision.commands);
         let deadline = self.liveness.next_deadline(&state).map(|mono| self.clock.instant(mono));
         let wake = plan.wake_at.into_iter().chain(provision.wake_at).min();
@@ -329,12 +329,12 @@ impl Term {
     }
 
     /// The command for a wanted worker, with its new id and the hash of its token's secret.
-    fn want(&self, want: Want) -> Command {
+    fn want(&self, state: &State, want: Want) -> Option<Command> {
         let worker = WorkerId(uuid::Uuid::now_v7().as_u128());
         let Want { pool, number, provider, image, size } = want;
-        let secret = self.vault.worker_secret(worker).hash();
+        let secret = self.key_ring.new_worker_secret(state, worker).ok()?.hash();
         let more = More::default();
-        Command::WantWorker(Box::new(WantWorker { worker, secret, pool, number, provider, image, size, more }))
+        Some(Command::WantWorker(Box::new(WantWorker { worker, secret, pool, number, provider, image, size, more })))
     }
 
     /// Asks these workers for heartbeats, through their gateways.

@@ -160,7 +160,7 @@ impl App {
         let http_port = HttpPort::new(dir.clone(), credentials.authority.clone(), subject, &advertise, &config.web);
         let serving_http = watch::Sender::new(Arc::new(http_port.load()?));
         let own = Arc::new(Announcer::start(&dir, &identity, &advertise, before, config.finalize_after)?);
-        let founding = credentials.vault.founding();
+        let founding = credentials.key_ring.founding();
         let myself =
             Arc::new(LocalNode { cluster: identity.cluster_id, founding, node: identity.node_id, own: own.clone() });
         // A directory of an earlier release does not say where the node ran.
@@ -174,7 +174,7 @@ impl App {
             handle.clone(),
             peers.clone(),
             &dir.join("logs"),
-            credentials.vault.clone(),
+            credentials.key_ring.clone(),
             peers.warnings.clone(),
             Archive::new(identity.cluster_id, config.archive.as_ref()),
             stop.child_token(),
@@ -265,7 +265,7 @@ impl App {
         let acting = provisioning::Provisioner {
             handle: self.handle.clone(),
             cluster: self.identity.cluster_id,
-            vault: self.credentials.vault.clone(),
+            key_ring: self.credentials.key_ring.clone(),
             authority: hodei_common::sha256(self.credentials.authority.der()),
             directory: self.dir.join("providers"),
             listeners: provisioning::WorkerListeners::new(port, listeners),
@@ -328,8 +328,8 @@ impl App {
 
     fn services(&self, inbox: Inbox) -> Services {
         let (myself, handle, peers) = (self.myself.clone(), self.handle.clone(), self.peers.clone());
-        let (vault, directory) = (self.credentials.vault.clone(), self.dir.join("providers"));
-        let inspector = Inspector::new(handle.clone(), peers.clone(), self.identity.cluster_id, vault, directory);
+        let (key_ring, directory) = (self.credentials.key_ring.clone(), self.dir.join("providers"));
+        let inspector = Inspector::new(handle.clone(), peers.clone(), self.identity.cluster_id, key_ring, directory);
         Services {
             cluster: Arc::new(Cluster::new(
                 self.finalizer.clone(),
@@ -360,7 +360,7 @@ impl App {
             providers: Providers::new(self.handle.clone(), inspector.clone()),
             peer: Peer::new(myself, handle, peers, inbox, self.work.peer.clone(), self.metrics.clone(), inspector),
             scheduler: self.work.scheduler.clone(),
-            secrets: Secrets::new(self.handle.clone(), self.credentials.vault.clone()),
+            secrets: Secrets::new(self.handle.clone(), self.credentials.key_ring.clone()),
             workers: self.work.workers.clone(),
         }
     }

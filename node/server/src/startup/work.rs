@@ -50,7 +50,7 @@ use crate::{
     members::{Members, peers::warnings::Warnings},
     provisioning::Notes,
     schedule_runner,
-    secrets::Vault,
+    secrets::KeyRing,
 };
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
@@ -72,7 +72,7 @@ pub struct Work {
 }
 
 /// Starts all parts; they run until `stop` is cancelled. They keep logs and bundles in the directory `logs` and open secrets
-/// with `vault`. Needs a tokio runtime.
+/// with `key_ring`. Needs a tokio runtime.
 ///
 /// # Errors
 /// The log directory cannot be made, or the system gives no thread.
@@ -80,7 +80,7 @@ pub fn start(
     handle: Handle,
     members: Arc<dyn Members>,
     logs: &Path,
-    vault: Arc<Vault>,
+    key_ring: Arc<KeyRing>,
     warnings: Arc<Warnings>,
     archive: Option<Archive>,
     stop: CancellationToken,
@@ -118,7 +118,13 @@ pub fn start(
     background.spawn(relaying);
     let schedules = Schedules::new(handle.clone(), Pipelines::new(handle.clone()));
     background.spawn(schedule_runner::supervise(handle.clone(), schedules, stop.clone()));
-    background.spawn(leader::supervise(handle.clone(), leader.clone(), vault.clone(), warnings.clone(), stop.clone()));
+    background.spawn(leader::supervise(
+        handle.clone(),
+        leader.clone(),
+        key_ring.clone(),
+        warnings.clone(),
+        stop.clone(),
+    ));
     background.spawn(sweep(hub.clone(), stop.clone()));
     let repairing = stop.run_until_cancelled_owned(repair::run(hub.clone(), warnings.lacking_logs.clone()));
     background.spawn(repairing.map(drop));
@@ -129,7 +135,7 @@ pub fn start(
         copies: Copies::start(&hub),
         terminals: gateway_terminals,
         relay,
-        vault,
+        key_ring,
         warnings: warnings.clone(),
         sent_away: SentAway::default(),
     };

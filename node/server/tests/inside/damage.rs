@@ -23,7 +23,7 @@ use crate::{
     config,
     data_dir::{DataDir, Identity},
     pki::credentials::{self, Credentials},
-    secrets::{self, Vault},
+    secrets::{self, KeyRing},
     startup::{
         app::replica::{self, OpenError},
         log_owner, prepare, replacement,
@@ -147,7 +147,7 @@ fn open(root: &Path) -> Result<LoadedFiles, Failure> {
         book: dir.read_toml("peers.toml")?.unwrap_or_default(),
         authority: (credentials.authority.der().to_vec(), authority_key.secret_der().to_vec()),
         own: (certificates("pki/node.pem")?, credentials.key),
-        secrets: *credentials.vault.key(),
+        secrets: *credentials.key_ring.key(),
         notes: notes.into_iter().collect::<Result<_, Failure>>()?,
         replacement_key: dir.read("pki/replacement.key")?.map(key).transpose()?,
         admin: admins,
@@ -177,9 +177,9 @@ fn replaced(intact: &LoadedFiles, found: &LoadedFiles) -> Verdict {
     like.replacement_key = intact.replacement_key;
     if found.secrets != intact.secrets {
         // The state names the key of each secret: `app::open`.
-        let vault = |key: [u8; 32]| Vault::new(intact.identity.cluster_id, key.into());
-        let secret = secrets::tests::secret(&vault(intact.secrets), "db", 1);
-        if vault(found.secrets).has_sealed([&secret].into_iter()) {
+        let key_ring = |key: [u8; 32]| KeyRing::new(intact.identity.cluster_id, key.into());
+        let state = secrets::tests::with_secret(&key_ring(intact.secrets));
+        if key_ring(found.secrets).fits(&state) {
             return Verdict::Silent("another secrets key".to_owned());
         }
         (like.secrets, verdict) = (intact.secrets, Verdict::Refused);

@@ -30,7 +30,7 @@ use super::{Work, start};
 use crate::{
     api::Call,
     members::Members,
-    secrets::{Vault, new_key},
+    secrets::{KeyRing, new_key},
     testing::{ADMIN, JOB, ON, WORKER, founding, submission},
 };
 
@@ -71,7 +71,7 @@ impl Node {
             handle.clone(),
             Arc::new(Alone),
             &logs,
-            Arc::new(Vault::new(ClusterId(1), new_key())),
+            Arc::new(KeyRing::new(ClusterId(1), new_key())),
             Arc::default(),
             None,
             CancellationToken::new(),
