@@ -1,181 +1,181 @@
-//! Seals secrets before they go into the replicated state, and opens them on their way to the agent that needs them.
+//! Seals secrets and the private keys of CAs before they go into the replicated state, and opens them where they are needed.
 //!
-//! The key is made with the cluster. It is in each node's data directory (`pki/secrets.key`, mode 0600), and a joining
-//! node gets it together with the authority's key. It is never in the state. A sealed value is a random nonce, the
-//! ciphertext and a tag (ChaCha20-Poly1305). It is bound to the cluster, the secret's name and the id of its version,
-//! and cannot be opened as anything else.
+//! The first key is created with the cluster. It is in each node's data directory (`pki/secrets.key`, mode 0600), and a
+//! joining node gets it when it enrols. That file never changes. Later keys are in the state, each sealed with the one
+//! before it ([`hodei_state::secrets_key`]). So a [`KeyRing`] has all keys of any state that it is given, and a node
+//! never has a sealed value before it has its key. After a rotation, the leader seals everything anew ([`reseal`]).
+//!
+//! A sealed value is a random nonce, the ciphertext and a tag (ChaCha20-Poly1305). It is bound to the cluster and to what it
+//! is, such as a secret's name and the id of its version, and cannot be opened as anything else.
 
-use std::fmt;
+mod key;
+pub mod reseal;
 
-use hodei_common::{sha256, token};
+use std::{collections::BTreeMap, fmt, sync::Arc};
+
+use hodei_common::token;
 use hodei_state::{
-    ids::{ClusterId, SecretId, WorkerId},
+    State,
+    ids::{ClusterId, SecretId, TokenId, WorkerId},
     secret::Secret,
+    secrets_key::{KeyLink, Sealed, SealedItem, SecretsKeyId},
 };
-use rand::RngCore as _;
-use ring::{
-    aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey},
-    hmac,
-};
+use parking_lot::Mutex;
 use zeroize::Zeroizing;
 
-pub const KEY_BYTES: usize = 32;
+pub use self::key::{KEY_BYTES, new_key};
+use self::key::{Key, Purpose};
 
-/// Holds the key of the cluster's secrets.
-pub struct Vault {
+/// The secrets keys of a cluster.
+pub struct KeyRing {
     cluster: ClusterId,
-    key: LessSafeKey,
-    bytes: Zeroizing<[u8; KEY_BYTES]>,
-    id: [u8; 8],
+    /// The key in the node's file.
+    first: Arc<Key>,
+    /// That key, and those that were found with it so far.
+    known: Mutex<BTreeMap<SecretsKeyId, Arc<Key>>>,
 }
 
-impl fmt::Debug for Vault {
+impl fmt::Debug for KeyRing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Vault").finish_non_exhaustive()
+        f.debug_struct("KeyRing").finish_non_exhaustive()
     }
 }
 
-/// Why this key does not open a value.
+/// Why a value cannot be sealed or opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UnsealError {
-    #[error("it is sealed with a key that this node does not have")]
+    #[error("this node does not have the secrets key that it needs")]
     OtherKey,
     /// The value is damaged, or was sealed for another secret or version. Which of these is not told.
     #[error("it is damaged")]
     Damaged,
 }
 
-#[must_use]
-pub fn new_key() -> Zeroizing<[u8; KEY_BYTES]> {
-    let mut key = Zeroizing::new([0; KEY_BYTES]);
-    rand::rng().fill_bytes(&mut *key);
-    key
-}
-
-impl Vault {
+impl KeyRing {
     #[must_use]
     pub fn new(cluster: ClusterId, bytes: Zeroizing<[u8; KEY_BYTES]>) -> Self {
-        let key = UnboundKey::new(&CHACHA20_POLY1305, &*bytes).expect("the algorithm's keys have this length");
-        let [a, b, c, d, e, f, g, h, ..] = sha256(&[b"hodei secrets key", &bytes[..]].concat());
-        Self { cluster, key: LessSafeKey::new(key), bytes, id: [a, b, c, d, e, f, g, h] }
+        let first = Arc::new(Key::new(cluster, bytes));
+        Self { cluster, known: Mutex::new([(first.id, first.clone())].into()), first }
     }
 
-    /// The key. Only for files of mode 0600 and for nodes that enrol.
+    /// The first key. Only for files of mode 0600 and for nodes that enrol.
     #[must_use]
     pub fn key(&self) -> &[u8; KEY_BYTES] {
-        &self.bytes
+        &self.first.bytes
     }
 
-    /// Identifies this key, and reveals nothing else of it.
-    #[must_use]
-    pub fn key_id(&self) -> [u8; 8] {
-        self.id
-    }
-
-    /// Identifies the founding of the cluster. The founder draws the key at random and every member gets it, so
-    /// clusters of all releases have this id.
+    /// Identifies the founding of the cluster. The founder draws the first key at random and every member gets it, so
+    /// clusters of all releases have this id, and no rotation changes it.
     #[must_use]
     pub fn founding(&self) -> hodei_raft::Founding {
-        hodei_raft::Founding(u64::from_be_bytes(self.id))
+        hodei_raft::Founding(u64::from_be_bytes(self.first.id))
     }
 
-    /// Whether all of these secrets were sealed with this key. A cluster has one key.
+    /// Whether the ring has the newest key of a state, and the key of everything that is sealed in it.
     #[must_use]
-    pub fn has_sealed<'a>(&self, mut secrets: impl Iterator<Item = &'a Secret>) -> bool {
-        secrets.all(|secret| secret.key == self.id)
+    pub fn fits(&self, state: &State) -> bool {
+        self.newest(state).is_ok() && state.seals().all(|(_, key)| self.find(state, key).is_ok())
     }
 
-    /// The secret by which a worker that the cluster makes enrols. Every node can compute it, so it need not be stored.
-    #[must_use]
-    pub fn worker_secret(&self, worker: WorkerId) -> token::Secret {
-        let key = hmac::Key::new(hmac::HMAC_SHA256, &self.bytes[..]);
-        let tag = hmac::sign(&key, &[b"hodei worker token", &worker.0.to_be_bytes()[..]].concat());
-        token::Secret::from_bytes(tag.as_ref().try_into().expect("HMAC-SHA256 gives 32 bytes"))
+    /// Seals a value for one version of one secret, with the newest key.
+    ///
+    /// # Errors
+    /// The ring does not [fit](Self::fits) the state.
+    pub fn seal(&self, state: &State, name: &str, version: SecretId, value: &[u8]) -> Result<Sealed, UnsealError> {
+        Ok(self.newest(state)?.seal(Purpose::Secret { name, version }, value))
     }
 
-    /// Seals a value for one version of one secret.
-    #[must_use]
-    pub fn seal(&self, name: &str, version: SecretId, value: &[u8]) -> Vec<u8> {
-        let mut nonce = [0; NONCE_LEN];
-        rand::rng().fill_bytes(&mut nonce);
-        let mut sealed = Vec::with_capacity(NONCE_LEN + value.len() + CHACHA20_POLY1305.tag_len());
-        sealed.extend_from_slice(&nonce);
-        sealed.extend_from_slice(value);
-        let (_, text) = sealed.split_at_mut(NONCE_LEN);
-        let tag = self
-            .key
-            .seal_in_place_separate_tag(Nonce::assume_unique_for_key(nonce), self.bound_to(name, version), text)
-            .expect("a secret is far shorter than what the algorithm can seal");
-        sealed.extend_from_slice(tag.as_ref());
-        sealed
-    }
-
-    /// Opens what was sealed for this secret.
+    /// The value of a secret.
     ///
     /// # Errors
     /// See [`UnsealError`].
-    pub fn open(&self, secret: &Secret, sealed: Vec<u8>) -> Result<Zeroizing<Vec<u8>>, UnsealError> {
-        if secret.key != self.id {
-            return Err(UnsealError::OtherKey);
-        }
-        let mut sealed = Zeroizing::new(sealed);
-        let (nonce, text) = sealed.split_at_mut_checked(NONCE_LEN).ok_or(UnsealError::Damaged)?;
-        let nonce = Nonce::try_assume_unique_for_key(nonce).map_err(|_| UnsealError::Damaged)?;
-        let opened = self.key.open_in_place(nonce, self.bound_to(&secret.name, secret.id), text);
-        opened.map(|value| Zeroizing::new(value.to_vec())).map_err(|_| UnsealError::Damaged)
+    pub fn open(&self, state: &State, secret: &Secret) -> Result<Zeroizing<Vec<u8>>, UnsealError> {
+        let purpose = Purpose::Secret { name: &secret.name, version: secret.id };
+        self.find(state, secret.key)?.open(purpose, state.sealed(secret.id))
     }
 
-    /// What a sealed value is bound to. Only the name has no fixed length, and it comes last. So two different bindings
-    /// never have the same bytes.
-    fn bound_to(&self, name: &str, version: SecretId) -> Aad<Vec<u8>> {
-        let parts: [&[u8]; 4] =
-            [b"hodei secret 1", &self.cluster.0.to_be_bytes(), &version.0.to_be_bytes(), name.as_bytes()];
-        Aad::from(parts.concat())
+    /// Seals the private key of the CA with this certificate, with the newest key.
+    ///
+    /// # Errors
+    /// The ring does not [fit](Self::fits) the state.
+    pub fn seal_ca_key(&self, state: &State, certificate: &[u8], key: &[u8]) -> Result<Sealed, UnsealError> {
+        Ok(self.newest(state)?.seal(Purpose::CaKey { certificate }, key))
+    }
+
+    /// The private key of the CA with this certificate.
+    ///
+    /// # Errors
+    /// See [`UnsealError`].
+    pub fn open_ca_key(
+        &self,
+        state: &State,
+        certificate: &[u8],
+        sealed: &Sealed,
+    ) -> Result<Zeroizing<Vec<u8>>, UnsealError> {
+        self.find(state, sealed.key)?.open(Purpose::CaKey { certificate }, sealed.bytes.clone())
+    }
+
+    /// An item of the state, sealed anew with the newest key.
+    ///
+    /// # Errors
+    /// See [`UnsealError`]. An item that does not exist counts as damaged.
+    pub fn resealed(&self, state: &State, item: SealedItem) -> Result<Sealed, UnsealError> {
+        match item {
+            SealedItem::Secret(id) => {
+                let secret = state.secret(id).ok_or(UnsealError::Damaged)?;
+                self.seal(state, &secret.name, id, &self.open(state, secret)?)
+            }
+            SealedItem::CaKey(number) => {
+                let (_, certificate, sealed) =
+                    state.sealed_ca_keys().find(|(of, ..)| *of == number).ok_or(UnsealError::Damaged)?;
+                self.seal_ca_key(state, certificate, &self.open_ca_key(state, certificate, sealed)?)
+            }
+        }
+    }
+
+    /// Draws a successor of the newest key. The ring learns it from the state, once the link is there.
+    ///
+    /// # Errors
+    /// The ring does not [fit](Self::fits) the state.
+    pub fn next_key(&self, state: &State) -> Result<KeyLink, UnsealError> {
+        let (old, new) = (self.newest(state)?, Key::new(self.cluster, new_key()));
+        Ok(KeyLink { new: old.seal(Purpose::SecretsKey, &*new.bytes), old: new.seal(Purpose::SecretsKey, &*old.bytes) })
+    }
+
+    /// The secret by which a new worker of a pool enrols. Every node can compute it, so the state has only its hash.
+    ///
+    /// # Errors
+    /// The ring does not [fit](Self::fits) the state.
+    pub fn new_worker_secret(&self, state: &State, worker: WorkerId) -> Result<token::Secret, UnsealError> {
+        Ok(self.newest(state)?.worker_secret(worker))
+    }
+
+    /// The secret of a worker's token, which may be older than the newest key. `None` if the state has no such token.
+    #[must_use]
+    pub fn worker_secret(&self, state: &State, worker: WorkerId) -> Option<token::Secret> {
+        let hash = state.token(TokenId(worker.0))?.secret;
+        let newest_first = state.secrets_keys().rev().flat_map(|key| [key.link.new_id(), key.link.old_id()]);
+        let keys = newest_first.chain([self.first.id]).filter_map(|id| self.find(state, id).ok());
+        keys.map(|key| key.worker_secret(worker)).find(|secret| secret.hash() == hash)
+    }
+
+    fn newest(&self, state: &State) -> Result<Arc<Key>, UnsealError> {
+        self.find(state, state.newest_secrets_key().map_or(self.first.id, |key| key.link.new_id()))
+    }
+
+    fn find(&self, state: &State, id: SecretsKeyId) -> Result<Arc<Key>, UnsealError> {
+        let mut known = self.known.lock();
+        if !known.contains_key(&id) {
+            let forward = state.secrets_keys().map(|key| &key.link.new);
+            for sealed in forward.chain(state.secrets_keys().rev().map(|key| &key.link.old)) {
+                if let Some(key) = known.get(&sealed.key).and_then(|opener| opener.open_key(sealed)) {
+                    known.insert(key.id, Arc::new(key));
+                }
+            }
+        }
+        known.get(&id).cloned().ok_or(UnsealError::OtherKey)
     }
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
-    use hodei_state::ids::{Caller, Millis, UserId};
-
-    use super::*;
-
-    pub(crate) fn secret(vault: &Vault, name: &str, id: u128) -> Secret {
-        Secret {
-            id: SecretId(id),
-            name: name.into(),
-            version: 1,
-            key: vault.key_id(),
-            len: 0,
-            created_at: Millis(0),
-            put_at: Millis(0),
-            put_by: Caller::Admin(UserId(1)),
-            past: Vec::new(),
-        }
-    }
-
-    #[test]
-    fn a_value_opens_for_its_own_version_in_its_own_cluster_only() {
-        let vault = Vault::new(ClusterId(1), new_key());
-        let sealed = vault.seal("db", SecretId(1), b"hunter2 hunter2");
-        assert!(!sealed.windows(7).any(|window| window == b"hunter2"));
-        assert_ne!(sealed, vault.seal("db", SecretId(1), b"hunter2 hunter2"), "a nonce of its own each time");
-        let own = secret(&vault, "db", 1);
-        assert_eq!(*vault.open(&own, sealed.clone()).unwrap(), b"hunter2 hunter2");
-        for other in [secret(&vault, "db", 2), secret(&vault, "dc", 1)] {
-            assert_eq!(vault.open(&other, sealed.clone()), Err(UnsealError::Damaged));
-        }
-        let elsewhere = Vault::new(ClusterId(2), Zeroizing::new(*vault.key()));
-        assert_eq!(elsewhere.open(&own, sealed.clone()), Err(UnsealError::Damaged));
-        let other_key = Vault::new(ClusterId(1), new_key());
-        assert_eq!(other_key.open(&own, sealed.clone()), Err(UnsealError::OtherKey));
-        for at in 0..sealed.len() {
-            let mut damaged = sealed.clone();
-            damaged[at] ^= 1;
-            assert_eq!(vault.open(&own, damaged), Err(UnsealError::Damaged), "byte {at}");
-        }
-        for len in 0..sealed.len() {
-            assert_eq!(vault.open(&own, sealed[..len].to_vec()), Err(UnsealError::Damaged));
-        }
-    }
-}
+pub(crate) mod tests;
