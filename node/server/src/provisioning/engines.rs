@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 use hodei_providers::{Failure, FailureKind, Kind, Kit, Owner, Provider as Engine, Secret, Settings};
 use hodei_state::{State, ids::ClusterId, provider::Provider};
 
-use crate::secrets::Vault;
+use crate::secrets::KeyRing;
 
 /// An engine, or why its provider's settings are of no use.
 pub(super) type EngineResult = Result<Arc<dyn Engine>, Failure>;
@@ -17,14 +17,14 @@ type Plan = (String, Settings);
 /// is tried each time.
 pub(super) struct Engines {
     cluster: String,
-    vault: Arc<Vault>,
+    key_ring: Arc<KeyRing>,
     directory: PathBuf,
     built: BTreeMap<String, (Result<Plan, Failure>, EngineResult)>,
 }
 
 impl Engines {
-    pub(super) fn new(cluster: ClusterId, vault: Arc<Vault>, directory: PathBuf) -> Self {
-        Self { cluster: cluster.to_string(), vault, directory, built: BTreeMap::new() }
+    pub(super) fn new(cluster: ClusterId, key_ring: Arc<KeyRing>, directory: PathBuf) -> Self {
+        Self { cluster: cluster.to_string(), key_ring, directory, built: BTreeMap::new() }
     }
 
     /// The engine of a provider, and whether it was built anew.
@@ -51,7 +51,7 @@ impl Engines {
         for setting in known.iter().filter(|setting| setting.is_secret) {
             if let Some(name) = settings.plain.get(setting.name) {
                 let content =
-                    secret(&self.vault, state, name).map_err(|why| refused(format!("{}: {why}", setting.name)))?;
+                    secret(&self.key_ring, state, name).map_err(|why| refused(format!("{}: {why}", setting.name)))?;
                 settings.secret.insert(setting.name.to_owned(), content);
             }
         }
@@ -71,9 +71,9 @@ impl Engines {
 }
 
 /// The content of a secret of the cluster.
-pub(super) fn secret(vault: &Vault, state: &State, name: &str) -> Result<Secret, String> {
+pub(super) fn secret(key_ring: &KeyRing, state: &State, name: &str) -> Result<Secret, String> {
     let secret = state.secret_named(name).ok_or_else(|| format!("there is no secret {name}"))?;
-    let content = vault.open(secret, state.sealed(secret.id)).map_err(|error| format!("the secret {name}: {error}"))?;
+    let content = key_ring.open(state, secret).map_err(|error| format!("the secret {name}: {error}"))?;
     let text = std::str::from_utf8(&content).map_err(|_| format!("the secret {name} is not text"))?;
     Ok(Secret::from(text))
 }

@@ -172,9 +172,11 @@ impl InitialProvider {
         let mut commands = Vec::new();
         for (setting, value) in &self.secrets {
             let (secret, named) = (SecretId(Uuid::now_v7().as_u128()), format!("{name}/{setting}"));
-            let sealed = acting.vault.seal(&named, secret, value.reveal().as_bytes());
+            let Ok(sealed) = acting.key_ring.seal(&state, &named, secret, value.reveal().as_bytes()) else {
+                return false;
+            };
             settings.insert((*setting).to_owned(), named.clone());
-            let put = PutSecret { secret, name: named, key: acting.vault.key_id(), sealed };
+            let put = PutSecret { secret, name: named, key: sealed.key, sealed: sealed.bytes };
             commands.push(Command::PutSecret(Box::new(put)));
         }
         let known = Settings { plain: settings.clone(), ..Settings::default() };

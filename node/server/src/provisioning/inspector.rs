@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout};
 use tonic::Code;
 
 use super::{PROPOSE_TIMEOUT, RETRY_DELAY, engines::Engines, lifecycle::kind};
-use crate::{describe, secrets::Vault};
+use crate::{describe, secrets::KeyRing};
 
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -25,21 +25,21 @@ pub struct Inspector {
     handle: Handle,
     dialer: Arc<dyn Dialer>,
     cluster: ClusterId,
-    vault: Arc<Vault>,
+    key_ring: Arc<KeyRing>,
     directory: PathBuf,
 }
 
 impl Inspector {
-    /// `dialer` reaches other nodes, `vault` opens secrets that settings name, and providers keep files in `directory`.
+    /// `dialer` reaches other nodes, `key_ring` opens secrets that settings name, and providers keep files in `directory`.
     #[must_use]
     pub fn new(
         handle: Handle,
         dialer: Arc<dyn Dialer>,
         cluster: ClusterId,
-        vault: Arc<Vault>,
+        key_ring: Arc<KeyRing>,
         directory: PathBuf,
     ) -> Self {
-        Self { handle, dialer, cluster, vault, directory }
+        Self { handle, dialer, cluster, key_ring, directory }
     }
 
     /// Asks a provider's engine, by way of the node on whose machine it is. A failure becomes the provider's trouble. Then this
@@ -65,7 +65,7 @@ impl Inspector {
 
     /// Asks an engine that this node can reach.
     pub async fn ask(&self, state: &State, provider: &str) -> Option<Position> {
-        let mut engines = Engines::new(self.cluster, self.vault.clone(), self.directory.clone());
+        let mut engines = Engines::new(self.cluster, self.key_ring.clone(), self.directory.clone());
         let (engine, _) = engines.of(state, state.provider(provider)?);
         let asked = timeout(ENGINE_TIMEOUT, async { engine?.check().await }).await;
         let late = |_| Err(Failure::new(FailureKind::Unreachable, format!("no answer within {ENGINE_TIMEOUT:?}")));

@@ -146,7 +146,8 @@ impl Lifecycle<'_> {
         let asked = pools::asked(state, made);
         let size = size::size(&made.size, &pool.size, &engine.capabilities().await?)?;
         let addresses = addresses::for_workers(state, &self.acting.listeners, engine).await?;
-        let secret = self.acting.vault.worker_secret(self.id);
+        let secret = self.acting.key_ring.worker_secret(state, self.id);
+        let secret = secret.ok_or_else(|| refused("the token of the worker has expired".to_owned()))?;
         let token = Token::new(Role::Agent, self.acting.authority, secret).reveal();
         let mut labels = pool.labels.clone();
         labels.insert(Pool::LABEL.to_owned(), pool.name.clone());
@@ -176,7 +177,7 @@ impl Lifecycle<'_> {
         if state.secret_named(&name).is_none() {
             return Ok(None);
         }
-        let secret = engines::secret(&self.acting.vault, state, &name)?;
+        let secret = engines::secret(&self.acting.key_ring, state, &name)?;
         let parts = secret.reveal().trim_end().split_once(':');
         let (user, password) = parts.ok_or_else(|| format!("the secret {name}: expected user:password"))?;
         Ok(Some(Credential { user: user.to_owned(), password: password.into() }))

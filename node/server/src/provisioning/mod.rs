@@ -44,7 +44,7 @@ pub use self::{
     inspector::Inspector,
     notes::Notes,
 };
-use crate::secrets::Vault;
+use crate::secrets::KeyRing;
 
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often to look again though nothing seems to have changed.
@@ -59,7 +59,7 @@ pub struct Provisioner {
     /// The cluster, whose containers are told from those of others by its id.
     pub cluster: ClusterId,
     /// Knows the tokens of wanted workers.
-    pub vault: Arc<Vault>,
+    pub key_ring: Arc<KeyRing>,
     /// SHA-256 of the certificate of the cluster's authority, for the tokens.
     pub authority: [u8; 32],
     /// Providers may keep files here, each in a directory of its own.
@@ -81,7 +81,7 @@ pub async fn run(acting: Provisioner, first: Vec<InitialProvider>, stop: Cancell
 async fn follow(acting: &Provisioner) {
     let mut leadership = acting.handle.leadership();
     let mut changes = acting.handle.subscribe(Topic::Providers);
-    let mut engines = Engines::new(acting.cluster, acting.vault.clone(), acting.directory.clone());
+    let mut engines = Engines::new(acting.cluster, acting.key_ring.clone(), acting.directory.clone());
     let mut tasks = Tasks::default();
     loop {
         changes.borrow_and_update();
