@@ -64,6 +64,7 @@ fn right(command: &Command) -> Right {
         | Command::AddBundle { .. }
         | Command::PlaceBundles { .. }
         | Command::MarkArchived { .. }
+        | Command::Reseal(_)
         | Command::RetireNode(_) => Right::Node,
         Command::RemoveNode { .. }
         | Command::CreateToken(_)
@@ -72,6 +73,7 @@ fn right(command: &Command) -> Right {
         | Command::RemoveWorker { .. }
         | Command::ConfigureScheduler { .. }
         | Command::RemoveSecret { .. }
+        | Command::AddSecretsKey(_)
         | Command::RevokePerson { .. }
         | Command::SetProviderState { .. }
         | Command::RemoveProvider { .. }
