@@ -67,6 +67,7 @@ fn right(command: &Command) -> Right {
         | Command::Reseal(_)
         | Command::RetireNode(_) => Right::Node,
         Command::RemoveNode { .. }
+        | Command::ChangeCa(_)
         | Command::CreateToken(_)
         | Command::RevokeToken { .. }
         | Command::UndrainWorker { .. }
