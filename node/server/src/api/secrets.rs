@@ -22,7 +22,7 @@ use tonic::Status;
 use zeroize::Zeroizing;
 
 use super::Call;
-use crate::{describe, error, secrets::Vault, size};
+use crate::{describe, error, secrets::KeyRing, size};
 
 /// How many uses are listed if the request has no limit.
 const LISTED: u32 = 100;
@@ -31,13 +31,13 @@ const LISTED: u32 = 100;
 #[derive(Clone)]
 pub struct Secrets {
     handle: Handle,
-    vault: Arc<Vault>,
+    key_ring: Arc<KeyRing>,
 }
 
 impl Secrets {
     #[must_use]
-    pub fn new(handle: Handle, vault: Arc<Vault>) -> Self {
-        Self { handle, vault }
+    pub fn new(handle: Handle, key_ring: Arc<KeyRing>) -> Self {
+        Self { handle, key_ring }
     }
 
     /// Gives a secret a new value.
@@ -49,8 +49,9 @@ impl Secrets {
         let secret = from_proto::id(&request.id, "id")?;
         name(&request.name)?;
         hodei_objects::convert::secrets::check_value(&value)?;
-        let sealed = self.vault.seal(&request.name, secret, &value);
-        let put = PutSecret { secret, name: request.name, key: self.vault.key_id(), sealed };
+        let state = call.view(&self.handle, false).await?.state;
+        let sealed = self.key_ring.seal(&state, &request.name, secret, &value).map_err(error::internal)?;
+        let put = PutSecret { secret, name: request.name, key: sealed.key, sealed: sealed.bytes };
         match call.commit(&self.handle, Command::PutSecret(Box::new(put))).await? {
             (Outcome::SecretPut { version }, position) => Ok(PutSecretResponse { version, position: Some(position) }),
             (outcome, _) => Err(error::internal(format_args!("unexpected outcome of storing a secret: {outcome:?}"))),

@@ -14,7 +14,7 @@ impl Session {
             .map(|named| {
                 let missing = || named.name.clone();
                 let secret = state.secret_named(&named.name).ok_or_else(missing)?;
-                let value = self.gateway.vault.open(secret, state.sealed(secret.id)).map_err(|error| {
+                let value = self.gateway.key_ring.open(state, secret).map_err(|error| {
                     tracing::error!(secret = secret.name, version = secret.version, %error, "cannot decrypt a secret");
                     missing()
                 })?;
