@@ -19,7 +19,7 @@ use zeroize::Zeroizing;
 use crate::{
     data_dir::{DataDir, Identity},
     pki::verify,
-    secrets::{self, Vault},
+    secrets::{self, KeyRing},
 };
 
 pub const SECRETS_KEY: &str = "pki/secrets.key";
@@ -27,7 +27,7 @@ pub const SECRETS_KEY: &str = "pki/secrets.key";
 #[derive(Clone)]
 pub struct Credentials {
     pub authority: Arc<Authority>,
-    pub vault: Arc<Vault>,
+    pub key_ring: Arc<KeyRing>,
     /// SHA-256 of the node's public key.
     pub key: [u8; 32],
     certified: Certified,
@@ -65,10 +65,10 @@ impl Credentials {
                 certified.subject
             )));
         }
-        let vault = Arc::new(vault(dir, identity)?);
+        let key_ring = Arc::new(key_ring(dir, identity)?);
         let host = advertise.and_then(Host::of);
         let moved = host.as_ref().is_some_and(|host| !host.is_named_by(&leaf));
-        let loaded = Self { authority: Arc::new(authority), vault, key, certified, host, chain, key_pem };
+        let loaded = Self { authority: Arc::new(authority), key_ring, key, certified, host, chain, key_pem };
         if moved || loaded.is_due() { loaded.renewed(dir) } else { Ok(loaded) }
     }
 
@@ -140,12 +140,12 @@ pub fn secrets_key_text(key: &[u8; secrets::KEY_BYTES]) -> Zeroizing<String> {
     Zeroizing::new(base32::encode(key))
 }
 
-fn vault(dir: &DataDir, identity: &Identity) -> Result<Vault, Failure> {
+fn key_ring(dir: &DataDir, identity: &Identity) -> Result<KeyRing, Failure> {
     let path = dir.join(SECRETS_KEY);
     let text = dir.read(SECRETS_KEY)?.ok_or_else(|| Failure::other(format!("{} is missing", path.display())))?;
     let key = base32::decode(Zeroizing::new(text).trim());
     let key = key.ok_or_else(|| Failure::other(format!("{} is damaged", path.display())))?;
-    Ok(Vault::new(identity.cluster_id, Zeroizing::new(key)))
+    Ok(KeyRing::new(identity.cluster_id, Zeroizing::new(key)))
 }
 
 /// A node as a party of its cluster.

@@ -77,7 +77,7 @@ impl Cluster {
         };
         if matches!(issued, Caller::Node(_)) {
             self.authority.key_pem().clone_into(&mut answer.ca_key_pem);
-            answer.secrets_key = self.vault.key().to_vec();
+            answer.secrets_key = self.key_ring.key().to_vec();
         }
         hodei_state::failpoint!("token::before-answer");
         tracing::info!(who = %issued, "enrolled");
