@@ -71,6 +71,9 @@ pub(crate) fn plan(state: &State, memory: &LeaderMemory, now: Now, placed: &BTre
             walk.go_on(item);
             continue;
         }
+        if memory.awaits_source(state, job.id) {
+            continue;
+        }
         let is_limited = state.limits_on(job).next().is_some();
         if is_limited && state.full_limit(job).is_some() {
             // It has to wait for others of its kind, whichever worker has room.
@@ -102,7 +105,7 @@ fn fast_worker<'a>(
     if worker.free().holds(&each) || !memory.may_take_jobs(state, worker) {
         return None;
     }
-    let candidate = Candidate::new(state, worker, &state.weights(), Some(memory), now.mono);
+    let candidate = Candidate::new(state, worker, &state.weights(), Some(memory), now);
     Some(FastWorker { candidate, each, more })
 }
 

@@ -1,8 +1,8 @@
 //! The queue: the pending jobs that may be scheduled now. Its structure lets a plan skip jobs that cannot be placed.
 //!
-//! Jobs with equal requirements for their worker, and that the same limits count, form a class. The queue keeps the jobs of each class in order (by
-//! priority, then by age). Separately, it keeps the first job of each class, its head, in the same order. A walk starts
-//! with the heads and continues within a class only as long as its jobs can be placed: if one job of a class fits
+//! Jobs with equal requirements for their worker, the same limits and the same secrets form a class. The queue keeps the jobs of each
+//! class in order (by priority, then by age). Separately, it keeps the first job of each class, its head, in the same order. A walk
+//! starts with the heads and continues within a class only as long as its jobs can be placed: if one job of a class fits
 //! nowhere, no other does either. A million jobs that wait for a worker with a GPU therefore cost a single check.
 
 use std::{cmp::Reverse, collections::BTreeSet};
@@ -19,7 +19,7 @@ pub(crate) type Position = (u64, u32);
 pub(crate) type Order = (Reverse<i32>, u64, u32);
 
 /// A hash of everything that decides when a job can start. The upper half is its [`Fit`], the lower half stands for its
-/// user, its queue and its limits. If two classes collide, their jobs can at worst delay each other.
+/// user, queue, limits and secrets. If two classes collide, their jobs can at worst delay each other.
 pub(crate) type Class = u64;
 
 /// A hash of everything that decides which workers a job fits and how well.
@@ -28,11 +28,12 @@ pub(crate) type Fit = u32;
 /// The class of a job with this spec.
 pub(crate) fn class_of(spec: &JobSpec, owner: Caller, terms: Option<&Terms>) -> Class {
     let (constraints, preferences) = (fit::constraints(spec), fit::preferences(spec));
-    let image = fit::image(spec);
-    let fit = xxh3_64(&codec::encode_row(&(&spec.resources, spec.lost_after_ms, constraints, preferences, image)));
+    let (image, times) = (fit::image(spec), (spec.lost_after_ms, spec.timeout_ms));
+    let fit = xxh3_64(&codec::encode_row(&(&spec.resources, times, constraints, preferences, image)));
     let counted = terms.filter(|terms| terms.queue.is_some() || !terms.limits.is_empty());
     let counted = counted.map(|terms| (&terms.queue, &terms.limits));
-    let counted = xxh3_64(&codec::encode_row(&(owner, counted)));
+    let secrets = spec.extras.as_ref().map_or(&[][..], |extras| &extras.secrets);
+    let counted = xxh3_64(&codec::encode_row(&(owner, counted, secrets)));
     (fit >> 32 << 32) | (counted >> 32)
 }
 

@@ -116,9 +116,12 @@ impl Reserved {
         Self::renew(state, memory.into_iter().flat_map(|memory| memory.reservations.iter()))
     }
 
-    /// What is reserved when a plan begins: the firm reservations, and those of classes that the plan passes over.
+    /// What is reserved when a plan begins: the firm reservations, and those of classes that the plan passes over. A job
+    /// whose secret source is down keeps none.
     pub(crate) fn for_plan(state: &State, memory: &LeaderMemory) -> Self {
-        let holds = |one: &&Reservation| one.is_firm || memory.blocked.is_passed_over(one.class);
+        let holds = |one: &&Reservation| {
+            (one.is_firm || memory.blocked.is_passed_over(one.class)) && !memory.awaits_source(state, one.job)
+        };
         Self::renew(state, memory.reservations.iter().filter(holds))
     }
 

@@ -34,7 +34,7 @@ pub struct Secret {
     pub version: u64,
     /// Identifies the key that the value is sealed with.
     pub key: [u8; 8],
-    /// Size of the sealed value in bytes. The value itself is in the [`SecretPart`] rows.
+    /// Size of the sealed value in bytes. The value itself is in the [`SecretPart`] rows. 0: it is in a secret source.
     pub len: u32,
     pub created_at: Millis,
     pub put_at: Millis,

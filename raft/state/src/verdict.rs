@@ -73,6 +73,10 @@ pub enum Blocker {
     StartAt {
         at: WallTime,
     },
+    /// The workers on which the job would fit end before its timeout would pass.
+    EndsSoon,
+    /// The source of one of its secrets is down.
+    SecretSource,
 }
 
 impl Blocker {
@@ -102,6 +106,8 @@ impl Blocker {
             Self::Limit => 20,
             Self::Share => 21,
             Self::StartAt { .. } => 22,
+            Self::EndsSoon => 23,
+            Self::SecretSource => 24,
         }
     }
 }
@@ -139,6 +145,11 @@ pub enum WorkerVerdict {
     Lacking {
         /// What the worker lacks, as a text for people.
         what: String,
+    },
+    /// The job would fit, but the worker ends before the job's timeout would pass.
+    EndsSoon {
+        /// When the worker hands back its jobs.
+        at: Millis,
     },
     /// The job can never fit: the worker offers too little.
     TooSmall(Vec<Shortage>),

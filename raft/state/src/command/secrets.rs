@@ -1,10 +1,13 @@
-//! The larger command about secrets.
+//! The larger commands about secrets.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::SecretId;
+use crate::{
+    ids::{SecretId, UserId},
+    more::More,
+};
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PutSecret {
@@ -22,4 +25,17 @@ impl fmt::Debug for PutSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "PutSecret {{ secret: {}, name: {:?}, {} sealed bytes }}", self.secret, self.name, self.sealed.len())
     }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LinkSecret {
+    /// The id of this version, as in [`PutSecret`].
+    pub secret: SecretId,
+    pub name: String,
+    /// As in [`crate::secret_link::SecretLink`].
+    pub source: String,
+    pub reference: String,
+    /// Restricts the secret to these users. `None` keeps who may use it.
+    pub users: Option<Vec<UserId>>,
+    pub more: More,
 }
