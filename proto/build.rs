@@ -4,7 +4,7 @@ use std::{env, error::Error, fs, io::Write as _, path::PathBuf};
 
 use prost::Message as _;
 
-const FILES: [&str; 19] = [
+const FILES: &[&str] = &[
     "hodei/v1/audit.proto",
     "hodei/v1/ca.proto",
     "hodei/v1/cluster.proto",

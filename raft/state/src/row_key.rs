@@ -144,9 +144,9 @@ impl RowKey {
             Self::Uploading(job, n) => put(&mut bytes, 40, &[&job.0.to_be_bytes(), &n.to_be_bytes()]),
             Self::ArchiveMark => bytes.push(41),
             Self::Ca(number) => put(&mut bytes, 42, &[&number.to_be_bytes()]),
-            Self::CaIssuer(number, n) => put(&mut bytes, 99, &[&number.to_be_bytes(), &n.to_be_bytes()]),
-            Self::CaRequest => bytes.push(43),
-            Self::SecretsKey(n) => put(&mut bytes, 42, &[&n.to_be_bytes()]),
+            Self::CaIssuer(number, n) => put(&mut bytes, 43, &[&number.to_be_bytes(), &n.to_be_bytes()]),
+            Self::CaRequest => bytes.push(44),
+            Self::SecretsKey(n) => put(&mut bytes, 45, &[&n.to_be_bytes()]),
         }
         bytes
     }
@@ -200,9 +200,9 @@ impl RowKey {
             40 => Self::Uploading(JobId(parts.u128()?), parts.u32()?),
             41 => Self::ArchiveMark,
             42 => Self::Ca(parts.u32()?),
-            99 => Self::CaIssuer(parts.u32()?, parts.u32()?),
-            43 => Self::CaRequest,
-            42 => Self::SecretsKey(parts.u32()?),
+            43 => Self::CaIssuer(parts.u32()?, parts.u32()?),
+            44 => Self::CaRequest,
+            45 => Self::SecretsKey(parts.u32()?),
             _ => return None,
         };
         parts.0.is_empty().then_some(key)
