@@ -36,6 +36,7 @@ BLOCKERS = {
     "too_small": "no worker is large enough",
     "draining": "the workers are draining",
     "none_takes_jobs": "no worker takes jobs",
+    "secret_source": "the source of one of its secrets is down",
     "lacking": "the workers lack a feature that it needs",
     "ends_soon": "the workers end before its timeout would pass",
     "not_made": "no worker can be provisioned",

@@ -148,6 +148,7 @@ fn topics_of(key: &RowKey) -> ChangedItem {
         | RowKey::ApiKey(_) => ChangedItem::Members,
         RowKey::Meta
         | RowKey::SecretPart(..)
+        | RowKey::SecretLink(_)
         | RowKey::SecretUse(..)
         | RowKey::Pipeline(_)
         | RowKey::PipelineFile(_)

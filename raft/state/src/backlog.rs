@@ -125,15 +125,20 @@ pub fn backlog(state: &State, memory: Option<&LeaderMemory>, now: Now) -> Backlo
     let (mut seen, mut looked_at) = (BTreeMap::<_, usize>::new(), 0);
     for head @ (order, class) in queue.heads().take(MAX_HEADS) {
         // To people, jobs that need the same are one class, whoever has submitted them.
-        let is_limited = state.queued_job(order).is_some_and(|job| reserved.full_limit(state, job, order).is_some());
-        match seen.get(&(fit_of(class), is_limited)) {
+        let withheld = state.queued_job(order).and_then(|job| {
+            if memory.is_some_and(|memory| memory.awaits_source(state, job.id)) {
+                return Some(Blocker::SecretSource);
+            }
+            reserved.full_limit(state, job, order).map(|_| Blocker::Limit)
+        });
+        match seen.get(&(fit_of(class), withheld)) {
             Some(at) => backlog.classes[*at].add(queue.size(class)),
             None if backlog.classes.len() >= judged => break,
             None => {
                 let is_first = backlog.classes.is_empty();
-                let status = class_status(state, (memory, &reserved), now, &workers, (head, is_limited), is_first);
+                let status = class_status(state, (memory, &reserved), now, &workers, (head, withheld), is_first);
                 if let Some(status) = status {
-                    seen.insert((fit_of(class), is_limited), backlog.classes.len());
+                    seen.insert((fit_of(class), withheld), backlog.classes.len());
                     backlog.classes.push(status);
                 }
             }
@@ -180,12 +185,13 @@ fn add(blocked: &mut BTreeMap<Option<u8>, (Option<Blocker>, u64)>, blocker: Opti
     }
 }
 
+/// `withheld`: what blocks the class, whichever worker has room.
 fn class_status(
     state: &State,
     (memory, reserved): (Option<&LeaderMemory>, &Reserved),
     now: Now,
     workers: &[&Worker],
-    ((order, class), is_limited): ((Order, Class), bool),
+    ((order, class), withheld): ((Order, Class), Option<Blocker>),
     is_first: bool,
 ) -> Option<ClassStatus> {
     let job = state.queued_job(order)?;
@@ -198,10 +204,9 @@ fn class_status(
     let blocker_of =
         |job, verdicts: &[_]| Judge::new(state, memory, reserved, now, job, &spec, false).blocker(verdicts);
     let verdicts = judge(None);
-    let limit = is_limited.then_some(Blocker::Limit);
-    let others = limit.or_else(|| blocker_of(None, &verdicts));
+    let others = withheld.or_else(|| blocker_of(None, &verdicts));
     let own = judge(Some(job));
-    let blocker = limit.or_else(|| blocker_of(Some(job), &own));
+    let blocker = withheld.or_else(|| blocker_of(Some(job), &own));
     let (jobs, priorities) = state.indexes.queue.size(class);
     let room = if others.is_none() { room(&verdicts, workers, &spec) } else { 0 };
     let waiting = jobs.saturating_sub(room.max(1));

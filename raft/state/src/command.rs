@@ -39,7 +39,7 @@ pub use members::{CreateToken, Init, NodeHello, ReplaceNode, RetireNode, UseToke
 pub use pipelines::{AddEntries, CreatePipeline, StartJob, StartPipeline, SubmitOnTerms};
 pub use providers::{PutPool, PutProvider, WantWorker};
 pub use schedules::{Fire, Fired, PauseSchedule, PutSchedule, SettleRuns};
-pub use secrets::PutSecret;
+pub use secrets::{LinkSecret, PutSecret};
 pub use templates::PutTemplate;
 pub use workers::{DrainWorker, JobFinished, OpenSession, PlacePart};
 
@@ -348,12 +348,13 @@ pub enum Command {
         choice: Choice,
         more: More,
     },
-    /// The session gives an attempt back that it has not started, because there was no room for it in time.
+    /// The session gives an attempt back that it has not started, because there was no room for it in time, or a secret was unavailable.
     JobGivenBack {
         attempt: AttemptRef,
         /// The session that had it.
         by: SessionRef,
-        more: More,
+        /// Field [`Command::SOURCE_ERROR`].
+        more: More<1>,
     },
     /// A member lost its disk and has joined again at the same address. Its old self is removed. Level 3, like all
     /// commands below.
@@ -456,4 +457,6 @@ pub enum Command {
     AddSecretsKey(Box<AddSecretsKey>),
     /// The leader has sealed a secret or the private key of a CA with the newest secrets key.
     Reseal(Box<Reseal>),
+    /// As [`Command::PutSecret`], for a secret whose value is in a secret source.
+    LinkSecret(Box<LinkSecret>),
 }

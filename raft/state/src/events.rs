@@ -183,6 +183,8 @@ pub enum End {
     Skipped(bool),
     /// See [`Reason::OutputsMissing`]. Level 4.
     OutputsMissing,
+    /// See [`Reason::SecretUnavailable`]. Level 4.
+    SecretUnavailable,
 }
 
 impl From<&Reason> for End {
@@ -199,6 +201,7 @@ impl From<&Reason> for End {
             Reason::TakenBack { why, .. } => Self::TakenBack(*why),
             Reason::Skipped { failed } => Self::Skipped(failed.is_some()),
             Reason::OutputsMissing { .. } => Self::OutputsMissing,
+            Reason::SecretUnavailable { .. } => Self::SecretUnavailable,
         }
     }
 }

@@ -21,6 +21,7 @@ use crate::{
     queue::Order,
     reserved::Reserved,
     score::Choice,
+    secret_link::Outage,
     shares::yields,
     spec::JobSpec,
     start_time::DEFERRED,
@@ -63,6 +64,8 @@ pub struct Explanation {
     pub progress: Option<String>,
     /// The limit that it waits for.
     pub limit: Option<FullLimit>,
+    /// The secret source that it waits for.
+    pub outage: Option<Outage>,
     /// Whether the newest heartbeats of the workers were known. Only a leader knows them.
     pub heard: bool,
 }
@@ -130,6 +133,7 @@ pub fn explain(state: &State, memory: Option<&LeaderMemory>, now: Now, subject: 
                     pools: Vec::new(),
                     making: None,
                     limit: None,
+                    outage: None,
                     heard: memory.is_some(),
                 },
             })
@@ -168,10 +172,12 @@ fn pending(state: &State, memory: Option<&LeaderMemory>, now: Now, job: Option<&
     let waits_as_pipeline = pipeline_limit.is_some();
     let limit = pipeline_limit.or_else(|| reserved.full_limit(state, job?, order));
     let start_at = job.filter(|job| job.attempt == 0).and_then(|job| state.terms(job.id)?.start_at);
+    let outage = memory.and_then(|memory| memory.outage(state, spec));
     let blocker = match backoff {
         _ if held => Some(Blocker::Held),
         _ if waits_as_pipeline => Some(Blocker::Limit),
         _ if needs.is_some() => needs,
+        _ if outage.is_some() && (backoff.is_none() || start_at.is_none()) => Some(Blocker::SecretSource),
         Some(until) => match start_at {
             Some(at) if until == DEFERRED || until.0 == at.0 => Some(Blocker::StartAt { at }),
             _ => Some(Blocker::Backoff { until }),
@@ -201,6 +207,7 @@ fn pending(state: &State, memory: Option<&LeaderMemory>, now: Now, job: Option<&
         making: (blocker == Some(Blocker::Making)).then(|| pools::slowest(state, spec)).flatten(),
         progress: None,
         limit,
+        outage: outage.filter(|_| blocker == Some(Blocker::SecretSource)),
         heard: memory.is_some(),
     }
 }

@@ -21,7 +21,7 @@ use crate::{
     array::Array,
     groups::Groups,
     ids::{Caller, JobId, KeyId, Millis, PipelineId, SecretId, TokenId, WallTime, WorkerId},
-    job::{Job, JobState},
+    job::{Job, JobState, RetriesUsed},
     key::ApiKey,
     limit::Group,
     pipeline::{Pipeline, Terms},
@@ -371,9 +371,10 @@ fn drain_due(worker: &Worker) -> Option<Millis> {
     worker.drain.as_ref().filter(|drain| !drain.requeue && worker.removed_at.is_none())?.deadline
 }
 
-/// Until when a job has to start; `None` if it need not, or has started.
+/// Until when a job has to start; `None` if it need not, or has started. [`crate::State::awaits_first_start`] decides for jobs with
+/// attempts.
 fn start_by(job: &Job, terms: Option<&Terms>) -> Option<Millis> {
-    let waits = job.state == JobState::Pending && job.attempt == 0 && job.started_at.is_none();
+    let waits = job.state == JobState::Pending && job.retries == RetriesUsed::default() && job.started_at.is_none();
     terms?.start_by.filter(|_| waits && deferred_until(job, terms).is_none())
 }
 

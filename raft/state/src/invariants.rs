@@ -277,11 +277,17 @@ fn check_secrets(state: &State, found: &mut Findings) {
     for secret in state.secrets() {
         let whole = state.sealed(secret.id).len() == secret.len as usize;
         found.check(whole, || format!("secret {} is not whole", secret.name));
+        let is_linked = state.secret_link(secret.id).is_some();
+        found.check(is_linked == secret.is_linked(), || {
+            format!("secret {} needs either a value or a link", secret.name)
+        });
     }
     let (named, all) = (state.secrets().count(), state.secrets.len());
     found.check(named == all, || format!("{all} secrets, {named} of them by name"));
     let orphan = state.secret_parts.iter().find(|((id, _), _)| state.secret(*id).is_none());
     found.check(orphan.is_none(), || "a part of a secret that does not exist".to_string());
+    let orphan = state.secret_links.iter().find(|(id, _)| state.secret(**id).is_none());
+    found.check(orphan.is_none(), || "a link of a secret that does not exist".to_string());
 }
 
 /// Checks that the kept events are complete and in order.

@@ -277,6 +277,10 @@ pub enum Reason {
         code: i32,
         message: String,
     },
+    /// The attempt was given back, because a secret could not be read from its source. This never ends a job. Level 4.
+    SecretUnavailable {
+        message: String,
+    },
 }
 
 impl Reason {
@@ -310,6 +314,7 @@ impl Reason {
             }
             Self::WorkerLost { .. }
             | Self::NotProvisioned { .. }
+            | Self::SecretUnavailable { .. }
             | Self::CouldNotStart { .. }
             | Self::Skipped { .. }
             | Self::Timeout { deadline: Deadline::Backstop | Deadline::Start } => false,

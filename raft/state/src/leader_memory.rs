@@ -13,6 +13,7 @@ use crate::{
     registry::{SessionRef, Worker},
     reserved::Reservation,
     score::Usage,
+    secret_link::Outages,
     short_jobs::ShortJobs,
     spec::JobSpec,
     state::State,
@@ -66,6 +67,8 @@ pub struct LeaderMemory {
     pub(crate) recent_usage: RecentUsage,
     /// Where [`crate::provision()`] goes on.
     pub(crate) go_on: Option<(Order, Class)>,
+    /// The secret sources that are down.
+    pub(crate) outages: Arc<Outages>,
 }
 
 impl LeaderMemory {
@@ -82,6 +85,7 @@ impl LeaderMemory {
             reservations: Arc::default(),
             recent_usage: RecentUsage::default(),
             go_on: None,
+            outages: Arc::default(),
         }
     }
 

@@ -55,6 +55,7 @@ impl Command {
                     || create.more.has(CreatePipeline::LIMITS)
                     || create.more.has(CreatePipeline::JOB_LIMITS) => 4,
             Self::CancelTasks { more, .. } if more.has(Self::ONE_TASK) => 4,
+            Self::JobGivenBack { more, .. } if more.has(Self::SOURCE_ERROR) => 4,
             Self::SubmitOnTerms(submission) => {
                 spec(&submission.job.spec).max(if submission.more == More::default() { 2 } else { 3 })
             }
@@ -137,6 +138,7 @@ impl Command {
             | Self::RemoveFiles { .. }
             | Self::AddSecretsKey(_)
             | Self::Reseal(_)
+            | Self::LinkSecret(_)
             | Self::ProcessEnded { .. }
             | Self::MarkArchived { .. } => 4,
         }
@@ -192,7 +194,7 @@ fn reason(reason: &Reason) -> u32 {
         | Reason::TakenBack { why: TakenBack::Drained | TakenBack::Preempted { .. }, .. } => 1,
         Reason::TakenBack { why: TakenBack::Lacking | TakenBack::NoRoom, .. } => 2,
         Reason::ExitedAfterKill { .. } | Reason::Skipped { .. } | Reason::Timeout { deadline: Deadline::Start } => 3,
-        Reason::OutputsMissing { .. } => 4,
+        Reason::OutputsMissing { .. } | Reason::SecretUnavailable { .. } => 4,
         Reason::CouldNotStart { cause, .. } => match cause {
             StartFailure::NotFound
             | StartFailure::NotPermitted

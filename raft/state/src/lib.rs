@@ -98,6 +98,7 @@ pub mod registry;
 pub mod schedule;
 pub mod score;
 pub mod secret;
+pub mod secret_link;
 pub mod secrets_key;
 pub mod silence;
 pub mod spec;

@@ -34,6 +34,7 @@ use crate::{
     provision::Provision,
     registry::{Capacity, SessionRef},
     score::Usage,
+    secret_link::Outages,
     spec::JobSpec,
     state::State,
     validate::shorten,
@@ -175,6 +176,10 @@ impl Liveness {
         }
     }
 
+    /// Records which secret sources are down now.
+    pub fn outages(&mut self, outages: Outages) {
+        self.memory.outages = Arc::new(outages);
+    }
     /// Records which nodes are connected to the leader now.
     pub fn connected(&mut self, nodes: impl Iterator<Item = NodeId>, now: Mono) {
         self.memory.nodes.extend(nodes.map(|node| (node, now)));

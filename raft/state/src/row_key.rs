@@ -88,6 +88,7 @@ pub enum RowKey {
     CaRequest,
     /// A secrets key that a rotation has added, by its number.
     SecretsKey(u32),
+    SecretLink(SecretId),
 }
 
 impl RowKey {
@@ -147,6 +148,7 @@ impl RowKey {
             Self::CaIssuer(number, n) => put(&mut bytes, 43, &[&number.to_be_bytes(), &n.to_be_bytes()]),
             Self::CaRequest => bytes.push(44),
             Self::SecretsKey(n) => put(&mut bytes, 45, &[&n.to_be_bytes()]),
+            Self::SecretLink(id) => put(&mut bytes, 100, &[&id.0.to_be_bytes()]),
         }
         bytes
     }
@@ -203,6 +205,7 @@ impl RowKey {
             43 => Self::CaIssuer(parts.u32()?, parts.u32()?),
             44 => Self::CaRequest,
             45 => Self::SecretsKey(parts.u32()?),
+            100 => Self::SecretLink(SecretId(parts.u128()?)),
             _ => return None,
         };
         parts.0.is_empty().then_some(key)

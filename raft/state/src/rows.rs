@@ -16,6 +16,7 @@ use crate::{
     row_key::RowKey,
     schedule::{OpenRun, Schedule, ScheduledWork},
     secret::{Secret, SecretPart, SecretUse},
+    secret_link::SecretLink,
     secrets_key::SecretsKey,
     table::RowValue,
     template::{Template, TemplateVersion},
@@ -98,4 +99,5 @@ rows! {
     CaIssuer, (CaNumber, u32), (number, n) => CaIssuer(number, n), _ => true;
     CaRequest, (), () => CaRequest, _ => true;
     SecretsKey, u32, n => SecretsKey(n), row => row.number == n;
+    SecretLink, SecretId, id => SecretLink(id), _ => true;
 }

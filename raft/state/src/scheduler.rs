@@ -17,6 +17,8 @@
 //!
 //! A worker that lacks something, such as disk space, gets no jobs until its heartbeats report that it lacks nothing.
 //!
+//! A job whose secret source is down is passed over, with its class ([`crate::secret_link`]).
+//!
 //! A job whose limits are reached is passed over, with its class ([`crate::limit`]). With weights, jobs are not taken by
 //! priority, but by fair share ([`crate::shares`]).
 //!
@@ -233,6 +235,11 @@ impl<'a> Planner<'a> {
             return Next::OtherClass;
         }
         let Some(job) = self.state.queued_job(order) else { return Next::OtherClass };
+        if self.memory.awaits_source(self.state, job.id) {
+            self.misses += 1;
+            self.misfits.insert(class);
+            return Next::OtherClass;
+        }
         let rank = Rank::of(self.state, job, order);
         let room = self.places(job, rank);
         if room == 0 {

@@ -35,7 +35,7 @@ impl State {
     /// Whether the time is over in which a job had to start, and it has not.
     pub(crate) fn had_to_start(&self, job: &Job) -> bool {
         let by = self.terms(job.id).and_then(|terms| terms.start_by).filter(|by| *by <= self.stamp());
-        by.is_some_and(|by| self.indexes.start_by.contains(&(by, job.id)))
+        by.is_some_and(|by| self.indexes.start_by.contains(&(by, job.id))) && self.awaits_first_start(job.id)
     }
 
     /// The earliest time that a deferred job waits for.

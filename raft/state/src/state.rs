@@ -38,6 +38,7 @@ use crate::{
     schedule::{OpenRun, Schedule, ScheduledWork},
     score::Weights,
     secret::{Secret, SecretPart, SecretUse},
+    secret_link::SecretLink,
     secrets_key::SecretsKey,
     spec::{Body, JobSpec},
     specs::Specs,
@@ -142,6 +143,7 @@ tables! {
     ca_issuers: Table<CaIssuer>,
     ca_request: Table<CaRequest>,
     secrets_keys: Table<SecretsKey>,
+    secret_links: Table<SecretLink>,
 }
 
 /// The result of [`State::take_changes`].

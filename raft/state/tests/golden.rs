@@ -205,5 +205,6 @@ fn kind(command: &Command) -> &'static str {
         Command::ChangeCa(_) => "ChangeCa",
         Command::AddSecretsKey(_) => "AddSecretsKey",
         Command::Reseal(_) => "Reseal",
+        Command::LinkSecret(_) => "LinkSecret",
     }
 }

@@ -343,6 +343,7 @@ fn reason(end: &End) -> v1::Reason {
             };
             v1::Reason { cause: cause.into(), ..kind("taken_back") }
         }
+        End::SecretUnavailable => kind("secret_unavailable"),
         End::OutputsMissing => kind("outputs_missing"),
         End::Skipped(failed) => to_proto::skipped(*failed),
     }

@@ -59,6 +59,9 @@ pub fn response(
         response.start_at_ms = to_proto::optional_ms(at);
     }
     response.note = match explanation.blocker {
+        Some(Blocker::SecretSource) => {
+            explanation.outage.as_ref().map(|down| format!("secret {}: {}", down.secret, down.error))
+        }
         Some(Blocker::NoneSuits) => old_agents(&explanation.workers),
         Some(Blocker::TooSmall) => large_inputs(&explanation.workers, job.map_or(0, |job| state.input_bytes(job))),
         _ => None,
@@ -86,6 +89,7 @@ fn declined(state: &State, job: JobId) -> Option<String> {
         Reason::WorkerLost { message } if last.was_declined() => {
             Some(format!("attempt {} was {message}", last.id.attempt))
         }
+        Reason::SecretUnavailable { message } => Some(format!("attempt {} was given back: {message}", last.id.attempt)),
         _ => None,
     }
 }
@@ -161,6 +165,7 @@ pub fn blocker(blocker: Blocker) -> &'static str {
         Blocker::Entries { .. } => "entries",
         Blocker::Limit => "limit",
         Blocker::Share => "share",
+        Blocker::SecretSource => "secret_source",
         Blocker::EndsSoon => "ends_soon",
         Blocker::StartAt { .. } => "start_at",
     }

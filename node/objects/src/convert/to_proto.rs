@@ -195,6 +195,7 @@ pub fn reason(reason: &Reason) -> v1::Reason {
         Reason::Signaled { signal } => v1::Reason { signal: Some(*signal), ..kind("signaled") },
         Reason::OutOfMemory => kind(OUT_OF_MEMORY),
         Reason::WorkerLost { message } => v1::Reason { message: message.clone(), ..kind("worker_lost") },
+        Reason::SecretUnavailable { message } => v1::Reason { message: message.clone(), ..kind("secret_unavailable") },
         Reason::NotProvisioned { message } => v1::Reason { message: message.clone(), ..kind("not_provisioned") },
         Reason::Cancelled { by, reason, exit_code, signal } => v1::Reason {
             by: by.to_string(),

@@ -265,6 +265,7 @@ fn reason(end: End) -> &'static str {
         End::Timeout => "timeout",
         End::CouldNotStart(_) => "could_not_start",
         End::OutputsMissing => "outputs_missing",
+        End::SecretUnavailable => "secret_unavailable",
         End::TakenBack(_) => "taken_back",
         End::Skipped(_) => "skipped",
     }

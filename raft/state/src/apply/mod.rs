@@ -23,6 +23,7 @@ mod restoring;
 mod retries;
 mod schedules;
 mod scheduling;
+mod secret_links;
 mod secrets;
 mod secrets_keys;
 mod sessions;
@@ -134,7 +135,9 @@ impl State {
             Command::JobStarted { attempt, by, part } => self.job_started(*attempt, *by, *part),
             Command::JobDeclined { attempt, by, reason } => self.job_declined(*attempt, *by, reason),
             Command::JobTurnedAway { attempt, by, more: _ } => self.job_turned_away(*attempt, *by),
-            Command::JobGivenBack { attempt, by, more: _ } => self.job_given_back(*attempt, *by),
+            Command::JobGivenBack { attempt, by, more } => {
+                self.job_given_back(*attempt, *by, more.get(Command::SOURCE_ERROR)?.as_deref())
+            }
             Command::JobResult { attempt, by, reason, log, part } => {
                 let (reason, _) = self.with_outputs(attempt.job, reason, None);
                 self.job_result(*attempt, *by, &reason, *log, *part)
@@ -152,6 +155,7 @@ impl State {
             Command::Preempt { attempt, for_job } => self.preempt(*attempt, *for_job),
 
             Command::PutSecret(put) => self.put_secret(context, put),
+            Command::LinkSecret(link) => self.link_secret(context, link),
             Command::RemoveSecret { secret } => self.remove_secret(*secret),
             Command::AddSecretsKey(add) => self.add_secrets_key(context, add),
             Command::Reseal(reseal) => self.reseal(reseal),

@@ -258,9 +258,13 @@ impl State {
         self.not_started(id, by, Reason::TakenBack { why: TakenBack::Lacking, exit_code: None, signal: None })
     }
 
-    /// The session has not started the attempt, because there was no room for it in time.
-    pub(super) fn job_given_back(&mut self, id: AttemptRef, by: SessionRef) -> Result {
-        self.not_started(id, by, Reason::TakenBack { why: TakenBack::NoRoom, exit_code: None, signal: None })
+    /// The session has not started the attempt, because there was no room for it in time, or a secret source failed.
+    pub(super) fn job_given_back(&mut self, id: AttemptRef, by: SessionRef, source_error: Option<&str>) -> Result {
+        let reason = match source_error {
+            Some(error) => Reason::SecretUnavailable { message: shorten(error, MAX_MESSAGE) },
+            None => Reason::TakenBack { why: TakenBack::NoRoom, exit_code: None, signal: None },
+        };
+        self.not_started(id, by, reason)
     }
 
     fn not_started(&mut self, id: AttemptRef, by: SessionRef, reason: Reason) -> Result {
@@ -463,7 +467,10 @@ fn as_reported(
         }
     }
     Ok(match reason {
-        Reason::NotProvisioned { .. } | Reason::TakenBack { .. } | Reason::Skipped { .. } => {
+        Reason::NotProvisioned { .. }
+        | Reason::TakenBack { .. }
+        | Reason::Skipped { .. }
+        | Reason::SecretUnavailable { .. } => {
             check(false, "reason", "a reason that an agent may report").map(|()| reason.clone())?
         }
         Reason::Cancelled { .. } if !cancel_requested => {

@@ -39,7 +39,8 @@ impl Planner<'_> {
     /// The command for jobs that had to start by now, and that this plan does not start either.
     fn too_late(&self) -> Option<Command> {
         let late = self.state.indexes.start_by.iter().take_while(|(by, _)| *by <= self.now.stamp);
-        let late: Vec<JobId> = late.map(|(_, job)| *job).take(MAX_LATE).collect();
+        let late: Vec<JobId> =
+            late.map(|(_, job)| *job).filter(|job| self.state.awaits_first_start(*job)).take(MAX_LATE).collect();
         if late.is_empty() {
             return None;
         }

@@ -220,7 +220,7 @@ impl State {
         self.secrets.put(secret.id, secret, &mut self.dirty);
     }
 
-    /// Deletes a secret and its sealed value.
+    /// Deletes a secret and its sealed value or link.
     pub(crate) fn delete_secret(&mut self, id: SecretId) {
         let Some(secret) = self.secrets.get(&id) else { return };
         self.indexes.secret_names.remove(secret.name.as_str());
@@ -228,6 +228,7 @@ impl State {
         for part in parts {
             self.secret_parts.remove(&part, &mut self.dirty);
         }
+        self.secret_links.remove(&id, &mut self.dirty);
         self.secrets.remove(&id, &mut self.dirty);
     }
 

@@ -50,6 +50,7 @@ pub fn history() -> Vec<(u64, Envelope)> {
     };
     history.push(NODE, Command::JobFinished(Box::new(finished)));
     files(&mut history);
+    secret_links(&mut history);
     cas(&mut history);
     secrets_keys(&mut history);
     history.entries
@@ -92,6 +93,24 @@ fn cas(history: &mut History) {
     }
 }
 
+/// A linked secret, and an attempt that is given back because a source is down.
+fn secret_links(history: &mut History) {
+    let link = hodei_state::command::LinkSecret {
+        secret: hodei_state::ids::SecretId(0x5e9),
+        name: "linked".to_string(),
+        source: "vault".to_string(),
+        reference: "kv/data/db#password".to_string(),
+        users: None,
+        more: More::default(),
+    };
+    history.push(ADMIN, Command::LinkSecret(Box::new(link)));
+    submit(history, 110, None, More::default());
+    let (job, by) = (JobId(110), super::NEXT);
+    let fence =
+        history.push(NODE, Command::Assign { job, attempt: 1, on: by, heartbeat: 77, choice: Choice::default() });
+    let more = More::default().with(Command::SOURCE_ERROR, &"sealed".to_string());
+    history.push(NODE, Command::JobGivenBack { attempt: AttemptRef { job, attempt: 1, fence }, by, more });
+}
 /// Jobs and a schedule with files, each way in which such a job ends, a retried pipeline, and the mark of the archive.
 fn files(history: &mut History) {
     let more = More::default;

@@ -9,6 +9,7 @@ mod pipelines;
 mod providers;
 mod queueing;
 mod schedules;
+mod secret_links;
 mod show;
 mod templates;
 
@@ -100,6 +101,12 @@ impl Runner {
                 let nodes = arguments.words().iter().map(|name| names::node(name)).collect::<Result<Vec<_>, _>>()?;
                 let now = Mono(self.now);
                 self.liveness()?.connected(nodes.into_iter(), now);
+                Ok(String::new())
+            }
+            "sources-down" => {
+                let down =
+                    arguments.words().iter().map(|source| ((*source).to_string(), "sealed".to_string())).collect();
+                self.liveness()?.outages(down);
                 Ok(String::new())
             }
             "stamp" => Ok(format!("stamp {}", self.state.stamp().0)),

@@ -23,7 +23,7 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
             let (job, priority) = (names::job(arguments.word(0)?)?, arguments.word(1)?.parse()?);
             ("u1", Command::SetPriority(SetPriority { job, priority, more: More::default() }))
         }
-        _ => return super::files::envelope(arguments),
+        _ => return super::secret_links::envelope(arguments),
     };
     let caller = names::caller(arguments.text("by").unwrap_or(default_caller))?;
     Ok(Some(Envelope { caller, command }))

@@ -171,7 +171,7 @@ pub(super) fn query(state: &State, arguments: &Arguments<'_>) -> Result<String, 
 }
 
 pub(super) fn explanation(explanation: &Explanation, now: u64) -> String {
-    let Explanation { standing, ahead, blocker, chosen, start, workers, heard, pools, making, progress, limit } =
+    let Explanation { standing, ahead, blocker, chosen, start, workers, heard, pools, making, progress, limit, outage } =
         explanation;
     let span = |at: &Millis| format!("in {} ms", at.0.saturating_sub(now));
     let mut shown = match standing {
@@ -191,6 +191,7 @@ pub(super) fn explanation(explanation: &Explanation, now: u64) -> String {
     }
     progress.iter().for_each(|said| write!(shown, ", {said}").unwrap());
     limit.iter().for_each(|full| write!(shown, " {}: {} of {} run", full.name, full.running, full.most).unwrap());
+    outage.iter().for_each(|down| write!(shown, " {} of {}: {}", down.source, down.secret, down.error).unwrap());
     making.iter().for_each(|worker| write!(shown, " of {worker}").unwrap());
     ahead.iter().for_each(|ahead| write!(shown, ", {ahead} ahead").unwrap());
     match start {
@@ -467,7 +468,10 @@ fn secrets(state: &State) -> String {
     for secret in state.secrets() {
         let (sealed, past) = (state.sealed(secret.id).len(), secret.past.len());
         let (name, version, id) = (&secret.name, secret.version, secret.id);
-        writeln!(shown, "{name} version {version} is {id}, {sealed} bytes, {past} before").unwrap();
+        let value = state
+            .secret_link(id)
+            .map_or(format!("{sealed} bytes"), |link| format!("{} in {}", link.reference, link.source));
+        writeln!(shown, "{name} version {version} is {id}, {value}, {past} before").unwrap();
     }
     for used in state.secret_uses() {
         let given: Vec<_> = used.secrets.iter().map(|(name, version)| format!("{name} {version}")).collect();
