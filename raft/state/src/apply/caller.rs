@@ -1,9 +1,16 @@
 //! Authorization: which caller may propose which command.
+//!
+//! [`right`] names the roles for each command, and the object that a user's command changes. Administrators may change every
+//! object. For users, [`State::check_owner`] decides by the cluster's [`Rights`].
+
+use std::fmt::Display;
 
 use super::Context;
 use crate::{
-    command::Command,
-    ids::{Caller, WorkerId},
+    access::{Owned, Rights},
+    command::{Command, CreatePipeline},
+    ids::{Caller, PipelineId, WorkerId},
+    limit::Group,
     outcome::Refusal,
     state::State,
 };
@@ -12,17 +19,19 @@ use crate::{
 const NODES_CANCEL_LEVEL: u32 = 3;
 
 /// The callers that may give a command.
-enum Right {
+enum Right<'a> {
     /// Any member. These commands come from the leader's loops and from gateways.
     Node,
     /// Only this member.
     ThisNode(u64),
     Admin,
     NodeOrAdmin,
-    /// A user or an administrator.
+    /// A user or an administrator. The command changes nothing that belongs to another user.
     User,
-    /// Any member, a user or an administrator.
-    NodeOrUser,
+    /// An administrator, or a user who may change this object.
+    Owner(Owned<'a>),
+    /// As `Owner`, or any member.
+    NodeOrOwner(Owned<'a>),
     /// An administrator, or the worker's own agent.
     AdminOrAgent(WorkerId),
     /// The worker's own agent.
@@ -31,12 +40,12 @@ enum Right {
     AgentOrGateway(WorkerId),
 }
 
-fn right(command: &Command) -> Right {
+fn right(command: &Command) -> Right<'_> {
     match command {
         Command::NodeHello(hello) => Right::ThisNode(hello.node),
         Command::ReplaceNode(replace) => Right::ThisNode(replace.node),
         Command::Recover { survivor } => Right::ThisNode(*survivor),
-        Command::CancelTasks { more, .. } if more.has(Command::ONE_TASK) => Right::User,
+        Command::CancelTasks { array, more } if more.has(Command::ONE_TASK) => Right::Owner(Owned::Job(*array)),
         Command::Init(_)
         | Command::UseToken(_)
         | Command::Assign { .. }
@@ -76,7 +85,9 @@ fn right(command: &Command) -> Right {
         | Command::RemoveSecret { .. }
         | Command::AddSecretsKey(_)
         | Command::RevokePerson { .. }
+        | Command::Access(_)
         | Command::SetProviderState { .. }
+        | Command::LinkSecret(_)
         | Command::RemoveProvider { .. }
         | Command::RemovePool { .. } => Right::Admin,
         Command::DrainWorker(drain) => Right::AdminOrAgent(drain.worker),
@@ -89,25 +100,28 @@ fn right(command: &Command) -> Right {
         | Command::PutProvider(_)
         | Command::PutPool(_) => Right::NodeOrAdmin,
         // The leader cancels what nobody finishes.
-        Command::CancelJob { .. } | Command::CancelPipeline { .. } => Right::NodeOrUser,
-        Command::SubmitJob(_)
-        | Command::RetryJob { .. }
-        | Command::CreatePipeline(_)
-        | Command::SubmitOnTerms(_)
-        | Command::HoldJob { .. }
-        | Command::StartJob(_)
-        | Command::AddEntries(_)
-        | Command::StartPipeline(_)
-        | Command::CreateKey(_)
-        | Command::RevokeKey { .. }
-        | Command::PutLimit(_)
-        | Command::RemoveLimit(_)
-        | Command::SetPriority(_)
-        | Command::PutSchedule(_)
-        | Command::RemoveSchedule(_)
-        | Command::PauseSchedule(_)
-        | Command::PutTemplate(_)
-        | Command::RemoveTemplate(_) => Right::User,
+        Command::CancelJob { job, .. } => Right::NodeOrOwner(Owned::Job(*job)),
+        Command::CancelPipeline { pipeline, .. } => Right::NodeOrOwner(Owned::Pipeline(*pipeline)),
+        // The handlers of `AddEntries` and `RevokeKey` find only the caller's own arrays and keys.
+        Command::SubmitJob(_) | Command::AddEntries(_) | Command::CreateKey(_) | Command::RevokeKey { .. } => {
+            Right::User
+        }
+        Command::RetryJob { of: job, .. } | Command::HoldJob { job, .. } => Right::Owner(Owned::Job(*job)),
+        Command::StartJob(start) => Right::Owner(Owned::Job(start.job)),
+        Command::SetPriority(set) => Right::Owner(Owned::Job(set.job)),
+        Command::SubmitOnTerms(submission) => in_pipeline(submission.pipeline),
+        // A malformed field names no pipeline to retry, here or in the handler.
+        Command::CreatePipeline(create) => {
+            in_pipeline(create.more.get(CreatePipeline::PLANNED).ok().flatten().flatten())
+        }
+        Command::StartPipeline(start) => Right::Owner(Owned::Pipeline(start.pipeline)),
+        Command::PutSchedule(put) => Right::Owner(Owned::Schedule(&put.name)),
+        Command::PauseSchedule(pause) => Right::Owner(Owned::Schedule(&pause.name)),
+        Command::RemoveSchedule(schedule) => Right::Owner(Owned::Schedule(&schedule.name)),
+        Command::PutTemplate(put) => Right::Owner(Owned::Template(&put.name)),
+        Command::RemoveTemplate(template) => Right::Owner(Owned::Template(&template.name)),
+        Command::PutLimit(put) => Right::Owner(Owned::Limit(&put.name)),
+        Command::RemoveLimit(limit) => Right::Owner(Owned::Limit(&limit.name)),
         Command::OpenSession(open) => Right::Agent(open.on.worker),
         Command::AttachWorker { worker, .. }
         | Command::DetachWorker { worker, .. }
@@ -122,15 +136,20 @@ fn right(command: &Command) -> Right {
     }
 }
 
-impl Right {
+fn in_pipeline(pipeline: Option<PipelineId>) -> Right<'static> {
+    pipeline.map_or(Right::User, |pipeline| Right::Owner(Owned::Pipeline(pipeline)))
+}
+
+impl<'a> Right<'a> {
+    fn object(&self) -> Option<Owned<'a>> {
+        if let Self::Owner(object) | Self::NodeOrOwner(object) = self { Some(*object) } else { None }
+    }
+
     fn covers(&self, caller: Caller) -> bool {
         match (self, caller) {
-            (Self::Node | Self::NodeOrAdmin | Self::NodeOrUser | Self::AgentOrGateway(_), Caller::Node(_))
-            | (
-                Self::Admin | Self::AdminOrAgent(_) | Self::NodeOrAdmin | Self::NodeOrUser | Self::User,
-                Caller::Admin(_),
-            )
-            | (Self::User | Self::NodeOrUser, Caller::User(_)) => true,
+            (Self::Node | Self::NodeOrAdmin | Self::NodeOrOwner(_) | Self::AgentOrGateway(_), Caller::Node(_))
+            | (Self::Admin | Self::AdminOrAgent(_) | Self::NodeOrAdmin, Caller::Admin(_))
+            | (Self::User | Self::Owner(_) | Self::NodeOrOwner(_), Caller::User(_) | Caller::Admin(_)) => true,
             (Self::ThisNode(node), Caller::Node(caller)) => *node == caller,
             (
                 Self::Agent(worker) | Self::AdminOrAgent(worker) | Self::AgentOrGateway(worker),
@@ -138,6 +157,14 @@ impl Right {
             ) => *worker == caller,
             _ => false,
         }
+    }
+}
+
+impl Command {
+    /// The object for which a user needs an owner's rights, if there is one.
+    #[must_use]
+    pub fn object(&self) -> Option<Owned<'_>> {
+        right(self).object()
     }
 }
 
@@ -159,9 +186,43 @@ impl State {
             return Err(Refusal::CallerRevoked { caller });
         }
         let right = match right(command) {
-            Right::NodeOrUser if self.feature_level() < NODES_CANCEL_LEVEL => Right::User,
+            Right::NodeOrOwner(object) if self.feature_level() < NODES_CANCEL_LEVEL => Right::Owner(object),
             right => right,
         };
-        if right.covers(caller) { Ok(()) } else { Err(Refusal::NotAllowed { caller }) }
+        if !right.covers(caller) {
+            return Err(Refusal::NotAllowed { caller });
+        }
+        match (caller, right.object()) {
+            (Caller::User(_), Some(object)) => self.check_owner(caller, object),
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that a caller may change an object without the rights of an administrator. An object that does not exist
+    /// passes: the command creates it, or fails.
+    ///
+    /// # Errors
+    /// The object belongs to another user, or to the administrators.
+    pub fn check_owner(&self, caller: Caller, object: Owned<'_>) -> Result<(), Refusal> {
+        let check = |noun: &str, name: &dyn Display, owner: Option<Caller>| match owner {
+            Some(owner) if owner != caller => {
+                Err(Refusal::Forbidden { why: format!("{noun} {name} belongs to {}", self.shown(owner)) })
+            }
+            _ => Ok(()),
+        };
+        let of_job = |job| self.job(job).map(|job| job.owner);
+        match object {
+            // These two hold with shared rights, too.
+            Owned::Terminal(job) => check("job", &job, of_job(job)),
+            Owned::Limit(name) if matches!(Group::of_limit(name), Ok(Group::Queue(_) | Group::User(_))) => {
+                Err(Refusal::NotAllowed { caller })
+            }
+            _ if self.rights() == Rights::Shared => Ok(()),
+            Owned::Job(job) => check("job", &job, of_job(job)),
+            Owned::Pipeline(id) => check("pipeline", &id, self.pipeline(id).map(|pipeline| pipeline.owner)),
+            Owned::Schedule(name) => check("schedule", &name, self.schedule(name).map(|schedule| schedule.owner)),
+            Owned::Template(name) => check("template", &name, self.template_owner(name)),
+            Owned::Limit(_) => Err(Refusal::Forbidden { why: "only administrators may change limits".to_owned() }),
+        }
     }
 }

@@ -4,8 +4,9 @@ use std::{collections::BTreeSet, result::Result as StdResult};
 
 use super::{Context, Result};
 use crate::{
+    access::registry_secret,
     command::PutSecret,
-    ids::{AttemptRef, SecretId, WorkerId},
+    ids::{AttemptRef, Caller, SecretId, UserId, WorkerId},
     invalid::check,
     job::Job,
     outcome::{Outcome, Refusal},
@@ -21,8 +22,13 @@ impl State {
     pub(super) fn put_secret(&mut self, context: Context, put: &PutSecret) -> Result {
         validate::secret_name(&put.name, "name")?;
         check(put.secret != SecretId(0), "id", "a UUIDv7")?;
+        check((1..=MAX_VALUE + MAX_SEAL).contains(&put.sealed.len()), "value", "1 byte to 64 KiB")?;
+        self.put_secret_version(context, put)
+    }
+
+    /// The same after the checks of name, id and size. A linked secret has no sealed value.
+    pub(super) fn put_secret_version(&mut self, context: Context, put: &PutSecret) -> Result {
         let len = put.sealed.len();
-        check((1..=MAX_VALUE + MAX_SEAL).contains(&len), "value", "1 byte to 64 KiB")?;
         let old = self.secret_named(&put.name).cloned();
         if let Some(old) = &old
             && (old.id == put.secret || old.past.contains(&put.secret))
@@ -60,18 +66,17 @@ impl State {
 
     /// Removes a secret. Jobs that name it and have not started yet will fail.
     pub(super) fn remove_secret(&mut self, secret: SecretId) -> Result {
-        if self.secret(secret).is_none() {
-            return Ok(Outcome::Unchanged);
-        }
+        let Some(name) = self.secret(secret).map(|secret| secret.name.clone()) else { return Ok(Outcome::Unchanged) };
+        self.put_secret_users(&name, None);
         self.delete_secret(secret);
         Ok(Outcome::Done)
     }
 
-    /// Checks that all secrets that a spec names exist: without one of them, the job could only fail.
+    /// Checks that all secrets that a spec names exist, and that its owner may use them: otherwise the job could only fail.
     ///
     /// # Errors
-    /// If a secret does not exist. The error names the first one.
-    pub fn check_secrets(&self, spec: &JobSpec) -> StdResult<(), Refusal> {
+    /// If a secret does not exist or is for other users. The error names the first one.
+    pub fn check_secrets(&self, spec: &JobSpec, owner: Caller) -> StdResult<(), Refusal> {
         let named = spec.extras.iter().flat_map(|extras| &extras.secrets).enumerate();
         for (at, secret) in named {
             let expected = || format!("the name of a secret, and there is none named {:?}", secret.name);
@@ -80,7 +85,25 @@ impl State {
                 return Err(Refusal::Invalid { field: field(), expected: expected() });
             }
         }
-        Ok(())
+        self.check_secret_users(spec, owner)
+    }
+
+    /// Checks that a user may use the secrets that a spec names, and the credentials for the registry of its image.
+    /// Administrators are no exception: they would lend their secrets to every job that they retry.
+    ///
+    /// # Errors
+    /// A secret is for other users. The error names the first one.
+    pub fn check_secret_users(&self, spec: &JobSpec, user: Caller) -> StdResult<(), Refusal> {
+        let Some(extras) = spec.extras.as_ref().filter(|_| self.has_restricted_secrets()) else { return Ok(()) };
+        let registry = extras.image.as_deref().map(registry_secret);
+        let mut names = extras.secrets.iter().map(|secret| &secret.name).chain(&registry);
+        let is_denied = |users: &[UserId]| user.user().is_none_or(|user| !users.contains(&user));
+        match names.find(|name| self.secret_users(name).is_some_and(is_denied)) {
+            Some(name) => {
+                Err(Refusal::Forbidden { why: format!("{} may not use the secret {name}", self.shown(user)) })
+            }
+            None => Ok(()),
+        }
     }
 
     /// Records the name and version of each secret that an attempt is given, and returns them.
@@ -92,6 +115,10 @@ impl State {
         attempt: AttemptRef,
         worker: WorkerId,
     ) -> Vec<(String, u64)> {
+        // The gateway gives such an attempt none of its secrets.
+        if self.check_secret_users(spec, job.owner).is_err() {
+            return Vec::new();
+        }
         let named = spec.extras.iter().flat_map(|extras| &extras.secrets);
         // A secret that the spec names twice is recorded once.
         let known = named.filter_map(|secret| self.secret_named(&secret.name));
