@@ -1,10 +1,11 @@
 //! Templates: pipeline files with a name and versions. The core stores their source without parsing it.
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::{
+    access::Rights,
     ids::{Caller, Millis},
-    more::More,
+    more::{Field, More},
     schedule::Schedule,
     spec::Body,
     state::State,
@@ -20,7 +21,17 @@ pub struct Template {
     pub name: String,
     /// The number of its newest version.
     pub newest: u32,
-    pub more: More,
+    #[serde(deserialize_with = "Template::deserialize_more")]
+    pub more: More<1>,
+}
+
+impl Template {
+    /// Who put the first version, which may no longer be kept. Level 4.
+    pub(crate) const OWNER: Field<Caller> = Field::new(1, "owner");
+
+    fn deserialize_more<'de, D: Deserializer<'de>>(deserializer: D) -> Result<More<1>, D::Error> {
+        More::deserialize_checked(deserializer, &[&Self::OWNER])
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,13 +48,25 @@ pub struct TemplateVersion {
 }
 
 impl State {
-    /// The version of a template that runs for `owner`: the `pinned` one, or else the newest. An administrator follows
-    /// only versions that an administrator put, because any user may put one.
+    /// Who put the first version of a template.
+    #[must_use]
+    pub fn template_owner(&self, name: &str) -> Option<Caller> {
+        let recorded = self.template(name)?.more.stored(Template::OWNER);
+        recorded.or_else(|| self.template_versions(name).next().map(|oldest| oldest.by))
+    }
+
+    /// Whether the schedules of `owner` follow a version. They do not follow that of another user if the owner is an
+    /// administrator, or if the rights are not shared.
+    fn is_followed(&self, version: &TemplateVersion, owner: Caller) -> bool {
+        version.is_trusted_by(owner) || (!matches!(owner, Caller::Admin(_)) && self.rights() == Rights::Shared)
+    }
+
+    /// The version of a template that runs for `owner`: the `pinned` one, or else the newest one that the owner follows.
     #[must_use]
     pub fn version_for(&self, owner: Caller, template: &str, pinned: Option<u32>) -> Option<&TemplateVersion> {
         self.template_versions(template).rev().find(|version| match pinned {
             Some(pinned) => version.version == pinned,
-            None => is_trusted(version, owner),
+            None => self.is_followed(version, owner),
         })
     }
 
@@ -57,7 +80,7 @@ impl State {
     ) -> Option<&TemplateVersion> {
         // Below level 4, a removed template starts at version 1 again, so the pinned number may be another file by now.
         let is_chosen =
-            |version: &&TemplateVersion| version.at <= schedule.put_at || is_trusted(version, schedule.owner);
+            |version: &&TemplateVersion| version.at <= schedule.put_at || self.is_followed(version, schedule.owner);
         self.version_for(schedule.owner, template, pinned).filter(is_chosen).or_else(|| {
             // Earlier releases accepted a template that only users had put. Such a schedule keeps the version it was put with.
             let mut versions = self.template_versions(template).rev();
@@ -66,6 +89,10 @@ impl State {
     }
 }
 
-fn is_trusted(version: &TemplateVersion, owner: Caller) -> bool {
-    !matches!(owner, Caller::Admin(_)) || matches!(version.by, Caller::Admin(_))
+impl TemplateVersion {
+    /// Whether this user or an administrator put the version.
+    #[must_use]
+    pub fn is_trusted_by(&self, user: Caller) -> bool {
+        self.by == user || matches!(self.by, Caller::Admin(_))
+    }
 }

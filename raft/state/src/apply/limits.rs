@@ -4,7 +4,6 @@ use super::{Context, Result};
 use crate::{
     command::{PutLimit, RemoveByName, SetPriority},
     events::Event,
-    ids::Caller,
     invalid::check,
     limit::{CANONICAL_NAMES_LEVEL, Group, Limit, MAX_LIMITS, MAX_WEIGHT, canonical_name},
     more::More,
@@ -16,7 +15,7 @@ use crate::{
 impl State {
     /// Sets a limit, or changes it. Jobs that run go on.
     pub(super) fn put_limit(&mut self, context: Context, put: &PutLimit) -> Result {
-        let group = limited_by(context, &put.name)?;
+        let group = Group::of_limit(&put.name)?;
         let name = self.row_name(&put.name);
         let known = self.limit(&name);
         check(known.is_some() || self.limits.len() < MAX_LIMITS, "name", "at most 10,000 limits")?;
@@ -42,7 +41,7 @@ impl State {
 
     /// Removes what was set. A limit that jobs name then allows one of them.
     pub(super) fn remove_limit(&mut self, context: Context, RemoveByName { name, more: _ }: &RemoveByName) -> Result {
-        let group = limited_by(context, name)?;
+        let group = Group::of_limit(name)?;
         let name = self.row_name(name);
         if self.limit(&name).is_none() {
             return Err(Refusal::Unknown { what: format!("limit {name}") });
@@ -89,11 +88,4 @@ impl State {
         self.emit(&Event::PriorityChanged { job: id, priority, by: context.caller });
         Ok(Outcome::Done)
     }
-}
-
-/// What a limit counts, if the caller may change it: administrators divide the cluster between queues and users.
-fn limited_by(context: Context, name: &str) -> std::result::Result<Group, Refusal> {
-    let group = Group::of_limit(name)?;
-    let may = matches!(group, Group::Named(_)) || !matches!(context.caller, Caller::User(_));
-    if may { Ok(group) } else { Err(Refusal::NotAllowed { caller: context.caller }) }
 }

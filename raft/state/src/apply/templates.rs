@@ -2,6 +2,7 @@
 
 use super::{Context, Result};
 use crate::{
+    access::ACCESS_LEVEL,
     command::{PutTemplate, RemoveByName},
     events::Event,
     invalid::check,
@@ -43,7 +44,11 @@ impl State {
             file: put.file.clone(),
             more: More::default(),
         };
-        self.write_template(Template { name: put.name.clone(), newest: version, more: More::default() }, file);
+        let mut more = More::default();
+        if self.feature_level() >= ACCESS_LEVEL {
+            more = more.with(Template::OWNER, &self.template_owner(&put.name).unwrap_or(context.caller));
+        }
+        self.write_template(Template { name: put.name.clone(), newest: version, more }, file);
         if let Some(old) = version.checked_sub(MAX_VERSIONS) {
             self.delete_version(&put.name, old);
         }

@@ -1,0 +1,168 @@
+//! Commands for names, the users of secrets, and the cluster's rights.
+
+use std::{collections::BTreeSet, result::Result as StdResult};
+
+use super::{Context, Result};
+use crate::{
+    access::{MAX_SECRET_USERS, Rights, User, check_user_name},
+    command::{AccessCommand, CreateToken, PutSecret, UsersChange},
+    events::Event,
+    ids::{Role, TokenId, UserId},
+    invalid::check,
+    more::More,
+    outcome::{Outcome, Refusal},
+    state::State,
+};
+
+const UNUSED_NAME: &str = "a name that no other user has or had, in any letter case";
+
+impl State {
+    pub(super) fn change_access(&mut self, context: Context, command: &AccessCommand) -> Result {
+        match command {
+            AccessCommand::CreateNamedToken { token, name, more: _ } => self.create_named_token(context, token, name),
+            AccessCommand::RenameUser { user, name, more: _ } => self.rename_user(context, *user, name),
+            AccessCommand::PutRestrictedSecret { put, users, more: _ } => self.put_restricted(context, put, users),
+            AccessCommand::SetSecretUsers { name, change, more: _ } => self.set_secret_users(context, name, change),
+            AccessCommand::SetRights { rights, more: _ } => Ok(self.set_rights(context, *rights)),
+        }
+    }
+
+    /// A further token for the same name is for the same id, so the user keeps the secrets and limits that name it.
+    fn create_named_token(&mut self, context: Context, create: &CreateToken, name: &str) -> Result {
+        check_user_name(name)?;
+        check(matches!(create.role, Role::User | Role::Admin), "role", "user or admin, because the token has a name")?;
+        check(create.uses == 1, "uses", "1, because the token has a name")?;
+        if self.token(create.token).is_some() {
+            return self.create_token(context, create);
+        }
+        let known = self.user_named(name);
+        let id = known.unwrap_or(UserId(create.token.0));
+        check(known.is_some() || (id.0 != 0 && !self.is_user(id)), "id", "an id that is not already in use")?;
+        check(self.person(id).is_none(), "name", UNUSED_NAME)?;
+        let created = self.create_token(context, create)?;
+        if let Some(earlier) = self.valid_token_of(id) {
+            self.revoke_token(context, earlier)?;
+        }
+        self.put_user(User { id, name: name.to_owned(), token: Some(create.token), more: More::default() });
+        Ok(created)
+    }
+
+    fn rename_user(&mut self, context: Context, id: UserId, name: &str) -> Result {
+        check_user_name(name)?;
+        if !self.is_user(id) {
+            return Err(Refusal::UnknownPerson { person: id });
+        }
+        let old = self.users.get(&id);
+        if old.is_some_and(|old| old.name == name) {
+            return Ok(Outcome::Unchanged);
+        }
+        let token = old.and_then(|old| old.token);
+        if let Some(other) = self.user_named(name).filter(|other| *other != id) {
+            check(self.person(other).is_none(), "name", UNUSED_NAME)?;
+            check(
+                self.valid_token_of(other).is_none(),
+                "name",
+                "a name that no valid token has; revoke the token first",
+            )?;
+            self.delete_user(other);
+        }
+        if self.person(id).is_none() {
+            self.delete_user(id);
+        }
+        self.put_user(User { id, name: name.to_owned(), token, more: More::default() });
+        self.emit(&Event::UserRenamed { user: id, name: name.to_owned(), by: context.caller });
+        Ok(Outcome::Done)
+    }
+
+    /// Whether a user has enrolled with this id, or has got a token for it.
+    fn is_user(&self, id: UserId) -> bool {
+        self.users.contains(&id) || self.person(id).is_some()
+    }
+
+    /// The token with which a user who has not enrolled can still do so.
+    fn valid_token_of(&self, user: UserId) -> Option<TokenId> {
+        let token = self.token(self.users.get(&user)?.token?)?;
+        (token.revoked_at.is_none() && token.expires_at > self.stamp()).then_some(token.id)
+    }
+
+    fn put_restricted(&mut self, context: Context, put: &PutSecret, users: &[UserId]) -> Result {
+        self.check_users(users)?;
+        let version = |state: &Self| state.secret_named(&put.name).map(|secret| secret.id);
+        let before = version(self);
+        let outcome = self.put_secret(context, put)?;
+        // A repeated command must not undo a later change of the users.
+        if version(self) != before {
+            self.restrict_secret(context, &put.name, users);
+        }
+        Ok(outcome)
+    }
+
+    fn set_secret_users(&mut self, context: Context, name: &str, change: &UsersChange) -> Result {
+        if self.secret_named(name).is_none() {
+            return Err(Refusal::Unknown { what: format!("secret {name}") });
+        }
+        let users = match (change, self.secret_users(name)) {
+            (UsersChange::Everybody, _) => return Ok(self.replace_secret_users(context, name, None)),
+            (UsersChange::Only(users), _) => {
+                self.check_users(users)?;
+                users.clone()
+            }
+            (UsersChange::Allow(added), Some(users)) => {
+                self.check_users(added)?;
+                let users = distinct(&[users, added.as_slice()].concat());
+                check_count(&users)?;
+                users
+            }
+            (UsersChange::Deny(denied), Some(users)) => {
+                users.iter().copied().filter(|user| !denied.contains(user)).collect()
+            }
+            // To allow one user must not lock out all others.
+            (UsersChange::Allow(_) | UsersChange::Deny(_), None) => {
+                let expected =
+                    format!("a restricted secret, and {name} is for everybody; `secret allow --only` restricts it");
+                return Err(Refusal::Invalid { field: "name".to_owned(), expected });
+            }
+        };
+        Ok(self.restrict_secret(context, name, &users))
+    }
+
+    /// Checks the users that a command gives a secret.
+    pub(super) fn check_users(&self, users: &[UserId]) -> StdResult<(), Refusal> {
+        check_count(users)?;
+        users
+            .iter()
+            .find(|user| !self.is_user(**user))
+            .map_or(Ok(()), |user| Err(Refusal::UnknownPerson { person: *user }))
+    }
+
+    /// Gives a secret to these users alone.
+    pub(super) fn restrict_secret(&mut self, context: Context, name: &str, users: &[UserId]) -> Outcome {
+        self.replace_secret_users(context, name, Some(distinct(users)))
+    }
+
+    fn replace_secret_users(&mut self, context: Context, name: &str, users: Option<Vec<UserId>>) -> Outcome {
+        if self.secret_users(name) == users.as_deref() {
+            return Outcome::Unchanged;
+        }
+        self.put_secret_users(name, users);
+        self.emit(&Event::SecretUsersSet { name: name.to_owned(), by: context.caller });
+        Outcome::Done
+    }
+
+    fn set_rights(&mut self, context: Context, rights: Rights) -> Outcome {
+        if self.rights() == rights {
+            return Outcome::Unchanged;
+        }
+        self.put_rights(rights);
+        self.emit(&Event::RightsSet { rights, by: context.caller });
+        Outcome::Done
+    }
+}
+
+fn distinct(users: &[UserId]) -> Vec<UserId> {
+    users.iter().copied().collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+fn check_count(users: &[UserId]) -> StdResult<(), Refusal> {
+    Ok(check(users.len() <= MAX_SECRET_USERS, "users", "at most 150 users of one secret")?)
+}

@@ -1,0 +1,87 @@
+//! Reads and writes names, the users of secrets, and the cluster's rights.
+
+use super::State;
+use crate::{
+    access::{Rights, RightsSetting, SecretUsers, User, UserName, user_key},
+    ids::{Caller, TokenId, UserId},
+    more::More,
+    provider::name_key,
+};
+
+impl State {
+    /// The present name of a user or an administrator.
+    #[must_use]
+    pub fn name_of(&self, who: Caller) -> Option<&str> {
+        self.users.get(&who.user()?).map(|user| user.name.as_str())
+    }
+
+    /// A party as messages show it: by its name, or else as `role/id`.
+    #[must_use]
+    pub fn shown(&self, who: Caller) -> String {
+        self.name_of(who).map_or_else(|| who.to_string(), str::to_owned)
+    }
+
+    /// The user who has or had a name, in any letter case.
+    #[must_use]
+    pub fn user_named(&self, name: &str) -> Option<UserId> {
+        self.user_names.get(&user_key(name)).map(|name| name.user)
+    }
+
+    /// The user that a token with a name is for.
+    #[must_use]
+    pub fn user_of_token(&self, token: TokenId) -> Option<&User> {
+        self.users.iter().map(|(_, user)| user).find(|user| user.token == Some(token))
+    }
+
+    /// A user id with its role; `None` if nobody has enrolled with this id.
+    #[must_use]
+    pub fn person(&self, user: UserId) -> Option<Caller> {
+        [Caller::Admin(user), Caller::User(user)].into_iter().find(|who| self.identity(*who).is_some())
+    }
+
+    /// The only users whose jobs get a secret; `None` if it is for everybody.
+    #[must_use]
+    pub fn secret_users(&self, secret: &str) -> Option<&[UserId]> {
+        self.secret_users.get(&name_key(secret)).map(|row| row.users.as_slice())
+    }
+
+    #[must_use]
+    pub fn has_restricted_secrets(&self) -> bool {
+        self.secret_users.len() > 0
+    }
+
+    #[must_use]
+    pub fn rights(&self) -> Rights {
+        self.rights_setting.get(&()).map(|row| row.rights).unwrap_or_default()
+    }
+
+    /// Changes whenever a name, the users of a secret or the rights change.
+    #[must_use]
+    pub fn rights_hash(&self) -> u128 {
+        self.users.hash().wrapping_add(self.secret_users.hash()).wrapping_add(self.rights_setting.hash())
+    }
+
+    pub(crate) fn put_user(&mut self, user: User) {
+        self.user_names.put(user_key(&user.name), UserName { user: user.id, more: More::default() }, &mut self.dirty);
+        self.users.put(user.id, user, &mut self.dirty);
+    }
+
+    /// Deletes a user who has not enrolled, and so has only one name.
+    pub(crate) fn delete_user(&mut self, id: UserId) {
+        let Some(key) = self.users.get(&id).map(|user| user_key(&user.name)) else { return };
+        self.user_names.remove(&key, &mut self.dirty);
+        self.users.remove(&id, &mut self.dirty);
+    }
+
+    pub(crate) fn put_secret_users(&mut self, secret: &str, users: Option<Vec<UserId>>) {
+        let key = name_key(secret);
+        match users {
+            Some(users) => self.secret_users.put(key, SecretUsers { users, more: More::default() }, &mut self.dirty),
+            None => self.secret_users.remove(&key, &mut self.dirty),
+        }
+    }
+
+    pub(crate) fn put_rights(&mut self, rights: Rights) {
+        self.rights_setting.put((), RightsSetting { rights, more: More::default() }, &mut self.dirty);
+    }
+}
