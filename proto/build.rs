@@ -58,7 +58,12 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".hodei.v1.ReadBundlesResponse.data")
         .btree_map(".")
         // What carries secrets is never shown by accident.
-        .skip_debug(["hodei.v1.EnrollResponse", "hodei.v1.PutSecretRequest", "hodei.v1.SecretValue"])
+        .skip_debug([
+            "hodei.v1.EnrollResponse",
+            "hodei.v1.PutSecretRequest",
+            "hodei.v1.PutRestrictedSecretRequest",
+            "hodei.v1.SecretValue",
+        ])
         .compile_fds(set)?;
     Ok(())
 }

@@ -195,7 +195,8 @@ pub(super) async fn create(
         Request::CreateToken(CreateToken { uses, ttl_ms: Some(ttl_ms) }),
     );
     let secret_sha256 = Sha256::digest(secret).to_vec();
-    let request = CreateTokenRequest { role: role.into(), ttl_ms, uses, id: id.clone(), secret_sha256 };
+    let request =
+        CreateTokenRequest { role: role.into(), ttl_ms, uses, id: id.clone(), secret_sha256, name: String::new() };
     let mut client = context.client(endpoint, proc).cluster();
     let answer = within(client.create_token(RunContext::ask(request))).await.map(tonic::Response::into_inner);
     open.answer(&answer, |_| (Reply::CreateToken, None));

@@ -308,7 +308,7 @@ pub fn refusal(refusal: &Refusal) -> Status {
     match refusal {
         R::Invalid { field, expected } => invalid(field.clone(), expected.clone()),
         R::CallerRevoked { caller } => revoked(*caller),
-        R::NotAllowed { .. } => not_allowed(message),
+        R::NotAllowed { .. } | R::Forbidden { .. } => not_allowed(message),
         R::UnknownJob { .. } => not_found(code::UNKNOWN_JOB, message),
         R::UnknownWorker { .. } => not_found(code::UNKNOWN_WORKER, message),
         R::UnknownPerson { .. } => not_found(code::UNKNOWN_USER, message),
@@ -317,6 +317,7 @@ pub fn refusal(refusal: &Refusal) -> Status {
                 Some("bundle") => code::UNKNOWN_BUNDLE,
                 Some("limit") => code::UNKNOWN_LIMIT,
                 Some("schedule") => code::UNKNOWN_SCHEDULE,
+                Some("secret") => code::UNKNOWN_SECRET,
                 Some("template") => code::UNKNOWN_TEMPLATE,
                 _ => code::UNKNOWN_PROVIDER,
             };

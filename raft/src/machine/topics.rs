@@ -156,6 +156,10 @@ fn topics_of(key: &RowKey) -> ChangedItem {
         | RowKey::Outputs(_)
         | RowKey::OutputBundle(..)
         | RowKey::RunOutputs(_)
+        | RowKey::User(_)
+        | RowKey::UserName(_)
+        | RowKey::SecretUsers(_)
+        | RowKey::Rights
         | RowKey::ArchiveMark
         | RowKey::Template(_)
         | RowKey::TemplateVersion(..) => ChangedItem::Nothing,

@@ -1,6 +1,7 @@
 //! The commands: everything that can change the state. Variants of [`Command`] are stored by their position, so a new
 //! command goes to the end.
 
+mod access;
 mod batch;
 mod cas;
 mod envelope;
@@ -29,6 +30,7 @@ use crate::{
     secrets_key::{AddSecretsKey, Reseal},
 };
 
+pub use access::{AccessCommand, UsersChange};
 pub use batch::{decode_batch, encode_batch};
 pub use cas::{AddCa, CaChange};
 pub use envelope::Envelope;
@@ -453,6 +455,8 @@ pub enum Command {
     },
     /// Adds, uses or removes a CA.
     ChangeCa(Box<CaChange>),
+    /// Changes a name, the users of a secret, or the cluster's rights.
+    Access(Box<AccessCommand>),
     /// Rotates the secrets key.
     AddSecretsKey(Box<AddSecretsKey>),
     /// The leader has sealed a secret or the private key of a CA with the newest secrets key.

@@ -156,6 +156,12 @@ pub enum Event {
     TemplatePut { name: String, version: u32, by: Caller },
     /// A template was removed.
     TemplateRemoved { name: String, by: Caller },
+    /// A user or an administrator got a name. Level 4, like all variants below.
+    UserRenamed { user: crate::ids::UserId, name: String, by: Caller },
+    /// The users of a secret were changed.
+    SecretUsersSet { name: String, by: Caller },
+    /// The cluster's rights were changed.
+    RightsSet { rights: crate::access::Rights, by: Caller },
 }
 
 /// Why an attempt ended, in short. The job's row has the details.

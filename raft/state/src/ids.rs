@@ -187,6 +187,11 @@ pub enum Caller {
 }
 
 impl Caller {
+    /// The id of a user or an administrator.
+    #[must_use]
+    pub fn user(self) -> Option<UserId> {
+        if let Self::User(id) | Self::Admin(id) = self { Some(id) } else { None }
+    }
     /// Whether the caller is a user or an administrator.
     #[must_use]
     pub fn is_person(self) -> bool {

@@ -136,6 +136,7 @@ impl Command {
             | Self::AddBundle { .. }
             | Self::PlaceBundles { .. }
             | Self::RemoveFiles { .. }
+            | Self::Access(_)
             | Self::AddSecretsKey(_)
             | Self::Reseal(_)
             | Self::LinkSecret(_)

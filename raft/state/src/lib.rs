@@ -70,6 +70,7 @@
 //!
 #![forbid(unsafe_code)]
 
+pub mod access;
 pub mod agent;
 pub mod array;
 pub mod attended;

@@ -81,11 +81,7 @@ pub fn is_name(name: &str) -> bool {
 /// The groups that count a job, with their names.
 pub(crate) fn groups_of(owner: Caller, terms: Option<&Terms>) -> impl Iterator<Item = Group> + '_ {
     let named = terms.into_iter().flat_map(|terms| &terms.limits).map(|limit| Group::Named(name_key(limit)));
-    let user = match owner {
-        Caller::User(id) | Caller::Admin(id) => Some(Group::User(id)),
-        Caller::Node(_) | Caller::Agent(_) => None,
-    };
-    named.chain([queue_of(terms)]).chain(user)
+    named.chain([queue_of(terms)]).chain(owner.user().map(Group::User))
 }
 
 /// The queue that a job is in.

@@ -208,6 +208,9 @@ pub enum Refusal {
     /// The pipeline was removed. Its idempotency key stays reserved for a week. Level 3.
     #[error("pipeline {pipeline} has ended and was removed")]
     PipelineRemoved { pipeline: PipelineId },
+    /// The object belongs to another user, or the secret is for others. Level 4.
+    #[error("{why}")]
+    Forbidden { why: String },
 }
 
 impl From<Invalid> for Refusal {

@@ -81,6 +81,13 @@ pub enum RowKey {
     /// A live attempt whose processes have ended.
     Uploading(JobId, u32),
     ArchiveMark,
+    /// The present name of a user.
+    User(UserId),
+    /// A present or former name, by the hash of its lower-case spelling.
+    UserName(u128),
+    /// The users of a restricted secret, by the hash of its name.
+    SecretUsers(u128),
+    Rights,
     Ca(u32),
     /// A certificate above an intermediate CA.
     CaIssuer(u32, u32),
@@ -144,6 +151,10 @@ impl RowKey {
             Self::RunOutputs(pipeline) => put(&mut bytes, 39, &[&pipeline.0.to_be_bytes()]),
             Self::Uploading(job, n) => put(&mut bytes, 40, &[&job.0.to_be_bytes(), &n.to_be_bytes()]),
             Self::ArchiveMark => bytes.push(41),
+            Self::User(user) => put(&mut bytes, 60, &[&user.0.to_be_bytes()]),
+            Self::UserName(name) => put(&mut bytes, 61, &[&name.to_be_bytes()]),
+            Self::SecretUsers(name) => put(&mut bytes, 62, &[&name.to_be_bytes()]),
+            Self::Rights => bytes.push(63),
             Self::Ca(number) => put(&mut bytes, 42, &[&number.to_be_bytes()]),
             Self::CaIssuer(number, n) => put(&mut bytes, 43, &[&number.to_be_bytes(), &n.to_be_bytes()]),
             Self::CaRequest => bytes.push(44),
@@ -201,6 +212,10 @@ impl RowKey {
             39 => Self::RunOutputs(PipelineId(parts.u128()?)),
             40 => Self::Uploading(JobId(parts.u128()?), parts.u32()?),
             41 => Self::ArchiveMark,
+            60 => Self::User(UserId(parts.u128()?)),
+            61 => Self::UserName(parts.u128()?),
+            62 => Self::SecretUsers(parts.u128()?),
+            63 => Self::Rights,
             42 => Self::Ca(parts.u32()?),
             43 => Self::CaIssuer(parts.u32()?, parts.u32()?),
             44 => Self::CaRequest,

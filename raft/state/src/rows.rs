@@ -1,11 +1,12 @@
 //! Which value is stored under which key: one line for each kind of row.
 
 use crate::{
+    access::{RightsSetting, SecretUsers, User, UserName},
     array::{Array, Entries, TaskStates},
     ca::{CaIssuer, CaNumber, CaRequest, ClusterCa},
     events::EventPosition,
     files::{ArchiveMark, Bundle, Digest, FilesPart, OutputBundle, Outputs, RunOutputs, Uploading},
-    ids::{Caller, JobId, KeyId, Millis, NodeId, PipelineId, SecretId, TokenId, WallTime, WorkerId},
+    ids::{Caller, JobId, KeyId, Millis, NodeId, PipelineId, SecretId, TokenId, UserId, WallTime, WorkerId},
     job::{Attempt, AttemptUsage, Job, LogPart},
     key::ApiKey,
     limit::Limit,
@@ -95,6 +96,10 @@ rows! {
     RunOutputs, PipelineId, id => RunOutputs(id), _ => true;
     Uploading, (JobId, u32), (job, n) => Uploading(job, n), _ => true;
     ArchiveMark, (), () => ArchiveMark, _ => true;
+    User, UserId, id => User(id), row => row.id == id;
+    UserName, u128, name => UserName(name), _ => true;
+    SecretUsers, u128, name => SecretUsers(name), _ => true;
+    RightsSetting, (), () => Rights, _ => true;
     ClusterCa, CaNumber, number => Ca(number), row => row.number == number;
     CaIssuer, (CaNumber, u32), (number, n) => CaIssuer(number, n), _ => true;
     CaRequest, (), () => CaRequest, _ => true;

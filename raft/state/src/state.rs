@@ -1,5 +1,6 @@
 //! The replicated state: its tables, the indexes derived from them, and the functions that read them.
 
+mod access;
 mod api_keys;
 mod arrays;
 mod cas;
@@ -18,6 +19,7 @@ mod templates;
 use std::{collections::BTreeMap, iter};
 
 use crate::{
+    access::{RightsSetting, SecretUsers, User, UserName},
     array::{Array, Entries, TaskStates},
     ca::{CaIssuer, CaRequest, ClusterCa},
     events::{Compacted, EventPosition, Events, Occurred},
@@ -139,6 +141,10 @@ tables! {
     run_outputs: Table<RunOutputs>,
     uploading: Table<Uploading>,
     archive_mark: Table<ArchiveMark>,
+    users: Table<User>,
+    user_names: Table<UserName>,
+    secret_users: Table<SecretUsers>,
+    rights_setting: Table<RightsSetting>,
     cas: Table<ClusterCa>,
     ca_issuers: Table<CaIssuer>,
     ca_request: Table<CaRequest>,

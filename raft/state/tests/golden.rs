@@ -202,6 +202,7 @@ fn kind(command: &Command) -> &'static str {
         Command::RemoveFiles { .. } => "RemoveFiles",
         Command::ProcessEnded { .. } => "ProcessEnded",
         Command::MarkArchived { .. } => "MarkArchived",
+        Command::Access(_) => "Access",
         Command::ChangeCa(_) => "ChangeCa",
         Command::AddSecretsKey(_) => "AddSecretsKey",
         Command::Reseal(_) => "Reseal",

@@ -180,7 +180,7 @@ async fn a_put_of_what_was_read_changes_nothing() {
             name: "queue:q".into(),
             running: dice.one(&[None, Some(0), Some(7)]),
             weight: Some(dice.number(9)),
-            now: 0,
+            ..v1::Limit::default()
         };
         let pool = v1::Pool {
             name: "p".into(),

@@ -72,6 +72,9 @@ pub const KINDS: &[&str] = &[
     "schedule_ran",
     "template_put",
     "template_removed",
+    "user_renamed",
+    "secret_users_set",
+    "cluster_rights_set",
 ];
 
 #[must_use]
@@ -133,6 +136,9 @@ pub fn kind(event: &Event) -> &'static str {
         Event::ScheduleRan { .. } => "schedule_ran",
         Event::TemplatePut { .. } => "template_put",
         Event::TemplateRemoved { .. } => "template_removed",
+        Event::UserRenamed { .. } => "user_renamed",
+        Event::SecretUsersSet { .. } => "secret_users_set",
+        Event::RightsSet { .. } => "cluster_rights_set",
     }
 }
 
@@ -145,7 +151,7 @@ pub fn is_of(kind: &str, wanted: &str) -> bool {
 fn group(kind: &str) -> &str {
     match kind {
         "attempt_lost" | "jobs_removed" => "job",
-        "cluster_initialised" | "cluster_recovered" | "feature_level_raised" => "node",
+        "cluster_initialised" | "cluster_recovered" | "cluster_rights_set" | "feature_level_raised" => "node",
         _ => kind.split('_').next().unwrap_or(kind),
     }
 }
@@ -202,6 +208,9 @@ fn by(event: &Event) -> Option<Caller> {
         | Event::ScheduleRemoved { by, .. }
         | Event::SchedulePaused { by, .. }
         | Event::TemplatePut { by, .. }
+        | Event::UserRenamed { by, .. }
+        | Event::SecretUsersSet { by, .. }
+        | Event::RightsSet { by, .. }
         | Event::TemplateRemoved { by, .. } => Some(*by),
         Event::WorkerSetAsideEnded { by, .. } => *by,
         _ => None,
@@ -297,6 +306,9 @@ fn fill(wire: &mut v1::ExecutionEvent, event: &Event) {
             wire.name.clone_from(name);
             wire.version = *version;
         }
+        Event::UserRenamed { user, name, .. } => (wire.user_id, wire.name) = (user.to_string(), name.clone()),
+        Event::SecretUsersSet { name, .. } => wire.secret.clone_from(name),
+        Event::RightsSet { rights, .. } => wire.rights = rights.as_str().to_owned(),
         Event::WorkerNotMade { failure, .. } => wire.failure = failure.name().to_owned(),
         Event::ClusterInitialised
         | Event::WorkerReleased { .. }

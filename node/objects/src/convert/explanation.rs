@@ -47,6 +47,7 @@ pub fn response(
             running: Some(full.most),
             weight: None,
             now: full.running,
+            user_name: super::limits::user_name(state, &full.name),
         }),
         ..v1::GetSchedulingDecisionResponse::default()
     };

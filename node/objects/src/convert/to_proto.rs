@@ -33,7 +33,13 @@ pub fn identity(caller: &Caller) -> v1::Identity {
         Caller::User(id) => (v1::Role::User, id.to_string()),
         Caller::Admin(id) => (v1::Role::Admin, id.to_string()),
     };
-    v1::Identity { role: role.into(), id }
+    v1::Identity { role: role.into(), id, name: String::new() }
+}
+
+/// An identity with the name that it has in this state.
+#[must_use]
+pub fn named(state: &hodei_state::State, caller: &Caller) -> v1::Identity {
+    v1::Identity { name: state.name_of(*caller).unwrap_or_default().to_owned(), ..identity(caller) }
 }
 
 #[must_use]
@@ -83,6 +89,7 @@ pub fn job<'a>(
         }),
         cancel: job.cancel.as_deref().map(|cancel| v1::CancelRequest {
             by: cancel.by.to_string(),
+            by_name: String::new(),
             reason: cancel.reason.clone(),
             at_ms: ms(cancel.at),
         }),

@@ -26,6 +26,7 @@ pub fn cluster() -> StatusResponse {
         quorum: true,
         feature_level: 1,
         state_hash: "00ff".into(),
+        rights: "shared".into(),
         warnings: vec!["the disk is nearly full".into()],
         applied: position(),
         committed: position(),
@@ -65,7 +66,8 @@ pub fn token() -> Token {
         expires_at_ms: 4_102_444_800_000,
         uses_left: 9,
         revoked: false,
-        issued: vec![Identity { role: Role::Agent.into(), id: WORKER.into() }],
+        issued: vec![Identity { role: Role::Agent.into(), id: WORKER.into(), name: String::new() }],
+        name: String::new(),
     }
 }
 

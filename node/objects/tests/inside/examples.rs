@@ -71,7 +71,7 @@ fn position() -> Option<Position> {
 }
 
 fn admin() -> Option<Identity> {
-    Some(Identity { role: Role::Admin.into(), id: ADMIN.into() })
+    Some(Identity { role: Role::Admin.into(), id: ADMIN.into(), name: "ana".into() })
 }
 
 fn reason(kind: &str) -> Reason {
@@ -224,6 +224,7 @@ pub fn job(command: Command) -> Job {
         retries_used: Some(RetriesUsed { infrastructure: 1, failure: 2, timeout: 3, preemption: 4 }),
         cancel: Some(CancelRequest {
             by: format!("admin/{ADMIN}"),
+            by_name: "ana".into(),
             reason: "wrong branch".into(),
             at_ms: NOON + 8_000,
         }),
@@ -372,7 +373,7 @@ pub fn event(kind: &str) -> ExecutionEvent {
         session_id: SESSION.into(),
         state: JobState::Failed.into(),
         reason: Some(reason("signaled")),
-        issued: Some(Identity { role: Role::Node.into(), id: "3".into() }),
+        issued: Some(Identity { role: Role::Node.into(), id: "3".into(), name: String::new() }),
         role: Role::Agent.into(),
         jobs: 17,
         feature_level: 2,
@@ -383,7 +384,7 @@ pub fn event(kind: &str) -> ExecutionEvent {
         for_job_id: EARLIER_JOB.into(),
         secret: "db/password".into(),
         secret_version: 4,
-        revoked: Some(Identity { role: Role::User.into(), id: ADMIN.into() }),
+        revoked: Some(Identity { role: Role::User.into(), id: ADMIN.into(), name: "ana".into() }),
         provider: "docker".into(),
         pool: "builders".into(),
         failure: "unreachable".into(),

@@ -90,7 +90,7 @@ impl Explainer {
             (None, Some(_)) => {
                 let spec = checked(&request)?;
                 // `apply` would refuse such a job.
-                view.state.check_secrets(&spec).map_err(|refusal| error::refusal(&refusal))?;
+                view.state.check_secrets(&spec, caller).map_err(|refusal| error::refusal(&refusal))?;
                 CheckedRequest::Spec(Box::new(spec))
             }
             _ => return Err(error::invalid("job", "either a job or a spec")),

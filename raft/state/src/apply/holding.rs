@@ -8,7 +8,7 @@ use crate::{
     condition::Condition,
     events::Event,
     files::JobFiles,
-    ids::JobId,
+    ids::{Caller, JobId},
     invalid::check,
     job::{Job, JobState},
     needs::{self, ANCESTRY_LEVEL},
@@ -51,7 +51,7 @@ impl State {
         self.check_pipeline(*pipeline)?;
         self.check_needs(*pipeline, needs.as_ref())?;
         files.iter().try_for_each(|files| self.check_files(files, *pipeline, needs.as_ref()))?;
-        self.check_secrets(&submitted.spec)?;
+        self.check_secrets(&submitted.spec, context.caller)?;
         self.check_queued_bytes(&submitted.spec)?;
         let idempotency_key = submitted.idempotency_key.clone();
         let not_before = self.not_before_for(queuing.start_at);
@@ -133,7 +133,11 @@ impl State {
                 self.check_not_cancelled(terms.pipeline)?;
             }
             if let Some(spec) = spec {
-                self.check_secrets(spec)?;
+                self.check_secrets(spec, job.owner)?;
+                // The job stays its owner's, but runs what the caller wrote.
+                if matches!(context.caller, Caller::User(_)) {
+                    self.check_secret_users(spec, context.caller)?;
+                }
                 self.check_queued_bytes(spec)?;
             }
             terms.hold = None;

@@ -40,7 +40,7 @@ impl State {
             return known;
         }
         self.check_id(submission.job)?;
-        self.check_secrets(&submission.spec)?;
+        self.check_secrets(&submission.spec, context.caller)?;
         self.check_queued_bytes(&submission.spec)?;
         let idempotency_key = submission.idempotency_key.clone();
         let job = Job { idempotency_key, ..self.pending_job(context, submission.job, submission.digest) };

@@ -3,6 +3,7 @@
 //! Each function does all its checks before its first write, so a refused command changes only the stamp. No function
 //! panics on any input: commands come from the log, and a refusal is an outcome that must be the same on every replica.
 
+mod access;
 mod arrays;
 mod bundles;
 mod caller;
@@ -112,6 +113,7 @@ impl State {
             Command::RevokeToken { token } => self.revoke_token(context, *token),
             Command::UseToken(used) => self.use_token(used),
             Command::RevokePerson { person, more: _ } => self.revoke_person(context, *person),
+            Command::Access(change) => self.change_access(context, change),
             Command::ChangeCa(change) => self.change_ca(change),
 
             Command::SubmitJob(submission) => self.submit_job(context, submission),

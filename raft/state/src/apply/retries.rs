@@ -66,7 +66,7 @@ impl State {
         )?;
         self.check_id(id)?;
         self.check_pipeline(pipeline)?;
-        self.check_secrets(&spec)?;
+        self.check_secrets(&spec, context.caller)?;
         self.check_queued_bytes(&spec)?;
         let needs = self.retried_needs(of)?;
         let files = self.retried_files(of);

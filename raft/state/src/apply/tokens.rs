@@ -119,13 +119,14 @@ impl State {
     }
 
     fn issue(&mut self, token: &Token, used: &UseToken) -> std::result::Result<Caller, Refusal> {
+        let user = || self.user_of_token(token.id).map_or(UserId(used.id), |named| named.id);
         let who = match token.role {
             Role::Node => return self.issue_node(used).map(Caller::Node),
             // The token of a worker that the cluster makes is for this worker only.
             Role::Agent if self.made_worker(WorkerId(token.id.0)).is_some() => Caller::Agent(WorkerId(token.id.0)),
             Role::Agent => Caller::Agent(WorkerId(used.id)),
-            Role::User => Caller::User(UserId(used.id)),
-            Role::Admin => Caller::Admin(UserId(used.id)),
+            Role::User => Caller::User(user()),
+            Role::Admin => Caller::Admin(user()),
         };
         check(used.id != 0 && self.identity(who).is_none(), "id", "an id that is not already in use")?;
         self.put_identity(Identity { who, key: used.key, issued_at: self.stamp(), revoked_at: None });

@@ -2,7 +2,9 @@
 //! next level gets its own.
 
 use hodei_state::{
+    access::Rights,
     array::{TaskNumbers, TaskSet},
+    command::{AccessCommand, CreateToken, PutSecret, UsersChange},
     command::{
         Command, CreatePipeline, Envelope, Fire, Fired, JobFinished, NodeHello, PauseSchedule, PutSchedule,
         PutTemplate, RemoveByName, SettleRuns, StartPipeline, SubmitOnTerms,
@@ -10,6 +12,7 @@ use hodei_state::{
     condition::{Condition, Test},
     files::{BundleInfo, Input, JobFiles, Output},
     ids::{AttemptRef, Caller, JobId, Millis, PipelineId, WallTime},
+    ids::{Role, SecretId, TokenId, UserId},
     job::{AttemptUsage, LogEnd, Reason, StartFailure},
     limit::Queuing,
     more::More,
@@ -50,6 +53,7 @@ pub fn history() -> Vec<(u64, Envelope)> {
     };
     history.push(NODE, Command::JobFinished(Box::new(finished)));
     files(&mut history);
+    access(&mut history);
     secret_links(&mut history);
     cas(&mut history);
     secrets_keys(&mut history);
@@ -246,4 +250,23 @@ fn schedules(history: &mut History) {
     history.push(NODE, Command::SettleRuns(SettleRuns { name: report(), now: WallTime(201), more: More::default() }));
     let more = More::default().with(PauseSchedule::NOW, &WallTime(500));
     history.push(ADMIN, Command::PauseSchedule(PauseSchedule { name: name(), paused: true, next: None, more }));
+}
+
+/// A user with a name, an administrator with two, each change of a secret's users, and both kinds of rights.
+fn access(history: &mut History) {
+    let (more, name) = (More::default, || "team/key".to_string());
+    let token = CreateToken { token: TokenId(0xa7a), role: Role::User, secret: [0xa7; 32], ttl_ms: 60_000, uses: 1 };
+    let mut commands = vec![AccessCommand::CreateNamedToken { token, name: "Ana".to_string(), more: more() }];
+    let rename = |name: &str| AccessCommand::RenameUser { user: UserId(0xad), name: name.to_string(), more: more() };
+    commands.extend(["root", "ops"].map(rename));
+    let (put, users) =
+        (PutSecret { secret: SecretId(0xa7b), name: name(), key: [1; 8], sealed: vec![9; 40] }, || vec![UserId(0xa7a)]);
+    commands.push(AccessCommand::PutRestrictedSecret { put, users: users(), more: more() });
+    let changes =
+        [UsersChange::Deny(users()), UsersChange::Allow(users()), UsersChange::Everybody, UsersChange::Only(users())];
+    commands.extend(changes.map(|change| AccessCommand::SetSecretUsers { name: name(), change, more: more() }));
+    commands.extend([Rights::Owners, Rights::Shared].map(|rights| AccessCommand::SetRights { rights, more: more() }));
+    for command in commands {
+        history.push(ADMIN, command.into());
+    }
 }

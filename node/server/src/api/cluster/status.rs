@@ -74,6 +74,7 @@ impl Cluster {
             committed: Some(describe::position(raft.committed)),
             last_log: Some(describe::position(raft.last_log)),
             upgrade: self.finalizer.pending().map(to_proto::pending_upgrade),
+            rights: view.state.rights().as_str().to_owned(),
             findings,
         })
     }
