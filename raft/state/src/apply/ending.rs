@@ -43,7 +43,8 @@ impl State {
             }
             _ => None,
         };
-        let learnt = job.cancel.is_none() && taken_back.is_none();
+        let learnt =
+            job.cancel.is_none() && taken_back.is_none() && !matches!(reason, Reason::SecretUnavailable { .. });
         let silent = matches!(by, EndedBy::Expiry | EndedBy::Dead) && matches!(reason, Reason::WorkerLost { .. });
         let effect = WorkerEffect {
             succeeded: learnt.then_some(reason.is_success()),
@@ -263,9 +264,10 @@ fn budget(reason: &Reason, retry: &Retry) -> Option<Budget> {
         Reason::CouldNotStart { cause: StartFailure::NotFound, .. } => failure(127),
         Reason::CouldNotStart { .. } => failure(126),
         Reason::Timeout { .. } => Some(Budget::Timeout),
-        Reason::WorkerLost { .. } | Reason::NotProvisioned { .. } | Reason::TakenBack { .. } => {
-            Some(Budget::Infrastructure)
-        }
+        Reason::WorkerLost { .. }
+        | Reason::NotProvisioned { .. }
+        | Reason::SecretUnavailable { .. }
+        | Reason::TakenBack { .. } => Some(Budget::Infrastructure),
     }
 }
 

@@ -57,10 +57,14 @@ impl Session {
             begun.push((ProposalKind::Started, Command::JobStarted { attempt: id, by, part: None }));
         }
         if attempt.declined.begin(now) {
-            let more = More::default();
-            let free_of_charge = match (attempt.no_room, attempt.lacks) {
-                (true, _) => Some(Command::JobGivenBack { attempt: id, by, more }),
-                (_, true) => Some(Command::JobTurnedAway { attempt: id, by, more }),
+            let free_of_charge = match (attempt.linked.source_error(), attempt.no_room, attempt.lacks) {
+                (Some(error), ..) => Some(Command::JobGivenBack {
+                    attempt: id,
+                    by,
+                    more: More::default().with(Command::SOURCE_ERROR, error),
+                }),
+                (_, true, _) => Some(Command::JobGivenBack { attempt: id, by, more: More::default() }),
+                (.., true) => Some(Command::JobTurnedAway { attempt: id, by, more: More::default() }),
                 _ => None,
             };
             let level = self.gateway.handle.inspect(State::feature_level);
