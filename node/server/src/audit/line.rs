@@ -6,10 +6,14 @@ use std::{
 };
 
 use hodei_objects::json;
+use hodei_proto::v1::AuditLine;
 use hodei_state::ids::{Caller, KeyId, NodeId};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::operations;
+
+/// A refused request may name an object of any length. Its line keeps so many bytes of the name.
+const MAX_OBJECT: usize = 1_024;
 
 /// Who made a request, as far as that is known.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -91,45 +95,69 @@ impl Line {
         }
     }
 
+    /// The date of the line's file, and its text. `name` is that of the caller.
     #[must_use]
-    pub fn write(&self, node: NodeId) -> (String, String) {
+    pub fn write(&self, node: NodeId, name: Option<&str>) -> (String, String) {
         let at = json::time(self.at).unwrap_or_default();
         let date = at.get(..10).unwrap_or("1970-01-01").to_owned();
         let written = JsonLine {
             at,
             node,
             who: self.by.who.map(|who| who.to_string()),
+            name: name.map(str::to_owned),
             by: self.by.key.map(|key| format!("api_key/{key}")),
             from: self.by.from,
             did: self.did.text(),
-            action: self.action,
-            on: self.on.as_deref(),
+            action: self.action.map(str::to_owned),
+            on: self.on.as_ref().map(|on| on[..on.floor_char_boundary(MAX_OBJECT)].to_owned()),
             jobs: Some(self.submitted).filter(|jobs| *jobs > 1),
             requests: Some(self.requests).filter(|requests| *requests > 1),
-            result: &self.result,
+            result: self.result.clone(),
         };
         (date, serde_json::to_string(&written).expect("strings and numbers serialize"))
     }
 }
 
-#[derive(Serialize)]
-struct JsonLine<'a> {
+/// A line in a file. `at` must stay the first field: a scan reads it before it parses the rest.
+#[derive(Serialize, Deserialize)]
+pub(super) struct JsonLine {
     at: String,
     node: NodeId,
     #[serde(skip_serializing_if = "Option::is_none")]
     who: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    name: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     by: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     from: Option<IpAddr>,
     did: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    action: Option<&'a str>,
+    action: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    on: Option<&'a str>,
+    on: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     jobs: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     requests: Option<u64>,
-    result: &'a str,
+    result: String,
+}
+
+impl JsonLine {
+    pub(super) fn into_proto(self, at_ms: i64) -> AuditLine {
+        AuditLine {
+            at_ms,
+            node: self.node,
+            who: self.who.unwrap_or_default(),
+            name: self.name.unwrap_or_default(),
+            by: self.by.unwrap_or_default(),
+            from: self.from.map(|from| from.to_string()).unwrap_or_default(),
+            did: self.did,
+            action: self.action.unwrap_or_default(),
+            on: self.on.unwrap_or_default(),
+            jobs: self.jobs.unwrap_or_default(),
+            requests: self.requests.unwrap_or_default(),
+            result: self.result,
+        }
+    }
 }

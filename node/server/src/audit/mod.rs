@@ -8,10 +8,13 @@
 //! The entry of a request belongs to the request's task, so that no handler has to pass it on. Its line is written when the
 //! answer begins. Only an upload and a stream of submissions have their line at their end, the latter with their number. No
 //! line has a value, an argument or a variable. Requests never wait for the log: lines that it cannot take are counted.
+//!
+//! [`scan`] reads the files back.
 
 mod fold;
 mod line;
 mod object;
+pub mod scan;
 mod writer;
 
 use std::{
@@ -39,6 +42,8 @@ pub use self::{
 };
 use crate::operations::EndsByItself;
 
+/// The directory of the files, below the data directory.
+pub const DIRECTORY: &str = "audit";
 /// The errors that say who may not make a request.
 const REFUSALS: [&str; 4] =
     [error::code::NOT_ALLOWED, error::code::UNAUTHENTICATED, error::code::EXPIRED, error::code::REVOKED];

@@ -33,12 +33,12 @@ async fn a_change_has_one_line_with_its_first_object() {
         http::Response::new(Body::empty())
     })
     .await;
-    let (date, text) = line.write(2);
+    let (date, text) = line.write(2, Some("ana"));
     assert_eq!(date.len(), 10);
     let after = text.split_once("\"node\"").unwrap().1;
     assert_eq!(
         after,
-        ":2,\"who\":\"admin/00000000-0000-0000-0000-000000000007\",\"did\":\"SecretService/PutSecret\",\
+        ":2,\"who\":\"admin/00000000-0000-0000-0000-000000000007\",\"name\":\"ana\",\"did\":\"SecretService/PutSecret\",\
          \"on\":\"db/password\",\"result\":\"done\"}"
     );
 }

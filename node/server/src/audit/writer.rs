@@ -10,7 +10,7 @@ use std::{
 };
 
 use hodei_objects::json;
-use hodei_state::ids::NodeId;
+use hodei_raft::Handle;
 use tokio::{
     task::spawn_blocking,
     time::{Instant, sleep, sleep_until},
@@ -28,9 +28,10 @@ const BATCH_DELAY: Duration = Duration::from_millis(50);
 const FOLD_WINDOW: Duration = Duration::from_secs(60);
 /// How long the requests under way may still bring lines once the node stops.
 const STOP_GRACE_PERIOD: Duration = Duration::from_millis(2_500);
+
 pub struct Writer {
     pub directory: PathBuf,
-    pub node: NodeId,
+    pub handle: Handle,
     pub keep: AuditRetention,
     pub lines: Lines,
 }
@@ -84,7 +85,8 @@ impl Writer {
     fn days(&self, lines: &[Line]) -> BTreeMap<String, String> {
         let mut days = BTreeMap::<_, String>::new();
         for line in lines {
-            let (date, text) = line.write(self.node);
+            let name = line.by.who.and_then(|who| self.handle.inspect(|state| state.name_of(who).map(str::to_owned)));
+            let (date, text) = line.write(self.handle.node_id(), name.as_deref());
             let day = days.entry(date).or_default();
             day.push_str(&text);
             day.push('\n');

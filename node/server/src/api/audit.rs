@@ -1,0 +1,232 @@
+//! `AuditService`: the audit logs of all nodes, merged by time.
+//!
+//! For each page, the asked node has every member scan its files from the same cursor on. The page ends where the first of their
+//! answers ends, and its token is the cursor of that place. So any node can serve the next page.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
+
+use async_recursion::async_recursion as boxed;
+use futures::future::join_all;
+use hodei_proto::{
+    MAX_MESSAGE,
+    v1::{
+        ReadAuditRequest, ReadAuditResponse, ScanAuditRequest, ScanAuditResponse, SilentNode,
+        audit_service_client::AuditServiceClient,
+    },
+};
+use hodei_raft::{Dialer, Handle};
+use hodei_state::{
+    SelectError, State,
+    ids::{Caller, NodeId},
+};
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, timeout},
+};
+use tonic::{Code, Status};
+
+use super::{Call, find, pipelines::find_pipeline};
+use crate::{
+    audit::scan::{self, Cursor, Excerpt},
+    error,
+};
+
+const DEFAULT_LIMIT: u32 = 1_000;
+const MAX_LIMIT: u32 = 10_000;
+/// Maximum length of `on` and `who`, in bytes.
+const MAX_FILTER: usize = 1_024;
+/// How long a request waits for the newest state. Then the node's own will do: the log must be readable without a quorum.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[derive(Clone)]
+pub struct Audit {
+    handle: Handle,
+    dialer: Arc<dyn Dialer>,
+    directory: PathBuf,
+}
+
+impl Audit {
+    /// `directory` has the files of this node. `dialer` reaches the others.
+    #[must_use]
+    pub fn new(handle: Handle, dialer: Arc<dyn Dialer>, directory: PathBuf) -> Self {
+        Self { handle, dialer, directory }
+    }
+
+    /// A page of the lines of all nodes, and the nodes whose lines are missing.
+    ///
+    /// # Errors
+    /// Bad input.
+    #[boxed]
+    pub async fn read_audit(&self, call: Call, request: ReadAuditRequest) -> Result<ReadAuditResponse, Status> {
+        let PageToken { start, skipped } = PageToken::of(&request)?;
+        let view = self.handle.read(call.by.min(Instant::now() + QUORUM_TIMEOUT)).await;
+        let state = view.unwrap_or_else(|_| self.handle.view()).state;
+        let scan = scan_request(&state, call.caller, &request, start)?;
+        let members = state.members().filter(|member| member.removed_at.is_none()).map(|member| member.id);
+        let members: BTreeSet<_> = members.chain([self.handle.node_id()]).collect();
+        let asked = members.into_iter().map(|node| {
+            let (scan, is_skipped) = (scan.clone(), skipped.contains(&node));
+            async move {
+                (
+                    node,
+                    if is_skipped {
+                        Err("it failed on an earlier page".to_owned())
+                    } else {
+                        self.ask(node, call, scan).await
+                    },
+                )
+            }
+        });
+        let (mut page, mut silent_nodes) = (Excerpt::default(), Vec::new());
+        for (node, answer) in join_all(asked).await {
+            match answer {
+                Ok(answer) => page.merge(answer),
+                Err(reason) => silent_nodes.push(SilentNode { node, reason }),
+            }
+        }
+        use_present_names(&state, &mut page);
+        page.truncate(scan.limit as usize);
+        let skipped = silent_nodes.iter().map(|silent| silent.node).collect();
+        Ok(ReadAuditResponse {
+            lines: page.lines.into_values().collect(),
+            next_page_token: page.next.map(|start| PageToken { start, skipped }.text()).unwrap_or_default(),
+            silent_nodes,
+            removed_nodes: removed_since(&state, request.since_ms),
+        })
+    }
+
+    /// The lines of this node.
+    ///
+    /// # Errors
+    /// The files cannot be read.
+    pub async fn scan_audit(&self, _: Call, request: ScanAuditRequest) -> Result<ScanAuditResponse, Status> {
+        let request = ScanAuditRequest { limit: request.limit.clamp(1, MAX_LIMIT), ..request };
+        let (directory, node) = (self.directory.clone(), self.handle.node_id());
+        let found = spawn_blocking(move || scan::scan(&directory, node, &request)).await.map_err(error::internal)?;
+        found.map(Into::into).map_err(|why| error::failed_precondition(format!("cannot read its audit log: {why}")))
+    }
+
+    /// The lines of one member, or why they are missing. The member gets half of the time that is left.
+    async fn ask(&self, node: NodeId, call: Call, request: ScanAuditRequest) -> Result<ScanAuditResponse, String> {
+        let asking = async {
+            if node == self.handle.node_id() {
+                return self.scan_audit(call, request).await;
+            }
+            let channel = self.dialer.channel(node).ok_or_else(|| error::unavailable("its address is not known"))?;
+            let mut peer = AuditServiceClient::new(channel).max_decoding_message_size(MAX_MESSAGE);
+            peer.scan_audit(request).await.map(tonic::Response::into_inner)
+        };
+        let answer = timeout(call.by.saturating_duration_since(Instant::now()) / 2, asking).await;
+        answer.map_err(|_| "it did not answer in time".to_owned())?.map_err(|status| match status.code() {
+            Code::Unimplemented => "it runs an older release".to_owned(),
+            Code::Unavailable | Code::Unknown => format!("it is unreachable ({})", status.message()),
+            _ => status.message().to_owned(),
+        })
+    }
+}
+
+/// Where a page starts. It skips the members that failed before, so that a hanging one delays only one page.
+struct PageToken {
+    start: Cursor,
+    skipped: Vec<NodeId>,
+}
+
+impl PageToken {
+    fn of(request: &ReadAuditRequest) -> Result<Self, Status> {
+        if request.page_token.is_empty() {
+            return Ok(Self { start: Cursor::at(request.since_ms), skipped: Vec::new() });
+        }
+        Self::parse(&request.page_token).ok_or_else(|| error::invalid("page_token", "a token from a previous response"))
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        let (at_ms, numbers) = text.split_once('.')?;
+        let numbers: Vec<u64> = numbers.split('.').map(|number| number.parse().ok()).collect::<Option<_>>()?;
+        let (&[node, offset], skipped) = numbers.split_first_chunk::<2>()?;
+        Some(Self { start: Cursor { at_ms: at_ms.parse().ok()?, node, offset }, skipped: skipped.to_vec() })
+    }
+
+    fn text(&self) -> String {
+        let Cursor { at_ms, node, offset } = self.start;
+        self.skipped.iter().fold(format!("{at_ms}.{node}.{offset}"), |text, node| format!("{text}.{node}"))
+    }
+}
+
+fn scan_request(
+    state: &State,
+    caller: Caller,
+    request: &ReadAuditRequest,
+    start: Cursor,
+) -> Result<ScanAuditRequest, Status> {
+    let limit = if request.limit == 0 { DEFAULT_LIMIT } else { request.limit };
+    let until_ms = if request.until_ms == 0 { i64::MAX } else { request.until_ms };
+    for (holds, field, expected) in [
+        (limit <= MAX_LIMIT, "limit", "at most 10,000"),
+        (until_ms > request.since_ms, "until", "a time after `since`"),
+        (request.on.len() <= MAX_FILTER, "on", "at most 1,024 bytes"),
+        (request.who.len() <= MAX_FILTER, "who", "at most 1,024 bytes"),
+    ] {
+        if !holds {
+            return Err(error::invalid(field, expected));
+        }
+    }
+    let (on, who) = (objects(state, caller, &request.on), actor(state, &request.who)?);
+    Ok(ScanAuditRequest { start: Some(start.into()), until_ms, on, who, limit })
+}
+
+/// What the lines about an object call it. The text itself always counts: the log outlives the objects in the state.
+fn objects(state: &State, caller: Caller, text: &str) -> Vec<String> {
+    if text.is_empty() {
+        return Vec::new();
+    }
+    let job = state.find_job(text, caller);
+    let task = match &job {
+        Ok(job) => state.task(*job),
+        Err(SelectError::NoJob { array, number, .. }) => Some((*array, *number)),
+        Err(_) => None,
+    };
+    let unprefixed = ["job_", "exec_", "pipe_", "worker_"].iter().find_map(|prefix| text.strip_prefix(prefix));
+    let names = [
+        Some(text.to_owned()),
+        unprefixed.and_then(scan::hex_digits),
+        job.ok().map(|job| job.to_string()),
+        task.map(|(array, number)| format!("{array}[{number}]")),
+        task.map(|(array, number)| hodei_state::array::task_id(array, number).to_string()),
+        find_pipeline(state, text).ok().map(|pipeline| pipeline.id.to_string()),
+        state.find_worker(text).ok().map(|worker| worker.to_string()),
+        find::user(state, text, "on").ok().map(|user| user.to_string()),
+    ];
+    names.into_iter().flatten().collect()
+}
+
+/// The id of the user that a text names. Ids need not be in the state: they may be of an API key, or of a user whom a restore has lost.
+fn actor(state: &State, text: &str) -> Result<String, Status> {
+    if text.is_empty() {
+        return Ok(String::new());
+    }
+    let id = text.rsplit('/').next().and_then(scan::hex_digits);
+    find::user(state, text, "who").map(|user| user.to_string()).or_else(|unknown| id.ok_or(unknown))
+}
+
+/// One user has one name in all lines, also in those from before the user got it.
+fn use_present_names(state: &State, page: &mut Excerpt) {
+    let named = state.people().filter_map(|person| Some((person.who.to_string(), state.name_of(person.who)?)));
+    let names: BTreeMap<_, _> = named.collect();
+    for line in page.lines.values_mut() {
+        if let Some(name) = names.get(&line.who) {
+            (*name).clone_into(&mut line.name);
+        }
+    }
+}
+
+/// The former members that may have had lines since this time. A replaced member has left its files to its successor.
+fn removed_since(state: &State, since_ms: i64) -> Vec<NodeId> {
+    let since = u64::try_from(since_ms).unwrap_or_default();
+    let removed = state.members().filter(|member| member.removed_at.is_some_and(|at| at.0 >= since));
+    removed.filter(|member| member.replaced_by.is_none()).map(|member| member.id).collect()
+}

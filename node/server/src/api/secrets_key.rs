@@ -1,0 +1,104 @@
+//! `SecretsKeyService`, for administrators. A rotation only adds the key; the leader does the rest ([`crate::secrets::reseal`]).
+
+use std::sync::Arc;
+
+use async_recursion::async_recursion as boxed;
+use hodei_objects::convert::{from_proto, to_proto};
+use hodei_proto::v1::{GetSecretsKeyRequest, RotateSecretsKeyRequest, SecretsKeyStatus};
+use hodei_raft::{Handle, View};
+use hodei_state::{
+    State,
+    command::Command,
+    ids::SecretId,
+    more::More,
+    secrets_key::{AddSecretsKey, FIRST_KEY, SealedItem},
+};
+use tokio::task::spawn_blocking;
+use tonic::Status;
+
+use super::Call;
+use crate::{
+    describe, error,
+    secrets::{KeyRing, reseal},
+};
+
+#[derive(Clone)]
+pub struct SecretsKeys {
+    handle: Handle,
+    key_ring: Arc<KeyRing>,
+}
+
+impl SecretsKeys {
+    #[must_use]
+    pub fn new(handle: Handle, key_ring: Arc<KeyRing>) -> Self {
+        Self { handle, key_ring }
+    }
+
+    /// Adds a key, unless this request has done so before.
+    ///
+    /// # Errors
+    /// Bad input, an upgrade that is not finalized, no quorum.
+    #[boxed]
+    pub async fn rotate_secrets_key(
+        &self,
+        call: Call,
+        request: RotateSecretsKeyRequest,
+    ) -> Result<SecretsKeyStatus, Status> {
+        let SecretId(request) = from_proto::id(&request.id, "id")?;
+        let mut view = call.view(&self.handle, false).await?;
+        loop {
+            let link = self.key_ring.next_key(&view.state).map_err(error::internal)?;
+            let add = AddSecretsKey { request, link, more: More::default() };
+            let added = call.commit(&self.handle, Command::AddSecretsKey(Box::new(add))).await;
+            let before = number(&view.state);
+            view = match (added, call.view(&self.handle, false).await) {
+                (Ok(_), Ok(view)) => return self.status(view).await,
+                // The key is there, so the client must not be told that nothing was done. It repeats the request.
+                (Ok(_), Err(status)) => return Err(error::outcome_unknown(status.message())),
+                // Another rotation came first.
+                (Err(_), Ok(view)) if number(&view.state) > before => view,
+                (Err(status), _) => return Err(status),
+            };
+        }
+    }
+
+    /// The newest key, and how much of the state it seals.
+    ///
+    /// # Errors
+    /// No quorum.
+    #[boxed]
+    pub async fn get_secrets_key(&self, call: Call, _: GetSecretsKeyRequest) -> Result<SecretsKeyStatus, Status> {
+        self.status(call.view(&self.handle, false).await?).await
+    }
+
+    /// May decrypt all secrets, which are up to 16 MiB.
+    async fn status(&self, view: View) -> Result<SecretsKeyStatus, Status> {
+        let (key_ring, position) = (self.key_ring.clone(), describe::position(view.position));
+        let status = spawn_blocking(move || status(&key_ring, &view.state)).await.map_err(error::internal)?;
+        Ok(SecretsKeyStatus { position: Some(position), ..status })
+    }
+}
+
+fn number(state: &State) -> u32 {
+    state.newest_secrets_key().map_or(FIRST_KEY, |key| key.number)
+}
+
+fn status(key_ring: &KeyRing, state: &State) -> SecretsKeyStatus {
+    let newest = state.newest_secrets_key();
+    let mut status = SecretsKeyStatus {
+        number: number(state),
+        rotated_at_ms: newest.map_or(0, |key| to_proto::ms(key.added_at)),
+        rotated_by: newest.map(|key| to_proto::named(state, &key.added_by)),
+        ..SecretsKeyStatus::default()
+    };
+    for (item, key) in state.seals() {
+        let is_current = newest.is_none_or(|newest| newest.link.new_id() == key);
+        match item {
+            SealedItem::Secret(_) if is_current => status.secrets += 1,
+            SealedItem::CaKey(_) if is_current => status.ca_keys += 1,
+            _ if key_ring.resealed(state, item).is_ok() => status.pending += 1,
+            _ => status.unreadable.push(reseal::describe(state, item)),
+        }
+    }
+    status
+}
