@@ -12,7 +12,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{ids::Millis, more::More, secrets_key::Sealed};
+use crate::{
+    ids::Millis,
+    more::More,
+    secrets_key::{Sealed, SecretsKeyId},
+};
 
 /// 1, 2, 3 …; never used twice.
 pub type CaNumber = u32;
@@ -33,8 +37,10 @@ pub struct ClusterCa {
     pub certificate: Vec<u8>,
     /// `None` for the first CA.
     pub cross: Option<CrossCertificate>,
-    /// `None` once the CA is removed. It is never sealed anew, so it shows whether the CA predates the secrets key.
+    /// `None` once the CA is removed.
     pub key: Option<Sealed>,
+    /// The secrets key that sealed `key` first. It shows whether the CA predates a rotation.
+    pub first_sealed_by: SecretsKeyId,
     /// Whether it is an intermediate CA that an external CA has signed.
     pub external: bool,
     pub state: CaState,

@@ -66,6 +66,7 @@ impl State {
             certificate: certificate.to_vec(),
             cross: None,
             key: Some(key.clone()),
+            first_sealed_by: key.key,
             external: false,
             state: CaState::Unused,
             added_at: self.stamp(),

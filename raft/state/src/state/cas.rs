@@ -8,6 +8,7 @@ use crate::{
     ca::{CaIssuer, CaNumber, CaRequest, CaState, ClusterCa},
     more::More,
     registry::Worker,
+    secrets_key::Sealed,
 };
 
 impl State {
@@ -43,7 +44,7 @@ impl State {
     #[must_use]
     pub fn spare_ca(&self, secrets_key: [u8; 8]) -> Option<&ClusterCa> {
         let mut unused = self.cas().filter(|ca| ca.state == CaState::Unused && !ca.external);
-        unused.find(|ca| ca.key.as_ref().is_some_and(|sealed| sealed.key == secrets_key))
+        unused.find(|ca| ca.first_sealed_by == secrets_key)
     }
 
     /// The key that waits for its certificate from an external CA.
@@ -56,6 +57,17 @@ impl State {
     pub fn workers_bound_to_token_ca(&self) -> impl Iterator<Item = &Worker> {
         self.workers()
             .filter(|worker| worker.removed_at.is_none() && agent::version(&worker.labels) < agent::CA_REMOVAL)
+    }
+
+    /// The CAs that have a private key: number, certificate and that key.
+    pub fn sealed_ca_keys(&self) -> impl Iterator<Item = (CaNumber, &[u8], &Sealed)> {
+        self.cas().filter_map(|ca| Some((ca.number, &ca.certificate[..], ca.key.as_ref()?)))
+    }
+
+    pub(crate) fn set_sealed_ca_key(&mut self, number: CaNumber, key: Sealed) {
+        if let Some(ca) = self.ca(number).cloned() {
+            self.put_ca(ClusterCa { key: Some(key), ..ca });
+        }
     }
 
     pub(crate) fn put_ca(&mut self, ca: ClusterCa) {
