@@ -96,10 +96,10 @@ impl Identity {
     }
 
     /// Refuses a token for another cluster, which is a mistake. An agent that has enrolled does not use its token
-    /// otherwise.
+    /// otherwise. The chain also has the CAs that were removed.
     pub fn check_token(&self, text: &str) -> Result<(), Exit> {
         match text.parse::<Token>() {
-            Ok(token) if !self.ca.iter().any(|der| sha256(der) == token.authority) => {
+            Ok(token) if !self.ca.iter().chain(&self.chain).any(|der| sha256(der) == token.authority) => {
                 Err(Exit::bad_input("the token's CA differs from the CA in the data directory"))
             }
             _ => Ok(()),

@@ -1,17 +1,34 @@
 //! The cluster's CA: creation and issuing of certificates.
 
-use hodei_common::{certificate::NotOurs, sha256};
+mod successor;
+
+use std::sync::Arc;
+
+use ::pem::{EncodeConfig, LineEnding, Pem};
+use hodei_common::{
+    certificate::{Certificate, NotOurs},
+    sha256,
+};
 use hodei_state::ids::{Caller, ClusterId};
 use rand::RngCore as _;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PublicKeyData, SanType, SerialNumber,
 };
-use rustls_pki_types::{CertificateDer, pem::PemObject as _};
+use rustls::{
+    crypto::ring,
+    server::{WebPkiClientVerifier, danger::ClientCertVerifier},
+};
+use rustls_pki_types::CertificateDer;
 use time::{Duration, OffsetDateTime};
 
-use super::{PkiError, host::Host, subject::Subject};
-use crate::net::tls;
+use super::{
+    PkiError,
+    host::Host,
+    lineage::{Lineage, has_signed, public_key},
+    subject::Subject,
+};
+use crate::net::tls::{self, PemError, TlsError};
 
 /// How far certificates are dated back, because a party's clock may be behind the issuer's.
 const CLOCK_SKEW_MARGIN: Duration = Duration::hours(2);
@@ -22,50 +39,79 @@ const USER_LIFETIME: Duration = Duration::days(365);
 /// Lifetime of the certificate that browsers see. Some of them accept none that lives longer than 398 days.
 const HTTP_LIFETIME: Duration = Duration::days(397);
 const CA_LIFETIME: Duration = Duration::days(3650);
+const OTHER_KEY: NotOurs = NotOurs("the CA key does not match the CA certificate");
+const CA_USAGES: [KeyUsagePurpose; 2] = [KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
 
-/// The cluster's authority, with its key.
+/// The CA in use, with its key and its place among the cluster's CAs.
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
-    certificate: CertificateDer<'static>,
+    lineage: Lineage,
+    /// Trusts this CA alone.
+    verifier: Arc<dyn ClientCertVerifier>,
     certificate_pem: String,
+    bundle_pem: String,
+    /// The key, and after it the chain unless this is the only CA.
     key_pem: String,
 }
 
 impl Authority {
     pub fn create(cluster: ClusterId) -> Result<Self, PkiError> {
         let key = KeyPair::generate()?;
-        let mut params = fresh(OffsetDateTime::now_utc(), CA_LIFETIME);
-        params.distinguished_name.push(DnType::CommonName, format!("Hodei authority of {cluster}"));
-        // It only issues certificates for parties, not for further authorities.
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let certificate = params.self_signed(&key)?;
+        let certificate = as_ca(cluster, fresh(OffsetDateTime::now_utc(), CA_LIFETIME)).self_signed(&key)?;
         Self::load(&certificate.pem(), &key.serialize_pem())
     }
 
-    /// Reads the authority from its files.
+    /// Reads what [`Self::bundle_pem`] and [`Self::key_pem`] have returned. The key's text decides which CA is in use.
     ///
     /// # Errors
     /// The files are damaged, or do not belong together.
-    pub fn load(certificate_pem: &str, key_pem: &str) -> Result<Self, PkiError> {
+    pub fn load(bundle_pem: &str, key_pem: &str) -> Result<Self, PkiError> {
+        let key = KeyPair::from_pem(key_pem)?.subject_public_key_info();
+        let trusted = tls::certificates("ca.pem", bundle_pem.as_bytes()).map_err(TlsError::from)?;
+        let chain = match tls::certificates("ca.key", key_pem.as_bytes()) {
+            Err(PemError::Empty(_)) => trusted.clone(),
+            chain => chain.map_err(TlsError::from)?,
+        };
+        Self::new(Lineage::read(&key, &chain, trusted).ok_or(OTHER_KEY)?, key_pem)
+    }
+
+    /// The CA that is in use in `lineage`.
+    ///
+    /// # Errors
+    /// The key is damaged, or is not the key of that CA.
+    pub fn new(lineage: Lineage, key_pem: &str) -> Result<Self, PkiError> {
         let key = KeyPair::from_pem(key_pem)?;
-        let certificate = CertificateDer::from_pem_slice(certificate_pem.as_bytes())
-            .map_err(|source| tls::TlsError::from(tls::PemError::Text { what: "ca.pem", source }))?;
-        let (_, parsed) =
-            x509_parser::parse_x509_certificate(&certificate).map_err(|_| NotOurs("not a certificate"))?;
-        if parsed.public_key().raw != key.subject_public_key_info() {
-            return Err(NotOurs("the CA key does not match the CA certificate").into());
+        if public_key(&lineage.in_use) != Some(&key.subject_public_key_info()[..]) {
+            return Err(OTHER_KEY.into());
+        }
+        let roots = tls::roots(vec![lineage.in_use.clone()]).map_err(TlsError::from)?;
+        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::new(ring::default_provider()));
+        let mut key_pem = key.serialize_pem();
+        if lineage.all.len() > 1 {
+            key_pem.push_str(&pem(lineage.chain()));
         }
         Ok(Self {
-            issuer: Issuer::from_ca_cert_der(&certificate, key)?,
-            certificate,
-            certificate_pem: certificate_pem.to_owned(),
-            key_pem: key_pem.to_owned(),
+            issuer: Issuer::from_ca_cert_der(&lineage.in_use, key)?,
+            verifier: verifier.build().map_err(TlsError::from)?,
+            certificate_pem: pem([&lineage.in_use]),
+            bundle_pem: pem(&lineage.trusted),
+            key_pem,
+            lineage,
         })
     }
 
-    /// Issues a certificate for `subject` and `public_key`. Returns it as PEM, followed by the authority's certificate.
-    /// So a party that knows only the hash of the authority can verify the chain.
+    /// Whether this CA has issued a party's certificate, or a later CA that it has signed and that is not removed. So a node
+    /// that lags behind accepts certificates of CAs that it has not heard of.
+    #[must_use]
+    pub fn vouches_for(&self, party: &CertificateDer<'_>, others: &[CertificateDer<'_>]) -> bool {
+        let removed: Vec<_> = self.lineage.removed().map(|ca| public_key(ca)).collect();
+        let others: Vec<_> = others.iter().filter(|other| !removed.contains(&public_key(other))).cloned().collect();
+        Certificate::read(party)
+            .is_ok_and(|read| self.verifier.verify_client_cert(party, &others, read.dates.within()).is_ok())
+    }
+
+    /// Issues a certificate for `subject` and `public_key`. Returns it as PEM, followed by its
+    /// [chain](Lineage::chain).
     pub fn issue(&self, subject: Subject, public_key: &impl PublicKeyData) -> Result<String, PkiError> {
         let machine = matches!(subject.caller, Caller::Node(_) | Caller::Agent(_));
         let life = if machine { MACHINE_LIFETIME } else { USER_LIFETIME };
@@ -115,37 +161,85 @@ impl Authority {
 
     fn sign(&self, params: &CertificateParams, public_key: &impl PublicKeyData) -> Result<String, PkiError> {
         let leaf = params.signed_by(public_key, &self.issuer)?;
-        Ok(format!("{}{}", leaf.pem(), self.certificate_pem))
+        Ok(leaf.pem() + &pem(self.lineage.chain()))
+    }
+
+    /// What follows a certificate on the port for HTTP. Its clients may trust an external CA, and OpenSSL tries only the first
+    /// issuer that it finds. So the way to an external CA comes before the cross certificates.
+    pub fn http_chain(&self) -> impl Iterator<Item = &CertificateDer<'static>> {
+        let is_external = !has_signed(self.der(), self.der());
+        let external = is_external.then(|| [self.der()].into_iter().chain(self.above()));
+        external.into_iter().flatten().chain(self.lineage.chain().filter(move |ca| !is_external || *ca != self.der()))
     }
 
     /// SHA-256 of the certificate, as it is in tokens.
     #[must_use]
     pub fn hash(&self) -> [u8; 32] {
-        sha256(&self.certificate)
+        sha256(self.der())
     }
 
     #[must_use]
     pub fn der(&self) -> &CertificateDer<'static> {
-        &self.certificate
+        &self.lineage.in_use
+    }
+
+    #[must_use]
+    pub fn lineage(&self) -> &Lineage {
+        &self.lineage
+    }
+
+    /// The certificates of the external CAs above an intermediate.
+    #[must_use]
+    pub fn above(&self) -> &[CertificateDer<'static>] {
+        &self.lineage.above
     }
 
     /// When the authority's own certificate expires, in Unix seconds.
     #[must_use]
     pub fn not_after(&self) -> i64 {
-        x509_parser::parse_x509_certificate(&self.certificate)
+        x509_parser::parse_x509_certificate(self.der())
             .map_or(i64::MAX, |(_, certificate)| certificate.validity().not_after.timestamp())
     }
 
+    /// This CA's certificate alone.
     #[must_use]
     pub fn pem(&self) -> &str {
         &self.certificate_pem
     }
 
-    /// The private key, PEM. Only for files of mode 0600 and for nodes that enrol.
+    /// The text of a `ca.pem`: this CA, then the others that are not removed.
+    #[must_use]
+    pub fn bundle_pem(&self) -> &str {
+        &self.bundle_pem
+    }
+
+    /// The text of `ca.key`. Once there are several CAs, the chain follows the private key, so that one write changes the CA
+    /// in use. Only for files of mode 0600 and for nodes that enrol.
     #[must_use]
     pub fn key_pem(&self) -> &str {
         &self.key_pem
     }
+
+    /// The private key without the chain.
+    #[must_use]
+    pub fn bare_key_pem(&self) -> &str {
+        self.key_pem.split_once("-----BEGIN CERTIFICATE").map_or(&self.key_pem, |(key, _)| key)
+    }
+}
+
+/// Converts certificates from DER to PEM.
+pub fn pem(certificates: impl IntoIterator<Item = impl AsRef<[u8]>>) -> String {
+    let config = EncodeConfig::new().set_line_ending(LineEnding::LF);
+    certificates.into_iter().map(|der| ::pem::encode_config(&Pem::new("CERTIFICATE", der.as_ref()), config)).collect()
+}
+
+/// A CA issues certificates for parties, not for further CAs. All CAs of a cluster have the same name, so their cross
+/// certificates count as self-issued, and OpenSSL follows them in spite of this path length (RFC 5280, 4.2.1.9).
+fn as_ca(cluster: ClusterId, mut params: CertificateParams) -> CertificateParams {
+    params.distinguished_name.push(DnType::CommonName, format!("Hodei authority of {cluster}"));
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = CA_USAGES.to_vec();
+    params
 }
 
 fn leaf(subject: Subject, mut params: CertificateParams) -> Result<CertificateParams, PkiError> {

@@ -1,6 +1,7 @@
 //! Identities: the cluster's certificate authority, the certificates that it issues, and the tokens for new parties.
 //!
-//! - An **authority** ([`ca`]) is made by `init`. Every node gets its key and can issue certificates.
+//! - An **authority** ([`ca`]) is made by `init`. Every node gets its key and can issue certificates. Further
+//!   ones can be added and take its place ([`lineage`]).
 //! - A **subject** ([`subject`]) is a cluster and a caller. A certificate names it as `spiffe://<cluster>/<role>/<id>`.
 //!   A node's certificate also has the DNS names by which Hodei's programs dial nodes, and the host that the node
 //!   advertises ([`host`]), which other gRPC clients verify. No other name in a certificate is trusted. Browsers see a
@@ -10,13 +11,11 @@
 //!   that the party gets.
 //! - A **request** ([`hodei_common::request`]) is the party's public key, signed with its private key. Only the key is
 //!   taken from it. The issuer sets everything else in the certificate.
-//!
-//! Not implemented yet: revocation of single keys, and a second authority. The formats allow both: the state holds a
-//! list of authorities and the hash of every certified key, and files and configuration take lists of authorities.
 
 pub mod book;
 pub mod ca;
 pub mod host;
+pub mod lineage;
 pub mod node_files;
 pub mod node_identity;
 pub mod person;
@@ -36,4 +35,10 @@ pub enum PkiError {
     Tls(#[from] crate::net::tls::TlsError),
     #[error(transparent)]
     Certificate(#[from] NotOurs),
+    /// An intermediate CA issues certificates that Hodei's programs refuse.
+    #[error(
+        "a trial certificate of this CA is refused ({0}); the CA must have no name constraint for URIs, and must permit the DNS name \
+         node.hodei.internal"
+    )]
+    Trial(rustls::Error),
 }

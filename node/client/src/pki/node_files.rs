@@ -89,7 +89,7 @@ impl NodeFiles {
 
     fn connect_with(&self, chain: &str, key: &str) -> Result<Arc<ClientConfig>, Failure> {
         let own = Some((chain.as_bytes(), key.as_bytes()));
-        let config = tls::client_config(self.authority.pem().as_bytes(), own);
+        let config = tls::client_config(self.authority.bundle_pem().as_bytes(), own);
         config
             .map(Arc::new)
             .map_err(|error| Failure::bad_input(format!("{}: {error}", self.files.join("pki").display())))

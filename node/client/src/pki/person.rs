@@ -82,7 +82,7 @@ impl Person {
             )));
         }
         let chain = authority.issue(subject, &self.key).map_err(|error| Failure::other(error.to_string()))?;
-        self.store(authority.pem(), &chain)
+        self.store(authority.bundle_pem(), &chain)
     }
 
     /// Checks and stores a new certificate. The authorities are written first, because the old certificate works with

@@ -18,7 +18,10 @@ use zeroize::Zeroizing;
 
 use crate::{
     data_dir::{DataDir, Identity},
-    pki::verify,
+    pki::{
+        dialing::{MemberKeys, MemberVerifier},
+        verify,
+    },
     secrets::{self, KeyRing},
 };
 
@@ -38,8 +41,8 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Reads and checks the files, and renews the certificate if it is due or if it does not name the host of
-    /// `advertise`. Without `advertise`, this node does not serve.
+    /// Reads and checks the files, and renews the certificate if it is due, if its chain is out of date, or if it does not
+    /// name the host of `advertise`. Without `advertise`, this node does not serve.
     ///
     /// # Errors
     /// Bad input if the directory belongs to another cluster or node. Otherwise a file is missing or damaged.
@@ -54,9 +57,9 @@ impl Credentials {
         let key_pair = KeyPair::from_pem(&key_pem).map_err(|error| damaged(error.into()))?;
         let key = request::key_hash(&key_pair);
         let subject = node(identity.cluster_id, identity.node_id);
-        let leaf = tls::certificates("node.pem", chain.as_bytes())
-            .map_err(|error| damaged(tls::TlsError::from(error).into()))?
-            .remove(0);
+        let mut issuers = tls::certificates("node.pem", chain.as_bytes())
+            .map_err(|error| damaged(tls::TlsError::from(error).into()))?;
+        let leaf = issuers.remove(0);
         let certified = Certified::read(&leaf).map_err(|error| damaged(error.into()))?;
         if certified.subject != subject || certified.key != key {
             return Err(Failure::bad_input(format!(
@@ -68,8 +71,11 @@ impl Credentials {
         let key_ring = Arc::new(key_ring(dir, identity)?);
         let host = advertise.and_then(Host::of);
         let moved = host.as_ref().is_some_and(|host| !host.is_named_by(&leaf));
+        // The only CA may have issued the certificate by other means, and with another chain.
+        let lineage = authority.lineage();
+        let outdated = lineage.chain().count() > 1 && !lineage.chain().eq(&issuers);
         let loaded = Self { authority: Arc::new(authority), key_ring, key, certified, host, chain, key_pem };
-        if moved || loaded.is_due() { loaded.renewed(dir) } else { Ok(loaded) }
+        if moved || outdated || loaded.is_due() { loaded.renewed(dir) } else { Ok(loaded) }
     }
 
     /// These credentials with the host of `advertise`, which the certificate names once it is renewed. `None`: it does
@@ -106,13 +112,22 @@ impl Credentials {
         Ok(Self { certified, chain, ..self.clone() })
     }
 
+    /// Writes `authority` to disk, and returns the credentials with a certificate that it has issued. Blocking.
+    ///
+    /// # Errors
+    /// The certificate cannot be made, or a file cannot be written.
+    pub fn under(&self, authority: Arc<Authority>, dir: &DataDir) -> Result<Self, Failure> {
+        write_authority(dir, &authority)?;
+        Self { authority, ..self.clone() }.renewed(dir)
+    }
+
     /// The TLS configuration with which this node serves.
     ///
     /// # Errors
     /// The files do not belong together.
     pub fn server_config(&self) -> Result<ServerConfig, PkiError> {
         let config = || -> Result<_, tls::TlsError> {
-            let roots = tls::roots(tls::certificates("ca.pem", self.authority.pem().as_bytes())?)?;
+            let roots = tls::roots(self.authority.lineage().accepted())?;
             let mut chain = tls::certificates("node.pem", self.chain.as_bytes())?;
             if !chain.contains(self.authority.der()) {
                 // A party that has only a token looks for the authority's certificate here. It is missing if somebody
@@ -124,14 +139,34 @@ impl Credentials {
         Ok(config()?)
     }
 
-    /// The TLS configuration with which this node dials its peers.
+    /// The TLS configuration with which this node dials its peers until its state is open.
     ///
     /// # Errors
     /// The files do not belong together.
     pub fn client_config(&self) -> Result<ClientConfig, PkiError> {
         let own = Some((self.chain.as_bytes(), self.key_pem.as_bytes()));
-        Ok(tls::client_config(self.authority.pem().as_bytes(), own)?)
+        Ok(tls::client_config(self.authority.bundle_pem().as_bytes(), own)?)
     }
+
+    /// The TLS configuration with which this node dials its peers, whose keys the state has.
+    ///
+    /// # Errors
+    /// The files do not belong together.
+    pub fn member_config(&self, keys: MemberKeys) -> Result<ClientConfig, PkiError> {
+        let mut config = self.client_config()?;
+        config.dangerous().set_certificate_verifier(Arc::new(MemberVerifier::new(self.authority.clone(), keys)?));
+        Ok(config)
+    }
+}
+
+/// Writes `pki/ca.key` and `pki/ca.pem`. The key comes first, because it has its chain and works with the former `ca.pem`.
+/// Blocking.
+///
+/// # Errors
+/// The directory is not writable.
+pub fn write_authority(dir: &DataDir, authority: &Authority) -> Result<(), Failure> {
+    dir.write("pki/ca.key", authority.key_pem().as_bytes(), durable::SECRET)?;
+    dir.write("pki/ca.pem", authority.bundle_pem().as_bytes(), durable::PUBLIC)
 }
 
 /// The text in `pki/secrets.key`: the key in base 32.

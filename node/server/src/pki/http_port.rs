@@ -1,14 +1,15 @@
 //! The certificate of the HTTP port (8080), which browsers see.
 //!
 //! Browsers do not know the cluster's CA, so users make an exception. The exception is for one certificate. The
-//! port therefore has its own, which is renewed 30 days before its end or if it lacks a name, whereas a node's other
-//! certificate is renewed every day. `--http-cert` and `--http-key` replace it.
+//! port therefore has its own, which is renewed 30 days before its end, if it lacks a name or if another CA is in
+//! use, whereas a node's other certificate is renewed every day. `--http-cert` and `--http-key` replace it.
 
 use std::{fs, path::Path, sync::Arc, time::Duration};
 
 use hodei_client::pki::{
-    ca::Authority,
+    ca::{self, Authority},
     host::Host,
+    lineage::has_signed,
     subject::{Certified, Subject},
 };
 use hodei_client::{
@@ -68,24 +69,39 @@ impl HttpPort {
         self.config(&self.pair()?)
     }
 
-    /// Replaces the configuration when the certificate is renewed or the given files change, until `stop`.
+    /// Replaces the configuration when the certificate is renewed, or the given files or the CAs change, until `stop`.
     /// The certificate also names each host at which others reach this node meanwhile.
-    pub async fn run(mut self, config: watch::Sender<Arc<ServerConfig>>, own: Arc<Announcer>, stop: CancellationToken) {
+    pub async fn run(
+        mut self,
+        config: watch::Sender<Arc<ServerConfig>>,
+        mut authority: watch::Receiver<Arc<Authority>>,
+        own: Arc<Announcer>,
+        stop: CancellationToken,
+    ) {
         let mut ticks = interval(RENEWAL_CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut served, mut trouble) = (None, None);
-        while stop.run_until_cancelled(ticks.tick()).await.is_some() {
+        loop {
+            tokio::select! {
+                () = stop.cancelled() => return,
+                _ = ticks.tick() => {}
+                // A given certificate stays the same, but its clients may have certificates of a new CA.
+                Ok(()) = authority.changed() => served = None,
+            }
+            self.authority = authority.borrow().clone();
             self.names.extend(Host::of(&own.said().address).filter(|host| !self.names.contains(host)));
             let (port, before) = (self.clone(), served.clone());
             let looked = spawn_blocking(move || {
                 let pair = port.pair()?;
-                let changed = before.is_some_and(|before| before != pair);
+                let changed = before.as_ref() != Some(&pair);
                 Ok::<_, Failure>((changed.then(|| port.config(&pair)).transpose()?, pair))
             });
             match looked.await.map_err(|error| Failure::other(error.to_string())).flatten() {
                 Ok((changed, pair)) => {
                     if let Some(changed) = changed {
                         config.send_replace(Arc::new(changed));
+                    }
+                    if served.as_ref().is_some_and(|before| *before != pair) {
                         tracing::info!("renewed the HTTP certificate");
                     }
                     (served, trouble) = (Some(pair), None);
@@ -107,11 +123,13 @@ impl HttpPort {
         }
         // A damaged file is as good as none.
         let known = self.dir.read_pem(FILE).ok().flatten();
-        let known = known.filter(|text| self.serves(text)).map(|text| Pair { chain: text.clone(), key: text });
-        known.map_or_else(|| self.make(), Ok)
+        let key = known.filter(|text| self.serves(text)).map_or_else(|| self.make(), Ok)?;
+        // The certificate stays when a CA is added or removed, but its chain does not.
+        let stored = tls::certificates(FILE, key.as_bytes()).map_err(|error| Failure::other(error.to_string()))?;
+        Ok(Pair { chain: ca::pem(stored.iter().take(1).chain(self.authority.http_chain())), key })
     }
 
-    /// Whether a certificate is this node's, names all hosts and does not end soon.
+    /// Whether a certificate is this node's, is of the CA in use, names all hosts and does not end soon.
     fn serves(&self, pem: &str) -> bool {
         let Ok(chain) = tls::certificates(FILE, pem.as_bytes()) else { return false };
         let Ok((_, leaf)) = x509_parser::parse_x509_certificate(&chain[0]) else { return false };
@@ -119,23 +137,24 @@ impl HttpPort {
         let is_own = Certified::read(&chain[0]).is_ok_and(|certified| certified.subject == self.subject);
         lasts
             && is_own
-            && chain.contains(self.authority.der())
+            && has_signed(self.authority.der(), &chain[0])
             && self.names.iter().all(|name| name.is_named_by(&chain[0]))
     }
 
-    fn make(&self) -> Result<Pair, Failure> {
+    /// Makes the file anew, and returns its text.
+    fn make(&self) -> Result<String, Failure> {
         let failed =
             |error: hodei_client::pki::PkiError| Failure::other(format!("{}: {error}", self.dir.join(FILE).display()));
         let key = KeyPair::generate().map_err(|error| failed(error.into()))?;
         let chain = self.authority.issue_http(self.subject, &self.names, &key).map_err(failed)?;
         let text = format!("{}{chain}", key.serialize_pem());
         self.dir.write(FILE, text.as_bytes(), durable::SECRET)?;
-        Ok(Pair { chain: text.clone(), key: text })
+        Ok(text)
     }
 
     fn config(&self, Pair { chain, key }: &Pair) -> Result<ServerConfig, Failure> {
         let config = || -> Result<_, TlsError> {
-            let roots = tls::roots(vec![self.authority.der().clone()])?;
+            let roots = tls::roots(self.authority.lineage().accepted())?;
             let chain = tls::certificates("the HTTP certificate", chain.as_bytes())?;
             Ok(verify::server_config(roots, chain, tls::private_key(key.as_bytes())?)?)
         };

@@ -4,14 +4,16 @@
 //! configuration, both for serving and for dialling. New connections use it; open ones stay open. If only the
 //! certificate were replaced, the next resumed TLS session would still show the old one.
 //!
+//! The certificate is also renewed when a CA is added, used or removed, and the CA's files are replaced then.
+//!
 //! The founder's node also renews the certificate of the first administrator, which `init` left in `admin/`. If that
 //! administrator returned after a year, the certificate would have expired, and nobody else could renew it.
 
 use std::{sync::Arc, time::Duration};
 
 use hodei_client::failure::Failure;
-use hodei_client::pki::person::Person;
-use hodei_raft::Handle;
+use hodei_client::pki::{PkiError, person::Person, person_files};
+use hodei_raft::{Handle, Topic};
 use rustls::{ClientConfig, ServerConfig};
 use tokio::{
     sync::watch,
@@ -20,7 +22,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::credentials::Credentials;
+use super::{authorities::Authorities, credentials::Credentials, dialing::MemberKeys};
 use crate::{
     data_dir::DataDir,
     members::{peers::warnings::Warnings, upgrade::Announcer},
@@ -32,13 +34,14 @@ const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 pub struct Renewal {
     pub dir: Arc<DataDir>,
     pub credentials: Credentials,
+    pub authorities: Authorities,
     /// The TLS configuration with which the node serves.
     pub server: watch::Sender<Arc<ServerConfig>>,
     /// The TLS configuration with which it dials its peers.
     pub client: watch::Sender<Arc<ClientConfig>>,
     /// Tells others how old the certificate is.
     pub warnings: Arc<Warnings>,
-    /// Tells whether the first administrator is revoked.
+    /// Has the members' keys, and tells whether the first administrator is revoked.
     pub handle: Handle,
     /// Knows where others reach this node.
     pub own: Arc<Announcer>,
@@ -51,22 +54,49 @@ impl Renewal {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         self.warnings.renewed(self.credentials.dates());
         let (mut own, mut admin) = (RenewalLog::default(), RenewalLog::default());
-        while stop.run_until_cancelled(ticks.tick()).await.is_some() {
-            own.note("this node's certificate", self.renew().await);
-            admin.note("the certificate in admin/", self.renew_administrator().await);
+        let (mut members, mut keys) = (self.handle.subscribe(Topic::Members), None);
+        loop {
+            let is_tick = tokio::select! {
+                () = stop.cancelled() => return,
+                _ = ticks.tick() => true,
+                Ok(()) = members.changed() => false,
+            };
+            let renewed = self.renew().await;
+            let is_renewed = matches!(renewed, Ok(true));
+            let dials = self.update_dialing(&mut keys, is_renewed);
+            own.note("this node's certificate", dials.and(renewed));
+            if is_tick || is_renewed {
+                admin.note("the certificate in admin/", self.renew_administrator().await);
+            }
         }
     }
 
     /// Returns whether there was something to do.
     async fn renew(&mut self) -> Result<bool, Failure> {
+        let authority = self.authorities.follow()?;
+        let is_other = !Arc::ptr_eq(&authority, &self.credentials.authority);
         let moved = self.credentials.reached_at(&self.own.said().address);
-        if !self.credentials.is_due() && moved.is_none() {
+        if !self.credentials.is_due() && moved.is_none() && !is_other {
             return Ok(false);
         }
         let (dir, credentials) = (self.dir.clone(), moved.unwrap_or_else(|| self.credentials.clone()));
-        let renewed = spawn_blocking(move || credentials.renewed(&dir)).await;
-        self.replace(renewed.map_err(|error| Failure::other(error.to_string()))??)?;
+        let renew = move || if is_other { credentials.under(authority, &dir) } else { credentials.renewed(&dir) };
+        let renewed = spawn_blocking(renew).await.map_err(|error| Failure::other(error.to_string()))??;
+        self.server.send_replace(Arc::new(renewed.server_config().map_err(|error| unusable(&error))?));
+        self.warnings.renewed(renewed.dates());
+        self.credentials = renewed;
         Ok(true)
+    }
+
+    /// Replaces the configuration for dialling if the certificate was renewed, or if the members' keys are not `known`.
+    fn update_dialing(&self, known: &mut Option<MemberKeys>, is_renewed: bool) -> Result<(), Failure> {
+        let keys = self.handle.inspect(MemberKeys::of);
+        if is_renewed || known.as_ref() != Some(&keys) {
+            let config = self.credentials.member_config(keys.clone()).map_err(|error| unusable(&error))?;
+            self.client.send_replace(Arc::new(config));
+            *known = Some(keys);
+        }
+        Ok(())
     }
 
     /// Returns whether there was something to do.
@@ -79,25 +109,20 @@ impl Renewal {
             }
             let mut person = Person::read(&dir)?;
             let subject = person.subject()?;
+            let is_due = person.is_due() || person_files::read_files(&dir)?.ca != authority.bundle_pem().as_bytes();
             // Until this node has caught up, its state knows nobody and calls everybody revoked. A later look renews
             // then.
-            if !person.is_due() || handle.inspect(|state| state.is_revoked(subject.caller)) {
+            if !is_due || handle.inspect(|state| state.is_revoked(subject.caller)) {
                 return Ok(false);
             }
             person.renew_with(&authority, subject.cluster).map(|()| true)
         };
         spawn_blocking(renew).await.map_err(|error| Failure::other(error.to_string()))?
     }
+}
 
-    fn replace(&mut self, renewed: Credentials) -> Result<(), Failure> {
-        let unusable = |error: hodei_client::pki::PkiError| Failure::other(error.to_string());
-        let (server, client) = (renewed.server_config().map_err(unusable)?, renewed.client_config().map_err(unusable)?);
-        self.server.send_replace(Arc::new(server));
-        self.client.send_replace(Arc::new(client));
-        self.warnings.renewed(renewed.dates());
-        self.credentials = renewed;
-        Ok(())
-    }
+fn unusable(error: &PkiError) -> Failure {
+    Failure::other(error.to_string())
 }
 
 /// Logs each reason for a failure once, not every ten seconds.

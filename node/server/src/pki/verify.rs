@@ -1,5 +1,9 @@
 //! Verifies the certificate of a client that connects to a node. Chain, usage and signature are checked as usual. The
 //! role that the certificate names decides whether it is refused after its end date ([`hodei_common::certificate`]).
+//!
+//! The handshake accepts certificates of all CAs, even removed ones, because a party may have been offline since. Each request
+//! is verified a second time: either the state has the certificate's key for the caller, or the CA in use
+//! [vouches](hodei_client::pki::ca::Authority::vouches_for) for it. So the stolen key of an earlier CA lets nobody in.
 
 use std::sync::Arc;
 
@@ -13,6 +17,9 @@ use rustls::{
     },
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+
+/// The certificates that a client has shown, its own first.
+pub type Chain = Arc<[CertificateDer<'static>]>;
 
 /// Verifies clients; see the module. A client may connect without a certificate. Each call then decides whether it
 /// needs one.

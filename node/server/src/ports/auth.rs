@@ -7,6 +7,8 @@
 //! A request to the HTTP API may show an API key instead ([`bearer`]). The key's owner is then the caller, and the key's
 //! [`Scope`] limits what the request may do. It is in the request's extensions, too, and in the answer as [`SCOPE`].
 
+mod certificate;
+
 use std::{
     convert::Infallible,
     future::Future,
@@ -21,7 +23,7 @@ use hodei_client::{net::SERVERS_KEY, pki::subject::Certified};
 use hodei_common::certificate::Dates;
 use hodei_objects::clock;
 use hodei_state::{
-    ids::{Caller, ClusterId, KeyId, Role},
+    ids::{Caller, ClusterId, KeyId},
     key::Scope,
 };
 use hodei_web::error::Failed;
@@ -30,6 +32,7 @@ use tokio::time::{self, Instant};
 use tonic::{Status, body::Body};
 use tower::{Layer, Service};
 
+use self::certificate::{ClientCertificate, Ground, decide};
 use super::{
     bearer,
     cors::{self, Origins},
@@ -43,6 +46,7 @@ use crate::{
     audit::{Actor, Endpoint, Log},
     error,
     operations::{self, Access},
+    pki::verify::Chain,
 };
 
 /// How long a request may wait until this node is up to date, if the node does not know the caller. The wait also ends
@@ -73,6 +77,15 @@ pub fn peer<T>(request: &tonic::Request<T>) -> Result<Peer, Status> {
     peer.copied().ok_or_else(|| error::unauthenticated("a client certificate is required"))
 }
 
+/// The certificates that the client has shown.
+///
+/// # Errors
+/// As [`peer`].
+pub fn chain<T>(request: &tonic::Request<T>) -> Result<Chain, Status> {
+    let info = request.extensions().get::<ConnInfo>();
+    info.map(|info| info.chain.clone()).ok_or_else(|| error::unauthenticated("a client certificate is required"))
+}
+
 /// The rights of the caller, for an RPC that takes requests from a stream.
 ///
 /// # Errors
@@ -99,6 +112,10 @@ pub enum CallerStatus {
 pub trait Registry: Send + Sync + 'static {
     fn cluster(&self) -> ClusterId;
     fn caller_status(&self, caller: Caller) -> CallerStatus;
+    /// Whether the state has this key for the caller.
+    fn has_key(&self, caller: Caller, key: [u8; 32]) -> bool;
+    /// Whether the CA in use vouches for a chain.
+    fn vouches_for(&self, chain: &Chain) -> bool;
     /// The addresses of all members: host:port, separated by commas.
     fn servers(&self) -> String;
     /// Brings this node's state up to date, or says why that is not possible.
@@ -122,13 +139,8 @@ struct AuthorizedCaller {
     dates: Option<Dates>,
     /// What the caller may do over HTTP; `None` for nodes and agents.
     scope: Option<Scope>,
-}
-
-impl AuthorizedCaller {
-    fn by_certificate(peer: Peer, certified: Option<Certified>) -> Self {
-        let dates = certified.map(|certified| certified.dates);
-        Self { peer, key: None, dates, scope: Scope::widest(peer.caller) }
-    }
+    /// Why the certificate counts, unless the request showed an API key.
+    ground: Option<Ground>,
 }
 
 /// Wraps a service so that the service gets only allowed requests.
@@ -227,8 +239,8 @@ where
     if let Err(failed) = checked.and_then(|()| origin::check_rpc(request.headers())) {
         return Ok(refused(&rules.log, &request, failed.into_response().map(Body::new)));
     }
-    let (by, certified) = (catch_up(&request), certified(&request));
-    match rpc(&*rules.registry, request.uri().path(), certified, by).await {
+    let (by, shown) = (catch_up(&request), ClientCertificate::of(&request));
+    match rpc(&*rules.registry, request.uri().path(), shown, by).await {
         Ok(allowed) => serve(inner, rules, request, allowed).await,
         Err(status) => Ok(refused(&rules.log, &request, status.into_http())),
     }
@@ -258,18 +270,38 @@ where
     Ok(response)
 }
 
-/// Passes an allowed request on. Open streams of people end when the caller or the API key is revoked.
+/// Passes an allowed request on. If only the CA in use vouches for the caller, its streams end when another CA is used.
 async fn serve<S, R>(
-    mut inner: S,
-    AuthLayer { registry, log, .. }: AuthLayer<R>,
-    mut request: http::Request<Body>,
+    inner: S,
+    rules: AuthLayer<R>,
+    request: http::Request<Body>,
     allowed: Option<AuthorizedCaller>,
 ) -> Result<http::Response<Body>, Infallible>
 where
     S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
     R: Registry,
 {
-    let Some(allowed) = allowed else { return follow(&log, inner, request).await };
+    let Some(allowed) = allowed else { return follow(&rules.log, inner, request).await };
+    let vouched = (allowed.ground == Some(Ground::CaInUse)).then(|| ClientCertificate::of(&request)).flatten();
+    let registry = rules.registry.clone();
+    let guard = |body| match &vouched {
+        Some(certificate) => certificate.guard(&registry, body),
+        None => body,
+    };
+    Ok(serve_caller(inner, rules, request.map(guard), allowed).await?.map(guard))
+}
+
+/// Open streams of people end when the caller or the API key is revoked.
+async fn serve_caller<S, R>(
+    mut inner: S,
+    AuthLayer { registry, log, .. }: AuthLayer<R>,
+    mut request: http::Request<Body>,
+    allowed: AuthorizedCaller,
+) -> Result<http::Response<Body>, Infallible>
+where
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
+    R: Registry,
+{
     request.extensions_mut().insert(allowed.peer);
     let Some(scope) = allowed.scope else { return inner.call(request).await };
     request.extensions_mut().insert(scope);
@@ -310,14 +342,12 @@ fn refused(log: &Log, request: &http::Request<Body>, answer: http::Response<Body
 async fn rpc<R: Registry>(
     registry: &R,
     path: &str,
-    certified: Option<Certified>,
+    shown: Option<ClientCertificate>,
     by: Instant,
 ) -> Result<Option<AuthorizedCaller>, Status> {
     let access = operations::find_rpc(path).ok_or_else(|| Status::unimplemented("there is no such call"))?.access;
-    let peer = decide(registry, access, path, certified, by).await;
-    Ok(peer
-        .inspect_err(|status| note(path, certified, status))?
-        .map(|peer| AuthorizedCaller::by_certificate(peer, certified)))
+    let certified = shown.as_ref().map(|shown| shown.certified);
+    decide(registry, access, path, shown, by).await.inspect_err(|status| note(path, certified, status))
 }
 
 /// The caller of a route of the HTTP API, if the caller may use it. `None` for the files of the page. An API key goes
@@ -336,9 +366,9 @@ async fn route<R: Registry>(
             let needed = "an API key is required, as `Authorization: Bearer KEY`, or a client certificate";
             return Err(error::unauthenticated(needed).into());
         }
-        let peer = decide(registry, operation.http_access(), path, certified, by).await;
-        let peer = peer.inspect_err(|status| note(path, certified, status))?;
-        return Ok(peer.map(|peer| AuthorizedCaller::by_certificate(peer, certified)));
+        let shown = ClientCertificate::of(request);
+        let allowed = decide(registry, operation.http_access(), path, shown, by).await;
+        return Ok(allowed.inspect_err(|status| note(path, certified, status))?);
     };
     let KeyIdentity { key, caller, scope } =
         registry.authenticate(&key, by).await.inspect_err(|status| note(path, None, status))?;
@@ -354,7 +384,7 @@ async fn route<R: Registry>(
         let why = format!("this API key has scope {}: this takes scope {}", scope.as_str(), needed.as_str());
         return Err(error::not_allowed(why).into());
     }
-    Ok(Some(AuthorizedCaller { peer, key: Some(key), dates: None, scope: Some(scope) }))
+    Ok(Some(AuthorizedCaller { peer, key: Some(key), dates: None, scope: Some(scope), ground: None }))
 }
 
 fn certified<T>(request: &http::Request<T>) -> Option<Certified> {
@@ -393,67 +423,6 @@ fn still_allowed<R: Registry>(registry: &R, allowed: AuthorizedCaller) -> Result
         return Err(error::expired());
     }
     not_revoked(registry, allowed)
-}
-
-/// Decides whether a request may pass, and returns its caller. If this node does not know the caller, the node first
-/// brings its state up to date, and waits for that until `by` at the latest.
-async fn decide<R: Registry>(
-    registry: &R,
-    access: Access,
-    path: &str,
-    shown: Option<Certified>,
-    by: Instant,
-) -> Result<Option<Peer>, Status> {
-    if access == Access::Anyone {
-        return Ok(None);
-    }
-    let certified = shown.ok_or_else(|| error::unauthenticated("a client certificate is required"))?;
-    let caller = certified.subject.caller;
-    let peer = Peer { caller, key: certified.key };
-    if certified.subject.cluster != registry.cluster() {
-        return Err(error::unauthenticated("the certificate belongs to another cluster"));
-    }
-    // Checked at the handshake too, but a resumed TLS session skips that.
-    if certified.dates.has_expired(clock::unix_seconds()) {
-        return Err(error::expired());
-    }
-    let role = hodei_client::pki::subject::role(caller);
-    let allowed = match access {
-        Access::Anyone => true,
-        Access::Roles(roles) => roles.contains(&role),
-        Access::Peers | Access::Members | Access::AnyNode => matches!(caller, Caller::Node(_)),
-    };
-    if !allowed {
-        return Err(error::not_allowed(refusal(role, access, path)));
-    }
-    if access == Access::AnyNode {
-        return Ok(Some(peer));
-    }
-    let among_nodes = matches!(access, Access::Peers | Access::Members);
-    let mut caller_status = registry.caller_status(caller);
-    if caller_status == CallerStatus::Unknown && !among_nodes {
-        registry.refresh(by).await?;
-        caller_status = registry.caller_status(caller);
-    }
-    let served = match caller_status {
-        CallerStatus::Good => true,
-        CallerStatus::Unknown => among_nodes,
-        CallerStatus::Leaving => access == Access::Members,
-        CallerStatus::Revoked => hodei_state::armed!("bug::revoked-served"),
-    };
-    if served { Ok(Some(peer)) } else { Err(error::revoked(caller)) }
-}
-
-/// Says what the role may not do and which role may, in words that users of the command line understand.
-fn refusal(role: Role, access: Access, path: &str) -> String {
-    let action = operations::find_rpc(path).and_then(|operation| operation.action);
-    let action = action.map_or_else(|| format!("call {path}"), str::to_owned);
-    let allowed: Vec<_> = match access {
-        Access::Anyone => Vec::new(),
-        Access::Roles(roles) => roles.iter().map(|role| role.as_str()).collect(),
-        Access::Peers | Access::Members | Access::AnyNode => vec![Role::Node.as_str()],
-    };
-    format!("role {role} may not {action}: that takes role {}", allowed.join(" or "))
 }
 
 /// Who made a request, as far as this layer has found that out.

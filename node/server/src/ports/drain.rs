@@ -37,6 +37,15 @@ pub fn when(
     ending(end, true, response)
 }
 
+/// Breaks a body off with the status that `end` returns, as an error.
+#[must_use]
+pub fn break_when(end: impl Future<Output = Status> + Send + 'static, inner: Body) -> Body {
+    if inner.is_end_stream() {
+        return inner;
+    }
+    Body::new(DrainBody { inner, end: Box::pin(end), at_once: true, breaks: true, ended: false })
+}
+
 fn ending(
     end: impl Future<Output = Status> + Send + 'static,
     at_once: bool,
@@ -46,7 +55,7 @@ fn ending(
         return response;
     }
     let is_download = response.headers().contains_key(http::header::CONTENT_DISPOSITION);
-    response.map(|inner| Body::new(DrainBody { inner, end: Box::pin(end), at_once, is_download, ended: false }))
+    response.map(|inner| Body::new(DrainBody { inner, end: Box::pin(end), at_once, breaks: is_download, ended: false }))
 }
 
 struct DrainBody {
@@ -54,7 +63,8 @@ struct DrainBody {
     end: Pin<Box<dyn Future<Output = Status> + Send>>,
     /// Whether to end although there is more to send.
     at_once: bool,
-    is_download: bool,
+    /// Whether to end with an error in place of trailers.
+    breaks: bool,
     ended: bool,
 }
 
@@ -79,7 +89,7 @@ impl HttpBody for DrainBody {
         }
         let Poll::Ready(status) = end else { return Poll::Pending };
         self.ended = true;
-        if self.is_download {
+        if self.breaks {
             return Poll::Ready(Some(Err(status)));
         }
         let mut trailers = http::HeaderMap::new();

@@ -86,7 +86,12 @@ where
     if !from.is_loopback() {
         return Failed::needs_tls().into_response();
     }
-    request.extensions_mut().insert(ConnInfo { certified: None, from: Some(from), asked: client.asked });
+    request.extensions_mut().insert(ConnInfo {
+        certified: None,
+        chain: [].into(),
+        from: Some(from),
+        asked: client.asked,
+    });
     match service.oneshot(request.map(Body::new)).await {
         Ok(response) => response.map(axum::body::Body::new),
         Err(never) => match never {},

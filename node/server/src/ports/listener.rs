@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Connected;
 
 use super::anonymous::{ConnectionActivity, Limited, Visitors};
-use crate::pki::verify::HTTP1;
+use crate::pki::verify::{Chain, HTTP1};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most connections at once. Further ones wait in the kernel's queue.
@@ -45,6 +45,8 @@ pub type Incoming = Limited<Connection<Client>>;
 pub struct ConnInfo {
     /// The identity in the client's certificate, whose chain is verified. `None` if the client showed no certificate.
     pub certified: Option<Certified>,
+    /// Empty if the client showed no certificate.
+    pub chain: Chain,
     pub from: Option<IpAddr>,
     /// Notes each request.
     pub asked: ConnectionActivity,
@@ -151,11 +153,11 @@ async fn handshake(
     let from = tcp.peer_addr().ok().map(|address| address.ip().to_canonical());
     let tls = acceptor.accept(tcp).await?;
     let protocol = tls.get_ref().1.alpn_protocol().map(<[u8]>::to_vec);
-    let shown = tls.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-    let certified = shown.map(|leaf| Certified::read(leaf)).transpose().map_err(io::Error::other)?;
+    let chain = Chain::from(tls.get_ref().1.peer_certificates().unwrap_or_default());
+    let certified = chain.first().map(|leaf| Certified::read(leaf)).transpose().map_err(io::Error::other)?;
     let asked = if certified.is_some() { ConnectionActivity::default() } else { visitors.enter() };
     let limited = certified.is_none().then(|| asked.clone());
-    let client = Client { info: ConnInfo { certified, from, asked }, _permit: permit };
+    let client = Client { info: ConnInfo { certified, chain, from, asked }, _permit: permit };
     let mut connection = Connection::new(tls, client);
     let is_http1 = match protocol {
         Some(protocol) => protocol == HTTP1,

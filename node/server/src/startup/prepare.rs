@@ -54,8 +54,7 @@ pub fn found_with(
     recovery::discard(dir)?;
     let node_key = KeyPair::generate().map_err(broken)?;
     let node = authority.issue(credentials::node(cluster, 1), &node_key).map_err(broken)?;
-    dir.write("pki/ca.key", authority.key_pem().as_bytes(), durable::SECRET)?;
-    dir.write("pki/ca.pem", authority.pem().as_bytes(), durable::PUBLIC)?;
+    credentials::write_authority(dir, authority)?;
     dir.write("pki/node.key", node_key.serialize_pem().as_bytes(), durable::SECRET)?;
     dir.write("pki/node.pem", node.as_bytes(), durable::PUBLIC)?;
     let secrets = credentials::secrets_key_text(&secrets::new_key());
@@ -88,7 +87,7 @@ pub(crate) fn new_admin(dir: &Files, authority: &Authority, cluster: ClusterId) 
     let certificate = authority.issue(Subject { cluster, caller: Caller::Admin(admin) }, &key).map_err(broken)?;
     dir.write("admin/key.pem", key.serialize_pem().as_bytes(), durable::SECRET)?;
     dir.write("admin/cert.pem", certificate.as_bytes(), durable::PUBLIC)?;
-    dir.write("admin/ca.pem", authority.pem().as_bytes(), durable::PUBLIC)?;
+    dir.write("admin/ca.pem", authority.bundle_pem().as_bytes(), durable::PUBLIC)?;
     Ok((admin, request::key_hash(&key)))
 }
 
@@ -100,7 +99,8 @@ const FILES: enrol::EnrolmentFiles = enrol::EnrolmentFiles { key: "pki/node.key"
 /// # Errors
 /// Bad input: it belongs to another cluster.
 pub fn check_token(dir: &DataDir, token: &Token) -> Result<(), Failure> {
-    let pem = dir.read("pki/ca.pem")?.unwrap_or_default();
+    // The node's chain also has the CAs that were removed.
+    let pem = dir.read("pki/ca.pem")?.unwrap_or_default() + "\n" + &dir.read_pem("pki/node.pem")?.unwrap_or_default();
     let known = tls::certificates("ca.pem", pem.as_bytes()).map_err(|error| Failure::other(error.to_string()))?;
     if known.iter().any(|authority| hodei_common::sha256(authority) == token.authority) {
         return Ok(());
@@ -153,9 +153,8 @@ fn persist_admission(dir: &DataDir, admitted: &Admitted) -> Result<Identity, Fai
     let cluster_id = admitted.subject.cluster;
     let level = admitted.level;
     let identity = Identity { cluster_id, node_id, start_counter: 0, log_begun: false, level, founder: None };
-    dir.write("pki/ca.key", authority.key_pem().as_bytes(), durable::SECRET)?;
+    credentials::write_authority(dir, &authority)?;
     dir.write(credentials::SECRETS_KEY, credentials::secrets_key_text(secrets_key).as_bytes(), durable::SECRET)?;
-    dir.write("pki/ca.pem", authority.pem().as_bytes(), durable::PUBLIC)?;
     dir.write("pki/node.pem", answer.certificate_pem.as_bytes(), durable::PUBLIC)?;
     dir.write_toml("peers.toml", &hodei_client::pki::book::Book::of(&answer.members, node_id))?;
     dir.write_identity(&identity)?;

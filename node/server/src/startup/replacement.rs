@@ -20,7 +20,7 @@ use hodei_client::{
     enrol::broken,
     failure::{Failure, code},
     net::tls,
-    pki::{book::Book, subject::Certified},
+    pki::{book::Book, ca::Authority, subject::Certified},
 };
 use hodei_common::{base32, durable, request};
 use hodei_proto::v1::{EnrollResponse, ReplaceRequest};
@@ -36,6 +36,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     data_dir::{DataDir, Identity},
     error,
+    pki::credentials,
 };
 
 const KEY: &str = "pki/replacement.key";
@@ -130,7 +131,11 @@ pub async fn obtain(
         }
         tokio::time::sleep(RETRY_DELAY).await;
     };
+    // The new replica is empty, so only the CA in use can vouch for the other nodes.
+    let authority = Authority::load(&answer.ca_bundle_pem, &answer.ca_key_pem);
+    let authority = authority.map_err(|error| Failure::other(format!("invalid response from the cluster: {error}")))?;
     let answer = check(&identity, &key, &answer)?;
+    credentials::write_authority(dir, &authority)?;
     note.answer = Some(answer);
     dir.write_toml(PROGRESS_FILE, &note)?;
     note.answer.as_ref().map_or_else(|| Ok(identity.clone()), |answer| adopt_new_identity(dir, &identity, answer))

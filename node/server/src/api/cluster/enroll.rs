@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use hodei_client::pki::subject::Subject;
-use hodei_common::token::Token;
+use hodei_client::pki::{lineage::Lineage, subject::Subject};
+use hodei_common::{sha256, token::Token};
 use hodei_objects::convert::to_proto;
 use hodei_proto::v1::{EnrollRequest, EnrollResponse, ReplaceRequest};
 use hodei_state::{
@@ -64,19 +64,20 @@ impl Cluster {
         let Outcome::Enrolled { issued, cluster } = outcome else {
             return Err(error::internal(format_args!("unexpected outcome of an enrolment: {outcome:?}")));
         };
-        let certificate = self.authority.issue(Subject { cluster, caller: issued }, &csr.public_key);
+        let authority = self.authorities.current();
+        let certificate = authority.issue(Subject { cluster, caller: issued }, &csr.public_key);
         let mut answer = EnrollResponse {
             cluster_id: cluster.to_string(),
             identity: Some(to_proto::identity(&issued)),
             certificate_pem: certificate.map_err(error::internal)?,
-            ca_bundle_pem: self.authority.pem().to_owned(),
+            ca_bundle_pem: authority.bundle_pem().to_owned(),
             ca_key_pem: String::new(),
             members: self.addresses(),
             position: Some(position),
             secrets_key: Vec::new(),
         };
         if matches!(issued, Caller::Node(_)) {
-            self.authority.key_pem().clone_into(&mut answer.ca_key_pem);
+            authority.key_pem().clone_into(&mut answer.ca_key_pem);
             answer.secrets_key = self.key_ring.key().to_vec();
         }
         hodei_state::failpoint!("token::before-answer");
@@ -86,9 +87,7 @@ impl Cluster {
 
     fn understand(&self, request: EnrollRequest) -> Result<(Token, Request, UseToken), Status> {
         let token: Token = request.token.parse().map_err(|_| error::invalid("token", "hodei1.ROLE.HASH.SECRET"))?;
-        if token.authority != self.authority.hash() {
-            return Err(error::refusal(&Refusal::TokenUnknown));
-        }
+        check_ca(self.authorities.current().lineage(), &token)?;
         let csr = understand_csr(&request.csr_der)?;
         let nonce = understand_nonce(request.nonce)?;
         let id = match request.worker_id.as_str() {
@@ -127,6 +126,17 @@ impl Cluster {
         let view = self.handle.view();
         let members = view.state.members().filter(|member| member.removed_at.is_none());
         members.map(|member| (member.id, member.address.clone())).collect()
+    }
+}
+
+/// A party trusts the CA that its token names, so the CA must not be removed.
+fn check_ca(lineage: &Lineage, token: &Token) -> Result<(), Status> {
+    if lineage.trusted().iter().any(|ca| sha256(ca) == token.authority) {
+        Ok(())
+    } else if lineage.removed().any(|ca| sha256(ca) == token.authority) {
+        Err(error::not_allowed("the token names a CA that was removed; create a new token"))
+    } else {
+        Err(error::refusal(&Refusal::TokenUnknown))
     }
 }
 

@@ -4,19 +4,31 @@
 //! request is useless to anybody who does not have the key. A renewal writes nothing to the log. Every node can
 //! therefore answer it, and a lost answer does no harm.
 
-use hodei_client::pki::subject::Subject;
+use hodei_client::pki::{
+    ca::{self, Authority},
+    lineage::has_signed,
+    subject::Subject,
+};
 use hodei_proto::v1::{RenewRequest, RenewResponse};
+use hodei_state::ids::Caller;
+use rustls_pki_types::CertificateDer;
 use tonic::Status;
 
 use super::{Cluster, enroll::understand_csr};
-use crate::{api::Call, error};
+use crate::{api::Call, error, pki::verify::Chain};
 
 impl Cluster {
-    /// Renews the caller's certificate. `key` is the SHA-256 of the key of the certificate in use.
+    /// Renews the caller's certificate. `key` is the SHA-256 of the key of the certificate in use, which is the first in `chain`.
     ///
     /// # Errors
     /// Another key, a revoked caller, no quorum.
-    pub async fn renew(&self, call: Call, key: [u8; 32], request: RenewRequest) -> Result<RenewResponse, Status> {
+    pub async fn renew(
+        &self,
+        call: Call,
+        key: [u8; 32],
+        chain: Chain,
+        request: RenewRequest,
+    ) -> Result<RenewResponse, Status> {
         let caller = call.caller;
         let csr = understand_csr(&request.csr_der)?;
         if csr.key != key {
@@ -28,11 +40,20 @@ impl Cluster {
         if known.is_none_or(|identity| identity.key != key) {
             return Err(error::revoked(caller));
         }
-        let certificate = self.authority.issue(Subject { cluster: self.myself.cluster, caller }, &csr.public_key);
+        let authority = self.authorities.current();
+        let certificate = authority.issue(Subject { cluster: self.myself.cluster, caller }, &csr.public_key);
         tracing::info!(who = %caller, "renewed a certificate");
         Ok(RenewResponse {
             certificate_pem: certificate.map_err(error::internal)?,
-            ca_bundle_pem: self.authority.pem().to_owned(),
+            ca_bundle_pem: bundle_for(caller, &chain, &authority),
         })
     }
+}
+
+/// The CAs that a caller is to trust. An agent does not start if its `ca.pem` lacks the CA of its `cert.pem`, and may crash
+/// between writing the two. So it keeps the CA of its present certificate until the next renewal, even a removed one.
+pub(crate) fn bundle_for(caller: Caller, present: &[CertificateDer<'_>], authority: &Authority) -> String {
+    let own = present.first().filter(|_| matches!(caller, Caller::Agent(_)));
+    let signer = own.and_then(|own| authority.lineage().removed().find(|ca| has_signed(ca, own)));
+    authority.bundle_pem().to_owned() + &ca::pem(signer)
 }

@@ -37,7 +37,11 @@ impl Cluster {
             ..CreateTokenRequest::default()
         };
         let expires_at_ms = self.create_token(call, request).await?.expires_at_ms;
-        Ok(Reservation { worker, token: Token::new(Role::Agent, self.authority.hash(), secret), expires_at_ms })
+        Ok(Reservation {
+            worker,
+            token: Token::new(Role::Agent, self.authorities.current().hash(), secret),
+            expires_at_ms,
+        })
     }
 
     /// Whether a worker that has never connected is reserved.

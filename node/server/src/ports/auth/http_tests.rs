@@ -34,6 +34,14 @@ impl Registry for Known {
         self.caller_status
     }
 
+    fn has_key(&self, _: Caller, _: [u8; 32]) -> bool {
+        true
+    }
+
+    fn vouches_for(&self, _: &Chain) -> bool {
+        false
+    }
+
     fn servers(&self) -> String {
         String::new()
     }
@@ -78,7 +86,12 @@ async fn send(known: Known, mut request: http::Request<Body>, shown: Shown, body
         }
         Shown::Nothing => None,
     };
-    request.extensions_mut().insert(ConnInfo { certified, from: None, asked: ConnectionActivity::default() });
+    request.extensions_mut().insert(ConnInfo {
+        certified,
+        chain: [].into(),
+        from: None,
+        asked: ConnectionActivity::default(),
+    });
     let origins = Origins::new(&["https://ci.example.com".to_owned()]);
     AuthLayer::new(Arc::new(known), origins, Log::new().0).layer(inner).call(request).await.unwrap()
 }

@@ -7,6 +7,7 @@ use tonic::Status;
 
 use crate::{
     error,
+    pki::{authorities::Authorities, verify::Chain},
     ports::{
         auth::{CallerStatus, Registry},
         keys::{self, KeyIdentity},
@@ -16,12 +17,13 @@ use crate::{
 pub struct StateRegistry {
     cluster: ClusterId,
     handle: Handle,
+    authorities: Authorities,
 }
 
 impl StateRegistry {
     #[must_use]
-    pub fn new(cluster: ClusterId, handle: Handle) -> Self {
-        Self { cluster, handle }
+    pub fn new(cluster: ClusterId, handle: Handle, authorities: Authorities) -> Self {
+        Self { cluster, handle, authorities }
     }
 }
 
@@ -47,6 +49,14 @@ impl Registry for StateRegistry {
             }
             (caller_status, _) => caller_status,
         }
+    }
+
+    fn has_key(&self, caller: Caller, key: [u8; 32]) -> bool {
+        self.handle.inspect(|state| state.identity(caller).is_some_and(|identity| identity.key == key))
+    }
+
+    fn vouches_for(&self, chain: &Chain) -> bool {
+        chain.split_first().is_some_and(|(own, others)| self.authorities.current().vouches_for(own, others))
     }
 
     fn servers(&self) -> String {
@@ -83,7 +93,12 @@ mod tests {
     use tonic::{Code, transport::Channel};
 
     use super::*;
-    use crate::testing::{ADMIN, founding};
+    use crate::{
+        data_dir::DataDir,
+        pki::credentials::Credentials,
+        startup::prepare,
+        testing::{ADMIN, founding},
+    };
 
     struct Alone;
 
@@ -99,7 +114,9 @@ mod tests {
         let config = hodei_raft::Config::new(1, ClusterId(1), dir.path().to_owned());
         let handle = hodei_raft::start(config, Arc::new(Alone)).await.unwrap();
         handle.initialize().await.unwrap();
-        let known = StateRegistry::new(ClusterId(1), handle.clone());
+        let files = DataDir::open(&dir.path().join("files")).unwrap();
+        let credentials = Credentials::load(&files, &prepare::found(&files).unwrap(), None).unwrap();
+        let known = StateRegistry::new(ClusterId(1), handle.clone(), Authorities::new(handle.clone(), &credentials));
         let soon = || Instant::now() + Duration::from_secs(20);
         let early = known.refresh(soon()).await.unwrap_err();
         assert_eq!(early.code(), Code::Unavailable, "{early}");

@@ -1,0 +1,75 @@
+//! Knows the CA in use. A node starts with the one in its files, and follows the state from then on.
+
+use std::sync::Arc;
+
+use hodei_client::{
+    failure::Failure,
+    pki::{ca::Authority, lineage::Lineage},
+};
+use hodei_raft::Handle;
+use hodei_state::{State, ca::CaState};
+use tokio::sync::watch;
+
+use super::credentials::Credentials;
+use crate::secrets::KeyRing;
+
+/// The cluster's CAs, as this node knows them.
+#[derive(Clone)]
+pub struct Authorities {
+    handle: Handle,
+    key_ring: Arc<KeyRing>,
+    in_use: watch::Sender<Arc<Authority>>,
+}
+
+impl Authorities {
+    #[must_use]
+    pub fn new(handle: Handle, credentials: &Credentials) -> Self {
+        let in_use = watch::Sender::new(credentials.authority.clone());
+        Self { handle, key_ring: credentials.key_ring.clone(), in_use }
+    }
+
+    /// The CA in use. If the key of a new one cannot be opened, it is still the former; [`super::renewal`] reports that.
+    #[must_use]
+    pub fn current(&self) -> Arc<Authority> {
+        self.follow().unwrap_or_else(|_| self.in_use.borrow().clone())
+    }
+
+    /// The CA in use according to the applied state. It is the same `Arc` until a CA is added, used or removed.
+    pub(super) fn follow(&self) -> Result<Arc<Authority>, Failure> {
+        let mut followed = Ok(());
+        // The state is read under the channel's lock, so that an older state never replaces a newer one.
+        self.in_use.send_if_modified(|held| match successor(held, &self.handle.view().state, &self.key_ring) {
+            Ok(next) => next.map(|next| *held = Arc::new(next)).is_some(),
+            Err(failure) => {
+                followed = Err(failure);
+                false
+            }
+        });
+        followed.map(|()| self.in_use.borrow().clone())
+    }
+
+    /// Reports each change.
+    #[must_use]
+    pub fn subscribe(&self) -> watch::Receiver<Arc<Authority>> {
+        self.in_use.subscribe()
+    }
+}
+
+/// What takes the place of `held` in this state; `None` if it stays.
+///
+/// # Errors
+/// The key of the CA in use cannot be opened.
+pub fn successor(held: &Authority, state: &State, key_ring: &KeyRing) -> Result<Option<Authority>, Failure> {
+    // A node that joins gets the CA in use, and then applies a log in which earlier ones are. One of them may be stolen.
+    let has_caught_up = state.cas().any(|ca| ca.state != CaState::Unused && ca.certificate == held.der().as_ref());
+    let Some(ca) = state.ca_in_use().filter(|_| has_caught_up) else { return Ok(None) };
+    let lineage = Lineage::of(state, ca);
+    if lineage == *held.lineage() {
+        return Ok(None);
+    }
+    let failed = |why: &dyn std::fmt::Display| Failure::other(format!("the key of CA {}: {why}", ca.number));
+    let sealed = ca.key.as_ref().ok_or_else(|| failed(&"it is missing"))?;
+    let key = key_ring.open_ca_key(state, &ca.certificate, sealed).map_err(|error| failed(&error))?;
+    let key = std::str::from_utf8(&key).map_err(|error| failed(&error))?;
+    Authority::new(lineage, key).map(Some).map_err(|error| failed(&error))
+}

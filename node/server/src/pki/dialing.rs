@@ -1,0 +1,91 @@
+//! Verifies the nodes that a node dials. The rule is that of the ports ([`super::verify`]): a certificate of any CA counts if
+//! the state has this very key for the dialled node. Otherwise the CA in use must vouch for it.
+
+use std::{collections::BTreeMap, fmt, sync::Arc};
+
+use hodei_client::{net::tls, pki::ca::Authority};
+use hodei_common::{certificate::Certificate, verify::NodeVerifier};
+use hodei_state::{State, ids::NodeId};
+use rustls::{
+    CertificateError, DigitallySignedStruct, Error, SignatureScheme,
+    client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+};
+use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+
+/// The SHA-256 of each member's public key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MemberKeys(BTreeMap<NodeId, [u8; 32]>);
+
+impl MemberKeys {
+    /// Removed members are left out: a thief may have the key of one.
+    #[must_use]
+    pub fn of(state: &State) -> Self {
+        let members = state.members().filter(|member| member.removed_at.is_none());
+        Self(members.map(|member| (member.id, member.key)).collect())
+    }
+
+    /// Goes by the dialled name, because a stolen CA can put any names into a certificate.
+    fn has(&self, dialled: &str, key: [u8; 32]) -> bool {
+        let is_dialled = |node| dialled == tls::ANY_NODE || dialled == tls::node_name(node);
+        self.0.iter().any(|(&node, known)| *known == key && is_dialled(node))
+    }
+}
+
+pub(super) struct MemberVerifier {
+    any_ca: Arc<NodeVerifier>,
+    authority: Arc<Authority>,
+    keys: MemberKeys,
+}
+
+impl MemberVerifier {
+    pub(super) fn new(authority: Arc<Authority>, keys: MemberKeys) -> Result<Self, tls::TlsError> {
+        Ok(Self { any_ca: NodeVerifier::trusting(authority.lineage().accepted())?, authority, keys })
+    }
+}
+
+impl fmt::Debug for MemberVerifier {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MemberVerifier").finish_non_exhaustive()
+    }
+}
+
+impl ServerCertVerifier for MemberVerifier {
+    fn verify_server_cert(
+        &self,
+        node: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let verified = self.any_ca.verify_server_cert(node, others, name, ocsp, now)?;
+        let is_known = Certificate::read(node).is_ok_and(|shown| self.keys.has(&name.to_str(), shown.key));
+        if is_known || self.authority.vouches_for(node, others) {
+            Ok(verified)
+        } else {
+            Err(CertificateError::UnknownIssuer.into())
+        }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.any_ca.verify_tls12_signature(message, certificate, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.any_ca.verify_tls13_signature(message, certificate, signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.any_ca.supported_verify_schemes()
+    }
+}

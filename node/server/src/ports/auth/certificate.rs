@@ -1,0 +1,141 @@
+//! Decides whether the holder of a certificate may make a request.
+//!
+//! The second verification of the certificate ([`crate::pki::verify`]) is made for each request, because a connection can
+//! outlive the CA that was in use at its handshake. It checks no signature if the state has the caller's key.
+
+use std::sync::Arc;
+
+use hodei_client::pki::subject::Certified;
+use hodei_objects::clock;
+use hodei_state::{
+    ids::{Caller, Role},
+    key::Scope,
+};
+use tokio::time::{self, Instant};
+use tonic::{Status, body::Body};
+
+use super::{AuthorizedCaller, CallerStatus, Peer, REVOCATION_CHECK_INTERVAL, Registry};
+use crate::{
+    error,
+    operations::{self, Access},
+    pki::verify::Chain,
+    ports::{drain, listener::ConnInfo},
+};
+
+/// A certificate that has passed the handshake.
+#[derive(Clone)]
+pub(super) struct ClientCertificate {
+    pub(super) certified: Certified,
+    chain: Chain,
+}
+
+/// Why a certificate counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Ground {
+    /// The state has its key for the caller. That does not change.
+    KnownKey,
+    /// The CA in use vouches for it, until another CA is used.
+    CaInUse,
+}
+
+impl ClientCertificate {
+    pub(super) fn of<T>(request: &http::Request<T>) -> Option<Self> {
+        let info = request.extensions().get::<ConnInfo>()?;
+        Some(Self { certified: info.certified?, chain: info.chain.clone() })
+    }
+
+    fn verify(&self, registry: &impl Registry) -> Result<Ground, Status> {
+        let caller = self.certified.subject.caller;
+        if registry.has_key(caller, self.certified.key) {
+            Ok(Ground::KnownKey)
+        } else if registry.vouches_for(&self.chain) {
+            Ok(Ground::CaInUse)
+        } else {
+            Err(error::unauthenticated(format!(
+                "the certificate is of a CA that is not in use, and its key is not the key of {caller}"
+            )))
+        }
+    }
+
+    /// Ends a body with an error once the certificate does not count any more.
+    pub(super) fn guard<R: Registry>(&self, registry: &Arc<R>, body: Body) -> Body {
+        let (certificate, registry) = (self.clone(), registry.clone());
+        let refused = async move {
+            loop {
+                time::sleep(REVOCATION_CHECK_INTERVAL).await;
+                match certificate.verify(&*registry) {
+                    Ok(Ground::KnownKey) => return std::future::pending().await,
+                    Ok(Ground::CaInUse) => {}
+                    Err(why) => return why,
+                }
+            }
+        };
+        drain::break_when(refused, body)
+    }
+}
+
+/// Decides whether a request may pass, and returns its caller. If this node does not know the caller, the node first
+/// brings its state up to date, and waits for that until `by` at the latest.
+pub(super) async fn decide<R: Registry>(
+    registry: &R,
+    access: Access,
+    path: &str,
+    shown: Option<ClientCertificate>,
+    by: Instant,
+) -> Result<Option<AuthorizedCaller>, Status> {
+    if access == Access::Anyone {
+        return Ok(None);
+    }
+    let shown = shown.ok_or_else(|| error::unauthenticated("a client certificate is required"))?;
+    let certified = shown.certified;
+    let caller = certified.subject.caller;
+    if certified.subject.cluster != registry.cluster() {
+        return Err(error::unauthenticated("the certificate belongs to another cluster"));
+    }
+    // Checked at the handshake too, but a resumed TLS session skips that.
+    if certified.dates.has_expired(clock::unix_seconds()) {
+        return Err(error::expired());
+    }
+    let role = hodei_client::pki::subject::role(caller);
+    let allowed = match access {
+        Access::Anyone => true,
+        Access::Roles(roles) => roles.contains(&role),
+        Access::Peers | Access::Members | Access::AnyNode => matches!(caller, Caller::Node(_)),
+    };
+    if !allowed {
+        return Err(error::not_allowed(refusal(role, access, path)));
+    }
+    if access != Access::AnyNode {
+        check_status(registry, access, caller, by).await?;
+    }
+    let (peer, ground) = (Peer { caller, key: certified.key }, Some(shown.verify(registry)?));
+    Ok(Some(AuthorizedCaller { peer, key: None, dates: Some(certified.dates), scope: Scope::widest(caller), ground }))
+}
+
+async fn check_status<R: Registry>(registry: &R, access: Access, caller: Caller, by: Instant) -> Result<(), Status> {
+    let among_nodes = matches!(access, Access::Peers | Access::Members);
+    let mut caller_status = registry.caller_status(caller);
+    if caller_status == CallerStatus::Unknown && !among_nodes {
+        registry.refresh(by).await?;
+        caller_status = registry.caller_status(caller);
+    }
+    let served = match caller_status {
+        CallerStatus::Good => true,
+        CallerStatus::Unknown => among_nodes,
+        CallerStatus::Leaving => access == Access::Members,
+        CallerStatus::Revoked => hodei_state::armed!("bug::revoked-served"),
+    };
+    if served { Ok(()) } else { Err(error::revoked(caller)) }
+}
+
+/// Says what the role may not do and which role may, in words that users of the command line understand.
+fn refusal(role: Role, access: Access, path: &str) -> String {
+    let action = operations::find_rpc(path).and_then(|operation| operation.action);
+    let action = action.map_or_else(|| format!("call {path}"), str::to_owned);
+    let allowed: Vec<_> = match access {
+        Access::Anyone => Vec::new(),
+        Access::Roles(roles) => roles.iter().map(|role| role.as_str()).collect(),
+        Access::Peers | Access::Members | Access::AnyNode => vec![Role::Node.as_str()],
+    };
+    format!("role {role} may not {action}: that takes role {}", allowed.join(" or "))
+}
