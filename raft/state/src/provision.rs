@@ -4,7 +4,7 @@
 //! Jobs are never tied to workers. For each class of waiting jobs, in the order of the queue, the function subtracts
 //! the free places on workers and the workers that are on their way, and wants workers for the rest. A pool serves a
 //! class if it offers the job's image, if its workers would meet the job's constraints, and if one of its providers
-//! works.
+//! works. Jobs of later classes use the capacity that is left on the workers wanted for earlier ones.
 //!
 //! A pool that has as many workers as it may have first releases those that no job needs, then preempts jobs of lower
 //! priority.
@@ -26,11 +26,11 @@ use crate::{
     command::Command,
     fit,
     groups::Planned,
-    ids::{Caller, JobId, Millis, Mono, Now, WorkerId},
+    ids::{Caller, JobId, Millis, Mono, Now, TokenId, WorkerId},
     leader_memory::LeaderMemory,
     more::More,
     plan::Plan,
-    pools::{prospect, verdict, warm, with_disk},
+    pools::{Prospect, is_custom, prospect, verdict, warm},
     preemption::preempts_for,
     provider::{Failure, MadeWorker, Phase, Pool, ProviderState},
     queue::{Class, Order},
@@ -87,7 +87,7 @@ pub fn provision(state: &State, memory: &LeaderMemory, now: Now, plan: &Plan) ->
     }
     let mut provisioner = Provisioner::new(state, memory, now, plan);
     provisioner.time_out(memory, now.mono);
-    provisioner.serve_all(memory.go_on);
+    provisioner.serve_all(memory);
     provisioner.keep_warm();
     provisioner.release();
     provisioner.result
@@ -96,8 +96,45 @@ pub fn provision(state: &State, memory: &LeaderMemory, now: Now, plan: &Plan) ->
 /// A worker that has, or will have, room for jobs.
 struct AvailableWorker<'a> {
     worker: Worker,
+    /// `None` if the cluster has not made it, or if this call wants it.
     made: Option<&'a MadeWorker>,
+    /// The image that its jobs name.
+    image: Option<String>,
     free: Capacity,
+    /// How many more jobs it may run in its life.
+    jobs_left: u64,
+    /// The longest timeout that it will accept, if it does not exist yet.
+    max_timeout_ms: Option<u64>,
+}
+
+impl<'a> AvailableWorker<'a> {
+    fn new(Prospect { worker, max_timeout_ms }: Prospect, made: Option<&'a MadeWorker>) -> Self {
+        let image = made.and_then(|made| made.image.clone());
+        let jobs_left = made.map_or(u64::MAX, |made| jobs_left(made.jobs, made.assigned));
+        Self { free: worker.free(), worker, made, image, jobs_left, max_timeout_ms }
+    }
+
+    fn suits(&self, spec: &JobSpec, now: Millis) -> bool {
+        self.image.as_deref() == fit::image(spec)
+            && fit::suits(spec, &self.worker)
+            && fit::lasts(spec, &self.worker, now)
+            && spec.timeout_ms.zip(self.max_timeout_ms).is_none_or(|(timeout, max)| timeout <= max)
+    }
+
+    /// Takes places for at most so many jobs. Returns how many.
+    fn take(&mut self, needed: &Capacity, jobs: u64) -> u64 {
+        let places = self.free.times(needed).min(self.jobs_left).min(jobs);
+        for _ in 0..places {
+            self.free = self.free.minus(needed);
+        }
+        self.jobs_left -= places;
+        places
+    }
+}
+
+/// How many more jobs a worker may run. A `limit` of 0 is none.
+fn jobs_left(limit: u32, assigned: u32) -> u64 {
+    if limit == 0 { u64::MAX } else { limit.saturating_sub(assigned).into() }
 }
 
 struct Provisioner<'a> {
@@ -129,7 +166,7 @@ impl<'a> Provisioner<'a> {
             let Some(worker) = state.worker(*id).filter(|_| !state.is_revoked(Caller::Agent(*id))) else { continue };
             let made = state.made_worker(*id);
             if memory.lacks(worker.session_ref()).is_none() && made.is_none_or(MadeWorker::takes_jobs) {
-                available.push(AvailableWorker { worker: worker.clone(), made, free: worker.free() });
+                available.push(AvailableWorker::new(Prospect { worker: worker.clone(), max_timeout_ms: None }, made));
             }
         }
         let mut pools: BTreeMap<&str, (u32, u64)> =
@@ -139,10 +176,12 @@ impl<'a> Provisioner<'a> {
                 *count += 1;
             }
             if let (true, Some(pool)) = (is_on_its_way(state, made), state.pool(&made.pool)) {
-                let worker = prospect(pool, state.provider(&made.provider), made.id, made.size);
-                available.push(AvailableWorker { free: worker.capacity, worker, made: Some(made) });
+                let prospect = prospect(pool, state.provider(&made.provider), made.id, made.size);
+                available.push(AvailableWorker::new(prospect, Some(made)));
             }
         }
+        // The last ones are released first: those that have not started, and among them the newest.
+        available.sort_by_key(|one| one.made.is_some_and(|made| made.is_coming() && made.phase != Phase::Started));
         let (needed, released, result) = Default::default();
         Self {
             state,
@@ -160,7 +199,7 @@ impl<'a> Provisioner<'a> {
         }
     }
 
-    /// Workers that have made no progress for too long have failed. While an image is being pulled, the node that makes
+    /// Workers that have not enrolled by their deadline have failed. While an image is being pulled, the node that makes
     /// the worker watches over the progress, so only its connection counts here.
     fn time_out(&mut self, memory: &LeaderMemory, now: Mono) {
         let is_watched = |made: &MadeWorker| {
@@ -171,12 +210,12 @@ impl<'a> Provisioner<'a> {
         };
         let coming = self.state.made_workers().filter(|made| made.is_coming() && !is_watched(made));
         for made in coming.collect::<Vec<_>>() {
-            let due = made.active_at.plus(MadeWorker::STEP_TIMEOUT_MS);
+            let (due, why) = deadline(self.state, made);
             if due > self.now {
                 self.wake(due);
                 continue;
             }
-            let message = "no progress for five minutes".to_string();
+            let message = made.message().map_or_else(|| why.to_string(), |message| format!("{why}: {message}"));
             let phase = Phase::Failed { failure: Failure::StartTimeout, message };
             self.result.commands.push(Command::WorkerStep {
                 worker: made.id,
@@ -187,11 +226,10 @@ impl<'a> Provisioner<'a> {
         }
     }
 
-    /// Serves the waiting jobs in the order of the queue. `from`: where to begin, if the last call did not come to the
-    /// end.
-    fn serve_all(&mut self, from: Option<(Order, Class)>) {
+    /// Serves the waiting jobs in the order of the queue. Begins where the last call ended, if that did not come to the end.
+    fn serve_all(&mut self, memory: &LeaderMemory) {
         let queue = &self.state.indexes.queue;
-        let mut heads = queue.heads_from(from);
+        let mut heads = queue.heads_from(memory.go_on);
         let mut waiting: Vec<_> = heads.by_ref().take(MAX_CLASSES).collect();
         let mut next = heads.next();
         let ended = self.state.backoff_ended(self.now);
@@ -210,7 +248,7 @@ impl<'a> Provisioner<'a> {
             let (order, class) = item;
             let jobs = if queue.head(class) == Some(order) { queue.size(class).0 } else { 1 };
             let Some(job) = self.state.queued_job(order) else { continue };
-            if self.reserved.full_limit(self.state, job, order).is_some() {
+            if self.reserved.full_limit(self.state, job, order).is_some() || memory.awaits_source(self.state, job.id) {
                 continue;
             }
             let tasks = self.state.array(job.id);
@@ -241,18 +279,10 @@ impl<'a> Provisioner<'a> {
                 return;
             }
             let free = self.reserved.left(available.worker.id, available.free, rank);
-            if !fit::suits_image(&spec, available.made) || !free.holds(&needed) || !fit::suits(&spec, &available.worker)
-            {
-                continue;
+            if available.jobs_left > 0 && free.holds(&needed) && available.suits(&spec, self.now) {
+                left -= available.take(&needed, free.times(&needed).min(left));
+                self.needed.insert(available.worker.id);
             }
-            let once =
-                available.made.filter(|made| made.jobs > 0).map_or(u64::MAX, |made| (made.jobs - made.assigned).into());
-            let places = free.times(&needed).min(left).min(once);
-            for _ in 0..places {
-                available.free = available.free.minus(&needed);
-            }
-            left -= places;
-            self.needed.insert(available.worker.id);
         }
         self.want(&spec, &needed, class, left);
     }
@@ -285,19 +315,25 @@ impl<'a> Provisioner<'a> {
                 PoolVerdict::Missing
                 | PoolVerdict::OtherImages
                 | PoolVerdict::Unsuitable
+                | PoolVerdict::TooSmall(_)
+                | PoolVerdict::EndsTooSoon { .. }
                 | PoolVerdict::NoProvider
                 | PoolVerdict::Full { .. } => continue,
             };
-            let per_worker = with_disk(size).times(needed).max(1);
-            let per_worker = match pool.jobs_per_worker {
-                0 => per_worker,
-                jobs => per_worker.min(jobs.into()),
+            let image = || fit::image(spec).map(str::to_string);
+            let new_worker = || AvailableWorker {
+                image: image(),
+                jobs_left: jobs_left(pool.jobs_per_worker, 0),
+                ..AvailableWorker::new(prospect(pool, state.provider(&provider), WorkerId(0), size), None)
             };
             while left > 0 && self.result.wants.len() < MAX_WANTS && self.may_grow(pool) {
-                self.add(pool, &provider, fit::image(spec).map(str::to_string), size);
-                left = left.saturating_sub(per_worker);
+                self.add(pool, &provider, image(), size);
+                let mut worker = new_worker();
+                left -= worker.take(needed, left);
+                self.available.push(worker);
             }
             if left > 0 && !self.may_grow(pool) {
+                let per_worker = new_worker().take(needed, left).max(1);
                 self.make_room(pool, spec, class, left.div_ceil(per_worker));
             }
             given_up = None;
@@ -413,6 +449,22 @@ impl<'a> Provisioner<'a> {
     fn wake(&mut self, at: Millis) {
         self.result.wake_at = self.result.wake_at.into_iter().chain([at]).min();
     }
+}
+
+/// When a worker that is being made has failed, and why.
+fn deadline(state: &State, made: &MadeWorker) -> (Millis, &'static str) {
+    let own = match (&made.phase, state.pool(&made.pool).and_then(Pool::start_within_ms)) {
+        (Phase::Created | Phase::Started, Some(ms)) => {
+            (made.wanted_at.plus(ms), "not started within the pool's --start-within")
+        }
+        (Phase::Created, None) if is_custom(state, made) => {
+            (made.wanted_at.plus(MadeWorker::QUEUE_TIMEOUT_MS), "not started within a day")
+        }
+        _ => (made.active_at.plus(MadeWorker::STEP_TIMEOUT_MS), "no progress for five minutes"),
+    };
+    // Below feature level 4, a token lasts an hour.
+    let token = state.token(TokenId(made.id.0)).filter(|token| token.expires_at < own.0);
+    token.map_or(own, |token| (token.expires_at, "its token has expired"))
 }
 
 /// Whether the worker is being made, or has not connected yet.
