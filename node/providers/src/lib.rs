@@ -50,7 +50,7 @@ pub use self::{
     observed::{Exit, Observed, Phase, WorkerEntry},
     reference::check_image,
     secret::Secret,
-    spec::{AGENT_MEMORY, Credential, PullPolicy, Size, WorkerSpec, registry, worker_name},
+    spec::{AGENT_MEMORY, Credential, PullPolicy, Size, WorkerSpec, worker_name},
 };
 
 /// What a call of a provider returns. The traits can be used as objects.

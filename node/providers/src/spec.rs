@@ -53,15 +53,6 @@ pub struct Credential {
     pub password: Secret,
 }
 
-/// The host of an image's registry, such as `registry.example:5000`. Images that name none come from `docker.io`.
-#[must_use]
-pub fn registry(image: &str) -> &str {
-    match image.split_once('/') {
-        Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => host,
-        _ => "docker.io",
-    }
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Size {
     /// Cores, in thousandths.

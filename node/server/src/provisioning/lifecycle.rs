@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use hodei_common::{role::Role, token::Token};
 use hodei_providers::{
-    Credential, Failure, FailureKind, Phase as Seen, Provider, PullPolicy, Secret, Step, WorkerSpec, registry,
+    Credential, Failure, FailureKind, Phase as Seen, Provider, PullPolicy, Secret, Step, WorkerSpec,
 };
 use hodei_raft::Topic;
 use hodei_state::{
@@ -173,7 +173,7 @@ impl Lifecycle<'_> {
 
     /// The user and password for the image's registry, if the cluster has a secret for its host.
     fn credential(&self, state: &State, image: &str) -> Result<Option<Credential>, String> {
-        let name = format!("registry/{}", registry(image).replace(':', "_"));
+        let name = hodei_state::access::registry_secret(image);
         if state.secret_named(&name).is_none() {
             return Ok(None);
         }
