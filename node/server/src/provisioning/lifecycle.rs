@@ -148,7 +148,7 @@ impl Lifecycle<'_> {
         let addresses = addresses::for_workers(state, &self.acting.listeners, engine).await?;
         let secret = self.acting.key_ring.worker_secret(state, self.id);
         let secret = secret.ok_or_else(|| refused("the token of the worker has expired".to_owned()))?;
-        let token = Token::new(Role::Agent, self.acting.authority, secret).reveal();
+        let token = Token::new(Role::Agent, self.acting.authorities.current().hash(), secret).reveal();
         let mut labels = pool.labels.clone();
         labels.insert(Pool::LABEL.to_owned(), pool.name.clone());
         Ok(WorkerSpec {

@@ -44,7 +44,7 @@ pub use self::{
     inspector::Inspector,
     notes::Notes,
 };
-use crate::secrets::KeyRing;
+use crate::{pki::authorities::Authorities, secrets::KeyRing};
 
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often to look again though nothing seems to have changed.
@@ -60,8 +60,8 @@ pub struct Provisioner {
     pub cluster: ClusterId,
     /// Knows the tokens of wanted workers.
     pub key_ring: Arc<KeyRing>,
-    /// SHA-256 of the certificate of the cluster's authority, for the tokens.
-    pub authority: [u8; 32],
+    /// Knows the CA that the tokens name.
+    pub authorities: Authorities,
     /// Providers may keep files here, each in a directory of its own.
     pub directory: PathBuf,
     /// Opens the node's port on the networks of engines.
