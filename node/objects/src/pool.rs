@@ -5,7 +5,12 @@
 use std::collections::BTreeMap;
 
 use hodei_proto::v1;
-use hodei_state::{command::PutPool, more::More, provider, registry::Capacity};
+use hodei_state::{
+    architecture_name,
+    command::PutPool,
+    provider::{self, PoolFields},
+    registry::Capacity,
+};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -44,6 +49,16 @@ pub struct Pool {
     pub jobs_per_worker: u32,
     /// When images are pulled: `missing`, `always` or `never`.
     pub pull: &'static str,
+    /// GPUs of a worker.
+    pub gpu: u32,
+    /// Disk space of a worker in MiB; 0: the provider decides.
+    pub storage_mb: u64,
+    /// The architecture of the workers; null: the node's.
+    pub architecture: Option<String>,
+    /// Whether every worker has exactly this size, and jobs share it.
+    pub fixed_size: bool,
+    /// How long a worker may take to start, in milliseconds; 0: a day while it is queued, then five minutes.
+    pub start_within_ms: i64,
 }
 
 /// What the workers of a pool look like.
@@ -57,7 +72,7 @@ pub struct NewPool {
     /// Images that jobs may name, with `*`; empty: every image.
     #[serde(default)]
     allowed_images: Vec<String>,
-    /// How many jobs a worker runs at once; 1 by default.
+    /// How many jobs a worker runs at once; 1 by default, or one per core with `fixed_size`.
     slots: Option<u32>,
     /// Thousandths of a core, for jobs that do not say it; 0: the default.
     #[serde(default)]
@@ -77,10 +92,24 @@ pub struct NewPool {
     /// How long a worker may be idle, in milliseconds; 0: a minute.
     #[serde(default)]
     idle_ms: i64,
-    /// How many jobs a worker runs in its life; 0: no limit; 1 by default.
+    /// How many jobs a worker runs in its life; 0: no limit; 1 by default, or 0 with `fixed_size`.
     jobs_per_worker: Option<u32>,
     /// When images are pulled; `missing` by default.
     pull: Option<Pull>,
+    /// GPUs of a worker.
+    #[serde(default)]
+    gpu: u32,
+    /// Disk space of a worker in MiB; 0: the provider decides.
+    #[serde(default)]
+    storage_mb: u64,
+    /// The architecture of the workers of custom providers, such as `arm64`; the node's by default.
+    architecture: Option<String>,
+    /// Whether every worker has exactly this size, and jobs share it. Needs `cpu_millis` and `memory_mb`.
+    #[serde(default)]
+    fixed_size: bool,
+    /// How long a worker may take to start, in milliseconds; 0: a day while it is queued, then five minutes.
+    #[serde(default)]
+    start_within_ms: i64,
 }
 
 /// When images are pulled.
@@ -109,19 +138,22 @@ impl NewPool {
     /// The message for a pool of this name.
     #[must_use]
     pub fn named(self, name: String) -> v1::Pool {
-        let (slots, cpu_millis, memory_mb) = (self.slots.unwrap_or(1), self.cpu_millis, self.memory_mb);
+        let Self { cpu_millis, memory_mb, storage_mb, gpu, .. } = self;
         v1::Pool {
             name,
             providers: self.providers,
             image: self.image.unwrap_or_default(),
             allowed_images: self.allowed_images,
-            size: Some(v1::Capacity { slots, cpu_millis, memory_mb, ..v1::Capacity::default() }),
+            size: Some(v1::Capacity { slots: self.slots.unwrap_or_default(), cpu_millis, memory_mb, storage_mb, gpu }),
             labels: self.labels,
             max: self.max,
             warm: self.warm,
             idle_ms: self.idle_ms,
-            jobs_per_worker: Some(self.jobs_per_worker.unwrap_or(1)),
+            jobs_per_worker: self.jobs_per_worker,
             pull: v1::PullPolicy::from(self.pull.unwrap_or(Pull::Missing)).into(),
+            start_within_ms: self.start_within_ms,
+            architecture: self.architecture.unwrap_or_default(),
+            fixed_size: self.fixed_size,
         }
     }
 }
@@ -147,6 +179,11 @@ impl From<&v1::Pool> for Pool {
                 v1::PullPolicy::Always => "always",
                 v1::PullPolicy::Never => "never",
             },
+            gpu: size.gpu,
+            storage_mb: size.storage_mb,
+            architecture: text(&pool.architecture),
+            fixed_size: pool.fixed_size,
+            start_within_ms: pool.start_within_ms,
         }
     }
 }
@@ -160,20 +197,44 @@ pub fn put(pool: v1::Pool) -> PutPool {
         v1::PullPolicy::Never => provider::Pull::Never,
     };
     let v1::Capacity { slots, cpu_millis, memory_mb, storage_mb, gpu } = pool.size.unwrap_or_default();
+    let cores = u32::try_from(cpu_millis / 1_000).unwrap_or(u32::MAX).clamp(1, provider::Pool::MAX_SLOTS);
+    let (default_slots, default_jobs) = if pool.fixed_size { (cores, 0) } else { (1, 1) };
     PutPool {
+        more: later_fields(&pool),
         name: pool.name,
         providers: pool.providers,
         image: Some(pool.image).filter(|image| !image.is_empty()),
         allowed_images: pool.allowed_images,
-        size: Capacity { slots: slots.max(1), cpu_millis, memory_mb, storage_mb, gpu },
+        size: Capacity {
+            slots: if slots == 0 { default_slots } else { slots },
+            cpu_millis,
+            memory_mb,
+            storage_mb,
+            gpu,
+        },
         labels: pool.labels,
         max: if pool.max == 0 { MAX } else { pool.max },
         warm: pool.warm,
         idle_ms: u64::try_from(pool.idle_ms).ok().filter(|ms| *ms > 0).unwrap_or(DEFAULT_IDLE_TIMEOUT_MS),
-        jobs_per_worker: pool.jobs_per_worker.unwrap_or(1),
+        jobs_per_worker: pool.jobs_per_worker.unwrap_or(default_jobs),
         pull,
-        more: More::default(),
     }
+}
+
+/// Only what is set, so that other pools can be set before an upgrade is finalized.
+fn later_fields(pool: &v1::Pool) -> PoolFields {
+    let mut more = PoolFields::default();
+    if pool.start_within_ms != 0 {
+        // The core rejects 0 in place of a negative time.
+        more = more.with(provider::Pool::START_WITHIN, &u64::try_from(pool.start_within_ms).unwrap_or_default());
+    }
+    if !pool.architecture.is_empty() {
+        more = more.with(provider::Pool::ARCHITECTURE, &architecture_name(&pool.architecture).to_owned());
+    }
+    if pool.fixed_size {
+        more = more.with(provider::Pool::FIXED_SIZE, &true);
+    }
+    more
 }
 
 /// The message for a pool of the state.
@@ -196,5 +257,8 @@ pub fn message(pool: &provider::Pool) -> v1::Pool {
         idle_ms: i64::try_from(pool.idle_ms).unwrap_or(i64::MAX),
         jobs_per_worker: Some(pool.jobs_per_worker),
         pull: pull.into(),
+        start_within_ms: pool.start_within_ms().map_or(0, |ms| i64::try_from(ms).unwrap_or(i64::MAX)),
+        architecture: pool.architecture().unwrap_or_default(),
+        fixed_size: pool.has_fixed_size(),
     }
 }

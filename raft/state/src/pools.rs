@@ -1,10 +1,13 @@
 //! What each pool could do for a job: the rules by which [`crate::provision()`] chooses, and what
 //! [`crate::explain::explain`] tells people.
 
+use std::cmp::Reverse;
+
 use crate::{
     agent, fit,
     flapping::Flaps,
     ids::{Millis, SessionId, WorkerId},
+    judge::shortages,
     provider::{Failure, MadeWorker, Phase, Pool, Provider, ProviderState, Trouble},
     registry::{Capacity, Worker, WorkerState},
     spec::JobSpec,
@@ -34,27 +37,40 @@ pub fn verdict(state: &State, pool: &Pool, spec: &JobSpec, now: Millis) -> PoolV
     let image = fit::image(spec);
     let needed = Capacity::needed(&spec.resources);
     let size = with_default(pool.size_for(&needed));
-    let suits = |provider: &Provider| {
-        let worker = prospect(pool, Some(provider), WorkerId(0), size);
-        worker.capacity.holds(&needed)
-            && fit::suits(spec, &worker)
-            && (needed.storage_mb == 0 || !has_small_disks(state, pool, provider, needed.storage_mb))
+    let objection = |provider: &Provider| {
+        let has_small_disks = || needed.storage_mb > 0 && has_small_disks(state, pool, provider, needed.storage_mb);
+        misfit(pool, Some(provider), size, spec).or_else(|| has_small_disks().then_some(PoolVerdict::Unsuitable))
     };
-    let (provider, one) = match provider_of(state, pool, image, size, now) {
+    let (provider, one) = match provider_of(state, pool, image, size, now, objection) {
         Ok(found) => found,
-        Err(PoolVerdict::Trouble { provider, .. }) if !state.provider(&provider).is_some_and(&suits) => {
-            return PoolVerdict::Unsuitable;
-        }
         Err(verdict) => return verdict,
     };
-    if !suits(provider) {
-        return PoolVerdict::Unsuitable;
-    }
     match tries(state, pool, image, now) {
         RetryAllowance::Now => PoolVerdict::Serves { provider: provider.name.clone(), size, one },
         RetryAllowance::One => PoolVerdict::Serves { provider: provider.name.clone(), size, one: true },
         RetryAllowance::Fails(verdict) => verdict,
     }
+}
+
+/// Why the worker that a provider would make for an order of this size could not run the job.
+fn misfit(pool: &Pool, provider: Option<&Provider>, size: Capacity, spec: &JobSpec) -> Option<PoolVerdict> {
+    let Prospect { worker, max_timeout_ms } = prospect(pool, provider, WorkerId(0), size);
+    let needed = Capacity::needed(&spec.resources);
+    if !fit::suits(spec, &worker) {
+        return Some(PoolVerdict::Unsuitable);
+    }
+    // A job that is larger than the pool's machine size is not ordered in the hope of a larger machine.
+    if let Some(small) = [with_disk(size), worker.capacity].iter().find(|offered| !offered.holds(&needed)) {
+        return Some(PoolVerdict::TooSmall(shortages(small, &needed)));
+    }
+    let max_timeout_ms = max_timeout_ms.filter(|max| spec.timeout_ms.is_some_and(|timeout| timeout > *max))?;
+    Some(PoolVerdict::EndsTooSoon { max_timeout_ms })
+}
+
+/// Whether a worker that is on its way will be able to run the job.
+fn will_fit(state: &State, made: &MadeWorker, spec: &JobSpec) -> bool {
+    let fits = |pool| misfit(pool, state.provider(&made.provider), with_default(made.size), spec).is_none();
+    fit::suits_image(spec, Some(made)) && state.pool(&made.pool).is_some_and(fits)
 }
 
 /// Whether a provider has made workers for the pool lately, and none of them had so much storage. Another one would not either.
@@ -115,7 +131,12 @@ pub(crate) fn blocker(state: &State, spec: &JobSpec, now: Millis) -> Option<Bloc
         PoolVerdict::Full { .. } | PoolVerdict::Trouble { .. } | PoolVerdict::ImageFails { .. } => {
             Some(Blocker::NotMade)
         }
-        PoolVerdict::Missing | PoolVerdict::OtherImages | PoolVerdict::Unsuitable | PoolVerdict::NoProvider => None,
+        PoolVerdict::Missing
+        | PoolVerdict::OtherImages
+        | PoolVerdict::Unsuitable
+        | PoolVerdict::TooSmall(_)
+        | PoolVerdict::EndsTooSoon { .. }
+        | PoolVerdict::NoProvider => None,
     });
     blockers.min()
 }
@@ -127,29 +148,17 @@ pub(crate) fn slowest(state: &State, spec: &JobSpec) -> Option<WorkerId> {
 
 /// The workers that are on their way and could take a job with this spec.
 fn coming<'a>(state: &'a State, spec: &'a JobSpec) -> impl Iterator<Item = &'a MadeWorker> {
-    let (image, needed) = (fit::image(spec), Capacity::needed(&spec.resources));
     state.made_workers().filter(move |made| {
         let enrolled = made.phase == Phase::Enrolled && state.worker(made.id).is_none_or(|worker| worker.stream == 0);
-        let suits = |pool: &Pool| {
-            let worker = prospect(pool, state.provider(&made.provider), made.id, with_default(made.size));
-            worker.capacity.holds(&needed) && fit::suits(spec, &worker)
-        };
-        (made.is_coming() || enrolled) && made.image.as_deref() == image && state.pool(&made.pool).is_some_and(suits)
+        (made.is_coming() || enrolled) && will_fit(state, made, spec)
     })
 }
 
 /// The waiting jobs that could run on a worker which is being made; one of each class.
 fn waiting<'a>(state: &'a State, made: &'a MadeWorker) -> impl Iterator<Item = JobSpec> + 'a {
-    let worker = state
-        .pool(&made.pool)
-        .map(|pool| prospect(pool, state.provider(&made.provider), made.id, with_default(made.size)));
     let heads = state.indexes.queue.heads().take(MAX_WAITING);
     let specs = heads.filter_map(|(order, _)| state.spec(state.queued_job(order)?.id));
-    specs.filter(move |spec| {
-        let fits =
-            |worker: &Worker| worker.capacity.holds(&Capacity::needed(&spec.resources)) && fit::suits(spec, worker);
-        fit::suits_image(spec, Some(made)) && worker.as_ref().is_some_and(fits)
-    })
+    specs.filter(move |spec| will_fit(state, made, spec))
 }
 
 /// The least that jobs have asked for which wait for a worker that is being made. What is 0 here may be only a default
@@ -180,11 +189,9 @@ pub fn has_alternative(state: &State, made: &MadeWorker) -> bool {
         let needed = Capacity::needed(&spec.resources);
         others().any(|(pool, provider)| {
             let size = with_default(pool.size_for(&needed));
-            let worker = prospect(pool, Some(provider), made.id, size);
             provider.trouble.is_none()
                 && provider.serves(pool, fit::image(&spec))
-                && worker.capacity.holds(&needed)
-                && fit::suits(&spec, &worker)
+                && misfit(pool, Some(provider), size, &spec).is_none()
                 && no_place(state, provider, size, state.stamp()).is_none()
                 && (pool.name == made.pool || size_of(state, pool) < pool.max as usize)
         })
@@ -194,19 +201,22 @@ pub fn has_alternative(state: &State, made: &MadeWorker) -> bool {
 /// What the pool could do for a worker of its own image that no job needs yet.
 pub(crate) fn warm(state: &State, pool: &Pool, now: Millis) -> Option<(String, Capacity)> {
     let size = with_default(pool.size);
-    let (provider, _) = provider_of(state, pool, None, size, now).ok()?;
+    let (provider, _) = provider_of(state, pool, None, size, now, |_| None).ok()?;
     let works = matches!(tries(state, pool, None, now), RetryAllowance::Now);
     works.then(|| (provider.name.clone(), size))
 }
 
 /// The first of a pool's providers that makes workers of this size now, and whether only one should be tried.
+/// `objection` says why a provider's workers would be of no use.
 fn provider_of<'a>(
     state: &'a State,
     pool: &Pool,
     image: Option<&str>,
     size: Capacity,
     now: Millis,
+    objection: impl Fn(&Provider) -> Option<PoolVerdict>,
 ) -> Result<(&'a Provider, bool), PoolVerdict> {
+    let mut objected = None;
     let mut first: Option<(&Provider, Trouble)> = None;
     let known = || pool.providers.iter().filter_map(|name| state.provider(name));
     if known().next().is_some() && !known().any(|provider| provider.serves(pool, image)) {
@@ -214,6 +224,10 @@ fn provider_of<'a>(
     }
     for provider in known().filter(|provider| provider.serves(pool, image)) {
         if provider.state != ProviderState::Active {
+            continue;
+        }
+        if let Some(verdict) = objection(provider) {
+            objected.get_or_insert(verdict);
             continue;
         }
         let lately = no_place(state, provider, size, now).into_iter().chain(passing(state, provider, pool, image, now));
@@ -227,7 +241,7 @@ fn provider_of<'a>(
             None => return Ok((provider, one)),
         }
     }
-    Err(first.map_or(PoolVerdict::NoProvider, |(provider, trouble)| PoolVerdict::Trouble {
+    Err(first.map_or(objected.unwrap_or(PoolVerdict::NoProvider), |(provider, trouble)| PoolVerdict::Trouble {
         provider: provider.name.clone(),
         trouble,
     }))
@@ -326,9 +340,17 @@ fn tries(state: &State, pool: &Pool, image: Option<&str>, now: Millis) -> RetryA
             Phase::Failed { failure, message } if failure.is_of_image() => Some((made, *failure, message)),
             _ => None,
         })
-        .filter(|(made, ..)| made.active_at.plus(IMAGE_FAILURE_WINDOW_MS) > now)
         .collect();
-    failed.sort_by_key(|(made, ..)| made.active_at);
+    failed.sort_by_key(|(made, ..)| Reverse(made.active_at));
+    // A machine may take longer than the window to fail. So a failure also counts as long as the try that followed it does.
+    let mut tried: Vec<_> = of_image().filter(|made| made.is_coming()).map(|made| made.wanted_at).collect();
+    failed.retain(|(made, ..)| {
+        let window = made.active_at..made.active_at.plus(IMAGE_FAILURE_WINDOW_MS);
+        let counts = window.end > now || (is_custom(state, made) && tried.iter().any(|at| window.contains(at)));
+        tried.extend(counts.then_some(made.wanted_at));
+        counts
+    });
+    failed.reverse();
     let (Some((oldest, ..)), Some((newest, failure, message))) = (failed.first(), failed.last()) else {
         return RetryAllowance::Now;
     };
@@ -337,7 +359,10 @@ fn tries(state: &State, pool: &Pool, image: Option<&str>, now: Millis) -> RetryA
         RetryAllowance::Fails(PoolVerdict::ImageFails { failure, message, next_try, first })
     };
     let Some(pause) = IMAGE_RETRY_DELAYS_MS.get(failed.len()).filter(|_| failed.len() < IMAGE_TRIES) else {
-        return fails(None);
+        // Some machines of a provider may be broken while others work.
+        let others_may_work = of_image().any(|made| is_custom(state, made) && !made.is_over());
+        let next = newest.active_at.plus(IMAGE_FAILURE_WINDOW_MS).max(now.plus(IMAGE_RETRY_DELAYS_MS[1]));
+        return fails(others_may_work.then_some(next));
     };
     let next = newest.active_at.plus(*pause);
     if of_image().any(MadeWorker::is_coming) {
@@ -345,6 +370,11 @@ fn tries(state: &State, pool: &Pool, image: Option<&str>, now: Millis) -> RetryA
         return fails(Some(next.max(now.plus(IMAGE_RETRY_DELAYS_MS[1]))));
     }
     if next > now { fails(Some(next)) } else { RetryAllowance::One }
+}
+
+/// Whether a custom provider makes the worker.
+pub(crate) fn is_custom(state: &State, made: &MadeWorker) -> bool {
+    state.provider(&made.provider).is_some_and(Provider::is_custom)
 }
 
 /// A worker's size, with the default for what is zero.
@@ -360,25 +390,35 @@ pub fn with_default(size: Capacity) -> Capacity {
 }
 
 /// What a worker of this size is expected to offer. A disk of unknown size counts as large enough, until the agent reports it.
-pub(crate) fn with_disk(size: Capacity) -> Capacity {
+fn with_disk(size: Capacity) -> Capacity {
     if size.storage_mb == 0 { Capacity { storage_mb: MAX_MEMORY_MB, ..size } } else { size }
 }
 
-/// The worker as it will probably be, so that constraints can be checked before it exists.
-pub(crate) fn prospect(pool: &Pool, provider: Option<&Provider>, id: WorkerId, capacity: Capacity) -> Worker {
+/// A worker as it will probably be, so that jobs can be compared with it before it exists.
+pub(crate) struct Prospect {
+    pub(crate) worker: Worker,
+    /// The longest timeout that it will accept; `None`: any.
+    pub(crate) max_timeout_ms: Option<u64>,
+}
+
+/// What a provider will make of an order of this size: what it delivered last time, or else what is ordered.
+pub(crate) fn prospect(pool: &Pool, provider: Option<&Provider>, id: WorkerId, size: Capacity) -> Prospect {
+    let delivery = provider.and_then(|provider| provider.delivery(pool, size));
     let mut labels = pool.labels.clone();
     labels.insert(Pool::LABEL.to_string(), pool.name.clone());
     // What every agent of this release says of itself.
     labels.insert("hodei.agent".to_string(), agent::FILES.to_string());
-    let architecture = provider.and_then(|provider| provider.settings.get("architecture")).cloned();
-    Worker {
+    let delivered = delivery.as_ref().map(|delivery| delivery.architecture.clone());
+    let architecture =
+        delivered.or_else(|| pool.architecture()).or_else(|| provider?.settings.get("architecture").cloned());
+    let worker = Worker {
         id,
         state: WorkerState::Creating,
         session: SessionId::default(),
         past_sessions: Vec::new(),
         stream: 0,
         gateway: None,
-        capacity: with_disk(capacity),
+        capacity: delivery.as_ref().map_or(with_disk(size), |delivery| delivery.capacity),
         used: Capacity::default(),
         labels,
         version: String::new(),
@@ -394,5 +434,6 @@ pub(crate) fn prospect(pool: &Pool, provider: Option<&Provider>, id: WorkerId, c
         recent: Worker::RECENT_BEST,
         flaps: Flaps::default(),
         set_aside: None,
-    }
+    };
+    Prospect { worker, max_timeout_ms: delivery.and_then(|delivery| delivery.max_timeout_ms()) }
 }

@@ -10,18 +10,22 @@
 //!    └─────────┴─────────┴────────┴──→ Failed ────────┘
 //! ```
 //!
-//! All rows here are of feature level 2.
+//! All rows here are of feature level 2. The fields in their `more` are of level 4.
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::{
+    delivery::Delivery,
     ids::{Millis, NodeId, WorkerId},
-    more::More,
+    more::{Field, More},
     registry::Capacity,
 };
+
+/// The feature level from which pools have a shape and a start deadline, and the state keeps what providers say and deliver.
+pub const POOL_SHAPES_LEVEL: u32 = 4;
 
 /// The key of a provider's or pool's row: a hash of its name, because keys of rows have a fixed length.
 #[must_use]
@@ -45,7 +49,8 @@ pub struct Provider {
     /// The newest failure that concerns the engine itself, until something works again.
     pub trouble: Option<Trouble>,
     pub added_at: Millis,
-    pub more: More,
+    #[serde(deserialize_with = "Provider::deserialize_more")]
+    pub more: More<1>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -141,7 +146,7 @@ impl Failure {
 }
 
 /// Fields of pools that were added after the release, for the row and for the command.
-pub type PoolFields = More;
+pub type PoolFields = More<3>;
 
 /// What the workers of a pool look like, and how many there may be.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -169,6 +174,7 @@ pub struct Pool {
     pub pull: Pull,
     /// The number of the next worker. It grows with each worker that is wanted.
     pub next: u64,
+    #[serde(deserialize_with = "Pool::deserialize_more")]
     pub more: PoolFields,
 }
 
@@ -208,7 +214,8 @@ pub struct MadeWorker {
     pub active_at: Millis,
     /// When its provider had removed everything of it.
     pub gone_at: Option<Millis>,
-    pub more: More,
+    #[serde(deserialize_with = "MadeWorker::deserialize_more")]
+    pub more: More<1>,
 }
 
 /// How far a wanted worker has come.
@@ -218,7 +225,7 @@ pub enum Phase {
     Wanted,
     /// The engine pulls the image.
     Pulling,
-    /// The engine has created the worker.
+    /// The engine has created the worker. The machine of a custom provider is queued or boots.
     Created,
     /// The worker's agent was started.
     Started,
@@ -239,6 +246,20 @@ impl MadeWorker {
     pub const RETENTION_MS: u64 = 600_000;
     /// How long a worker may take from one step to the next before it counts as failed: five minutes.
     pub const STEP_TIMEOUT_MS: u64 = 300_000;
+    /// How long the machine of a custom provider may be queued or boot, unless its pool says otherwise: a day.
+    pub const QUEUE_TIMEOUT_MS: u64 = 86_400_000;
+    /// What the worker waits for, in the engine's own words. Also a field of [`crate::command::Command::WorkerStep`].
+    pub const MESSAGE: Field<String> = Field::new(1, "message");
+
+    fn deserialize_more<'de, D: Deserializer<'de>>(deserializer: D) -> Result<More<1>, D::Error> {
+        More::deserialize_checked(deserializer, &[&Self::MESSAGE])
+    }
+
+    /// What the engine last said that the worker waits for.
+    #[must_use]
+    pub fn message(&self) -> Option<String> {
+        self.more.stored(Self::MESSAGE).filter(|_| self.is_coming())
+    }
 
     /// Whether the worker is being made and will take jobs.
     #[must_use]
@@ -260,6 +281,18 @@ impl MadeWorker {
 }
 
 impl Provider {
+    pub(crate) const DELIVERIES: Field<Vec<Delivery>> = Field::new(1, "deliveries");
+
+    fn deserialize_more<'de, D: Deserializer<'de>>(deserializer: D) -> Result<More<1>, D::Error> {
+        More::deserialize_checked(deserializer, &[&Self::DELIVERIES])
+    }
+
+    /// Whether an executable makes its workers. They may take hours to start, and differ from what was ordered.
+    #[must_use]
+    pub fn is_custom(&self) -> bool {
+        self.kind == "custom"
+    }
+
     /// Whether its workers are made from images. Processes of a machine are not.
     #[must_use]
     pub fn has_images(&self) -> bool {
@@ -291,6 +324,35 @@ impl Provider {
 impl Pool {
     /// The label that names the pool of a worker.
     pub const LABEL: &str = "hodei.pool";
+    /// The most jobs that a worker runs at once.
+    pub const MAX_SLOTS: u32 = 1_000;
+    /// The longest [`Self::start_within_ms`]: 30 days.
+    pub const MAX_START_WITHIN_MS: u64 = 30 * 86_400_000;
+    pub const START_WITHIN: Field<u64> = Field::new(1, "start_within");
+    pub const ARCHITECTURE: Field<String> = Field::new(2, "architecture");
+    pub const FIXED_SIZE: Field<bool> = Field::new(3, "fixed_size");
+
+    fn deserialize_more<'de, D: Deserializer<'de>>(deserializer: D) -> Result<PoolFields, D::Error> {
+        More::deserialize_checked(deserializer, &[&Self::START_WITHIN, &Self::ARCHITECTURE, &Self::FIXED_SIZE])
+    }
+
+    /// How long a created worker may take from its order until its agent enrols. `None`: the defaults of [`MadeWorker`].
+    #[must_use]
+    pub fn start_within_ms(&self) -> Option<u64> {
+        self.more.stored(Self::START_WITHIN)
+    }
+
+    /// The architecture of its workers, as agents report it.
+    #[must_use]
+    pub fn architecture(&self) -> Option<String> {
+        self.more.stored(Self::ARCHITECTURE)
+    }
+
+    /// Whether each worker is a machine of exactly [`Self::size`], whatever its jobs ask for.
+    #[must_use]
+    pub fn has_fixed_size(&self) -> bool {
+        self.more.stored(Self::FIXED_SIZE).unwrap_or_default()
+    }
 
     /// Whether the pool has containers for jobs with this image, or without one.
     fn offers(&self, image: Option<&str>) -> bool {
@@ -302,10 +364,13 @@ impl Pool {
         }
     }
 
-    /// The size of a worker for a job: what the job asks for, and the pool's size for what it does not say. No provider
-    /// sizes a disk, so a job that asks for storage gets no smaller worker than others, and shares it with them.
+    /// The size of a worker for a job: what the job asks for, and the pool's size for what it does not say. A job
+    /// that asks for storage gets no smaller disk than others, and shares it with them.
     #[must_use]
     pub fn size_for(&self, needed: &Capacity) -> Capacity {
+        if self.has_fixed_size() {
+            return self.size;
+        }
         let or = |asked: u64, own: u64| if asked > 0 { asked } else { own };
         Capacity {
             slots: self.size.slots,

@@ -68,7 +68,7 @@ pub fn made_worker(made: &MadeWorker) -> v1::MadeWorker {
         Phase::Failed { failure, message } => ("failed", Some((failure.name(), message.clone()))),
         Phase::Released => ("released", None),
     };
-    let (failure, message) = failed.unwrap_or_default();
+    let (failure, message) = failed.unwrap_or_else(|| ("", made.message().unwrap_or_default()));
     v1::MadeWorker {
         id: made.id.to_string(),
         pool: made.pool.clone(),

@@ -67,7 +67,7 @@ pub struct MadeWorker {
     pub phase: String,
     /// Why it failed, such as `image_missing`.
     pub failure: Option<String>,
-    /// The engine's own words about the failure.
+    /// The engine's own words: why it has failed, or what it waits for.
     pub message: Option<String>,
     /// When the cluster decided to make it.
     pub wanted_at: Option<String>,

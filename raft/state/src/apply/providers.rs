@@ -4,19 +4,19 @@ use super::{Context, Result, ending};
 use crate::{
     command::{PutPool, PutProvider, WantWorker},
     events::{End, Event},
-    ids::{Caller, JobId, Role, TokenId, WorkerId},
+    ids::{Caller, JobId, Millis, Role, TokenId, WorkerId},
     invalid::check,
     job::{Attempt, Deadline, EndedBy, Job, JobState, Reason},
     more::More,
     outcome::{Outcome, Refusal},
     pools::{backoff_ms, size_of},
-    provider::{Failure, MadeWorker, Phase, Pool, Provider, ProviderState, Trouble},
+    provider::{Failure, MadeWorker, POOL_SHAPES_LEVEL, Phase, Pool, Provider, ProviderState, Trouble},
     registry::{Token, Worker, WorkerState},
     state::State,
     validate::{plain_text, shorten},
 };
 
-/// How long a worker may take to enrol with its token: an hour, which includes the pull of its image.
+/// How long a worker's token lasts beyond the time that the worker may be queued: an hour, which includes the pull of its image.
 const TOKEN_TTL_MS: u64 = 3_600_000;
 const MAX_PROVIDERS: usize = 100;
 const MAX_POOLS: usize = 100;
@@ -132,7 +132,8 @@ impl State {
             "warm",
             "0, because warm workers need an image and the pool has none",
         )?;
-        check((1..=1_000).contains(&put.size.slots), "slots", "1 to 1,000")?;
+        check((1..=Pool::MAX_SLOTS).contains(&put.size.slots), "slots", "1 to 1,000")?;
+        self.check_shape(put)?;
         let pool = Pool {
             name: put.name.clone(),
             providers: put.providers.clone(),
@@ -148,18 +149,56 @@ impl State {
             next: known.map_or(1, |known| known.next),
             more: put.more.clone(),
         };
-        if known == Some(&pool) {
+        let is_same = known == Some(&pool);
+        if !self.forget_deliveries(&put.name) && is_same {
             return Ok(Outcome::Unchanged);
         }
+        self.extend_tokens(&pool);
         self.write_pool(pool);
         self.emit(&Event::PoolPut { name: put.name.clone(), by: context.caller });
         Ok(Outcome::Done)
+    }
+
+    fn check_shape(&self, put: &PutPool) -> std::result::Result<(), Refusal> {
+        let in_bounds = |ms| (1_000..=Pool::MAX_START_WITHIN_MS).contains(&ms);
+        check(put.more.get(Pool::START_WITHIN)?.is_none_or(in_bounds), "start_within", "1 second to 30 days")?;
+        if let Some(name) = put.more.get(Pool::ARCHITECTURE)? {
+            // It becomes part of a file name and of a URL.
+            let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+            check(is_plain && (1..=32).contains(&name.len()), "architecture", "a name such as x86_64 or arm64")?;
+            let is_custom = put.providers.iter().filter_map(|name| self.provider(name)).all(Provider::is_custom);
+            check(is_custom, "architecture", "none, because only custom providers choose an architecture")?;
+        }
+        if put.more.get(Pool::FIXED_SIZE)? == Some(true) {
+            check(put.size.cpu_millis > 0 && put.size.memory_mb > 0, "fixed_size", "the cpu and memory of a machine")?;
+        }
+        Ok(())
+    }
+
+    /// Lets the tokens of workers that are on their way last as long as the changed pool waits for them.
+    fn extend_tokens(&mut self, pool: &Pool) {
+        let coming = self.made_workers().filter(|made| made.pool == pool.name && made.is_coming());
+        let extended = coming.filter_map(|made| {
+            let expires_at = self.token_expiry(pool, self.provider(&made.provider)?, made.wanted_at);
+            let token = self.token(TokenId(made.id.0)).filter(|token| token.expires_at < expires_at)?;
+            Some(Token { expires_at, ..token.clone() })
+        });
+        for token in extended.collect::<Vec<_>>() {
+            self.put_token(token);
+        }
+    }
+
+    fn token_expiry(&self, pool: &Pool, provider: &Provider, wanted_at: Millis) -> Millis {
+        let may_queue = provider.is_custom() && self.feature_level() >= POOL_SHAPES_LEVEL;
+        let queued_ms = pool.start_within_ms().unwrap_or(if may_queue { MadeWorker::QUEUE_TIMEOUT_MS } else { 0 });
+        wanted_at.plus(queued_ms + TOKEN_TTL_MS)
     }
 
     /// Removes a pool. Its workers are released as soon as they are idle.
     pub(super) fn remove_pool(&mut self, context: Context, name: &str) -> Result {
         self.known_pool(name)?;
         self.delete_pool(name);
+        self.forget_deliveries(name);
         self.emit(&Event::PoolRemoved { name: name.to_string(), by: context.caller });
         Ok(Outcome::Done)
     }
@@ -186,6 +225,7 @@ impl State {
         check(want.worker.0 != 0 && !taken, "worker", "an id that is not already in use")?;
         check(!self.indexes.secrets.contains_key(&want.secret), "secret", "a secret that is not already in use")?;
         let now = self.stamp();
+        let expires_at = self.token_expiry(pool, provider, now);
         let (name, jobs) = (pool.name.clone(), pool.jobs_per_worker);
         let pool = Pool { next: pool.next.saturating_add(1), ..pool.clone() };
         self.write_pool(pool);
@@ -195,7 +235,7 @@ impl State {
             secret: want.secret,
             created_by: context.caller,
             created_at: now,
-            expires_at: now.plus(TOKEN_TTL_MS),
+            expires_at,
             uses: 1,
             used: 0,
             revoked_at: None,
@@ -220,9 +260,21 @@ impl State {
         Ok(Outcome::Done)
     }
 
-    /// The acting node reports how far a worker has come. Reports that come late change nothing.
-    pub(super) fn worker_step(&mut self, id: WorkerId, phase: &Phase, engine_id: Option<&String>) -> Result {
+    /// The acting node reports how far a worker has come, and what it waits for. A late step is ignored. A message alone is
+    /// no progress.
+    pub(super) fn worker_step(
+        &mut self,
+        id: WorkerId,
+        phase: &Phase,
+        engine_id: Option<&String>,
+        more: &More<1>,
+    ) -> Result {
         let made = self.known_made(id)?;
+        let message = more.get(MadeWorker::MESSAGE)?;
+        let more = match message.as_deref() {
+            None | Some("") => More::default(),
+            Some(message) => More::default().with(MadeWorker::MESSAGE, &shorten(message, MAX_MESSAGE)),
+        };
         let engine_id = engine_id.cloned().or_else(|| made.engine_id.clone());
         let later = match phase {
             Phase::Enrolled | Phase::Released => return Err(out_of_date("providers do not report this phase")),
@@ -230,7 +282,12 @@ impl State {
             step => made.is_coming() && made.phase.order() < step.order(),
         };
         if !later {
-            return Ok(Outcome::Unchanged);
+            if message.is_none() || !made.is_coming() || made.more == more {
+                return Ok(Outcome::Unchanged);
+            }
+            let made = MadeWorker { engine_id, more, ..made.clone() };
+            self.put_made(made);
+            return Ok(Outcome::Done);
         }
         let phase = match phase {
             Phase::Failed { failure, message } => {
@@ -239,7 +296,7 @@ impl State {
             step => step.clone(),
         };
         let failure = if let Phase::Failed { failure, .. } = &phase { Some(*failure) } else { None };
-        let made = MadeWorker { phase, engine_id, active_at: self.stamp(), ..made.clone() };
+        let made = MadeWorker { phase, engine_id, active_at: self.stamp(), more, ..made.clone() };
         self.put_made(made);
         if let Some(failure) = failure {
             self.void_token(id);

@@ -5,7 +5,7 @@ use hodei_state::{
     command::{Command, PutPool, PutProvider, UseToken, WantWorker},
     ids::{Caller, JobId, Role, WorkerId},
     more::More,
-    provider::{Failure, Phase, ProviderState, Pull},
+    provider::{Failure, MadeWorker, POOL_SHAPES_LEVEL, Phase, Pool, ProviderState, Pull},
     registry::Capacity,
 };
 
@@ -21,10 +21,11 @@ impl Dice {
         let more = More::default;
         let newest = state.made_workers().next_back().map_or(FIRST, |made| made.id.0);
         let worker = WorkerId(newest - u128::from(self.a % 2).min(newest - FIRST));
-        let size = Capacity { slots: 1, cpu_millis: 4_000, ..Capacity::default() };
+        let size = Capacity { slots: 1, cpu_millis: 4_000, memory_mb: 1_024, ..Capacity::default() };
+        let uses_shapes = state.feature_level() >= POOL_SHAPES_LEVEL && self.x.is_multiple_of(2);
         match self.b % 16 {
             0 => {
-                let (name, kind) = (provider(), "docker".to_string());
+                let (name, kind) = (provider(), if self.c.is_multiple_of(2) { "docker" } else { "custom" }.to_string());
                 let put = PutProvider { name, kind, settings: [].into(), node: None, more: more() };
                 (ADMIN, Command::PutProvider(Box::new(put)))
             }
@@ -39,6 +40,8 @@ impl Dice {
             3 if self.a.is_multiple_of(4) => (ADMIN, Command::RemoveProvider { provider: provider(), more: more() }),
             4 if self.a.is_multiple_of(8) => (ADMIN, Command::RemovePool { pool: pool(), more: more() }),
             3 | 4 => {
+                let shape =
+                    More::default().with(Pool::FIXED_SIZE, &true).with(Pool::START_WITHIN, &(u64::from(self.c) * 100));
                 let put = PutPool {
                     name: pool(),
                     providers: vec![provider()],
@@ -51,7 +54,7 @@ impl Dice {
                     idle_ms: 1_000,
                     jobs_per_worker: u32::from(self.a % 3),
                     pull: Pull::Missing,
-                    more: more(),
+                    more: if uses_shapes { shape } else { More::default() },
                 };
                 (ADMIN, Command::PutPool(Box::new(put)))
             }
@@ -71,7 +74,9 @@ impl Dice {
                     2 | 3 => Phase::Started,
                     _ => Phase::Failed { failure: Failure::AgentFailed, message: "no".to_string() },
                 };
-                (node, Command::WorkerStep { worker, phase, engine_id: None, more: more() })
+                let message = More::default().with(MadeWorker::MESSAGE, &"é".repeat(usize::from(self.a) * 2));
+                let more = if uses_shapes { message } else { More::default() };
+                (node, Command::WorkerStep { worker, phase, engine_id: None, more })
             }
             10 | 11 => {
                 let mut secret = [0xee; 32];

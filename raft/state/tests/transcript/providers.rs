@@ -8,7 +8,7 @@ use hodei_state::{
     ids::{Role, WorkerId},
     more::More,
     pools,
-    provider::{Failure, Phase, Pool, ProviderState, Pull},
+    provider::{Failure, MadeWorker, Phase, Pool, ProviderState, Pull},
     registry::Capacity,
 };
 
@@ -73,7 +73,9 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
                 other => Phase::Failed { failure: failure(other)?, message: "the engine's words".to_string() },
             };
             let (worker, engine_id) = (names::worker(arguments.word(0)?)?, arguments.text("id").map(str::to_string));
-            ("n1", Command::WorkerStep { worker, phase, engine_id, more: more() })
+            let message = arguments.text("message").map(str::to_string);
+            let more = message.map_or_else(More::default, |text| More::default().with(MadeWorker::MESSAGE, &text));
+            ("n1", Command::WorkerStep { worker, phase, engine_id, more })
         }
         "exited" => {
             let worker = names::worker(arguments.word(0)?)?;
@@ -105,12 +107,23 @@ fn provider(arguments: &Arguments<'_>) -> Parsed<Command> {
 }
 
 /// pool NAME [provider=P]… [image=I] [allow=PATTERN]… [max=N] [warm=N] [idle=MS] [jobs=N] [slots=N] [cpu=MILLIS]
+/// [memory=MB] [size=fixed] [arch=A] [within=MS]
 fn pool(arguments: &Arguments<'_>) -> Parsed<Command> {
     let mut providers: Vec<_> = arguments.all("provider").map(str::to_string).collect();
     if providers.is_empty() {
         providers.push("docker".to_string());
     }
     let labels = arguments.all("label").filter_map(|pair| pair.split_once('@'));
+    let mut more = More::default();
+    if arguments.text("size") == Some("fixed") {
+        more = more.with(Pool::FIXED_SIZE, &true);
+    }
+    if let Some(name) = arguments.text("arch") {
+        more = more.with(Pool::ARCHITECTURE, &name.to_string());
+    }
+    if let Some(ms) = arguments.text("within") {
+        more = more.with(Pool::START_WITHIN, &ms.parse::<u64>()?);
+    }
     Ok(Command::PutPool(Box::new(PutPool {
         name: arguments.word(0)?.to_string(),
         providers,
@@ -128,7 +141,7 @@ fn pool(arguments: &Arguments<'_>) -> Parsed<Command> {
         idle_ms: arguments.number("idle", 60_000)?,
         jobs_per_worker: arguments.number("jobs", 1)?,
         pull: Pull::Missing,
-        more: More::default(),
+        more,
     })))
 }
 
@@ -205,18 +218,19 @@ pub(super) fn query(state: &State, name: &str) -> Option<String> {
             all.into_iter().map(|pool| format!("{} next {}, max {}\n", pool.name, pool.next, pool.max)).collect()
         }
         "made" => {
-            let line = |made: &hodei_state::provider::MadeWorker| {
+            let line = |made: &MadeWorker| {
                 let gone = if made.gone_at.is_some() { ", gone" } else { "" };
                 let phase = match &made.phase {
                     Phase::Failed { failure, .. } => format!("failed: {}", failure.name()),
                     phase => format!("{phase:?}"),
                 };
-                names::shorten(&format!("{} of {}: {phase}, {} jobs{gone}\n", made.id, made.pool, made.assigned))
+                let waits = made.message().map_or(String::new(), |message| format!(", waits: {message}"));
+                names::shorten(&format!("{} of {}: {phase}, {} jobs{gone}{waits}\n", made.id, made.pool, made.assigned))
             };
             state.made_workers().map(line).collect()
         }
         "coming" => {
-            let line = |made: &hodei_state::provider::MadeWorker| {
+            let line = |made: &MadeWorker| {
                 let asked = pools::asked(state, made);
                 let other = if pools::has_alternative(state, made) { "another" } else { "no other" };
                 let (worker, provider) = (made.id, &made.provider);

@@ -25,7 +25,7 @@ impl Output for Pool {
         let or = |value: String, other: &str| if value.is_empty() { other.to_owned() } else { value };
         let number = |value: u64, unit: &str| if value == 0 { "default".to_owned() } else { format!("{value}{unit}") };
         let labels: Vec<_> = self.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
-        let idle = Duration::from_millis(u64::try_from(self.idle_ms).unwrap_or_default());
+        let time = |ms: i64| humantime::format_duration(Duration::from_millis(u64::try_from(ms).unwrap_or_default()));
         let lines = [
             ("name", self.name.clone()),
             ("providers", self.providers.join(", ")),
@@ -35,7 +35,7 @@ impl Output for Pool {
             ("memory", number(self.memory_mb, " MiB")),
             ("labels", or(labels.join(", "), "none")),
             ("workers", format!("at most {}, {} kept ready", self.max, self.warm)),
-            ("idle", humantime::format_duration(idle).to_string()),
+            ("idle", time(self.idle_ms).to_string()),
             (
                 "jobs",
                 format!(
@@ -46,7 +46,15 @@ impl Output for Pool {
             ),
             ("pull", self.pull.to_owned()),
         ];
-        lines.map(|(name, value)| format!("{name:<11}{value}")).join("\n")
+        let if_set = [
+            (self.gpu > 0).then(|| ("gpu", self.gpu.to_string())),
+            (self.storage_mb > 0).then(|| ("storage", number(self.storage_mb, " MiB"))),
+            self.fixed_size.then(|| ("size", "fixed: jobs share a worker".to_owned())),
+            self.architecture.clone().map(|name| ("arch", name)),
+            (self.start_within_ms > 0).then(|| ("start", format!("within {}", time(self.start_within_ms)))),
+        ];
+        let lines = lines.into_iter().chain(if_set.into_iter().flatten());
+        lines.map(|(name, value)| format!("{name:<11}{value}")).collect::<Vec<_>>().join("\n")
     }
 
     fn json(&self) -> impl Serialize {

@@ -15,7 +15,8 @@ use crate::{
 
 /// Create a pool or replace its settings. Existing workers are not changed.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  hodei-node pool set builders --provider docker --max 5")]
+#[command(after_help = "Example:\n  hodei-node pool set builders --provider docker --max 5\n  \
+    hodei-node pool set arm --provider aws --architecture arm64 --fixed-size --cpu 8 --memory 15GiB")]
 pub struct Args {
     /// The pool's name
     name: String,
@@ -37,24 +38,37 @@ pub struct Args {
     /// GPUs of a worker
     #[arg(long, value_name = "N")]
     gpu: Option<u32>,
+    /// Disk space of a worker (custom providers only)
+    #[arg(long, value_name = "SIZE", value_parser = size)]
+    storage: Option<Size>,
+    /// Give every worker exactly --cpu, --memory, --gpu and --storage, and pack jobs into it
+    #[arg(long, requires_all = ["cpu", "memory"])]
+    fixed_size: bool,
+    /// Architecture of the workers, such as arm64 (custom providers only; default: the node's)
+    #[arg(long, value_name = "NAME")]
+    architecture: Option<String>,
+    /// How long a worker may be queued and boot (default: a day in a custom provider's queue, then 5m)
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    start_within: Option<Duration>,
     /// A label of the workers; may be repeated
     #[arg(long, value_name = "K=V")]
     label: Vec<Pair>,
     /// Maximum number of workers
     #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..))]
     max: u32,
-    /// How many idle workers to keep ready; needs --image
-    #[arg(long, value_name = "N", default_value_t = 0, requires_if("1", "image"))]
+    /// How many idle workers to keep ready; Docker and Kubernetes need --image for them
+    #[arg(long, value_name = "N", default_value_t = 0)]
     warm: u32,
     /// Idle time after which a worker is removed
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, default_value = "60s")]
     idle: Duration,
     /// How many jobs a worker runs before it is removed; with 0 there is no limit, and jobs of one image share workers
-    #[arg(long, value_name = "N", default_value_t = 1)]
-    jobs_per_worker: u32,
-    /// Number of concurrent jobs per worker
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
-    slots: u32,
+    /// (default 1, or 0 with --fixed-size)
+    #[arg(long, value_name = "N")]
+    jobs_per_worker: Option<u32>,
+    /// Number of concurrent jobs per worker (default 1, or one per core with --fixed-size)
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    slots: Option<u32>,
     /// Prevent jobs from gaining privileges through sudo and other setuid programs (Docker only)
     #[arg(long)]
     no_new_privileges: bool,
@@ -82,16 +96,17 @@ impl Args {
             Pull::Never => PullPolicy::Never,
         };
         let size = Capacity {
-            slots: self.slots,
+            slots: self.slots.unwrap_or(0),
             cpu_millis: self.cpu.map_or(0, |cores| cores.0),
             memory_mb: self.memory.map_or(0, |size| size.0),
-            storage_mb: 0,
+            storage_mb: self.storage.map_or(0, |size| size.0),
             gpu: self.gpu.unwrap_or(0),
         };
         let mut labels = Pair::map(self.label);
         if self.no_new_privileges {
             labels.insert(NO_NEW_PRIVILEGES.to_owned(), "true".to_owned());
         }
+        let ms = |time: Duration| i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
         let pool = Pool {
             name: self.name.clone(),
             providers: self.providers,
@@ -101,9 +116,13 @@ impl Args {
             labels,
             max: self.max,
             warm: self.warm,
-            idle_ms: i64::try_from(self.idle.as_millis()).unwrap_or(i64::MAX),
-            jobs_per_worker: Some(self.jobs_per_worker),
+            idle_ms: ms(self.idle),
+            jobs_per_worker: self.jobs_per_worker,
             pull: pull.into(),
+            // On the wire, 0 is the default.
+            start_within_ms: self.start_within.map_or(0, |time| ms(time).max(1)),
+            architecture: self.architecture.unwrap_or_default(),
+            fixed_size: self.fixed_size,
         };
         global.client()?.write(&SetPoolRequest { pool: Some(pool) }).await?;
         output::print_done(global.output, &self.name, "is set")
