@@ -3,6 +3,7 @@
 mod list;
 mod put;
 mod remove;
+mod rotate_key;
 mod uses;
 
 use clap::Subcommand;
@@ -21,6 +22,8 @@ pub enum Command {
     Remove(remove::Args),
     /// List the attempts that received secrets, newest first
     Uses(uses::Args),
+    /// Replace the key that encrypts secrets
+    RotateKey(rotate_key::Args),
 }
 
 impl Command {
@@ -30,6 +33,7 @@ impl Command {
             Self::List(args) => Box::pin(args.run(global)),
             Self::Remove(args) => Box::pin(args.run(global)),
             Self::Uses(args) => Box::pin(args.run(global)),
+            Self::RotateKey(args) => Box::pin(args.run(global)),
         }
     }
 }
