@@ -197,6 +197,13 @@ pub enum PoolVerdict {
     OtherImages,
     /// Its workers would not meet the job's constraints or would be too small.
     Unsuitable,
+    /// Its machines offer too little.
+    TooSmall(Vec<Shortage>),
+    /// Its workers end before the job's timeout would.
+    EndsTooSoon {
+        /// The longest timeout that fits.
+        max_timeout_ms: u64,
+    },
     /// None of its providers is active.
     NoProvider,
     /// It has as many workers as it may have, and others need them.
