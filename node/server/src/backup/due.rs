@@ -44,7 +44,7 @@ pub fn is_due(now: Millis, newest: Option<Millis>, every: Duration, changed: Opt
         || (since(newest) >= MIN_INTERVAL_MS && changed.is_some_and(|changed| since(changed) >= CHANGE_DEBOUNCE_MS))
 }
 
-/// Follows who may do what: members, agents, people, tokens, API keys and secrets.
+/// Follows who may do what: members, agents, people, tokens, API keys, secrets and CAs.
 #[derive(Debug, Default)]
 pub struct Changes {
     last: Option<u64>,
@@ -88,8 +88,9 @@ fn access_hash(state: &State) -> u64 {
         (id, None)
     });
     let all = identities.chain(tokens).chain(keys).chain(secrets);
+    let cas = state.cas().map(|ca| ca.changed_at.0.wrapping_add(ca.state as u64)).fold(0, u64::wrapping_add);
     // The order of the rows does not matter.
-    all.fold(0, |sum, (key, revoked_at)| {
+    all.fold(cas, |sum, (key, revoked_at)| {
         let first = u64::from_be_bytes(key[..8].try_into().expect("eight bytes"));
         let last = u64::from_be_bytes(key[8..16].try_into().expect("eight bytes"));
         sum.wrapping_add((first ^ last.rotate_left(17)).wrapping_mul(revoked_at.map_or(3, |_| 5)))

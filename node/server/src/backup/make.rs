@@ -77,15 +77,17 @@ impl Backups {
         super::tidy(&self.dir);
         fs::create_dir(work).map_err(failed)?;
         let taken_at = self.now().await;
+        // A restored node follows the state from the CA of its files, so the files must not be newer than the state.
+        let authority = self.authorities.current();
         let copied = self.handle.copy_to(copy.clone()).await.map_err(failed)?;
         let about = Manifest::of(&copied.state, taken_at).ok_or("the cluster is not founded yet")?;
         let (cluster, recovered_at) = (self.cluster.to_string(), Millis(about.recovered_at_ms));
         let name = Name { recovered_at, taken_at: Millis(taken_at.0 / 1_000 * 1_000), cluster };
-        let (dir, authority, recipients) = (self.dir.clone(), self.authority.clone(), config.recipients.clone());
+        let (dir, recipients) = (self.dir.clone(), config.recipients.clone());
         let into = sealed.clone();
         let sealing = hodei_raft::os::at_leisure(move || {
             let recipients = Recipients::read(&recipients)?;
-            let keys = [("pki/ca.pem", authority.pem()), ("pki/ca.key", authority.key_pem())];
+            let keys = [("pki/ca.pem", authority.bundle_pem()), ("pki/ca.key", authority.key_pem())];
             seal(&into, &recipients, &about, &copy, &copied, &dir, &keys)
         });
         sealing.await.map_err(|error| error.to_string())??;

@@ -25,7 +25,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use hodei_client::pki::ca::Authority;
 use hodei_common::{background::Background, durable};
 use hodei_objects::clock;
 use hodei_raft::{Handle, Leadership};
@@ -44,7 +43,7 @@ use self::{
     due::Changes,
     names::{ALIVE, Name},
 };
-use crate::{config::backup::Backup, data_dir::DataDir};
+use crate::{config::backup::Backup, data_dir::DataDir, pki::authorities::Authorities};
 
 const FOUNDING_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How often a node looks at the store. The leader also says that the cluster lives, and makes a backup if one is due.
@@ -81,7 +80,7 @@ pub struct Backups {
     handle: Handle,
     cluster: ClusterId,
     dir: Arc<DataDir>,
-    authority: Arc<Authority>,
+    authorities: Authorities,
     config: Option<Backup>,
     background: Background,
     known: Mutex<BackupStatus>,
@@ -96,13 +95,13 @@ impl Backups {
         handle: Handle,
         cluster: ClusterId,
         dir: Arc<DataDir>,
-        authority: Arc<Authority>,
+        authorities: Authorities,
         config: Option<Backup>,
         background: Background,
     ) -> Self {
         let config = config.filter(|_| !cluster.is_copy());
         let (known, making) = (Mutex::default(), tokio::sync::Mutex::default());
-        Self { handle, cluster, dir, authority, config, background, known, making }
+        Self { handle, cluster, dir, authorities, config, background, known, making }
     }
 
     /// The settings, if backups are set up on this node.

@@ -1,0 +1,34 @@
+//! `ca list`.
+
+use hodei_objects::json::Ca;
+use hodei_proto::v1::ListCasRequest;
+
+use crate::{Global, exit::CommandResult, output};
+
+/// So many hex digits of a certificate's hash tell the CAs apart.
+const SHOWN_DIGITS: usize = 16;
+
+/// List the CAs, oldest first. A retired CA was in use, and is still trusted.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  hodei-node ca list")]
+pub struct Args {}
+
+impl Args {
+    pub async fn run(self, global: &Global) -> CommandResult {
+        let cas: Vec<_> = global.client()?.read(&ListCasRequest {}).await?.cas.into_iter().map(Ca::from).collect();
+        let table = output::table(["CA", "STATE", "SINCE", "EXPIRES", "SHA-256", "SIGNED BY"], cas.iter().map(row));
+        let numbers: Vec<_> = cas.iter().map(|ca| ca.number.to_string()).collect();
+        output::print_value(global.output, &table, &cas, &numbers.join("\n"))
+    }
+}
+
+fn row(ca: &Ca) -> [String; 6] {
+    [
+        ca.number.to_string(),
+        ca.state.replace('_', " "),
+        ca.changed_at.clone().unwrap_or_default(),
+        ca.expires_at.clone().unwrap_or_default(),
+        ca.sha256.chars().take(SHOWN_DIGITS).collect(),
+        if ca.issuer == ca.subject { "itself".to_owned() } else { ca.issuer.clone() },
+    ]
+}

@@ -1,0 +1,238 @@
+//! `CaService`: adds, uses and removes the cluster's CAs.
+//!
+//! The handlers create keys and certificates and put them into the state. [`Authorities`] makes every node follow it.
+
+use std::sync::Arc;
+
+use async_recursion::async_recursion as boxed;
+use hodei_client::pki::ca::{self, Authority};
+use hodei_common::{pem, sha256};
+use hodei_objects::clock;
+use hodei_proto::v1::{
+    self, AddCaRequest, AddCaResponse, ListCasRequest, ListCasResponse, Position, RemoveCaRequest, RemoveCaResponse,
+    RequestCaRequest, RequestCaResponse, UseCaRequest, UseCaResponse,
+};
+use hodei_raft::Handle;
+use hodei_state::{
+    State,
+    ca::{CaNumber, CaRequest, CaState, ClusterCa, CrossCertificate, FIRST_CA},
+    command::{AddCa, CaChange, Command},
+    ids::{ClusterId, Millis},
+    more::More,
+    outcome::Outcome,
+    secrets_key::Sealed,
+};
+use tonic::Status;
+use zeroize::Zeroizing;
+
+use super::Call;
+use crate::{audit, describe, error, pki::authorities::Authorities, secrets::KeyRing};
+
+#[derive(Clone)]
+pub struct Cas {
+    handle: Handle,
+    cluster: ClusterId,
+    authorities: Authorities,
+    key_ring: Arc<KeyRing>,
+}
+
+/// A committed change, and a state that has it.
+struct Committed {
+    is_new: bool,
+    state: State,
+    position: Option<Position>,
+}
+
+impl Cas {
+    #[must_use]
+    pub fn new(handle: Handle, cluster: ClusterId, authorities: Authorities, key_ring: Arc<KeyRing>) -> Self {
+        Self { handle, cluster, authorities, key_ring }
+    }
+
+    /// Lists all CAs, oldest first.
+    ///
+    /// # Errors
+    /// No quorum.
+    #[boxed]
+    pub async fn list_cas(&self, call: Call, _: ListCasRequest) -> Result<ListCasResponse, Status> {
+        let view = call.view(&self.handle, false).await?;
+        Ok(ListCasResponse { cas: self.all(&view.state)?, position: Some(describe::position(view.position)) })
+    }
+
+    /// Creates a CA, or adds the intermediate CA that an external CA has signed.
+    ///
+    /// # Errors
+    /// The certificate is not usable, too many CAs, no quorum.
+    #[boxed]
+    pub async fn add_ca(&self, call: Call, request: AddCaRequest) -> Result<AddCaResponse, Status> {
+        let view = call.view(&self.handle, false).await?;
+        let (new, csr) = match &request.signed_pem {
+            None => (Authority::create(self.cluster).map_err(error::internal)?, None),
+            Some(chain) => match (self.signed(&view.state, chain), added_from(&view.state, chain)) {
+                (Ok((new, csr)), _) => (new, Some(csr)),
+                (Err(_), Some(added)) => return added_response(added, false, Some(describe::position(view.position))),
+                (Err(status), None) => return Err(status),
+            },
+        };
+        let add = self.addition(&new, csr)?;
+        let secrets_key = add.key.key;
+        let Committed { is_new, state, position } = self.commit(call, CaChange::Add(add)).await?;
+        let added = with_certificate(&state, new.der()).or_else(|| state.spare_ca(secrets_key));
+        let added = added.ok_or_else(|| error::failed_precondition("the unused CA was used or removed just now"))?;
+        added_response(added, is_new, position)
+    }
+
+    /// Returns the signing request for an intermediate CA.
+    ///
+    /// # Errors
+    /// No quorum.
+    #[boxed]
+    pub async fn request_ca(&self, call: Call, _: RequestCaRequest) -> Result<RequestCaResponse, Status> {
+        let state = call.view(&self.handle, false).await?.state;
+        let (csr, key_pem) = Authority::request(self.cluster).map_err(error::internal)?;
+        let key = self.seal(&state, csr.as_bytes(), &key_pem)?;
+        let request = CaRequest { csr, key, more: More::default() };
+        let Committed { state, position, .. } = self.commit(call, CaChange::Request(request)).await?;
+        let waiting =
+            state.ca_request().ok_or_else(|| error::failed_precondition("the request was answered just now"))?;
+        Ok(RequestCaResponse { csr_pem: waiting.csr.clone(), position })
+    }
+
+    /// Makes the nodes issue and show certificates of a CA.
+    ///
+    /// # Errors
+    /// The CA is unknown, removed or expired; no quorum.
+    #[boxed]
+    pub async fn use_ca(&self, call: Call, request: UseCaRequest) -> Result<UseCaResponse, Status> {
+        let (ca, state) = (request.number, call.view(&self.handle, false).await?.state);
+        if let Some(stored) = state.ca(ca).filter(|stored| stored.state != CaState::InUse) {
+            self.check_usable(&state, stored)?;
+        }
+        let Committed { state, position, .. } = self.commit(call, CaChange::Use { ca, more: More::default() }).await?;
+        let went_back = state.cas().any(|other| other.number > ca && other.state == CaState::Retired);
+        Ok(UseCaResponse { ca: self.one(&state, ca)?, went_back, position })
+    }
+
+    /// Deletes the key of a CA, and takes its certificate out of those that agents and users get.
+    ///
+    /// # Errors
+    /// The CA is unknown or in use, agents of earlier releases may need it, no quorum.
+    #[boxed]
+    pub async fn remove_ca(&self, call: Call, request: RemoveCaRequest) -> Result<RemoveCaResponse, Status> {
+        let RemoveCaRequest { number: ca, force } = request;
+        let Committed { state, position, .. } =
+            self.commit(call, CaChange::Remove { ca, force, more: More::default() }).await?;
+        Ok(RemoveCaResponse { ca: self.one(&state, ca)?, position })
+    }
+
+    async fn commit(&self, call: Call, change: CaChange) -> Result<Committed, Status> {
+        let (outcome, position) = call.commit(&self.handle, Command::ChangeCa(Box::new(change))).await?;
+        // The change is committed, so the caller must not hear that nothing was done.
+        self.handle.wait_applied(position.index, call.by).await.map_err(error::outcome_unknown)?;
+        Ok(Committed { is_new: outcome == Outcome::Done, state: self.handle.view().state, position: Some(position) })
+    }
+
+    /// The intermediate CA that `chain` certifies, and the request that it answers.
+    fn signed(&self, state: &State, chain: &str) -> Result<(Authority, String), Status> {
+        let no_request =
+            "no signing request is waiting for a certificate: create one with `hodei-node ca add --request`";
+        let request = state.ca_request().ok_or_else(|| error::failed_precondition(no_request))?;
+        let key_pem = self.open(state, request.csr.as_bytes(), &request.key)?;
+        let signed = Authority::signed(self.cluster, chain, &key_pem)
+            .map_err(|why| error::invalid("signed_pem", format!("a CA certificate for the signing request ({why})")))?;
+        Ok((signed, request.csr.clone()))
+    }
+
+    fn addition(&self, new: &Authority, csr: Option<String>) -> Result<AddCa, Status> {
+        // In this order, the state has the signer's row if there is one.
+        let (signer, state) = (self.authorities.current(), self.handle.view().state);
+        let seal = |authority: &Authority| self.seal(&state, authority.der(), authority.bare_key_pem());
+        let (signed_by, first) = match with_certificate(&state, signer.der()) {
+            Some(stored) => (stored.number, None),
+            None => (FIRST_CA, Some((signer.der().to_vec(), seal(&signer)?))),
+        };
+        Ok(AddCa {
+            first,
+            certificate: new.der().to_vec(),
+            cross: CrossCertificate { signed_by, certificate: signer.cross_sign(new).map_err(error::internal)? },
+            key: seal(new)?,
+            csr,
+            issuers: new.above().iter().map(|issuer| issuer.to_vec()).collect(),
+            more: More::default(),
+        })
+    }
+
+    /// Checks what the core cannot: that nodes can sign with this CA, and that other programs will accept it.
+    fn check_usable(&self, state: &State, stored: &ClusterCa) -> Result<(), Status> {
+        // The core refuses a removed CA.
+        let Some(key) = &stored.key else { return Ok(()) };
+        let key_pem = self.open(state, &stored.certificate, key)?;
+        let authority = Authority::load(&ca::pem([&stored.certificate]), &key_pem).map_err(error::internal)?;
+        if authority.not_after() <= clock::unix_seconds() {
+            return Err(error::failed_precondition(format!("CA {} has expired: add another one", stored.number)));
+        }
+        Ok(())
+    }
+
+    fn seal(&self, state: &State, certificate: &[u8], key_pem: &str) -> Result<Sealed, Status> {
+        let sealed = self.key_ring.seal_ca_key(state, certificate, key_pem.as_bytes());
+        sealed.map_err(|why| error::internal(format!("cannot seal the CA's key: {why}")))
+    }
+
+    fn open(&self, state: &State, certificate: &[u8], key: &Sealed) -> Result<Zeroizing<String>, Status> {
+        let opened = self.key_ring.open_ca_key(state, certificate, key);
+        let opened = opened.map_err(|why| error::internal(format!("cannot open the CA's key: {why}")))?;
+        Ok(Zeroizing::new(String::from_utf8_lossy(&opened).into_owned()))
+    }
+
+    fn all(&self, state: &State) -> Result<Vec<v1::Ca>, Status> {
+        if state.ca_in_use().is_none() {
+            return Ok(vec![message(FIRST_CA, self.authorities.current().der(), CaState::InUse, Millis(0))?]);
+        }
+        state.cas().map(stored_message).collect()
+    }
+
+    fn one(&self, state: &State, number: CaNumber) -> Result<Option<v1::Ca>, Status> {
+        Ok(self.all(state)?.into_iter().find(|ca| ca.number == number))
+    }
+}
+
+fn with_certificate<'a>(state: &'a State, certificate: &[u8]) -> Option<&'a ClusterCa> {
+    state.cas().find(|ca| ca.certificate == certificate)
+}
+
+/// The intermediate CA that an earlier request with this chain has added.
+fn added_from<'a>(state: &'a State, chain: &str) -> Option<&'a ClusterCa> {
+    let certificates = pem::certificates("signed_pem", chain.as_bytes()).ok()?;
+    let mut known = certificates.iter().filter_map(|certificate| with_certificate(state, certificate));
+    known.find(|ca| ca.external && ca.state != CaState::Removed)
+}
+
+fn added_response(added: &ClusterCa, is_new: bool, position: Option<Position>) -> Result<AddCaResponse, Status> {
+    audit::about(|| Some(format!("ca/{}", added.number)));
+    Ok(AddCaResponse { ca: Some(stored_message(added)?), existing: !is_new, position })
+}
+
+fn stored_message(ca: &ClusterCa) -> Result<v1::Ca, Status> {
+    message(ca.number, &ca.certificate, ca.state, ca.changed_at)
+}
+
+fn message(number: CaNumber, certificate: &[u8], state: CaState, changed_at: Millis) -> Result<v1::Ca, Status> {
+    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).map_err(error::internal)?;
+    let state = match state {
+        CaState::Unused => v1::CaState::Unused,
+        CaState::InUse => v1::CaState::InUse,
+        CaState::Retired => v1::CaState::Retired,
+        CaState::Removed => v1::CaState::Removed,
+    };
+    Ok(v1::Ca {
+        number,
+        state: state.into(),
+        subject: parsed.subject().to_string(),
+        issuer: parsed.issuer().to_string(),
+        sha256: sha256(certificate).iter().map(|byte| format!("{byte:02x}")).collect(),
+        certificate_pem: ca::pem([certificate]),
+        expires_at_ms: parsed.validity().not_after.timestamp().saturating_mul(1_000),
+        changed_at_ms: changed_at.0.cast_signed(),
+    })
+}
