@@ -2,11 +2,13 @@
 
 use hodei_proto::v1::{self, Role};
 use serde::Serialize;
+use utoipa::ToSchema;
 
 use super::text::{party, time};
 
 /// A secret.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, ToSchema)]
+#[schema(as = ClusterSecret)]
 pub struct Secret {
     /// The secret's name.
     pub name: String,
@@ -18,6 +20,10 @@ pub struct Secret {
     pub put_at: Option<String>,
     /// Who gave it the newest value, as `role/id`.
     pub put_by: String,
+    /// The secret source that has the value; null if the cluster stores it.
+    pub source: Option<String>,
+    /// What names the value within the source.
+    pub reference: Option<String>,
 }
 
 /// An attempt that was given a secret.
@@ -64,6 +70,8 @@ impl From<&v1::Secret> for Secret {
             version: secret.version,
             created_at: time(secret.created_at_ms),
             put_at: time(secret.put_at_ms),
+            source: secret.link.as_ref().map(|link| link.source.clone()),
+            reference: secret.link.as_ref().map(|link| link.reference.clone()),
             put_by: who(secret.put_by.as_ref()),
         }
     }

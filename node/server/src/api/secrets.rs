@@ -1,14 +1,17 @@
 //! `SecretService`, for administrators. Clients can set the value of a secret but never read it.
 
+mod link;
+
 use std::sync::Arc;
 
+use async_recursion::async_recursion as boxed;
 use hodei_objects::convert::{
     from_proto::{self, Bad},
     to_proto,
 };
 use hodei_proto::v1::{
     ListSecretUsesRequest, ListSecretUsesResponse, ListSecretsRequest, ListSecretsResponse, PutSecretRequest,
-    PutSecretResponse, RemoveSecretRequest, RemoveSecretResponse, Secret, SecretUse,
+    PutSecretResponse, RemoveSecretRequest, RemoveSecretResponse, Secret, SecretLink, SecretUse,
 };
 use hodei_raft::Handle;
 use hodei_state::{
@@ -22,7 +25,7 @@ use tonic::Status;
 use zeroize::Zeroizing;
 
 use super::Call;
-use crate::{describe, error, secrets::KeyRing, size};
+use crate::{describe, error, secret_sources::Sources, secrets::KeyRing, size};
 
 /// How many uses are listed if the request has no limit.
 const LISTED: u32 = 100;
@@ -32,12 +35,13 @@ const LISTED: u32 = 100;
 pub struct Secrets {
     handle: Handle,
     key_ring: Arc<KeyRing>,
+    sources: Sources,
 }
 
 impl Secrets {
     #[must_use]
-    pub fn new(handle: Handle, key_ring: Arc<KeyRing>) -> Self {
-        Self { handle, key_ring }
+    pub fn new(handle: Handle, key_ring: Arc<KeyRing>, sources: Sources) -> Self {
+        Self { handle, key_ring, sources }
     }
 
     /// Gives a secret a new value.
@@ -45,14 +49,23 @@ impl Secrets {
     /// # Errors
     /// Bad input, a refusal of the state, no quorum.
     pub async fn put_secret(&self, call: Call, request: PutSecretRequest) -> Result<PutSecretResponse, Status> {
+        let put = self.sealed(call, request).await?;
+        self.commit_put(call, Command::PutSecret(Box::new(put))).await
+    }
+
+    async fn sealed(&self, call: Call, request: PutSecretRequest) -> Result<PutSecret, Status> {
         let value = Zeroizing::new(request.value);
         let secret = from_proto::id(&request.id, "id")?;
         name(&request.name)?;
         hodei_objects::convert::secrets::check_value(&value)?;
         let state = call.view(&self.handle, false).await?.state;
         let sealed = self.key_ring.seal(&state, &request.name, secret, &value).map_err(error::internal)?;
-        let put = PutSecret { secret, name: request.name, key: sealed.key, sealed: sealed.bytes };
-        match call.commit(&self.handle, Command::PutSecret(Box::new(put))).await? {
+        Ok(PutSecret { secret, name: request.name, key: sealed.key, sealed: sealed.bytes })
+    }
+
+    /// Commits a command that creates a version of a secret.
+    async fn commit_put(&self, call: Call, command: Command) -> Result<PutSecretResponse, Status> {
+        match call.commit(&self.handle, command).await? {
             (Outcome::SecretPut { version }, position) => Ok(PutSecretResponse { version, position: Some(position) }),
             (outcome, _) => Err(error::internal(format_args!("unexpected outcome of storing a secret: {outcome:?}"))),
         }
@@ -62,6 +75,7 @@ impl Secrets {
     ///
     /// # Errors
     /// No quorum.
+    #[boxed]
     pub async fn list_secrets(&self, call: Call, _: ListSecretsRequest) -> Result<ListSecretsResponse, Status> {
         let view = call.view(&self.handle, false).await?;
         let secrets = view.state.secrets().map(|secret| Secret {
@@ -69,6 +83,10 @@ impl Secrets {
             version: secret.version,
             created_at_ms: to_proto::ms(secret.created_at),
             put_at_ms: to_proto::ms(secret.put_at),
+            link: view
+                .state
+                .secret_link(secret.id)
+                .map(|link| SecretLink { source: link.source.clone(), reference: link.reference.clone() }),
             put_by: Some(to_proto::identity(&secret.put_by)),
         });
         Ok(ListSecretsResponse { secrets: secrets.collect(), position: Some(describe::position(view.position)) })

@@ -18,7 +18,7 @@ use tracing::Span;
 
 use super::{
     reconcile::{CommittedState, ReportedPhase, SentOrders},
-    session::UnkeptOutput,
+    session::{LinkedSecrets, UnkeptOutput},
 };
 
 /// How long the command that places a log waits. If a result comes meanwhile, its command places the log as well.
@@ -109,6 +109,7 @@ pub struct Attempt {
     pub lacks: bool,
     /// The agent gave it back because there was no room for it in time.
     pub no_room: bool,
+    pub linked: LinkedSecrets,
     /// The proposal that commits that its process has ended, while its outputs are uploaded.
     pub process_ended: Proposal,
     /// The proposal that commits its result.
@@ -145,6 +146,7 @@ impl Attempt {
             decline_reason: String::new(),
             lacks: false,
             no_room: false,
+            linked: LinkedSecrets::default(),
             process_ended: Proposal::Idle,
             result: Proposal::Idle,
             report: None,
@@ -160,10 +162,14 @@ impl Attempt {
         }
     }
 
-    /// Updates the proposals from the state: what is committed already need not be proposed any more.
+    /// Updates the proposals from the state: what is committed already need not be proposed any more. Drops the values
+    /// of linked secrets once the agent has them.
     pub fn learn(&mut self, state: &State, truth: &CommittedState, me: NodeId, now: Instant) {
         if !matches!(truth, CommittedState::Owned { started: false, .. }) {
             self.started = Proposal::Settled;
+        }
+        if self.said != ReportedPhase::Nothing {
+            self.linked = LinkedSecrets::default();
         }
         // If the agent has come back to an earlier holder, that node is the last holder again.
         let placed = state.log_location(self.id.job, self.id.attempt).last == Some(me);

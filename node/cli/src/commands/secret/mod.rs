@@ -1,5 +1,6 @@
 //! `secret …`: secrets that jobs are given, and that nobody can read back.
 
+mod link;
 mod list;
 mod put;
 mod remove;
@@ -16,6 +17,8 @@ use crate::{Global, exit::CommandFuture};
 pub enum Command {
     /// Set a secret's value from stdin or a file
     Put(put::Args),
+    /// Link a secret to a secret source, such as Vault
+    Link(link::Args),
     /// List secrets; their values are never shown
     List(list::Args),
     /// Remove a secret
@@ -30,6 +33,7 @@ impl Command {
     pub fn run(self, global: &Global) -> CommandFuture<'_> {
         match self {
             Self::Put(args) => Box::pin(args.run(global)),
+            Self::Link(args) => Box::pin(args.run(global)),
             Self::List(args) => Box::pin(args.run(global)),
             Self::Remove(args) => Box::pin(args.run(global)),
             Self::Uses(args) => Box::pin(args.run(global)),

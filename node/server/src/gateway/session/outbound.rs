@@ -11,6 +11,7 @@ use tokio::time::{Instant, timeout};
 use super::{
     CommittedState, ReportedPhase, Session, SessionEnd,
     additions::{add_cores, add_values, add_variables},
+    secrets::NotReady,
 };
 use crate::gateway::{
     attempt::{START_DELAY, span},
@@ -66,7 +67,7 @@ impl Session {
                 attempt.told.run = Some(now);
                 attempt.quiet_until = Some(now + crate::gateway::reconcile::RUN_RESEND_INTERVAL);
                 match self.run_job(state, id).await {
-                    Some(run) => Kind::RunJob(run),
+                    Some(order) => order,
                     None => return Ok(()),
                 }
             }
@@ -90,8 +91,22 @@ impl Session {
         self.send(kind).await
     }
 
-    async fn run_job(&mut self, state: &State, id: AttemptRef) -> Option<v1::RunJob> {
+    /// The order to run an attempt, or to decline it if a secret is unavailable. `None`: the order is not ready.
+    async fn run_job(&mut self, state: &State, id: AttemptRef) -> Option<Kind> {
         let (spec, attempt) = (state.spec(id.job)?, state.attempt(id.job, id.attempt)?);
+        let (wire, session_id) = (Some(to_proto::attempt_ref(&id)), self.on.session.to_string());
+        let secrets = match self.secrets(state, id, &spec) {
+            Ok(secrets) => secrets,
+            Err(NotReady::Reading) => return None,
+            Err(NotReady::Unavailable(reason)) => {
+                return Some(Kind::Cancel(v1::CancelAttempt {
+                    attempt: wire,
+                    session_id,
+                    reason,
+                    grace_period_ms: spec.grace_period_ms,
+                }));
+            }
+        };
         let execution = match timeout(EXECUTION_TIMEOUT, self.gateway.handle.execution(&spec)).await {
             Ok(Ok(execution)) => execution,
             Ok(Err(error)) => {
@@ -102,7 +117,7 @@ impl Session {
         };
         let mut sent = to_proto::spec(&spec, Some(&execution));
         // Fill in values first: an entry may contain what looks like a reference.
-        let cannot_start = add_values(state, id.job, &mut sent).err().unwrap_or_default();
+        let cannot_start = add_values(state, id.job, &mut sent).err().unwrap_or(secrets.cannot_start);
         if let Err(error) = add_variables(&self.gateway.handle, state, id.job, &mut sent).await {
             tracing::error!(parent: &span(id), %error, "cannot read the entry of a task");
             return None;
@@ -111,21 +126,17 @@ impl Session {
         let attended = state.terms(id.job).and_then(hodei_state::pipeline::Terms::attended);
         sent.attended = attended.as_ref().map(convert::attended::to_wire);
         sent.files = convert::files::of_job(state, id.job);
-        let (secrets, missing_secret) = match self.secrets(state, &spec) {
-            Ok(secrets) => (secrets, String::new()),
-            Err(missing) => (Vec::new(), missing),
-        };
         hodei_state::failpoint!("gateway::before-run");
-        Some(v1::RunJob {
-            attempt: Some(to_proto::attempt_ref(&id)),
-            session_id: self.on.session.to_string(),
+        Some(Kind::RunJob(v1::RunJob {
+            attempt: wire,
+            session_id,
             spec: Some(sent),
             heartbeat: attempt.heartbeat,
             lost_after_ms: spec.lost_after_ms,
-            secrets,
-            missing_secret,
+            secrets: secrets.values,
+            missing_secret: secrets.missing,
             cannot_start,
-        })
+        }))
     }
 
     /// Asks the agent again for entries that are known to be missing.

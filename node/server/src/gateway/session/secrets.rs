@@ -1,27 +1,159 @@
 //! The secrets that a job gets in addition to its spec.
+//!
+//! Stored secrets are opened for each RunJob. Linked secrets are read from their sources by a task beside the session, and RunJob waits
+//! for it. Nothing extends the lease of an attempt that the agent does not have, so the task gets only a part of the lease. If a source
+//! stays unavailable, the agent is told to cancel the attempt. It declines, and so the attempt is given back on the word of the only one
+//! who knows that no other gateway has delivered it.
 
+use std::{collections::BTreeMap, time::Duration};
+
+use futures::future::try_join_all;
 use hodei_proto::v1::SecretValue;
-use hodei_state::{State, spec::JobSpec};
+use hodei_providers::Secret;
+use hodei_state::{
+    State,
+    ids::{AttemptRef, SecretId},
+    spec::{JobSpec, SecretRef},
+};
+use tokio::time::Instant;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::Session;
+use super::{ReportedPhase, Session, SessionEnd};
+use crate::{
+    gateway::attempt::span,
+    secret_sources::{Recipient, SourceError},
+};
+
+/// How long the sources may take for an attempt with a long lease.
+const MAX_READ_TIME: Duration = Duration::from_secs(60);
+
+/// What the gateway has of an attempt's linked secrets. It keeps values only until the agent has the attempt.
+#[derive(Default)]
+pub enum LinkedSecrets {
+    #[default]
+    Unread,
+    Reading {
+        /// Ends the task when the attempt is forgotten.
+        _task: DropGuard,
+    },
+    Read(BTreeMap<SecretId, Secret>),
+    /// The name of a secret that its source refuses, and why.
+    Refused(String, String),
+    Unavailable(String),
+}
+
+impl LinkedSecrets {
+    /// Why the attempt is given back, if a source is the cause.
+    pub fn source_error(&self) -> Option<&String> {
+        if let Self::Unavailable(error) = self { Some(error) } else { None }
+    }
+}
+
+/// What RunJob says about secrets.
+#[derive(Default)]
+pub(super) struct JobSecrets {
+    pub values: Vec<SecretValue>,
+    /// The name of a secret that the job does not get.
+    pub missing: String,
+    /// Why the job cannot start, unless it is that the missing secret does not exist.
+    pub cannot_start: String,
+}
+
+/// Why RunJob cannot be sent.
+pub(super) enum NotReady {
+    Reading,
+    Unavailable(String),
+}
 
 impl Session {
-    /// The newest values of the secrets that a job names, or the name of the first secret that is missing. The state
-    /// recorded that the job gets them when the attempt was assigned.
-    pub(super) fn secrets(&self, state: &State, spec: &JobSpec) -> Result<Vec<SecretValue>, String> {
-        let named = spec.extras.iter().flat_map(|extras| &extras.secrets);
-        named
-            .map(|named| {
-                let missing = || named.name.clone();
-                let secret = state.secret_named(&named.name).ok_or_else(missing)?;
-                let value = self.gateway.key_ring.open(state, secret).map_err(|error| {
-                    tracing::error!(secret = secret.name, version = secret.version, %error, "cannot decrypt a secret");
-                    missing()
-                })?;
-                // The value was checked to be text when it was stored.
-                let value = String::from_utf8(value.to_vec()).map_err(|_| missing())?;
-                Ok(SecretValue { name: named.name.clone(), env: named.env.clone().unwrap_or_default(), value })
-            })
-            .collect()
+    /// The newest values of the secrets that a job names. Begins to read those that are linked. The state recorded that the job gets them
+    /// when the attempt was assigned.
+    pub(super) fn secrets(&mut self, state: &State, id: AttemptRef, spec: &JobSpec) -> Result<JobSecrets, NotReady> {
+        let (Some(extras), Some(job), Some(attempt)) = (&spec.extras, state.job(id.job), self.attempts.get(&id)) else {
+            return Ok(JobSecrets::default());
+        };
+        if let Err(refusal) = state.check_secret_users(spec, job.owner) {
+            return Ok(JobSecrets { cannot_start: refusal.to_string(), ..JobSecrets::default() });
+        }
+        let mut values = Vec::new();
+        for named in &extras.secrets {
+            let missing = || JobSecrets { missing: named.name.clone(), ..JobSecrets::default() };
+            let Some(secret) = state.secret_named(&named.name) else { return Ok(missing()) };
+            let value = match &attempt.linked {
+                _ if !secret.is_linked() => self.open(state, secret),
+                // The agent has the attempt with its values. It answers RunJob without reading it.
+                _ if attempt.said != ReportedPhase::Nothing => None,
+                LinkedSecrets::Read(read) if read.contains_key(&secret.id) => {
+                    read.get(&secret.id).map(|value| value.reveal().to_owned())
+                }
+                LinkedSecrets::Unread | LinkedSecrets::Read(_) => {
+                    self.read_linked(state, (id, job.owner), &extras.secrets, read_time(state, id, spec));
+                    return Err(NotReady::Reading);
+                }
+                LinkedSecrets::Reading { .. } => return Err(NotReady::Reading),
+                LinkedSecrets::Unavailable(error) => return Err(NotReady::Unavailable(error.clone())),
+                LinkedSecrets::Refused(name, why) => {
+                    return Ok(JobSecrets { missing: name.clone(), cannot_start: why.clone(), values: Vec::new() });
+                }
+            };
+            let Some(value) = value else { return Ok(missing()) };
+            values.push(SecretValue { name: named.name.clone(), env: named.env.clone().unwrap_or_default(), value });
+        }
+        Ok(JobSecrets { values, ..JobSecrets::default() })
     }
+
+    fn open(&self, state: &State, secret: &hodei_state::secret::Secret) -> Option<String> {
+        let opened = self.gateway.key_ring.open(state, secret).inspect_err(|error| {
+            tracing::error!(secret = secret.name, version = secret.version, %error, "cannot decrypt a secret");
+        });
+        // The value was checked to be text when it was stored.
+        String::from_utf8(opened.ok()?.to_vec()).ok()
+    }
+
+    /// Starts the task that reads all linked secrets of an attempt.
+    fn read_linked(&mut self, state: &State, recipient: Recipient, named: &[SecretRef], within: Duration) {
+        let (id, sources, end_by) = (recipient.0, self.gateway.sources.clone(), Instant::now() + within);
+        let secrets = named.iter().filter_map(|named| state.secret_named(&named.name));
+        let links: BTreeMap<_, _> = secrets
+            .filter_map(|secret| Some((secret.id, (secret.name.clone(), state.secret_link(secret.id)?.clone()))))
+            .collect();
+        let read = async move {
+            let sources = &sources;
+            let reads = links.into_iter().map(|(secret, (name, link))| async move {
+                sources.read_for(recipient, &link, end_by).await.map(|value| (secret, value)).map_err(|error| {
+                    tracing::info!(parent: &span(id), secret = name, %error, "cannot read a linked secret");
+                    let message = format!("secret {name}: {error}");
+                    match error {
+                        SourceError::Refused(_) => LinkedSecrets::Refused(name, message),
+                        SourceError::Unavailable(_) => LinkedSecrets::Unavailable(message),
+                    }
+                })
+            });
+            (
+                id,
+                try_join_all(reads)
+                    .await
+                    .map_or_else(|failed| failed, |values| LinkedSecrets::Read(values.into_iter().collect())),
+            )
+        };
+        let Some(attempt) = self.attempts.get_mut(&id) else { return };
+        let task = CancellationToken::new();
+        self.reads.spawn(task.clone().run_until_cancelled_owned(read));
+        attempt.linked = LinkedSecrets::Reading { _task: task.drop_guard() };
+    }
+
+    /// Takes the result of that task, and sends the order that has waited for it.
+    pub(super) async fn linked_read(&mut self, read: Option<(AttemptRef, LinkedSecrets)>) -> Result<(), SessionEnd> {
+        let Some((id, linked)) = read else { return Ok(()) };
+        let Some(attempt) = self.attempts.get_mut(&id) else { return Ok(()) };
+        (attempt.linked, attempt.told.run) = (linked, None);
+        self.bring_forward(vec![id]).await
+    }
+}
+
+/// How long the sources may still take. A third of the lease may have passed at the assignment, and the last third is left to the agent.
+fn read_time(state: &State, id: AttemptRef, spec: &JobSpec) -> Duration {
+    let passed_ms =
+        state.attempt(id.job, id.attempt).map_or(0, |attempt| state.stamp().0.saturating_sub(attempt.assigned_at.0));
+    MAX_READ_TIME.min(Duration::from_millis((spec.lost_after_ms / 3).saturating_sub(passed_ms)))
 }

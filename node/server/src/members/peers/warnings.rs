@@ -50,6 +50,8 @@ pub struct Warnings {
     backup_settings: OnceLock<u64>,
     /// That of its archive settings.
     archive_settings: OnceLock<u64>,
+    /// The secret sources, each with its error on this node; empty: it works.
+    secret_sources: Mutex<BTreeMap<String, String>>,
 }
 
 /// Reports about agents, by worker id, with the time when they came.
@@ -121,6 +123,7 @@ impl Warnings {
             full_logs,
             backup_settings,
             archive_settings: self.archive_settings.get().copied(),
+            secret_sources: self.secret_sources.lock().clone(),
         }
     }
 
@@ -219,6 +222,23 @@ impl Warnings {
     #[must_use]
     pub fn archive_settings(&self, me: NodeId) -> Vec<(NodeId, u64)> {
         self.all(me).into_iter().filter_map(|(node, told)| Some((node, told.archive_settings?))).collect()
+    }
+
+    /// Notes the error of each secret source on this node; empty: it works.
+    pub fn checked_sources(&self, errors: BTreeMap<String, String>) {
+        *self.secret_sources.lock() = errors;
+    }
+
+    /// The same for all nodes, by source.
+    #[must_use]
+    pub fn secret_sources(&self, me: NodeId) -> BTreeMap<String, BTreeMap<NodeId, String>> {
+        let mut sources: BTreeMap<String, BTreeMap<NodeId, String>> = BTreeMap::new();
+        for (node, told) in self.all(me) {
+            for (source, error) in told.secret_sources {
+                sources.entry(source).or_default().insert(node, error);
+            }
+        }
+        sources
     }
 
     /// What the nodes have found about themselves.

@@ -1,0 +1,48 @@
+//! `secret link NAME SOURCE REFERENCE`.
+
+use hodei_objects::json::PutSecret;
+use hodei_proto::v1::{LinkSecretRequest, SecretLink};
+use hodei_state::{secret_link, validate};
+use uuid::Uuid;
+
+use crate::{
+    Global,
+    exit::{CommandResult, Failure},
+    output,
+};
+
+/// Link a secret to a secret source, such as Vault. Its value is read when an attempt starts, and is never stored.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Example:\n  hodei-node secret link db/password vault 'kv/data/db#password'\n\nThe link replaces a stored value or an earlier link. If the value cannot be read now, the command warns and keeps the link."
+)]
+pub struct Args {
+    /// 1 to 128 letters, digits, _, ., - or /
+    name: String,
+    /// The name of an executable in /etc/hodei/secret-sources on the nodes
+    source: String,
+    /// What the source reads; for Vault: PATH#KEY
+    reference: String,
+    /// Only this user's jobs may use the secret; can be repeated
+    #[arg(long = "for", value_name = "USER")]
+    users: Vec<String>,
+}
+
+impl Args {
+    pub async fn run(self, global: &Global) -> CommandResult {
+        let Self { name, source, reference, users } = self;
+        let valid = validate::secret_name(&name, "NAME").and_then(|()| secret_link::validate(&source, &reference));
+        valid.map_err(|bad| Failure::bad_input(bad.to_string()))?;
+        let text = format!("secret {name} is linked to {reference} in {source}");
+        let link = Some(SecretLink { source, reference });
+        let request = LinkSecretRequest { id: Uuid::now_v7().to_string(), name: name.clone(), link, users };
+        let answer = global.client()?.write(&request).await?;
+        output::warn(&answer.warnings);
+        output::print_value(
+            global.output,
+            &text,
+            &PutSecret { name, version: answer.version },
+            &answer.version.to_string(),
+        )
+    }
+}

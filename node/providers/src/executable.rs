@@ -1,0 +1,168 @@
+//! Runs an executable once, with a timeout and a bound on its output. Custom providers and secret sources are called this way: the verb
+//! is the only argument, the request goes to stdin, the response comes from stdout, and the last line of stderr says why a call failed.
+
+use std::{
+    env, io,
+    path::Path,
+    process::{ExitStatus, Stdio},
+    time::Duration,
+};
+
+use bytes::BytesMut;
+use nix::{
+    sys::signal::{Signal, killpg},
+    unistd::Pid,
+};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _},
+    process::{Child, Command},
+    time::timeout,
+};
+
+/// The longest answer: a list of some ten thousand workers.
+const MAX_RESPONSE_BYTES: usize = 4 << 20;
+/// How many of the last bytes of stderr are kept.
+const MAX_STDERR_BYTES: usize = 64 << 10;
+/// The longest line of stderr that a failure quotes, in characters.
+const LONGEST_LINE: usize = 1_000;
+/// How long to keep reading after the executable has exited. A process that it left behind may keep its output open forever.
+const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The executable's name, as users know it.
+pub(crate) fn name(command: &Path) -> String {
+    command.file_name().unwrap_or_default().to_string_lossy().into_owned()
+}
+
+/// Why a call has no response. Each variant has a text for people.
+pub(crate) enum CallError {
+    CannotRun(io::ErrorKind, String),
+    TimedOut(String),
+    /// The executable has failed. This is the last line of its stderr, if it wrote one.
+    Failed(String),
+}
+
+/// Calls the executable with a verb, and returns its stdout. `mask` hides secrets in its stderr. Dropping the future kills the executable.
+pub(crate) async fn call(
+    command: &Path,
+    verb: &str,
+    request: &[u8],
+    within: Duration,
+    mask: impl Fn(&[u8]) -> String,
+) -> Result<Vec<u8>, CallError> {
+    let mut child = start(command, verb)
+        .map_err(|error| CallError::CannotRun(error.kind(), format!("cannot run {}: {error}", command.display())))?;
+    let group = ProcessGroup(child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw));
+    let (mut answer, mut errors) = (BytesMut::new(), BytesMut::new());
+    let ended = timeout(within, talk(&mut child, request, &mut answer, &mut errors)).await;
+    let last = last_line(&mask(&errors));
+    let Ok(ended) = ended else {
+        return Err(CallError::TimedOut(format!("timed out after {within:?}{}", quoted(&last))));
+    };
+    // What the executable has left running may be a worker.
+    group.keep();
+    match ended {
+        Ok(status) if status.success() => Ok(answer.into()),
+        Ok(status) if last.is_empty() => Err(CallError::Failed(format!("{status}, and no message"))),
+        Ok(_) => Err(CallError::Failed(last)),
+        Err(error) => Err(CallError::Failed(format!("{error}{}", quoted(&last)))),
+    }
+}
+
+fn start(command: &Path, verb: &str) -> io::Result<Child> {
+    // The node's own settings are not for others.
+    let own = env::vars_os().map(|(name, _)| name).filter(|name| name.to_string_lossy().starts_with("HODEI_"));
+    let mut command = Command::new(command);
+    own.fold(&mut command, |command, name| command.env_remove(name));
+    command.arg(verb).current_dir("/").process_group(0).kill_on_drop(true);
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()
+}
+
+/// Writes the request to stdin and reads until the executable exits.
+async fn talk(
+    child: &mut Child,
+    request: &[u8],
+    answer: &mut BytesMut,
+    errors: &mut BytesMut,
+) -> io::Result<ExitStatus> {
+    let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
+    let write = async {
+        if let Some(mut stdin) = stdin {
+            // An executable need not read what it does not need.
+            let _ = stdin.write_all(request).await;
+        }
+    };
+    let read_answer = read(stdout, answer, |answer| {
+        let is_long = answer.len() > MAX_RESPONSE_BYTES;
+        if is_long { Err(io::Error::other(format!("the output exceeds {MAX_RESPONSE_BYTES} bytes"))) } else { Ok(()) }
+    });
+    let read_errors = read(stderr, errors, |errors| {
+        if errors.len() > 2 * MAX_STDERR_BYTES {
+            drop(errors.split_to(errors.len() - MAX_STDERR_BYTES));
+        }
+        Ok(())
+    });
+    let mut talk = std::pin::pin!(async { tokio::join!(write, read_answer, read_errors) });
+    tokio::select! {
+        ((), read_answer, read_errors) = &mut talk => {
+            read_answer.and(read_errors)?;
+            child.wait().await
+        }
+        status = child.wait() => {
+            if let Ok(((), read_answer, read_errors)) = timeout(OUTPUT_DRAIN_TIMEOUT, &mut talk).await {
+                read_answer.and(read_errors)?;
+            }
+            status
+        }
+    }
+}
+
+/// Reads to the end. `check` sees everything after each read.
+async fn read(
+    from: Option<impl AsyncRead + Unpin>,
+    into: &mut BytesMut,
+    check: impl Fn(&mut BytesMut) -> io::Result<()>,
+) -> io::Result<()> {
+    let Some(mut from) = from else { return Ok(()) };
+    while from.read_buf(into).await? > 0 {
+        check(into)?;
+    }
+    Ok(())
+}
+
+/// Kills the executable's process group unless the executable has exited in time.
+struct ProcessGroup(Option<Pid>);
+
+impl ProcessGroup {
+    fn keep(mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for ProcessGroup {
+    fn drop(&mut self) {
+        if let Some(group) = self.0 {
+            // The runtime has not reaped the executable yet, so the id is still its group's.
+            let _ = killpg(group, Signal::SIGKILL);
+        }
+    }
+}
+
+/// The last line with text in it.
+fn last_line(errors: &str) -> String {
+    let last = errors.lines().rev().map(str::trim).find(|line| !line.is_empty()).unwrap_or_default();
+    last.chars().take(LONGEST_LINE).collect()
+}
+
+fn quoted(last: &str) -> String {
+    if last.is_empty() { String::new() } else { format!("; last line of stderr: {last}") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blank_lines_are_not_the_last_line() {
+        assert_eq!(last_line("trying\nno route\n \n"), "no route");
+    }
+}

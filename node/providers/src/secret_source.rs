@@ -1,0 +1,106 @@
+//! Secret sources: executables that read secrets from a store outside of the cluster.
+//!
+//! A source is called like the executable of a custom provider, with the verb `get` or `check`. `docs/vault.md` has the contract, and
+//! `deploy/secret-sources` the source for Vault. No error quotes the stdout of a source, because it may contain a value.
+
+use std::{
+    env,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
+
+use crate::{
+    Secret,
+    executable::{CallError, call},
+};
+
+/// Where sources are, unless the node's environment names another directory.
+const DIRECTORY: &str = "/etc/hodei/secret-sources";
+const DIRECTORY_VARIABLE: &str = "HODEI_SECRET_SOURCES_DIR";
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// A source begins its error with this if asking again will not help.
+const REFUSED: &str = "refused:";
+
+/// The directory of this node's sources.
+#[must_use]
+pub fn directory() -> PathBuf {
+    env::var_os(DIRECTORY_VARIABLE)
+        .filter(|directory| !directory.is_empty())
+        .map_or_else(|| DIRECTORY.into(), PathBuf::from)
+}
+
+/// Why a source has given no value.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SourceError {
+    /// The reference names nothing, or may not be read. Asking again will not help.
+    #[error("{0}")]
+    Refused(String),
+    /// Any other failure.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+/// The node that calls a source. Each request has these fields.
+#[derive(Clone, Debug, Serialize)]
+pub struct CallingNode {
+    pub cluster: String,
+    pub node: u64,
+    /// The files with which the source may authenticate as this node.
+    pub certificate_file: PathBuf,
+    pub key_file: PathBuf,
+}
+
+/// The other fields of `get`. Job, attempt and owner are null if the value is not for a job.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct Get<'a> {
+    pub reference: &'a str,
+    pub job: Option<&'a str>,
+    pub attempt: Option<u32>,
+    pub owner: Option<&'a str>,
+}
+
+#[derive(Serialize)]
+struct Request<'a> {
+    #[serde(flatten)]
+    node: &'a CallingNode,
+    #[serde(flatten)]
+    get: Option<Get<'a>>,
+}
+
+#[derive(Deserialize)]
+struct Response {
+    value: String,
+}
+
+/// Reads a value from the source `command`. Dropping the future kills the source.
+///
+/// # Errors
+/// See [`SourceError`].
+pub async fn get(command: &Path, node: &CallingNode, get: Get<'_>) -> Result<Secret, SourceError> {
+    let printed = run(command, "get", &Request { node, get: Some(get) }).await?;
+    let invalid = |_| SourceError::Unavailable(r#"invalid response: expected {"value": STRING} on stdout"#.to_owned());
+    serde_json::from_slice::<Response>(&printed).map(|response| response.value.into()).map_err(invalid)
+}
+
+/// Asks the source `command` whether it works.
+///
+/// # Errors
+/// Why it does not.
+pub async fn check(command: &Path, node: &CallingNode) -> Result<(), SourceError> {
+    run(command, "check", &Request { node, get: None }).await.map(drop)
+}
+
+async fn run(command: &Path, verb: &str, request: &Request<'_>) -> Result<Zeroizing<Vec<u8>>, SourceError> {
+    let input = serde_json::to_vec(request).map_err(|error| SourceError::Unavailable(error.to_string()))?;
+    match call(command, verb, &input, CALL_TIMEOUT, |errors| String::from_utf8_lossy(errors).into_owned()).await {
+        Ok(printed) => Ok(Zeroizing::new(printed)),
+        Err(CallError::Failed(line)) => Err(match line.strip_prefix(REFUSED) {
+            Some(why) => SourceError::Refused(why.trim().to_owned()),
+            None => SourceError::Unavailable(line),
+        }),
+        Err(CallError::CannotRun(_, why) | CallError::TimedOut(why)) => Err(SourceError::Unavailable(why)),
+    }
+}
