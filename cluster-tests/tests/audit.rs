@@ -52,4 +52,36 @@ async fn the_log_names_who_changed_what_and_shows_no_value() {
     let names_job =
         |line: &Value| line["did"] == "TerminalService/Open" && line["result"] != "done" && line["on"] == job;
     wait::until_true("the refusal names the job", WAIT_TIMEOUT, async || lines(&cluster).iter().any(names_job)).await;
+
+    assert_the_command_merges_the_logs(&mut cluster, &job).await;
+}
+
+async fn assert_the_command_merges_the_logs(cluster: &mut Cluster, job: &str) {
+    let cli = cluster.cli_at(0).request_timeout(WAIT_TIMEOUT);
+    let read = async |filters: &[&str]| {
+        let output = cli.run(&[&["audit", "--output", "json"], filters].concat()).await;
+        let lines: Vec<Value> = output.text().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+        (output, lines)
+    };
+    let admin =
+        lines(cluster).iter().find(|line| line["on"] == "db/password").unwrap()["who"].as_str().unwrap().to_owned();
+    cli.ok(&["user", "rename", &admin, "ana"]).await;
+    let (output, of_job) = read(&["--on", &job[job.len() - 8..], "--who", "ana"]).await;
+    output.expect(0);
+    let did: Vec<_> = of_job.iter().map(|line| line["did"].as_str().unwrap()).collect();
+    assert_eq!(
+        did[1..],
+        ["TerminalService/Open", "JobExecutionService/CancelJob", "TerminalService/Open"],
+        "{of_job:?}"
+    );
+    assert!(of_job.iter().all(|line| line["name"] == "ana"), "the lines are older than the name: {of_job:?}");
+
+    let silent = cluster.id_of(1).await;
+    assert_eq!(read(&["--on", "db/password"]).await.1[0]["node"], silent);
+    cluster.nodes[1].kill();
+    cluster.nodes[2].kill();
+    let (output, rest) = read(&[]).await;
+    let said = output.expect(69).stderr;
+    assert!(said.contains("incomplete") && said.contains(&format!("node {silent}: ")), "{said}");
+    assert!(!rest.is_empty() && rest.iter().all(|line| line["node"] != silent), "no quorum is needed: {rest:?}");
 }

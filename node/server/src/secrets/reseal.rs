@@ -38,6 +38,7 @@ pub async fn run(handle: &Handle, key_ring: &KeyRing, term: u64) {
             }
             continue;
         }
+        hodei_state::failpoint!("reseal::before-propose");
         let outcomes = handle.propose_in_term(term, commands, Instant::now() + PROPOSE_TIMEOUT).await;
         if !outcomes.as_ref().is_ok_and(|outcomes| outcomes.contains(&Outcome::Done)) {
             tracing::debug!(?outcomes, "resealing made no progress");
