@@ -6,6 +6,7 @@
 //! failure ends the test, because each step needs the one before.
 
 mod load;
+mod rotation;
 
 use std::{
     cell::RefCell,
@@ -151,6 +152,8 @@ async fn upgrade(released: &Path, report: &mut Report) {
     cluster.nodes[0].restart().await;
     cluster.wait_healthy(NODES).await;
     check(&cluster, released).await;
+
+    rotation::rotate(&mut cluster, released, report).await;
 
     report.step("no job failed or ran twice, and no output is lost");
     let (jobs, lines) = load.end(&cluster).await;
