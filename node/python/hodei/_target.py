@@ -94,6 +94,8 @@ def _tls(ca: StrPath | None, identity: StrPath | None) -> ssl.SSLContext:
     if not trusted:
         return ssl.create_default_context()
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    # The cluster's CA may be an intermediate, whose root is not trusted.
+    tls.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     try:
         tls.load_verify_locations(trusted)
     except OSError as error:

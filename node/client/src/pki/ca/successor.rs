@@ -120,3 +120,69 @@ fn copy_of(name: &X509Name<'_>) -> Result<DistinguishedName, NotOurs> {
     let is_whole = copy.iter().count() == name.iter_attributes().count() && name.iter().count() == copy.iter().count();
     if is_whole { Ok(copy) } else { Err(unusable) }
 }
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{
+        CertificateSigningRequestParams, ExtendedKeyUsagePurpose, GeneralSubtree, Issuer, KeyUsagePurpose,
+        NameConstraints,
+    };
+
+    use super::*;
+    use crate::pki::lineage::has_signed;
+
+    const CLUSTER: ClusterId = ClusterId(7);
+
+    /// The intermediate that a company makes of a request, with these changes.
+    fn signed(change: impl FnOnce(&mut CertificateParams)) -> Result<Authority, PkiError> {
+        let (root_key, mut root) = (KeyPair::generate().unwrap(), CertificateParams::default());
+        root.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let root_pem = root.self_signed(&root_key).unwrap().pem();
+        let (request, key) = Authority::request(CLUSTER).unwrap();
+        let mut request = CertificateSigningRequestParams::from_pem(&request).unwrap();
+        change(&mut request.params);
+        let own = request.signed_by(&Issuer::new(root, root_key)).unwrap().pem();
+        Authority::signed(CLUSTER, &format!("{root_pem}{own}"), &key)
+    }
+
+    #[test]
+    fn an_intermediate_is_trusted_and_its_root_is_only_shown() {
+        let intermediate = signed(|params| {
+            params.distinguished_name.push(DnType::CountryName, DnValue::PrintableString("ES".try_into().unwrap()));
+        });
+        let (intermediate, first) = (intermediate.unwrap(), Authority::create(CLUSTER).unwrap());
+        let [root] = intermediate.above() else { panic!("one certificate is above it") };
+        assert_eq!(intermediate.lineage().accepted(), [intermediate.der().clone()]);
+        assert!(intermediate.http_chain().eq([intermediate.der(), root]) && has_signed(root, intermediate.der()));
+
+        let chain =
+            intermediate.issue(Subject { cluster: CLUSTER, caller: Caller::Node(1) }, &KeyPair::generate().unwrap());
+        let leaf = tls::certificates("test", chain.unwrap().as_bytes()).unwrap().remove(0);
+        assert!(!first.vouches_for(&leaf, &[]));
+        assert!(first.vouches_for(&leaf, &[first.cross_sign(&intermediate).unwrap().into()]));
+    }
+
+    #[test]
+    fn an_intermediate_that_would_not_work_is_refused() {
+        let refusal = |change: fn(&mut CertificateParams)| signed(change).err().unwrap().to_string();
+        assert!(refusal(|params| params.is_ca = IsCa::ExplicitNoCa).contains("CA:TRUE"));
+        assert!(refusal(|params| params.key_usages = vec![KeyUsagePurpose::CrlSign]).contains("keyCertSign"));
+        assert!(
+            refusal(|params| params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth])
+                .contains("clientAuth")
+        );
+        assert!(refusal(|params| params.not_after = date_time_ymd(2001, 1, 1)).contains("expired"));
+        let constrained = refusal(|params| {
+            let permitted_subtrees = vec![GeneralSubtree::DnsName("example.com".to_owned())];
+            params.name_constraints = Some(NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() });
+        });
+        assert!(constrained.contains("trial certificate"), "{constrained}");
+
+        let other = Authority::signed(
+            CLUSTER,
+            Authority::create(CLUSTER).unwrap().pem(),
+            &Authority::request(CLUSTER).unwrap().1,
+        );
+        assert!(other.err().unwrap().to_string().contains("key of the signing request"));
+    }
+}
