@@ -46,7 +46,7 @@ impl Cluster {
         };
         Ok(CreateTokenResponse {
             id: request.id,
-            ca_hash: base32::encode(&self.authority.hash()),
+            ca_hash: base32::encode(&self.authorities.current().hash()),
             expires_at_ms: to_proto::ms(expires_at),
         })
     }
