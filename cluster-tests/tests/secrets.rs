@@ -1,5 +1,7 @@
 //! Jobs get the secrets that they name, and the values appear nowhere else.
 
+mod sources;
+
 use std::{
     fs,
     io::{Read as _, Write as _},

@@ -1,0 +1,222 @@
+#!/usr/bin/env bash
+# Follows docs/vault.md with three nodes and a real Vault on loopback: both versions of KV, errors, an array, a Vault that is sealed for
+# six hours of the nodes' clocks, and a rotation of the CA. Takes two minutes.
+#
+# HODEI_BIN_DIR: a folder with hodei-node and hodei-agent, if it is not target/debug.
+# Without `vault` in PATH, micromamba installs it from conda-forge into target/vault. If `vault` is OpenBao, a namespace is used.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+. scripts/lib.sh
+
+repository=$PWD
+bin=$(realpath -m "${HODEI_BIN_DIR:-target/debug}")
+[[ -x $bin/hodei-node && -x $bin/hodei-agent ]] || die "no hodei-node and hodei-agent in $bin: run \`cargo build --bins\`"
+need_all jq:jq openssl:openssl python3:python3 faketime:faketime
+PATH=$bin:$PATH:$PWD/target/vault/bin
+if ! command -v vault > /dev/null; then
+  command -v micromamba > /dev/null || die "missing: install vault, or micromamba"
+  micromamba create --quiet --yes --prefix "$PWD/target/vault" --channel conda-forge vault
+fi
+
+work=$(mktemp -d)
+declare -A pid
+cleanup() {
+  local status=$?
+  ((status == 0)) || tail -n 10 "$work"/*.log "$work"/hodei/*.log >&2 || true
+  # The agent stops first, because it reports to a node.
+  [[ -z ${pid[hodei/agent]:-} ]] || stop hodei/agent TERM
+  for name in "${!pid[@]}"; do stop "$name" KILL; done
+  rm -rf "$work"
+}
+trap cleanup EXIT
+trap 'exit 130' INT TERM
+cd "$work"
+# Everything that Hodei writes is below hodei/.
+mkdir -p hodei/tmp
+
+for name in $(compgen -e HODEI_ || true) $(compgen -e VAULT_ || true) $(compgen -e BAO_ || true); do unset "$name"; done
+readonly port=$((20000 + RANDOM % 10000)) tasks=60 password=correct-horse-$RANDOM$RANDOM
+readonly servers=127.0.0.1:$port,127.0.0.2:$port,127.0.0.3:$port
+export HOME=$work/hodei XDG_CONFIG_HOME=$work/hodei/.config TMPDIR=$work/hodei/tmp NO_PROXY='*' no_proxy='*'
+export HODEI_SECRET_SOURCES_DIR=$work/sources VAULT_ADDR=https://127.0.0.1:$((port + 1)) VAULT_CACERT=$work/vault.pem
+
+# start NAME COMMAND…, stop NAME SIGNAL
+start() {
+  "${@:2}" > "$1.log" 2>&1 &
+  pid[$1]=$!
+}
+stop() {
+  { kill "-$2" "${pid[$1]}" && wait "${pid[$1]}"; } 2> /dev/null || true
+  unset "pid[$1]"
+}
+
+# wait_for WHAT COMMAND…: repeats the command until it succeeds, for three minutes at most.
+wait_for() {
+  local deadline=$((SECONDS + 180))
+  until "${@:2}" > /dev/null 2>&1; do
+    ((SECONDS < deadline)) || die "timed out waiting for $1"
+    sleep 0.3
+  done
+}
+
+# expect WHAT WANTED GOT, expect_in WHAT PART GOT
+expect() { [[ $2 == "$3" ]] || die "$1: expected '$2', got '$3'"; }
+expect_in() { [[ $3 == *"$2"* ]] || die "$1: expected '$2' in '$3'"; }
+
+# The wall clock of nodes and agent is ahead by what the file `clock` says.
+echo +0 > clock
+# shellcheck disable=SC2016
+readonly with_clock=(env "LD_PRELOAD=$(faketime -m -f +0 sh -c 'echo "$LD_PRELOAD"')" "FAKETIME_TIMESTAMP_FILE=$work/clock"
+  FAKETIME_CACHE_DURATION=1 FAKETIME_DONT_FAKE_MONOTONIC=1 FAKETIME_DISABLE_SHM=1)
+# start_node NUMBER VERB…
+start_node() {
+  start "hodei/node$1" "${with_clock[@]}" hodei-node "${@:2}" --data-dir "$work/hodei/node$1" --listen "127.0.0.$1:$port" --http off
+  wait_for "node $1" grep -qx ready "hodei/node$1.log"
+}
+hodei() { hodei-node --server "$servers" --request-timeout 60s "$@"; }
+token() { hodei token create --role "$1" --output quiet; }
+field() { hodei job get "$1" --output json | jq -r "$2"; }
+# submit SECRET [OPTION…]: a job that prints the hash of the secret, and the secret.
+# shellcheck disable=SC2016
+submit() { hodei job submit --output quiet --secret "$1=VALUE" "${@:2}" -- sh -c 'printf %s "$VALUE" | sha256sum; echo "$VALUE"'; }
+# expect_value WHAT JOB VALUE
+expect_value() {
+  hodei job wait --timeout 3m "$2" > /dev/null || die "$1: $(field "$2" .reason)"
+  expect "$1" "$(printf %s "$3" | sha256sum; echo "${3//?/*}")" "$(hodei job logs "$2")"
+}
+link() { hodei secret link "$1" vault "$2" 2>&1 > /dev/null; }
+is_blocked() { [[ $(hodei job explain "$1" --output quiet) == secret_source ]]; }
+has_finding() { hodei doctor --output json > findings || true; grep -q "\"$1\"" findings; }
+unseal() { VAULT_NAMESPACE='' vault operator unseal "$(jq -r '.unseal_keys_b64[0]' keys.json)" > /dev/null; }
+trust() { hodei ca export > ca.pem && vault write auth/cert/certs/hodei certificate=@ca.pem "$@" > /dev/null; }
+
+say "==> Vault and a cluster"
+openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 -subj /CN=vault -addext subjectAltName=IP:127.0.0.1 \
+  -keyout vault.key -out vault.pem 2> /dev/null
+cat > vault.hcl << END
+disable_mlock = true
+disable_clustering = true
+api_addr = "$VAULT_ADDR"
+storage "inmem" {}
+listener "tcp" {
+  address = "${VAULT_ADDR#https://}"
+  tls_cert_file = "vault.pem"
+  tls_key_file = "vault.key"
+}
+END
+start vault vault server -config vault.hcl
+initialize() { vault operator init -key-shares 1 -key-threshold 1 -format json > keys.json; }
+wait_for Vault initialize
+unseal
+VAULT_TOKEN=$(jq -r .root_token keys.json)
+# Only the command `vault` gets the token.
+vault() { VAULT_TOKEN=$VAULT_TOKEN command vault "$@"; }
+wait_for "Vault to be active" vault secrets list
+if [[ $(vault version) == OpenBao* ]]; then
+  vault namespace create team > /dev/null
+  export VAULT_NAMESPACE=team
+fi
+vault secrets enable -path kv kv-v2 > /dev/null
+vault secrets enable -path secret -version 1 kv > /dev/null
+wait_for "the KV engine" vault kv put kv/db password=first-password
+vault kv put kv/db password="$password" > /dev/null
+vault kv put secret/db password=old-style-password > /dev/null
+vault kv put secret/private password=not-for-hodei > /dev/null
+
+start_node 1 init
+for number in 2 3; do start_node "$number" join "127.0.0.1:$port" --token "$(token node)"; done
+start hodei/agent "${with_clock[@]}" hodei-agent --server "$servers" --token "$(token agent)" --data-dir "$work/hodei/agent" --capacity 20
+
+say "==> the setup"
+vault policy write hodei - > /dev/null << END
+path "kv/data/*" { capabilities = ["read"] }
+path "secret/db" { capabilities = ["read"] }
+END
+vault auth enable cert > /dev/null
+trust allowed_uri_sans='spiffe://*/node/*' token_policies=hodei token_type=batch token_ttl=1m
+expect_in "a link before the installation" "cannot run $work/sources/vault" "$(link db/password 'kv/data/db#password')"
+job=$(submit db/password)
+wait_for "the job to wait for the source" is_blocked "$job"
+install -D "$repository/deploy/secret-sources/vault" sources/vault
+printf '%s\n' "address = $VAULT_ADDR" "ca_file = $VAULT_CACERT" "namespace = ${VAULT_NAMESPACE:-}" > sources/vault.conf
+expect_value "KV version 2" "$job" "$password"
+has_no_finding() { ! has_finding secret_source && ! has_finding secret_source_down; }
+wait_for "the source to work on all nodes" has_no_finding
+expect "warnings" "" "$(link first 'kv/data/db?version=1#password')$(link old 'secret/db#password')"
+expect_value "an earlier version" "$(submit first)" first-password
+expect_value "KV version 1" "$(submit old)" old-style-password
+as_admin=$(jq -n --arg dir "$work/hodei/node1/admin" '{certificate_file: "\($dir)/cert.pem", key_file: "\($dir)/key.pem"}')
+expect_in "a certificate that is not a node's" "cannot log in" "$(sources/vault check <<< "$as_admin" 2>&1 || true)"
+
+say "==> references that cannot be read"
+while IFS='|' read -r reference message; do
+  expect_in "the warning about $reference" "$message" "$(link wrong "$reference")"
+  job=$(submit wrong)
+  ! hodei job wait --timeout 3m "$job" > /dev/null 2>&1 || die "a job got $reference"
+  expect_in "the job with $reference" "$message" "$(field "$job" .reason.message)"
+done << END
+kv/data/nothing#password|HTTP 404
+kv/data/db#user|has no key user
+secret/private#password|permission denied
+kv/db#password|MOUNT/data/NAME
+kv/data/db|expected PATH#KEY
+END
+
+say "==> an array, with tokens that Vault stores"
+trust token_type=service token_ttl=1h
+tokens() { vault list -format json auth/token/accessors 2> /dev/null | jq length || true; }
+before=$(tokens)
+array=$(submit db/password --array "1-$tasks")
+hodei job wait --timeout 3m "$array" > /dev/null || die "the array has failed"
+has_no_new_tokens() { [[ $(tokens) == "$before" ]]; }
+wait_for "the tokens to be revoked" has_no_new_tokens
+trust token_type=batch token_ttl=1m
+
+say "==> Vault is sealed for six hours"
+VAULT_NAMESPACE='' vault operator seal > /dev/null
+job=$(submit db/password)
+late=$(submit db/password --start-within 1h)
+wait_for "the job to wait" is_blocked "$job"
+wait_for "the other job to wait" is_blocked "$late"
+attempts=$(field "$job" '.attempts | length')
+for hours in 2 4 6; do
+  echo "+${hours}h" > clock.new && mv clock.new clock
+  has_clock() { (($(date -d "$(field "$(hodei job submit --output quiet -- true)" .submitted_at)" +%s) > EPOCHSECONDS + hours * 3600 - 600)); }
+  wait_for "$hours hours to pass" has_clock
+  hodei job run -- true 2> /dev/null || die "a job without secrets has failed"
+  wait_for "the job to wait" is_blocked "$job"
+done
+expect_in "the explanation" "Vault is sealed" "$(hodei job explain "$job")"
+expect "attempts during the outage" "$attempts" "$(field "$job" '.attempts | length')"
+has_finding secret_source_down || die "doctor does not report the outage"
+! hodei job wait --timeout 3m "$late" > /dev/null 2>&1 || die "a job has started after its deadline"
+expect "the job with a deadline" Timeout "$(field "$late" .state)"
+unseal
+expect_value "after the outage" "$job" "$password"
+
+say "==> a rotation of the CA"
+# Vault's clock cannot be faked, and it refuses certificates from the future.
+echo +0 > clock.new && mv clock.new clock
+for number in 1 2 3; do
+  stop "hodei/node$number" TERM
+  start_node "$number" run
+done
+hodei ca add > /dev/null
+trust
+hodei ca use 2 > /dev/null 2>&1 || wait_for "the new CA to be used" hodei ca use 2
+has_chains() { for number in 1 2 3; do (($(grep -c BEGIN "hodei/node$number/pki/node.pem") > 2)) || return 1; done; }
+wait_for "certificates of the new CA" has_chains
+expect_value "with both CAs" "$(submit db/password)" "$password"
+wait_for "the old CA to be removed" hodei ca remove 1 --force
+trust
+expect "CAs that Vault trusts" 1 "$(grep -c BEGIN ca.pem)"
+expect_value "with the new CA alone" "$(submit db/password)" "$password"
+hodei secret rotate-key > /dev/null
+expect_value "with a new secrets key" "$(submit db/password)" "$password"
+
+say "==> no value and no token on a disk"
+stop hodei/agent TERM
+for number in 1 2 3; do stop "hodei/node$number" TERM; done
+grep -rqa 'kv/data/db#password' hodei/node1 || die "the search does not find the link"
+expect "files with a value or a token" "" "$(grep -rlaE "$password|old-style-password|(hv)?[sb]\.AAAAA|hvs\." hodei sources || true)"
+say "Vault has passed"
