@@ -84,7 +84,8 @@ expect_value() {
   hodei job wait --timeout 3m "$2" > /dev/null || die "$1: $(field "$2" .reason)"
   expect "$1" "$(printf %s "$3" | sha256sum; echo "${3//?/*}")" "$(hodei job logs "$2")"
 }
-link() { hodei secret link "$1" vault "$2" 2>&1 > /dev/null; }
+# link NAME REFERENCE: prints the warnings.
+link() { { hodei secret link "$1" vault "$2" > /dev/null; } 2>&1; }
 is_blocked() { [[ $(hodei job explain "$1" --output quiet) == secret_source ]]; }
 has_finding() { hodei doctor --output json > findings || true; grep -q "\"$1\"" findings; }
 unseal() { VAULT_NAMESPACE='' vault operator unseal "$(jq -r '.unseal_keys_b64[0]' keys.json)" > /dev/null; }
@@ -133,7 +134,8 @@ path "kv/data/*" { capabilities = ["read"] }
 path "secret/db" { capabilities = ["read"] }
 END
 vault auth enable cert > /dev/null
-trust allowed_uri_sans='spiffe://*/node/*' token_policies=hodei token_type=batch token_ttl=1m
+cluster=$(hodei cluster status --output json | jq -r .cluster_id)
+trust allowed_uri_sans="spiffe://$cluster/node/*" token_policies=hodei token_type=batch token_ttl=1m
 expect_in "a link before the installation" "cannot run $work/sources/vault" "$(link db/password 'kv/data/db#password')"
 job=$(submit db/password)
 wait_for "the job to wait for the source" is_blocked "$job"
@@ -146,7 +148,8 @@ expect "warnings" "" "$(link first 'kv/data/db?version=1#password')$(link old 's
 expect_value "an earlier version" "$(submit first)" first-password
 expect_value "KV version 1" "$(submit old)" old-style-password
 as_admin=$(jq -n --arg dir "$work/hodei/node1/admin" '{certificate_file: "\($dir)/cert.pem", key_file: "\($dir)/key.pem"}')
-expect_in "a certificate that is not a node's" "cannot log in" "$(sources/vault check <<< "$as_admin" 2>&1 || true)"
+expect_admin_refused() { expect_in "a certificate that is not a node's" "cannot log in" "$(sources/vault check <<< "$as_admin" 2>&1 || true)"; }
+expect_admin_refused
 
 say "==> references that cannot be read"
 while IFS='|' read -r reference message; do
@@ -203,6 +206,7 @@ for number in 1 2 3; do
 done
 hodei ca add > /dev/null
 trust
+expect_admin_refused
 hodei ca use 2 > /dev/null 2>&1 || wait_for "the new CA to be used" hodei ca use 2
 has_chains() { for number in 1 2 3; do (($(grep -c BEGIN "hodei/node$number/pki/node.pem") > 2)) || return 1; done; }
 wait_for "certificates of the new CA" has_chains

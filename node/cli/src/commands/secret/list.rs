@@ -15,6 +15,10 @@ impl Args {
         let client = global.client()?;
         let answer = client.read(&ListSecretsRequest {}).await?;
         let secrets: Vec<_> = answer.secrets.iter().map(Secret::from).collect();
+        if secrets.iter().any(|secret| secret.source.is_some()) {
+            let header = ["NAME", "VERSION", "PUT", "BY", "LINK"];
+            return output::print_list(global.output, &secrets, header, row_with_link, |secret| &secret.name);
+        }
         output::print_list(global.output, &secrets, ["NAME", "VERSION", "PUT", "BY"], row, |secret| &secret.name)
     }
 }
@@ -22,4 +26,14 @@ impl Args {
 fn row(secret: &Secret) -> [String; 4] {
     let put_at = secret.put_at.clone().unwrap_or_default();
     [secret.name.clone(), secret.version.to_string(), put_at, secret.put_by.clone()]
+}
+
+fn row_with_link(secret: &Secret) -> [String; 5] {
+    let [name, version, put_at, put_by] = row(secret);
+    let link = secret
+        .source
+        .as_ref()
+        .zip(secret.reference.as_ref())
+        .map(|(source, reference)| format!("{source} {reference}"));
+    [name, version, put_at, put_by, link.unwrap_or_default()]
 }
