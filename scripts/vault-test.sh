@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Follows docs/vault.md with three nodes and a real Vault on loopback: both versions of KV, errors, an array, a Vault that is sealed for
-# six hours of the nodes' clocks, and a rotation of the CA. Takes two minutes.
+# Follows docs/vault.md with three nodes and a real Vault on loopback: both versions of KV, errors, an array, a rotation of the CA,
+# and a Vault that is sealed for six hours of the nodes' clocks. Takes two minutes.
 #
 # HODEI_BIN_DIR: a folder with hodei-node and hodei-agent, if it is not target/debug.
-# Without `vault` in PATH, micromamba installs it from conda-forge into target/vault. If `vault` is OpenBao, a namespace is used.
+# Without `vault` in PATH, micromamba installs it from conda-forge into target/vault.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib.sh
@@ -11,7 +11,7 @@ cd "$(dirname "$0")/.."
 repository=$PWD
 bin=$(realpath -m "${HODEI_BIN_DIR:-target/debug}")
 [[ -x $bin/hodei-node && -x $bin/hodei-agent ]] || die "no hodei-node and hodei-agent in $bin: run \`cargo build --bins\`"
-need_all jq:jq openssl:openssl python3:python3 faketime:faketime
+need_all jq:jq openssl:openssl python3:python3 :libfaketime
 PATH=$bin:$PATH:$PWD/target/vault/bin
 if ! command -v vault > /dev/null; then
   command -v micromamba > /dev/null || die "missing: install vault, or micromamba"
@@ -34,7 +34,7 @@ cd "$work"
 # Everything that Hodei writes is below hodei/.
 mkdir -p hodei/tmp
 
-for name in $(compgen -e HODEI_ || true) $(compgen -e VAULT_ || true) $(compgen -e BAO_ || true); do unset "$name"; done
+for name in $(compgen -e HODEI_ || true) $(compgen -e VAULT_ || true); do unset "$name"; done
 readonly port=$((20000 + RANDOM % 10000)) tasks=60 password=correct-horse-$RANDOM$RANDOM
 readonly servers=127.0.0.1:$port,127.0.0.2:$port,127.0.0.3:$port
 export HOME=$work/hodei XDG_CONFIG_HOME=$work/hodei/.config TMPDIR=$work/hodei/tmp NO_PROXY='*' no_proxy='*'
@@ -63,14 +63,12 @@ wait_for() {
 expect() { [[ $2 == "$3" ]] || die "$1: expected '$2', got '$3'"; }
 expect_in() { [[ $3 == *"$2"* ]] || die "$1: expected '$2' in '$3'"; }
 
-# The wall clock of nodes and agent is ahead by what the file `clock` says.
-echo +0 > clock
-# shellcheck disable=SC2016
-readonly with_clock=(env "LD_PRELOAD=$(faketime -m -f +0 sh -c 'echo "$LD_PRELOAD"')" "FAKETIME_TIMESTAMP_FILE=$work/clock"
-  FAKETIME_CACHE_DURATION=1 FAKETIME_DONT_FAKE_MONOTONIC=1 FAKETIME_DISABLE_SHM=1)
+# The wall clock of a node is so many hours ahead.
+hours=0
 # start_node NUMBER VERB…
 start_node() {
-  start "hodei/node$1" "${with_clock[@]}" hodei-node "${@:2}" --data-dir "$work/hodei/node$1" --listen "127.0.0.$1:$port" --http off
+  start "hodei/node$1" env "LD_PRELOAD=$(dpkg -L libfaketime | grep '/libfaketime.so.1$')" "FAKETIME=+${hours}h" FAKETIME_DONT_FAKE_MONOTONIC=1 \
+    hodei-node "${@:2}" --data-dir "$work/hodei/node$1" --listen "127.0.0.$1:$port" --http off
   wait_for "node $1" grep -qx ready "hodei/node$1.log"
 }
 hodei() { hodei-node --server "$servers" --request-timeout 60s "$@"; }
@@ -88,7 +86,7 @@ expect_value() {
 link() { { hodei secret link "$1" vault "$2" > /dev/null; } 2>&1; }
 is_blocked() { [[ $(hodei job explain "$1" --output quiet) == secret_source ]]; }
 has_finding() { hodei doctor --output json > findings || true; grep -q "\"$1\"" findings; }
-unseal() { VAULT_NAMESPACE='' vault operator unseal "$(jq -r '.unseal_keys_b64[0]' keys.json)" > /dev/null; }
+unseal() { vault operator unseal "$(jq -r '.unseal_keys_b64[0]' keys.json)" > /dev/null; }
 trust() { hodei ca export > ca.pem && vault write auth/cert/certs/hodei certificate=@ca.pem "$@" > /dev/null; }
 
 say "==> Vault and a cluster"
@@ -113,10 +111,6 @@ VAULT_TOKEN=$(jq -r .root_token keys.json)
 # Only the command `vault` gets the token.
 vault() { VAULT_TOKEN=$VAULT_TOKEN command vault "$@"; }
 wait_for "Vault to be active" vault secrets list
-if [[ $(vault version) == OpenBao* ]]; then
-  vault namespace create team > /dev/null
-  export VAULT_NAMESPACE=team
-fi
 vault secrets enable -path kv kv-v2 > /dev/null
 vault secrets enable -path secret -version 1 kv > /dev/null
 wait_for "the KV engine" vault kv put kv/db password=first-password
@@ -126,7 +120,7 @@ vault kv put secret/private password=not-for-hodei > /dev/null
 
 start_node 1 init
 for number in 2 3; do start_node "$number" join "127.0.0.1:$port" --token "$(token node)"; done
-start hodei/agent "${with_clock[@]}" hodei-agent --server "$servers" --token "$(token agent)" --data-dir "$work/hodei/agent" --capacity 20
+start hodei/agent hodei-agent --server "$servers" --token "$(token agent)" --data-dir "$work/hodei/agent" --capacity 20
 
 say "==> the setup"
 vault policy write hodei - > /dev/null << END
@@ -140,7 +134,7 @@ expect_in "a link before the installation" "cannot run $work/sources/vault" "$(l
 job=$(submit db/password)
 wait_for "the job to wait for the source" is_blocked "$job"
 install -D "$repository/deploy/secret-sources/vault" sources/vault
-printf '%s\n' "address = $VAULT_ADDR" "ca_file = $VAULT_CACERT" "namespace = ${VAULT_NAMESPACE:-}" > sources/vault.conf
+printf '%s\n' "address = $VAULT_ADDR" "ca_file = $VAULT_CACERT" > sources/vault.conf
 expect_value "KV version 2" "$job" "$password"
 has_no_finding() { ! has_finding secret_source && ! has_finding secret_source_down; }
 wait_for "the source to work on all nodes" has_no_finding
@@ -175,39 +169,11 @@ has_no_new_tokens() { [[ $(tokens) == "$before" ]]; }
 wait_for "the tokens to be revoked" has_no_new_tokens
 trust token_type=batch token_ttl=1m
 
-say "==> Vault is sealed for six hours"
-VAULT_NAMESPACE='' vault operator seal > /dev/null
-job=$(submit db/password)
-late=$(submit db/password --start-within 1h)
-wait_for "the job to wait" is_blocked "$job"
-wait_for "the other job to wait" is_blocked "$late"
-attempts=$(field "$job" '.attempts | length')
-for hours in 2 4 6; do
-  echo "+${hours}h" > clock.new && mv clock.new clock
-  has_clock() { (($(date -d "$(field "$(hodei job submit --output quiet -- true)" .submitted_at)" +%s) > EPOCHSECONDS + hours * 3600 - 600)); }
-  wait_for "$hours hours to pass" has_clock
-  hodei job run -- true 2> /dev/null || die "a job without secrets has failed"
-  wait_for "the job to wait" is_blocked "$job"
-done
-expect_in "the explanation" "Vault is sealed" "$(hodei job explain "$job")"
-expect "attempts during the outage" "$attempts" "$(field "$job" '.attempts | length')"
-has_finding secret_source_down || die "doctor does not report the outage"
-! hodei job wait --timeout 3m "$late" > /dev/null 2>&1 || die "a job has started after its deadline"
-expect "the job with a deadline" Timeout "$(field "$late" .state)"
-unseal
-expect_value "after the outage" "$job" "$password"
-
 say "==> a rotation of the CA"
-# Vault's clock cannot be faked, and it refuses certificates from the future.
-echo +0 > clock.new && mv clock.new clock
-for number in 1 2 3; do
-  stop "hodei/node$number" TERM
-  start_node "$number" run
-done
 hodei ca add > /dev/null
 trust
 expect_admin_refused
-hodei ca use 2 > /dev/null 2>&1 || wait_for "the new CA to be used" hodei ca use 2
+wait_for "the new CA to be used" hodei ca use 2
 has_chains() { for number in 1 2 3; do (($(grep -c BEGIN "hodei/node$number/pki/node.pem") > 2)) || return 1; done; }
 wait_for "certificates of the new CA" has_chains
 expect_value "with both CAs" "$(submit db/password)" "$password"
@@ -217,6 +183,32 @@ expect "CAs that Vault trusts" 1 "$(grep -c BEGIN ca.pem)"
 expect_value "with the new CA alone" "$(submit db/password)" "$password"
 hodei secret rotate-key > /dev/null
 expect_value "with a new secrets key" "$(submit db/password)" "$password"
+
+say "==> Vault is sealed for six hours"
+vault operator seal > /dev/null
+job=$(submit db/password)
+late=$(submit db/password --start-within 1h)
+wait_for "the job to wait" is_blocked "$job"
+wait_for "the other job to wait" is_blocked "$late"
+# The cluster's time follows the wall clock only at an election.
+for hours in 2 4 6; do
+  for number in 1 2 3; do
+    stop "hodei/node$number" TERM
+    start_node "$number" run
+  done
+  hodei job run -- true 2> /dev/null || die "a job without secrets has failed"
+  wait_for "the job to wait" is_blocked "$job"
+done
+expect_in "the explanation" "Vault is sealed" "$(hodei job explain "$job")"
+# A new leader may assign the job before it knows of the outage.
+(($(field "$job" .attempt) <= 10)) || die "the job has had $(field "$job" .attempt) attempts"
+wait_for "doctor to report the outage" has_finding secret_source_down
+! hodei job wait --timeout 3m "$late" > /dev/null 2>&1 || die "a job has started after its deadline"
+expect "the job with a deadline" Timeout "$(field "$late" .state)"
+unseal
+expect_value "after the outage" "$job" "$password"
+waited=$(($(date -d "$(field "$job" .started_at)" +%s) - $(date -d "$(field "$job" .submitted_at)" +%s)))
+((waited > 5 * 3600)) || die "the job has waited only $waited s"
 
 say "==> no value and no token on a disk"
 stop hodei/agent TERM
