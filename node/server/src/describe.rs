@@ -33,6 +33,10 @@ pub async fn job(handle: &Handle, state: &State, job: JobId) -> Option<Job> {
         attempt.usage =
             usage.map(|usage| AttemptUsage { cpu_ms: usage.cpu_ms, peak_memory_kib: usage.peak_memory_kib });
     }
+    wire.submitted_by = Some(to_proto::named(state, &row.owner));
+    if let Some((shown, cancel)) = wire.cancel.as_mut().zip(row.cancel.as_ref()) {
+        state.name_of(cancel.by).unwrap_or_default().clone_into(&mut shown.by_name);
+    }
     pipelines::add_terms(&mut wire, state, row);
     Some(wire)
 }

@@ -58,7 +58,8 @@ impl State {
     /// Whether the schedules of `owner` follow a version. They do not follow that of another user if the owner is an
     /// administrator, or if the rights are not shared.
     fn is_followed(&self, version: &TemplateVersion, owner: Caller) -> bool {
-        version.is_trusted_by(owner) || (!matches!(owner, Caller::Admin(_)) && self.rights() == Rights::Shared)
+        let is_trusted = version.by == owner || matches!(version.by, Caller::Admin(_));
+        is_trusted || (!matches!(owner, Caller::Admin(_)) && self.rights() == Rights::Shared)
     }
 
     /// The version of a template that runs for `owner`: the `pinned` one, or else the newest one that the owner follows.
@@ -86,13 +87,5 @@ impl State {
             let mut versions = self.template_versions(template).rev();
             versions.find(|version| version.at < schedule.put_at).filter(|_| pinned.is_none() && schedule.is_legacy())
         })
-    }
-}
-
-impl TemplateVersion {
-    /// Whether this user or an administrator put the version.
-    #[must_use]
-    pub fn is_trusted_by(&self, user: Caller) -> bool {
-        self.by == user || matches!(self.by, Caller::Admin(_))
     }
 }

@@ -15,10 +15,18 @@ pub struct Limit {
     pub weight: Option<u32>,
     /// How many such jobs have a worker now.
     pub now: u32,
+    /// The name of the user whose jobs a limit `user:ID` counts.
+    pub user_name: Option<String>,
 }
 
 impl From<&v1::Limit> for Limit {
     fn from(limit: &v1::Limit) -> Self {
-        Self { name: limit.name.clone(), running: limit.running, weight: limit.weight, now: limit.now }
+        Self {
+            name: limit.name.clone(),
+            running: limit.running,
+            weight: limit.weight,
+            now: limit.now,
+            user_name: super::text(&limit.user_name),
+        }
     }
 }

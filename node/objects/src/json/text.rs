@@ -31,6 +31,18 @@ pub fn party(who: &Identity) -> String {
     format!("{}/{}", role(who.role()), who.id)
 }
 
+/// The name of a user or an administrator; absent if there is none.
+#[must_use]
+pub fn name(who: Option<&Identity>) -> Option<String> {
+    text(&who?.name)
+}
+
+/// A party as tables show it: by its name, or else as `role/id`.
+#[must_use]
+pub fn shown(who: &Identity) -> String {
+    text(&who.name).unwrap_or_else(|| party(who))
+}
+
 /// A text; an empty one is absent.
 pub fn text(text: &str) -> Option<String> {
     (!text.is_empty()).then(|| text.to_owned())

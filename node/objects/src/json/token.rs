@@ -3,7 +3,7 @@
 use hodei_proto::v1;
 use serde::Serialize;
 
-use super::text::{role, time};
+use super::text::{role, text, time};
 use crate::clock;
 
 /// A token, without its secret.
@@ -25,6 +25,8 @@ pub struct Token {
     pub expires_at: Option<String>,
     /// Whom it has let in.
     pub issued: Vec<Party>,
+    /// The name of the user that it is for.
+    pub name: Option<String>,
 }
 
 /// A node, an agent or a person.
@@ -34,6 +36,8 @@ pub struct Party {
     pub role: &'static str,
     /// A node's number; otherwise a UUID.
     pub id: String,
+    /// The name of a user or an administrator.
+    pub name: Option<String>,
 }
 
 /// A token that was made just now. It has a secret and therefore no `Debug`.
@@ -47,6 +51,8 @@ pub struct CreatedToken {
     pub role: &'static str,
     /// How many it may let in.
     pub uses: u32,
+    /// The name of the user that it is for.
+    pub name: Option<String>,
     /// When it expires.
     pub expires_at: Option<String>,
 }
@@ -62,13 +68,14 @@ impl From<&v1::Token> for Token {
             created_at: time(token.created_at_ms),
             expires_at: time(token.expires_at_ms),
             issued: token.issued.iter().map(Party::from).collect(),
+            name: text(&token.name),
         }
     }
 }
 
 impl From<&v1::Identity> for Party {
     fn from(who: &v1::Identity) -> Self {
-        Self { role: role(who.role()), id: who.id.clone() }
+        Self { role: role(who.role()), id: who.id.clone(), name: text(&who.name) }
     }
 }
 

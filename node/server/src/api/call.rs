@@ -2,10 +2,12 @@
 
 use std::{sync::Arc, time::Duration};
 
-use futures::FutureExt as _;
+use futures::{FutureExt as _, TryFutureExt as _};
 use hodei_proto::v1::Position;
 use hodei_raft::{Handle, View};
 use hodei_state::{
+    State,
+    access::Owned,
     command::{Command, Envelope},
     ids::Caller,
     outcome::Outcome,
@@ -41,6 +43,17 @@ impl Call {
         matches!(self.caller, Caller::Admin(_)) && !self.limited
     }
 
+    /// Checks that the caller may change an object.
+    ///
+    /// # Errors
+    /// It belongs to another user, and the caller does not act as an administrator.
+    pub fn check_owner(self, state: &State, object: Owned<'_>) -> Result<(), Status> {
+        if self.is_admin() {
+            return Ok(());
+        }
+        state.check_owner(self.caller, object).map_err(|refusal| error::refusal(&refusal))
+    }
+
     /// The newest state. If `stale`, the state as this node has it, which may be behind.
     ///
     /// # Errors
@@ -60,8 +73,21 @@ impl Call {
     ) -> impl Future<Output = Result<(Outcome, Position), Status>> + Send {
         audit::asks(handle, &command);
         let envelope = Envelope { caller: self.caller, command };
-        handle.propose(envelope, self.by).map(|reply| {
-            let reply = reply.map_err(error::propose)?;
+        let propose = move |envelope| handle.propose(envelope, self.by).map_err(error::propose);
+        // The log does not say that an API key limits an administrator, so `apply` would let the command change anything.
+        let reply = if self.limited && envelope.command.object().is_some() {
+            let checked = async move {
+                let state = self.view(handle, false).await?.state;
+                envelope.command.object().map_or(Ok(()), |object| self.check_owner(&state, object))?;
+                drop(state);
+                propose(envelope).await
+            };
+            checked.boxed().left_future()
+        } else {
+            propose(envelope).right_future()
+        };
+        reply.map(|reply| {
+            let reply = reply?;
             audit::made(&reply.outcome);
             Ok((reply.outcome, describe::position(reply.position)))
         })

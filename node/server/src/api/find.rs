@@ -1,8 +1,11 @@
 //! Finds the job, the worker or the user that a request names.
 
+use std::collections::BTreeSet;
+
 use hodei_proto::v1::JobSelector;
 use hodei_state::{
     SelectError, SelectWorkerError, State,
+    access::MAX_SECRET_USERS,
     array::TaskState,
     ids::{Caller, JobId, UserId},
     registry::Worker,
@@ -18,7 +21,7 @@ use crate::{
 
 const EXPECTED_JOB: &str = "a job's id, its name, at least four of its last hex digits, or `last`";
 const EXPECTED_WORKER: &str = "a worker's id, at least four of its last hex digits, or its host's name";
-const EXPECTED_USER: &str = "user:ID with an id from `user list`, or at least four of its last hex digits";
+const EXPECTED_USER: &str = "a user's name or id, or at least four of its last hex digits";
 
 /// The job that a selector names.
 ///
@@ -118,25 +121,40 @@ pub fn worker<'a>(state: &'a State, text: &str) -> Result<&'a Worker, Status> {
     state.worker(found).ok_or_else(|| error::internal("the matched worker is missing from the state"))
 }
 
-/// The user or administrator that a text names: an id or its last digits, with or without the role in front.
+/// The user or administrator that a text names: a present or former name, or else an id or its last digits. The role may stand
+/// in front. A user who has a token with a name counts, even before the enrolment.
 ///
 /// # Errors
-/// The text names no user or several.
-pub fn user(state: &State, text: &str) -> Result<UserId, Status> {
-    let digits = text.strip_prefix("user/").or_else(|| text.strip_prefix("admin/")).unwrap_or(text);
-    let digits = digits.replace('-', "").to_ascii_lowercase();
-    let fitting = state.people().filter_map(|person| match person.who {
-        Caller::User(id) | Caller::Admin(id) => Some(id),
-        Caller::Node(_) | Caller::Agent(_) => None,
-    });
-    let fitting: Vec<_> =
-        fitting.filter(|id| digits.len() >= 4 && format!("{:032x}", id.0).ends_with(&digits)).collect();
-    match fitting[..] {
-        [only] => Ok(only),
-        [] => Err(error::invalid("name", EXPECTED_USER)),
-        _ => Err(error::ambiguous(
+/// The text of this `field` is empty, or names no user or several.
+pub fn user(state: &State, text: &str, field: &str) -> Result<UserId, Status> {
+    let typed = text.strip_prefix("user/").or_else(|| text.strip_prefix("admin/")).unwrap_or(text);
+    if typed.is_empty() {
+        return Err(error::invalid(field, EXPECTED_USER));
+    }
+    let invited = || typed.parse().ok().filter(|id| state.name_of(Caller::User(*id)).is_some());
+    if let Some(named) = state.user_named(typed).or_else(invited) {
+        return Ok(named);
+    }
+    let digits = typed.replace('-', "").to_ascii_lowercase();
+    let fits = |id: &UserId| digits.len() >= 4 && format!("{:032x}", id.0).ends_with(&digits);
+    let fitting: BTreeSet<_> = state.people().filter_map(|person| person.who.user()).filter(fits).collect();
+    match fitting.first() {
+        None => Err(error::not_found(error::code::UNKNOWN_USER, format!("no user or administrator {text}"))),
+        Some(only) if fitting.len() == 1 => Ok(*only),
+        Some(_) => Err(error::ambiguous(
             format!("{text:?} matches several users"),
             fitting.iter().map(ToString::to_string).collect(),
         )),
     }
+}
+
+/// The users that a list names.
+///
+/// # Errors
+/// As [`user`], or the list is longer than that of any secret.
+pub fn users(state: &State, texts: &[String], field: &str) -> Result<Vec<UserId>, Status> {
+    if texts.len() > MAX_SECRET_USERS {
+        return Err(error::invalid(field, format!("at most {MAX_SECRET_USERS} users")));
+    }
+    texts.iter().map(|text| user(state, text, field)).collect()
 }

@@ -7,14 +7,17 @@ use hodei_proto::v1::{
 };
 use hodei_raft::Handle;
 use hodei_state::{
+    access::Owned,
     command::{Command, RemoveByName},
-    ids::Caller,
+    ids::UserId,
     more::More,
 };
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::{Call, find};
 use crate::{describe, error};
+
+const EXPECTED_USER: &str = "user:ID with a name or an id from `user list`, or at least four of its last hex digits";
 
 #[derive(Clone)]
 pub struct Limits {
@@ -70,14 +73,16 @@ impl Limits {
     /// The names of the rows that a request means: at least one, and the last one counts. An existing row keeps its
     /// spelling, because replicas below feature level 4 diverge over a second row for one user.
     async fn row_names(&self, call: Call, name: &str) -> Result<Vec<String>, Status> {
-        // `apply` refuses users, whatever the id.
-        let Some(typed) = name.strip_prefix("user:").filter(|_| !matches!(call.caller, Caller::User(_))) else {
-            return Ok(vec![name.to_owned()]);
-        };
+        let Some(typed) = name.strip_prefix("user:") else { return Ok(vec![name.to_owned()]) };
         let state = call.view(&self.handle, false).await?.state;
+        // Whom the text names makes no difference for the rights.
+        call.check_owner(&state, Owned::Limit(&format!("user:{}", UserId::default())))?;
         let user = match typed.parse() {
             Ok(user) if !state.limits_of_user(user).is_empty() => user,
-            _ => find::user(&state, typed)?,
+            _ => find::user(&state, typed, "name").map_err(|status| match status.code() {
+                Code::NotFound => error::invalid("name", EXPECTED_USER),
+                _ => status,
+            })?,
         };
         let names = state.limits_of_user(user);
         Ok(if names.is_empty() { vec![format!("user:{user}")] } else { names })

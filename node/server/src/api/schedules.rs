@@ -13,6 +13,7 @@ use hodei_proto::v1::{
 use hodei_raft::{Handle, View};
 use hodei_state::{
     State,
+    access::Owned,
     command::{Command, Envelope, Fired, PauseSchedule, PutSchedule, RemoveByName},
     ids::{Caller, JobId, PipelineId, WallTime},
     more::{Field, More},
@@ -155,6 +156,7 @@ impl Schedules {
     pub async fn run_schedule(&self, call: Call, request: RunScheduleRequest) -> Result<RunScheduleResponse, Status> {
         let View { state, .. } = call.view(&self.handle, false).await?;
         let Schedule { name, owner, .. } = find(&state, &request.name)?.clone();
+        call.check_owner(&state, Owned::Schedule(&name))?;
         let is_of_user = matches!((call.caller, owner), (Caller::Admin(_), Caller::User(_)));
         if is_of_user && state.is_revoked(owner) {
             return Err(owner_is_revoked(&name));
@@ -208,7 +210,7 @@ impl Schedules {
             let request = definitions::job(JobId(id), name, &source, &env)?;
             return submit(&self.handle, call, request).await.map(|_| RunResult::Job);
         }
-        let Source { file, params, bundles, template, .. } = source;
+        let Source { file, params, bundles, template, author, .. } = source;
         let template = template.map(|(name, version)| format!("{name}@{version}")).unwrap_or_default();
         let request = RunPipelineRequest {
             id: PipelineId(id).to_string(),
@@ -218,7 +220,7 @@ impl Schedules {
             bundles,
             ..RunPipelineRequest::default()
         };
-        self.pipelines.run_scheduled(call, request, env).await.map(|_| RunResult::Pipeline)
+        self.pipelines.run_scheduled(call, request, env, author).await.map(|_| RunResult::Pipeline)
     }
 
     /// Checks that a run of a schedule would be accepted now.
@@ -236,6 +238,11 @@ impl Schedules {
     /// No quorum.
     pub async fn cancel(&self, call: Call, name: &str, run: Run) -> Result<(), Status> {
         let id = self.handle.inspect(|state| state.newest_of_run(name, run));
+        // The run may belong to an earlier owner of the schedule, or to an administrator who has retried it.
+        let object =
+            if run.result == RunResult::Pipeline { Owned::Pipeline(PipelineId(id)) } else { Owned::Job(JobId(id)) };
+        let is_own = self.handle.inspect(|state| call.check_owner(state, object).is_ok());
+        let call = if is_own { call } else { Call { caller: Caller::Node(self.handle.node_id()), ..call } };
         let reason = format!("replaced by the next run of schedule {name}");
         if run.result == RunResult::Pipeline {
             let request = CancelPipelineRequest { pipeline: PipelineId(id).to_string(), reason, all: false };

@@ -11,7 +11,8 @@ use hodei_proto::v1::{
 use hodei_raft::{Handle, Topic};
 use hodei_state::{
     State,
-    ids::{Caller, JobId, NodeId, WorkerId},
+    access::Owned,
+    ids::{JobId, NodeId, WorkerId},
     job::JobState,
     pipeline::Terms,
 };
@@ -78,10 +79,8 @@ impl Terminals {
         inputs: Inputs,
     ) -> Result<Answers<TerminalOutput>, Status> {
         let unknown = || error::not_found(error::code::UNKNOWN_JOB, format!("no job {id}"));
-        let job = state.job(id).ok_or_else(unknown)?;
-        if matches!(call.caller, Caller::User(_)) && job.owner != call.caller {
-            return Err(error::not_allowed(format!("job {id} belongs to {}", job.owner)));
-        }
+        state.job(id).ok_or_else(unknown)?;
+        call.check_owner(&state, Owned::Terminal(id))?;
         let state = if open.attach { self.started(id).await? } else { state };
         let job = state.job(id).ok_or_else(unknown)?;
         if open.attach && job.state.is_terminal() {

@@ -48,7 +48,7 @@ const MAX_WARNINGS: usize = 100;
 pub type Values = BTreeMap<String, String>;
 
 /// What a schedule starts, with its template looked up.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct Source {
     /// The job file or pipeline file.
     pub file: String,
@@ -59,6 +59,10 @@ pub struct Source {
     pub template: Option<(String, u32)>,
     /// Why that is not the newest version, although none is pinned.
     pub held_back: Option<String>,
+    /// For whom it runs; `None`: for anybody, as a template does.
+    pub owner: Option<Caller>,
+    /// See [`templates::author`].
+    pub author: Option<Caller>,
 }
 
 impl Source {
@@ -83,7 +87,7 @@ impl Source {
     /// # Errors
     /// Bad input, or the template has no version that may run for the owner.
     pub async fn new(handle: &Handle, state: &State, owner: Caller, work: ScheduledWork) -> Result<Self, Status> {
-        Self::resolve(handle, state, work, |name, pinned| state.version_for(owner, name, pinned)).await
+        Self::resolve(handle, state, owner, work, |name, pinned| state.version_for(owner, name, pinned)).await
     }
 
     /// The source of a stored schedule.
@@ -92,32 +96,43 @@ impl Source {
     /// The template has no version that may run for the owner.
     pub async fn stored(handle: &Handle, state: &State, schedule: &Schedule) -> Result<Self, Status> {
         let work = work(handle, state, &schedule.name).await?;
-        Self::resolve(handle, state, work, |name, pinned| state.scheduled_version(schedule, name, pinned)).await
+        Self::resolve(handle, state, schedule.owner, work, |name, pinned| {
+            state.scheduled_version(schedule, name, pinned)
+        })
+        .await
     }
 
     async fn resolve<'a>(
         handle: &Handle,
         state: &'a State,
+        owner: Caller,
         ScheduledWork { file, template, params, bundles }: ScheduledWork,
         choose: impl FnOnce(&str, Option<u32>) -> Option<&'a TemplateVersion>,
     ) -> Result<Self, Status> {
         match (file.is_empty(), template.is_empty()) {
             (true, true) => return Err(error::invalid("work", "a file or a template")),
             (false, false) => return Err(error::invalid("work", "either a file or a template")),
-            (false, true) => return Ok(Self { file, params, bundles, template: None, held_back: None }),
+            (false, true) => return Ok(Self { file, params, bundles, owner: Some(owner), ..Self::default() }),
             (true, false) => {}
         }
         let (name, pinned) = template_and_version(&template)?;
         let named = templates::find(state, &template)?;
+        let trusted = if matches!(owner, Caller::Admin(_)) {
+            "an administrator"
+        } else {
+            "the schedule's owner or an administrator"
+        };
         let untrusted = format!(
-            "{name}@{0} was put by {1}, not by an administrator; to run it, put the schedule with --template {name}@{0}",
-            named.version, named.by
+            "{name}@{0} was put by {1}, not by {trusted}; to run it, put the schedule with --template {name}@{0}",
+            named.version,
+            state.shown(named.by)
         );
         let Some(chosen) = choose(name, pinned) else { return Err(error::failed_precondition(untrusted)) };
         let version = chosen.version;
         let held_back = (version != named.version).then(|| format!("stays on {name}@{version}: {untrusted}"));
         let file = templates::text(handle, chosen).await?;
-        Ok(Self { file, params, bundles, template: Some((name.to_owned(), version)), held_back })
+        let (owner, author) = (Some(owner), templates::author(chosen, &template));
+        Ok(Self { file, params, bundles, template: Some((name.to_owned(), version)), held_back, owner, author })
     }
 }
 
@@ -212,6 +227,9 @@ fn check_now(state: &State, source: &Source, is_stored: bool) -> Result<Missing,
     let mut missing = Missing::default();
     for spec in jobs.iter().filter_map(Submission::spec) {
         image::check_job(state, spec)?;
+        if let Some(owner) = source.owner {
+            templates::check_secret_users(state, spec, owner, source.author)?;
+        }
         let secrets = spec.extras.iter().flat_map(|extras| &extras.secrets).map(|secret| &secret.name);
         missing.secrets.extend(secrets.filter(|name| state.secret_named(name).is_none()).cloned());
         missing.pools.extend(pools::missing(state, spec).map(str::to_owned));
@@ -245,7 +263,7 @@ pub async fn check_template(state: &State, file: &str) -> Result<Vec<String>, St
         let value = |param: &TemplateParam| known(param).unwrap_or_else(|| sample(&param.r#type, string).to_owned());
         let params = params.iter().map(|param| (param.name.clone(), value(param))).collect();
         let template = Some(Default::default());
-        check(state, Source { file: file.to_owned(), params, bundles: Vec::new(), template, held_back: None }).await
+        check(state, Source { file: file.to_owned(), params, template, ..Source::default() }).await
     };
     if params.iter().all(|param| known(param).is_some()) {
         return Ok(check_with("").await?.phrases().collect());

@@ -2,7 +2,7 @@
 
 use hodei_objects::convert::templates;
 use hodei_raft::Handle;
-use hodei_state::{State, template::TemplateVersion};
+use hodei_state::{State, ids::Caller, spec::JobSpec, template::TemplateVersion};
 use tonic::Status;
 
 use crate::error;
@@ -16,6 +16,26 @@ pub fn find<'a>(state: &'a State, text: &str) -> Result<&'a TemplateVersion, Sta
     let mut versions = state.template_versions(name).rev();
     let found = versions.find(|one| version.is_none_or(|version| version == one.version));
     found.ok_or_else(|| error::not_found(error::code::UNKNOWN_TEMPLATE, format!("no template {text}")))
+}
+
+/// The user who wrote what runs for a caller who has not named a version; `None` if the caller has, or an administrator wrote it.
+#[must_use]
+pub fn author(version: &TemplateVersion, text: &str) -> Option<Caller> {
+    Some(version.by).filter(|by| matches!(by, Caller::User(_)) && !text.contains('@'))
+}
+
+/// Checks that a job's owner may use its secrets, and also its template's [`author`]. Otherwise a user could add a version that
+/// reads the secrets of whoever runs the template next.
+///
+/// # Errors
+/// One of them may not use a secret.
+pub fn check_secret_users(state: &State, spec: &JobSpec, owner: Caller, author: Option<Caller>) -> Result<(), Status> {
+    state.check_secret_users(spec, owner).map_err(|refusal| error::refusal(&refusal))?;
+    author.map_or(Ok(()), |author| state.check_secret_users(spec, author)).map_err(|refusal| {
+        error::not_allowed(format!(
+            "{refusal}, but put this version of the template; review it, and name it as NAME@VERSION"
+        ))
+    })
 }
 
 /// The file of the version that a text names.

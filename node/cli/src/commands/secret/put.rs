@@ -4,7 +4,7 @@ use std::{fs::File, io::Read, path::PathBuf};
 
 use hodei_objects::convert::secrets::check_value;
 use hodei_objects::json::PutSecret;
-use hodei_proto::v1::PutSecretRequest;
+use hodei_proto::v1::{PutRestrictedSecretRequest, PutSecretRequest};
 use hodei_state::{secret::MAX_VALUE, validate};
 use uuid::Uuid;
 use zeroize::Zeroizing;
@@ -18,7 +18,7 @@ use crate::{
 /// Set a secret's value from stdin or a file.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example:\n  printf %s \"$PASSWORD\" | hodei-node secret put db/password\n  hodei-node secret put deploy-key -f id_ed25519\n\nThe value is stored exactly, including a trailing newline. The value is never an argument, because other users can see arguments."
+    after_help = "Example:\n  printf %s \"$PASSWORD\" | hodei-node secret put db/password\n  hodei-node secret put deploy-key -f id_ed25519 --for ana --for ci\n\nThe value is stored exactly, including a trailing newline. The value is never an argument, because other users can see arguments."
 )]
 pub struct Args {
     /// 1 to 128 letters, digits, _, ., - or /
@@ -26,6 +26,9 @@ pub struct Args {
     /// File with the value, 1 byte to 64 KiB of UTF-8
     #[arg(short, long, value_name = "FILE", default_value = "-")]
     file: PathBuf,
+    /// Only jobs of this user get the secret; may be repeated. Without it, a new secret is for everybody, and an existing one keeps its users
+    #[arg(long = "for", value_name = "USER")]
+    users: Vec<String>,
 }
 
 impl Args {
@@ -38,7 +41,12 @@ impl Args {
             output::note("note: the value ends with a newline, which is stored with it");
         }
         let id = Uuid::now_v7().to_string();
-        let answer = client.write(&PutSecretRequest { id, name: self.name.clone(), value: value.to_vec() }).await?;
+        let secret = PutSecretRequest { id, name: self.name.clone(), value: value.to_vec() };
+        let answer = if self.users.is_empty() {
+            client.write(&secret).await?
+        } else {
+            client.write(&PutRestrictedSecretRequest { secret: Some(secret), users: self.users }).await?
+        };
         let put = PutSecret { name: self.name, version: answer.version };
         let text = format!("secret {} has version {} now", put.name, put.version);
         output::print_value(global.output, &text, &put, &put.version.to_string())

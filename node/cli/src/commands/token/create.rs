@@ -24,7 +24,7 @@ use crate::{
 /// Create a token.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example:\n  hodei-node token create --role agent --ttl 24h --uses 10 --output quiet\n\nIf every administrator's identity is lost or expired, on a node's machine:\n  sudo hodei-node token create --role admin --data-dir /var/lib/hodei/node"
+    after_help = "Example:\n  hodei-node token create --role agent --ttl 24h --uses 10 --output quiet\n  hodei-node token create --role user --name ana\n\nIf every administrator's identity is lost or expired, on a node's machine:\n  sudo hodei-node token create --role admin --data-dir /var/lib/hodei/node"
 )]
 pub struct Args {
     /// Role that the token grants: node, agent, user (jobs) or admin (everything)
@@ -36,6 +36,9 @@ pub struct Args {
     /// How many nodes, agents or users can enroll with the token
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     uses: u32,
+    /// Name of the one user or administrator that the token is for; replaces an unused token for this name
+    #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    name: Option<String>,
     /// Use the keys in this node's data directory, if all administrator identities are lost
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
@@ -46,13 +49,15 @@ struct NewToken {
     id: String,
     uses: u32,
     expires_at_ms: i64,
+    name: Option<String>,
 }
 
 impl Output for NewToken {
     fn table(&self) -> String {
         let expires = output::time_text(self.expires_at_ms).unwrap_or_default();
         let uses = if self.uses == 1 { "once".to_owned() } else { format!("{} times", self.uses) };
-        format!("{}\n\nfor role {}, {uses}, until {expires}", self.token.reveal(), self.token.role)
+        let name = self.name.as_ref().map(|name| format!("{name} with ")).unwrap_or_default();
+        format!("{}\n\nfor {name}role {}, {uses}, until {expires}", self.token.reveal(), self.token.role)
     }
 
     fn json(&self) -> impl Serialize {
@@ -61,6 +66,7 @@ impl Output for NewToken {
             token: self.token.reveal(),
             role: self.token.role.as_str(),
             uses: self.uses,
+            name: self.name.clone(),
             expires_at: output::time_text(self.expires_at_ms),
         }
     }
@@ -76,17 +82,23 @@ impl Args {
             Some(dir) => local_admin::client(global, dir).await?,
             None => global.client()?,
         };
-        let created = create(&client, self.role, self.ttl, self.uses).await?;
+        let created = create(&client, self.role, self.ttl, self.uses, self.name).await?;
         output::print(global.output, &created)?;
         Ok(0)
     }
 }
 
 pub async fn make(client: &Client, role: Role, ttl: Duration, uses: u32) -> Result<Token, Failure> {
-    create(client, role, ttl, uses).await.map(|created| created.token)
+    create(client, role, ttl, uses, None).await.map(|created| created.token)
 }
 
-async fn create(client: &Client, role: Role, ttl: Duration, uses: u32) -> Result<NewToken, Failure> {
+async fn create(
+    client: &Client,
+    role: Role,
+    ttl: Duration,
+    uses: u32,
+    name: Option<String>,
+) -> Result<NewToken, Failure> {
     let secret = Secret::random();
     let message = CreateTokenRequest {
         role: wire(role).into(),
@@ -94,11 +106,16 @@ async fn create(client: &Client, role: Role, ttl: Duration, uses: u32) -> Result
         uses,
         id: Uuid::now_v7().to_string(),
         secret_sha256: secret.hash().to_vec(),
+        name: name.clone().unwrap_or_default(),
     };
     let answer = client.write(&message).await?;
+    if answer.name != message.name {
+        // Nobody has seen the secret of the token without a name.
+        return Err(Failure::other("--name: the node runs a release without names; upgrade the cluster first"));
+    }
     let authority = base32::decode(&answer.ca_hash).ok_or_else(|| Failure::other("invalid response from the node"))?;
     let token = Token::new(role, authority, secret);
-    Ok(NewToken { token, id: answer.id, uses, expires_at_ms: answer.expires_at_ms })
+    Ok(NewToken { token, id: answer.id, uses, expires_at_ms: answer.expires_at_ms, name })
 }
 
 fn wire(role: Role) -> WireRole {

@@ -32,17 +32,17 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let tokens = tokens(&global.client()?).await?;
         let tokens: Vec<_> = tokens.iter().map(Token::from).collect();
-        let header = ["ID", "ROLE", "STATE", "USES LEFT", "EXPIRES", "LET IN"];
+        let header = ["ID", "ROLE", "STATE", "USES LEFT", "EXPIRES", "LET IN", "FOR"];
         output::print_list(global.output, &tokens, header, row, |token| &token.id)
     }
 }
 
 fn party(who: &Party) -> String {
     let id = if who.role == "node" { who.id.clone() } else { output::short(&who.id) };
-    format!("{}/{id}", who.role)
+    who.name.clone().unwrap_or_else(|| format!("{}/{id}", who.role))
 }
 
-fn row(token: &Token) -> [String; 6] {
+fn row(token: &Token) -> [String; 7] {
     let issued: Vec<_> = token.issued.iter().map(party).collect();
     [
         output::short(&token.id),
@@ -51,5 +51,6 @@ fn row(token: &Token) -> [String; 6] {
         token.uses_left.to_string(),
         token.expires_at.clone().unwrap_or_default(),
         issued.join(" "),
+        token.name.clone().unwrap_or_default(),
     ]
 }

@@ -13,12 +13,19 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let users = users(&global.client()?).await?;
         let users: Vec<_> = users.iter().map(User::from).collect();
-        let header = ["ID", "ROLE", "STATE", "ENROLLED", "REVOKED"];
+        let header = ["ID", "ROLE", "STATE", "ENROLLED", "REVOKED", "NAME"];
         output::print_list(global.output, &users, header, row, |user| &user.id)
     }
 }
 
-fn row(user: &User) -> [String; 5] {
+fn row(user: &User) -> [String; 6] {
     let [enrolled, revoked] = [&user.enrolled_at, &user.revoked_at].map(|at| at.clone().unwrap_or_default());
-    [output::short(&user.id), user.role.to_owned(), user.state.to_owned(), enrolled, revoked]
+    [
+        output::short(&user.id),
+        user.role.to_owned(),
+        user.state.to_owned(),
+        enrolled,
+        revoked,
+        user.name.clone().unwrap_or_default(),
+    ]
 }

@@ -1,6 +1,7 @@
 //! `user …`: users and administrators.
 
 mod list;
+mod rename;
 mod revoke;
 
 use clap::Subcommand;
@@ -9,10 +10,12 @@ use crate::{Global, exit::CommandFuture};
 
 /// Manage users and administrators.
 #[derive(Debug, Subcommand)]
-#[command(after_help = "A new user enrolls with a token:\n  hodei-node token create --role user")]
+#[command(after_help = "A new user enrolls with a token:\n  hodei-node token create --role user --name ana")]
 pub enum Command {
     /// List users and administrators
     List(list::Args),
+    /// Give a user or an administrator a name
+    Rename(rename::Args),
     /// Permanently revoke a user or an administrator
     Revoke(revoke::Args),
 }
@@ -21,6 +24,7 @@ impl Command {
     pub fn run(self, global: &Global) -> CommandFuture<'_> {
         match self {
             Self::List(args) => Box::pin(args.run(global)),
+            Self::Rename(args) => Box::pin(args.run(global)),
             Self::Revoke(args) => Box::pin(args.run(global)),
         }
     }

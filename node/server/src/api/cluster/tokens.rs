@@ -8,8 +8,9 @@ use hodei_proto::v1::{
 };
 use hodei_state::{
     State,
-    command::{Command, CreateToken},
+    command::{AccessCommand, Command, CreateToken},
     ids::{Role, TokenId, WorkerId},
+    more::More,
     outcome::Outcome,
     registry,
 };
@@ -34,18 +35,23 @@ impl Cluster {
             WireRole::Unspecified => return Err(error::invalid("role", "node, agent, user or admin")),
         };
         let secret = request.secret_sha256.try_into().map_err(|_| error::invalid("secret_sha256", "32 bytes"))?;
-        let command = Command::CreateToken(CreateToken {
+        let token = CreateToken {
             token: token_id(&request.id)?,
             role,
             secret,
             ttl_ms: if request.ttl_ms == 0 { DEFAULT_TTL_MS } else { request.ttl_ms },
             uses: if request.uses == 0 { 1 } else { request.uses },
-        });
+        };
+        let command = match request.name.as_str() {
+            "" => Command::CreateToken(token),
+            name => AccessCommand::CreateNamedToken { token, name: name.to_owned(), more: More::default() }.into(),
+        };
         let Outcome::TokenCreated { expires_at } = self.commit(call, command).await?.0 else {
             return Err(error::internal("unexpected outcome of creating a token"));
         };
         Ok(CreateTokenResponse {
             id: request.id,
+            name: request.name,
             ca_hash: base32::encode(&self.authorities.current().hash()),
             expires_at_ms: to_proto::ms(expires_at),
         })
@@ -92,6 +98,7 @@ fn describe(state: &State, token: &registry::Token) -> Token {
         expires_at_ms: to_proto::ms(token.expires_at),
         uses_left: token.uses.saturating_sub(token.used),
         revoked: token.revoked_at.is_some(),
-        issued: state.token_uses(token.id).map(|used| to_proto::identity(&used.issued)).collect(),
+        issued: state.token_uses(token.id).map(|used| to_proto::named(state, &used.issued)).collect(),
+        name: state.user_of_token(token.id).map(|user| user.name.clone()).unwrap_or_default(),
     }
 }

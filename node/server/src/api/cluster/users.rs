@@ -1,18 +1,32 @@
-//! Lists users and administrators, and revokes them.
+//! Lists, renames and revokes users and administrators, and sets their rights.
 
-use hodei_objects::convert::to_proto;
-use hodei_proto::v1::{ListUsersRequest, ListUsersResponse, RevokeUserRequest, RevokeUserResponse, User};
-use hodei_state::{command::Command, ids::Caller, more::More, registry::Identity};
+use async_recursion::async_recursion as boxed;
+use hodei_objects::convert::{to_proto, users};
+use hodei_proto::v1::{
+    ListUsersRequest, ListUsersResponse, RenameUserRequest, RenameUserResponse, RevokeUserRequest, RevokeUserResponse,
+    SetRightsRequest, SetRightsResponse, User,
+};
+use hodei_state::{
+    State,
+    command::{AccessCommand, Command},
+    ids::Caller,
+    more::More,
+    registry::Identity,
+};
 use tonic::Status;
 
 use super::Cluster;
-use crate::{api::Call, definitions, describe, error, size};
+use crate::{
+    api::{Call, find},
+    definitions, describe, error, size,
+};
 
 impl Cluster {
     /// Lists users and administrators, in pages.
     ///
     /// # Errors
     /// Bad input, no quorum.
+    #[boxed]
     pub async fn list_users(&self, call: Call, request: ListUsersRequest) -> Result<ListUsersResponse, Status> {
         let after = match request.page_token.as_str() {
             "" => None,
@@ -23,7 +37,7 @@ impl Cluster {
         let view = call.view(&self.handle, false).await?;
         let people = view.state.people().filter(|person| after.is_none_or(|after| person.who > after));
         let (users, next_page_token) =
-            size::page(people, usize::MAX, |person| user(person), |person| person.who.to_string());
+            size::page(people, usize::MAX, |person| user(&view.state, person), |person| person.who.to_string());
         Ok(ListUsersResponse { users, position: Some(describe::position(view.position)), next_page_token })
     }
 
@@ -32,12 +46,44 @@ impl Cluster {
     /// # Errors
     /// Bad input, a refusal of the state, no quorum.
     pub async fn revoke_user(&self, call: Call, request: RevokeUserRequest) -> Result<RevokeUserResponse, Status> {
-        let person = request.id.parse().map_err(|_| error::invalid("id", "a user's UUID"))?;
+        let before = call.view(&self.handle, false).await?.state;
+        let person = find::user(&before, &request.id, "id")?;
+        if before.person(person).is_none() {
+            let why = format!("{} has not enrolled; revoke the token with `hodei-node token revoke`", request.id);
+            return Err(error::failed_precondition(why));
+        }
         let command = Command::RevokePerson { person, more: More::default() };
-        let before = self.handle.view().state;
         let (_, position) = self.commit(call, command).await?;
         let warnings = definitions::warnings(&self.handle, &before, &position).await;
-        Ok(RevokeUserResponse { position: Some(position), warnings })
+        Ok(RevokeUserResponse { position: Some(position), warnings, user: Some(users::user(&before, person)) })
+    }
+
+    /// Gives a user or an administrator a name.
+    ///
+    /// # Errors
+    /// No such user, the name is invalid or taken, no quorum.
+    #[boxed]
+    pub async fn rename_user(&self, call: Call, request: RenameUserRequest) -> Result<RenameUserResponse, Status> {
+        let state = call.view(&self.handle, false).await?.state;
+        let user = find::user(&state, &request.user, "user")?;
+        let command = AccessCommand::RenameUser { user, name: request.name.clone(), more: More::default() };
+        let (_, position) = self.commit(call, command.into()).await?;
+        let user = hodei_proto::v1::Identity { name: request.name, ..users::user(&state, user) };
+        Ok(RenameUserResponse { user: Some(user), position: Some(position) })
+    }
+
+    /// Says who may change jobs, pipelines, schedules, templates and limits.
+    ///
+    /// # Errors
+    /// Bad input, no quorum.
+    #[boxed]
+    pub async fn set_rights(&self, call: Call, request: SetRightsRequest) -> Result<SetRightsResponse, Status> {
+        let rights = request.rights.parse().map_err(|_| error::invalid("rights", "owners or shared"))?;
+        let before = call.view(&self.handle, false).await?.state;
+        let (_, position) =
+            self.commit(call, AccessCommand::SetRights { rights, more: More::default() }.into()).await?;
+        let warnings = definitions::warnings(&self.handle, &before, &position).await;
+        Ok(SetRightsResponse { position: Some(position), warnings })
     }
 }
 
@@ -52,9 +98,9 @@ fn caller(text: &str) -> Option<Caller> {
     }
 }
 
-fn user(person: &Identity) -> User {
+fn user(state: &State, person: &Identity) -> User {
     User {
-        identity: Some(to_proto::identity(&person.who)),
+        identity: Some(to_proto::named(state, &person.who)),
         enrolled_at_ms: to_proto::ms(person.issued_at),
         revoked_at_ms: person.revoked_at.map_or(0, to_proto::ms),
     }

@@ -29,7 +29,7 @@ use hodei_state::{
     State,
     command::{Command, StartPipeline},
     files::FILES_LEVEL,
-    ids::{JobId, PipelineId},
+    ids::{Caller, JobId, PipelineId},
     more::More,
     needs::planned_job,
     outcome::Outcome,
@@ -63,11 +63,11 @@ impl Pipelines {
     /// the same request goes on.
     #[boxed]
     pub async fn run_pipeline(&self, call: Call, request: RunPipelineRequest) -> Result<RunPipelineResponse, Status> {
-        self.run(call, request, None).await
+        self.run(call, request, None, None).await
     }
 
     /// Runs the pipeline file of a schedule, which an earlier release may have stored. Each job gets the variables
-    /// `env`, also in a retry.
+    /// `env`, also in a retry. `author` is that of its template ([`templates::author`]).
     ///
     /// # Errors
     /// As for [`Pipelines::run_pipeline`].
@@ -76,8 +76,9 @@ impl Pipelines {
         call: Call,
         request: RunPipelineRequest,
         env: BTreeMap<String, String>,
+        author: Option<Caller>,
     ) -> Result<RunPipelineResponse, Status> {
-        self.run(call, request, Some(env)).await
+        self.run(call, request, Some(env), author).await
     }
 
     async fn run(
@@ -85,6 +86,7 @@ impl Pipelines {
         call: Call,
         request: RunPipelineRequest,
         schedule_env: Option<BTreeMap<String, String>>,
+        mut author: Option<Caller>,
     ) -> Result<RunPipelineResponse, Status> {
         let RunPipelineRequest { id, mut file, params, idempotency_key, check_only, mut template, bundles } = request;
         digests(&bundles)?;
@@ -96,6 +98,7 @@ impl Pipelines {
             let View { state, .. } = call.view(&self.handle, false).await?;
             let version = templates::find(&state, &template)?;
             file = templates::text(&self.handle, version).await?;
+            author = templates::author(version, &template);
             template = format!("{}@{}", template.split('@').next().unwrap_or_default(), version.version);
         }
         if file.len() > LONGEST_FILE {
@@ -116,7 +119,7 @@ impl Pipelines {
         }
         let id = from_proto::id(&id, "id")?;
         let key = Some(idempotency_key).filter(|key| !key.is_empty());
-        self.start(call, id, key, run).await
+        self.start(call, id, key, run, author).await
     }
 
     /// Runs what did not succeed in a pipeline, as a new pipeline. Answers with an earlier retry that runs or has
@@ -158,7 +161,7 @@ impl Pipelines {
         if run.plan.jobs.is_empty() {
             return Err(error::failed_precondition(format!("all jobs of pipeline {} have succeeded", old.id)));
         }
-        self.start(call, id, None, run).await
+        self.start(call, id, None, run, None).await
     }
 
     async fn start(
@@ -167,6 +170,7 @@ impl Pipelines {
         id: PipelineId,
         key: Option<String>,
         run: Run,
+        author: Option<Caller>,
     ) -> Result<RunPipelineResponse, Status> {
         // Check everything before anything is written.
         let mut state = self.handle.view().state;
@@ -175,11 +179,18 @@ impl Pipelines {
             state = call.view(&self.handle, false).await?.state;
             check_level(&state, FILES_LEVEL)?;
         }
+        if state.has_restricted_secrets() {
+            // Another node may have allowed a secret a moment ago.
+            state = call.view(&self.handle, false).await?.state;
+        }
         let level = state.feature_level();
         let jobs = run.submissions(id, level)?;
         check_available(&state, jobs.iter().filter_map(Submission::files))?;
         check_taken_over(&state, run.taken_over())?;
-        jobs.iter().try_for_each(|job| job.spec().map_or(Ok(()), |spec| image::check_job(&state, spec)))?;
+        for spec in jobs.iter().filter_map(Submission::spec) {
+            image::check_job(&state, spec)?;
+            templates::check_secret_users(&state, spec, call.caller, author)?;
+        }
         // Earlier releases store neither dialect nor template, and a repetition after an upgrade must have the same digest.
         let mut source = PipelineSource { is_current_dialect: false, template: String::new(), ..run.source.clone() };
         let digest = Sha256::digest(source.encode_to_vec()).into();

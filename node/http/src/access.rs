@@ -1,0 +1,138 @@
+//! Users and their names, the users of secrets, and the cluster's rights.
+
+use axum::{
+    Json,
+    extract::{Path, State},
+};
+use hodei_objects::json;
+use hodei_proto::v1::{
+    ListUsersRequest, RenameUserRequest, SetRightsRequest, SetSecretUsersRequest, set_secret_users_request::Change,
+};
+use hodei_server::api::Call;
+use hodei_web::error::Failed;
+use serde::Deserialize;
+use utoipa::{IntoParams, ToSchema};
+
+use super::{
+    Api,
+    input::{Body, Params},
+    reply::Page,
+};
+
+#[derive(Debug, Default, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct UserQuery {
+    /// `next_cursor` of the page before.
+    cursor: Option<String>,
+}
+
+/// A user's new name.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewUserName {
+    /// 1 to 63 ASCII letters, digits, `_`, `.`, `-` or `@`, with a letter first.
+    #[schema(example = "ana")]
+    name: String,
+}
+
+/// The settings of the cluster.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ClusterSettings {
+    /// Who may change a job, pipeline, schedule or template: `owners` (its owner and administrators) or `shared` (every user).
+    #[schema(example = "owners")]
+    rights: String,
+}
+
+/// A change of whose jobs get a secret.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SecretUsersChange {
+    /// The secret's name.
+    #[schema(example = "db/password")]
+    name: String,
+    #[schema(inline)]
+    change: ChangeKind,
+    /// Names or ids.
+    #[serde(default)]
+    users: Vec<String>,
+}
+
+/// `allow` and `deny` add and remove users of a restricted secret. `only` restricts a secret to the users, who may be none.
+/// `everybody` lifts the restriction.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum ChangeKind {
+    Allow,
+    Deny,
+    Only,
+    Everybody,
+}
+
+/// List users and administrators. For administrators.
+#[utoipa::path(
+    get, path = "/users", tag = "users", params(UserQuery),
+    responses((status = 200, description = "As `hodei-node user list -o json`", body = Page<json::User>))
+)]
+pub async fn users(
+    State(api): State<Api>,
+    call: Call,
+    Params(wanted): Params<UserQuery>,
+) -> Result<Json<Page<json::User>>, Failed> {
+    let answer =
+        api.cluster.list_users(call, ListUsersRequest { page_token: wanted.cursor.unwrap_or_default() }).await?;
+    let items = answer.users.iter().map(json::User::from).collect();
+    Ok(Json(Page { items, next_cursor: json::text(&answer.next_page_token) }))
+}
+
+/// Give a user or an administrator a name. For administrators.
+#[utoipa::path(
+    patch, path = "/users/{id}", tag = "users", request_body = NewUserName,
+    params(("id" = String, Path, description = "A name, an id, or the end of an id")),
+    responses((status = 200, description = "As `hodei-node user rename -o json`", body = json::UserRef))
+)]
+pub async fn rename(
+    State(api): State<Api>,
+    call: Call,
+    Path(user): Path<String>,
+    Body(NewUserName { name }): Body<NewUserName>,
+) -> Result<Json<json::UserRef>, Failed> {
+    let answer = api.cluster.rename_user(call, RenameUserRequest { user, name }).await?;
+    Ok(Json(json::UserRef::from(&answer.user.unwrap_or_default())))
+}
+
+/// Change the settings of the cluster. For administrators.
+#[utoipa::path(
+    patch, path = "/cluster", tag = "cluster", request_body = ClusterSettings,
+    responses((status = 200, description = "As `hodei-node cluster set -o json`", body = json::Rights))
+)]
+pub async fn set_rights(
+    State(api): State<Api>,
+    call: Call,
+    Body(ClusterSettings { rights }): Body<ClusterSettings>,
+) -> Result<Json<json::Rights>, Failed> {
+    let answer = api.cluster.set_rights(call, SetRightsRequest { rights: rights.clone() }).await?;
+    Ok(Json(json::Rights { rights, warnings: answer.warnings }))
+}
+
+/// Change whose jobs get a secret. For administrators.
+#[utoipa::path(
+    post, path = "/secrets/users", tag = "secrets", request_body = SecretUsersChange,
+    responses((status = 200, description = "As `hodei-node secret allow -o json`", body = json::SecretUsers))
+)]
+pub async fn set_secret_users(
+    State(api): State<Api>,
+    call: Call,
+    Body(SecretUsersChange { name, change, users }): Body<SecretUsersChange>,
+) -> Result<Json<json::SecretUsers>, Failed> {
+    let change = match change {
+        ChangeKind::Allow => Change::Allow,
+        ChangeKind::Deny => Change::Deny,
+        ChangeKind::Only => Change::Only,
+        ChangeKind::Everybody => Change::Everybody,
+    };
+    let request = SetSecretUsersRequest { name: name.clone(), change: change.into(), users };
+    let answer = api.secrets.set_secret_users(call, request).await?;
+    Ok(Json(json::SecretUsers::new(name, answer)))
+}
