@@ -90,7 +90,8 @@ fn access_hash(state: &State) -> u64 {
     let all = identities.chain(tokens).chain(keys).chain(secrets);
     let cas = state.cas().map(|ca| ca.changed_at.0.wrapping_add(ca.state as u64)).fold(0, u64::wrapping_add);
     // The order of the rows does not matter.
-    all.fold(cas, |sum, (key, revoked_at)| {
+    let rights = u64::try_from(state.rights_hash() >> 64).unwrap_or_default();
+    all.fold(cas ^ rights, |sum, (key, revoked_at)| {
         let first = u64::from_be_bytes(key[..8].try_into().expect("eight bytes"));
         let last = u64::from_be_bytes(key[8..16].try_into().expect("eight bytes"));
         sum.wrapping_add((first ^ last.rotate_left(17)).wrapping_mul(revoked_at.map_or(3, |_| 5)))
