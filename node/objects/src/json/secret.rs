@@ -14,12 +14,16 @@ pub struct Secret {
     pub name: String,
     /// Grows by 1 with each new value.
     pub version: u64,
+    /// The only users whose jobs get it; null: it is for everybody.
+    pub users: Option<Vec<super::UserRef>>,
     /// When it got its first value.
     pub created_at: Option<String>,
     /// When it got its newest value.
     pub put_at: Option<String>,
     /// Who gave it the newest value, as `role/id`.
     pub put_by: String,
+    /// That user's name.
+    pub put_by_name: Option<String>,
     /// The secret source that has the value; null if the cluster stores it.
     pub source: Option<String>,
     /// What names the value within the source.
@@ -43,6 +47,8 @@ pub struct SecretUse {
     pub worker_id: String,
     /// Who had submitted the job, as `role/id`.
     pub owner: String,
+    /// That user's name.
+    pub owner_name: Option<String>,
 }
 
 /// A secret that was given a value.
@@ -68,11 +74,13 @@ impl From<&v1::Secret> for Secret {
         Self {
             name: secret.name.clone(),
             version: secret.version,
+            users: super::UserRef::list(secret.users.as_ref()),
             created_at: time(secret.created_at_ms),
             put_at: time(secret.put_at_ms),
             source: secret.link.as_ref().map(|link| link.source.clone()),
             reference: secret.link.as_ref().map(|link| link.reference.clone()),
             put_by: who(secret.put_by.as_ref()),
+            put_by_name: super::name(secret.put_by.as_ref()),
         }
     }
 }
@@ -88,6 +96,7 @@ impl From<&v1::SecretUse> for SecretUse {
             attempt: attempt.attempt,
             worker_id: used.worker_id.clone(),
             owner: who(used.owner.as_ref()),
+            owner_name: super::name(used.owner.as_ref()),
         }
     }
 }

@@ -1,6 +1,7 @@
 //! `SecretService`, for administrators. Clients can set the value of a secret but never read it.
 
 mod link;
+mod users;
 
 use std::sync::Arc;
 
@@ -87,7 +88,8 @@ impl Secrets {
                 .state
                 .secret_link(secret.id)
                 .map(|link| SecretLink { source: link.source.clone(), reference: link.reference.clone() }),
-            put_by: Some(to_proto::identity(&secret.put_by)),
+            put_by: Some(to_proto::named(&view.state, &secret.put_by)),
+            users: hodei_objects::convert::users::of_secret(&view.state, &secret.name),
         });
         Ok(ListSecretsResponse { secrets: secrets.collect(), position: Some(describe::position(view.position)) })
     }
@@ -168,7 +170,7 @@ fn uses<'a>(state: &'a State, name: &'a str) -> impl Iterator<Item = (UseAt, Sec
         let given = used.secrets.iter().filter(move |(given, _)| name.is_empty() || given == name);
         given.map(move |(name, version)| (used, name, *version))
     });
-    given.scan(UseAt { fence: 0, nth: 0 }, |at, (used, name, version)| {
+    given.scan(UseAt { fence: 0, nth: 0 }, move |at, (used, name, version)| {
         let fence = used.attempt.fence;
         *at = UseAt { fence, nth: if at.fence == fence { at.nth + 1 } else { 1 } };
         let listed = SecretUse {
@@ -176,7 +178,7 @@ fn uses<'a>(state: &'a State, name: &'a str) -> impl Iterator<Item = (UseAt, Sec
             version,
             attempt: Some(to_proto::attempt_ref(&used.attempt)),
             worker_id: used.worker.to_string(),
-            owner: Some(to_proto::identity(&used.owner)),
+            owner: Some(to_proto::named(state, &used.owner)),
             at_ms: to_proto::ms(used.at),
         };
         Some((*at, listed))

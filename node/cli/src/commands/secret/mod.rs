@@ -1,5 +1,6 @@
 //! `secret …`: secrets that jobs are given, and that nobody can read back.
 
+mod allow;
 mod link;
 mod list;
 mod put;
@@ -21,6 +22,10 @@ pub enum Command {
     Link(link::Args),
     /// List secrets; their values are never shown
     List(list::Args),
+    /// Let the jobs of users get a restricted secret
+    Allow(allow::Allow),
+    /// Keep the jobs of users from getting a restricted secret
+    Deny(allow::Deny),
     /// Remove a secret
     Remove(remove::Args),
     /// List the attempts that received secrets, newest first
@@ -35,6 +40,8 @@ impl Command {
             Self::Put(args) => Box::pin(args.run(global)),
             Self::Link(args) => Box::pin(args.run(global)),
             Self::List(args) => Box::pin(args.run(global)),
+            Self::Allow(args) => Box::pin(args.run(global)),
+            Self::Deny(args) => Box::pin(args.run(global)),
             Self::Remove(args) => Box::pin(args.run(global)),
             Self::Uses(args) => Box::pin(args.run(global)),
             Self::RotateKey(args) => Box::pin(args.run(global)),
