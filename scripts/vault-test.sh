@@ -67,8 +67,8 @@ expect_in() { [[ $3 == *"$2"* ]] || die "$1: expected '$2' in '$3'"; }
 hours=0
 # start_node NUMBER VERB…
 start_node() {
-  start "hodei/node$1" env "LD_PRELOAD=$(dpkg -L libfaketime | grep '/libfaketime.so.1$')" "FAKETIME=+${hours}h" FAKETIME_DONT_FAKE_MONOTONIC=1 \
-    hodei-node "${@:2}" --data-dir "$work/hodei/node$1" --listen "127.0.0.$1:$port" --http off
+  start "hodei/node$1" env "LD_PRELOAD=$(dpkg -L libfaketime | grep '/libfaketime.so.1$')" "FAKETIME=+${hours}h" \
+    FAKETIME_DONT_FAKE_MONOTONIC=1 hodei-node "${@:2}" --data-dir "$work/hodei/node$1" --listen "127.0.0.$1:$port" --http off
   wait_for "node $1" grep -qx ready "hodei/node$1.log"
 }
 hodei() { hodei-node --server "$servers" --request-timeout 60s "$@"; }
@@ -142,7 +142,7 @@ expect "warnings" "" "$(link first 'kv/data/db?version=1#password')$(link old 's
 expect_value "an earlier version" "$(submit first)" first-password
 expect_value "KV version 1" "$(submit old)" old-style-password
 as_admin=$(jq -n --arg dir "$work/hodei/node1/admin" '{certificate_file: "\($dir)/cert.pem", key_file: "\($dir)/key.pem"}')
-expect_admin_refused() { expect_in "a certificate that is not a node's" "cannot log in" "$(sources/vault check <<< "$as_admin" 2>&1 || true)"; }
+expect_admin_refused() { expect_in "an administrator's certificate" "cannot log in" "$(sources/vault check <<< "$as_admin" 2>&1 || true)"; }
 expect_admin_refused
 
 say "==> references that cannot be read"
