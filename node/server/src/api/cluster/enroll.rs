@@ -92,6 +92,8 @@ impl Cluster {
         let nonce = understand_nonce(request.nonce)?;
         let id = match request.worker_id.as_str() {
             "" => Uuid::now_v7().as_u128(),
+            // A user who chose the id of another one would get that one's secrets.
+            _ if token.role != hodei_state::ids::Role::Agent => Uuid::now_v7().as_u128(),
             text => text.parse::<WorkerId>().map_err(|error| error::invalid("worker_id", expected(&error)))?.0,
         };
         let command = UseToken {
