@@ -38,7 +38,8 @@ for name in $(compgen -e HODEI_ || true) $(compgen -e VAULT_ || true); do unset 
 readonly port=$((20000 + RANDOM % 10000)) tasks=60 password=correct-horse-$RANDOM$RANDOM
 readonly servers=127.0.0.1:$port,127.0.0.2:$port,127.0.0.3:$port
 export HOME=$work/hodei XDG_CONFIG_HOME=$work/hodei/.config TMPDIR=$work/hodei/tmp NO_PROXY='*' no_proxy='*'
-export HODEI_SECRET_SOURCES_DIR=$work/sources VAULT_ADDR=https://127.0.0.1:$((port + 1)) VAULT_CACERT=$work/vault.pem
+export HODEI_SECRET_SOURCES_DIR=$work/sources HODEI_PROVIDERS_DIR=$work/providers
+export VAULT_ADDR=https://127.0.0.1:$((port + 1)) VAULT_CACERT=$work/vault.pem
 
 # start NAME COMMAND…, stop NAME SIGNAL
 start() {
@@ -159,6 +160,31 @@ kv/db#password|MOUNT/data/NAME
 kv/data/db|expected PATH#KEY
 END
 
+say "==> other users of secrets"
+job=$(hodei job submit --output quiet --secret db/password=VALUE -- sleep 600)
+# shellcheck disable=SC2016
+exec_has_value() { [[ $(hodei job exec "$job" -- sh -c 'printf %s "$VALUE" | sha256sum') == "$(printf %s "$password" | sha256sum)" ]]; }
+wait_for "the value in job exec" exec_has_value
+hodei job cancel "$job" > /dev/null
+hodei token create --role user --name ana > /dev/null
+hodei secret link hers vault 'kv/data/db#password' --for ana > /dev/null
+expect_in "another user's secret" "may not use" "$(submit hers 2>&1 || true)"
+vault kv put kv/cloud key=cloud-key registry=ci:registry-password > /dev/null
+expect "warnings" "" "$(link cloud 'kv/data/cloud#key')$(link registry/registry.invalid 'kv/data/cloud#registry')"
+install -D /dev/stdin providers/cloud << END
+#!/bin/sh
+case \$1 in
+  create) jq -r '"\(.secret) \(.registry.password)"' >> $work/created; echo "quota: it creates nothing" >&2; exit 1 ;;
+  list) echo '[]' ;;
+  *) echo null ;;
+esac
+END
+hodei provider add cloud --kind custom --set command=cloud --set nodes=all --set secret=cloud > /dev/null
+hodei pool set cloud --provider cloud > /dev/null
+job=$(hodei job submit --output quiet --image registry.invalid/app -- true)
+wait_for "the provider to get both values" grep -qx "cloud-key registry-password" created
+hodei job cancel "$job" > /dev/null
+
 say "==> an array, with tokens that Vault stores"
 trust token_type=service token_ttl=1h
 tokens() { vault list -format json auth/token/accessors 2> /dev/null | jq length || true; }
@@ -214,5 +240,5 @@ say "==> no value and no token on a disk"
 stop hodei/agent TERM
 for number in 1 2 3; do stop "hodei/node$number" TERM; done
 grep -rqa 'kv/data/db#password' hodei/node1 || die "the search does not find the link"
-expect "files with a value or a token" "" "$(grep -rlaE "$password|old-style-password|(hv)?[sb]\.AAAAA|hvs\." hodei sources || true)"
+expect "files with a value or a token" "" "$(grep -rlaE "$password|old-style-password|cloud-key|registry-password|(hv)?[sb]\.AAAAA|hvs\." hodei sources || true)"
 say "Vault has passed"
