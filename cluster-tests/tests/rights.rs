@@ -1,0 +1,79 @@
+//! Two users with names: neither gets the other's secret, and with owners' rights neither changes the other's work.
+
+use std::fs;
+
+use cluster_tests::{Cli, Cluster};
+
+const NOT_ALLOWED: i32 = 77;
+const WITH_SECRET: &str = "[jobs.read]\nrun = 'true'\nsecrets = [{name = 'db', env = 'DB'}]\n";
+/// Is not due during the test.
+const CRON: &str = "--cron=0 0 29 2 *";
+
+async fn enrol(cluster: &Cluster, name: &str) -> Cli {
+    let token = cluster.cli().ok(&["-o", "quiet", "token", "create", "--role", "user", "--name", name]).await;
+    let user = cluster.cli().with_identity(cluster.dir().join(name));
+    user.ok(&["enroll", &cluster.nodes[0].address.to_string(), "--token", &token]).await;
+    user
+}
+
+async fn assert_refused(user: &Cli, args: &[&str], why: &str) {
+    let output = user.run(args).await.expect(NOT_ALLOWED);
+    assert!(output.stderr.contains(why), "{args:?}: {}", output.stderr);
+}
+
+#[tokio::test]
+async fn a_user_gets_neither_the_secret_nor_the_work_of_another() {
+    let mut cluster = Cluster::one().await;
+    cluster.agent(&[0], &[]).await;
+    let (admin, ana, bob) = (cluster.cli(), enrol(&cluster, "ana").await, enrol(&cluster, "bob").await);
+    admin.run_with_input(&["secret", "put", "db", "--for", "Ana"], Some("hunter2")).await.expect(0);
+    let file = cluster.dir().join("read.toml").display().to_string();
+    fs::write(&file, WITH_SECRET).unwrap();
+
+    let reading =
+        ["-o", "quiet", "job", "submit", "--secret", "db=DB", "--", "sh", "-c", "test $DB = hunter2 && sleep 600"];
+    let job = ana.ok(&reading).await;
+    cluster.wait_state(&job, "Running").await;
+    let denied = "bob may not use the secret db";
+    assert_refused(&bob, &reading, denied).await;
+    let exec = bob.run(&["job", "exec", &job, "--", "env"]).await;
+    assert!(exec.stderr.contains("belongs to ana") && exec.text().is_empty(), "{}", exec.stderr);
+    assert_refused(&bob, &["schedule", "put", "steal", "-f", &file, CRON], denied).await;
+    ana.ok(&["template", "put", "read", "-f", &file]).await;
+    ana.ok(&["schedule", "put", "nightly", "--template", "read", CRON]).await;
+    assert_refused(&bob, &["schedule", "run", "nightly"], denied).await;
+
+    // A version that bob adds gets the secret neither for bob nor for ana.
+    fs::write(&file, WITH_SECRET.replace("true", "env")).unwrap();
+    bob.ok(&["template", "put", "read", "-f", &file]).await;
+    for user in [&bob, &ana] {
+        let output = user.run(&["pipeline", "run", "--template", "read"]).await;
+        assert!(output.stderr.contains(denied), "{}", output.stderr);
+    }
+    assert_refused(&ana, &["schedule", "run", "nightly"], denied).await;
+    assert_eq!(admin.json(&["pipeline", "list"]).await, serde_json::json!([]));
+
+    let has_notice = async || admin.run(&["doctor", "-o", "json"]).await.text().contains("shared_rights");
+    assert!(has_notice().await);
+    let set = admin.run(&["cluster", "set", "--rights", "owners"]).await.expect(0);
+    assert!(set.stderr.contains("schedule nightly stays on read@1"), "{}", set.stderr);
+    assert!(!has_notice().await);
+    assert_refused(&bob, &["job", "cancel", &job], "belongs to ana").await;
+    assert_refused(&bob, &["schedule", "run", "nightly"], "belongs to ana").await;
+    admin.ok(&["cluster", "set", "--rights", "shared"]).await;
+    bob.ok(&["job", "cancel", &job]).await;
+    cluster.wait_state(&job, "Cancelled").await;
+    assert_refused(&bob, &["job", "retry", &job], denied).await;
+
+    // The secret is denied between the submission and the start.
+    let held = ana.ok(&["-o", "quiet", "job", "submit", "--hold", "--secret", "db=DB", "--", "true"]).await;
+    admin.ok(&["user", "rename", "ana", "anna"]).await;
+    assert_eq!(admin.ok(&["secret", "deny", "db", "ana"]).await, "secret db is for nobody");
+    ana.ok(&["job", "release", &held]).await;
+    cluster.wait_state(&held, "Failed").await;
+    let failed = admin.json(&["job", "get", &held]).await;
+    assert_eq!(failed["submitted_by_name"], "anna");
+    assert!(failed["reason"].to_string().contains("anna may not use the secret db"), "{failed}");
+    admin.ok(&["user", "revoke", "BOB"]).await;
+    bob.run(&["job", "list"]).await.expect(NOT_ALLOWED);
+}

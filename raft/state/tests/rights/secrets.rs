@@ -1,0 +1,112 @@
+//! Secrets for some users.
+
+use hodei_state::{
+    command::{AccessCommand, Command, PutSecret, SubmitOnTerms, UsersChange},
+    ids::{JobId, SecretId, UserId},
+    more::More,
+    outcome::{Outcome, Refusal},
+    score::Choice,
+    spec::{Extras, JobSpec, SecretRef},
+};
+
+use super::{
+    ADMIN, ANA, ANA_ID, BOB, BOB_ID, NODE, array, cancel, denial, outcome, plain, start, submission, submit, team,
+};
+
+fn put(id: u128, name: &str, users: Option<&[UserId]>) -> Command {
+    let put = PutSecret { secret: SecretId(id), name: name.to_owned(), key: [1; 8], sealed: vec![1; 40] };
+    match users {
+        None => Command::PutSecret(Box::new(put)),
+        Some(users) => AccessCommand::PutRestrictedSecret { put, users: users.to_vec(), more: More::default() }.into(),
+    }
+}
+
+fn change(change: UsersChange) -> Command {
+    AccessCommand::SetSecretUsers { name: "db".to_owned(), change, more: More::default() }.into()
+}
+
+fn with(extras: Extras) -> JobSpec {
+    JobSpec { extras: Some(Box::new(extras)), ..plain() }
+}
+
+fn with_secret() -> JobSpec {
+    with(Extras { secrets: vec![SecretRef { name: "db".to_owned(), env: None }], ..Extras::default() })
+}
+
+#[test]
+fn no_command_brings_a_secret_to_another_user() {
+    let mut world = team();
+    world.apply(ADMIN, put(1, "db", Some(&[ANA_ID])));
+    world.apply(ANA, submit(submission(1, with_secret())));
+    world.apply(ANA, cancel(1));
+    for (user, job) in [(ANA, 2), (BOB, 3)] {
+        world.apply(user, submit(SubmitOnTerms { hold: true, ..submission(job, plain()) }));
+    }
+    let new_jobs = [
+        Command::SubmitJob(Box::new(submission(9, with_secret()).job)),
+        submit(SubmitOnTerms { hold: true, ..submission(9, with_secret()) }),
+        array(9, with_secret()),
+        Command::RetryJob { job: JobId(9), of: JobId(1) },
+        start(1, None),
+    ];
+    let refused = Some("bob may not use the secret db".to_owned());
+    for command in &new_jobs {
+        assert!(matches!(outcome(&world, ANA, command), Outcome::Submitted { .. }), "{command:?}");
+        assert_eq!(denial(&world, BOB, command), refused, "{command:?}");
+        assert!(denial(&world, ADMIN, command).is_some(), "{command:?}");
+    }
+    // A new spec for a held job needs the rights of its owner and of its author.
+    assert!(matches!(outcome(&world, ANA, &start(2, Some(with_secret()))), Outcome::Submitted { .. }));
+    assert_eq!(denial(&world, BOB, &start(2, Some(with_secret()))), refused);
+    assert_eq!(denial(&world, ANA, &start(3, Some(with_secret()))), refused);
+}
+
+#[test]
+fn restricted_credentials_pull_no_image_for_another_user() {
+    let mut world = team();
+    world.apply(ADMIN, put(1, "registry/example.com_5000", Some(&[ANA_ID])));
+    let job = |image: &str| submit(submission(1, with(Extras { image: Some(image.to_owned()), ..Extras::default() })));
+    assert_eq!(denial(&world, ANA, &job("example.com:5000/app")), None);
+    assert!(denial(&world, BOB, &job("example.com:5000/app")).is_some());
+    assert_eq!(denial(&world, BOB, &job("library/debian:12")), None);
+}
+
+#[test]
+fn only_an_explicit_command_opens_a_secret_to_everybody() {
+    let mut world = team();
+    let mut users_after = |command: Command| {
+        world.apply(ADMIN, command);
+        world.state.secret_users("db").map(<[UserId]>::to_vec)
+    };
+    assert_eq!(users_after(put(1, "db", Some(&[BOB_ID, ANA_ID, BOB_ID]))), Some(vec![ANA_ID, BOB_ID]));
+    assert_eq!(users_after(change(UsersChange::Deny(vec![BOB_ID]))), Some(vec![ANA_ID]));
+    assert_eq!(users_after(put(1, "db", Some(&[BOB_ID, ANA_ID, BOB_ID]))), Some(vec![ANA_ID]), "a repetition");
+    assert_eq!(users_after(put(2, "db", None)), Some(vec![ANA_ID]));
+    assert_eq!(users_after(change(UsersChange::Deny(vec![ANA_ID]))), Some(vec![]));
+    assert_eq!(users_after(change(UsersChange::Allow(vec![BOB_ID]))), Some(vec![BOB_ID]));
+    assert_eq!(users_after(change(UsersChange::Everybody)), None);
+    assert_eq!(users_after(change(UsersChange::Only(vec![ANA_ID]))), Some(vec![ANA_ID]));
+    assert_eq!(users_after(Command::RemoveSecret { secret: SecretId(2) }), None);
+
+    world.apply(ADMIN, put(3, "db", None));
+    for of_open_secret in [UsersChange::Allow(vec![ANA_ID]), UsersChange::Deny(vec![ANA_ID])] {
+        assert!(matches!(outcome(&world, ADMIN, &change(of_open_secret)), Outcome::Refused(Refusal::Invalid { .. })));
+    }
+    let unknown = outcome(&world, ADMIN, &put(4, "db", Some(&[ANA_ID, UserId(7)])));
+    assert_eq!(unknown, Outcome::Refused(Refusal::UnknownPerson { person: UserId(7) }));
+}
+
+#[test]
+fn an_attempt_of_a_user_who_was_denied_meanwhile_gets_no_secret() {
+    let mut world = team();
+    world.apply(ADMIN, put(1, "db", Some(&[ANA_ID, BOB_ID])));
+    for (user, job) in [(ANA, 1), (BOB, 2)] {
+        world.apply(user, submit(submission(job, with_secret())));
+    }
+    world.apply(ADMIN, change(UsersChange::Deny(vec![BOB_ID])));
+    let on = world.state.workers().next().unwrap().session_ref();
+    for job in [1, 2].map(JobId) {
+        world.apply(NODE, Command::Assign { job, attempt: 1, on, heartbeat: 1, choice: Choice::default() });
+    }
+    assert_eq!(world.state.secret_uses().map(|used| used.owner).collect::<Vec<_>>(), [ANA]);
+}
