@@ -34,6 +34,9 @@ async fn a_user_gets_neither_the_secret_nor_the_work_of_another() {
         ["-o", "quiet", "job", "submit", "--secret", "db=DB", "--", "sh", "-c", "test $DB = hunter2 && sleep 600"];
     let job = ana.ok(&reading).await;
     cluster.wait_state(&job, "Running").await;
+    for (user, jobs) in [("ana", job.as_str()), ("bob", "")] {
+        assert_eq!(bob.ok(&["-o", "quiet", "job", "list", "--user", user]).await, jobs);
+    }
     let denied = "bob may not use the secret db";
     assert_refused(&bob, &reading, denied).await;
     let exec = bob.run(&["job", "exec", &job, "--", "env"]).await;
