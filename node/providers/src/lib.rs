@@ -23,6 +23,7 @@
 
 pub mod custom;
 pub mod docker;
+mod executable;
 mod factory;
 mod failure;
 pub mod firecracker;
@@ -35,6 +36,7 @@ mod observed;
 pub mod process;
 mod reference;
 mod secret;
+pub mod secret_source;
 mod spec;
 mod words;
 

@@ -5,7 +5,10 @@ use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 use hodei_providers::{Failure, FailureKind, Kind, Kit, Owner, Provider as Engine, Secret, Settings};
 use hodei_state::{State, ids::ClusterId, provider::Provider};
 
-use crate::secrets::KeyRing;
+use crate::{
+    secret_sources::{LinkedValues, Sources},
+    secrets::KeyRing,
+};
 
 /// An engine, or why its provider's settings are of no use.
 pub(super) type EngineResult = Result<Arc<dyn Engine>, Failure>;
@@ -18,15 +21,28 @@ type Plan = (String, Settings);
 pub(super) struct Engines {
     cluster: String,
     key_ring: Arc<KeyRing>,
+    linked: LinkedValues,
     directory: PathBuf,
     built: BTreeMap<String, (Result<Plan, Failure>, EngineResult)>,
 }
 
 impl Engines {
-    pub(super) fn new(cluster: ClusterId, key_ring: Arc<KeyRing>, directory: PathBuf) -> Self {
-        Self { cluster: cluster.to_string(), key_ring, directory, built: BTreeMap::new() }
+    pub(super) fn new(cluster: ClusterId, key_ring: Arc<KeyRing>, sources: Sources, directory: PathBuf) -> Self {
+        Self {
+            cluster: cluster.to_string(),
+            key_ring,
+            linked: LinkedValues::new(sources),
+            directory,
+            built: BTreeMap::new(),
+        }
     }
 
+    /// Reads the linked secrets that these providers name. Call it before [`Engines::of`].
+    pub(super) async fn read_links(&mut self, state: &State, providers: &[&Provider]) {
+        let names: Vec<_> =
+            providers.iter().flat_map(|provider| secret_settings(provider)).map(|(_, name)| name).collect();
+        self.linked.refresh(state, &names).await;
+    }
     /// The engine of a provider, and whether it was built anew.
     pub(super) fn of(&mut self, state: &State, provider: &Provider) -> (EngineResult, bool) {
         let plan = self.plan(state, provider);
@@ -47,13 +63,12 @@ impl Engines {
 
     fn plan(&self, state: &State, provider: &Provider) -> Result<Plan, Failure> {
         let mut settings = Settings { plain: provider.settings.clone(), secret: BTreeMap::new() };
-        let known = Kind::named(&provider.kind).map_or(&[][..], |kind| kind.settings);
-        for setting in known.iter().filter(|setting| setting.is_secret) {
-            if let Some(name) = settings.plain.get(setting.name) {
-                let content =
-                    secret(&self.key_ring, state, name).map_err(|why| refused(format!("{}: {why}", setting.name)))?;
-                settings.secret.insert(setting.name.to_owned(), content);
-            }
+        for (setting, name) in secret_settings(provider) {
+            let content = match state.secret_named(name).and_then(|secret| self.linked.get(secret.id)) {
+                Some(read) => read.map_err(|error| format!("the secret {name}: {error}")),
+                None => secret(&self.key_ring, state, name),
+            };
+            settings.secret.insert(setting.to_owned(), content.map_err(|why| refused(format!("{setting}: {why}")))?);
         }
         Ok((provider.kind.clone(), settings))
     }
@@ -70,7 +85,15 @@ impl Engines {
     }
 }
 
-/// The content of a secret of the cluster.
+/// The settings of a provider that name secrets, each with the name of its secret.
+fn secret_settings(provider: &Provider) -> impl Iterator<Item = (&'static str, &str)> {
+    let known = Kind::named(&provider.kind).map_or(&[][..], |kind| kind.settings);
+    known
+        .iter()
+        .filter(|setting| setting.is_secret)
+        .filter_map(|setting| Some((setting.name, provider.settings.get(setting.name)?.as_str())))
+}
+/// The content of a secret that the cluster stores.
 pub(super) fn secret(key_ring: &KeyRing, state: &State, name: &str) -> Result<Secret, String> {
     let secret = state.secret_named(name).ok_or_else(|| format!("there is no secret {name}"))?;
     let content = key_ring.open(state, secret).map_err(|error| format!("the secret {name}: {error}"))?;

@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout};
 use tonic::Code;
 
 use super::{PROPOSE_TIMEOUT, RETRY_DELAY, engines::Engines, lifecycle::kind};
-use crate::{describe, secrets::KeyRing};
+use crate::{describe, secret_sources::Sources, secrets::KeyRing};
 
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -26,20 +26,22 @@ pub struct Inspector {
     dialer: Arc<dyn Dialer>,
     cluster: ClusterId,
     key_ring: Arc<KeyRing>,
+    sources: Sources,
     directory: PathBuf,
 }
 
 impl Inspector {
-    /// `dialer` reaches other nodes, `key_ring` opens secrets that settings name, and providers keep files in `directory`.
+    /// `dialer` reaches other nodes, `key_ring` and `sources` give the secrets that settings name, and providers keep files in `directory`.
     #[must_use]
     pub fn new(
         handle: Handle,
         dialer: Arc<dyn Dialer>,
         cluster: ClusterId,
         key_ring: Arc<KeyRing>,
+        sources: Sources,
         directory: PathBuf,
     ) -> Self {
-        Self { handle, dialer, cluster, key_ring, directory }
+        Self { handle, dialer, cluster, key_ring, sources, directory }
     }
 
     /// Asks a provider's engine, by way of the node on whose machine it is. A failure becomes the provider's trouble. Then this
@@ -65,7 +67,9 @@ impl Inspector {
 
     /// Asks an engine that this node can reach.
     pub async fn ask(&self, state: &State, provider: &str) -> Option<Position> {
-        let mut engines = Engines::new(self.cluster, self.key_ring.clone(), self.directory.clone());
+        let mut engines =
+            Engines::new(self.cluster, self.key_ring.clone(), self.sources.clone(), self.directory.clone());
+        engines.read_links(state, &[state.provider(provider)?]).await;
         let (engine, _) = engines.of(state, state.provider(provider)?);
         let asked = timeout(ENGINE_TIMEOUT, async { engine?.check().await }).await;
         let late = |_| Err(Failure::new(FailureKind::Unreachable, format!("no answer within {ENGINE_TIMEOUT:?}")));

@@ -29,6 +29,7 @@ use super::{
     engines::{self, EngineResult},
     size,
 };
+use crate::secret_sources::SourceError;
 
 const STARTING_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const ENROLLED_POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -141,7 +142,7 @@ impl Lifecycle<'_> {
             return Err(refused(format!("the pool {} has no image of its own", pool.name)));
         }
         let image = image.unwrap_or_default();
-        let credential = self.credential(state, &image).map_err(|why| Failure::new(FailureKind::ImageDenied, why))?;
+        let credential = self.credential(state, &image).await?;
         let engine = self.provider()?;
         let asked = pools::asked(state, made);
         let size = size::size(&made.size, &pool.size, &engine.capabilities().await?)?;
@@ -172,14 +173,25 @@ impl Lifecycle<'_> {
     }
 
     /// The user and password for the image's registry, if the cluster has a secret for its host.
-    fn credential(&self, state: &State, image: &str) -> Result<Option<Credential>, String> {
+    async fn credential(&self, state: &State, image: &str) -> Result<Option<Credential>, Failure> {
         let name = hodei_state::access::registry_secret(image);
-        if state.secret_named(&name).is_none() {
-            return Ok(None);
-        }
-        let secret = engines::secret(&self.acting.key_ring, state, &name)?;
+        let Some(named) = state.secret_named(&name) else { return Ok(None) };
+        let denied = |why| Failure::new(FailureKind::ImageDenied, why);
+        let secret = match state.secret_link(named.id) {
+            None => engines::secret(&self.acting.key_ring, state, &name).map_err(denied)?,
+            Some(link) => {
+                let end_by = tokio::time::Instant::now() + 2 * hodei_providers::secret_source::CALL_TIMEOUT;
+                self.acting.sources.read(link, end_by).await.map_err(|error| match error {
+                    SourceError::Refused(why) => denied(format!("the secret {name}: {why}")),
+                    // The jobs of this image wait, and do not fail.
+                    SourceError::Unavailable(why) => {
+                        Failure::new(FailureKind::StartTimeout, format!("the secret {name}: {why}"))
+                    }
+                })?
+            }
+        };
         let parts = secret.reveal().trim_end().split_once(':');
-        let (user, password) = parts.ok_or_else(|| format!("the secret {name}: expected user:password"))?;
+        let (user, password) = parts.ok_or_else(|| denied(format!("the secret {name}: expected user:password")))?;
         Ok(Some(Credential { user: user.to_owned(), password: password.into() }))
     }
 

@@ -44,7 +44,7 @@ pub use self::{
     inspector::Inspector,
     notes::Notes,
 };
-use crate::{pki::authorities::Authorities, secrets::KeyRing};
+use crate::{pki::authorities::Authorities, secret_sources::Sources, secrets::KeyRing};
 
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often to look again though nothing seems to have changed.
@@ -60,6 +60,7 @@ pub struct Provisioner {
     pub cluster: ClusterId,
     /// Knows the tokens of wanted workers.
     pub key_ring: Arc<KeyRing>,
+    pub sources: Sources,
     /// Knows the CA that the tokens name.
     pub authorities: Authorities,
     /// Providers may keep files here, each in a directory of its own.
@@ -81,12 +82,16 @@ pub async fn run(acting: Provisioner, first: Vec<InitialProvider>, stop: Cancell
 async fn follow(acting: &Provisioner) {
     let mut leadership = acting.handle.leadership();
     let mut changes = acting.handle.subscribe(Topic::Providers);
-    let mut engines = Engines::new(acting.cluster, acting.key_ring.clone(), acting.directory.clone());
+    let mut engines =
+        Engines::new(acting.cluster, acting.key_ring.clone(), acting.sources.clone(), acting.directory.clone());
     let mut tasks = Tasks::default();
     loop {
         changes.borrow_and_update();
         let leads = matches!(*leadership.borrow_and_update(), Leadership::Leading { .. });
         let state = acting.handle.view().state;
+        let mine: Vec<_> =
+            state.providers().filter(|provider| acts(&state, provider, acting.handle.node_id(), leads)).collect();
+        engines.read_links(&state, &mine).await;
         tasks.follow(&state, &mut engines, acting, leads);
         tokio::select! {
             changed = changes.changed() => if changed.is_err() { return },
