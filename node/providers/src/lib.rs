@@ -4,7 +4,7 @@
 //! | trait | says or does |
 //! | --- | --- |
 //! | [`WorkerProviderIdentity`] | kind, name, and what the engine can offer |
-//! | [`WorkerLifecycle`] | create, status, stop, destroy, list |
+//! | [`WorkerLifecycle`] | create, status, poll, stop, destroy, list |
 //! | [`WorkerHealth`] | whether the engine answers |
 //! | [`WorkerLogs`] | the last lines of a worker's agent |
 //! | [`WorkerNetwork`] | where workers reach the node |
@@ -49,10 +49,10 @@ pub use self::{
     identity::{Capabilities, Owner, WorkerProviderIdentity},
     lifecycle::{Step, Steps, WorkerLifecycle},
     logs::WorkerLogs,
-    observed::{Exit, Observed, Phase, WorkerEntry},
+    observed::{Exit, Observed, Phase, Polled, WorkerEntry},
     reference::check_image,
     secret::Secret,
-    spec::{AGENT_MEMORY, Credential, PullPolicy, Size, WorkerSpec, worker_name},
+    spec::{AGENT_MEMORY, Credential, Machine, PullPolicy, Size, WorkerSpec, worker_name},
 };
 
 /// What a call of a provider returns. The traits can be used as objects.

@@ -1,6 +1,8 @@
 //! Creating, stopping and destroying workers.
 
-use crate::{Answer, Observed, WorkerEntry, WorkerSpec};
+use futures::TryFutureExt as _;
+
+use crate::{Answer, FailureKind, Observed, Polled, WorkerEntry, WorkerSpec};
 
 /// What [`WorkerLifecycle::create`] is about to do or has done.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -18,14 +20,20 @@ pub enum Step {
 /// A callback for each step.
 pub type Steps<'a> = &'a (dyn Fn(Step) + Send + Sync);
 
-/// The five verbs. Each may be repeated, also by another node, and also while an earlier call still runs.
+/// The verbs. Each may be repeated, also by another node, and also while an earlier call still runs.
 pub trait WorkerLifecycle: Send + Sync {
     /// Makes a worker and starts it. If the engine has the worker already, the call resumes from there: it starts one that was
-    /// only created, and returns one that runs or has ended as it is.
+    /// only created, and returns one that runs or has ended as it is. A custom provider may return one that has not started yet.
     fn create<'a>(&'a self, spec: &'a WorkerSpec, steps: Steps<'a>) -> Answer<'a, Observed>;
 
     /// What the engine says of a worker; `None`: it has no such worker. That proves nothing about the worker's processes.
     fn status<'a>(&'a self, worker: &'a str) -> Answer<'a, Option<Observed>>;
+
+    /// Like [`Self::status`], for a caller that asks again and again. It may wait, so that many workers share one call.
+    fn poll<'a>(&'a self, worker: &'a str) -> Answer<'a, Option<Polled>> {
+        let polled = |observed| Polled { observed, cause: FailureKind::AgentFailed };
+        Box::pin(self.status(worker).map_ok(move |observed| observed.map(polled)))
+    }
 
     /// Asks a worker to end, kills it after 30 seconds, and returns when it has ended. `id` is the engine's own.
     fn stop<'a>(&'a self, id: &'a str) -> Answer<'a, ()>;

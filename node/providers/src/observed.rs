@@ -15,7 +15,7 @@ pub struct Observed {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// It was never started.
+    /// It has not started. The machine of a custom provider is queued or boots.
     Created,
     /// Its agent runs.
     Running,
@@ -30,6 +30,14 @@ pub struct Exit {
     pub code: i64,
     /// Whether memory ran out in this worker, for the agent or a job.
     pub out_of_memory: bool,
+}
+
+/// The result of [`crate::WorkerLifecycle::poll`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Polled {
+    pub observed: Observed,
+    /// The kind of failure if the worker has exited before its agent enrolled.
+    pub cause: FailureKind,
 }
 
 /// A worker in a list.

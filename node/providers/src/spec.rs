@@ -1,6 +1,6 @@
 //! The specification of a worker to create.
 
-use std::{collections::BTreeMap, net::SocketAddr};
+use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
 
 use crate::Secret;
 
@@ -33,6 +33,21 @@ pub struct WorkerSpec {
     pub addresses: Vec<SocketAddr>,
     /// The token with which the agent enrols.
     pub token: Secret,
+    /// Only custom providers are told this.
+    pub machine: Machine,
+}
+
+/// The machine that a custom provider should create, and how the agent gets there.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Machine {
+    /// As agents report it, such as `aarch64`.
+    pub architecture: String,
+    /// Bytes of disk space; 0: the provider decides.
+    pub storage: u64,
+    /// The node's file with the agent for this architecture. It may be missing.
+    pub agent: PathBuf,
+    /// The script that downloads and starts the agent; `None` if that file is missing.
+    pub bootstrap: Option<Secret>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -1,14 +1,15 @@
 //! The provider `custom`, with the example over ssh and with executables that fail.
 
 use std::{
-    fs,
+    env, fs,
     path::{Path, PathBuf},
     process::Command,
+    sync::Arc,
 };
 
-use crate::conformance::{self, AGENT, Bench, Provider, quietly, spec};
+use crate::conformance::{self, AGENT, Bench, Provider, executable::Executable, quietly, spec};
 use hodei_providers::{
-    Failure, FailureKind, Kind, Kit, Owner, Settings, WorkerHealth as _, WorkerLifecycle as _, WorkerSpec,
+    Failure, FailureKind, Kind, Kit, Owner, Phase, Settings, WorkerHealth as _, WorkerLifecycle as _, WorkerSpec,
     custom::Custom,
 };
 use tempfile::TempDir;
@@ -43,10 +44,10 @@ fn custom(cluster: &str, directory: &Path, command: &str) -> Custom {
     Custom {
         owner: Owner { cluster: cluster.to_owned(), provider: "farm".to_owned() },
         command: directory.join(command),
-        agent: directory.join("agent"),
         config: "one ci@two".to_owned(),
         secret: Some("private key".into()),
         address: None,
+        calls: Arc::default(),
     }
 }
 
@@ -75,6 +76,11 @@ impl Bench for Machines {
 
     fn image(&self) -> String {
         String::new()
+    }
+
+    fn complete(&self, mut spec: WorkerSpec) -> WorkerSpec {
+        spec.machine.agent = self.directory.path().join("agent");
+        spec
     }
 
     /// It looks for the id among its own workers.
@@ -201,4 +207,129 @@ fn users_name_an_executable_and_not_its_place() {
     assert_eq!(make(&[("command", "ec2"), ("address", "127.0.0.1"), ("nodes", "all")]), Err(()));
     let everywhere = Settings { plain: [("nodes".to_owned(), "all".to_owned())].into(), ..Settings::default() };
     assert!(!(kind.is_local)(&everywhere));
+}
+
+/// A cloud whose machines are files. They wait in its queue, and stay listed when they have ended. With the `config`
+/// `states`, `list` shows their states.
+const CLOUD: &str = r#"#!/usr/bin/env python3
+import json, pathlib, sys
+asked, verb, here = json.load(sys.stdin), sys.argv[1], pathlib.Path(__file__).parent
+with open(here / "calls", "a") as calls:
+    print(verb, file=calls)
+mine = here / asked["cluster"]
+mine.mkdir(exist_ok=True)
+def state(machine):
+    said = {"id": machine.name, "worker": machine.name, "message": f"queued with {asked['secret']}"}
+    return said | ({"phase": "exited", "exit_code": 143} if (machine / "ended").exists() else {"phase": "created"})
+machine = mine / asked.get("worker", asked.get("id", ""))
+if verb == "create":
+    if not asked["bootstrap"]:
+        sys.exit("wrong_architecture: no bootstrap script")
+    machine.mkdir(exist_ok=True)
+if verb in ("stop", "destroy") and machine.exists():
+    (machine / "ended").touch()
+if verb == "list":
+    keys = ["id", "worker"] + (["phase", "exit_code", "message"] if asked["config"] == "states" else [])
+    print(json.dumps([{key: value for key, value in state(one).items() if key in keys} for one in mine.iterdir()]))
+else:
+    print(json.dumps(state(machine) if machine.exists() else None))
+"#;
+
+struct Cloud {
+    executable: Executable,
+    directory: TempDir,
+}
+
+impl Cloud {
+    fn new(config: &str) -> Self {
+        let directory = tempfile::tempdir().expect("a directory can be made");
+        install(&directory.path().join("cloud"), CLOUD);
+        let provider = Custom { config: config.to_owned(), ..custom("c", directory.path(), "cloud") };
+        Self { executable: Executable::new(provider, false), directory }
+    }
+
+    /// The verbs of the calls since the last time.
+    fn calls(&self) -> Vec<String> {
+        let path = self.directory.path().join("calls");
+        let calls = fs::read_to_string(&path).unwrap_or_default();
+        fs::write(path, "").unwrap();
+        calls.lines().map(str::to_owned).collect()
+    }
+
+    /// Machines that wait in the queue, without a call for each.
+    fn queue(&self, count: usize) -> Vec<String> {
+        let workers: Vec<_> = (0..count).map(|number| format!("w{number}")).collect();
+        workers.iter().for_each(|worker| fs::create_dir_all(self.directory.path().join("c").join(worker)).unwrap());
+        workers
+    }
+}
+
+#[tokio::test]
+async fn a_cloud_with_a_queue_passes_the_suite_for_executables() {
+    Cloud::new("states").executable.check().await;
+}
+
+/// The suite for the executable in `HODEI_TEST_PROVIDER`. `docs/custom-providers.md` has the other variables.
+#[tokio::test]
+#[ignore = "needs an executable"]
+async fn any_executable() {
+    let provider = Custom {
+        owner: Owner { cluster: format!("test-{}", std::process::id()), provider: "test".to_owned() },
+        command: env::var_os("HODEI_TEST_PROVIDER").expect("HODEI_TEST_PROVIDER is the executable's path").into(),
+        config: env::var("HODEI_TEST_PROVIDER_CONFIG").unwrap_or_default(),
+        secret: env::var("HODEI_TEST_PROVIDER_SECRET").ok().map(Into::into),
+        address: None,
+        calls: Arc::default(),
+    };
+    Executable::new(provider, env::var("HODEI_TEST_PROVIDER_RUNS").as_deref() != Ok("no")).check().await;
+}
+
+#[tokio::test]
+async fn a_hundred_polls_share_a_list() {
+    let cloud = Cloud::new("states");
+    let (provider, workers) = (&cloud.executable.provider, cloud.queue(100));
+    for polled in futures::future::join_all(workers.iter().map(|worker| provider.poll(worker))).await {
+        let observed = polled.unwrap().unwrap().observed;
+        assert_eq!((observed.phase, observed.words.as_str()), (Phase::Created, "queued with ***"));
+    }
+    // The first poll does not wait for the others.
+    assert_eq!(cloud.calls(), ["list", "list"]);
+}
+
+#[tokio::test]
+async fn without_states_in_the_list_polls_take_turns() {
+    let cloud = Cloud::new("");
+    let (provider, workers) = (&cloud.executable.provider, cloud.queue(3));
+    provider.list().await.unwrap();
+    let begun = std::time::Instant::now();
+    let polled = futures::future::join_all(workers.iter().map(|worker| provider.poll(worker))).await;
+    assert!(polled.iter().all(|polled| matches!(polled, Ok(Some(_)))), "{polled:?}");
+    assert!(begun.elapsed().as_secs() >= 2, "at most one call a second");
+    assert_eq!(cloud.calls(), ["list", "status", "status", "status"]);
+}
+
+#[tokio::test]
+async fn an_ended_machine_that_stays_listed_is_not_shown_again() {
+    let cloud = Cloud::new("");
+    let provider = &cloud.executable.provider;
+    cloud.queue(2);
+    provider.destroy("w0").await.unwrap();
+    for _ in 0..2 {
+        assert_eq!(provider.list().await.unwrap().into_iter().map(|entry| entry.id).collect::<Vec<_>>(), ["w1"]);
+    }
+    assert_eq!(provider.status("w0").await, Ok(None));
+}
+
+#[tokio::test]
+async fn a_missing_agent_is_named() {
+    let cloud = Cloud::new("");
+    let mut worker = spec(&cloud.executable, "w1", "");
+    worker.machine = hodei_providers::Machine {
+        architecture: "aarch64".to_owned(),
+        agent: "/bin/agent".into(),
+        ..Default::default()
+    };
+    let failure = cloud.executable.provider.create(&worker, &quietly).await.unwrap_err();
+    let said = "wrong_architecture: cloud create: no bootstrap script; the node has no agent for aarch64: install it as /bin/agent";
+    assert_eq!(failure.to_string(), said);
 }

@@ -54,10 +54,10 @@ fn make(settings: &Settings, kit: Kit) -> Result<Arc<dyn Provider>, Failure> {
     let directory = env::var_os(VARIABLE).filter(|directory| !directory.is_empty());
     Ok(Arc::new(Custom {
         command: Path::new(&directory.unwrap_or_else(|| DIRECTORY.into())).join(name),
-        agent: kit.agent,
         owner: kit.owner,
         config: settings.get("config").unwrap_or_default().to_owned(),
         secret: settings.secret.get("secret").cloned(),
         address,
+        calls: Arc::default(),
     }))
 }

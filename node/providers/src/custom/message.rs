@@ -4,10 +4,14 @@ use std::{cmp::Reverse, collections::BTreeMap, fmt, path::Path, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Exit, Observed, Phase, PullPolicy, WorkerSpec, worker_name};
+use crate::{Exit, FailureKind, Observed, Phase, Polled, PullPolicy, Secret, WorkerSpec, worker_name};
 
 /// Shorter lines of secrets are not hidden: they would be found everywhere.
 const SHORTEST: usize = 4;
+/// How the token of every worker begins.
+const TOKEN_PREFIX: &str = "hodei1.agent.";
+/// The exit code of a worker whose machine was taken away: that of a process that SIGTERM has ended.
+const TAKEN_AWAY: i64 = 143;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verb {
@@ -56,18 +60,26 @@ impl Request<'_> {
     /// The executable's output with the request's secrets masked. The state stores the message of a failure, and users read it.
     pub(super) fn without_secrets(&self, printed: &[u8]) -> String {
         let new = if let Subject::New(new) = &self.subject { Some(new) } else { None };
-        let token = new.and_then(|new| new.environment.get("HODEI_TOKEN")).map(String::as_str);
         let password = new.and_then(|new| new.registry.as_ref()).map(|registry| registry.password);
         // An executable may print one line of a key, or the request as it was.
-        let lines = [self.secret, token, password].into_iter().flatten().flat_map(str::lines);
+        let lines = [self.secret, password].into_iter().flatten().flat_map(str::lines);
         let mut texts: Vec<String> = lines
             .flat_map(|line| [line.to_owned(), serde_json::Value::from(line).to_string().trim_matches('"').to_owned()])
             .filter(|text| text.len() >= SHORTEST)
             .collect();
         texts.sort_by_key(|text| Reverse(text.len()));
-        let printed = String::from_utf8_lossy(printed).into_owned();
+        let printed = without_tokens(&String::from_utf8_lossy(printed));
         texts.iter().fold(printed, |printed, text| printed.replace(text, "***"))
     }
+}
+
+/// Masks the token of any worker, because the response to `status` may quote a script that `create` was given.
+fn without_tokens(text: &str) -> String {
+    let mut parts = text.split(TOKEN_PREFIX);
+    let first = parts.next().unwrap_or_default().to_owned();
+    parts.fold(first, |masked, part| {
+        masked + "***" + part.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == '.')
+    })
 }
 
 /// What the call is about. Its fields follow those of the request.
@@ -94,6 +106,9 @@ pub(super) struct NewWorker<'a> {
     cpu_millis: u64,
     memory_bytes: u64,
     gpus: u32,
+    storage_bytes: u64,
+    architecture: &'a str,
+    bootstrap: Option<&'a str>,
     /// The agent's path on this machine.
     agent: &'a Path,
     arguments: Vec<String>,
@@ -107,7 +122,7 @@ struct Registry<'a> {
 }
 
 impl<'a> Subject<'a> {
-    pub(super) fn of_spec(spec: &'a WorkerSpec, agent: &'a Path) -> Self {
+    pub(super) fn of_spec(spec: &'a WorkerSpec) -> Self {
         let credential = spec.credential.as_ref();
         Self::New(Box::new(NewWorker {
             worker: &spec.worker,
@@ -122,7 +137,10 @@ impl<'a> Subject<'a> {
             cpu_millis: spec.size.cpu_millis,
             memory_bytes: spec.size.memory,
             gpus: spec.size.gpus,
-            agent,
+            storage_bytes: spec.machine.storage,
+            architecture: &spec.machine.architecture,
+            bootstrap: spec.machine.bootstrap.as_ref().map(Secret::reveal),
+            agent: &spec.machine.agent,
             arguments: spec.arguments(),
             environment: spec.variables(),
         }))
@@ -130,20 +148,29 @@ impl<'a> Subject<'a> {
 }
 
 /// The answer to `create`, and to `status` if there is such a worker.
-#[derive(Deserialize)]
+#[derive(Clone, Debug, Deserialize)]
 pub(super) struct State {
     pub(super) id: String,
+    #[serde(flatten)]
+    pub(super) report: Report,
+}
+
+/// What an executable says of a worker.
+#[derive(Clone, Debug, Deserialize)]
+pub(super) struct Report {
     phase: ReportedPhase,
     exit_code: Option<i64>,
     #[serde(default)]
     out_of_memory: bool,
     #[serde(default)]
     message: String,
+    /// The name of a kind of failure.
+    failure: Option<String>,
     #[serde(default)]
     pub(super) output: Vec<String>,
 }
 
-#[derive(Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum ReportedPhase {
     Created,
@@ -156,21 +183,39 @@ enum ReportedPhase {
 pub(super) struct ListEntry {
     pub(super) id: String,
     pub(super) worker: String,
+    /// `None` if the other keys are not those of a state.
+    #[serde(flatten)]
+    pub(super) report: Option<Report>,
+}
+
+impl Report {
+    pub(super) fn has_ended(&self) -> bool {
+        self.phase == ReportedPhase::Exited
+    }
+
+    /// Whether `status` could add nothing to this entry of a list. It may know the exit code, and why an agent has failed.
+    pub(super) fn is_complete(&self) -> bool {
+        !self.has_ended()
+            || self.exit_code.is_some_and(|code| matches!(code, 0 | TAKEN_AWAY) || !self.message.is_empty())
+    }
 }
 
 impl State {
-    pub(super) fn observed(self, worker: &str) -> Observed {
-        let phase = match (self.phase, self.exit_code) {
+    pub(super) fn polled(self, worker: &str) -> Polled {
+        let Report { phase, exit_code, out_of_memory, message, failure, mut output } = self.report;
+        let phase = match (phase, exit_code) {
             (ReportedPhase::Created, _) => Phase::Created,
-            (ReportedPhase::Exited, Some(code)) => Phase::Exited(Exit { code, out_of_memory: self.out_of_memory }),
+            (ReportedPhase::Exited, Some(code)) => Phase::Exited(Exit { code, out_of_memory }),
             // Without an exit code, nothing proves that its processes have ended.
             (ReportedPhase::Running | ReportedPhase::Exited, _) => Phase::Running,
         };
-        let mut observed = Observed { id: self.id, worker: worker.to_owned(), phase, words: self.message };
+        let mut observed = Observed { id: self.id, worker: worker.to_owned(), phase, words: message };
         if observed.words.is_empty() && observed.failure().is_some() {
-            observed.words = self.output.last().cloned().unwrap_or_default();
+            observed.words = output.pop().unwrap_or_default();
         }
-        observed
+        let named = FailureKind::ALL.into_iter().find(|kind| Some(kind.name()) == failure.as_deref());
+        let by_code = if exit_code == Some(TAKEN_AWAY) { FailureKind::StartTimeout } else { FailureKind::AgentFailed };
+        Polled { observed, cause: named.unwrap_or(by_code) }
     }
 }
 
@@ -178,11 +223,39 @@ impl State {
 mod tests {
     use super::*;
 
+    fn polled(answer: &str) -> Polled {
+        serde_json::from_str::<State>(answer).unwrap().polled("w")
+    }
+
     #[test]
     fn an_end_needs_an_exit_code() {
-        let phase = |answer: &str| serde_json::from_str::<State>(answer).unwrap().observed("w").phase;
-        assert_eq!(phase(r#"{"id": "i", "phase": "exited"}"#), Phase::Running);
-        let ended = Exit { code: 0, out_of_memory: false };
-        assert_eq!(phase(r#"{"id": "i", "phase": "exited", "exit_code": 0, "new": 1}"#), Phase::Exited(ended));
+        assert_eq!(polled(r#"{"id": "i", "phase": "exited"}"#).observed.phase, Phase::Running);
+        let ended = Phase::Exited(Exit { code: 0, out_of_memory: false });
+        assert_eq!(polled(r#"{"id": "i", "phase": "exited", "exit_code": 0, "new": 1}"#).observed.phase, ended);
+    }
+
+    #[test]
+    fn a_machine_that_is_taken_away_is_not_the_fault_of_its_agent() {
+        let cause = |rest: &str| polled(&format!(r#"{{"id": "i", "phase": "exited", {rest}}}"#)).cause;
+        assert_eq!(cause(r#""exit_code": 1"#), FailureKind::AgentFailed);
+        assert_eq!(cause(r#""exit_code": 143"#), FailureKind::StartTimeout);
+        assert_eq!(cause(r#""exit_code": 143, "failure": "quota""#), FailureKind::Quota);
+    }
+
+    #[test]
+    fn other_keys_in_a_list_are_no_state() {
+        let has_state = |rest: &str| {
+            serde_json::from_str::<ListEntry>(&format!(r#"{{"id": "i", "worker": "w"{rest}}}"#))
+                .unwrap()
+                .report
+                .is_some()
+        };
+        assert!(has_state(r#", "phase": "created""#));
+        assert!(!has_state("") && !has_state(r#", "phase": "pending""#));
+    }
+
+    #[test]
+    fn every_token_is_masked() {
+        assert_eq!(without_tokens("A='hodei1.agent.ab2.cd3' B=hodei1.agent.ef"), "A='***' B=***");
     }
 }

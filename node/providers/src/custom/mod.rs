@@ -1,24 +1,31 @@
 //! Workers that an executable of the machine's administrator makes, on whatever it likes.
 //!
 //! The executable is called with a verb as its argument and a JSON object on standard input, and answers with JSON on standard
-//! output (`message`). `call` runs it with a deadline and bounds. `docs/custom-providers.md` has the contract, and
+//! output (`message`). `call` runs it, `calls` keeps the calls few, and `bootstrap` writes the script that starts a machine's agent.
+//! `docs/custom-providers.md` has the contract, and
 //! `deploy/providers` an example.
 //!
 //! Users name the executable but cannot say where it lies: whoever may add a provider must not be able to run any program.
 
+mod bootstrap;
 mod call;
+mod calls;
 mod kind;
 mod message;
 
-use std::{net::IpAddr, path::PathBuf, time::Instant};
+use std::{net::IpAddr, path::PathBuf, sync::Arc, time::Instant};
 
 use futures::FutureExt as _;
 use serde::de::DeserializeOwned;
 
-pub use self::kind::{DIRECTORY, KIND};
 use self::message::{ListEntry, Request, State, Subject, Verb};
+pub use self::{
+    bootstrap::{Bootstrap, preamble},
+    calls::Calls,
+    kind::{DIRECTORY, KIND},
+};
 use crate::{
-    Answer, Capabilities, Failure, Health, Observed, Owner, Phase, Provider, Secret, Step, Steps, WorkerEntry,
+    Answer, Capabilities, Failure, Health, Observed, Owner, Phase, Polled, Provider, Secret, Step, Steps, WorkerEntry,
     WorkerHealth, WorkerLifecycle, WorkerLogs, WorkerNetwork, WorkerProviderIdentity, WorkerSpec, factory::refused,
     worker_name,
 };
@@ -33,14 +40,13 @@ const SHOWN: usize = 100;
 pub struct Custom {
     pub owner: Owner,
     pub command: PathBuf,
-    /// The agent that it may copy to its workers.
-    pub agent: PathBuf,
     /// What the executable is told in each call.
     pub config: String,
     /// A secret that it is told in each call.
     pub secret: Option<Secret>,
     /// Where its workers reach the node that makes them, besides the addresses of all nodes.
     pub address: Option<IpAddr>,
+    pub calls: Arc<Calls>,
 }
 
 impl Custom {
@@ -55,12 +61,14 @@ impl Custom {
     }
 
     async fn run(&self, verb: Verb, subject: Subject<'_>) -> Result<(), Failure> {
+        self.calls.turn().await;
         call::run(&self.command, verb, &self.request(subject)).await.map(drop)
     }
 
     /// Calls the executable and reads its answer.
     async fn ask<T: DeserializeOwned>(&self, verb: Verb, subject: Subject<'_>) -> Result<T, Failure> {
         let request = self.request(subject);
+        self.calls.turn().await;
         let printed = call::run(&self.command, verb, &request).await?;
         if printed.trim_ascii().is_empty() {
             return Err(self.refuse(verb, "no response on stdout"));
@@ -75,32 +83,49 @@ impl Custom {
         refused(format!("{} {verb}: {words}", call::name(&self.command)))
     }
 
-    fn observe(&self, verb: Verb, worker: &str, state: State) -> Result<Observed, Failure> {
+    /// Users read the provider's words, and the state stores them.
+    fn mask(&self, words: &str) -> String {
+        self.request(Subject::All {}).without_secrets(words.as_bytes())
+    }
+
+    fn observe(&self, verb: Verb, worker: &str, state: State) -> Result<Polled, Failure> {
         if !(1..=LONGEST_ID).contains(&state.id.len()) {
             return Err(self.refuse(verb, &format!("the worker's id must have 1 to {LONGEST_ID} bytes")));
         }
-        Ok(state.observed(worker))
+        let mut polled = state.polled(worker);
+        polled.observed.words = self.mask(&polled.observed.words);
+        Ok(polled)
     }
 
     async fn make(&self, spec: &WorkerSpec, steps: Steps<'_>) -> Result<Observed, Failure> {
-        let state = self.ask(Verb::Create, Subject::of_spec(spec, &self.agent)).await?;
-        let observed = self.observe(Verb::Create, &spec.worker, state)?;
-        if observed.phase == Phase::Created {
-            return Err(self.refuse(Verb::Create, "the worker was created but not started"));
+        let state =
+            self.ask(Verb::Create, Subject::of_spec(spec)).await.map_err(|failure| with_advice(failure, spec))?;
+        let observed = self.observe(Verb::Create, &spec.worker, state)?.observed;
+        self.calls.note_created(&observed.id);
+        if observed.phase != Phase::Created {
+            steps(Step::Created);
+            steps(Step::Started);
         }
-        steps(Step::Created);
-        steps(Step::Started);
         Ok(observed)
     }
 
     async fn find(&self, worker: &str) -> Result<Option<State>, Failure> {
-        self.ask(Verb::Status, Subject::Worker { worker, name: worker_name(worker) }).await
+        let state: Option<State> =
+            self.ask(Verb::Status, Subject::Worker { worker, name: worker_name(worker) }).await?;
+        Ok(state.filter(|state| !self.calls.is_leftover(state)))
     }
+}
 
-    async fn find_all(&self) -> Result<Vec<WorkerEntry>, Failure> {
-        let listed: Vec<ListEntry> = self.ask(Verb::List, Subject::All {}).await?;
-        Ok(listed.into_iter().map(|ListEntry { id, worker }| WorkerEntry { id, worker }).collect())
+/// An executable may bring its own agent, so only the executable knows whether a missing one is an error.
+fn with_advice(failure: Failure, spec: &WorkerSpec) -> Failure {
+    if spec.machine.bootstrap.is_some() {
+        return failure;
     }
+    let (architecture, path) = (&spec.machine.architecture, spec.machine.agent.display());
+    Failure::new(
+        failure.kind,
+        format!("{}; the node has no agent for {architecture}: install it as {path}", failure.words),
+    )
 }
 
 impl WorkerProviderIdentity for Custom {
@@ -123,8 +148,15 @@ impl WorkerLifecycle for Custom {
     }
 
     fn status<'a>(&'a self, worker: &'a str) -> Answer<'a, Option<Observed>> {
-        async move { self.find(worker).await?.map(|state| self.observe(Verb::Status, worker, state)).transpose() }
-            .boxed()
+        async move {
+            let Some(state) = self.find(worker).await? else { return Ok(None) };
+            Ok(Some(self.observe(Verb::Status, worker, state)?.observed))
+        }
+        .boxed()
+    }
+
+    fn poll<'a>(&'a self, worker: &'a str) -> Answer<'a, Option<Polled>> {
+        async move { self.find_in_turn(worker).await?.map(|state| self.observe(Verb::Status, worker, state)).transpose() }.boxed()
     }
 
     fn stop<'a>(&'a self, id: &'a str) -> Answer<'a, ()> {
@@ -132,11 +164,13 @@ impl WorkerLifecycle for Custom {
     }
 
     fn destroy<'a>(&'a self, id: &'a str) -> Answer<'a, ()> {
-        async move { self.run(Verb::Destroy, Subject::Made { id }).await }.boxed()
+        async move { self.run(Verb::Destroy, Subject::Made { id }).await.map(|()| self.calls.note_destroyed(id)) }
+            .boxed()
     }
 
     fn list(&self) -> Answer<'_, Vec<WorkerEntry>> {
-        self.find_all().boxed()
+        let entry = |ListEntry { id, worker, .. }| WorkerEntry { id, worker };
+        async move { Ok(self.find_all().await?.into_iter().map(entry).collect()) }.boxed()
     }
 }
 
@@ -157,9 +191,9 @@ impl WorkerLogs for Custom {
             let Some(listed) = self.find_all().await?.into_iter().find(|listed| listed.id == id) else {
                 return Ok(Vec::new());
             };
-            let mut output = self.find(&listed.worker).await?.map(|state| state.output).unwrap_or_default();
+            let mut output = self.find(&listed.worker).await?.map(|state| state.report.output).unwrap_or_default();
             output.drain(..output.len().saturating_sub(lines as usize));
-            Ok(output)
+            Ok(output.iter().map(|line| self.mask(line)).collect())
         }
         .boxed()
     }

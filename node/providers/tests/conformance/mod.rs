@@ -5,6 +5,8 @@
 
 #![allow(dead_code, reason = "not every provider can do everything: processes have no images, for example")]
 
+pub mod executable;
+
 use std::{
     collections::BTreeMap,
     future::Future,
@@ -14,8 +16,8 @@ use std::{
 };
 
 use hodei_providers::{
-    Credential, Exit, FailureKind, Observed, Phase, PullPolicy, Size, Step, WorkerHealth, WorkerLifecycle, WorkerLogs,
-    WorkerProviderIdentity, WorkerSpec,
+    Credential, Exit, FailureKind, Machine, Observed, Phase, PullPolicy, Size, Step, WorkerHealth, WorkerLifecycle,
+    WorkerLogs, WorkerProviderIdentity, WorkerSpec,
 };
 
 /// The stand-in for the agent: a script for the image's shell.
@@ -44,13 +46,17 @@ pub trait Bench {
     fn output_of_others(&self) -> Result<Vec<String>, FailureKind> {
         Err(FailureKind::NotAllowed)
     }
+    /// Adds what only this kind of provider is told.
+    fn complete(&self, spec: WorkerSpec) -> WorkerSpec {
+        spec
+    }
     /// How many containers, volumes and the like the engine has for workers of all clusters.
     fn things(&self) -> usize;
 }
 
 /// A worker that does `what`.
 pub fn spec(bench: &dyn Bench, worker: &str, what: &str) -> WorkerSpec {
-    WorkerSpec {
+    bench.complete(WorkerSpec {
         worker: worker.to_owned(),
         image: bench.image(),
         pull: PullPolicy::Missing,
@@ -63,7 +69,8 @@ pub fn spec(bench: &dyn Bench, worker: &str, what: &str) -> WorkerSpec {
         environment: BTreeMap::from([("DO".to_owned(), what.to_owned())]),
         addresses: vec![SocketAddr::from(([172, 17, 0, 1], 50051))],
         token: "hodei1.agent.secret".into(),
-    }
+        machine: Machine::default(),
+    })
 }
 
 /// Does not look at the steps.

@@ -5,10 +5,7 @@
 
 use std::time::Duration;
 
-use hodei_common::{role::Role, token::Token};
-use hodei_providers::{
-    Credential, Failure, FailureKind, Phase as Seen, Provider, PullPolicy, Secret, Step, WorkerSpec,
-};
+use hodei_providers::{Failure, FailureKind, Phase as Seen, Polled, Provider, Step};
 use hodei_raft::Topic;
 use hodei_state::{
     State,
@@ -16,55 +13,93 @@ use hodei_state::{
     ids::{Caller, WorkerId},
     more::More,
     outcome::Outcome,
-    pools,
-    provider::{self, MadeWorker, Phase, Pool, Pull},
+    provider::{self, MadeWorker, POOL_SHAPES_LEVEL, Phase},
 };
 use tokio::{
     sync::{mpsc, watch},
-    time::timeout,
+    time::{Instant, timeout},
 };
 
-use super::{
-    Provisioner, RETRY_DELAY, addresses,
-    engines::{self, EngineResult},
-    size,
-};
-use crate::secret_sources::SourceError;
+use super::{Provisioner, RETRY_DELAY, engines::EngineResult};
 
-const STARTING_POLL_INTERVAL: Duration = Duration::from_millis(500);
-const ENROLLED_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The first and the longest time between two polls.
+const POLL_INTERVAL_RANGE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
+/// The first and the longest time between two messages about what a worker waits for. Each one is an entry of the log.
+const MESSAGE_INTERVAL_RANGE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(120));
+const MAX_MESSAGE_CHARS: usize = 400;
 const MAX_REMOVAL_BACKOFF: Duration = Duration::from_secs(5);
+const MAX_CUSTOM_REMOVAL_BACKOFF: Duration = Duration::from_secs(60);
+/// How long a custom provider may take to show a worker that it has created.
+const APPEARANCE_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// Does what the state wants of the worker, until it is gone.
 pub(super) async fn run(acting: Provisioner, id: WorkerId, engine: EngineResult) {
     let mut changes = acting.handle.subscribe(Topic::Worker(id));
-    let (mut until_removal, mut seen) = (RETRY_DELAY, false);
+    let life = Lifecycle { acting: &acting, engine: &engine, id };
+    let is_custom = life.provider().is_ok_and(|provider| provider.kind() == "custom");
+    let mut polls = Backoff::new(POLL_INTERVAL_RANGE);
+    let mut removals =
+        Backoff::new((RETRY_DELAY, if is_custom { MAX_CUSTOM_REMOVAL_BACKOFF } else { MAX_REMOVAL_BACKOFF }));
+    let mut watch = None;
     loop {
         changes.borrow_and_update();
         let state = acting.handle.view().state;
-        let Some(made) = state.made_worker(id).filter(|made| made.gone_at.is_none()) else { return };
-        let life = Lifecycle { acting: &acting, engine: &engine, id };
+        let Some(made) = state.made_worker(id).filter(|made| made.gone_at.is_none()).cloned() else { return };
+        let is_queued = made.phase == Phase::Created && (made.engine_id.is_some() || watch.is_some());
         let pause = match &made.phase {
-            Phase::Wanted | Phase::Pulling | Phase::Created => {
-                life.make(&state, made, &mut changes).await;
+            Phase::Wanted | Phase::Pulling | Phase::Created if !is_queued => {
+                life.make(&state, &made, &mut changes).await;
+                watch = Some(Watch::new(is_custom));
                 Duration::ZERO
-            }
-            Phase::Started => {
-                life.poll(false, &mut seen).await;
-                STARTING_POLL_INTERVAL
-            }
-            Phase::Enrolled => {
-                life.poll(true, &mut seen).await;
-                ENROLLED_POLL_INTERVAL
             }
             Phase::Failed { .. } | Phase::Released => {
                 life.remove().await;
-                let pause = until_removal;
-                until_removal = (pause * 2).min(MAX_REMOVAL_BACKOFF);
-                pause
+                removals.next()
+            }
+            _ => {
+                // A poll may wait for its turn, and must not keep an old state in memory meanwhile.
+                drop(state);
+                life.poll(&made, watch.get_or_insert_with(|| Watch::new(is_custom)), &mut changes).await;
+                polls.next()
             }
         };
-        let _ = timeout(pause, changes.changed()).await;
+        if life.is_in(&made.phase) {
+            let _ = timeout(pause, changes.changed()).await;
+        }
+    }
+}
+
+/// Intervals that double up to a limit.
+struct Backoff {
+    next: Duration,
+    max: Duration,
+}
+
+impl Backoff {
+    const fn new((next, max): (Duration, Duration)) -> Self {
+        Self { next, max }
+    }
+
+    fn next(&mut self) -> Duration {
+        let interval = self.next;
+        self.next = (interval * 2).min(self.max);
+        interval
+    }
+}
+
+/// What one poll of a created worker leaves for the next.
+struct Watch {
+    /// From when a worker that the engine does not show has been removed.
+    missed_at: Instant,
+    next_message_at: Instant,
+    messages: Backoff,
+}
+
+impl Watch {
+    fn new(is_custom: bool) -> Self {
+        let now = Instant::now();
+        let missed_at = if is_custom { now + APPEARANCE_TIMEOUT } else { now };
+        Self { missed_at, next_message_at: now, messages: Backoff::new(MESSAGE_INTERVAL_RANGE) }
     }
 }
 
@@ -79,13 +114,16 @@ impl Lifecycle<'_> {
         self.engine.as_deref().map_err(Clone::clone)
     }
 
+    fn is_in(&self, phase: &Phase) -> bool {
+        self.acting.handle.view().state.made_worker(self.id).is_some_and(|made| made.phase == *phase)
+    }
+
     /// Makes the worker, unless it is released meanwhile.
     async fn make(&self, state: &State, made: &MadeWorker, changes: &mut watch::Receiver<u64>) {
         let (steps, mut said) = mpsc::unbounded_channel();
-        let note = self.acting.notes.begin(self.id);
         let making = async {
             let provider = self.provider()?;
-            let spec = self.spec(state, made).await?;
+            let spec = self.acting.worker_spec(state, made, provider).await?;
             hodei_state::failpoint!("provision::before-create");
             let say = move |step| {
                 if matches!(step, Step::Created) {
@@ -98,17 +136,13 @@ impl Lifecycle<'_> {
         };
         let told = async {
             while let Some(step) = said.recv().await {
-                let phase = match step {
-                    Step::Pulling => Phase::Pulling,
-                    Step::Created => Phase::Created,
+                match step {
+                    Step::Pulling => self.report(Phase::Pulling, None, None).await,
+                    Step::Created => self.report(Phase::Created, None, None).await,
                     // The engine's own id is reported with this step, below.
-                    Step::Started => continue,
-                    Step::Waits(words) => {
-                        note.write(words);
-                        continue;
-                    }
-                };
-                self.report(phase, None).await;
+                    Step::Started => {}
+                    Step::Waits(words) => self.report(Phase::Wanted, None, Some(&words)).await,
+                }
             }
         };
         let released = async {
@@ -126,95 +160,55 @@ impl Lifecycle<'_> {
         match result {
             Ok(observed) => {
                 hodei_state::failpoint!("provision::before-report");
-                self.report(Phase::Started, Some(observed.id.clone())).await;
+                let phase = if observed.phase == Seen::Created { Phase::Created } else { Phase::Started };
+                self.report(phase, Some(observed.id), Some(&observed.words)).await;
                 self.clear_provider_failure(state, made).await;
             }
             Err(failure) => self.failed(made, failure).await,
         }
     }
 
-    async fn spec(&self, state: &State, made: &MadeWorker) -> Result<WorkerSpec, Failure> {
-        let refused = |words: String| Failure::new(FailureKind::Refused, words);
-        let pool = state.pool(&made.pool).ok_or_else(|| refused(format!("the pool {} was removed", made.pool)))?;
-        let provider = state.provider(&made.provider).ok_or_else(|| refused("the provider was removed".to_owned()))?;
-        let image = made.image.clone().or_else(|| pool.image.clone()).filter(|_| provider.has_images());
-        if image.is_none() && provider.needs_image() {
-            return Err(refused(format!("the pool {} has no image of its own", pool.name)));
-        }
-        let image = image.unwrap_or_default();
-        let credential = self.credential(state, &image).await?;
-        let engine = self.provider()?;
-        let asked = pools::asked(state, made);
-        let size = size::size(&made.size, &pool.size, &engine.capabilities().await?)?;
-        let addresses = addresses::for_workers(state, &self.acting.listeners, engine).await?;
-        let secret = self.acting.key_ring.worker_secret(state, self.id);
-        let secret = secret.ok_or_else(|| refused("the token of the worker has expired".to_owned()))?;
-        let token = Token::new(Role::Agent, self.acting.authorities.current().hash(), secret).reveal();
-        let mut labels = pool.labels.clone();
-        labels.insert(Pool::LABEL.to_owned(), pool.name.clone());
-        Ok(WorkerSpec {
-            worker: self.id.to_string(),
-            image,
-            pull: match pool.pull {
-                Pull::Missing => PullPolicy::Missing,
-                Pull::Always => PullPolicy::Always,
-                Pull::Never => PullPolicy::Never,
-            },
-            credential,
-            size,
-            least: size::least(&size, &asked, &pool.size),
-            may_wait: !pools::has_alternative(state, made),
-            capacity: made.size.slots,
-            labels,
-            environment: [].into(),
-            addresses,
-            token: Secret::from(token),
-        })
-    }
-
-    /// The user and password for the image's registry, if the cluster has a secret for its host.
-    async fn credential(&self, state: &State, image: &str) -> Result<Option<Credential>, Failure> {
-        let name = hodei_state::access::registry_secret(image);
-        let Some(named) = state.secret_named(&name) else { return Ok(None) };
-        let denied = |why| Failure::new(FailureKind::ImageDenied, why);
-        let secret = match state.secret_link(named.id) {
-            None => engines::secret(&self.acting.key_ring, state, &name).map_err(denied)?,
-            Some(link) => {
-                let end_by = tokio::time::Instant::now() + 2 * hodei_providers::secret_source::CALL_TIMEOUT;
-                self.acting.sources.read(link, end_by).await.map_err(|error| match error {
-                    SourceError::Refused(why) => denied(format!("the secret {name}: {why}")),
-                    // The jobs of this image wait, and do not fail.
-                    SourceError::Unavailable(why) => {
-                        Failure::new(FailureKind::StartTimeout, format!("the secret {name}: {why}"))
-                    }
-                })?
-            }
-        };
-        let parts = secret.reveal().trim_end().split_once(':');
-        let (user, password) = parts.ok_or_else(|| denied(format!("the secret {name}: expected user:password")))?;
-        Ok(Some(Credential { user: user.to_owned(), password: password.into() }))
-    }
-
-    /// Looks whether the agent still runs. `seen`: whether the engine has shown the worker before.
-    async fn poll(&self, enrolled: bool, seen: &mut bool) {
+    /// Asks the engine about the worker and reports what has changed, unless the worker's phase changes meanwhile.
+    async fn poll(&self, made: &MadeWorker, watch: &mut Watch, changes: &mut watch::Receiver<u64>) {
         let Ok(provider) = self.provider() else { return };
-        let Ok(observed) = provider.status(&self.id.to_string()).await else { return };
-        // An executable may show a worker some time after it has made it.
-        *seen |= observed.is_some() || provider.kind() != "custom";
-        let Some(observed) = observed else {
-            if *seen {
-                self.vanished(enrolled).await;
-            }
-            return;
+        let worker = self.id.to_string();
+        let moved_on = async { while changes.changed().await.is_ok() && self.is_in(&made.phase) {} };
+        let polled = tokio::select! {
+            biased;
+            () = moved_on => return,
+            polled = provider.poll(&worker) => polled,
         };
-        let Seen::Exited(exit) = observed.phase else { return };
-        let words = observed.failure().map_or_else(|| "its agent has ended".to_owned(), |failure| failure.words);
-        if enrolled {
-            tracing::info!(worker = %self.id, code = exit.code, "a worker has exited");
-            let command = Command::WorkerExited { worker: self.id, message: words, more: More::default() };
-            self.acting.commit(command).await;
-        } else {
-            self.report(Phase::Failed { failure: provider::Failure::AgentFailed, message: words }, None).await;
+        let Polled { observed, cause } = match polled {
+            Ok(Some(polled)) => polled,
+            Ok(None) if Instant::now() >= watch.missed_at => return self.vanished(made.phase == Phase::Enrolled).await,
+            Ok(None) => return,
+            Err(failure) => return self.note(made, watch, &failure.words).await,
+        };
+        watch.missed_at = Instant::now();
+        match observed.phase {
+            Seen::Running if made.phase == Phase::Created => {
+                self.report(Phase::Started, None, Some(&observed.words)).await
+            }
+            Seen::Created | Seen::Running => self.note(made, watch, &observed.words).await,
+            Seen::Exited(exit) => {
+                let words =
+                    observed.failure().map_or_else(|| "its agent has ended".to_owned(), |failure| failure.words);
+                if made.phase != Phase::Enrolled {
+                    return self.failed(made, Failure::new(cause, words)).await;
+                }
+                tracing::info!(worker = %self.id, code = exit.code, "a worker has exited");
+                let command = Command::WorkerExited { worker: self.id, message: words, more: More::default() };
+                self.acting.commit(command).await;
+            }
+        }
+    }
+
+    /// Reports what a worker waits for, if that has changed. A message may have a clock in it, so reports get rarer.
+    async fn note(&self, made: &MadeWorker, watch: &mut Watch, words: &str) {
+        let is_news = made.is_coming() && made.message().unwrap_or_default() != one_line(words);
+        if is_news && Instant::now() >= watch.next_message_at {
+            watch.next_message_at = Instant::now() + watch.messages.next();
+            self.report(made.phase.clone(), None, Some(words)).await;
         }
     }
 
@@ -224,7 +218,7 @@ impl Lifecycle<'_> {
     async fn vanished(&self, enrolled: bool) {
         if !enrolled {
             let message = "somebody has removed it from its engine".to_owned();
-            return self.report(Phase::Failed { failure: provider::Failure::StartTimeout, message }, None).await;
+            return self.report(Phase::Failed { failure: provider::Failure::StartTimeout, message }, None, None).await;
         }
         let state = self.acting.handle.view().state;
         if said_goodbye(&state, self.id) {
@@ -254,7 +248,8 @@ impl Lifecycle<'_> {
         let provider = self.provider()?;
         let worker = self.id.to_string();
         let Some(mut observed) = provider.status(&worker).await? else { return Ok(()) };
-        if observed.phase == Seen::Running {
+        // An agent that has not connected has nothing to finish, and a machine that boots may not react.
+        if observed.phase == Seen::Running && self.acting.handle.view().state.worker(self.id).is_some() {
             hodei_state::failpoint!("provision::before-stop");
             provider.stop(&observed.id).await?;
             observed = provider.status(&worker).await?.unwrap_or(observed);
@@ -273,9 +268,12 @@ impl Lifecycle<'_> {
         Ok(())
     }
 
-    async fn report(&self, phase: Phase, engine_id: Option<String>) {
-        let command = Command::WorkerStep { worker: self.id, phase, engine_id, more: More::default() };
-        self.acting.commit(command).await;
+    /// Reports a step. With a phase that the worker has reached already, only the `message` counts.
+    async fn report(&self, phase: Phase, engine_id: Option<String>, message: Option<&str>) {
+        let message = message.filter(|_| self.acting.handle.view().state.feature_level() >= POOL_SHAPES_LEVEL);
+        let more =
+            message.map_or_else(More::default, |words| More::default().with(MadeWorker::MESSAGE, &one_line(words)));
+        self.acting.commit(Command::WorkerStep { worker: self.id, phase, engine_id, more }).await;
     }
 
     /// An engine that has made a worker has no trouble any more.
@@ -293,8 +291,13 @@ impl Lifecycle<'_> {
             let (provider, failed) = (made.provider.clone(), Some((kind, failure.words.clone())));
             self.acting.commit(Command::ProviderHealth { provider, failed, more: More::default() }).await;
         }
-        self.report(Phase::Failed { failure: kind, message: failure.words }, None).await;
+        self.report(Phase::Failed { failure: kind, message: failure.words }, None, None).await;
     }
+}
+
+/// An engine's words as users may be shown them.
+fn one_line(words: &str) -> String {
+    Failure::new(FailureKind::Refused, words).words.chars().take(MAX_MESSAGE_CHARS).collect()
 }
 
 /// Whether a worker's agent has said that it was told to end, and is gone.

@@ -8,12 +8,13 @@
 //! each provider ([`sweep`]). All of them can be dropped and begun again at any point, here or on another node.
 
 mod addresses;
+mod agents;
 mod engines;
 mod initial;
 mod inspector;
 mod lifecycle;
-mod notes;
 mod size;
+mod spec;
 mod sweep;
 
 use std::{
@@ -40,9 +41,9 @@ use tokio_util::sync::CancellationToken;
 use self::engines::Engines;
 pub use self::{
     addresses::WorkerListeners,
+    agents::Agents,
     initial::{InitialProvider, wanted},
     inspector::Inspector,
-    notes::Notes,
 };
 use crate::{pki::authorities::Authorities, secret_sources::Sources, secrets::KeyRing};
 
@@ -67,7 +68,7 @@ pub struct Provisioner {
     pub directory: PathBuf,
     /// Opens the node's port on the networks of engines.
     pub listeners: WorkerListeners,
-    pub notes: Notes,
+    pub agents: Agents,
 }
 
 /// Makes the node's first providers, and keeps the tasks of its engines, until `stop`.

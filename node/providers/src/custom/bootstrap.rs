@@ -1,0 +1,59 @@
+//! The shell script with which a machine downloads the agent from a node, verifies it and starts it.
+
+use std::fmt::Write as _;
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+
+use crate::{Secret, WorkerSpec};
+
+/// Where a machine finds its agent, and how it recognizes the nodes and the agent.
+#[derive(Clone, Debug)]
+pub struct Bootstrap<'a> {
+    /// The path of the agent's URL on every node.
+    pub path: &'a str,
+    /// SHA-256 of the agent, in hex.
+    pub sha256: &'a str,
+    pub ca_pem: &'a str,
+    /// The DNS name that the certificates of all nodes have.
+    pub node_name: &'a str,
+    /// SHA-256 of each node's public key.
+    pub node_keys: &'a [[u8; 32]],
+}
+
+impl Bootstrap<'_> {
+    /// The script for one worker. It contains the worker's token.
+    #[must_use]
+    pub fn script(&self, spec: &WorkerSpec) -> Secret {
+        let keys: Vec<_> = self.node_keys.iter().map(|key| format!("sha256//{}", STANDARD.encode(key))).collect();
+        let mut script = preamble(spec);
+        for (name, value) in [
+            ("architecture", spec.machine.architecture.as_str()),
+            ("agent_path", self.path),
+            ("agent_sha256", self.sha256),
+            ("node_name", self.node_name),
+            ("node_keys", &keys.join(";")),
+            ("ca_pem", self.ca_pem),
+        ] {
+            let _ = writeln!(script, "{name}={}", quote(value));
+        }
+        script.push_str(include_str!("bootstrap.sh"));
+        script.into()
+    }
+}
+
+/// The start of a script that runs an agent: exports its variables, and puts its arguments before those of the script.
+#[must_use]
+pub fn preamble(spec: &WorkerSpec) -> String {
+    // A provider that pastes the script into its own may have switched on tracing, which would print the token.
+    let mut script = "#!/bin/sh\nset +xv\n".to_owned();
+    for (name, value) in spec.variables() {
+        let _ = writeln!(script, "export {name}={}", quote(&value));
+    }
+    let arguments: Vec<_> = spec.arguments().iter().map(|argument| quote(argument)).collect();
+    let _ = writeln!(script, "set -- {} \"$@\"", arguments.join(" "));
+    script
+}
+
+fn quote(text: &str) -> String {
+    format!("'{}'", text.replace('\'', r"'\''"))
+}

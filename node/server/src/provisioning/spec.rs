@@ -1,0 +1,115 @@
+//! Builds the specification of a worker from its row, its pool and the cluster's secrets.
+
+use std::env::consts::ARCH;
+
+use hodei_common::{role::Role, token::Token, verify::ANY_NODE};
+use hodei_providers::{
+    Credential, Failure, FailureKind, Machine, Provider, PullPolicy, Secret, WorkerSpec, custom::Bootstrap,
+};
+use hodei_state::{
+    State, pools,
+    provider::{MadeWorker, Pool, Pull},
+};
+
+use super::{Provisioner, addresses, agents::Installed, engines, size};
+use crate::{operations::AGENTS, secret_sources::SourceError};
+
+impl Provisioner {
+    /// What an engine is told about a worker to create.
+    pub(super) async fn worker_spec(
+        &self,
+        state: &State,
+        made: &MadeWorker,
+        engine: &dyn Provider,
+    ) -> Result<WorkerSpec, Failure> {
+        let refused = |words: String| Failure::new(FailureKind::Refused, words);
+        let pool = state.pool(&made.pool).ok_or_else(|| refused(format!("the pool {} was removed", made.pool)))?;
+        let provider = state.provider(&made.provider).ok_or_else(|| refused("the provider was removed".to_owned()))?;
+        let image = made.image.clone().or_else(|| pool.image.clone()).filter(|_| provider.has_images());
+        if image.is_none() && provider.needs_image() {
+            return Err(refused(format!("the pool {} has no image of its own", pool.name)));
+        }
+        let image = image.unwrap_or_default();
+        let credential = self.credential(state, &image).await?;
+        let asked = pools::asked(state, made);
+        let size = size::size(&made.size, &pool.size, &engine.capabilities().await?)?;
+        let addresses = addresses::for_workers(state, &self.listeners, engine).await?;
+        let secret = self.key_ring.worker_secret(state, made.id);
+        let secret = secret.ok_or_else(|| refused("the token of the worker has expired".to_owned()))?;
+        let token = Token::new(Role::Agent, self.authorities.current().hash(), secret).reveal();
+        let mut labels = pool.labels.clone();
+        labels.insert(Pool::LABEL.to_owned(), pool.name.clone());
+        let mut spec = WorkerSpec {
+            worker: made.id.to_string(),
+            image,
+            pull: match pool.pull {
+                Pull::Missing => PullPolicy::Missing,
+                Pull::Always => PullPolicy::Always,
+                Pull::Never => PullPolicy::Never,
+            },
+            credential,
+            size,
+            least: size::least(&size, &asked, &pool.size),
+            may_wait: !pools::has_alternative(state, made),
+            capacity: made.size.slots,
+            labels,
+            environment: [].into(),
+            addresses,
+            token: Secret::from(token),
+            machine: Machine::default(),
+        };
+        if provider.is_custom() {
+            spec.machine.architecture = pool.architecture().unwrap_or_else(|| ARCH.to_owned());
+            spec.machine.storage = made.size.storage_mb.saturating_mul(1 << 20);
+            self.add_agent(state, &mut spec).await?;
+        }
+        Ok(spec)
+    }
+
+    /// Adds the agent for the machine's architecture, and the script that downloads it.
+    async fn add_agent(&self, state: &State, spec: &mut WorkerSpec) -> Result<(), Failure> {
+        let architecture = &spec.machine.architecture;
+        let Installed { path, sha256 } = self.agents.installed(architecture).await.map_err(|error| {
+            Failure::new(FailureKind::Refused, format!("cannot keep a copy of the agent for {architecture}: {error}"))
+        })?;
+        let members = state.members().filter(|member| member.removed_at.is_none());
+        let node_keys: Vec<_> = members.map(|member| member.key).collect();
+        let authority = self.authorities.current();
+        let script = sha256.map(|sha256| {
+            let path = format!("{AGENTS}{architecture}/{sha256}");
+            Bootstrap {
+                path: &path,
+                sha256: &sha256,
+                ca_pem: authority.bundle_pem(),
+                node_name: ANY_NODE,
+                node_keys: &node_keys,
+            }
+            .script(spec)
+        });
+        (spec.machine.agent, spec.machine.bootstrap) = (path, script);
+        Ok(())
+    }
+
+    /// The user and password for the image's registry, if the cluster has a secret for its host.
+    async fn credential(&self, state: &State, image: &str) -> Result<Option<Credential>, Failure> {
+        let name = hodei_state::access::registry_secret(image);
+        let Some(named) = state.secret_named(&name) else { return Ok(None) };
+        let denied = |why| Failure::new(FailureKind::ImageDenied, why);
+        let secret = match state.secret_link(named.id) {
+            None => engines::secret(&self.key_ring, state, &name).map_err(denied)?,
+            Some(link) => {
+                let end_by = tokio::time::Instant::now() + 2 * hodei_providers::secret_source::CALL_TIMEOUT;
+                self.sources.read(link, end_by).await.map_err(|error| match error {
+                    SourceError::Refused(why) => denied(format!("the secret {name}: {why}")),
+                    // The jobs of this image wait, and do not fail.
+                    SourceError::Unavailable(why) => {
+                        Failure::new(FailureKind::StartTimeout, format!("the secret {name}: {why}"))
+                    }
+                })?
+            }
+        };
+        let parts = secret.reveal().trim_end().split_once(':');
+        let (user, password) = parts.ok_or_else(|| denied(format!("the secret {name}: expected user:password")))?;
+        Ok(Some(Credential { user: user.to_owned(), password: password.into() }))
+    }
+}
