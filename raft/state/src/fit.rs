@@ -64,6 +64,11 @@ const ARCHITECTURES: [&[&str]; 6] = [
     &["loongarch64", "loong64"],
 ];
 
+/// The name that agents report for an architecture.
+#[must_use]
+pub fn architecture_name(name: &str) -> &str {
+    ARCHITECTURES.iter().map(|names| names[0]).find(|first| is_same_architecture(first, name)).unwrap_or(name)
+}
 /// Whether two names stand for one architecture. Docker writes `linux/` before it.
 fn is_same_architecture(a: &str, b: &str) -> bool {
     let plain =

@@ -206,7 +206,7 @@ impl<'a> Judge<'a> {
     }
 }
 
-fn shortages(there: &Capacity, needed: &Capacity) -> Vec<Shortage> {
+pub(crate) fn shortages(there: &Capacity, needed: &Capacity) -> Vec<Shortage> {
     let kinds = [
         ("slots", u64::from(needed.slots), u64::from(there.slots)),
         ("cpu_millis", needed.cpu_millis, there.cpu_millis),
