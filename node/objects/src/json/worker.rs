@@ -83,6 +83,8 @@ pub struct Capacity {
 pub struct Drain {
     /// Who drained it, as `role/id`.
     pub by: String,
+    /// That user's name.
+    pub by_name: Option<String>,
     /// When it was drained.
     pub at: Option<String>,
     /// Jobs that still run then are stopped and put back in the queue; null: they may run to their end.
@@ -183,6 +185,7 @@ impl From<&v1::WorkerDrain> for Drain {
     fn from(drain: &v1::WorkerDrain) -> Self {
         Self {
             by: drain.by.as_ref().map(party).unwrap_or_default(),
+            by_name: super::name(drain.by.as_ref()),
             at: time(drain.at_ms),
             deadline: time(drain.deadline_ms),
             requeue: drain.requeue,
