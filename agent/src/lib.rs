@@ -23,8 +23,8 @@
 //! **What ends a job.**
 //!
 //! - Its main process exits.
-//! - Its [`watchdog`], a separate process, kills it: when its timeout passes, when its lease expires, or on an order of
-//!   the agent.
+//! - Its [`watchdog`], a separate process, kills it: when its timeout passes, when its lease expires, on an order of
+//!   the agent, or when the watchdog gets SIGTERM.
 //! - If the watchdog has died, the watchdog's guardian kills the job. If both have died, this agent process or the next
 //!   one does.
 //! - If the watchdog is stopped or stuck, the [`lease_keeper`] kills the job.
@@ -66,6 +66,7 @@ mod kernel_file;
 pub mod key;
 pub mod lease;
 pub mod lease_keeper;
+pub mod lifetime;
 pub mod log;
 pub mod metrics;
 pub mod recover;
@@ -110,6 +111,7 @@ use crate::{
     executor::{Executor, account::Accounts, limits::Limiter, slots::Slots},
     files::{Files, cache::Cache, nodes::Nodes},
     lease_keeper::LeaseKeeper,
+    lifetime::Lifetime,
     metrics::Metrics,
     recover::{ExitedAttempt, LiveAttempt, Recovered},
     roster::{Heartbeat, Roster},
@@ -155,6 +157,11 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), Exit> {
     if servers.is_empty() {
         return Err(Exit::bad_input("--server names no node"));
     }
+    let lifetime = match config.ends_in {
+        None => Lifetime::UNLIMITED,
+        Some(Duration::ZERO) => return Err(Exit::bad_input("--ends-in: expected a duration above zero")),
+        Some(length) => Lifetime::new(clock::Boot::now(), length, config.drain_timeout),
+    };
     config.accounts().check().map_err(|(flag, why)| Exit::bad_input(format!("{flag}: {}", why.message)))?;
     let existed = config.data_dir.exists();
     // An agent that has its certificate starts without the file, too.
@@ -167,7 +174,7 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), Exit> {
     let dir = Arc::new(DataDir::open(&config.data_dir)?);
     let identity = tokio::select! {
         identity = identify(&config, &dir, &servers) => identity,
-        () = shutdown.requested() => return Ok(()),
+        () = shutdown.due(&lifetime) => return Ok(()),
     };
     let identity = identity.inspect_err(|_| {
         if !existed && !dir.pki().exists() {
@@ -193,6 +200,7 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), Exit> {
         gpus,
         labels: config.labels(),
         drain_timeout: config.drain_timeout,
+        lifetime,
         allows_exec: !config.no_exec,
         input_cache_mb: config.input_cache_mb,
         accounts: config.accounts(),
@@ -265,6 +273,7 @@ pub struct Options {
     pub labels: BTreeMap<String, String>,
     /// How long running jobs may continue after the agent is asked to stop.
     pub drain_timeout: Duration,
+    pub lifetime: Lifetime,
     pub allows_exec: bool,
     /// The limit of the cache for inputs; `None`: it depends on the size of the disk.
     pub input_cache_mb: Option<u64>,
@@ -306,16 +315,21 @@ pub async fn serve<D: Dial>(dir: Arc<DataDir>, dialer: D, options: Options, shut
         work: dir.work(),
         program: options.watchdog.clone(),
     };
-    let shared = share(id, &dir, &options, &keeper, (cgroups, limiter), room, files);
+    let shared = share(id, &dir, &options, (&keeper, &shutdown), (cgroups, limiter), room, files);
     found.ended.into_iter().for_each(|attempt| shared.roster.insert(Arc::new(attempt)));
     found.alive.into_iter().for_each(|alive| take_over(&shared, alive));
     found.exited.into_iter().for_each(|exited| resume_outputs(&shared, exited));
     found.declined.into_iter().for_each(|(key, why)| shared.roster.decline(key, why));
     let session = Session::new(Arc::clone(&shared), dialer, servers, registration);
+    let drained = async {
+        shutdown.due(&options.lifetime).await;
+        let patience = options.drain_timeout.min(options.lifetime.left());
+        shutdown.drain(&shared.roster, patience, options.lifetime.end, session.announce_drain(patience)).await
+    };
     let ended = tokio::select! {
         exit = session.run() => Err(exit),
         exit = session.abandoned(options.abandoned_after) => Err(exit),
-        ending = shutdown.drain(&shared.roster, options.drain_timeout, session.announce_drain(options.drain_timeout)) => Ok(ending),
+        ending = drained => Ok(ending),
     };
     // After an orderly end no job runs on. The next process reports the jobs that are killed here.
     keeper.leases().kill_all();
@@ -365,7 +379,7 @@ fn share(
     id: String,
     dir: &Arc<DataDir>,
     options: &Options,
-    keeper: &LeaseKeeper,
+    (keeper, shutdown): (&LeaseKeeper, &Shutdown),
     (cgroups, limiter): (Option<CgroupRoot>, Limiter),
     room: WorkerCapacity,
     files: Files,
@@ -380,6 +394,7 @@ fn share(
         limiter,
         leases: keeper.leases(),
         roster: Arc::clone(&roster),
+        shutdown: shutdown.clone(),
         accounts: options.accounts.clone(),
         capacity_wait: options.capacity_wait,
         has_gpus: !options.gpus.is_empty(),
@@ -402,6 +417,7 @@ fn share(
         sequence: AtomicU64::new(0),
         answered: Mutex::new(Instant::now()),
         allows_exec: options.allows_exec,
+        lifetime: options.lifetime,
         tasks: TaskTracker::new(),
     })
 }

@@ -2,7 +2,11 @@
 //! TLS provider, signals. The same program is also the watchdog of each job, the process that holds the jobs' control
 //! groups, those through which people take part in jobs, and the one that moves files as a job's user.
 
-use std::{io::IsTerminal as _, process::ExitCode};
+use std::{
+    io::IsTerminal as _,
+    process::ExitCode,
+    time::{Duration, Instant},
+};
 
 use hodei_agent::{
     config::Config,
@@ -19,6 +23,9 @@ use tokio::{
     sync::watch,
 };
 use tracing_subscriber::filter::LevelFilter;
+
+/// A SIGTERM that follows another so soon is the same request: a batch system and a wrapper script may each send one.
+const SIGTERM_REPEAT_PERIOD: Duration = Duration::from_secs(1);
 
 fn main() -> ExitCode {
     // The watchdog and the group holder must not set up anything that only an agent needs.
@@ -92,10 +99,14 @@ async fn count_signals(requests: watch::Sender<u32>) {
         }
     };
     tokio::pin!(terminal_closed);
-    let mut has_terminal = true;
+    let (mut has_terminal, mut first_term) = (true, None);
     loop {
         tokio::select! {
-            _ = term.recv() => {}
+            _ = term.recv() => match first_term {
+                None => first_term = Some(Instant::now()),
+                Some(at) if at.elapsed() < SIGTERM_REPEAT_PERIOD => continue,
+                Some(_) => {}
+            },
             _ = interrupt.recv() => {}
             () = &mut terminal_closed, if has_terminal => has_terminal = false,
         }

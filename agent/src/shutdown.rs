@@ -1,16 +1,28 @@
-//! The end of the process: the first request drains the agent, the second one ends it at once.
+//! The end of the process: the first request drains the agent, the second one ends it at once. An agent with a
+//! [`Lifetime`] also drains without a request.
 
-use std::{future::Future, time::Duration};
+use std::{
+    future::Future,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use tokio::{
     sync::watch,
     time::{Instant, timeout},
 };
 
-use crate::{attempt::Stop, roster::Roster};
+use crate::{
+    attempt::Stop,
+    clock::{self, Boot},
+    lifetime::Lifetime,
+    roster::Roster,
+};
 
 /// The longest grace period of jobs that are handed back. Whoever stops the agent has to wait for it.
 pub const MAX_GRACE_PERIOD: Duration = Duration::from_secs(30);
+/// How far apart the signals to the agent and to its jobs may be when every process of the machine gets SIGTERM.
+pub const SIGTERM_WINDOW: Duration = Duration::from_secs(2);
 /// How long the nodes may take to acknowledge the results of jobs that were killed.
 const HAND_BACK_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -27,6 +39,7 @@ pub enum Ending {
 #[derive(Clone, Debug)]
 pub struct Shutdown {
     requests: watch::Receiver<u32>,
+    requested_at: Arc<OnceLock<Instant>>,
 }
 
 impl Shutdown {
@@ -34,31 +47,55 @@ impl Shutdown {
     #[must_use]
     pub fn new() -> (watch::Sender<u32>, Self) {
         let (sender, requests) = watch::channel(0);
-        (sender, Self { requests })
+        (sender, Self { requests, requested_at: Arc::default() })
     }
 
     pub async fn requested(&self) {
         self.at_least(1).await;
+        self.requested_at.get_or_init(Instant::now);
     }
 
-    /// Waits until the process is asked to end, and then until its jobs have ended and their results are acknowledged.
+    /// Whether the first request has come within [`SIGTERM_WINDOW`] before now, or comes as soon after.
+    pub async fn coincides(&self) -> bool {
+        let now = Instant::now();
+        timeout(SIGTERM_WINDOW, self.requested()).await.is_ok()
+            && self.requested_at.get().is_some_and(|at| now <= *at + SIGTERM_WINDOW)
+    }
+
+    /// Waits until the process is asked to end, or until its lifetime requires a drain.
+    pub async fn due(&self, lifetime: &Lifetime) {
+        tokio::select! {
+            () = self.requested() => {}
+            () = clock::sleep_until(lifetime.drain_at) => tracing::info!("the time of --ends-in is almost over"),
+        }
+    }
+
+    /// Waits until the jobs have ended and their results are acknowledged, but not beyond `end`.
     ///
     /// Jobs that take longer than `patience` get SIGTERM, their grace period and SIGKILL, and are handed back to the
     /// cluster. `announced` tells the cluster of the drain and ends within a time of its own, which counts towards
     /// `patience`. New jobs are declined only after that: until then jobs may be on their way here, and none should be
     /// declined without need.
-    pub async fn drain(&self, roster: &Roster, patience: Duration, announced: impl Future<Output = ()>) -> Ending {
-        self.at_least(1).await;
+    pub async fn drain(
+        &self,
+        roster: &Roster,
+        patience: Duration,
+        end: Boot,
+        announced: impl Future<Output = ()>,
+    ) -> Ending {
         tracing::info!("draining: no new jobs, running ones may finish");
         let drained = async {
             let begun = Instant::now();
             announced.await;
             roster.drain();
-            hand_back(roster, patience.saturating_sub(begun.elapsed())).await;
+            hand_back(roster, patience.saturating_sub(begun.elapsed()), end).await;
         };
         tokio::select! {
             () = drained => Ending::Drained,
-            () = self.at_least(2) => {
+            () = async {
+                self.requested().await;
+                self.at_least(2).await;
+            } => {
                 tracing::warn!("asked to stop again: exiting immediately");
                 Ending::AtOnce
             }
@@ -73,13 +110,16 @@ impl Shutdown {
     }
 }
 
-async fn hand_back(roster: &Roster, patience: Duration) {
+async fn hand_back(roster: &Roster, patience: Duration, end: Boot) {
     if timeout(patience, roster.empty()).await.is_ok() {
         return;
     }
     tracing::warn!("jobs still run: they get SIGTERM, their grace period and SIGKILL, and are handed back");
-    roster.all().iter().for_each(|attempt| attempt.stop(Stop::HandBack { within: MAX_GRACE_PERIOD }));
-    if timeout(MAX_GRACE_PERIOD + HAND_BACK_TIMEOUT, roster.empty()).await.is_err() {
+    // Of the time until the end, half is for the jobs, a quarter for their results, and the rest for leaving the cluster.
+    let left = end.until(Boot::now());
+    let within = MAX_GRACE_PERIOD.min(left / 2);
+    roster.all().iter().for_each(|attempt| attempt.stop(Stop::HandBack { within }));
+    if timeout(within + HAND_BACK_TIMEOUT.min(left / 4), roster.empty()).await.is_err() {
         tracing::warn!("the nodes have not acknowledged everything; the rest stays on disk for the next start");
     }
 }

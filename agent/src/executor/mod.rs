@@ -21,6 +21,7 @@ mod script;
 pub mod secrets;
 pub mod slots;
 pub mod spawn;
+mod stopped;
 pub mod transfers;
 pub mod turn;
 
@@ -55,6 +56,7 @@ use crate::{
     log::{capture::Captured, mask::Mask, output::Output},
     roster::Roster,
     shortage::Shortage,
+    shutdown::Shutdown,
     terminal::attend,
     watchdog::{
         final_report::AttemptOutcome,
@@ -86,6 +88,7 @@ pub struct Executor {
     pub limiter: Limiter,
     pub leases: Leases,
     pub roster: Arc<Roster>,
+    pub shutdown: Shutdown,
     pub accounts: Accounts,
     pub capacity_wait: Duration,
     pub has_gpus: bool,
@@ -202,9 +205,9 @@ impl Executor {
         let reason = match outcome {
             Some(AttemptOutcome::Ended(end)) => {
                 job.changed |= end.group_killed;
-                let status = end.status();
-                let cause = if lease_lost { Cause::LeaseLost } else { end.cause };
-                outcome::reason(cause, status, end.out_of_memory)
+                let (status, out_of_memory) = (end.status(), end.out_of_memory);
+                let cause = if lease_lost { Cause::LeaseLost } else { self.final_cause(end).await };
+                outcome::reason(cause, status, out_of_memory)
             }
             Some(AttemptOutcome::NotStarted(why)) => {
                 self.not_started(attempt, why, Some(job)).await;

@@ -25,7 +25,14 @@ pub fn reason(cause: Cause, status: ExitStatus, out_of_memory: bool) -> Reason {
         Cause::Itself => ("exited", String::new(), ""),
         Cause::Cancelled(why) => ("cancelled", why, ""),
         Cause::Timeout => ("timeout", String::new(), "timeout"),
-        Cause::HandedBack => ("worker_lost", "the agent was stopped".to_owned(), ""),
+        Cause::HandedBack => {
+            return Reason {
+                cause: "stopped".to_owned(),
+                exit_code: reason.exit_code,
+                signal: reason.signal,
+                ..lost("the agent was stopped")
+            };
+        }
         Cause::LeaseLost => ("worker_lost", "the lease was lost".to_owned(), ""),
         Cause::Unguarded => ("worker_lost", "the guardian of its watchdog died".to_owned(), ""),
     };

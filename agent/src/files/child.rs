@@ -12,7 +12,10 @@ use std::{
 };
 
 use nix::{
-    sys::{prctl::set_pdeathsig, signal::Signal},
+    sys::{
+        prctl::set_pdeathsig,
+        signal::{SigSet, Signal},
+    },
     unistd::{Gid, Uid, setgid, setgroups, setuid},
 };
 use tokio_util::sync::CancellationToken;
@@ -69,6 +72,8 @@ pub(super) fn run(
 
 #[must_use]
 pub fn main() -> ExitCode {
+    // If every process of the machine gets SIGTERM, the outputs of a job that has succeeded are still needed.
+    let _ = SigSet::from(Signal::SIGTERM).thread_block();
     let answer = |agent: Socket| agent.send(&serde_json::to_vec(&serve(&agent))?, &[]);
     if take_stdin().map(Socket::inherited).and_then(answer).is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

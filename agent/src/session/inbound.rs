@@ -53,6 +53,10 @@ fn run_job(shared: &Arc<Shared>, run: RunJob) {
     let Some(spec) = run.spec else {
         return shared.roster.decline(key, "the request contains no job");
     };
+    // The scheduler checks this, too, unless the leader is of an older release or its clock is wrong.
+    if Duration::from_millis(spec.timeout_ms) > shared.lifetime.left() {
+        return shared.roster.decline(key, "the worker ends before the job's timeout would pass");
+    }
     let lost_after = duration_or(run.lost_after_ms, DEFAULT_LEASE_DURATION);
     if let Err(why) = shared.leases.admit(key, run.heartbeat, lost_after) {
         return shared.roster.decline(key, why.to_string());

@@ -41,6 +41,7 @@ use crate::{
     error::{Exit, NOT_ALLOWED},
     executor::Executor,
     lease_keeper::Leases,
+    lifetime::{self, Lifetime},
     metrics::Metrics,
     roster::Heartbeat,
     roster::Roster,
@@ -88,6 +89,7 @@ pub struct Shared {
     /// When the leader last answered a heartbeat.
     pub answered: Mutex<Instant>,
     pub allows_exec: bool,
+    pub lifetime: Lifetime,
     /// Owns every task that this session spawns.
     pub tasks: TaskTracker,
 }
@@ -243,7 +245,12 @@ impl<D: Dial> Session<D> {
 
     async fn register(&self, client: &mut WorkerAgentServiceClient<Channel>) -> Result<(), StreamEnd> {
         crate::failpoint!("agent::before-register");
-        match timeout(self.patience(), client.register(self.registration.clone())).await {
+        let mut registration = self.registration.clone();
+        if self.shared.lifetime != Lifetime::UNLIMITED {
+            // The cluster counts from the registration, so each try says what is left.
+            registration.labels.insert(lifetime::LABEL.to_owned(), self.shared.lifetime.left().as_secs().to_string());
+        }
+        match timeout(self.patience(), client.register(registration)).await {
             Ok(Ok(_)) => {
                 // From now on, no agent process has to report the attempts that an earlier one has declined.
                 let (dir, declined) = (Arc::clone(&self.shared.dir), self.shared.roster.declined());

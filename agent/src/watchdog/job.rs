@@ -9,10 +9,11 @@ use std::{
 use nix::poll::PollTimeout;
 
 use super::{
+    complain,
     memory::OomKills,
     process::{self, Image, SpawnOptions},
     tree::Tree,
-    wire::{NotStarted, Report},
+    wire::{Cause, End, NotStarted, Report},
 };
 use crate::{
     cgroup::Cgroup,
@@ -38,6 +39,7 @@ pub struct Job {
     pub oom_kills: OomKills,
     /// When to report to the agent that the job runs. `None` after the report.
     pub report_at: Option<Boot>,
+    pub started_at: Boot,
     /// What the job was started from.
     image: Image,
     has_secrets: bool,
@@ -66,6 +68,7 @@ impl Job {
             limits,
             oom_kills,
             report_at: Some(now.plus(START_REPORT_DELAY)),
+            started_at: now,
             image,
             has_secrets,
             private,
@@ -78,6 +81,15 @@ impl Job {
         let options =
             SpawnOptions { cgroup, limits: limits.collect(), stdin: Some(connection), ..SpawnOptions::default() };
         command::start(&self.image, options).map(drop)
+    }
+
+    /// Reaps the main process, which has ended or was killed.
+    pub fn reap(&mut self, cause: Cause) -> End {
+        if let Err(error) = self.tree.reap_main() {
+            complain(format_args!("cannot wait for the process: {error}"));
+        }
+        let (status, usage) = self.tree.end().unwrap_or_default();
+        End { cause, status, out_of_memory: false, usage, group_killed: false }
     }
 
     /// Whether the job had secrets, and an agent would accept its values.

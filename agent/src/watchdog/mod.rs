@@ -30,6 +30,9 @@
 //! does not affect the next job. If there is no agent, the watchdog leaves a final report in the record of each attempt
 //! that it has run ([`final_report`]), with the output that no agent has read, and starts no further job.
 //!
+//! **SIGTERM** to the watchdog means that the machine is being taken away (`signals`). The watchdog hands back its job as
+//! in a drain, whatever the job's exit code, and starts no further job.
+//!
 //! **The next agent process.** A new connection takes the place of the old one, because the lock of the data directory
 //! allows only one agent at a time. The new agent gets the output and continues where the last one stopped.
 //!
@@ -56,6 +59,7 @@ pub mod process;
 pub mod recovery_timeout;
 pub mod reports;
 mod run;
+mod signals;
 mod silence;
 pub mod termination;
 mod timer;

@@ -12,11 +12,7 @@ use std::{
 use nix::{
     errno::Errno,
     poll::{PollFd, PollFlags, PollTimeout, poll},
-    sys::{
-        prctl,
-        signal::{SigSet, Signal},
-        signalfd::{SfdFlags, SignalFd},
-    },
+    sys::prctl,
     unistd::setsid,
 };
 
@@ -30,6 +26,7 @@ use super::{
     launch_queue::{LaunchQueue, OrderEffect, QueuedLaunch},
     phase::Phase,
     process::SpawnOptions,
+    signals::Signals,
     silence::Silence,
     termination::{DueSignal, Termination},
     timer::Timer,
@@ -40,6 +37,7 @@ use crate::{
     cgroup::{Cgroup, KnownGroups},
     clock::Boot,
     log::output::Memory,
+    shutdown::MAX_GRACE_PERIOD,
     socket::{Received, Socket},
 };
 
@@ -68,7 +66,7 @@ struct Watchdog {
     agent: Option<Socket>,
     /// `None` once the guardian is gone.
     guardian: Option<OwnedFd>,
-    children: SignalFd,
+    signals: Signals,
     timer: Timer,
     /// The `oom_score_adj` for the job, as the guardian has computed it.
     oom_score: Option<String>,
@@ -95,14 +93,12 @@ impl Watchdog {
         // Fails only for a process that leads a session already.
         let _ = setsid();
         prctl::set_child_subreaper(true)?;
-        let mut child = SigSet::empty();
-        child.add(Signal::SIGCHLD);
         let Inherited { agent, guardian, current_job, oom_score } = inherited;
         let mut this = Self {
             listener: Socket::listen(Path::new(SOCKET))?,
             agent: Some(Socket::inherited(agent)),
             guardian: Some(guardian),
-            children: SignalFd::with_flags(&child, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?,
+            signals: Signals::new()?,
             timer: Timer::new()?,
             oom_score,
             current_job,
@@ -132,6 +128,7 @@ impl Watchdog {
                 self.accept();
             }
             self.look(Boot::now());
+            self.is_closed |= self.signals.has_sigterm;
             self.start_next();
         }
         self.ends.finish();
@@ -158,7 +155,7 @@ impl Watchdog {
             self.timer.ring_at(self.next())?;
         }
         let others = [self.listener.as_fd(), self.timer.as_fd()];
-        let mut sources: Vec<_> = [self.children.as_fd()]
+        let mut sources: Vec<_> = [self.signals.as_fd()]
             .into_iter()
             .chain(self.guardian.iter().map(|guardian| guardian.as_fd()))
             .chain(others.into_iter().chain(self.agent.as_ref().map(|agent| agent.as_fd())).filter(|_| !is_brief))
@@ -171,9 +168,9 @@ impl Watchdog {
         let is_ready = |at: usize| sources.get(at).is_some_and(|source| source.any() == Some(true));
         let first = 1 + usize::from(self.guardian.is_some());
         let [listener, timer, agent] = [0, 1, 2].map(|at| is_ready(first + at));
-        let (children, guardian_is_gone) = (is_ready(0), first == 2 && is_ready(1));
-        if children {
-            let _ = self.children.read_signal();
+        let (signals, guardian_is_gone) = (is_ready(0), first == 2 && is_ready(1));
+        if signals {
+            self.signals.read();
         }
         if timer {
             self.timer.stop()?;
@@ -382,7 +379,14 @@ impl Watchdog {
     }
 
     fn look_at_running(&mut self, mut job: Box<Job>, mut termination: Termination, now: Boot) {
-        if !job.tree.main_has_ended() {
+        let has_ended = job.tree.main_has_ended();
+        if has_ended {
+            self.signals.settle(now.until(job.started_at));
+        }
+        if self.signals.has_sigterm {
+            termination.hand_back(MAX_GRACE_PERIOD, now);
+        }
+        if !has_ended {
             match termination.due(now) {
                 Some(DueSignal::Terminate) => job.tree.terminate(),
                 Some(DueSignal::Kill) => job.tree.kill(),
@@ -398,7 +402,7 @@ impl Watchdog {
         if *termination.cause() == Cause::Itself {
             if job.tree.has_only_main() {
                 // No process is left that could create another one.
-                let end = Self::reap(&mut job, Cause::Itself);
+                let end = job.reap(Cause::Itself);
                 return self.has_ended(job, end, termination.deadline());
             }
             self.report_start(&mut job);
@@ -420,16 +424,8 @@ impl Watchdog {
 
     fn end(&mut self, mut job: Box<Job>, cause: Cause, until: Boot, now: Boot) {
         job.tree.kill();
-        let end = Self::reap(&mut job, cause);
+        let end = job.reap(cause);
         self.look_at_rest(job, end, until, (MIN_POLL_INTERVAL, now), now);
-    }
-
-    fn reap(job: &mut Job, cause: Cause) -> End {
-        if let Err(error) = job.tree.reap_main() {
-            complain(format_args!("cannot wait for the process: {error}"));
-        }
-        let (status, usage) = job.tree.end().unwrap_or_default();
-        End { cause, status, out_of_memory: false, usage, group_killed: false }
     }
 
     /// Kills the remaining processes until none is left.

@@ -94,7 +94,7 @@ pub enum Cause {
     Itself,
     Cancelled(String),
     Timeout,
-    /// The agent had to end before the job did.
+    /// The agent or its machine had to end before the job did.
     HandedBack,
     /// Its lease was refused or ran out.
     LeaseLost,
