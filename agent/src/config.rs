@@ -42,6 +42,12 @@ pub struct Config {
     /// Maximum number of concurrent jobs; default: the number of cores
     #[arg(long, env = "HODEI_CAPACITY", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub capacity: Option<u32>,
+    /// Cores for jobs, if the agent may use only a part of its machine; default: detected
+    #[arg(long, env = "HODEI_CPUS", value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    pub cpus: Option<u32>,
+    /// Memory for jobs in MiB, if the agent may use only a part of its machine; default: detected
+    #[arg(long, env = "HODEI_MEMORY_MB", value_parser = clap::value_parser!(u32).range(1..), value_name = "MIB")]
+    pub memory_mb: Option<u32>,
     /// GPUs for jobs: auto (detect NVIDIA GPUs), a count, or a list (0,1 or GPU-…); a list of one ends with a comma: 1,
     #[arg(long, env = "HODEI_GPUS", value_parser = gpu::parse, default_value = "auto", value_name = "GPUS")]
     pub gpus: gpu::Choice,
@@ -125,7 +131,7 @@ impl Config {
     /// How many jobs may run at a time.
     #[must_use]
     pub fn capacity(&self) -> u32 {
-        self.capacity.unwrap_or_else(cores)
+        self.capacity.or(self.cpus).unwrap_or_else(cores)
     }
 }
 

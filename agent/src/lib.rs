@@ -196,6 +196,8 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), Exit> {
         issued,
         servers,
         capacity: config.capacity(),
+        cpus: config.cpus,
+        memory_mb: config.memory_mb,
         capacity_wait: CAPACITY_WAIT_TIMEOUT,
         gpus,
         labels: config.labels(),
@@ -265,6 +267,9 @@ pub struct Options {
     pub servers: Vec<String>,
     /// How many jobs may run at the same time.
     pub capacity: u32,
+    /// The cores and the memory for jobs; `None`: those of the machine.
+    pub cpus: Option<u32>,
+    pub memory_mb: Option<u32>,
     /// How long an attempt waits for free capacity before the agent gives it back.
     pub capacity_wait: Duration,
     /// The GPUs for jobs, by the names that CUDA has for them; at most 1,024.
@@ -442,8 +447,8 @@ fn registration(
         session_id: id.to_owned(),
         capacity: Some(Capacity {
             slots: options.capacity,
-            cpu_millis: u64::from(config::cores()) * 1_000,
-            memory_mb,
+            cpu_millis: u64::from(options.cpus.unwrap_or_else(config::cores)) * 1_000,
+            memory_mb: options.memory_mb.map_or(memory_mb, u64::from),
             storage_mb,
             gpu: u32::try_from(options.gpus.len()).expect("a bounded number"),
         }),

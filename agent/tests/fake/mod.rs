@@ -449,6 +449,8 @@ impl Agent {
             issued: IssueTime::default(),
             servers,
             capacity: 4,
+            cpus: None,
+            memory_mb: None,
             // A busy machine must not decide which attempts are declined.
             capacity_wait: Duration::from_secs(60),
             gpus: Vec::new(),
