@@ -23,8 +23,9 @@ impl State {
         let number = newest.map_or(FIRST_KEY, |key| key.number) + 1;
         check(number <= MAX_KEYS, "key", "at most 10,000 keys")?;
         check(newest.is_none_or(|key| key.link.new_id() == link.old_id()), "key", "a successor of the newest key")?;
-        let mut older = self.secrets_keys().map(|key| key.link.old_id()).chain([link.old_id()]);
-        check(older.all(|id| id != link.new_id()), "key", "a key that was not used before")?;
+        let was_used =
+            link.new_id() == link.old_id() || self.secrets_keys().any(|key| key.link.old_id() == link.new_id());
+        check(!was_used, "key", "a key that was not used before")?;
         let fits = [&link.new, &link.old].iter().all(|sealed| (1..=MAX_SEALED_KEY).contains(&sealed.bytes.len()));
         check(fits, "key", "a sealed key of 256 bits")?;
         let (added_at, added_by) = (self.stamp(), context.caller);
