@@ -1,15 +1,20 @@
-//! Workers that are made by an executable: the ssh example, and executables that fail.
+//! Workers that are made by an executable: the ssh example, executables that fail, and a queue of bootstrap scripts.
 
 use std::{
     fs,
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
+    process::Stdio,
     time::{Duration, Instant},
 };
 
 use cluster_tests::{Cluster, processes, wait};
-use nix::sys::signal::{Signal, kill};
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
 use tempfile::TempDir;
+use tokio::process::Command;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How soon a user must see why there is no worker.
@@ -124,4 +129,94 @@ async fn each_executable_that_fails_is_named_in_one_line_and_other_jobs_go_on() 
         println!("{name}: told after {:.1} s", submitted.elapsed().as_secs_f64());
     }
     assert_eq!(cluster.cli().ok(&["job", "run", "--", "echo", "others"]).await.trim(), "others");
+}
+
+/// A batch system in which each machine is a file with its bootstrap script, in the directory that `config` names.
+const QUEUE: &str = r#"#!/bin/sh
+asked=$(cat)
+get() { printf %s "$asked" | jq -r "$1"; }
+cd "$(get .config)" || exit
+name=$(get '.worker // .id // ""')
+state() { printf '{"id": "%s", "worker": "%s", "phase": "created", "message": "behind others"}' "$1" "$1"; }
+case $1 in
+create) get .bootstrap >".$name" && mv ".$name" "$name" && state "$name" ;;
+status) if [ -e "$name" ]; then state "$name"; else echo null; fi ;;
+list) for name in *; do [ ! -e "$name" ] || state "$name"; done | jq -s ;;
+*) rm -f "$name" ;;
+esac
+"#;
+
+/// A machine that has only one program for downloads.
+fn machine_with(program: &str, machines: &Machines, script: &str) -> Command {
+    let home = tempfile::tempdir_in(machines.0.path()).unwrap().keep();
+    for name in
+        "sh cat chmod date grep head mkdir mktemp mv rm sed sha256sum sleep tr true uname".split(' ').chain([program])
+    {
+        let found = ["/usr/bin", "/bin"]
+            .map(|directory| Path::new(directory).join(name))
+            .into_iter()
+            .find(|path| path.exists());
+        std::os::unix::fs::symlink(found.unwrap_or_else(|| panic!("{name} is not installed")), home.join(name))
+            .unwrap();
+    }
+    fs::write(home.join("script"), script).unwrap();
+    let mut command = Command::new("/bin/sh");
+    command.args(["-s", "--", "--label", "from=provider"]).stdin(fs::File::open(home.join("script")).unwrap());
+    command.env_clear().env("PATH", &home).env("TMPDIR", &home).env("HODEI_BOOTSTRAP_TIMEOUT", "0");
+    command.current_dir(home).stdout(Stdio::null()).kill_on_drop(true);
+    command
+}
+
+/// The script with another value for a variable.
+fn with_value(script: &str, name: &str, value: &str) -> String {
+    script.replace("\nhodei_bootstrap() {", &format!("\n{name}=\"{value}\"\nhodei_bootstrap() {{"))
+}
+
+#[tokio::test]
+async fn a_queued_machine_downloads_its_agent_after_the_ca_was_rotated() {
+    let (machines, queue) = (Machines(tempfile::tempdir().unwrap()), tempfile::tempdir().unwrap());
+    let cluster = node_with(&[("queue", QUEUE)]).await;
+    offer(&cluster, "queue", &["--set", &format!("config={}", queue.path().display())]).await;
+    cluster
+        .cli()
+        .ok(&["pool", "set", "queue", "--provider", "queue", "--fixed-size", "--cpu", "1", "--memory", "1GiB"])
+        .await;
+    let job = cluster.submit(&["--pool", "queue"], &["true"]).await;
+    wait::until_true("explain shows the provider's message", WAIT_TIMEOUT, || async {
+        cluster.cli().ok(&["job", "explain", &job]).await.contains("behind others")
+    })
+    .await;
+    let worker = cluster.cli().json(&["provider", "get", "queue"]).await["made"][0]["id"].as_str().unwrap().to_owned();
+    let script = fs::read_to_string(queue.path().join(&worker)).unwrap();
+    // The first node does not answer.
+    let script = with_value(&script, "HODEI_SERVER", "127.0.0.1:1,$HODEI_SERVER");
+    cluster.cli().ok(&["ca", "add"]).await;
+    cluster.cli().ok(&["ca", "use", "2"]).await;
+
+    let other_key = format!("sha256//{}=", "A".repeat(43));
+    let other_token = format!("${{HODEI_TOKEN%.*}}.{}", "a".repeat(52));
+    for (program, name, value, said) in [
+        ("curl", "node_name", "other.hodei.internal", "curl: (60)"),
+        ("curl", "HODEI_TOKEN", other_token.as_str(), "401"),
+        ("wget", "node_keys", other_key.as_str(), "pinned"),
+        ("wget", "agent_sha256", "00", "another SHA-256"),
+    ] {
+        let failed = machine_with(program, &machines, &with_value(&script, name, value)).output().await.unwrap();
+        let errors = String::from_utf8(failed.stderr).unwrap();
+        let last = errors.lines().last().unwrap_or_default();
+        assert!(!failed.status.success() && last.starts_with("bootstrap: ") && last.contains(said), "{name}: {errors}");
+        assert!(!errors.contains("hodei1."), "{errors}");
+    }
+
+    // The downloads have not used the token up.
+    let mut agent = machine_with("curl", &machines, &script).spawn().unwrap();
+    cluster.wait_state(&job, "Succeeded").await;
+    assert_eq!(cluster.cli().json(&["worker", "get", &worker]).await["labels"]["from"], "provider");
+    let pid = agent.id().unwrap();
+    assert!(
+        fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|path| path.ends_with("hodei-agent")),
+        "the shell became the agent"
+    );
+    kill(Pid::from_raw(pid.try_into().unwrap()), Signal::SIGTERM).unwrap();
+    tokio::time::timeout(WAIT_TIMEOUT, agent.wait()).await.unwrap().unwrap();
 }

@@ -1,0 +1,163 @@
+//! A model of a batch system behind a pool: machines are queued for random times, are smaller than ordered, end after a while,
+//! and may be taken away. Every job that fits a machine runs, and the pool stops ordering for those that do not.
+
+use std::collections::BTreeMap;
+
+use hodei_state::{
+    Want,
+    command::{Command, OpenSession, PutPool, PutProvider, SubmitJob, UseToken, WantWorker},
+    ids::{Caller, JobId, Role, SessionId, WorkerId},
+    job::{JobState, LogEnd, Reason},
+    more::More,
+    outcome::Outcome,
+    provider::{Failure, MadeWorker, Phase, Pool, Pull},
+    provision,
+    registry::{AgentInfo, Capacity, SessionRef},
+    spec::{Body, JobSpec, Resources, defaults},
+};
+use proptest::prelude::*;
+
+use crate::crowds::{ADMIN, NODE, World};
+
+const TICK_MS: u64 = 300_000;
+const LIFETIME_MS: u64 = 12 * TICK_MS;
+const ORDERED: Capacity = Capacity { slots: 8, cpu_millis: 8_000, memory_mb: 16_000, storage_mb: 0, gpu: 0 };
+const DELIVERED: Capacity = Capacity { memory_mb: 15_000, ..ORDERED };
+
+/// What happens to an order: after how many ticks it leaves the queue, and whether it is taken away instead.
+type Fate = (u64, bool);
+
+struct Batch {
+    world: World,
+    fates: Vec<Fate>,
+    /// When each ordered machine leaves the queue, and whether it is taken away.
+    queue: BTreeMap<WorkerId, Fate>,
+    orders: usize,
+}
+
+impl Batch {
+    fn new(max: u32, fates: Vec<Fate>) -> Self {
+        let mut world = World::with_workers([]);
+        let (name, kind) = ("batch".to_string(), "custom".to_string());
+        let provider = PutProvider { name: name.clone(), kind, settings: [].into(), node: None, more: More::default() };
+        world.apply(ADMIN, Command::PutProvider(Box::new(provider)));
+        let pool = PutPool {
+            name: name.clone(),
+            providers: vec![name],
+            image: None,
+            allowed_images: Vec::new(),
+            size: ORDERED,
+            labels: [].into(),
+            max,
+            warm: 0,
+            idle_ms: TICK_MS,
+            jobs_per_worker: 0,
+            pull: Pull::Missing,
+            more: More::default().with(Pool::FIXED_SIZE, &true),
+        };
+        world.apply(ADMIN, Command::PutPool(Box::new(pool)));
+        Self { world, fates, queue: BTreeMap::new(), orders: 0 }
+    }
+
+    fn tick(&mut self) {
+        self.world.now += TICK_MS;
+        let made: Vec<_> = self.world.state.made_workers().filter(|made| made.gone_at.is_none()).cloned().collect();
+        made.iter().for_each(|made| self.advance(made));
+        self.world.hear();
+        let plan = self.world.plan();
+        let decided = provision(&self.world.state, self.world.liveness.memory(), self.world.now(), &plan);
+        for command in plan.commands {
+            // Jobs take no time.
+            if let Outcome::Assigned { attempt } = self.world.apply(NODE, command) {
+                let worker = self.world.state.attempt(attempt.job, attempt.attempt).unwrap().worker;
+                let (by, reason) = (SessionRef { worker, session: SessionId(1) }, Reason::Exited { code: 0 });
+                self.world.apply(NODE, Command::JobResult { attempt, by, reason, log: LogEnd::default(), part: None });
+            }
+        }
+        decided.wants.into_iter().for_each(|want| self.order(want));
+        for command in decided.commands {
+            assert!(matches!(command, Command::ReleaseWorker { .. }), "nothing times out or fails: {command:?}");
+            self.world.apply(NODE, command);
+        }
+    }
+
+    fn order(&mut self, Want { pool, number, provider, image, size }: Want) {
+        assert_eq!(size, ORDERED);
+        let (ticks, is_taken_away) = self.fates.get(self.orders).copied().unwrap_or((1, false));
+        self.orders += 1;
+        let worker = WorkerId(u128::from(number) + 100);
+        let want =
+            WantWorker { worker, secret: secret(worker), pool, number, provider, image, size, more: More::default() };
+        self.world.apply(NODE, Command::WantWorker(Box::new(want)));
+        self.step(worker, Phase::Created);
+        self.queue.insert(worker, (self.world.now + ticks * TICK_MS, is_taken_away));
+    }
+
+    fn step(&mut self, worker: WorkerId, phase: Phase) {
+        self.world.apply(NODE, Command::WorkerStep { worker, phase, engine_id: None, more: More::default() });
+    }
+
+    fn advance(&mut self, made: &MadeWorker) {
+        let (worker, (starts_at, is_taken_away), more) = (made.id, self.queue[&made.id], More::default());
+        if made.is_over() {
+            self.world.apply(NODE, Command::WorkerGone { worker, more });
+        } else if made.is_coming() && self.world.now >= starts_at && is_taken_away {
+            self.step(worker, Phase::Failed { failure: Failure::StartTimeout, message: String::new() });
+        } else if made.is_coming() && self.world.now >= starts_at {
+            self.connect(worker);
+        } else if self.world.now >= starts_at + LIFETIME_MS {
+            self.world.apply(NODE, Command::WorkerExited { worker, message: String::new(), more });
+        }
+    }
+
+    fn connect(&mut self, worker: WorkerId) {
+        let (key, role, address, version) = (secret(worker), Role::Agent, String::new(), String::new());
+        let used =
+            UseToken { secret: key, role, nonce: [1; 16], key, id: worker.0, address, version, feature_level: 1 };
+        self.world.apply(NODE, Command::UseToken(used));
+        let labels = [("hodei.lifetime".to_string(), (LIFETIME_MS / 1_000).to_string())].into();
+        let info = AgentInfo { capacity: DELIVERED, labels, ..AgentInfo::default() };
+        let on = SessionRef { worker, session: SessionId(1) };
+        let open = OpenSession { on, previous: None, info, adopted: Vec::new(), dead: Vec::new() };
+        self.world.apply(Caller::Agent(worker), Command::OpenSession(Box::new(open)));
+        self.world.apply(NODE, Command::AttachWorker { worker: on, stream: 1, gateway: 1 });
+    }
+}
+
+fn secret(worker: WorkerId) -> [u8; 32] {
+    let mut secret = [5; 32];
+    secret[..16].copy_from_slice(&worker.0.to_be_bytes());
+    secret
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 32, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn jobs_that_fit_run_and_the_pool_comes_to_rest(
+        max in 1_u32..5,
+        fates in prop::collection::vec((1_u64..30, prop::bool::weighted(0.2)), 0..6),
+        jobs in prop::collection::vec((0_u64..8, 1_u64..10, 0_u64..18, prop::option::of(1_u64..16)), 1..12),
+    ) {
+        let mut batch = Batch::new(max, fates);
+        let mut fits = BTreeMap::new();
+        for (job, (pause, cores, gigabytes, timeout)) in (1..).map(JobId).zip(jobs) {
+            (0..pause).for_each(|_| batch.tick());
+            let resources = Resources { cpu_millis: cores * 1_000, memory_mb: gigabytes * 1_000, ..Resources::default() };
+            let timeout_ms = timeout.map(|ticks| ticks * TICK_MS);
+            fits.insert(job, DELIVERED.holds(&Capacity::needed(&resources)) && timeout_ms < Some(LIFETIME_MS));
+            let (lost_after_ms, body) = (defaults::LOST_AFTER_MS, Body::Inline(vec![1]));
+            let spec = JobSpec { resources, timeout_ms, lost_after_ms, body, ..JobSpec::default() };
+            batch.world.apply(ADMIN, Command::SubmitJob(Box::new(SubmitJob { job, digest: [0; 32], idempotency_key: None, spec })));
+        }
+        (0..250).for_each(|_| batch.tick());
+        for (job, fits) in fits {
+            let state = batch.world.state.job(job).unwrap().state;
+            prop_assert_eq!(state, if fits { JobState::Succeeded } else { JobState::Pending }, "{}", job);
+        }
+        let orders = batch.orders;
+        (0..20).for_each(|_| batch.tick());
+        prop_assert_eq!(batch.orders, orders, "the pool orders no more");
+        prop_assert!(batch.world.state.made_workers().all(|made| made.gone_at.is_some()), "no machine is left");
+    }
+}
