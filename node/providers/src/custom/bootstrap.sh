@@ -9,7 +9,7 @@ hodei_bootstrap() {
   has() { command -v "$1" >/dev/null; }
   is_agent() { [ -f "$1" ] && [ "$(sha256sum <"$1")" = "$agent_sha256  -" ]; }
 
-  # Both read the token from stdin, because every user of the machine can see their arguments.
+  # Neither has the token in its arguments, which every user of the machine can see.
   with_curl() {
     has curl && curl -q --config - --fail --silent --show-error --noproxy '*' --connect-timeout 5 --speed-limit 1000 --speed-time 30 \
       --cacert "$dir/ca/ca.pem" --capath "$dir/ca" --resolve "$node_name:${1##*:}:${1%:*}" --output "$part" \
@@ -19,10 +19,11 @@ END
   }
   # wget cannot verify a name that DNS does not know, so it verifies the node's public key.
   with_wget() {
-    has wget && wget --config=/dev/stdin --no-verbose --no-proxy --tries=1 --connect-timeout=5 --read-timeout=30 --max-redirect=0 \
-      --no-check-certificate --pinnedpubkey="$node_keys" --output-document="$part" "https://$1$agent_path" <<END
+    has wget && (umask 077 && cat >"$part.wgetrc") <<END &&
 header = Authorization: Bearer $HODEI_TOKEN
 END
+      wget --config="$part.wgetrc" --no-verbose --no-proxy --tries=1 --connect-timeout=5 --read-timeout=30 --max-redirect=0 \
+        --no-check-certificate --pinnedpubkey="$node_keys" --output-document="$part" "https://$1$agent_path"
   }
   download() {
     for node in $(echo "$HODEI_SERVER" | tr , ' '); do
@@ -30,7 +31,7 @@ END
         is_agent "$part" && chmod 755 "$part" && mv -f "$part" "$agent" && return
         said="the download has another SHA-256 than $agent_sha256"
       fi
-      why="$node: $(echo "$said" | grep . | sed '/WARNING/d; /^ /d' | head -n 2 | tr '\n' ' ')"
+      why="$node: $(echo "$said" | grep . | sed '/WARNING/d; /^ /d; /^The certificate.s owner/d' | head -n 2 | tr '\n' ' ')"
       echo "bootstrap: $why" >&2
     done
     return 1
@@ -48,10 +49,11 @@ END
   part=$agent.$$
   deadline=$(($(date +%s) + ${HODEI_BOOTSTRAP_TIMEOUT:-180}))
   until is_agent "$agent" || download; do
-    rm -f "$part"
+    rm -f "$part" "$part.wgetrc"
     [ "$(date +%s)" -lt "$deadline" ] || fail "cannot download the agent from $HODEI_SERVER; last error: $why"
     sleep 5
   done
+  rm -f "$part.wgetrc"
   said=$("$agent" --version 2>&1) || fail "the agent for $architecture does not run on this $(uname -m) machine: $(echo "$said" | head -n 1)"
   export HODEI_DATA_DIR="${HODEI_DATA_DIR:-$dir/data}"
   exec "$agent" "$@"

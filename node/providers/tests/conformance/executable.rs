@@ -77,6 +77,12 @@ impl Executable {
         self.provider.create(spec, &quietly).await.expect("a worker can be created")
     }
 
+    async fn until_said(&self, id: &str, line: &str) {
+        let has_said =
+            || async { self.provider.tail(id, 10).await.unwrap().iter().any(|said| said == line).then_some(()) };
+        until(&format!("the worker prints `{line}`"), has_said).await;
+    }
+
     async fn until_none_is_listed(&self) {
         until("no worker is left", || async { self.provider.list().await.unwrap().is_empty().then_some(()) }).await;
     }
@@ -119,8 +125,7 @@ impl Executable {
         let spec = self.worker(6, r#"echo "$HODEI_WORKER_ID $HODEI_SERVER $1 $2"; exit 7"#);
         let made = self.create(&spec).await;
         assert_eq!(ended(&self.provider, &spec.worker).await.1.code, 7);
-        let output = self.provider.tail(&made.id, 10).await.unwrap();
-        assert!(output.contains(&format!("{} 172.17.0.1:50051 --label zone=a b", spec.worker)), "{output:?}");
+        self.until_said(&made.id, &format!("{} 172.17.0.1:50051 --label zone=a b", spec.worker)).await;
         let again = self.create(&spec).await;
         assert!(again.id == made.id && matches!(again.phase, Phase::Exited(_)), "it is not started again: {again:?}");
         self.provider.destroy(&made.id).await.unwrap();
@@ -129,12 +134,11 @@ impl Executable {
     async fn a_stopped_worker_gets_sigterm(&self) {
         let spec = self.worker(7, "trap 'echo bye; exit 3' TERM; echo ready; while :; do sleep 0.1; done");
         let id = self.create(&spec).await.id;
-        let has_said = async |line: &str| self.provider.tail(&id, 10).await.unwrap().iter().any(|said| said == line);
-        until("the worker is ready", || async { has_said("ready").await.then_some(()) }).await;
+        self.until_said(&id, "ready").await;
         self.provider.stop(&id).await.expect("a worker can be stopped");
         let observed = self.provider.status(&spec.worker).await.unwrap().expect("the worker is still there");
         assert!(matches!(observed.phase, Phase::Exited(_)), "stop returns when it has exited: {observed:?}");
-        assert!(has_said("bye").await);
+        self.until_said(&id, "bye").await;
         self.provider.destroy(&id).await.unwrap();
     }
 }
