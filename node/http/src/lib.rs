@@ -13,6 +13,7 @@
 
 #![allow(unused_qualifications, reason = "utoipa's macros write them")]
 
+mod audit;
 mod cluster;
 mod events;
 mod executions;
@@ -34,6 +35,7 @@ mod planned;
 mod providers;
 mod reply;
 mod schedules;
+mod secrets_key;
 mod selected;
 mod sse;
 mod start;
@@ -110,6 +112,9 @@ fn all() -> OpenApiRouter<Api> {
         .routes(routes!(workers::undrain))
         .routes(routes!(cluster::queue))
         .routes(routes!(cluster::status))
+        .routes(routes!(audit::list))
+        .routes(routes!(secrets_key::get))
+        .routes(routes!(secrets_key::rotate))
         .routes(routes!(events::list))
         .routes(routes!(events::stream))
         .routes(routes!(metrics::series))

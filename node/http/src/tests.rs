@@ -166,6 +166,8 @@ impl Node {
                 NodeParts { backups, doctor, metrics: metrics.clone(), settings: String::new() },
                 CancellationToken::new(),
             )),
+            audit: api::audit::Audit::new(handle.clone(), peers.clone(), root.path().join("audit")),
+            secrets_keys: api::secrets_key::SecretsKeys::new(handle.clone(), credentials.key_ring.clone()),
             files: work.files.clone(),
             jobs: work.jobs.clone(),
             limits: api::limits::Limits::new(handle.clone()),

@@ -10,6 +10,7 @@ use hodei_proto::MAX_MESSAGE;
 use hodei_proto::{
     DESCRIPTOR_SET,
     v1::{
+        audit_service_server::{AuditService, AuditServiceServer},
         cluster_service_server::{ClusterService, ClusterServiceServer},
         file_service_server::{FileService, FileServiceServer},
         job_execution_service_server::{JobExecutionService, JobExecutionServiceServer},
@@ -24,6 +25,7 @@ use hodei_proto::{
         schedule_service_server::{ScheduleService, ScheduleServiceServer},
         scheduler_service_server::{SchedulerService, SchedulerServiceServer},
         secret_service_server::{SecretService, SecretServiceServer},
+        secrets_key_service_server::{SecretsKeyService, SecretsKeyServiceServer},
         template_service_server::{TemplateService, TemplateServiceServer},
         terminal_service_server::{TerminalService, TerminalServiceServer},
         worker_agent_service_server::{WorkerAgentService, WorkerAgentServiceServer},
@@ -43,6 +45,7 @@ use tonic_health::pb::health_server::HealthServer;
 use crate::{
     api::{
         Call, Rights, Services,
+        audit::Audit,
         cluster::Cluster,
         deadline,
         files::Files,
@@ -57,6 +60,7 @@ use crate::{
         scheduler::Scheduler,
         schedules::Schedules,
         secrets::Secrets,
+        secrets_key::SecretsKeys,
         templates::Templates,
         terminals::Terminals,
         workers::Workers,
@@ -83,6 +87,8 @@ pub fn routes(services: &Services, raft: &Handle, unready: health::Unready) -> R
     routes.add_service(LogStreamServiceServer::new(logs.clone()).accept_compressed(Gzip));
     routes.add_service(MetricsServiceServer::new(metrics.clone()).accept_compressed(Gzip));
     routes.add_service(SecretServiceServer::new(secrets.clone()).accept_compressed(Gzip));
+    routes.add_service(SecretsKeyServiceServer::new(services.secrets_keys.clone()).accept_compressed(Gzip));
+    routes.add_service(AuditServiceServer::new(services.audit.clone()).accept_compressed(Gzip));
     routes.add_service(ProviderManagementServiceServer::new(providers.clone()).accept_compressed(Gzip));
     routes.add_service(ScheduleServiceServer::new(schedules.clone()).accept_compressed(Gzip));
     routes.add_service(SchedulerServiceServer::new(scheduler.clone()).accept_compressed(Gzip));
@@ -371,5 +377,19 @@ serve! {
         [PullLogStream] pull_log(call; PullLogRequest) -> PullLogResponse;
         [OpenTerminalStream] open_terminal(call; Streaming<TerminalInput>) -> TerminalOutput;
         [CopyLogsStream] copy_logs(call; Streaming<CopyLogsRequest>) -> CopyLogsResponse;
+    }
+}
+
+serve! {
+    SecretsKeyService for SecretsKeys {
+        rotate_secrets_key(call; RotateSecretsKeyRequest) -> SecretsKeyStatus;
+        get_secrets_key(call; GetSecretsKeyRequest) -> SecretsKeyStatus;
+    }
+}
+
+serve! {
+    AuditService for Audit {
+        read_audit(call; ReadAuditRequest) -> ReadAuditResponse;
+        scan_audit(call; ScanAuditRequest) -> ScanAuditResponse;
     }
 }

@@ -1,5 +1,6 @@
 //! The command tree.
 
+mod audit;
 mod cluster;
 mod debug;
 mod dev;
@@ -68,6 +69,8 @@ pub enum Command {
     Scheduler(scheduler::Command),
     /// Show past events, and follow new ones
     Events(events::Args),
+    /// Show who changed what, from the audit logs of all nodes
+    Audit(audit::Args),
     /// Manage enrollment tokens for nodes, agents and users
     #[command(subcommand)]
     Token(token::Command),
@@ -127,6 +130,7 @@ impl Command {
             Self::Queue(args) => Box::pin(args.run(global)),
             Self::Scheduler(command) => command.run(global),
             Self::Events(args) => Box::pin(args.run(global)),
+            Self::Audit(args) => Box::pin(args.run(global)),
             Self::Token(command) => command.run(global),
             Self::User(command) => command.run(global),
             Self::Key(command) => command.run(global),
@@ -155,6 +159,7 @@ impl Command {
             | Self::Queue(_)
             | Self::Scheduler(_)
             | Self::Events(_)
+            | Self::Audit(_)
             | Self::Token(_)
             | Self::User(_)
             | Self::Secret(_)

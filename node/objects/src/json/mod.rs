@@ -9,6 +9,7 @@
 //! objects.
 
 mod attempt;
+mod audit;
 mod backup;
 mod cluster;
 mod error;
@@ -21,6 +22,7 @@ mod file;
 mod identity;
 mod job;
 mod key;
+mod key_rotation;
 mod limit;
 mod pipeline;
 mod provider;
@@ -43,6 +45,7 @@ use serde_json::Value;
 pub(crate) use self::pipeline::in_short;
 pub use self::{
     attempt::{AttemptUsage, Choice, Reason},
+    audit::AuditLine,
     backup::{Backup, Finding},
     cluster::{Cluster, FeatureLevel, Leadership, Node},
     error::Error,
@@ -54,6 +57,7 @@ pub use self::{
         ArrayStatus, CancelledJob, Job, RefusedLine, RetriedJob, StartedJob, SubmittedJob, SubmittedLine, Task, state,
     },
     key::{ApiKey, CreatedKey},
+    key_rotation::SecretsKey,
     limit::Limit,
     pipeline::{CreatedPipeline, Pipeline, PipelineAndJobs, StartedPipeline},
     provider::{Check, CheckStep, MadeWorker, Named, Provider, ProviderAndWorkers},

@@ -9,6 +9,7 @@
 //! A handler that the HTTP API calls is `#[boxed]`. Otherwise that crate would compile its body a second time.
 
 mod answers;
+pub mod audit;
 pub mod call;
 pub mod cluster;
 pub mod deadline;
@@ -26,6 +27,7 @@ pub mod providers;
 pub mod scheduler;
 pub mod schedules;
 pub mod secrets;
+pub mod secrets_key;
 pub mod submit;
 pub mod templates;
 pub mod terminals;
@@ -42,6 +44,7 @@ pub use self::call::{Call, Rights};
 pub type Answers<T> = mpsc::Receiver<Result<T, Status>>;
 
 pub struct Services {
+    pub audit: audit::Audit,
     pub cluster: Arc<cluster::Cluster>,
     pub files: files::Files,
     pub jobs: jobs::Jobs,
@@ -55,6 +58,7 @@ pub struct Services {
     pub schedules: schedules::Schedules,
     pub scheduler: scheduler::Scheduler,
     pub secrets: secrets::Secrets,
+    pub secrets_keys: secrets_key::SecretsKeys,
     pub terminals: terminals::Terminals,
     pub templates: templates::Templates,
     /// Calls of agents, and the workers themselves.

@@ -283,8 +283,8 @@ impl App {
         let ends = MapResponseLayer::new(move |response| drain::until(&ending, response));
         let known = StateRegistry::new(self.identity.cluster_id, self.handle.clone());
         let (log, lines) = audit::Log::new();
-        let (directory, keep) = (self.dir.join("audit"), self.config.audit.keep);
-        let writer = audit::Writer { directory, node: self.myself.node, keep, lines };
+        let (directory, keep) = (self.dir.join(audit::DIRECTORY), self.config.audit.keep);
+        let writer = audit::Writer { directory, handle: self.handle.clone(), keep, lines };
         tasks.run("audit log", writer.run(self.stop.clone()));
         let auth = AuthLayer::new(Arc::new(known), Origins::new(&self.config.web.http_allow_origins), log);
         let service = Measure.layer(ends.layer(auth.layer(routes.clone())));
@@ -342,6 +342,8 @@ impl App {
                 },
                 self.founded.clone(),
             )),
+            audit: api::audit::Audit::new(handle.clone(), peers.clone(), self.dir.join(audit::DIRECTORY)),
+            secrets_keys: api::secrets_key::SecretsKeys::new(handle.clone(), self.credentials.key_ring.clone()),
             files: self.work.files.clone(),
             jobs: self.work.jobs.clone(),
             keys: Keys::new(self.handle.clone()),

@@ -56,12 +56,12 @@ pub struct Args {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     tail: Option<u64>,
     /// Only lines since this time: a duration ago (10m) or a date (RFC 3339)
-    #[arg(long, value_name = "T", value_parser = since)]
+    #[arg(long, value_name = "T", value_parser = past_time)]
     since: Option<i64>,
 }
 
 /// Parses a time to Unix milliseconds.
-fn since(text: &str) -> Result<i64, String> {
+pub fn past_time(text: &str) -> Result<i64, String> {
     let expected = || "expected a time ago such as 10m, or a date such as 2026-01-31T12:00:00Z".to_owned();
     if let Ok(ms) = units::duration_ms(text) {
         let ago = i64::try_from(ms).map_err(|_| expected())?;

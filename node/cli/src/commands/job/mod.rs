@@ -31,7 +31,7 @@ mod wait;
 
 use clap::Subcommand;
 
-pub use self::show::reason_text;
+pub use self::{logs::past_time, show::reason_text};
 
 use hodei_proto::v1::JobSelector;
 

@@ -125,6 +125,10 @@ const EXPECTED: &str = "\
 /hodei.v1.SecretService/ListSecrets: admin
 /hodei.v1.SecretService/RemoveSecret: admin
 /hodei.v1.SecretService/ListSecretUses: admin
+/hodei.v1.SecretsKeyService/RotateSecretsKey: admin
+/hodei.v1.SecretsKeyService/GetSecretsKey: admin
+/hodei.v1.AuditService/ReadAudit: admin
+/hodei.v1.AuditService/ScanAudit: node
 /hodei.v1.ProviderManagementService/RegisterProvider: admin
 /hodei.v1.ProviderManagementService/ListProviders: user admin
 /hodei.v1.ProviderManagementService/GetProviderHealth: user admin
