@@ -40,7 +40,7 @@ use hodei_server::{
     },
     metrics::{Metrics, of_node::Sources},
     operations::{self, BASE},
-    pki::credentials::Credentials,
+    pki::{authorities::Authorities, credentials::Credentials},
     ports::auth::Peer,
     provisioning::Inspector,
     startup::{
@@ -134,15 +134,20 @@ impl Node {
             dir,
             just_now: Duration::from_secs(1),
         };
-        let (authority, background) = (credentials.authority.clone(), work.peer.background.clone());
-        let backups =
-            Backups::new(handle.clone(), identity.cluster_id, finalizer.dir.clone(), authority, None, background);
+        let (authorities, background) = (Authorities::new(handle.clone(), &credentials), work.peer.background.clone());
+        let backups = Backups::new(
+            handle.clone(),
+            identity.cluster_id,
+            finalizer.dir.clone(),
+            authorities.clone(),
+            None,
+            background,
+        );
         let backups = Arc::new(backups);
-        let authority_ends = credentials.authority.not_after();
         let doctor = Arc::new(Doctor::new(
             finalizer.clone(),
             backups.clone(),
-            authority_ends,
+            authorities.clone(),
             None,
             work.peer.hub.clone(),
             None,
@@ -151,7 +156,7 @@ impl Node {
             handle: handle.clone(),
             warnings: peers.warnings.clone(),
             dir: root.path().to_owned(),
-            authority_ends,
+            authorities: authorities.clone(),
             doctor: doctor.clone(),
         };
         let metrics = Arc::new(Metrics::new(sources, work.peer.leader.clone()));
@@ -163,6 +168,7 @@ impl Node {
             cluster: Arc::new(Cluster::new(
                 finalizer,
                 &credentials,
+                authorities.clone(),
                 NodeParts { backups, doctor, metrics: metrics.clone(), settings: String::new() },
                 CancellationToken::new(),
             )),

@@ -66,7 +66,10 @@ use crate::{
         workers::Workers,
     },
     operations::EndsByItself,
-    ports::{auth, health},
+    ports::{
+        auth::{self, chain},
+        health,
+    },
 };
 
 /// All gRPC services of a node: those of `services`, Raft's, health and reflection.
@@ -204,7 +207,7 @@ serve! {
         create_token(call; CreateTokenRequest) -> CreateTokenResponse;
         list_tokens(call; ListTokensRequest) -> ListTokensResponse;
         revoke_token(call; RevokeTokenRequest) -> RevokeTokenResponse;
-        renew(call, key; RenewRequest) -> RenewResponse;
+        renew(call, key, chain; RenewRequest) -> RenewResponse;
         list_users(call; ListUsersRequest) -> ListUsersResponse;
         revoke_user(call; RevokeUserRequest) -> RevokeUserResponse;
         finalize_upgrade(call; FinalizeUpgradeRequest) -> FinalizeUpgradeResponse;

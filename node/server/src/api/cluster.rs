@@ -11,7 +11,6 @@ mod users;
 
 use std::{sync::Arc, time::Duration};
 
-use hodei_client::pki::ca::Authority;
 use hodei_objects::clock;
 use hodei_proto::v1::{FinalizeUpgradeRequest, FinalizeUpgradeResponse, Position};
 use hodei_raft::Handle;
@@ -34,7 +33,7 @@ use crate::{
         upgrade::Finalizer,
     },
     metrics::Metrics,
-    pki::credentials::Credentials,
+    pki::{authorities::Authorities, credentials::Credentials},
     secrets::KeyRing,
 };
 
@@ -55,7 +54,7 @@ pub struct Cluster {
     myself: Arc<LocalNode>,
     handle: Handle,
     peers: Arc<Peers>,
-    authority: Arc<Authority>,
+    authorities: Authorities,
     key_ring: Arc<KeyRing>,
     /// A member is healthy if this node has heard from it within this time.
     healthy: Duration,
@@ -69,11 +68,17 @@ pub struct Cluster {
 impl Cluster {
     /// The service of the node that `finalizer` belongs to.
     #[must_use]
-    pub fn new(finalizer: Finalizer, credentials: &Credentials, this: NodeParts, founded: CancellationToken) -> Self {
+    pub fn new(
+        finalizer: Finalizer,
+        credentials: &Credentials,
+        authorities: Authorities,
+        this: NodeParts,
+        founded: CancellationToken,
+    ) -> Self {
         let enrolments = Semaphore::new(ENROLMENTS);
-        let (authority, key_ring) = (credentials.authority.clone(), credentials.key_ring.clone());
+        let key_ring = credentials.key_ring.clone();
         let Finalizer { myself, handle, peers, just_now: healthy, .. } = finalizer.clone();
-        Self { myself, handle, peers, authority, key_ring, healthy, enrolments, finalizer, this, founded }
+        Self { myself, handle, peers, authorities, key_ring, healthy, enrolments, finalizer, this, founded }
     }
 
     /// Why this node cannot commit jobs at present, as far as it knows. `None` if it can.

@@ -31,6 +31,7 @@ use crate::{
     backup::Backups,
     config::{Alerts, backup::Backup},
     members::upgrade::Finalizer,
+    pki::authorities::Authorities,
 };
 
 /// How often a node looks at itself, and whether there is something to tell.
@@ -80,8 +81,7 @@ pub struct Doctor {
     handle: Handle,
     finalizer: Finalizer,
     backups: Arc<Backups>,
-    /// When the certificate of the cluster's authority ends, in Unix seconds.
-    authority_ends: i64,
+    authorities: Authorities,
     /// Since when this node knows of no leader.
     leaderless: Mutex<Option<Instant>>,
     alerts: Option<Alerts>,
@@ -96,7 +96,7 @@ impl Doctor {
     pub fn new(
         finalizer: Finalizer,
         backups: Arc<Backups>,
-        authority_ends: i64,
+        authorities: Authorities,
         alerts: Option<Alerts>,
         logs: Hub,
         archive: Option<Archive>,
@@ -108,7 +108,7 @@ impl Doctor {
             handle,
             finalizer,
             backups,
-            authority_ends,
+            authorities,
             leaderless: Mutex::new(Some(Instant::now())),
             alerts,
             logs,
@@ -133,7 +133,7 @@ impl Doctor {
             now: Millis(u64::try_from(clock::unix_seconds()).unwrap_or_default().saturating_mul(1_000)),
             voters: &raft.voters,
             leaderless: self.leaderless.lock().map(|since| since.elapsed()),
-            authority_ends: self.authority_ends,
+            authority_ends: self.authorities.current().not_after(),
             upgrade: self.finalizer.pending().and(self.finalizer.myself.own.upgraded_at()),
             late: peers.warnings.late(me),
             backup_settings: peers.warnings.backup_settings(me),

@@ -18,15 +18,16 @@ use prometheus_client::{
 use tokio::task::spawn_blocking;
 
 use super::{Registration, of_leader::leads, table};
-use crate::{doctor::Doctor, instruments::instruments, members::peers::warnings::Warnings};
+use crate::{
+    doctor::Doctor, instruments::instruments, members::peers::warnings::Warnings, pki::authorities::Authorities,
+};
 
 pub struct Sources {
     pub handle: Handle,
     /// Has the dates of the node's certificate.
     pub warnings: Arc<Warnings>,
     pub dir: PathBuf,
-    /// When the certificate of the cluster's authority ends, in Unix time.
-    pub authority_ends: i64,
+    pub authorities: Authorities,
     pub doctor: Arc<Doctor>,
 }
 
@@ -110,7 +111,7 @@ impl NodeGauges {
         self.count(&sources.doctor.findings());
         let now = clock::unix_seconds();
         let own = sources.warnings.own_ends();
-        for (kind, ends) in [("node", own), ("authority", Some(sources.authority_ends))] {
+        for (kind, ends) in [("node", own), ("authority", Some(sources.authorities.current().not_after()))] {
             if let Some(ends) = ends {
                 self.expiry.get_or_create(&[("kind", kind)]).set(ends.saturating_sub(now));
             }

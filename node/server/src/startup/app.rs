@@ -69,6 +69,7 @@ use crate::{
     },
     metrics::{Metrics, of_node::Sources},
     pki::{
+        authorities::Authorities,
         credentials::{self, Credentials},
         http_port::HttpPort,
         renewal::Renewal,
@@ -124,6 +125,7 @@ struct App {
     suspect: Option<String>,
     myself: Arc<LocalNode>,
     credentials: Credentials,
+    authorities: Authorities,
     peers: Arc<Peers>,
     handle: Handle,
     work: Work,
@@ -183,9 +185,10 @@ impl App {
         let (hub, told) = (work.peer.hub.clone(), peers.warnings.full_logs.clone());
         work.peer.background.spawn(space::run(hub, config.log_space.map(|mb| mb << 20), told));
         backup::tidy(&dir);
-        let (authority, background) = (credentials.authority.clone(), work.peer.background.clone());
+        let (authorities, background) = (Authorities::new(handle.clone(), &credentials), work.peer.background.clone());
         let to = config.backup.clone();
-        let backups = Backups::new(handle.clone(), identity.cluster_id, dir.clone(), authority, to, background);
+        let backups =
+            Backups::new(handle.clone(), identity.cluster_id, dir.clone(), authorities.clone(), to, background);
         let backups = Arc::new(backups);
         let finalizer = Finalizer {
             myself: myself.clone(),
@@ -194,11 +197,10 @@ impl App {
             dir: dir.clone(),
             just_now: Duration::from_millis(config.raft.election_max_ms) * 2,
         };
-        let authority_ends = credentials.authority.not_after();
         let doctor = Doctor::new(
             finalizer.clone(),
             backups.clone(),
-            authority_ends,
+            authorities.clone(),
             config.alerts.clone(),
             work.peer.hub.clone(),
             work.files.archive.clone(),
@@ -208,7 +210,7 @@ impl App {
             handle: handle.clone(),
             warnings: peers.warnings.clone(),
             dir: dir.path().to_owned(),
-            authority_ends,
+            authorities: authorities.clone(),
             doctor: doctor.clone(),
         };
         let metrics = Arc::new(Metrics::new(sources, work.peer.leader.clone()));
@@ -220,6 +222,7 @@ impl App {
             suspect,
             myself,
             credentials,
+            authorities,
             peers,
             handle,
             work,
@@ -232,10 +235,14 @@ impl App {
             founded,
         };
         let mut tasks = app.spawn(sockets, http_api, serving.subscribe(), serving_http.subscribe())?;
-        tasks.run("HTTP certificate renewal", http_port.run(serving_http, own.clone(), app.stop.clone()));
+        tasks.run(
+            "HTTP certificate renewal",
+            http_port.run(serving_http, app.authorities.subscribe(), own.clone(), app.stop.clone()),
+        );
         let renewal = Renewal {
             dir: app.dir.clone(),
             credentials: app.credentials.clone(),
+            authorities: app.authorities.clone(),
             server: serving,
             client: dialing,
             warnings: app.peers.warnings.clone(),
@@ -266,7 +273,7 @@ impl App {
             handle: self.handle.clone(),
             cluster: self.identity.cluster_id,
             key_ring: self.credentials.key_ring.clone(),
-            authority: hodei_common::sha256(self.credentials.authority.der()),
+            authorities: self.authorities.clone(),
             directory: self.dir.join("providers"),
             listeners: provisioning::WorkerListeners::new(port, listeners),
             notes: self.work.notes.clone(),
@@ -281,7 +288,7 @@ impl App {
         let routes = Routes::from(rpcs.merge(api)).prepare();
         let ending = self.stop.clone();
         let ends = MapResponseLayer::new(move |response| drain::until(&ending, response));
-        let known = StateRegistry::new(self.identity.cluster_id, self.handle.clone());
+        let known = StateRegistry::new(self.identity.cluster_id, self.handle.clone(), self.authorities.clone());
         let (log, lines) = audit::Log::new();
         let (directory, keep) = (self.dir.join(audit::DIRECTORY), self.config.audit.keep);
         let writer = audit::Writer { directory, handle: self.handle.clone(), keep, lines };
@@ -334,6 +341,7 @@ impl App {
             cluster: Arc::new(Cluster::new(
                 self.finalizer.clone(),
                 &self.credentials,
+                self.authorities.clone(),
                 NodeParts {
                     backups: self.backups.clone(),
                     doctor: self.doctor.clone(),

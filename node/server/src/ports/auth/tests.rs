@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, fmt::Write as _};
 
 use hodei_client::pki::subject::Subject;
-use hodei_state::ids::{UserId, WorkerId};
+use hodei_state::ids::{Role, UserId, WorkerId};
 use prost::Message as _;
 use prost_types::FileDescriptorSet;
 use tonic::Code;
@@ -25,6 +25,14 @@ impl Registry for Known {
 
     fn caller_status(&self, _: Caller) -> CallerStatus {
         self.caller_status
+    }
+
+    fn has_key(&self, _: Caller, _: [u8; 32]) -> bool {
+        true
+    }
+
+    fn vouches_for(&self, _: &Chain) -> bool {
+        false
     }
 
     fn servers(&self) -> String {
@@ -60,7 +68,12 @@ async fn send(known: Known, path: &str, shown: Option<Certified>) -> Result<Opti
     *request.uri_mut() = path.parse().unwrap();
     request.headers_mut().insert("grpc-timeout", "3S".parse().unwrap());
     request.headers_mut().insert("content-type", "application/grpc".parse().unwrap());
-    request.extensions_mut().insert(ConnInfo { certified: shown, from: None, asked: ConnectionActivity::default() });
+    request.extensions_mut().insert(ConnInfo {
+        certified: shown,
+        chain: [].into(),
+        from: None,
+        asked: ConnectionActivity::default(),
+    });
     // A caller cannot bring its own.
     request.extensions_mut().insert(Peer { caller: Caller::Node(99), key: [9; 32] });
     let response =
