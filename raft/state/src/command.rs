@@ -273,7 +273,8 @@ pub enum Command {
         phase: Phase,
         /// The engine's own id of the worker, once it is known.
         engine_id: Option<String>,
-        more: More,
+        /// [`crate::provider::MadeWorker::MESSAGE`]; an empty one removes the last.
+        more: More<1>,
     },
     /// The engine has proved that the agent of a worker has ended, so its attempts have ended too.
     WorkerExited {

@@ -100,10 +100,8 @@ impl Command {
             | Self::SetProviderState { .. }
             | Self::ProviderHealth { .. }
             | Self::RemoveProvider { .. }
-            | Self::PutPool(_)
             | Self::RemovePool { .. }
             | Self::WantWorker(_)
-            | Self::WorkerStep { .. }
             | Self::WorkerExited { .. }
             | Self::ReleaseWorker { .. }
             | Self::WorkerGone { .. }
@@ -128,6 +126,8 @@ impl Command {
             | Self::PutTemplate(_)
             | Self::RemoveTemplate(_) => 3,
             Self::JobFinished(finished) => if finished.more == More::default() { reason(&finished.reason).max(3) } else { 4 },
+            Self::PutPool(put) => if put.more == More::default() { 2 } else { 4 },
+            Self::WorkerStep { more, .. } => if *more == More::default() { 2 } else { 4 },
             Self::PutSchedule(put) => if put.more == More::default() { 3 } else { 4 },
             Self::PauseSchedule(pause) => if pause.more == More::default() { 3 } else { 4 },
             Self::ReachTime { .. }

@@ -112,6 +112,7 @@ mod ahead;
 mod apply;
 mod blocked;
 mod candidate;
+mod delivery;
 mod fit;
 mod groups;
 mod index;
@@ -141,6 +142,7 @@ mod table;
 mod upcoming;
 mod usage;
 
+pub use fit::architecture_name;
 pub use hodei_common::{armed, failpoint};
 pub use ids::Now;
 pub use index::Counts;

@@ -232,6 +232,19 @@ fn pool(name: &str, standing: &PoolVerdict) -> v1::PoolVerdict {
         S::Missing => named("missing"),
         S::OtherImages => named("other_images"),
         S::Unsuitable => named("unsuitable"),
+        S::TooSmall(lacks) => {
+            let lacks: Vec<_> =
+                lacks.iter().map(|lack| format!("{} of {} {}", lack.there, lack.needed, lack.what)).collect();
+            v1::PoolVerdict {
+                message: format!("its machines are too small: {}", lacks.join(", ")),
+                ..named("unsuitable")
+            }
+        }
+        S::EndsTooSoon { max_timeout_ms } => {
+            let message =
+                format!("its workers end too soon: the longest timeout that fits is {}s", max_timeout_ms / 1_000);
+            v1::PoolVerdict { message, ..named("unsuitable") }
+        }
         S::NoProvider => named("no_provider"),
         S::Full { max } => v1::PoolVerdict { message: max.to_string(), ..named("full") },
         S::Trouble { provider, trouble } => v1::PoolVerdict {

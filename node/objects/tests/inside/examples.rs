@@ -444,6 +444,9 @@ pub fn pool() -> Pool {
         idle_ms: 60_000,
         jobs_per_worker: Some(1),
         pull: PullPolicy::Always.into(),
+        start_within_ms: 3_600_000,
+        architecture: "aarch64".into(),
+        fixed_size: true,
     }
 }
 

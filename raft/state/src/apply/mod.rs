@@ -171,8 +171,8 @@ impl State {
             Command::PutPool(put) => self.put_pool(context, put),
             Command::RemovePool { pool, more: _ } => self.remove_pool(context, pool),
             Command::WantWorker(want) => self.want_worker(context, want),
-            Command::WorkerStep { worker, phase, engine_id, more: _ } => {
-                self.worker_step(*worker, phase, engine_id.as_ref())
+            Command::WorkerStep { worker, phase, engine_id, more } => {
+                self.worker_step(*worker, phase, engine_id.as_ref(), more)
             }
             Command::WorkerExited { worker, message, more: _ } => self.worker_exited(*worker, message),
             Command::ReleaseWorker { worker, more: _ } => self.release_worker(*worker),

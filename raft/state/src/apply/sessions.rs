@@ -55,6 +55,7 @@ impl State {
         let (now, policy) = (self.stamp(), self.set_aside_policy());
         let set_aside = lost_since.and_then(|began| worker.lose(Loss::Session, began, now, policy));
         self.put_worker(worker);
+        self.record_delivery(id);
         self.emit(&Event::WorkerRegistered { worker: id, session });
         self.tell_set_aside(id, set_aside);
         for adopted in &open.adopted {

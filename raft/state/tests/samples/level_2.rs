@@ -70,7 +70,7 @@ fn providers(history: &mut History) {
         idle_ms: 60_000,
         jobs_per_worker: 1,
         pull: Pull::Always,
-        more: more(),
+        more: More::default(),
     };
     history.push(ADMIN, Command::PutPool(Box::new(put)));
     for number in 1..=2_u8 {
@@ -87,7 +87,7 @@ fn providers(history: &mut History) {
         };
         history.push(NODE, Command::WantWorker(Box::new(want)));
         let engine_id = Some("0123abcd".to_string());
-        history.push(NODE, Command::WorkerStep { worker, phase: Phase::Created, engine_id, more: more() });
+        history.push(NODE, Command::WorkerStep { worker, phase: Phase::Created, engine_id, more: More::default() });
         if number == 1 {
             history.push(NODE, Command::ReleaseWorker { worker, more: more() });
             history.push(NODE, Command::WorkerGone { worker, more: more() });
@@ -95,7 +95,7 @@ fn providers(history: &mut History) {
     }
     let worker = WorkerId(0xc2);
     let phase = Phase::Failed { failure: Failure::AgentFailed, message: "exit code 2".to_string() };
-    history.push(NODE, Command::WorkerStep { worker, phase, engine_id: None, more: more() });
+    history.push(NODE, Command::WorkerStep { worker, phase, engine_id: None, more: More::default() });
     history.push(NODE, Command::WorkerExited { worker, message: "exit code 2".to_string(), more: more() });
     history.push(NODE, Command::WorkerGone { worker, more: more() });
     let jobs = vec![JobId(0xdead)];
@@ -117,7 +117,7 @@ fn providers(history: &mut History) {
         idle_ms: 0,
         jobs_per_worker: 0,
         pull: Pull::Never,
-        more: more(),
+        more: More::default(),
     };
     history.push(ADMIN, Command::PutPool(Box::new(put)));
 }

@@ -33,6 +33,7 @@ pub fn history() -> Vec<(u64, Envelope)> {
     history.members();
     history.raise_to_4();
     schedules(&mut history);
+    pools(&mut history);
     let (name, file) = ("old".to_string(), Body::Inline(b"file".to_vec()));
     let put = PutTemplate { name: name.clone(), digest: [6; 32], file, more: More::default() };
     history.push(ADMIN, Command::PutTemplate(Box::new(put)));
@@ -269,4 +270,54 @@ fn access(history: &mut History) {
     for command in commands {
         history.push(ADMIN, command.into());
     }
+}
+
+/// A pool of machines with a shape, and a worker that waits in its provider's queue.
+fn pools(history: &mut History) {
+    use hodei_state::{
+        command::{PutPool, PutProvider, WantWorker},
+        ids::WorkerId,
+        provider::{MadeWorker, Phase, Pool, Pull},
+        registry::Capacity,
+    };
+
+    let (name, worker) = (|| "cloud".to_string(), WorkerId(0xc4));
+    let put = PutProvider {
+        name: name(),
+        kind: "custom".to_string(),
+        settings: [].into(),
+        node: None,
+        more: More::default(),
+    };
+    history.push(ADMIN, Command::PutProvider(Box::new(put)));
+    let size = Capacity { slots: 8, cpu_millis: 8_000, memory_mb: 16_384, storage_mb: 1_024, gpu: 0 };
+    let more = More::default().with(Pool::START_WITHIN, &60_000_u64).with(Pool::FIXED_SIZE, &true);
+    let put = PutPool {
+        name: name(),
+        providers: vec![name()],
+        image: None,
+        allowed_images: Vec::new(),
+        size,
+        labels: [].into(),
+        max: 1,
+        warm: 0,
+        idle_ms: 0,
+        jobs_per_worker: 0,
+        pull: Pull::Missing,
+        more: more.with(Pool::ARCHITECTURE, &"aarch64".to_string()),
+    };
+    history.push(ADMIN, Command::PutPool(Box::new(put)));
+    let want = WantWorker {
+        worker,
+        secret: [0xc4; 32],
+        pool: name(),
+        number: 1,
+        provider: name(),
+        image: None,
+        size,
+        more: More::default(),
+    };
+    history.push(NODE, Command::WantWorker(Box::new(want)));
+    let more = More::default().with(MadeWorker::MESSAGE, &"queued".to_string());
+    history.push(NODE, Command::WorkerStep { worker, phase: Phase::Created, engine_id: Some("7".to_string()), more });
 }

@@ -196,6 +196,7 @@ fn pool_text(pool: &PoolVerdict) -> String {
         "serves" => format!("{} makes workers for it", pool.provider),
         "missing" => "there is no such pool".to_owned(),
         "other_images" => "has no workers for this image, or for jobs without one".to_owned(),
+        "unsuitable" if !pool.message.is_empty() => pool.message.clone(),
         "unsuitable" => "its workers would be too small or not meet the constraints".to_owned(),
         "no_provider" => "none of its providers is active".to_owned(),
         "full" => format!("has as many workers as it may have: {}", pool.message),
