@@ -14,6 +14,7 @@
 #![allow(unused_qualifications, reason = "utoipa's macros write them")]
 
 mod audit;
+mod cas;
 mod cluster;
 mod events;
 mod executions;
@@ -124,6 +125,10 @@ fn all() -> OpenApiRouter<Api> {
         .routes(routes!(providers::get, providers::put, providers::change, providers::remove))
         .routes(routes!(providers::pools))
         .routes(routes!(providers::put_pool, providers::remove_pool))
+        .routes(routes!(cas::list, cas::add))
+        .routes(routes!(cas::request))
+        .routes(routes!(cas::activate))
+        .routes(routes!(cas::remove))
         .routes(routes!(limits::list))
         .routes(routes!(limits::put, limits::remove))
         .routes(routes!(schedules::list))

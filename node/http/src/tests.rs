@@ -1,5 +1,6 @@
 //! The document, and requests to a node in this process.
 
+mod cas;
 mod files;
 mod limits;
 mod metrics;
@@ -176,6 +177,12 @@ impl Node {
             secrets_keys: api::secrets_key::SecretsKeys::new(handle.clone(), credentials.key_ring.clone()),
             files: work.files.clone(),
             jobs: work.jobs.clone(),
+            cas: api::cas::Cas::new(
+                handle.clone(),
+                identity.cluster_id,
+                authorities.clone(),
+                credentials.key_ring.clone(),
+            ),
             limits: api::limits::Limits::new(handle.clone()),
             schedules: api::schedules::Schedules::new(handle.clone(), api::pipelines::Pipelines::new(handle.clone())),
             templates: api::templates::Templates::new(handle.clone()),

@@ -52,6 +52,7 @@ pub mod code {
     /// No such provider or pool.
     pub const UNKNOWN_PROVIDER: &str = "unknown_provider";
     pub const UNKNOWN_PIPELINE: &str = "unknown_pipeline";
+    pub const UNKNOWN_CA: &str = "unknown_ca";
     pub const UNKNOWN_LIMIT: &str = "unknown_limit";
     pub const UNKNOWN_SCHEDULE: &str = "unknown_schedule";
     /// No such template, or not in this version.
@@ -315,6 +316,7 @@ pub fn refusal(refusal: &Refusal) -> Status {
         R::Unknown { what } => {
             let code = match what.split(' ').next() {
                 Some("bundle") => code::UNKNOWN_BUNDLE,
+                Some("CA") => code::UNKNOWN_CA,
                 Some("limit") => code::UNKNOWN_LIMIT,
                 Some("schedule") => code::UNKNOWN_SCHEDULE,
                 Some("secret") => code::UNKNOWN_SECRET,

@@ -11,6 +11,7 @@ use hodei_proto::{
     DESCRIPTOR_SET,
     v1::{
         audit_service_server::{AuditService, AuditServiceServer},
+        ca_service_server::{CaService, CaServiceServer},
         cluster_service_server::{ClusterService, ClusterServiceServer},
         file_service_server::{FileService, FileServiceServer},
         job_execution_service_server::{JobExecutionService, JobExecutionServiceServer},
@@ -46,6 +47,7 @@ use crate::{
     api::{
         Call, Rights, Services,
         audit::Audit,
+        cas::Cas,
         cluster::Cluster,
         deadline,
         files::Files,
@@ -86,6 +88,7 @@ pub fn routes(services: &Services, raft: &Handle, unready: health::Unready) -> R
     routes.add_service(JobExecutionServiceServer::new(jobs.clone()).accept_compressed(Gzip));
     routes.add_service(PipelineServiceServer::new(pipelines.clone()).accept_compressed(Gzip));
     routes.add_service(KeyServiceServer::new(keys.clone()).accept_compressed(Gzip));
+    routes.add_service(CaServiceServer::new(services.cas.clone()).accept_compressed(Gzip));
     routes.add_service(LimitServiceServer::new(limits.clone()).accept_compressed(Gzip));
     routes.add_service(LogStreamServiceServer::new(logs.clone()).accept_compressed(Gzip));
     routes.add_service(MetricsServiceServer::new(metrics.clone()).accept_compressed(Gzip));
@@ -257,6 +260,16 @@ serve! {
         create_key(call; CreateKeyRequest) -> CreateKeyResponse;
         list_keys(call; ListKeysRequest) -> ListKeysResponse;
         revoke_key(call; RevokeKeyRequest) -> RevokeKeyResponse;
+    }
+}
+
+serve! {
+    CaService for Cas {
+        list_cas(call; ListCasRequest) -> ListCasResponse;
+        add_ca(call; AddCaRequest) -> AddCaResponse;
+        request_ca(call; RequestCaRequest) -> RequestCaResponse;
+        use_ca(call; UseCaRequest) -> UseCaResponse;
+        remove_ca(call; RemoveCaRequest) -> RemoveCaResponse;
     }
 }
 

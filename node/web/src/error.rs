@@ -105,6 +105,7 @@ impl Failed {
         let code = match resource {
             "worker" => error::code::UNKNOWN_WORKER,
             "pipeline" => error::code::UNKNOWN_PIPELINE,
+            "ca" => error::code::UNKNOWN_CA,
             "key" => error::code::UNKNOWN_KEY,
             "provider" | "pool" => error::code::UNKNOWN_PROVIDER,
             "execution" => error::code::UNKNOWN_ATTEMPT,

@@ -1,6 +1,7 @@
 //! The command tree.
 
 mod audit;
+mod ca;
 mod cluster;
 mod debug;
 mod dev;
@@ -82,6 +83,9 @@ pub enum Command {
     Key(key::Command),
     /// Renew the certificate of a user or an administrator
     Renew(renew::Args),
+    /// Rotate the cluster's certificate authority
+    #[command(subcommand)]
+    Ca(ca::Command),
     /// Manage secrets for jobs
     #[command(subcommand)]
     Secret(secret::Command),
@@ -135,6 +139,7 @@ impl Command {
             Self::User(command) => command.run(global),
             Self::Key(command) => command.run(global),
             Self::Renew(args) => Box::pin(args.run(global)),
+            Self::Ca(command) => command.run(global),
             Self::Secret(command) => command.run(global),
             Self::Provider(command) => command.run(global),
             Self::Pool(command) => command.run(global),
@@ -162,6 +167,7 @@ impl Command {
             | Self::Audit(_)
             | Self::Token(_)
             | Self::User(_)
+            | Self::Ca(_)
             | Self::Secret(_)
             | Self::Provider(_)
             | Self::Pool(_)

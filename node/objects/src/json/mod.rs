@@ -11,6 +11,7 @@
 mod attempt;
 mod audit;
 mod backup;
+mod ca;
 mod cluster;
 mod error;
 mod event;
@@ -47,6 +48,7 @@ pub use self::{
     attempt::{AttemptUsage, Choice, Reason},
     audit::AuditLine,
     backup::{Backup, Finding},
+    ca::{AddedCa, Ca, CaRequest},
     cluster::{Cluster, FeatureLevel, Leadership, Node},
     error::Error,
     event::{Event, position},

@@ -11,6 +11,7 @@
 mod answers;
 pub mod audit;
 pub mod call;
+pub mod cas;
 pub mod cluster;
 pub mod deadline;
 pub mod explain;
@@ -45,6 +46,7 @@ pub type Answers<T> = mpsc::Receiver<Result<T, Status>>;
 
 pub struct Services {
     pub audit: audit::Audit,
+    pub cas: cas::Cas,
     pub cluster: Arc<cluster::Cluster>,
     pub files: files::Files,
     pub jobs: jobs::Jobs,

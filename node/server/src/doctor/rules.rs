@@ -55,8 +55,8 @@ pub fn examine(facts: &Facts<'_>) -> Vec<Finding> {
     let seconds = facts.authority_ends.saturating_sub((now.0 / 1_000).cast_signed());
     if seconds < 90 * 86_400 {
         let when = if seconds < 0 { "has ended".to_owned() } else { format!("ends in {} days", seconds / 86_400) };
-        let message = format!("the cluster's authority {when}; clients that check this date will refuse the nodes");
-        found.push(finding("authority_ends", Warning, String::new(), message, ""));
+        let message = format!("the CA in use {when}; clients that check this date will refuse the nodes");
+        found.push(finding("authority_ends", Warning, String::new(), message, "hodei-node ca add"));
     }
     for key in facts.state.api_keys() {
         let (left, life) = (key.expires_at.0.saturating_sub(now.0), key.expires_at.0.saturating_sub(key.created_at.0));

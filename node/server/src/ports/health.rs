@@ -22,6 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Services that can do their work only while the node can take jobs. The empty name is the node as a whole.
 const NEED_READY: [&str; 14] = [
     "",
+    "hodei.v1.CaService",
     "hodei.v1.FileService",
     "hodei.v1.JobExecutionService",
     "hodei.v1.KeyService",

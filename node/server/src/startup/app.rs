@@ -355,6 +355,12 @@ impl App {
             files: self.work.files.clone(),
             jobs: self.work.jobs.clone(),
             keys: Keys::new(self.handle.clone()),
+            cas: api::cas::Cas::new(
+                handle.clone(),
+                self.identity.cluster_id,
+                self.authorities.clone(),
+                self.credentials.key_ring.clone(),
+            ),
             limits: Limits::new(self.handle.clone()),
             logs: self.work.logs.clone(),
             pipelines: Pipelines::new(handle.clone()),

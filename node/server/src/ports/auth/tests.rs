@@ -185,6 +185,11 @@ const EXPECTED: &str = "\
 /hodei.v1.KeyService/CreateKey: user admin
 /hodei.v1.KeyService/ListKeys: user admin
 /hodei.v1.KeyService/RevokeKey: user admin
+/hodei.v1.CaService/ListCas: user admin
+/hodei.v1.CaService/AddCa: admin
+/hodei.v1.CaService/RequestCa: admin
+/hodei.v1.CaService/UseCa: admin
+/hodei.v1.CaService/RemoveCa: admin
 /hodei.v1.LimitService/PutLimit: user admin
 /hodei.v1.LimitService/ListLimits: user admin
 /hodei.v1.LimitService/RemoveLimit: user admin
