@@ -354,7 +354,7 @@ impl OpenedBackup {
         moved().map_err(|error| dir.not_writable(&error))?;
         hodei_state::failpoint!("restore::before-keys");
         dir.write("pki/ca.key", self.authority.key_pem().as_bytes(), durable::SECRET)?;
-        dir.write("pki/ca.pem", self.authority.pem().as_bytes(), durable::PUBLIC)?;
+        dir.write("pki/ca.pem", self.authority.bundle_pem().as_bytes(), durable::PUBLIC)?;
         dir.write(SECRETS_KEY, self.secrets_key.as_bytes(), durable::SECRET)?;
         dir.write("pki/node.key", key.serialize_pem().as_bytes(), durable::SECRET)?;
         dir.write("pki/node.pem", chain.as_bytes(), durable::PUBLIC)?;
