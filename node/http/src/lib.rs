@@ -36,6 +36,7 @@ mod planned;
 mod providers;
 mod reply;
 mod schedules;
+mod secrets;
 mod secrets_key;
 mod selected;
 mod sse;
@@ -131,6 +132,8 @@ fn all() -> OpenApiRouter<Api> {
         .routes(routes!(cas::remove))
         .routes(routes!(limits::list))
         .routes(routes!(limits::put, limits::remove))
+        .routes(routes!(secrets::list))
+        .routes(routes!(secrets::link))
         .routes(routes!(schedules::list))
         .routes(routes!(schedules::test))
         .routes(routes!(schedules::get, schedules::put, schedules::remove))

@@ -119,8 +119,7 @@ impl Node {
         }
         let (key_ring, stop) = (credentials.key_ring.clone(), CancellationToken::new());
         let work =
-            work::start(handle.clone(), peers.clone(), &root.path().join("logs"), key_ring, Arc::default(), None, stop)
-                .unwrap();
+            work::start(handle.clone(), peers.clone(), root.path(), key_ring, Arc::default(), None, stop).unwrap();
         let own = Arc::new(Announcer::start(&dir, &identity, "127.0.0.1:1", 0, FinalizeAfter::Never).unwrap());
         let myself = Arc::new(LocalNode {
             cluster: identity.cluster_id,
@@ -163,7 +162,8 @@ impl Node {
         let metrics = Arc::new(Metrics::new(sources, work.peer.leader.clone()));
         let background = work.peer.background.clone();
         let (key_ring, engines) = (credentials.key_ring.clone(), root.path().join("providers"));
-        let inspector = Inspector::new(handle.clone(), peers.clone(), identity.cluster_id, key_ring, engines);
+        let inspector =
+            Inspector::new(handle.clone(), peers.clone(), identity.cluster_id, key_ring, work.sources.clone(), engines);
         let all_metrics = api::metrics::Metrics::new(metrics.clone(), handle.clone(), peers.clone(), background);
         let api = Arc::new(api::Services {
             cluster: Arc::new(Cluster::new(
@@ -200,7 +200,7 @@ impl Node {
                 metrics.clone(),
                 inspector,
             ),
-            secrets: api::secrets::Secrets::new(handle.clone(), credentials.key_ring.clone()),
+            secrets: api::secrets::Secrets::new(handle.clone(), credentials.key_ring.clone(), work.sources.clone()),
             terminals: work.peer.terminals.clone(),
             scheduler: work.scheduler.clone(),
             workers: work.workers.clone(),

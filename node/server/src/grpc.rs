@@ -361,6 +361,8 @@ serve! {
 serve! {
     SecretService for Secrets {
         put_secret(call; PutSecretRequest) -> PutSecretResponse;
+        link_secret(call; LinkSecretRequest) -> LinkSecretResponse;
+        fetch_linked_secret(call; FetchLinkedSecretRequest) -> FetchLinkedSecretResponse;
         list_secrets(call; ListSecretsRequest) -> ListSecretsResponse;
         remove_secret(call; RemoveSecretRequest) -> RemoveSecretResponse;
         list_secret_uses(call; ListSecretUsesRequest) -> ListSecretUsesResponse;

@@ -8,7 +8,7 @@
 //! | accepts requests | [`grpc`], [`ports`] |
 //! | answers them | [`schedule_runner`], [`api`] |
 //! | watches the node | [`metrics`], [`doctor`], [`archive`], [`backup`], [`audit`] |
-//! | runs jobs | [`gateway`], [`leader`], [`provisioning`], [`definitions`], [`describe`] |
+//! | runs jobs | [`gateway`], [`leader`], [`provisioning`], [`secret_sources`], [`definitions`], [`describe`] |
 //! | keeps the cluster together | [`pki`], [`members`] |
 //! | is used by all | [`config`], [`data_dir`], [`operations`], [`secrets`], [`instruments`], [`logging`], [`error`], [`mod@size`] |
 //!
@@ -36,6 +36,7 @@ pub mod pki;
 pub mod ports;
 pub mod provisioning;
 mod schedule_runner;
+pub mod secret_sources;
 pub mod secrets;
 mod size;
 pub mod startup;

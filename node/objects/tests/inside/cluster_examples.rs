@@ -76,7 +76,14 @@ pub fn user() -> User {
 }
 
 pub fn secret() -> Secret {
-    Secret { name: "db/password".into(), version: 4, created_at_ms: NOON, put_at_ms: NOON + 60_000, put_by: admin() }
+    Secret {
+        link: None,
+        name: "db/password".into(),
+        version: 4,
+        created_at_ms: NOON,
+        put_at_ms: NOON + 60_000,
+        put_by: admin(),
+    }
 }
 
 pub fn secret_use() -> SecretUse {

@@ -17,6 +17,7 @@ pub fn of(state: &State, command: &Command) -> Option<String> {
         Command::CreateKey(create) => create.key.to_string(),
         Command::RevokeKey { key, .. } => key.to_string(),
         Command::PutSecret(put) => put.name.clone(),
+        Command::LinkSecret(link) => link.name.clone(),
         Command::RemoveSecret { secret } => state.secret(*secret)?.name.clone(),
         Command::CancelJob { job, .. } | Command::HoldJob { job, .. } | Command::RetryJob { of: job, .. } => {
             job.to_string()

@@ -10,6 +10,7 @@ mod archive;
 mod local;
 mod rules;
 mod schedules;
+mod secret_sources;
 
 use std::{
     sync::Arc,
@@ -143,6 +144,7 @@ impl Doctor {
         };
         let mut findings = rules::examine(&facts);
         findings.extend(peers.warnings.findings(me));
+        findings.extend(secret_sources::examine(&peers.warnings, me));
         findings.extend(self.definitions.findings());
         findings.sort_by(|one, other| {
             let by = |finding: &Finding| {

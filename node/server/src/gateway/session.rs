@@ -39,19 +39,25 @@ use hodei_state::{
 };
 use tokio::{
     sync::{Notify, mpsc, watch},
+    task::JoinSet,
     time::{Instant, sleep_until, timeout, timeout_at},
 };
 use tonic::Status;
 
 use self::proposals::ProposalOutcome;
-pub use self::unkept_output::{SentAway, UnkeptOutput};
+pub use self::{
+    secrets::LinkedSecrets,
+    unkept_output::{SentAway, UnkeptOutput},
+};
 use super::{
     attempt::{Attempt, span},
     reconcile::{CommittedState, ReportedPhase},
     relay::{Registration, Relay, WorkerOrder},
     terminals::Terminals,
 };
-use crate::{error, instruments::instruments, members::peers::warnings::Warnings, secrets::KeyRing};
+use crate::{
+    error, instruments::instruments, members::peers::warnings::Warnings, secret_sources::Sources, secrets::KeyRing,
+};
 
 /// Most messages that may wait for the agent to read them.
 pub const OUT_QUEUE: usize = 256;
@@ -74,6 +80,7 @@ pub struct Gateway {
     pub terminals: Terminals,
     pub relay: Relay,
     pub key_ring: Arc<KeyRing>,
+    pub sources: Sources,
     pub warnings: Arc<Warnings>,
     /// The agents that this node has sent away because it cannot keep their logs.
     pub sent_away: SentAway,
@@ -121,6 +128,7 @@ impl Gateway {
             out: out.clone(),
             attempts: BTreeMap::new(),
             proposals: FuturesUnordered::new(),
+            reads: JoinSet::new(),
             jobs: FuturesUnordered::new(),
             watched: HashSet::new(),
             log_progress: Arc::new(Notify::new()),
@@ -207,6 +215,8 @@ struct Session {
     out: mpsc::Sender<Result<NodeMessage, Status>>,
     attempts: BTreeMap<AttemptRef, Attempt>,
     proposals: FuturesUnordered<BoxFuture<'static, ProposalOutcome>>,
+    /// The tasks that read linked secrets. `None`: its attempt was forgotten.
+    reads: JoinSet<Option<(AttemptRef, LinkedSecrets)>>,
     /// Each resolves when its job changes. The change may be a request to cancel.
     jobs: FuturesUnordered<BoxFuture<'static, (JobId, watch::Receiver<u64>)>>,
     watched: HashSet<JobId>,
@@ -258,6 +268,7 @@ impl Session {
                     self.reconcile_job(job).await
                 }
                 Some(finished) = self.proposals.next() => self.finished(finished).await,
+                Some(read) = self.reads.join_next() => self.linked_read(read.ok().flatten()).await,
                 () = progress.notified() => self.acknowledge_all().await,
                 Some(order) = orders.recv() => self.order(order).await,
                 () = sleep_until(due.unwrap_or_else(far)), if due.is_some() => self.reconcile().await,

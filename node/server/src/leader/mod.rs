@@ -34,7 +34,7 @@ pub async fn supervise(
         tracing::info!(term, "leading");
         let inbox = leader.open();
         tokio::join!(
-            term::Term::new(handle.clone(), key_ring.clone(), term).run(inbox),
+            term::Term::new(handle.clone(), key_ring.clone(), warnings.clone(), term).run(inbox),
             start_times::run(handle.clone(), term),
             reseal::run(handle, key_ring, term),
             retention::run(handle.clone(), warnings, term),

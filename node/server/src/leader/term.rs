@@ -31,7 +31,7 @@ use tokio::{
 };
 
 use super::client::Message;
-use crate::{instruments::instruments, secrets::KeyRing, size};
+use crate::{instruments::instruments, members::peers::warnings::Warnings, secret_sources, secrets::KeyRing, size};
 
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -66,11 +66,13 @@ pub struct Term {
     handle: Handle,
     /// Makes the tokens of wanted workers.
     key_ring: Arc<KeyRing>,
+    /// Knows on which nodes the secret sources work.
+    warnings: Arc<Warnings>,
     term: u64,
     clock: Clock,
     liveness: Liveness,
     streams: Streams,
-    /// When to look for silent workers next.
+    /// When to look for silent workers and outages of secret sources next.
     look_at: Instant,
     links: BTreeMap<u64, Link>,
     waiting: Vec<Beat>,
@@ -103,7 +105,7 @@ impl Clock {
 impl Term {
     /// Starts the table of leases for a new term.
     #[must_use]
-    pub fn new(handle: Handle, key_ring: Arc<KeyRing>, term: u64) -> Self {
+    pub fn new(handle: Handle, key_ring: Arc<KeyRing>, warnings: Arc<Warnings>, term: u64) -> Self {
         let state = handle.view().state;
         let now = Instant::now();
         // The origin lies a little in the past, so that no time is 0.
@@ -112,6 +114,7 @@ impl Term {
         Self {
             handle,
             key_ring,
+            warnings,
             term,
             clock,
             liveness,
@@ -283,6 +286,7 @@ impl Term {
         let mut commands: Vec<Command> = self.liveness.expire(&state, now.mono);
         if self.look_at <= at {
             commands.extend(self.streams.silent(&state, self.liveness.memory(), now.mono));
+            self.liveness.outages(secret_sources::outages(&self.warnings, self.handle.node_id()));
             self.look_at = at + SILENCE_CHECK_INTERVAL;
         }
         let plan = plan(&state, &self.liveness, now);

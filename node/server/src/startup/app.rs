@@ -175,7 +175,7 @@ impl App {
         let work = work::start(
             handle.clone(),
             peers.clone(),
-            &dir.join("logs"),
+            dir.path(),
             credentials.key_ring.clone(),
             peers.warnings.clone(),
             Archive::new(identity.cluster_id, config.archive.as_ref()),
@@ -270,6 +270,7 @@ impl App {
         let port = grpc.local_addr().map_err(|error| Failure::other(format!("cannot listen: {error}")))?.port();
         let (listeners, further) = mpsc::channel(4);
         let acting = provisioning::Provisioner {
+            sources: self.work.sources.clone(),
             handle: self.handle.clone(),
             cluster: self.identity.cluster_id,
             key_ring: self.credentials.key_ring.clone(),
@@ -336,7 +337,14 @@ impl App {
     fn services(&self, inbox: Inbox) -> Services {
         let (myself, handle, peers) = (self.myself.clone(), self.handle.clone(), self.peers.clone());
         let (key_ring, directory) = (self.credentials.key_ring.clone(), self.dir.join("providers"));
-        let inspector = Inspector::new(handle.clone(), peers.clone(), self.identity.cluster_id, key_ring, directory);
+        let inspector = Inspector::new(
+            handle.clone(),
+            peers.clone(),
+            self.identity.cluster_id,
+            key_ring,
+            self.work.sources.clone(),
+            directory,
+        );
         Services {
             cluster: Arc::new(Cluster::new(
                 self.finalizer.clone(),
@@ -376,7 +384,7 @@ impl App {
             providers: Providers::new(self.handle.clone(), inspector.clone()),
             peer: Peer::new(myself, handle, peers, inbox, self.work.peer.clone(), self.metrics.clone(), inspector),
             scheduler: self.work.scheduler.clone(),
-            secrets: Secrets::new(self.handle.clone(), self.credentials.key_ring.clone()),
+            secrets: Secrets::new(self.handle.clone(), self.credentials.key_ring.clone(), self.work.sources.clone()),
             workers: self.work.workers.clone(),
         }
     }

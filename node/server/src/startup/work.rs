@@ -50,6 +50,7 @@ use crate::{
     members::{Members, peers::warnings::Warnings},
     provisioning::Notes,
     schedule_runner,
+    secret_sources::Sources,
     secrets::KeyRing,
 };
 
@@ -68,10 +69,11 @@ pub struct Work {
     pub peer: JobParts,
     /// What workers wait for that this node makes.
     pub notes: Notes,
+    pub sources: Sources,
     background: Background,
 }
 
-/// Starts all parts; they run until `stop` is cancelled. They keep logs and bundles in the directory `logs` and open secrets
+/// Starts all parts; they run until `stop` is cancelled. They keep logs and bundles in the data directory `dir` and open secrets
 /// with `key_ring`. Needs a tokio runtime.
 ///
 /// # Errors
@@ -79,7 +81,7 @@ pub struct Work {
 pub fn start(
     handle: Handle,
     members: Arc<dyn Members>,
-    logs: &Path,
+    dir: &Path,
     key_ring: Arc<KeyRing>,
     warnings: Arc<Warnings>,
     archive: Option<Archive>,
@@ -96,7 +98,7 @@ pub fn start(
     };
     let dialer: Arc<dyn Dialer> = members;
     let background = Background::new(stop.clone());
-    let hub = Hub::start(handle.node_id(), logs, ledger, upstream.clone(), background.clone())?;
+    let hub = Hub::start(handle.node_id(), &dir.join("logs"), ledger, upstream.clone(), background.clone())?;
     let bundles = Bundles::start(&hub, upstream)?;
     bundles.spawn(bundles::repair::run(bundles.clone()));
     if let Some(archive) = &archive {
@@ -113,6 +115,8 @@ pub fn start(
     background.spawn(archiver.run(stop.clone()));
     let leader = LeaderClient::default();
     let (relay, relaying) = Relay::new(&handle, dialer.clone(), leader.clone(), stop.clone());
+    let sources = Sources::new(handle.clone(), dialer.clone(), warnings.clone(), dir)?;
+    background.spawn(stop.clone().run_until_cancelled_owned(sources.clone().monitor()).map(drop));
     let notes = Notes::default();
     let explainer = Explainer::new(handle.clone(), leader.clone(), dialer, notes.clone());
     background.spawn(relaying);
@@ -137,6 +141,7 @@ pub fn start(
         relay,
         key_ring,
         warnings: warnings.clone(),
+        sources: sources.clone(),
         sent_away: SentAway::default(),
     };
     Ok(Work {
@@ -147,6 +152,7 @@ pub fn start(
         workers: Workers::new(gateway),
         peer: JobParts { hub, bundles, leader, explainer, terminals, background: background.clone() },
         notes,
+        sources,
         background,
     })
 }

@@ -135,6 +135,8 @@ const EXPECTED: &str = "\
 /hodei.v1.ClusterService/ListFindings: user admin
 /hodei.v1.ClusterService/GetNodeReport: admin
 /hodei.v1.SecretService/PutSecret: admin
+/hodei.v1.SecretService/LinkSecret: admin
+/hodei.v1.SecretService/FetchLinkedSecret: node
 /hodei.v1.SecretService/ListSecrets: admin
 /hodei.v1.SecretService/RemoveSecret: admin
 /hodei.v1.SecretService/ListSecretUses: admin

@@ -66,11 +66,10 @@ impl Node {
         let config = hodei_raft::Config::new(1, ClusterId(1), dir.path().to_owned());
         let handle = hodei_raft::start(config, Arc::new(Alone)).await.unwrap();
         handle.initialize().await.unwrap();
-        let logs = dir.path().join("logs");
         let work = start(
             handle.clone(),
             Arc::new(Alone),
-            &logs,
+            dir.path(),
             Arc::new(KeyRing::new(ClusterId(1), new_key())),
             Arc::default(),
             None,
