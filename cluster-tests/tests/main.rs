@@ -42,6 +42,7 @@ mod restore;
 mod schedules;
 mod scheduling;
 mod secrets;
+mod secrets_key;
 mod storage;
 mod tidy;
 mod tokens;

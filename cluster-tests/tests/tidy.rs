@@ -175,7 +175,12 @@ fn every_failpoint_is_tried() {
     let tried: BTreeSet<_> = kinds.map(|kind| kind.name.to_owned()).collect();
     assert!(tried.len() >= 30, "{} failpoints", tried.len());
     let beside_an_engine = docker_cluster::SITES.iter().map(|site| (*site).to_owned());
-    let in_tests = [&crate::restore::SITES[..], &[crate::schedules::BETWEEN], &files::NODE_SITES, &files::AGENT_SITES];
+    let in_tests = [
+        &crate::restore::SITES[..],
+        &[crate::schedules::BETWEEN, crate::secrets_key::BEFORE_RESEAL],
+        &files::NODE_SITES,
+        &files::AGENT_SITES,
+    ];
     let in_tests = in_tests.concat().into_iter().map(str::to_owned);
     let tried = tried.into_iter().chain(beside_an_engine).chain(in_tests).collect();
     assert_eq!(

@@ -1,5 +1,6 @@
 //! The document, and requests to a node in this process.
 
+mod audit;
 mod cas;
 mod files;
 mod limits;
@@ -9,6 +10,7 @@ mod pipelines;
 mod providers;
 mod round_trip;
 mod schedules;
+mod secrets_key;
 mod wait;
 
 use std::{collections::BTreeSet, fs, path::Path, sync::Arc, time::Duration};
@@ -88,7 +90,7 @@ struct Node {
     handle: Handle,
     work: Work,
     metrics: Arc<Metrics>,
-    _dir: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 /// The routes for an administrator, or for a narrower key of one.
@@ -206,7 +208,7 @@ impl Node {
             workers: work.workers.clone(),
         });
         let router = as_admin(&api, Scope::Admin);
-        Self { api, router, handle, work, metrics, _dir: root }
+        Self { api, router, handle, work, metrics, dir: root }
     }
 
     async fn send(&self, request: Request<Body>) -> (StatusCode, Value) {

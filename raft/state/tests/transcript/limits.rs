@@ -27,7 +27,7 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
             ("a1", Command::PutLimit(Box::new(put)))
         }
         "remove-limit" => ("a1", Command::RemoveLimit(RemoveByName { name: name()?, more: More::default() })),
-        _ => return super::schedules::envelope(arguments),
+        _ => return super::secrets_keys::envelope(arguments),
     };
     let caller = names::caller(arguments.text("by").unwrap_or(default_caller))?;
     Ok(Some(Envelope { caller, command }))

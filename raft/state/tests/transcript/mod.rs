@@ -10,6 +10,7 @@ mod providers;
 mod queueing;
 mod schedules;
 mod secret_links;
+mod secrets_keys;
 mod show;
 mod templates;
 
@@ -430,6 +431,7 @@ fn query(state: &State, name: &str) -> Option<String> {
     match name {
         "cas" => Some(cas::show(state)),
         "limits" => limits::show(state),
+        "secrets-keys" => Some(secrets_keys::show(state)),
         "schedules" => schedules::show(state),
         "templates" => templates::show(state),
         _ => providers::query(state, name),
