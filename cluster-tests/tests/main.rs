@@ -46,5 +46,6 @@ mod secrets_key;
 mod storage;
 mod tidy;
 mod tokens;
+mod trust;
 mod upgrade;
 mod workers;

@@ -51,6 +51,9 @@ mod damage;
 #[path = "../tests/inside/handshakes.rs"]
 mod handshakes;
 #[cfg(test)]
+#[path = "../tests/inside/rotation.rs"]
+mod rotation;
+#[cfg(test)]
 #[path = "../tests/inside/testing.rs"]
 #[allow(dead_code, reason = "three crates share it")]
 mod testing;

@@ -3,7 +3,7 @@
 mod backups;
 mod doctor;
 mod enroll;
-mod renew;
+pub(crate) mod renew;
 mod reserve;
 mod status;
 mod tokens;
