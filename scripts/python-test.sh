@@ -18,6 +18,8 @@ export HODEI_BIN_DIR
 
 "$tools/bin/ruff" check
 "$tools/bin/ruff" format --check
+"$tools/bin/ruff" check deploy/secret-sources/vault
+"$tools/bin/mypy" --strict deploy/secret-sources/vault
 cd node/python
 "$tools/bin/mypy" --strict
 exec "$tools/bin/pytest" "$@"
