@@ -17,7 +17,7 @@ use tokio::time::sleep;
 use super::exit::{CommandResult, Failure};
 
 pub use hodei_client::stdio::{line, line_to_reader};
-pub use hodei_objects::json::{party, role, time as time_text};
+pub use hodei_objects::json::{role, shown as party, time as time_text};
 
 /// How often [`reader_gone`] looks whether there is still a reader.
 const READER_POLL_INTERVAL: Duration = Duration::from_millis(500);

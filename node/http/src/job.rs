@@ -49,6 +49,8 @@ pub struct Job {
     pub labels: BTreeMap<String, String>,
     /// Who submitted it, as `role/id`.
     pub submitted_by: Option<String>,
+    /// That user's name.
+    pub submitted_by_name: Option<String>,
     /// The ended job that this one runs again.
     pub retry_of: Option<String>,
     /// How many of its tasks are in which state; null: it is no array.
@@ -219,6 +221,7 @@ impl From<&v1::Job> for Job {
                 .collect(),
             labels: spec.map(|spec| spec.labels.clone()).unwrap_or_default(),
             submitted_by: job.submitted_by.as_ref().map(json::party),
+            submitted_by_name: json::name(job.submitted_by.as_ref()),
             retry_of: shown.retry_of.as_deref().map(ids::job),
             array: shown.array,
             array_id: job.task.as_ref().map(|task| ids::job(&task.array_id)),

@@ -13,6 +13,7 @@
 
 #![allow(unused_qualifications, reason = "utoipa's macros write them")]
 
+mod access;
 mod audit;
 mod cas;
 mod cluster;
@@ -113,7 +114,10 @@ fn all() -> OpenApiRouter<Api> {
         .routes(routes!(workers::drain))
         .routes(routes!(workers::undrain))
         .routes(routes!(cluster::queue))
-        .routes(routes!(cluster::status))
+        .routes(routes!(cluster::status, access::set_rights))
+        .routes(routes!(access::users))
+        .routes(routes!(access::rename))
+        .routes(routes!(access::set_secret_users))
         .routes(routes!(audit::list))
         .routes(routes!(secrets_key::get))
         .routes(routes!(secrets_key::rotate))

@@ -31,7 +31,7 @@ pub struct NewLimit {
 }
 
 impl Writable for NewLimit {
-    const READ_ONLY: &[&str] = &["name", "now"];
+    const READ_ONLY: &[&str] = &["name", "now", "user_name"];
 }
 
 /// A field that is there, even if it is null.

@@ -81,6 +81,7 @@ impl Writable for NewSchedule {
     const READ_ONLY: &[&str] = &[
         "name",
         "owner",
+        "owner_name",
         "put_at",
         "next_at",
         "runs",

@@ -213,6 +213,8 @@ serve! {
         renew(call, key, chain; RenewRequest) -> RenewResponse;
         list_users(call; ListUsersRequest) -> ListUsersResponse;
         revoke_user(call; RevokeUserRequest) -> RevokeUserResponse;
+        rename_user(call; RenameUserRequest) -> RenameUserResponse;
+        set_rights(call; SetRightsRequest) -> SetRightsResponse;
         finalize_upgrade(call; FinalizeUpgradeRequest) -> FinalizeUpgradeResponse;
         back_up(call; BackUpRequest) -> BackUpResponse;
         list_backups(call; ListBackupsRequest) -> ListBackupsResponse;
@@ -361,6 +363,8 @@ serve! {
 serve! {
     SecretService for Secrets {
         put_secret(call; PutSecretRequest) -> PutSecretResponse;
+        put_restricted_secret(call; PutRestrictedSecretRequest) -> PutSecretResponse;
+        set_secret_users(call; SetSecretUsersRequest) -> SetSecretUsersResponse;
         link_secret(call; LinkSecretRequest) -> LinkSecretResponse;
         fetch_linked_secret(call; FetchLinkedSecretRequest) -> FetchLinkedSecretResponse;
         list_secrets(call; ListSecretsRequest) -> ListSecretsResponse;

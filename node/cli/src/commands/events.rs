@@ -193,9 +193,10 @@ fn text(event: &ExecutionEvent) -> String {
     }
     add("worker", output::short(&event.worker_id));
     add("for job", output::short(&event.for_job_id));
-    if !event.secret.is_empty() {
-        add("secret", format!("{} version {}", event.secret, event.secret_version));
-    }
+    let version = if event.secret_version > 0 { format!(" version {}", event.secret_version) } else { String::new() };
+    add("secret", format!("{}{version}", event.secret));
+    add("id", output::short(&event.user_id));
+    add("rights", event.rights.clone());
     // The kinds `schedule_ran`, `template_put` and `limit_removed` say what the name is of.
     add(event.kind.split('_').next().unwrap_or_default(), event.name.clone());
     add("version", number(event.version.into()));
@@ -278,7 +279,11 @@ mod tests {
             position: Some(EventPosition { index: 7, offset: 1 }),
             kind: "worker_removed".into(),
             worker_id: "0199a1b2-c3d4-7e5f-8a9b-0c1d2e3f4a5b".into(),
-            by: Some(Identity { role: Role::Admin.into(), id: "0199a1b2-c3d4-7e5f-8a9b-0c1d2e3f0000".into() }),
+            by: Some(Identity {
+                role: Role::Admin.into(),
+                id: "0199a1b2-c3d4-7e5f-8a9b-0c1d2e3f0000".into(),
+                name: String::new(),
+            }),
             force: true,
             ..ExecutionEvent::default()
         };

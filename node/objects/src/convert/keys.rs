@@ -11,7 +11,7 @@ use hodei_state::{
 
 use super::{
     from_proto::{Bad, id},
-    to_proto::{identity, ms, optional_ms},
+    to_proto::{ms, named, optional_ms},
 };
 
 /// Thirty days.
@@ -41,7 +41,7 @@ pub fn key(state: &State, key: &ApiKey) -> v1::ApiKey {
         id: key.id.to_string(),
         name: key.name.clone(),
         scope: scope(key.scope).into(),
-        owner: Some(identity(&key.owner)),
+        owner: Some(named(state, &key.owner)),
         created_at_ms: ms(key.created_at),
         expires_at_ms: ms(key.expires_at),
         revoked_at_ms: optional_ms(key.revoked_at),

@@ -19,6 +19,7 @@ pub mod secrets;
 pub mod submissions;
 pub mod templates;
 pub mod to_proto;
+pub mod users;
 
 #[cfg(test)]
 mod tests;

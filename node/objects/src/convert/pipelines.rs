@@ -20,7 +20,7 @@ use super::{
     files,
     from_proto::{self, Bad, id, optional},
     queueing,
-    to_proto::{self, identity, ms, optional_ms},
+    to_proto::{self, ms, named, optional_ms},
 };
 
 /// The most jobs to look at for a pipeline.
@@ -85,7 +85,7 @@ pub fn pipeline(state: &State, pipeline: &Pipeline) -> v1::Pipeline {
         name: pipeline.name.clone(),
         description: pipeline.description.clone().unwrap_or_default(),
         state: wire.into(),
-        created_by: Some(identity(&pipeline.owner)),
+        created_by: Some(named(state, &pipeline.owner)),
         created_at_ms: ms(pipeline.created_at),
         updated_at_ms: ms(pipeline.updated_at),
         jobs: pipeline.jobs.all,
@@ -162,7 +162,7 @@ pub fn add_terms(wire: &mut v1::Job, state: &State, job: &Job) {
     }
     wire.pipeline_id = terms.pipeline.map(|pipeline| pipeline.to_string()).unwrap_or_default();
     wire.description = terms.description.clone().unwrap_or_default();
-    let hold = |Hold { by, since, fresh }| v1::JobHold { by: Some(identity(&by)), since_ms: ms(since), fresh };
+    let hold = |Hold { by, since, fresh }| v1::JobHold { by: Some(named(state, &by)), since_ms: ms(since), fresh };
     wire.hold = state.hold(job).map(hold);
     wire.state = to_proto::state(state.shown_state(job)).into();
     wire.open_needs = terms.dependent().filter(|_| !job.state.is_terminal()).map_or(0, |dependent| dependent.open);

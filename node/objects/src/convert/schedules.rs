@@ -9,7 +9,7 @@ use hodei_state::{
 
 use super::{
     from_proto::Bad,
-    to_proto::{identity, ms, reason, wall_ms},
+    to_proto::{ms, named, reason, wall_ms},
 };
 
 /// The most live runs that a schedule shows.
@@ -60,7 +60,7 @@ pub fn schedule(state: &State, schedule: &Schedule, now: WallTime) -> v1::Schedu
             Overlap::Allow => "allow",
         }
         .to_owned(),
-        owner: Some(identity(&schedule.owner)),
+        owner: Some(named(state, &schedule.owner)),
         put_at_ms: ms(schedule.put_at),
         next_at_ms: wall_ms(schedule.next.filter(|_| schedule.paused.is_none())),
         paused: schedule.paused.is_some(),

@@ -1,17 +1,17 @@
 //! Converts templates.
 
 use hodei_proto::v1;
-use hodei_state::template::TemplateVersion;
+use hodei_state::{State, template::TemplateVersion};
 
 use super::{
     from_proto::Bad,
-    to_proto::{identity, ms},
+    to_proto::{ms, named},
 };
 
 #[must_use]
-pub fn template(name: &str, version: &TemplateVersion) -> v1::Template {
+pub fn template(state: &State, name: &str, version: &TemplateVersion) -> v1::Template {
     let TemplateVersion { version, by, at, .. } = version;
-    v1::Template { name: name.to_owned(), version: *version, by: Some(identity(by)), at_ms: ms(*at) }
+    v1::Template { name: name.to_owned(), version: *version, by: Some(named(state, by)), at_ms: ms(*at) }
 }
 
 /// A template's name, and the version if the text names one.

@@ -19,6 +19,8 @@ pub struct Cluster {
     pub applied_index: u64,
     /// The nodes.
     pub nodes: Vec<Node>,
+    /// Who may change jobs, pipelines, schedules and templates: `shared` (every user) or `owners`.
+    pub rights: String,
     /// Which features the cluster uses. It is raised when an upgrade is finalized.
     pub feature_level: u32,
     /// The upgrade that is not finalized yet; null if there is none.
@@ -83,6 +85,7 @@ impl From<&v1::StatusResponse> for Cluster {
     fn from(status: &v1::StatusResponse) -> Self {
         Self {
             cluster_id: status.cluster_id.clone(),
+            rights: super::text(&status.rights).unwrap_or_else(|| "shared".to_owned()),
             leader: status.leader,
             term: status.term,
             applied_index: status.applied_index,

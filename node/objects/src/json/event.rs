@@ -26,6 +26,8 @@ pub struct Event {
     pub kind: String,
     /// Who asked for it, as `role/id`.
     pub by: Option<String>,
+    /// That user's name.
+    pub by_name: Option<String>,
     /// The job that it is about.
     pub job_id: Option<String>,
     /// The number of the job's attempt.
@@ -84,11 +86,32 @@ pub enum Details {
     TokenUsed {
         /// Who was let in, as `role/id`.
         issued: Option<String>,
+        /// That user's name.
+        issued_name: Option<String>,
     },
     /// `user_revoked`
     UserRevoked {
         /// Who has no access any more, as `role/id`.
         revoked: Option<String>,
+        /// That user's name.
+        revoked_name: Option<String>,
+    },
+    /// `user_renamed`
+    UserRenamed {
+        /// The user's id.
+        user_id: Option<String>,
+        /// The new name.
+        name: Option<String>,
+    },
+    /// `secret_users_set`
+    SecretUsersSet {
+        /// The secret's name.
+        secret: Option<String>,
+    },
+    /// `cluster_rights_set`
+    RightsSet {
+        /// `shared` or `owners`.
+        rights: Option<String>,
     },
     /// `feature_level_raised`
     FeatureLevelRaised {
@@ -213,6 +236,7 @@ impl From<&v1::ExecutionEvent> for Event {
             at: time(event.at_ms),
             kind: event.kind.clone(),
             by: event.by.as_ref().map(party),
+            by_name: super::name(event.by.as_ref()),
             job_id: text(&event.job_id),
             attempt: number(event.attempt.into()),
             worker_id: text(&event.worker_id),
@@ -236,8 +260,17 @@ impl Details {
                 let granted = Some(event.role()).filter(|role| *role != Role::Unspecified);
                 Self::TokenCreated { role: granted.map(|granted| role(granted).to_owned()) }
             }
-            "token_used" => Self::TokenUsed { issued: event.issued.as_ref().map(party) },
-            "user_revoked" => Self::UserRevoked { revoked: event.revoked.as_ref().map(party) },
+            "token_used" => Self::TokenUsed {
+                issued: event.issued.as_ref().map(party),
+                issued_name: super::name(event.issued.as_ref()),
+            },
+            "user_revoked" => Self::UserRevoked {
+                revoked: event.revoked.as_ref().map(party),
+                revoked_name: super::name(event.revoked.as_ref()),
+            },
+            "user_renamed" => Self::UserRenamed { user_id: text(&event.user_id), name: text(&event.name) },
+            "secret_users_set" => Self::SecretUsersSet { secret: text(&event.secret) },
+            "cluster_rights_set" => Self::RightsSet { rights: text(&event.rights) },
             "feature_level_raised" => Self::FeatureLevelRaised { feature_level: event.feature_level },
             "worker_registered" => Self::WorkerRegistered { session_id: text(&event.session_id) },
             "worker_drained" => Self::WorkerDrained { deadline: time(event.deadline_ms), requeue: event.requeue },

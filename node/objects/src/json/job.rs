@@ -30,6 +30,10 @@ pub struct Job {
     pub exit_code: Option<i32>,
     /// The worker of its newest attempt.
     pub worker_id: Option<String>,
+    /// Who submitted it, as `role/id`.
+    pub submitted_by: Option<String>,
+    /// That user's name.
+    pub submitted_by_name: Option<String>,
     /// When it was submitted.
     pub submitted_at: Option<String>,
     /// When the process of its newest attempt started.
@@ -137,6 +141,8 @@ pub struct Task {
 pub struct Hold {
     /// Who held it, as `role/id`.
     pub by: Option<String>,
+    /// That user's name.
+    pub by_name: Option<String>,
     /// Since when.
     pub since: Option<String>,
 }
@@ -146,6 +152,8 @@ pub struct Hold {
 pub struct Cancel {
     /// Who asked, as `role/id`.
     pub by: String,
+    /// That user's name.
+    pub by_name: Option<String>,
     /// The reason that was given.
     pub reason: Option<String>,
     /// When the request was recorded.
@@ -262,9 +270,15 @@ impl From<&v1::Job> for Job {
             retries_used: job.retries_used.as_ref().map(RetriesUsed::from),
             attempts: job.attempts.iter().map(Attempt::from).collect(),
             spec: job.spec.as_ref().map(|spec| Spec { omitted: job.omitted.clone(), ..Spec::from(spec) }),
+            submitted_by: job.submitted_by.as_ref().map(party),
+            submitted_by_name: super::name(job.submitted_by.as_ref()),
             pipeline_id: text(&job.pipeline_id),
             description: text(&job.description),
-            hold: job.hold.as_ref().map(|hold| Hold { by: hold.by.as_ref().map(party), since: time(hold.since_ms) }),
+            hold: job.hold.as_ref().map(|hold| Hold {
+                by: hold.by.as_ref().map(party),
+                by_name: super::name(hold.by.as_ref()),
+                since: time(hold.since_ms),
+            }),
             array: job.array.as_ref().map(ArrayStatus::from),
             task: job.task.as_ref().map(|task| TaskOf {
                 array_id: task.array_id.clone(),
@@ -307,7 +321,12 @@ impl From<&v1::Task> for Task {
 
 impl From<&v1::CancelRequest> for Cancel {
     fn from(cancel: &v1::CancelRequest) -> Self {
-        Self { by: cancel.by.clone(), reason: text(&cancel.reason), at: time(cancel.at_ms) }
+        Self {
+            by: cancel.by.clone(),
+            by_name: text(&cancel.by_name),
+            reason: text(&cancel.reason),
+            at: time(cancel.at_ms),
+        }
     }
 }
 

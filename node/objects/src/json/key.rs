@@ -20,6 +20,8 @@ pub struct ApiKey {
     pub state: &'static str,
     /// The person for whom it acts, as `role/id`.
     pub owner: Option<String>,
+    /// That user's name.
+    pub owner_name: Option<String>,
     /// When it was created.
     pub created_at: Option<String>,
     /// When it expires.
@@ -56,6 +58,7 @@ impl From<&v1::ApiKey> for ApiKey {
             },
             state: state(key),
             owner: key.owner.as_ref().map(party),
+            owner_name: super::name(key.owner.as_ref()),
             created_at: time(key.created_at_ms),
             expires_at: time(key.expires_at_ms),
             revoked_at: time(key.revoked_at_ms),

@@ -69,9 +69,9 @@ pub use self::{
     secret::{PutSecret, RemovedSecret, Secret, SecretUse},
     spec::Spec,
     template::{PutTemplate, Removed, Template, TemplateFile},
-    text::{party, role, text, time},
+    text::{name, party, role, shown, text, time},
     token::{CreatedToken, Party, Token},
-    user::User,
+    user::{Rights, SecretUsers, User, UserRef},
     worker::{Capacity, RemovedWorker, Worker, WorkerAndAttempts, attempt_state},
 };
 

@@ -23,6 +23,8 @@ pub struct Pipeline {
     pub state: &'static str,
     /// Who created it, as `role/id`.
     pub created_by: Option<String>,
+    /// That user's name.
+    pub created_by_name: Option<String>,
     /// When it was created.
     pub created_at: Option<String>,
     /// When it got a job, or one of its jobs was started or ended.
@@ -127,6 +129,7 @@ impl From<&v1::Pipeline> for Pipeline {
                 PipelineState::Cancelled => "Cancelled",
             },
             created_by: pipeline.created_by.as_ref().map(party),
+            created_by_name: super::name(pipeline.created_by.as_ref()),
             created_at: time(pipeline.created_at_ms),
             updated_at: time(pipeline.updated_at_ms),
             started_at: time(pipeline.started_at_ms),

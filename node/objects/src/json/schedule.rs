@@ -23,6 +23,8 @@ pub struct Schedule {
     pub overlap: String,
     /// Whom its runs belong to, as `role/id`.
     pub owner: Option<String>,
+    /// That user's name.
+    pub owner_name: Option<String>,
     /// When it was put.
     pub put_at: Option<String>,
     /// When it is due next; null: never, or it is paused.
@@ -100,6 +102,7 @@ impl From<&v1::Schedule> for Schedule {
             missed: schedule.missed.clone(),
             overlap: schedule.overlap.clone(),
             owner: schedule.owner.as_ref().map(party),
+            owner_name: super::name(schedule.owner.as_ref()),
             put_at: time(schedule.put_at_ms),
             next_at: time(schedule.next_at_ms),
             paused: schedule.paused,

@@ -15,6 +15,8 @@ pub struct Template {
     pub version: u32,
     /// Who has put it, as `role/id`.
     pub by: Option<String>,
+    /// That user's name.
+    pub by_name: Option<String>,
     /// When that was.
     pub at: Option<String>,
 }
@@ -79,7 +81,13 @@ pub struct Removed {
 impl From<&v1::Template> for Template {
     fn from(template: &v1::Template) -> Self {
         let v1::Template { name, version, by, at_ms } = template;
-        Self { name: name.clone(), version: *version, by: by.as_ref().map(party), at: time(*at_ms) }
+        Self {
+            name: name.clone(),
+            version: *version,
+            by: by.as_ref().map(party),
+            by_name: super::name(by.as_ref()),
+            at: time(*at_ms),
+        }
     }
 }
 

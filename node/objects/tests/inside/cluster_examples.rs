@@ -83,6 +83,7 @@ pub fn secret() -> Secret {
         created_at_ms: NOON,
         put_at_ms: NOON + 60_000,
         put_by: admin(),
+        users: Some(hodei_proto::v1::SecretUsers { users: admin().into_iter().collect() }),
     }
 }
 

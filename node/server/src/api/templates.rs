@@ -71,7 +71,7 @@ impl Templates {
     #[boxed]
     pub async fn list_templates(&self, call: Call, _: ListTemplatesRequest) -> Result<ListTemplatesResponse, Status> {
         let View { state, position } = call.view(&self.handle, false).await?;
-        let newest = |name: &str| Some(templates::template(name, state.template_versions(name).next_back()?));
+        let newest = |name: &str| Some(templates::template(&state, name, state.template_versions(name).next_back()?));
         let mut templates: Vec<_> = state.templates().filter_map(|template| newest(&template.name)).collect();
         templates.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(ListTemplatesResponse { templates, position: Some(describe::position(position)) })
@@ -85,13 +85,17 @@ impl Templates {
     pub async fn get_template(&self, call: Call, request: GetTemplateRequest) -> Result<GetTemplateResponse, Status> {
         let View { state, position } = call.view(&self.handle, false).await?;
         let (name, _) = templates::template_and_version(&request.name)?;
-        let template = templates::template(name, find(&state, &request.name)?);
+        let template = templates::template(&state, name, find(&state, &request.name)?);
         let file = file(&self.handle, &state, &request.name).await?;
         Ok(GetTemplateResponse {
             template: Some(template),
             params: pipelinefile::params(&file).map_err(bad_file)?,
             file,
-            versions: state.template_versions(name).rev().map(|version| templates::template(name, version)).collect(),
+            versions: state
+                .template_versions(name)
+                .rev()
+                .map(|version| templates::template(&state, name, version))
+                .collect(),
             position: Some(describe::position(position)),
         })
     }

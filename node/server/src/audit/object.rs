@@ -3,6 +3,10 @@
 use hodei_state::command::CaChange;
 use hodei_state::{State, command::Command, provider::ProviderState};
 
+use hodei_state::{
+    command::{AccessCommand, UsersChange},
+    ids::{Caller, UserId},
+};
 /// The name or the id of the object that a person's command changes. `None` if the outcome says it.
 pub fn of(state: &State, command: &Command) -> Option<String> {
     Some(match command {
@@ -15,6 +19,7 @@ pub fn of(state: &State, command: &Command) -> Option<String> {
         Command::RevokeToken { token } => token.to_string(),
         Command::RevokePerson { person, .. } => person.to_string(),
         Command::CreateKey(create) => create.key.to_string(),
+        Command::Access(command) => of_access(state, command),
         Command::RevokeKey { key, .. } => key.to_string(),
         Command::PutSecret(put) => put.name.clone(),
         Command::LinkSecret(link) => link.name.clone(),
@@ -48,11 +53,37 @@ pub fn of(state: &State, command: &Command) -> Option<String> {
     })
 }
 
+fn of_access(state: &State, command: &AccessCommand) -> String {
+    let name = |id: &UserId| state.name_of(Caller::User(*id)).map_or_else(|| id.to_string(), str::to_owned);
+    let names = |users: &[UserId]| {
+        if users.is_empty() { "nobody".to_owned() } else { users.iter().map(name).collect::<Vec<_>>().join(" ") }
+    };
+    match command {
+        AccessCommand::CreateNamedToken { token, name, .. } => {
+            format!("{}, for {name} with role {}", token.token, token.role.as_str())
+        }
+        AccessCommand::RenameUser { user, name, .. } => format!("{user}, to {name}"),
+        AccessCommand::PutRestrictedSecret { put, users, .. } => format!("{}, for {}", put.name, names(users)),
+        AccessCommand::SetSecretUsers { name, change, .. } => match change {
+            UsersChange::Allow(users) | UsersChange::Deny(users) | UsersChange::Only(users) => {
+                format!("{name}, for {}", names(users))
+            }
+            UsersChange::Everybody => format!("{name}, for everybody"),
+        },
+        AccessCommand::SetRights { rights, .. } => rights.as_str().to_owned(),
+    }
+}
 /// What a command does, if one RPC or route can do several things.
 pub fn action(command: &Command) -> Option<&'static str> {
     Some(match command {
         Command::PauseSchedule(pause) if pause.paused => "pause",
         Command::PauseSchedule(_) => "resume",
+        Command::Access(command) => match **command {
+            AccessCommand::SetSecretUsers { change: UsersChange::Deny(_), .. } => "deny",
+            AccessCommand::SetSecretUsers { change: UsersChange::Only(_), .. } => "allow_only",
+            AccessCommand::SetSecretUsers { .. } => "allow",
+            _ => return None,
+        },
         Command::DrainWorker(_) => "drain",
         Command::UndrainWorker { .. } => "undrain",
         Command::RemoveWorker { .. } => "remove",

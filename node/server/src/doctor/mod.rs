@@ -8,6 +8,7 @@
 pub mod alerts;
 mod archive;
 mod local;
+mod rights;
 mod rules;
 mod schedules;
 mod secret_sources;

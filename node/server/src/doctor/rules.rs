@@ -62,7 +62,12 @@ pub fn examine(facts: &Facts<'_>) -> Vec<Finding> {
         let (left, life) = (key.expires_at.0.saturating_sub(now.0), key.expires_at.0.saturating_sub(key.created_at.0));
         let is_valid = key.revoked_at.is_none() && left > 0 && !facts.state.is_revoked(key.owner);
         if is_valid && life > LONG_KEY_LIFETIME_MS && left < 30 * DAY_MS {
-            let message = format!("the API key {:?} of {} ends in {} days", key.name, key.owner, left / DAY_MS);
+            let message = format!(
+                "the API key {:?} of {} ends in {} days",
+                key.name,
+                facts.state.shown(key.owner),
+                left / DAY_MS
+            );
             let command = format!(
                 "hodei-node key create --name '{}' --scope {}",
                 key.name.replace('\'', "'\\''"),
@@ -76,6 +81,7 @@ pub fn examine(facts: &Facts<'_>) -> Vec<Finding> {
         found.push(finding("upgrade_waits", Warning, String::new(), message, "hodei-node cluster upgrade finalize"));
     }
     found.extend(agents(facts));
+    found.extend(super::rights::examine(facts.state));
     found.extend(backup_settings(&facts.backup_settings));
     found.extend(differing(&facts.archive_settings, "archive", "another place or another keep"));
     found.extend(bundles(facts));

@@ -2,6 +2,7 @@
 
 mod members;
 mod remove;
+mod set;
 mod status;
 mod transfer_leader;
 mod upgrade;
@@ -19,6 +20,8 @@ pub enum Command {
     Status(status::Args),
     /// List the members, as confirmed by a quorum
     Members(members::Args),
+    /// Change the settings of the cluster
+    Set(set::Args),
     /// Remove a node permanently
     Remove(remove::Args),
     /// Transfer leadership to another node
@@ -33,6 +36,7 @@ impl Command {
         match self {
             Self::Status(args) => Box::pin(args.run(global)),
             Self::Members(args) => Box::pin(args.run(global)),
+            Self::Set(args) => Box::pin(args.run(global)),
             Self::Remove(args) => Box::pin(args.run(global)),
             Self::TransferLeader(args) => Box::pin(args.run(global)),
             Self::Upgrade(command) => command.run(global),

@@ -27,10 +27,11 @@ impl Output for ClusterStatus {
         let status = &self.0;
         let leader = status.leader.map_or_else(|| "none known".to_owned(), |leader| format!("node {leader}"));
         format!(
-            "cluster {}, leader: {leader}, term {}, as node {} sees it\n\n{}{}",
+            "cluster {}, leader: {leader}, term {}, as node {} sees it\nrights: {}\n\n{}{}",
             status.cluster_id,
             status.term,
             status.answered_by,
+            Cluster::from(status).rights,
             nodes_table(&status.nodes, status.leader),
             status.upgrade.as_ref().map(|upgrade| format!("\n\n{}", upgrade_text(upgrade))).unwrap_or_default(),
         )

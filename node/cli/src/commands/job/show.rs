@@ -50,6 +50,7 @@ impl Output for JobDetails {
             ("held", job.hold.as_ref().map(attempts::hold_text).unwrap_or_default()),
             ("pipeline", job.pipeline_id.clone()),
             ("about", job.description.clone()),
+            ("owner", job.submitted_by.as_ref().map(output::party).unwrap_or_default()),
             ("submitted", time(job.submitted_at_ms)),
             ("started", time(job.started_at_ms)),
             ("finished", time(job.finished_at_ms)),
@@ -121,9 +122,10 @@ impl Output for JobList {
                 job.attempt.to_string(),
                 output::short(&job.worker_id),
                 time(job.submitted_at_ms),
+                json::name(job.submitted_by.as_ref()).unwrap_or_default(),
             ]
         });
-        output::table(["ID", "NAME", "STATE", "REASON", "ATTEMPT", "WORKER", "SUBMITTED"], rows)
+        output::table(["ID", "NAME", "STATE", "REASON", "ATTEMPT", "WORKER", "SUBMITTED", "OWNER"], rows)
     }
 
     fn json(&self) -> impl Serialize {

@@ -43,7 +43,7 @@ fn row(key: &ApiKey) -> [String; 6] {
         key.name.clone(),
         key.scope.to_owned(),
         key.state.to_owned(),
-        key.owner.clone().unwrap_or_default(),
+        key.owner_name.clone().or(key.owner.clone()).unwrap_or_default(),
         key.expires_at.clone().unwrap_or_default(),
     ]
 }

@@ -35,7 +35,7 @@ impl Command {
 /// The help of every argument that names a limit.
 macro_rules! limit_help {
     () => {
-        "The name that jobs pass to --limit, or queue:NAME or user:ID"
+        "The name that jobs pass to --limit, or queue:NAME, or user:NAME with a user's name or id"
     };
 }
 use limit_help;

@@ -41,6 +41,7 @@ impl Output for PipelineAndJobs {
                 pipeline.params.iter().map(|(name, value)| format!("{name}={value:?}")).collect::<Vec<_>>().join(" "),
             ),
             ("uploads", pipeline.bundles.iter().map(|digest| output::short(digest)).collect::<Vec<_>>().join(", ")),
+            ("owner", pipeline.created_by_name.clone().or(pipeline.created_by.clone()).unwrap_or_default()),
             ("created", pipeline.created_at.clone().unwrap_or_default()),
             ("updated", pipeline.updated_at.clone().unwrap_or_default()),
         ];

@@ -32,7 +32,7 @@ impl Output for Schedule {
             ("name", self.name.clone()),
             ("times", format!("{} {}", self.cron, self.timezone)),
             ("next", next),
-            ("owner", self.owner.clone().unwrap_or_default()),
+            ("owner", self.owner_name.clone().or(self.owner.clone()).unwrap_or_default()),
             ("missed", self.missed.clone()),
             ("overlap", self.overlap.clone()),
         ];

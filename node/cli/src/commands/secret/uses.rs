@@ -47,6 +47,6 @@ fn row(used: &SecretUse) -> [String; 6] {
         used.version.to_string(),
         format!("{}/{}", output::short(&used.job_id), used.attempt),
         output::short(&used.worker_id),
-        used.owner.clone(),
+        used.owner_name.as_ref().unwrap_or(&used.owner).clone(),
     ]
 }

@@ -29,7 +29,7 @@ impl Output for TemplateFile {
             version.version,
             self.versions.iter().map(|version| version.version.to_string()).collect::<Vec<_>>().join(" "),
             version.at.clone().unwrap_or_default(),
-            version.by.clone().unwrap_or_default(),
+            version.by_name.clone().or(version.by.clone()).unwrap_or_default(),
         );
         if !self.params.is_empty() {
             let rows = self.params.iter().map(|param| {

@@ -21,6 +21,11 @@ impl Args {
 }
 
 fn row(template: &Template) -> [String; 4] {
-    let Template { name, version, by, at } = template;
-    [name.clone(), version.to_string(), at.clone().unwrap_or_default(), by.clone().unwrap_or_default()]
+    let Template { name, version, by, by_name, at } = template;
+    [
+        name.clone(),
+        version.to_string(),
+        at.clone().unwrap_or_default(),
+        by_name.clone().or(by.clone()).unwrap_or_default(),
+    ]
 }

@@ -8,6 +8,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use hodei_common::background::Background;
 use hodei_objects::convert::events::{self, KINDS, is_of, kind};
+use hodei_objects::convert::users::with_names;
 use hodei_proto::v1::{ExecutionEvent, ExecutionEventStreamRequest, ExecutionEventStreamResponse};
 use hodei_raft::{Handle, Topic};
 use hodei_state::{
@@ -119,7 +120,7 @@ impl Query {
             looks += 1;
             through = occurred.position;
             if self.selects(&occurred.event) {
-                page.push(events::event(&occurred));
+                page.push(with_names(state, events::event(&occurred)));
             }
         }
         Ok((ExecutionEventStreamResponse { events: page, through: Some(events::position(through)) }, more))
@@ -138,7 +139,7 @@ pub fn newest(state: &State, query: &Query, before: Option<EventPosition>, limit
         }
         page.push_front(occurred);
     }
-    page.iter().map(events::event).collect()
+    page.iter().map(|occurred| with_names(state, events::event(occurred))).collect()
 }
 
 /// Begins a stream. Without `follow` it ends with the newest event of `state`.

@@ -129,12 +129,16 @@ const EXPECTED: &str = "\
 /hodei.v1.ClusterService/Renew: agent user admin
 /hodei.v1.ClusterService/ListUsers: node admin
 /hodei.v1.ClusterService/RevokeUser: admin
+/hodei.v1.ClusterService/RenameUser: admin
+/hodei.v1.ClusterService/SetRights: admin
 /hodei.v1.ClusterService/FinalizeUpgrade: admin
 /hodei.v1.ClusterService/BackUp: admin
 /hodei.v1.ClusterService/ListBackups: admin
 /hodei.v1.ClusterService/ListFindings: user admin
 /hodei.v1.ClusterService/GetNodeReport: admin
 /hodei.v1.SecretService/PutSecret: admin
+/hodei.v1.SecretService/PutRestrictedSecret: admin
+/hodei.v1.SecretService/SetSecretUsers: admin
 /hodei.v1.SecretService/LinkSecret: admin
 /hodei.v1.SecretService/FetchLinkedSecret: node
 /hodei.v1.SecretService/ListSecrets: admin

@@ -56,7 +56,7 @@ fn then(attempt: &Attempt) -> String {
 /// Who asked to cancel the job, and why.
 pub fn cancel_text(cancel: &CancelRequest) -> String {
     let because = if cancel.reason.is_empty() { String::new() } else { format!(": {}", cancel.reason) };
-    format!("requested by {}{because}", cancel.by)
+    format!("requested by {}{because}", if cancel.by_name.is_empty() { &cancel.by } else { &cancel.by_name })
 }
 
 /// Whether a job is held because the cluster was restored. Nodes hold jobs for no other reason.
