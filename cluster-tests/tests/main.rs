@@ -39,6 +39,7 @@ mod recover;
 mod released;
 mod replacement;
 mod restore;
+mod rights;
 mod schedules;
 mod scheduling;
 mod secrets;

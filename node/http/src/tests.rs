@@ -1,5 +1,6 @@
 //! The document, and requests to a node in this process.
 
+mod access;
 mod audit;
 mod cas;
 mod files;

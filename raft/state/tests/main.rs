@@ -12,6 +12,7 @@ mod properties;
 mod random;
 mod replicas;
 mod retention;
+mod rights;
 mod samples;
 mod scheduler_model;
 mod schedules;
