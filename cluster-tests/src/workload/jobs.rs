@@ -211,7 +211,7 @@ pub async fn pages(client: &Client) -> Result<(Vec<wire::Job>, Option<Position>)
         let request = ListJobsRequest { limit: 10_000, page_token, ..ListJobsRequest::default() };
         let mut client = client.jobs().max_decoding_message_size(64 << 20);
         let page = within(client.list_jobs(RunContext::ask(request))).await?.into_inner();
-        let ListJobsResponse { jobs: of_page, position, next_page_token } = page;
+        let ListJobsResponse { jobs: of_page, position, next_page_token, .. } = page;
         jobs.extend(of_page);
         if next_page_token.is_empty() {
             return Ok((jobs, position));

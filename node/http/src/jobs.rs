@@ -49,6 +49,8 @@ pub struct JobQuery {
     worker: Option<String>,
     /// The pipeline: its id, the end of it, or its name.
     pipeline: Option<String>,
+    /// The user who submitted the job: a name, an id, or the end of an id.
+    user: Option<String>,
     /// Submitted at this time or later.
     since: Option<String>,
     /// Submitted before this time.
@@ -147,6 +149,7 @@ pub async fn list(
         states,
         labels: wanted.label.map(|text| labels(&text)).transpose()?.unwrap_or_default(),
         page_token: wanted.cursor.clone().unwrap_or_default(),
+        user: wanted.user.unwrap_or_default(),
         ..ListJobsRequest::default()
     };
     let answer = api.jobs.find_jobs(call, request, filter).await.map_err(|status| match wanted.cursor {

@@ -23,6 +23,9 @@ pub struct Args {
     /// Only jobs with this label; may be repeated
     #[arg(long, value_name = "K=V")]
     label: Vec<Pair>,
+    /// Only jobs of this user: a name or an id
+    #[arg(long, value_name = "USER", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    user: Option<String>,
     /// Show at most this many jobs
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_JOBS)))]
     limit: u32,
@@ -61,12 +64,23 @@ impl Args {
     async fn list(self, client: &Client) -> Result<Vec<Job>, Failure> {
         let states = self.state.iter().map(|state| (*state).into()).collect();
         let limit = self.limit.saturating_add(1).min(MAX_JOBS);
-        let mut message =
-            ListJobsRequest { states, labels: Pair::map(self.label), limit, stale: self.stale, ..Default::default() };
+        let mut message = ListJobsRequest {
+            states,
+            labels: Pair::map(self.label),
+            limit,
+            stale: self.stale,
+            user: self.user.unwrap_or_default(),
+            ..Default::default()
+        };
         let limit = limit as usize;
         let mut jobs: Vec<Job> = Vec::new();
         loop {
             let page = client.read(&message).await?;
+            if page.user_id.is_empty() && !message.user.is_empty() {
+                return Err(Failure::other(
+                    "--user: the node runs a release without this filter; upgrade the cluster first",
+                ));
+            }
             jobs.extend(page.jobs);
             if page.next_page_token.is_empty() || jobs.len() >= limit {
                 jobs.truncate(limit);

@@ -13,7 +13,7 @@ use hodei_state::{
 use prost::Message as _;
 use tonic::Status;
 
-use crate::{describe, error};
+use crate::{api::find, describe, error};
 
 const DEFAULT_LIMIT: u32 = 100;
 const MAX_LIMIT: u32 = 1_000_000;
@@ -49,6 +49,8 @@ pub struct Query {
     pub stale: bool,
     states: Vec<JobState>,
     labels: BTreeMap<String, String>,
+    /// As the request names the user; empty: all users.
+    user: String,
     limit: usize,
     before: Option<(u64, u32)>,
     filter: Filter,
@@ -74,6 +76,7 @@ impl Query {
             stale: request.stale,
             states: from_proto::states(&request.states)?,
             labels: request.labels,
+            user: request.user,
             limit: limit as usize,
             before,
             filter: Filter { page: PAGE_JOBS, ..Filter::default() },
@@ -113,9 +116,10 @@ fn is_on(state: &State, job: &Row, worker: WorkerId) -> bool {
 /// One page.
 ///
 /// # Errors
-/// None yet; a page is always made.
+/// The request names no user that exists.
 pub async fn page(handle: &Handle, view: View, query: Query) -> Result<ListJobsResponse, Status> {
     let View { state, position } = view;
+    let user = (!query.user.is_empty()).then(|| find::user(&state, &query.user, "user")).transpose()?;
     let mut rows = Vec::new();
     let mut last_looked_at = None;
     let mut more = false;
@@ -129,7 +133,7 @@ pub async fn page(handle: &Handle, view: View, query: Query) -> Result<ListJobsR
             more = rows.len() < query.limit;
             break;
         }
-        if query.selects(&state, job) {
+        if (user.is_none() || job.owner.user() == user) && query.selects(&state, job) {
             rows.push(job.id);
         }
         last_looked_at = Some((job.submitted_index, job.submitted_offset));
@@ -153,7 +157,8 @@ pub async fn page(handle: &Handle, view: View, query: Query) -> Result<ListJobsR
         Some((index, offset)) if more => format!("{index}.{offset}"),
         _ => String::new(),
     };
-    Ok(ListJobsResponse { jobs, position: Some(describe::position(position)), next_page_token })
+    let user_id = user.map(|user| user.to_string()).unwrap_or_default();
+    Ok(ListJobsResponse { jobs, position: Some(describe::position(position)), next_page_token, user_id })
 }
 
 fn parse_token(token: &str) -> Option<(u64, u32)> {
