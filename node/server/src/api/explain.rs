@@ -25,7 +25,7 @@ use tokio::time::{Instant, timeout};
 use tonic::Status;
 
 use super::{Call, find};
-use crate::{describe, error, leader::client::LeaderClient, provisioning::Notes};
+use crate::{describe, error, leader::client::LeaderClient};
 
 /// How long the leader may take to answer. After that, this node answers from the state alone.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -36,7 +36,6 @@ pub struct Explainer {
     handle: Handle,
     leader: LeaderClient,
     dialer: Arc<dyn Dialer>,
-    notes: Notes,
 }
 
 /// What a question is about, after the checks.
@@ -46,11 +45,10 @@ enum CheckedRequest {
 }
 
 impl Explainer {
-    /// `leader` knows what this node has heard from workers if it leads. `dialer` reaches another leader. `notes` say what workers
-    /// wait for that this node makes.
+    /// `leader` knows what this node has heard from workers if it leads. `dialer` reaches another leader.
     #[must_use]
-    pub fn new(handle: Handle, leader: LeaderClient, dialer: Arc<dyn Dialer>, notes: Notes) -> Self {
-        Self { handle, leader, dialer, notes }
+    pub fn new(handle: Handle, leader: LeaderClient, dialer: Arc<dyn Dialer>) -> Self {
+        Self { handle, leader, dialer }
     }
 
     /// Answers a user's question.
@@ -206,12 +204,7 @@ impl Explainer {
         let found = explain(&view.state, memory.as_ref(), now, subject);
         let unknown = || error::not_found(error::code::UNKNOWN_JOB, "the job was removed");
         let found = found.ok_or_else(unknown)?;
-        let mut response = explanation::response(&view.state, describe::position(view.position), id, &found);
-        if let (Some(made), Some(words)) = (&mut response.making, found.making.and_then(|worker| self.notes.of(worker)))
-        {
-            made.message = words;
-        }
-        Ok(response)
+        Ok(explanation::response(&view.state, describe::position(view.position), id, &found))
     }
 }
 

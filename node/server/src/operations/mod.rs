@@ -12,6 +12,8 @@ use crate::error;
 
 /// The prefix of the HTTP API's paths.
 pub const BASE: &str = "/api/v1";
+/// The prefix of the paths at which machines download the agent. The handler asks for a worker's token.
+pub const AGENTS: &str = "/agents/";
 
 #[derive(Clone, Copy, Debug)]
 pub struct Operation {
@@ -100,13 +102,13 @@ pub fn find_rpc(path: &str) -> Option<&'static Operation> {
     OPERATIONS.iter().find(|operation| operation.rpc == Some(path))
 }
 
-/// The route of a request. `None` for the dashboard's files, which are public.
+/// The route of a request. `None` for the dashboard's files, which are public, and for [`AGENTS`].
 ///
 /// # Errors
 /// There is no such path, or not with this method.
 pub fn find_route(method: &Method, path: &str) -> Result<Option<(&'static Route, &'static Operation)>, Failed> {
     let method = if method == Method::HEAD { "GET" } else { method.as_str() };
-    if page::has(path) && method == "GET" {
+    if (page::has(path) || path.starts_with(AGENTS)) && method == "GET" {
         return Ok(None);
     }
     let mut found: Vec<_> = matching(path).collect();

@@ -7,8 +7,9 @@
 //! `hodei-http` call the handlers.
 //!
 //! [`health`] (gRPC) and [`http`] report whether the node is ready. [`transport`] has the HTTP/2 settings, and [`http1`]
-//! serves older clients.
+//! serves older clients. [`agents`] serves the agent to machines that a provider has created.
 
+pub mod agents;
 pub mod anonymous;
 pub mod auth;
 pub mod bearer;

@@ -269,6 +269,7 @@ impl App {
         let unready: health::Unready = Arc::new(move || cluster.unready());
         let port = grpc.local_addr().map_err(|error| Failure::other(format!("cannot listen: {error}")))?.port();
         let (listeners, further) = mpsc::channel(4);
+        let agents = provisioning::Agents::new(&self.dir.join("providers"));
         let acting = provisioning::Provisioner {
             sources: self.work.sources.clone(),
             handle: self.handle.clone(),
@@ -277,7 +278,7 @@ impl App {
             authorities: self.authorities.clone(),
             directory: self.dir.join("providers"),
             listeners: provisioning::WorkerListeners::new(port, listeners),
-            notes: self.work.notes.clone(),
+            agents: agents.clone(),
         };
         let first = provisioning::wanted()?;
         tasks.run("worker provisioning", provisioning::run(acting, first, self.stop.clone()));
@@ -286,7 +287,7 @@ impl App {
         let incoming = listener::incoming(adopt(grpc)?, further, streams, http1, tls, http_tls, self.stop.clone());
         let api = http_api(services.clone());
         let rpcs = grpc::routes(&services, &self.handle, unready.clone()).into_axum_router();
-        let routes = Routes::from(rpcs.merge(api)).prepare();
+        let routes = Routes::from(rpcs.merge(api).merge(ports::agents::routes(self.handle.clone(), agents))).prepare();
         let ending = self.stop.clone();
         let ends = MapResponseLayer::new(move |response| drain::until(&ending, response));
         let known = StateRegistry::new(self.identity.cluster_id, self.handle.clone(), self.authorities.clone());

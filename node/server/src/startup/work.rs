@@ -48,7 +48,6 @@ use crate::{
     },
     leader::{self, client::LeaderClient},
     members::{Members, peers::warnings::Warnings},
-    provisioning::Notes,
     schedule_runner,
     secret_sources::Sources,
     secrets::KeyRing,
@@ -67,8 +66,6 @@ pub struct Work {
     pub workers: Workers,
     /// Serves other nodes, as far as jobs are concerned.
     pub peer: JobParts,
-    /// What workers wait for that this node makes.
-    pub notes: Notes,
     pub sources: Sources,
     background: Background,
 }
@@ -117,8 +114,7 @@ pub fn start(
     let (relay, relaying) = Relay::new(&handle, dialer.clone(), leader.clone(), stop.clone());
     let sources = Sources::new(handle.clone(), dialer.clone(), warnings.clone(), dir)?;
     background.spawn(stop.clone().run_until_cancelled_owned(sources.clone().monitor()).map(drop));
-    let notes = Notes::default();
-    let explainer = Explainer::new(handle.clone(), leader.clone(), dialer, notes.clone());
+    let explainer = Explainer::new(handle.clone(), leader.clone(), dialer);
     background.spawn(relaying);
     let schedules = Schedules::new(handle.clone(), Pipelines::new(handle.clone()));
     background.spawn(schedule_runner::supervise(handle.clone(), schedules, stop.clone()));
@@ -151,7 +147,6 @@ pub fn start(
         scheduler: Scheduler::new(handle, explainer.clone(), warnings, background.clone()),
         workers: Workers::new(gateway),
         peer: JobParts { hub, bundles, leader, explainer, terminals, background: background.clone() },
-        notes,
         sources,
         background,
     })
