@@ -5,6 +5,7 @@
 mod agent;
 mod container;
 mod damage;
+mod ending;
 mod enrol;
 mod fake;
 mod files;

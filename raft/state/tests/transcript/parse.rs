@@ -399,6 +399,9 @@ impl<'a> Arguments<'a> {
                 "oom-inside" => Reason::ExitedAfterKill { code: 0 },
                 "timeout" => Reason::Timeout { deadline: Deadline::Run },
                 "lost" => Reason::WorkerLost { message },
+                "stopped" => {
+                    Reason::TakenBack { why: hodei_state::job::TakenBack::Drained, exit_code: None, signal: Some(15) }
+                }
                 "not-provisioned" => Reason::NotProvisioned { message },
                 "not-found" => Reason::CouldNotStart { cause: StartFailure::NotFound, message },
                 "no-directory" => Reason::CouldNotStart { cause: StartFailure::NoDirectory, message },
