@@ -27,12 +27,12 @@ run_scripts() {
   local script
   for script in scripts/*.sh .ci/run; do bash -n "$script" || return 1; done
   need shellcheck shellcheck
-  shellcheck --severity=warning -x scripts/*.sh .ci/run deploy/alerts/webhook docs/examples/snakemake/profile/*.sh
+  shellcheck --severity=warning -x scripts/*.sh .ci/run node/providers/src/custom/bootstrap.sh deploy/alerts/webhook docs/examples/snakemake/profile/*.sh
 }
 
 # What the tests start: engines, registries, disks, networks, browsers.
 run_packages() {
-  need_all mkfs.ext4:e2fsprogs mount:mount unshare:util-linux ip:iproute2 :libfaketime :busybox-static curl:curl jq:jq pgrep:procps \
+  need_all mkfs.ext4:e2fsprogs mount:mount unshare:util-linux ip:iproute2 :libfaketime :busybox-static curl:curl wget:wget jq:jq pgrep:procps \
     dockerd:docker.io docker-registry:docker-registry kubectl:kubernetes-client nginx:nginx prometheus:prometheus \
     :python3-venv git:git make:make docker-compose:docker-compose strip:binutils dpkg-shlibdeps:dpkg-dev systemd-analyze:systemd \
     "${HODEI_CHROMIUM:-chromium}:chromium"

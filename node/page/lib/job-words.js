@@ -97,7 +97,7 @@ export function pool(pool) {
   return {
     serves: `${pool.provider} makes workers for it`,
     other_images: "has no workers for this image, or for jobs without one",
-    unsuitable: "its workers would be too small or not meet the constraints",
+    unsuitable: pool.message || "its workers would be too small or not meet the constraints",
     no_provider: "none of its providers is active",
     full: `has as many workers as it may have${pool.message ? `: ${pool.message}` : ""}`,
     trouble: `${pool.provider} fails: ${words(pool.failure ?? "")}: ${pool.message ?? ""}${next}`,

@@ -9,6 +9,7 @@ mod golden;
 mod leases;
 mod malformed;
 mod properties;
+mod provisioning;
 mod random;
 mod replicas;
 mod retention;
