@@ -39,7 +39,7 @@ put() {
   install -m "$mode" "${@:2:$#-2}" "$directory"
 }
 
-# pack NAME SUMMARY DESCRIPTION DEPENDS: makes the package of what is in $root.
+# pack NAME SUMMARY DESCRIPTION DEPENDS [SUGGESTS]: makes the package of what is in $root.
 pack() {
   local name=$1 summary=$2 description=$3 depends=$4 script libraries
   local doc=usr/share/doc/$name
@@ -68,6 +68,7 @@ Architecture: $(dpkg --print-architecture)
 Maintainer: $maintainer
 Installed-Size: $(du -sk --exclude=DEBIAN "$root" | cut -f 1)
 ${needs:+Depends: $needs
+}${5:+Suggests: $5
 }Section: admin
 Priority: optional
 Description: $summary
@@ -84,10 +85,11 @@ put 644 deploy/debian/drop-ins/*.conf usr/share/hodei-node/drop-ins
 put 755 deploy/alerts/webhook usr/share/hodei-node/alerts
 put 755 deploy/secret-sources/vault usr/share/hodei-node/secret-sources
 put 644 deploy/debian/node.toml etc/hodei
+put 755 deploy/providers/{ec2,slurm,ssh} etc/hodei/providers
 pack hodei-node "job queue and scheduler that needs no other server" " One, three, five or seven nodes replicate a queue of jobs with Raft. Agents
  run the jobs on the machines of a fleet. Every node takes every request.
  .
- This package also has the command line." adduser
+ This package also has the command line." adduser "python3, python3-boto3, slurm-client"
 
 root=$work/hodei-agent
 put 644 deploy/systemd/hodei-agent.service deploy/systemd/hodei-jobs.service usr/lib/systemd/system

@@ -20,6 +20,7 @@ export HODEI_BIN_DIR
 "$tools/bin/ruff" format --check
 "$tools/bin/ruff" check deploy/secret-sources/vault
 "$tools/bin/mypy" --strict deploy/secret-sources/vault
+"$tools/bin/mypy" --strict --scripts-are-modules --ignore-missing-imports deploy/providers/{ec2,slurm} scripts/ec2-test/cloud.py
 cd node/python
 "$tools/bin/mypy" --strict
 exec "$tools/bin/pytest" "$@"

@@ -65,6 +65,7 @@ for package in hodei-node hodei-agent; do
   dpkg-deb --extract "$package"_*.deb "$work/root"
   cmp "$checkout/LICENSE" "$work/root/usr/share/doc/$package/LICENSE"
 done
+for provider in ec2 slurm; do cmp "$checkout/deploy/providers/$provider" "$work/root/etc/hodei/providers/$provider"; done
 run_job "$work/root/usr/bin"
 say "unpacked the packages and ran a job"
 

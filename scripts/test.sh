@@ -27,7 +27,7 @@ run_scripts() {
   local script
   for script in scripts/*.sh .ci/run; do bash -n "$script" || return 1; done
   need shellcheck shellcheck
-  shellcheck --severity=warning -x scripts/*.sh .ci/run node/providers/src/custom/bootstrap.sh deploy/alerts/webhook docs/examples/snakemake/profile/*.sh
+  shellcheck --severity=warning -x scripts/*.sh scripts/{ec2,slurm}-test/*.sh .ci/run node/providers/src/custom/bootstrap.sh deploy/alerts/webhook docs/examples/snakemake/profile/*.sh
 }
 
 # What the tests start: engines, registries, disks, networks, browsers.
