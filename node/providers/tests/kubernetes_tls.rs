@@ -1,12 +1,9 @@
 //! The provider `kubernetes` and an API server with TLS, as all real ones have it.
 
-use std::{path::Path, sync::Arc};
+use std::sync::Arc;
 
-use hodei_kube::Cluster;
-use hodei_providers::{
-    Failure, FailureKind, Health, Owner, WorkerHealth as _,
-    kubernetes::{Access, Kubernetes, Settings, Template},
-};
+use hodei_kube::{Server, TOKEN};
+use hodei_providers::{Failure, FailureKind, Health, WorkerHealth as _};
 use k8s_openapi::ByteString;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use rustls::{RootCertStore, ServerConfig, crypto::ring, server::WebPkiClientVerifier};
@@ -17,6 +14,8 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 use tokio_rustls::TlsAcceptor;
+
+use crate::kubernetes_faults;
 
 type Authority = CertifiedIssuer<'static, KeyPair>;
 
@@ -34,7 +33,7 @@ fn issue(authority: &Authority, host: &str) -> (String, String) {
 }
 
 /// Puts TLS with client certificates before the server, and returns the port.
-async fn serve(cluster: &Cluster, authority: &Authority) -> u16 {
+async fn serve(server: &Server, authority: &Authority) -> u16 {
     let provider = Arc::new(ring::default_provider());
     let mut roots = RootCertStore::empty();
     roots.add(authority.der().clone()).expect("it is an authority");
@@ -48,7 +47,7 @@ async fn serve(cluster: &Cluster, authority: &Authority) -> u16 {
     let acceptor = TlsAcceptor::from(Arc::new(config));
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("loopback has a free port");
     let port = listener.local_addr().expect("a listener has an address").port();
-    let behind = cluster.address();
+    let behind = server.address;
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
             let acceptor = acceptor.clone();
@@ -66,40 +65,22 @@ async fn serve(cluster: &Cluster, authority: &Authority) -> u16 {
 }
 
 async fn check(port: u16, trusted: &Authority, user: serde_json::Value) -> Result<Health, Failure> {
-    let kubeconfig = json!({
-        "current-context": "x", "contexts": [{"name": "x", "context": {"cluster": "c", "user": "u", "namespace": "jobs"}}],
-        "clusters": [{"name": "c", "cluster": {
-            "server": format!("https://127.0.0.1:{port}"), "certificate-authority-data": ByteString(trusted.pem().into_bytes()),
-        }}],
-        "users": [{"name": "u", "user": user}],
-    });
-    let provider = Kubernetes::new(Settings {
-        owner: Owner { cluster: "c".to_owned(), provider: "p".to_owned() },
-        access: Access::Kubeconfig { text: kubeconfig.to_string().into(), context: None },
-        namespace: None,
-        agent_image: "agent".to_owned(),
-        template: Template::default(),
-        restricted: false,
-        node_wait: None,
-    });
-    provider.check().await
+    let cluster = json!({"server": format!("https://127.0.0.1:{port}"), "certificate-authority-data": ByteString(trusted.pem().into_bytes())});
+    kubernetes_faults::provider(&cluster, &user).check().await
 }
 
 #[tokio::test]
 async fn a_server_is_trusted_by_its_authority_and_knows_its_users() {
-    let dir = tempfile::tempdir().expect("a directory can be made");
-    // No Pod is made, so there is no engine.
-    let cluster = Cluster::start(Path::new("/nonexistent"), dir.path());
-    cluster.add_user("reader", "rules: [{apiGroups: [''], resources: [pods], verbs: [list]}]");
+    let server = Server::start().await;
     let (ours, other) = (authority(), authority());
-    let port = serve(&cluster, &ours).await;
-    assert!(check(port, &ours, json!({"token": "reader"})).await.is_ok_and(|health| health.version == "v1.33.0"));
+    let port = serve(&server, &ours).await;
+    assert!(check(port, &ours, json!({"token": TOKEN})).await.is_ok_and(|health| health.version == "v1.33.0"));
     let (certificate, key) = issue(&ours, "hodei");
     let data = |text: String| json!(ByteString(text.into_bytes()));
     let user = json!({"client-certificate-data": data(certificate), "client-key-data": data(key)});
     assert!(check(port, &ours, user).await.is_ok());
     let failure = check(port, &ours, json!({"token": "wrong"})).await.expect_err("nobody has this token");
     assert_eq!(failure, Failure::new(FailureKind::NotAllowed, "Unauthorized"));
-    let failure = check(port, &other, json!({"token": "reader"})).await.expect_err("it is another server");
+    let failure = check(port, &other, json!({"token": TOKEN})).await.expect_err("it is another server");
     assert!(failure.kind == FailureKind::Unreachable && failure.words.contains("certificate"), "{failure}");
 }
