@@ -27,7 +27,6 @@ mod http;
 mod identity;
 mod job_user;
 mod jobs;
-mod kubernetes;
 mod leases;
 mod log_damage;
 mod logs;

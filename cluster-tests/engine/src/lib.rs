@@ -202,15 +202,7 @@ impl Engine {
         self.enter(&["--net"], program)
     }
 
-    /// Listens on a free port of loopback on the engine's network, for a server in this process.
-    ///
-    /// # Panics
-    /// If the engine does not run.
-    #[must_use]
-    pub fn listen(&self) -> TcpListener {
-        self.listen_at("127.0.0.1:0")
-    }
-
+    /// Listens on the engine's network, for a server in this process.
     fn listen_at(&self, address: &'static str) -> TcpListener {
         let enter = self.entrance();
         // Only this short-lived thread enters the network.

@@ -8,5 +8,6 @@ mod docker;
 mod docker_endpoints;
 mod firecracker;
 mod kubernetes;
+mod kubernetes_faults;
 mod kubernetes_tls;
 mod process;
