@@ -10,7 +10,7 @@ import { run, things } from "./cluster.js";
 
 const AXE = await readFile(createRequire(import.meta.url).resolve("axe-core/axe.min.js"), "utf8");
 const EVIL = `<img src=x onerror="window.hacked=1"><b class=evil>`;
-const LISTS = ["", "jobs", "pipelines", "templates", "schedules", "limits", "logs", "workers", "events", "cluster", "submit"];
+const LISTS = ["", "jobs", "pipelines", "templates", "schedules", "limits", "logs", "workers", "events", "cluster", "security", "audit", "submit"];
 const JOBS = ["running", "waiting", "held", "test", "silent", "missing", "retried", "cancelled", "late", "scan"];
 const PAGES = [
   ...LISTS, ...JOBS.map((name) => `jobs/${things[name]}`), ...["placement", "attempts", "definition"].map((tab) => `jobs/${things.test}?tab=${tab}`),

@@ -11,6 +11,7 @@ import { logs } from "./pages/logs.js";
 import { overview } from "./pages/overview.js";
 import { pipeline, pipelines } from "./pages/pipelines.js";
 import { schedule, schedules } from "./pages/schedules.js";
+import { audit, security } from "./pages/security.js";
 import { signIn } from "./pages/sign-in.js";
 import { submit } from "./pages/submit.js";
 import { template, templates } from "./pages/templates.js";
@@ -30,6 +31,8 @@ const PAGES = {
   cluster: ["Cluster", cluster],
   submit: ["Submit", submit],
 };
+// These have their links on the cluster's page.
+const BELOW_CLUSTER = { security: ["CAs and secrets", security], audit: ["Audit log", audit] };
 
 const top = /** @type {HTMLElement} */ (document.getElementById("top"));
 const content = /** @type {HTMLElement} */ (document.getElementById("content"));
@@ -42,7 +45,7 @@ function navigate() {
   leave.abort();
   leave = new AbortController();
   const { path, query } = route.current();
-  const [title, list, one] = PAGES[path[0] ?? ""] ?? [];
+  const [title, list, one] = PAGES[path[0] ?? ""] ?? BELOW_CLUSTER[path[0]] ?? [];
   const page = session.key() === null ? signIn : path.length > 1 ? one : list;
   const place = path.join("/");
   frame(path[0] ?? "");

@@ -49,8 +49,9 @@ export function reason(reason) {
   switch (reason.kind) {
     case "exited": return `exit code ${reason.exit_code}${message}`;
     case "signaled": return `ended by signal ${reason.signal}${message}`;
-    case "cancelled": return `cancelled${reason.by ? ` by ${who(reason.by)}` : ""}${message}`;
+    case "cancelled": return `cancelled${reason.by ? ` by ${reason.by_name ?? who(reason.by)}` : ""}${message}`;
     case "outputs_missing": return `exit code ${reason.exit_code}, but its outputs are missing${message}`;
+    case "secret_unavailable": return `a secret could not be read${message}`;
     case "skipped": return `skipped${message}`;
     case "timeout": return { backstop: "stopped by its worker", start: "not started in time" }[reason.deadline ?? ""] ?? "took longer than its time-out";
     default: {

@@ -19,7 +19,8 @@ export function cluster(view) {
       head("Cluster", status(state, text)),
       el("ul.warnings", warnings(cluster).map((warning) => el("li", status("SET_ASIDE", warning)))),
       nodes(cluster),
-      facts([["Term", count(cluster.term)], ["Feature level", cluster.feature_level], ["Id", code(cluster.cluster_id)]]),
+      facts([["Term", count(cluster.term)], ["Feature level", cluster.feature_level], ["Rights", cluster.rights], ["Id", code(cluster.cluster_id)]]),
+      el("nav.pages", { "aria-label": "Security" }, el("a", { href: "#/security" }, "CAs and secrets"), may("admin") && el("a", { href: "#/audit" }, "Audit log")),
       section("API keys", made && el("div.made", { role: "status" }, el("p", "Copy the key now. It is not shown again."), command(made)),
         valid.length ? keyTable(valid, load) : empty("You have no API keys.", "Programs and browsers sign in with one."),
         may("user") && form(async (fields) => {
@@ -42,7 +43,7 @@ function nodes(cluster) {
 
 const keyTable = (keys, load) => table("API keys", [["Name", "main"], ["Scope"], ["Owner", "wide"], ["Made", "num wide"], ["Ends", "num"], [el("span.hidden", "Actions")]],
   keys.map((key) => ({ key: key.id, cells: [
-    key.name, key.scope, who(key.owner), ago(key.created_at), key.expires_at ? ago(key.expires_at) : "never",
+    key.name, key.scope, key.owner_name ?? who(key.owner), ago(key.created_at), key.expires_at ? ago(key.expires_at) : "never",
     may("user") && button("Revoke", async () => await ask(`Revoke the key ${key.name}? Whoever uses it loses access at once.`, "Revoke") && attempt(async () => {
       await request("DELETE", `keys/${key.id}`);
       await load();

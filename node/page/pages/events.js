@@ -56,7 +56,7 @@ export function events(view) {
 /** @param {Happening} event */
 const row = (event) => ({
   key: event.position,
-  cells: [el("span", { title: event.at && exact(event.at) }, ago(event.at)), [sentence(event.kind), details(event)], about(event), who(event.by), event.position],
+  cells: [el("span", { title: event.at && exact(event.at) }, ago(event.at)), [sentence(event.kind), details(event)], about(event), event.by_name ?? who(event.by), event.position],
 });
 
 /** @param {Happening} event */

@@ -93,7 +93,7 @@ function summary(job, said, reload) {
     ["Submitted", ago(job.created_at)],
     ["Result", ended(job.status) ? reason(job.reason) : null],
     ["Worker", worker && link("workers", worker)],
-    ["By", who(job.submitted_by)],
+    ["By", job.submitted_by_name ?? who(job.submitted_by)],
     ["Priority", may("user") && !ended(job.status) ? [job.priority, " ", priorityButton(job, reload)] : job.priority || null],
     ["Queue", job.spec?.queue], ["Limits", job.spec?.limits?.join(", ")], ["Has to start by", waiting(job.status) && job.start_by ? exact(job.start_by) : null],
     ["Pipeline", job.pipeline_id && link("pipelines", job.pipeline_id)],

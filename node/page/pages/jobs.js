@@ -127,7 +127,7 @@ export function jobTable(/** @type {Job[]} */ items, chosen = /** @type {any} */
     [link("jobs", job.id, jobName(job), "name"), " ", tags(job.labels, (name, value) => route.to("jobs", { label: `${name}=${value}` })),
       job.array && progress(job)],
     ago(job.created_at), took(job.started_at, job.completed_at),
-    job.attempts.length ? link("workers", job.attempts.at(-1).worker_id) : "–", who(job.submitted_by), el("span", { title: job.id }, short(job.id)),
+    job.attempts.length ? link("workers", job.attempts.at(-1).worker_id) : "–", job.submitted_by_name ?? who(job.submitted_by), el("span", { title: job.id }, short(job.id)),
   ];
   return table("Jobs", chosen ? [[all, "box"], ...columns] : columns, items.map((job) => ({
     key: job.id,

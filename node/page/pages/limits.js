@@ -21,7 +21,7 @@ export function limits(view) {
     const { items } = await view.get("limits");
     view.show(head("Limits"),
       items.length ? table("Limits", [["Limit", "main"], ["Run now", "num"], ["At most", "num"], ["Weight", "num"], [el("span.hidden", "Actions")]], items.map((one) => ({
-        key: one.name, cells: [one.name, count(one.now), one.running === null ? "any number" : count(one.running), count(one.weight),
+        key: one.name, cells: [one.user_name ? `user:${one.user_name}` : one.name, count(one.now), one.running === null ? "any number" : count(one.running), count(one.weight),
           may(/^(queue|user):/.test(one.name) ? "admin" : "user") && button("Remove", remove(one.name), { class: "small", "aria-label": `Remove ${one.name}` })],
       }))) : empty("No limits are set.", "Jobs that name a limit run one at a time until somebody sets it: ", code("hodei-node job submit --limit deploy")),
       may("user") && el("form.filters", { "aria-label": "Set a limit", onsubmit: put },

@@ -15,6 +15,7 @@ export function placement(told, job) {
   return [
     el("p.lead", told.blocker ? "It waits because " : "It starts now: ", el("strong", blocker(told.blocker, told.open)), "."),
     told.note && el("p", told.note),
+    told.making && el("p", `${told.making.provider} is creating a worker for it${told.making.message ? `: ${told.making.message}` : ""}.`),
     facts([["Limit", told.limit && `${told.limit.name}: ${count(told.limit.now)} of ${plural(told.limit.running ?? 0, "job")}`],
       ["Before it in the queue", ahead], ["Expected start", start(told.start)]]),
     !told.heard && el("p.quiet", "The leader was not reached. Only the leader knows which workers it has heard from lately."),

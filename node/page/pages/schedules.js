@@ -91,7 +91,7 @@ export function schedule(view) {
         ["Times", [code(found.cron), " ", found.timezone]], ["Next run", found.next_at ? [ago(found.next_at), ` (${exact(found.next_at)})`] : found.paused ? "paused" : "never"],
         ["Last success", ago(found.last_success?.at)],
         ["Starts", work?.template ? link("templates", work.template, work.template) : "a file"], ["Sent files", work?.bundles?.length ? plural(work.bundles.length, "upload") : null],
-        ["If the last run has not ended", OVERLAP[found.overlap]], ["If nobody could start it", MISSED[found.missed]], ["For", who(found.owner)],
+        ["If the last run has not ended", OVERLAP[found.overlap]], ["If nobody could start it", MISSED[found.missed]], ["For", found.owner_name ?? who(found.owner)],
       ]),
       runs.length ? table("Runs", [["Due", "num"], ["Started", "main"], ["Outcome", ""]], runs.map((run) => ({
         key: run.at, cells: [exact(run.at), result(run), outcome(run)],

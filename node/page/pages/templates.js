@@ -70,7 +70,7 @@ export function templates(view) {
     const { items } = await view.get("templates");
     view.show(head("Templates"),
       items.length ? table("Templates", [["Template", "main"], ["Version", "num"], ["Since", "num"], ["By", "wide"]], items.map((one) => ({
-        key: one.name, cells: [link("templates", one.name, one.name, "name"), one.version, ago(one.at), who(one.by)],
+        key: one.name, cells: [link("templates", one.name, one.name, "name"), one.version, ago(one.at), one.by_name ?? who(one.by)],
       }))) : empty("There are no templates yet.", "A template is a pipeline file that everybody can run by its name."),
       may("user") && el("details.panel.run", el("summary", "Add a template"), el("div", { mount: form })));
   }, "template");
@@ -109,7 +109,7 @@ export function template(view) {
       may("user") && el("section.panel", { "aria-label": "Run" }, el("div", { mount: form })),
       section("File", el("div", { mount: file })),
       section("Versions", table("Versions", [["Version", "main"], ["Since", "num"], ["By", "wide"]], found.versions.map((one) => ({
-        key: one.version, cells: [link("templates", `${name}@${one.version}`, one.version, "name"), ago(one.at), who(one.by)],
+        key: one.version, cells: [link("templates", `${name}@${one.version}`, one.version, "name"), ago(one.at), one.by_name ?? who(one.by)],
       })))));
   }, "template");
 }

@@ -73,7 +73,8 @@ export function worker(view) {
       reasons(worker),
       el("div.columns", used && el("div.panel", meters(used, total)),
         facts([["Type", worker.type], ["Architecture", worker.architecture], ["Kernel", worker.kernel], ["Agent", worker.version], ["Connected to node", worker.gateway],
-          ["Registered", ago(worker.registered_at)], ["Recent success", worker.recent === undefined ? null : `${worker.recent / 10} %`],
+          ["Registered", ago(worker.registered_at)], ["Runs jobs until", worker.ends_at && exact(worker.ends_at)],
+          ["Recent success", worker.recent === undefined ? null : `${worker.recent / 10} %`],
           ["Labels", tags(worker.labels)], ["Id", code(worker.id)]])),
       section("Its jobs", jobs.items.length ? jobTable(jobs.items) : empty("It has run no job yet."),
         jobs.next_cursor && el("nav.pages", el("a", { href: route.to("jobs", { worker: worker.id }) }, "All its jobs"))));
@@ -84,7 +85,7 @@ export function worker(view) {
 /** @param {Partial<Pick<Schema<"WorkerDetails">, "drain" | "set_aside">>} worker */
 function reasons({ drain, set_aside: aside }) {
   if (drain) {
-    return el("p.lead", `It gets no more jobs: ${who(drain.by)} drained it `, ago(drain.at), ". ",
+    return el("p.lead", `It gets no more jobs: ${drain.by_name ?? who(drain.by)} drained it `, ago(drain.at), ". ",
       drain.deadline ? `Jobs that still run at ${exact(drain.deadline)} go back to the queue.` : "Its jobs may run to their end.");
   }
   return aside && el("p.lead", "It gets no jobs until ", exact(aside.until), `, because it has lost ${aside.lost_sessions + aside.lost_attempts} of them lately.`);

@@ -1,0 +1,56 @@
+// The cluster's CAs, and for administrators its secrets and its audit log.
+
+import {
+  ago, code, count, el, empty, facts, filtered, filterField, heading, may, pager, plural, route, section, table, who, words,
+} from "../lib/all.js";
+
+/** @param {View} view */
+export function security(view) {
+  view.keep(async () => {
+    const admin = may("admin");
+    const [cas, secrets, key] = await Promise.all([view.get("cas"), admin && view.get("secrets"), admin && view.get("secrets-key")]);
+    view.show(heading("Cluster", "CAs and secrets"),
+      section("CAs", caTable(cas.items), el("p.quiet", "Other programs need the output of ", code("hodei-node ca export"), ".")),
+      secrets && section("Secrets", secrets.items.length ? secretTable(secrets.items)
+        : empty("There are no secrets.", "Add one with ", code("hodei-node secret put NAME"), ".")),
+      key && facts([["Secrets key", key.number], ["Rotated", key.rotated_at ? ago(key.rotated_at) : "never"],
+        ["Still sealed with an older key", key.pending ? count(key.pending) : null]]));
+  }, null);
+}
+
+const caTable = (/** @type {Schema<"Ca">[]} */ cas) => table("CAs", [["CA", "num"], ["State"], ["Issuer", "main"], ["Expires", "num"]],
+  cas.map((ca) => ({ key: String(ca.number), cells: [ca.number, words(ca.state), ca.issuer, ago(ca.expires_at)] })));
+
+const secretTable = (/** @type {Schema<"ClusterSecret">[]} */ secrets) => table("Secrets",
+  [["Secret", "main"], ["Value"], ["For"], ["Changed", "num wide"], ["By", "wide"]],
+  secrets.map((secret) => ({ key: secret.name, cells: [
+    secret.name, secret.source ? `${secret.source}: ${secret.reference}` : "stored",
+    secret.users ? secret.users.map((user) => user.name ?? who(`user/${user.id}`)).join(", ") || "nobody" : "everybody",
+    ago(secret.put_at), secret.put_by_name ?? who(secret.put_by),
+  ] })));
+
+/** @param {View} view */
+export function audit(view) {
+  const filter = { since: view.query.get("since") || "1d", on: view.query.get("on"), who: view.query.get("who") };
+  const cursor = view.query.get("cursor");
+  const address = (changed) => route.to("audit", { ...filter, ...changed });
+  const change = (changed) => route.open(address(changed));
+  if (!may("admin")) return view.show(heading("Cluster", "Audit log"), empty("Only administrators may read the audit log."));
+  view.keep(async () => {
+    const page = await filtered(view.get("audit", { ...filter, cursor }));
+    view.show(heading("Cluster", "Audit log"),
+      el("div.filters", filterField("since", filter.since, change), filterField("on", filter.on, change, { "data-key": "/" }),
+        filterField("who", filter.who, change)),
+      (page.silent_nodes ?? []).map(({ node, reason }) => el("p.lead", `The lines of node ${node} are missing: ${reason}`)),
+      page.removed_nodes?.length > 0 && el("p.quiet", `The lines of removed nodes are missing: ${page.removed_nodes.join(", ")}`),
+      page.items.length ? auditTable(page.items) : empty("No line matches these filters.", page.problem ?? ""),
+      pager(address, cursor, page.next_cursor, ["Oldest", "Newer"]));
+  }, null);
+}
+
+const auditTable = (/** @type {Schema<"AuditLine">[]} */ lines) => table("Audit log",
+  [["When", "num"], ["Who"], ["Request", "main"], ["On", "about"], ["Result"], ["From", "wide"]],
+  lines.map((line, index) => ({ key: String(index), cells: [
+    ago(line.at), line.name ?? who(line.who), [line.did, line.action && ` (${line.action})`, line.requests && el("small", plural(line.requests, "request"))],
+    line.on, words(line.result), line.from,
+  ] })));
