@@ -1,8 +1,11 @@
 // The cluster's CAs, and for administrators its secrets and its audit log.
 
 import {
-  ago, code, count, el, empty, facts, filtered, filterField, heading, may, pager, plural, route, section, table, who, words,
+  ago, choice, code, count, el, empty, facts, filtered, filterField, heading, may, pager, plural, route, section, table, who, words,
 } from "../lib/all.js";
+
+const DAY_MS = 86_400_000;
+const PERIODS = [["Last day", "1"], ["Last week", "7"], ["Last year", "365"]];
 
 /** @param {View} view */
 export function security(view) {
@@ -31,16 +34,17 @@ const secretTable = (/** @type {Schema<"ClusterSecret">[]} */ secrets) => table(
 
 /** @param {View} view */
 export function audit(view) {
-  const filter = { since: view.query.get("since") || "1d", on: view.query.get("on"), who: view.query.get("who") };
+  const filter = { days: view.query.get("days") || "1", on: view.query.get("on"), who: view.query.get("who") };
+  const since = new Date(Date.now() - (Number(filter.days) || 1) * DAY_MS).toISOString();
   const cursor = view.query.get("cursor");
   const address = (changed) => route.to("audit", { ...filter, ...changed });
   const change = (changed) => route.open(address(changed));
   if (!may("admin")) return view.show(heading("Cluster", "Audit log"), empty("Only administrators may read the audit log."));
   view.keep(async () => {
-    const page = await filtered(view.get("audit", { ...filter, cursor }));
+    const page = await filtered(view.get("audit", { since, on: filter.on, who: filter.who, cursor }));
     view.show(heading("Cluster", "Audit log"),
-      el("div.filters", filterField("since", filter.since, change), filterField("on", filter.on, change, { "data-key": "/" }),
-        filterField("who", filter.who, change)),
+      el("div.filters", choice("Period", PERIODS, filter.days, (days) => change({ days })),
+        filterField("on", filter.on, change, { "data-key": "/" }), filterField("who", filter.who, change)),
       (page.silent_nodes ?? []).map(({ node, reason }) => el("p.lead", `The lines of node ${node} are missing: ${reason}`)),
       page.removed_nodes?.length > 0 && el("p.quiet", `The lines of removed nodes are missing: ${page.removed_nodes.join(", ")}`),
       page.items.length ? auditTable(page.items) : empty("No line matches these filters.", page.problem ?? ""),

@@ -87,7 +87,7 @@ fn row_key() -> impl Strategy<Value = RowKey> {
         any::<[u8; 32]>().prop_map(RowKey::Bundle),
         any::<(u128, u32)>().prop_map(|(id, n)| RowKey::OutputBundle(JobId(id), n)),
         Just(RowKey::ArchiveMark),
-        any::<u128>().prop_map(|id| RowKey::SecretLink(hodei_state::ids::SecretId(id))),
+        any::<u128>().prop_map(|id| RowKey::SecretLink(SecretId(id))),
     ]
 }
 

@@ -66,7 +66,7 @@ fn secrets_keys(history: &mut History) {
     let sealed = |key: u8| Sealed { key: [key; 8], bytes: vec![key; 60] };
     let add = AddSecretsKey { request: 0x5e4, link: KeyLink { new: sealed(8), old: sealed(9) }, more: More::default() };
     history.push(ADMIN, Command::AddSecretsKey(Box::new(add)));
-    for item in [SealedItem::Secret(hodei_state::ids::SecretId(0x5e5)), SealedItem::CaKey(77)] {
+    for item in [SealedItem::Secret(SecretId(0x5e5)), SealedItem::CaKey(77)] {
         history.push(NODE, Command::Reseal(Box::new(Reseal { item, sealed: sealed(9), more: More::default() })));
     }
 }
@@ -77,7 +77,7 @@ fn cas(history: &mut History) {
         ca::{CaRequest, CrossCertificate},
         command::{AddCa, CaChange},
     };
-    let (key, more) = (|| hodei_state::secrets_key::Sealed { key: [3; 8], bytes: vec![4; 40] }, More::default);
+    let (key, more) = (|| Sealed { key: [3; 8], bytes: vec![4; 40] }, More::default);
     let cross = CrossCertificate { signed_by: 1, certificate: vec![5; 3] };
     let add = AddCa {
         first: Some((vec![1; 3], key())),
@@ -101,7 +101,7 @@ fn cas(history: &mut History) {
 /// A linked secret, and an attempt that is given back because a source is down.
 fn secret_links(history: &mut History) {
     let link = hodei_state::command::LinkSecret {
-        secret: hodei_state::ids::SecretId(0x5e9),
+        secret: SecretId(0x5e9),
         name: "linked".to_string(),
         source: "vault".to_string(),
         reference: "kv/data/db#password".to_string(),
