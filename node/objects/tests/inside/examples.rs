@@ -395,6 +395,8 @@ pub fn event(kind: &str) -> ExecutionEvent {
         priority: 50,
         paused: true,
         run: Some(run()),
+        user_id: ADMIN.into(),
+        rights: "owners".into(),
     }
 }
 

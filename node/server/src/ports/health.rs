@@ -20,8 +20,9 @@ pub type Unready = Arc<dyn Fn() -> Option<&'static str> + Send + Sync>;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Services that can do their work only while the node can take jobs. The empty name is the node as a whole.
-const NEED_READY: [&str; 14] = [
+const NEED_READY: &[&str] = &[
     "",
+    "hodei.v1.AuditService",
     "hodei.v1.CaService",
     "hodei.v1.FileService",
     "hodei.v1.JobExecutionService",
@@ -33,6 +34,7 @@ const NEED_READY: [&str; 14] = [
     "hodei.v1.ScheduleService",
     "hodei.v1.SchedulerService",
     "hodei.v1.SecretService",
+    "hodei.v1.SecretsKeyService",
     "hodei.v1.TemplateService",
     "hodei.v1.TerminalService",
     "hodei.v1.WorkerAgentService",
