@@ -19,7 +19,8 @@ check_provider() {
   import_image as-user:test '{"User": "1000", "WorkingDir": "/bin", "Env": ["PATH=/bin", "COLOUR=red"]}' busybox
   # One at a time, because the tests fill the machine.
   KUBECONFIG_FOR_TESTS=$KUBECONFIG PRIVATE_IMAGE_FOR_TESTS=$registry/private:test LOGIN_FOR_TESTS=$registry_login \
-    "$tests" --ignored --test-threads 1 kubernetes::
+    "$tests" --ignored --test-threads 1 kubernetes:: | tee results
+  ! grep -q ' 0 passed' results || die "$tests has no tests for Kubernetes"
 }
 
 # Follows docs/deploy.md.
