@@ -187,7 +187,7 @@ impl Lifecycle<'_> {
         watch.missed_at = Instant::now();
         match observed.phase {
             Seen::Running if made.phase == Phase::Created => {
-                self.report(Phase::Started, None, Some(&observed.words)).await
+                self.report(Phase::Started, None, Some(&observed.words)).await;
             }
             Seen::Created | Seen::Running => self.note(made, watch, &observed.words).await,
             Seen::Exited(exit) => {
