@@ -18,7 +18,7 @@ use tonic::Status;
 
 use super::Call;
 use crate::{
-    describe, error,
+    audit, describe, error,
     secrets::{KeyRing, reseal},
 };
 
@@ -44,6 +44,7 @@ impl SecretsKeys {
         call: Call,
         request: RotateSecretsKeyRequest,
     ) -> Result<SecretsKeyStatus, Status> {
+        audit::about(|| Some("secrets-key".to_owned()));
         let SecretId(request) = from_proto::id(&request.id, "id")?;
         let mut view = call.view(&self.handle, false).await?;
         loop {

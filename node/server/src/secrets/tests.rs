@@ -195,7 +195,7 @@ fn secrets_keep_their_values_whatever_crosses_a_rotation() {
                     let outcome = cluster.apply(command.clone());
                     match command {
                         Command::AddSecretsKey(add) if outcome == Outcome::Done => {
-                            assert!(rotations.insert(add.request), "seed {seed}")
+                            assert!(rotations.insert(add.request), "seed {seed}");
                         }
                         Command::PutSecret(_) | Command::RemoveSecret { .. } => expected = versions(&cluster.state),
                         _ => {}

@@ -39,19 +39,19 @@ pub(super) async fn open_or_replace(
         let tls = credentials.client_config();
         let tls = Arc::new(tls.map_err(|error| Failure::other(format!("{}: {error}", dir.path().display())))?);
         let dialing = watch::Sender::new(tls.clone());
-        let why =
-            match open(&config.raft, dir, &mut identity, credentials.key_ring.founding(), dialing.subscribe()).await {
-                Ok((_, handle)) if !handle.inspect(|state| credentials.key_ring.fits(state)) => {
-                    let path = dir.join(SECRETS_KEY);
-                    return Err(Failure::other(format!("{} is not this cluster's secrets key", path.display())));
-                }
-                Ok((peers, handle)) => return Ok(OpenReplica { identity, credentials, dialing, peers, handle }),
-                // Replace the replica at most once per start: if the new one is lost too, the next one would be as well. A
-                // founder whose cluster has not committed its first command has nobody to ask for a new id.
-                Err(OpenError::Lost(why)) if !replaced && identity.founder.is_none() => why,
-                Err(OpenError::Lost(why)) => return Err(Failure::other(why)),
-                Err(OpenError::Failed(failure)) => return Err(failure),
-            };
+        let founding = credentials.key_ring.founding();
+        let why = match open(&config.raft, dir, &mut identity, founding, dialing.subscribe()).await {
+            Ok((_, handle)) if !handle.inspect(|state| credentials.key_ring.fits(state)) => {
+                let path = dir.join(SECRETS_KEY);
+                return Err(Failure::other(format!("{} is not this cluster's secrets key", path.display())));
+            }
+            Ok((peers, handle)) => return Ok(OpenReplica { identity, credentials, dialing, peers, handle }),
+            // Replace the replica at most once per start: if the new one is lost too, the next one would be as well. A
+            // founder whose cluster has not committed its first command has nobody to ask for a new id.
+            Err(OpenError::Lost(why)) if !replaced && identity.founder.is_none() => why,
+            Err(OpenError::Lost(why)) => return Err(Failure::other(why)),
+            Err(OpenError::Failed(failure)) => return Err(failure),
+        };
         identity = replacement::obtain(dir, &identity, tls, &config.peers, advertise, &why).await?;
         replaced = true;
     }
