@@ -44,8 +44,7 @@ use super::{
 use crate::{
     api::{Rights, deadline},
     audit::{Actor, Endpoint, Log},
-    error,
-    operations::{self, Access},
+    error, operations,
     pki::verify::Chain,
 };
 
