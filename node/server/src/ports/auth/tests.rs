@@ -9,7 +9,7 @@ use prost_types::FileDescriptorSet;
 use tonic::Code;
 
 use super::*;
-use crate::ports::anonymous::ConnectionActivity;
+use crate::{operations::Access, ports::anonymous::ConnectionActivity};
 
 const OURS: ClusterId = ClusterId(1);
 
