@@ -73,7 +73,8 @@ impl State {
             self.indexes.gone.remove(&(gone_at, worker));
             self.made_workers.remove(&worker, &mut self.dirty);
         }
-        for secret in self.secrets().map(|secret| secret.id).collect::<Vec<_>>() {
+        for (secret, name) in self.secrets().map(|secret| (secret.id, secret.name.clone())).collect::<Vec<_>>() {
+            self.put_secret_users(&name, None);
             self.delete_secret(secret);
         }
         self.forget_secrets_keys();
