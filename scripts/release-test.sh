@@ -55,7 +55,7 @@ for file in hodei*; do grep -qF "  $file" SHA256SUMS || die "$file has no checks
 
 tar -xf hodei-*-linux.tar.gz
 install hodei-*-linux/bin/* "$work/bin"
-for file in LICENSE README.md deploy/secret-sources/vault deploy/systemd/hodei-{node,agent,jobs}.service; do cmp "$checkout/$file" hodei-*-linux/"$file"; done
+for file in LICENSE README.md deploy/providers/{ec2,slurm} deploy/secret-sources/vault deploy/systemd/hodei-{node,agent,jobs}.service; do cmp "$checkout/$file" hodei-*-linux/"$file"; done
 rm -r hodei-*-linux
 run_job "$work/bin"
 rm -r "${work:?}/bin"
