@@ -5,7 +5,7 @@ use std::fs;
 use cluster_tests::{Cli, Cluster};
 
 const NOT_ALLOWED: i32 = 77;
-const WITH_SECRET: &str = "[jobs.read]\nrun = 'true'\nsecrets = [{name = 'db', env = 'DB'}]\n";
+const WITH_SECRET: &str = "name = 'read'\n[jobs.read]\nrun = 'true'\nsecrets = [{name = 'db', env = 'DB'}]\n";
 /// Is not due during the test.
 const CRON: &str = "--cron=0 0 29 2 *";
 
