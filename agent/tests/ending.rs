@@ -56,7 +56,7 @@ fn stopped(code: Option<i32>) -> (String, Option<i32>) {
 
 #[tokio::test]
 async fn a_shell_that_goes_on_after_its_killed_child_has_not_succeeded() {
-    let machine = Machine::running("sh -c 'echo $$; exec sleep 600'; exit 0").await;
+    let machine = Machine::running("sh -c 'echo $$; exec sleep 600' || true").await;
     // The watchdog is the last one to run.
     signal(machine.watchdog, SIGSTOP);
     let status = format!("/proc/{}/status", machine.watchdog);
@@ -119,7 +119,7 @@ async fn an_idle_watchdog_that_gets_sigterm_exits_and_harms_no_job() {
 
 #[tokio::test]
 async fn a_cancel_before_sigterm_stays_a_cancel() {
-    let machine = Machine::running("trap 'echo told' TERM; echo $$; while :; do sleep 0.05; done").await;
+    let machine = Machine::running("trap 'echo told' TERM; echo $$; while :; do sleep 0.05 || true; done").await;
     let session_id = machine.cluster.seen.lock().registrations[0].session_id.clone();
     let cancel = CancelAttempt {
         attempt: Some(machine.key.to_wire()),
