@@ -16,7 +16,8 @@ async fn put(cli: &Cli, name: &str) {
 
 async fn assert_opens(cli: &Cli, name: &str) {
     let (secret, script) = (format!("{name}=VALUE"), format!("test \"$VALUE\" = 'value of {name}'"));
-    cli.ok(&["job", "run", "--secret", &secret, "--", "sh", "-c", &script]).await;
+    // After a restore, a job waits for its `lost_after`.
+    cli.ok(&["job", "run", "--lost-after", "5s", "--secret", &secret, "--", "sh", "-c", &script]).await;
 }
 
 fn counts(key: &Value) -> Value {

@@ -41,16 +41,12 @@ async fn the_audit_log_is_filtered_and_paged_and_names_the_silent_nodes() {
     assert_eq!((results(&first).as_str(), results(&last).as_str(), &last["next_cursor"]), ("12", "3", &Value::Null));
     assert_eq!([&last["silent_nodes"][0]["node"], &last["silent_nodes"][1]["node"]], [2, 3], "{last}");
 
-    for query in [
-        "who=nobody",
-        "limit=0",
-        "limit=10001",
-        "cursor=1.2",
-        "since=1d",
-        "until=2020-01-01T00:00:00Z&since=2021-01-01T00:00:00Z",
-    ] {
+    for query in
+        ["limit=0", "limit=10001", "cursor=1.2", "since=1d", "until=2020-01-01T00:00:00Z&since=2021-01-01T00:00:00Z"]
+    {
         let (status, error) = node.get(&format!("/api/v1/audit?{query}")).await;
         assert_eq!((status.as_u16(), error["details"]["field"].as_str()), (400, query.split('=').next()), "{error}");
     }
+    assert_eq!(node.get("/api/v1/audit?who=nobody").await.1["code"], "unknown_user");
     node.stop().await;
 }

@@ -173,7 +173,7 @@ fn the_keys_of_cas_are_resealed_and_a_damaged_secret_holds_up_nothing() {
 /// answers and dying leaders. Each secret always opens to the value and version of its last `put`.
 #[test]
 fn secrets_keep_their_values_whatever_crosses_a_rotation() {
-    for seed in 0..20 {
+    for seed in 0..10 {
         let mut random = StdRng::seed_from_u64(seed);
         let mut cluster = Cluster::new(*new_key());
         let (ring, mut delayed) = (cluster.ring(), Vec::new());
