@@ -27,7 +27,7 @@ pub struct NewTemplate {
 }
 
 impl Writable for NewTemplate {
-    const READ_ONLY: &[&str] = &["name", "version", "by", "at", "params", "versions"];
+    const READ_ONLY: &[&str] = &["name", "version", "by", "by_name", "at", "params", "versions"];
 }
 
 /// The newest version of each template.

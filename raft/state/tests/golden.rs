@@ -29,7 +29,7 @@ fn commands() {
     let level_4 = samples::level_4::history();
     let all = released.iter().chain(&level_2).chain(&level_3).chain(&level_4);
     let kinds: BTreeSet<_> = all.map(|(_, envelope)| kind(&envelope.command)).collect();
-    assert_eq!(kinds.len(), 81, "each kind of command has a sample: {kinds:?}");
+    assert_eq!(kinds.len(), 86, "each kind of command has a sample: {kinds:?}");
     check_commands("commands.hex", &released);
     check_commands("commands_2.hex", &level_2);
     check_commands("commands_3.hex", &level_3);
@@ -57,7 +57,7 @@ fn rows() {
     kinds.extend(check_rows("rows_2.hex", samples::level_2::history(), samples::level_2::HASH));
     kinds.extend(check_rows("rows_3.hex", samples::level_3::history(), samples::level_3::HASH));
     kinds.extend(check_rows("rows_4.hex", samples::level_4::history(), samples::level_4::HASH));
-    assert_eq!(kinds, (0..42).collect(), "each kind of row has a sample");
+    assert_eq!(kinds, (0..51).collect(), "each kind of row has a sample");
 }
 
 /// Returns the kinds of rows.

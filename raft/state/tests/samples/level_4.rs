@@ -26,7 +26,7 @@ use hodei_state::{
 use super::{ADMIN, History, NODE, level_3::submit};
 
 /// The rolling hash after the whole history.
-pub const HASH: &str = "2f501eafa9a34c701b866d0d8747c2c4";
+pub const HASH: &str = "4ecb1fa54b036afcacd9f56704a1c4a7";
 
 pub fn history() -> Vec<(u64, Envelope)> {
     let mut history = History { entries: Vec::new() };
