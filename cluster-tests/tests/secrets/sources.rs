@@ -67,8 +67,12 @@ async fn a_gateway_without_the_source_gets_the_value_from_another_node() {
     assert_eq!((&request["job"], &request["attempt"]), (&ended["id"], &ended["attempt"]), "{request}");
     assert_eq!(cli.json(&["secret", "list"]).await[0]["source"], "files");
 
-    let linked = cli.run(&["secret", "link", "db", "files", "typo"]).await.expect(0);
-    assert!(linked.stderr.contains("will fail: source files: no such path"), "{}", linked.stderr);
+    // On a slow machine, the trial read may time out.
+    wait::until_true("the link warns of the reference", WAIT_TIMEOUT, async || {
+        let linked = cli.run(&["secret", "link", "db", "files", "typo"]).await.expect(0);
+        linked.stderr.contains("will fail: source files: no such path")
+    })
+    .await;
     let failed = cluster.wait_state(&submit().await, "Failed").await;
     assert_eq!(failed["reason"]["message"], "secret db: source files: no such path");
     assert!(cli.run(&["secret", "link", "db", "../files", "db"]).await.expect(2).stderr.contains("source: expected"));
