@@ -68,7 +68,9 @@ async fn assert_the_command_merges_the_logs(cluster: &mut Cluster, job: &str) {
     cli.ok(&["user", "rename", &admin, "ana"]).await;
     let (output, of_job) = read(&["--on", &job[job.len() - 8..], "--who", "ana"]).await;
     output.expect(0);
-    let did: Vec<_> = of_job.iter().map(|line| line["did"].as_str().unwrap()).collect();
+    let mut did: Vec<_> = of_job.iter().map(|line| line["did"].as_str().unwrap()).collect();
+    // A slow request may have been repeated.
+    did.dedup();
     assert_eq!(
         did[1..],
         ["TerminalService/Open", "JobExecutionService/CancelJob", "TerminalService/Open"],
