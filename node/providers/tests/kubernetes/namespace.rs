@@ -100,7 +100,7 @@ impl Namespace {
 impl Drop for Namespace {
     /// The Pods of a failed test must not take the capacity that the next one needs.
     fn drop(&mut self) {
-        self.kubectl("delete pods --all --force --ignore-not-found");
+        self.kubectl("delete pods --all --now");
     }
 }
 
