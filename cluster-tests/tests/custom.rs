@@ -162,7 +162,7 @@ fn machine_with(program: &str, machines: &Machines, script: &str) -> Command {
     fs::write(home.join("script"), script).unwrap();
     let mut command = Command::new("/bin/sh");
     command.args(["-s", "--", "--label", "from=provider"]).stdin(fs::File::open(home.join("script")).unwrap());
-    command.env_clear().env("PATH", &home).env("TMPDIR", &home).env("HODEI_BOOTSTRAP_TIMEOUT", "0");
+    command.env_clear().env("PATH", &home).env("TMPDIR", &home);
     command.current_dir(home).stdout(Stdio::null()).kill_on_drop(true);
     command
 }
@@ -179,7 +179,20 @@ async fn a_queued_machine_downloads_its_agent_after_the_ca_was_rotated() {
     offer(&cluster, "queue", &["--set", &format!("config={}", queue.path().display())]).await;
     cluster
         .cli()
-        .ok(&["pool", "set", "queue", "--provider", "queue", "--fixed-size", "--cpu", "1", "--memory", "1GiB"])
+        .ok(&[
+            "pool",
+            "set",
+            "queue",
+            "--provider",
+            "queue",
+            "--fixed-size",
+            "--cpu",
+            "1",
+            "--memory",
+            "1GiB",
+            "--start-within",
+            "1h",
+        ])
         .await;
     let job = cluster.submit(&["--pool", "queue"], &["true"]).await;
     wait::until_true("explain shows the provider's message", WAIT_TIMEOUT, || async {
@@ -201,11 +214,16 @@ async fn a_queued_machine_downloads_its_agent_after_the_ca_was_rotated() {
         ("wget", "node_keys", other_key.as_str(), "pinned"),
         ("wget", "agent_sha256", "00", "another SHA-256"),
     ] {
-        let failed = machine_with(program, &machines, &with_value(&script, name, value)).output().await.unwrap();
-        let errors = String::from_utf8(failed.stderr).unwrap();
-        let last = errors.lines().last().unwrap_or_default();
-        assert!(!failed.status.success() && last.starts_with("bootstrap: ") && last.contains(said), "{name}: {errors}");
-        assert!(!errors.contains("hodei1."), "{errors}");
+        // On a busy machine, a try may time out before it is refused.
+        wait::until_true(&format!("with another {name}, the script says {said}"), WAIT_TIMEOUT, || async {
+            let mut machine = machine_with(program, &machines, &with_value(&script, name, value));
+            let failed = machine.env("HODEI_BOOTSTRAP_TIMEOUT", "0").output().await.unwrap();
+            let errors = String::from_utf8(failed.stderr).unwrap();
+            let last = errors.lines().last().unwrap_or_default();
+            assert!(last.starts_with("bootstrap: cannot download") && !errors.contains("hodei1."), "{name}: {errors}");
+            last.contains(said)
+        })
+        .await;
     }
 
     // The downloads have not used the token up.

@@ -63,11 +63,12 @@ pub struct Args {
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, default_value = "60s")]
     idle: Duration,
     /// How many jobs a worker runs before it is removed; with 0 there is no limit, and jobs of one image share workers
-    /// (default 1, or 0 with --fixed-size)
-    #[arg(long, value_name = "N")]
+    /// (with --fixed-size, the default is 0)
+    #[arg(long, value_name = "N", default_value = "1", default_value_if("fixed_size", "true", None))]
     jobs_per_worker: Option<u32>,
-    /// Number of concurrent jobs per worker (default 1, or one per core with --fixed-size)
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    /// Number of concurrent jobs per worker (with --fixed-size, the default is one per core)
+    #[arg(long, value_name = "N", default_value = "1", default_value_if("fixed_size", "true", None))]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     slots: Option<u32>,
     /// Prevent jobs from gaining privileges through sudo and other setuid programs (Docker only)
     #[arg(long)]
