@@ -83,8 +83,9 @@ expect_value() {
   hodei job wait --timeout 3m "$2" > /dev/null || die "$1: $(field "$2" .reason)"
   expect "$1" "$(printf %s "$3" | sha256sum; echo "${3//?/*}")" "$(hodei job logs "$2")"
 }
-# link NAME REFERENCE: prints the warnings.
-link() { { hodei secret link "$1" vault "$2" > /dev/null; } 2>&1; }
+# link NAME REFERENCE: prints the warnings. On a slow machine, the trial read may time out.
+try_link() { hodei secret link "$1" vault "$2" 2> warnings && ! grep 'timed out' warnings; }
+link() { wait_for "the link $1" try_link "$@" && cat warnings; }
 is_blocked() { [[ $(hodei job explain "$1" --output quiet) == secret_source ]]; }
 has_finding() { hodei doctor --output json > findings || true; grep -q "\"$1\"" findings; }
 unseal() { vault operator unseal "$(jq -r '.unseal_keys_b64[0]' keys.json)" > /dev/null; }
