@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use cluster_tests::{Cluster, Node, binaries, cli::Cli, clock::Clock, wait};
+use cluster_tests::{Cluster, binaries, cli::Cli, clock::Clock, wait};
 use hodei_common::{certificate::Certificate, pem};
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, Issuer, KeyPair, SanType};
 
@@ -180,8 +180,12 @@ async fn backups_from_before_and_after_a_rotation_are_restored() {
     fs::create_dir(&place).unwrap();
     let recipient = Cli::nobody(files.path()).ok(&["backup", "keygen", &key]).await;
     fs::write(&config, format!("[backup]\nrecipients = [\"{recipient}\"]\nto = \"file://{place}\"\n")).unwrap();
-    let mut cluster =
-        Cluster::start_with(0..1, |node: &mut Node, _| node.env.push(("HODEI_CONFIG".into(), config.clone()))).await;
+    let (mut cluster, clock) = (Cluster::empty(), Clock::new(files.path(), "all"));
+    cluster.env = clock.env();
+    let only = cluster.prepare();
+    cluster.nodes[only].env.push(("HODEI_CONFIG".into(), config));
+    cluster.nodes[only].start(&["init"]).await;
+    cluster.wait_healthy(1).await;
     cluster.keep_admin(&files.path().join("admin"));
     cluster.agent(&[0], &[]).await;
     put_secret(&cluster).await;
@@ -197,14 +201,11 @@ async fn backups_from_before_and_after_a_rotation_are_restored() {
     for command in [&["secret", "rotate-key"][..], &["ca", "add"], &["ca", "use", "2"]] {
         cli.ok(command).await;
     }
-    // Two days later by its own clock, the agent gets a certificate of the new CA.
-    let clock = Clock::new(cluster.dir(), "agent");
-    clock.set_ahead(2);
+    // Two days later, the agent gets a certificate of the new CA.
     cluster.agents[0].stop().await;
-    cluster.agents[0].env = clock.env();
+    clock.set_ahead(2);
     cluster.start_agent(0).await;
     follows(&cli, &cluster.agents[0].data).await;
-    clock.set_ahead(0);
     let after = back_up("after").await;
 
     for (backup, expected) in [(after, &["retired", "in_use"][..]), (before, &["in_use"])] {
