@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use cluster_tests::{Cluster, binaries, cli::Cli, clock::Clock, wait};
+use cluster_tests::{Cluster, Node, binaries, cli::Cli, clock::Clock, wait};
 use hodei_common::{certificate::Certificate, pem};
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, Issuer, KeyPair, SanType};
 
@@ -219,11 +219,12 @@ async fn backups_from_before_and_after_a_rotation_are_restored() {
         secret_opens(&cluster).await;
     }
 
-    // The restored cluster rotates again, and is recovered with the new CA.
+    // The restored cluster rotates again, loses a second node, and is recovered with the new CA.
     for command in [&["ca", "add"][..], &["ca", "use", "2"], &["ca", "remove", "1"]] {
         cli.ok(command).await;
     }
-    cluster.nodes[0].kill();
+    cluster.join().await;
+    cluster.nodes.iter_mut().for_each(Node::kill);
     succeed(&mut cluster.nodes[0].command(&["recover", "--accept-data-loss"]));
     cluster.nodes[0].restart().await;
     cluster.wait_healthy(1).await;
