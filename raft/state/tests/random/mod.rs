@@ -8,6 +8,7 @@ mod pipelines;
 mod providers;
 mod queueing;
 mod rare;
+mod secrets;
 
 use hodei_state::{
     State,

@@ -35,7 +35,7 @@ impl Dice {
     pub fn rare(&self, state: &State) -> Envelope {
         let (node, job) = (Caller::Node(1), JobId(1 + u128::from(self.a % 12)));
         let name = ["s0", "S0", "s1"][usize::from(self.a % 3)].to_string();
-        let (caller, command) = match self.kind % 22 {
+        let (caller, command) = match self.kind % 23 {
             0 => {
                 let put =
                     PutTemplate { name, digest: [self.c % 3; 32], file: Body::Inline(vec![1]), more: More::default() };
@@ -78,6 +78,7 @@ impl Dice {
             12 => self.waiting(job, PipelineId(4 + u128::from(self.c % 2))),
             13 | 14 => self.queueing(job),
             15 => return self.respelled_limit(),
+            16 => self.secrets(state),
             _ => self.files(state, job),
         };
         Envelope { caller, command }
