@@ -23,6 +23,7 @@ prepare() {
 cleanup() {
   local status=$?
   ((status == 0)) || find "$work" -maxdepth 2 -name '*.log' -exec tail -n 10 {} + >&2
+  ((status == 0)) || [[ -z ${array:-} ]] || hodei job tasks "$array" >&2 || true
   stop_node
   stop_engine
   rm -rf "$work"
