@@ -381,7 +381,7 @@ impl Watchdog {
     fn look_at_running(&mut self, mut job: Box<Job>, mut termination: Termination, now: Boot) {
         let has_ended = job.tree.main_has_ended();
         if has_ended {
-            self.signals.settle(now.until(job.started_at));
+            self.signals.settle(now.until(job.started_at), termination.next());
         }
         if self.signals.has_sigterm {
             termination.hand_back(MAX_GRACE_PERIOD, now);

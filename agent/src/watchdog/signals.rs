@@ -14,9 +14,9 @@ use nix::{
     },
 };
 
-use crate::clock::Boot;
+use crate::{clock::Boot, shutdown::SIGTERM_WINDOW};
 
-/// The longest time that the watchdog waits for SIGTERM after the end of a job.
+/// The longest time that the watchdog waits for SIGTERM after the end of a job, unless SIGCONT has announced it.
 const MAX_SIGTERM_DELAY: Duration = Duration::from_millis(20);
 /// The wait is shorter than the job by this factor, so that short jobs do not wait at all.
 const RUN_TIME_PER_DELAY: u32 = 200;
@@ -24,28 +24,36 @@ const RUN_TIME_PER_DELAY: u32 = 200;
 pub struct Signals {
     fd: SignalFd,
     pub has_sigterm: bool,
+    /// Until when SIGTERM is likely, because Slurm sends SIGCONT to every process first.
+    expected_until: Boot,
 }
 
 impl Signals {
     /// All signals must be blocked.
     pub fn new() -> io::Result<Self> {
-        let fd =
-            SignalFd::with_flags(&(Signal::SIGCHLD | Signal::SIGTERM), SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?;
-        Ok(Self { fd, has_sigterm: false })
+        let signals = Signal::SIGCHLD | Signal::SIGTERM | Signal::SIGCONT;
+        let fd = SignalFd::with_flags(&signals, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?;
+        Ok(Self { fd, has_sigterm: false, expected_until: Boot::default() })
     }
 
-    /// Reads one pending signal. The kernel delivers SIGTERM before SIGCHLD.
-    pub fn read(&mut self) {
-        self.has_sigterm |= matches!(self.fd.read_signal(), Ok(Some(info)) if info.ssi_signo == Signal::SIGTERM as u32);
+    /// Reads one signal. Returns whether one was pending.
+    pub fn read(&mut self) -> bool {
+        let Ok(Some(info)) = self.fd.read_signal() else { return false };
+        self.has_sigterm |= info.ssi_signo == Signal::SIGTERM as u32;
+        if info.ssi_signo == Signal::SIGCONT as u32 {
+            self.expected_until = Boot::now().plus(SIGTERM_WINDOW);
+        }
+        true
     }
 
-    /// Waits briefly for SIGTERM after the main process of a job has ended. Processes are signalled one after the other, so
-    /// a shell may lose its child and exit with 0 before the watchdog has its own signal.
-    pub fn settle(&mut self, run_time: Duration) {
-        let until = Boot::now().plus((run_time / RUN_TIME_PER_DELAY).min(MAX_SIGTERM_DELAY));
+    /// Waits briefly for SIGTERM after the main process of a job has ended, but not beyond `limit`. Processes are signalled one
+    /// after the other, so a shell may lose its child and exit with 0 before the watchdog has its own signal.
+    pub fn settle(&mut self, run_time: Duration, limit: Boot) {
+        let usual = Boot::now().plus((run_time / RUN_TIME_PER_DELAY).min(MAX_SIGTERM_DELAY));
         loop {
-            self.read();
-            let left = PollTimeout::try_from(until.until(Boot::now())).unwrap_or(PollTimeout::ZERO);
+            while self.read() {}
+            let left = usual.max(self.expected_until).min(limit).until(Boot::now());
+            let left = PollTimeout::try_from(left).unwrap_or(PollTimeout::ZERO);
             if self.has_sigterm || left == PollTimeout::ZERO {
                 return;
             }
