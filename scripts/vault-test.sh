@@ -180,7 +180,7 @@ case \$1 in
   *) echo null ;;
 esac
 END
-hodei provider add cloud --kind custom --set command=cloud --set nodes=all --set secret=cloud > /dev/null
+hodei provider add cloud --kind custom --set command=cloud --set address=127.0.0.1 --set secret=cloud > /dev/null
 hodei pool set cloud --provider cloud > /dev/null
 job=$(hodei job submit --output quiet --image registry.invalid/app -- true)
 wait_for "the provider to get both values" grep -qx "cloud-key registry-password" created
