@@ -70,6 +70,17 @@ async fn a_shell_that_goes_on_after_its_killed_child_has_not_succeeded() {
 }
 
 #[tokio::test]
+async fn after_sigcont_the_watchdog_waits_for_its_sigterm() {
+    let machine = Machine::running("sh -c 'echo $$; exec sleep 600' || true").await;
+    signal(machine.watchdog, SIGCONT);
+    signal(machine.printed, SIGTERM);
+    until_gone(machine.main).await;
+    signal(machine.watchdog, SIGTERM);
+    machine.stop_agent();
+    assert_eq!(machine.end().await, stopped(Some(0)));
+}
+
+#[tokio::test]
 async fn a_watchdog_that_gets_sigterm_hands_back_its_job_and_takes_no_other() {
     let machine = Machine::running("trap 'exit 0' TERM; echo $$; while :; do sleep 0.05; done").await;
     signal(machine.watchdog, SIGTERM);
