@@ -46,7 +46,9 @@ async fn node_with(executables: &[(&str, &str)]) -> Cluster {
 /// Adds a provider whose workers run on this machine, and a pool with the same name.
 async fn offer(cluster: &Cluster, name: &str, more: &[&str]) {
     let command = format!("command={name}");
-    let provider = ["provider", "add", name, "--kind", "custom", "--set", &command, "--set", "address=127.0.0.1"];
+    // Nodes of other tests have the same port, so 127.0.0.1 may lead to one of them.
+    let address = format!("address={}", cluster.addresses()[0].rsplit_once(':').unwrap().0);
+    let provider = ["provider", "add", name, "--kind", "custom", "--set", &command, "--set", &address];
     cluster.cli().ok(&[provider.as_slice(), more].concat()).await;
     let pool = ["pool", "set", name, "--provider", name, "--jobs-per-worker", "0", "--idle", "1s"];
     cluster.cli().ok(&pool).await;
