@@ -1,10 +1,12 @@
 //! `user revoke ID`.
 
-use hodei_proto::v1::RevokeUserRequest;
+use hodei_proto::v1::{Identity, RevokeUserRequest};
 
 use crate::{
     Global,
-    exit::CommandResult,
+    client::Client,
+    exit::{CommandResult, Failure},
+    local_admin::users,
     output::{self, Format, role},
 };
 
@@ -20,12 +22,30 @@ pub struct Args {
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
-        let answer = global.client()?.write(&RevokeUserRequest { id: self.id.clone() }).await?;
+        let client = global.client()?;
+        let full = complete(&client, &self.id).await?;
+        let id = full.as_ref().map_or(&self.id, |who| &who.id).clone();
+        let answer = client.write(&RevokeUserRequest { id }).await?;
         output::warn(&answer.warnings);
         if global.output != Format::Quiet {
-            let who = answer.user.map_or(self.id, |user| format!("{} {}", role(user.role()), user.id));
+            let who = answer.user.or(full).map_or(self.id, |user| format!("{} {}", role(user.role()), user.id));
             output::note(format_args!("{who} is revoked"));
         }
         Ok(0)
     }
+}
+
+/// The user whose id ends in these digits, because nodes without names take only whole ids. `None`: the node decides.
+async fn complete(client: &Client, typed: &str) -> Result<Option<Identity>, Failure> {
+    let digits = typed.to_ascii_lowercase().replace('-', "");
+    let mut all: Vec<_> = users(client).await?.into_iter().filter_map(|user| user.identity).collect();
+    if digits.len() < 4 || all.iter().any(|who| !who.name.is_empty()) {
+        return Ok(None);
+    }
+    all.retain(|who| who.id.replace('-', "").ends_with(&digits));
+    if all.len() > 1 {
+        let ids: Vec<_> = all.iter().map(|who| who.id.as_str()).collect();
+        return Err(Failure::other(format!("{typed} matches several users: {}", ids.join(", "))));
+    }
+    Ok(all.pop())
 }
