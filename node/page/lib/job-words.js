@@ -49,7 +49,7 @@ export function reason(reason) {
   switch (reason.kind) {
     case "exited": return `exit code ${reason.exit_code}${message}`;
     case "signaled": return `ended by signal ${reason.signal}${message}`;
-    case "cancelled": return `cancelled${reason.by ? ` by ${reason.by_name ?? who(reason.by)}` : ""}${message}`;
+    case "cancelled": return `cancelled${reason.by ? ` by ${who(reason.by)}` : ""}${message}`;
     case "outputs_missing": return `exit code ${reason.exit_code}, but its outputs are missing${message}`;
     case "secret_unavailable": return `a secret could not be read${message}`;
     case "skipped": return `skipped${message}`;
