@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Follows docs/vault.md with three nodes and a real Vault on loopback: both versions of KV, errors, an array, a rotation of the CA,
-# and a Vault that is sealed for six hours of the nodes' clocks. Takes five minutes.
+# and a Vault that is sealed for six hours of the nodes' clocks. Takes two minutes.
 #
 # HODEI_BIN_DIR: a folder with hodei-node and hodei-agent, if it is not target/debug.
 # Without `vault` in PATH, micromamba installs it from conda-forge into target/vault.
