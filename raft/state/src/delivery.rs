@@ -2,13 +2,13 @@
 //!
 //! The executable decides what it delivers: a machine of 16 GiB offers 15.5, and an allocation ends after an hour. A job that
 //! fits the order but not the machine would order one machine after the other. So the provider's row keeps the newest
-//! [`Delivery`] for each pool and size, and [`crate::pools`] expects the same of the next worker. Setting the pool or the
-//! provider again forgets it.
+//! [`Delivery`] for each pool and size, and [`crate::pools`] expects the same of orders in the next quarter of an
+//! hour. Setting the pool or the provider again forgets it.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    ids::WorkerId,
+    ids::{Millis, WorkerId},
     more::More,
     provider::{POOL_SHAPES_LEVEL, Pool, Provider},
     registry::Capacity,
@@ -17,6 +17,8 @@ use crate::{
 
 /// Maximum number of deliveries in a provider's row. The oldest one is forgotten first.
 const MAX_DELIVERIES: usize = 12;
+/// How long a delivery predicts the next one. A provider may have machines of several kinds.
+const PREDICTION_MS: u64 = 900_000;
 /// How much the lifetimes of equal workers differ, because one takes longer than another to connect.
 const LIFETIME_TOLERANCE_MS: u64 = 5_000;
 
@@ -28,6 +30,7 @@ pub(crate) struct Delivery {
     pub(crate) capacity: Capacity,
     pub(crate) architecture: String,
     lifetime_ms: Option<u64>,
+    at: Millis,
     more: More,
 }
 
@@ -39,9 +42,11 @@ impl Delivery {
 }
 
 impl Provider {
-    /// What this provider delivered for the pool's last order of this size.
-    pub(crate) fn delivery(&self, pool: &Pool, ordered: Capacity) -> Option<Delivery> {
-        self.deliveries().into_iter().find(|one| one.pool == pool.name && one.ordered == ordered)
+    /// What this provider delivered for the pool's last order of this size, if that predicts an order at this time.
+    pub(crate) fn delivery(&self, pool: &Pool, ordered: Capacity, at: Millis) -> Option<Delivery> {
+        self.deliveries()
+            .into_iter()
+            .find(|one| one.pool == pool.name && one.ordered == ordered && at < one.at.plus(PREDICTION_MS))
     }
 
     fn deliveries(&self) -> Vec<Delivery> {
@@ -72,6 +77,7 @@ impl State {
             capacity: worker.capacity,
             architecture: worker.architecture.clone(),
             lifetime_ms: worker.lifetime_ms(),
+            at: self.stamp(),
             more: More::default(),
         });
         self.write_provider(provider.with_deliveries(&deliveries));

@@ -39,7 +39,7 @@ pub fn verdict(state: &State, pool: &Pool, spec: &JobSpec, now: Millis) -> PoolV
     let size = with_default(pool.size_for(&needed));
     let objection = |provider: &Provider| {
         let has_small_disks = || needed.storage_mb > 0 && has_small_disks(state, pool, provider, needed.storage_mb);
-        misfit(pool, Some(provider), size, spec).or_else(|| has_small_disks().then_some(PoolVerdict::Unsuitable))
+        misfit(pool, Some(provider), size, spec, now).or_else(|| has_small_disks().then_some(PoolVerdict::Unsuitable))
     };
     let (provider, one) = match provider_of(state, pool, image, size, now, objection) {
         Ok(found) => found,
@@ -53,8 +53,8 @@ pub fn verdict(state: &State, pool: &Pool, spec: &JobSpec, now: Millis) -> PoolV
 }
 
 /// Why the worker that a provider would make for an order of this size could not run the job.
-fn misfit(pool: &Pool, provider: Option<&Provider>, size: Capacity, spec: &JobSpec) -> Option<PoolVerdict> {
-    let Prospect { worker, max_timeout_ms } = prospect(pool, provider, WorkerId(0), size);
+fn misfit(pool: &Pool, provider: Option<&Provider>, size: Capacity, spec: &JobSpec, at: Millis) -> Option<PoolVerdict> {
+    let Prospect { worker, max_timeout_ms } = prospect(pool, provider, WorkerId(0), size, at);
     let needed = Capacity::needed(&spec.resources);
     if !fit::suits(spec, &worker) {
         return Some(PoolVerdict::Unsuitable);
@@ -69,7 +69,8 @@ fn misfit(pool: &Pool, provider: Option<&Provider>, size: Capacity, spec: &JobSp
 
 /// Whether a worker that is on its way will be able to run the job.
 fn will_fit(state: &State, made: &MadeWorker, spec: &JobSpec) -> bool {
-    let fits = |pool| misfit(pool, state.provider(&made.provider), with_default(made.size), spec).is_none();
+    let fits =
+        |pool| misfit(pool, state.provider(&made.provider), with_default(made.size), spec, made.wanted_at).is_none();
     fit::suits_image(spec, Some(made)) && state.pool(&made.pool).is_some_and(fits)
 }
 
@@ -191,7 +192,7 @@ pub fn has_alternative(state: &State, made: &MadeWorker) -> bool {
             let size = with_default(pool.size_for(&needed));
             provider.trouble.is_none()
                 && provider.serves(pool, fit::image(&spec))
-                && misfit(pool, Some(provider), size, &spec).is_none()
+                && misfit(pool, Some(provider), size, &spec, state.stamp()).is_none()
                 && no_place(state, provider, size, state.stamp()).is_none()
                 && (pool.name == made.pool || size_of(state, pool) < pool.max as usize)
         })
@@ -401,9 +402,9 @@ pub(crate) struct Prospect {
     pub(crate) max_timeout_ms: Option<u64>,
 }
 
-/// What a provider will make of an order of this size: what it delivered last time, or else what is ordered.
-pub(crate) fn prospect(pool: &Pool, provider: Option<&Provider>, id: WorkerId, size: Capacity) -> Prospect {
-    let delivery = provider.and_then(|provider| provider.delivery(pool, size));
+/// What a provider will make of an order of this size and time: what it delivered lately, or else what is ordered.
+pub(crate) fn prospect(pool: &Pool, provider: Option<&Provider>, id: WorkerId, size: Capacity, at: Millis) -> Prospect {
+    let delivery = provider.and_then(|provider| provider.delivery(pool, size, at));
     let mut labels = pool.labels.clone();
     labels.insert(Pool::LABEL.to_string(), pool.name.clone());
     // What every agent of this release says of itself.

@@ -176,7 +176,7 @@ impl<'a> Provisioner<'a> {
                 *count += 1;
             }
             if let (true, Some(pool)) = (is_on_its_way(state, made), state.pool(&made.pool)) {
-                let prospect = prospect(pool, state.provider(&made.provider), made.id, made.size);
+                let prospect = prospect(pool, state.provider(&made.provider), made.id, made.size, made.wanted_at);
                 available.push(AvailableWorker::new(prospect, Some(made)));
             }
         }
@@ -324,7 +324,7 @@ impl<'a> Provisioner<'a> {
             let new_worker = || AvailableWorker {
                 image: image(),
                 jobs_left: jobs_left(pool.jobs_per_worker, 0),
-                ..AvailableWorker::new(prospect(pool, state.provider(&provider), WorkerId(0), size), None)
+                ..AvailableWorker::new(prospect(pool, state.provider(&provider), WorkerId(0), size, self.now), None)
             };
             while left > 0 && self.result.wants.len() < MAX_WANTS && self.may_grow(pool) {
                 self.add(pool, &provider, image(), size);
