@@ -100,11 +100,12 @@ impl Custom {
         Ok(listed)
     }
 
-    /// A worker's state, from a call that starts after this function does.
+    /// A worker's state, from a call that starts after this function does. `status` may work although `list` fails, as with one host
+    /// that is down.
     pub(super) async fn find_in_turn(&self, worker: &str) -> Result<Option<State>, Failure> {
         let lacks_states = self.calls.memory().lacks_states;
         if !lacks_states
-            && let Some(state) = self.find_in_next_list(worker).await?
+            && let Ok(Some(state)) = self.find_in_next_list(worker).await
             && state.report.is_complete()
         {
             return Ok(Some(state));
