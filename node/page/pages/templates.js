@@ -96,7 +96,8 @@ export function template(view) {
       file = editor(view, name, typed === stored ? found.file : typed, () => route.open(route.to(`templates/${name}`)), view.reload);
       stored = found.file.replace(/\r\n?/g, "\n");
       params = paramFields(found.params, params?.values());
-      form = el("form", { onsubmit: submitted(() => post("pipelines/run", { template: version, params: params.values() })
+      // Only a run that names no version is checked against the secrets that the version's author may use.
+      form = el("form", { onsubmit: submitted(() => post("pipelines/run", { template: view.path[1], params: params.values() })
         .then(({ id }) => route.open(route.to(`pipelines/${id}`)), (failure) => show(said, wrong(failure, "")))),
       }, params.element, el("button.primary", "Run"), said);
     }

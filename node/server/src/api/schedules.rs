@@ -163,6 +163,11 @@ impl Schedules {
         }
         let call = Call { caller: if is_of_user { owner } else { call.caller }, ..call };
         audit::about(|| Some(name.clone()));
+        // The owner wrote what runs, and must not get at the caller's secrets that way.
+        if call.caller != owner && matches!(owner, Caller::User(_)) && state.has_restricted_secrets() {
+            let source = Source::stored(&self.handle, &state, find(&state, &name)?).await?;
+            definitions::check_stored(&state, source).await?;
+        }
         let at = u64::try_from(request.at_ms).ok().filter(|at| *at > 0).map_or_else(now, WallTime);
         let result = self.start(call, &state, &name, at).await?;
         let position = self.note(call, &name, Run { at, result }, None).await?;
