@@ -38,8 +38,9 @@ impl Args {
 /// The user whose id ends in these digits, because nodes without names take only whole ids. `None`: the node decides.
 async fn complete(client: &Client, typed: &str) -> Result<Option<Identity>, Failure> {
     let digits = typed.to_ascii_lowercase().replace('-', "");
+    let is_id = digits.len() >= 4 && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
     let mut all: Vec<_> = users(client).await?.into_iter().filter_map(|user| user.identity).collect();
-    if digits.len() < 4 || all.iter().any(|who| !who.name.is_empty()) {
+    if !is_id || all.iter().any(|who| !who.name.is_empty()) {
         return Ok(None);
     }
     all.retain(|who| who.id.replace('-', "").ends_with(&digits));
@@ -47,5 +48,7 @@ async fn complete(client: &Client, typed: &str) -> Result<Option<Identity>, Fail
         let ids: Vec<_> = all.iter().map(|who| who.id.as_str()).collect();
         return Err(Failure::other(format!("{typed} matches several users: {}", ids.join(", "))));
     }
-    Ok(all.pop())
+    all.pop()
+        .map(Some)
+        .ok_or_else(|| Failure::other(format!("no user or administrator has an id that ends in {typed}")))
 }
