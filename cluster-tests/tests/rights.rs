@@ -42,6 +42,7 @@ async fn a_user_gets_neither_the_secret_nor_the_work_of_another() {
     let exec = bob.run(&["job", "exec", &job, "--", "env"]).await;
     assert!(exec.stderr.contains("belongs to ana") && exec.text().is_empty(), "{}", exec.stderr);
     assert_refused(&bob, &["schedule", "put", "steal", "-f", &file, CRON], denied).await;
+    ana.ok(&["schedule", "put", "own", "-f", &file, CRON]).await;
     ana.ok(&["template", "put", "read", "-f", &file]).await;
     ana.ok(&["schedule", "put", "nightly", "--template", "read", CRON]).await;
     assert_refused(&bob, &["schedule", "run", "nightly"], denied).await;
@@ -77,6 +78,10 @@ async fn a_user_gets_neither_the_secret_nor_the_work_of_another() {
     let failed = admin.json(&["job", "get", &held]).await;
     assert_eq!(failed["submitted_by_name"], "anna");
     assert!(failed["reason"].to_string().contains("anna may not use the secret db"), "{failed}");
+
+    // What anna has put does not get the secret when bob runs it.
+    admin.ok(&["secret", "allow", "db", "bob"]).await;
+    assert_refused(&bob, &["schedule", "run", "own"], "anna may not use the secret db").await;
     admin.ok(&["user", "revoke", "BOB"]).await;
     bob.run(&["job", "list"]).await.expect(NOT_ALLOWED);
 }

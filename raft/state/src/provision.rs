@@ -321,10 +321,11 @@ impl<'a> Provisioner<'a> {
                 | PoolVerdict::Full { .. } => continue,
             };
             let image = || fit::image(spec).map(str::to_string);
+            let now = self.now;
             let new_worker = || AvailableWorker {
                 image: image(),
                 jobs_left: jobs_left(pool.jobs_per_worker, 0),
-                ..AvailableWorker::new(prospect(pool, state.provider(&provider), WorkerId(0), size, self.now), None)
+                ..AvailableWorker::new(prospect(pool, state.provider(&provider), WorkerId(0), size, now), None)
             };
             while left > 0 && self.result.wants.len() < MAX_WANTS && self.may_grow(pool) {
                 self.add(pool, &provider, image(), size);
