@@ -229,6 +229,8 @@ if verb == "create":
 if verb in ("stop", "destroy") and machine.exists():
     (machine / "ended").touch()
 if verb == "list":
+    if asked["config"] == "partly down":
+        sys.exit("unreachable: one zone does not answer")
     keys = ["id", "worker"] + (["phase", "exit_code", "message"] if asked["config"] == "states" else [])
     print(json.dumps([{key: value for key, value in state(one).items() if key in keys} for one in mine.iterdir()]))
 else:
@@ -306,6 +308,14 @@ async fn without_states_in_the_list_polls_take_turns() {
     assert!(polled.iter().all(|polled| matches!(polled, Ok(Some(_)))), "{polled:?}");
     assert!(begun.elapsed().as_secs() >= 2, "at most one call a second");
     assert_eq!(cloud.calls(), ["list", "status", "status", "status"]);
+}
+
+#[tokio::test]
+async fn a_poll_asks_for_the_status_if_the_list_fails() {
+    let cloud = Cloud::new("partly down");
+    let polled = cloud.executable.provider.poll(&cloud.queue(1)[0]).await;
+    assert_eq!(polled.unwrap().unwrap().observed.phase, Phase::Created);
+    assert_eq!(cloud.calls(), ["list", "status"]);
 }
 
 #[tokio::test]
