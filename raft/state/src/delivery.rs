@@ -2,8 +2,8 @@
 //!
 //! The executable decides what it delivers: a machine of 16 GiB offers 15.5, and an allocation ends after an hour. A job that
 //! fits the order but not the machine would order one machine after the other. So the provider's row keeps the newest
-//! [`Delivery`] for each pool and size, and [`crate::pools`] expects the same of orders in the next quarter of an
-//! hour. Setting the pool or the provider again forgets it.
+//! [`Delivery`] for each pool and size, and [`crate::pools`] expects the same of the next worker: for good if the pool
+//! has a fixed size, and otherwise for a quarter of an hour. Setting the pool or the provider again forgets it.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +17,7 @@ use crate::{
 
 /// Maximum number of deliveries in a provider's row. The oldest one is forgotten first.
 const MAX_DELIVERIES: usize = 12;
-/// How long a delivery predicts the next one. A provider may have machines of several kinds.
+/// How long a delivery predicts the next one in a pool without a fixed size, which may have machines of several kinds.
 const PREDICTION_MS: u64 = 900_000;
 /// How much the lifetimes of equal workers differ, because one takes longer than another to connect.
 const LIFETIME_TOLERANCE_MS: u64 = 5_000;
@@ -44,9 +44,8 @@ impl Delivery {
 impl Provider {
     /// What this provider delivered for the pool's last order of this size, if that predicts an order at this time.
     pub(crate) fn delivery(&self, pool: &Pool, ordered: Capacity, at: Millis) -> Option<Delivery> {
-        self.deliveries()
-            .into_iter()
-            .find(|one| one.pool == pool.name && one.ordered == ordered && at < one.at.plus(PREDICTION_MS))
+        let last = self.deliveries().into_iter().find(|one| one.pool == pool.name && one.ordered == ordered)?;
+        (pool.has_fixed_size() || at < last.at.plus(PREDICTION_MS)).then_some(last)
     }
 
     fn deliveries(&self) -> Vec<Delivery> {
