@@ -51,7 +51,7 @@ describe("pages", { concurrency: 2 }, () => {
   test("an empty cluster says what to do", async () => {
     const page = await open(chromium, "", { bypassCSP: true });
     // The answers of the node, without what is in their lists.
-    await page.route(/\/api\/v1\/(jobs|pipelines|templates|schedules|limits|workers|events|providers|pools|keys)(\?|$)/, async (route) => {
+    await page.route(/\/api\/v1\/(jobs|pipelines|templates|schedules|limits|workers|events|providers|pools|keys|secrets|audit)(\?|$)/, async (route) => {
       const response = await route.fetch();
       await route.fulfill({ response, json: { ...await response.json(), items: [], next_cursor: null } });
     });

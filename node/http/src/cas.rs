@@ -47,7 +47,7 @@ pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>
 
 /// Add a CA that is not in use yet. A repeated request returns the same CA.
 #[utoipa::path(
-    post, path = "/cas", tag = "cas", request_body = NewCa,
+    post, path = "/cas", tag = "cas", request_body = Option<NewCa>,
     responses((status = 200, description = "As `hodei-node ca add -o json`", body = json::AddedCa))
 )]
 pub async fn add(

@@ -10,6 +10,8 @@ use uuid::Uuid;
 
 use super::{Api, input};
 
+const MAX_IDEMPOTENCY_KEY: usize = 128;
+
 /// The newest secrets key, and how far its rotation is.
 #[utoipa::path(get, path = "/secrets-key", tag = "secrets", responses((status = 200, body = json::SecretsKey)))]
 pub async fn get(State(api): State<Api>, call: Call) -> Result<Json<Value>, Failed> {
@@ -25,6 +27,9 @@ pub async fn get(State(api): State<Api>, call: Call) -> Result<Json<Value>, Fail
 )]
 pub async fn rotate(State(api): State<Api>, call: Call, headers: HeaderMap) -> Result<Json<Value>, Failed> {
     let key = input::idempotency_key(&headers)?;
+    if key.as_ref().is_some_and(|key| key.len() > MAX_IDEMPOTENCY_KEY) {
+        return Err(Failed::invalid("Idempotency-Key", "1 to 128 bytes without control characters"));
+    }
     let id = key.map_or_else(Uuid::now_v7, |key| input::repeated_id("secrets key", call.caller, &key));
     let status = api.secrets_keys.rotate_secrets_key(call, RotateSecretsKeyRequest { id: id.to_string() }).await?;
     Ok(Json(json::value(json::SecretsKey::from(&status))))

@@ -25,9 +25,9 @@ const caTable = (/** @type {Schema<"Ca">[]} */ cas) => table("CAs", [["CA", "num
   cas.map((ca) => ({ key: String(ca.number), cells: [ca.number, words(ca.state), ca.issuer, ago(ca.expires_at)] })));
 
 const secretTable = (/** @type {Schema<"ClusterSecret">[]} */ secrets) => table("Secrets",
-  [["Secret", "main"], ["Value"], ["For"], ["Changed", "num wide"], ["By", "wide"]],
+  [["Secret", "main"], ["For"], ["Changed", "num wide"], ["By", "wide"]],
   secrets.map((secret) => ({ key: secret.name, cells: [
-    secret.name, secret.source ? `${secret.source}: ${secret.reference}` : "stored",
+    [secret.name, secret.source && el("small", `${secret.source}: ${secret.reference}`)],
     secret.users ? secret.users.map((user) => user.name ?? who(`user/${user.id}`)).join(", ") || "nobody" : "everybody",
     ago(secret.put_at), secret.put_by_name ?? who(secret.put_by),
   ] })));
@@ -53,8 +53,9 @@ export function audit(view) {
 }
 
 const auditTable = (/** @type {Schema<"AuditLine">[]} */ lines) => table("Audit log",
-  [["When", "num"], ["Who"], ["Request", "main"], ["On", "about"], ["Result"], ["From", "wide"]],
+  [["When", "num wide"], ["Who"], ["Request", "main"], ["Result"], ["From", "wide"]],
   lines.map((line, index) => ({ key: String(index), cells: [
-    ago(line.at), line.name ?? who(line.who), [line.did, line.action && ` (${line.action})`, line.requests && el("small", plural(line.requests, "request"))],
-    line.on, words(line.result), line.from,
+    ago(line.at), line.name ?? who(line.who),
+    [line.did, line.action && ` (${line.action})`, line.on && el("small", line.on), line.requests && el("small", plural(line.requests, "request"))],
+    words(line.result), line.from,
   ] })));
