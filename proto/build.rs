@@ -4,7 +4,9 @@ use std::{env, error::Error, fs, io::Write as _, path::PathBuf};
 
 use prost::Message as _;
 
-const FILES: [&str; 17] = [
+const FILES: &[&str] = &[
+    "hodei/v1/audit.proto",
+    "hodei/v1/ca.proto",
     "hodei/v1/cluster.proto",
     "hodei/v1/common.proto",
     "hodei/v1/file.proto",
@@ -19,6 +21,7 @@ const FILES: [&str; 17] = [
     "hodei/v1/schedule.proto",
     "hodei/v1/scheduler.proto",
     "hodei/v1/secret.proto",
+    "hodei/v1/secrets_key.proto",
     "hodei/v1/template.proto",
     "hodei/v1/terminal.proto",
     "hodei/v1/worker.proto",
@@ -55,7 +58,12 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".hodei.v1.ReadBundlesResponse.data")
         .btree_map(".")
         // What carries secrets is never shown by accident.
-        .skip_debug(["hodei.v1.EnrollResponse", "hodei.v1.PutSecretRequest", "hodei.v1.SecretValue"])
+        .skip_debug([
+            "hodei.v1.EnrollResponse",
+            "hodei.v1.PutSecretRequest",
+            "hodei.v1.PutRestrictedSecretRequest",
+            "hodei.v1.SecretValue",
+        ])
         .compile_fds(set)?;
     Ok(())
 }

@@ -55,7 +55,7 @@ for file in hodei*; do grep -qF "  $file" SHA256SUMS || die "$file has no checks
 
 tar -xf hodei-*-linux.tar.gz
 install hodei-*-linux/bin/* "$work/bin"
-for file in LICENSE README.md deploy/systemd/hodei-{node,agent,jobs}.service; do cmp "$checkout/$file" hodei-*-linux/"$file"; done
+for file in LICENSE README.md deploy/providers/{ec2,slurm} deploy/secret-sources/vault deploy/systemd/hodei-{node,agent,jobs}.service; do cmp "$checkout/$file" hodei-*-linux/"$file"; done
 rm -r hodei-*-linux
 run_job "$work/bin"
 rm -r "${work:?}/bin"
@@ -65,6 +65,7 @@ for package in hodei-node hodei-agent; do
   dpkg-deb --extract "$package"_*.deb "$work/root"
   cmp "$checkout/LICENSE" "$work/root/usr/share/doc/$package/LICENSE"
 done
+for provider in ec2 slurm; do cmp "$checkout/deploy/providers/$provider" "$work/root/etc/hodei/providers/$provider"; done
 run_job "$work/root/usr/bin"
 say "unpacked the packages and ran a job"
 

@@ -13,6 +13,9 @@
 
 #![allow(unused_qualifications, reason = "utoipa's macros write them")]
 
+mod access;
+mod audit;
+mod cas;
 mod cluster;
 mod events;
 mod executions;
@@ -34,6 +37,8 @@ mod planned;
 mod providers;
 mod reply;
 mod schedules;
+mod secrets;
+mod secrets_key;
 mod selected;
 mod sse;
 mod start;
@@ -109,7 +114,13 @@ fn all() -> OpenApiRouter<Api> {
         .routes(routes!(workers::drain))
         .routes(routes!(workers::undrain))
         .routes(routes!(cluster::queue))
-        .routes(routes!(cluster::status))
+        .routes(routes!(cluster::status, access::set_rights))
+        .routes(routes!(access::users))
+        .routes(routes!(access::rename))
+        .routes(routes!(access::set_secret_users))
+        .routes(routes!(audit::list))
+        .routes(routes!(secrets_key::get))
+        .routes(routes!(secrets_key::rotate))
         .routes(routes!(events::list))
         .routes(routes!(events::stream))
         .routes(routes!(metrics::series))
@@ -119,8 +130,14 @@ fn all() -> OpenApiRouter<Api> {
         .routes(routes!(providers::get, providers::put, providers::change, providers::remove))
         .routes(routes!(providers::pools))
         .routes(routes!(providers::put_pool, providers::remove_pool))
+        .routes(routes!(cas::list, cas::add))
+        .routes(routes!(cas::request))
+        .routes(routes!(cas::activate))
+        .routes(routes!(cas::remove))
         .routes(routes!(limits::list))
         .routes(routes!(limits::put, limits::remove))
+        .routes(routes!(secrets::list))
+        .routes(routes!(secrets::link))
         .routes(routes!(schedules::list))
         .routes(routes!(schedules::test))
         .routes(routes!(schedules::get, schedules::put, schedules::remove))

@@ -1,5 +1,8 @@
 //! The document, and requests to a node in this process.
 
+mod access;
+mod audit;
+mod cas;
 mod files;
 mod limits;
 mod metrics;
@@ -8,6 +11,7 @@ mod pipelines;
 mod providers;
 mod round_trip;
 mod schedules;
+mod secrets_key;
 mod wait;
 
 use std::{collections::BTreeSet, fs, path::Path, sync::Arc, time::Duration};
@@ -40,7 +44,7 @@ use hodei_server::{
     },
     metrics::{Metrics, of_node::Sources},
     operations::{self, BASE},
-    pki::credentials::Credentials,
+    pki::{authorities::Authorities, credentials::Credentials},
     ports::auth::Peer,
     provisioning::Inspector,
     startup::{
@@ -87,7 +91,7 @@ struct Node {
     handle: Handle,
     work: Work,
     metrics: Arc<Metrics>,
-    _dir: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 /// The routes for an administrator, or for a narrower key of one.
@@ -116,13 +120,16 @@ impl Node {
             }
             handle.propose(envelope, Instant::now() + Duration::from_secs(20)).await.unwrap();
         }
-        let (vault, stop) = (credentials.vault.clone(), CancellationToken::new());
+        let (key_ring, stop) = (credentials.key_ring.clone(), CancellationToken::new());
         let work =
-            work::start(handle.clone(), peers.clone(), &root.path().join("logs"), vault, Arc::default(), None, stop)
-                .unwrap();
+            work::start(handle.clone(), peers.clone(), root.path(), key_ring, Arc::default(), None, stop).unwrap();
         let own = Arc::new(Announcer::start(&dir, &identity, "127.0.0.1:1", 0, FinalizeAfter::Never).unwrap());
-        let myself =
-            Arc::new(LocalNode { cluster: identity.cluster_id, founding: credentials.vault.founding(), node: 1, own });
+        let myself = Arc::new(LocalNode {
+            cluster: identity.cluster_id,
+            founding: credentials.key_ring.founding(),
+            node: 1,
+            own,
+        });
         let finalizer = Finalizer {
             myself: myself.clone(),
             handle: handle.clone(),
@@ -130,15 +137,20 @@ impl Node {
             dir,
             just_now: Duration::from_secs(1),
         };
-        let (authority, background) = (credentials.authority.clone(), work.peer.background.clone());
-        let backups =
-            Backups::new(handle.clone(), identity.cluster_id, finalizer.dir.clone(), authority, None, background);
+        let (authorities, background) = (Authorities::new(handle.clone(), &credentials), work.peer.background.clone());
+        let backups = Backups::new(
+            handle.clone(),
+            identity.cluster_id,
+            finalizer.dir.clone(),
+            authorities.clone(),
+            None,
+            background,
+        );
         let backups = Arc::new(backups);
-        let authority_ends = credentials.authority.not_after();
         let doctor = Arc::new(Doctor::new(
             finalizer.clone(),
             backups.clone(),
-            authority_ends,
+            authorities.clone(),
             None,
             work.peer.hub.clone(),
             None,
@@ -147,23 +159,33 @@ impl Node {
             handle: handle.clone(),
             warnings: peers.warnings.clone(),
             dir: root.path().to_owned(),
-            authority_ends,
+            authorities: authorities.clone(),
             doctor: doctor.clone(),
         };
         let metrics = Arc::new(Metrics::new(sources, work.peer.leader.clone()));
         let background = work.peer.background.clone();
-        let (vault, engines) = (credentials.vault.clone(), root.path().join("providers"));
-        let inspector = Inspector::new(handle.clone(), peers.clone(), identity.cluster_id, vault, engines);
+        let (key_ring, engines) = (credentials.key_ring.clone(), root.path().join("providers"));
+        let inspector =
+            Inspector::new(handle.clone(), peers.clone(), identity.cluster_id, key_ring, work.sources.clone(), engines);
         let all_metrics = api::metrics::Metrics::new(metrics.clone(), handle.clone(), peers.clone(), background);
         let api = Arc::new(api::Services {
             cluster: Arc::new(Cluster::new(
                 finalizer,
                 &credentials,
+                authorities.clone(),
                 NodeParts { backups, doctor, metrics: metrics.clone(), settings: String::new() },
                 CancellationToken::new(),
             )),
+            audit: api::audit::Audit::new(handle.clone(), peers.clone(), root.path().join("audit")),
+            secrets_keys: api::secrets_key::SecretsKeys::new(handle.clone(), credentials.key_ring.clone()),
             files: work.files.clone(),
             jobs: work.jobs.clone(),
+            cas: api::cas::Cas::new(
+                handle.clone(),
+                identity.cluster_id,
+                authorities.clone(),
+                credentials.key_ring.clone(),
+            ),
             limits: api::limits::Limits::new(handle.clone()),
             schedules: api::schedules::Schedules::new(handle.clone(), api::pipelines::Pipelines::new(handle.clone())),
             templates: api::templates::Templates::new(handle.clone()),
@@ -181,13 +203,13 @@ impl Node {
                 metrics.clone(),
                 inspector,
             ),
-            secrets: api::secrets::Secrets::new(handle.clone(), credentials.vault.clone()),
+            secrets: api::secrets::Secrets::new(handle.clone(), credentials.key_ring.clone(), work.sources.clone()),
             terminals: work.peer.terminals.clone(),
             scheduler: work.scheduler.clone(),
             workers: work.workers.clone(),
         });
         let router = as_admin(&api, Scope::Admin);
-        Self { api, router, handle, work, metrics, _dir: root }
+        Self { api, router, handle, work, metrics, dir: root }
     }
 
     async fn send(&self, request: Request<Body>) -> (StatusCode, Value) {

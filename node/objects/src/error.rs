@@ -52,6 +52,7 @@ pub mod code {
     /// No such provider or pool.
     pub const UNKNOWN_PROVIDER: &str = "unknown_provider";
     pub const UNKNOWN_PIPELINE: &str = "unknown_pipeline";
+    pub const UNKNOWN_CA: &str = "unknown_ca";
     pub const UNKNOWN_LIMIT: &str = "unknown_limit";
     pub const UNKNOWN_SCHEDULE: &str = "unknown_schedule";
     /// No such template, or not in this version.
@@ -308,15 +309,17 @@ pub fn refusal(refusal: &Refusal) -> Status {
     match refusal {
         R::Invalid { field, expected } => invalid(field.clone(), expected.clone()),
         R::CallerRevoked { caller } => revoked(*caller),
-        R::NotAllowed { .. } => not_allowed(message),
+        R::NotAllowed { .. } | R::Forbidden { .. } => not_allowed(message),
         R::UnknownJob { .. } => not_found(code::UNKNOWN_JOB, message),
         R::UnknownWorker { .. } => not_found(code::UNKNOWN_WORKER, message),
         R::UnknownPerson { .. } => not_found(code::UNKNOWN_USER, message),
         R::Unknown { what } => {
             let code = match what.split(' ').next() {
                 Some("bundle") => code::UNKNOWN_BUNDLE,
+                Some("CA") => code::UNKNOWN_CA,
                 Some("limit") => code::UNKNOWN_LIMIT,
                 Some("schedule") => code::UNKNOWN_SCHEDULE,
+                Some("secret") => code::UNKNOWN_SECRET,
                 Some("template") => code::UNKNOWN_TEMPLATE,
                 _ => code::UNKNOWN_PROVIDER,
             };

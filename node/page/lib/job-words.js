@@ -12,6 +12,8 @@ const BLOCKERS = {
   none_takes_jobs: "the workers that it would fit on take no jobs now",
   set_aside: "the workers that it would fit on are set aside for a while",
   lacking: "the workers that it would fit on lack something, such as disk space",
+  ends_soon: "the workers that it would fit on end before its timeout would pass",
+  secret_source: "the source of one of its secrets is down",
   no_room: "other jobs hold what it needs",
   preempting: "jobs of lower priority are being stopped to make room for it",
   heartbeat: "the worker that it fits on has to send a heartbeat first",
@@ -49,6 +51,7 @@ export function reason(reason) {
     case "signaled": return `ended by signal ${reason.signal}${message}`;
     case "cancelled": return `cancelled${reason.by ? ` by ${who(reason.by)}` : ""}${message}`;
     case "outputs_missing": return `exit code ${reason.exit_code}, but its outputs are missing${message}`;
+    case "secret_unavailable": return `a secret could not be read${message}`;
     case "skipped": return `skipped${message}`;
     case "timeout": return { backstop: "stopped by its worker", start: "not started in time" }[reason.deadline ?? ""] ?? "took longer than its time-out";
     default: {
@@ -77,6 +80,7 @@ export function verdict(worker) {
     case "no_room": return `no room now: ${lacks()}${worker.free_by ? `; free by ${exact(worker.free_by)}` : ""}`;
     case "set_aside": return `gets no jobs${until(worker.set_aside?.until)}, because it has lost some`;
     case "lacking": return `gets no jobs; it lacks ${worker.lacking}`;
+    case "ends_soon": return `runs jobs only${until(worker.ends_at)}, which is too short for the timeout`;
     case "takes_none": return `takes no jobs: ${(worker.state ?? "").toLowerCase()}`;
     case "too_small": return `too small: ${lacks()}`;
     case "constraint":
@@ -94,7 +98,7 @@ export function pool(pool) {
   return {
     serves: `${pool.provider} makes workers for it`,
     other_images: "has no workers for this image, or for jobs without one",
-    unsuitable: "its workers would be too small or not meet the constraints",
+    unsuitable: pool.message || "its workers would be too small or not meet the constraints",
     no_provider: "none of its providers is active",
     full: `has as many workers as it may have${pool.message ? `: ${pool.message}` : ""}`,
     trouble: `${pool.provider} fails: ${words(pool.failure ?? "")}: ${pool.message ?? ""}${next}`,

@@ -10,6 +10,8 @@ use hodei_proto::MAX_MESSAGE;
 use hodei_proto::{
     DESCRIPTOR_SET,
     v1::{
+        audit_service_server::{AuditService, AuditServiceServer},
+        ca_service_server::{CaService, CaServiceServer},
         cluster_service_server::{ClusterService, ClusterServiceServer},
         file_service_server::{FileService, FileServiceServer},
         job_execution_service_server::{JobExecutionService, JobExecutionServiceServer},
@@ -24,6 +26,7 @@ use hodei_proto::{
         schedule_service_server::{ScheduleService, ScheduleServiceServer},
         scheduler_service_server::{SchedulerService, SchedulerServiceServer},
         secret_service_server::{SecretService, SecretServiceServer},
+        secrets_key_service_server::{SecretsKeyService, SecretsKeyServiceServer},
         template_service_server::{TemplateService, TemplateServiceServer},
         terminal_service_server::{TerminalService, TerminalServiceServer},
         worker_agent_service_server::{WorkerAgentService, WorkerAgentServiceServer},
@@ -43,6 +46,8 @@ use tonic_health::pb::health_server::HealthServer;
 use crate::{
     api::{
         Call, Rights, Services,
+        audit::Audit,
+        cas::Cas,
         cluster::Cluster,
         deadline,
         files::Files,
@@ -57,12 +62,16 @@ use crate::{
         scheduler::Scheduler,
         schedules::Schedules,
         secrets::Secrets,
+        secrets_key::SecretsKeys,
         templates::Templates,
         terminals::Terminals,
         workers::Workers,
     },
     operations::EndsByItself,
-    ports::{auth, health},
+    ports::{
+        auth::{self, chain},
+        health,
+    },
 };
 
 /// All gRPC services of a node: those of `services`, Raft's, health and reflection.
@@ -79,10 +88,13 @@ pub fn routes(services: &Services, raft: &Handle, unready: health::Unready) -> R
     routes.add_service(JobExecutionServiceServer::new(jobs.clone()).accept_compressed(Gzip));
     routes.add_service(PipelineServiceServer::new(pipelines.clone()).accept_compressed(Gzip));
     routes.add_service(KeyServiceServer::new(keys.clone()).accept_compressed(Gzip));
+    routes.add_service(CaServiceServer::new(services.cas.clone()).accept_compressed(Gzip));
     routes.add_service(LimitServiceServer::new(limits.clone()).accept_compressed(Gzip));
     routes.add_service(LogStreamServiceServer::new(logs.clone()).accept_compressed(Gzip));
     routes.add_service(MetricsServiceServer::new(metrics.clone()).accept_compressed(Gzip));
     routes.add_service(SecretServiceServer::new(secrets.clone()).accept_compressed(Gzip));
+    routes.add_service(SecretsKeyServiceServer::new(services.secrets_keys.clone()).accept_compressed(Gzip));
+    routes.add_service(AuditServiceServer::new(services.audit.clone()).accept_compressed(Gzip));
     routes.add_service(ProviderManagementServiceServer::new(providers.clone()).accept_compressed(Gzip));
     routes.add_service(ScheduleServiceServer::new(schedules.clone()).accept_compressed(Gzip));
     routes.add_service(SchedulerServiceServer::new(scheduler.clone()).accept_compressed(Gzip));
@@ -198,9 +210,11 @@ serve! {
         create_token(call; CreateTokenRequest) -> CreateTokenResponse;
         list_tokens(call; ListTokensRequest) -> ListTokensResponse;
         revoke_token(call; RevokeTokenRequest) -> RevokeTokenResponse;
-        renew(call, key; RenewRequest) -> RenewResponse;
+        renew(call, key, chain; RenewRequest) -> RenewResponse;
         list_users(call; ListUsersRequest) -> ListUsersResponse;
         revoke_user(call; RevokeUserRequest) -> RevokeUserResponse;
+        rename_user(call; RenameUserRequest) -> RenameUserResponse;
+        set_rights(call; SetRightsRequest) -> SetRightsResponse;
         finalize_upgrade(call; FinalizeUpgradeRequest) -> FinalizeUpgradeResponse;
         back_up(call; BackUpRequest) -> BackUpResponse;
         list_backups(call; ListBackupsRequest) -> ListBackupsResponse;
@@ -248,6 +262,16 @@ serve! {
         create_key(call; CreateKeyRequest) -> CreateKeyResponse;
         list_keys(call; ListKeysRequest) -> ListKeysResponse;
         revoke_key(call; RevokeKeyRequest) -> RevokeKeyResponse;
+    }
+}
+
+serve! {
+    CaService for Cas {
+        list_cas(call; ListCasRequest) -> ListCasResponse;
+        add_ca(call; AddCaRequest) -> AddCaResponse;
+        request_ca(call; RequestCaRequest) -> RequestCaResponse;
+        use_ca(call; UseCaRequest) -> UseCaResponse;
+        remove_ca(call; RemoveCaRequest) -> RemoveCaResponse;
     }
 }
 
@@ -339,6 +363,10 @@ serve! {
 serve! {
     SecretService for Secrets {
         put_secret(call; PutSecretRequest) -> PutSecretResponse;
+        put_restricted_secret(call; PutRestrictedSecretRequest) -> PutSecretResponse;
+        set_secret_users(call; SetSecretUsersRequest) -> SetSecretUsersResponse;
+        link_secret(call; LinkSecretRequest) -> LinkSecretResponse;
+        fetch_linked_secret(call; FetchLinkedSecretRequest) -> FetchLinkedSecretResponse;
         list_secrets(call; ListSecretsRequest) -> ListSecretsResponse;
         remove_secret(call; RemoveSecretRequest) -> RemoveSecretResponse;
         list_secret_uses(call; ListSecretUsesRequest) -> ListSecretUsesResponse;
@@ -371,5 +399,19 @@ serve! {
         [PullLogStream] pull_log(call; PullLogRequest) -> PullLogResponse;
         [OpenTerminalStream] open_terminal(call; Streaming<TerminalInput>) -> TerminalOutput;
         [CopyLogsStream] copy_logs(call; Streaming<CopyLogsRequest>) -> CopyLogsResponse;
+    }
+}
+
+serve! {
+    SecretsKeyService for SecretsKeys {
+        rotate_secrets_key(call; RotateSecretsKeyRequest) -> SecretsKeyStatus;
+        get_secrets_key(call; GetSecretsKeyRequest) -> SecretsKeyStatus;
+    }
+}
+
+serve! {
+    AuditService for Audit {
+        read_audit(call; ReadAuditRequest) -> ReadAuditResponse;
+        scan_audit(call; ScanAuditRequest) -> ScanAuditResponse;
     }
 }

@@ -1,7 +1,10 @@
 //! The commands: everything that can change the state. Variants of [`Command`] are stored by their position, so a new
 //! command goes to the end.
 
+mod access;
 mod batch;
+mod cas;
+mod envelope;
 mod jobs;
 mod keys;
 mod limits;
@@ -18,41 +21,29 @@ use serde::{Deserialize, Serialize};
 use crate::{
     files::{BundleInfo, Digest},
     flapping::SetAsideChange,
-    ids::{
-        AttemptRef, Caller, JobId, KeyId, Millis, NodeId, PipelineId, SecretId, TokenId, UserId, WallTime, WorkerId,
-    },
+    ids::{AttemptRef, JobId, KeyId, Millis, NodeId, PipelineId, SecretId, TokenId, UserId, WallTime, WorkerId},
     job::{LogEnd, Reason},
     more::More,
     provider::{Failure, Phase, ProviderState},
     registry::SessionRef,
     score::{Choice, WeightsChange},
+    secrets_key::{AddSecretsKey, Reseal},
 };
 
+pub use access::{AccessCommand, UsersChange};
 pub use batch::{decode_batch, encode_batch};
+pub use cas::{AddCa, CaChange};
+pub use envelope::Envelope;
 pub use jobs::{SetPriority, SubmitJob};
 pub use keys::CreateKey;
-pub use limits::PutLimit;
+pub use limits::{PutLimit, RemoveByName};
 pub use members::{CreateToken, Init, NodeHello, ReplaceNode, RetireNode, UseToken};
 pub use pipelines::{AddEntries, CreatePipeline, StartJob, StartPipeline, SubmitOnTerms};
 pub use providers::{PutPool, PutProvider, WantWorker};
 pub use schedules::{Fire, Fired, PauseSchedule, PutSchedule, SettleRuns};
-pub use secrets::PutSecret;
+pub use secrets::{LinkSecret, PutSecret};
 pub use templates::PutTemplate;
 pub use workers::{DrainWorker, JobFinished, OpenSession, PlacePart};
-
-/// Removes a limit, a schedule or a template.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RemoveByName {
-    pub name: String,
-    pub more: More,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Envelope {
-    /// The party that asks for the command. `apply` checks that it is not revoked and may give this command.
-    pub caller: Caller,
-    pub command: Command,
-}
 
 /// A change of the state. The proposer puts ids, nonces and random choices into the command, so that every node applies
 /// the same values.
@@ -282,7 +273,8 @@ pub enum Command {
         phase: Phase,
         /// The engine's own id of the worker, once it is known.
         engine_id: Option<String>,
-        more: More,
+        /// [`crate::provider::MadeWorker::MESSAGE`]; an empty one removes the last.
+        more: More<1>,
     },
     /// The engine has proved that the agent of a worker has ended, so its attempts have ended too.
     WorkerExited {
@@ -359,12 +351,13 @@ pub enum Command {
         choice: Choice,
         more: More,
     },
-    /// The session gives an attempt back that it has not started, because there was no room for it in time.
+    /// The session gives an attempt back that it has not started, because there was no room for it in time, or a secret was unavailable.
     JobGivenBack {
         attempt: AttemptRef,
         /// The session that had it.
         by: SessionRef,
-        more: More,
+        /// Field [`Command::SOURCE_ERROR`].
+        more: More<1>,
     },
     /// A member lost its disk and has joined again at the same address. Its old self is removed. Level 3, like all
     /// commands below.
@@ -461,11 +454,14 @@ pub enum Command {
         through: (Millis, JobId),
         more: More,
     },
-}
-
-/// The caller that a worker's certificate names.
-impl From<WorkerId> for Caller {
-    fn from(worker: WorkerId) -> Self {
-        Self::Agent(worker)
-    }
+    /// Adds, uses or removes a CA.
+    ChangeCa(Box<CaChange>),
+    /// Changes a name, the users of a secret, or the cluster's rights.
+    Access(Box<AccessCommand>),
+    /// Rotates the secrets key.
+    AddSecretsKey(Box<AddSecretsKey>),
+    /// The leader has sealed a secret or the private key of a CA with the newest secrets key.
+    Reseal(Box<Reseal>),
+    /// As [`Command::PutSecret`], for a secret whose value is in a secret source.
+    LinkSecret(Box<LinkSecret>),
 }

@@ -55,6 +55,7 @@ impl Command {
                     || create.more.has(CreatePipeline::LIMITS)
                     || create.more.has(CreatePipeline::JOB_LIMITS) => 4,
             Self::CancelTasks { more, .. } if more.has(Self::ONE_TASK) => 4,
+            Self::JobGivenBack { more, .. } if more.has(Self::SOURCE_ERROR) => 4,
             Self::SubmitOnTerms(submission) => {
                 spec(&submission.job.spec).max(if submission.more == More::default() { 2 } else { 3 })
             }
@@ -99,10 +100,8 @@ impl Command {
             | Self::SetProviderState { .. }
             | Self::ProviderHealth { .. }
             | Self::RemoveProvider { .. }
-            | Self::PutPool(_)
             | Self::RemovePool { .. }
             | Self::WantWorker(_)
-            | Self::WorkerStep { .. }
             | Self::WorkerExited { .. }
             | Self::ReleaseWorker { .. }
             | Self::WorkerGone { .. }
@@ -127,13 +126,20 @@ impl Command {
             | Self::PutTemplate(_)
             | Self::RemoveTemplate(_) => 3,
             Self::JobFinished(finished) => if finished.more == More::default() { reason(&finished.reason).max(3) } else { 4 },
+            Self::PutPool(put) => if put.more == More::default() { 2 } else { 4 },
+            Self::WorkerStep { more, .. } => if *more == More::default() { 2 } else { 4 },
             Self::PutSchedule(put) => if put.more == More::default() { 3 } else { 4 },
             Self::PauseSchedule(pause) => if pause.more == More::default() { 3 } else { 4 },
             Self::ReachTime { .. }
+            | Self::ChangeCa(_)
             | Self::SettleRuns(_)
             | Self::AddBundle { .. }
             | Self::PlaceBundles { .. }
             | Self::RemoveFiles { .. }
+            | Self::Access(_)
+            | Self::AddSecretsKey(_)
+            | Self::Reseal(_)
+            | Self::LinkSecret(_)
             | Self::ProcessEnded { .. }
             | Self::MarkArchived { .. } => 4,
         }
@@ -189,7 +195,7 @@ fn reason(reason: &Reason) -> u32 {
         | Reason::TakenBack { why: TakenBack::Drained | TakenBack::Preempted { .. }, .. } => 1,
         Reason::TakenBack { why: TakenBack::Lacking | TakenBack::NoRoom, .. } => 2,
         Reason::ExitedAfterKill { .. } | Reason::Skipped { .. } | Reason::Timeout { deadline: Deadline::Start } => 3,
-        Reason::OutputsMissing { .. } => 4,
+        Reason::OutputsMissing { .. } | Reason::SecretUnavailable { .. } => 4,
         Reason::CouldNotStart { cause, .. } => match cause {
             StartFailure::NotFound
             | StartFailure::NotPermitted

@@ -70,10 +70,12 @@
 //!
 #![forbid(unsafe_code)]
 
+pub mod access;
 pub mod agent;
 pub mod array;
 pub mod attended;
 pub mod backlog;
+pub mod ca;
 pub mod codec;
 pub mod command;
 pub mod condition;
@@ -97,6 +99,8 @@ pub mod registry;
 pub mod schedule;
 pub mod score;
 pub mod secret;
+pub mod secret_link;
+pub mod secrets_key;
 pub mod silence;
 pub mod spec;
 pub mod template;
@@ -108,6 +112,7 @@ mod ahead;
 mod apply;
 mod blocked;
 mod candidate;
+mod delivery;
 mod fit;
 mod groups;
 mod index;
@@ -137,6 +142,7 @@ mod table;
 mod upcoming;
 mod usage;
 
+pub use fit::architecture_name;
 pub use hodei_common::{armed, failpoint};
 pub use ids::Now;
 pub use index::Counts;

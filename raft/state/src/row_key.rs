@@ -81,6 +81,21 @@ pub enum RowKey {
     /// A live attempt whose processes have ended.
     Uploading(JobId, u32),
     ArchiveMark,
+    /// The present name of a user.
+    User(UserId),
+    /// A present or former name, by the hash of its lower-case spelling.
+    UserName(u128),
+    /// The users of a restricted secret, by the hash of its name.
+    SecretUsers(u128),
+    Rights,
+    Ca(u32),
+    /// A certificate above an intermediate CA.
+    CaIssuer(u32, u32),
+    /// The key that waits for its certificate from an external CA.
+    CaRequest,
+    /// A secrets key that a rotation has added, by its number.
+    SecretsKey(u32),
+    SecretLink(SecretId),
 }
 
 impl RowKey {
@@ -136,6 +151,15 @@ impl RowKey {
             Self::RunOutputs(pipeline) => put(&mut bytes, 39, &[&pipeline.0.to_be_bytes()]),
             Self::Uploading(job, n) => put(&mut bytes, 40, &[&job.0.to_be_bytes(), &n.to_be_bytes()]),
             Self::ArchiveMark => bytes.push(41),
+            Self::User(user) => put(&mut bytes, 42, &[&user.0.to_be_bytes()]),
+            Self::UserName(name) => put(&mut bytes, 43, &[&name.to_be_bytes()]),
+            Self::SecretUsers(name) => put(&mut bytes, 44, &[&name.to_be_bytes()]),
+            Self::Rights => bytes.push(45),
+            Self::Ca(number) => put(&mut bytes, 46, &[&number.to_be_bytes()]),
+            Self::CaIssuer(number, n) => put(&mut bytes, 47, &[&number.to_be_bytes(), &n.to_be_bytes()]),
+            Self::CaRequest => bytes.push(48),
+            Self::SecretsKey(n) => put(&mut bytes, 49, &[&n.to_be_bytes()]),
+            Self::SecretLink(id) => put(&mut bytes, 50, &[&id.0.to_be_bytes()]),
         }
         bytes
     }
@@ -188,6 +212,15 @@ impl RowKey {
             39 => Self::RunOutputs(PipelineId(parts.u128()?)),
             40 => Self::Uploading(JobId(parts.u128()?), parts.u32()?),
             41 => Self::ArchiveMark,
+            42 => Self::User(UserId(parts.u128()?)),
+            43 => Self::UserName(parts.u128()?),
+            44 => Self::SecretUsers(parts.u128()?),
+            45 => Self::Rights,
+            46 => Self::Ca(parts.u32()?),
+            47 => Self::CaIssuer(parts.u32()?, parts.u32()?),
+            48 => Self::CaRequest,
+            49 => Self::SecretsKey(parts.u32()?),
+            50 => Self::SecretLink(SecretId(parts.u128()?)),
             _ => return None,
         };
         parts.0.is_empty().then_some(key)

@@ -17,6 +17,8 @@
 //!
 //! A worker that lacks something, such as disk space, gets no jobs until its heartbeats report that it lacks nothing.
 //!
+//! A job whose secret source is down is passed over, with its class ([`crate::secret_link`]).
+//!
 //! A job whose limits are reached is passed over, with its class ([`crate::limit`]). With weights, jobs are not taken by
 //! priority, but by fair share ([`crate::shares`]).
 //!
@@ -157,7 +159,7 @@ impl<'a> Planner<'a> {
         let available = state.indexes.available.iter().filter(|_| !nothing_to_do).filter_map(|id| state.worker(*id));
         let candidates: Vec<_> = available
             .filter(|worker| memory.may_take_jobs(state, worker))
-            .map(|worker| Candidate::new(state, worker, &weights, Some(memory), now.mono))
+            .map(|worker| Candidate::new(state, worker, &weights, Some(memory), now))
             .collect();
         let free = candidates.iter().map(|candidate| candidate.free);
         Self {
@@ -233,6 +235,11 @@ impl<'a> Planner<'a> {
             return Next::OtherClass;
         }
         let Some(job) = self.state.queued_job(order) else { return Next::OtherClass };
+        if self.memory.awaits_source(self.state, job.id) {
+            self.misses += 1;
+            self.misfits.insert(class);
+            return Next::OtherClass;
+        }
         let rank = Rank::of(self.state, job, order);
         let room = self.places(job, rank);
         if room == 0 {

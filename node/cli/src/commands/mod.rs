@@ -1,5 +1,7 @@
 //! The command tree.
 
+mod audit;
+mod ca;
 mod cluster;
 mod debug;
 mod dev;
@@ -68,6 +70,8 @@ pub enum Command {
     Scheduler(scheduler::Command),
     /// Show past events, and follow new ones
     Events(events::Args),
+    /// Show who changed what, from the audit logs of all nodes
+    Audit(audit::Args),
     /// Manage enrollment tokens for nodes, agents and users
     #[command(subcommand)]
     Token(token::Command),
@@ -79,6 +83,9 @@ pub enum Command {
     Key(key::Command),
     /// Renew the certificate of a user or an administrator
     Renew(renew::Args),
+    /// Rotate the cluster's certificate authority
+    #[command(subcommand)]
+    Ca(ca::Command),
     /// Manage secrets for jobs
     #[command(subcommand)]
     Secret(secret::Command),
@@ -127,10 +134,12 @@ impl Command {
             Self::Queue(args) => Box::pin(args.run(global)),
             Self::Scheduler(command) => command.run(global),
             Self::Events(args) => Box::pin(args.run(global)),
+            Self::Audit(args) => Box::pin(args.run(global)),
             Self::Token(command) => command.run(global),
             Self::User(command) => command.run(global),
             Self::Key(command) => command.run(global),
             Self::Renew(args) => Box::pin(args.run(global)),
+            Self::Ca(command) => command.run(global),
             Self::Secret(command) => command.run(global),
             Self::Provider(command) => command.run(global),
             Self::Pool(command) => command.run(global),
@@ -155,8 +164,10 @@ impl Command {
             | Self::Queue(_)
             | Self::Scheduler(_)
             | Self::Events(_)
+            | Self::Audit(_)
             | Self::Token(_)
             | Self::User(_)
+            | Self::Ca(_)
             | Self::Secret(_)
             | Self::Provider(_)
             | Self::Pool(_)

@@ -47,6 +47,7 @@ pub fn response(
             running: Some(full.most),
             weight: None,
             now: full.running,
+            user_name: super::limits::user_name(state, &full.name),
         }),
         ..v1::GetSchedulingDecisionResponse::default()
     };
@@ -59,6 +60,9 @@ pub fn response(
         response.start_at_ms = to_proto::optional_ms(at);
     }
     response.note = match explanation.blocker {
+        Some(Blocker::SecretSource) => {
+            explanation.outage.as_ref().map(|down| format!("secret {}: {}", down.secret, down.error))
+        }
         Some(Blocker::NoneSuits) => old_agents(&explanation.workers),
         Some(Blocker::TooSmall) => large_inputs(&explanation.workers, job.map_or(0, |job| state.input_bytes(job))),
         _ => None,
@@ -86,6 +90,7 @@ fn declined(state: &State, job: JobId) -> Option<String> {
         Reason::WorkerLost { message } if last.was_declined() => {
             Some(format!("attempt {} was {message}", last.id.attempt))
         }
+        Reason::SecretUnavailable { message } => Some(format!("attempt {} was given back: {message}", last.id.attempt)),
         _ => None,
     }
 }
@@ -161,6 +166,8 @@ pub fn blocker(blocker: Blocker) -> &'static str {
         Blocker::Entries { .. } => "entries",
         Blocker::Limit => "limit",
         Blocker::Share => "share",
+        Blocker::SecretSource => "secret_source",
+        Blocker::EndsSoon => "ends_soon",
         Blocker::StartAt { .. } => "start_at",
     }
 }
@@ -194,6 +201,7 @@ fn verdict(state: &State, worker: WorkerId, verdict: &WorkerVerdict) -> v1::Work
         WorkerVerdict::SetAside(aside) => {
             v1::WorkerVerdict { set_aside: Some(to_proto::set_aside(aside)), ..named("set_aside") }
         }
+        WorkerVerdict::EndsSoon { at } => v1::WorkerVerdict { ends_at_ms: to_proto::ms(*at), ..named("ends_soon") },
         WorkerVerdict::Lacking { what } => v1::WorkerVerdict { lacking: what.clone(), ..named("lacking") },
         WorkerVerdict::TooSmall(lacks) => {
             v1::WorkerVerdict { lacks: lacks.iter().map(lack).collect(), ..named("too_small") }
@@ -224,6 +232,19 @@ fn pool(name: &str, standing: &PoolVerdict) -> v1::PoolVerdict {
         S::Missing => named("missing"),
         S::OtherImages => named("other_images"),
         S::Unsuitable => named("unsuitable"),
+        S::TooSmall(lacks) => {
+            let lacks: Vec<_> =
+                lacks.iter().map(|lack| format!("{} of {} {}", lack.there, lack.needed, lack.what)).collect();
+            v1::PoolVerdict {
+                message: format!("its machines are too small: {}", lacks.join(", ")),
+                ..named("unsuitable")
+            }
+        }
+        S::EndsTooSoon { max_timeout_ms } => {
+            let message =
+                format!("its workers end too soon: the longest timeout that fits is {}s", max_timeout_ms / 1_000);
+            v1::PoolVerdict { message, ..named("unsuitable") }
+        }
         S::NoProvider => named("no_provider"),
         S::Full { max } => v1::PoolVerdict { message: max.to_string(), ..named("full") },
         S::Trouble { provider, trouble } => v1::PoolVerdict {

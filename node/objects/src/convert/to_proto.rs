@@ -33,7 +33,13 @@ pub fn identity(caller: &Caller) -> v1::Identity {
         Caller::User(id) => (v1::Role::User, id.to_string()),
         Caller::Admin(id) => (v1::Role::Admin, id.to_string()),
     };
-    v1::Identity { role: role.into(), id }
+    v1::Identity { role: role.into(), id, name: String::new() }
+}
+
+/// An identity with the name that it has in this state.
+#[must_use]
+pub fn named(state: &hodei_state::State, caller: &Caller) -> v1::Identity {
+    v1::Identity { name: state.name_of(*caller).unwrap_or_default().to_owned(), ..identity(caller) }
 }
 
 #[must_use]
@@ -83,6 +89,7 @@ pub fn job<'a>(
         }),
         cancel: job.cancel.as_deref().map(|cancel| v1::CancelRequest {
             by: cancel.by.to_string(),
+            by_name: String::new(),
             reason: cancel.reason.clone(),
             at_ms: ms(cancel.at),
         }),
@@ -195,6 +202,7 @@ pub fn reason(reason: &Reason) -> v1::Reason {
         Reason::Signaled { signal } => v1::Reason { signal: Some(*signal), ..kind("signaled") },
         Reason::OutOfMemory => kind(OUT_OF_MEMORY),
         Reason::WorkerLost { message } => v1::Reason { message: message.clone(), ..kind("worker_lost") },
+        Reason::SecretUnavailable { message } => v1::Reason { message: message.clone(), ..kind("secret_unavailable") },
         Reason::NotProvisioned { message } => v1::Reason { message: message.clone(), ..kind("not_provisioned") },
         Reason::Cancelled { by, reason, exit_code, signal } => v1::Reason {
             by: by.to_string(),
@@ -399,6 +407,7 @@ pub fn worker(worker: &Worker) -> v1::Worker {
         running: 0,
         attempts: Vec::new(),
         set_aside: worker.set_aside.as_ref().map(set_aside),
+        ends_at_ms: optional_ms(worker.ends_at()),
     }
 }
 

@@ -9,7 +9,9 @@
 //! objects.
 
 mod attempt;
+mod audit;
 mod backup;
+mod ca;
 mod cluster;
 mod error;
 mod event;
@@ -21,6 +23,7 @@ mod file;
 mod identity;
 mod job;
 mod key;
+mod key_rotation;
 mod limit;
 mod pipeline;
 mod provider;
@@ -43,7 +46,9 @@ use serde_json::Value;
 pub(crate) use self::pipeline::in_short;
 pub use self::{
     attempt::{AttemptUsage, Choice, Reason},
+    audit::AuditLine,
     backup::{Backup, Finding},
+    ca::{AddedCa, Ca, CaRequest},
     cluster::{Cluster, FeatureLevel, Leadership, Node},
     error::Error,
     event::{Event, position},
@@ -54,6 +59,7 @@ pub use self::{
         ArrayStatus, CancelledJob, Job, RefusedLine, RetriedJob, StartedJob, SubmittedJob, SubmittedLine, Task, state,
     },
     key::{ApiKey, CreatedKey},
+    key_rotation::SecretsKey,
     limit::Limit,
     pipeline::{CreatedPipeline, Pipeline, PipelineAndJobs, StartedPipeline},
     provider::{Check, CheckStep, MadeWorker, Named, Provider, ProviderAndWorkers},
@@ -63,9 +69,9 @@ pub use self::{
     secret::{PutSecret, RemovedSecret, Secret, SecretUse},
     spec::Spec,
     template::{PutTemplate, Removed, Template, TemplateFile},
-    text::{party, role, text, time},
+    text::{name, party, role, shown, text, time},
     token::{CreatedToken, Party, Token},
-    user::User,
+    user::{Rights, SecretUsers, User, UserRef},
     worker::{Capacity, RemovedWorker, Worker, WorkerAndAttempts, attempt_state},
 };
 

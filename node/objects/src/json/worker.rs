@@ -48,6 +48,8 @@ pub struct Worker {
     pub drain: Option<Drain>,
     /// Until when it gets no jobs, if it is set aside.
     pub set_aside: Option<SetAside>,
+    /// When it hands back its jobs, if its agent has `--ends-in`. It takes only jobs whose timeout passes before that.
+    pub ends_at: Option<String>,
 }
 
 /// A worker and what it runs.
@@ -81,6 +83,8 @@ pub struct Capacity {
 pub struct Drain {
     /// Who drained it, as `role/id`.
     pub by: String,
+    /// That user's name.
+    pub by_name: Option<String>,
     /// When it was drained.
     pub at: Option<String>,
     /// Jobs that still run then are stopped and put back in the queue; null: they may run to their end.
@@ -159,6 +163,7 @@ impl From<&v1::Worker> for Worker {
             recent: worker.recent,
             drain: worker.drain.as_ref().map(Drain::from),
             set_aside: worker.set_aside.as_ref().map(SetAside::from),
+            ends_at: time(worker.ends_at_ms),
         }
     }
 }
@@ -180,6 +185,7 @@ impl From<&v1::WorkerDrain> for Drain {
     fn from(drain: &v1::WorkerDrain) -> Self {
         Self {
             by: drain.by.as_ref().map(party).unwrap_or_default(),
+            by_name: super::name(drain.by.as_ref()),
             at: time(drain.at_ms),
             deadline: time(drain.deadline_ms),
             requeue: drain.requeue,

@@ -71,7 +71,7 @@ fn position() -> Option<Position> {
 }
 
 fn admin() -> Option<Identity> {
-    Some(Identity { role: Role::Admin.into(), id: ADMIN.into() })
+    Some(Identity { role: Role::Admin.into(), id: ADMIN.into(), name: "ana".into() })
 }
 
 fn reason(kind: &str) -> Reason {
@@ -224,6 +224,7 @@ pub fn job(command: Command) -> Job {
         retries_used: Some(RetriesUsed { infrastructure: 1, failure: 2, timeout: 3, preemption: 4 }),
         cancel: Some(CancelRequest {
             by: format!("admin/{ADMIN}"),
+            by_name: "ana".into(),
             reason: "wrong branch".into(),
             at_ms: NOON + 8_000,
         }),
@@ -275,6 +276,7 @@ pub fn explanation() -> GetSchedulingDecisionResponse {
             set_aside: set_aside(),
             awaited: true,
             lacking: "disk space".into(),
+            ends_at_ms: 1_800_000_000_000,
         }],
         workers_left_off: 3,
         heard: true,
@@ -344,6 +346,7 @@ pub fn worker() -> Worker {
         removed_at_ms: NOON + 90_000,
         recent: 987,
         running: 1,
+        ends_at_ms: 1_800_000_000_000,
         attempts: vec![WorkerAttempt {
             attempt: Some(AttemptRef { job_id: JOB.into(), attempt: 2, fence: 1_040 }),
             name: "nightly".into(),
@@ -370,7 +373,7 @@ pub fn event(kind: &str) -> ExecutionEvent {
         session_id: SESSION.into(),
         state: JobState::Failed.into(),
         reason: Some(reason("signaled")),
-        issued: Some(Identity { role: Role::Node.into(), id: "3".into() }),
+        issued: Some(Identity { role: Role::Node.into(), id: "3".into(), name: String::new() }),
         role: Role::Agent.into(),
         jobs: 17,
         feature_level: 2,
@@ -381,7 +384,7 @@ pub fn event(kind: &str) -> ExecutionEvent {
         for_job_id: EARLIER_JOB.into(),
         secret: "db/password".into(),
         secret_version: 4,
-        revoked: Some(Identity { role: Role::User.into(), id: ADMIN.into() }),
+        revoked: Some(Identity { role: Role::User.into(), id: ADMIN.into(), name: "ana".into() }),
         provider: "docker".into(),
         pool: "builders".into(),
         failure: "unreachable".into(),
@@ -392,6 +395,8 @@ pub fn event(kind: &str) -> ExecutionEvent {
         priority: 50,
         paused: true,
         run: Some(run()),
+        user_id: ADMIN.into(),
+        rights: "owners".into(),
     }
 }
 
@@ -441,6 +446,9 @@ pub fn pool() -> Pool {
         idle_ms: 60_000,
         jobs_per_worker: Some(1),
         pull: PullPolicy::Always.into(),
+        start_within_ms: 3_600_000,
+        architecture: "aarch64".into(),
+        fixed_size: true,
     }
 }
 

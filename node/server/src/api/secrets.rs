@@ -1,14 +1,18 @@
 //! `SecretService`, for administrators. Clients can set the value of a secret but never read it.
 
+mod link;
+mod users;
+
 use std::sync::Arc;
 
+use async_recursion::async_recursion as boxed;
 use hodei_objects::convert::{
     from_proto::{self, Bad},
     to_proto,
 };
 use hodei_proto::v1::{
     ListSecretUsesRequest, ListSecretUsesResponse, ListSecretsRequest, ListSecretsResponse, PutSecretRequest,
-    PutSecretResponse, RemoveSecretRequest, RemoveSecretResponse, Secret, SecretUse,
+    PutSecretResponse, RemoveSecretRequest, RemoveSecretResponse, Secret, SecretLink, SecretUse,
 };
 use hodei_raft::Handle;
 use hodei_state::{
@@ -22,7 +26,7 @@ use tonic::Status;
 use zeroize::Zeroizing;
 
 use super::Call;
-use crate::{describe, error, secrets::Vault, size};
+use crate::{describe, error, secret_sources::Sources, secrets::KeyRing, size};
 
 /// How many uses are listed if the request has no limit.
 const LISTED: u32 = 100;
@@ -31,13 +35,14 @@ const LISTED: u32 = 100;
 #[derive(Clone)]
 pub struct Secrets {
     handle: Handle,
-    vault: Arc<Vault>,
+    key_ring: Arc<KeyRing>,
+    sources: Sources,
 }
 
 impl Secrets {
     #[must_use]
-    pub fn new(handle: Handle, vault: Arc<Vault>) -> Self {
-        Self { handle, vault }
+    pub fn new(handle: Handle, key_ring: Arc<KeyRing>, sources: Sources) -> Self {
+        Self { handle, key_ring, sources }
     }
 
     /// Gives a secret a new value.
@@ -45,13 +50,23 @@ impl Secrets {
     /// # Errors
     /// Bad input, a refusal of the state, no quorum.
     pub async fn put_secret(&self, call: Call, request: PutSecretRequest) -> Result<PutSecretResponse, Status> {
+        let put = self.sealed(call, request).await?;
+        self.commit_put(call, Command::PutSecret(Box::new(put))).await
+    }
+
+    async fn sealed(&self, call: Call, request: PutSecretRequest) -> Result<PutSecret, Status> {
         let value = Zeroizing::new(request.value);
         let secret = from_proto::id(&request.id, "id")?;
         name(&request.name)?;
         hodei_objects::convert::secrets::check_value(&value)?;
-        let sealed = self.vault.seal(&request.name, secret, &value);
-        let put = PutSecret { secret, name: request.name, key: self.vault.key_id(), sealed };
-        match call.commit(&self.handle, Command::PutSecret(Box::new(put))).await? {
+        let state = call.view(&self.handle, false).await?.state;
+        let sealed = self.key_ring.seal(&state, &request.name, secret, &value).map_err(error::internal)?;
+        Ok(PutSecret { secret, name: request.name, key: sealed.key, sealed: sealed.bytes })
+    }
+
+    /// Commits a command that creates a version of a secret.
+    async fn commit_put(&self, call: Call, command: Command) -> Result<PutSecretResponse, Status> {
+        match call.commit(&self.handle, command).await? {
             (Outcome::SecretPut { version }, position) => Ok(PutSecretResponse { version, position: Some(position) }),
             (outcome, _) => Err(error::internal(format_args!("unexpected outcome of storing a secret: {outcome:?}"))),
         }
@@ -61,6 +76,7 @@ impl Secrets {
     ///
     /// # Errors
     /// No quorum.
+    #[boxed]
     pub async fn list_secrets(&self, call: Call, _: ListSecretsRequest) -> Result<ListSecretsResponse, Status> {
         let view = call.view(&self.handle, false).await?;
         let secrets = view.state.secrets().map(|secret| Secret {
@@ -68,7 +84,12 @@ impl Secrets {
             version: secret.version,
             created_at_ms: to_proto::ms(secret.created_at),
             put_at_ms: to_proto::ms(secret.put_at),
-            put_by: Some(to_proto::identity(&secret.put_by)),
+            link: view
+                .state
+                .secret_link(secret.id)
+                .map(|link| SecretLink { source: link.source.clone(), reference: link.reference.clone() }),
+            put_by: Some(to_proto::named(&view.state, &secret.put_by)),
+            users: hodei_objects::convert::users::of_secret(&view.state, &secret.name),
         });
         Ok(ListSecretsResponse { secrets: secrets.collect(), position: Some(describe::position(view.position)) })
     }
@@ -149,7 +170,7 @@ fn uses<'a>(state: &'a State, name: &'a str) -> impl Iterator<Item = (UseAt, Sec
         let given = used.secrets.iter().filter(move |(given, _)| name.is_empty() || given == name);
         given.map(move |(name, version)| (used, name, *version))
     });
-    given.scan(UseAt { fence: 0, nth: 0 }, |at, (used, name, version)| {
+    given.scan(UseAt { fence: 0, nth: 0 }, move |at, (used, name, version)| {
         let fence = used.attempt.fence;
         *at = UseAt { fence, nth: if at.fence == fence { at.nth + 1 } else { 1 } };
         let listed = SecretUse {
@@ -157,7 +178,7 @@ fn uses<'a>(state: &'a State, name: &'a str) -> impl Iterator<Item = (UseAt, Sec
             version,
             attempt: Some(to_proto::attempt_ref(&used.attempt)),
             worker_id: used.worker.to_string(),
-            owner: Some(to_proto::identity(&used.owner)),
+            owner: Some(to_proto::named(state, &used.owner)),
             at_ms: to_proto::ms(used.at),
         };
         Some((*at, listed))

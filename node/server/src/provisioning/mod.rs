@@ -8,12 +8,13 @@
 //! each provider ([`sweep`]). All of them can be dropped and begun again at any point, here or on another node.
 
 mod addresses;
+mod agents;
 mod engines;
 mod initial;
 mod inspector;
 mod lifecycle;
-mod notes;
 mod size;
+mod spec;
 mod sweep;
 
 use std::{
@@ -40,11 +41,11 @@ use tokio_util::sync::CancellationToken;
 use self::engines::Engines;
 pub use self::{
     addresses::WorkerListeners,
+    agents::Agents,
     initial::{InitialProvider, wanted},
     inspector::Inspector,
-    notes::Notes,
 };
-use crate::secrets::Vault;
+use crate::{pki::authorities::Authorities, secret_sources::Sources, secrets::KeyRing};
 
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often to look again though nothing seems to have changed.
@@ -59,14 +60,15 @@ pub struct Provisioner {
     /// The cluster, whose containers are told from those of others by its id.
     pub cluster: ClusterId,
     /// Knows the tokens of wanted workers.
-    pub vault: Arc<Vault>,
-    /// SHA-256 of the certificate of the cluster's authority, for the tokens.
-    pub authority: [u8; 32],
+    pub key_ring: Arc<KeyRing>,
+    pub sources: Sources,
+    /// Knows the CA that the tokens name.
+    pub authorities: Authorities,
     /// Providers may keep files here, each in a directory of its own.
     pub directory: PathBuf,
     /// Opens the node's port on the networks of engines.
     pub listeners: WorkerListeners,
-    pub notes: Notes,
+    pub agents: Agents,
 }
 
 /// Makes the node's first providers, and keeps the tasks of its engines, until `stop`.
@@ -81,12 +83,16 @@ pub async fn run(acting: Provisioner, first: Vec<InitialProvider>, stop: Cancell
 async fn follow(acting: &Provisioner) {
     let mut leadership = acting.handle.leadership();
     let mut changes = acting.handle.subscribe(Topic::Providers);
-    let mut engines = Engines::new(acting.cluster, acting.vault.clone(), acting.directory.clone());
+    let mut engines =
+        Engines::new(acting.cluster, acting.key_ring.clone(), acting.sources.clone(), acting.directory.clone());
     let mut tasks = Tasks::default();
     loop {
         changes.borrow_and_update();
         let leads = matches!(*leadership.borrow_and_update(), Leadership::Leading { .. });
         let state = acting.handle.view().state;
+        let mine: Vec<_> =
+            state.providers().filter(|provider| acts(&state, provider, acting.handle.node_id(), leads)).collect();
+        engines.read_links(&state, &mine).await;
         tasks.follow(&state, &mut engines, acting, leads);
         tokio::select! {
             changed = changes.changed() => if changed.is_err() { return },

@@ -11,6 +11,7 @@
 //! its tasks fails, or when the cluster has removed it. A leader hands its leadership over first.
 
 mod founding;
+mod milestones;
 mod registry;
 pub(crate) mod replica;
 mod tasks;
@@ -25,13 +26,12 @@ use hodei_client::{
 };
 use hodei_common::hangup;
 use hodei_logs::space;
-use hodei_raft::{Handle, Leadership, Topic};
-use hodei_state::{State, ids::NodeId};
+use hodei_raft::{Handle, Leadership};
 use tokio::{
     net::TcpListener,
     signal::unix::{SignalKind, signal},
     sync::{mpsc, watch},
-    time::{Instant, timeout},
+    time::timeout,
 };
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -69,6 +69,7 @@ use crate::{
     },
     metrics::{Metrics, of_node::Sources},
     pki::{
+        authorities::Authorities,
         credentials::{self, Credentials},
         http_port::HttpPort,
         renewal::Renewal,
@@ -99,8 +100,6 @@ const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the replica may take to write what is staged.
 const REPLICA_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a removed node goes on until Raft no longer counts it. The others may have no majority without its vote.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs the node until a signal, a fatal error or its removal from the cluster.
 ///
@@ -126,6 +125,7 @@ struct App {
     suspect: Option<String>,
     myself: Arc<LocalNode>,
     credentials: Credentials,
+    authorities: Authorities,
     peers: Arc<Peers>,
     handle: Handle,
     work: Work,
@@ -162,7 +162,7 @@ impl App {
         let http_port = HttpPort::new(dir.clone(), credentials.authority.clone(), subject, &advertise, &config.web);
         let serving_http = watch::Sender::new(Arc::new(http_port.load()?));
         let own = Arc::new(Announcer::start(&dir, &identity, &advertise, before, config.finalize_after)?);
-        let founding = credentials.vault.founding();
+        let founding = credentials.key_ring.founding();
         let myself =
             Arc::new(LocalNode { cluster: identity.cluster_id, founding, node: identity.node_id, own: own.clone() });
         // A directory of an earlier release does not say where the node ran.
@@ -175,8 +175,8 @@ impl App {
         let work = work::start(
             handle.clone(),
             peers.clone(),
-            &dir.join("logs"),
-            credentials.vault.clone(),
+            dir.path(),
+            credentials.key_ring.clone(),
             peers.warnings.clone(),
             Archive::new(identity.cluster_id, config.archive.as_ref()),
             stop.child_token(),
@@ -185,9 +185,10 @@ impl App {
         let (hub, told) = (work.peer.hub.clone(), peers.warnings.full_logs.clone());
         work.peer.background.spawn(space::run(hub, config.log_space.map(|mb| mb << 20), told));
         backup::tidy(&dir);
-        let (authority, background) = (credentials.authority.clone(), work.peer.background.clone());
+        let (authorities, background) = (Authorities::new(handle.clone(), &credentials), work.peer.background.clone());
         let to = config.backup.clone();
-        let backups = Backups::new(handle.clone(), identity.cluster_id, dir.clone(), authority, to, background);
+        let backups =
+            Backups::new(handle.clone(), identity.cluster_id, dir.clone(), authorities.clone(), to, background);
         let backups = Arc::new(backups);
         let finalizer = Finalizer {
             myself: myself.clone(),
@@ -196,11 +197,10 @@ impl App {
             dir: dir.clone(),
             just_now: Duration::from_millis(config.raft.election_max_ms) * 2,
         };
-        let authority_ends = credentials.authority.not_after();
         let doctor = Doctor::new(
             finalizer.clone(),
             backups.clone(),
-            authority_ends,
+            authorities.clone(),
             config.alerts.clone(),
             work.peer.hub.clone(),
             work.files.archive.clone(),
@@ -210,7 +210,7 @@ impl App {
             handle: handle.clone(),
             warnings: peers.warnings.clone(),
             dir: dir.path().to_owned(),
-            authority_ends,
+            authorities: authorities.clone(),
             doctor: doctor.clone(),
         };
         let metrics = Arc::new(Metrics::new(sources, work.peer.leader.clone()));
@@ -222,6 +222,7 @@ impl App {
             suspect,
             myself,
             credentials,
+            authorities,
             peers,
             handle,
             work,
@@ -234,10 +235,14 @@ impl App {
             founded,
         };
         let mut tasks = app.spawn(sockets, http_api, serving.subscribe(), serving_http.subscribe())?;
-        tasks.run("HTTP certificate renewal", http_port.run(serving_http, own.clone(), app.stop.clone()));
+        tasks.run(
+            "HTTP certificate renewal",
+            http_port.run(serving_http, app.authorities.subscribe(), own.clone(), app.stop.clone()),
+        );
         let renewal = Renewal {
             dir: app.dir.clone(),
             credentials: app.credentials.clone(),
+            authorities: app.authorities.clone(),
             server: serving,
             client: dialing,
             warnings: app.peers.warnings.clone(),
@@ -264,14 +269,16 @@ impl App {
         let unready: health::Unready = Arc::new(move || cluster.unready());
         let port = grpc.local_addr().map_err(|error| Failure::other(format!("cannot listen: {error}")))?.port();
         let (listeners, further) = mpsc::channel(4);
+        let agents = provisioning::Agents::new(&self.dir.join("providers"));
         let acting = provisioning::Provisioner {
+            sources: self.work.sources.clone(),
             handle: self.handle.clone(),
             cluster: self.identity.cluster_id,
-            vault: self.credentials.vault.clone(),
-            authority: hodei_common::sha256(self.credentials.authority.der()),
+            key_ring: self.credentials.key_ring.clone(),
+            authorities: self.authorities.clone(),
             directory: self.dir.join("providers"),
             listeners: provisioning::WorkerListeners::new(port, listeners),
-            notes: self.work.notes.clone(),
+            agents: agents.clone(),
         };
         let first = provisioning::wanted()?;
         tasks.run("worker provisioning", provisioning::run(acting, first, self.stop.clone()));
@@ -280,13 +287,13 @@ impl App {
         let incoming = listener::incoming(adopt(grpc)?, further, streams, http1, tls, http_tls, self.stop.clone());
         let api = http_api(services.clone());
         let rpcs = grpc::routes(&services, &self.handle, unready.clone()).into_axum_router();
-        let routes = Routes::from(rpcs.merge(api)).prepare();
+        let routes = Routes::from(rpcs.merge(api).merge(ports::agents::routes(self.handle.clone(), agents))).prepare();
         let ending = self.stop.clone();
         let ends = MapResponseLayer::new(move |response| drain::until(&ending, response));
-        let known = StateRegistry::new(self.identity.cluster_id, self.handle.clone());
+        let known = StateRegistry::new(self.identity.cluster_id, self.handle.clone(), self.authorities.clone());
         let (log, lines) = audit::Log::new();
-        let (directory, keep) = (self.dir.join("audit"), self.config.audit.keep);
-        let writer = audit::Writer { directory, node: self.myself.node, keep, lines };
+        let (directory, keep) = (self.dir.join(audit::DIRECTORY), self.config.audit.keep);
+        let writer = audit::Writer { directory, handle: self.handle.clone(), keep, lines };
         tasks.run("audit log", writer.run(self.stop.clone()));
         let auth = AuthLayer::new(Arc::new(known), Origins::new(&self.config.web.http_allow_origins), log);
         let service = Measure.layer(ends.layer(auth.layer(routes.clone())));
@@ -330,12 +337,20 @@ impl App {
 
     fn services(&self, inbox: Inbox) -> Services {
         let (myself, handle, peers) = (self.myself.clone(), self.handle.clone(), self.peers.clone());
-        let (vault, directory) = (self.credentials.vault.clone(), self.dir.join("providers"));
-        let inspector = Inspector::new(handle.clone(), peers.clone(), self.identity.cluster_id, vault, directory);
+        let (key_ring, directory) = (self.credentials.key_ring.clone(), self.dir.join("providers"));
+        let inspector = Inspector::new(
+            handle.clone(),
+            peers.clone(),
+            self.identity.cluster_id,
+            key_ring,
+            self.work.sources.clone(),
+            directory,
+        );
         Services {
             cluster: Arc::new(Cluster::new(
                 self.finalizer.clone(),
                 &self.credentials,
+                self.authorities.clone(),
                 NodeParts {
                     backups: self.backups.clone(),
                     doctor: self.doctor.clone(),
@@ -344,9 +359,17 @@ impl App {
                 },
                 self.founded.clone(),
             )),
+            audit: api::audit::Audit::new(handle.clone(), peers.clone(), self.dir.join(audit::DIRECTORY)),
+            secrets_keys: api::secrets_key::SecretsKeys::new(handle.clone(), self.credentials.key_ring.clone()),
             files: self.work.files.clone(),
             jobs: self.work.jobs.clone(),
             keys: Keys::new(self.handle.clone()),
+            cas: api::cas::Cas::new(
+                handle.clone(),
+                self.identity.cluster_id,
+                self.authorities.clone(),
+                self.credentials.key_ring.clone(),
+            ),
             limits: Limits::new(self.handle.clone()),
             logs: self.work.logs.clone(),
             pipelines: Pipelines::new(handle.clone()),
@@ -362,7 +385,7 @@ impl App {
             providers: Providers::new(self.handle.clone(), inspector.clone()),
             peer: Peer::new(myself, handle, peers, inbox, self.work.peer.clone(), self.metrics.clone(), inspector),
             scheduler: self.work.scheduler.clone(),
-            secrets: Secrets::new(self.handle.clone(), self.credentials.vault.clone()),
+            secrets: Secrets::new(self.handle.clone(), self.credentials.key_ring.clone(), self.work.sources.clone()),
             workers: self.work.workers.clone(),
         }
     }
@@ -379,7 +402,7 @@ impl App {
             founding::complete(&self.handle, &self.dir, &self.identity, &self.credentials, &self.myself).await?;
             self.founded.cancel();
             if ready == Ready::TakesJobs {
-                takes_jobs(&self.handle, self.myself.node).await;
+                milestones::takes_jobs(&self.handle, self.myself.node).await;
                 stdio::line("ready")?;
             }
             std::future::pending::<Result<(), Failure>>().await
@@ -393,7 +416,7 @@ impl App {
             () = terminal_closed => Ok(0),
             other = twin.found(self.suspect.clone()) => Err(other),
             fatal = self.handle.fatal() => Err(Failure::other(fatal.to_string())),
-            () = left(&self.handle, self.myself.node, &self.removed) => {
+            () = milestones::left(&self.handle, self.myself.node, &self.removed) => {
                 Err(Failure::not_allowed(format!("node {} was removed from the cluster", self.myself.node)))
             }
             ended = becoming => ended.map(|()| 0),
@@ -445,39 +468,4 @@ fn listen_for(kind: SignalKind) -> Result<tokio::signal::unix::Signal, Failure> 
 
 fn no_signals(error: &std::io::Error) -> Failure {
     Failure::other(format!("cannot listen for signals: {error}"))
-}
-
-/// Resolves once this node answers linearizable reads and is a voter.
-async fn takes_jobs(handle: &Handle, me: NodeId) {
-    let mut members = handle.subscribe(Topic::Any);
-    loop {
-        let read = handle.read(Instant::now() + Duration::from_secs(1)).await;
-        let voter = handle.status().voters.contains(&me);
-        if voter && read.is_ok_and(|view| view.state.cluster().is_some()) {
-            return;
-        }
-        // `members` reports changes of the state only. A change of Raft's membership is none, so look again soon in any
-        // case.
-        let _ = timeout(Duration::from_millis(50), members.changed()).await;
-    }
-}
-
-/// Resolves once this node has left the cluster: its removal is committed, and Raft no longer counts it as a voter or
-/// learner. Until then the others may need its vote, even for the change that removes it. `told` is cancelled when
-/// another member says that the node was removed; then there is nothing left to wait for.
-async fn left(handle: &Handle, me: NodeId, told: &CancellationToken) {
-    let mut members = handle.subscribe(Topic::Members);
-    let removed = |state: &State| state.member(me).is_some_and(|member| member.removed_at.is_some());
-    while !told.is_cancelled() && !handle.inspect(removed) {
-        tokio::select! {
-            () = told.cancelled() => {}
-            changed = members.changed() => if changed.is_err() { return std::future::pending().await },
-        }
-    }
-    let out = async {
-        while handle.status().counts_in(me) && !told.is_cancelled() {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    };
-    let _ = timeout(LEAVE_TIMEOUT, out).await;
 }

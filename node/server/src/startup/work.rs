@@ -48,9 +48,9 @@ use crate::{
     },
     leader::{self, client::LeaderClient},
     members::{Members, peers::warnings::Warnings},
-    provisioning::Notes,
     schedule_runner,
-    secrets::Vault,
+    secret_sources::Sources,
+    secrets::KeyRing,
 };
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
@@ -66,21 +66,20 @@ pub struct Work {
     pub workers: Workers,
     /// Serves other nodes, as far as jobs are concerned.
     pub peer: JobParts,
-    /// What workers wait for that this node makes.
-    pub notes: Notes,
+    pub sources: Sources,
     background: Background,
 }
 
-/// Starts all parts; they run until `stop` is cancelled. They keep logs and bundles in the directory `logs` and open secrets
-/// with `vault`. Needs a tokio runtime.
+/// Starts all parts; they run until `stop` is cancelled. They keep logs and bundles in the data directory `dir` and open secrets
+/// with `key_ring`. Needs a tokio runtime.
 ///
 /// # Errors
 /// The log directory cannot be made, or the system gives no thread.
 pub fn start(
     handle: Handle,
     members: Arc<dyn Members>,
-    logs: &Path,
-    vault: Arc<Vault>,
+    dir: &Path,
+    key_ring: Arc<KeyRing>,
     warnings: Arc<Warnings>,
     archive: Option<Archive>,
     stop: CancellationToken,
@@ -96,7 +95,7 @@ pub fn start(
     };
     let dialer: Arc<dyn Dialer> = members;
     let background = Background::new(stop.clone());
-    let hub = Hub::start(handle.node_id(), logs, ledger, upstream.clone(), background.clone())?;
+    let hub = Hub::start(handle.node_id(), &dir.join("logs"), ledger, upstream.clone(), background.clone())?;
     let bundles = Bundles::start(&hub, upstream)?;
     bundles.spawn(bundles::repair::run(bundles.clone()));
     if let Some(archive) = &archive {
@@ -113,12 +112,19 @@ pub fn start(
     background.spawn(archiver.run(stop.clone()));
     let leader = LeaderClient::default();
     let (relay, relaying) = Relay::new(&handle, dialer.clone(), leader.clone(), stop.clone());
-    let notes = Notes::default();
-    let explainer = Explainer::new(handle.clone(), leader.clone(), dialer, notes.clone());
+    let sources = Sources::new(handle.clone(), dialer.clone(), warnings.clone(), dir)?;
+    background.spawn(stop.clone().run_until_cancelled_owned(sources.clone().monitor()).map(drop));
+    let explainer = Explainer::new(handle.clone(), leader.clone(), dialer);
     background.spawn(relaying);
     let schedules = Schedules::new(handle.clone(), Pipelines::new(handle.clone()));
     background.spawn(schedule_runner::supervise(handle.clone(), schedules, stop.clone()));
-    background.spawn(leader::supervise(handle.clone(), leader.clone(), vault.clone(), warnings.clone(), stop.clone()));
+    background.spawn(leader::supervise(
+        handle.clone(),
+        leader.clone(),
+        key_ring.clone(),
+        warnings.clone(),
+        stop.clone(),
+    ));
     background.spawn(sweep(hub.clone(), stop.clone()));
     let repairing = stop.run_until_cancelled_owned(repair::run(hub.clone(), warnings.lacking_logs.clone()));
     background.spawn(repairing.map(drop));
@@ -129,8 +135,9 @@ pub fn start(
         copies: Copies::start(&hub),
         terminals: gateway_terminals,
         relay,
-        vault,
+        key_ring,
         warnings: warnings.clone(),
+        sources: sources.clone(),
         sent_away: SentAway::default(),
     };
     Ok(Work {
@@ -140,7 +147,7 @@ pub fn start(
         scheduler: Scheduler::new(handle, explainer.clone(), warnings, background.clone()),
         workers: Workers::new(gateway),
         peer: JobParts { hub, bundles, leader, explainer, terminals, background: background.clone() },
-        notes,
+        sources,
         background,
     })
 }

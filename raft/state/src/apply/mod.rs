@@ -3,9 +3,11 @@
 //! Each function does all its checks before its first write, so a refused command changes only the stamp. No function
 //! panics on any input: commands come from the log, and a refusal is an outcome that must be the same on every replica.
 
+mod access;
 mod arrays;
 mod bundles;
 mod caller;
+mod cas;
 mod ending;
 mod files;
 mod holding;
@@ -22,7 +24,9 @@ mod restoring;
 mod retries;
 mod schedules;
 mod scheduling;
+mod secret_links;
 mod secrets;
+mod secrets_keys;
 mod sessions;
 mod templates;
 mod tokens;
@@ -109,6 +113,8 @@ impl State {
             Command::RevokeToken { token } => self.revoke_token(context, *token),
             Command::UseToken(used) => self.use_token(used),
             Command::RevokePerson { person, more: _ } => self.revoke_person(context, *person),
+            Command::Access(change) => self.change_access(context, change),
+            Command::ChangeCa(change) => self.change_ca(change),
 
             Command::SubmitJob(submission) => self.submit_job(context, submission),
             Command::CancelJob { job, reason } => self.cancel_job(context, *job, reason),
@@ -131,7 +137,9 @@ impl State {
             Command::JobStarted { attempt, by, part } => self.job_started(*attempt, *by, *part),
             Command::JobDeclined { attempt, by, reason } => self.job_declined(*attempt, *by, reason),
             Command::JobTurnedAway { attempt, by, more: _ } => self.job_turned_away(*attempt, *by),
-            Command::JobGivenBack { attempt, by, more: _ } => self.job_given_back(*attempt, *by),
+            Command::JobGivenBack { attempt, by, more } => {
+                self.job_given_back(*attempt, *by, more.get(Command::SOURCE_ERROR)?.as_deref())
+            }
             Command::JobResult { attempt, by, reason, log, part } => {
                 let (reason, _) = self.with_outputs(attempt.job, reason, None);
                 self.job_result(*attempt, *by, &reason, *log, *part)
@@ -149,7 +157,10 @@ impl State {
             Command::Preempt { attempt, for_job } => self.preempt(*attempt, *for_job),
 
             Command::PutSecret(put) => self.put_secret(context, put),
+            Command::LinkSecret(link) => self.link_secret(context, link),
             Command::RemoveSecret { secret } => self.remove_secret(*secret),
+            Command::AddSecretsKey(add) => self.add_secrets_key(context, add),
+            Command::Reseal(reseal) => self.reseal(reseal),
 
             Command::PutProvider(put) => self.put_provider(context, put),
             Command::SetProviderState { provider, state, more: _ } => {
@@ -160,8 +171,8 @@ impl State {
             Command::PutPool(put) => self.put_pool(context, put),
             Command::RemovePool { pool, more: _ } => self.remove_pool(context, pool),
             Command::WantWorker(want) => self.want_worker(context, want),
-            Command::WorkerStep { worker, phase, engine_id, more: _ } => {
-                self.worker_step(*worker, phase, engine_id.as_ref())
+            Command::WorkerStep { worker, phase, engine_id, more } => {
+                self.worker_step(*worker, phase, engine_id.as_ref(), more)
             }
             Command::WorkerExited { worker, message, more: _ } => self.worker_exited(*worker, message),
             Command::ReleaseWorker { worker, more: _ } => self.release_worker(*worker),

@@ -61,6 +61,7 @@ impl State {
     pub fn become_copy(&mut self, id: ClusterId, admin: UserId) {
         let Some(cluster) = self.cluster().cloned() else { return };
         self.put_cluster(Cluster { id, ..cluster });
+        self.delete_cas();
         for name in self.pools().map(|pool| pool.name.clone()).collect::<Vec<_>>() {
             self.delete_pool(&name);
         }
@@ -72,9 +73,11 @@ impl State {
             self.indexes.gone.remove(&(gone_at, worker));
             self.made_workers.remove(&worker, &mut self.dirty);
         }
-        for secret in self.secrets().map(|secret| secret.id).collect::<Vec<_>>() {
+        for (secret, name) in self.secrets().map(|secret| (secret.id, secret.name.clone())).collect::<Vec<_>>() {
+            self.put_secret_users(&name, None);
             self.delete_secret(secret);
         }
+        self.forget_secrets_keys();
         for key in self.api_keys().map(|key| key.id).collect::<Vec<_>>() {
             self.forget_api_key(key);
         }

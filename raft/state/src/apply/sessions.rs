@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::Result;
 use crate::{
+    agent::STOPPED_LEVEL,
     command::{JobFinished, OpenSession, PlacePart},
     events::Event,
     flapping::{Flaps, Loss},
@@ -54,6 +55,7 @@ impl State {
         let (now, policy) = (self.stamp(), self.set_aside_policy());
         let set_aside = lost_since.and_then(|began| worker.lose(Loss::Session, began, now, policy));
         self.put_worker(worker);
+        self.record_delivery(id);
         self.emit(&Event::WorkerRegistered { worker: id, session });
         self.tell_set_aside(id, set_aside);
         for adopted in &open.adopted {
@@ -75,12 +77,11 @@ impl State {
     /// all of them.
     fn is_lost(&self, worker: &Worker, open: &OpenSession) -> bool {
         let closed = matches!(worker.state, WorkerState::Terminating | WorkerState::Terminated);
-        let ending = worker.drain.is_some_and(|drain| matches!(drain.by, Caller::Agent(_)));
         let adopted: BTreeSet<_> = open.adopted.iter().collect();
         let own = self.live_attempts(worker.id).filter(|attempt| attempt.session == worker.session);
         let mut own = own.map(|attempt| adopted.contains(&attempt.id)).peekable();
         let handed_over = own.peek().is_some() && own.all(|adopted| adopted);
-        !closed && !ending && !handed_over
+        !closed && !worker.is_ending() && !handed_over
     }
 
     /// Ends an attempt that the new session reports dead. Ignored if the attempt now belongs to the new session,
@@ -258,9 +259,13 @@ impl State {
         self.not_started(id, by, Reason::TakenBack { why: TakenBack::Lacking, exit_code: None, signal: None })
     }
 
-    /// The session has not started the attempt, because there was no room for it in time.
-    pub(super) fn job_given_back(&mut self, id: AttemptRef, by: SessionRef) -> Result {
-        self.not_started(id, by, Reason::TakenBack { why: TakenBack::NoRoom, exit_code: None, signal: None })
+    /// The session has not started the attempt, because there was no room for it in time, or a secret source failed.
+    pub(super) fn job_given_back(&mut self, id: AttemptRef, by: SessionRef, source_error: Option<&str>) -> Result {
+        let reason = match source_error {
+            Some(error) => Reason::SecretUnavailable { message: shorten(error, MAX_MESSAGE) },
+            None => Reason::TakenBack { why: TakenBack::NoRoom, exit_code: None, signal: None },
+        };
+        self.not_started(id, by, reason)
     }
 
     fn not_started(&mut self, id: AttemptRef, by: SessionRef, reason: Reason) -> Result {
@@ -295,7 +300,14 @@ impl State {
         };
         let mut attempt = attempt.clone();
         let cancelled = self.job(id.job).is_some_and(|job| job.cancel.is_some());
-        let reason = as_reported(reason, cancelled, self.taken_back(&attempt))?;
+        let reason = match *reason {
+            Reason::TakenBack { why: why @ TakenBack::Drained, exit_code, signal }
+                if self.feature_level() >= STOPPED_LEVEL =>
+            {
+                Reason::TakenBack { why: attempt.taken_back.unwrap_or(why), exit_code, signal }
+            }
+            _ => as_reported(reason, cancelled, self.taken_back(&attempt))?,
+        };
         let part = part.map(|part| self.placed(id, part)).transpose()?.flatten();
         self.put_parts(part);
         if attempt.started_at.is_none() && reason.had_process() {
@@ -456,7 +468,10 @@ fn as_reported(
         }
     }
     Ok(match reason {
-        Reason::NotProvisioned { .. } | Reason::TakenBack { .. } | Reason::Skipped { .. } => {
+        Reason::NotProvisioned { .. }
+        | Reason::TakenBack { .. }
+        | Reason::Skipped { .. }
+        | Reason::SecretUnavailable { .. } => {
             check(false, "reason", "a reason that an agent may report").map(|()| reason.clone())?
         }
         Reason::Cancelled { .. } if !cancel_requested => {

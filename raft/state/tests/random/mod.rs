@@ -2,11 +2,13 @@
 
 #![allow(dead_code, reason = "each test crate uses its part")]
 
+mod cas;
 mod files;
 mod pipelines;
 mod providers;
 mod queueing;
 mod rare;
+mod secrets;
 
 use hodei_state::{
     State,

@@ -2,7 +2,9 @@
 //! next level gets its own.
 
 use hodei_state::{
+    access::Rights,
     array::{TaskNumbers, TaskSet},
+    command::{AccessCommand, CreateToken, PutSecret, UsersChange},
     command::{
         Command, CreatePipeline, Envelope, Fire, Fired, JobFinished, NodeHello, PauseSchedule, PutSchedule,
         PutTemplate, RemoveByName, SettleRuns, StartPipeline, SubmitOnTerms,
@@ -10,25 +12,28 @@ use hodei_state::{
     condition::{Condition, Test},
     files::{BundleInfo, Input, JobFiles, Output},
     ids::{AttemptRef, Caller, JobId, Millis, PipelineId, WallTime},
+    ids::{Role, SecretId, TokenId, UserId},
     job::{AttemptUsage, LogEnd, Reason, StartFailure},
     limit::Queuing,
     more::More,
     needs::Needs,
     schedule::{Due, MAX_RUNS, MissedRuns, Overlap, RunResult, Timing},
     score::Choice,
+    secrets_key::{AddSecretsKey, KeyLink, Reseal, Sealed, SealedItem},
     spec::Body,
 };
 
 use super::{ADMIN, History, NODE, level_3::submit};
 
 /// The rolling hash after the whole history.
-pub const HASH: &str = "2f501eafa9a34c701b866d0d8747c2c4";
+pub const HASH: &str = "4ecb1fa54b036afcacd9f56704a1c4a7";
 
 pub fn history() -> Vec<(u64, Envelope)> {
     let mut history = History { entries: Vec::new() };
     history.members();
     history.raise_to_4();
     schedules(&mut history);
+    pools(&mut history);
     let (name, file) = ("old".to_string(), Body::Inline(b"file".to_vec()));
     let put = PutTemplate { name: name.clone(), digest: [6; 32], file, more: More::default() };
     history.push(ADMIN, Command::PutTemplate(Box::new(put)));
@@ -49,9 +54,68 @@ pub fn history() -> Vec<(u64, Envelope)> {
     };
     history.push(NODE, Command::JobFinished(Box::new(finished)));
     files(&mut history);
+    access(&mut history);
+    secret_links(&mut history);
+    cas(&mut history);
+    secrets_keys(&mut history);
     history.entries
 }
 
+/// A rotation of the secrets key, and a resealing of each kind of item.
+fn secrets_keys(history: &mut History) {
+    let sealed = |key: u8| Sealed { key: [key; 8], bytes: vec![key; 60] };
+    let add = AddSecretsKey { request: 0x5e4, link: KeyLink { new: sealed(8), old: sealed(9) }, more: More::default() };
+    history.push(ADMIN, Command::AddSecretsKey(Box::new(add)));
+    for item in [SealedItem::Secret(SecretId(0x5e5)), SealedItem::CaKey(77)] {
+        history.push(NODE, Command::Reseal(Box::new(Reseal { item, sealed: sealed(9), more: More::default() })));
+    }
+}
+
+/// A second CA in use, the first one removed, and a signing request.
+fn cas(history: &mut History) {
+    use hodei_state::{
+        ca::{CaRequest, CrossCertificate},
+        command::{AddCa, CaChange},
+    };
+    let (key, more) = (|| Sealed { key: [3; 8], bytes: vec![4; 40] }, More::default);
+    let cross = CrossCertificate { signed_by: 1, certificate: vec![5; 3] };
+    let add = AddCa {
+        first: Some((vec![1; 3], key())),
+        certificate: vec![2; 3],
+        cross,
+        key: key(),
+        csr: None,
+        issuers: vec![vec![7; 3]],
+        more: more(),
+    };
+    for change in [
+        CaChange::Add(add),
+        CaChange::Use { ca: 2, more: more() },
+        CaChange::Remove { ca: 1, force: true, more: more() },
+        CaChange::Request(CaRequest { csr: "csr".to_string(), key: key(), more: more() }),
+    ] {
+        history.push(ADMIN, Command::ChangeCa(Box::new(change)));
+    }
+}
+
+/// A linked secret, and an attempt that is given back because a source is down.
+fn secret_links(history: &mut History) {
+    let link = hodei_state::command::LinkSecret {
+        secret: SecretId(0x5e9),
+        name: "linked".to_string(),
+        source: "vault".to_string(),
+        reference: "kv/data/db#password".to_string(),
+        users: None,
+        more: More::default(),
+    };
+    history.push(ADMIN, Command::LinkSecret(Box::new(link)));
+    submit(history, 110, None, More::default());
+    let (job, by) = (JobId(110), super::NEXT);
+    let fence =
+        history.push(NODE, Command::Assign { job, attempt: 1, on: by, heartbeat: 77, choice: Choice::default() });
+    let more = More::default().with(Command::SOURCE_ERROR, &"sealed".to_string());
+    history.push(NODE, Command::JobGivenBack { attempt: AttemptRef { job, attempt: 1, fence }, by, more });
+}
 /// Jobs and a schedule with files, each way in which such a job ends, a retried pipeline, and the mark of the archive.
 fn files(history: &mut History) {
     let more = More::default;
@@ -187,4 +251,73 @@ fn schedules(history: &mut History) {
     history.push(NODE, Command::SettleRuns(SettleRuns { name: report(), now: WallTime(201), more: More::default() }));
     let more = More::default().with(PauseSchedule::NOW, &WallTime(500));
     history.push(ADMIN, Command::PauseSchedule(PauseSchedule { name: name(), paused: true, next: None, more }));
+}
+
+/// A user with a name, an administrator with two, each change of a secret's users, and both kinds of rights.
+fn access(history: &mut History) {
+    let (more, name) = (More::default, || "team/key".to_string());
+    let token = CreateToken { token: TokenId(0xa7a), role: Role::User, secret: [0xa7; 32], ttl_ms: 60_000, uses: 1 };
+    let mut commands = vec![AccessCommand::CreateNamedToken { token, name: "Ana".to_string(), more: more() }];
+    let rename = |name: &str| AccessCommand::RenameUser { user: UserId(0xad), name: name.to_string(), more: more() };
+    commands.extend(["root", "ops"].map(rename));
+    let (put, users) =
+        (PutSecret { secret: SecretId(0xa7b), name: name(), key: [1; 8], sealed: vec![9; 40] }, || vec![UserId(0xa7a)]);
+    commands.push(AccessCommand::PutRestrictedSecret { put, users: users(), more: more() });
+    let changes =
+        [UsersChange::Deny(users()), UsersChange::Allow(users()), UsersChange::Everybody, UsersChange::Only(users())];
+    commands.extend(changes.map(|change| AccessCommand::SetSecretUsers { name: name(), change, more: more() }));
+    commands.extend([Rights::Owners, Rights::Shared].map(|rights| AccessCommand::SetRights { rights, more: more() }));
+    for command in commands {
+        history.push(ADMIN, command.into());
+    }
+}
+
+/// A pool of machines with a shape, and a worker that waits in its provider's queue.
+fn pools(history: &mut History) {
+    use hodei_state::{
+        command::{PutPool, PutProvider, WantWorker},
+        ids::WorkerId,
+        provider::{MadeWorker, Phase, Pool, Pull},
+        registry::Capacity,
+    };
+
+    let (name, worker) = (|| "cloud".to_string(), WorkerId(0xc4));
+    let put = PutProvider {
+        name: name(),
+        kind: "custom".to_string(),
+        settings: [].into(),
+        node: None,
+        more: More::default(),
+    };
+    history.push(ADMIN, Command::PutProvider(Box::new(put)));
+    let size = Capacity { slots: 8, cpu_millis: 8_000, memory_mb: 16_384, storage_mb: 1_024, gpu: 0 };
+    let more = More::default().with(Pool::START_WITHIN, &60_000_u64).with(Pool::FIXED_SIZE, &true);
+    let put = PutPool {
+        name: name(),
+        providers: vec![name()],
+        image: None,
+        allowed_images: Vec::new(),
+        size,
+        labels: [].into(),
+        max: 1,
+        warm: 0,
+        idle_ms: 0,
+        jobs_per_worker: 0,
+        pull: Pull::Missing,
+        more: more.with(Pool::ARCHITECTURE, &"aarch64".to_string()),
+    };
+    history.push(ADMIN, Command::PutPool(Box::new(put)));
+    let want = WantWorker {
+        worker,
+        secret: [0xc4; 32],
+        pool: name(),
+        number: 1,
+        provider: name(),
+        image: None,
+        size,
+        more: More::default(),
+    };
+    history.push(NODE, Command::WantWorker(Box::new(want)));
+    let more = More::default().with(MadeWorker::MESSAGE, &"queued".to_string());
+    history.push(NODE, Command::WorkerStep { worker, phase: Phase::Created, engine_id: Some("7".to_string()), more });
 }

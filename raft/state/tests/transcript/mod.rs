@@ -1,5 +1,6 @@
 //! Runs the commands of one transcript and shows their outcomes.
 
+mod cas;
 mod files;
 mod limits;
 mod names;
@@ -8,6 +9,8 @@ mod pipelines;
 mod providers;
 mod queueing;
 mod schedules;
+mod secret_links;
+mod secrets_keys;
 mod show;
 mod templates;
 
@@ -99,6 +102,12 @@ impl Runner {
                 let nodes = arguments.words().iter().map(|name| names::node(name)).collect::<Result<Vec<_>, _>>()?;
                 let now = Mono(self.now);
                 self.liveness()?.connected(nodes.into_iter(), now);
+                Ok(String::new())
+            }
+            "sources-down" => {
+                let down =
+                    arguments.words().iter().map(|source| ((*source).to_string(), "sealed".to_string())).collect();
+                self.liveness()?.outages(down);
                 Ok(String::new())
             }
             "stamp" => Ok(format!("stamp {}", self.state.stamp().0)),
@@ -420,7 +429,9 @@ impl Runner {
 
 fn query(state: &State, name: &str) -> Option<String> {
     match name {
+        "cas" => Some(cas::show(state)),
         "limits" => limits::show(state),
+        "secrets-keys" => Some(secrets_keys::show(state)),
         "schedules" => schedules::show(state),
         "templates" => templates::show(state),
         _ => providers::query(state, name),

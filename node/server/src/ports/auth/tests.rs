@@ -3,13 +3,13 @@
 use std::{collections::BTreeSet, fmt::Write as _};
 
 use hodei_client::pki::subject::Subject;
-use hodei_state::ids::{UserId, WorkerId};
+use hodei_state::ids::{Role, UserId, WorkerId};
 use prost::Message as _;
 use prost_types::FileDescriptorSet;
 use tonic::Code;
 
 use super::*;
-use crate::ports::anonymous::ConnectionActivity;
+use crate::{operations::Access, ports::anonymous::ConnectionActivity};
 
 const OURS: ClusterId = ClusterId(1);
 
@@ -25,6 +25,14 @@ impl Registry for Known {
 
     fn caller_status(&self, _: Caller) -> CallerStatus {
         self.caller_status
+    }
+
+    fn has_key(&self, _: Caller, _: [u8; 32]) -> bool {
+        true
+    }
+
+    fn vouches_for(&self, _: &Chain) -> bool {
+        false
     }
 
     fn servers(&self) -> String {
@@ -60,7 +68,12 @@ async fn send(known: Known, path: &str, shown: Option<Certified>) -> Result<Opti
     *request.uri_mut() = path.parse().unwrap();
     request.headers_mut().insert("grpc-timeout", "3S".parse().unwrap());
     request.headers_mut().insert("content-type", "application/grpc".parse().unwrap());
-    request.extensions_mut().insert(ConnInfo { certified: shown, from: None, asked: ConnectionActivity::default() });
+    request.extensions_mut().insert(ConnInfo {
+        certified: shown,
+        chain: [].into(),
+        from: None,
+        asked: ConnectionActivity::default(),
+    });
     // A caller cannot bring its own.
     request.extensions_mut().insert(Peer { caller: Caller::Node(99), key: [9; 32] });
     let response =
@@ -116,15 +129,25 @@ const EXPECTED: &str = "\
 /hodei.v1.ClusterService/Renew: agent user admin
 /hodei.v1.ClusterService/ListUsers: node admin
 /hodei.v1.ClusterService/RevokeUser: admin
+/hodei.v1.ClusterService/RenameUser: admin
+/hodei.v1.ClusterService/SetRights: admin
 /hodei.v1.ClusterService/FinalizeUpgrade: admin
 /hodei.v1.ClusterService/BackUp: admin
 /hodei.v1.ClusterService/ListBackups: admin
 /hodei.v1.ClusterService/ListFindings: user admin
 /hodei.v1.ClusterService/GetNodeReport: admin
 /hodei.v1.SecretService/PutSecret: admin
+/hodei.v1.SecretService/PutRestrictedSecret: admin
+/hodei.v1.SecretService/SetSecretUsers: admin
+/hodei.v1.SecretService/LinkSecret: admin
+/hodei.v1.SecretService/FetchLinkedSecret: node
 /hodei.v1.SecretService/ListSecrets: admin
 /hodei.v1.SecretService/RemoveSecret: admin
 /hodei.v1.SecretService/ListSecretUses: admin
+/hodei.v1.SecretsKeyService/RotateSecretsKey: admin
+/hodei.v1.SecretsKeyService/GetSecretsKey: admin
+/hodei.v1.AuditService/ReadAudit: admin
+/hodei.v1.AuditService/ScanAudit: node
 /hodei.v1.ProviderManagementService/RegisterProvider: admin
 /hodei.v1.ProviderManagementService/ListProviders: user admin
 /hodei.v1.ProviderManagementService/GetProviderHealth: user admin
@@ -168,6 +191,11 @@ const EXPECTED: &str = "\
 /hodei.v1.KeyService/CreateKey: user admin
 /hodei.v1.KeyService/ListKeys: user admin
 /hodei.v1.KeyService/RevokeKey: user admin
+/hodei.v1.CaService/ListCas: user admin
+/hodei.v1.CaService/AddCa: admin
+/hodei.v1.CaService/RequestCa: admin
+/hodei.v1.CaService/UseCa: admin
+/hodei.v1.CaService/RemoveCa: admin
 /hodei.v1.LimitService/PutLimit: user admin
 /hodei.v1.LimitService/ListLimits: user admin
 /hodei.v1.LimitService/RemoveLimit: user admin
@@ -306,7 +334,9 @@ fn an_open_stream_takes_nothing_more_from_who_may_nothing_more() {
     let user = Caller::User(UserId(4));
     let shown = certified(OURS, user);
     let code = |known: Known, shown| {
-        let allowed = AuthorizedCaller::by_certificate(Peer { caller: user, key: [0; 32] }, Some(shown));
+        let (peer, Certified { dates, .. }) = (Peer { caller: user, key: [0; 32] }, shown);
+        let allowed =
+            AuthorizedCaller { peer, key: None, dates: Some(dates), scope: Scope::widest(user), ground: None };
         still_allowed(&known, allowed).map_err(|status| error::detail(&status).unwrap().code)
     };
     assert_eq!(code(good(), shown), Ok(()));

@@ -39,9 +39,9 @@ pub(super) async fn open_or_replace(
         let tls = credentials.client_config();
         let tls = Arc::new(tls.map_err(|error| Failure::other(format!("{}: {error}", dir.path().display())))?);
         let dialing = watch::Sender::new(tls.clone());
-        let why = match open(&config.raft, dir, &mut identity, credentials.vault.founding(), dialing.subscribe()).await
-        {
-            Ok((_, handle)) if !handle.inspect(|state| credentials.vault.has_sealed(state.secrets())) => {
+        let founding = credentials.key_ring.founding();
+        let why = match open(&config.raft, dir, &mut identity, founding, dialing.subscribe()).await {
+            Ok((_, handle)) if !handle.inspect(|state| credentials.key_ring.fits(state)) => {
                 let path = dir.join(SECRETS_KEY);
                 return Err(Failure::other(format!("{} is not this cluster's secrets key", path.display())));
             }

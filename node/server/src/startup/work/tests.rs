@@ -30,7 +30,7 @@ use super::{Work, start};
 use crate::{
     api::Call,
     members::Members,
-    secrets::{Vault, new_key},
+    secrets::{KeyRing, new_key},
     testing::{ADMIN, JOB, ON, WORKER, founding, submission},
 };
 
@@ -66,12 +66,11 @@ impl Node {
         let config = hodei_raft::Config::new(1, ClusterId(1), dir.path().to_owned());
         let handle = hodei_raft::start(config, Arc::new(Alone)).await.unwrap();
         handle.initialize().await.unwrap();
-        let logs = dir.path().join("logs");
         let work = start(
             handle.clone(),
             Arc::new(Alone),
-            &logs,
-            Arc::new(Vault::new(ClusterId(1), new_key())),
+            dir.path(),
+            Arc::new(KeyRing::new(ClusterId(1), new_key())),
             Arc::default(),
             None,
             CancellationToken::new(),
