@@ -33,7 +33,7 @@ run_scripts() {
 # What the tests start: engines, registries, disks, networks, browsers.
 run_packages() {
   need_all mkfs.ext4:e2fsprogs mount:mount unshare:util-linux ip:iproute2 :libfaketime :busybox-static curl:curl wget:wget jq:jq pgrep:procps \
-    dockerd:docker.io docker-registry:docker-registry nginx:nginx prometheus:prometheus \
+    dockerd:docker.io docker-registry:docker-registry nginx:nginx openssl:openssl prometheus:prometheus \
     :python3-venv git:git make:make docker-compose:docker-compose strip:binutils dpkg-shlibdeps:dpkg-dev systemd-analyze:systemd \
     "${HODEI_CHROMIUM:-chromium}:chromium"
   need docker docker-cli # a part of docker.io before Debian 13
