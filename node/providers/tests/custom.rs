@@ -273,7 +273,7 @@ async fn a_cloud_with_a_queue_passes_the_suite_for_executables() {
 
 /// The suite for the executable in `HODEI_TEST_PROVIDER`. `docs/custom-providers.md` has the other variables.
 #[tokio::test]
-#[ignore = "needs an executable"]
+#[ignore = "needs an executable: scripts/slurm-test.sh and scripts/ec2-test.sh run it"]
 async fn any_executable() {
     let provider = Custom {
         owner: Owner { cluster: format!("test-{}", std::process::id()), provider: "test".to_owned() },

@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 
 /// How long a copy is kept after its last use.
-const RETENTION: Duration = Duration::from_millis(Pool::MAX_START_WITHIN_MS);
+const UNUSED_COPY_RETENTION: Duration = Duration::from_millis(Pool::MAX_START_WITHIN_MS);
 
 /// The inode, size and change time of a file, which tell that it was replaced.
 type Version = (u64, u64, i64, i64);
@@ -102,7 +102,7 @@ impl Agents {
     fn remove_unused(&self) -> io::Result<()> {
         for copy in fs::read_dir(&self.copies)? {
             let copy = copy?;
-            if copy.metadata()?.modified()?.elapsed().is_ok_and(|age| age > RETENTION) {
+            if copy.metadata()?.modified()?.elapsed().is_ok_and(|age| age > UNUSED_COPY_RETENTION) {
                 fs::remove_file(copy.path())?;
             }
         }
@@ -138,7 +138,10 @@ mod tests {
             assert!(restarted.open("riscv64", unknown).await.unwrap().is_none(), "{unknown}");
         }
 
-        File::open(agents.copies.join(&old)).unwrap().set_modified(SystemTime::now() - RETENTION * 2).unwrap();
+        File::open(agents.copies.join(&old))
+            .unwrap()
+            .set_modified(SystemTime::now() - UNUSED_COPY_RETENTION * 2)
+            .unwrap();
         restarted.keep(&path).unwrap();
         assert_eq!(fs::read_dir(&agents.copies).unwrap().count(), 1, "no machine can wait for the old one");
     }
