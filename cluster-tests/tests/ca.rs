@@ -201,8 +201,10 @@ async fn backups_from_before_and_after_a_rotation_are_restored() {
     for command in [&["secret", "rotate-key"][..], &["ca", "add"], &["ca", "use", "2"]] {
         cli.ok(command).await;
     }
-    // Two days later, the agent gets a certificate of the new CA.
+    // Two days later, the agent gets a certificate of the new CA, and a session that the first backup does not have.
+    cluster.agents[0].stop().await;
     clock.set_ahead(2);
+    cluster.start_agent(0).await;
     follows(&cli, &cluster.agents[0].data).await;
     let after = back_up("after").await;
 

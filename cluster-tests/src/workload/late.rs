@@ -293,7 +293,7 @@ impl ManualAgent {
             last_sequence: 0,
         };
         let attempts = self.held.iter().map(status).collect();
-        let attach = Attach { session_id: self.session.clone(), stream: self.stream, attempts };
+        let attach = Attach { session_id: self.session.clone(), stream: self.stream, attempts, ..Attach::default() };
         let (outbound, receiver) = mpsc::channel(64);
         let mut client = self.agent.client_at(endpoint);
         let opening = client.worker_stream(ReceiverStream::new(receiver));

@@ -229,6 +229,13 @@ impl Worker {
         SessionRef { worker: self.id, session: self.session }
     }
 
+    /// What its agent has reported.
+    #[must_use]
+    pub fn info(&self) -> AgentInfo {
+        let Self { capacity, labels, version, architecture, kernel, hostname, boot_id, provider, .. } = self.clone();
+        AgentInfo { capacity, labels, version, architecture, kernel, hostname, boot_id, provider }
+    }
+
     /// The capacity that live attempts do not hold.
     #[must_use]
     pub fn free(&self) -> Capacity {

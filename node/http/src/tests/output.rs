@@ -40,7 +40,7 @@ impl Agent {
         let down = node.work.workers.gateway.serve(WORKER, ReceiverStream::new(messages).boxed());
         let agent = Self { up, down, heartbeats: 0 };
         let session_id = ON.session.to_string();
-        agent.say(Up::Attach(v1::Attach { session_id, stream: 1, attempts: vec![] })).await;
+        agent.say(Up::Attach(v1::Attach { session_id, stream: 1, ..Default::default() })).await;
         agent
     }
 

@@ -32,7 +32,7 @@ use hodei_proto::v1::{self, NodeMessage, WorkerMessage, node_message, worker_mes
 use hodei_raft::{Handle, Topic};
 use hodei_state::{
     State,
-    command::{Command, Envelope},
+    command::{Command, Envelope, OpenSession},
     ids::{AttemptRef, Caller, JobId, NodeId, WorkerId},
     outcome::{Outcome, Refusal},
     registry::SessionRef,
@@ -116,7 +116,7 @@ impl Gateway {
         let attach = first_message(&mut inbound, deadline).await?;
         let on = SessionRef { worker, session: from_proto::id(&attach.session_id, "session_id")? };
         let stream = attach.stream;
-        let state = self.attach(on, stream, deadline).await?;
+        let state = self.attach(on, &attach, deadline).await?;
         tracing::info!(stream, attempts = attach.attempts.len(), "worker attached");
         let (down, orders) = mpsc::channel(64);
         self.terminals.attached(worker, down.clone());
@@ -153,14 +153,13 @@ impl Gateway {
     }
 
     /// Commits that the worker is attached through this stream. Returns a state that includes it.
-    async fn attach(&self, on: SessionRef, stream: u64, deadline: Instant) -> Result<State, Status> {
+    async fn attach(&self, on: SessionRef, attach: &v1::Attach, deadline: Instant) -> Result<State, Status> {
         let view = self.handle.read(deadline).await.map_err(error::read)?;
-        match view.state.worker(on.worker) {
-            Some(worker) if worker.session == on.session => {}
-            _ => return Err(error::failed_precondition("the session is not open: register first")),
+        if view.state.worker(on.worker).is_none_or(|worker| worker.session != on.session) {
+            self.reopen(&view.state, on, attach, deadline).await?;
         }
         hodei_state::failpoint!("gateway::before-attach");
-        let command = Command::AttachWorker { worker: on, stream, gateway: self.handle.node_id() };
+        let command = Command::AttachWorker { worker: on, stream: attach.stream, gateway: self.handle.node_id() };
         let envelope = Envelope { caller: Caller::Agent(on.worker), command };
         let reply = self.handle.propose(envelope, deadline).await.map_err(error::propose)?;
         match reply.outcome {
@@ -170,6 +169,31 @@ impl Gateway {
                 self.handle.wait_applied(reply.position.index, deadline).await.map_err(error::read)?;
                 Ok(self.handle.view().state)
             }
+        }
+    }
+
+    /// Opens a session again that a recovery or a restore has lost. An agent registers only once, so it cannot do this itself.
+    async fn reopen(
+        &self,
+        state: &State,
+        on: SessionRef,
+        attach: &v1::Attach,
+        deadline: Instant,
+    ) -> Result<(), Status> {
+        let not_open = || error::failed_precondition("the session is not open: register first");
+        if !state.may_have_lost(on) {
+            return Err(not_open());
+        }
+        let info = match attach.registration.clone() {
+            Some(registration) => from_proto::session(registration, on.worker)?.info,
+            None => state.worker(on.worker).ok_or_else(not_open)?.info(),
+        };
+        let adopted = attach.attempts.iter().filter_map(|status| from_proto::attempt(status.attempt.as_ref()).ok());
+        let open = OpenSession { on, previous: None, info, adopted: adopted.collect(), dead: Vec::new() };
+        let envelope = Envelope { caller: Caller::Agent(on.worker), command: Command::OpenSession(Box::new(open)) };
+        match self.handle.propose(envelope, deadline).await.map_err(error::propose)?.outcome {
+            Outcome::Refused(refusal) => Err(error::refusal(&refusal)),
+            _ => Ok(()),
         }
     }
 

@@ -7,7 +7,7 @@ use crate::{
     job::{Attempt, Job, JobState},
     liveness::lease_ms,
     outcome::{Outcome, Refusal},
-    registry::Cluster,
+    registry::{Cluster, SessionRef},
     spec::JobSpec,
     state::State,
 };
@@ -51,6 +51,15 @@ impl State {
         let recovered = self.cluster().and_then(|cluster| cluster.recovered_at);
         // Nothing is assigned for the length of a lease after a recovery.
         recovered.is_some_and(|at| attempt.assigned_at <= at)
+    }
+
+    /// Whether only the lost members may have known this session: its worker has opened none since the newest recovery, and the
+    /// state does not know that it is over.
+    #[must_use]
+    pub fn may_have_lost(&self, on: SessionRef) -> bool {
+        let Some(recovered_at) = self.cluster().and_then(|cluster| cluster.recovered_at) else { return false };
+        self.worker(on.worker)
+            .is_none_or(|worker| worker.opened_at <= recovered_at && !worker.past_sessions.contains(&on.session))
     }
 
     /// Delays a pending job after a recovery until a lease that the lost members may have granted has expired.

@@ -14,7 +14,7 @@ use hodei_proto::v1::{
 use hodei_raft::{Dialer, Handle, Topic};
 use hodei_state::{
     command::{Command, Envelope},
-    ids::{Caller, ClusterId, NodeId},
+    ids::{Caller, ClusterId, NodeId, SessionId},
     job::{Job, JobState},
     registry::WorkerState,
 };
@@ -112,10 +112,14 @@ impl Node {
     }
 
     async fn attach(&self, stream: u64, attempts: Vec<v1::AttemptStatus>) -> Agent {
+        self.open(v1::Attach { session_id: ON.session.to_string(), stream, attempts, ..Default::default() }).await
+    }
+
+    async fn open(&self, attach: v1::Attach) -> Agent {
         let (up, messages) = mpsc::channel(16);
         let down = self.work.workers.gateway.serve(WORKER, ReceiverStream::new(messages).boxed());
-        let agent = Agent { up, down, heartbeats: stream * 1_000 };
-        agent.say(Up::Attach(v1::Attach { session_id: ON.session.to_string(), stream, attempts })).await;
+        let agent = Agent { up, down, heartbeats: attach.stream * 1_000 };
+        agent.say(Up::Attach(attach)).await;
         agent
     }
 
@@ -331,5 +335,37 @@ async fn a_job_is_submitted_watched_and_cancelled_without_a_transport() {
     assert_eq!(state, Some(v1::JobState::Cancelled));
     let other = v1::GetJobRequest { job: Some(v1::JobSelector { text: "none".into() }), ..Default::default() };
     assert_eq!(jobs.get_job(call(), other).await.unwrap_err().code(), tonic::Code::NotFound);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_session_that_a_recovery_has_lost_is_opened_again() {
+    let node = Node::start().await;
+    node.propose(submission()).await;
+    let attempt = node.attach(1, vec![]).await.run_job().await.attempt;
+    // The slots of the worker, or `None` if the stream is refused. Released agents send no registration.
+    let attach = async |session: u128, slots: Option<u32>| {
+        let session_id = SessionId(session).to_string();
+        let registration = slots.map(|slots| v1::RegisterRequest {
+            session_id: session_id.clone(),
+            capacity: Some(v1::Capacity { slots, ..Default::default() }),
+            ..Default::default()
+        });
+        let running = v1::AttemptStatus { attempt: attempt.clone(), phase: Phase::Running.into(), last_sequence: 0 };
+        let mut agent = node.open(v1::Attach { session_id, stream: 7, attempts: vec![running], registration }).await;
+        let first = timeout(TEST_TIMEOUT, agent.down.recv()).await.unwrap().unwrap();
+        first.map_err(|status| assert_eq!(status.code(), tonic::Code::FailedPrecondition)).ok()?;
+        let state = node.handle.view().state;
+        assert_eq!(state.attempt(JOB, 1).unwrap().session, SessionId(session), "the session keeps its attempt");
+        Some(state.worker(WORKER).unwrap().capacity.slots)
+    };
+    let recover = || node.propose(Envelope { caller: Caller::Node(1), command: Command::Recover { survivor: 1 } });
+
+    assert_eq!(attach(1, Some(2)).await, None, "nothing was lost");
+    recover().await;
+    assert_eq!(attach(1, None).await, Some(4));
+    recover().await;
+    assert_eq!(attach(ON.session.0, None).await, None, "that session is known to be over");
+    assert_eq!(attach(2, Some(2)).await, Some(2));
     node.stop().await;
 }
