@@ -243,14 +243,18 @@ impl<D: Dial> Session<D> {
         if self.servers.lock().has_untried() { haste } else { patience }
     }
 
-    async fn register(&self, client: &mut WorkerAgentServiceClient<Channel>) -> Result<(), StreamEnd> {
-        crate::failpoint!("agent::before-register");
+    fn registration(&self) -> RegisterRequest {
         let mut registration = self.registration.clone();
         if self.shared.lifetime != Lifetime::UNLIMITED {
             // The cluster counts from the registration, so each try says what is left.
             registration.labels.insert(lifetime::LABEL.to_owned(), self.shared.lifetime.left().as_secs().to_string());
         }
-        match timeout(self.patience(), client.register(registration)).await {
+        registration
+    }
+
+    async fn register(&self, client: &mut WorkerAgentServiceClient<Channel>) -> Result<(), StreamEnd> {
+        crate::failpoint!("agent::before-register");
+        match timeout(self.patience(), client.register(self.registration())).await {
             Ok(Ok(_)) => {
                 // From now on, no agent process has to report the attempts that an earlier one has declined.
                 let (dir, declined) = (Arc::clone(&self.shared.dir), self.shared.roster.declined());
@@ -276,7 +280,8 @@ impl<D: Dial> Session<D> {
         stream: u64,
     ) -> Result<(mpsc::Sender<WorkerMessage>, Streaming<NodeMessage>), StreamEnd> {
         let attempts = self.shared.roster.attach();
-        let attach = Attach { session_id: self.shared.id.clone(), stream, attempts };
+        let registration = RegisterRequest { adopted: Vec::new(), dead: Vec::new(), ..self.registration() };
+        let attach = Attach { session_id: self.shared.id.clone(), stream, attempts, registration: Some(registration) };
         let (messages, outgoing) = mpsc::channel(AHEAD);
         let first = WorkerMessage { kind: Some(Kind::Attach(attach)) };
         messages
