@@ -279,6 +279,7 @@ impl App {
             directory: self.dir.join("providers"),
             listeners: provisioning::WorkerListeners::new(port, listeners),
             agents: agents.clone(),
+            notes: self.work.peer.explainer.notes.clone(),
         };
         let first = provisioning::wanted()?;
         tasks.run("worker provisioning", provisioning::run(acting, first, self.stop.clone()));
