@@ -24,7 +24,7 @@ use tokio::{
 };
 use tracing_subscriber::filter::LevelFilter;
 
-/// A SIGTERM that follows another so soon is the same request: a batch system and a wrapper script may each send one.
+/// With `--ends-in`, a SIGTERM that follows another so soon is the same request: a batch system and its script may each send one.
 const SIGTERM_REPEAT_PERIOD: Duration = Duration::from_secs(1);
 
 fn main() -> ExitCode {
@@ -51,7 +51,7 @@ fn main() -> ExitCode {
     };
     let ended = runtime.block_on(async {
         let (requests, shutdown) = Shutdown::new();
-        let signals = tokio::spawn(count_signals(requests));
+        let signals = tokio::spawn(count_signals(requests, config.ends_in.is_some()));
         let ended = hodei_agent::run(config, shutdown).await;
         signals.abort();
         ended
@@ -86,7 +86,7 @@ fn log_to_stderr() {
         .init();
 }
 
-async fn count_signals(requests: watch::Sender<u32>) {
+async fn count_signals(requests: watch::Sender<u32>, is_allocation: bool) {
     let (Ok(mut term), Ok(mut interrupt)) = (signal(SignalKind::terminate()), signal(SignalKind::interrupt())) else {
         tracing::error!("cannot listen for signals: SIGTERM will not drain the agent");
         return;
@@ -104,7 +104,7 @@ async fn count_signals(requests: watch::Sender<u32>) {
         tokio::select! {
             _ = term.recv() => match first_term {
                 None => first_term = Some(Instant::now()),
-                Some(at) if at.elapsed() < SIGTERM_REPEAT_PERIOD => continue,
+                Some(at) if is_allocation && at.elapsed() < SIGTERM_REPEAT_PERIOD => continue,
                 Some(_) => {}
             },
             _ = interrupt.recv() => {}

@@ -55,6 +55,11 @@ impl Shutdown {
         self.requested_at.get_or_init(Instant::now);
     }
 
+    #[must_use]
+    pub fn is_requested(&self) -> bool {
+        *self.requests.borrow() > 0
+    }
+
     /// Whether the first request has come within [`SIGTERM_WINDOW`] before now, or comes as soon after.
     pub async fn coincides(&self) -> bool {
         let now = Instant::now();

@@ -81,10 +81,10 @@ async fn after_sigcont_the_watchdog_waits_for_its_sigterm() {
 }
 
 #[tokio::test]
-async fn a_watchdog_that_gets_sigterm_hands_back_its_job_and_takes_no_other() {
+async fn a_watchdog_that_gets_sigterm_without_its_agent_loses_its_job_and_takes_no_other() {
     let machine = Machine::running("trap 'exit 0' TERM; echo $$; while :; do sleep 0.05; done").await;
     signal(machine.watchdog, SIGTERM);
-    assert_eq!(machine.end().await, stopped(Some(0)));
+    assert_eq!(machine.end().await, ("worker_lost".to_owned(), Some(0)));
     let next = machine.cluster.run(script("echo $PPID")).await;
     assert_ne!(printed_pid(&machine.cluster, next).await, machine.watchdog);
     assert_eq!(machine.cluster.result(next).await.reason.unwrap().exit_code, Some(0));

@@ -63,7 +63,7 @@ use crate::{
         handle::{LiveJob, OrderSender, WATCHDOG_START_TIMEOUT, WatchdogHandle},
         recovery_timeout::RecoveryTimeout,
         reports::Reports,
-        wire::{Cause, NotStarted, Obstacle, Order, Report},
+        wire::{Cause, End, NotStarted, Obstacle, Order, Report},
     },
 };
 
@@ -205,9 +205,8 @@ impl Executor {
         let reason = match outcome {
             Some(AttemptOutcome::Ended(end)) => {
                 job.changed |= end.group_killed;
-                let (status, out_of_memory) = (end.status(), end.out_of_memory);
-                let cause = if lease_lost { Cause::LeaseLost } else { self.final_cause(end).await };
-                outcome::reason(cause, status, out_of_memory)
+                let end = if lease_lost { End { cause: Cause::LeaseLost, ..end } } else { end };
+                self.final_reason(end, matches!(job.supervisor, Supervisor::Inherited(_))).await
             }
             Some(AttemptOutcome::NotStarted(why)) => {
                 self.not_started(attempt, why, Some(job)).await;

@@ -51,7 +51,7 @@ pub(crate) async fn call(
 ) -> Result<Vec<u8>, CallError> {
     let mut child = start(command, verb)
         .map_err(|error| CallError::CannotRun(error.kind(), format!("cannot run {}: {error}", command.display())))?;
-    let group = ProcessGroup(child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw));
+    let group = ProcessGroup::of(&child);
     let (mut answer, mut errors) = (BytesMut::new(), BytesMut::new());
     let ended = timeout(within, talk(&mut child, request, &mut answer, &mut errors)).await;
     let last = last_line(&mask(&errors));
@@ -130,17 +130,34 @@ async fn read(
 }
 
 /// Kills the executable's process group unless the executable has exited in time.
-struct ProcessGroup(Option<Pid>);
+struct ProcessGroup {
+    id: Option<Pid>,
+    /// A member of the group that kills it when its stdin is closed, which means that the node has died. `None` without a shell.
+    guard: Option<Child>,
+}
 
 impl ProcessGroup {
+    fn of(leader: &Child) -> Self {
+        let id = leader.id().and_then(|id| i32::try_from(id).ok());
+        let guard = id.and_then(|id| {
+            let mut shell = Command::new("/bin/sh");
+            shell.args(["-c", "read -r line; kill -s KILL 0"]).env_clear().current_dir("/").process_group(id);
+            shell.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok()
+        });
+        Self { id: id.map(Pid::from_raw), guard }
+    }
+
     fn keep(mut self) {
-        self.0 = None;
+        self.id = None;
+        if let Some(guard) = &mut self.guard {
+            let _ = guard.start_kill();
+        }
     }
 }
 
 impl Drop for ProcessGroup {
     fn drop(&mut self) {
-        if let Some(group) = self.0 {
+        if let Some(group) = self.id {
             // The runtime has not reaped the executable yet, so the id is still its group's.
             let _ = killpg(group, Signal::SIGKILL);
         }
@@ -160,6 +177,21 @@ fn quoted(last: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_group_ends_with_the_node_unless_it_is_kept() {
+        use std::os::unix::process::ExitStatusExt as _;
+
+        let start = || Command::new("cat").stdin(Stdio::piped()).process_group(0).kill_on_drop(true).spawn().unwrap();
+        let (mut hanging, mut kept) = (start(), start());
+        ProcessGroup::of(&kept).keep();
+        let (mut group, _open) = (ProcessGroup::of(&hanging), hanging.stdin.take());
+        // The death of the node closes the pipe, and runs no destructor.
+        drop(group.guard.as_mut().unwrap().stdin.take());
+        assert_eq!(hanging.wait().await.unwrap().signal(), Some(9));
+        group.keep();
+        assert!(kept.wait().await.unwrap().success());
+    }
 
     #[test]
     fn blank_lines_are_not_the_last_line() {

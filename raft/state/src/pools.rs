@@ -4,15 +4,14 @@
 use std::cmp::Reverse;
 
 use crate::{
-    agent, fit,
-    flapping::Flaps,
-    ids::{Millis, SessionId, WorkerId},
+    delivery::{Delivery, Prospect, max_timeout_ms, prospect, prospect_like, with_disk},
+    fit,
+    ids::{Millis, WorkerId},
     judge::shortages,
-    provider::{Failure, MadeWorker, Phase, Pool, Provider, ProviderState, Trouble},
-    registry::{Capacity, Worker, WorkerState},
+    provider::{Failure, MadeWorker, POOL_SHAPES_LEVEL, Phase, Pool, Provider, ProviderState, Trouble},
+    registry::Capacity,
     spec::JobSpec,
     state::State,
-    validate::MAX_MEMORY_MB,
     verdict::{Blocker, PoolVerdict},
 };
 
@@ -38,13 +37,19 @@ pub fn verdict(state: &State, pool: &Pool, spec: &JobSpec, now: Millis) -> PoolV
     let needed = Capacity::needed(&spec.resources);
     let size = with_default(pool.size_for(&needed));
     let objection = |provider: &Provider| {
-        let has_small_disks = || needed.storage_mb > 0 && has_small_disks(state, pool, provider, needed.storage_mb);
-        misfit(pool, Some(provider), size, spec, now).or_else(|| has_small_disks().then_some(PoolVerdict::Unsuitable))
+        let backs_off = |last: &Delivery| {
+            let is_try = |made: &MadeWorker| made.size == size && is_unconnected(state, made);
+            last.next_try() > now || made_by(state, pool, provider).any(is_try)
+        };
+        misfit(prospect(pool, Some(provider), WorkerId(0), size), size, spec)
+            .or_else(|| misdelivery(pool, provider, size, spec).filter(|(last, _)| backs_off(last)).map(|(_, why)| why))
+            .or_else(|| misfit_of_recent(state, pool, provider, spec))
     };
     let (provider, one) = match provider_of(state, pool, image, size, now, objection) {
         Ok(found) => found,
         Err(verdict) => return verdict,
     };
+    let one = one || misdelivery(pool, provider, size, spec).is_some();
     match tries(state, pool, image, now) {
         RetryAllowance::Now => PoolVerdict::Serves { provider: provider.name.clone(), size, one },
         RetryAllowance::One => PoolVerdict::Serves { provider: provider.name.clone(), size, one: true },
@@ -52,9 +57,8 @@ pub fn verdict(state: &State, pool: &Pool, spec: &JobSpec, now: Millis) -> PoolV
     }
 }
 
-/// Why the worker that a provider would make for an order of this size could not run the job.
-fn misfit(pool: &Pool, provider: Option<&Provider>, size: Capacity, spec: &JobSpec, at: Millis) -> Option<PoolVerdict> {
-    let Prospect { worker, max_timeout_ms } = prospect(pool, provider, WorkerId(0), size, at);
+/// Why the worker that an order of this size is expected to bring could not run the job.
+fn misfit(Prospect { worker, max_timeout_ms }: Prospect, size: Capacity, spec: &JobSpec) -> Option<PoolVerdict> {
     let needed = Capacity::needed(&spec.resources);
     if !fit::suits(spec, &worker) {
         return Some(PoolVerdict::Unsuitable);
@@ -67,18 +71,42 @@ fn misfit(pool: &Pool, provider: Option<&Provider>, size: Capacity, spec: &JobSp
     Some(PoolVerdict::EndsTooSoon { max_timeout_ms })
 }
 
-/// Whether a worker that is on its way will be able to run the job.
-fn will_fit(state: &State, made: &MadeWorker, spec: &JobSpec) -> bool {
-    let fits =
-        |pool| misfit(pool, state.provider(&made.provider), with_default(made.size), spec, made.wanted_at).is_none();
-    fit::suits_image(spec, Some(made)) && state.pool(&made.pool).is_some_and(fits)
+/// The provider's last delivery for an order of this size, if it could not run the job, and why.
+fn misdelivery(pool: &Pool, provider: &Provider, size: Capacity, spec: &JobSpec) -> Option<(Delivery, PoolVerdict)> {
+    let last = provider.delivery(pool, size)?;
+    let why = misfit(prospect_like(Some(&last), pool, Some(provider), WorkerId(0), size), size, spec)?;
+    Some((last, why))
 }
 
-/// Whether a provider has made workers for the pool lately, and none of them had so much storage. Another one would not either.
-fn has_small_disks(state: &State, pool: &Pool, provider: &Provider, storage_mb: u64) -> bool {
-    let made = state.made_workers().filter(|made| made.pool == pool.name && made.provider == provider.name);
-    let disks = made.filter_map(|made| state.worker(made.id)).map(|worker| worker.capacity.storage_mb);
-    disks.max().is_some_and(|largest| largest < storage_mb)
+/// When the pool tries the next machine for a job that did not fit the last one, if that is still to come.
+pub(crate) fn next_try(state: &State, pool: &Pool, spec: &JobSpec, now: Millis) -> Option<Millis> {
+    let size = with_default(pool.size_for(&Capacity::needed(&spec.resources)));
+    let missed = pool.providers.iter().filter_map(|name| misdelivery(pool, state.provider(name)?, size, spec));
+    missed.map(|(last, _)| last.next_try()).filter(|at| *at > now && !pool.has_fixed_size()).min()
+}
+
+/// Why none of the workers that a provider has made for the pool lately could run the job. Another one could not either.
+fn misfit_of_recent(state: &State, pool: &Pool, provider: &Provider, spec: &JobSpec) -> Option<PoolVerdict> {
+    let recent = || made_by(state, pool, provider).filter_map(|made| state.worker(made.id));
+    let storage_mb = Capacity::needed(&spec.resources).storage_mb;
+    if storage_mb > 0 && recent().map(|worker| worker.capacity.storage_mb).max().is_some_and(|most| most < storage_mb) {
+        return Some(PoolVerdict::Unsuitable);
+    }
+    // From that level on, deliveries have the lifetimes.
+    let timeout_ms = spec.timeout_ms.filter(|_| state.feature_level() < POOL_SHAPES_LEVEL)?;
+    let max_timeout_ms = recent().map(|worker| worker.lifetime_ms().map_or(u64::MAX, max_timeout_ms)).max()?;
+    (timeout_ms > max_timeout_ms).then_some(PoolVerdict::EndsTooSoon { max_timeout_ms })
+}
+
+fn made_by<'a>(state: &'a State, pool: &'a Pool, provider: &'a Provider) -> impl Iterator<Item = &'a MadeWorker> {
+    state.made_workers().filter(move |made| made.pool == pool.name && made.provider == provider.name)
+}
+
+/// Whether a worker that is on its way will be able to run the job.
+fn will_fit(state: &State, made: &MadeWorker, spec: &JobSpec) -> bool {
+    let size = with_default(made.size);
+    let fits = |pool| misfit(prospect(pool, state.provider(&made.provider), made.id, size), size, spec).is_none();
+    fit::suits_image(spec, Some(made)) && state.pool(&made.pool).is_some_and(fits)
 }
 
 /// The pools that a spec names and that do not exist.
@@ -149,10 +177,12 @@ pub(crate) fn slowest(state: &State, spec: &JobSpec) -> Option<WorkerId> {
 
 /// The workers that are on their way and could take a job with this spec.
 fn coming<'a>(state: &'a State, spec: &'a JobSpec) -> impl Iterator<Item = &'a MadeWorker> {
-    state.made_workers().filter(move |made| {
-        let enrolled = made.phase == Phase::Enrolled && state.worker(made.id).is_none_or(|worker| worker.stream == 0);
-        (made.is_coming() || enrolled) && will_fit(state, made, spec)
-    })
+    state.made_workers().filter(move |made| is_unconnected(state, made) && will_fit(state, made, spec))
+}
+
+/// Whether the worker is being made, or has enrolled and not connected yet.
+fn is_unconnected(state: &State, made: &MadeWorker) -> bool {
+    made.is_coming() || (made.phase == Phase::Enrolled && state.worker(made.id).is_none_or(|worker| worker.stream == 0))
 }
 
 /// The waiting jobs that could run on a worker which is being made; one of each class.
@@ -192,7 +222,7 @@ pub fn has_alternative(state: &State, made: &MadeWorker) -> bool {
             let size = with_default(pool.size_for(&needed));
             provider.trouble.is_none()
                 && provider.serves(pool, fit::image(&spec))
-                && misfit(pool, Some(provider), size, &spec, state.stamp()).is_none()
+                && misfit(prospect(pool, Some(provider), WorkerId(0), size), size, &spec).is_none()
                 && no_place(state, provider, size, state.stamp()).is_none()
                 && (pool.name == made.pool || size_of(state, pool) < pool.max as usize)
         })
@@ -334,8 +364,14 @@ enum RetryAllowance {
     Fails(PoolVerdict),
 }
 
-fn tries(state: &State, pool: &Pool, image: Option<&str>, now: Millis) -> RetryAllowance {
-    let of_image = || state.made_workers().filter(|made| made.pool == pool.name && made.image.as_deref() == image);
+/// The workers of a pool and image whose failures count against the image at this time, the oldest first.
+fn image_failures<'a>(
+    state: &'a State,
+    pool: &str,
+    image: Option<&str>,
+    now: Millis,
+) -> Vec<(&'a MadeWorker, Failure, &'a String)> {
+    let of_image = || state.made_workers().filter(|made| made.pool == pool && made.image.as_deref() == image);
     let mut failed: Vec<_> = of_image()
         .filter_map(|made| match &made.phase {
             Phase::Failed { failure, message } if failure.is_of_image() => Some((made, *failure, message)),
@@ -352,6 +388,21 @@ fn tries(state: &State, pool: &Pool, image: Option<&str>, now: Millis) -> RetryA
         counts
     });
     failed.reverse();
+    failed
+}
+
+/// Whether the row of a worker that is gone has to stay, because its failure counts and the next machines are still queued.
+/// `apply` asks this, so a change of the answer needs a new feature level.
+pub(crate) fn still_counts(state: &State, made: &MadeWorker) -> bool {
+    let counted = || image_failures(state, &made.pool, made.image.as_deref(), state.stamp());
+    state.feature_level() >= POOL_SHAPES_LEVEL
+        && matches!(made.phase, Phase::Failed { failure, .. } if failure.is_of_image())
+        && counted().iter().any(|(one, ..)| one.id == made.id)
+}
+
+fn tries(state: &State, pool: &Pool, image: Option<&str>, now: Millis) -> RetryAllowance {
+    let of_image = || state.made_workers().filter(|made| made.pool == pool.name && made.image.as_deref() == image);
+    let failed = image_failures(state, &pool.name, image, now);
     let (Some((oldest, ..)), Some((newest, failure, message))) = (failed.first(), failed.last()) else {
         return RetryAllowance::Now;
     };
@@ -388,53 +439,4 @@ pub fn with_default(size: Capacity) -> Capacity {
         memory_mb: or(size.memory_mb, DEFAULT_SIZE.1),
         ..size
     }
-}
-
-/// What a worker of this size is expected to offer. A disk of unknown size counts as large enough, until the agent reports it.
-fn with_disk(size: Capacity) -> Capacity {
-    if size.storage_mb == 0 { Capacity { storage_mb: MAX_MEMORY_MB, ..size } } else { size }
-}
-
-/// A worker as it will probably be, so that jobs can be compared with it before it exists.
-pub(crate) struct Prospect {
-    pub(crate) worker: Worker,
-    /// The longest timeout that it will accept; `None`: any.
-    pub(crate) max_timeout_ms: Option<u64>,
-}
-
-/// What a provider will make of an order of this size and time: what it delivered lately, or else what is ordered.
-pub(crate) fn prospect(pool: &Pool, provider: Option<&Provider>, id: WorkerId, size: Capacity, at: Millis) -> Prospect {
-    let delivery = provider.and_then(|provider| provider.delivery(pool, size, at));
-    let mut labels = pool.labels.clone();
-    labels.insert(Pool::LABEL.to_string(), pool.name.clone());
-    // What every agent of this release says of itself.
-    labels.insert("hodei.agent".to_string(), agent::FILES.to_string());
-    let delivered = delivery.as_ref().map(|delivery| delivery.architecture.clone());
-    let architecture =
-        delivered.or_else(|| pool.architecture()).or_else(|| provider?.settings.get("architecture").cloned());
-    let worker = Worker {
-        id,
-        state: WorkerState::Creating,
-        session: SessionId::default(),
-        past_sessions: Vec::new(),
-        stream: 0,
-        gateway: None,
-        capacity: delivery.as_ref().map_or(with_disk(size), |delivery| delivery.capacity),
-        used: Capacity::default(),
-        labels,
-        version: String::new(),
-        architecture: architecture.unwrap_or_else(|| "x86_64".to_string()),
-        kernel: String::new(),
-        hostname: String::new(),
-        boot_id: String::new(),
-        provider: provider.map(|provider| provider.name.clone()),
-        registered_at: Millis(0),
-        opened_at: Millis(0),
-        drain: None,
-        removed_at: None,
-        recent: Worker::RECENT_BEST,
-        flaps: Flaps::default(),
-        set_aside: None,
-    };
-    Prospect { worker, max_timeout_ms: delivery.and_then(|delivery| delivery.max_timeout_ms()) }
 }

@@ -212,7 +212,7 @@ pub struct MadeWorker {
     pub wanted_at: Millis,
     /// When it was last doing something: making progress, or running a job.
     pub active_at: Millis,
-    /// When its provider had removed everything of it.
+    /// When its provider had removed everything of it. The row's retention starts then, and again while its failure counts.
     pub gone_at: Option<Millis>,
     #[serde(deserialize_with = "MadeWorker::deserialize_more")]
     pub more: More<1>,

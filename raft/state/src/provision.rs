@@ -19,18 +19,22 @@
 //! jobs with this image wait for the next try. Other failures concern the provider: it is left alone for a while, other
 //! pools are tried, and the jobs wait.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use crate::{
     apply::MAX_REMOVALS,
     command::Command,
+    delivery::{Prospect, prospect},
     fit,
     groups::Planned,
     ids::{Caller, JobId, Millis, Mono, Now, TokenId, WorkerId},
     leader_memory::LeaderMemory,
     more::More,
     plan::Plan,
-    pools::{Prospect, is_custom, prospect, verdict, warm},
+    pools::{is_custom, next_try, verdict, warm},
     preemption::preempts_for,
     provider::{Failure, MadeWorker, Phase, Pool, ProviderState},
     queue::{Class, Order},
@@ -95,7 +99,7 @@ pub fn provision(state: &State, memory: &LeaderMemory, now: Now, plan: &Plan) ->
 
 /// A worker that has, or will have, room for jobs.
 struct AvailableWorker<'a> {
-    worker: Worker,
+    worker: Cow<'a, Worker>,
     /// `None` if the cluster has not made it, or if this call wants it.
     made: Option<&'a MadeWorker>,
     /// The image that its jobs name.
@@ -108,10 +112,14 @@ struct AvailableWorker<'a> {
 }
 
 impl<'a> AvailableWorker<'a> {
-    fn new(Prospect { worker, max_timeout_ms }: Prospect, made: Option<&'a MadeWorker>) -> Self {
+    fn new(worker: Cow<'a, Worker>, made: Option<&'a MadeWorker>) -> Self {
         let image = made.and_then(|made| made.image.clone());
         let jobs_left = made.map_or(u64::MAX, |made| jobs_left(made.jobs, made.assigned));
-        Self { free: worker.free(), worker, made, image, jobs_left, max_timeout_ms }
+        Self { free: worker.free(), worker, made, image, jobs_left, max_timeout_ms: None }
+    }
+
+    fn expected(Prospect { worker, max_timeout_ms }: Prospect, made: Option<&'a MadeWorker>) -> Self {
+        Self { max_timeout_ms, ..Self::new(Cow::Owned(worker), made) }
     }
 
     fn suits(&self, spec: &JobSpec, now: Millis) -> bool {
@@ -166,7 +174,7 @@ impl<'a> Provisioner<'a> {
             let Some(worker) = state.worker(*id).filter(|_| !state.is_revoked(Caller::Agent(*id))) else { continue };
             let made = state.made_worker(*id);
             if memory.lacks(worker.session_ref()).is_none() && made.is_none_or(MadeWorker::takes_jobs) {
-                available.push(AvailableWorker::new(Prospect { worker: worker.clone(), max_timeout_ms: None }, made));
+                available.push(AvailableWorker::new(Cow::Borrowed(worker), made));
             }
         }
         let mut pools: BTreeMap<&str, (u32, u64)> =
@@ -176,8 +184,8 @@ impl<'a> Provisioner<'a> {
                 *count += 1;
             }
             if let (true, Some(pool)) = (is_on_its_way(state, made), state.pool(&made.pool)) {
-                let prospect = prospect(pool, state.provider(&made.provider), made.id, made.size, made.wanted_at);
-                available.push(AvailableWorker::new(prospect, Some(made)));
+                let prospect = prospect(pool, state.provider(&made.provider), made.id, made.size);
+                available.push(AvailableWorker::expected(prospect, Some(made)));
             }
         }
         // The last ones are released first: those that have not started, and among them the newest.
@@ -296,7 +304,7 @@ impl<'a> Provisioner<'a> {
             }
             let (provider, size) = match verdict(state, pool, spec, now) {
                 PoolVerdict::Serves { provider, size, one } => {
-                    // One worker shows whether the image works again.
+                    // One worker shows whether the next ones would be of use.
                     left = if one { 1 } else { left };
                     (provider, size)
                 }
@@ -312,20 +320,20 @@ impl<'a> Provisioner<'a> {
                     self.wake(trouble.next_try);
                     continue;
                 }
+                PoolVerdict::Unsuitable | PoolVerdict::TooSmall(_) | PoolVerdict::EndsTooSoon { .. } => {
+                    next_try(state, pool, spec, now).into_iter().for_each(|at| self.wake(at));
+                    continue;
+                }
                 PoolVerdict::Missing
                 | PoolVerdict::OtherImages
-                | PoolVerdict::Unsuitable
-                | PoolVerdict::TooSmall(_)
-                | PoolVerdict::EndsTooSoon { .. }
                 | PoolVerdict::NoProvider
                 | PoolVerdict::Full { .. } => continue,
             };
             let image = || fit::image(spec).map(str::to_string);
-            let now = self.now;
             let new_worker = || AvailableWorker {
                 image: image(),
                 jobs_left: jobs_left(pool.jobs_per_worker, 0),
-                ..AvailableWorker::new(prospect(pool, state.provider(&provider), WorkerId(0), size, now), None)
+                ..AvailableWorker::expected(prospect(pool, state.provider(&provider), WorkerId(0), size), None)
             };
             while left > 0 && self.result.wants.len() < MAX_WANTS && self.may_grow(pool) {
                 self.add(pool, &provider, image(), size);

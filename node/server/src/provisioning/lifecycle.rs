@@ -20,7 +20,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{Provisioner, RETRY_DELAY, engines::EngineResult};
+use super::{Provisioner, RETRY_DELAY, engines::EngineResult, notes::Note};
 
 /// The first and the longest time between two polls.
 const POLL_INTERVAL_RANGE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
@@ -35,7 +35,7 @@ const APPEARANCE_TIMEOUT: Duration = Duration::from_secs(240);
 /// Does what the state wants of the worker, until it is gone.
 pub(super) async fn run(acting: Provisioner, id: WorkerId, engine: EngineResult) {
     let mut changes = acting.handle.subscribe(Topic::Worker(id));
-    let life = Lifecycle { acting: &acting, engine: &engine, id };
+    let life = Lifecycle { acting: &acting, engine: &engine, id, note: acting.notes.begin(id) };
     let is_custom = life.provider().is_ok_and(|provider| provider.kind() == "custom");
     let mut polls = Backoff::new(POLL_INTERVAL_RANGE);
     let mut removals =
@@ -107,6 +107,7 @@ struct Lifecycle<'a> {
     acting: &'a Provisioner,
     engine: &'a EngineResult,
     id: WorkerId,
+    note: Note<'a>,
 }
 
 impl Lifecycle<'_> {
@@ -116,6 +117,10 @@ impl Lifecycle<'_> {
 
     fn is_in(&self, phase: &Phase) -> bool {
         self.acting.handle.view().state.made_worker(self.id).is_some_and(|made| made.phase == *phase)
+    }
+
+    fn has_stored_messages(&self) -> bool {
+        self.acting.handle.view().state.feature_level() >= POOL_SHAPES_LEVEL
     }
 
     /// Makes the worker, unless it is released meanwhile.
@@ -141,7 +146,10 @@ impl Lifecycle<'_> {
                     Step::Created => self.report(Phase::Created, None, None).await,
                     // The engine's own id is reported with this step, below.
                     Step::Started => {}
-                    Step::Waits(words) => self.report(Phase::Wanted, None, Some(&words)).await,
+                    Step::Waits(words) if self.has_stored_messages() => {
+                        self.report(Phase::Wanted, None, Some(&words)).await
+                    }
+                    Step::Waits(words) => self.note.write(one_line(&words)),
                 }
             }
         };
@@ -182,14 +190,14 @@ impl Lifecycle<'_> {
             Ok(Some(polled)) => polled,
             Ok(None) if Instant::now() >= watch.missed_at => return self.vanished(made.phase == Phase::Enrolled).await,
             Ok(None) => return,
-            Err(failure) => return self.note(made, watch, &failure.words).await,
+            Err(failure) => return self.waits(made, watch, &failure.words).await,
         };
         watch.missed_at = Instant::now();
         match observed.phase {
             Seen::Running if made.phase == Phase::Created => {
                 self.report(Phase::Started, None, Some(&observed.words)).await;
             }
-            Seen::Created | Seen::Running => self.note(made, watch, &observed.words).await,
+            Seen::Created | Seen::Running => self.waits(made, watch, &observed.words).await,
             Seen::Exited(exit) => {
                 let words =
                     observed.failure().map_or_else(|| "its agent has ended".to_owned(), |failure| failure.words);
@@ -204,9 +212,10 @@ impl Lifecycle<'_> {
     }
 
     /// Reports what a worker waits for, if that has changed. A message may have a clock in it, so reports get rarer.
-    async fn note(&self, made: &MadeWorker, watch: &mut Watch, words: &str) {
+    async fn waits(&self, made: &MadeWorker, watch: &mut Watch, words: &str) {
+        self.note.write(one_line(words));
         let is_news = made.is_coming() && made.message().unwrap_or_default() != one_line(words);
-        if is_news && Instant::now() >= watch.next_message_at {
+        if is_news && self.has_stored_messages() && Instant::now() >= watch.next_message_at {
             watch.next_message_at = Instant::now() + watch.messages.next();
             self.report(made.phase.clone(), None, Some(words)).await;
         }
@@ -270,7 +279,8 @@ impl Lifecycle<'_> {
 
     /// Reports a step. With a phase that the worker has reached already, only the `message` counts.
     async fn report(&self, phase: Phase, engine_id: Option<String>, message: Option<&str>) {
-        let message = message.filter(|_| self.acting.handle.view().state.feature_level() >= POOL_SHAPES_LEVEL);
+        self.note.write(message.map(one_line).unwrap_or_default());
+        let message = message.filter(|_| self.has_stored_messages());
         let more =
             message.map_or_else(More::default, |words| More::default().with(MadeWorker::MESSAGE, &one_line(words)));
         self.acting.commit(Command::WorkerStep { worker: self.id, phase, engine_id, more }).await;

@@ -13,6 +13,7 @@ mod engines;
 mod initial;
 mod inspector;
 mod lifecycle;
+mod notes;
 mod size;
 mod spec;
 mod sweep;
@@ -44,6 +45,7 @@ pub use self::{
     agents::Agents,
     initial::{InitialProvider, wanted},
     inspector::Inspector,
+    notes::Notes,
 };
 use crate::{pki::authorities::Authorities, secret_sources::Sources, secrets::KeyRing};
 
@@ -69,6 +71,7 @@ pub struct Provisioner {
     /// Opens the node's port on the networks of engines.
     pub listeners: WorkerListeners,
     pub agents: Agents,
+    pub notes: Notes,
 }
 
 /// Makes the node's first providers, and keeps the tasks of its engines, until `stop`.

@@ -398,6 +398,9 @@ impl State {
     /// Records that a made worker did something, and how many jobs it was given.
     pub(super) fn made_worker_active(&mut self, id: WorkerId, assigned: u32) {
         if let Some(made) = self.made_worker(id).cloned() {
+            if made.assigned == 0 && assigned > 0 {
+                self.record_use(&made);
+            }
             let assigned = made.assigned.saturating_add(assigned);
             self.put_made(MadeWorker { assigned, active_at: self.stamp(), ..made });
         }

@@ -1,0 +1,73 @@
+//! Progress messages from engines about the workers that this node is creating.
+//!
+//! `job explain` shows them. The state has them too, for all nodes, but with a delay and only from feature level 4 on.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use hodei_state::ids::WorkerId;
+
+/// Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub struct Notes(Arc<Mutex<BTreeMap<WorkerId, String>>>);
+
+impl Notes {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<WorkerId, String>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// What the worker waits for, if anything.
+    #[must_use]
+    pub fn of(&self, worker: WorkerId) -> Option<String> {
+        self.lock().get(&worker).cloned()
+    }
+
+    /// The note of one worker, which is empty at first.
+    pub(super) fn begin(&self, worker: WorkerId) -> Note<'_> {
+        Note { notes: self, worker }
+    }
+}
+
+/// Removes what was noted when it is dropped.
+pub(super) struct Note<'a> {
+    notes: &'a Notes,
+    worker: WorkerId,
+}
+
+impl Note<'_> {
+    /// Without words, the worker waits for nothing.
+    pub(super) fn write(&self, words: String) {
+        let mut notes = self.notes.lock();
+        if words.is_empty() {
+            notes.remove(&self.worker);
+        } else {
+            notes.insert(self.worker, words);
+        }
+    }
+}
+
+impl Drop for Note<'_> {
+    fn drop(&mut self) {
+        self.write(String::new());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_note_is_there_as_long_as_its_worker_waits() {
+        let (notes, worker) = (Notes::default(), WorkerId(1));
+        let note = notes.begin(worker);
+        note.write("no room".to_owned());
+        assert_eq!(notes.of(worker).as_deref(), Some("no room"));
+        note.write(String::new());
+        assert_eq!(notes.of(worker), None);
+        note.write("no room".to_owned());
+        drop(note);
+        assert_eq!(notes.of(worker), None);
+    }
+}
