@@ -18,8 +18,8 @@ export HODEI_BIN_DIR
 
 "$tools/bin/ruff" check
 "$tools/bin/ruff" format --check
-"$tools/bin/ruff" check deploy/secret-sources/vault
-"$tools/bin/mypy" --strict deploy/secret-sources/vault
+"$tools/bin/ruff" check deploy/secret-sources/vault scripts/vault-test
+"$tools/bin/mypy" --strict deploy/secret-sources/vault scripts/vault-test/stalling.py
 "$tools/bin/mypy" --strict --scripts-are-modules --ignore-missing-imports deploy/providers/{ec2,slurm} scripts/ec2-test/cloud.py
 cd node/python
 "$tools/bin/mypy" --strict

@@ -40,6 +40,7 @@ async fn the_log_names_who_changed_what_and_shows_no_value() {
     let all = lines(&cluster);
     assert!(!format!("{all:?}").contains(value), "{all:?}");
     assert!(all.iter().all(|line| !line["did"].as_str().unwrap().contains("List")), "{all:?}");
+    assert!(all.iter().all(|line| line["result"] != "feature_level"), "a join is no refusal: {all:?}");
     let put = told("SecretService/PutSecret").expect("a line of the secret");
     assert_eq!((put["on"].as_str(), put["result"].as_str()), (Some("db/password"), Some("done")));
     assert!(put["who"].as_str().unwrap().starts_with("admin/") && put["from"] == "127.0.0.1", "{put}");

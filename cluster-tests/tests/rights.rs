@@ -78,6 +78,7 @@ async fn a_user_gets_neither_the_secret_nor_the_work_of_another() {
     let failed = admin.json(&["job", "get", &held]).await;
     assert_eq!(failed["submitted_by_name"], "anna");
     assert!(failed["reason"].to_string().contains("anna may not use the secret db"), "{failed}");
+    assert_eq!(failed["reason"]["cause"], "no_secret");
 
     // What anna has put does not get the secret when bob runs it.
     admin.ok(&["secret", "allow", "db", "bob"]).await;

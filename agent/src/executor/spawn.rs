@@ -245,10 +245,15 @@ impl Plan {
 
     /// The user of a job that may be started; `None`: the agent's.
     fn user(&self) -> Result<Option<Account>, NotStarted> {
+        let secrets = self.job.secrets.check(&self.job.spec);
         if !self.job.cannot_start.is_empty() {
-            return Err(NotStarted::other(self.job.cannot_start.clone()));
+            let said = NotStarted::other(self.job.cannot_start.clone());
+            return Err(NotStarted {
+                obstacle: secrets.err().map_or(said.obstacle, |missing| missing.obstacle),
+                ..said
+            });
         }
-        self.job.secrets.check(&self.job.spec)?;
+        secrets?;
         self.accounts.of(&self.job.spec.user)
     }
 

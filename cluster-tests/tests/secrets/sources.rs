@@ -75,6 +75,7 @@ async fn a_gateway_without_the_source_gets_the_value_from_another_node() {
     .await;
     let failed = cluster.wait_state(&submit().await, "Failed").await;
     assert_eq!(failed["reason"]["message"], "secret db: source files: no such path");
+    assert_eq!(failed["reason"]["cause"], "no_secret");
     assert!(cli.run(&["secret", "link", "db", "../files", "db"]).await.expect(2).stderr.contains("source: expected"));
     wait::until_true("doctor names the node without the source", WAIT_TIMEOUT, async || {
         cli.run(&["doctor"]).await.text().contains("node 2: cannot run")

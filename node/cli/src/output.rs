@@ -78,7 +78,7 @@ pub fn print_list<T: Serialize, const N: usize>(
     format: Format,
     items: &[T],
     header: [&str; N],
-    row: fn(&T) -> [String; N],
+    row: impl Fn(&T) -> [String; N],
     id: fn(&T) -> &str,
 ) -> CommandResult {
     match format {
@@ -172,7 +172,8 @@ pub fn csv_record<T: AsRef<str>>(cells: impl IntoIterator<Item = T>) -> String {
     cells.into_iter().map(cell).collect::<Vec<_>>().join(",")
 }
 
-/// A table without lines: a header and rows.
+/// A table without lines: a header and rows. A column whose title ends in `?` is shown only if it has a value, so a cluster that does
+/// not use a feature prints the table that scripts know.
 #[must_use]
 pub fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
     render_table(&header, &mut rows.into_iter().map(Vec::from))
@@ -180,13 +181,18 @@ pub fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [
 
 /// Not generic, so that it is compiled once and not for each table.
 fn render_table(header: &[&str], rows: &mut dyn Iterator<Item = Vec<String>>) -> String {
+    let mut is_shown: Vec<bool> = header.iter().map(|title| !title.ends_with('?')).collect();
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_header(header);
+    table.load_preset(presets::NOTHING).set_header(header.iter().map(|title| title.trim_end_matches('?')));
     for row in rows {
+        is_shown.iter_mut().zip(&row).for_each(|(is_shown, cell)| *is_shown |= !cell.is_empty());
         table.add_row(row);
     }
-    for column in table.column_iter_mut() {
+    for (column, is_shown) in table.column_iter_mut().zip(is_shown) {
         column.set_padding((0, 2));
+        if !is_shown {
+            column.set_constraint(comfy_table::ColumnConstraint::Hidden);
+        }
     }
     table.lines().map(|line| line.trim_end().to_owned()).collect::<Vec<_>>().join("\n")
 }
@@ -231,5 +237,12 @@ mod tests {
     fn tables_have_no_lines_and_no_trailing_blanks() {
         let text = table(["ID", "STATE"], [["1".into(), "voter".into()], ["22".into(), "x".into()]]);
         assert_eq!(text, "ID  STATE\n1   voter\n22  x");
+    }
+
+    #[test]
+    fn an_optional_column_needs_a_value() {
+        let text = |owner: &str| table(["ID", "FOR?", "OWNER?", "END"], [["1", "", owner, ""].map(str::to_owned)]);
+        assert_eq!(text(""), "ID  END\n1");
+        assert_eq!(text("ana"), "ID  OWNER  END\n1   ana");
     }
 }

@@ -110,7 +110,7 @@ impl State {
     pub fn seals(&self) -> impl Iterator<Item = (SealedItem, SecretsKeyId)> {
         let ca_keys = self.sealed_ca_keys().map(|(number, _, sealed)| (SealedItem::CaKey(number), sealed.key));
         // A secret that is linked to a source has no value here.
-        let secrets = self.secrets().filter(|secret| secret.len > 0);
+        let secrets = self.secrets().filter(|secret| !secret.is_linked());
         ca_keys.chain(secrets.map(|secret| (SealedItem::Secret(secret.id), secret.key)))
     }
 

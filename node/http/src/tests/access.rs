@@ -4,8 +4,11 @@ use axum::{
     body::Body,
     http::{Request, header},
 };
-use hodei_state::key::Scope;
+use hodei_proto::v1::RevokeUserRequest;
+use hodei_server::api::{Call, deadline};
+use hodei_state::{ids::Caller, key::Scope};
 use serde_json::{Value, json};
+use tonic::Code;
 use tower::ServiceExt as _;
 
 use super::{ADMIN, Node, as_admin};
@@ -27,15 +30,33 @@ async fn names_stand_beside_ids_and_a_user_key_of_an_administrator_has_a_users_r
     let limit = node.send(request("PUT", "/limits/user:ana", &json!({ "running": 2 }))).await.1;
     assert_eq!((&limit["name"], &limit["user_name"]), (&json!(format!("user:{ADMIN}")), &json!("Ana")));
 
-    let put_limit = async |scope| {
-        let put = request("PUT", "/limits/deploy", &json!({ "running": 2 }));
-        as_admin(&node.api, scope).oneshot(put).await.unwrap().status()
+    let put_limits = async |scope, expected: u16| {
+        for name in ["deploy", "queue:ci", "user:ana"] {
+            let put = request("PUT", &format!("/limits/{name}"), &json!({ "running": 2 }));
+            assert_eq!(as_admin(&node.api, scope).oneshot(put).await.unwrap().status(), expected, "{name}");
+        }
     };
-    assert_eq!(put_limit(Scope::User).await, 200);
+    put_limits(Scope::User, 200).await;
     assert_eq!(node.send(request("PATCH", "/cluster", &json!({ "rights": "mine" }))).await.0, 400);
     assert_eq!(node.send(request("PATCH", "/cluster", &json!({ "rights": "owners" }))).await.0, 200);
     assert_eq!(node.get("/api/v1/cluster").await.1["rights"], "owners");
-    assert_eq!(put_limit(Scope::User).await, 403);
-    assert_eq!(put_limit(Scope::Admin).await, 200);
+    put_limits(Scope::User, 403).await;
+    put_limits(Scope::Admin, 200).await;
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_text_that_is_neither_a_name_nor_an_id_is_bad_input_for_a_revocation() {
+    let node = Node::start().await;
+    for (id, expected) in [
+        ("ana", Code::InvalidArgument),
+        ("12", Code::InvalidArgument),
+        ("dead", Code::NotFound),
+        ("01a2af31-0000-7000-8000-00000000dead", Code::NotFound),
+    ] {
+        let call = Call { caller: Caller::Admin(ADMIN), by: deadline::after(None), limited: false };
+        let refused = node.api.cluster.revoke_user(call, RevokeUserRequest { id: id.to_owned() }).await.unwrap_err();
+        assert_eq!(refused.code(), expected, "{id}");
+    }
     node.stop().await;
 }

@@ -1,8 +1,14 @@
 //! Filters and pages of the audit log.
 
-use std::fs;
+use std::{fs, net::TcpListener, sync::Arc, time::Duration};
 
+use hodei_proto::v1::ReadAuditRequest;
+use hodei_raft::Dialer;
+use hodei_server::api::{Call, audit::Audit};
+use hodei_state::ids::{Caller, NodeId};
 use serde_json::{Value, json};
+use tokio::time::Instant;
+use tonic::transport::Channel;
 
 use super::{ADMIN, Node};
 
@@ -48,5 +54,35 @@ async fn the_audit_log_is_filtered_and_paged_and_names_the_silent_nodes() {
         assert_eq!((status.as_u16(), error["details"]["field"].as_str()), (400, query.split('=').next()), "{error}");
     }
     assert_eq!(node.get("/api/v1/audit?who=nobody").await.1["code"], "unknown_user");
+    node.stop().await;
+}
+
+/// Peers whose connections the kernel accepts, and that never answer.
+struct Hanging(TcpListener);
+
+impl Dialer for Hanging {
+    fn channel(&self, _: NodeId) -> Option<Channel> {
+        Some(Channel::from_shared(format!("http://{}", self.0.local_addr().unwrap())).unwrap().connect_lazy())
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hanging_nodes_delay_one_page_and_hide_no_line_of_the_others() {
+    let node = Node::start().await;
+    let directory = node.dir.path().join("audit");
+    let line = "{\"at\":\"2026-12-21T09:30:00Z\",\"node\":1,\"did\":\"x\",\"result\":\"done\"}\n";
+    fs::create_dir(&directory).unwrap();
+    fs::write(directory.join("2026-12-21.jsonl"), line.repeat(2)).unwrap();
+    let peers = Arc::new(Hanging(TcpListener::bind("127.0.0.1:0").unwrap()));
+    let audit = Audit::new(node.handle.clone(), peers, directory);
+    let mut page_token = String::new();
+    for reason in ["it did not answer in time", "it failed on an earlier page"] {
+        let call = Call { caller: Caller::Admin(ADMIN), by: Instant::now() + Duration::from_secs(12), limited: false };
+        let request = ReadAuditRequest { limit: 1, page_token, ..Default::default() };
+        let page = audit.read_audit(call, request).await.unwrap();
+        let silent: Vec<_> = page.silent_nodes.iter().map(|silent| (silent.node, silent.reason.as_str())).collect();
+        assert_eq!((page.lines.len(), silent), (1, vec![(2, reason), (3, reason)]));
+        page_token = page.next_page_token;
+    }
     node.stop().await;
 }

@@ -39,3 +39,10 @@ pub fn with_names(state: &State, mut event: v1::ExecutionEvent) -> v1::Execution
     }
     event
 }
+
+/// The digits of a text that may be a user's id or its end: at least four, in lower case and without hyphens.
+#[must_use]
+pub fn id_digits(text: &str) -> Option<String> {
+    let digits = text.to_ascii_lowercase().replace('-', "");
+    (digits.len() >= 4 && digits.bytes().all(|digit| digit.is_ascii_hexdigit())).then_some(digits)
+}

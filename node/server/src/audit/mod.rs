@@ -155,6 +155,11 @@ pub fn about(object: impl FnOnce() -> Option<String>) {
     });
 }
 
+/// The present request gets no line.
+pub fn omit() {
+    let _ = CURRENT.try_with(|entry| entry.line.lock().take());
+}
+
 /// Notes that the present request uploads the bundle with this digest. There may be an upload for each submission.
 pub fn uploads(digest: impl std::fmt::Display) {
     let _ = CURRENT.try_with(|entry| {

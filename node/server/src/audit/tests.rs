@@ -61,6 +61,17 @@ async fn a_request_that_nobody_waits_for_has_a_line_too() {
 }
 
 #[tokio::test]
+async fn an_omitted_request_has_no_line() {
+    let (log, mut lines) = Log::new();
+    let answering = async {
+        omit();
+        Ok(Status::aborted("try again").into_http())
+    };
+    log.follow(admin(), SECRET, answering).await.unwrap();
+    assert!(lines.taken.try_recv().is_err());
+}
+
+#[tokio::test]
 async fn a_stream_of_submissions_is_one_line_with_their_number() {
     let (log, mut lines) = Log::new();
     let answers = futures::stream::iter(1..=3).map(|job| {

@@ -212,9 +212,14 @@ impl State {
         };
         let of_job = |job| self.job(job).map(|job| job.owner);
         match object {
-            // These two hold with shared rights, too.
+            // These two hold with shared rights, too. Only the owners' rights keep an administrator's API key from a limit.
             Owned::Terminal(job) => check("job", &job, of_job(job)),
-            Owned::Limit(name) if matches!(Group::of_limit(name), Ok(Group::Queue(_) | Group::User(_))) => {
+            Owned::Limit(name)
+                if matches!(
+                    (caller, Group::of_limit(name)),
+                    (Caller::User(_), Ok(Group::Queue(_) | Group::User(_)))
+                ) =>
+            {
                 Err(Refusal::NotAllowed { caller })
             }
             _ if self.rights() == Rights::Shared => Ok(()),

@@ -37,21 +37,22 @@ impl State {
 
     /// Replaces a seal and nothing else. A command that another `put`, a removal or a rotation has overtaken changes nothing.
     pub(super) fn reseal(&mut self, Reseal { item, sealed, more: _ }: &Reseal) -> Result {
-        let is_newest = self.newest_secrets_key().is_some_and(|key| key.link.new_id() == sealed.key);
-        if !is_newest || !self.stale_seals().any(|stale| stale == *item) {
+        if self.newest_secrets_key().is_none_or(|key| key.link.new_id() != sealed.key) {
             return Ok(Outcome::Unchanged);
         }
         let check_length = |old: usize| check(old == sealed.bytes.len(), "sealed", "a value of the same length");
         match *item {
             SealedItem::Secret(id) => {
-                let Some(secret) = self.secret(id).cloned() else { return Ok(Outcome::Unchanged) };
+                let stale = self.secret(id).filter(|secret| !secret.is_linked() && secret.key != sealed.key);
+                let Some(secret) = stale.cloned() else { return Ok(Outcome::Unchanged) };
                 check_length(secret.len as usize)?;
                 // The new parts overwrite all old ones, because the length is the same.
                 self.insert_secret(Secret { key: sealed.key, ..secret }, &sealed.bytes);
             }
             SealedItem::CaKey(number) => {
-                let old = self.sealed_ca_keys().find(|(of, ..)| *of == number).map(|(.., old)| old.bytes.len());
-                check_length(old.unwrap_or_default())?;
+                let stale = self.sealed_ca_keys().find(|(of, _, old)| *of == number && old.key != sealed.key);
+                let Some(length) = stale.map(|(.., old)| old.bytes.len()) else { return Ok(Outcome::Unchanged) };
+                check_length(length)?;
                 self.set_sealed_ca_key(number, sealed.clone());
             }
         }

@@ -3,7 +3,7 @@
 use super::State;
 use crate::{
     access::{Rights, RightsSetting, SecretUsers, User, UserName, user_key},
-    ids::{Caller, TokenId, UserId},
+    ids::{Caller, Role, TokenId, UserId},
     more::More,
     provider::name_key,
 };
@@ -30,6 +30,8 @@ impl State {
     /// The user that a token with a name is for.
     #[must_use]
     pub fn user_of_token(&self, token: TokenId) -> Option<&User> {
+        // Pools create thousands of tokens for agents.
+        self.token(token).filter(|token| matches!(token.role, Role::User | Role::Admin))?;
         self.users.iter().map(|(_, user)| user).find(|user| user.token == Some(token))
     }
 

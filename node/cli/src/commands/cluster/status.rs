@@ -3,6 +3,7 @@
 use hodei_objects::json::Cluster;
 use hodei_objects::upgrade::waits_for;
 use hodei_proto::v1::{PendingUpgrade, StatusRequest, StatusResponse};
+use hodei_state::access::Rights;
 use serde::Serialize;
 
 use super::{nodes_quiet, nodes_table};
@@ -27,11 +28,11 @@ impl Output for ClusterStatus {
         let status = &self.0;
         let leader = status.leader.map_or_else(|| "none known".to_owned(), |leader| format!("node {leader}"));
         format!(
-            "cluster {}, leader: {leader}, term {}, as node {} sees it\nrights: {}\n\n{}{}",
+            "cluster {}, leader: {leader}, term {}, as node {} sees it{}\n\n{}{}",
             status.cluster_id,
             status.term,
             status.answered_by,
-            Cluster::from(status).rights,
+            if status.rights == Rights::Owners.as_str() { "\nrights: owners" } else { "" },
             nodes_table(&status.nodes, status.leader),
             status.upgrade.as_ref().map(|upgrade| format!("\n\n{}", upgrade_text(upgrade))).unwrap_or_default(),
         )

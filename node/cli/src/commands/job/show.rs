@@ -125,7 +125,7 @@ impl Output for JobList {
                 json::name(job.submitted_by.as_ref()).unwrap_or_default(),
             ]
         });
-        output::table(["ID", "NAME", "STATE", "REASON", "ATTEMPT", "WORKER", "SUBMITTED", "OWNER"], rows)
+        output::table(["ID", "NAME", "STATE", "REASON", "ATTEMPT", "WORKER", "SUBMITTED", "OWNER?"], rows)
     }
 
     fn json(&self) -> impl Serialize {

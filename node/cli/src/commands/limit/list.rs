@@ -14,7 +14,7 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let answer = global.client()?.read(&ListLimitsRequest {}).await?;
         let limits: Vec<_> = answer.limits.iter().map(Limit::from).collect();
-        output::print_list(global.output, &limits, ["NAME", "RUNNING", "MOST", "WEIGHT", "USER"], row, |limit| {
+        output::print_list(global.output, &limits, ["NAME", "RUNNING", "MOST", "WEIGHT", "USER?"], row, |limit| {
             &limit.name
         })
     }

@@ -28,7 +28,7 @@ impl Args {
             }
             message.page_token = page.next_page_token;
         };
-        let header = ["ID", "NAME", "STATE", "JOBS", "ENDED", "FAILED", "UPDATED", "OWNER"];
+        let header = ["ID", "NAME", "STATE", "JOBS", "ENDED", "FAILED", "UPDATED", "OWNER?"];
         output::print_list(global.output, &pipelines, header, row, |pipeline| &pipeline.id)?;
         if are_more {
             output::note_more(pipelines.len(), "pipelines");

@@ -14,7 +14,7 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let answer = global.client()?.read(&ListSchedulesRequest {}).await?;
         let schedules: Vec<_> = answer.schedules.iter().map(Schedule::from).collect();
-        let header = ["NAME", "NEXT", "LAST", "RESULT", "CRON", "TIMEZONE", "HEALTH", "LAST SUCCESS", "OWNER"];
+        let header = ["NAME", "NEXT", "LAST", "RESULT", "CRON", "TIMEZONE", "HEALTH", "LAST SUCCESS", "OWNER?"];
         output::print_list(global.output, &schedules, header, row, |schedule| &schedule.name)
     }
 }

@@ -32,7 +32,7 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let tokens = tokens(&global.client()?).await?;
         let tokens: Vec<_> = tokens.iter().map(Token::from).collect();
-        let header = ["ID", "ROLE", "STATE", "USES LEFT", "EXPIRES", "LET IN", "FOR"];
+        let header = ["ID", "ROLE", "STATE", "USES LEFT", "EXPIRES", "LET IN", "FOR?"];
         output::print_list(global.output, &tokens, header, row, |token| &token.id)
     }
 }

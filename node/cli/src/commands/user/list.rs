@@ -13,7 +13,7 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let users = users(&global.client()?).await?;
         let users: Vec<_> = users.iter().map(User::from).collect();
-        let header = ["ID", "ROLE", "STATE", "ENROLLED", "REVOKED", "NAME"];
+        let header = ["ID", "ROLE", "STATE", "ENROLLED", "REVOKED", "NAME?"];
         output::print_list(global.output, &users, header, row, |user| &user.id)
     }
 }

@@ -1,5 +1,6 @@
 //! `user revoke ID`.
 
+use hodei_objects::convert::users::id_digits;
 use hodei_proto::v1::{Identity, RevokeUserRequest};
 
 use crate::{
@@ -37,10 +38,9 @@ impl Args {
 
 /// The user whose id ends in these digits, because nodes without names take only whole ids. `None`: the node decides.
 async fn complete(client: &Client, typed: &str) -> Result<Option<Identity>, Failure> {
-    let digits = typed.to_ascii_lowercase().replace('-', "");
-    let is_id = digits.len() >= 4 && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
+    let Some(digits) = id_digits(typed) else { return Ok(None) };
     let mut all: Vec<_> = users(client).await?.into_iter().filter_map(|user| user.identity).collect();
-    if !is_id || all.iter().any(|who| !who.name.is_empty()) {
+    if all.iter().any(|who| !who.name.is_empty()) {
         return Ok(None);
     }
     all.retain(|who| who.id.replace('-', "").ends_with(&digits));

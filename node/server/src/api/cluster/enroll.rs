@@ -16,7 +16,7 @@ use tonic::Status;
 use uuid::Uuid;
 
 use super::Cluster;
-use crate::{api::Call, error, pki::request::Request};
+use crate::{api::Call, audit, error, pki::request::Request};
 
 impl Cluster {
     /// Enrols the holder of a token by `by`. If the same request (token, nonce, key) is repeated, it succeeds again with
@@ -34,7 +34,12 @@ impl Cluster {
             command.id = reserved;
         }
         let call = Call { caller: Caller::Node(self.myself.node), by, limited: false };
-        self.admit(call, Command::UseToken(command), &csr).await
+        self.admit(call, Command::UseToken(command), &csr).await.inspect_err(|status| {
+            // Not a refusal: a node offers one level after the other until it has found that of the cluster.
+            if error::detail(status).is_some_and(|detail| detail.code == error::code::FEATURE_LEVEL) {
+                audit::omit();
+            }
+        })
     }
 
     /// Gives a node a new id. Only the node itself can ask for this.

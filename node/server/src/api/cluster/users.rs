@@ -1,7 +1,10 @@
 //! Lists, renames and revokes users and administrators, and sets their rights.
 
 use async_recursion::async_recursion as boxed;
-use hodei_objects::convert::{to_proto, users};
+use hodei_objects::convert::{
+    to_proto,
+    users::{self, id_digits},
+};
 use hodei_proto::v1::{
     ListUsersRequest, ListUsersResponse, RenameUserRequest, RenameUserResponse, RevokeUserRequest, RevokeUserResponse,
     SetRightsRequest, SetRightsResponse, User,
@@ -13,7 +16,7 @@ use hodei_state::{
     more::More,
     registry::Identity,
 };
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::Cluster;
 use crate::{
@@ -47,7 +50,12 @@ impl Cluster {
     /// Bad input, a refusal of the state, no quorum.
     pub async fn revoke_user(&self, call: Call, request: RevokeUserRequest) -> Result<RevokeUserResponse, Status> {
         let before = call.view(&self.handle, false).await?.state;
-        let person = find::user(&before, &request.id, "id")?;
+        let person = find::user(&before, &request.id, "id").map_err(|status| match status.code() {
+            Code::NotFound if id_digits(&request.id).is_none() => {
+                error::invalid("id", format!("a name or an id from `user list`, not {:?}", request.id))
+            }
+            _ => status,
+        })?;
         if before.person(person).is_none() {
             let why = format!("{} has not enrolled; revoke the token with `hodei-node token revoke`", request.id);
             return Err(error::failed_precondition(why));
