@@ -21,14 +21,20 @@ use hodei_state::{
     spec::JobSpec,
     validate,
 };
-use tokio::time::{Instant, timeout};
+use tokio::{
+    sync::Semaphore,
+    task::spawn_blocking,
+    time::{Instant, timeout},
+};
 use tonic::Status;
 
 use super::{Call, find};
-use crate::{describe, error, leader::client::LeaderClient};
+use crate::{describe, error, leader::client::LeaderClient, provisioning::Notes};
 
 /// How long the leader may take to answer. After that, this node answers from the state alone.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The most answers that are computed at once. Each looks at all workers.
+const AT_ONCE: usize = 2;
 
 /// Answers questions about scheduling. Cheap to clone.
 #[derive(Clone)]
@@ -36,6 +42,7 @@ pub struct Explainer {
     handle: Handle,
     leader: LeaderClient,
     dialer: Arc<dyn Dialer>,
+    computing: Arc<Semaphore>,
 }
 
 /// What a question is about, after the checks.
@@ -48,7 +55,7 @@ impl Explainer {
     /// `leader` knows what this node has heard from workers if it leads. `dialer` reaches another leader.
     #[must_use]
     pub fn new(handle: Handle, leader: LeaderClient, dialer: Arc<dyn Dialer>) -> Self {
-        Self { handle, leader, dialer }
+        Self { notes: Notes::default(), handle, leader, dialer, computing: Arc::new(Semaphore::new(AT_ONCE)) }
     }
 
     /// Answers a user's question.
@@ -105,7 +112,7 @@ impl Explainer {
                 return Ok(answer);
             }
         }
-        self.explain(view, &asked).await
+        self.explain(view, asked).await
     }
 
     /// Answers another node, if this one leads.
@@ -123,7 +130,7 @@ impl Explainer {
             None => CheckedRequest::Spec(Box::new(checked(&request)?)),
         };
         let view = self.handle.read(by).await.map_err(error::read)?;
-        self.explain(view, &asked).await
+        self.explain(view, asked).await
     }
 
     /// What the whole queue waits for.
@@ -132,7 +139,7 @@ impl Explainer {
     /// No quorum, unless `stale`.
     pub async fn queue(&self, request: GetQueueStatusRequest, by: Instant) -> Result<GetQueueStatusResponse, Status> {
         if request.stale {
-            return Ok(self.backlog(&self.handle.view()).await);
+            return self.backlog(self.handle.view()).await;
         }
         let view = self.handle.read(by).await.map_err(error::read)?;
         let leadership = *self.handle.leadership().borrow();
@@ -146,7 +153,7 @@ impl Explainer {
                 Err(_) => tracing::debug!(leader, "the leader does not answer"),
             }
         }
-        Ok(self.backlog(&view).await)
+        self.backlog(view).await
     }
 
     /// Answers another node what the whole queue waits for, if this node leads.
@@ -156,13 +163,27 @@ impl Explainer {
     pub async fn queue_for_peer(&self, by: Instant) -> Result<GetQueueStatusResponse, Status> {
         self.check_leading()?;
         let view = self.handle.read(by).await.map_err(error::read)?;
-        Ok(self.backlog(&view).await)
+        self.backlog(view).await
     }
 
-    async fn backlog(&self, view: &View) -> GetQueueStatusResponse {
-        let (memory, now) = self.heard(view).await;
-        let found = backlog(&view.state, memory.as_ref(), now);
-        convert::backlog::response(&view.state, describe::position(view.position), &found, now)
+    async fn backlog(&self, view: View) -> Result<GetQueueStatusResponse, Status> {
+        let (memory, now) = self.heard(&view).await;
+        self.compute(move || {
+            let found = backlog(&view.state, memory.as_ref(), now);
+            convert::backlog::response(&view.state, describe::position(view.position), &found, now)
+        })
+        .await
+    }
+
+    /// Computes an answer apart from the runtime.
+    async fn compute<T: Send + 'static>(&self, answer: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
+        let turn = self.computing.clone().acquire_owned().await.map_err(error::internal)?;
+        spawn_blocking(move || {
+            let _turn = turn;
+            answer()
+        })
+        .await
+        .map_err(error::internal)
     }
 
     /// If this node leads: what it has heard from workers, and its clocks.
@@ -195,16 +216,17 @@ impl Explainer {
             .map(tonic::Response::into_inner)
     }
 
-    async fn explain(&self, view: View, asked: &CheckedRequest) -> Result<GetSchedulingDecisionResponse, Status> {
+    async fn explain(&self, view: View, asked: CheckedRequest) -> Result<GetSchedulingDecisionResponse, Status> {
         let (memory, now) = self.heard(&view).await;
-        let (subject, id) = match asked {
-            CheckedRequest::Job(id) => (Subject::Job(*id), Some(*id)),
-            CheckedRequest::Spec(spec) => (Subject::Spec(spec), None),
-        };
-        let found = explain(&view.state, memory.as_ref(), now, subject);
-        let unknown = || error::not_found(error::code::UNKNOWN_JOB, "the job was removed");
-        let found = found.ok_or_else(unknown)?;
-        Ok(explanation::response(&view.state, describe::position(view.position), id, &found))
+        let answer = self.compute(move || {
+            let (subject, id) = match &asked {
+                CheckedRequest::Job(id) => (Subject::Job(*id), Some(*id)),
+                CheckedRequest::Spec(spec) => (Subject::Spec(spec), None),
+            };
+            let found = explain(&view.state, memory.as_ref(), now, subject)?;
+            Some(explanation::response(&view.state, describe::position(view.position), id, &found))
+        });
+        answer.await?.ok_or_else(|| error::not_found(error::code::UNKNOWN_JOB, "the job was removed"))
     }
 }
 

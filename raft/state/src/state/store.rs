@@ -179,6 +179,9 @@ impl State {
     /// more.
     fn forget_made(&mut self, at: Millis, id: WorkerId) {
         self.indexes.gone.remove(&(at, id));
+        if let Some(made) = self.made_worker(id).filter(|made| crate::pools::still_counts(self, made)).cloned() {
+            return self.put_made(MadeWorker { gone_at: Some(self.stamp()), ..made });
+        }
         self.made_workers.remove(&id, &mut self.dirty);
         self.forget_worker(id);
         while self.token(TokenId(id.0)).is_some() {
@@ -378,6 +381,7 @@ impl State {
         let attempts: Vec<_> = self.attempts.range((id, 0)..=(id, u32::MAX)).map(|(key, _)| *key).collect();
         for key in attempts {
             self.attempts.remove(&key, &mut self.dirty);
+            self.indexes.ended_logs.remove(&key);
             if self.attempt_usage.contains(&key) {
                 self.attempt_usage.remove(&key, &mut self.dirty);
             }
