@@ -10,6 +10,8 @@ pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(50);
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(2);
+/// To spare the nodes, an agent waits for at most this part of its shortest lease.
+const LEASE_SHARE: u32 = 8;
 
 /// Connects to a node. The agent uses TLS; tests may use something else.
 pub trait Dial: Send + Sync + 'static {
@@ -55,14 +57,25 @@ pub struct Servers {
     /// Failures since the last success. The first round over all nodes has no pauses.
     failed: usize,
     backoff: Backoff,
+    /// Whether the current node has served the agent.
+    is_attached: bool,
+    reconnect_window: Duration,
 }
 
 impl Servers {
     /// The servers that the operator named come first, then the remembered ones.
     #[must_use]
     pub fn new(given: Vec<String>, remembered: &[String]) -> Self {
-        let mut servers =
-            Self { given, all: Vec::new(), at: 0, next: String::new(), failed: 0, backoff: Backoff::default() };
+        let mut servers = Self {
+            given,
+            all: Vec::new(),
+            at: 0,
+            next: String::new(),
+            failed: 0,
+            backoff: Backoff::default(),
+            is_attached: false,
+            reconnect_window: Duration::ZERO,
+        };
         servers.learn(remembered);
         servers
     }
@@ -87,6 +100,21 @@ impl Servers {
         self.next = next;
     }
 
+    /// Makes `address` the current node, and the current one the next. Returns false if `address` is no other known node.
+    pub fn move_to(&mut self, address: &str) -> bool {
+        let Some(place) = self.all.iter().position(|server| server == address).filter(|place| *place != self.at) else {
+            return false;
+        };
+        self.next = self.current().unwrap_or_default();
+        (self.at, self.is_attached) = (place, false);
+        true
+    }
+
+    /// The time over which the agents of this cluster spread their reconnections.
+    pub fn set_reconnect_window(&mut self, window: Duration) {
+        self.reconnect_window = window;
+    }
+
     /// Whether there is more than one node.
     #[must_use]
     pub fn has_choice(&self) -> bool {
@@ -107,6 +135,7 @@ impl Servers {
     /// The current node serves this agent.
     pub fn succeeded(&mut self) {
         self.failed = 0;
+        self.is_attached = true;
         self.backoff = Backoff::default();
     }
 
@@ -122,6 +151,18 @@ impl Servers {
         self.at = (self.at + 1) % self.all.len().max(1);
         self.failed += 1;
         if self.failed < self.all.len() { Duration::ZERO } else { self.backoff.pause() }
+    }
+
+    /// Like [`Servers::failed`], for the stream of a session. When a node dies, all its agents lose their streams at once. So the
+    /// pause after that, and after each round over all nodes, includes a random part of the reconnect window.
+    pub fn lost(&mut self, shortest_lease: Option<Duration>) -> Duration {
+        let (was_attached, pause) = (std::mem::take(&mut self.is_attached), self.failed());
+        if !was_attached && !self.failed.is_multiple_of(self.all.len()) {
+            return pause;
+        }
+        let window =
+            shortest_lease.map_or(self.reconnect_window, |lease| self.reconnect_window.min(lease / LEASE_SHARE));
+        pause + window.mul_f64(rand::rng().random_range(0.0..1.0))
     }
 }
 
@@ -153,6 +194,37 @@ mod tests {
         assert_eq!(servers.current().unwrap(), "b", "learning does not move the agent");
         servers.succeeded();
         assert_eq!(servers.failed(), Duration::ZERO);
+    }
+
+    #[test]
+    fn a_crowd_reconnects_over_a_window_that_leases_shorten() {
+        let first_pauses = |lease| -> Vec<Duration> {
+            let pause = || {
+                let mut servers = Servers::new(["a", "b", "c"].map(str::to_owned).to_vec(), &[]);
+                servers.set_reconnect_window(Duration::from_secs(4));
+                servers.succeeded();
+                let pause = servers.lost(lease);
+                assert_eq!(servers.lost(lease), Duration::ZERO, "the next node is tried at once");
+                pause
+            };
+            std::iter::repeat_with(pause).take(200).collect()
+        };
+        for (lease, window) in [(None, 4), (Some(120), 4), (Some(8), 1)] {
+            let (pauses, window) = (first_pauses(lease.map(Duration::from_secs)), Duration::from_secs(window));
+            assert!(pauses.iter().all(|pause| *pause <= window));
+            assert!(
+                pauses.iter().any(|pause| *pause < window / 4) && pauses.iter().any(|pause| *pause > window * 3 / 4)
+            );
+        }
+    }
+
+    #[test]
+    fn a_failed_move_leads_back_at_once() {
+        let mut servers = Servers::new(["a", "b", "c"].map(str::to_owned).to_vec(), &[]);
+        servers.set_reconnect_window(Duration::from_secs(4));
+        servers.succeeded();
+        assert!(!servers.move_to("a") && !servers.move_to("unknown") && servers.move_to("b"));
+        assert_eq!((servers.lost(None), servers.current().unwrap()), (Duration::ZERO, "a".to_owned()));
     }
 
     #[test]

@@ -4,14 +4,17 @@
 //! [`Session::run`] keeps a stream to some node. If the stream breaks, the agent opens one to the next node at once.
 //! The session continues: the agent's certificate identifies it, and each stream has a larger number than the one
 //! before. The agent obeys only the newest stream, because it reads no other. [`outbound`] sends heartbeats and
-//! everything else that the node must know. [`inbound`] acts on the messages of the node.
+//! everything else that the node must know. [`inbound`] acts on the messages of the node. A node with too many
+//! workers asks some to go to another one (`moving`).
 
 mod abandoned;
 pub mod inbound;
 pub mod link;
+mod moving;
 pub mod outbound;
 
 use std::{
+    future::pending,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -19,9 +22,10 @@ use std::{
     time::Duration,
 };
 
+use futures::future::BoxFuture;
 use hodei_proto::v1::{
-    Attach, Attached, DrainWorker, NodeMessage, RegisterRequest, UnregisterWorkerRequest, UpdateWorkerStatusRequest,
-    WorkerMessage, node_message, update_worker_status_request::Wish,
+    Attach, Attached, DrainWorker, NodeMessage, OpenTerminal, RegisterRequest, UnregisterWorkerRequest,
+    UpdateWorkerStatusRequest, WorkerMessage, node_message, update_worker_status_request::Wish,
     worker_agent_service_client::WorkerAgentServiceClient, worker_message::Kind,
 };
 use parking_lot::Mutex;
@@ -115,6 +119,8 @@ enum StreamEnd {
     Broken(String),
     /// The node refuses this agent.
     Refused(Exit),
+    /// The agent goes to another node, and has this connection to it.
+    Moved(Channel),
 }
 
 impl From<Status> for StreamEnd {
@@ -146,21 +152,26 @@ impl<D: Dial> Session<D> {
 
     /// Keeps a stream until the cluster refuses this agent for good.
     pub async fn run(&self) -> Exit {
-        let mut progress = Progress::default();
+        let (mut progress, mut dialed) = (Progress::default(), None);
         loop {
             let Some(server) = self.servers.lock().current() else {
                 return Exit::bad_input("no server to connect to");
             };
             // At level `ERROR`, so that warnings name the node even if `INFO` is filtered out.
             let span = tracing::error_span!("session", worker = %self.shared.executor.worker_id, %server);
-            let lost = self.stream(&server, &mut progress).instrument(span.clone()).await;
+            let lost = self.stream(&server, dialed.take(), &mut progress).instrument(span.clone()).await;
             if self.connected.lock().take().is_some() {
                 *self.left.lock() = Instant::now();
             }
             if let Some(exit) = span.in_scope(|| self.judge(&server, &lost, &mut progress)) {
                 return exit;
             }
-            let pause = self.servers.lock().failed();
+            if let StreamEnd::Moved(channel) = lost {
+                dialed = Some(channel);
+                continue;
+            }
+            let shortest = self.shared.leases.shortest();
+            let pause = self.servers.lock().lost(shortest);
             tokio::time::sleep(pause).await;
         }
     }
@@ -199,6 +210,10 @@ impl<D: Dial> Session<D> {
                 tracing::info!(why, "not connected to this node");
                 None
             }
+            StreamEnd::Moved(_) => {
+                tracing::info!("moving to a node with fewer workers");
+                None
+            }
             StreamEnd::Refused(exit) => {
                 tracing::warn!(why = exit.message, "this node refuses the agent");
                 let since = *progress.refused_since.get_or_insert_with(Instant::now);
@@ -215,8 +230,12 @@ impl<D: Dial> Session<D> {
     }
 
     /// Opens a stream and serves it until it is lost.
-    async fn stream(&self, server: &str, progress: &mut Progress) -> StreamEnd {
-        let channel = match self.dialer.dial(server).await {
+    async fn stream(&self, server: &str, dialed: Option<Channel>, progress: &mut Progress) -> StreamEnd {
+        let dialed = match dialed {
+            Some(channel) => Ok(channel),
+            None => self.dialer.dial(server).await,
+        };
+        let channel = match dialed {
             Ok(channel) => channel,
             Err(error) => return StreamEnd::Broken(error.to_string()),
         };
@@ -235,7 +254,7 @@ impl<D: Dial> Session<D> {
             Ok(Err(lost)) => return lost,
             Err(_) => return StreamEnd::Broken("the node did not attach in time".to_owned()),
         };
-        self.serve(messages, incoming, progress, deadline).await
+        self.serve(server, messages, incoming, progress, deadline).await
     }
 
     fn patience(&self) -> Duration {
@@ -293,6 +312,7 @@ impl<D: Dial> Session<D> {
 
     async fn serve(
         &self,
+        server: &str,
         messages: mpsc::Sender<WorkerMessage>,
         mut incoming: Streaming<NodeMessage>,
         progress: &mut Progress,
@@ -309,14 +329,21 @@ impl<D: Dial> Session<D> {
         self.shared.executor.files.nodes.follow(self.servers.lock().clone());
         *self.shared.answered.lock() = Instant::now();
         self.shared.roster.heartbeat(Heartbeat::Asked);
-        let pump = outbound::pump(Arc::clone(&self.shared), messages);
+        let pump = outbound::pump(Arc::clone(&self.shared), messages.clone());
         tokio::pin!(pump);
         let mut look = interval(STREAM_CHECK_INTERVAL);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut jumps = Jumps::new();
+        let mut moving: BoxFuture<'_, Channel> = Box::pin(pending());
         loop {
             tokio::select! {
                 message = incoming.message() => match message {
+                    Ok(Some(NodeMessage { kind: Some(node_message::Kind::Spread(spread)) })) => {
+                        self.servers.lock().set_reconnect_window(Duration::from_millis(spread.reconnect_window_ms.into()));
+                        if !spread.move_to.is_empty() {
+                            moving = Box::pin(self.move_to(spread.move_to));
+                        }
+                    }
                     Ok(Some(message)) => {
                         if let Err(lost) = self.check_cluster(&message) {
                             return lost;
@@ -326,6 +353,10 @@ impl<D: Dial> Session<D> {
                     Ok(None) => return StreamEnd::Broken("the node closed the stream".to_owned()),
                     Err(status) => return status.into(),
                 },
+                channel = &mut moving => {
+                    self.leave(server.to_owned(), messages, incoming);
+                    return StreamEnd::Moved(channel);
+                }
                 () = &mut pump => return StreamEnd::Broken("cannot send messages on this connection any more".to_owned()),
                 _ = look.tick() => {
                     inbound::sweep(&self.shared);
@@ -362,9 +393,7 @@ impl<D: Dial> Session<D> {
             Some(node_message::Kind::Attached(attached)) => self.learn(attached),
             Some(node_message::Kind::OpenTerminal(order)) => {
                 let Some(server) = self.servers.lock().current() else { return };
-                let (dialer, roster) = (Arc::clone(&self.dialer), Arc::clone(&self.shared.roster));
-                let terminal = terminal::serve(dialer, server, roster, order, self.shared.allows_exec);
-                self.shared.tasks.spawn(terminal.in_current_span());
+                self.shared.open_terminal(Arc::clone(&self.dialer), server, order);
             }
             Some(kind) => inbound::obey(&self.shared, kind),
             None => {}
@@ -420,6 +449,11 @@ impl<D: Dial> Session<D> {
 }
 
 impl Shared {
+    fn open_terminal(&self, dialer: Arc<impl Dial>, server: String, order: OpenTerminal) {
+        let terminal = terminal::serve(dialer, server, Arc::clone(&self.roster), order, self.allows_exec);
+        self.tasks.spawn(terminal.in_current_span());
+    }
+
     pub fn next_sequence(&self) -> u64 {
         self.sequence.fetch_add(1, Ordering::Relaxed) + 1
     }

@@ -4,11 +4,11 @@
 //! The node ties token, nonce and key together, so if an answer was lost, the same request succeeds again. The token is
 //! sent only over a connection whose other side has proven to be a node of the cluster that the token names.
 
-use std::{fs, path::Path, time::Duration};
+use std::{error::Error as _, fs, path::Path, time::Duration};
 
 use hodei_common::{request, role::Role, token::Token, verify::OtherAuthority};
 use hodei_proto::v1::{EnrollRequest, EnrollResponse, cluster_service_client::ClusterServiceClient};
-use rand::RngCore as _;
+use rand::{Rng as _, RngCore as _};
 use rcgen::KeyPair;
 use tokio::time::{Instant, timeout};
 use tonic::{Code, Status};
@@ -31,6 +31,9 @@ const TOKEN: &str = "token";
 const ENROL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long one request may take.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// A node drops requests if too many agents enrol at once. An agent then waits for a random part of a window, which doubles from
+/// the first of these durations to the second.
+const CROWD_WINDOWS: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(16)];
 /// The highest feature level that this binary speaks.
 const FEATURE_LEVEL: u32 = 1;
 
@@ -115,6 +118,7 @@ fn prepare(pki: &Path, token: &Token, worker_id: &str) -> std::io::Result<Pendin
 async fn ask_all(token: &Token, request: &EnrollRequest, servers: &[String]) -> Result<EnrollResponse, Exit> {
     let until = Instant::now() + ENROL_TIMEOUT;
     let mut backoff = Backoff::default();
+    let [mut window, widest] = CROWD_WINDOWS;
     let mut last = "no server named".to_owned();
     while !servers.is_empty() && Instant::now() < until {
         for server in servers {
@@ -122,6 +126,11 @@ async fn ask_all(token: &Token, request: &EnrollRequest, servers: &[String]) -> 
                 Ok(response) => return Ok(response),
                 Err(EnrolError::Definitely(exit)) => return Err(exit),
                 Err(EnrolError::TryAgain(why)) => last = format!("{server}: {why}"),
+                Err(EnrolError::Dropped(why)) => {
+                    last = format!("{server}: {why}");
+                    tokio::time::sleep(window.mul_f64(rand::rng().random_range(0.0..1.0))).await;
+                    window = (window * 2).min(widest);
+                }
             }
         }
         tracing::info!(reason = last, "not enrolled yet; retrying");
@@ -133,6 +142,8 @@ async fn ask_all(token: &Token, request: &EnrollRequest, servers: &[String]) -> 
 enum EnrolError {
     Definitely(Exit),
     TryAgain(String),
+    /// The node has accepted the connection, and closed it without an answer.
+    Dropped(String),
 }
 
 async fn ask(token: &Token, request: &EnrollRequest, server: &str) -> Result<EnrollResponse, EnrolError> {
@@ -156,6 +167,7 @@ fn judge(status: &Status) -> EnrolError {
         Code::NotFound | Code::AlreadyExists | Code::FailedPrecondition | Code::OutOfRange | Code::Unimplemented => {
             EnrolError::Definitely(Exit::other(message))
         }
+        _ if status.source().is_some() => EnrolError::Dropped(status.message().to_owned()),
         _ => EnrolError::TryAgain(status.message().to_owned()),
     }
 }

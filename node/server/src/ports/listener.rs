@@ -1,10 +1,11 @@
 //! Accepts TLS connections and hands them to the servers of HTTP/2 and HTTP/1.1.
 //!
 //! Each connection uses the newest configuration from a watch channel, so that one update replaces both the certificate
-//! and the authorities. The handshake runs in a task of its own and has a time limit.
+//! and the authorities. A handshake has a time limit. All handshakes of a listener share one task, so thousands of agents
+//! that connect at once take one core and leave the others to Raft.
 //!
-//! The number of connections is limited. Connections without a certificate have a much lower limit, and deadlines
-//! ([`super::anonymous`]).
+//! The number of connections is limited, and agents do not get the last ones. Connections without a certificate have a much
+//! lower limit, and deadlines ([`super::anonymous`]).
 
 use std::{
     io,
@@ -13,8 +14,14 @@ use std::{
     time::Duration,
 };
 
+use futures::{StreamExt as _, stream::FuturesUnordered};
 use hodei_client::pki::subject::Certified;
 use hodei_common::connection::Connection;
+use hodei_state::ids::Caller;
+use nix::sys::{
+    resource::{Resource, getrlimit, setrlimit},
+    socket::{Backlog, listen},
+};
 use rustls::ServerConfig;
 use tokio::{
     net::{TcpListener, TcpStream},
@@ -32,7 +39,10 @@ use crate::pki::verify::{Chain, HTTP1};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most connections at once. Further ones wait in the kernel's queue.
-const CONNECTIONS: usize = 16_384;
+const MAX_CONNECTIONS: usize = 16_384;
+/// One in so many connections is kept for nodes and users.
+const RESERVED_SHARE: usize = 16;
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// How a client of HTTP/2 begins. No request of HTTP/1.1 does.
 const PREFACE: &[u8] = b"PRI";
@@ -67,8 +77,9 @@ pub fn incoming(
     stop: CancellationToken,
 ) -> ReceiverStream<io::Result<Incoming>> {
     let (sender, receiver) = mpsc::channel(64);
-    let accepting =
-        Acceptor { config, http1, connections: Arc::new(Semaphore::new(CONNECTIONS)), visitors: Visitors::default() };
+    let limit = connection_limit();
+    let connections = Arc::new(Semaphore::new(limit));
+    let accepting = Acceptor { config, http1, limit, connections, visitors: Visitors::default() };
     let on_http = Acceptor { config: http_config, ..accepting.clone() };
     tokio::spawn(async move {
         let mut all = JoinSet::new();
@@ -86,32 +97,54 @@ pub fn incoming(
     ReceiverStream::new(receiver)
 }
 
+/// Raises the limit of open files as far as permitted, and leaves a quarter of them for files: a node that cannot open its
+/// write-ahead log exits.
+fn connection_limit() -> usize {
+    let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return MAX_CONNECTIONS };
+    let files = if setrlimit(Resource::RLIMIT_NOFILE, hard, hard).is_ok() { hard } else { soft };
+    usize::try_from(files / 4 * 3).map_or(MAX_CONNECTIONS, |sockets| sockets.min(MAX_CONNECTIONS))
+}
+
 #[derive(Clone)]
 struct Acceptor {
     http1: mpsc::Sender<Incoming>,
     config: watch::Receiver<Arc<ServerConfig>>,
+    limit: usize,
+    /// What is left of `limit`.
     connections: Arc<Semaphore>,
     visitors: Visitors,
 }
 
 impl Acceptor {
-    /// Accepts connections. Returns only if the semaphore is closed, which never happens. When this future is dropped,
-    /// the handshakes under way end, too.
+    /// Accepts connections. Never returns. When this future is dropped, the handshakes under way end, too.
     async fn run(self, listener: TcpListener, sender: mpsc::Sender<io::Result<Incoming>>) {
-        let mut handshakes = JoinSet::new();
-        while let Ok(permit) = self.connections.clone().acquire_owned().await {
-            while handshakes.try_join_next().is_some() {}
-            let (tcp, remote) = match listener.accept().await {
-                Ok(accepted) => accepted,
-                Err(error) => {
-                    // Most likely, the process has no free file descriptors. Other connections will be closed
-                    // meanwhile.
-                    tracing::warn!(%error, "cannot accept a connection");
-                    time::sleep(Duration::from_millis(100)).await;
-                    continue;
+        // With the default queue of 128, the kernel drops the packets of a crowd, and each agent loses a second or more.
+        if let Err(error) = listen(&listener, Backlog::MAXCONN) {
+            tracing::warn!(%error, "cannot enlarge the queue of connections");
+        }
+        let mut handshakes = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                // Handshakes that have begun come first, so that an overloaded node still completes some in time.
+                biased;
+                Some(()) = handshakes.next() => {}
+                Some((tcp, remote, permit)) = self.accept(&listener) => {
+                    handshakes.push(self.clone().greet(tcp, remote, permit, sender.clone()));
                 }
-            };
-            handshakes.spawn(self.clone().greet(tcp, remote, permit, sender.clone()));
+            }
+        }
+    }
+
+    /// The next connection. `None` only if the semaphore is closed, which never happens. Cancel-safe.
+    async fn accept(&self, listener: &TcpListener) -> Option<(TcpStream, SocketAddr, OwnedSemaphorePermit)> {
+        let permit = self.connections.clone().acquire_owned().await.ok()?;
+        loop {
+            match listener.accept().await {
+                Ok((tcp, remote)) => return Some((tcp, remote, permit)),
+                // Most likely, the process has no free file descriptors. Other connections will be closed meanwhile.
+                Err(error) => tracing::warn!(%error, "cannot accept a connection"),
+            }
+            time::sleep(ACCEPT_RETRY_DELAY).await;
         }
     }
 
@@ -132,7 +165,7 @@ impl Acceptor {
         sender: mpsc::Sender<io::Result<Incoming>>,
     ) {
         let acceptor = TlsAcceptor::from(self.config.borrow().clone());
-        match time::timeout(HANDSHAKE_TIMEOUT, handshake(acceptor, tcp, permit, &self.visitors)).await {
+        match time::timeout(HANDSHAKE_TIMEOUT, self.handshake(acceptor, tcp, permit)).await {
             // The receivers are gone when the servers stop.
             Ok(Ok((connection, true))) => drop(self.http1.send(connection).await),
             Ok(Ok((connection, false))) => drop(sender.send(Ok(connection)).await),
@@ -140,30 +173,37 @@ impl Acceptor {
             Err(_) => tracing::info!(%remote, "TLS handshake timed out"),
         }
     }
-}
 
-/// The connection, and whether its client speaks HTTP/1.1.
-async fn handshake(
-    acceptor: TlsAcceptor,
-    tcp: TcpStream,
-    permit: OwnedSemaphorePermit,
-    visitors: &Visitors,
-) -> io::Result<(Incoming, bool)> {
-    tcp.set_nodelay(true)?;
-    let from = tcp.peer_addr().ok().map(|address| address.ip().to_canonical());
-    let tls = acceptor.accept(tcp).await?;
-    let protocol = tls.get_ref().1.alpn_protocol().map(<[u8]>::to_vec);
-    let chain = Chain::from(tls.get_ref().1.peer_certificates().unwrap_or_default());
-    let certified = chain.first().map(|leaf| Certified::read(leaf)).transpose().map_err(io::Error::other)?;
-    let asked = if certified.is_some() { ConnectionActivity::default() } else { visitors.enter() };
-    let limited = certified.is_none().then(|| asked.clone());
-    let client = Client { info: ConnInfo { certified, chain, from, asked }, _permit: permit };
-    let mut connection = Connection::new(tls, client);
-    let is_http1 = match protocol {
-        Some(protocol) => protocol == HTTP1,
-        None => !connection.first().await?.starts_with(PREFACE),
-    };
-    Ok((Limited::new(connection, limited), is_http1))
+    /// The connection, and whether its client speaks HTTP/1.1.
+    async fn handshake(
+        &self,
+        acceptor: TlsAcceptor,
+        tcp: TcpStream,
+        permit: OwnedSemaphorePermit,
+    ) -> io::Result<(Incoming, bool)> {
+        tcp.set_nodelay(true)?;
+        let from = tcp.peer_addr().ok().map(|address| address.ip().to_canonical());
+        let tls = acceptor.accept(tcp).await?;
+        let protocol = tls.get_ref().1.alpn_protocol().map(<[u8]>::to_vec);
+        let chain = Chain::from(tls.get_ref().1.peer_certificates().unwrap_or_default());
+        let certified = chain.first().map(|leaf| Certified::read(leaf)).transpose().map_err(io::Error::other)?;
+        let is_agent = certified.as_ref().is_some_and(|it| matches!(it.subject.caller, Caller::Agent(_)));
+        if is_agent && self.connections.available_permits() < self.limit / RESERVED_SHARE {
+            let limit = self.limit;
+            return Err(io::Error::other(format!(
+                "too many agents for {limit} connections: add nodes, or raise the limit of open files"
+            )));
+        }
+        let asked = if certified.is_some() { ConnectionActivity::default() } else { self.visitors.enter() };
+        let limited = certified.is_none().then(|| asked.clone());
+        let client = Client { info: ConnInfo { certified, chain, from, asked }, _permit: permit };
+        let mut connection = Connection::new(tls, client);
+        let is_http1 = match protocol {
+            Some(protocol) => protocol == HTTP1,
+            None => !connection.first().await?.starts_with(PREFACE),
+        };
+        Ok((Limited::new(connection, limited), is_http1))
+    }
 }
 
 /// Data that is kept as long as a client's connection.

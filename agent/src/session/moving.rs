@@ -1,0 +1,54 @@
+//! Moves the session to another node if its gateway has too many workers.
+//!
+//! The agent connects to the new node while it serves the old stream, so it loses nothing if it cannot reach that node. The old
+//! stream stays open until the new one has replaced it, so the cluster never sees the worker disconnected. Terminals and
+//! transfers of files have connections of their own, and stay where they are.
+
+use std::{future::pending, sync::Arc, time::Duration};
+
+use hodei_proto::v1::{NodeMessage, WorkerMessage, node_message::Kind};
+use tokio::{sync::mpsc, time::timeout};
+use tonic::{Streaming, transport::Channel};
+use tracing::Instrument as _;
+
+use super::{ATTACH_TIMEOUTS, Session, link::Dial};
+
+/// An agent with a shorter lease stays: if the new node hangs, the agent has no stream for a few seconds.
+const MIN_LEASE_DURATION: Duration = Duration::from_secs(30);
+
+impl<D: Dial> Session<D> {
+    /// Connects to the node at `address` and makes it the current one. Never returns if the agent stays.
+    pub(super) async fn move_to(&self, address: String) -> Channel {
+        match self.dialer.dial(&address).await {
+            Ok(channel) if self.may_move() && self.servers.lock().move_to(&address) => return channel,
+            Ok(_) => {}
+            Err(error) => tracing::info!(address, %error, "cannot move to another node"),
+        }
+        pending().await
+    }
+
+    fn may_move(&self) -> bool {
+        !self.shared.roster.is_draining()
+            && self.shared.leases.shortest().is_none_or(|shortest| shortest >= MIN_LEASE_DURATION)
+    }
+
+    /// Keeps the stream to `server` open until that node ends it. The new node repeats all orders, except those for terminals.
+    pub(super) fn leave(
+        &self,
+        server: String,
+        open: mpsc::Sender<WorkerMessage>,
+        mut incoming: Streaming<NodeMessage>,
+    ) {
+        let (dialer, shared) = (Arc::clone(&self.dialer), Arc::clone(&self.shared));
+        let reading = async move {
+            let _open = open;
+            while let Ok(Some(message)) = incoming.message().await {
+                if let Some(Kind::OpenTerminal(order)) = message.kind {
+                    shared.open_terminal(Arc::clone(&dialer), server.clone(), order);
+                }
+            }
+        };
+        let [_, longest] = ATTACH_TIMEOUTS;
+        self.shared.tasks.spawn(timeout(longest, reading).in_current_span());
+    }
+}
