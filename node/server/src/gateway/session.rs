@@ -9,6 +9,7 @@ mod inbound;
 mod outbound;
 mod proposals;
 mod secrets;
+mod spread;
 mod unkept_output;
 
 use std::{
@@ -47,6 +48,7 @@ use tonic::Status;
 use self::proposals::ProposalOutcome;
 pub use self::{
     secrets::LinkedSecrets,
+    spread::Spread,
     unkept_output::{SentAway, UnkeptOutput},
 };
 use super::{
@@ -84,6 +86,7 @@ pub struct Gateway {
     pub warnings: Arc<Warnings>,
     /// The agents that this node has sent away because it cannot keep their logs.
     pub sent_away: SentAway,
+    pub spread: Spread,
 }
 
 /// The messages of an agent.
@@ -133,6 +136,7 @@ impl Gateway {
             watched: HashSet::new(),
             log_progress: Arc::new(Notify::new()),
             nodes: Vec::new(),
+            reconnect_window_ms: 0,
             reported: None,
             results_at: Instant::now(),
             asked: true,
@@ -247,6 +251,8 @@ struct Session {
     log_progress: Arc<Notify>,
     /// The addresses of the cluster's nodes as the agent was told them.
     nodes: Vec<String>,
+    /// As the agent was told it.
+    reconnect_window_ms: u32,
     /// The attempts in the agent's last heartbeat.
     reported: Option<Vec<v1::AttemptRef>>,
     /// When results were proposed last, or will be next.

@@ -44,7 +44,7 @@ use crate::{
     describe, error,
     gateway::{
         self, Relay,
-        session::{Gateway, SentAway},
+        session::{Gateway, SentAway, Spread},
     },
     leader::{self, client::LeaderClient},
     members::{Members, peers::warnings::Warnings},
@@ -139,6 +139,7 @@ pub fn start(
         warnings: warnings.clone(),
         sources: sources.clone(),
         sent_away: SentAway::default(),
+        spread: Spread::default(),
     };
     Ok(Work {
         files: Files::new(handle.clone(), bundles.clone(), archive.clone()),
