@@ -61,7 +61,7 @@ export HODEI_THINGS HODEI_NODE=$bin/hodei-node HOME=$home
 HODEI_NODE_PID=$(pgrep --parent "$cluster" --full "hodei-node init")
 export HODEI_NODE_PID
 wanted=("$@")
-((${#wanted[@]})) || wanted=(use pages network log node files)
+((${#wanted[@]})) || wanted=(jobs lists starts reading controls pages network log node files)
 together=() alone=()
 for name in "${wanted[@]}"; do
   case $name in log | node) alone+=("$tests/$name.test.js") ;; *) together+=("$tests/$name.test.js") ;; esac

@@ -1,0 +1,146 @@
+// Lists of jobs, arrays and pipelines.
+
+import assert from "node:assert/strict";
+import { describe } from "node:test";
+
+import { shows, until } from "./browser.js";
+import { gate, run, things } from "./cluster.js";
+import { use } from "./use.js";
+
+describe("lists", { concurrency: 3 }, () => {
+  use("filters stand in the address, and older jobs are one link away", "jobs", async (page) => {
+    await page.getByRole("link", { name: "Older" }).click();
+    await page.getByRole("link", { name: "Newest" }).waitFor();
+    assert.ok(await page.locator("tbody tr").count() > 30);
+    await page.getByRole("button", { name: "Failed" }).click();
+    await until(page, () => location.hash === "#/jobs?status=FAILED%2CTIMEOUT");
+    await until(page, () => [...document.querySelectorAll("tbody tr .status")].every((status) => /Failed|Timeout/.test(status.textContent)));
+    await page.keyboard.press("/");
+    await page.keyboard.type("no-such-job");
+    await page.keyboard.press("Enter");
+    await page.getByText("No job matches these filters.").waitFor();
+  });
+
+  use("filters take what the page shows, and stay after a mistake", "jobs", async (page) => {
+    const filter = async (path, name, value) => {
+      await page.go(path);
+      await page.locator(".filters label", { hasText: name }).locator("input").fill(value);
+      await page.keyboard.press("Enter");
+    };
+    const worker = things.worker.slice(-8);
+    for (const [path, name, value] of [["jobs", "worker", worker], ["jobs", "pipeline", "nightly"], ["jobs", "label", "urgent="], ["events", "job", things.build.slice(-8)], ["events", "job", "build"], ["events", "worker", worker]]) {
+      await filter(path, name, value);
+      await until(page, (value) => decodeURIComponent(location.hash).includes(`=${value}`), value);
+      await page.locator("tbody tr").first().waitFor();
+    }
+    await filter("jobs", "worker", "nobody");
+    await page.getByText("No job can match these filters.").waitFor();
+    await filter("events", "job", "nothing");
+    await page.getByText("No event can match these filters.").waitFor();
+    assert.equal(await page.locator(".filters input").first().inputValue(), "nothing");
+  });
+
+  use("a label leads to its jobs", "jobs?name=build", async (page) => {
+    await page.locator("tbody").getByRole("link", { name: "urgent" }).first().click();
+    await page.locator("tbody tr", { hasText: "build" }).first().waitFor();
+  });
+
+  use("all jobs of a large pipeline, and all events, can be reached", `pipelines/${things.large}`, async (page) => {
+    await page.locator(".facts", { hasText: "Jobs130" }).waitFor();
+    assert.equal(await page.locator("tbody tr").count(), 100);
+    await page.getByRole("link", { name: "Older" }).click();
+    await until(page, () => document.querySelectorAll("tbody tr").length === 30);
+    await page.getByRole("button", { name: "Completed" }).click();
+    await page.getByText("No job of the pipeline is in this state.").waitFor();
+
+    await page.go("events");
+    await page.getByRole("link", { name: "Older" }).click();
+    await page.getByRole("link", { name: "Newest" }).waitFor();
+    assert.ok(await page.locator("tbody tr").count() > 30);
+  });
+
+  use("what does not exist is said so", "jobs/nothing", async (page) => {
+    await page.getByText("There is no such thing here.").waitFor();
+    await page.evaluate(() => (location.hash = "#/nowhere"));
+    await page.getByText("There is no such page.").waitFor();
+  });
+});
+
+describe("arrays and pipelines", { concurrency: 3 }, () => {
+  use("an array is one row, which leads to its tasks and their logs", "jobs?name=scan", async (page) => {
+    await page.locator("tbody tr", { hasText: "11 succeeded, 1 failed" }).waitFor();
+    assert.equal(await page.locator("tbody tr").count(), 1);
+    await page.getByRole("link", { name: "scan" }).click();
+    await until(page, () => document.querySelectorAll("tbody tr").length === 12);
+    await page.getByRole("button", { name: "Failed" }).click();
+    await until(page, () => document.querySelectorAll("tbody tr").length === 1);
+    await page.locator("tbody tr", { hasText: "exit code 1" }).getByRole("link", { name: "Log" }).click();
+    await page.locator("h1", { hasText: "scan[7]" }).waitFor();
+    await shows(page, ["task 7"]);
+    await page.locator(".facts", { hasText: "7 of scan" }).getByRole("link", { name: "scan" }).click();
+    await page.locator(".tasks", { hasText: "11 succeeded, 1 failed" }).waitFor();
+  });
+
+  use("a task is shown with its entry", "", async (page) => {
+    const job = await run({ name: "files", spec: { run: "true", array: { entries: ["a.jpg", "b.jpg"] } } }, "submitted");
+    await page.go(`jobs/${job.id}?tab=tasks`);
+    await page.getByText("entry: b.jpg").waitFor();
+  });
+
+  use("the tasks of a large array are in pages, and its bar follows them", "", async (page) => {
+    const { wait, open } = gate();
+    const content = `[ "$HODEI_TASK_ID" = 1 ] || ${wait.replace("until", "! until")}`;
+    const job = await run({ name: "wide", spec: { command: { script: { content } }, array: { count: 130, max_parallel: 1, max_fails: 1 } } }, "submitted");
+    await page.go(`jobs/${job.id}?tab=tasks`);
+    await page.locator(".tasks", { hasText: "1 succeeded, 1 running, 128 waiting" }).waitFor();
+    assert.equal(await page.locator("tbody tr").count(), 100);
+    await page.getByRole("link", { name: "Next" }).click();
+    await until(page, () => document.querySelectorAll("tbody tr").length === 30);
+    open();
+    await page.locator(".tasks", { hasText: "1 succeeded, 1 failed, 128 cancelled" }).waitFor();
+  });
+
+  use("a pipeline is a graph of its jobs", `pipelines/${things.release}`, async (page) => {
+    const nodes = await page.locator(".node").evaluateAll((nodes) => nodes.map((node) => [node.offsetLeft, node.textContent.replace(/, .*/, "")]));
+    const column = (left) => nodes.filter((node) => node[0] === left).map(([, text]) => text).toSorted();
+    const lefts = [...new Set(nodes.map(([left]) => left))].toSorted((a, b) => a - b);
+    assert.deepEqual(lefts.map(column), [["compileCompleted"], ["check3 succeeded", "signFailed"], ["uploadSkipped"], ["tellCompleted"]]);
+    await page.locator(".node.failed").focus();
+    await page.keyboard.press("Enter");
+    await page.locator("h1", { hasText: "sign" }).waitFor();
+    await page.getByText("exit code 4").first().waitFor();
+  });
+
+  use("a pipeline file is checked, runs, is cancelled and retried", "pipelines", async (page) => {
+    await page.getByText("Run a pipeline file").click();
+    const { wait, open } = gate();
+    const file = (after) => `name = "typed"\n[params]\nword = {type = "string"}\n[jobs.first]\nrun = """${wait}"""\n[jobs.second]\ndepends_on = ["${after}"]\nrun = "sleep 600"\n`;
+    const said = page.locator(".run [role=status]");
+    await page.getByLabel("File in TOML").fill(file("nothing"));
+    await page.getByLabel("Parameters").fill("word");
+    await page.getByRole("button", { name: "Check" }).click();
+    await said.getByText("expected name=value").waitFor();
+    await page.getByLabel("Parameters").fill("word=a=b");
+    await page.getByRole("button", { name: "Run", exact: true }).click();
+    await said.getByText("expected a job of this file").waitFor();
+    await said.getByText("Line 7").waitFor();
+    await page.getByLabel("File in TOML").fill(file("first"));
+    await page.getByRole("button", { name: "Check" }).click();
+    await said.getByText("The file is valid: 2 jobs").waitFor();
+    await page.getByRole("button", { name: "Run", exact: true }).click();
+    await page.locator(".node.running", { hasText: "first" }).waitFor();
+    open();
+    await page.locator(".node.running", { hasText: "second" }).waitFor();
+    await page.locator(".node.completed", { hasText: "first" }).waitFor();
+    const cancelled = page.url();
+    await page.getByRole("button", { name: "Cancel", exact: true }).click();
+    await page.getByRole("dialog").getByRole("button", { name: "Cancel" }).click();
+    await page.getByRole("button", { name: "Retry" }).click();
+    await page.locator(".facts", { hasText: "Runs again" }).waitFor();
+    await page.locator(".node.running, tbody tr", { hasText: "second" }).first().waitFor();
+    assert.notEqual(page.url(), cancelled);
+    await page.getByRole("button", { name: "Cancel", exact: true }).click();
+    await page.getByRole("dialog").getByRole("button", { name: "Cancel" }).click();
+    await page.getByRole("button", { name: "Retry" }).waitFor();
+  });
+});

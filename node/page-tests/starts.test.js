@@ -1,0 +1,120 @@
+// Templates, schedules and limits.
+
+import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+import { join } from "node:path";
+import { describe, test } from "node:test";
+
+import { shows, until } from "./browser.js";
+import { api, cancel, run } from "./cluster.js";
+import { openWith, use } from "./use.js";
+
+/** Runs the command line as the administrator, and returns its result. */
+const hodei = (args, input = "") => execFileSync(process.env.HODEI_NODE, ["-o", "quiet", ...args], { input, encoding: "utf8" }).trim();
+
+/** A new user, with a command line and a page. */
+async function enrol(name) {
+  const [{ address }] = (await api("cluster")).nodes;
+  const own = (args, input) => hodei(["--identity", join(process.env.HOME, name), ...args], input);
+  own(["enroll", address, "--token", hodei(["token", "create", "--role", "user", "--name", name])]);
+  return { hodei: own, page: await openWith(own(["key", "create", "--name", name, "--scope", "user"]), "") };
+}
+
+describe("what starts when", { concurrency: 3 }, () => {
+  use("a template runs with the values of a form, and gets a new version", "templates/deploy", async (page) => {
+    const file = await page.getByLabel("Pipeline file").inputValue();
+    await page.getByRole("button", { name: "Run", exact: true }).click();
+    await page.getByText("params.target").waitFor();
+    await page.getByLabel("target").selectOption("production");
+    await page.getByRole("button", { name: "Run", exact: true }).click();
+    await page.locator("h1", { hasText: "deploy" }).waitFor();
+    await page.getByRole("link", { name: "copy" }).click();
+    await shows(page, ["to production"]);
+    await page.go("templates/deploy");
+    await page.getByLabel("Pipeline file").fill("jobs = 3");
+    await page.getByRole("button", { name: "Save as a new version" }).click();
+    await page.locator("[role=status]", { hasText: "expected" }).waitFor();
+    await page.getByLabel("Pipeline file").fill(`${file}# changed\n`);
+    await page.getByRole("button", { name: "Save as a new version" }).click();
+    await page.locator("h1", { hasText: "deploy@2" }).waitFor();
+    await page.locator("tbody").getByRole("link", { name: "1" }).click();
+    await page.locator("h1", { hasText: "deploy@1" }).waitFor();
+    assert.equal(await page.getByLabel("Pipeline file").inputValue(), file);
+  });
+
+  test("a template runs as its caller, and gets no secret that its caller or its author may not use", async () => {
+    const [ana, bob] = await Promise.all(["ana", "bob"].map(enrol));
+    hodei(["secret", "put", "hers", "--for", "ana"], "wonder");
+    const file = (command) => `name = "read"\n[jobs.read]\nrun = '${command}'\nsecrets = [{name = "hers", env = "HERS"}]\n`;
+    ana.hodei(["template", "put", "read", "-f", "-"], file("test $HERS = wonder"));
+    const press = async (page, path) => {
+      await page.go(path);
+      await page.getByRole("button", { name: "Run", exact: true }).click();
+    };
+    const succeeds = async (path) => {
+      await press(ana.page, path);
+      await ana.page.locator(".head .status", { hasText: "Completed" }).waitFor();
+      assert.equal((await api(ana.page.url().split("#/")[1])).created_by_name, "ana");
+    };
+    await press(bob.page, "templates/read");
+    await bob.page.getByText("bob may not use the secret hers").waitFor();
+    await succeeds("templates/read");
+
+    bob.hodei(["template", "put", "read", "-f", "-"], file("true"));
+    await press(ana.page, "templates/read");
+    await ana.page.getByText("bob may not use the secret hers, but put this version").waitFor();
+    await ana.page.go("templates");
+    await succeeds("templates/read@2");
+    await Promise.all([ana, bob].map(({ page }) => page.context().close()));
+  });
+
+  use("a schedule is tried, added, run, paused and removed", "schedules", async (page) => {
+    await page.getByText("Add a schedule").click();
+    await page.getByLabel("minute, hour").fill("61 2 * * *");
+    await page.getByText("expected a minute from 0 to 59").waitFor();
+    await page.getByLabel("minute, hour").fill("30 2 * * *");
+    await page.getByLabel("time zone").fill("Europe/Madrid");
+    await page.getByText(/Next: \d{4}-\d\d-\d\d 02:30, /).waitFor();
+    await page.getByLabel("name").fill("by-hand");
+    await page.getByLabel(/^starts/).selectOption("deploy");
+    await page.getByLabel("target").selectOption("staging");
+    await page.getByRole("button", { name: "Add", exact: true }).click();
+    await page.locator("h1", { hasText: "by-hand" }).waitFor();
+    await page.getByRole("button", { name: "Run now" }).click();
+    await page.locator("tbody").getByRole("link").first().click();
+    await page.locator("h1", { hasText: "deploy" }).waitFor();
+    await page.locator(".head .status", { hasText: "Completed" }).waitFor();
+    await page.go("schedules/by-hand");
+    await page.getByRole("button", { name: "Pause" }).click();
+    await page.locator(".head .status", { hasText: "Paused" }).waitFor();
+    await page.getByRole("button", { name: "Remove" }).click();
+    await page.getByRole("dialog").getByRole("button", { name: "Remove" }).click();
+    await page.getByRole("heading", { name: "Schedules" }).waitFor();
+    assert.equal(await page.getByRole("link", { name: "by-hand" }).count(), 0);
+  });
+
+  use("a job waits for a limit until it is raised", "", async (page) => {
+    const spec = { command: { shell: { cmd: "sleep", args: ["600"] } }, limits: ["licence"] };
+    const first = await run({ name: "first", spec }, "running");
+    const second = await run({ name: "second", spec }, "submitted");
+    await page.go(`jobs/${second.id}`);
+    await page.getByText("as many jobs run as a limit allows").waitFor();
+    await page.locator(".facts", { hasText: "licence: 1 of 1 job" }).waitFor();
+    await page.getByRole("button", { name: "Change the priority" }).click();
+    await page.getByRole("dialog").getByLabel("Priority").fill("7");
+    await page.getByRole("dialog").getByRole("button", { name: "Change" }).click();
+    await page.locator(".facts", { hasText: "Priority7" }).waitFor();
+    await page.go("limits");
+    await page.getByLabel("limit", { exact: true }).fill("licence");
+    await page.getByLabel("jobs at once").fill("2");
+    await page.getByRole("button", { name: "Set", exact: true }).click();
+    await page.locator("tbody tr", { hasText: "licence" }).waitFor();
+    await page.go(`jobs/${second.id}`);
+    await page.locator(".head .status", { hasText: "Running" }).waitFor();
+    await cancel(first, second);
+    await page.go("limits");
+    await page.getByRole("button", { name: "Remove licence" }).click();
+    await page.getByRole("dialog").getByRole("button", { name: "Remove" }).click();
+    await until(page, () => !document.querySelector("main")?.textContent?.includes("licence"));
+  });
+});
