@@ -289,7 +289,8 @@ impl Executor {
             ProcessMark::of(pid)?.write(&record)
         })
         .await;
-        if let Err(error) = written {
+        // A short job may have ended already.
+        if let Some(error) = written.err().filter(|error| error.kind() != std::io::ErrorKind::NotFound) {
             tracing::warn!(%error, "cannot record the job's pid");
         }
     }
