@@ -175,7 +175,7 @@ fn with_value(script: &str, name: &str, value: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_queued_machine_downloads_its_agent_after_the_ca_was_rotated() {
+async fn a_queued_machine_downloads_its_agent_after_the_ca_and_the_secrets_key_were_rotated() {
     let (machines, queue) = (Machines(tempfile::tempdir().unwrap()), tempfile::tempdir().unwrap());
     let cluster = node_with(&[("queue", QUEUE)]).await;
     offer(&cluster, "queue", &["--set", &format!("config={}", queue.path().display())]).await;
@@ -207,6 +207,7 @@ async fn a_queued_machine_downloads_its_agent_after_the_ca_was_rotated() {
     let script = with_value(&script, "HODEI_SERVER", "127.0.0.1:1,$HODEI_SERVER");
     cluster.cli().ok(&["ca", "add"]).await;
     cluster.cli().ok(&["ca", "use", "2"]).await;
+    cluster.cli().ok(&["secret", "rotate-key"]).await;
 
     let other_key = format!("sha256//{}=", "A".repeat(43));
     let other_token = format!("${{HODEI_TOKEN%.*}}.{}", "a".repeat(52));
@@ -239,4 +240,17 @@ async fn a_queued_machine_downloads_its_agent_after_the_ca_was_rotated() {
     );
     kill(Pid::from_raw(pid.try_into().unwrap()), Signal::SIGTERM).unwrap();
     tokio::time::timeout(WAIT_TIMEOUT, agent.wait()).await.unwrap().unwrap();
+
+    // The next machine needs nothing of the old CA.
+    cluster.cli().ok(&["ca", "remove", "1"]).await;
+    let job = cluster.submit(&["--pool", "queue"], &["true"]).await;
+    let script = wait::until("another machine is queued", WAIT_TIMEOUT, || async {
+        let mut queued = fs::read_dir(queue.path()).unwrap().flatten();
+        let next =
+            queued.find(|file| file.file_name().to_str().is_some_and(|name| name != worker && !name.starts_with('.')));
+        fs::read_to_string(next?.path()).ok()
+    })
+    .await;
+    let _agent = machine_with("curl", &machines, &script).spawn().unwrap();
+    cluster.wait_state(&job, "Succeeded").await;
 }
