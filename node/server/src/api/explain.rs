@@ -43,6 +43,10 @@ pub struct Explainer {
     leader: LeaderClient,
     dialer: Arc<dyn Dialer>,
     computing: Arc<Semaphore>,
+    /// What the workers wait for that this node creates.
+    pub notes: Notes,
+    /// What the workers wait for that this node creates.
+    pub notes: Notes,
 }
 
 /// What a question is about, after the checks.
@@ -218,13 +222,20 @@ impl Explainer {
 
     async fn explain(&self, view: View, asked: CheckedRequest) -> Result<GetSchedulingDecisionResponse, Status> {
         let (memory, now) = self.heard(&view).await;
+        let notes = self.notes.clone();
+        let notes = self.notes.clone();
         let answer = self.compute(move || {
             let (subject, id) = match &asked {
                 CheckedRequest::Job(id) => (Subject::Job(*id), Some(*id)),
                 CheckedRequest::Spec(spec) => (Subject::Spec(spec), None),
             };
             let found = explain(&view.state, memory.as_ref(), now, subject)?;
-            Some(explanation::response(&view.state, describe::position(view.position), id, &found))
+            let mut response = explanation::response(&view.state, describe::position(view.position), id, &found);
+            if let (Some(made), Some(words)) = (&mut response.making, found.making.and_then(|worker| notes.of(worker)))
+            {
+                made.message = words;
+            }
+            Some(response)
         });
         answer.await?.ok_or_else(|| error::not_found(error::code::UNKNOWN_JOB, "the job was removed"))
     }
