@@ -65,6 +65,8 @@ declare global {
     onMessage: (message: Message) => void;
     /** Brings the page up to date without a stream. */
     poll: () => Promise<void>;
+    /** Whether messages only say that something has changed, so that some may be missed. */
+    wakesOnly?: boolean;
     /** Whether the stream needs no follower any more. */
     ended?: () => boolean;
     /** Gets each failure, and null when the server answers again. */

@@ -97,7 +97,7 @@ function view(path, query, signal) {
       }, 2000);
       signal.addEventListener("abort", () => clearInterval(timer));
       if (about !== null) {
-        await follow({ path: () => `events/stream${about && `?kind=${about}`}`, signal, onMessage: reload, poll: safely });
+        await follow({ path: () => `events/stream${about && `?kind=${about}`}`, signal, onMessage: reload, poll: safely, wakesOnly: true });
       }
     },
   };

@@ -26,6 +26,7 @@ use super::{
     input::{Body, Params},
     jobs::{bad_cursor, page_size},
     reply::{Page, about},
+    selected,
 };
 
 /// The status of a worker whose agent has not connected yet.
@@ -73,6 +74,8 @@ pub struct WorkerQuery {
     /// Also those that are gone.
     #[serde(default)]
     all: bool,
+    /// Only this worker: its id, at least four of its last hex digits, or its host's name.
+    worker: Option<String>,
     /// The most workers on a page: 100 by default, at most 1,000.
     #[param(minimum = 1, maximum = 1000)]
     limit: Option<u32>,
@@ -150,14 +153,18 @@ impl From<&v1::Worker> for Worker {
 pub async fn list(
     State(api): State<Api>,
     call: Call,
-    Params(WorkerQuery { all, limit, cursor }): Params<WorkerQuery>,
+    Params(WorkerQuery { all, worker, limit, cursor }): Params<WorkerQuery>,
 ) -> Result<Json<Page<Worker>>, Failed> {
     let limit = u32::try_from(page_size(limit)?).unwrap_or(u32::MAX);
     let page_token = match cursor {
         None => String::new(),
         Some(cursor) => ids::parse_worker(&cursor).ok_or_else(bad_cursor)?.to_string(),
     };
-    let request = GetAvailableWorkersRequest { all, limit, page_token, ..Default::default() };
+    let worker = match worker {
+        Some(text) => selected::worker(&api, call, &text).await?.to_string(),
+        None => String::new(),
+    };
+    let request = GetAvailableWorkersRequest { all, worker, limit, page_token, ..Default::default() };
     let answer = api.scheduler.get_available_workers(call, request).await?;
     let next_cursor = (!answer.next_page_token.is_empty()).then_some(answer.next_page_token);
     Ok(Json(Page { items: answer.workers.iter().map(Worker::from).collect(), next_cursor }))

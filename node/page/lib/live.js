@@ -1,13 +1,15 @@
 // Keeps a page up to date, with one stream a tab: a browser opens only six connections to a server over HTTP/1.1.
-// A hidden tab polls now and then; so does one whose proxy holds streams back.
+// A hidden tab polls now and then; so does one whose proxy holds streams back, or whose cluster is very busy.
 
 import { ApiError } from "./api.js";
 import { read } from "./stream.js";
 
 const POLL_HIDDEN = 15_000;
 const POLL_SHOWN = 2_000;
-/** A busy server may look like a proxy that holds streams back. */
-const BUFFERS = 60_000;
+/** Then a stream is tried again: a busy server may look like a proxy that holds streams back. */
+const POLL_FOR = 60_000;
+/** With more messages in a second, polling is cheaper. */
+const FLOOD = 200;
 const RETRY_FIRST = 500;
 const RETRY_LONGEST = 8_000;
 
@@ -25,15 +27,16 @@ function change(next) {
 }
 
 /** @param {Following} options */
-export async function follow({ path, signal, onMessage, poll, ended = () => false, failed = () => {} }) {
+export async function follow({ path, signal, onMessage, poll, wakesOnly = false, ended = () => false, failed = () => {} }) {
   const me = {};
   newest = me;
   const setState = (next) => newest === me && change(next);
   let lastId = null;
   let wait = RETRY_FIRST;
-  let bufferedUntil = 0;
+  let pollUntil = 0;
+  let [second, messages] = [0, 0];
   while (!signal.aborted && !ended()) {
-    if (document.hidden || Date.now() < bufferedUntil) {
+    if (document.hidden || Date.now() < pollUntil) {
       setState("polling");
       if (document.hidden) await pause(POLL_HIDDEN, signal);
       if (signal.aborted) break;
@@ -59,6 +62,10 @@ export async function follow({ path, signal, onMessage, poll, ended = () => fals
         onMessage(message) {
           lastId = message.id ?? lastId;
           onMessage(message);
+          if (Date.now() - second > 1000) [second, messages] = [Date.now(), 0];
+          if (!wakesOnly || ++messages < FLOOD) return;
+          [pollUntil, lastId] = [Date.now() + POLL_FOR, null];
+          shown.abort();
         },
       });
       if (over) break;
@@ -66,7 +73,7 @@ export async function follow({ path, signal, onMessage, poll, ended = () => fals
       if (signal.aborted || shown.signal.aborted) continue;
       if (!(failure instanceof ApiError)) setState("offline");
       else if (failure.code === "SILENT") {
-        bufferedUntil = Date.now() + BUFFERS;
+        pollUntil = Date.now() + POLL_FOR;
         continue;
       // The events after that position are no longer kept: begin anew.
       } else if (failure.status === 410) lastId = null;

@@ -1,7 +1,7 @@
 // Workers, and the providers and pools that make some of them.
 
 import {
-  ago, ask, attempt, button, code, cores, count, el, empty, exact, facts, head, heading, link, may, meters, pager, post, route,
+  ago, ask, attempt, button, code, cores, count, el, empty, exact, facts, filtered, filterField, head, heading, link, may, meters, pager, post, route,
   section, share, short, size, startAgent, status, table, tags, who, words,
 } from "../lib/all.js";
 import { jobTable } from "./jobs.js";
@@ -19,9 +19,12 @@ function state(worker) {
 /** @param {View} view */
 export function workers(view) {
   view.keep(async () => {
-    const cursor = view.query.get("cursor");
-    const [workers, providers, pools] = await Promise.all([view.get("workers", { cursor }), view.optional("providers"), view.optional("pools")]);
-    view.show(head("Workers"), workers.items.length ? workerTable(workers.items.map(whole))
+    const [cursor, worker] = [view.query.get("cursor"), view.query.get("worker")];
+    const [workers, providers, pools] = await Promise.all([
+      filtered(view.get("workers", { cursor, worker })), view.optional("providers"), view.optional("pools"),
+    ]);
+    view.show(head("Workers"), (worker || cursor || workers.next_cursor) && finder(worker ?? ""), workers.items.length ? workerTable(workers.items.map(whole))
+      : workers.problem ? empty("No worker can be shown.", workers.problem)
       : empty("There are no workers yet.", "Make a token with ", code("hodei-node token create --role agent"), ". ", startAgent()),
     pager((changed) => route.to("workers", changed), cursor, workers.next_cursor),
     providers && section("Providers", providers.items.length ? providerTable(providers.items)
@@ -29,6 +32,9 @@ export function workers(view) {
     pools && pools.items.length > 0 && section("Pools", poolTable(pools.items)));
   }, "worker");
 }
+
+const finder = (name) => el("div.filters",
+  filterField("worker", name, (changed) => route.open(route.to("workers", changed)), { placeholder: "host or id", "data-key": "/" }));
 
 function usage(worker, key, write = count) {
   const { total, free } = worker;

@@ -251,10 +251,10 @@ impl RaftStateMachine<TypeConfig> for Machine {
             ));
         }
         hodei_state::failpoint!("install::before-replace");
-        self.replica.replace(replicated, || self.stage.replaced());
+        let old = self.replica.replace(replicated, || self.stage.replaced());
         hodei_state::failpoint!("install::after");
         self.replica.snapshot_taken(file.len);
-        Ok(())
+        blocking(move || drop(old)).await
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf<TypeConfig, SnapshotFile>>> {

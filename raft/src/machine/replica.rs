@@ -99,16 +99,17 @@ impl Replica {
     }
 
     /// Replaces the whole state and wakes all subscribers, because none of them saw the changes in between. `staged`
-    /// runs under the lock.
-    pub(super) fn replace(&self, replicated: ReplicatedState, staged: impl FnOnce()) {
+    /// runs under the lock. Returns the old state, which may take seconds to free.
+    pub(super) fn replace(&self, replicated: ReplicatedState, staged: impl FnOnce()) -> ReplicatedState {
         let applied = replicated.applied;
-        self.change(|old| {
-            *old = replicated;
+        let old = self.change(|current| {
             staged();
+            std::mem::replace(current, replicated)
         });
         self.hashes.lock().clear();
         self.applied.send_replace(applied);
         self.topics.bump_all(applied.map_or(0, |id| id.index()));
+        old
     }
 
     /// Records that a snapshot of `size` bytes is durable. The next one is due after as many bytes of log, or after the

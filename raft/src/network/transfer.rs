@@ -34,11 +34,14 @@ const PIECE: u64 = 1 << 20;
 const AHEAD: usize = 4;
 /// Bytes at the end of the file whose checksum identifies the file.
 const TAIL: u64 = 4096;
+/// Bytes per second that a slow follower reads from a snapshot into its state.
+const MIN_INSTALL_RATE: u64 = 2 << 20;
 
 /// How long to wait for the follower's reason after it has ended the transfer.
 const ABORT_REASON_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Sends `snapshot` to the follower `to`. `time_limit` is the time limit for each piece and for the answer.
+/// Sends `snapshot` to the follower `to`. `time_limit` is the time limit for each piece. The answer may take
+/// longer by the time that the follower needs to read the file.
 pub(super) async fn send(
     peers: &Peers,
     to: NodeId,
@@ -73,7 +76,7 @@ pub(super) async fn send(
                 return answer.unwrap_or_else(|_| Err(tonic::Status::aborted(error.to_string())));
             },
         }
-        tokio::time::timeout(time_limit, answered)
+        tokio::time::timeout(time_limit + Duration::from_secs(file.len / MIN_INSTALL_RATE), answered)
             .await
             .unwrap_or_else(|_| Err(tonic::Status::deadline_exceeded("the snapshot is not installed in time")))
     };

@@ -197,8 +197,8 @@ fn class_status(
     let job = state.queued_job(order)?;
     let spec = state.spec(job.id)?;
     let judge = |job: Option<&Job>| -> Vec<(WorkerId, WorkerVerdict)> {
-        // Only for the very first class is it predicted when there will be room.
-        let judge = Judge::new(state, memory, reserved, now, job, &spec, is_first);
+        // Only for the very first job is it predicted when there will be room.
+        let judge = Judge::new(state, memory, reserved, now, job, &spec, is_first && job.is_some());
         workers.iter().map(|worker| (worker.id, judge.verdict(worker))).collect()
     };
     let blocker_of =

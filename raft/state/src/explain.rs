@@ -2,8 +2,8 @@
 //! it judges each worker.
 //!
 //! The rules are those of [`crate::plan()`] (`fit`, `ranking`, `score`), applied to one job without changing anything.
-//! A spec that is not submitted yet is explained as if it were submitted now. An explanation costs O(workers and their
-//! live attempts). The number of jobs ahead in the queue is counted up to [`MAX_AHEAD`].
+//! A spec that is not submitted yet is explained as if it were submitted now. An explanation costs O(workers).
+//! The number of jobs ahead in the queue is counted up to [`MAX_AHEAD`].
 //!
 //! A start time is predicted only from events that are certain (the end of a backoff, or the time-outs of the attempts
 //! that hold the capacity), and only if no other job is ahead.

@@ -105,6 +105,8 @@ pub(crate) struct Indexes {
     pub(crate) victims: OrdSet<(i32, LiveKey)>,
     /// Live attempts that are being preempted, by the job that waits for their capacity.
     pub(crate) preempted: OrdSet<(JobId, LiveKey)>,
+    /// Ended attempts that have output, or may have.
+    pub(crate) ended_logs: OrdSet<(JobId, u32)>,
     /// Workers that take jobs and have a free slot.
     pub(crate) available: OrdSet<WorkerId>,
     /// Drained workers by the deadline after which their live attempts are taken back.

@@ -1,12 +1,12 @@
 //! Judges each worker for one job, and finds what keeps the job waiting. [`crate::explain::explain`] and
 //! [`crate::backlog::backlog`] use these rules.
 
-use std::cmp::Reverse;
+use std::{cell::Cell, cmp::Reverse};
 
 use crate::{
     candidate::Candidate,
     fit,
-    ids::{Caller, Millis, Now, WorkerId},
+    ids::{Caller, JobId, Millis, Now, WorkerId},
     job::{Attempt, Job},
     leader_memory::LeaderMemory,
     pools,
@@ -20,6 +20,9 @@ use crate::{
 
 /// Maximum number of jobs listed as holding a worker's capacity.
 const MAX_HOLDERS: usize = 5;
+/// Maximum number of live attempts whose time-outs one judge reads. Further workers may have room earlier, so the earliest
+/// time that it finds still holds as "at the latest".
+const MAX_TIMEOUTS: u32 = 10_000;
 
 /// Judges workers for one job.
 pub(crate) struct Judge<'a> {
@@ -34,6 +37,8 @@ pub(crate) struct Judge<'a> {
     /// Whether verdicts say which jobs hold the missing capacity, and until when. This needs a look at every live
     /// attempt of a worker.
     holders: bool,
+    /// What is left of [`MAX_TIMEOUTS`].
+    timeouts_left: Cell<u32>,
 }
 
 impl<'a> Judge<'a> {
@@ -51,7 +56,7 @@ impl<'a> Judge<'a> {
             None => Rank { job: None, order: (Reverse(spec.priority), u64::MAX, u32::MAX), party: None },
         };
         let needed = Capacity::needed(&spec.resources);
-        Self { state, memory, now, job, spec, needed, reserved, rank, holders }
+        Self { state, memory, now, job, spec, needed, reserved, rank, holders, timeouts_left: Cell::new(MAX_TIMEOUTS) }
     }
 
     /// Judges one worker. Reasons that can never change are checked first.
@@ -89,10 +94,9 @@ impl<'a> Judge<'a> {
             return WorkerVerdict::Lacking { what: what.to_string() };
         }
         if !worker.free().holds(&self.needed) {
-            let holders = self.state.live_attempts(worker.id).map(|attempt| attempt.id.job);
             return WorkerVerdict::NoRoom {
                 lacks: shortages(&worker.free(), &self.needed),
-                held_by: holders.take(if self.holders { MAX_HOLDERS } else { 0 }).collect(),
+                held_by: if self.holders { self.held_by(worker) } else { Vec::new() },
                 free_by: self.holders.then(|| self.free_by(worker)).flatten(),
             };
         }
@@ -179,8 +183,15 @@ impl<'a> Judge<'a> {
         unheard.any(|worker| self.memory.is_some_and(|memory| memory.may_answer(worker, self.spec, self.now.mono)))
     }
 
+    /// Some jobs that hold capacity of the worker.
+    fn held_by(&self, worker: &Worker) -> Vec<JobId> {
+        let live = self.state.indexes.live.range((worker.id, JobId(0), 0)..=(worker.id, JobId(u128::MAX), u32::MAX));
+        live.take(MAX_HOLDERS).map(|(&(_, job, _), _)| job).collect()
+    }
+
     /// When enough capacity will be free, at the latest, because the worker's attempts reach their time-outs.
     fn free_by(&self, worker: &Worker) -> Option<Millis> {
+        self.timeouts_left.set(self.timeouts_left.get().checked_sub(worker.used.slots)?);
         let attempts = self.state.live_attempts(worker.id);
         let mut ends: Vec<_> = attempts.filter_map(|attempt| self.ends_by(attempt)).collect();
         ends.sort_by_key(|(at, _)| *at);

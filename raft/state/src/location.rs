@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 
 use crate::{
     ids::{JobId, NodeId},
+    index::Indexes,
     job::{Attempt, EndedBy, LogPart},
     state::State,
 };
@@ -23,6 +24,15 @@ pub struct LogLocation {
     pub last: Option<NodeId>,
     /// The gateway of the attempt's worker. It need not hold anything yet.
     pub gateway: Option<NodeId>,
+}
+
+impl Indexes {
+    /// Takes into account that an attempt has ended, if it has.
+    pub(crate) fn set_ended_log(&mut self, attempt: &Attempt) {
+        if attempt.end.as_ref().is_some_and(|end| end.log.is_none_or(|log| log.last_sequence > 0)) {
+            self.ended_logs.insert((attempt.id.job, attempt.id.attempt));
+        }
+    }
 }
 
 impl State {
@@ -52,10 +62,11 @@ impl State {
 
     /// The attempts that have ended with output, and the sequence of its last entry. Nobody knows that of a lost attempt.
     pub fn ended_logs(&self) -> impl Iterator<Item = (&Attempt, Option<u64>)> {
-        self.attempts.iter().filter_map(|(_, attempt)| {
+        self.indexes.ended_logs.iter().filter_map(|key| {
+            let attempt = self.attempts.get(key)?;
             let last = attempt.end.as_ref()?.log.as_ref().map(|log| log.last_sequence);
             let is_placed = || self.log_parts(attempt.id.job, attempt.id.attempt).next().is_some();
-            last.map_or_else(is_placed, |last| last > 0).then_some((attempt, last))
+            (last.is_some() || is_placed()).then_some((attempt, last))
         })
     }
 

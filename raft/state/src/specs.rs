@@ -23,8 +23,7 @@ pub(crate) struct Specs {
 
 impl Specs {
     pub(crate) fn get(&self, job: &JobId) -> Option<JobSpec> {
-        let bytes = self.rows.get(job)?;
-        Some(codec::decode_row(bytes).expect("only bytes that decode are inserted"))
+        self.rows.get(job).map(|bytes| decode(bytes))
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -60,7 +59,7 @@ impl Specs {
     }
 
     pub(crate) fn values(&self) -> impl Iterator<Item = JobSpec> + '_ {
-        self.rows.keys().filter_map(|job| self.get(job))
+        self.rows.values().map(|bytes| decode(bytes))
     }
 
     pub(crate) fn encoded_from(&self, from: RowKey) -> impl Iterator<Item = (RowKey, Vec<u8>)> + '_ {
@@ -79,4 +78,8 @@ impl Specs {
         let removed = self.rows.insert(job, bytes).map_or(0, |old| hash_row(RowKey::Spec(job), &old));
         self.sum = self.sum.wrapping_sub(removed).wrapping_add(added);
     }
+}
+
+fn decode(bytes: &[u8]) -> JobSpec {
+    codec::decode_row(bytes).expect("only bytes that decode are inserted")
 }

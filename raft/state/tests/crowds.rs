@@ -217,6 +217,28 @@ fn workers_on_their_way_for_other_jobs_stay() {
     assert_eq!(commands, [Command::ReleaseWorker { worker: WorkerId(10_001), more: More::default() }]);
 }
 
+/// The leader finds ended attempts by comparing two copies of an index, which here spans many nodes of its tree.
+#[test]
+fn the_end_of_an_attempt_ends_no_other_lease() {
+    let mut world = World::new(100);
+    (0..400).for_each(|_| _ = world.submit(0, 0, Extras::default()));
+    let attempts = world.schedule();
+    let (ending, mut staying): (Vec<_>, Vec<_>) = attempts.into_iter().partition(|one| one.job.0 % 3 == 0);
+    for attempt in ending {
+        assert_eq!(world.liveness.expire(&world.state, Mono(world.now)), []);
+        world.apply(NODE, Command::AttemptLost { attempt });
+    }
+    let expired = world.liveness.expire(&world.state, Mono(world.now + 2 * defaults::LOST_AFTER_MS));
+    let lost = expired.into_iter().filter_map(|command| match command {
+        Command::AttemptLost { attempt } => Some(attempt),
+        _ => None,
+    });
+    let mut lost: Vec<_> = lost.collect();
+    lost.sort();
+    staying.sort();
+    assert_eq!((lost.len(), lost), (267, staying));
+}
+
 /// Returns how long a job that needs a whole worker waits, while small jobs take each part that becomes free.
 fn wait_of_large_job(workers: u128, priority: i32, longest_ms: u64, mut seed: u64) -> u64 {
     const TICK_INTERVAL_MS: u64 = 100;

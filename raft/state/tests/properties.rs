@@ -8,7 +8,7 @@ use hodei_state::{
     command::{self, Command, Envelope},
     ids::{Caller, JobId, KeyId, Millis, Mono, PipelineId, SecretId, TokenId, UserId, WorkerId},
     invariants,
-    job::Next,
+    job::{Attempt, Next},
     plan,
     registry::SessionRef,
     start_time::DEFERRED,
@@ -52,6 +52,29 @@ fn run_at(
         each(state);
     }
     applied
+}
+
+fn compare_with_rows(state: &State) {
+    let attempts = state.rows().filter_map(|(key, _)| match key {
+        RowKey::Attempt(job, number) => state.attempt(job, number),
+        _ => None,
+    });
+    let (live, ended): (Vec<&Attempt>, Vec<&Attempt>) = attempts.partition(|attempt| attempt.is_live());
+    let has_output = |attempt: &&Attempt| match attempt.end.as_ref().unwrap().log {
+        Some(log) => log.last_sequence > 0,
+        None => state.log_parts(attempt.id.job, attempt.id.attempt).next().is_some(),
+    };
+    assert!(state.ended_logs().map(|(attempt, _)| attempt).eq(ended.into_iter().filter(has_output)));
+    assert!(state.people().eq(state.identities().filter(|identity| identity.who.is_person())));
+    for worker in state.workers() {
+        let own = live.iter().filter(|attempt| attempt.worker == worker.id).map(|attempt| attempt.id.job);
+        let own: BTreeSet<_> = own.map(|job| state.task(job).map_or(job, |(array, _)| array)).collect();
+        let starts = state.jobs_newest_first(None).map(|job| Some((job.submitted_index, job.submitted_offset)));
+        for before in starts.take(3).chain([None]) {
+            let listed = state.jobs_newest_first(before).filter(|job| own.contains(&job.id));
+            assert!(state.jobs_placed_on(worker.id, before).eq(listed));
+        }
+    }
 }
 
 fn caller() -> impl Strategy<Value = Caller> {
@@ -106,6 +129,12 @@ proptest! {
         prop_assert_eq!(rebuilt.hash(), state.hash());
         prop_assert!(rebuilt.rows().eq(state.rows()));
         prop_assert_eq!(rebuilt.counts(), state.counts());
+    }
+
+    /// What is read from an index is what a look at all rows finds.
+    #[test]
+    fn indexes_answer_like_the_rows(history in prop::collection::vec(dice(), 1..160)) {
+        run(&mut State::new(), &history, |state| compare_with_rows(state));
     }
 
     /// A replica that restarts and one that does not return the same outcomes and have the same hash.

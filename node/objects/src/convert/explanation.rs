@@ -23,7 +23,7 @@ pub fn response(
     explanation: &Explanation,
 ) -> v1::GetSchedulingDecisionResponse {
     let row = job.and_then(|job| state.job(job));
-    let workers = explanation.workers.iter().take(MAX_WORKERS);
+    let workers = listed(&explanation.workers, explanation.chosen).into_iter();
     let mut response = v1::GetSchedulingDecisionResponse {
         position: Some(position),
         job_id: job.map(|job| job.to_string()).unwrap_or_default(),
@@ -81,6 +81,26 @@ pub fn response(
         JobStanding::NotSubmitted | JobStanding::Pending => {}
     }
     response
+}
+
+/// The workers that an answer lists. If not all fit into it, those come first that are closest to getting the job.
+fn listed(workers: &[(WorkerId, WorkerVerdict)], chosen: Option<WorkerId>) -> Vec<&(WorkerId, WorkerVerdict)> {
+    let mut listed: Vec<_> = workers.iter().collect();
+    if listed.len() > MAX_WORKERS {
+        listed.sort_by_key(|(worker, verdict)| match verdict {
+            _ if chosen == Some(*worker) => 0,
+            WorkerVerdict::Fits(_) | WorkerVerdict::Avoided(_) | WorkerVerdict::Unheard { .. } => 1,
+            WorkerVerdict::NoRoom { .. } => 2,
+            WorkerVerdict::Lacking { .. }
+            | WorkerVerdict::SetAside(_)
+            | WorkerVerdict::EndsSoon { .. }
+            | WorkerVerdict::TakesNone(_) => 3,
+            WorkerVerdict::TooSmall(_) => 4,
+            WorkerVerdict::Architecture { .. } | WorkerVerdict::Constraint { .. } => 5,
+        });
+        listed.truncate(MAX_WORKERS);
+    }
+    listed
 }
 
 /// The agent's reason if it declined the last attempt, such as a full disk. It holds until another attempt has a process.
@@ -283,6 +303,19 @@ mod tests {
     use hodei_state::spec::Constraint;
 
     use super::*;
+
+    #[test]
+    fn a_large_fleet_is_listed_from_the_workers_that_matter() {
+        let verdict = |id: u128| match id {
+            4_000 | 4_500 => WorkerVerdict::Fits(Score::default()),
+            3_000 => WorkerVerdict::Lacking { what: String::new() },
+            _ => WorkerVerdict::TooSmall(Vec::new()),
+        };
+        let workers: Vec<_> = (0..5_000).map(|id| (WorkerId(id), verdict(id))).collect();
+        let ids = |workers| Vec::from_iter(listed(workers, Some(WorkerId(4_500))).iter().map(|(id, _)| id.0));
+        assert_eq!(ids(&workers[..]), Vec::from_iter([4_500, 4_000, 3_000].into_iter().chain(0..997)));
+        assert_eq!(ids(&workers[4_000..]), Vec::from_iter(4_000..5_000));
+    }
 
     #[test]
     fn files_are_blamed_only_if_they_are_the_cause() {

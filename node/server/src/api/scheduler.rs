@@ -155,12 +155,12 @@ impl Scheduler {
 }
 
 fn describe(state: &State, worker: &Worker) -> hodei_proto::v1::Worker {
-    let running = state.live_attempts(worker.id).count();
     let mut shown = to_proto::worker(worker);
     if let Some((shown, drain)) = shown.drain.as_mut().zip(worker.drain) {
         shown.by = Some(to_proto::named(state, &drain.by));
     }
-    hodei_proto::v1::Worker { running: u32::try_from(running).unwrap_or(u32::MAX), ..shown }
+    // Each live attempt takes one slot.
+    hodei_proto::v1::Worker { running: worker.used.slots, ..shown }
 }
 
 fn attempts(state: &State, worker: WorkerId) -> Vec<WorkerAttempt> {

@@ -20,6 +20,8 @@ const NODE_OFFLINE_THRESHOLD: Duration = Duration::from_secs(3_600);
 const DAY_MS: u64 = 86_400_000;
 /// Keys with a shorter lifetime are meant to expire, so they cause no finding.
 const LONG_KEY_LIFETIME_MS: u64 = 60 * DAY_MS;
+/// The most workers that are away and get a finding of their own.
+const MAX_AGENTS_NAMED: usize = 100;
 
 pub struct Facts<'a> {
     pub state: &'a State,
@@ -186,13 +188,20 @@ fn agents(facts: &Facts<'_>) -> Vec<Finding> {
             && worker.provider.is_none()
             && worker.opened_at.0.saturating_add(30 * DAY_MS) < facts.now.0
     };
-    let off = facts.state.known_workers().filter(is_off).map(|worker| {
+    let mut off = facts.state.known_workers().filter(is_off);
+    let named = off.by_ref().take(MAX_AGENTS_NAMED).map(|worker| {
         let days = (facts.now.0 - worker.opened_at.0) / DAY_MS;
         let message = format!("worker {} is away, and was last started {days} days ago", worker.hostname);
         let command = format!("hodei-node worker remove {}", worker.id);
         finding("agent_off", Notice, format!("worker/{}", worker.id), message, &command)
     });
-    off.collect()
+    let mut found: Vec<_> = named.collect();
+    let more = off.count();
+    if more > 0 {
+        let message = format!("{} workers are away, and were last started over 30 days ago", found.len() + more);
+        found.push(finding("agent_off", Notice, String::new(), message, "hodei-node worker list"));
+    }
+    found
 }
 
 #[cfg(test)]

@@ -26,7 +26,10 @@ use prometheus_client::{
     metrics::{counter::Counter, family::Family, gauge::Gauge, histogram::Histogram},
     registry::Registry,
 };
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::{
+    task::spawn_blocking,
+    time::{MissedTickBehavior, interval},
+};
 use tokio_util::sync::CancellationToken;
 
 use super::{Registration, table};
@@ -124,7 +127,9 @@ impl LeaderMetrics {
         }
         let Some((memory, now)) = leader.heard().await else { return false };
         let state = handle.view().state;
-        self.set(&backlog(&state, Some(&memory), now), now.stamp);
+        let judged = state.clone();
+        let Ok(found) = spawn_blocking(move || backlog(&judged, Some(&memory), now)).await else { return false };
+        self.set(&found, now.stamp);
         let mut schedules = BTreeMap::from(HEALTHS.map(|health| (health, 0)));
         let wall = WallTime(u64::try_from(super::unix_ms()).unwrap_or_default());
         for schedule in state.schedules() {

@@ -101,7 +101,7 @@ impl Planner<'_> {
 
     fn choose_target(&mut self, job: &Job, rank: Rank) -> Option<Target> {
         let (state, spec) = (self.state, self.state.spec(job.id)?);
-        self.choice_probes += 1 + state.workers().count() + state.indexes.live.len().min(MAX_CHOICE_ATTEMPTS);
+        self.choice_probes += 1 + state.workers.len() + state.indexes.live.len().min(MAX_CHOICE_ATTEMPTS);
         if pools::may_serve(state, &spec, self.now.stamp) {
             return Some(Target::Pool);
         }

@@ -2,7 +2,7 @@
 
 use super::State;
 use crate::{
-    ids::{Caller, NodeId, TokenId},
+    ids::{Caller, NodeId, TokenId, UserId},
     registry::{Identity, Member, Token, TokenUse},
 };
 
@@ -61,7 +61,8 @@ impl State {
 
     /// Users and administrators, including revoked ones.
     pub fn people(&self) -> impl Iterator<Item = &Identity> {
-        self.identities.iter().map(|(_, identity)| identity).filter(|identity| identity.who.is_person())
+        // They come after the nodes and the agents.
+        self.identities.range(Caller::User(UserId(0))..).map(|(_, identity)| identity)
     }
 
     /// Whether requests of this party must be refused, because its identity is unknown or was revoked.

@@ -1,10 +1,13 @@
-//! Resolves a selector (an id, a name or the end of an id) to a job or a worker.
+//! Resolves a selector (an id, a name or the end of an id) to a job or a worker, and a worker to its jobs.
+
+use std::collections::BTreeMap;
 
 use super::State;
 use crate::{
     array::TaskState,
     ids::{Caller, JobId, WorkerId},
-    index::{hash_name, reverse_digits},
+    index::{hash_name, position, reverse_digits},
+    job::Job,
     registry::Worker,
 };
 
@@ -93,8 +96,8 @@ impl State {
     }
 
     /// Finds a worker by a full id, by its host name, or by a suffix of at least four hex digits. The first of these
-    /// that fits counts. Removed workers are considered only if no other worker matches. This looks at all workers,
-    /// because there are few.
+    /// that fits counts. Removed workers are considered only if no other worker matches. Unless the text is an id,
+    /// this looks at all workers.
     ///
     /// # Errors
     /// If the text names no worker, or several.
@@ -121,6 +124,15 @@ impl State {
             }
         }
         Err(SelectWorkerError::Unknown)
+    }
+
+    /// The jobs with a live attempt on a worker that were submitted before a position, newest first. An array stands for its
+    /// tasks.
+    pub fn jobs_placed_on(&self, worker: WorkerId, before: Option<(u64, u32)>) -> impl Iterator<Item = &Job> {
+        let listed = |job: JobId| self.job(self.task(job).map_or(job, |(array, _)| array));
+        let jobs = self.live_attempts(worker).filter_map(|attempt| listed(attempt.id.job));
+        let by_age = jobs.map(|job| (position(job), job)).filter(|(at, _)| before.is_none_or(|before| *at < before));
+        by_age.collect::<BTreeMap<_, _>>().into_values().rev()
     }
 
     fn find_by_name(&self, name: &str) -> Option<JobId> {

@@ -11,6 +11,7 @@ use hodei_state::{
     job::{Attempt, Job as Row, JobState},
 };
 use prost::Message as _;
+use tokio::task::coop::consume_budget;
 use tonic::Status;
 
 use crate::{api::find, describe, error};
@@ -89,6 +90,17 @@ impl Query {
         Self { limit: usize::MAX, filter, ..self }
     }
 
+    /// The jobs to examine, newest first, from the smallest index that has all selected ones.
+    fn candidates<'a>(&self, state: &'a State) -> Box<dyn Iterator<Item = &'a Row> + Send + 'a> {
+        let is_placed = |wanted: &JobState| matches!(wanted, JobState::Scheduled | JobState::Running);
+        let only_placed = !self.states.is_empty() && self.states.iter().all(is_placed);
+        match (self.filter.pipeline, self.filter.worker.filter(|_| only_placed)) {
+            (Some(pipeline), _) => Box::new(state.pipeline_jobs(pipeline, self.before)),
+            (None, Some(worker)) => Box::new(state.jobs_placed_on(worker, self.before)),
+            (None, None) => Box::new(state.jobs_newest_first(self.before)),
+        }
+    }
+
     fn selects(&self, state: &State, job: &Row) -> bool {
         let Filter { name, worker, held, since, until, .. } = &self.filter;
         let by_state = self.states.is_empty() || self.states.contains(&state.shown_state(job));
@@ -123,12 +135,8 @@ pub async fn page(handle: &Handle, view: View, query: Query) -> Result<ListJobsR
     let mut rows = Vec::new();
     let mut last_looked_at = None;
     let mut more = false;
-    // The jobs of a pipeline have an index of their own.
-    let (all, own) = match query.filter.pipeline {
-        None => (Some(state.jobs_newest_first(query.before)), None),
-        Some(pipeline) => (None, Some(state.pipeline_jobs(pipeline, query.before))),
-    };
-    for (looks, job) in all.into_iter().flatten().chain(own.into_iter().flatten()).enumerate() {
+    for (looks, job) in query.candidates(&state).enumerate() {
+        consume_budget().await;
         if rows.len() == query.limit.min(query.filter.page) || looks == query.filter.looks.unwrap_or(PAGE_LOOKS) {
             more = rows.len() < query.limit;
             break;

@@ -1,0 +1,87 @@
+//! Limits the CPU time that the leader spends on rounds of decisions that decide little.
+//!
+//! A round looks at every worker, whether it assigns one job or a thousand, and each heartbeat and each log entry asks
+//! for another round. So on a large fleet the leader rests between rounds, and each round gets more jobs. A small
+//! cluster, or a single job on an idle fleet, stays within the budget and never waits.
+//!
+//! The cost of a round is the CPU time of its thread: a leader that had to wait for a core does not rest for that, too.
+
+use std::time::Duration;
+
+use nix::time::{ClockId, clock_gettime};
+use tokio::time::Instant;
+
+/// Rounds may take one part in so many of the time, beyond what their commands pay for.
+const DUTY_CYCLE: u32 = 10;
+/// What a round may cost for each command that it proposes.
+const TIME_PER_COMMAND: Duration = Duration::from_micros(10);
+/// The unused budget of at most this much time is saved.
+const BURST_WINDOW: Duration = Duration::from_millis(200);
+/// Bounds the delay of assignments and of lost leases.
+const MAX_REST: Duration = Duration::from_millis(250);
+
+/// The budget of the rounds of one term.
+#[derive(Debug, Default)]
+pub struct Pace {
+    /// When the rounds so far will have been paid for.
+    paid_at: Option<Instant>,
+}
+
+/// The CPU time of the thread when a round began. Do not await until its end: the task may go to another thread.
+#[derive(Clone, Copy, Debug)]
+pub struct Round(Duration);
+
+impl Pace {
+    pub fn begin(&self) -> Round {
+        Round(thread_time())
+    }
+
+    /// Charges a round that has made so many commands.
+    pub fn end(&mut self, Round(began): Round, commands: usize) {
+        self.charge(thread_time().saturating_sub(began), commands, Instant::now());
+    }
+
+    /// When the next round may begin; `None`: now.
+    pub fn rests_until(&self) -> Option<Instant> {
+        self.paid_at.filter(|at| *at > Instant::now())
+    }
+
+    fn charge(&mut self, cost: Duration, commands: usize, now: Instant) {
+        let earned = TIME_PER_COMMAND.saturating_mul(u32::try_from(commands).unwrap_or(u32::MAX));
+        let earliest = now.checked_sub(BURST_WINDOW).unwrap_or(now);
+        let from = self.paid_at.map_or(earliest, |at| at.max(earliest));
+        self.paid_at = Some((from + cost.saturating_sub(earned) * DUTY_CYCLE).min(now + MAX_REST));
+    }
+}
+
+fn thread_time() -> Duration {
+    clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map(Duration::from).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// How many rounds of this cost run in ten seconds, if one is wanted `gap` after the last one. Also the longest rest.
+    fn rounds(cost_us: u64, commands: usize, gap_us: u64) -> (u32, Duration) {
+        let (cost, gap) = (Duration::from_micros(cost_us), Duration::from_micros(gap_us));
+        let (mut pace, mut now, mut rounds, mut longest) = (Pace::default(), Instant::now(), 0, Duration::ZERO);
+        let end = now + Duration::from_secs(10);
+        while now < end {
+            now += cost;
+            pace.charge(cost, commands, now);
+            let rest = pace.paid_at.unwrap().saturating_duration_since(now);
+            (now, rounds, longest) = (now + rest.max(gap), rounds + 1, longest.max(rest));
+        }
+        (rounds, longest)
+    }
+
+    #[test]
+    fn only_many_costly_rounds_that_decide_little_are_slowed_down() {
+        assert_eq!(rounds(40, 0, 1_000).1, Duration::ZERO, "a small cluster");
+        assert_eq!(rounds(8_000, 1, 100_000).1, Duration::ZERO, "single jobs on a large fleet");
+        assert_eq!(rounds(8_000, 1_000, 0).1, Duration::ZERO, "full rounds");
+        assert!((200..=210).contains(&rounds(5_000, 0, 0).0), "a tenth of the time");
+        assert_eq!(rounds(1_000_000, 0, 0).1, MAX_REST);
+    }
+}
