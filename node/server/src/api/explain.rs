@@ -45,8 +45,6 @@ pub struct Explainer {
     computing: Arc<Semaphore>,
     /// What the workers wait for that this node creates.
     pub notes: Notes,
-    /// What the workers wait for that this node creates.
-    pub notes: Notes,
 }
 
 /// What a question is about, after the checks.
@@ -222,7 +220,6 @@ impl Explainer {
 
     async fn explain(&self, view: View, asked: CheckedRequest) -> Result<GetSchedulingDecisionResponse, Status> {
         let (memory, now) = self.heard(&view).await;
-        let notes = self.notes.clone();
         let notes = self.notes.clone();
         let answer = self.compute(move || {
             let (subject, id) = match &asked {
