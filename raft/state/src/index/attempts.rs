@@ -35,6 +35,7 @@ impl Indexes {
             None => None,
         };
         self.set_preemption(attempt, key, preemptible);
+        self.set_ended_log(attempt);
         let was_live = old.is_some();
         if attempt.is_live() {
             let overdue = attempt.overdue_at.is_some();
