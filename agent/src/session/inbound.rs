@@ -35,7 +35,7 @@ pub fn obey(shared: &Arc<Shared>, kind: Kind) {
         Kind::LogWanted(wanted) => log_wanted(shared, &wanted),
         Kind::Release(release) => released(shared, &release),
         // The session serves these.
-        Kind::Attached(_) | Kind::OpenTerminal(_) => {}
+        Kind::Attached(_) | Kind::OpenTerminal(_) | Kind::Spread(_) => {}
     }
 }
 

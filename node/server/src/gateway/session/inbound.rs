@@ -107,6 +107,7 @@ impl Session {
         let urgent = changed || std::mem::take(&mut self.asked);
         self.enlisted.heartbeat(heartbeat, urgent).await;
         self.make_room().await?;
+        self.spread().await?;
         // Whoever misses a change of a job learns of it now.
         self.reconcile_all().await
     }
