@@ -4,10 +4,19 @@
 //! deadline is the send time of `n` plus the attempt's `lost_after`. The leader counts from the moment at which it
 //! received `n`, which is later. So the agent always gives up an attempt before the leader does. A lease that is over
 //! is never revived.
+//!
+//! The answer to a heartbeat with packed attempts names only those that it refuses. So each lease knows which heartbeats
+//! have named it, and no other heartbeat extends it.
 
 use std::{
     collections::{BTreeMap, VecDeque},
+    ops::Range,
     time::Duration,
+};
+
+use hodei_proto::{
+    packed,
+    v1::{AttemptRef, LeaseExtended, WorkerHeartbeat},
 };
 
 use crate::{clock::Boot, key::AttemptKey};
@@ -33,6 +42,8 @@ struct Lease {
     lost_after: Duration,
     deadline: Boot,
     state: LeaseState,
+    /// The sequences of the latest heartbeats that have all named the attempt.
+    named_by: Range<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,11 +60,47 @@ enum LeaseState {
 pub struct LeaseTable {
     sent: VecDeque<(u64, Boot)>,
     held: BTreeMap<AttemptKey, Lease>,
+    /// The leader has said on this stream that heartbeats may be packed.
+    may_pack: bool,
 }
 
 impl LeaseTable {
+    /// A new stream has opened, perhaps to a node of an earlier release.
+    pub fn new_stream(&mut self) {
+        self.may_pack = false;
+    }
+
+    /// Names `attempts` in a heartbeat that is sent now.
+    pub fn sign_off(&mut self, heartbeat: &mut WorkerHeartbeat, attempts: &[AttemptKey], now: Boot) {
+        let sequence = heartbeat.sequence;
+        self.sent(sequence, now);
+        for key in attempts {
+            if let Some(Lease { named_by, .. }) = self.held.get_mut(key) {
+                let first = if named_by.end == sequence { named_by.start } else { sequence };
+                *named_by = first..sequence + 1;
+            }
+        }
+        if self.may_pack {
+            heartbeat.packed_attempts =
+                packed::pack(attempts.iter().map(|key| (key.job.as_u128(), key.attempt, key.fence)));
+        } else {
+            heartbeat.attempts = attempts.iter().map(|key| key.to_wire()).collect();
+        }
+    }
+
+    /// Applies the leader's answer to a heartbeat. Returns the deadlines that have moved.
+    pub fn answered(&mut self, answer: &LeaseExtended, now: Boot) -> Vec<(AttemptKey, Boot)> {
+        self.may_pack = answer.may_pack;
+        let key = |wire: &AttemptRef| AttemptKey::from_wire(Some(wire));
+        answer.refused.iter().filter_map(key).for_each(|key| self.refuse(key));
+        let rest =
+            self.held.iter().filter(|(_, lease)| answer.rest_extended && lease.named_by.contains(&answer.sequence));
+        let extended: Vec<_> = answer.extended.iter().filter_map(key).chain(rest.map(|(key, _)| *key)).collect();
+        extended.into_iter().filter_map(|key| Some((key, self.extend(key, answer.sequence, now)?))).collect()
+    }
+
     /// Notes that heartbeat `sequence` is sent now. Sequence numbers grow.
-    pub fn sent(&mut self, sequence: u64, now: Boot) {
+    fn sent(&mut self, sequence: u64, now: Boot) {
         debug_assert!(self.sent.back().is_none_or(|(last, _)| *last < sequence), "heartbeat sequences grow");
         self.sent.push_back((sequence, now));
         let keep =
@@ -75,18 +122,18 @@ impl LeaseTable {
         if deadline <= now {
             return Err(NotAdmitted::TooLate);
         }
-        self.held.insert(key, Lease { lost_after, deadline, state: LeaseState::Running });
+        self.adopt(key, lost_after, deadline);
         Ok(deadline)
     }
 
     /// Adds an attempt that an earlier process has started. It may run until `deadline`, which that process was
     /// granted.
     pub fn adopt(&mut self, key: AttemptKey, lost_after: Duration, deadline: Boot) {
-        self.held.insert(key, Lease { lost_after, deadline, state: LeaseState::Running });
+        self.held.insert(key, Lease { lost_after, deadline, state: LeaseState::Running, named_by: 0..0 });
     }
 
     /// The leader has extended the lease of `key` for heartbeat `sequence`. Returns the new deadline if it has moved.
-    pub fn extend(&mut self, key: AttemptKey, sequence: u64, now: Boot) -> Option<Boot> {
+    fn extend(&mut self, key: AttemptKey, sequence: u64, now: Boot) -> Option<Boot> {
         let sent = if crate::armed!("bug::lease-counts-from-the-answer") { now } else { self.send_time(sequence)? };
         let lease = self.held.get_mut(&key)?;
         let deadline = sent.plus(lease.lost_after);
@@ -223,6 +270,42 @@ mod tests {
         assert_eq!(table.extend(key(2), 2, at(104)), None, "too late");
         table.expire(at(104));
         assert_eq!(table.over().collect::<Vec<_>>(), [key(2)]);
+    }
+
+    fn heartbeat(table: &mut LeaseTable, sequence: u64, attempts: &[AttemptKey], now: Boot) -> WorkerHeartbeat {
+        let mut heartbeat = WorkerHeartbeat { sequence, ..WorkerHeartbeat::default() };
+        table.sign_off(&mut heartbeat, attempts, now);
+        heartbeat
+    }
+
+    #[test]
+    fn the_rest_is_what_the_answered_heartbeat_named_and_the_answer_does_not_refuse() {
+        let mut table = table();
+        for attempt in 1..=4 {
+            table.admit(key(attempt), 1, LEASE_DURATION, at(104)).unwrap();
+        }
+        heartbeat(&mut table, 3, &[key(1), key(2), key(3)], at(104));
+        heartbeat(&mut table, 4, &[key(1), key(2)], at(105));
+        heartbeat(&mut table, 5, &[key(1), key(2), key(3), key(4)], at(106));
+        let answer = LeaseExtended { sequence: 4, refused: vec![key(2).to_wire()], ..LeaseExtended::default() };
+        assert_eq!(table.answered(&answer, at(107)), []);
+        assert_eq!(table.answered(&LeaseExtended { rest_extended: true, ..answer }, at(107)), [(key(1), at(115))]);
+        assert_eq!(table.over().collect::<Vec<_>>(), [key(2)]);
+    }
+
+    #[test]
+    fn attempts_are_packed_only_after_the_leader_has_allowed_it_on_this_stream() {
+        let mut table = table();
+        let mut sizes = Vec::new();
+        for sequence in 3..=5 {
+            let sent = heartbeat(&mut table, sequence, &[key(1)], at(104));
+            sizes.push((sent.attempts.len(), sent.packed_attempts.len()));
+            table.answered(&LeaseExtended { sequence, may_pack: true, ..LeaseExtended::default() }, at(104));
+            if sequence == 4 {
+                table.new_stream();
+            }
+        }
+        assert_eq!(sizes, [(1, 0), (0, 28), (1, 0)]);
     }
 
     #[test]

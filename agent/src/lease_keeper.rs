@@ -13,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use hodei_proto::v1::{LeaseExtended, WorkerHeartbeat};
 use parking_lot::{Condvar, Mutex};
 
 use crate::{
@@ -124,9 +125,14 @@ impl Drop for LeaseKeeper {
 }
 
 impl Leases {
-    /// See [`LeaseTable::sent`]; the clock is read here.
-    pub fn sent(&self, sequence: u64) {
-        self.shared.state.lock().table.sent(sequence, Boot::now());
+    /// See [`LeaseTable::new_stream`].
+    pub fn new_stream(&self) {
+        self.shared.state.lock().table.new_stream();
+    }
+
+    /// See [`LeaseTable::sign_off`]; the clock is read here.
+    pub fn sign_off(&self, heartbeat: &mut WorkerHeartbeat, attempts: &[AttemptKey]) {
+        self.shared.state.lock().table.sign_off(heartbeat, attempts, Boot::now());
     }
 
     /// See [`LeaseTable::admit`].
@@ -134,16 +140,14 @@ impl Leases {
         self.change(|state| state.table.admit(key, sequence, lost_after, Boot::now()))
     }
 
-    /// Applies the leader's answer to heartbeat `sequence`.
-    pub fn answered(&self, sequence: u64, extended: &[AttemptKey], refused: &[AttemptKey]) {
+    /// Applies the leader's answer to a heartbeat.
+    pub fn answered(&self, answer: &LeaseExtended) {
         self.change(|state| {
-            let now = Boot::now();
-            for key in extended {
-                if let (Some(to), Some(tree)) = (state.table.extend(*key, sequence, now), state.trees.get(key)) {
+            for (key, to) in state.table.answered(answer, Boot::now()) {
+                if let Some(tree) = state.trees.get(&key) {
                     tree.extend(to);
                 }
             }
-            refused.iter().for_each(|key| state.table.refuse(*key));
         });
     }
 

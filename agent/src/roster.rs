@@ -18,7 +18,7 @@ use std::{
     time::Duration,
 };
 
-use hodei_proto::v1::{AttemptRef, AttemptStatus, JobDeclined, Progress, WorkerMessage, worker_message::Kind};
+use hodei_proto::v1::{AttemptStatus, JobDeclined, Progress, WorkerMessage, worker_message::Kind};
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
@@ -27,6 +27,7 @@ use crate::{
     capacity::{MAX_QUEUED, MAX_WAITING, Needs, WorkerCapacity},
     decline::Decline,
     key::AttemptKey,
+    session::outbound::change_delay,
 };
 
 /// How many attempts are remembered after they are over, so that a repeated `RunJob` does not start one of them twice.
@@ -78,16 +79,6 @@ pub enum Heartbeat {
     Changed,
     /// The node asked for it, or the session needs an answer.
     Asked,
-}
-
-impl Heartbeat {
-    /// How long it may wait. The changes of many short jobs share a heartbeat.
-    fn patience(self) -> Duration {
-        match self {
-            Self::Changed => Duration::from_millis(100),
-            Self::Asked => Duration::ZERO,
-        }
-    }
 }
 
 /// What to do next when the stream has room.
@@ -148,6 +139,8 @@ impl Roster {
         inner.assign_places();
         drop(inner);
         self.heartbeat(Heartbeat::Changed);
+        // A short lease makes the regular heartbeat due earlier.
+        self.wake.notify_one();
         Admission::New(attempt)
     }
 
@@ -215,9 +208,9 @@ impl Roster {
 
     /// The attempts that heartbeats list.
     #[must_use]
-    pub fn refs(&self) -> Vec<AttemptRef> {
+    pub fn refs(&self) -> Vec<AttemptKey> {
         let inner = self.inner.lock();
-        inner.attempts.values().filter(|attempt| attempt.needs_lease()).map(|attempt| attempt.wire.clone()).collect()
+        inner.attempts.values().filter(|attempt| attempt.needs_lease()).map(|attempt| attempt.key).collect()
     }
 
     /// Forgets `key`. Returns the attempt if it was in the roster.
@@ -287,8 +280,9 @@ impl Roster {
     }
 
     pub fn heartbeat(&self, why: Heartbeat) {
-        let at = Instant::now() + why.patience();
         let mut inner = self.inner.lock();
+        let delay = if why == Heartbeat::Changed { change_delay(inner.attempts.len()) } else { Duration::ZERO };
+        let at = Instant::now() + delay;
         if inner.heartbeat_at.is_some_and(|due| due <= at) {
             return;
         }
@@ -305,7 +299,7 @@ impl Roster {
 
     /// The attempts for the heartbeat that is sent now. The next one is due at its regular time again.
     #[must_use]
-    pub fn take_heartbeat(&self) -> Vec<AttemptRef> {
+    pub fn take_heartbeat(&self) -> Vec<AttemptKey> {
         self.inner.lock().heartbeat_at = None;
         self.refs()
     }

@@ -2,6 +2,7 @@
 //! and from the core's types is in `node/objects/src/convert`, so that the core does not depend on this crate.
 
 mod log_batch;
+pub mod packed;
 
 /// Messages, clients and servers of package `hodei.v1`.
 #[allow(missing_docs, unused_qualifications, clippy::all, reason = "generated code")]

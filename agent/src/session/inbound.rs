@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use hodei_proto::v1::{Ack, AttemptRef, CancelAttempt, LeaseExtended, LogWanted, Release, RunJob, node_message::Kind};
+use hodei_proto::v1::{Ack, CancelAttempt, LeaseExtended, LogWanted, Release, RunJob, node_message::Kind};
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
@@ -108,12 +108,9 @@ fn acknowledged(shared: &Shared, ack: &Ack) {
 
 fn lease_extended(shared: &Shared, grants: &LeaseExtended) {
     *shared.answered.lock() = Instant::now();
-    let keys =
-        |refs: &[AttemptRef]| refs.iter().filter_map(|wire| AttemptKey::from_wire(Some(wire))).collect::<Vec<_>>();
     crate::failpoint!("agent::before-extend");
-    let refused = keys(&grants.refused);
-    shared.leases.answered(grants.sequence, &keys(&grants.extended), &refused);
-    for key in refused {
+    shared.leases.answered(grants);
+    for key in grants.refused.iter().filter_map(|wire| AttemptKey::from_wire(Some(wire))) {
         shared.roster.decline_waiting(key, "its lease was refused");
     }
 }

@@ -15,6 +15,8 @@ use crate::{attempt::Attempt, capacity::MAX_WAITING, log::SpoolRange, roster::Ou
 
 /// The time between two heartbeats if nothing happens and no lease needs them more often.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
+/// See [`change_delay`].
+const CHANGE_DELAY_PER_ATTEMPT: Duration = Duration::from_millis(100);
 /// While attempts wait for free capacity, messages wait this long for others, so that many short jobs share few
 /// packets.
 const COALESCE_DELAY: Duration = Duration::from_millis(5);
@@ -22,9 +24,23 @@ const COALESCE_DELAY: Duration = Duration::from_millis(5);
 const DISK_RETRY_DELAY: Duration = Duration::from_secs(1);
 const LONG_BATCH_BYTES: usize = 64 << 10;
 
+/// The time between two heartbeats if nothing happens, by the shortest `lost_after` of the agent's attempts.
+#[must_use]
+pub fn heartbeat_interval(shortest: Option<Duration>) -> Duration {
+    shortest.map_or(HEARTBEAT_INTERVAL, |shortest| (shortest / 6).min(HEARTBEAT_INTERVAL))
+}
+
+/// How long after a change a heartbeat is due. With more attempts there are more changes, and each heartbeat costs more.
+/// No lease depends on it.
+#[must_use]
+pub fn change_delay(attempts: usize) -> Duration {
+    CHANGE_DELAY_PER_ATTEMPT.saturating_mul(u32::try_from(attempts).unwrap_or(u32::MAX).max(1))
+}
+
 /// Sends messages until the stream takes no more.
 pub async fn pump(shared: Arc<Shared>, messages: mpsc::Sender<WorkerMessage>) {
     let mut last = None;
+    shared.leases.new_stream();
     while let Ok(room) = messages.reserve().await {
         let message = next(&shared, &mut last).await;
         let is_long = matches!(&message.kind, Some(Kind::LogBatch(batch)) if batch.data.len() > LONG_BATCH_BYTES);
@@ -60,8 +76,7 @@ async fn next(shared: &Arc<Shared>, last: &mut Option<Instant>) -> WorkerMessage
 
 fn heartbeat_at(shared: &Shared, last: Option<Instant>) -> Instant {
     let Some(last) = last else { return Instant::now() };
-    let regular =
-        last + shared.leases.shortest().map_or(HEARTBEAT_INTERVAL, |shortest| (shortest / 6).min(HEARTBEAT_INTERVAL));
+    let regular = last + heartbeat_interval(shared.leases.shortest());
     shared.roster.heartbeat_at().map_or(regular, |at| at.min(regular))
 }
 
@@ -70,18 +85,19 @@ fn heartbeat(shared: &Shared) -> WorkerMessage {
     crate::failpoint!("agent::before-heartbeat");
     let sequence = shared.next_sequence();
     let attempts = shared.roster.take_heartbeat();
-    shared.leases.sent(sequence);
     let stats = shared.metrics.current();
-    let heartbeat = WorkerHeartbeat {
+    let mut heartbeat = WorkerHeartbeat {
         session_id: shared.id.clone(),
         sequence,
-        attempts,
+        attempts: Vec::new(),
+        packed_attempts: Vec::new(),
         stats,
         certificate_age_s: shared.issued.age(),
         lacks: shared.executor.shortage.current(),
         waiting_room: u32::try_from(MAX_WAITING).expect("a small constant"),
         progress: shared.roster.progress(),
     };
+    shared.leases.sign_off(&mut heartbeat, &attempts);
     WorkerMessage { kind: Some(Kind::Heartbeat(heartbeat)) }
 }
 

@@ -23,6 +23,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a node is pinged. If a node does not answer a ping within [`PING_TIMEOUT`], the connection is closed.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
+/// The same in a large cluster. The interval is longer than that of heartbeats, so a node that answers them is never pinged. The
+/// timeout is so long that a busy node does not lose thousands of agents at once.
+const PATIENT_PING_INTERVAL: Duration = Duration::from_secs(5);
+const PATIENT_PING_TIMEOUT: Duration = Duration::from_secs(10);
 /// On a connection for files, a ping waits behind their bytes.
 const FILES_PING_TIMEOUT: Duration = Duration::from_secs(15);
 /// So large that only the windows of the streams count: a job with a slow disk must not hold up the others.
@@ -75,6 +79,13 @@ pub fn enrolling_config(token: &Token) -> Result<(Arc<ClientConfig>, Arc<NodeVer
 /// Connects to a node and waits until it has let this agent in. An error says in one line why there is no connection.
 pub async fn connect(address: &str, config: Arc<ClientConfig>) -> io::Result<Channel> {
     connect_as(address, config, endpoint()?).await
+}
+
+/// The same for a node of a large cluster.
+pub async fn connect_patiently(address: &str, config: Arc<ClientConfig>) -> io::Result<Channel> {
+    let endpoint =
+        endpoint()?.http2_keep_alive_interval(PATIENT_PING_INTERVAL).keep_alive_timeout(PATIENT_PING_TIMEOUT);
+    connect_as(address, config, endpoint).await
 }
 
 async fn connect_as(address: &str, config: Arc<ClientConfig>, endpoint: Endpoint) -> io::Result<Channel> {

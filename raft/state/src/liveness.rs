@@ -17,6 +17,11 @@
 //!
 //! Heartbeats are never written to the state. This module never ends an attempt itself: it only yields the command
 //! `AttemptLost`, which does.
+//!
+//! The table has a row for each worker with live attempts (`leases`). A heartbeat, a changed attempt and an expiry each
+//! cost one pass over that worker's part of an index, and an election one pass over the whole index.
+
+mod leases;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,9 +30,10 @@ use std::{
 
 use imbl::{OrdMap, ordmap::DiffItem};
 
+use self::leases::{Lease, Stamps, WorkerLeases};
 use crate::{
     command::Command,
-    ids::{AttemptRef, Caller, JobId, Millis, Mono, NodeId},
+    ids::{AttemptRef, Caller, JobId, Mono, NodeId, WorkerId},
     index::{Live, LiveKey},
     leader_memory::LeaderMemory,
     plan::Plan,
@@ -35,7 +41,6 @@ use crate::{
     registry::{Capacity, SessionRef},
     score::Usage,
     secret_link::Outages,
-    spec::JobSpec,
     state::State,
     validate::shorten,
 };
@@ -43,8 +48,6 @@ use crate::{
 /// The smallest margin. The margin is a tenth of the lease, but at least this long. It covers the drift between clocks
 /// and the time that a process takes to die.
 const MIN_MARGIN_MS: u64 = 2_000;
-/// If an agent does not enforce a job's time-out, the leader does so this long after the time-out and the grace period.
-const BACKSTOP_DELAY_MS: u64 = 30_000;
 /// A command is repeated after this time if the state does not show it yet.
 const REPROPOSE_INTERVAL_MS: u64 = 1_000;
 /// Maximum length of the text that says what a worker lacks, in bytes.
@@ -64,24 +67,6 @@ pub struct Grants {
     pub refused: Vec<AttemptRef>,
 }
 
-#[derive(Clone, Debug)]
-struct Lease {
-    id: AttemptRef,
-    lost_after_ms: u64,
-    last_extension: Mono,
-    /// When to check this lease next. The same time is in `due`.
-    wake: Mono,
-    /// When the leader enforces the job's time-out. `None` if the job has no time-out, if its process is not known to
-    /// run, or if the leader has already done so.
-    backstop: Option<Mono>,
-    /// When this table first saw a request to stop the attempt: a cancel, or that it is taken back.
-    stop_seen: Option<Mono>,
-    /// The lease expired in this term: it is never extended again.
-    closing: bool,
-    /// The leader has enforced the time-out: the lease is no longer extended.
-    overdue: bool,
-}
-
 /// The leader's table of leases for one term.
 #[derive(Clone, Debug)]
 pub struct Liveness {
@@ -90,8 +75,10 @@ pub struct Liveness {
     /// The live attempts when the state was last compared, to find what has changed since.
     known: OrdMap<LiveKey, Live>,
     looked_at: Mono,
-    leases: BTreeMap<(JobId, u32), Lease>,
-    due: BTreeSet<(Mono, JobId, u32)>,
+    stamps: Stamps,
+    leases: BTreeMap<WorkerId, WorkerLeases>,
+    /// The times of `leases`, in order.
+    due: BTreeSet<(Mono, WorkerId)>,
 }
 
 impl Liveness {
@@ -101,12 +88,18 @@ impl Liveness {
         let mut liveness = Self {
             term,
             memory: LeaderMemory::elected(now),
-            known: OrdMap::new(),
+            known: state.indexes.live.clone(),
             looked_at: now,
+            stamps: Stamps { stamp: state.stamp(), seen: now },
             leases: BTreeMap::new(),
             due: BTreeSet::new(),
         };
-        liveness.look(state, now);
+        // A new leader does not know which extensions the last one granted.
+        let extended = if crate::armed!("bug::lease-table-not-reset") { Mono(0) } else { now };
+        for worker in state.workers() {
+            liveness.leases.insert(worker.id, WorkerLeases::extended_at(extended));
+            liveness.update(state, worker.id, None, |_, _, _| {});
+        }
         liveness
     }
 
@@ -130,18 +123,26 @@ impl Liveness {
         self.look(state, now);
         let speaks = state.worker(on.worker).is_some_and(|worker| worker.session == on.session)
             && !state.is_revoked(Caller::Agent(on.worker));
-        if speaks {
-            self.memory.note(on, sequence, received);
+        if !speaks {
+            return Grants { sequence, extended: Vec::new(), refused: attempts.to_vec() };
         }
-        let mut grants = Grants { sequence, ..Grants::default() };
-        for attempt in attempts {
-            if speaks && self.extend(state, on, *attempt, received, now) {
-                grants.extended.push(*attempt);
-            } else {
-                grants.refused.push(*attempt);
+        self.memory.note(on, sequence, received);
+        let mut sorted = attempts.to_vec();
+        sorted.sort_unstable();
+        let (mut named, mut extended) = (sorted.into_iter().peekable(), Vec::with_capacity(attempts.len()));
+        self.update(state, on.worker, Some(received), |id, live, lease| {
+            while named.next_if(|name| *name < id).is_some() {}
+            let is_owned = live.session == on.session || crate::armed!("bug::grant-to-anybody");
+            if named.peek() == Some(&id) && is_owned && may_extend(state, id, live, lease, now) {
+                lease.last_extension = lease.last_extension.max(received);
+                extended.push(id);
             }
+        });
+        if extended == attempts {
+            return Grants { sequence, extended, refused: Vec::new() };
         }
-        grants
+        let (extended, refused) = attempts.iter().copied().partition(|id| extended.binary_search(id).is_ok());
+        Grants { sequence, extended, refused }
     }
 
     /// Records the resource usage that a heartbeat reports. It needs no confirmation, because only the choice among
@@ -207,59 +208,27 @@ impl Liveness {
         self.memory.go_on = provision.go_on;
     }
 
-    fn extend(&mut self, state: &State, on: SessionRef, id: AttemptRef, received: Mono, now: Mono) -> bool {
-        let owned = state.attempt(id.job, id.attempt).is_some_and(|attempt| {
-            attempt.is_live()
-                && attempt.id.fence == id.fence
-                && ((attempt.worker, attempt.session) == (on.worker, on.session)
-                    || crate::armed!("bug::grant-to-anybody"))
-        });
-        let Some(job) = state.job(id.job) else {
-            return false;
-        };
-        let Some(lease) = self.leases.get_mut(&(id.job, id.attempt)).filter(|_| owned) else {
-            return false;
-        };
-        // The grace period is for processes. If the work is done, its upload may take longer.
-        let is_taken_back = state.attempt(id.job, id.attempt).is_some_and(|one| one.taken_back.is_some());
-        if job.cancel.is_some() || (is_taken_back && !state.has_process_ended(id.job, id.attempt)) {
-            let seen = *lease.stop_seen.get_or_insert(now);
-            let grace_period_ms = state.spec(id.job).map_or(0, |spec| spec.grace_period_ms);
-            if now >= seen.plus(grace_period_ms) {
-                return false;
-            }
-        }
-        if (lease.closing || lease.overdue || now >= lease.lost_at()) && !crate::armed!("bug::lost-revived") {
-            return false;
-        }
-        lease.last_extension = lease.last_extension.max(received);
-        self.reschedule((id.job, id.attempt));
-        true
-    }
-
     /// Returns commands for the leases that are due: attempts whose lease has expired, and attempts whose time-out
     /// passed long ago. An expired lease is marked as closing before its command is returned. A command is repeated
     /// until the state shows its effect.
     pub fn expire(&mut self, state: &State, now: Mono) -> Vec<Command> {
         self.look(state, now);
         let mut commands = Vec::new();
-        while let Some(&(wake, job, attempt)) = self.due.first().filter(|(wake, ..)| *wake <= now) {
-            if commands.len() == MAX_COMMANDS {
-                break;
-            }
-            let Some(lease) = self.leases.get_mut(&(job, attempt)) else {
-                self.due.remove(&(wake, job, attempt));
-                continue;
-            };
-            if lease.closing || now >= lease.lost_at() {
-                lease.closing = true;
-                commands.push(Command::AttemptLost { attempt: lease.id });
-            } else if lease.backstop.is_some_and(|at| now >= at) {
-                lease.backstop = Some(now.plus(REPROPOSE_INTERVAL_MS));
-                commands.push(Command::AttemptOverdue { attempt: lease.id });
-            }
-            let repeat = lease.closing.then(|| now.plus(REPROPOSE_INTERVAL_MS));
-            self.reschedule_at((job, attempt), repeat);
+        let stamps = self.stamps;
+        while let Some(&(_, worker)) = self.due.first().filter(|(due, _)| *due <= now && commands.len() < MAX_COMMANDS)
+        {
+            self.update(state, worker, None, |attempt, live, lease| {
+                if now < lease.due(live, stamps) || commands.len() == MAX_COMMANDS {
+                    return;
+                }
+                lease.closing |= now >= lease.lost_at(live);
+                lease.repeat_at = now.plus(REPROPOSE_INTERVAL_MS);
+                commands.push(if lease.closing {
+                    Command::AttemptLost { attempt }
+                } else {
+                    Command::AttemptOverdue { attempt }
+                });
+            });
         }
         commands
     }
@@ -268,7 +237,7 @@ impl Liveness {
     /// call is due within a second.
     #[must_use]
     pub fn next_deadline(&self, state: &State) -> Option<Mono> {
-        let due = self.due.first().map(|&(wake, ..)| wake);
+        let due = self.due.first().map(|&(due, _)| due);
         let look = (!self.known.ptr_eq(&state.indexes.live)).then(|| self.looked_at.plus(1_000));
         match (due, look) {
             (Some(due), Some(look)) => Some(due.min(look)),
@@ -285,16 +254,24 @@ impl Liveness {
     /// Updates the leases for attempts that have started, changed or ended since the last call.
     fn look(&mut self, state: &State, now: Mono) {
         self.looked_at = now;
-        let live = state.indexes.live.clone();
-        let known = std::mem::replace(&mut self.known, live.clone());
-        for change in known.diff(&live) {
+        self.stamps.see(state.stamp(), now);
+        if self.known.ptr_eq(&state.indexes.live) {
+            return;
+        }
+        let known = std::mem::replace(&mut self.known, state.indexes.live.clone());
+        let mut changed = BTreeSet::new();
+        for change in known.diff(&state.indexes.live) {
             match change {
-                DiffItem::Add(&(_, job, attempt), live) => self.begin(state, (job, attempt), *live, now),
-                DiffItem::Update { new: (&(_, job, attempt), live), .. } => {
-                    self.change(state, (job, attempt), *live, now);
+                DiffItem::Add(&(worker, job, attempt), live) => {
+                    changed.insert(worker);
+                    let on = SessionRef { worker, session: live.session };
+                    self.begin(on, AttemptRef { job, attempt, fence: live.fence }, now);
+                }
+                DiffItem::Update { new: (&(worker, ..), _), .. } => {
+                    changed.insert(worker);
                 }
                 DiffItem::Remove(&(worker, job, attempt), _) => {
-                    self.end((job, attempt));
+                    changed.insert(worker);
                     if let (Some(attempt), Some(spec)) = (state.attempt(job, attempt), state.spec(job))
                         && let Some(end) = &attempt.end
                     {
@@ -304,81 +281,53 @@ impl Liveness {
                 }
             }
         }
+        for worker in changed {
+            self.update(state, worker, None, |_, _, _| {});
+        }
     }
 
     /// Adds the lease of a new attempt. Its Assign was planned in this term and is based on a heartbeat that this table
-    /// has confirmed, so the lease counts as extended when the session's latest heartbeat was received. After an
-    /// election, or if the worker has another session by now, it counts as extended now: a later time than necessary is
-    /// safe.
-    fn begin(&mut self, state: &State, key: (JobId, u32), live: Live, now: Mono) {
-        let (Some(spec), Some(attempt)) = (state.spec(key.0), state.attempt(key.0, key.1)) else {
-            return;
-        };
-        let latest = self.memory.of(SessionRef { worker: attempt.worker, session: attempt.session });
-        // Without a heartbeat, take the time as now: a new leader does not know which extensions the last one granted.
-        let unheard = if crate::armed!("bug::lease-table-not-reset") { Mono(0) } else { now };
-        let last_extension = latest.map_or(unheard, |latest| latest.last_received);
-        self.leases.insert(
-            key,
-            Lease {
-                id: AttemptRef { job: key.0, attempt: key.1, fence: live.fence },
-                lost_after_ms: spec.lost_after_ms,
-                last_extension,
-                wake: now,
-                backstop: None,
-                stop_seen: None,
-                closing: false,
-                overdue: false,
-            },
-        );
-        self.change(state, key, live, now);
+    /// has confirmed, so the lease counts as extended when the session's latest heartbeat was received. If the worker
+    /// has another session by now, it counts as extended now: a later time than necessary is safe.
+    fn begin(&mut self, on: SessionRef, id: AttemptRef, now: Mono) {
+        let extended = self.memory.of(on).map_or(now, |latest| latest.last_received);
+        self.leases.entry(on.worker).or_insert_with(|| WorkerLeases::extended_at(extended)).begin(id, extended);
     }
 
-    fn change(&mut self, state: &State, key: (JobId, u32), live: Live, now: Mono) {
-        if let (Some(lease), Some(spec)) = (self.leases.get_mut(&key), state.spec(key.0)) {
-            lease.overdue = live.overdue;
-            lease.backstop = backstop(&spec, live, state.stamp(), now);
-            self.reschedule(key);
+    /// See [`WorkerLeases::update`]. `state` must be the one that was looked at last.
+    fn update(
+        &mut self,
+        state: &State,
+        worker: WorkerId,
+        likely: Option<Mono>,
+        change: impl FnMut(AttemptRef, &Live, &mut Lease),
+    ) {
+        let Some(leases) = self.leases.get_mut(&worker) else { return };
+        if let Some(due) = leases.due {
+            self.due.remove(&(due, worker));
+        }
+        leases.update(state.indexes.live_on(worker), self.stamps, likely, change);
+        if let Some(due) = leases.due {
+            self.due.insert((due, worker));
+        } else {
+            self.leases.remove(&worker);
         }
     }
+}
 
-    fn end(&mut self, key: (JobId, u32)) {
-        if let Some(lease) = self.leases.remove(&key) {
-            self.due.remove(&(lease.wake, key.0, key.1));
+/// Whether the owner of an attempt may have its lease extended now. The grace period begins with the first request.
+fn may_extend(state: &State, id: AttemptRef, live: &Live, lease: &mut Lease, now: Mono) -> bool {
+    if live.must_stop() {
+        let grace_period_ms = state.spec(id.job).map_or(0, |spec| spec.grace_period_ms);
+        if now >= lease.stop_seen.get_or_insert(now).plus(grace_period_ms) {
+            return false;
         }
     }
-
-    fn reschedule(&mut self, key: (JobId, u32)) {
-        self.reschedule_at(key, None);
-    }
-
-    fn reschedule_at(&mut self, key: (JobId, u32), wake: Option<Mono>) {
-        if let Some(lease) = self.leases.get_mut(&key) {
-            self.due.remove(&(lease.wake, key.0, key.1));
-            let next = lease.backstop.map_or(lease.lost_at(), |backstop| backstop.min(lease.lost_at()));
-            lease.wake = wake.unwrap_or(next);
-            self.due.insert((lease.wake, key.0, key.1));
-        }
-    }
+    !(lease.closing || live.overdue || now >= lease.lost_at(live)) || crate::armed!("bug::lost-revived")
 }
 
 /// How long an attempt may still run somewhere after its last extension: the lease plus the margin.
 pub(crate) fn lease_ms(lost_after_ms: u64) -> u64 {
     let margin = if crate::armed!("bug::no-margin") { 0 } else { (lost_after_ms / 10).max(MIN_MARGIN_MS) };
     lost_after_ms.saturating_add(margin)
-}
-
-impl Lease {
-    fn lost_at(&self) -> Mono {
-        self.last_extension.plus(lease_ms(self.lost_after_ms))
-    }
-}
-
-/// When the leader enforces a running attempt's time-out. The time that had passed before this term is computed from
-/// stamps. The newest stamp is now or a little earlier, so the result is never too early.
-fn backstop(spec: &JobSpec, live: Live, stamp: Millis, now: Mono) -> Option<Mono> {
-    let started_at = live.started_at.filter(|_| !live.overdue && !live.is_uploading)?;
-    let allowed = spec.timeout_ms?.saturating_add(spec.grace_period_ms).saturating_add(BACKSTOP_DELAY_MS);
-    let passed = stamp.0.saturating_sub(started_at.0);
-    Some(now.plus(allowed.saturating_sub(passed)))
 }

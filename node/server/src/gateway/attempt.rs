@@ -69,12 +69,8 @@ impl Proposal {
         *self = Self::Due(now + RETRY_DELAY);
     }
 
-    fn due(mut self) -> Option<Instant> {
-        self.due_mut().copied()
-    }
-
     /// From when on to make the proposal, if it is neither under way nor settled.
-    pub fn due_mut(&mut self) -> Option<&mut Instant> {
+    fn due(self) -> Option<Instant> {
         match self {
             Self::Due(due) => Some(due),
             _ => None,

@@ -1,8 +1,8 @@
 //! Passes the heartbeats of this node's workers to the leader, and the leader's lease extensions back.
 //!
 //! One task per node keeps one link to the leader. The link is a call over the network or, if this node leads, the
-//! leader's [`LeaderClient`]. A heartbeat waits for others for at most [`BATCH_DELAY`], an urgent one not at all. The relay keeps
-//! only the newest heartbeat of each worker. What is lost with a broken link is not repeated: as soon as a new link
+//! leader's [`LeaderClient`]. A heartbeat waits for others for at most [`BATCH_DELAY`], an urgent one only if
+//! a batch has just left. The relay keeps only the newest heartbeat of each worker. What is lost with a broken link is not repeated: as soon as a new link
 //! stands, every agent is asked for a new heartbeat. The relay itself extends no lease. The leader does, after a read
 //! index.
 
@@ -35,6 +35,8 @@ use crate::{
 
 /// How long a heartbeat may wait for others.
 const BATCH_DELAY: Duration = Duration::from_millis(500);
+/// The least time between two batches. Each costs the leader a read index.
+const MIN_BATCH_INTERVAL: Duration = Duration::from_millis(25);
 /// Most messages of streams that may wait for the relay.
 const QUEUE: usize = 1024;
 /// How long it may take to make a link, or to send a message over one.
@@ -104,6 +106,7 @@ impl Relay {
             workers: HashMap::new(),
             pending: HashMap::new(),
             flush_at: None,
+            rests_until: Instant::now(),
             link: Link::None,
         };
         let run = async move {
@@ -137,6 +140,8 @@ struct Task {
     /// The newest heartbeat of each worker, if it is not sent yet.
     pending: HashMap<WorkerId, WorkerHeartbeat>,
     flush_at: Option<Instant>,
+    /// The earliest time for the next batch.
+    rests_until: Instant,
     link: Link,
 }
 
@@ -180,7 +185,10 @@ impl Task {
             let flush_at = self.flush_at;
             tokio::select! {
                 up = queue.recv() => match up {
-                    Some(up) => self.take(up),
+                    Some(up) => {
+                        let waiting = std::iter::from_fn(|| queue.try_recv().ok()).take(QUEUE);
+                        std::iter::once(up).chain(waiting).for_each(|up| self.take(up));
+                    }
                     None => return,
                 },
                 changed = self.leadership.changed() => match changed {
@@ -204,7 +212,7 @@ impl Task {
             }
             RelayInput::Heartbeat { worker, heartbeat, urgent } => {
                 self.pending.insert(worker, heartbeat);
-                let at = if urgent { Instant::now() } else { Instant::now() + BATCH_DELAY };
+                let at = if urgent { self.rests_until } else { Instant::now() + BATCH_DELAY };
                 self.flush_at = Some(self.flush_at.map_or(at, |flush_at| flush_at.min(at)));
             }
             RelayInput::Leave { worker, ticket } => {
@@ -261,7 +269,7 @@ impl Task {
     }
 
     async fn flush(&mut self) {
-        self.flush_at = None;
+        (self.flush_at, self.rests_until) = (None, Instant::now() + MIN_BATCH_INTERVAL);
         let Link::RelayInput(uplink, _) = &self.link else { return };
         while !self.pending.is_empty() {
             let workers: Vec<WorkerId> = self.pending.keys().copied().take(MAX_BATCH).collect();

@@ -5,6 +5,7 @@
 //! not held up.
 
 mod additions;
+mod compare;
 mod inbound;
 mod outbound;
 mod proposals;
@@ -13,7 +14,8 @@ mod spread;
 mod unkept_output;
 
 use std::{
-    collections::{BTreeMap, HashSet, btree_map::Entry},
+    collections::{BTreeMap, BTreeSet, HashSet},
+    pin::pin,
     sync::Arc,
     time::Duration,
 };
@@ -130,6 +132,8 @@ impl Gateway {
             stream,
             out: out.clone(),
             attempts: BTreeMap::new(),
+            active: BTreeSet::new(),
+            compared: AttemptRef::default(),
             proposals: FuturesUnordered::new(),
             reads: JoinSet::new(),
             jobs: FuturesUnordered::new(),
@@ -137,7 +141,7 @@ impl Gateway {
             log_progress: Arc::new(Notify::new()),
             nodes: Vec::new(),
             reconnect_window_ms: 0,
-            reported: None,
+            reported: Default::default(),
             results_at: Instant::now(),
             asked: true,
             enlisted: self.relay.enlist(worker, down).await,
@@ -242,6 +246,10 @@ struct Session {
     stream: u64,
     out: mpsc::Sender<Result<NodeMessage, Status>>,
     attempts: BTreeMap<AttemptRef, Attempt>,
+    /// The attempts that may have something [due](Attempt::due). Whatever changes an attempt adds it here.
+    active: BTreeSet<AttemptRef>,
+    /// The attempt that a heartbeat has compared last.
+    compared: AttemptRef,
     proposals: FuturesUnordered<BoxFuture<'static, ProposalOutcome>>,
     /// The tasks that read linked secrets. `None`: its attempt was forgotten.
     reads: JoinSet<Option<(AttemptRef, LinkedSecrets)>>,
@@ -253,8 +261,8 @@ struct Session {
     nodes: Vec<String>,
     /// As the agent was told it.
     reconnect_window_ms: u32,
-    /// The attempts in the agent's last heartbeat.
-    reported: Option<Vec<v1::AttemptRef>>,
+    /// The attempts in the agent's last heartbeat: as messages, and packed.
+    reported: (Vec<v1::AttemptRef>, Vec<u8>),
     /// When results were proposed last, or will be next.
     results_at: Instant,
     /// The leader waits for a heartbeat, so the next one is passed on at once.
@@ -276,32 +284,31 @@ impl Session {
         if let Err(ended) = self.greet(&state, attach).await {
             return ended;
         }
-        if let Err(ended) = self.reconcile_all().await {
+        if let Err(ended) = self.bring_forward(self.attempts.keys().copied().collect()).await {
             return ended;
         }
         let progress = self.log_progress.clone();
+        // All sessions share the token, so each registers with it only once.
+        let mut stopped = pin!(stop.cancelled());
         loop {
             let due = self.due();
             let step = tokio::select! {
-                () = stop.cancelled() => Err(SessionEnd::Stopping),
+                () = &mut stopped => Err(SessionEnd::Stopping),
                 message = inbound.next() => match message {
                     Some(Ok(WorkerMessage { kind: Some(kind) })) => self.take(kind).await,
                     Some(Ok(WorkerMessage { kind: None })) => Ok(()),
                     Some(Err(_)) | None => Err(SessionEnd::Gone),
                 },
                 changed = worker.changed() => match changed {
-                    Ok(()) => self.reconcile().await,
+                    Ok(()) => self.reconcile_new().await,
                     Err(_) => Err(SessionEnd::Stopping),
                 },
-                Some((job, receiver)) = self.jobs.next() => {
-                    self.rewatch(job, receiver);
-                    self.reconcile_job(job).await
-                }
+                Some((job, changes)) = self.jobs.next() => self.reconcile_job(job, changes).await,
                 Some(finished) = self.proposals.next() => self.finished(finished).await,
                 Some(read) = self.reads.join_next() => self.linked_read(read.ok().flatten()).await,
                 () = progress.notified() => self.acknowledge_all().await,
                 Some(order) = orders.recv() => self.order(order).await,
-                () = sleep_until(due.unwrap_or_else(far)), if due.is_some() => self.reconcile().await,
+                () = sleep_until(due.unwrap_or_else(far)), if due.is_some() => self.reconcile_due().await,
                 () = self.out.closed() => Err(SessionEnd::Gone),
             };
             if let Err(ended) = step {
@@ -352,7 +359,9 @@ impl Session {
             };
             attempt.known_last = status.last_sequence;
             if CommittedState::of(state, self.on, id) != CommittedState::Unknown {
-                self.open_log(&mut attempt, Open::Existing).await;
+                if status.last_sequence > 0 || state.log_location(id.job, id.attempt).last.is_some() {
+                    self.open_log(&mut attempt, Open::Existing).await;
+                }
                 let from_sequence = attempt.next;
                 let wanted = v1::LogWanted { attempt: Some(to_proto::attempt_ref(&id)), from_sequence };
                 self.send(node_message::Kind::LogWanted(wanted)).await?;
@@ -373,71 +382,6 @@ impl Session {
                 && worker.gateway == Some(self.gateway.handle.node_id())
         });
         if current { Ok(()) } else { Err(SessionEnd::Superseded) }
-    }
-
-    /// Compares what the state says of all attempts with what the agent says, and does what follows.
-    async fn reconcile_all(&mut self) -> Result<(), SessionEnd> {
-        let state = self.gateway.handle.view().state;
-        self.introduce(&state).await?;
-        self.bring_forward(self.attempts.keys().copied().collect()).await
-    }
-
-    /// The same for attempts that are new here, and for those of which something is due.
-    async fn reconcile(&mut self) -> Result<(), SessionEnd> {
-        let state = self.gateway.handle.view().state;
-        self.check_current(&state)?;
-        let now = Instant::now();
-        let on = self.on;
-        let mut ids: Vec<AttemptRef> =
-            self.attempts.values().filter(|one| one.due().is_some_and(|due| due <= now)).map(|one| one.id).collect();
-        for live in state.live_attempts(on.worker).filter(|live| live.session == on.session) {
-            if let Entry::Vacant(vacant) = self.attempts.entry(live.id) {
-                vacant.insert(Attempt::new(live.id, now));
-                self.watch(live.id.job);
-                ids.push(live.id);
-            }
-        }
-        self.bring_forward(ids).await
-    }
-
-    /// The same for the attempts of one job, which has changed.
-    async fn reconcile_job(&mut self, job: JobId) -> Result<(), SessionEnd> {
-        let of_job = AttemptRef { job, attempt: 0, fence: 0 }..=AttemptRef { job, attempt: u32::MAX, fence: u64::MAX };
-        let ids = self.attempts.range(of_job).map(|(id, _)| *id).collect();
-        self.bring_forward(ids).await
-    }
-
-    /// Brings these attempts forward. Reads the state again, because a job may have changed before this session watched it.
-    async fn bring_forward(&mut self, ids: Vec<AttemptRef>) -> Result<(), SessionEnd> {
-        let (state, now) = (self.gateway.handle.view().state, Instant::now());
-        for id in ids {
-            self.pump(&state, id, now).await?;
-        }
-        Ok(())
-    }
-
-    /// When to act next, if nothing happens before.
-    fn due(&self) -> Option<Instant> {
-        self.attempts.values().filter_map(Attempt::due).min()
-    }
-
-    fn watch(&mut self, job: JobId) {
-        if self.watched.insert(job) {
-            let receiver = self.gateway.handle.subscribe(Topic::Job(job));
-            self.rewatch(job, receiver);
-        }
-    }
-
-    fn rewatch(&mut self, job: JobId, mut receiver: watch::Receiver<u64>) {
-        if self.attempts.keys().any(|id| id.job == job) || !self.watched.remove(&job) {
-            self.watched.insert(job);
-            self.jobs.push(Box::pin(async move {
-                if receiver.changed().await.is_err() {
-                    std::future::pending::<()>().await;
-                }
-                (job, receiver)
-            }));
-        }
     }
 
     async fn send(&mut self, kind: node_message::Kind) -> Result<(), SessionEnd> {

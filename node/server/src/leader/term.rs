@@ -3,6 +3,9 @@
 //! A single task owns the table and never waits for the log. At most one read index and one proposal are under way, and
 //! heartbeats that arrive meanwhile wait for the next read index. A heartbeat extends leases only after a read index
 //! that began after the heartbeat had arrived. So a node that no longer leads cannot extend a lease.
+//!
+//! Heartbeats go before placement: the task takes all that wait before it plans. A leader that is behind with them, or has
+//! stood still, gives up neither attempts nor workers.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -12,7 +15,10 @@ use std::{
 
 use futures::{FutureExt as _, future::BoxFuture};
 use hodei_objects::convert::{from_proto, to_proto};
-use hodei_proto::v1::{LeaseExtended, LivenessResponse, Progress, RelayedHeartbeat, WorkerGrants, WorkerHeartbeat};
+use hodei_proto::{
+    packed,
+    v1::{LeaseExtended, LivenessResponse, Progress, RelayedHeartbeat, WorkerGrants, WorkerHeartbeat},
+};
 use hodei_raft::{Handle, ProposeError, ReadError, Topic, Upcoming, View};
 use hodei_state::{
     Grants, Liveness, Now, State, Want,
@@ -30,10 +36,17 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use super::client::Message;
+use super::{client::Message, pace::Pace};
 use crate::{instruments::instruments, members::peers::warnings::Warnings, secret_sources, secrets::KeyRing, size};
 
-const READ_TIMEOUT: Duration = Duration::from_secs(2);
+/// Long, because a late extension is better than none.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// The leader is behind if a heartbeat has waited for so long, or if the task is so late.
+const MAX_LAG: Duration = Duration::from_secs(1);
+/// How long a leader that was behind gives nobody up, so that the reports that wait in gateways and sockets get through.
+const CATCH_UP_PERIOD: Duration = Duration::from_secs(2);
+/// The feature level from which on all nodes understand packed heartbeats.
+const PACKED_LEVEL: u32 = 4;
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A worker is asked for a heartbeat at most this often.
 const MIN_HEARTBEAT_REQUEST_INTERVAL: Duration = Duration::from_millis(500);
@@ -49,6 +62,7 @@ struct Beat {
     on: SessionRef,
     sequence: u64,
     attempts: Vec<AttemptRef>,
+    is_packed: bool,
     usage: Option<Usage>,
     lacks: String,
     waiting_room: u32,
@@ -77,10 +91,15 @@ pub struct Term {
     links: BTreeMap<u64, Link>,
     waiting: Vec<Beat>,
     reading: UnderWay<(Result<View, ReadError>, Vec<Beat>)>,
+    /// When the oldest heartbeat of `reading` arrived.
+    unconfirmed_since: Option<Instant>,
+    /// No attempt is lost and no worker is silent before this time.
+    caught_up_at: Instant,
     proposing: UnderWay<Result<Vec<Outcome>, ProposeError>>,
     asked: HashMap<WorkerId, Instant>,
     /// Whether to plan as soon as no proposal is under way.
     plan_due: bool,
+    pace: Pace,
     /// When to plan next, if nothing happens before.
     wake_at: Option<Instant>,
 }
@@ -123,9 +142,12 @@ impl Term {
             links: BTreeMap::new(),
             waiting: Vec::new(),
             reading: None,
+            unconfirmed_since: None,
+            caught_up_at: now,
             proposing: None,
             asked: HashMap::new(),
             plan_due: true,
+            pace: Pace::default(),
             wake_at: None,
         }
     }
@@ -135,23 +157,27 @@ impl Term {
         let mut queue = self.handle.subscribe(Topic::Queue);
         let mut upcoming = self.handle.upcoming();
         loop {
+            for _ in 0..inbox.len() {
+                inbox.try_recv().into_iter().for_each(|message| self.take(message));
+            }
             self.begin();
             let wake_at = self.wake_at;
             tokio::select! {
-                message = inbox.recv() => match message {
-                    Some(message) => self.take(message),
-                    None => return,
-                },
+                biased;
                 (view, beats) = under_way(&mut self.reading) => self.confirmed(view, beats),
                 outcome = under_way(&mut self.proposing) => self.proposed(outcome),
-                changed = queue.changed() => match changed {
-                    Ok(()) => self.plan_due = true,
-                    Err(_) => return,
-                },
                 Ok(()) = upcoming.changed() => {
                     let newest = upcoming.borrow_and_update().clone();
                     newest.into_iter().for_each(|newest| self.foresee(&newest));
                 }
+                message = inbox.recv() => match message {
+                    Some(message) => self.take(message),
+                    None => return,
+                },
+                changed = queue.changed() => match changed {
+                    Ok(()) => self.plan_due = true,
+                    Err(_) => return,
+                },
                 () = sleep_until(wake_at.unwrap_or_else(Instant::now)), if wake_at.is_some() => {
                     // Clear the time, or this branch would fire again and again while a proposal is under way. The next
                     // plan sets it anew.
@@ -171,6 +197,7 @@ impl Term {
         if self.reading.is_none() && !self.waiting.is_empty() {
             hodei_state::failpoint!("lease::before-read-index");
             let (handle, beats) = (self.handle.clone(), std::mem::take(&mut self.waiting));
+            self.unconfirmed_since = beats.first().map(|beat| self.clock.instant(beat.received));
             let deadline = Instant::now() + READ_TIMEOUT;
             self.reading = Some(
                 async move {
@@ -185,6 +212,9 @@ impl Term {
             );
         }
         if self.proposing.is_none() && self.plan_due {
+            if let Some(until) = self.pace.rests_until() {
+                return self.wake_by(until);
+            }
             self.plan_due = false;
             self.decide();
         }
@@ -214,7 +244,8 @@ impl Term {
 
     /// Extends leases after a read index. If it succeeded, this node still led when these heartbeats had arrived.
     fn confirmed(&mut self, view: Result<View, ReadError>, beats: Vec<Beat>) {
-        self.reading = None;
+        self.note_lag(Instant::now());
+        (self.reading, self.unconfirmed_since) = (None, None);
         let state = match view {
             Ok(view) => view.state,
             Err(error) => {
@@ -227,7 +258,10 @@ impl Term {
         hodei_state::failpoint!("lease::after-read-index");
         let now = self.clock.mono(Instant::now());
         let mut answers: BTreeMap<u64, Vec<WorkerGrants>> = BTreeMap::new();
-        for Beat { connection, on, sequence, attempts, usage, lacks, waiting_room, progress, received } in beats {
+        let may_pack = state.feature_level() >= PACKED_LEVEL;
+        for Beat { connection, on, sequence, attempts, is_packed, usage, lacks, waiting_room, progress, received } in
+            beats
+        {
             let grants = self.liveness.confirm(&state, on, sequence, &attempts, received, now);
             if let Some(usage) = usage {
                 self.liveness.report(on, usage);
@@ -236,7 +270,7 @@ impl Term {
             self.liveness.waiting_room(on, waiting_room);
             self.liveness.progress(on, progress);
             self.asked.remove(&on.worker);
-            answers.entry(connection).or_default().push(worker_grants(on, &grants));
+            answers.entry(connection).or_default().push(worker_grants(on, &grants, is_packed, may_pack));
         }
         hodei_state::failpoint!("lease::before-grant");
         for (connection, grants) in answers {
@@ -273,19 +307,24 @@ impl Term {
             }
             Err(error) => {
                 tracing::debug!(%error, "decisions were not committed");
-                self.wake_within(RETRY_DELAY);
+                self.wake_by(Instant::now() + RETRY_DELAY);
             }
         }
     }
 
     /// Expires leases and schedules jobs, by the state that this node has applied.
     fn decide(&mut self) {
+        let round = self.pace.begin();
         let state = self.handle.view().state;
         let at = Instant::now();
         let now = self.now(&state, at);
-        let mut commands: Vec<Command> = self.liveness.expire(&state, now.mono);
+        self.note_lag(at);
+        let is_behind = at < self.caught_up_at;
+        let mut commands = if is_behind { Vec::new() } else { self.liveness.expire(&state, now.mono) };
         if self.look_at <= at {
-            commands.extend(self.streams.silent(&state, self.liveness.memory(), now.mono));
+            if !is_behind {
+                commands.extend(self.streams.silent(&state, self.liveness.memory(), now.mono));
+            }
             self.liveness.outages(secret_sources::outages(&self.warnings, self.handle.node_id()));
             self.look_at = at + SILENCE_CHECK_INTERVAL;
         }
@@ -299,23 +338,33 @@ impl Term {
         self.ask(&state, plan.ask_heartbeat, at);
         commands.extend(provision.wants.into_iter().filter_map(|want| self.want(&state, want)));
         commands.extend(provision.commands);
-        let deadline = self.liveness.next_deadline(&state).map(|mono| self.clock.instant(mono));
+        let deadline = self.liveness.next_deadline(&state).map(|mono| self.clock.instant(mono).max(self.caught_up_at));
         let wake = plan.wake_at.into_iter().chain(provision.wake_at).min();
         let wake = wake.map(|wake| at + Duration::from_millis(wake.0.saturating_sub(now.stamp.0)));
         // A deadline that has passed was handled above, or waits for the commands that are proposed now.
         let wakes = deadline.into_iter().chain(wake).chain([self.look_at]);
         self.wake_at = wakes.min().map(|wake| wake.max(at + Duration::from_millis(1)));
+        self.pace.end(round, commands.len());
         self.propose(commands, at);
+    }
+
+    /// Notes if the leader is behind: by the heartbeats that it confirms, or by the regular look at the workers.
+    fn note_lag(&mut self, now: Instant) {
+        if self.unconfirmed_since.into_iter().chain([self.look_at]).any(|due| now > due + MAX_LAG) {
+            self.caught_up_at = now + CATCH_UP_PERIOD;
+        }
     }
 
     /// Adds the assignment of a job to the entry with its submission, if the job may be assigned at once.
     fn foresee(&mut self, upcoming: &Upcoming) {
-        if self.proposing.is_some() {
+        if self.proposing.is_some() || self.pace.rests_until().is_some() {
             return upcoming.add_nothing();
         }
         let (at, next) = (Instant::now(), upcoming.next());
         let now = self.now(next, at);
+        let round = self.pace.begin();
         let commands = plan(next, &self.liveness, now).commands;
+        self.pace.end(round, commands.len());
         if commands.is_empty() {
             return upcoming.add_nothing();
         }
@@ -358,8 +407,7 @@ impl Term {
         }
     }
 
-    fn wake_within(&mut self, span: Duration) {
-        let at = Instant::now() + span;
+    fn wake_by(&mut self, at: Instant) {
         self.wake_at = Some(self.wake_at.map_or(at, |wake| wake.min(at)));
     }
 }
@@ -377,24 +425,29 @@ fn beat(connection: u64, relayed: RelayedHeartbeat, received: Mono) -> Option<Be
     let heartbeat = relayed.heartbeat?;
     let worker = from_proto::id(&relayed.worker_id, "worker_id").ok()?;
     let session = from_proto::id(&heartbeat.session_id, "session_id").ok()?;
-    let attempts = from_proto::attempts(&heartbeat.attempts).ok()?;
+    let mut attempts = from_proto::attempts(&heartbeat.attempts).ok()?;
+    let unpacked = packed::unpack(&heartbeat.packed_attempts)?;
+    let is_packed = !unpacked.is_empty();
+    attempts.extend(unpacked.into_iter().map(|(job, attempt, fence)| AttemptRef { job: JobId(job), attempt, fence }));
     let usage = heartbeat.stats.as_ref().map(from_proto::usage);
     let WorkerHeartbeat { sequence, lacks, waiting_room, progress, .. } = heartbeat;
     let said = |said: Progress| Some((from_proto::attempt(said.attempt.as_ref()).ok()?.job, said.text));
     let progress = progress.into_iter().filter_map(said).collect();
     let on = SessionRef { worker, session };
-    Some(Beat { connection, on, sequence, attempts, usage, lacks, waiting_room, progress, received })
+    Some(Beat { connection, on, sequence, attempts, is_packed, usage, lacks, waiting_room, progress, received })
 }
 
-fn worker_grants(on: SessionRef, grants: &Grants) -> WorkerGrants {
+fn worker_grants(on: SessionRef, grants: &Grants, is_packed: bool, may_pack: bool) -> WorkerGrants {
     let refs = |attempts: &[AttemptRef]| attempts.iter().map(to_proto::attempt_ref).collect();
     WorkerGrants {
         worker_id: on.worker.to_string(),
         session_id: on.session.to_string(),
         extended: Some(LeaseExtended {
             sequence: grants.sequence,
-            extended: refs(&grants.extended),
+            extended: if is_packed { Vec::new() } else { refs(&grants.extended) },
             refused: refs(&grants.refused),
+            rest_extended: is_packed,
+            may_pack,
         }),
     }
 }

@@ -152,6 +152,9 @@ impl State {
             ending::finish(&mut job, reason, self.stamp());
         }
         job.cancel = Some(Box::new(request));
+        if let Some(attempt) = self.attempts.get(&(id, job.attempt)) {
+            self.indexes.set_cancelled(attempt);
+        }
         let state = job.state;
         self.update_job(job);
         self.stop_array(id);

@@ -2,9 +2,11 @@
 
 use super::Indexes;
 use crate::{
-    ids::{JobId, Millis, WorkerId},
+    ids::{AttemptRef, JobId, Millis, SessionId, WorkerId},
     job::{Attempt, TakenBack},
+    registry::SessionRef,
     spec::JobSpec,
+    state::State,
 };
 
 /// What the leader's lease table needs to know about a live attempt. The lease table finds changes by comparing this
@@ -12,12 +14,55 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Live {
     pub(crate) fence: u64,
-    pub(crate) started_at: Option<Millis>,
+    pub(crate) session: SessionId,
+    pub(crate) lost_after_ms: u64,
+    /// The job's time-out plus its grace period.
+    allowed_ms: Option<u64>,
+    started_at: Option<Millis>,
     pub(crate) overdue: bool,
+    is_cancelled: bool,
+    is_taken_back: bool,
     /// Its processes have ended.
     pub(crate) is_uploading: bool,
     /// The job's priority, if the attempt is preemptible.
     pub(crate) preemptible: Option<i32>,
+}
+
+impl Live {
+    fn new(attempt: &Attempt, spec: &JobSpec) -> Self {
+        Self {
+            fence: attempt.id.fence,
+            session: attempt.session,
+            lost_after_ms: spec.lost_after_ms,
+            allowed_ms: spec.timeout_ms.map(|timeout| timeout.saturating_add(spec.grace_period_ms)),
+            started_at: None,
+            overdue: false,
+            is_cancelled: false,
+            is_taken_back: false,
+            is_uploading: false,
+            preemptible: spec.preemptible.then_some(spec.priority),
+        }
+    }
+
+    /// Whether the attempt has only its grace period left. That period is for processes: if an attempt that is taken back
+    /// has done its work, its upload may take longer.
+    pub(crate) fn must_stop(&self) -> bool {
+        self.is_cancelled || (self.is_taken_back && !self.is_uploading)
+    }
+
+    /// When the agent should have enforced the time-out. `None` if the job has none, if its process is not known to run,
+    /// or if the leader has enforced it.
+    pub(crate) fn enforced_at(&self) -> Option<Millis> {
+        let started_at = self.started_at.filter(|_| !self.overdue && !self.is_uploading)?;
+        Some(started_at.plus(self.allowed_ms?))
+    }
+}
+
+impl State {
+    /// The live attempts that a session owns, in order. Reads no rows.
+    pub fn owned_attempts(&self, on: SessionRef) -> impl Iterator<Item = AttemptRef> {
+        self.indexes.live_on(on.worker).filter(move |(_, live)| live.session == on.session).map(|(id, _)| id)
+    }
 }
 
 /// Worker, job, attempt.
@@ -29,19 +74,12 @@ impl Indexes {
     pub(crate) fn set_attempt(&mut self, attempt: &Attempt, spec: impl FnOnce() -> Option<JobSpec>) {
         let key = (attempt.worker, attempt.id.job, attempt.id.attempt);
         let old = self.live.get(&key).copied();
-        let preemptible = match old {
-            Some(old) => old.preemptible,
-            None if attempt.is_live() => spec().filter(|spec| spec.preemptible).map(|spec| spec.priority),
-            None => None,
-        };
-        self.set_preemption(attempt, key, preemptible);
-        self.set_ended_log(attempt);
+        let live = old.or_else(|| Some(Live::new(attempt, &attempt.is_live().then(spec)??)));
+        self.set_preemption(attempt, key, live.and_then(|live| live.preemptible));
         let was_live = old.is_some();
-        if attempt.is_live() {
-            let overdue = attempt.overdue_at.is_some();
-            let is_uploading = old.is_some_and(|old| old.is_uploading);
-            let live =
-                Live { fence: attempt.id.fence, started_at: attempt.started_at, overdue, is_uploading, preemptible };
+        if let Some(mut live) = live.filter(|_| attempt.is_live()) {
+            (live.session, live.started_at) = (attempt.session, attempt.started_at);
+            (live.overdue, live.is_taken_back) = (attempt.overdue_at.is_some(), attempt.taken_back.is_some());
             self.live.insert(key, live);
         } else {
             self.live.remove(&key);
@@ -50,6 +88,19 @@ impl Indexes {
             (false, true) => self.counts.live_attempts += 1,
             (true, false) => self.counts.live_attempts = self.counts.live_attempts.saturating_sub(1),
             _ => {}
+        }
+    }
+
+    /// The live attempts on a worker, in order.
+    pub(crate) fn live_on(&self, worker: WorkerId) -> impl Iterator<Item = (AttemptRef, &Live)> {
+        let on_worker = self.live.range((worker, JobId(0), 0)..=(worker, JobId(u128::MAX), u32::MAX));
+        on_worker.map(|(&(_, job, attempt), live)| (AttemptRef { job, attempt, fence: live.fence }, live))
+    }
+
+    /// Takes into account that the attempt's job is cancelled.
+    pub(crate) fn set_cancelled(&mut self, attempt: &Attempt) {
+        if let Some(live) = self.live.get_mut(&(attempt.worker, attempt.id.job, attempt.id.attempt)) {
+            live.is_cancelled = true;
         }
     }
 

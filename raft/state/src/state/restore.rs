@@ -103,6 +103,9 @@ impl State {
                 indexes.groups.count(groups_of(job.owner, terms), &Capacity::needed(&spec.resources), true);
             }
             indexes.set_attempt(attempt, spec);
+            if self.jobs.get(&key.0).is_some_and(|job| job.cancel.is_some()) {
+                indexes.set_cancelled(attempt);
+            }
         }
         for (id, tombstone) in self.tombstones.iter() {
             indexes.tombstones.insert((tombstone.until, *id));

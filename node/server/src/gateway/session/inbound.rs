@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 use super::{Attempt, CommittedState, ReportedPhase, Session, SessionEnd};
 use crate::{
     gateway::{
-        attempt::{PLACE_DELAY, span},
+        attempt::{PLACE_DELAY, Proposal, span},
         relay::WorkerOrder,
     },
     instruments::instruments,
@@ -69,9 +69,14 @@ impl Session {
             let busy = used > capacity;
             self.results_at = now.max(self.results_at + if busy { RESULT_BATCH_INTERVAL } else { Duration::ZERO });
         }
-        let waiting: Vec<_> = self.attempts.values_mut().filter_map(|attempt| attempt.result.due_mut()).collect();
+        let waits = |id: &&AttemptRef| self.attempts.get(id).is_some_and(|one| matches!(one.result, Proposal::Due(_)));
+        let waiting: Vec<_> = self.active.iter().filter(waits).copied().collect();
         if 2 * (waiting.len() + 1) >= used as usize {
-            waiting.into_iter().for_each(|due| *due = now);
+            for id in waiting {
+                if let Some(attempt) = self.attempts.get_mut(&id) {
+                    attempt.result.want(now);
+                }
+            }
             self.results_at = now;
         }
         self.results_at
@@ -100,16 +105,15 @@ impl Session {
             return Ok(());
         }
         self.gateway.warnings.heard_agent(self.on.worker, heartbeat.certificate_age_s, &heartbeat.lacks);
-        let changed = self.reported.as_ref() != Some(&heartbeat.attempts);
+        let changed = self.reported.0 != heartbeat.attempts || self.reported.1 != heartbeat.packed_attempts;
         if changed {
-            self.reported = Some(heartbeat.attempts.clone());
+            self.reported = (heartbeat.attempts.clone(), heartbeat.packed_attempts.clone());
         }
-        let urgent = changed || std::mem::take(&mut self.asked);
+        let urgent = std::mem::take(&mut self.asked) || changed;
         self.enlisted.heartbeat(heartbeat, urgent).await;
         self.make_room().await?;
         self.spread().await?;
-        // Whoever misses a change of a job learns of it now.
-        self.reconcile_all().await
+        self.reconcile_in_turn().await
     }
 
     pub(super) async fn order(&mut self, order: WorkerOrder) -> Result<(), SessionEnd> {
@@ -139,6 +143,7 @@ impl Session {
             }
         };
         self.attempts.insert(id, attempt);
+        self.active.insert(id);
         result
     }
 
@@ -200,6 +205,7 @@ impl Session {
             Ok(())
         };
         self.attempts.insert(id, attempt);
+        self.active.insert(id);
         result
     }
 }

@@ -26,6 +26,7 @@ impl Session {
     pub(super) async fn pump(&mut self, state: &State, id: AttemptRef, now: Instant) -> Result<(), SessionEnd> {
         self.check_current(state)?;
         let Some(attempt) = self.attempts.get_mut(&id) else { return Ok(()) };
+        self.active.insert(id);
         let truth = CommittedState::of(state, self.on, id);
         attempt.learn(state, &truth, self.gateway.handle.node_id(), now);
         let action = decide(&truth, attempt.said, attempt.told, now);
@@ -153,8 +154,10 @@ impl Session {
     }
 
     pub(super) async fn acknowledge_all(&mut self) -> Result<(), SessionEnd> {
-        let ids: Vec<AttemptRef> = self.attempts.keys().copied().collect();
+        let ids: Vec<_> = self.attempts.values().filter(|one| one.file.is_some()).map(|one| one.id).collect();
         for id in ids {
+            // A file that has failed makes its entries due again.
+            self.active.insert(id);
             self.acknowledge(id).await?;
             if self.attempts.get(&id).is_some_and(super::Attempt::is_over) {
                 self.attempts.remove(&id);

@@ -1,0 +1,107 @@
+//! Chooses which attempts to compare with the state, and when. A worker may have hundreds, and nearly all just run. So an
+//! attempt is compared when it is new, when its job changes, when the agent reports on it, and when something of it is due.
+
+use std::{
+    collections::btree_map::Entry,
+    ops::Bound::{Excluded, Unbounded},
+};
+
+use hodei_raft::Topic;
+use hodei_state::ids::{AttemptRef, JobId};
+use tokio::{sync::watch, time::Instant};
+
+use super::{Attempt, Session, SessionEnd};
+
+/// How many attempts each heartbeat compares, in turn, so that a missed change does no lasting harm.
+const COMPARED_PER_HEARTBEAT: usize = 4;
+
+impl Session {
+    /// Compares what the state says of the next few attempts with what the agent says, and does what follows.
+    pub(super) async fn reconcile_in_turn(&mut self) -> Result<(), SessionEnd> {
+        let state = self.gateway.handle.view().state;
+        self.introduce(&state).await?;
+        let turn =
+            self.attempts.range((Excluded(self.compared), Unbounded)).chain(self.attempts.range(..=self.compared));
+        let ids: Vec<_> = turn.map(|(id, _)| *id).take(COMPARED_PER_HEARTBEAT).collect();
+        let now = Instant::now();
+        for id in ids {
+            self.compared = id;
+            self.pump(&state, id, now).await?;
+        }
+        Ok(())
+    }
+
+    /// The same for attempts that are new here, after the worker has changed.
+    pub(super) async fn reconcile_new(&mut self) -> Result<(), SessionEnd> {
+        let state = self.gateway.handle.view().state;
+        self.check_current(&state)?;
+        let (now, mut ids) = (Instant::now(), Vec::new());
+        for id in state.owned_attempts(self.on) {
+            if let Entry::Vacant(vacant) = self.attempts.entry(id) {
+                vacant.insert(Attempt::new(id, now));
+                self.watch(id.job);
+                ids.push(id);
+            }
+        }
+        self.bring_forward(ids).await
+    }
+
+    /// The same for attempts of which something is due.
+    pub(super) async fn reconcile_due(&mut self) -> Result<(), SessionEnd> {
+        let now = Instant::now();
+        let is_due = |id: &AttemptRef| self.attempts.get(id).and_then(Attempt::due).is_some_and(|due| due <= now);
+        let ids = self.active.iter().copied().filter(is_due).collect();
+        self.bring_forward(ids).await
+    }
+
+    /// The same for the attempts of a job that has changed.
+    pub(super) async fn reconcile_job(&mut self, job: JobId, changes: watch::Receiver<u64>) -> Result<(), SessionEnd> {
+        let of_job = AttemptRef { job, attempt: 0, fence: 0 }..=AttemptRef { job, attempt: u32::MAX, fence: u64::MAX };
+        let ids: Vec<_> = self.attempts.range(of_job).map(|(id, _)| *id).collect();
+        if ids.is_empty() {
+            self.watched.remove(&job);
+            return Ok(());
+        }
+        self.await_change(job, changes);
+        self.bring_forward(ids).await
+    }
+
+    /// Brings these attempts forward. Reads the state again, because a job may have changed before this session watched it.
+    pub(super) async fn bring_forward(&mut self, ids: Vec<AttemptRef>) -> Result<(), SessionEnd> {
+        if ids.is_empty() {
+            return Ok(());
+        }
+        let (state, now) = (self.gateway.handle.view().state, Instant::now());
+        for id in ids {
+            self.pump(&state, id, now).await?;
+        }
+        Ok(())
+    }
+
+    /// When to act next, if nothing happens before. Attempts that wait for no time are no longer active.
+    pub(super) fn due(&mut self) -> Option<Instant> {
+        let mut earliest: Option<Instant> = None;
+        self.active.retain(|id| {
+            let due = self.attempts.get(id).and_then(Attempt::due);
+            earliest = earliest.into_iter().chain(due).min();
+            due.is_some()
+        });
+        earliest
+    }
+
+    pub(super) fn watch(&mut self, job: JobId) {
+        if self.watched.insert(job) {
+            let changes = self.gateway.handle.subscribe(Topic::Job(job));
+            self.await_change(job, changes);
+        }
+    }
+
+    fn await_change(&mut self, job: JobId, mut changes: watch::Receiver<u64>) {
+        self.jobs.push(Box::pin(async move {
+            if changes.changed().await.is_err() {
+                std::future::pending::<()>().await;
+            }
+            (job, changes)
+        }));
+    }
+}
