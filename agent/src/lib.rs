@@ -406,7 +406,7 @@ fn share(
         container: options.container.clone(),
         is_alone: options.container.is_some() && options.capacity == 1,
         shortage: Shortage::new(dir.work(), dir.reserve(), Arc::clone(&files.cache), move || {
-            heartbeats.heartbeat(Heartbeat::Changed);
+            heartbeats.heartbeat(Heartbeat::Asked);
         }),
         disk_queue: BlockingQueue::default(),
         files,

@@ -363,8 +363,8 @@ impl Gateway {
         });
         let behaviour = *self.cluster.behaviour.lock();
         let answer = match (behaviour.extends, behaviour.refuses) {
-            (_, true) => LeaseExtended { sequence, extended: Vec::new(), refused: attempts.to_vec() },
-            (true, _) => LeaseExtended { sequence, extended: attempts.to_vec(), refused: Vec::new() },
+            (_, true) => LeaseExtended { sequence, refused: attempts.to_vec(), ..Default::default() },
+            (true, _) => LeaseExtended { sequence, extended: attempts.to_vec(), ..Default::default() },
             _ => return Vec::new(),
         };
         vec![Kind::LeaseExtended(answer)]

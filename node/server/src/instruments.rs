@@ -117,7 +117,9 @@ impl Queues {
     /// Watches the queue until its stream ends.
     pub fn watch(&self, queue: &mpsc::Sender<Result<NodeMessage, Status>>) {
         let mut queues = self.0.lock();
-        queues.retain(|queue| queue.strong_count() > 0);
+        if queues.len() == queues.capacity() {
+            queues.retain(|queue| queue.strong_count() > 0);
+        }
         queues.push(queue.downgrade());
     }
 
