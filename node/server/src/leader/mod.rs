@@ -5,6 +5,7 @@
 //! knows apart from the state is rebuilt after the next election. Gateways reach it through the [`client`].
 
 pub mod client;
+mod lag;
 mod pace;
 mod retention;
 mod start_times;

@@ -4,8 +4,7 @@
 //! heartbeats that arrive meanwhile wait for the next read index. A heartbeat extends leases only after a read index
 //! that began after the heartbeat had arrived. So a node that no longer leads cannot extend a lease.
 //!
-//! Heartbeats go before placement: the task takes all that wait before it plans. A leader that is behind with them, or has
-//! stood still, gives up neither attempts nor workers.
+//! Heartbeats go before placement: the task takes all that wait before it plans. See also [`Lag`] and [`Pace`].
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -36,15 +35,11 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use super::{client::Message, pace::Pace};
+use super::{client::Message, lag::Lag, pace::Pace};
 use crate::{instruments::instruments, members::peers::warnings::Warnings, secret_sources, secrets::KeyRing, size};
 
 /// Long, because a late extension is better than none.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// The leader is behind if a heartbeat has waited for so long, or if the task is so late.
-const MAX_LAG: Duration = Duration::from_secs(1);
-/// How long a leader that was behind gives nobody up, so that the reports that wait in gateways and sockets get through.
-const CATCH_UP_PERIOD: Duration = Duration::from_secs(2);
 /// The feature level from which on all nodes understand packed heartbeats.
 const PACKED_LEVEL: u32 = 4;
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -93,8 +88,7 @@ pub struct Term {
     reading: UnderWay<(Result<View, ReadError>, Vec<Beat>)>,
     /// When the oldest heartbeat of `reading` arrived.
     unconfirmed_since: Option<Instant>,
-    /// No attempt is lost and no worker is silent before this time.
-    caught_up_at: Instant,
+    lag: Lag,
     proposing: UnderWay<Result<Vec<Outcome>, ProposeError>>,
     asked: HashMap<WorkerId, Instant>,
     /// Whether to plan as soon as no proposal is under way.
@@ -143,7 +137,7 @@ impl Term {
             waiting: Vec::new(),
             reading: None,
             unconfirmed_since: None,
-            caught_up_at: now,
+            lag: Lag::new(now),
             proposing: None,
             asked: HashMap::new(),
             plan_due: true,
@@ -319,7 +313,7 @@ impl Term {
         let at = Instant::now();
         let now = self.now(&state, at);
         self.note_lag(at);
-        let is_behind = at < self.caught_up_at;
+        let is_behind = at < self.lag.caught_up_at();
         let mut commands = if is_behind { Vec::new() } else { self.liveness.expire(&state, now.mono) };
         if self.look_at <= at {
             if !is_behind {
@@ -338,7 +332,8 @@ impl Term {
         self.ask(&state, plan.ask_heartbeat, at);
         commands.extend(provision.wants.into_iter().filter_map(|want| self.want(&state, want)));
         commands.extend(provision.commands);
-        let deadline = self.liveness.next_deadline(&state).map(|mono| self.clock.instant(mono).max(self.caught_up_at));
+        let deadline =
+            self.liveness.next_deadline(&state).map(|mono| self.clock.instant(mono).max(self.lag.caught_up_at()));
         let wake = plan.wake_at.into_iter().chain(provision.wake_at).min();
         let wake = wake.map(|wake| at + Duration::from_millis(wake.0.saturating_sub(now.stamp.0)));
         // A deadline that has passed was handled above, or waits for the commands that are proposed now.
@@ -350,8 +345,8 @@ impl Term {
 
     /// Notes if the leader is behind: by the heartbeats that it confirms, or by the regular look at the workers.
     fn note_lag(&mut self, now: Instant) {
-        if self.unconfirmed_since.into_iter().chain([self.look_at]).any(|due| now > due + MAX_LAG) {
-            self.caught_up_at = now + CATCH_UP_PERIOD;
+        for due in self.unconfirmed_since.into_iter().chain([self.look_at]) {
+            self.lag.note(due, now);
         }
     }
 

@@ -73,6 +73,7 @@ impl Indexes {
     /// decodes the spec.
     pub(crate) fn set_attempt(&mut self, attempt: &Attempt, spec: impl FnOnce() -> Option<JobSpec>) {
         let key = (attempt.worker, attempt.id.job, attempt.id.attempt);
+        self.set_ended_log(attempt);
         let old = self.live.get(&key).copied();
         let live = old.or_else(|| Some(Live::new(attempt, &attempt.is_live().then(spec)??)));
         self.set_preemption(attempt, key, live.and_then(|live| live.preemptible));
