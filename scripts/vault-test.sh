@@ -161,13 +161,13 @@ kv/db#password|MOUNT/data/NAME
 kv/data/db|expected PATH#KEY
 END
 
-say "==> a revocation that hangs"
+say "==> a namespace, and a revocation that hangs"
 start stalling python3 "$repository/scripts/vault-test/stalling.py" "$((port + 2))" vault.pem vault.key
 ln -s vault sources/stalling
-printf '%s\n' "address = https://127.0.0.1:$((port + 2))" "ca_file = $VAULT_CACERT" > sources/stalling.conf
-get_in_time() { jq '.reference = "secret/db#password"' <<< "$as_admin" | timeout 10 sources/stalling get > value; }
+printf '%s\n' "address = https://127.0.0.1:$((port + 2))" "ca_file = $VAULT_CACERT" "namespace = team" > sources/stalling.conf
+get_in_time() { jq '.reference = "secret/db#namespace"' <<< "$as_admin" | timeout 10 sources/stalling get > value; }
 wait_for "the value" get_in_time
-expect "the value" "in time" "$(jq -r .value value)"
+expect "the value" team "$(jq -r .value value)"
 stop stalling KILL
 
 say "==> other users of secrets"

@@ -1,4 +1,4 @@
-"""A Vault that never answers the revocation of a token. A real one cannot be brought to do that.
+"""A Vault that returns the request's namespace, and never answers the revocation of a token. The free Vault does neither.
 
 usage: stalling.py PORT CERTIFICATE KEY
 """
@@ -17,7 +17,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
         self.wfile.write(json.dumps(body).encode())
 
     def do_GET(self) -> None:
-        self.answer({"data": {"password": "in time"}})
+        self.answer({"data": {"namespace": self.headers["X-Vault-Namespace"]}})
 
     def do_POST(self) -> None:
         self.rfile.read(int(self.headers["Content-Length"]))
