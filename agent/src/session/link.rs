@@ -2,6 +2,7 @@
 
 use std::{future::Future, io, time::Duration};
 
+use hodei_proto::v1::Spread;
 use rand::Rng as _;
 use tonic::transport::Channel;
 
@@ -17,6 +18,11 @@ const LEASE_SHARE: u32 = 8;
 pub trait Dial: Send + Sync + 'static {
     /// Returns an established connection, which must not reconnect by itself.
     fn dial(&self, address: &str) -> impl Future<Output = io::Result<Channel>> + Send;
+
+    /// Like [`Dial::dial`], for a large cluster: the connection checks its node seldom, and gives it more time to answer.
+    fn dial_patiently(&self, address: &str) -> impl Future<Output = io::Result<Channel>> + Send {
+        self.dial(address)
+    }
 
     /// Like [`Dial::dial`], for a connection that carries much data.
     fn dial_for_files(&self, address: &str) -> impl Future<Output = io::Result<Channel>> + Send {
@@ -100,9 +106,9 @@ impl Servers {
         self.next = next;
     }
 
-    /// Makes `address` the current node, and the current one the next. Returns false if `address` is no other known node.
+    /// Makes `address` the current node, and the current one the next. Returns false if `address` is unknown.
     pub fn move_to(&mut self, address: &str) -> bool {
-        let Some(place) = self.all.iter().position(|server| server == address).filter(|place| *place != self.at) else {
+        let Some(place) = self.all.iter().position(|server| server == address) else {
             return false;
         };
         self.next = self.current().unwrap_or_default();
@@ -110,9 +116,19 @@ impl Servers {
         true
     }
 
-    /// The time over which the agents of this cluster spread their reconnections.
-    pub fn set_reconnect_window(&mut self, window: Duration) {
-        self.reconnect_window = window;
+    /// Takes the gateway's advice. Returns the addresses to try for a move, the best one first. If the cluster has turned out to be
+    /// large, the current node is one of them, for a [patient](Dial::dial_patiently) connection.
+    pub fn spread(&mut self, Spread { move_to, reconnect_window_ms }: Spread) -> Vec<String> {
+        let (was_large, current) = (self.is_large(), self.current());
+        self.reconnect_window = Duration::from_millis(reconnect_window_ms.into());
+        let other = Some(move_to).filter(|address| !address.is_empty() && Some(address) != current.as_ref());
+        other.into_iter().chain(current.filter(|_| self.is_large() && !was_large)).collect()
+    }
+
+    /// Whether the cluster has so many workers that they must spare its nodes.
+    #[must_use]
+    pub fn is_large(&self) -> bool {
+        !self.reconnect_window.is_zero()
     }
 
     /// Whether there is more than one node.
@@ -201,7 +217,7 @@ mod tests {
         let first_pauses = |lease| -> Vec<Duration> {
             let pause = || {
                 let mut servers = Servers::new(["a", "b", "c"].map(str::to_owned).to_vec(), &[]);
-                servers.set_reconnect_window(Duration::from_secs(4));
+                servers.spread(Spread { move_to: String::new(), reconnect_window_ms: 4_000 });
                 servers.succeeded();
                 let pause = servers.lost(lease);
                 assert_eq!(servers.lost(lease), Duration::ZERO, "the next node is tried at once");
@@ -221,9 +237,11 @@ mod tests {
     #[test]
     fn a_failed_move_leads_back_at_once() {
         let mut servers = Servers::new(["a", "b", "c"].map(str::to_owned).to_vec(), &[]);
-        servers.set_reconnect_window(Duration::from_secs(4));
         servers.succeeded();
-        assert!(!servers.move_to("a") && !servers.move_to("unknown") && servers.move_to("b"));
+        let mut told = |address: &str| servers.spread(Spread { move_to: address.into(), reconnect_window_ms: 4_000 });
+        assert_eq!(told("b"), ["b", "a"], "the first connection is not patient");
+        assert_eq!((told("b"), told("a"), told("")), (vec!["b".into()], vec![], vec![]));
+        assert!(!servers.move_to("unknown") && servers.move_to("b"));
         assert_eq!((servers.lost(None), servers.current().unwrap()), (Duration::ZERO, "a".to_owned()));
     }
 

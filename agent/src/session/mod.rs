@@ -15,6 +15,7 @@ pub mod outbound;
 
 use std::{
     future::pending,
+    io,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -211,7 +212,7 @@ impl<D: Dial> Session<D> {
                 None
             }
             StreamEnd::Moved(_) => {
-                tracing::info!("moving to a node with fewer workers");
+                tracing::info!("moving the stream, as the node has asked");
                 None
             }
             StreamEnd::Refused(exit) => {
@@ -233,7 +234,7 @@ impl<D: Dial> Session<D> {
     async fn stream(&self, server: &str, dialed: Option<Channel>, progress: &mut Progress) -> StreamEnd {
         let dialed = match dialed {
             Some(channel) => Ok(channel),
-            None => self.dialer.dial(server).await,
+            None => self.dial(server).await,
         };
         let channel = match dialed {
             Ok(channel) => channel,
@@ -255,6 +256,11 @@ impl<D: Dial> Session<D> {
             Err(_) => return StreamEnd::Broken("the node did not attach in time".to_owned()),
         };
         self.serve(server, messages, incoming, progress, deadline).await
+    }
+
+    async fn dial(&self, server: &str) -> io::Result<Channel> {
+        let is_large = self.servers.lock().is_large();
+        if is_large { self.dialer.dial_patiently(server).await } else { self.dialer.dial(server).await }
     }
 
     fn patience(&self) -> Duration {
@@ -339,9 +345,9 @@ impl<D: Dial> Session<D> {
             tokio::select! {
                 message = incoming.message() => match message {
                     Ok(Some(NodeMessage { kind: Some(node_message::Kind::Spread(spread)) })) => {
-                        self.servers.lock().set_reconnect_window(Duration::from_millis(spread.reconnect_window_ms.into()));
-                        if !spread.move_to.is_empty() {
-                            moving = Box::pin(self.move_to(spread.move_to));
+                        let addresses = self.servers.lock().spread(spread);
+                        if !addresses.is_empty() {
+                            moving = Box::pin(self.move_to(addresses));
                         }
                     }
                     Ok(Some(message)) => {

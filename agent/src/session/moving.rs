@@ -17,12 +17,14 @@ use super::{ATTACH_TIMEOUTS, Session, link::Dial};
 const MIN_LEASE_DURATION: Duration = Duration::from_secs(30);
 
 impl<D: Dial> Session<D> {
-    /// Connects to the node at `address` and makes it the current one. Never returns if the agent stays.
-    pub(super) async fn move_to(&self, address: String) -> Channel {
-        match self.dialer.dial(&address).await {
-            Ok(channel) if self.may_move() && self.servers.lock().move_to(&address) => return channel,
-            Ok(_) => {}
-            Err(error) => tracing::info!(address, %error, "cannot move to another node"),
+    /// Connects to the first of these nodes that answers, and makes it the current one. Never returns if the agent stays.
+    pub(super) async fn move_to(&self, addresses: Vec<String>) -> Channel {
+        for address in addresses {
+            match self.dial(&address).await {
+                Ok(channel) if self.may_move() && self.servers.lock().move_to(&address) => return channel,
+                Ok(_) => {}
+                Err(error) => tracing::info!(address, %error, "cannot move to this node"),
+            }
         }
         pending().await
     }
