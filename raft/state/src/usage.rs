@@ -40,7 +40,7 @@ impl RecentUsage {
     /// Records the parts that groups have from now on. All other groups have none.
     pub(crate) fn record(&mut self, parts: &BTreeMap<Group, u128>, now: Mono) {
         let ended = self.parts.keys().filter(|group| !parts.contains_key(group));
-        let changed = parts.iter().filter(|(group, part)| self.parts.get(group) != Some(part)).map(|(group, _)| group);
+        let changed = parts.iter().filter(|(group, part)| self.parts.get(*group) != Some(part)).map(|(group, _)| group);
         for group in ended.chain(changed).copied().collect::<Vec<_>>() {
             self.accounts.insert(group, (self.of(group, now), now));
             match parts.get(&group) {
