@@ -54,7 +54,7 @@ describe("what starts when", { concurrency: 3 }, () => {
     const succeeds = async (path) => {
       await press(ana.page, path);
       await ana.page.locator(".head .status", { hasText: "Completed" }).waitFor();
-      assert.equal((await api(ana.page.url().split("#/")[1])).created_by_name, "ana");
+      await ana.page.locator(".facts", { hasText: "Byana" }).waitFor();
     };
     await press(bob.page, "templates/read");
     await bob.page.getByText("bob may not use the secret hers").waitFor();

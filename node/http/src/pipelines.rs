@@ -36,6 +36,10 @@ pub struct Pipeline {
     pub description: Option<String>,
     /// `CREATED` until one of its jobs is started, then `ACTIVE`; `COMPLETED`, `FAILED` or `CANCELLED`.
     pub status: &'static str,
+    /// Its owner, as `role/id`.
+    pub created_by: Option<String>,
+    /// That user's name.
+    pub created_by_name: Option<String>,
     /// When it was created.
     pub created_at: Option<String>,
     /// When it got a job, or one of its jobs was started or ended.
@@ -122,6 +126,8 @@ impl From<&v1::Pipeline> for Pipeline {
                 PipelineState::Cancelled => "CANCELLED",
                 PipelineState::Unspecified => "UNKNOWN",
             },
+            created_by: shown.created_by,
+            created_by_name: shown.created_by_name,
             created_at: shown.created_at,
             updated_at: shown.updated_at,
             started_at: shown.started_at,

@@ -27,6 +27,9 @@ async fn names_stand_beside_ids_and_a_user_key_of_an_administrator_has_a_users_r
     node.send(request("POST", "/jobs", &json!({ "command": "true" }))).await;
     let job = node.get("/api/v1/jobs").await.1["items"][0].take();
     assert_eq!((&job["submitted_by"], &job["submitted_by_name"]), (&json!(format!("admin/{ADMIN}")), &json!("Ana")));
+    let pipeline = node.send(request("POST", "/pipelines", &json!({ "name": "nightly" }))).await.1;
+    let shown = node.get(&format!("/api/v1/pipelines/{}", pipeline["id"].as_str().unwrap())).await.1;
+    assert_eq!((&shown["created_by"], &shown["created_by_name"]), (&job["submitted_by"], &json!("Ana")));
     let limit = node.send(request("PUT", "/limits/user:ana", &json!({ "running": 2 }))).await.1;
     assert_eq!((&limit["name"], &limit["user_name"]), (&json!(format!("user:{ADMIN}")), &json!("Ana")));
 
