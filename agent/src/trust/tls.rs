@@ -53,6 +53,11 @@ impl Dial for TlsDialer {
         connect(address, config).await
     }
 
+    async fn dial_patiently(&self, address: &str) -> io::Result<Channel> {
+        let config = Arc::clone(&self.config.borrow());
+        connect_patiently(address, config).await
+    }
+
     async fn dial_for_files(&self, address: &str) -> io::Result<Channel> {
         let config = Arc::clone(&self.config.borrow());
         let endpoint = endpoint()?.keep_alive_timeout(FILES_PING_TIMEOUT).keep_alive_while_idle(false);
