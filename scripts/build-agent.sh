@@ -7,13 +7,18 @@ cd "$(dirname "$0")/.."
 need_rust
 
 target=$(uname -m)-unknown-linux-gnu
-# The flag must not reach proc-macros and build scripts, hence the explicit target.
+# These flags must not reach proc-macros and build scripts, hence the explicit target.
+flags=(-Ctarget-feature=+crt-static)
+# Panics and log lines name their source files. Without the directory of the downloaded crates, that takes forty kilobytes less.
+# `cargo tree` downloads them.
+cargo tree --quiet --target "$target" -p hodei-agent --edges no-dev > /dev/null
+for crates in "${CARGO_HOME:-$HOME/.cargo}"/registry/src/*/; do flags+=("--remap-path-prefix=$crates="); done
 # The linker keeps one of all functions with the same code, which saves forty kilobytes, and packs the list of addresses that
 # are set at the start.
 # Bundles use only zstd's fastest compressor, and need only one decoder.
 zstd=(-DZSTD_EXCLUDE_{DFAST,GREEDY,LAZY,LAZY2,BTLAZY2,BTOPT,BTULTRA}_BLOCK_COMPRESSOR -DHUF_FORCE_DECOMPRESS_X1
   -DZSTD_FORCE_DECOMPRESS_SEQUENCES_SHORT -DDYNAMIC_BMI2=0)
-CFLAGS="${CFLAGS:-} ${zstd[*]}" RUSTFLAGS="-C target-feature=+crt-static" \
+CFLAGS="${CFLAGS:-} ${zstd[*]}" CARGO_ENCODED_RUSTFLAGS=$(IFS=$'\x1f' && echo "${flags[*]}") \
   cargo rustc --profile agent --target "$target" -p hodei-agent --bin hodei-agent -- \
   -C link-arg=-Wl,--icf=all,-O2 -C link-arg=-Wl,--pack-dyn-relocs=relr \
   -C "link-arg=-Wl,--no-eh-frame-hdr,-T,$PWD/scripts/no-unwind-tables.ld"
