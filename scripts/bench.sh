@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
 # Measures Hodei on this machine beside etcd, HyperQueue, `docker run` and a pipe, and prints tables. `nomad` compares with Nomad,
 # `files` with rsync, `python` with multiprocessing, Dask and Ray; these need root, and are no part of `all`. All systems keep their
-# data on the disk of this repository.
+# data on the disk of this repository. `fleet` measures large clusters; it needs 20 GB of memory and 20,000 open files for each process,
+# and is no part of `all` either.
 #
-# usage: scripts/bench.sh [all|submit|started|noop|array|print|nomad|failover|images|http|logs|files|backup|python] [OPTION…]      see --help
+# usage: scripts/bench.sh [all|submit|started|noop|array|print|nomad|failover|images|http|logs|files|backup|python|fleet] [OPTION…]      see --help
 #
 # HODEI_BIN_DIR: measure the programs in this directory, with its `bench`, instead of building them. `python` needs no `bench`.
 set -euo pipefail
@@ -25,7 +26,7 @@ measures() {
 if [[ -z ${HODEI_BIN_DIR:-} ]]; then
   need_rust
   # Separately: binaries that are built together with the tests have failpoints.
-  cargo build --profile dist --locked -p hodei-node -p hodei-agent
+  cargo build --profile dist --locked -p hodei-node -p hodei-agent -p hodei-fleet
   [[ $1 == python ]] || cargo build --profile dist --locked -p cluster-tests --bin bench
   export HODEI_BIN_DIR=$target/dist
 fi
@@ -69,6 +70,8 @@ if measures files; then
   need_idle sshd openssh-server
   mkdir -p /run/sshd
 fi
+
+if measures fleet; then ulimit -n "$(ulimit -Hn)"; fi
 
 isolated=()
 if measures nomad; then

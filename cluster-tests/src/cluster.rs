@@ -19,9 +19,7 @@ use tempfile::TempDir;
 use uuid::Uuid;
 
 pub use self::member::{Agent, Node};
-use crate::{
-    cli::Cli, client::Client, failpoints::Failpoints, history::Capacity, net, netns::Host, proc::Proc, processes, wait,
-};
+use crate::{cli::Cli, client::Client, failpoints::Failpoints, history::Capacity, net, netns::Host, processes, wait};
 
 /// How long a node or an agent may take to become ready. This is generous, because several clusters may share two
 /// cores.
@@ -424,17 +422,13 @@ impl Cluster {
     /// The processes of all jobs of this cluster's agents, found by the environment that the agent gave them.
     #[must_use]
     pub fn job_processes(&self) -> Vec<Pid> {
-        (0..self.agents.len()).flat_map(|agent| self.job_processes_of(agent)).collect()
+        processes::of_jobs(&self.agents)
     }
 
     /// The processes of one agent's jobs.
     #[must_use]
     pub fn job_processes_of(&self, agent: usize) -> Vec<Pid> {
-        let agent = &self.agents[agent];
-        let (id, own) = (format!("HODEI_WORKER_ID={}", agent.worker), agent.process.as_ref().map(Proc::pid));
-        let mut found = processes::with_variable(|variable| id.as_bytes() == variable);
-        found.retain(|pid| Some(*pid) != own);
-        found
+        processes::of_jobs(&self.agents[agent..=agent])
     }
 
     /// The processes of one agent's jobs, with their watchdogs and guardians.

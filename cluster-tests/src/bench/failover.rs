@@ -38,7 +38,8 @@ pub async fn run(kills: usize) -> Vec<Duration> {
     outages
 }
 
-async fn first_answer(survivors: Vec<Client>, begin: Instant) -> Duration {
+/// The time from `begin` to the first write that one of the survivors accepts.
+pub(super) async fn first_answer(survivors: Vec<Client>, begin: Instant) -> Duration {
     let (answered, mut answers) = mpsc::channel(1);
     let writers: Vec<_> = survivors
         .into_iter()

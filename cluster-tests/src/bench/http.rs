@@ -169,7 +169,7 @@ impl Put for GrpcSubmitter {
 
 /// Calls the HTTP API over a gRPC connection.
 #[derive(Clone)]
-struct Api(Channel);
+pub(super) struct Api(Channel);
 
 impl Put for Api {
     async fn put(&mut self) -> Result<(), Status> {
@@ -180,7 +180,7 @@ impl Put for Api {
 }
 
 impl Api {
-    fn new(client: &Client) -> Self {
+    pub(super) fn new(client: &Client) -> Self {
         Self(client.channel())
     }
 
@@ -197,7 +197,7 @@ impl Api {
         Err(Status::unknown(format!("{status}: {}", events.all().await)))
     }
 
-    async fn text(&mut self, request: http::request::Builder, body: String) -> Result<String, Status> {
+    pub(super) async fn text(&mut self, request: http::request::Builder, body: String) -> Result<String, Status> {
         Ok(self.send(request, body).await?.all().await)
     }
 

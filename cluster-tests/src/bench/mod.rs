@@ -18,6 +18,7 @@
 //! - [`logs`]: lines per second compared with a pipe, and the delay of a line and of a key's echo.
 //! - [`files`]: files in and out of jobs, compared with `rsync` and with tasks that print.
 //! - [`backup`]: a backup of many jobs, submissions meanwhile, and the restore.
+//! - [`fleet`]: thousands of real and simulated workers, a million running jobs, and the death of their leader.
 //! - [`cpu`]: the processor time of servers and clients. Other load on the machine changes it far less than it changes
 //!   rates.
 //! - [`machine`]: the hardware, and how busy the machine was.
@@ -27,6 +28,7 @@ pub mod cpu;
 pub mod etcd;
 pub mod failover;
 pub mod files;
+pub mod fleet;
 pub mod http;
 pub mod hyperqueue;
 pub mod images;

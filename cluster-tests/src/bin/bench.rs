@@ -3,7 +3,9 @@
 use std::{env, path::PathBuf, time::Duration};
 
 use clap::{Args, Parser, Subcommand};
-use cluster_tests::bench::{backup, failover, files, http, images, logs, machine, nomad, noop, started, submit, table};
+use cluster_tests::bench::{
+    backup, failover, files, fleet, http, images, logs, machine, nomad, noop, started, submit, table,
+};
 
 /// The allocator that nodes use, so that the clients cost no more than they do.
 #[global_allocator]
@@ -44,6 +46,8 @@ enum Command {
     Files(Options),
     /// A backup of many jobs, and its restore
     Backup(Options),
+    /// Large fleets of real and of simulated workers. No part of `all`
+    Fleet(fleet::Plan),
     /// Prints the time repeatedly. The jobs of `http` and `logs` run this
     #[command(hide = true)]
     Ticker {
@@ -134,6 +138,10 @@ fn main() -> std::io::Result<()> {
         Command::Logs(options) => run(|| output(&options)),
         Command::Files(options) => run(|| transfers(&options)),
         Command::Backup(options) => run(|| backups(&options)),
+        Command::Fleet(plan) => run(|| async {
+            describe();
+            fleet::run(&plan).await;
+        }),
         Command::Ticker { lines, pause } => return http::ticker(lines, Duration::from_millis(pause)),
     }
     Ok(())

@@ -1,0 +1,249 @@
+//! The attempts of one simulated worker, their leases, and what its node still has to be told. Nothing here waits.
+//!
+//! An attempt starts as soon as it is assigned, also one that is assigned ahead. Its process is only a time at which it ends.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    time::Duration,
+};
+
+use hodei_agent::{
+    capacity::MAX_WAITING,
+    clock::{Boot, wall_ms},
+    key::AttemptKey,
+    lease::LeaseTable,
+    session::outbound::{change_delay, heartbeat_interval},
+};
+use hodei_proto::v1::{
+    Ack, AttemptStatus, JobDeclined, JobResult, JobSpec, JobStarted, LogEnd, Reason, RunJob, WorkerHeartbeat,
+    WorkerStats, attempt_status::Phase, command, node_message, worker_message::Kind,
+};
+
+use crate::tally::{SharedTally, Tally};
+
+pub struct Attempts {
+    session_id: String,
+    tally: SharedTally,
+    leases: LeaseTable,
+    held: BTreeMap<AttemptKey, Attempt>,
+    /// When the running attempts end, the earliest first.
+    ends: BTreeSet<(Boot, AttemptKey)>,
+    unsent: VecDeque<Kind>,
+    sequence: u64,
+    heartbeat_at: Boot,
+    /// When the leader last answered.
+    answered_at: Boot,
+}
+
+struct Attempt {
+    ends_at: Boot,
+    outcome: Option<Outcome>,
+}
+
+#[derive(Clone, Copy)]
+enum Outcome {
+    Succeeded,
+    Cancelled,
+    /// The cluster has released the attempt, or refused to extend its lease.
+    Refused,
+    Expired,
+}
+
+impl Attempts {
+    pub fn new(session_id: String, tally: SharedTally) -> Self {
+        Self {
+            session_id,
+            tally,
+            leases: LeaseTable::default(),
+            held: BTreeMap::new(),
+            ends: BTreeSet::new(),
+            unsent: VecDeque::new(),
+            sequence: 0,
+            heartbeat_at: Boot::now(),
+            answered_at: Boot::now(),
+        }
+    }
+
+    /// A new stream opens: the start or the result of each attempt is sent again. Returns the status of each attempt.
+    pub fn attach(&mut self, now: Boot) -> Vec<AttemptStatus> {
+        self.leases.new_stream();
+        self.expire(now);
+        (self.heartbeat_at, self.answered_at) = (now, now);
+        self.unsent = self.held.iter().map(|(key, attempt)| attempt.report(*key)).collect();
+        let status = |(key, attempt): (&AttemptKey, &Attempt)| {
+            let phase = if attempt.outcome.is_some() { Phase::Ended } else { Phase::Running };
+            AttemptStatus { attempt: Some(key.to_wire()), phase: phase.into(), last_sequence: 0 }
+        };
+        self.held.iter().map(status).collect()
+    }
+
+    pub fn shortest_lease(&self) -> Option<Duration> {
+        self.leases.shortest()
+    }
+
+    /// For how long the leader has not answered.
+    pub fn silence(&self, now: Boot) -> Duration {
+        now.until(self.answered_at)
+    }
+
+    /// When [`Attempts::next`] has a message at the latest.
+    pub fn due(&self, now: Boot) -> Boot {
+        let next_end = self.ends.first().map_or(Boot::MAX, |(at, _)| *at);
+        if self.unsent.is_empty() { self.heartbeat_at.min(next_end) } else { now }
+    }
+
+    /// The next message for the node. Heartbeats come first.
+    pub fn next(&mut self, now: Boot) -> Option<Kind> {
+        while let Some(&(at, key)) = self.ends.first()
+            && at <= now
+        {
+            self.end(key, Outcome::Succeeded, now);
+        }
+        if self.heartbeat_at <= now { Some(Kind::Heartbeat(self.heartbeat(now))) } else { self.unsent.pop_front() }
+    }
+
+    pub fn obey(&mut self, order: node_message::Kind, now: Boot) {
+        use node_message::Kind::{Ack, Cancel, KeepAlive, LeaseExtended, Release, RunJob};
+        match order {
+            RunJob(run) => self.start(&run, now),
+            Ack(ack) => self.acknowledged(&ack, now),
+            KeepAlive(_) => self.heartbeat_at = now,
+            LeaseExtended(answer) => {
+                self.answered_at = now;
+                self.leases.answered(&answer, now);
+                self.end_without_lease(Outcome::Refused, now);
+            }
+            Cancel(cancel) => match AttemptKey::from_wire(cancel.attempt.as_ref()) {
+                Some(key) if self.held.contains_key(&key) => self.end(key, Outcome::Cancelled, now),
+                Some(key) => self.decline(key, "cancelled before it started".to_owned()),
+                None => {}
+            },
+            Release(release) => {
+                if let Some(key) = AttemptKey::from_wire(release.attempt.as_ref()) {
+                    self.end(key, Outcome::Refused, now);
+                    self.forget(key, now);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn start(&mut self, run: &RunJob, now: Boot) {
+        let Some(key) = AttemptKey::from_wire(run.attempt.as_ref()).filter(|_| run.session_id == self.session_id)
+        else {
+            return;
+        };
+        if let Some(attempt) = self.held.get(&key) {
+            return self.unsent.push_back(attempt.report(key));
+        }
+        let lost_after = Duration::from_millis(run.lost_after_ms);
+        let deadline = match self.leases.admit(key, run.heartbeat, lost_after, now) {
+            Ok(deadline) => deadline,
+            Err(why) => return self.decline(key, why.to_string()),
+        };
+        let ends_at = now.plus(run.spec.as_ref().and_then(sleep_duration).unwrap_or_default());
+        let attempt = Attempt { ends_at, outcome: None };
+        self.unsent.push_back(attempt.report(key));
+        self.held.insert(key, attempt);
+        self.ends.insert((ends_at, key));
+        self.answered_at = now;
+        self.heartbeat_at = self.heartbeat_at.min(now.plus(heartbeat_interval(Some(lost_after))));
+        self.changed(now);
+        let mut tally = self.tally.borrow_mut();
+        tally.started += 1;
+        tally.running += 1;
+        tally.extended_at.get_or_insert(Boot(deadline.0.saturating_sub(lost_after)));
+    }
+
+    fn decline(&mut self, key: AttemptKey, reason: String) {
+        self.tally.borrow_mut().declined += 1;
+        let declined = JobDeclined { attempt: Some(key.to_wire()), reason, ..JobDeclined::default() };
+        self.unsent.push_back(Kind::JobDeclined(declined));
+    }
+
+    fn acknowledged(&mut self, ack: &Ack, now: Boot) {
+        let Some(key) = AttemptKey::from_wire(ack.attempt.as_ref()) else { return };
+        if ack.ended && self.held.get(&key).is_some_and(|attempt| attempt.outcome.is_some()) {
+            self.forget(key, now);
+        }
+    }
+
+    /// Does nothing unless the attempt runs.
+    fn end(&mut self, key: AttemptKey, outcome: Outcome, now: Boot) {
+        let Some(attempt) = self.held.get_mut(&key).filter(|attempt| attempt.outcome.is_none()) else { return };
+        attempt.outcome = Some(outcome);
+        self.ends.remove(&(attempt.ends_at, key));
+        self.unsent.push_back(attempt.report(key));
+        self.leases.ended(key);
+        self.changed(now);
+        let Tally { running, expired, stopped, .. } = &mut *self.tally.borrow_mut();
+        *running -= 1;
+        match outcome {
+            Outcome::Succeeded => {}
+            Outcome::Cancelled | Outcome::Refused => *stopped += 1,
+            Outcome::Expired => *expired += 1,
+        }
+    }
+
+    fn expire(&mut self, now: Boot) {
+        self.leases.expire(now);
+        self.end_without_lease(Outcome::Expired, now);
+    }
+
+    fn end_without_lease(&mut self, outcome: Outcome, now: Boot) {
+        let over: Vec<_> = self.leases.over().collect();
+        over.into_iter().for_each(|key| self.end(key, outcome, now));
+        let oldest = self.leases.next_deadline().zip(self.leases.shortest());
+        self.tally.borrow_mut().extended_at =
+            oldest.map(|(deadline, lost_after)| Boot(deadline.0.saturating_sub(lost_after)));
+    }
+
+    fn forget(&mut self, key: AttemptKey, now: Boot) {
+        self.held.remove(&key);
+        self.leases.forget(key);
+        self.changed(now);
+    }
+
+    fn changed(&mut self, now: Boot) {
+        self.heartbeat_at = self.heartbeat_at.min(now.plus(change_delay(self.held.len())));
+    }
+
+    fn heartbeat(&mut self, now: Boot) -> WorkerHeartbeat {
+        self.expire(now);
+        self.sequence += 1;
+        self.heartbeat_at = now.plus(heartbeat_interval(self.leases.shortest()));
+        let mut heartbeat = WorkerHeartbeat {
+            session_id: self.session_id.clone(),
+            sequence: self.sequence,
+            stats: Some(WorkerStats { sampled_at_ms: wall_ms(), ..WorkerStats::default() }),
+            waiting_room: u32::try_from(MAX_WAITING).expect("a small constant"),
+            ..WorkerHeartbeat::default()
+        };
+        let attempts: Vec<_> = self.held.keys().copied().collect();
+        self.leases.sign_off(&mut heartbeat, &attempts, now);
+        heartbeat
+    }
+}
+
+impl Attempt {
+    fn report(&self, key: AttemptKey) -> Kind {
+        let attempt = Some(key.to_wire());
+        let Some(outcome) = self.outcome else {
+            return Kind::JobStarted(JobStarted { attempt, pid: 1 });
+        };
+        let (kind, exit_code) = match outcome {
+            Outcome::Succeeded => ("exited", Some(0)),
+            Outcome::Cancelled => ("cancelled", None),
+            Outcome::Refused | Outcome::Expired => ("worker_lost", None),
+        };
+        let reason = Some(Reason { kind: kind.to_owned(), exit_code, ..Reason::default() });
+        Kind::JobResult(JobResult { attempt, reason, log: Some(LogEnd::default()), ..JobResult::default() })
+    }
+}
+
+/// The argument of a job `sleep SECONDS`.
+fn sleep_duration(spec: &JobSpec) -> Option<Duration> {
+    let command::Kind::Shell(shell) = spec.command.as_ref()?.kind.as_ref()? else { return None };
+    let seconds = shell.args.first().filter(|_| shell.cmd == "sleep")?;
+    Duration::try_from_secs_f64(seconds.parse().ok()?).ok()
+}
