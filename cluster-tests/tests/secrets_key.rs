@@ -77,6 +77,10 @@ async fn backups_from_before_and_after_a_rotation_are_restored() {
     cluster.agent(&[0], &[]).await;
     let cli = cluster.cli().request_timeout(WAIT_TIMEOUT);
     put(&cli, "db").await;
+    cli.ok(&["token", "create", "--role", "user", "--name", "ana"]).await;
+    cli.ok(&["secret", "link", "hers", "absent", "reference", "--for", "ana"]).await;
+    cli.ok(&["cluster", "set", "--rights", "owners"]).await;
+    let secrets = cli.json(&["secret", "list"]).await;
     // The automatic first backup could replace one of this test, if both had the same second in their names.
     let listed = ["backup", "list", "--output", "quiet"];
     wait::until_true("a first backup", WAIT_TIMEOUT, async || !cli.ok(&listed).await.is_empty()).await;
@@ -97,6 +101,8 @@ async fn backups_from_before_and_after_a_rotation_are_restored() {
         assert!(restored.status.success(), "{}", String::from_utf8_lossy(&restored.stderr));
         node.restart().await;
         assert_opens(&cli, "db").await;
+        assert_eq!(cli.json(&["secret", "list"]).await, secrets, "with the link, its users and their names");
+        assert_eq!(cli.json(&["cluster", "status"]).await["rights"], "owners");
         assert_eq!(counts(&cli.json(&["secret", "rotate-key"]).await), json!([next_key, 1, 0]));
     }
 }

@@ -2,7 +2,12 @@
 
 use std::{fs, path::Path};
 
-use cluster_tests::{Cluster, client::Client, cluster::SETTLE_TIMEOUT, wait};
+use cluster_tests::{
+    Cluster,
+    client::{Client, shell},
+    cluster::SETTLE_TIMEOUT,
+    wait,
+};
 use hodei_common::{certificate::Certificate, pem};
 use hodei_proto::v1::{JobSelector, RenewRequest, ReplaceRequest, SubscribeLogsRequest};
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, Issuer, KeyPair, SanType};
@@ -71,7 +76,7 @@ fn forge(cluster: &Cluster, who: &str) -> Client {
 }
 
 #[tokio::test]
-async fn a_stolen_ca_key_is_of_no_use_after_ca_use_even_on_open_connections() {
+async fn ca_use_ends_the_open_connections_of_a_stolen_ca_key_and_no_others() {
     let mut cluster = Cluster::one().await;
     cluster.agent(&[0], &[]).await;
     let job = cluster.submit(&[], &["sleep", "600"]).await;
@@ -93,7 +98,10 @@ async fn a_stolen_ca_key_is_of_no_use_after_ca_use_even_on_open_connections() {
     assert_eq!(codes(&open).await, [Code::InvalidArgument; 4]);
     let follow =
         SubscribeLogsRequest { job: Some(JobSelector { text: job.clone() }), follow: true, ..Default::default() };
-    let mut stream = open[0].logs().subscribe_logs(follow).await.unwrap().into_inner();
+    let mut stream = open[0].logs().subscribe_logs(follow.clone()).await.unwrap().into_inner();
+    // Unlike the command line, this client repeats nothing.
+    let known = cluster.client(0);
+    let mut known_stream = known.logs().subscribe_logs(follow).await.unwrap().into_inner();
 
     rotate(&cluster).await;
     for thieves in [&open, &unused] {
@@ -102,4 +110,9 @@ async fn a_stolen_ca_key_is_of_no_use_after_ca_use_even_on_open_connections() {
     let broken = async { while stream.message().await.is_ok_and(|event| event.is_some()) {} };
     timeout(SETTLE_TIMEOUT, broken).await.expect("the open stream ends");
     cluster.wait_state(&job, "Running").await;
+
+    known.submit(shell("true", &[]), SETTLE_TIMEOUT).await.expect("a known key submits on its open connection");
+    cluster.cli().ok(&["job", "cancel", &job]).await;
+    let whole = async { while known_stream.message().await.expect("the stream of a known key continues").is_some() {} };
+    timeout(SETTLE_TIMEOUT, whole).await.expect("the stream ends with the job");
 }

@@ -64,7 +64,8 @@ async fn a_gateway_without_the_source_gets_the_value_from_another_node() {
     let ended = expect_value(&cluster, &job, PASSWORD).await;
     let requests = fs::read_to_string(cluster.dir().join("sources/requests")).unwrap();
     let request: Value = serde_json::from_str(requests.lines().last().unwrap()).unwrap();
-    assert_eq!((&request["job"], &request["attempt"]), (&ended["id"], &ended["attempt"]), "{request}");
+    let told = ["job", "attempt", "owner"].map(|key| &request[key]);
+    assert_eq!(told, ["id", "attempt", "submitted_by"].map(|key| &ended[key]), "{request}");
     assert_eq!(cli.json(&["secret", "list"]).await[0]["source"], "files");
 
     // On a slow machine, the trial read may time out.

@@ -8,8 +8,6 @@ import { filesTab } from "./files.js";
 import { graph } from "./graph.js";
 import { cancelButton, jobTable, retryButton, statusFilter } from "./jobs.js";
 import { wrong } from "./submit.js";
-
-const owner = (pipeline) => pipeline.created_by_name ?? who(pipeline.created_by);
 import { paramLines } from "./templates.js";
 
 const PLACE = "hodei.pipeline";
@@ -35,7 +33,8 @@ export function pipelines(view) {
       [["Status", "state"], ["Pipeline", "main"], ["Jobs", "num"], ["Started", "num"], ["Duration", "num wide"], ["By", "wide"]],
       page.items.map((pipeline) => ({ key: pipeline.id, cells: [
         status(pipeline.status), [link("pipelines", pipeline.id, pipeline.name, "name"), pipeline.description && el("small", pipeline.description)],
-        count(pipeline.job_count), ago(pipeline.started_at), took(pipeline.started_at, pipeline.completed_at), owner(pipeline),
+        count(pipeline.job_count), ago(pipeline.started_at), took(pipeline.started_at, pipeline.completed_at),
+        pipeline.created_by_name ?? who(pipeline.created_by),
       ] }))) : empty("There are no pipelines yet.", "Run a file with jobs that wait for each other."),
     pager((changed) => route.to("pipelines", changed), cursor, page.next_cursor));
   }, "job");
@@ -77,7 +76,8 @@ export function pipeline(view) {
       heading("Pipelines", pipeline.name, status(pipeline.status), may("user") && pipeline.job_count > 0 && (ended(pipeline.status)
         ? pipeline.status !== "COMPLETED" && pipeline.has_file && pipeline.completed_at && retryButton("pipelines", id) : cancelButton("pipelines", id, pipeline.name))),
       facts([["About", pipeline.description], ["Jobs", count(pipeline.job_count)], ["Created", ago(pipeline.created_at)], ["Duration", took(pipeline.started_at, pipeline.completed_at)],
-        ["By", owner(pipeline)], [pipeline.waits_for_limits ? "Waits for the limits" : "Limits", pipeline.limits.join(", ")],
+        ["By", pipeline.created_by_name ?? who(pipeline.created_by)],
+        [pipeline.waits_for_limits ? "Waits for the limits" : "Limits", pipeline.limits.join(", ")],
         ["Parameters", Object.keys(pipeline.params).length > 0 && tags(pipeline.params)],
         ["Template", pipeline.template && link("templates", pipeline.template, pipeline.template)],
         ["Schedule", pipeline.schedule && link("schedules", pipeline.schedule, pipeline.schedule)],

@@ -124,8 +124,8 @@ fn copy_of(name: &X509Name<'_>) -> Result<DistinguishedName, NotOurs> {
 #[cfg(test)]
 mod tests {
     use rcgen::{
-        CertificateSigningRequestParams, ExtendedKeyUsagePurpose, GeneralSubtree, Issuer, KeyUsagePurpose,
-        NameConstraints,
+        CertificateSigningRequestParams, CustomExtension, ExtendedKeyUsagePurpose, GeneralSubtree, Issuer,
+        KeyUsagePurpose, NameConstraints,
     };
 
     use super::*;
@@ -163,6 +163,18 @@ mod tests {
     }
 
     #[test]
+    fn a_cross_certificate_holds_whatever_the_clock_of_the_issuing_node_says() {
+        let [first, second] = [(); 2].map(|()| Authority::create(CLUSTER).unwrap());
+        let cross = [first.cross_sign(&second).unwrap().into()];
+        for year in [2001, 2200] {
+            let (subject, key) = (Subject { cluster: CLUSTER, caller: Caller::Node(1) }, KeyPair::generate().unwrap());
+            let chain = second.issue_dated(subject, &key, date_time_ymd(year, 1, 1), CA_LIFETIME).unwrap();
+            let leaf = tls::certificates("test", chain.as_bytes()).unwrap().remove(0);
+            assert!(first.vouches_for(&leaf, &cross), "{year}");
+        }
+    }
+
+    #[test]
     fn an_intermediate_that_would_not_work_is_refused() {
         let refusal = |change: fn(&mut CertificateParams)| signed(change).err().unwrap().to_string();
         assert!(refusal(|params| params.is_ca = IsCa::ExplicitNoCa).contains("CA:TRUE"));
@@ -177,6 +189,14 @@ mod tests {
             params.name_constraints = Some(NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() });
         });
         assert!(constrained.contains("trial certificate"), "{constrained}");
+        let for_uris = refusal(|params| {
+            // Name constraints that permit the URIs of the cluster. `rcgen` has no type for them.
+            let host = CLUSTER.to_string().into_bytes();
+            let wrap = |inner: Vec<u8>, tag| [vec![tag, u8::try_from(inner.len()).unwrap()], inner].concat();
+            let der = [0x86, 0x30, 0xa0, 0x30].into_iter().fold(host, wrap);
+            params.custom_extensions.push(CustomExtension::from_oid_content(&[2, 5, 29, 30], der));
+        });
+        assert!(for_uris.contains("trial certificate"), "{for_uris}");
 
         let other = Authority::signed(
             CLUSTER,
