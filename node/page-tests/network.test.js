@@ -1,5 +1,5 @@
-// Keys that end, proxies that hold streams back, and servers that are away. What a node cannot be brought to do is done in the
-// browser.
+// Keys that end, proxies that hold streams back, servers that are away, and large clusters. What a node cannot be brought to do is
+// done in the browser.
 
 import assert from "node:assert/strict";
 import { after, before, describe, test } from "node:test";
@@ -116,4 +116,45 @@ describe("streams", { concurrency: 3 }, () => {
   use("everything works below a path", async (page) => {
     await page.locator(".log .line").first().waitFor();
   }, { path: `jobs/${things.build}`, below: "tools/hodei/" });
+});
+
+describe("a large cluster", { concurrency: 3 }, () => {
+  use("a flood of events leaves the page polling", async (page) => {
+    await page.route(/\/stream/, (route) => route.fulfill({ contentType: "text/event-stream", body: "data: {}\n\n".repeat(5000) }));
+    await page.go("workers");
+    await page.getByText("Polling").waitFor();
+  });
+
+  use("workers that fill more than a page can be searched", async (page) => {
+    assert.equal(await page.getByPlaceholder("host or id").count(), 0);
+    await page.route(/\/api\/v1\/workers/, (route) => {
+      const url = new URL(route.request().url());
+      url.searchParams.set("limit", "2");
+      return route.continue({ url: url.href });
+    });
+    await page.go("");
+    await page.go("workers");
+    await page.getByRole("link", { name: "Next" }).waitFor();
+    const find = async (text) => {
+      await page.getByPlaceholder("host or id").fill(text);
+      await page.keyboard.press("Enter");
+    };
+    await find("nobody");
+    await page.getByText("No worker can be shown.").waitFor();
+    await find(things.worker.slice(-8));
+    const rows = page.getByRole("table", { name: "Workers" }).locator("tbody tr");
+    await rows.locator(`a[href*="${things.worker}"]`).waitFor();
+    assert.equal(await rows.count(), 1);
+  }, { path: "workers" });
+
+  use("a page without a match does not deny that older jobs match", async (page) => {
+    await page.route(/\/api\/v1\/jobs\?/, (route) => route.fulfill({ json: { items: [], next_cursor: "1.0" } }));
+    for (const [address, text] of [
+      ["jobs?status=FAILED", "Older jobs are on the next page."], ["", "None of the newest jobs has failed."],
+      [`workers/${things.worker}`, "It has run none of the newest jobs."],
+    ]) {
+      await page.go(address);
+      await page.getByText(text).waitFor();
+    }
+  });
 });

@@ -97,7 +97,8 @@ function view(path, query, signal) {
       }, 2000);
       signal.addEventListener("abort", () => clearInterval(timer));
       if (about !== null) {
-        await follow({ path: () => `events/stream${about && `?kind=${about}`}`, signal, onMessage: reload, poll: safely, wakesOnly: true });
+        const events = () => `events/stream${about && `?kind=${about}`}`;
+        await follow({ path: events, signal, onMessage: reload, poll: safely, wakesOnly: true });
       }
     },
   };

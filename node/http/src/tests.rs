@@ -300,7 +300,7 @@ async fn jobs_are_submitted_once_and_listed_in_pages() {
     assert_eq!(node.post("/jobs", "", &file).await.1["name"], "toml");
     let bad = node.post("/api/v1/jobs/check", "", &json!({"file": "timout: 1m"})).await.1;
     assert_eq!(bad["details"]["field"], "file.timout", "{bad}");
-    for query in ["jobs?worker=nowhere", "jobs?pipeline=none", "events?job=none"] {
+    for query in ["jobs?worker=nowhere", "workers?worker=nowhere", "jobs?pipeline=none", "events?job=none"] {
         let field = query.split(['?', '=']).nth(1).unwrap();
         assert_eq!(node.get(&format!("/api/v1/{query}")).await.1["details"]["field"], field);
     }
@@ -360,6 +360,9 @@ async fn workers_and_the_cluster_are_shown() {
     let (_, page) = node.get("/api/v1/workers").await;
     let worker = &page["items"][0];
     assert_eq!((&worker["id"], &worker["type"]), (&json!(format!("worker_{WORKER}")), &Value::Null), "{page}");
+    for selector in [&WORKER.to_string()[..], &WORKER.to_string()[28..]] {
+        assert_eq!(node.get(&format!("/api/v1/workers?worker={selector}")).await.1, page);
+    }
     let path = format!("/api/v1/workers/{WORKER}");
     let (status, drained) = node.post(&format!("{path}/drain"), "", &json!({"deadline": "30m"})).await;
     assert_eq!((status.as_u16(), &drained["details"]["drain"]["requeue"]), (200, &json!(false)), "{drained}");

@@ -37,7 +37,9 @@ export function overview(view) {
         [["Jobs that ended", ended, ENDED], ["Jobs at work", work, WORK]].map(([title, series, tones]) =>
           series?.length > 0 && el("div.panel", chart(title, series, tones)))),
       el("section", { key: "failures" }, el("h2", "Recent failures"),
-        failures.items.length ? jobTable(endedLast(failures.items)) : empty(failures.next_cursor ? "None of the newest jobs has failed." : "No job has failed.", "Jobs that fail or run out of time appear here."),
+        failures.items.length ? jobTable(endedLast(failures.items))
+          : empty(failures.next_cursor ? "None of the newest jobs has failed." : "No job has failed.",
+            "Jobs that fail or run out of time appear here."),
         failures.items.length > FAILURES && el("nav.pages", el("a", { href: route.to("jobs", { status: "FAILED,TIMEOUT" }) }, "All failures"))));
   }, "job");
 }

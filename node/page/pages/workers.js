@@ -1,8 +1,8 @@
 // Workers, and the providers and pools that make some of them.
 
 import {
-  ago, ask, attempt, button, code, cores, count, el, empty, exact, facts, filtered, filterField, head, heading, link, may, meters, pager, post, route,
-  section, share, short, size, startAgent, status, table, tags, who, words,
+  ago, ask, attempt, button, code, cores, count, el, empty, exact, facts, filtered, filterField, head, heading, link, may, meters,
+  pager, post, route, section, share, short, size, startAgent, status, table, tags, who, words,
 } from "../lib/all.js";
 import { jobTable } from "./jobs.js";
 
@@ -23,13 +23,16 @@ export function workers(view) {
     const [workers, providers, pools] = await Promise.all([
       filtered(view.get("workers", { cursor, worker })), view.optional("providers"), view.optional("pools"),
     ]);
-    view.show(head("Workers"), (worker || cursor || workers.next_cursor) && finder(worker ?? ""), workers.items.length ? workerTable(workers.items.map(whole))
-      : workers.problem ? empty("No worker can be shown.", workers.problem)
-      : empty("There are no workers yet.", "Make a token with ", code("hodei-node token create --role agent"), ". ", startAgent()),
-    pager((changed) => route.to("workers", changed), cursor, workers.next_cursor),
-    providers && section("Providers", providers.items.length ? providerTable(providers.items)
-      : empty("The cluster makes no workers by itself.", "It can with a provider, such as a Docker engine: ", code("hodei-node provider --help"))),
-    pools && pools.items.length > 0 && section("Pools", poolTable(pools.items)));
+    const list = () => {
+      if (workers.items.length) return workerTable(workers.items.map(whole));
+      if (workers.problem) return empty("No worker can be shown.", workers.problem);
+      return empty("There are no workers yet.", "Make a token with ", code("hodei-node token create --role agent"), ". ", startAgent());
+    };
+    view.show(head("Workers"), (worker || cursor || workers.next_cursor) && finder(worker ?? ""), list(),
+      pager((changed) => route.to("workers", changed), cursor, workers.next_cursor, ["First", "Next"]),
+      providers && section("Providers", providers.items.length ? providerTable(providers.items)
+        : empty("The cluster makes no workers by itself.", "It can with a provider, such as a Docker engine: ", code("hodei-node provider --help"))),
+      pools && pools.items.length > 0 && section("Pools", poolTable(pools.items)));
   }, "worker");
 }
 
@@ -82,7 +85,8 @@ export function worker(view) {
           ["Registered", ago(worker.registered_at)], ["Runs jobs until", worker.ends_at && exact(worker.ends_at)],
           ["Recent success", worker.recent === undefined ? null : `${worker.recent / 10} %`],
           ["Labels", tags(worker.labels)], ["Id", code(worker.id)]])),
-      section("Its jobs", jobs.items.length ? jobTable(jobs.items) : empty("It has run no job yet."),
+      section("Its jobs", jobs.items.length ? jobTable(jobs.items)
+        : empty(jobs.next_cursor ? "It has run none of the newest jobs." : "It has run no job yet."),
         jobs.next_cursor && el("nav.pages", el("a", { href: route.to("jobs", { worker: worker.id }) }, "All its jobs"))));
   };
   view.keep(load, "");

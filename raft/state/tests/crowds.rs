@@ -1,4 +1,5 @@
-//! No job waits for ever: neither in queues that are too long for one plan, nor among small jobs that keep coming.
+//! Many jobs and workers. No job waits for ever: neither in queues that are too long for one plan, nor among small jobs
+//! that keep coming. Leases and explanations stay right.
 
 use std::collections::BTreeMap;
 
@@ -7,6 +8,7 @@ use hodei_state::{
     command::{
         Command, CreateToken, Envelope, Init, OpenSession, PutPool, PutProvider, SubmitJob, UseToken, WantWorker,
     },
+    explain::{Start, Subject, explain},
     ids::{AttemptRef, Caller, ClusterId, JobId, Millis, Mono, Role, SessionId, TokenId, UserId, WorkerId},
     job::{JobState, LogEnd, Reason},
     level::FEATURE_LEVEL,
@@ -17,6 +19,7 @@ use hodei_state::{
     provision,
     registry::{AgentInfo, Capacity, SessionRef},
     spec::{Body, Constraint, Extras, JobSpec, Resources, defaults},
+    verdict::WorkerVerdict,
 };
 use proptest::prelude::*;
 
@@ -91,15 +94,14 @@ impl World {
     }
 
     fn submit(&mut self, cpu_millis: u64, priority: i32, extras: Extras) -> JobId {
+        let resources = Resources { cpu_millis, ..Resources::default() };
+        let extras = (extras != Extras::default()).then(|| Box::new(extras));
+        self.submit_spec(JobSpec { priority, resources, extras, ..JobSpec::default() })
+    }
+
+    fn submit_spec(&mut self, spec: JobSpec) -> JobId {
         self.jobs += 1;
-        let spec = JobSpec {
-            priority,
-            resources: Resources { cpu_millis, ..Resources::default() },
-            lost_after_ms: defaults::LOST_AFTER_MS,
-            body: Body::Inline(vec![1]),
-            extras: (extras != Extras::default()).then(|| Box::new(extras)),
-            ..JobSpec::default()
-        };
+        let spec = JobSpec { lost_after_ms: defaults::LOST_AFTER_MS, body: Body::Inline(vec![1]), ..spec };
         let (job, digest) = (JobId(self.jobs), [0; 32]);
         self.apply(ADMIN, Command::SubmitJob(Box::new(SubmitJob { job, digest, idempotency_key: None, spec })));
         job
@@ -217,26 +219,47 @@ fn workers_on_their_way_for_other_jobs_stay() {
     assert_eq!(commands, [Command::ReleaseWorker { worker: WorkerId(10_001), more: More::default() }]);
 }
 
-/// The leader finds ended attempts by comparing two copies of an index, which here spans many nodes of its tree.
+/// The leader finds changed attempts by comparing two copies of an index, which here spans many nodes of its tree. Each
+/// entry changes in turn, also the first of each node.
 #[test]
-fn the_end_of_an_attempt_ends_no_other_lease() {
-    let mut world = World::new(100);
-    (0..400).for_each(|_| _ = world.submit(0, 0, Extras::default()));
-    let attempts = world.schedule();
-    let (ending, mut staying): (Vec<_>, Vec<_>) = attempts.into_iter().partition(|one| one.job.0 % 3 == 0);
-    for attempt in ending {
-        assert_eq!(world.liveness.expire(&world.state, Mono(world.now)), []);
-        world.apply(NODE, Command::AttemptLost { attempt });
+fn each_of_many_attempts_has_a_lease_while_others_end_and_begin() {
+    let mut world = World::with_workers((0..150).map(|_| Capacity { slots: 1, ..Capacity::default() }));
+    (0..150).for_each(|_| _ = world.submit(0, 0, Extras::default()));
+    let mut attempts = world.schedule();
+    assert_eq!(attempts.len(), 150);
+    let is_extended = |world: &mut World, id: AttemptRef| {
+        let worker = world.state.attempt(id.job, id.attempt).unwrap().worker;
+        let (on, now) = (SessionRef { worker, session: SessionId(1) }, Mono(world.now));
+        world.liveness.confirm(&world.state, on, world.now, &[id], now, now).extended == [id]
+    };
+    for attempt in &mut attempts {
+        assert!(is_extended(&mut world, *attempt), "{attempt:?}, after others have ended");
+        world.apply(ADMIN, Command::CancelJob { job: attempt.job, reason: String::new() });
+        world.apply(NODE, Command::AttemptLost { attempt: *attempt });
+        assert!(!is_extended(&mut world, *attempt));
+        world.submit(0, 0, Extras::default());
+        *attempt = world.schedule()[0];
+        assert!(is_extended(&mut world, *attempt), "{attempt:?}, which is new");
     }
     let expired = world.liveness.expire(&world.state, Mono(world.now + 2 * defaults::LOST_AFTER_MS));
-    let lost = expired.into_iter().filter_map(|command| match command {
-        Command::AttemptLost { attempt } => Some(attempt),
-        _ => None,
+    assert_eq!(expired, Vec::from_iter(attempts.into_iter().map(|attempt| Command::AttemptLost { attempt })));
+}
+
+#[test]
+fn an_explanation_reads_the_timeouts_of_ten_thousand_attempts_at_most() {
+    let mut world = World::with_workers((0..11).map(|_| Capacity { slots: 1_000, ..Capacity::default() }));
+    let spec = JobSpec { timeout_ms: Some(60_000), ..JobSpec::default() };
+    (0..11_000).for_each(|_| _ = world.submit_spec(spec.clone()));
+    while !world.schedule().is_empty() {}
+    let job = world.submit_spec(spec);
+    let found = explain(&world.state, Some(world.liveness.memory()), world.now(), Subject::Job(job)).unwrap();
+    let end = Millis(world.now + 60_000);
+    assert_eq!(found.start, Some(Start::ByTimeouts(end)));
+    let told = found.workers.iter().map(|(_, verdict)| match verdict {
+        WorkerVerdict::NoRoom { held_by, free_by, .. } => (held_by.len(), *free_by),
+        other => panic!("{other:?}"),
     });
-    let mut lost: Vec<_> = lost.collect();
-    lost.sort();
-    staying.sort();
-    assert_eq!((lost.len(), lost), (267, staying));
+    assert_eq!(Vec::from_iter(told), [&[(5, Some(end)); 10][..], &[(5, None)]].concat());
 }
 
 /// Returns how long a job that needs a whole worker waits, while small jobs take each part that becomes free.

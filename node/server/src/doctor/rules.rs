@@ -207,10 +207,11 @@ fn agents(facts: &Facts<'_>) -> Vec<Finding> {
 #[cfg(test)]
 mod tests {
     use hodei_state::{
-        command::{Command, CreateKey},
-        ids::{Caller, KeyId},
+        command::{Command, CreateKey, CreateToken, OpenSession, UseToken},
+        ids::{Caller, KeyId, Role, SessionId, TokenId, WorkerId},
         key::Scope,
         more::More,
+        registry::{AgentInfo, Capacity, SessionRef},
     };
 
     use super::*;
@@ -218,6 +219,44 @@ mod tests {
 
     fn codes(facts: &Facts<'_>) -> Vec<String> {
         examine(facts).into_iter().map(|found| found.code).collect()
+    }
+
+    fn healthy(state: &State) -> Facts<'_> {
+        Facts {
+            state,
+            now: state.stamp(),
+            voters: &[1, 2, 3],
+            leaderless: None,
+            authority_ends: i64::MAX,
+            upgrade: None,
+            late: Vec::new(),
+            backup_settings: vec![(1, 7), (2, 7)],
+            archive_settings: Vec::new(),
+            healthy: &|_| true,
+            silent: &|_| Duration::ZERO,
+        }
+    }
+
+    #[test]
+    fn a_hundred_absent_workers_are_named_and_all_are_counted() {
+        let (replica, secret, role) = (Replica::new(), [0xee; 32], Role::Agent);
+        let token = CreateToken { token: TokenId(0xee), role, secret, ttl_ms: DAY_MS, uses: 101 };
+        replica.done(Caller::Admin(ADMIN), Command::CreateToken(token));
+        for number in 1..=101_u8 {
+            let (id, nonce, key) = (0x1000 + u128::from(number), [number; 16], [100 + number; 32]);
+            let (address, version) = (String::new(), String::new());
+            let used = UseToken { secret, role, nonce, key, id, address, version, feature_level: 1 };
+            replica.done(Caller::Node(1), Command::UseToken(used));
+            let on = SessionRef { worker: WorkerId(id), session: SessionId(1) };
+            let info = AgentInfo { capacity: Capacity { slots: 1, ..Capacity::default() }, ..AgentInfo::default() };
+            let open = OpenSession { on, previous: None, info, adopted: Vec::new(), dead: Vec::new() };
+            replica.done(Caller::Agent(on.worker), Command::OpenSession(Box::new(open)));
+            let state = replica.state();
+            let found = agents(&Facts { now: state.stamp().plus(31 * DAY_MS), ..healthy(&state) });
+            let (sums, named): (Vec<_>, Vec<_>) = found.iter().partition(|found| found.about.is_empty());
+            assert_eq!((named.len(), sums.len()), (usize::from(number.min(100)), usize::from(number > 100)));
+            assert!(sums.iter().all(|sum| sum.message.starts_with("101 workers are away")), "{sums:?}");
+        }
     }
 
     #[test]
@@ -245,19 +284,7 @@ mod tests {
         }
         let state = replica.state();
         let start = state.stamp();
-        let quiet = || Facts {
-            state: &state,
-            now: start,
-            voters: &[1, 2, 3],
-            leaderless: None,
-            authority_ends: i64::MAX,
-            upgrade: None,
-            late: Vec::new(),
-            backup_settings: vec![(1, 7), (2, 7)],
-            archive_settings: Vec::new(),
-            healthy: &|_| true,
-            silent: &|_| Duration::ZERO,
-        };
+        let quiet = || healthy(&state);
         assert_eq!(codes(&quiet()), [""; 0]);
         assert_eq!(codes(&Facts { leaderless: Some(LEADERLESS_GRACE_PERIOD), ..quiet() }), ["no_quorum"]);
         assert_eq!(codes(&Facts { leaderless: Some(LEADERLESS_GRACE_PERIOD / 2), ..quiet() }), [""; 0]);
