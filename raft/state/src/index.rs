@@ -39,8 +39,8 @@ enum JobIndex {
     Backoff(Millis, Position),
     /// Jobs that wait only for their start time.
     Deferred(Position),
-    /// Held jobs.
-    Held(Position),
+    /// Held jobs, and whether a restore holds them.
+    Held(Position, bool),
     /// Jobs that ended at this time, without those of pipelines.
     Finished(Millis),
 }
@@ -77,6 +77,8 @@ pub(crate) struct Indexes {
     pub(crate) backoff: OrdSet<(Millis, Position)>,
     /// Held jobs by age.
     pub(crate) held: OrdSet<Position>,
+    /// Those of them that a restore holds.
+    pub(crate) restored: OrdSet<Position>,
     /// Jobs that were held, by the position of their release in the log.
     pub(crate) released: OrdMap<Position, JobId>,
     /// Ended jobs by the time of their end, without those of pipelines.
@@ -237,7 +239,10 @@ impl Indexes {
         }
         match index {
             Some(JobIndex::Deferred(position)) => drop(self.deferred.insert(position)),
-            Some(JobIndex::Held(position)) => drop(self.held.insert(position)),
+            Some(JobIndex::Held(position, is_restored)) => {
+                self.held.insert(position);
+                self.restored.extend(is_restored.then_some(position));
+            }
             Some(JobIndex::Queue(class, order)) => self.queue.insert(class, order),
             Some(JobIndex::Backoff(until, position)) => drop(self.backoff.insert((until, position))),
             None => {}
@@ -268,7 +273,10 @@ impl Indexes {
         }
         match index_of(job, spec, terms, stamp) {
             Some(JobIndex::Deferred(position)) => drop(self.deferred.remove(&position)),
-            Some(JobIndex::Held(position)) => drop(self.held.remove(&position)),
+            Some(JobIndex::Held(position, _)) => {
+                self.held.remove(&position);
+                self.restored.remove(&position);
+            }
             Some(JobIndex::Queue(class, order)) => self.queue.remove(class, order),
             Some(JobIndex::Backoff(until, position)) => drop(self.backoff.remove(&(until, position))),
             None => {}
@@ -416,10 +424,10 @@ pub(crate) fn position(job: &Job) -> Position {
 }
 
 fn index_of(job: &Job, spec: &JobSpec, terms: Option<&Terms>, stamp: Millis) -> Option<JobIndex> {
+    if let Some(hold) = terms.and_then(|terms| terms.hold).filter(|_| job.state == JobState::Pending) {
+        return Some(JobIndex::Held(position(job), hold.is_of_restore()));
+    }
     match (job.state, job.not_before) {
-        (JobState::Pending, _) if terms.is_some_and(|terms| terms.hold.is_some()) => {
-            Some(JobIndex::Held(position(job)))
-        }
         (JobState::Pending, _) if terms.is_some_and(|terms| terms.open_needs > 0) => None,
         (JobState::Pending, _) if deferred_until(job, terms).is_some() => Some(JobIndex::Deferred(position(job))),
         (JobState::Pending, Some(until)) if until > stamp => Some(JobIndex::Backoff(until, position(job))),

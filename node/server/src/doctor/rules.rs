@@ -87,7 +87,7 @@ pub fn examine(facts: &Facts<'_>) -> Vec<Finding> {
     found.extend(backup_settings(&facts.backup_settings));
     found.extend(differing(&facts.archive_settings, "archive", "another place or another keep"));
     found.extend(bundles(facts));
-    let held = facts.state.held_since_restore().count();
+    let held = facts.state.count_held_since_restore();
     if held > 0 {
         let message = format!("{held} jobs are held since the restore; cancel those that must not run again");
         found.push(finding("held_since_restore", Warning, String::new(), message, "hodei-node job release --restored"));

@@ -110,7 +110,12 @@ impl State {
 
     /// The jobs that wait because the cluster was restored from a backup, oldest first.
     pub fn held_since_restore(&self) -> impl Iterator<Item = &Job> {
-        let held = self.indexes.held.iter().filter_map(|position| self.submitted_at_position(*position));
-        held.filter(|job| self.hold(job).is_some_and(Hold::is_of_restore))
+        self.indexes.restored.iter().filter_map(|position| self.submitted_at_position(*position))
+    }
+
+    /// Their number. Reads no rows.
+    #[must_use]
+    pub fn count_held_since_restore(&self) -> usize {
+        self.indexes.restored.len()
     }
 }
