@@ -29,6 +29,8 @@ const CODE: &str = "code";
 pub struct Instruments {
     /// Messages of agents, or to them, that were dropped.
     pub dropped_messages: Counter,
+    /// Heartbeats that the leader answered late, or never.
+    pub late_heartbeats: Counter,
     pub requests: Requests,
     pub agents: Queues,
 }

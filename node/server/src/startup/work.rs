@@ -44,7 +44,7 @@ use crate::{
     describe, error,
     gateway::{
         self, Relay,
-        session::{Gateway, SentAway, Spread},
+        session::{Gateway, SentAway, Spread, Turnstile},
     },
     leader::{self, client::LeaderClient},
     members::{Members, peers::warnings::Warnings},
@@ -140,6 +140,7 @@ pub fn start(
         sources: sources.clone(),
         sent_away: SentAway::default(),
         spread: Spread::default(),
+        turnstile: Turnstile::default(),
     };
     Ok(Work {
         files: Files::new(handle.clone(), bundles.clone(), archive.clone()),
