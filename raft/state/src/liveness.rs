@@ -90,15 +90,15 @@ impl Liveness {
             memory: LeaderMemory::elected(now),
             known: state.indexes.live.clone(),
             looked_at: now,
-            stamps: Stamps { stamp: state.stamp(), seen: now },
+            stamps: Stamps::elected(state.stamp(), now),
             leases: BTreeMap::new(),
             due: BTreeSet::new(),
         };
         // A new leader does not know which extensions the last one granted.
         let extended = if crate::armed!("bug::lease-table-not-reset") { Mono(0) } else { now };
-        for worker in state.workers() {
-            liveness.leases.insert(worker.id, WorkerLeases::extended_at(extended));
-            liveness.update(state, worker.id, None, |_, _, _| {});
+        for worker in state.indexes.busy_workers() {
+            liveness.leases.insert(worker, WorkerLeases::extended_at(extended));
+            liveness.update(state, worker, None, |_, _, _| {});
         }
         liveness
     }

@@ -110,7 +110,8 @@ pub struct Attempt {
     pub process_ended: Proposal,
     /// The proposal that commits its result.
     pub result: Proposal,
-    pub report: Option<v1::JobResult>,
+    /// Boxed, because nearly all attempts of a large fleet have none.
+    pub report: Option<Box<v1::JobResult>>,
     /// The proposal that commits that its log lies on this node.
     pub place: Proposal,
     /// This node's copy of its log; `None` if there is none or it was not opened yet.
@@ -182,7 +183,7 @@ impl Attempt {
     pub fn reported(&mut self, report: v1::JobResult, at: Instant) {
         self.said = ReportedPhase::Ended;
         self.known_last = self.known_last.max(report.log.as_ref().map_or(0, |log| log.last_sequence));
-        self.report = Some(report);
+        self.report = Some(Box::new(report));
         if matches!(self.started, Proposal::Due(_)) {
             self.started = Proposal::Idle;
         }

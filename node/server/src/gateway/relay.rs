@@ -1,10 +1,10 @@
 //! Passes the heartbeats of this node's workers to the leader, and the leader's lease extensions back.
 //!
 //! One task per node keeps one link to the leader. The link is a call over the network or, if this node leads, the
-//! leader's [`LeaderClient`]. A heartbeat waits for others for at most [`BATCH_DELAY`], an urgent one only if
-//! a batch has just left. The relay keeps only the newest heartbeat of each worker. What is lost with a broken link is not repeated: as soon as a new link
-//! stands, every agent is asked for a new heartbeat. The relay itself extends no lease. The leader does, after a read
-//! index.
+//! leader's [`LeaderClient`]. A heartbeat waits for others for at most [`BATCH_DELAY`], an urgent one only if a batch has
+//! just left. The relay keeps only the newest heartbeat of each worker. What is lost with a broken link is not repeated: as
+//! soon as a new link stands, every agent is asked for a new heartbeat. The relay itself extends no lease. The leader does,
+//! after a read index.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -75,7 +75,7 @@ pub struct Registration {
 }
 
 impl Registration {
-    /// Passes a heartbeat on; without delay if it is `urgent`.
+    /// Passes a heartbeat on; as soon as possible if it is `urgent`.
     pub async fn heartbeat(&self, heartbeat: WorkerHeartbeat, urgent: bool) {
         // Fails only when the node stops.
         let _ = self.up.send(RelayInput::Heartbeat { worker: self.worker, heartbeat, urgent }).await;
@@ -155,7 +155,7 @@ enum Uplink {
 enum Link {
     None,
     Connecting(BoxFuture<'static, Option<(Uplink, Responses)>>),
-    RelayInput(Uplink, Responses),
+    Open(Uplink, Responses),
 }
 
 /// What can happen to the link.
@@ -173,7 +173,7 @@ impl Link {
                 Some((uplink, responses)) => LinkEvent::Linked(uplink, responses),
                 None => LinkEvent::Broken,
             },
-            Self::RelayInput(_, responses) => responses.next().await.map_or(LinkEvent::Broken, LinkEvent::Response),
+            Self::Open(_, responses) => responses.next().await.map_or(LinkEvent::Broken, LinkEvent::Response),
         }
     }
 }
@@ -258,7 +258,7 @@ impl Task {
 
     /// Starts to use a new link. A new leader knows nothing of any worker, so every agent is asked for a heartbeat.
     fn linked(&mut self, uplink: Uplink, responses: Responses) {
-        self.link = Link::RelayInput(uplink, responses);
+        self.link = Link::Open(uplink, responses);
         for stream in self.workers.values() {
             // If the queue is full, the agent does not read. Its next heartbeat comes without being asked for.
             let _ = stream.down.try_send(WorkerOrder::AskHeartbeat);
@@ -270,7 +270,7 @@ impl Task {
 
     async fn flush(&mut self) {
         (self.flush_at, self.rests_until) = (None, Instant::now() + MIN_BATCH_INTERVAL);
-        let Link::RelayInput(uplink, _) = &self.link else { return };
+        let Link::Open(uplink, _) = &self.link else { return };
         while !self.pending.is_empty() {
             let workers: Vec<WorkerId> = self.pending.keys().copied().take(MAX_BATCH).collect();
             let heartbeats = workers.into_iter().filter_map(|worker| {

@@ -11,6 +11,7 @@ mod outbound;
 mod proposals;
 mod secrets;
 mod spread;
+mod turnstile;
 mod unkept_output;
 
 use std::{
@@ -51,6 +52,7 @@ use self::proposals::ProposalOutcome;
 pub use self::{
     secrets::LinkedSecrets,
     spread::Spread,
+    turnstile::Turnstile,
     unkept_output::{SentAway, UnkeptOutput},
 };
 use super::{
@@ -89,6 +91,7 @@ pub struct Gateway {
     /// The agents that this node has sent away because it cannot keep their logs.
     pub sent_away: SentAway,
     pub spread: Spread,
+    pub turnstile: Turnstile,
 }
 
 /// The messages of an agent.
@@ -121,7 +124,7 @@ impl Gateway {
         let attach = first_message(&mut inbound, deadline).await?;
         let on = SessionRef { worker, session: from_proto::id(&attach.session_id, "session_id")? };
         let stream = attach.stream;
-        let state = self.attach(on, &attach, deadline).await?;
+        self.attach(on, &attach, deadline).await?;
         tracing::info!(stream, attempts = attach.attempts.len(), "worker attached");
         let (down, orders) = mpsc::channel(64);
         self.terminals.attached(worker, down.clone());
@@ -146,7 +149,7 @@ impl Gateway {
             asked: true,
             enlisted: self.relay.enlist(worker, down).await,
         };
-        let ended = session.live(inbound, orders, state, &attach).await;
+        let ended = session.live(inbound, orders, attach).await;
         self.terminals.left(worker, &own);
         let (superseded, result) = match ended {
             SessionEnd::Superseded => (true, Err(Status::aborted("a newer stream of this worker is attached"))),
@@ -160,12 +163,13 @@ impl Gateway {
         result
     }
 
-    /// Commits that the worker is attached through this stream. Returns a state that includes it.
-    async fn attach(&self, on: SessionRef, attach: &v1::Attach, deadline: Instant) -> Result<State, Status> {
-        let view = self.handle.read(deadline).await.map_err(error::read)?;
-        if view.state.worker(on.worker).is_none_or(|worker| worker.session != on.session) {
-            self.reopen(&view.state, on, attach, deadline).await?;
+    /// Commits that the worker is attached through this stream. Returns when this node has applied that.
+    async fn attach(&self, on: SessionRef, attach: &v1::Attach, deadline: Instant) -> Result<(), Status> {
+        let state = self.handle.read(deadline).await.map_err(error::read)?.state;
+        if state.worker(on.worker).is_none_or(|worker| worker.session != on.session) {
+            self.reopen(&state, on, attach, deadline).await?;
         }
+        drop(state);
         hodei_state::failpoint!("gateway::before-attach");
         let command = Command::AttachWorker { worker: on, stream: attach.stream, gateway: self.handle.node_id() };
         let envelope = Envelope { caller: Caller::Agent(on.worker), command };
@@ -173,10 +177,7 @@ impl Gateway {
         match reply.outcome {
             Outcome::Refused(refusal @ Refusal::StaleStream { .. }) => Err(Status::aborted(refusal.to_string())),
             Outcome::Refused(refusal) => Err(error::refusal(&refusal)),
-            _ => {
-                self.handle.wait_applied(reply.position.index, deadline).await.map_err(error::read)?;
-                Ok(self.handle.view().state)
-            }
+            _ => self.handle.wait_applied(reply.position.index, deadline).await.map_err(error::read),
         }
     }
 
@@ -275,16 +276,12 @@ impl Session {
         &mut self,
         mut inbound: Inbound,
         mut orders: mpsc::Receiver<WorkerOrder>,
-        state: State,
-        attach: &v1::Attach,
+        attach: v1::Attach,
     ) -> SessionEnd {
         let stop = self.gateway.background.stop().clone();
         let mut worker = self.gateway.handle.subscribe(Topic::Worker(self.on.worker));
         worker.mark_changed();
-        if let Err(ended) = self.greet(&state, attach).await {
-            return ended;
-        }
-        if let Err(ended) = self.bring_forward(self.attempts.keys().copied().collect()).await {
+        if let Err(ended) = self.greet(attach).await {
             return ended;
         }
         let progress = self.log_progress.clone();
@@ -319,16 +316,19 @@ impl Session {
 
     /// Tells the agent that it is attached and where all nodes are, and again if one has moved: otherwise it would look for them in vain
     /// once this node is gone.
-    async fn introduce(&mut self, state: &State) -> Result<(), SessionEnd> {
-        let members = state.members().filter(|member| member.removed_at.is_none());
-        let nodes: Vec<_> = members.map(|member| member.address.clone()).collect();
+    async fn introduce(&mut self) -> Result<(), SessionEnd> {
+        let nodes: Vec<_> = self.gateway.handle.inspect(|state| {
+            let members = state.members().filter(|member| member.removed_at.is_none());
+            members.map(|member| member.address.clone()).collect()
+        });
         if nodes == self.nodes {
             return Ok(());
         }
         self.nodes = nodes;
+        let state = self.gateway.handle.view().state;
         let (me, upstream) = (self.gateway.handle.node_id(), self.gateway.hub.upstream());
         let attached =
-            self.attached(state, partner(state, me, |node| upstream.silent_for(node) > MEMBER_SILENCE_TIMEOUT));
+            self.attached(&state, partner(&state, me, |node| upstream.silent_for(node) > MEMBER_SILENCE_TIMEOUT));
         self.send(node_message::Kind::Attached(attached)).await
     }
 
@@ -345,10 +345,14 @@ impl Session {
         }
     }
 
-    /// Tells the agent that it is attached, and notes which attempts it says it has.
-    async fn greet(&mut self, state: &State, attach: &v1::Attach) -> Result<(), SessionEnd> {
-        self.introduce(state).await?;
-        let now = Instant::now();
+    /// Tells the agent that it is attached, and compares the attempts that it says it has.
+    async fn greet(&mut self, attach: v1::Attach) -> Result<(), SessionEnd> {
+        self.introduce().await?;
+        if attach.attempts.is_empty() {
+            return Ok(());
+        }
+        self.gateway.turnstile.pass().await;
+        let (state, now) = (self.gateway.handle.view().state, Instant::now());
         for status in &attach.attempts {
             let Ok(id) = from_proto::attempt(status.attempt.as_ref()) else { continue };
             let mut attempt = Attempt::new(id, now);
@@ -358,7 +362,7 @@ impl Session {
                 _ => ReportedPhase::Starting,
             };
             attempt.known_last = status.last_sequence;
-            if CommittedState::of(state, self.on, id) != CommittedState::Unknown {
+            if CommittedState::of(&state, self.on, id) != CommittedState::Unknown {
                 if status.last_sequence > 0 || state.log_location(id.job, id.attempt).last.is_some() {
                     self.open_log(&mut attempt, Open::Existing).await;
                 }
@@ -369,7 +373,7 @@ impl Session {
             self.attempts.insert(id, attempt);
             self.watch(id.job);
         }
-        Ok(())
+        self.bring_forward(self.attempts.keys().copied().collect()).await
     }
 
     /// Checks that the state still knows this stream as the worker's. If another stream has taken over, this node must

@@ -35,7 +35,11 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use super::{client::Message, lag::Lag, pace::Pace};
+use super::{
+    client::Message,
+    lag::{Lag, MAX_LAG},
+    pace::Pace,
+};
 use crate::{instruments::instruments, members::peers::warnings::Warnings, secret_sources, secrets::KeyRing, size};
 
 /// Long, because a late extension is better than none.
@@ -155,7 +159,7 @@ impl Term {
                 inbox.try_recv().into_iter().for_each(|message| self.take(message));
             }
             self.begin();
-            let wake_at = self.wake_at;
+            let (wake_at, unconfirmed_since) = (self.wake_at, self.unconfirmed_since);
             tokio::select! {
                 biased;
                 (view, beats) = under_way(&mut self.reading) => self.confirmed(view, beats),
@@ -178,6 +182,9 @@ impl Term {
                     self.wake_at = None;
                     self.plan_due = true;
                 }
+            }
+            for due in wake_at.into_iter().chain(unconfirmed_since) {
+                self.lag.note(due, Instant::now());
             }
         }
     }
@@ -238,8 +245,9 @@ impl Term {
 
     /// Extends leases after a read index. If it succeeded, this node still led when these heartbeats had arrived.
     fn confirmed(&mut self, view: Result<View, ReadError>, beats: Vec<Beat>) {
-        self.note_lag(Instant::now());
         (self.reading, self.unconfirmed_since) = (None, None);
+        let is_late = |beat: &&Beat| view.is_err() || self.clock.instant(beat.received).elapsed() > MAX_LAG;
+        instruments().late_heartbeats.inc_by(beats.iter().filter(is_late).count() as u64);
         let state = match view {
             Ok(view) => view.state,
             Err(error) => {
@@ -253,18 +261,17 @@ impl Term {
         let now = self.clock.mono(Instant::now());
         let mut answers: BTreeMap<u64, Vec<WorkerGrants>> = BTreeMap::new();
         let may_pack = state.feature_level() >= PACKED_LEVEL;
-        for Beat { connection, on, sequence, attempts, is_packed, usage, lacks, waiting_room, progress, received } in
-            beats
-        {
-            let grants = self.liveness.confirm(&state, on, sequence, &attempts, received, now);
-            if let Some(usage) = usage {
+        for beat in beats {
+            let on = beat.on;
+            let grants = self.liveness.confirm(&state, on, beat.sequence, &beat.attempts, beat.received, now);
+            if let Some(usage) = beat.usage {
                 self.liveness.report(on, usage);
             }
-            self.liveness.lacks(on, &lacks);
-            self.liveness.waiting_room(on, waiting_room);
-            self.liveness.progress(on, progress);
+            self.liveness.lacks(on, &beat.lacks);
+            self.liveness.waiting_room(on, beat.waiting_room);
+            self.liveness.progress(on, beat.progress);
             self.asked.remove(&on.worker);
-            answers.entry(connection).or_default().push(worker_grants(on, &grants, is_packed, may_pack));
+            answers.entry(beat.connection).or_default().push(worker_grants(on, &grants, beat.is_packed, may_pack));
         }
         hodei_state::failpoint!("lease::before-grant");
         for (connection, grants) in answers {
@@ -312,8 +319,8 @@ impl Term {
         let state = self.handle.view().state;
         let at = Instant::now();
         let now = self.now(&state, at);
-        self.note_lag(at);
-        let is_behind = at < self.lag.caught_up_at();
+        let postponed_until = self.lag.postponed_until();
+        let is_behind = at < postponed_until;
         let mut commands = if is_behind { Vec::new() } else { self.liveness.expire(&state, now.mono) };
         if self.look_at <= at {
             if !is_behind {
@@ -332,8 +339,7 @@ impl Term {
         self.ask(&state, plan.ask_heartbeat, at);
         commands.extend(provision.wants.into_iter().filter_map(|want| self.want(&state, want)));
         commands.extend(provision.commands);
-        let deadline =
-            self.liveness.next_deadline(&state).map(|mono| self.clock.instant(mono).max(self.lag.caught_up_at()));
+        let deadline = self.liveness.next_deadline(&state).map(|mono| self.clock.instant(mono).max(postponed_until));
         let wake = plan.wake_at.into_iter().chain(provision.wake_at).min();
         let wake = wake.map(|wake| at + Duration::from_millis(wake.0.saturating_sub(now.stamp.0)));
         // A deadline that has passed was handled above, or waits for the commands that are proposed now.
@@ -341,13 +347,6 @@ impl Term {
         self.wake_at = wakes.min().map(|wake| wake.max(at + Duration::from_millis(1)));
         self.pace.end(round, commands.len());
         self.propose(commands, at);
-    }
-
-    /// Notes if the leader is behind: by the heartbeats that it confirms, or by the regular look at the workers.
-    fn note_lag(&mut self, now: Instant) {
-        for due in self.unconfirmed_since.into_iter().chain([self.look_at]) {
-            self.lag.note(due, now);
-        }
     }
 
     /// Adds the assignment of a job to the entry with its submission, if the job may be assigned at once.
@@ -432,6 +431,7 @@ fn beat(connection: u64, relayed: RelayedHeartbeat, received: Mono) -> Option<Be
     Some(Beat { connection, on, sequence, attempts, is_packed, usage, lacks, waiting_room, progress, received })
 }
 
+/// The answer to a packed heartbeat names only the attempts that it refuses.
 fn worker_grants(on: SessionRef, grants: &Grants, is_packed: bool, may_pack: bool) -> WorkerGrants {
     let refs = |attempts: &[AttemptRef]| attempts.iter().map(to_proto::attempt_ref).collect();
     WorkerGrants {

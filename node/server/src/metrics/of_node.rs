@@ -78,6 +78,7 @@ impl NodeGauges {
         to.add("log_lines", logs.log_lines.clone());
         to.add("log_lost_lines", logs.log_lost_lines.clone());
         to.add("dropped_messages", written.dropped_messages.clone());
+        to.add("late_heartbeats", written.late_heartbeats.clone());
         to.add("channel_capacity", this.channel_capacity.clone());
         to.add("buffer_fill_ratio", this.fill_ratio.clone());
         to.add("findings", this.findings.clone());

@@ -67,6 +67,7 @@ pub const OF_NODE: &[Metric] = &[
     counter("log_lines", &[], "Lines of job output that this node has written"),
     counter("log_lost_lines", &[], "Lines of job output that were lost before they reached this node"),
     counter("dropped_messages", &[], "Messages between agents and leader that this node dropped; they are repeated"),
+    counter("late_heartbeats", &[], "Heartbeats that this node, as leader, answered after more than a second or never"),
     gauge("channel_capacity", &[], "Free places in the queue of messages to the agent whose queue is fullest"),
     gauge("buffer_fill_ratio", &[], "The used share of the same queue"),
     gauge(

@@ -1,5 +1,7 @@
 //! The indexes of live attempts: their leases, and which of them may be preempted.
 
+use std::{iter::successors, ops::Bound};
+
 use super::Indexes;
 use crate::{
     ids::{AttemptRef, JobId, Millis, SessionId, WorkerId},
@@ -50,11 +52,10 @@ impl Live {
         self.is_cancelled || (self.is_taken_back && !self.is_uploading)
     }
 
-    /// When the agent should have enforced the time-out. `None` if the job has none, if its process is not known to run,
-    /// or if the leader has enforced it.
-    pub(crate) fn enforced_at(&self) -> Option<Millis> {
-        let started_at = self.started_at.filter(|_| !self.overdue && !self.is_uploading)?;
-        Some(started_at.plus(self.allowed_ms?))
+    /// When the process started, and after how many milliseconds its agent should have ended it. `None` if the job has no
+    /// time-out, if its process is not known to run, or if the leader has enforced the time-out.
+    pub(crate) fn time_limit(&self) -> Option<(Millis, u64)> {
+        self.started_at.filter(|_| !self.overdue && !self.is_uploading).zip(self.allowed_ms)
     }
 }
 
@@ -96,6 +97,16 @@ impl Indexes {
     pub(crate) fn live_on(&self, worker: WorkerId) -> impl Iterator<Item = (AttemptRef, &Live)> {
         let on_worker = self.live.range((worker, JobId(0), 0)..=(worker, JobId(u128::MAX), u32::MAX));
         on_worker.map(|(&(_, job, attempt), live)| (AttemptRef { job, attempt, fence: live.fence }, live))
+    }
+
+    /// The workers that have live attempts, in order. Skips the attempts.
+    pub(crate) fn busy_workers(&self) -> impl Iterator<Item = WorkerId> {
+        let first_from = move |from: Bound<LiveKey>| {
+            self.live.range::<_, LiveKey>((from, Bound::Unbounded)).next().map(|(key, _)| key.0)
+        };
+        successors(first_from(Bound::Unbounded), move |worker| {
+            first_from(Bound::Excluded((*worker, JobId(u128::MAX), u32::MAX)))
+        })
     }
 
     /// Takes into account that the attempt's job is cancelled.

@@ -40,8 +40,8 @@ impl Lease {
             return self.repeat_at;
         }
         let lost_at = self.lost_at(live);
-        live.enforced_at()
-            .map_or(lost_at, |at| stamps.mono(at.plus(BACKSTOP_DELAY_MS)).max(self.repeat_at).min(lost_at))
+        let Some((started_at, allowed_ms)) = live.time_limit() else { return lost_at };
+        stamps.after(started_at, allowed_ms.saturating_add(BACKSTOP_DELAY_MS)).max(self.repeat_at).min(lost_at)
     }
 }
 
@@ -49,20 +49,39 @@ impl Lease {
 /// early.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Stamps {
-    pub(super) stamp: Millis,
-    pub(super) seen: Mono,
+    /// For stamps of earlier terms. Stamps jump with the wall clocks at an election, and that must not make attempts overdue.
+    at_election: Sighting,
+    /// For stamps of this term: the one that was seen with the least delay.
+    best: Sighting,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Sighting {
+    stamp: Millis,
+    at: Mono,
+}
+
+impl Sighting {
+    fn mono(self, stamp: Millis) -> Mono {
+        Mono(self.at.0.saturating_add(stamp.0).saturating_sub(self.stamp.0))
+    }
 }
 
 impl Stamps {
-    fn mono(self, stamp: Millis) -> Mono {
-        Mono(self.seen.0.saturating_add(stamp.0).saturating_sub(self.stamp.0))
+    pub(super) fn elected(stamp: Millis, now: Mono) -> Self {
+        let first = Sighting { stamp, at: now };
+        Self { at_election: first, best: first }
     }
 
-    /// Takes the stamp if it was seen with less delay.
     pub(super) fn see(&mut self, stamp: Millis, now: Mono) {
-        if now < self.mono(stamp) {
-            *self = Self { stamp, seen: now };
+        if now < self.best.mono(stamp) {
+            self.best = Sighting { stamp, at: now };
         }
+    }
+
+    fn after(self, stamp: Millis, delay_ms: u64) -> Mono {
+        let sighting = if stamp <= self.at_election.stamp { self.at_election } else { self.best };
+        sighting.mono(stamp.plus(delay_ms))
     }
 }
 

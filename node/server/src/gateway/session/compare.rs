@@ -18,17 +18,11 @@ const COMPARED_PER_HEARTBEAT: usize = 4;
 impl Session {
     /// Compares what the state says of the next few attempts with what the agent says, and does what follows.
     pub(super) async fn reconcile_in_turn(&mut self) -> Result<(), SessionEnd> {
-        let state = self.gateway.handle.view().state;
-        self.introduce(&state).await?;
         let turn =
             self.attempts.range((Excluded(self.compared), Unbounded)).chain(self.attempts.range(..=self.compared));
         let ids: Vec<_> = turn.map(|(id, _)| *id).take(COMPARED_PER_HEARTBEAT).collect();
-        let now = Instant::now();
-        for id in ids {
-            self.compared = id;
-            self.pump(&state, id, now).await?;
-        }
-        Ok(())
+        self.compared = ids.last().copied().unwrap_or_default();
+        self.bring_forward(ids).await
     }
 
     /// The same for attempts that are new here, after the worker has changed.
@@ -57,13 +51,13 @@ impl Session {
     /// The same for the attempts of a job that has changed.
     pub(super) async fn reconcile_job(&mut self, job: JobId, changes: watch::Receiver<u64>) -> Result<(), SessionEnd> {
         let of_job = AttemptRef { job, attempt: 0, fence: 0 }..=AttemptRef { job, attempt: u32::MAX, fence: u64::MAX };
-        let ids: Vec<_> = self.attempts.range(of_job).map(|(id, _)| *id).collect();
-        if ids.is_empty() {
+        self.bring_forward(self.attempts.range(of_job.clone()).map(|(id, _)| *id).collect()).await?;
+        if self.attempts.range(of_job).next().is_some() {
+            self.await_change(job, changes);
+        } else {
             self.watched.remove(&job);
-            return Ok(());
         }
-        self.await_change(job, changes);
-        self.bring_forward(ids).await
+        Ok(())
     }
 
     /// Brings these attempts forward. Reads the state again, because a job may have changed before this session watched it.
@@ -78,7 +72,7 @@ impl Session {
         Ok(())
     }
 
-    /// When to act next, if nothing happens before. Attempts that wait for no time are no longer active.
+    /// When to act next, if nothing happens before. Attempts that wait for no time leave `active`.
     pub(super) fn due(&mut self) -> Option<Instant> {
         let mut earliest: Option<Instant> = None;
         self.active.retain(|id| {

@@ -34,9 +34,7 @@ impl Session {
             Kind::Heartbeat(heartbeat) => self.heartbeat(heartbeat).await,
             Kind::LogBatch(batch) => self.log_batch(batch).await,
             Kind::LogResume(resume) => self.log_resume(&resume).await,
-            Kind::JobStarted(started) => {
-                self.reported(started.attempt.as_ref(), |attempt| attempt.said = ReportedPhase::Running).await
-            }
+            Kind::JobStarted(started) => self.started(started.attempt.as_ref()).await,
             Kind::JobDeclined(declined) => {
                 let now = Instant::now();
                 self.reported(declined.attempt.as_ref(), |attempt| {
@@ -57,6 +55,15 @@ impl Session {
             // Usage comes with heartbeats, and a stream attaches only once.
             Kind::Stats(_) | Kind::Attach(_) => Ok(()),
         }
+    }
+
+    /// An agent repeats every start on a new stream, although its `Attach` has said the same.
+    async fn started(&mut self, wire: Option<&v1::AttemptRef>) -> Result<(), SessionEnd> {
+        let known = from_proto::attempt(wire).ok().and_then(|id| self.attempts.get(&id));
+        if known.is_some_and(|attempt| attempt.said == ReportedPhase::Running) {
+            return Ok(());
+        }
+        self.reported(wire, |attempt| attempt.said = ReportedPhase::Running).await
     }
 
     /// When to propose a result that has just come: at once, unless further attempts wait in the agent. Then it has time,
@@ -113,6 +120,7 @@ impl Session {
         self.enlisted.heartbeat(heartbeat, urgent).await;
         self.make_room().await?;
         self.spread().await?;
+        self.introduce().await?;
         self.reconcile_in_turn().await
     }
 

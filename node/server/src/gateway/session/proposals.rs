@@ -84,8 +84,10 @@ impl Session {
                         attempt.place = Proposal::Running;
                     }
                     let level = self.gateway.handle.inspect(State::feature_level);
-                    begun
-                        .push((ProposalKind::Result { places }, result(report, id, by, places.then_some(here), level)));
+                    begun.push((
+                        ProposalKind::Result { places },
+                        result(*report, id, by, places.then_some(here), level),
+                    ));
                 }
                 None => attempt.result = Proposal::Settled,
             }

@@ -1,0 +1,51 @@
+//! Keeps a crowd of agents that attach at once from holding up everything else on a node.
+//!
+//! When a node dies, its agents come to the others, and each has hundreds of attempts to compare. If all their tasks ran at
+//! once, Raft's tasks would wait behind them for longer than an election timeout.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::{sync::Mutex, task::yield_now, time::timeout};
+
+/// An agent that waits gets no lease extended.
+const MAX_WAIT: Duration = Duration::from_secs(5);
+
+/// Lets one task pass each time the runtime has run others; cheap to clone.
+#[derive(Clone, Default)]
+pub struct Turnstile(Arc<Mutex<()>>);
+
+impl Turnstile {
+    pub async fn pass(&self) {
+        if let Ok(_turn) = timeout(MAX_WAIT, self.0.lock()).await {
+            yield_now().await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn other_tasks_run_between_those_that_pass() {
+        let (turnstile, passed) = (Turnstile::default(), Arc::new(AtomicUsize::new(0)));
+        for _ in 0..100 {
+            let (turnstile, passed) = (turnstile.clone(), passed.clone());
+            tokio::spawn(async move {
+                turnstile.pass().await;
+                passed.fetch_add(1, Ordering::Relaxed);
+            });
+        }
+        let other = async move {
+            let mut turns = 0;
+            while passed.load(Ordering::Relaxed) < 100 {
+                turns += 1;
+                yield_now().await;
+            }
+            turns
+        };
+        assert!(tokio::spawn(other).await.unwrap() >= 50);
+    }
+}
