@@ -30,8 +30,8 @@ use crate::{attempts::Attempts, tally::SharedTally};
 
 /// For a node's answer while there are other nodes to try, and for that of the last one.
 const ATTACH_TIMEOUTS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(5)];
-/// A worker with jobs leaves a node through which the leader has not answered for so long.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(12);
+/// A worker with jobs leaves a node through which the leader has not answered for so long: in a small cluster, and in a large one.
+const ANSWER_TIMEOUTS: [Duration; 2] = [Duration::from_secs(12), Duration::from_secs(30)];
 /// How many messages the connection takes before it has sent them.
 const AHEAD: usize = 8;
 
@@ -161,7 +161,8 @@ impl Worker {
         let mut moving: LocalBoxFuture<'_, (String, Channel)> = Box::pin(pending());
         let channel = loop {
             let now = Boot::now();
-            if self.attempts.silence(now) > ANSWER_TIMEOUT && self.attempts.shortest_lease().is_some() {
+            let patience = ANSWER_TIMEOUTS[usize::from(self.servers.is_large())];
+            if self.attempts.silence(now) > patience && self.attempts.shortest_lease().is_some() {
                 return Err("the leader does not answer heartbeats through this node".into());
             }
             let pause = self.attempts.due(now).until(now);

@@ -4,6 +4,7 @@
 //! Workers are real agents, or the simulated ones of `hodei-fleet` ([`Testbed`]). CPU time is that of the three nodes
 //! together unless a row says otherwise. It includes all that the nodes do meanwhile, such as heartbeats.
 
+mod flood;
 mod requests;
 mod testbed;
 
@@ -27,7 +28,7 @@ const MAX_DEVIATION: f64 = 0.2;
 #[derive(Args, Debug)]
 pub struct Plan {
     /// What to measure
-    #[arg(long, value_delimiter = ',', default_value = "agents,check,idle,jobs")]
+    #[arg(long, value_delimiter = ',', default_value = "agents,check,idle,jobs,overload")]
     parts: Vec<Part>,
     /// The real agents of `agents`
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=10_000))]
@@ -38,10 +39,10 @@ pub struct Plan {
     /// The simulated workers of `idle`
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     idle: u32,
-    /// The simulated workers of `jobs`
+    /// The simulated workers of `jobs` and `overload`
     #[arg(long, default_value_t = 5_000, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     workers: u32,
-    /// The running jobs on each of them
+    /// The slots of each of them
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     slots: u32,
     /// Submits the jobs of `jobs` as tasks of one array, and not one by one from a file
@@ -50,6 +51,9 @@ pub struct Plan {
     /// Seconds for which a steady load is measured
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
+    /// Seconds for which `overload` lasts. A lease lasts 120
+    #[arg(long, default_value_t = 150)]
+    overload_seconds: u64,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -62,6 +66,8 @@ enum Part {
     Idle,
     /// Simulated workers full of jobs: placement, requests, the leader's death, a new node
     Jobs,
+    /// Simulated workers with long jobs in a tenth of their slots, and more requests and short jobs than the nodes can take
+    Overload,
 }
 
 /// Runs the plan. Prints tables to stdout, and progress to stderr.
@@ -76,6 +82,7 @@ pub async fn run(plan: &Plan) {
             Part::Check => check(plan.checked, steady).await,
             Part::Idle => idle(plan.idle, steady).await,
             Part::Jobs => jobs(plan, steady).await,
+            Part::Overload => overload(plan).await,
         }
     }
 }
@@ -106,7 +113,7 @@ async fn check(count: u32, steady: Duration) {
         };
         spread(&testbed).await;
         row(&format!("{kind}, idle"), &load(&mut testbed, steady).await);
-        let usage = testbed.fill(false).await;
+        let usage = testbed.fill(testbed.slots(), false).await;
         row(&format!("{kind}, CPU time to start a job"), &usage.per_job(testbed.slots()));
         row(&format!("{kind}, while the jobs run"), &load(&mut testbed, steady).await);
     }
@@ -142,8 +149,23 @@ async fn jobs(plan: &Plan, steady: Duration) {
     row("in all", &testbed.counts().losses());
 }
 
+async fn overload(plan: &Plan) {
+    let long_jobs = (plan.workers * plan.slots).div_ceil(10);
+    heading(&format!("{} simulated workers with {long_jobs} long jobs, overloaded", plan.workers));
+    let mut testbed = Testbed::simulated(plan.workers, plan.slots).await;
+    spread(&testbed).await;
+    testbed.fill(long_jobs, false).await;
+    let begun = Instant::now();
+    flood::run(&testbed.cluster, Duration::from_secs(plan.overload_seconds)).await;
+    let short_jobs = testbed.counts().started - long_jobs;
+    row("short jobs that have started", &format!("{short_jobs} in {}", seconds(begun.elapsed())));
+    row("memory of each node", &testbed.memory());
+    testbed.until_extended(Instant::now()).await;
+    row("in all", &testbed.counts().losses());
+}
+
 async fn place(testbed: &mut Testbed, is_array: bool) {
-    let (usage, jobs) = (testbed.fill(is_array).await, testbed.slots());
+    let (usage, jobs) = (testbed.fill(testbed.slots(), is_array).await, testbed.slots());
     let rate = f64::from(jobs) / usage.took.as_secs_f64();
     row(&format!("from the first submission until {jobs} jobs run"), &format!("{}, {rate:.0}/s", seconds(usage.took)));
     row("CPU time for each", &usage.per_job(jobs));

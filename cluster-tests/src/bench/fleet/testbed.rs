@@ -4,6 +4,7 @@ use std::{
     collections::BTreeMap,
     fs,
     ops::Sub,
+    path::Path,
     time::{Duration, Instant},
 };
 
@@ -31,7 +32,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// So many real agents start at the same time. A node takes only 128 connections without a certificate.
 const AGENT_BATCH: u32 = 50;
-/// The command of each job. It outlasts the bench.
 const JOB: [&str; 2] = ["sleep", "86400"];
 
 pub struct Testbed {
@@ -112,15 +112,13 @@ impl Testbed {
         self.workers * self.slots_per_worker
     }
 
-    /// Submits a job for each slot, and waits until the cluster shows all of them as running.
+    /// Submits jobs that outlast the bench, and waits until the cluster shows all of them as running.
     ///
     /// # Panics
     /// If the submission fails.
-    pub async fn fill(&mut self, is_array: bool) -> Usage {
-        let (jobs, [program, argument]) = (self.slots(), JOB);
-        let line = format!(r#"{{"command": {{"shell": {{"cmd": "{program}", "args": ["{argument}"]}}}}}}"#) + "\n";
-        fs::write(self.cluster.dir().join("jobs"), line.repeat(jobs as usize)).expect("a file can be written");
-        let tasks = format!("1-{jobs}");
+    pub async fn fill(&mut self, jobs: u32, is_array: bool) -> Usage {
+        write_jobs(&self.cluster.dir().join("jobs"), &JOB, jobs);
+        let (tasks, [program, argument]) = (format!("1-{jobs}"), JOB);
         let what: &[&str] = if is_array { &["--array", &tasks, "--", program, argument] } else { &["--each", "jobs"] };
         eprintln!("submitting {jobs} jobs");
         let before = self.reading();
@@ -278,6 +276,12 @@ impl Testbed {
     fn nodes(&mut self) -> impl Iterator<Item = Pid> {
         self.cluster.nodes.iter_mut().filter(|node| node.is_started()).map(|node| node.process().pid())
     }
+}
+
+/// Writes a file for `job submit --each`.
+pub(super) fn write_jobs(path: &Path, command: &[&str], count: u32) {
+    let job = serde_json::json!({"command": {"shell": {"cmd": command[0], "args": &command[1..]}}});
+    fs::write(path, format!("{job}\n").repeat(count as usize)).expect("a file can be written");
 }
 
 impl Counts {
