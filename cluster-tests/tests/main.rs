@@ -22,6 +22,7 @@ mod exec;
 mod failover;
 mod faults;
 mod files;
+mod fleet;
 mod held;
 mod http;
 mod identity;
