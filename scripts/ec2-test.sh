@@ -95,7 +95,7 @@ test_user_data() {
   ec2_template prepares "UserData: \"$(base64 --wrap 0 <<< "$script")\""
   config=${config/=hodei/=prepares} create prepared > /dev/null
   wait_for "the instance to terminate itself" nothing_is_left
-  expect "its end" '7 *InstanceInitiatedShutdown*: prepared' "$(state prepared '"\(.exit_code) \(.message)"')"
+  expect "its end" '7 *InstanceInitiatedShutdown*: prepared' "$(state prepared '"\(.exit_code) \(.message): \(.output[-1])"')"
   bootstrap="# $(head -c 20000 /dev/urandom | base64 --wrap 0)"
   expect "too much user data" 'refused: *16 KB*' "$(create large)"
 }

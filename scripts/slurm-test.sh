@@ -118,7 +118,7 @@ test_forgotten() {
   sed -i 's/^MinJobAge=.*/MinJobAge=2/' "$SLURM_CONF"
   scontrol reconfigure
   wait_for "squeue to forget" eval "! squeue --noheader --states all --format %A | grep -x $job"
-  wait_for "sacct's exit code" has old '.exit_code == 7 and (.message | endswith("broken"))'
+  wait_for "sacct's exit code" has old '.exit_code == 7 and .output == ["broken"]'
   wrap sacct 'echo "Slurm accounting storage is disabled" >&2; exit 1'
   expect "without accounting" 'exited 143' "$(state old '"\(.phase) \(.exit_code)"')"
   expect "a repeated create" "*:$job\"*exited*" "$(create old)"

@@ -39,7 +39,8 @@ fn main() -> ExitCode {
         _ => {}
     }
     users::use_built_in_services();
-    let config = Config::read();
+    let mut config = Config::read();
+    config.ends_in = config.ends_in.map(without_bootstrap);
     log_to_stderr();
     match rustls::crypto::ring::default_provider().install_default().map_err(|_| "another TLS provider is installed") {
         Ok(()) => {}
@@ -61,6 +62,12 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(exit) => fail(&exit),
     }
+}
+
+/// `--ends-in` counts from the start of a provider's bootstrap script, which may have waited minutes for the download of the agent.
+fn without_bootstrap(ends_in: Duration) -> Duration {
+    let seconds = std::env::var("HODEI_BOOTSTRAP_SECONDS").ok().and_then(|seconds| seconds.parse().ok());
+    ends_in - Duration::from_secs(seconds.unwrap_or(0).min(ends_in.as_secs().saturating_sub(1)))
 }
 
 fn runtime() -> std::io::Result<Runtime> {

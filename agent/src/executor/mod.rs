@@ -290,7 +290,7 @@ impl Executor {
         })
         .await;
         // A short job may have ended already.
-        if let Some(error) = written.err().filter(|error| error.kind() != std::io::ErrorKind::NotFound) {
+        if let Some(error) = written.err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
             tracing::warn!(%error, "cannot record the job's pid");
         }
     }

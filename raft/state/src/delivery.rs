@@ -4,8 +4,9 @@
 //! fits the order but not the machine would order one machine after the other. So the provider's row keeps the newest
 //! [`Delivery`] for each pool and size. Setting the pool or the provider again forgets it.
 //!
-//! In a pool with a fixed size, the next worker is expected to be the same ([`prospect`]). Another pool may have machines of
-//! several kinds. There [`crate::pools`] tries one machine at a time for a job that does not fit the delivery, with a backoff.
+//! The next machine may differ: a pool can have several kinds, and a batch system can grant less time than usual. So for a job that
+//! does not fit the delivery, [`crate::pools`] tries one machine at a time, with a backoff. In a pool with a fixed size, that backoff
+//! is long, and jobs are packed into machines like the delivery ([`prospect`]).
 
 use serde::{Deserialize, Serialize};
 
@@ -24,6 +25,8 @@ use crate::{
 const MAX_DELIVERIES: usize = 12;
 /// The first and the longest time between a machine that no job could use and the next try.
 const RETRY_BACKOFF_RANGE_MS: (u64, u64) = (1_000, 900_000);
+/// The same in a pool with a fixed size, whose machines rarely differ.
+const FIXED_SIZE_RETRY_BACKOFF_RANGE_MS: (u64, u64) = (300_000, 86_400_000);
 /// How much the lifetimes of equal workers differ, because one takes longer than another to connect.
 const LIFETIME_TOLERANCE_MS: u64 = 5_000;
 
@@ -43,8 +46,9 @@ pub(crate) struct Delivery {
 
 impl Delivery {
     /// When to try another machine for a job that does not fit this one. The time doubles with each try.
-    pub(crate) fn next_try(&self) -> Millis {
-        let (first, longest) = RETRY_BACKOFF_RANGE_MS;
+    pub(crate) fn next_try(&self, pool: &Pool) -> Millis {
+        let (first, longest) =
+            if pool.has_fixed_size() { FIXED_SIZE_RETRY_BACKOFF_RANGE_MS } else { RETRY_BACKOFF_RANGE_MS };
         self.at.plus((first << self.unused_tries.saturating_sub(1).min(20)).min(longest))
     }
 
@@ -132,9 +136,19 @@ pub(crate) struct Prospect {
     pub(crate) max_timeout_ms: Option<u64>,
 }
 
-/// What a provider will make of an order: in a pool with a fixed size what it delivered last, or else what is ordered.
-pub(crate) fn prospect(pool: &Pool, provider: Option<&Provider>, id: WorkerId, size: Capacity) -> Prospect {
-    let delivery = provider.filter(|_| pool.has_fixed_size()).and_then(|provider| provider.delivery(pool, size));
+/// What a provider will make of an order: in a pool with a fixed size what it delivered last, or else what is ordered. After the
+/// delivery's backoff, an order is a new try, and is expected to bring no less than it asks for.
+pub(crate) fn prospect(
+    pool: &Pool,
+    provider: Option<&Provider>,
+    id: WorkerId,
+    size: Capacity,
+    ordered_at: Millis,
+) -> Prospect {
+    let mut delivery = provider.filter(|_| pool.has_fixed_size()).and_then(|provider| provider.delivery(pool, size));
+    if let Some(last) = delivery.as_mut().filter(|last| last.next_try(pool) <= ordered_at) {
+        (last.capacity, last.lifetime_ms) = (last.capacity.or_more(&with_disk(size)), None);
+    }
     prospect_like(delivery.as_ref(), pool, provider, id, size)
 }
 

@@ -1,7 +1,10 @@
 //! What each pool could do for a job: the rules by which [`crate::provision()`] chooses, and what
 //! [`crate::explain::explain`] tells people.
 
-use std::cmp::Reverse;
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use crate::{
     delivery::{Delivery, Prospect, max_timeout_ms, prospect, prospect_like, with_disk},
@@ -39,9 +42,9 @@ pub fn verdict(state: &State, pool: &Pool, spec: &JobSpec, now: Millis) -> PoolV
     let objection = |provider: &Provider| {
         let backs_off = |last: &Delivery| {
             let is_try = |made: &MadeWorker| made.size == size && is_unconnected(state, made);
-            last.next_try() > now || made_by(state, pool, provider).any(is_try)
+            last.next_try(pool) > now || made_by(state, pool, provider).any(is_try)
         };
-        misfit(prospect(pool, Some(provider), WorkerId(0), size), size, spec)
+        misfit(prospect(pool, Some(provider), WorkerId(0), size, now), size, spec)
             .or_else(|| misdelivery(pool, provider, size, spec).filter(|(last, _)| backs_off(last)).map(|(_, why)| why))
             .or_else(|| misfit_of_recent(state, pool, provider, spec))
     };
@@ -82,7 +85,7 @@ fn misdelivery(pool: &Pool, provider: &Provider, size: Capacity, spec: &JobSpec)
 pub(crate) fn next_try(state: &State, pool: &Pool, spec: &JobSpec, now: Millis) -> Option<Millis> {
     let size = with_default(pool.size_for(&Capacity::needed(&spec.resources)));
     let missed = pool.providers.iter().filter_map(|name| misdelivery(pool, state.provider(name)?, size, spec));
-    missed.map(|(last, _)| last.next_try()).filter(|at| *at > now && !pool.has_fixed_size()).min()
+    missed.map(|(last, _)| last.next_try(pool)).filter(|at| *at > now).min()
 }
 
 /// Why none of the workers that a provider has made for the pool lately could run the job. Another one could not either.
@@ -105,7 +108,9 @@ fn made_by<'a>(state: &'a State, pool: &'a Pool, provider: &'a Provider) -> impl
 /// Whether a worker that is on its way will be able to run the job.
 fn will_fit(state: &State, made: &MadeWorker, spec: &JobSpec) -> bool {
     let size = with_default(made.size);
-    let fits = |pool| misfit(prospect(pool, state.provider(&made.provider), made.id, size), size, spec).is_none();
+    let fits = |pool| {
+        misfit(prospect(pool, state.provider(&made.provider), made.id, size, made.wanted_at), size, spec).is_none()
+    };
     fit::suits_image(spec, Some(made)) && state.pool(&made.pool).is_some_and(fits)
 }
 
@@ -141,6 +146,33 @@ fn verdict_at_size(state: &State, pool: &Pool, spec: &JobSpec, now: Millis) -> P
 /// How many workers a pool has, from the wish to make them until nothing is left of them.
 pub(crate) fn size_of(state: &State, pool: &Pool) -> usize {
     state.made_workers().filter(|made| made.pool == pool.name && made.gone_at.is_none()).count()
+}
+
+/// The workers to release even if jobs wait for them: idle ones of a disabled provider, and those that are being made although their
+/// pool would not order them any more. Beyond a pool's maximum, those that have not started go first, and among them the newest.
+pub(crate) fn unwanted(state: &State) -> BTreeSet<WorkerId> {
+    let mut workers: Vec<_> = state.made_workers().filter(|made| !made.is_over()).collect();
+    workers.sort_by_key(|made| (made.is_coming(), made.is_coming() && made.phase != Phase::Started));
+    let mut kept = BTreeMap::<&str, u32>::new();
+    let mut unwanted = BTreeSet::new();
+    for made in workers {
+        let kept = kept.entry(&made.pool).or_default();
+        let is_disabled =
+            state.provider(&made.provider).is_some_and(|provider| provider.state == ProviderState::Disabled);
+        let would_order = |pool: &Pool| {
+            *kept < pool.max
+                && pool.providers.contains(&made.provider)
+                && (made.size == pool.size || !pool.has_fixed_size())
+        };
+        if (is_disabled && state.live_attempts(made.id).next().is_none())
+            || (made.is_coming() && !state.pool(&made.pool).is_some_and(would_order))
+        {
+            unwanted.insert(made.id);
+        } else {
+            *kept += 1;
+        }
+    }
+    unwanted
 }
 
 /// Whether a worker for the job is on its way, or could be made now.
@@ -222,7 +254,7 @@ pub fn has_alternative(state: &State, made: &MadeWorker) -> bool {
             let size = with_default(pool.size_for(&needed));
             provider.trouble.is_none()
                 && provider.serves(pool, fit::image(&spec))
-                && misfit(prospect(pool, Some(provider), WorkerId(0), size), size, &spec).is_none()
+                && misfit(prospect(pool, Some(provider), WorkerId(0), size, state.stamp()), size, &spec).is_none()
                 && no_place(state, provider, size, state.stamp()).is_none()
                 && (pool.name == made.pool || size_of(state, pool) < pool.max as usize)
         })

@@ -10,7 +10,7 @@
 //! priority.
 //!
 //! A worker that is on its way, but that no job needs any more, is released once all waiting jobs were looked at. So is
-//! a worker that has run all the jobs that it may, or that was idle for too long.
+//! a worker that has run all the jobs that it may, that was idle for too long, or that a changed pool or provider does not want.
 //!
 //! # Failures
 //!
@@ -34,9 +34,9 @@ use crate::{
     leader_memory::LeaderMemory,
     more::More,
     plan::Plan,
-    pools::{is_custom, next_try, verdict, warm},
+    pools::{is_custom, next_try, unwanted, verdict, warm},
     preemption::preempts_for,
-    provider::{Failure, MadeWorker, Phase, Pool, ProviderState},
+    provider::{Failure, MadeWorker, Phase, Pool},
     queue::{Class, Order},
     registry::{Capacity, Worker, WorkerState},
     reserved::{Rank, Reserved},
@@ -151,7 +151,7 @@ struct Provisioner<'a> {
     available: Vec<AvailableWorker<'a>>,
     /// Workers that a waiting job needs, or that are kept warm.
     needed: BTreeSet<WorkerId>,
-    /// Workers that are released to make room for others.
+    /// Workers that are [`unwanted`], or that are released to make room for others.
     released: BTreeSet<WorkerId>,
     /// How many workers each pool has, and the number of its next one.
     pools: BTreeMap<&'a str, (u32, u64)>,
@@ -184,13 +184,15 @@ impl<'a> Provisioner<'a> {
                 *count += 1;
             }
             if let (true, Some(pool)) = (is_on_its_way(state, made), state.pool(&made.pool)) {
-                let prospect = prospect(pool, state.provider(&made.provider), made.id, made.size);
+                let prospect = prospect(pool, state.provider(&made.provider), made.id, made.size, made.wanted_at);
                 available.push(AvailableWorker::expected(prospect, Some(made)));
             }
         }
+        let released = unwanted(state);
+        available.retain(|one| !released.contains(&one.worker.id));
         // The last ones are released first: those that have not started, and among them the newest.
         available.sort_by_key(|one| one.made.is_some_and(|made| made.is_coming() && made.phase != Phase::Started));
-        let (needed, released, result) = Default::default();
+        let (needed, result) = Default::default();
         Self {
             state,
             now: now.stamp,
@@ -333,7 +335,7 @@ impl<'a> Provisioner<'a> {
             let new_worker = || AvailableWorker {
                 image: image(),
                 jobs_left: jobs_left(pool.jobs_per_worker, 0),
-                ..AvailableWorker::expected(prospect(pool, state.provider(&provider), WorkerId(0), size), None)
+                ..AvailableWorker::expected(prospect(pool, state.provider(&provider), WorkerId(0), size, now), None)
             };
             while left > 0 && self.result.wants.len() < MAX_WANTS && self.may_grow(pool) {
                 self.add(pool, &provider, image(), size);
@@ -426,14 +428,9 @@ impl<'a> Provisioner<'a> {
                 continue;
             }
             let pool = self.state.pool(&made.pool);
-            let provider = self.state.provider(&made.provider);
-            let unwanted = pool.is_none()
-                || provider.is_none_or(|provider| provider.state == ProviderState::Disabled)
-                || !made.takes_jobs()
-                || made.is_coming()
-                || self.released.contains(&made.id);
+            let is_due = pool.is_none() || !made.takes_jobs() || made.is_coming() || self.released.contains(&made.id);
             let idle_until = made.active_at.plus(pool.map_or(0, |pool| pool.idle_ms));
-            if unwanted || idle_until <= self.now {
+            if is_due || idle_until <= self.now {
                 self.result.commands.push(Command::ReleaseWorker { worker: made.id, more: More::default() });
             } else {
                 wake = wake.into_iter().chain([idle_until]).min();

@@ -1,5 +1,5 @@
 //! A model of a batch system behind a pool: machines are queued for random times, are smaller than ordered, end after a while,
-//! and may be taken away. Every job that fits a machine runs, and the pool stops ordering for those that do not.
+//! and may be taken away. Every job that fits a machine runs, and the pool rarely orders for those that do not.
 
 use std::collections::BTreeMap;
 
@@ -151,13 +151,14 @@ proptest! {
             batch.world.apply(ADMIN, Command::SubmitJob(Box::new(SubmitJob { job, digest: [0; 32], idempotency_key: None, spec })));
         }
         (0..250).for_each(|_| batch.tick());
+        let tries = usize::from(fits.values().any(|fits| !fits));
         for (job, fits) in fits {
             let state = batch.world.state.job(job).unwrap().state;
             prop_assert_eq!(state, if fits { JobState::Succeeded } else { JobState::Pending }, "{}", job);
         }
         let orders = batch.orders;
         (0..20).for_each(|_| batch.tick());
-        prop_assert_eq!(batch.orders, orders, "the pool orders no more");
-        prop_assert!(batch.world.state.made_workers().all(|made| made.gone_at.is_some()), "no machine is left");
+        prop_assert!(batch.orders <= orders + tries, "the pool goes on ordering");
+        prop_assert!(batch.world.state.made_workers().filter(|made| made.gone_at.is_none()).count() <= tries, "machines are left");
     }
 }

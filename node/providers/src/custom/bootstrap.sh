@@ -6,6 +6,8 @@ hodei_bootstrap() {
     echo "bootstrap: $*" >&2
     exit 1
   }
+  # Not the wall clock, which a machine may set while it boots.
+  now() { read -r uptime _ </proc/uptime && echo "${uptime%.*}"; }
   has() { command -v "$1" >/dev/null; }
   is_agent() { [ -f "$1" ] && [ "$(sha256sum <"$1")" = "$agent_sha256  -" ]; }
 
@@ -37,6 +39,7 @@ END
     return 1
   }
 
+  began=$(now) || fail "/proc is not mounted"
   has sha256sum || fail "sha256sum is not installed"
   has curl || has wget || fail "neither curl nor wget is installed"
   dir=${HODEI_BOOTSTRAP_DIR:-}
@@ -47,15 +50,17 @@ END
   mkdir -p "$dir/ca" && dir=$(cd "$dir" && pwd) && printf %s "$ca_pem" >"$dir/ca/ca.pem" || fail "cannot write to $dir"
   agent=$dir/hodei-agent
   part=$agent.$$
-  deadline=$(($(date +%s) + ${HODEI_BOOTSTRAP_TIMEOUT:-180}))
+  deadline=$((began + ${HODEI_BOOTSTRAP_TIMEOUT:-180}))
   until is_agent "$agent" || download; do
     rm -f "$part" "$part.wgetrc"
-    [ "$(date +%s)" -lt "$deadline" ] || fail "cannot download the agent from $HODEI_SERVER; last error: $why"
+    [ "$(now)" -lt "$deadline" ] || fail "cannot download the agent from $HODEI_SERVER; last error: $why"
     sleep 5
   done
   rm -f "$part.wgetrc"
   said=$("$agent" --version 2>&1) || fail "the agent for $architecture does not run on this $(uname -m) machine: $(echo "$said" | head -n 1)"
   export HODEI_DATA_DIR="${HODEI_DATA_DIR:-$dir/data}"
+  # The agent subtracts this from --ends-in.
+  export HODEI_BOOTSTRAP_SECONDS=$(($(now) - began))
   exec "$agent" "$@"
 }
 hodei_bootstrap "$@" </dev/null

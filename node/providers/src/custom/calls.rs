@@ -104,14 +104,13 @@ impl Custom {
     /// that is down.
     pub(super) async fn find_in_turn(&self, worker: &str) -> Result<Option<State>, Failure> {
         let lacks_states = self.calls.memory().lacks_states;
-        if !lacks_states
-            && let Ok(Some(state)) = self.find_in_next_list(worker).await
-            && state.report.is_complete()
-        {
-            return Ok(Some(state));
+        let listed = if lacks_states { None } else { self.find_in_next_list(worker).await.ok().flatten() };
+        if listed.as_ref().is_some_and(|state| state.report.is_complete()) {
+            return Ok(listed);
         }
         self.calls.statuses.wait(STATUS_INTERVAL).await;
-        self.find(worker).await
+        // A listed exit counts even if its details cannot be had.
+        self.find(worker).await.or_else(|failure| listed.map(Some).ok_or(failure))
     }
 
     async fn find_in_next_list(&self, worker: &str) -> Result<Option<State>, Failure> {

@@ -193,16 +193,30 @@ impl Report {
         self.phase == ReportedPhase::Exited
     }
 
-    /// Whether `status` could add nothing to this entry of a list. It may know the exit code, and why an agent has failed.
+    /// The kind of failure if the worker has exited before its agent enrolled.
+    fn cause(&self) -> FailureKind {
+        let named = FailureKind::ALL.into_iter().find(|kind| Some(kind.name()) == self.failure.as_deref());
+        named.unwrap_or(if self.exit_code == Some(TAKEN_AWAY) {
+            FailureKind::StartTimeout
+        } else {
+            FailureKind::AgentFailed
+        })
+    }
+
+    fn blames_agent(&self) -> bool {
+        self.has_ended() && self.exit_code != Some(0) && self.cause() == FailureKind::AgentFailed
+    }
+
+    /// Whether `status` could add nothing to this entry of a list. It may know the exit code, and has the output of an agent that failed.
     pub(super) fn is_complete(&self) -> bool {
-        !self.has_ended()
-            || self.exit_code.is_some_and(|code| matches!(code, 0 | TAKEN_AWAY) || !self.message.is_empty())
+        !self.has_ended() || (self.exit_code.is_some() && !self.blames_agent())
     }
 }
 
 impl State {
     pub(super) fn polled(self, worker: &str) -> Polled {
-        let Report { phase, exit_code, out_of_memory, message, failure, mut output } = self.report;
+        let (cause, blames_agent) = (self.report.cause(), self.report.blames_agent());
+        let Report { phase, exit_code, out_of_memory, message, mut output, .. } = self.report;
         let phase = match (phase, exit_code) {
             (ReportedPhase::Created, _) => Phase::Created,
             (ReportedPhase::Exited, Some(code)) => Phase::Exited(Exit { code, out_of_memory }),
@@ -210,12 +224,14 @@ impl State {
             (ReportedPhase::Running | ReportedPhase::Exited, _) => Phase::Running,
         };
         let mut observed = Observed { id: self.id, worker: worker.to_owned(), phase, words: message };
-        if observed.words.is_empty() && observed.failure().is_some() {
-            observed.words = output.pop().unwrap_or_default();
+        match output.pop().filter(|_| observed.failure().is_some()) {
+            Some(line) if observed.words.is_empty() => observed.words = line,
+            Some(line) if blames_agent && !observed.words.contains(&line) => {
+                observed.words = format!("{}: {line}", observed.words)
+            }
+            _ => {}
         }
-        let named = FailureKind::ALL.into_iter().find(|kind| Some(kind.name()) == failure.as_deref());
-        let by_code = if exit_code == Some(TAKEN_AWAY) { FailureKind::StartTimeout } else { FailureKind::AgentFailed };
-        Polled { observed, cause: named.unwrap_or(by_code) }
+        Polled { observed, cause }
     }
 }
 
@@ -240,6 +256,22 @@ mod tests {
         assert_eq!(cause(r#""exit_code": 1"#), FailureKind::AgentFailed);
         assert_eq!(cause(r#""exit_code": 143"#), FailureKind::StartTimeout);
         assert_eq!(cause(r#""exit_code": 143, "failure": "quota""#), FailureKind::Quota);
+    }
+
+    #[test]
+    fn the_failure_of_an_agent_has_its_last_line() {
+        for (rest, is_complete, words) in [
+            (r#""exit_code": 1"#, false, "last"),
+            (r#""exit_code": 1, "message": "FAILED""#, false, "FAILED: last"),
+            (r#""exit_code": 1, "message": "it said last""#, false, "it said last"),
+            (r#""exit_code": 143, "message": "off", "failure": "agent_failed""#, false, "off: last"),
+            (r#""exit_code": 143, "message": "CANCELLED""#, true, "CANCELLED"),
+            (r#""exit_code": 0"#, true, ""),
+        ] {
+            let answer = format!(r#"{{"id": "i", "phase": "exited", "output": ["first", "last"], {rest}}}"#);
+            assert_eq!(serde_json::from_str::<State>(&answer).unwrap().report.is_complete(), is_complete, "{rest}");
+            assert_eq!(polled(&answer).observed.words, words);
+        }
     }
 
     #[test]

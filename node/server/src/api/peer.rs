@@ -220,7 +220,7 @@ impl Peer {
         request: GetProviderHealthRequest,
     ) -> Result<RegisterProviderResponse, Status> {
         let view = self.handle.read(call.by).await.map_err(error::read)?;
-        Ok(RegisterProviderResponse { position: self.inspector.ask(&view.state, &request.name).await })
+        Ok(self.inspector.ask(&view.state, &request.name).await.unwrap_or_default())
     }
 
     /// Notes the calling member's address, and answers with the addresses of all members.

@@ -45,13 +45,11 @@ impl Providers {
     ) -> Result<RegisterProviderResponse, Status> {
         let put = providers::put_provider(self.complete(request)?);
         let name = put.name.clone();
-        let (_, mut position) = call.commit(&self.handle, Command::PutProvider(Box::new(put))).await?;
-        if self.handle.wait_applied(position.index, call.by).await.is_ok()
-            && let Some(told) = self.inspector.inspect(&name).await
-        {
-            position = told;
-        }
-        Ok(RegisterProviderResponse { position: Some(position) })
+        let (_, position) = call.commit(&self.handle, Command::PutProvider(Box::new(put))).await?;
+        let is_applied = self.handle.wait_applied(position.index, call.by).await.is_ok();
+        let mut response = if is_applied { self.inspector.inspect(&name).await } else { None }.unwrap_or_default();
+        response.position.get_or_insert(position);
+        Ok(response)
     }
 
     /// Checks the kind and the names of the settings. An engine on a machine of the cluster is on this node's unless the request

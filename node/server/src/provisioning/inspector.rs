@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-use hodei_proto::v1::{GetProviderHealthRequest, Position, peer_service_client::PeerServiceClient};
+use hodei_proto::v1::{GetProviderHealthRequest, RegisterProviderResponse, peer_service_client::PeerServiceClient};
 use hodei_providers::{Failure, FailureKind};
 use hodei_raft::{Dialer, Handle};
 use hodei_state::{
@@ -17,7 +17,8 @@ use tonic::Code;
 use super::{PROPOSE_TIMEOUT, RETRY_DELAY, engines::Engines, lifecycle::kind};
 use crate::{describe, secret_sources::Sources, secrets::KeyRing};
 
-const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the caller waits. A custom provider may take longer, and then the sweep reports a failure (`trouble`).
+pub(super) const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Asks engines whether they can be used.
 #[derive(Clone)]
@@ -45,8 +46,8 @@ impl Inspector {
     }
 
     /// Asks a provider's engine, by way of the node on whose machine it is. A failure becomes the provider's trouble. Then this
-    /// returns where in the log that stands.
-    pub async fn inspect(&self, provider: &str) -> Option<Position> {
+    /// returns where in the log that stands. `None`: there is nothing to report.
+    pub async fn inspect(&self, provider: &str) -> Option<RegisterProviderResponse> {
         let state = self.handle.view().state;
         let node = state.provider(provider)?.node.map(|node| state.data_holder(node));
         let Some(node) = node.filter(|node| *node != self.handle.node_id()) else {
@@ -55,7 +56,7 @@ impl Inspector {
         let request = GetProviderHealthRequest { name: provider.to_owned() };
         let mut client = PeerServiceClient::new(self.dialer.channel(node)?);
         match timeout(ENGINE_TIMEOUT + RETRY_DELAY, client.inspect_provider(request)).await {
-            Ok(Ok(answer)) => answer.into_inner().position,
+            Ok(Ok(answer)) => Some(answer.into_inner()),
             // It may be of an earlier release, which does not know the question.
             Ok(Err(status)) if status.code() != Code::Unavailable => None,
             _ => {
@@ -66,23 +67,29 @@ impl Inspector {
     }
 
     /// Asks an engine that this node can reach.
-    pub async fn ask(&self, state: &State, provider: &str) -> Option<Position> {
+    pub async fn ask(&self, state: &State, provider: &str) -> Option<RegisterProviderResponse> {
         let mut engines =
             Engines::new(self.cluster, self.key_ring.clone(), self.sources.clone(), self.directory.clone());
         engines.read_links(state, &[state.provider(provider)?]).await;
         let (engine, _) = engines.of(state, state.provider(provider)?);
         let asked = timeout(ENGINE_TIMEOUT, async { engine?.check().await }).await;
+        if asked.is_err() && state.provider(provider)?.is_custom() {
+            return Some(RegisterProviderResponse { position: None, check_pending: true });
+        }
         let late = |_| Err(Failure::new(FailureKind::Unreachable, format!("no answer within {ENGINE_TIMEOUT:?}")));
         self.note(provider, asked.unwrap_or_else(late).err()?).await
     }
 
-    async fn note(&self, provider: &str, failure: Failure) -> Option<Position> {
+    async fn note(&self, provider: &str, failure: Failure) -> Option<RegisterProviderResponse> {
         tracing::warn!(provider, %failure, "an engine cannot be used");
         let failed = Some((kind(failure.kind), failure.words));
         let command = Command::ProviderHealth { provider: provider.to_owned(), failed, more: More::default() };
         let envelope = Envelope { caller: Caller::Node(self.handle.node_id()), command };
         let told = self.handle.propose(envelope, Instant::now() + PROPOSE_TIMEOUT).await;
         let told = told.inspect_err(|error| tracing::debug!(%error, "cannot record an engine's failure"));
-        told.ok().map(|told| describe::position(told.position))
+        told.ok().map(|told| RegisterProviderResponse {
+            position: Some(describe::position(told.position)),
+            check_pending: false,
+        })
     }
 }

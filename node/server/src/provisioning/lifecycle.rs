@@ -147,7 +147,7 @@ impl Lifecycle<'_> {
                     // The engine's own id is reported with this step, below.
                     Step::Started => {}
                     Step::Waits(words) if self.has_stored_messages() => {
-                        self.report(Phase::Wanted, None, Some(&words)).await
+                        self.report(Phase::Wanted, None, Some(&words)).await;
                     }
                     Step::Waits(words) => self.note.write(one_line(&words)),
                 }
@@ -170,7 +170,7 @@ impl Lifecycle<'_> {
                 hodei_state::failpoint!("provision::before-report");
                 let phase = if observed.phase == Seen::Created { Phase::Created } else { Phase::Started };
                 self.report(phase, Some(observed.id), Some(&observed.words)).await;
-                self.clear_provider_failure(state, made).await;
+                self.clear_provider_failure(made).await;
             }
             Err(failure) => self.failed(made, failure).await,
         }
@@ -287,8 +287,8 @@ impl Lifecycle<'_> {
     }
 
     /// An engine that has made a worker has no trouble any more.
-    async fn clear_provider_failure(&self, state: &State, made: &MadeWorker) {
-        if state.provider(&made.provider).is_some_and(|provider| provider.trouble.is_some()) {
+    async fn clear_provider_failure(&self, made: &MadeWorker) {
+        if self.acting.handle.view().state.provider(&made.provider).is_some_and(|provider| provider.trouble.is_some()) {
             let provider = made.provider.clone();
             self.acting.commit(Command::ProviderHealth { provider, failed: None, more: More::default() }).await;
         }

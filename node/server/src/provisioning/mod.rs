@@ -17,6 +17,7 @@ mod notes;
 mod size;
 mod spec;
 mod sweep;
+mod trouble;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

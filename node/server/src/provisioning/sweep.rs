@@ -6,7 +6,7 @@ use hodei_providers::{Failure, WorkerEntry};
 use hodei_state::ids::WorkerId;
 use tokio::time::{Instant, interval};
 
-use super::{Provisioner, RETRY_DELAY, engines::EngineResult};
+use super::{Provisioner, RETRY_DELAY, engines::EngineResult, trouble::Lists};
 
 /// How often an engine is swept. Nothing may be without an owner for more than 30 seconds, and a sweep itself takes time.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(20);
@@ -16,9 +16,10 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) async fn run(acting: Provisioner, name: String, engine: EngineResult) {
     let mut every = interval(SWEEP_INTERVAL);
     every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut lists = Lists::default();
     loop {
         every.tick().await;
-        match sweep(&acting, &engine).await {
+        match sweep(&acting, &name, &engine, &mut lists).await {
             Ok(true) => {}
             // While the nodes elect a leader, nobody knows what is wanted.
             Ok(false) => every.reset_after(RETRY_DELAY),
@@ -29,9 +30,12 @@ pub(super) async fn run(acting: Provisioner, name: String, engine: EngineResult)
 
 /// Lists first and reads the state afterwards. In the other order, a node that stood still could remove a worker that was
 /// wanted after its read. `false`: the state could not be read.
-async fn sweep(acting: &Provisioner, engine: &EngineResult) -> Result<bool, Failure> {
+async fn sweep(acting: &Provisioner, name: &str, engine: &EngineResult, lists: &mut Lists) -> Result<bool, Failure> {
     let provider = engine.as_deref().map_err(Clone::clone)?;
-    let listed = provider.list().await?;
+    let began = Instant::now();
+    let listed = provider.list().await;
+    lists.report(acting, name, listed.as_ref().err(), began).await;
+    let listed = listed?;
     if listed.is_empty() {
         return Ok(true);
     }

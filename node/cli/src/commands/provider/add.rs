@@ -47,7 +47,7 @@ impl Args {
         if message.kind == "docker" && !message.settings.contains_key("host") {
             choose_engine(&client, &mut message).await?;
         }
-        client.write(&message).await?;
+        let response = client.write(&message).await?;
         // It is added, whatever becomes of this question.
         let health = health(&client, &self.name).await.ok();
         if let Some(trouble) = health.and_then(|health| health.provider?.trouble) {
@@ -56,6 +56,10 @@ impl Args {
                 self.name, trouble.failure, trouble.message
             ));
             return output::print_done(global.output, &self.name, "is added, and will be tried again");
+        }
+        if response.check_pending {
+            output::note(format_args!("{0} has not answered yet; `provider get {0}` will show if it fails", self.name));
+            return output::print_done(global.output, &self.name, "is added");
         }
         output::print_done(global.output, &self.name, "is ready to make workers for pools")
     }

@@ -1,0 +1,74 @@
+//! Keeps a provider's trouble up to date with what its sweeps see, even if no worker is created.
+
+use std::time::Duration;
+
+use hodei_providers::Failure;
+use hodei_state::{
+    command::Command,
+    ids::Millis,
+    more::More,
+    provider::{Failure as Kind, Trouble},
+};
+use tokio::time::Instant;
+
+use super::{Provisioner, inspector::ENGINE_TIMEOUT, lifecycle::kind};
+
+/// What the earlier lists of one engine have shown.
+#[derive(Default)]
+pub(super) struct Lists {
+    /// Whether the last one failed; `None` before the first.
+    has_failed: Option<bool>,
+    /// The time of the provider's trouble, and when this node first saw it.
+    seen: Option<(Millis, Instant)>,
+}
+
+impl Lists {
+    /// Sets or clears the provider's trouble after a list that started at `began`.
+    pub(super) async fn report(&mut self, acting: &Provisioner, name: &str, failure: Option<&Failure>, began: Instant) {
+        let trouble = acting.handle.view().state.provider(name).and_then(|provider| provider.trouble.clone());
+        if self.is_news(trouble.as_ref(), failure.is_some(), began, Instant::now()) {
+            let failed = failure.map(|failure| (kind(failure.kind), failure.words.clone()));
+            acting.commit(Command::ProviderHealth { provider: name.to_owned(), failed, more: More::default() }).await;
+        }
+    }
+
+    /// A failure counts only if it came too late for the inspector, because `create` may work although lists fail. The reverse is
+    /// possible too, so a success ends only an outage of the lists, or an unreachable engine's backoff that has passed.
+    fn is_news(&mut self, trouble: Option<&Trouble>, fails: bool, began: Instant, now: Instant) -> bool {
+        let has_failed = self.has_failed.replace(fails);
+        let Some(trouble) = trouble else { return fails && has_failed.is_none() && now >= began + ENGINE_TIMEOUT };
+        let (_, since) = *self.seen.insert(self.seen.filter(|(at, _)| *at == trouble.at).unwrap_or((trouble.at, now)));
+        let backoff = Duration::from_millis(trouble.next_try.0.saturating_sub(trouble.at.0));
+        !fails && (has_failed == Some(true) || (trouble.failure == Kind::Unreachable && now >= since + backoff))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// For lists that end 20 seconds apart, each with whether it fails: whether it is news.
+    fn news<const N: usize>(failure: Option<Kind>, took: Duration, lists: [bool; N]) -> [bool; N] {
+        let trouble =
+            |failure| Trouble { failure, message: String::new(), times: 6, at: Millis(0), next_try: Millis(32_000) };
+        let (trouble, mut seen, mut now) = (failure.map(trouble), Lists::default(), Instant::now());
+        lists.map(|fails| {
+            now += Duration::from_secs(20);
+            seen.is_news(trouble.as_ref(), fails, now - took, now)
+        })
+    }
+
+    #[test]
+    fn only_a_first_list_that_fails_late_is_trouble() {
+        assert_eq!(news(None, ENGINE_TIMEOUT, [true, true]), [true, false]);
+        assert_eq!(news(None, ENGINE_TIMEOUT, [false, true]), [false, false]);
+        assert_eq!(news(None, Duration::ZERO, [true]), [false]);
+    }
+
+    #[test]
+    fn a_list_ends_only_trouble_that_it_disproves() {
+        assert_eq!(news(Some(Kind::Refused), Duration::ZERO, [true, true, false]), [false, false, true]);
+        assert_eq!(news(Some(Kind::Unreachable), Duration::ZERO, [false; 3]), [false, false, true]);
+        assert_eq!(news(Some(Kind::NotAllowed), Duration::ZERO, [false; 3]), [false; 3]);
+    }
+}
