@@ -62,6 +62,19 @@ test_allocation() {
   destroy small large
 }
 
+test_signals() {
+  bootstrap='trap "exit 9" TERM; echo ready; while sleep 0.1; do :; done' create warned > /dev/null
+  bootstrap='echo ready; sleep 1; kill -KILL $PPID' create killed > /dev/null
+  wait_for "the allocation" runs warned
+  scancel --batch --signal USR1 "$(number warned)"
+  wait_for "a warning to stop the agent" has warned '.exit_code == 9'
+  wait_for "the end of the batch script" has killed '.message | contains("FAILED")'
+  expect "an end without proof" running "$(state killed .phase)"
+  destroy warned killed
+  # The killed script has not removed its directory.
+  rm -r "$scratch"/hodei.*
+}
+
 test_secrecy() {
   local token=token-$RANDOM$RANDOM other=(setpriv --reuid daemon --regid daemon --clear-groups) job
   wrap sbatch "{ echo \"\$@\"; env; } > $work/home/sbatch; exec /usr/bin/sbatch \"\$@\""
@@ -174,6 +187,24 @@ test_taken_away() {
   wait_for "the end of all allocations" nothing_is_left
 }
 
+# The first agent is killed, as by the OOM killer. Its job must be gone before the second attempt starts, or that one finds the lock held.
+# Each download takes 20 seconds, which the worker's end must allow for.
+test_killed_agent() {
+  local job ours
+  wrap curl 'sleep 20; exec /usr/bin/curl "$@"'
+  start_node "$config --time=5" --max 2 --fixed-size --cpu 1 --memory 1GiB --idle 1s
+  install -m 666 /dev/null "$work/started"
+  job=$(hodei job submit --output quiet -- flock --nonblock "$work/started" \
+    sh -c "echo \$HODEI_ATTEMPT >> $work/started; [ \$HODEI_ATTEMPT != 1 ] || sleep 1000")
+  wait_for "the first attempt" has_started 1
+  unwrap curl
+  ours=$(date +%s --date "$(hodei worker list | grep -oP 'ends \K\S+')")
+  ((ours < $(SLURM_TIME_FORMAT=%s squeue --noheader --format %e) - 20)) || die "the worker does not count its download"
+  kill -KILL "$(pgrep --oldest --full "^$scratch/hodei.*/hodei-agent ")"
+  hodei job wait --timeout 3m "$job" > /dev/null || die "the job has failed: $(hodei job get "$job")"
+  wait_for "the end of all allocations" nothing_is_left
+}
+
 test_proof() {
   local before
   before=$(sacct --allusers --allocations --noheader | wc -l)
@@ -184,5 +215,5 @@ test_proof() {
   say "200 tasks, $(wc -l < "$work/started") attempts, $(($(sacct --allusers --allocations --noheader | wc -l) - before)) allocations"
 }
 
-(($# > 0)) || set -- suite requests allocation secrecy lost_answer limits forgotten outage full_partition taken_away proof
+(($# > 0)) || set -- suite requests allocation signals secrecy lost_answer limits forgotten outage full_partition taken_away killed_agent proof
 run_steps "$@"

@@ -42,9 +42,22 @@ impl Lifetime {
     }
 }
 
+/// What is left of `--ends-in` after a provider's bootstrap script has taken so long to download the agent. It is never used up.
+#[must_use]
+pub fn after_bootstrap(length: Duration, seconds: u64) -> Duration {
+    length.saturating_sub(Duration::from_secs(seconds.min(length.as_secs().saturating_sub(1))))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_download_counts_towards_the_lifetime() {
+        for (length, seconds, left) in [(120, 0, 120), (120, 75, 45), (60, 75, 1), (0, 75, 0)] {
+            assert_eq!(after_bootstrap(Duration::from_secs(length), seconds), Duration::from_secs(left));
+        }
+    }
 
     #[test]
     fn drain_and_margin_shrink_with_a_short_lifetime() {

@@ -11,7 +11,7 @@ use std::{
 use hodei_agent::{
     config::Config,
     error::Exit,
-    files, holder,
+    files, holder, lifetime,
     shutdown::Shutdown,
     terminal::{self, attend},
     users, watchdog,
@@ -40,7 +40,8 @@ fn main() -> ExitCode {
     }
     users::use_built_in_services();
     let mut config = Config::read();
-    config.ends_in = config.ends_in.map(without_bootstrap);
+    let bootstrap_seconds = std::env::var("HODEI_BOOTSTRAP_SECONDS").ok().and_then(|seconds| seconds.parse().ok());
+    config.ends_in = config.ends_in.map(|length| lifetime::after_bootstrap(length, bootstrap_seconds.unwrap_or(0)));
     log_to_stderr();
     match rustls::crypto::ring::default_provider().install_default().map_err(|_| "another TLS provider is installed") {
         Ok(()) => {}
@@ -62,12 +63,6 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(exit) => fail(&exit),
     }
-}
-
-/// `--ends-in` counts from the start of a provider's bootstrap script, which may have waited minutes for the download of the agent.
-fn without_bootstrap(ends_in: Duration) -> Duration {
-    let seconds = std::env::var("HODEI_BOOTSTRAP_SECONDS").ok().and_then(|seconds| seconds.parse().ok());
-    ends_in - Duration::from_secs(seconds.unwrap_or(0).min(ends_in.as_secs().saturating_sub(1)))
 }
 
 fn runtime() -> std::io::Result<Runtime> {
