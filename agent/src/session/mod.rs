@@ -449,8 +449,11 @@ impl<D: Dial> Session<D> {
     /// gateway without a majority extends no lease, so the agent must leave it while its leases still last.
     fn is_cut_off(&self) -> bool {
         let Some(shortest) = self.shared.leases.shortest() else { return false };
-        let patience = (shortest / 2).clamp(Duration::from_secs(2), Duration::from_secs(12));
-        self.servers.lock().has_choice() && self.shared.answered.lock().elapsed() > patience
+        let servers = self.servers.lock();
+        // If a large cluster is merely slow, thousands of new connections would make it slower.
+        let longest = Duration::from_secs(if servers.is_large() { 30 } else { 12 });
+        let patience = (shortest / 2).clamp(Duration::from_secs(2), longest);
+        servers.has_choice() && self.shared.answered.lock().elapsed() > patience
     }
 }
 
