@@ -1,5 +1,6 @@
 //! The node's part of a job's life on a replica of one, with an agent that is played by the test.
 
+mod heartbeats;
 use std::{sync::Arc, time::Duration};
 
 use futures::StreamExt as _;
@@ -62,6 +63,10 @@ struct Node {
 
 impl Node {
     async fn start() -> Self {
+        Self::founded(founding()).await
+    }
+
+    async fn founded(commands: Vec<Envelope>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let config = hodei_raft::Config::new(1, ClusterId(1), dir.path().to_owned());
         let handle = hodei_raft::start(config, Arc::new(Alone)).await.unwrap();
@@ -77,7 +82,7 @@ impl Node {
         )
         .unwrap();
         let node = Self { handle, work, _dir: dir };
-        for envelope in founding() {
+        for envelope in commands {
             node.propose(envelope).await;
         }
         node
