@@ -23,6 +23,7 @@
 #![allow(unsafe_code, reason = "std and nix have no safe fork; this process has one thread")]
 
 use std::{
+    env,
     ffi::OsString,
     fs::{self, File},
     io::{self, Write as _},
@@ -58,6 +59,8 @@ use crate::{cgroup::Cgroup, disk};
 /// The name in process lists. It has the length of the watchdog's name, because it is written over that name.
 pub const NAME: &str = "hodei-guardian";
 const _: () = assert!(NAME.len() == super::NAME.len(), "it is written over the other");
+/// The environment variable that names the directory of guardian and watchdog.
+pub(super) const DIR_VARIABLE: &str = "PWD";
 /// The file that the guardian has locked for as long as it lives.
 const LOCK: &str = "guardian";
 /// The file that the guardian writes once it has seen that nothing is left.
@@ -146,6 +149,7 @@ pub struct Inherited {
 
 fn begin() -> io::Result<Role> {
     SigSet::all().thread_block()?;
+    env::set_current_dir(env::var_os(DIR_VARIABLE).unwrap_or_default())?;
     // Fails only for a process that leads a session already.
     let _ = setsid();
     prctl::set_child_subreaper(true)?;

@@ -22,6 +22,7 @@ use parking_lot::Mutex;
 
 use super::{
     COMMAND, NAME, SOCKET,
+    guardian::DIR_VARIABLE,
     launch::{self, Launch},
     recovery_timeout::RecoveryTimeout,
     reports::{ReportReader, Reports},
@@ -94,7 +95,8 @@ impl WatchdogHandle {
         let (socket, theirs) = Socket::pair()?;
         let said = File::create(dir.join("watchdog.err"))?;
         let mut command = Command::new(program);
-        command.arg0(NAME).arg(COMMAND).arg(name).env_clear().current_dir(dir);
+        // With `current_dir`, a static program would fork: it would copy its page tables, and then each page that it writes to.
+        command.arg0(NAME).arg(COMMAND).arg(name).env_clear().env(DIR_VARIABLE, dir);
         command.stdin(Stdio::from(theirs)).stdout(Stdio::null()).stderr(said);
         command.envs(crate::failpoint::VARIABLES.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
         let spawned = {

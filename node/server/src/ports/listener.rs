@@ -40,6 +40,9 @@ use crate::pki::verify::{Chain, HTTP1};
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most connections at once. Further ones wait in the kernel's queue.
 const MAX_CONNECTIONS: usize = 16_384;
+/// The node raises its soft limit of open files no further. Its child processes inherit the limit, and some programs close every
+/// possible descriptor.
+const OPEN_FILES: u64 = 32_768;
 /// One in so many connections is kept for nodes and users.
 const RESERVED_SHARE: usize = 16;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -97,11 +100,12 @@ pub fn incoming(
     ReceiverStream::new(receiver)
 }
 
-/// Raises the limit of open files as far as permitted, and leaves a quarter of them for files: a node that cannot open its
+/// Raises the limit of open files if it is low, and leaves a quarter of them for files: a node that cannot open its
 /// write-ahead log exits.
 fn connection_limit() -> usize {
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return MAX_CONNECTIONS };
-    let files = if setrlimit(Resource::RLIMIT_NOFILE, hard, hard).is_ok() { hard } else { soft };
+    let wanted = soft.max(OPEN_FILES).min(hard);
+    let files = if setrlimit(Resource::RLIMIT_NOFILE, wanted, hard).is_ok() { wanted } else { soft };
     usize::try_from(files / 4 * 3).map_or(MAX_CONNECTIONS, |sockets| sockets.min(MAX_CONNECTIONS))
 }
 
