@@ -6,6 +6,7 @@ mod crowds;
 mod events;
 mod files;
 mod golden;
+mod lease_table;
 mod leases;
 mod malformed;
 mod properties;
