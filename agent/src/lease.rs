@@ -213,6 +213,9 @@ impl LeaseTable {
 }
 
 #[cfg(test)]
+mod model;
+
+#[cfg(test)]
 mod tests {
     use super::*;
 
