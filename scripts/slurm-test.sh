@@ -15,6 +15,7 @@ cd "$(dirname "$0")/.."
 
 stop_engine() { slurm_stop; }
 prepare slurm
+need_all wget:wget pgrep:procps
 slurm_install
 slurm_start "$work/slurm" $((port + 1)) accounting
 readonly scratch=$work/slurm/tmp
@@ -158,9 +159,12 @@ test_outage() {
   destroy kept
 }
 
+# The compute node has wget, but no curl.
 test_full_partition() {
   local blocker job
-  start_node "$config" --max 2 --idle 1s
+  cp --recursive --symbolic-link /usr/bin "$work/without-curl"
+  rm "$work/without-curl/curl"
+  start_node "$config --export=PATH=$work/without-curl" --max 2 --idle 1s
   blocker=$("${user[@]}" sbatch --parsable --exclusive --output /dev/null --wrap 'sleep 1000')
   job=$(hodei job submit --output quiet -- true)
   wait_for "Slurm's reason" explains "$job" 'PENDING (Resources)'

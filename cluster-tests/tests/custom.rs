@@ -251,6 +251,6 @@ async fn a_queued_machine_downloads_its_agent_after_the_ca_and_the_secrets_key_w
         fs::read_to_string(next?.path()).ok()
     })
     .await;
-    let _agent = machine_with("curl", &machines, &script).spawn().unwrap();
+    let _agent = machine_with("wget", &machines, &script).spawn().unwrap();
     cluster.wait_state(&job, "Succeeded").await;
 }
