@@ -11,13 +11,13 @@ use std::{
 use hodei_agent::{container::Container, key::AttemptKey};
 use hodei_bundle::{Kind as EntryKind, Reader};
 use hodei_proto::v1::{
-    Attended, CancelAttempt, Drain, Input, JobFiles, JobSpec, Output, PlacedBundle, Release, node_message::Kind,
+    Attended, CancelAttempt, Drain, Input, JobFiles, JobSpec, Output, PlacedBundle, Release, Spread, node_message::Kind,
 };
 use rand::RngCore as _;
 use tonic::Status;
 
 use crate::{
-    fake::{self, Agent, COOPERATIVE, Cluster, Dir, Node, pack, script, shell, text},
+    fake::{self, Agent, COOPERATIVE, Cluster, Dir, Node, Seen, pack, script, shell, text},
     full_disk::Disk,
 };
 
@@ -284,6 +284,40 @@ async fn the_next_agent_uploads_the_outputs_and_no_job_runs_twice() {
     }
     assert_eq!(fs::read_to_string(runs).unwrap(), "run\nrun\n");
     world.until_cleared().await;
+}
+
+#[tokio::test]
+async fn a_move_of_the_stream_disturbs_neither_output_nor_transfers() {
+    let world = World::with_nodes(2);
+    let (cluster, go) = (&world.cluster, world.dir.path().join("go"));
+    world.send(&[("data", b"sent")]);
+    cluster.change_bundles(|bundles| bundles.hangs = true);
+    let uploads = cluster.run(keeping(&["a"], script("echo 1 >a"))).await;
+    let downloads = cluster.run(with_inputs(shell("grep", &["-q", "sent", "data"]))).await;
+    let prints = format!("echo before; until [ -e {} ]; do sleep 0.05; done; echo after", go.display());
+    let prints = cluster.run(script(&prints)).await;
+    let calls = |seen: &Seen| (seen.bundles.uploads.len(), seen.bundles.reads.len());
+    let has_printed = |seen: &Seen| seen.logs.iter().any(|((_, key), log)| *key == prints && log.out == b"before\n");
+    cluster.until("all are under way", |seen| (calls(seen) == (1, 1) && has_printed(seen)).then_some(())).await;
+
+    // The first request names no node: the agent replaces its connection by a patient one.
+    for names_node in [false, true] {
+        let (streams, node) =
+            cluster.until("a stream", |seen| Some((seen.attaches.len(), seen.attaches.last()?.0))).await;
+        let move_to = if names_node { world.nodes[1 - node].address.clone() } else { String::new() };
+        cluster.send(Kind::Spread(Spread { move_to, reconnect_window_ms: 64 })).await;
+        let has_moved = |(to, _): &(usize, _)| !names_node || *to != node;
+        cluster.until("a new stream", |seen| seen.attaches[streams..].iter().any(has_moved).then_some(())).await;
+    }
+
+    cluster.change_bundles(|bundles| bundles.hangs = false);
+    fs::write(go, "").unwrap();
+    assert_eq!(world.outputs(uploads).await, ["a: 1"]);
+    assert_eq!(cluster.result(downloads).await.reason.unwrap().exit_code, Some(0));
+    let is_whole = |seen: &Seen| seen.logs.values().any(|log| log.out == b"before\nafter\n");
+    cluster.until("a node has all output", |seen| is_whole(seen).then_some(())).await;
+    let seen = cluster.seen.lock();
+    assert_eq!((calls(&seen), seen.registrations.len(), seen.declined.len()), ((1, 1), 1, 0));
 }
 
 #[tokio::test]
