@@ -227,7 +227,7 @@ impl State {
         match output.pop().filter(|_| observed.failure().is_some()) {
             Some(line) if observed.words.is_empty() => observed.words = line,
             Some(line) if blames_agent && !observed.words.contains(&line) => {
-                observed.words = format!("{}: {line}", observed.words)
+                observed.words = format!("{}: {line}", observed.words);
             }
             _ => {}
         }
