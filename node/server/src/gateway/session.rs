@@ -15,7 +15,7 @@ mod turnstile;
 mod unkept_output;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashSet},
+    collections::{BTreeMap, HashSet},
     pin::pin,
     sync::Arc,
     time::Duration,
@@ -48,7 +48,7 @@ use tokio::{
 };
 use tonic::Status;
 
-use self::proposals::ProposalOutcome;
+use self::{compare::Timers, proposals::ProposalOutcome};
 pub use self::{
     secrets::LinkedSecrets,
     spread::Spread,
@@ -135,7 +135,8 @@ impl Gateway {
             stream,
             out: out.clone(),
             attempts: BTreeMap::new(),
-            active: BTreeSet::new(),
+            touched: Vec::new(),
+            timers: Timers::default(),
             compared: AttemptRef::default(),
             proposals: FuturesUnordered::new(),
             reads: JoinSet::new(),
@@ -247,8 +248,10 @@ struct Session {
     stream: u64,
     out: mpsc::Sender<Result<NodeMessage, Status>>,
     attempts: BTreeMap<AttemptRef, Attempt>,
-    /// The attempts that may have something [due](Attempt::due). Whatever changes an attempt adds it here.
-    active: BTreeSet<AttemptRef>,
+    /// Whatever changes an attempt adds it here, so that it gets a timer.
+    touched: Vec<AttemptRef>,
+    /// When attempts are [due](Attempt::due).
+    timers: Timers,
     /// The attempt that a heartbeat has compared last.
     compared: AttemptRef,
     proposals: FuturesUnordered<BoxFuture<'static, ProposalOutcome>>,

@@ -2,7 +2,7 @@
 //! attempt is compared when it is new, when its job changes, when the agent reports on it, and when something of it is due.
 
 use std::{
-    collections::btree_map::Entry,
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
     ops::Bound::{Excluded, Unbounded},
 };
 
@@ -14,6 +14,29 @@ use super::{Attempt, Session, SessionEnd};
 
 /// How many attempts each heartbeat compares, in turn, so that a missed change does no lasting harm.
 const COMPARED_PER_HEARTBEAT: usize = 4;
+
+/// At most one time for each attempt.
+#[derive(Default)]
+pub(super) struct Timers {
+    by_attempt: BTreeMap<AttemptRef, Instant>,
+    by_time: BTreeSet<(Instant, AttemptRef)>,
+}
+
+impl Timers {
+    pub(super) fn attempts(&self) -> impl Iterator<Item = AttemptRef> {
+        self.by_attempt.keys().copied()
+    }
+
+    fn set(&mut self, id: AttemptRef, at: Option<Instant>) {
+        if let Some(old) = self.by_attempt.remove(&id) {
+            self.by_time.remove(&(old, id));
+        }
+        if let Some(at) = at {
+            self.by_attempt.insert(id, at);
+            self.by_time.insert((at, id));
+        }
+    }
+}
 
 impl Session {
     /// Compares what the state says of the next few attempts with what the agent says, and does what follows.
@@ -43,8 +66,7 @@ impl Session {
     /// The same for attempts of which something is due.
     pub(super) async fn reconcile_due(&mut self) -> Result<(), SessionEnd> {
         let now = Instant::now();
-        let is_due = |id: &AttemptRef| self.attempts.get(id).and_then(Attempt::due).is_some_and(|due| due <= now);
-        let ids = self.active.iter().copied().filter(is_due).collect();
+        let ids = self.timers.by_time.iter().take_while(|(at, _)| *at <= now).map(|(_, id)| *id).collect();
         self.bring_forward(ids).await
     }
 
@@ -72,15 +94,12 @@ impl Session {
         Ok(())
     }
 
-    /// When to act next, if nothing happens before. Attempts that wait for no time leave `active`.
+    /// When to act next, if nothing happens before.
     pub(super) fn due(&mut self) -> Option<Instant> {
-        let mut earliest: Option<Instant> = None;
-        self.active.retain(|id| {
-            let due = self.attempts.get(id).and_then(Attempt::due);
-            earliest = earliest.into_iter().chain(due).min();
-            due.is_some()
-        });
-        earliest
+        for id in self.touched.drain(..) {
+            self.timers.set(id, self.attempts.get(&id).and_then(Attempt::due));
+        }
+        self.timers.by_time.first().map(|(at, _)| *at)
     }
 
     pub(super) fn watch(&mut self, job: JobId) {

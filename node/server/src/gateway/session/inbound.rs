@@ -76,12 +76,13 @@ impl Session {
             let busy = used > capacity;
             self.results_at = now.max(self.results_at + if busy { RESULT_BATCH_INTERVAL } else { Duration::ZERO });
         }
-        let waits = |id: &&AttemptRef| self.attempts.get(id).is_some_and(|one| matches!(one.result, Proposal::Due(_)));
-        let waiting: Vec<_> = self.active.iter().filter(waits).copied().collect();
+        let waits = |id: &AttemptRef| self.attempts.get(id).is_some_and(|one| matches!(one.result, Proposal::Due(_)));
+        let waiting: Vec<_> = self.timers.attempts().filter(waits).collect();
         if 2 * (waiting.len() + 1) >= used as usize {
             for id in waiting {
                 if let Some(attempt) = self.attempts.get_mut(&id) {
                     attempt.result.want(now);
+                    self.touched.push(id);
                 }
             }
             self.results_at = now;
@@ -151,7 +152,7 @@ impl Session {
             }
         };
         self.attempts.insert(id, attempt);
-        self.active.insert(id);
+        self.touched.push(id);
         result
     }
 
@@ -213,7 +214,7 @@ impl Session {
             Ok(())
         };
         self.attempts.insert(id, attempt);
-        self.active.insert(id);
+        self.touched.push(id);
         result
     }
 }

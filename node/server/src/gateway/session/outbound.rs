@@ -25,8 +25,8 @@ impl Session {
     /// Brings one attempt forward: tells the agent what it has to know, and proposes what the state has to know.
     pub(super) async fn pump(&mut self, state: &State, id: AttemptRef, now: Instant) -> Result<(), SessionEnd> {
         self.check_current(state)?;
+        self.touched.push(id);
         let Some(attempt) = self.attempts.get_mut(&id) else { return Ok(()) };
-        self.active.insert(id);
         let truth = CommittedState::of(state, self.on, id);
         attempt.learn(state, &truth, self.gateway.handle.node_id(), now);
         let action = decide(&truth, attempt.said, attempt.told, now);
@@ -157,7 +157,7 @@ impl Session {
         let ids: Vec<_> = self.attempts.values().filter(|one| one.file.is_some()).map(|one| one.id).collect();
         for id in ids {
             // A file that has failed makes its entries due again.
-            self.active.insert(id);
+            self.touched.push(id);
             self.acknowledge(id).await?;
             if self.attempts.get(&id).is_some_and(super::Attempt::is_over) {
                 self.attempts.remove(&id);
