@@ -361,9 +361,8 @@ async fn a_job_that_stays_after_its_failure_has_the_outputs_of_its_command() {
             let old = world.cluster.seen.lock().registrations[0].session_id.clone();
             world.cluster.seen.lock().heartbeats.clear();
             world.start_agent();
-            let is_new = |seen: &fake::Seen| {
-                (seen.attaches.last()?.1.session_id != old && !seen.heartbeats.is_empty()).then_some(())
-            };
+            let is_new =
+                |seen: &Seen| (seen.attaches.last()?.1.session_id != old && !seen.heartbeats.is_empty()).then_some(());
             world.cluster.until("the next agent has attached", is_new).await;
         }
         world.cancel(key).await;
