@@ -339,7 +339,9 @@ fn unconnected(server: &str, error: ConnectError) -> TryError {
         }
         ConnectError::Identity(_) => TryError::Definite(Failure::not_allowed(format!("{server}: {error}"))),
         ConnectError::Foreign => {
-            let message = format!("{server} belongs to another cluster than this identity");
+            let message = format!(
+                "{server} belongs to another cluster than this identity, or its CA cannot be verified: then enrol with a new token"
+            );
             TryError::AskAnother(Failure::not_allowed(message))
         }
         error => TryError::Retryable { sent: false, code: None, why: format!("{server}: {error}") },
