@@ -11,7 +11,9 @@ pub enum ConnectError {
     #[error("{}", not_accepted(*.0))]
     Identity(AlertDescription),
     /// An authority that is not trusted issued the node's certificate.
-    #[error("its certificate is of another cluster than this identity")]
+    #[error(
+        "its certificate is of another cluster than this identity, or its CA cannot be verified: then enrol with a new token"
+    )]
     Foreign,
     /// Nothing answers at the address, or another program does.
     #[error("{0}")]

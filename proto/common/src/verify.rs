@@ -129,12 +129,20 @@ fn webpki(
 
 /// Turns an error about an issuer's dates into `UnknownIssuer`. Trusted authorities have no dates for TLS, and a
 /// certificate is verified at a time within its own dates. So a date error comes from an authority that is not trusted.
+///
+/// The same holds for the limits that the search for a path hits among the CAs of a chain, which have one name.
 #[must_use]
 pub fn of_issuer(error: Error) -> Error {
     match error {
         Error::InvalidCertificate(
             CertificateError::ExpiredContext { .. } | CertificateError::NotValidYetContext { .. },
         ) => CertificateError::UnknownIssuer.into(),
+        // `rustls` has no variants for these errors of `rustls-webpki`.
+        Error::InvalidCertificate(CertificateError::Other(why))
+            if ["PathLenConstraint", "Maximum"].iter().any(|limit| why.to_string().contains(limit)) =>
+        {
+            CertificateError::UnknownIssuer.into()
+        }
         other => other,
     }
 }

@@ -93,6 +93,8 @@ pub enum Owned<'a> {
     /// The processes of a job, with their secrets: `job exec` and `job attach`.
     Terminal(JobId),
     Pipeline(PipelineId),
+    /// A pipeline to retry. Retries form a chain, so the owners of the pipelines that it retries may continue from it.
+    Retried(PipelineId),
     Schedule(&'a str),
     Template(&'a str),
     Limit(&'a str),

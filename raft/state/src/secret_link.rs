@@ -36,8 +36,14 @@ pub struct SecretLink {
     pub more: More,
 }
 
-/// The sources that work on no node, each with its error.
+/// What works on no node, each with its error: sources by their names, and single references by [`reference_key`].
 pub type Outages = BTreeMap<String, String>;
+
+/// Names one reference of a source. The name of a source has no space.
+#[must_use]
+pub fn reference_key(source: &str, reference: &str) -> String {
+    format!("{source} {reference}")
+}
 
 /// Why a job cannot get one of its secrets now.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -91,7 +97,8 @@ impl LeaderMemory {
     pub(crate) fn outage(&self, state: &State, spec: &JobSpec) -> Option<Outage> {
         spec.extras.iter().flat_map(|extras| &extras.secrets).find_map(|named| {
             let link = state.secret_link(state.secret_named(&named.name)?.id)?;
-            let error = self.outages.get(&link.source)?.clone();
+            let of_reference = || self.outages.get(&reference_key(&link.source, &link.reference));
+            let error = self.outages.get(&link.source).or_else(of_reference)?.clone();
             Some(Outage { secret: named.name.clone(), source: link.source.clone(), error })
         })
     }

@@ -5,7 +5,11 @@
 use std::sync::Arc;
 
 use async_recursion::async_recursion as boxed;
-use hodei_client::pki::ca::{self, Authority};
+use hodei_client::pki::{
+    PkiError,
+    ca::{self, Authority},
+    host::Host,
+};
 use hodei_common::{pem, sha256};
 use hodei_objects::clock;
 use hodei_proto::v1::{
@@ -137,10 +141,31 @@ impl Cas {
         let no_request =
             "no signing request is waiting for a certificate: create one with `hodei-node ca add --request`";
         let request = state.ca_request().ok_or_else(|| error::failed_precondition(no_request))?;
+        // The secrets key is rotated after a theft, and the thief has the keys that it had sealed.
+        if state.newest_secrets_key().is_some_and(|newest| newest.link.new_id() != request.key.key) {
+            return Err(error::failed_precondition(
+                "the signing request is older than the secrets key, so the old key opens its private key: \
+                 create a new one with `hodei-node ca add --request`",
+            ));
+        }
         let key_pem = self.open(state, request.csr.as_bytes(), &request.key)?;
         let signed = Authority::signed(self.cluster, chain, &key_pem)
             .map_err(|why| error::invalid("signed_pem", format!("a CA certificate for the signing request ({why})")))?;
+        self.check_hosts(state, &signed)?;
         Ok((signed, request.csr.clone()))
+    }
+
+    /// Checks that a CA's name constraints permit the hosts that the nodes' certificates name.
+    fn check_hosts(&self, state: &State, authority: &Authority) -> Result<(), Status> {
+        for member in state.members().filter(|member| member.removed_at.is_none()) {
+            if let Err(PkiError::Trial(_)) = authority.try_out(self.cluster, Host::of(&member.address).as_ref()) {
+                return Err(error::failed_precondition(format!(
+                    "the CA's name constraints do not permit the host of node {} ({}): have it signed with wider ones",
+                    member.id, member.address
+                )));
+            }
+        }
+        Ok(())
     }
 
     fn addition(&self, new: &Authority, csr: Option<String>) -> Result<AddCa, Status> {
@@ -171,7 +196,7 @@ impl Cas {
         if authority.not_after() <= clock::unix_seconds() {
             return Err(error::failed_precondition(format!("CA {} has expired: add another one", stored.number)));
         }
-        Ok(())
+        self.check_hosts(state, &authority)
     }
 
     fn seal(&self, state: &State, certificate: &[u8], key_pem: &str) -> Result<Sealed, Status> {

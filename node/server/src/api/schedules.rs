@@ -156,13 +156,13 @@ impl Schedules {
     pub async fn run_schedule(&self, call: Call, request: RunScheduleRequest) -> Result<RunScheduleResponse, Status> {
         let View { state, .. } = call.view(&self.handle, false).await?;
         let Schedule { name, owner, .. } = find(&state, &request.name)?.clone();
+        audit::about(|| Some(name.clone()));
         call.check_owner(&state, Owned::Schedule(&name))?;
         let is_of_user = matches!((call.caller, owner), (Caller::Admin(_), Caller::User(_)));
         if is_of_user && state.is_revoked(owner) {
             return Err(owner_is_revoked(&name));
         }
         let call = Call { caller: if is_of_user { owner } else { call.caller }, ..call };
-        audit::about(|| Some(name.clone()));
         // The owner wrote what runs, and must not get at the caller's secrets that way.
         if call.caller != owner && matches!(owner, Caller::User(_)) && state.has_restricted_secrets() {
             let source = Source::stored(&self.handle, &state, find(&state, &name)?).await?;

@@ -7,6 +7,11 @@ use hodei_state::{
     command::{AccessCommand, UsersChange},
     ids::{Caller, UserId},
 };
+
+/// The action that creates an object from the one that its line is about. The line then says `OLD, as NEW`.
+pub const RETRY: &str = "retry";
+pub const RETRIED_AS: &str = ", as ";
+
 /// The name or the id of the object that a person's command changes. `None` if the outcome says it.
 pub fn of(state: &State, command: &Command) -> Option<String> {
     Some(match command {
@@ -73,6 +78,7 @@ fn of_access(state: &State, command: &AccessCommand) -> String {
         AccessCommand::SetRights { rights, .. } => rights.as_str().to_owned(),
     }
 }
+
 /// What a command does, if one RPC or route can do several things.
 pub fn action(command: &Command) -> Option<&'static str> {
     Some(match command {
@@ -84,6 +90,8 @@ pub fn action(command: &Command) -> Option<&'static str> {
             AccessCommand::SetSecretUsers { .. } => "allow",
             _ => return None,
         },
+        Command::RetryJob { .. } => RETRY,
+        Command::CreatePipeline(_) if command.object().is_some() => RETRY,
         Command::DrainWorker(_) => "drain",
         Command::UndrainWorker { .. } => "undrain",
         Command::RemoveWorker { .. } => "remove",

@@ -7,6 +7,7 @@
 
 pub mod alerts;
 mod archive;
+mod cut_off;
 mod local;
 mod rights;
 mod rules;
@@ -167,6 +168,14 @@ impl Doctor {
         stop.run_until_cancelled(async { tokio::join!(self.check(), inspect) }).await;
     }
 
+    fn examine_replication(&self) -> Option<Finding> {
+        let leaderless = self.leaderless.lock().as_ref()?.elapsed();
+        let (raft, peers) = (self.handle.status(), &self.finalizer.peers);
+        let heard = raft.voters.iter().filter(|node| peers.heard_within(**node, self.finalizer.just_now));
+        let heard: Vec<_> = heard.filter_map(|&node| Some((node, peers.sighting(node)?.applied_index))).collect();
+        cut_off::examine(self.handle.node_id(), raft.applied.index, leaderless, raft.voters.len(), &heard)
+    }
+
     async fn check(&self) {
         let mut ticks = interval(CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -183,6 +192,7 @@ impl Doctor {
             let leads = matches!(*self.handle.leadership().borrow(), Leadership::Leading { .. });
             let mut found = own.check(&self.handle, self.finalizer.dir.path(), &self.backups, leads).await;
             found.extend(archive::examine(self.archive.as_ref(), &self.handle, leads));
+            found.extend(self.examine_replication());
             // Logs alone fill their space in normal operation, and retention then removes old jobs.
             if self.logs.is_space_used_up() && self.handle.inspect(|state| state.bundles().next().is_some()) {
                 let node = self.handle.node_id();

@@ -9,9 +9,12 @@ use super::{
     Severity::{Critical, Warning},
     finding,
 };
-use crate::{members::peers::warnings::Warnings, secret_sources::outages};
+use crate::{
+    members::peers::warnings::Warnings,
+    secret_sources::{health, outages},
+};
 
-/// One finding for each source that is down, and one for each source that fails on only some nodes.
+/// One finding for each source or reference that is down, and one for each that fails on only some nodes.
 pub fn examine(warnings: &Warnings, me: NodeId) -> Vec<Finding> {
     let mut down = outages(warnings, me);
     let examine = |(source, errors): (String, BTreeMap<NodeId, String>)| {
@@ -30,5 +33,5 @@ pub fn examine(warnings: &Warnings, me: NodeId) -> Vec<Finding> {
         let message = format!("secret source {source} works on only some nodes; {}", failing.join("; "));
         (!failing.is_empty()).then(|| finding("secret_source", Warning, about, message, ""))
     };
-    warnings.secret_sources(me).into_iter().filter_map(examine).collect()
+    health(warnings, me).into_iter().filter_map(examine).collect()
 }

@@ -145,6 +145,13 @@ impl HttpPort {
     fn make(&self) -> Result<String, Failure> {
         let failed =
             |error: hodei_client::pki::PkiError| Failure::other(format!("{}: {error}", self.dir.join(FILE).display()));
+        for host in self.names.iter().filter(|host| self.authority.try_out(self.subject.cluster, Some(*host)).is_err())
+        {
+            tracing::warn!(
+                ?host,
+                "the CA's name constraints do not permit this host: clients will refuse the HTTP certificate"
+            );
+        }
         let key = KeyPair::generate().map_err(|error| failed(error.into()))?;
         let chain = self.authority.issue_http(self.subject, &self.names, &key).map_err(failed)?;
         let text = format!("{}{chain}", key.serialize_pem());

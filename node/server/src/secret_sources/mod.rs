@@ -2,7 +2,8 @@
 //!
 //! Each node checks the sources that links name, and tells the others with each Hello ([`health`]). [`Sources::read`] calls a source on
 //! this node or, if it does not work here, on a node where it does. So a source is down only if it works on no node. Then the leader
-//! assigns no jobs that need it ([`outages`]).
+//! assigns no jobs that need it ([`outages`]). A source may also fail for only one reference. So a node checks each reference whose read
+//! has failed, until it works again, and the same rules hold for it.
 //!
 //! Values are never written anywhere. Only providers keep theirs in memory ([`LinkedValues`]).
 
@@ -10,7 +11,7 @@ mod cache;
 mod health;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io,
     path::{Path, PathBuf, absolute},
     sync::Arc,
@@ -38,7 +39,11 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
-pub use self::{cache::LinkedValues, health::outages};
+use self::health::Suspicion;
+pub use self::{
+    cache::LinkedValues,
+    health::{health, outages},
+};
 use crate::members::peers::warnings::Warnings;
 
 /// Most calls of one source that run on a node at once.
@@ -63,6 +68,8 @@ struct Shared {
     pki: PathBuf,
     /// By source, so that one that hangs does not hold up the others.
     permits: Mutex<BTreeMap<String, Arc<Semaphore>>>,
+    /// Source and reference of each read that has failed here, until a read succeeds.
+    suspects: Mutex<BTreeSet<(String, String)>>,
     /// Has the sources checked before their time.
     check_now: Notify,
 }
@@ -97,6 +104,7 @@ impl Sources {
             directory,
             pki,
             permits: Mutex::default(),
+            suspects: Mutex::default(),
             check_now: Notify::new(),
         })))
     }
@@ -120,7 +128,7 @@ impl Sources {
         end_by: Instant,
     ) -> Result<Secret, SourceError> {
         let deadline = Deadline::at(end_by);
-        let is_down = || self.candidates(&link.source).is_err();
+        let is_down = || self.candidates(link).is_err();
         loop {
             let was_down = is_down();
             let error = match self.try_nodes(link, Some(recipient), deadline).await {
@@ -160,7 +168,7 @@ impl Sources {
             owner: recipient.map(|(_, owner)| owner.to_string()).unwrap_or_default(),
         };
         let mut first_error = None;
-        for node in self.candidates(source).map_err(SourceError::Unavailable)? {
+        for node in self.candidates(link).map_err(SourceError::Unavailable)? {
             let read = async {
                 if node == self.0.handle.node_id() {
                     self.call(&request, deadline.start_by).await
@@ -185,8 +193,9 @@ impl Sources {
     async fn call(&self, request: &FetchLinkedSecretRequest, start_by: Instant) -> Result<Secret, SourceError> {
         let v1::SecretLink { source, reference } = request.link.clone().unwrap_or_default();
         let command = self.0.directory.join(&source);
-        let permits =
-            Arc::clone(self.0.permits.lock().entry(source).or_insert_with(|| Arc::new(Semaphore::new(MAX_CALLS))));
+        let permits = Arc::clone(
+            self.0.permits.lock().entry(source.clone()).or_insert_with(|| Arc::new(Semaphore::new(MAX_CALLS))),
+        );
         let _permit =
             timeout_at(start_by, permits.acquire()).await.map_err(|_| unavailable("too many calls are waiting"))?;
         let get = Get {
@@ -195,10 +204,9 @@ impl Sources {
             attempt: Some(request.attempt).filter(|attempt| *attempt > 0),
             owner: Some(request.owner.as_str()).filter(|owner| !owner.is_empty()),
         };
+        let suspicion = Suspicion::new(self, source, reference.clone());
         let read = secret_source::get(&command, &self.calling_node(), get).await;
-        if let Err(SourceError::Unavailable(_)) = read {
-            self.0.check_now.notify_one();
-        }
+        suspicion.judge(&read);
         let value = read?;
         check_value(value.reveal().as_bytes()).map_err(|bad| SourceError::Refused(bad.to_string()))?;
         Ok(value)

@@ -3,7 +3,7 @@
 //! [`right`] names the roles for each command, and the object that a user's command changes. Administrators may change every
 //! object. For users, [`State::check_owner`] decides by the cluster's [`Rights`].
 
-use std::fmt::Display;
+use std::{fmt::Display, iter};
 
 use super::Context;
 use crate::{
@@ -17,6 +17,8 @@ use crate::{
 
 /// The feature level from which on nodes cancel what nobody finishes.
 const NODES_CANCEL_LEVEL: u32 = 3;
+/// How many retries are followed back. Clients choose ids, so a chain may be a cycle once a pipeline was removed.
+const MAX_RETRY_CHAIN: usize = 100;
 
 /// The callers that may give a command.
 enum Right<'a> {
@@ -109,10 +111,10 @@ fn right(command: &Command) -> Right<'_> {
         Command::RetryJob { of: job, .. } | Command::HoldJob { job, .. } => Right::Owner(Owned::Job(*job)),
         Command::StartJob(start) => Right::Owner(Owned::Job(start.job)),
         Command::SetPriority(set) => Right::Owner(Owned::Job(set.job)),
-        Command::SubmitOnTerms(submission) => in_pipeline(submission.pipeline),
+        Command::SubmitOnTerms(submission) => of_owner(submission.pipeline.map(Owned::Pipeline)),
         // A malformed field names no pipeline to retry, here or in the handler.
         Command::CreatePipeline(create) => {
-            in_pipeline(create.more.get(CreatePipeline::PLANNED).ok().flatten().flatten())
+            of_owner(create.more.get(CreatePipeline::PLANNED).ok().flatten().flatten().map(Owned::Retried))
         }
         Command::StartPipeline(start) => Right::Owner(Owned::Pipeline(start.pipeline)),
         Command::PutSchedule(put) => Right::Owner(Owned::Schedule(&put.name)),
@@ -136,8 +138,8 @@ fn right(command: &Command) -> Right<'_> {
     }
 }
 
-fn in_pipeline(pipeline: Option<PipelineId>) -> Right<'static> {
-    pipeline.map_or(Right::User, |pipeline| Right::Owner(Owned::Pipeline(pipeline)))
+fn of_owner(object: Option<Owned<'_>>) -> Right<'_> {
+    object.map_or(Right::User, Right::Owner)
 }
 
 impl<'a> Right<'a> {
@@ -174,6 +176,12 @@ impl State {
     fn asks_again(&self, command: &Command) -> bool {
         let Command::ReplaceNode(replace) = command else { return false };
         self.member(replace.node).is_some_and(|member| member.replaced_by.is_some())
+    }
+
+    /// Whether a pipeline belongs to the caller, or is a direct or later retry of one that does.
+    fn has_retried_own(&self, caller: Caller, id: PipelineId) -> bool {
+        let chain = iter::successors(self.pipeline(id), |retry| self.pipeline(retry.planned()?.retry_of?));
+        chain.take(MAX_RETRY_CHAIN).any(|pipeline| pipeline.owner == caller)
     }
 
     /// Checks that the cluster exists, that the caller is not revoked, and that the caller may give this command.
@@ -224,7 +232,10 @@ impl State {
             }
             _ if self.rights() == Rights::Shared => Ok(()),
             Owned::Job(job) => check("job", &job, of_job(job)),
-            Owned::Pipeline(id) => check("pipeline", &id, self.pipeline(id).map(|pipeline| pipeline.owner)),
+            Owned::Retried(id) if self.has_retried_own(caller, id) => Ok(()),
+            Owned::Pipeline(id) | Owned::Retried(id) => {
+                check("pipeline", &id, self.pipeline(id).map(|pipeline| pipeline.owner))
+            }
             Owned::Schedule(name) => check("schedule", &name, self.schedule(name).map(|schedule| schedule.owner)),
             Owned::Template(name) => check("template", &name, self.template_owner(name)),
             Owned::Limit(_) => Err(Refusal::Forbidden { why: "only administrators may change limits".to_owned() }),

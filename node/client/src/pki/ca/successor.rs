@@ -21,7 +21,7 @@ use zeroize::Zeroizing;
 use super::{Authority, CA_LIFETIME, CA_USAGES, as_ca, fresh, pem};
 use crate::{
     net::tls,
-    pki::{PkiError, lineage::public_key, subject::Subject},
+    pki::{PkiError, host::Host, lineage::public_key, subject::Subject},
 };
 
 impl Authority {
@@ -65,13 +65,16 @@ impl Authority {
         check_may_issue(&parse(own)?)?;
         let mut authority = Self::load(&pem([own]), key_pem)?;
         authority.lineage.above = above;
-        authority.try_out(cluster)?;
+        authority.try_out(cluster, None)?;
         Ok(authority)
     }
 
-    /// Issues a certificate and verifies it as clients and nodes do.
-    fn try_out(&self, cluster: ClusterId) -> Result<(), PkiError> {
-        let chain = self.issue(Subject { cluster, caller: Caller::Node(1) }, &KeyPair::generate()?)?;
+    /// Issues the certificate of a node at `host`, and verifies it as clients and nodes do.
+    ///
+    /// # Errors
+    /// [`PkiError::Trial`] if the CA's name constraints do not permit it.
+    pub fn try_out(&self, cluster: ClusterId, host: Option<&Host>) -> Result<(), PkiError> {
+        let chain = self.issue_node(Subject { cluster, caller: Caller::Node(1) }, &KeyPair::generate()?, host)?;
         let chain = tls::certificates("trial certificate", chain.as_bytes()).map_err(tls::TlsError::from)?;
         let verifier = NodeVerifier::trusting(vec![self.der().clone()]).map_err(tls::TlsError::from)?;
         let name = ServerName::try_from(tls::ANY_NODE).expect("it is a DNS name");
@@ -172,6 +175,18 @@ mod tests {
             let leaf = tls::certificates("test", chain.as_bytes()).unwrap().remove(0);
             assert!(first.vouches_for(&leaf, &cross), "{year}");
         }
+    }
+
+    #[test]
+    fn name_constraints_hold_for_the_host_of_a_node() {
+        let constrained = signed(|params| {
+            let permitted_subtrees =
+                ["hodei.internal", "example.com"].map(|name| GeneralSubtree::DnsName(name.to_owned())).into();
+            params.name_constraints = Some(NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() });
+        });
+        let constrained = constrained.unwrap();
+        let permits = |host: &str| constrained.try_out(CLUSTER, Host::named(host).as_ref()).is_ok();
+        assert!(permits("a.example.com") && !permits("a.example.org"));
     }
 
     #[test]

@@ -44,6 +44,7 @@ use tonic::Status;
 use super::{Pipelines, find_pipeline};
 use crate::{
     api::{Call, submit::submit},
+    audit,
     definitions::{bad_file, check_level, image, templates},
     describe, error,
 };
@@ -136,6 +137,7 @@ impl Pipelines {
         let mut id = from_proto::id(&request.id, "id")?;
         let View { state, position } = call.view(&self.handle, false).await?;
         let mut old = find_pipeline(&state, &request.pipeline)?;
+        audit::about(|| Some(old.id.to_string()));
         while let Some(retry) = state.retry_of_pipeline(old) {
             if retry.planned().is_some_and(|planned| !planned.started) && retry.owner == call.caller {
                 // Its submission was interrupted, and goes on.

@@ -86,6 +86,8 @@ fn a_field_refers_to_its_first_object() {
         format!("{ID} on gpu-1: make"),
         format!("{ID}, for role user"),
         format!("user/{ID}"),
+        format!("{ID}, as new"),
+        format!("old, as {ID}"),
     ] {
         for (wanted, expected) in [(ID, true), ("2E3F4A5B", true), ("a5b", false), ("0199a1b2", false), ("make", false)]
         {
