@@ -58,7 +58,9 @@ pub fn examine(facts: &Facts<'_>) -> Vec<Finding> {
     if seconds < 90 * 86_400 {
         let when = if seconds < 0 { "has ended".to_owned() } else { format!("ends in {} days", seconds / 86_400) };
         let message = format!("the CA in use {when}; clients that check this date will refuse the nodes");
-        found.push(finding("authority_ends", Warning, String::new(), message, "hodei-node ca add"));
+        let is_external = facts.state.ca_in_use().is_some_and(|ca| ca.external);
+        let command = if is_external { "hodei-node ca add --request" } else { "hodei-node ca add" };
+        found.push(finding("authority_ends", Warning, String::new(), message, command));
     }
     for key in facts.state.api_keys() {
         let (left, life) = (key.expires_at.0.saturating_sub(now.0), key.expires_at.0.saturating_sub(key.created_at.0));
