@@ -12,14 +12,15 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const PASSWORD: &str = "linked-horse-battery-52c8e4";
 const PRINT: [&str; 3] = ["sh", "-c", "printf %s \"$VALUE\" | sha256sum; echo \"$VALUE\""];
 
-/// Files beside it switch it: with `down` it fails, and with `flaky` only `get` does. Its own file has the value in upper case, so that
-/// the search for the value does not find it.
+/// Files beside it switch it: with `down` it fails, with `flaky` only `get` does, and with `once` only the next `get`. Its own file has
+/// the value in upper case, so that the search for the value does not find it.
 const SOURCE: &str = r#"#!/bin/sh
 cd "${0%/*}"
 request=$(cat)
 [ ! -e down ] || { echo "it is sealed" >&2; exit 1; }
 [ "$1" = get ] || exit 0
 echo "$request" >> requests
+[ ! -e once ] || { rm once; exit 1; }
 [ ! -e flaky ] || { echo "it is overloaded" >&2; exit 1; }
 case $request in
   *'"reference":"db"'*) printf '{"value": "%s"}' "$(tr A-Z a-z < upper-case)" ;;
@@ -63,7 +64,7 @@ async fn a_gateway_without_the_source_gets_the_value_from_another_node() {
     let job = submit().await;
     let ended = expect_value(&cluster, &job, PASSWORD).await;
     let requests = fs::read_to_string(cluster.dir().join("sources/requests")).unwrap();
-    let request: Value = serde_json::from_str(requests.lines().last().unwrap()).unwrap();
+    let request: Value = serde_json::from_str(requests.lines().rfind(|line| line.contains(&job)).unwrap()).unwrap();
     let told = ["job", "attempt", "owner"].map(|key| &request[key]);
     assert_eq!(told, ["id", "attempt", "submitted_by"].map(|key| &ended[key]), "{request}");
     assert_eq!(cli.json(&["secret", "list"]).await[0]["source"], "files");
@@ -101,22 +102,27 @@ async fn only_jobs_that_need_a_failing_source_wait_and_it_costs_them_nothing() {
     cluster.agent(&[0], &["--capacity", "1"]).await;
     let (cli, sources) = (cluster.cli(), cluster.dir().join("sources"));
     cli.ok(&["secret", "link", "db", "files", "db"]).await;
-    fs::write(sources.join("flaky"), "").unwrap();
-    let job = cluster.submit(&["--secret", "db=VALUE", "--max-attempts", "1"], &PRINT).await;
-    wait::until_true("the gateway has tried again", WAIT_TIMEOUT, async || {
-        fs::read_to_string(sources.join("requests")).is_ok_and(|requests| requests.matches(&job).count() >= 2)
-    })
-    .await;
+    let submit = async || cluster.submit(&["--secret", "db=VALUE", "--max-attempts", "1"], &PRINT).await;
+    fs::write(sources.join("once"), "").unwrap();
+    expect_value(&cluster, &submit().await, PASSWORD).await;
 
+    fs::write(sources.join("flaky"), "").unwrap();
+    let job = submit().await;
+    let waits_with = async |outage: &str| {
+        wait::until_true(outage, WAIT_TIMEOUT, async || {
+            let answer = cli.json(&["job", "explain", &job]).await;
+            answer["blocker"] == "secret_source" && answer["note"] == format!("secret db: {outage}")
+        })
+        .await;
+        wait::until_true("doctor reports it", WAIT_TIMEOUT, async || {
+            cli.run(&["doctor"]).await.text().contains(outage)
+        })
+        .await;
+        cluster.wait_state(&cluster.submit(&[], &["true"]).await, "Succeeded").await;
+    };
+    waits_with("source files cannot read db: it is overloaded (node 1)").await;
     fs::write(sources.join("down"), "").unwrap();
-    cluster.wait_state(&cluster.submit(&[], &["true"]).await, "Succeeded").await;
-    wait::until_true("the job waits for the source", WAIT_TIMEOUT, async || {
-        let answer = cli.json(&["job", "explain", &job]).await;
-        answer["blocker"] == "secret_source"
-            && answer["note"] == "secret db: source files is down: it is sealed (node 1)"
-    })
-    .await;
-    assert!(cli.run(&["doctor"]).await.text().contains("source files is down"));
+    waits_with("source files is down: it is sealed (node 1)").await;
 
     fs::remove_file(sources.join("flaky")).unwrap();
     fs::remove_file(sources.join("down")).unwrap();

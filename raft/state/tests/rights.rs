@@ -255,6 +255,20 @@ fn every_command_is_tried_as_owner_as_another_user_and_as_administrator() {
 }
 
 #[test]
+fn the_owner_of_a_pipeline_continues_from_the_retry_of_an_administrator() {
+    let mut world = team();
+    world.apply(ADMIN, set_rights(Rights::Owners));
+    let run = |id, of: Option<u128>| pipeline(id, More::default().with(CreatePipeline::PLANNED, &of.map(PipelineId)));
+    for (caller, command) in [(ANA, run(1, None)), (ADMIN, run(2, Some(1))), (ADMIN, run(3, Some(2)))] {
+        world.apply(caller, command);
+    }
+    assert!(matches!(outcome(&world, ANA, &run(4, Some(3))), Outcome::PipelineCreated { .. }));
+    assert!(denial(&world, BOB, &run(4, Some(3))).is_some());
+    let cancel = Command::CancelPipeline { pipeline: PipelineId(3), reason: String::new(), more: More::default() };
+    assert!(denial(&world, ANA, &cancel).is_some());
+}
+
+#[test]
 fn idempotency_keys_and_terminals_are_private_with_any_rights() {
     let mut world = team();
     for (user, job) in [(ANA, 1), (BOB, 2)] {

@@ -21,6 +21,10 @@ async fn a_ca_is_added_used_and_removed() {
     for wrong in [&json!("text"), &first["certificate_pem"]] {
         assert_eq!(post("", json!({"signed_pem": wrong})).await.1["details"]["field"], "signed_pem");
     }
+    node.post("/api/v1/secrets-key/rotate", "", &json!({})).await;
+    let (status, outdated) = post("", json!({"signed_pem": first["certificate_pem"]})).await;
+    assert!(status == 409 && outdated.to_string().contains("older than the secrets key"), "{outdated}");
+    assert_ne!(post("/request", json!({})).await.1, request);
 
     for existing in [false, true] {
         let added = post("", json!({})).await.1;

@@ -1,7 +1,7 @@
 //! What a request leaves in the log, from its beginning to the end of its answer.
 
 use futures::StreamExt as _;
-use hodei_state::ids::{Caller, JobId, UserId};
+use hodei_state::ids::{Caller, JobId, PipelineId, UserId};
 
 use super::*;
 
@@ -41,6 +41,21 @@ async fn a_change_has_one_line_with_its_first_object() {
         ":2,\"who\":\"admin/00000000-0000-0000-0000-000000000007\",\"name\":\"ana\",\"did\":\"SecretService/PutSecret\",\
          \"on\":\"db/password\",\"result\":\"done\"}"
     );
+}
+
+#[tokio::test]
+async fn a_retry_names_what_it_retries_and_the_first_object_that_it_creates() {
+    let pipeline = Outcome::PipelineCreated { pipeline: PipelineId(2), existing: false };
+    for outcomes in [vec![submitted(2)], vec![pipeline, submitted(3)]] {
+        let line = line(|| {
+            about(|| Some("old".to_owned()));
+            let action = object::action(&Command::RetryJob { job: JobId(2), of: JobId(1) });
+            CURRENT.with(|entry| entry.change(|line| line.action = action));
+            outcomes.iter().for_each(made);
+            http::Response::new(Body::empty())
+        });
+        assert_eq!(line.await.on, Some(format!("old, as {}", JobId(2))));
+    }
 }
 
 #[tokio::test]

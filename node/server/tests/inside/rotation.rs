@@ -5,8 +5,11 @@ mod world;
 
 use std::{collections::BTreeSet, iter, sync::Arc};
 
-use hodei_client::{net::tls, pki::subject::Subject};
-use hodei_common::{certificate::Certificate, durable, verify::NodeVerifier};
+use hodei_client::{
+    net::tls,
+    pki::{ca::Authority, subject::Subject},
+};
+use hodei_common::{certificate::Certificate, durable, refusal::ConnectError, verify::NodeVerifier};
 use hodei_state::{
     ca::{CaNumber, CaState},
     ids::{Caller, Role},
@@ -65,6 +68,25 @@ fn a_released_agent_that_knows_only_the_first_ca_connects_after_six_rotations() 
             [release_accepts(&agent.ca_pem, &node), node.serves(agent.config()), token_accepts(&world, 1, &node)];
         assert_eq!(connects, [rotations <= 6; 3], "after {rotations} rotations");
     }
+}
+
+#[test]
+fn a_ca_that_cannot_verify_a_chain_of_any_length_gets_one_explanation() {
+    let mut world = World::new();
+    let (mut node, of_copy) = (world.join(), Authority::create(CLUSTER).unwrap());
+    let refusal = |ca: &Authority, node: &Node| {
+        let chain = certificates(&node.dir.read_pem("pki/node.pem").unwrap().unwrap());
+        let (verifier, name) =
+            (NodeVerifier::trusting(vec![ca.der().clone()]).unwrap(), tls::ANY_NODE.try_into().unwrap());
+        let now = Certificate::read(&chain[0]).unwrap().dates.within();
+        ConnectError::of(&verifier.verify_server_cert(&chain[0], &chain[1..], &name, &[], now).unwrap_err())
+    };
+    for rotations in 1..=7 {
+        world.rotate();
+        node.apply(world.state());
+        assert_eq!(refusal(&of_copy, &node), ConnectError::Foreign, "after {rotations} rotations");
+    }
+    assert_eq!(refusal(world.ca(1), &node), ConnectError::Foreign);
 }
 
 #[test]
