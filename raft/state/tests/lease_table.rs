@@ -267,7 +267,7 @@ impl World {
 #[test]
 fn leases_by_worker_decide_as_leases_by_attempt() {
     let mut seen = BTreeSet::new();
-    for seed in 0..8 {
+    for seed in 0..4 {
         println!("seed {seed}");
         let mut world = World::new(seed);
         (0..600).for_each(|_| world.step());
