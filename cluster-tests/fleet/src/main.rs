@@ -2,7 +2,7 @@
 //!
 //! To the cluster, each [`worker`] is an agent: it enrols, has a certificate and a TLS connection of its own, and keeps a stream with
 //! heartbeats. Enrolment, TLS, the choice of a node and the lease table are the agent's code. But its [`attempts`] have no processes,
-//! output or files, and only its identity is on disk.
+//! output or files, and it keeps nothing on disk.
 //!
 //! All workers share one thread. Five times a second the program prints their [`tally`] as a line of JSON.
 
@@ -11,6 +11,7 @@ mod tally;
 mod worker;
 
 use std::{
+    fs,
     io::{self, Write as _},
     path::PathBuf,
     rc::Rc,
@@ -28,6 +29,7 @@ use tokio::{
     task::{JoinSet, LocalSet},
     time::sleep,
 };
+use uuid::Uuid;
 
 use crate::{tally::Report, worker::Worker};
 
@@ -47,9 +49,9 @@ struct Options {
     /// A token for agents, with a use for each worker
     #[arg(long)]
     token: String,
-    /// Where the workers keep their identities
-    #[arg(long, value_name = "DIR")]
-    data_dir: PathBuf,
+    /// For the files of a worker while it enrols. They are synced, so a directory in memory saves minutes
+    #[arg(long, value_name = "DIR", default_value = "/dev/shm")]
+    scratch: PathBuf,
     /// How many workers there are. Each takes an open file
     #[arg(long, value_name = "N")]
     workers: usize,
@@ -67,8 +69,8 @@ async fn main() -> Result<(), Exit> {
 }
 
 async fn run(options: &Options) -> Result<(), Exit> {
-    // Enrolment blocks the thread while it syncs files, so all of it comes before the first stream.
-    let enrolling = stream::iter(0..options.workers).map(|number| identify(options, number));
+    // Enrolment blocks the thread while it writes files, so all of it comes before the first stream.
+    let enrolling = stream::iter(0..options.workers).map(|_| identify(options));
     let identities: Vec<_> = enrolling.buffer_unordered(options.at_once.into()).try_collect().await?;
     let starting = Rc::new(Semaphore::new(options.at_once.into()));
     let (mut tasks, mut tallies) = (JoinSet::new(), Vec::new());
@@ -89,10 +91,9 @@ async fn run(options: &Options) -> Result<(), Exit> {
     }
 }
 
-async fn identify(options: &Options, number: usize) -> Result<Identity, Exit> {
-    let pki = options.data_dir.join(number.to_string());
-    match Identity::load(&pki)? {
-        Some(identity) => Ok(identity),
-        None => enrol(&pki, &options.token, &options.server, "").await,
-    }
+async fn identify(options: &Options) -> Result<Identity, Exit> {
+    let pki = options.scratch.join(format!("hodei-fleet-{}", Uuid::now_v7()));
+    let identity = enrol(&pki, &options.token, &options.server, "").await;
+    let _ = fs::remove_dir_all(pki);
+    identity
 }

@@ -91,7 +91,7 @@ impl Testbed {
         let (mut testbed, token) = Self::without_workers(workers, slots).await;
         let dir = testbed.cluster.dir().to_owned();
         let mut command = cli::clean("hodei-fleet", &dir);
-        command.args(["--server", &testbed.cluster.addresses().join(","), "--token", &token, "--data-dir", "fleet"]);
+        command.args(["--server", &testbed.cluster.addresses().join(","), "--token", &token]);
         command.args(["--workers", &workers.to_string(), "--slots", &slots.to_string()]);
         testbed.simulator = Some(Proc::spawn("fleet", &mut command, &dir));
         testbed.until_counts("all workers are attached", |counts| counts.attached == workers).await;
