@@ -349,6 +349,8 @@ impl Gateway {
                 let have = seen.logs.get(&(self.index, key)).map_or(0, |log| log.last);
                 replies.push(Kind::LogWanted(LogWanted { attempt: status.attempt.clone(), from_sequence: have + 1 }));
             }
+            // `Attached` comes before whatever a test sends.
+            let _ = self.messages.try_send(Ok(NodeMessage { kind: Some(replies.remove(0)) }));
             seen.stream = Some((self.index, self.messages.clone()));
             seen.attaches.push((self.index, attach));
         });
