@@ -36,7 +36,7 @@ use crate::{
     plan::Plan,
     pools::{is_custom, next_try, unwanted, verdict, warm},
     preemption::preempts_for,
-    provider::{Failure, MadeWorker, Phase, Pool},
+    provider::{Failure, MadeWorker, Phase, Pool, Provider},
     queue::{Class, Order},
     registry::{Capacity, Worker, WorkerState},
     reserved::{Rank, Reserved},
@@ -305,6 +305,7 @@ impl<'a> Provisioner<'a> {
                 return;
             }
             let (provider, size) = match verdict(state, pool, spec, now) {
+                PoolVerdict::Serves { provider, size, one: true } if self.is_trying(pool, &provider, size) => continue,
                 PoolVerdict::Serves { provider, size, one } => {
                     // One worker shows whether the next ones would be of use.
                     left = if one { 1 } else { left };
@@ -437,6 +438,16 @@ impl<'a> Provisioner<'a> {
             }
         }
         wake.into_iter().for_each(|at| self.wake(at));
+    }
+
+    /// Whether this call has ordered such a machine from a custom provider already. It is the try for all classes of jobs.
+    fn is_trying(&self, pool: &Pool, provider: &str, size: Capacity) -> bool {
+        self.state.provider(provider).is_some_and(Provider::is_custom)
+            && self
+                .result
+                .wants
+                .iter()
+                .any(|want| want.pool == pool.name && want.provider == provider && want.size == size)
     }
 
     /// Whether the pool may have another worker.
