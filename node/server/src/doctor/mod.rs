@@ -19,6 +19,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use hodei_client::pki::host::Host;
 use hodei_logs::hub::Hub;
 use hodei_objects::clock;
 use hodei_proto::v1::Finding;
@@ -176,6 +177,21 @@ impl Doctor {
         cut_off::examine(self.handle.node_id(), raft.applied.index, leaderless, raft.voters.len(), &heard)
     }
 
+    /// `ca use` checks only the members of its time. A node may join or move later.
+    fn examine_host(&self) -> Option<Finding> {
+        let myself = &self.finalizer.myself;
+        let (node, address) = (myself.node, myself.address());
+        let is_external = self.handle.inspect(|state| state.ca_in_use().is_some_and(|ca| ca.external));
+        let is_refused = || self.authorities.current().try_out(myself.cluster, Host::of(&address).as_ref()).is_err();
+        (is_external && is_refused()).then(|| {
+            let message = format!(
+                "the name constraints of the CA in use do not permit the host of node {node} ({address}), so clients may refuse it: \
+                 change its --advertise, or have a new CA signed"
+            );
+            finding("authority_constraints", Severity::Warning, format!("node/{node}"), message, "hodei-node ca add --request")
+        })
+    }
+
     async fn check(&self) {
         let mut ticks = interval(CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -193,6 +209,7 @@ impl Doctor {
             let mut found = own.check(&self.handle, self.finalizer.dir.path(), &self.backups, leads).await;
             found.extend(archive::examine(self.archive.as_ref(), &self.handle, leads));
             found.extend(self.examine_replication());
+            found.extend(self.examine_host());
             // Logs alone fill their space in normal operation, and retention then removes old jobs.
             if self.logs.is_space_used_up() && self.handle.inspect(|state| state.bundles().next().is_some()) {
                 let node = self.handle.node_id();
