@@ -29,6 +29,7 @@ use parking_lot::Mutex;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+pub use self::cut_off::is_cut_off;
 use self::{alerts::AlertHistory, local::LocalChecks, rules::Facts, schedules::Definitions};
 use crate::{
     archive::Archive,
@@ -131,7 +132,7 @@ impl Doctor {
     pub fn findings(&self) -> Vec<Finding> {
         let (view, raft) = (self.handle.view(), self.handle.status());
         let (peers, me) = (&self.finalizer.peers, self.finalizer.myself.node);
-        let just_now = self.finalizer.just_now;
+        let (just_now, reported) = (self.finalizer.just_now, peers.warnings.findings(me));
         let facts = Facts {
             state: &view.state,
             now: Millis(u64::try_from(clock::unix_seconds()).unwrap_or_default().saturating_mul(1_000)),
@@ -142,11 +143,11 @@ impl Doctor {
             late: peers.warnings.late(me),
             backup_settings: peers.warnings.backup_settings(me),
             archive_settings: peers.warnings.archive_settings(me),
-            healthy: &|node| node == me || peers.heard_within(node, just_now),
+            healthy: &|node| (node == me || peers.heard_within(node, just_now)) && !is_cut_off(&reported, node),
             silent: &|node| if node == me { Duration::ZERO } else { peers.silent_since(node).elapsed() },
         };
         let mut findings = rules::examine(&facts);
-        findings.extend(peers.warnings.findings(me));
+        findings.extend(reported);
         findings.extend(secret_sources::examine(&peers.warnings, me));
         findings.extend(self.definitions.findings());
         findings.sort_by(|one, other| {

@@ -21,7 +21,13 @@ use tokio::time::{sleep, timeout_at};
 use tonic::Status;
 
 use super::Cluster;
-use crate::{api::Call, audit, describe, doctor::Severity, error, members::peers::hello};
+use crate::{
+    api::Call,
+    audit, describe,
+    doctor::{Severity, is_cut_off},
+    error,
+    members::peers::hello,
+};
 
 /// How often a change of the membership is checked.
 const MEMBERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -122,7 +128,9 @@ impl Cluster {
     fn nodes(&self, state: &State) -> Vec<NodeStatus> {
         let raft = self.handle.status();
         let members = state.members().filter(|member| member.removed_at.is_none());
-        members.map(|member| self.node(member, raft.voters.contains(&member.id), raft.applied.index)).collect()
+        let nodes = members.map(|member| self.node(member, raft.voters.contains(&member.id), raft.applied.index));
+        let reported = self.peers.warnings.findings(self.myself.node);
+        nodes.map(|node| NodeStatus { healthy: node.healthy && !is_cut_off(&reported, node.id), ..node }).collect()
     }
 
     fn node(&self, member: &Member, voter: bool, applied: u64) -> NodeStatus {
