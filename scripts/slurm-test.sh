@@ -65,13 +65,13 @@ test_allocation() {
 
 test_signals() {
   bootstrap='trap "exit 9" TERM; echo ready; while sleep 0.1; do :; done' create warned > /dev/null
-  bootstrap='echo ready; sleep 1; kill -KILL $PPID' create killed > /dev/null
+  bootstrap='echo ready; sleep 1; kill -KILL $PPID' create alone > /dev/null
   wait_for "the allocation" runs warned
   scancel --batch --signal USR1 "$(number warned)"
   wait_for "a warning to stop the agent" has warned '.exit_code == 9'
-  wait_for "the end of the batch script" has killed '.message | contains("FAILED")'
-  expect "an end without proof" running "$(state killed .phase)"
-  destroy warned killed
+  wait_for "the end of the batch script" has alone '.message | contains("FAILED")'
+  expect "an end without proof" running "$(state alone .phase)"
+  destroy warned alone
   # The killed script has not removed its directory.
   rm -r "$scratch"/hodei.*
 }

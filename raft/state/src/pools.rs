@@ -338,8 +338,8 @@ fn passing(state: &State, provider: &Provider, pool: &Pool, image: Option<&str>,
     trouble_of(state, provider, &since, Failure::is_passing, now)
 }
 
-/// The newest failure among these workers of a provider, and when to try again. Workers that were made at the same time
-/// are one try. If the engine lacked room, the end of another worker is the time for the next try.
+/// The newest failure among these workers of a provider, and when to try again. If the engine lacked room, the end of
+/// another worker is the time for the next try.
 fn trouble_of(
     state: &State,
     provider: &Provider,
@@ -356,12 +356,7 @@ fn trouble_of(
         .collect();
     failed.sort_by_key(|(made, ..)| made.active_at);
     let (newest, failure, message) = *failed.last()?;
-    let (mut times, mut ended) = (0, None);
-    for (made, ..) in &failed {
-        if ended.is_none_or(|ended| made.wanted_at > ended) {
-            (times, ended) = (times + 1, Some(made.active_at));
-        }
-    }
+    let times = count_tries(failed.iter().map(|(made, ..)| *made));
     let at = newest.active_at;
     let longest = if failure.is_of_size() { PROVIDER_BACKOFF_RANGE_MS.1 } else { MAX_RETRY_DELAY_MS };
     let mut next_try = at.plus(backoff_ms(times).min(longest));
@@ -378,6 +373,17 @@ fn trouble_of(
         next_try = next_try.max(now.plus(IMAGE_RETRY_DELAYS_MS[1]));
     }
     Some(Trouble { failure, message: message.clone(), times, at, next_try })
+}
+
+/// How many tries these workers were, in the order of their failures. Those ordered before a failure was known belong to its try.
+fn count_tries<'a>(failed: impl Iterator<Item = &'a MadeWorker>) -> u32 {
+    let (mut tries, mut ended) = (0, None);
+    for made in failed {
+        if ended.is_none_or(|ended| made.wanted_at > ended) {
+            (tries, ended) = (tries + 1, Some(made.active_at));
+        }
+    }
+    tries
 }
 
 /// How long an engine is left alone after so many failures in a row: a second, then twice as long each time, up to five
@@ -442,7 +448,13 @@ fn tries(state: &State, pool: &Pool, image: Option<&str>, now: Millis) -> RetryA
         let (failure, message, first) = (*failure, (*message).clone(), oldest.wanted_at);
         RetryAllowance::Fails(PoolVerdict::ImageFails { failure, message, next_try, first })
     };
-    let Some(pause) = IMAGE_RETRY_DELAYS_MS.get(failed.len()).filter(|_| failed.len() < IMAGE_TRIES) else {
+    // One outage of the nodes fails all machines that leave their queue meanwhile.
+    let count = if is_custom(state, newest) {
+        count_tries(failed.iter().map(|(made, ..)| *made)) as usize
+    } else {
+        failed.len()
+    };
+    let Some(pause) = IMAGE_RETRY_DELAYS_MS.get(count).filter(|_| count < IMAGE_TRIES) else {
         // Some machines of a provider may be broken while others work.
         let others_may_work = of_image().any(|made| is_custom(state, made) && !made.is_over());
         let next = newest.active_at.plus(IMAGE_FAILURE_WINDOW_MS).max(now.plus(IMAGE_RETRY_DELAYS_MS[1]));

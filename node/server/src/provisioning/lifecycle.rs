@@ -3,7 +3,7 @@
 //! The task reads how far the state says the worker has come and does the next thing, so it can begin anywhere. What it sees
 //! on the engine it reports as a command, and then reads the state again.
 
-use std::time::Duration;
+use std::{mem, time::Duration};
 
 use hodei_providers::{Failure, FailureKind, Phase as Seen, Polled, Provider, Step};
 use hodei_raft::Topic;
@@ -40,7 +40,7 @@ pub(super) async fn run(acting: Provisioner, id: WorkerId, engine: EngineResult)
     let mut polls = Backoff::new(POLL_INTERVAL_RANGE);
     let mut removals =
         Backoff::new((RETRY_DELAY, if is_custom { MAX_CUSTOM_REMOVAL_BACKOFF } else { MAX_REMOVAL_BACKOFF }));
-    let mut watch = None;
+    let (mut watch, mut has_removal_failed) = (None, false);
     loop {
         changes.borrow_and_update();
         let state = acting.handle.view().state;
@@ -53,7 +53,7 @@ pub(super) async fn run(acting: Provisioner, id: WorkerId, engine: EngineResult)
                 Duration::ZERO
             }
             Phase::Failed { .. } | Phase::Released => {
-                life.remove().await;
+                life.remove(&made, &mut has_removal_failed).await;
                 removals.next()
             }
             _ => {
@@ -241,11 +241,18 @@ impl Lifecycle<'_> {
         }
     }
 
-    /// Ends the worker's agent, removes what the engine has of the worker, and says so.
-    async fn remove(&self) {
+    /// Ends the worker's agent, removes what the engine has of the worker, and says so. While that fails, the provider has trouble.
+    async fn remove(&self, made: &MadeWorker, has_failed: &mut bool) {
         if let Err(failure) = self.clear().await {
             tracing::warn!(worker = %self.id, %failure, "cannot remove a worker yet");
+            // A single failure may be a race with the engine.
+            if mem::replace(has_failed, true) && !self.has_trouble(made) {
+                self.acting.report_health(&made.provider, Some(&failure)).await;
+            }
             return;
+        }
+        if mem::take(has_failed) {
+            self.clear_provider_failure(made).await;
         }
         let command = Command::WorkerGone { worker: self.id, more: More::default() };
         if let Outcome::Refused(refusal) = self.acting.commit(command).await {
@@ -260,7 +267,9 @@ impl Lifecycle<'_> {
         // An agent that has not connected has nothing to finish, and a machine that boots may not react.
         if observed.phase == Seen::Running && self.acting.handle.view().state.worker(self.id).is_some() {
             hodei_state::failpoint!("provision::before-stop");
-            provider.stop(&observed.id).await?;
+            if let Err(failure) = provider.stop(&observed.id).await {
+                tracing::warn!(worker = %self.id, %failure, "cannot stop a worker; destroying it");
+            }
             observed = provider.status(&worker).await?.unwrap_or(observed);
         }
         // Somebody has removed the worker although it ran jobs.
@@ -286,11 +295,13 @@ impl Lifecycle<'_> {
         self.acting.commit(Command::WorkerStep { worker: self.id, phase, engine_id, more }).await;
     }
 
-    /// An engine that has made a worker has no trouble any more.
+    fn has_trouble(&self, made: &MadeWorker) -> bool {
+        self.acting.handle.view().state.provider(&made.provider).is_some_and(|provider| provider.trouble.is_some())
+    }
+
     async fn clear_provider_failure(&self, made: &MadeWorker) {
-        if self.acting.handle.view().state.provider(&made.provider).is_some_and(|provider| provider.trouble.is_some()) {
-            let provider = made.provider.clone();
-            self.acting.commit(Command::ProviderHealth { provider, failed: None, more: More::default() }).await;
+        if self.has_trouble(made) {
+            self.acting.report_health(&made.provider, None).await;
         }
     }
 
@@ -298,8 +309,7 @@ impl Lifecycle<'_> {
         tracing::warn!(worker = %self.id, provider = made.provider, %failure, "cannot create a worker");
         let kind = kind(failure.kind);
         if !kind.is_of_image() && !kind.is_of_size() && !kind.is_passing() {
-            let (provider, failed) = (made.provider.clone(), Some((kind, failure.words.clone())));
-            self.acting.commit(Command::ProviderHealth { provider, failed, more: More::default() }).await;
+            self.acting.report_health(&made.provider, Some(&failure)).await;
         }
         self.report(Phase::Failed { failure: kind, message: failure.words }, None, None).await;
     }

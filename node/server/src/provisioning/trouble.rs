@@ -13,6 +13,14 @@ use tokio::time::Instant;
 
 use super::{Provisioner, inspector::ENGINE_TIMEOUT, lifecycle::kind};
 
+impl Provisioner {
+    /// Records that a provider's engine has failed, or that it works.
+    pub(super) async fn report_health(&self, provider: &str, failure: Option<&Failure>) {
+        let failed = failure.map(|failure| (kind(failure.kind), failure.words.clone()));
+        self.commit(Command::ProviderHealth { provider: provider.to_owned(), failed, more: More::default() }).await;
+    }
+}
+
 /// What the earlier lists of one engine have shown.
 #[derive(Default)]
 pub(super) struct Lists {
@@ -25,18 +33,25 @@ pub(super) struct Lists {
 impl Lists {
     /// Sets or clears the provider's trouble after a list that started at `began`.
     pub(super) async fn report(&mut self, acting: &Provisioner, name: &str, failure: Option<&Failure>, began: Instant) {
-        let trouble = acting.handle.view().state.provider(name).and_then(|provider| provider.trouble.clone());
+        let state = acting.handle.view().state;
+        // The trouble may be that of a worker that cannot be removed.
+        if failure.is_none()
+            && state.made_workers().any(|made| made.provider == name && made.is_over() && made.gone_at.is_none())
+        {
+            return;
+        }
+        let trouble = state.provider(name).and_then(|provider| provider.trouble.clone());
+        drop(state);
         if self.is_news(trouble.as_ref(), failure.is_some(), began, Instant::now()) {
-            let failed = failure.map(|failure| (kind(failure.kind), failure.words.clone()));
-            acting.commit(Command::ProviderHealth { provider: name.to_owned(), failed, more: More::default() }).await;
+            acting.report_health(name, failure).await;
         }
     }
 
-    /// A failure counts only if it came too late for the inspector, because `create` may work although lists fail. The reverse is
-    /// possible too, so a success ends only an outage of the lists, or an unreachable engine's backoff that has passed.
+    /// The inspector reports a first list that fails in time. `create` may fail although lists work, so a success ends only an outage
+    /// of the lists, or an unreachable engine's backoff that has passed.
     fn is_news(&mut self, trouble: Option<&Trouble>, fails: bool, began: Instant, now: Instant) -> bool {
         let has_failed = self.has_failed.replace(fails);
-        let Some(trouble) = trouble else { return fails && has_failed.is_none() && now >= began + ENGINE_TIMEOUT };
+        let Some(trouble) = trouble else { return fails && (has_failed.is_some() || now >= began + ENGINE_TIMEOUT) };
         let (_, since) = *self.seen.insert(self.seen.filter(|(at, _)| *at == trouble.at).unwrap_or((trouble.at, now)));
         let backoff = Duration::from_millis(trouble.next_try.0.saturating_sub(trouble.at.0));
         !fails && (has_failed == Some(true) || (trouble.failure == Kind::Unreachable && now >= since + backoff))
@@ -59,10 +74,9 @@ mod tests {
     }
 
     #[test]
-    fn only_a_first_list_that_fails_late_is_trouble() {
-        assert_eq!(news(None, ENGINE_TIMEOUT, [true, true]), [true, false]);
-        assert_eq!(news(None, ENGINE_TIMEOUT, [false, true]), [false, false]);
-        assert_eq!(news(None, Duration::ZERO, [true]), [false]);
+    fn a_failed_list_is_trouble_unless_the_inspector_has_seen_it() {
+        assert_eq!(news(None, ENGINE_TIMEOUT, [true]), [true]);
+        assert_eq!(news(None, Duration::ZERO, [true, false, true]), [false, false, true]);
     }
 
     #[test]
