@@ -154,6 +154,12 @@ async fn the_steps_after_a_theft_lock_the_thief_out() {
     let cli = cluster.cli().with_identity(&new_admin);
     assert_eq!(states(&cli).await, ["removed", "removed", "in_use"]);
     assert_eq!(certificates(&dir.join("ca.pem")).len(), 1);
+    let audit = cli.run(&["audit"]).await.text();
+    let marked: Vec<_> = audit.lines().filter(|line| line.contains("ca_key")).collect();
+    assert!(
+        !marked.is_empty() && marked.iter().all(|line| line.contains("CreateToken")),
+        "only step 1 used the CA's key: {audit}"
+    );
     let forged = forge(&stolen, &new_admin, dir.join("forged-again"));
     for node in 1..3 {
         follows(&cli, &cluster.nodes[node].data).await;

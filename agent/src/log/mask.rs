@@ -15,12 +15,14 @@ use std::{
     sync::Arc,
 };
 
-use aho_corasick::AhoCorasick;
+use aho_corasick::{AhoCorasick, AhoCorasickKind};
 
 use super::{split::MAX_ENTRY, stream_buffer::memory};
 
 /// Shorter texts are not masked.
 pub const SHORTEST: usize = 4;
+/// Longer texts get an NFA. A DFA searches faster, but takes quadratic time to build for a text that repeats itself.
+const MAX_DFA_BYTES: usize = 1_024;
 
 #[derive(Clone, Debug, Default)]
 pub struct Mask(Option<Arc<Needles>>);
@@ -69,7 +71,9 @@ impl Mask {
             return Ok(Self(None));
         }
         let longest = texts.iter().map(|text| text.len()).max().unwrap_or_default();
-        let automaton = AhoCorasick::new(&texts).map_err(io::Error::other)?;
+        let is_large = texts.iter().map(|text| text.len()).sum::<usize>() > MAX_DFA_BYTES;
+        let kind = is_large.then_some(AhoCorasickKind::ContiguousNFA);
+        let automaton = AhoCorasick::builder().kind(kind).build(&texts).map_err(io::Error::other)?;
         let texts = texts.into_iter().map(<[u8]>::to_owned).collect();
         Ok(Self(Some(Arc::new(Needles { automaton, longest, texts }))))
     }
@@ -92,16 +96,38 @@ impl Mask {
 impl Needles {
     /// Masks all matches, even if they overlap.
     fn star(&self, raw: &[u8], masked: &mut [u8]) {
+        // Matches come in the order of their ends. A text that repeats itself matches at each byte, and must not be filled each time.
+        let mut filled = 0..0;
         for found in self.automaton.find_overlapping_iter(raw) {
-            masked[found.range()].fill(b'*');
+            if !filled.contains(&found.start()) {
+                filled = found.start()..found.start();
+            }
+            masked[filled.end..found.end()].fill(b'*');
+            filled.end = found.end();
         }
     }
 
     /// How many of the last bytes may be the beginning of a text to mask.
     fn begun(&self, raw: &[u8]) -> usize {
-        let begun = |text: &Vec<u8>| (1..text.len()).rev().find(|length| raw.ends_with(&text[..*length]));
-        self.texts.iter().filter_map(begun).max().unwrap_or(0)
+        self.texts.iter().map(|text| overlap(raw, &text[..text.len() - 1])).max().unwrap_or(0)
     }
+}
+
+/// The length of the longest end of `raw` with which `text` begins, in linear time (Knuth, Morris and Pratt).
+fn overlap(raw: &[u8], text: &[u8]) -> usize {
+    let text = &text[..text.len().min(raw.len())];
+    let step = |borders: &[usize], mut length: usize, byte: u8| {
+        while length > 0 && text[length] != byte {
+            length = borders[length - 1];
+        }
+        length + usize::from(text[length] == byte)
+    };
+    // For each beginning of the text, the length of its longest proper end that is a beginning, too.
+    let mut borders = vec![0; text.len()];
+    for at in 1..text.len() {
+        borders[at] = step(&borders, borders[at - 1], text[at]);
+    }
+    raw[raw.len() - text.len()..].iter().fold(0, |length, byte| step(&borders, length, *byte))
 }
 
 /// Masks one stream that comes in chunks.
@@ -229,6 +255,37 @@ mod tests {
             masker.release(|bytes| seen.extend_from_slice(bytes));
             assert_eq!(String::from_utf8_lossy(&seen), shown);
         }
+    }
+
+    #[test]
+    fn all_short_texts_of_two_letters_are_masked_and_held_back_as_a_plain_search_says() {
+        // The bits below the highest one are the letters.
+        let word =
+            |bits: u32| (0..bits.ilog2()).map(|at| b"ab"[usize::from((bits >> at) & 1 == 1)]).collect::<Vec<_>>();
+        for texts in (2..64).map(|bits| [word(bits), b"aba".to_vec()]) {
+            let needles = Mask::of(texts.iter().map(Vec::as_slice)).unwrap().0.unwrap();
+            for raw in (1..256).map(word) {
+                let (mut masked, mut expected) = (raw.clone(), raw.clone());
+                needles.star(&raw, &mut masked);
+                for text in &texts {
+                    let starts = (0..raw.len()).filter(|at| raw[*at..].starts_with(text));
+                    starts.for_each(|at| expected[at..at + text.len()].fill(b'*'));
+                }
+                let begun = |text: &Vec<u8>| (0..text.len()).rfind(|length| raw.ends_with(&text[..*length]));
+                assert_eq!(
+                    (masked, Some(needles.begun(&raw))),
+                    (expected, texts.iter().filter_map(begun).max()),
+                    "{texts:?} {raw:?}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn a_long_secret_that_repeats_itself_gets_no_dfa() {
+        let secret = "x".repeat(64 << 10);
+        assert_ne!(mask(&[&secret[..2 * MAX_DFA_BYTES]]).0.unwrap().automaton.kind(), AhoCorasickKind::DFA);
+        assert!(masked(&[&secret], &[secret.repeat(2).as_bytes()]).iter().all(|byte| *byte == b'*'));
     }
 
     #[test]

@@ -55,7 +55,7 @@ export function audit(view) {
 const auditTable = (/** @type {Schema<"AuditLine">[]} */ lines) => table("Audit log",
   [["When", "num wide"], ["Who"], ["Request", "main"], ["Result"], ["From", "wide"]],
   lines.map((line, index) => ({ key: String(index), cells: [
-    ago(line.at), line.name ?? who(line.who),
+    ago(line.at), [line.name ?? who(line.who), line.by === "ca_key" && el("small", "with the key of the CA")],
     [line.did, line.action && ` (${line.action})`, line.on && el("small", line.on), line.requests && el("small", plural(line.requests, "request"))],
     words(line.result), line.from,
   ] })));

@@ -102,7 +102,7 @@ fn sentence(line: &AuditLine) -> String {
     let details = [
         line.jobs.map(|jobs| format!("{jobs} jobs")),
         line.requests.map(|requests| format!("{requests} requests")),
-        line.by.as_deref().and_then(short),
+        line.by.as_deref().map(|by| short(by).unwrap_or_else(|| by.to_owned())),
         line.from.as_ref().map(|from| format!("from {from}")),
         Some(format!("node {}", line.node)),
     ];

@@ -6,7 +6,12 @@ use axum::{
 };
 use hodei_proto::v1::RevokeUserRequest;
 use hodei_server::api::{Call, deadline};
-use hodei_state::{ids::Caller, key::Scope};
+use hodei_state::{
+    command::{AccessCommand, Command, CreateToken, Envelope, UseToken},
+    ids::{Caller, Role, TokenId},
+    key::Scope,
+    more::More,
+};
 use serde_json::{Value, json};
 use tonic::Code;
 use tower::ServiceExt as _;
@@ -45,6 +50,28 @@ async fn names_stand_beside_ids_and_a_user_key_of_an_administrator_has_a_users_r
     assert_eq!(node.get("/api/v1/cluster").await.1["rights"], "owners");
     put_limits(Scope::User, 403).await;
     put_limits(Scope::Admin, 200).await;
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_name_that_is_the_end_of_another_id_is_ambiguous() {
+    let node = Node::start().await;
+    let (secret, more) = ([3; 32], More::default());
+    let token = CreateToken { token: TokenId(0xcafe), role: Role::User, secret, ttl_ms: 3_600_000, uses: 1 };
+    let (address, version) = Default::default();
+    let used =
+        UseToken { secret, role: Role::User, nonce: [3; 16], key: secret, id: 1, address, version, feature_level: 1 };
+    let invite = AccessCommand::CreateNamedToken { token, name: "ana".to_owned(), more }.into();
+    for (caller, command) in [(Caller::Admin(ADMIN), invite), (Caller::Node(1), Command::UseToken(used))] {
+        node.handle.propose(Envelope { caller, command }, deadline::after(None)).await.unwrap();
+    }
+    let rename = async |user: &str, name: &str| {
+        node.send(request("PATCH", &format!("/users/{user}"), &json!({ "name": name }))).await
+    };
+    assert_eq!(rename("cafe", "anna").await.0, 200);
+    assert_eq!(rename(&ADMIN.to_string(), "cafe").await.0, 200);
+    let (_, refused) = rename("cafe", "bob").await;
+    assert!(refused.to_string().contains("matches several users"), "{refused}");
     node.stop().await;
 }
 

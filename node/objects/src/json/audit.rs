@@ -17,7 +17,7 @@ pub struct AuditLine {
     pub who: Option<String>,
     /// The caller's present name.
     pub name: Option<String>,
-    /// The API key, as `api_key/id`, if one was used.
+    /// The API key, as `api_key/id`, if one was used. `ca_key`: not the user, but somebody with the key of the CA made the request.
     pub by: Option<String>,
     /// The caller's IP address.
     pub from: Option<String>,

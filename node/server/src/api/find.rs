@@ -121,7 +121,7 @@ pub fn worker<'a>(state: &'a State, text: &str) -> Result<&'a Worker, Status> {
     state.worker(found).ok_or_else(|| error::internal("the matched worker is missing from the state"))
 }
 
-/// The user or administrator that a text names: a present or former name, or else an id or its last digits. The role may stand
+/// The user or administrator that a text names: a present or former name, an id or its last digits. The role may stand
 /// in front. A user who has a token with a name counts, even before the enrolment.
 ///
 /// # Errors
@@ -132,12 +132,11 @@ pub fn user(state: &State, text: &str, field: &str) -> Result<UserId, Status> {
         return Err(error::invalid(field, EXPECTED_USER));
     }
     let invited = || typed.parse().ok().filter(|id| state.name_of(Caller::User(*id)).is_some());
-    if let Some(named) = state.user_named(typed).or_else(invited) {
-        return Ok(named);
-    }
     let digits = typed.replace('-', "").to_ascii_lowercase();
     let fits = |id: &UserId| digits.len() >= 4 && format!("{:032x}", id.0).ends_with(&digits);
-    let fitting: BTreeSet<_> = state.people().filter_map(|person| person.who.user()).filter(fits).collect();
+    let by_digits = state.people().filter_map(|person| person.who.user()).filter(fits);
+    // A name may look like the last digits of another user's id.
+    let fitting: BTreeSet<_> = by_digits.chain(state.user_named(typed).or_else(invited)).collect();
     match fitting.first() {
         None => Err(error::not_found(error::code::UNKNOWN_USER, format!("no user or administrator {text}"))),
         Some(only) if fitting.len() == 1 => Ok(*only),

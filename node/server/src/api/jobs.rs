@@ -42,7 +42,7 @@ use super::{
     pipelines::pipeline_of,
     submit::{add_entries, submit},
 };
-use crate::{api::Rights, archive::Archive, describe, error};
+use crate::{api::Rights, archive::Archive, audit, describe, error};
 
 #[derive(Clone)]
 pub struct Jobs {
@@ -246,6 +246,7 @@ impl Jobs {
         match call.commit(&self.handle, command).await? {
             (Outcome::Submitted { job, existing }, position) => {
                 let (id, retry_of) = (job.to_string(), of.to_string());
+                audit::created(&id);
                 Ok(RetryJobResponse { id, retry_of, existing, position: Some(position), memory_mb })
             }
             (other, _) => Err(error::internal(format!("unexpected outcome of a retry: {other:?}"))),

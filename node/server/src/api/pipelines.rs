@@ -28,7 +28,7 @@ use hodei_state::{
 use tonic::Status;
 
 use super::{Call, find, submit::submit};
-use crate::{definitions::image, describe, error, size};
+use crate::{audit, definitions::image, describe, error, size};
 
 /// The most jobs of a pipeline whose dependencies are shown.
 const MAX_GRAPH: u32 = 1_000;
@@ -199,7 +199,9 @@ impl Pipelines {
         start.spec.iter().try_for_each(|spec| image::check_job(&state, spec))?;
         match call.commit(&self.handle, Command::StartJob(Box::new(start))).await? {
             (Outcome::Submitted { job, .. }, position) => {
-                Ok(StartJobResponse { id: job.to_string(), position: Some(position) })
+                let id = job.to_string();
+                audit::created(&id);
+                Ok(StartJobResponse { id, position: Some(position) })
             }
             (other, _) => Err(error::internal(format!("unexpected outcome of starting a job: {other:?}"))),
         }

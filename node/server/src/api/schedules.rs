@@ -171,7 +171,9 @@ impl Schedules {
         let at = u64::try_from(request.at_ms).ok().filter(|at| *at > 0).map_or_else(now, WallTime);
         let result = self.start(call, &state, &name, at).await?;
         let position = self.note(call, &name, Run { at, result }, None).await?;
-        Ok(RunScheduleResponse { run: Some(schedules::run(&name, Run { at, result }, None)), position: Some(position) })
+        let run = schedules::run(&name, Run { at, result }, None);
+        audit::created(&run.id);
+        Ok(RunScheduleResponse { run: Some(run), position: Some(position) })
     }
 
     /// Notes what became of a run.

@@ -22,6 +22,8 @@ pub struct Actor {
     pub who: Option<Caller>,
     /// The API key, if the request showed one.
     pub key: Option<KeyId>,
+    /// Whether the certificate is for another key than the user's. Then whoever has the CA's key has chosen the user.
+    pub has_unknown_key: bool,
     pub from: Option<IpAddr>,
 }
 
@@ -105,7 +107,11 @@ impl Line {
             node,
             who: self.by.who.map(|who| who.to_string()),
             name: name.map(str::to_owned),
-            by: self.by.key.map(|key| format!("api_key/{key}")),
+            by: self
+                .by
+                .key
+                .map(|key| format!("api_key/{key}"))
+                .or_else(|| self.by.has_unknown_key.then(|| "ca_key".to_owned())),
             from: self.by.from,
             did: self.did.text(),
             action: self.action.map(str::to_owned),

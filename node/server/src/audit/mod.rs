@@ -185,22 +185,22 @@ pub fn made(outcome: &Outcome) {
                 line.many = true;
                 line.submitted += 1;
                 line.on.get_or_insert_with(|| job.to_string());
-                name_retry(line, job);
             }
-            Outcome::PipelineCreated { pipeline, .. } => name_retry(line, pipeline),
             Outcome::Enrolled { issued, .. } => line.on = Some(issued.to_string()),
             _ => {}
         });
     });
 }
 
-/// Names the first object that a retry creates.
-fn name_retry(line: &mut Line, created: impl std::fmt::Display) {
-    if line.action == Some(object::RETRY)
-        && let Some(on) = line.on.as_mut().filter(|on| !on.contains(object::RETRIED_AS))
-    {
-        *on = format!("{on}{}{created}", object::RETRIED_AS);
-    }
+/// Notes the job or pipeline that the present request has created from its object, as a retry or the run of a schedule.
+pub fn created(id: &str) {
+    let _ = CURRENT.try_with(|entry| {
+        entry.change(|line| {
+            if let Some(on) = line.on.as_mut().filter(|on| !id.is_empty() && on.as_str() != id) {
+                *on = [on.as_str(), object::CREATED_AS, id].concat();
+            }
+        });
+    });
 }
 
 /// The answers to an upload or a stream of submissions. The latter are made while they are read, so they need the request's entry.

@@ -8,9 +8,8 @@ use hodei_state::{
     ids::{Caller, UserId},
 };
 
-/// The action that creates an object from the one that its line is about. The line then says `OLD, as NEW`.
-pub const RETRY: &str = "retry";
-pub const RETRIED_AS: &str = ", as ";
+/// Stands between an object and the one that the request creates from it.
+pub const CREATED_AS: &str = ", as ";
 
 /// The name or the id of the object that a person's command changes. `None` if the outcome says it.
 pub fn of(state: &State, command: &Command) -> Option<String> {
@@ -90,8 +89,6 @@ pub fn action(command: &Command) -> Option<&'static str> {
             AccessCommand::SetSecretUsers { .. } => "allow",
             _ => return None,
         },
-        Command::RetryJob { .. } => RETRY,
-        Command::CreatePipeline(_) if command.object().is_some() => RETRY,
         Command::DrainWorker(_) => "drain",
         Command::UndrainWorker { .. } => "undrain",
         Command::RemoveWorker { .. } => "remove",

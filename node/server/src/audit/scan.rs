@@ -196,9 +196,9 @@ fn time_of(text: &[u8]) -> Option<i64> {
 }
 
 /// Whether a field is about the object with this name, id or end of an id. The object comes first in a field, as in
-/// `ID on HOST: make`, `ID[7]` and `user/ID`. The field of a retry is about two objects.
+/// `ID on HOST: make`, `ID[7]` and `user/ID`. `OLD, as NEW` is about two objects.
 fn refers_to(field: &str, wanted: &str) -> bool {
-    field.split(super::object::RETRIED_AS).any(|part| begins_with(part, wanted))
+    field.split(super::object::CREATED_AS).any(|part| begins_with(part, wanted))
 }
 
 fn begins_with(field: &str, wanted: &str) -> bool {

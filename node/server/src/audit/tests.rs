@@ -1,7 +1,7 @@
 //! What a request leaves in the log, from its beginning to the end of its answer.
 
 use futures::StreamExt as _;
-use hodei_state::ids::{Caller, JobId, PipelineId, UserId};
+use hodei_state::ids::{Caller, JobId, UserId};
 
 use super::*;
 
@@ -44,18 +44,22 @@ async fn a_change_has_one_line_with_its_first_object() {
 }
 
 #[tokio::test]
-async fn a_retry_names_what_it_retries_and_the_first_object_that_it_creates() {
-    let pipeline = Outcome::PipelineCreated { pipeline: PipelineId(2), existing: false };
-    for outcomes in [vec![submitted(2)], vec![pipeline, submitted(3)]] {
+async fn a_retry_names_the_old_and_the_new_object() {
+    for (id, expected) in [("new", "old, as new"), ("old", "old"), ("", "old")] {
         let line = line(|| {
             about(|| Some("old".to_owned()));
-            let action = object::action(&Command::RetryJob { job: JobId(2), of: JobId(1) });
-            CURRENT.with(|entry| entry.change(|line| line.action = action));
-            outcomes.iter().for_each(made);
+            created(id);
             http::Response::new(Body::empty())
         });
-        assert_eq!(line.await.on, Some(format!("old, as {}", JobId(2))));
+        assert_eq!(line.await.on.unwrap(), expected);
     }
+}
+
+#[tokio::test]
+async fn a_certificate_for_a_key_that_the_cluster_does_not_know_is_marked() {
+    let line =
+        Line { by: Actor { has_unknown_key: true, ..admin() }, ..line(|| http::Response::new(Body::empty())).await };
+    assert!(line.write(1, None).1.contains(r#""by":"ca_key""#));
 }
 
 #[tokio::test]

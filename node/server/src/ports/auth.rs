@@ -304,6 +304,7 @@ where
     request.extensions_mut().insert(allowed.peer);
     let Some(scope) = allowed.scope else { return inner.call(request).await };
     request.extensions_mut().insert(scope);
+    request.extensions_mut().insert(allowed.ground);
     let is_rpc = operations::is_rpc(request.uri().path());
     if is_rpc {
         let registry = registry.clone();
@@ -431,6 +432,7 @@ fn actor<T>(request: &http::Request<T>) -> Actor {
     Actor {
         who: extensions.get::<Peer>().map(|peer| peer.caller).or(certified),
         key: extensions.get::<KeyId>().copied(),
+        has_unknown_key: extensions.get::<Option<Ground>>() == Some(&Some(Ground::CaInUse)),
         from: extensions.get::<ConnInfo>().and_then(|info| info.from),
     }
 }

@@ -115,6 +115,11 @@ impl State {
                  upgrade them, or use --force"
             )));
         }
+        // The token of a worker that was wanted before the CA retired may name it. Its agent could only fail, so its pool replaces it.
+        let coming = self.made_workers().filter(|made| made.is_coming() && made.wanted_at <= ca.changed_at);
+        for worker in coming.filter(|_| ca.state == CaState::Retired).map(|made| made.id).collect::<Vec<_>>() {
+            self.release_worker(worker)?;
+        }
         self.put_ca(ClusterCa { state: CaState::Removed, key: None, changed_at: self.stamp(), ..ca });
         Ok(Outcome::Done)
     }

@@ -7,6 +7,7 @@ use crate::{
     ids::{Caller, ClusterId, NodeId, Role, TokenId, UserId, WorkerId},
     invalid::check,
     outcome::{Outcome, Refusal},
+    provider::{MadeWorker, POOL_SHAPES_LEVEL},
     registry::{Identity, Token, TokenUse},
     state::State,
 };
@@ -55,6 +56,11 @@ impl State {
         let token = Token { revoked_at: Some(self.stamp()), ..token.clone() };
         self.put_token(token);
         self.emit(&Event::TokenRevoked { token: id, by: context.caller });
+        // The agent of a pool's worker could only fail without its token, and its jobs with it.
+        let worker = WorkerId(id.0);
+        if self.feature_level() >= POOL_SHAPES_LEVEL && self.made_worker(worker).is_some_and(MadeWorker::is_coming) {
+            self.release_worker(worker)?;
+        }
         Ok(Outcome::Done)
     }
 

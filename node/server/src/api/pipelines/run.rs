@@ -163,7 +163,7 @@ impl Pipelines {
         if run.plan.jobs.is_empty() {
             return Err(error::failed_precondition(format!("all jobs of pipeline {} have succeeded", old.id)));
         }
-        self.start(call, id, None, run, None).await
+        self.start(call, id, None, run, None).await.inspect(|retry| audit::created(&retry.id))
     }
 
     async fn start(
