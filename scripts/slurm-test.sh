@@ -51,7 +51,7 @@ test_requests() {
 }
 
 test_allocation() {
-  local bootstrap='echo "$HODEI_CPUS $HODEI_MEMORY_MB $HODEI_GPUS $HODEI_ENDS_IN ${PRIVATE:-} $*"; '$ready
+  local job name bootstrap='echo "$HODEI_CPUS $HODEI_MEMORY_MB $HODEI_GPUS $HODEI_ENDS_IN ${PRIVATE:-} $*"; '$ready
   PRIVATE=x SBATCH_PARTITION=none config="$config --time=10" create small 'cpu_millis: 1500' > /dev/null
   config="$config --partition=short --time=60 --time-min=2 --cpus-per-task=6 --mem-per-cpu=100" create large 'cpu_millis: 2000' > /dev/null
   wait_for "the small allocation" runs small
@@ -60,6 +60,10 @@ test_allocation() {
   expect "what Slurm has granted" '6 600 0 [123]??s  --capacity 3' "$(state large '.output[0]')"
   expect "requeueing" '*Requeue=0*' "$(scontrol show job "$(number small)")"
   expect "a filter in the environment" true "$(SQUEUE_PARTITION=short state small '.phase == "running"')"
+  job=$(number small) name=$(state small '.id | split(":")[0]')
+  scontrol update job "$job" JobName=mine
+  expect "a renamed allocation" running "$(state small .phase)"
+  scontrol update job "$job" "JobName=$name"
   destroy small large
 }
 
@@ -70,7 +74,7 @@ test_signals() {
   scancel --batch --signal USR1 "$(number warned)"
   wait_for "a warning to stop the agent" has warned '.exit_code == 9'
   wait_for "the end of the batch script" has alone '.message | contains("FAILED")'
-  expect "an end without proof" running "$(state alone .phase)"
+  expect "an end without proof" 'exited null' "$(state alone '"\(.phase) \(.exit_code)"')"
   destroy warned alone
   # The killed script has not removed its directory.
   rm -r "$scratch"/hodei.*
@@ -134,7 +138,7 @@ test_forgotten() {
   wait_for "squeue to forget" eval "! squeue --noheader --states all --format %A | grep -x $job"
   wait_for "sacct's exit code" has old '.exit_code == 7 and .output == ["broken"]'
   wrap sacct 'echo "Slurm accounting storage is disabled" >&2; exit 1'
-  expect "without accounting" 'exited 143' "$(state old '"\(.phase) \(.exit_code)"')"
+  expect "without accounting" 'exited null' "$(state old '"\(.phase) \(.exit_code)"')"
   expect "a repeated create" "*:$job\"*exited*" "$(create old)"
   unwrap sacct
   destroy old

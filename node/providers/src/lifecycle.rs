@@ -31,7 +31,7 @@ pub trait WorkerLifecycle: Send + Sync {
 
     /// Like [`Self::status`], for a caller that asks again and again. It may wait, so that many workers share one call.
     fn poll<'a>(&'a self, worker: &'a str) -> Answer<'a, Option<Polled>> {
-        let polled = |observed| Polled { observed, cause: FailureKind::AgentFailed };
+        let polled = |observed| Polled { observed, cause: FailureKind::AgentFailed, is_lost: false };
         Box::pin(self.status(worker).map_ok(move |observed| observed.map(polled)))
     }
 

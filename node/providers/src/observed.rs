@@ -38,6 +38,8 @@ pub struct Polled {
     pub observed: Observed,
     /// The kind of failure if the worker has exited before its agent enrolled.
     pub cause: FailureKind,
+    /// Whether the engine has given up on a [`Phase::Running`] worker, with no proof that its processes have ended.
+    pub is_lost: bool,
 }
 
 /// A worker in a list.

@@ -216,6 +216,7 @@ impl Report {
 impl State {
     pub(super) fn polled(self, worker: &str) -> Polled {
         let (cause, blames_agent) = (self.report.cause(), self.report.blames_agent());
+        let is_lost = self.report.has_ended() && self.report.exit_code.is_none();
         let Report { phase, exit_code, out_of_memory, message, mut output, .. } = self.report;
         let phase = match (phase, exit_code) {
             (ReportedPhase::Created, _) => Phase::Created,
@@ -231,7 +232,7 @@ impl State {
             }
             _ => {}
         }
-        Polled { observed, cause }
+        Polled { observed, cause, is_lost }
     }
 }
 
@@ -245,7 +246,8 @@ mod tests {
 
     #[test]
     fn an_end_needs_an_exit_code() {
-        assert_eq!(polled(r#"{"id": "i", "phase": "exited"}"#).observed.phase, Phase::Running);
+        let lost = polled(r#"{"id": "i", "phase": "exited"}"#);
+        assert_eq!((lost.observed.phase, lost.is_lost), (Phase::Running, true));
         let ended = Phase::Exited(Exit { code: 0, out_of_memory: false });
         assert_eq!(polled(r#"{"id": "i", "phase": "exited", "exit_code": 0, "new": 1}"#).observed.phase, ended);
     }

@@ -186,14 +186,15 @@ impl Lifecycle<'_> {
             () = moved_on => return,
             polled = provider.poll(&worker) => polled,
         };
-        let Polled { observed, cause } = match polled {
+        let Polled { observed, cause, is_lost } = match polled {
             Ok(Some(polled)) => polled,
-            Ok(None) if Instant::now() >= watch.missed_at => return self.vanished(made.phase == Phase::Enrolled).await,
+            Ok(None) if Instant::now() >= watch.missed_at => return self.vanished(made, "").await,
             Ok(None) => return,
             Err(failure) => return self.waits(made, watch, &failure.words).await,
         };
         watch.missed_at = Instant::now();
         match observed.phase {
+            Seen::Running if is_lost => self.vanished(made, &observed.words).await,
             Seen::Running if made.phase == Phase::Created => {
                 self.report(Phase::Started, None, Some(&observed.words)).await;
             }
@@ -221,12 +222,12 @@ impl Lifecycle<'_> {
         }
     }
 
-    /// Somebody has removed the worker from its engine. This proves nothing about its processes, so only leases end its
+    /// The engine has lost the worker, or somebody has removed it. This proves nothing about its processes, so only leases end its
     /// attempts, unless its agent has said that it was told to end. Without attempts, the jobs that wait for this worker need
     /// another one.
-    async fn vanished(&self, enrolled: bool) {
-        if !enrolled {
-            let message = "somebody has removed it from its engine".to_owned();
+    async fn vanished(&self, made: &MadeWorker, words: &str) {
+        if made.phase != Phase::Enrolled {
+            let message = one_line(if words.is_empty() { "somebody has removed it from its engine" } else { words });
             return self.report(Phase::Failed { failure: provider::Failure::StartTimeout, message }, None, None).await;
         }
         let state = self.acting.handle.view().state;

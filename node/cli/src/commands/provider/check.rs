@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use hodei_common::hangup;
 use hodei_objects::json::{Check, CheckStep};
 use hodei_proto::v1::{
     self, GetProviderHealthRequest, GetProviderHealthResponse, GetSchedulingDecisionRequest, JobSpec, QueueJobRequest,
@@ -18,12 +19,17 @@ use uuid::Uuid;
 use crate::{
     Global,
     client::Client,
-    commands::job::{cancel::cancel, explain::waits_for, submit::submit},
+    commands::{
+        job::{cancel::cancel, explain::waits_for, submit::submit},
+        signals::Signals,
+    },
     exit::{CommandResult, Failure, code},
     output::{self, Output},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How much longer than the check its job waits. The end of the job releases the worker, which the check must not take for success.
+const START_MARGIN: Duration = Duration::from_secs(10);
 /// The image of the worker, unless the user names one.
 const IMAGE: &str = "busybox";
 
@@ -73,15 +79,19 @@ impl Args {
         let needs_image = matches!(provider.kind.as_str(), "docker" | "kubernetes");
         let image = self.image.clone().or_else(|| needs_image.then(|| IMAGE.to_owned())).unwrap_or_default();
         let pool = pool(&self.name);
+        let mut signals = Signals::listen()?;
+        let hung_up =
+            hangup::terminal_closed().map_err(|error| Failure::other(format!("cannot listen for signals: {error}")))?;
         set_pool(&client, &pool, &self.name).await?;
-        let job =
-            submit(&client, SubmitJobRequest { job: Some(request(&pool, image)), ..Default::default() }).await?.id;
+        let job = submit_job(&client, &pool, image, self.within).await?;
         let checked = tokio::select! {
-            checked = timeout(self.within, watch(&client, &self.name, &pool)) => checked,
-            _ = tokio::signal::ctrl_c() => {
-                tidy(&client, &pool, &job).await?;
-                return Err(Failure::other("interrupted"));
-            }
+            checked = timeout(self.within, watch(&client, &self.name, &pool)) => Some(checked),
+            _ = signals.next() => None,
+            () = hung_up => None,
+        };
+        let Some(checked) = checked else {
+            tidy(&client, &pool, &job).await?;
+            return Err(Failure::other("interrupted"));
         };
         let why = if checked.is_err() { why_it_waits(&client, &job).await } else { String::new() };
         let tidied = tidy(&client, &pool, &job).await;
@@ -115,6 +125,20 @@ async fn ask_again(client: &Client, name: &str) -> Result<v1::Provider, Failure>
 async fn why_it_waits(client: &Client, job: &str) -> String {
     let request = GetSchedulingDecisionRequest { job: Some(v1::JobSelector { text: job.to_owned() }), spec: None };
     client.read(&request).await.map(|answer| format!(": {}", waits_for(&answer))).unwrap_or_default()
+}
+
+/// Returns the job's id. If the check is killed, the job ends by itself, and with it the order for a worker.
+async fn submit_job(client: &Client, pool: &str, image: String, within: Duration) -> Result<String, Failure> {
+    let plain = request(pool, image);
+    let mut limited = plain.clone();
+    limited.spec.get_or_insert_default().start_within_ms =
+        within.saturating_add(START_MARGIN).as_millis().try_into().ok();
+    let send = |job| submit(client, SubmitJobRequest { job: Some(job), ..Default::default() });
+    match send(limited).await {
+        Ok(job) => Ok(job.id),
+        // A cluster whose upgrade is not finalized refuses the deadline.
+        Err(_) => Ok(send(plain).await?.id),
+    }
 }
 
 /// A job that does nothing, on a worker of this pool.
