@@ -188,13 +188,13 @@ impl Lifecycle<'_> {
         };
         let Polled { observed, cause, is_lost } = match polled {
             Ok(Some(polled)) => polled,
-            Ok(None) if Instant::now() >= watch.missed_at => return self.vanished(made, "").await,
+            Ok(None) if Instant::now() >= watch.missed_at => return self.vanished(made).await,
             Ok(None) => return,
             Err(failure) => return self.waits(made, watch, &failure.words).await,
         };
         watch.missed_at = Instant::now();
         match observed.phase {
-            Seen::Running if is_lost => self.vanished(made, &observed.words).await,
+            Seen::Running if is_lost => self.lost(made, &observed.words).await,
             Seen::Running if made.phase == Phase::Created => {
                 self.report(Phase::Started, None, Some(&observed.words)).await;
             }
@@ -222,22 +222,26 @@ impl Lifecycle<'_> {
         }
     }
 
-    /// The engine has lost the worker, or somebody has removed it. This proves nothing about its processes, so only leases end its
-    /// attempts, unless its agent has said that it was told to end. Without attempts, the jobs that wait for this worker need
-    /// another one.
-    async fn vanished(&self, made: &MadeWorker, words: &str) {
-        if made.phase != Phase::Enrolled {
-            let message = one_line(if words.is_empty() { "somebody has removed it from its engine" } else { words });
-            return self.report(Phase::Failed { failure: provider::Failure::StartTimeout, message }, None, None).await;
+    /// Somebody has removed the worker from its engine. Its attempts have ended if its agent has said that it was told to end.
+    async fn vanished(&self, made: &MadeWorker) {
+        let has_ended = said_goodbye(&self.acting.handle.view().state, self.id);
+        if !has_ended {
+            return self.lost(made, "somebody has removed it from its engine").await;
         }
-        let state = self.acting.handle.view().state;
-        if said_goodbye(&state, self.id) {
-            tracing::info!(worker = %self.id, "a worker was stopped and removed from its engine externally");
-            let message = "its worker was removed".to_owned();
-            let command = Command::WorkerExited { worker: self.id, message, more: More::default() };
-            self.acting.commit(command).await;
-        } else if state.live_attempts(self.id).next().is_none() {
-            tracing::info!(worker = %self.id, "a worker was removed from its engine externally");
+        tracing::info!(worker = %self.id, "a worker was stopped and removed from its engine externally");
+        let message = "its worker was removed".to_owned();
+        self.acting.commit(Command::WorkerExited { worker: self.id, message, more: More::default() }).await;
+    }
+
+    /// The engine has no proof that the worker's processes have ended, so only leases end its attempts. Without attempts, the jobs
+    /// that wait for this worker need another one.
+    async fn lost(&self, made: &MadeWorker, why: &str) {
+        let is_idle = self.acting.handle.view().state.live_attempts(self.id).next().is_none();
+        if made.phase != Phase::Enrolled {
+            self.report(Phase::Failed { failure: provider::Failure::StartTimeout, message: one_line(why) }, None, None)
+                .await;
+        } else if is_idle {
+            tracing::info!(worker = %self.id, why, "an engine has lost a worker");
             self.acting.commit(Command::ReleaseWorker { worker: self.id, more: More::default() }).await;
         }
     }
