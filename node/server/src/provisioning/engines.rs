@@ -86,7 +86,7 @@ impl Engines {
 }
 
 /// The settings of a provider that name secrets, each with the name of its secret.
-fn secret_settings(provider: &Provider) -> impl Iterator<Item = (&'static str, &str)> {
+pub fn secret_settings(provider: &Provider) -> impl Iterator<Item = (&'static str, &str)> {
     let known = Kind::named(&provider.kind).map_or(&[][..], |kind| kind.settings);
     known
         .iter()

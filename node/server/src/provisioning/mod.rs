@@ -41,6 +41,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use self::engines::Engines;
+pub use self::engines::secret_settings;
 pub use self::{
     addresses::WorkerListeners,
     agents::Agents,

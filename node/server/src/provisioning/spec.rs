@@ -93,7 +93,7 @@ impl Provisioner {
     /// The user and password for the image's registry, if the cluster has a secret for its host.
     async fn credential(&self, state: &State, image: &str) -> Result<Option<Credential>, Failure> {
         let name = hodei_state::access::registry_secret(image);
-        let Some(named) = state.secret_named(&name) else { return Ok(None) };
+        let Some(named) = state.secret_named(&name).filter(|_| !image.is_empty()) else { return Ok(None) };
         let denied = |why| Failure::new(FailureKind::ImageDenied, why);
         let secret = match state.secret_link(named.id) {
             None => engines::secret(&self.key_ring, state, &name).map_err(denied)?,
