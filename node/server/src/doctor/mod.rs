@@ -9,6 +9,7 @@ pub mod alerts;
 mod archive;
 mod cut_off;
 mod local;
+mod providers;
 mod rights;
 mod rules;
 mod schedules;
@@ -29,8 +30,8 @@ use parking_lot::Mutex;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-pub use self::cut_off::is_cut_off;
 use self::{alerts::AlertHistory, local::LocalChecks, rules::Facts, schedules::Definitions};
+pub use self::{cut_off::is_cut_off, providers::orphaned_providers};
 use crate::{
     archive::Archive,
     backup::Backups,
@@ -148,6 +149,7 @@ impl Doctor {
         };
         let mut findings = rules::examine(&facts);
         findings.extend(reported);
+        findings.extend(orphaned_providers(&view.state));
         findings.extend(secret_sources::examine(&peers.warnings, me));
         findings.extend(self.definitions.findings());
         findings.sort_by(|one, other| {

@@ -1,9 +1,12 @@
 //! Commands for the cluster's CAs: add, use and remove. Each may be repeated.
 
+use std::iter;
+
 use super::Result;
 use crate::{
     ca::{CaNumber, CaRequest, CaState, ClusterCa, FIRST_CA, MAX_BYTES, MAX_CAS, MAX_ISSUERS},
     command::{AddCa, CaChange},
+    ids::Millis,
     invalid::{Invalid, check},
     more::More,
     outcome::{Outcome, Refusal},
@@ -94,7 +97,22 @@ impl State {
             self.put_ca(ClusterCa { state: CaState::Retired, changed_at, ..former });
         }
         self.put_ca(ClusterCa { state: CaState::InUse, changed_at, ..ca });
+        // A token works only if cross certificates lead from its CA to the one in use.
+        let signers: Vec<_> =
+            iter::successors(Some(number), |ca| Some(self.ca(*ca)?.cross.as_ref()?.signed_by)).collect();
+        let left_behind = self.cas().filter(|ca| ca.state == CaState::Retired && !signers.contains(&ca.number));
+        if let Some(retired_at) = left_behind.map(|ca| ca.changed_at).max() {
+            self.release_coming_workers(retired_at)?;
+        }
         Ok(Outcome::Done)
+    }
+
+    /// Has pools replace the workers whose tokens may name a CA that retired at this time and is of no use any more. Their agents
+    /// could only fail, and their jobs with them.
+    fn release_coming_workers(&mut self, retired_at: Millis) -> std::result::Result<(), Refusal> {
+        let coming = self.made_workers().filter(|made| made.is_coming() && made.wanted_at <= retired_at);
+        let coming: Vec<_> = coming.map(|made| made.id).collect();
+        coming.into_iter().try_for_each(|worker| self.release_worker(worker).map(drop))
     }
 
     fn remove_ca(&mut self, number: CaNumber, force: bool) -> Result {
@@ -115,10 +133,8 @@ impl State {
                  upgrade them, or use --force"
             )));
         }
-        // The token of a worker that was wanted before the CA retired may name it. Its agent could only fail, so its pool replaces it.
-        let coming = self.made_workers().filter(|made| made.is_coming() && made.wanted_at <= ca.changed_at);
-        for worker in coming.filter(|_| ca.state == CaState::Retired).map(|made| made.id).collect::<Vec<_>>() {
-            self.release_worker(worker)?;
+        if ca.state == CaState::Retired {
+            self.release_coming_workers(ca.changed_at)?;
         }
         self.put_ca(ClusterCa { state: CaState::Removed, key: None, changed_at: self.stamp(), ..ca });
         Ok(Outcome::Done)

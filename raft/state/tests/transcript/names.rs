@@ -53,7 +53,8 @@ pub(super) fn session(name: &str) -> Result<SessionId, Box<dyn Error>> {
 }
 
 pub(super) fn token(name: &str) -> Result<TokenId, Box<dyn Error>> {
-    id(name, 't').map(TokenId)
+    // The token of a pool's worker has the worker's id.
+    id(name, if name.starts_with('w') { 'w' } else { 't' }).map(TokenId)
 }
 
 pub(super) fn secret(name: &str) -> Result<SecretId, Box<dyn Error>> {

@@ -24,7 +24,7 @@ use super::Cluster;
 use crate::{
     api::Call,
     audit, describe,
-    doctor::{Severity, is_cut_off},
+    doctor::{Severity, is_cut_off, orphaned_providers},
     error,
     members::peers::hello,
 };
@@ -260,6 +260,7 @@ impl Cluster {
         if left > 0 && left % 2 == 0 {
             warnings.push(even("members", left));
         }
+        warnings.extend(orphaned_providers(&self.handle.view().state).into_iter().map(|finding| finding.message));
         Ok(RemoveResponse { warnings, position: Some(position) })
     }
 
