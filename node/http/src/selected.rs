@@ -53,7 +53,9 @@ pub async fn job(api: &Api, call: Call, text: &str) -> Result<JobId, Failed> {
 /// The error about the parameter, unless the cluster cannot answer now.
 fn refused(field: &'static str, status: Status) -> Failed {
     match status.code() {
-        Code::NotFound | Code::InvalidArgument | Code::FailedPrecondition => Failed::invalid(field, status.message()),
+        Code::NotFound | Code::InvalidArgument | Code::FailedPrecondition => {
+            Failed::invalid(field, format!("one {field} ({})", status.message()))
+        }
         _ => status.into(),
     }
 }

@@ -41,7 +41,7 @@ export const bytes = (value) => (value < 1024 ? `${value} B` : value < 2 ** 20 ?
 
 export const cores = (millis) => trim(millis / 1000);
 
-const trim = (value) => String(Math.round(value * 10) / 10);
+const trim = (value) => whole.format(Math.round(value * 10) / 10);
 
 /** `admin/0199…00ad` as `admin …00ad`. */
 export function who(party) {

@@ -71,7 +71,7 @@ export function jobs(view) {
   const list = () => {
     if (page.items.length) return jobTable(page.items, chosen, draw);
     if (page.problem) return empty("No job can match these filters.", page.problem);
-    if (page.next_cursor) return empty("None of these jobs matches the filters.", "Older jobs are on the next page.");
+    if (page.next_cursor) return empty("No job on this page matches the filters.", "Older jobs are on the next page.");
     return Object.keys(filter).length
       ? empty("No job matches these filters.", el("a", { href: route.to("jobs") }, "Show all jobs"))
       : empty("There are no jobs yet.", el("a", { href: route.to("submit") }, "Submit the first one"), " or run ",
