@@ -26,7 +26,7 @@ use tonic::Status;
 use zeroize::Zeroizing;
 
 use super::Call;
-use crate::{describe, error, secret_sources::Sources, secrets::KeyRing, size};
+use crate::{describe, error, provisioning::secret_settings, secret_sources::Sources, secrets::KeyRing, size};
 
 /// How many uses are listed if the request has no limit.
 const LISTED: u32 = 100;
@@ -110,7 +110,13 @@ impl Secrets {
             return Err(error::not_found(error::code::UNKNOWN_SECRET, format!("no secret {wanted}")));
         };
         let (_, position) = call.commit(&self.handle, Command::RemoveSecret { secret: secret.id }).await?;
-        let warnings = crate::definitions::warnings(&self.handle, &view.state, &position).await;
+        let mut warnings = crate::definitions::warnings(&self.handle, &view.state, &position).await;
+        let needing =
+            view.state.providers().filter(|provider| secret_settings(provider).any(|(_, name)| name == wanted));
+        warnings.extend(
+            needing
+                .map(|provider| format!("provider {} needs the secret {wanted}, which does not exist", provider.name)),
+        );
         Ok(RemoveSecretResponse { position: Some(position), warnings })
     }
 
