@@ -100,6 +100,17 @@ test_user_data() {
   expect "too much user data" 'refused: *16 KB*' "$(create large)"
 }
 
+# The provider cannot find an instance without its tags, so the instance has to end by itself.
+test_untagged() {
+  local job
+  ec2_faults '{}'
+  start_node "$config" --max 1 --fixed-size --cpu 1 --memory 1GiB --idle 10s
+  job=$(hodei job submit --output quiet -- true)
+  hodei job wait --timeout 3m "$job" > /dev/null || die "the job has failed: $(hodei job explain "$job")"
+  ec2_api delete_tags "{\"Resources\": [\"$(live)\"], \"Tags\": [{\"Key\": \"hodei:worker\"}]}" > /dev/null
+  wait_for "the instance to terminate itself" nothing_is_left
+}
+
 # All instances are terminated under running tasks, as at a spot interruption. The first task outlasts its agent's drain.
 test_proof() {
   ec2_faults '{}'
@@ -112,5 +123,5 @@ test_proof() {
   wait_for "the end of all instances" nothing_is_left
 }
 
-(($# > 0)) || set -- suite requests shapes errors lost_answer user_data proof
+(($# > 0)) || set -- suite requests shapes errors lost_answer user_data untagged proof
 run_steps "$@"
