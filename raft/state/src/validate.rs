@@ -144,6 +144,18 @@ fn resources(resources: &Resources) -> Result<(), Invalid> {
     check(architecture, "resources.architecture", "1 to 32 bytes, for example x86_64")
 }
 
+/// Checks that an agent of the pool could start and register with its labels. `apply` checks less, as old entries require.
+///
+/// # Errors
+/// The label that no agent can have.
+pub fn pool_labels(pool: &crate::command::PutPool) -> Result<(), Invalid> {
+    check(!pool.labels.keys().any(|key| key.starts_with('-')), "labels", "keys that do not start with a hyphen")?;
+    let mut all = pool.labels.clone();
+    all.insert(crate::provider::Pool::LABEL.to_string(), pool.name.clone());
+    all.insert("hodei.agent".to_string(), crate::agent::FILES.to_string());
+    labels(&all)
+}
+
 fn labels(labels: &BTreeMap<String, String>) -> Result<(), Invalid> {
     check(labels.len() <= MAX_LABELS, "labels", "at most 64")?;
     for (key, value) in labels {

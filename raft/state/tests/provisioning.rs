@@ -14,6 +14,7 @@ use hodei_state::{
     provision,
     registry::{AgentInfo, Capacity, SessionRef},
     spec::{Body, JobSpec, Resources, defaults},
+    validate,
 };
 use proptest::prelude::*;
 
@@ -41,20 +42,7 @@ impl Batch {
         let (name, kind) = ("batch".to_string(), "custom".to_string());
         let provider = PutProvider { name: name.clone(), kind, settings: [].into(), node: None, more: More::default() };
         world.apply(ADMIN, Command::PutProvider(Box::new(provider)));
-        let pool = PutPool {
-            name: name.clone(),
-            providers: vec![name],
-            image: None,
-            allowed_images: Vec::new(),
-            size: ORDERED,
-            labels: [].into(),
-            max,
-            warm: 0,
-            idle_ms: TICK_MS,
-            jobs_per_worker: 0,
-            pull: Pull::Missing,
-            more: More::default().with(Pool::FIXED_SIZE, &true),
-        };
+        let pool = pool(name, max);
         world.apply(ADMIN, Command::PutPool(Box::new(pool)));
         Self { world, fates, queue: BTreeMap::new(), orders: 0 }
     }
@@ -121,6 +109,31 @@ impl Batch {
         let open = OpenSession { on, previous: None, info, adopted: Vec::new(), dead: Vec::new() };
         self.world.apply(Caller::Agent(worker), Command::OpenSession(Box::new(open)));
         self.world.apply(NODE, Command::AttachWorker { worker: on, stream: 1, gateway: 1 });
+    }
+}
+
+fn pool(name: String, max: u32) -> PutPool {
+    PutPool {
+        name: name.clone(),
+        providers: vec![name],
+        image: None,
+        allowed_images: Vec::new(),
+        size: ORDERED,
+        labels: [].into(),
+        max,
+        warm: 0,
+        idle_ms: TICK_MS,
+        jobs_per_worker: 0,
+        pull: Pull::Missing,
+        more: More::default().with(Pool::FIXED_SIZE, &true),
+    }
+}
+
+#[test]
+fn a_pool_has_only_labels_that_its_agents_can_have() {
+    for (key, value, is_valid) in [("zone-a", "b=c d", true), ("-a", "", false), ("a", "1\n2", false)] {
+        let pool = PutPool { labels: [(key.to_string(), value.to_string())].into(), ..pool("p".to_string(), 1) };
+        assert_eq!(validate::pool_labels(&pool).is_ok(), is_valid, "{key}={value}");
     }
 }
 

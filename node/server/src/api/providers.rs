@@ -1,7 +1,5 @@
 //! `ProviderManagementService`: providers, pools, and the workers that the cluster provisions.
 
-use std::collections::BTreeMap;
-
 use async_recursion::async_recursion as boxed;
 use hodei_objects::{convert::providers, pool};
 use hodei_proto::v1::{
@@ -12,7 +10,7 @@ use hodei_proto::v1::{
 };
 use hodei_providers::{KINDS, Kind, Settings};
 use hodei_raft::Handle;
-use hodei_state::{command::Command, more::More};
+use hodei_state::{command::Command, more::More, validate};
 use tonic::Status;
 
 use super::Call;
@@ -21,9 +19,6 @@ use crate::{
     describe, error,
     provisioning::Inspector,
 };
-
-/// An agent's labels may have 1 KiB, and it adds some of its own.
-const MAX_POOL_LABEL_BYTES: usize = 800;
 
 #[derive(Clone)]
 pub struct Providers {
@@ -154,7 +149,7 @@ impl Providers {
     pub async fn set_pool(&self, call: Call, request: SetPoolRequest) -> Result<SetPoolResponse, Status> {
         let pool: v1::Pool = request.pool.ok_or_else(|| error::invalid("pool", "a pool"))?;
         let put = pool::put(pool);
-        check_labels(&put.labels)?;
+        validate::pool_labels(&put).map_err(|invalid| error::invalid(invalid.field, invalid.expected))?;
         image::check_pool(&self.handle.view().state, &put.providers, put.image.as_deref())?;
         let (_, position) = call.commit(&self.handle, Command::PutPool(Box::new(put))).await?;
         Ok(SetPoolResponse { position: Some(position) })
@@ -183,34 +178,5 @@ impl Providers {
         let (_, position) = call.commit(&self.handle, command).await?;
         let warnings = definitions::warnings(&self.handle, &before, &position).await;
         Ok(RemovePoolResponse { position: Some(position), warnings })
-    }
-}
-
-/// Rejects labels with which no agent could start or register. The core accepts them, because it applies old entries as they were.
-fn check_labels(labels: &BTreeMap<String, String>) -> Result<(), Status> {
-    let expected = if labels.keys().any(|key| key.starts_with('-') || key.contains('=')) {
-        "keys without `=` or a leading `-`"
-    } else if labels.values().any(|value| value.contains(char::is_control)) {
-        "values without control characters"
-    } else if labels.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() > MAX_POOL_LABEL_BYTES {
-        "at most 800 bytes together"
-    } else {
-        return Ok(());
-    };
-    Err(error::invalid("label", expected))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_pool_has_only_labels_that_its_agents_can_have() {
-        let is_valid = |key: &str, value: &str| check_labels(&[(key.to_owned(), value.to_owned())].into()).is_ok();
-        let long = "x".repeat(MAX_POOL_LABEL_BYTES);
-        assert!(is_valid("zone-a", "b=c d"));
-        for (key, value) in [("-a", ""), ("a=b", ""), ("a", "1\n2"), ("a", long.as_str())] {
-            assert!(!is_valid(key, value), "{key}={value}");
-        }
     }
 }

@@ -32,7 +32,7 @@ fn how(attempt: &Attempt) -> String {
         "result" | "" => "",
         "declined" => " (declined)",
         "expiry" => " (its lease expired)",
-        "dead" => " (found dead by its restarted agent or its provider)",
+        "dead" => " (found dead when the agent restarted, or by its provider)",
         _ => " (in another way)",
     };
     reason_text(reason) + freed
