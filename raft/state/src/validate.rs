@@ -6,10 +6,11 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    codec,
-    command::{CreatePipeline, SubmitJob},
+    agent, codec,
+    command::{CreatePipeline, PutPool, SubmitJob},
     ids::{JobId, PipelineId},
     invalid::check,
+    provider::Pool,
     registry::AgentInfo,
     spec::{Action, Body, Constraint, Execution, Extras, JobSpec, Resources, Retry, SecretRef, defaults},
 };
@@ -148,11 +149,11 @@ fn resources(resources: &Resources) -> Result<(), Invalid> {
 ///
 /// # Errors
 /// The label that no agent can have.
-pub fn pool_labels(pool: &crate::command::PutPool) -> Result<(), Invalid> {
+pub fn pool_labels(pool: &PutPool) -> Result<(), Invalid> {
     check(!pool.labels.keys().any(|key| key.starts_with('-')), "labels", "keys that do not start with a hyphen")?;
     let mut all = pool.labels.clone();
-    all.insert(crate::provider::Pool::LABEL.to_string(), pool.name.clone());
-    all.insert("hodei.agent".to_string(), crate::agent::FILES.to_string());
+    all.insert(Pool::LABEL.to_string(), pool.name.clone());
+    all.insert("hodei.agent".to_string(), agent::FILES.to_string());
     labels(&all)
 }
 
