@@ -60,6 +60,8 @@ enum LeaseState {
 pub struct LeaseTable {
     sent: VecDeque<(u64, Boot)>,
     held: BTreeMap<AttemptKey, Lease>,
+    /// Kept, because it is needed for each message.
+    shortest: Option<Duration>,
     /// The leader has said on this stream that heartbeats may be packed.
     may_pack: bool,
 }
@@ -130,6 +132,7 @@ impl LeaseTable {
     /// granted.
     pub fn adopt(&mut self, key: AttemptKey, lost_after: Duration, deadline: Boot) {
         self.held.insert(key, Lease { lost_after, deadline, state: LeaseState::Running, named_by: 0..0 });
+        self.shortest = self.shortest.into_iter().chain([lost_after]).min();
     }
 
     /// The leader has extended the lease of `key` for heartbeat `sequence`. Returns the new deadline if it has moved.
@@ -184,6 +187,7 @@ impl LeaseTable {
 
     pub fn forget(&mut self, key: AttemptKey) {
         self.held.remove(&key);
+        self.shortest = self.held.values().map(|lease| lease.lost_after).min();
     }
 
     /// The earliest deadline of the running attempts.
@@ -196,7 +200,7 @@ impl LeaseTable {
     /// before it has heard of their end.
     #[must_use]
     pub fn shortest(&self) -> Option<Duration> {
-        self.held.values().map(|lease| lease.lost_after).min()
+        self.shortest
     }
 
     /// The longest `lost_after` of all attempts. After this time without a heartbeat, the leader has given up all of
