@@ -284,9 +284,12 @@ impl Session {
         let stop = self.gateway.background.stop().clone();
         let mut worker = self.gateway.handle.subscribe(Topic::Worker(self.on.worker));
         worker.mark_changed();
-        if let Err(ended) = self.greet(attach).await {
+        if let Err(ended) = self.introduce().await {
             return ended;
         }
+        let mut listed = self.note_listed(attach);
+        let turnstile = self.gateway.turnstile.clone();
+        let mut turn = pin!(turnstile.pass());
         let progress = self.log_progress.clone();
         // All sessions share the token, so each registers with it only once.
         let mut stopped = pin!(stop.cancelled());
@@ -294,6 +297,7 @@ impl Session {
             let due = self.due();
             let step = tokio::select! {
                 () = &mut stopped => Err(SessionEnd::Stopping),
+                () = &mut turn, if !listed.is_empty() => self.resume(std::mem::take(&mut listed)).await,
                 message = inbound.next() => match message {
                     Some(Ok(WorkerMessage { kind: Some(kind) })) => self.take(kind).await,
                     Some(Ok(WorkerMessage { kind: None })) => Ok(()),
@@ -348,15 +352,10 @@ impl Session {
         }
     }
 
-    /// Tells the agent that it is attached, and compares the attempts that it says it has.
-    async fn greet(&mut self, attach: v1::Attach) -> Result<(), SessionEnd> {
-        self.introduce().await?;
-        if attach.attempts.is_empty() {
-            return Ok(());
-        }
-        self.gateway.turnstile.pass().await;
-        let (state, now) = (self.gateway.handle.view().state, Instant::now());
-        for status in &attach.attempts {
+    /// Notes which attempts the agent says that it has, and returns them.
+    fn note_listed(&mut self, v1::Attach { attempts, .. }: v1::Attach) -> Vec<AttemptRef> {
+        let now = Instant::now();
+        for status in attempts {
             let Ok(id) = from_proto::attempt(status.attempt.as_ref()) else { continue };
             let mut attempt = Attempt::new(id, now);
             attempt.said = match status.phase() {
@@ -365,8 +364,19 @@ impl Session {
                 _ => ReportedPhase::Starting,
             };
             attempt.known_last = status.last_sequence;
+            self.attempts.insert(id, attempt);
+        }
+        self.attempts.keys().copied().collect()
+    }
+
+    /// Asks for the logs of the attempts that the agent had when it attached, and compares these attempts with the state.
+    async fn resume(&mut self, listed: Vec<AttemptRef>) -> Result<(), SessionEnd> {
+        let state = self.gateway.handle.view().state;
+        for &id in &listed {
+            let Some(mut attempt) = self.attempts.remove(&id) else { continue };
             if CommittedState::of(&state, self.on, id) != CommittedState::Unknown {
-                if status.last_sequence > 0 || state.log_location(id.job, id.attempt).last.is_some() {
+                let has_log = || attempt.known_last > 0 || state.log_location(id.job, id.attempt).last.is_some();
+                if attempt.file.is_none() && has_log() {
                     self.open_log(&mut attempt, Open::Existing).await;
                 }
                 let from_sequence = attempt.next;
@@ -376,7 +386,7 @@ impl Session {
             self.attempts.insert(id, attempt);
             self.watch(id.job);
         }
-        self.bring_forward(self.attempts.keys().copied().collect()).await
+        self.bring_forward(listed).await
     }
 
     /// Checks that the state still knows this stream as the worker's. If another stream has taken over, this node must

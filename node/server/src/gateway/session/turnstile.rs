@@ -2,13 +2,12 @@
 //!
 //! When a node dies, its agents come to the others, and each has hundreds of attempts to compare. If all their tasks ran at
 //! once, Raft's tasks would wait behind them for longer than an election timeout.
+//!
+//! The wait has no deadline, because the whole crowd would reach it at once. A session serves its stream while it waits.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
-use tokio::{sync::Mutex, task::yield_now, time::timeout};
-
-/// An agent that waits gets no lease extended.
-const MAX_WAIT: Duration = Duration::from_secs(5);
+use tokio::{sync::Mutex, task::yield_now};
 
 /// Lets one task pass each time the runtime has run others; cheap to clone.
 #[derive(Clone, Default)]
@@ -16,9 +15,8 @@ pub struct Turnstile(Arc<Mutex<()>>);
 
 impl Turnstile {
     pub async fn pass(&self) {
-        if let Ok(_turn) = timeout(MAX_WAIT, self.0.lock()).await {
-            yield_now().await;
-        }
+        let _turn = self.0.lock().await;
+        yield_now().await;
     }
 }
 
@@ -28,7 +26,7 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test(start_paused = true)]
+    #[tokio::test]
     async fn other_tasks_run_between_those_that_pass() {
         let (turnstile, passed) = (Turnstile::default(), Arc::new(AtomicUsize::new(0)));
         for _ in 0..100 {
