@@ -13,6 +13,8 @@ const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(50);
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(2);
 /// To spare the nodes, an agent waits for at most this part of its shortest lease.
 const LEASE_SHARE: u32 = 8;
+/// The reconnect window doubles with each round in which no node has served the agent, up to this.
+const MAX_RECONNECT_WINDOW: Duration = Duration::from_secs(30);
 
 /// Connects to a node. The agent uses TLS; tests may use something else.
 pub trait Dial: Send + Sync + 'static {
@@ -176,8 +178,10 @@ impl Servers {
         if !was_attached && !self.failed.is_multiple_of(self.all.len()) {
             return pause;
         }
-        let window =
-            shortest_lease.map_or(self.reconnect_window, |lease| self.reconnect_window.min(lease / LEASE_SHARE));
+        let rounds = (self.failed / self.all.len().max(1)).min(16);
+        let longest =
+            shortest_lease.map_or(MAX_RECONNECT_WINDOW, |lease| MAX_RECONNECT_WINDOW.min(lease / LEASE_SHARE));
+        let window = (self.reconnect_window * (1_u32 << rounds)).min(longest);
         pause + window.mul_f64(rand::rng().random_range(0.0..1.0))
     }
 }
@@ -232,6 +236,14 @@ mod tests {
                 pauses.iter().any(|pause| *pause < window / 4) && pauses.iter().any(|pause| *pause > window * 3 / 4)
             );
         }
+    }
+
+    #[test]
+    fn a_crowd_that_no_node_serves_waits_ever_longer() {
+        let mut servers = Servers::new(vec!["a".to_owned()], &[]);
+        servers.spread(Spread { move_to: String::new(), reconnect_window_ms: 250 });
+        let longest = (0..200).map(|_| servers.lost(Some(Duration::from_secs(120)))).max().unwrap();
+        assert!(longest > Duration::from_secs(10) && longest <= Duration::from_secs(15) + MAX_RECONNECT_DELAY);
     }
 
     #[test]

@@ -63,6 +63,11 @@ const LARGEST_MESSAGE: usize = 64 << 20;
 /// may be cut off, and the agent's leases run out while it waits. The second duration applies once all nodes have been
 /// tried. It is as long as a slow node may need.
 const ATTACH_TIMEOUTS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(5)];
+/// The same in a large cluster. If thousands of agents gave up on a busy node, its work for them would be lost, and they would bring
+/// the same work to the next one.
+pub const PATIENT_ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
+/// An agent with a shorter lease neither moves nor is patient: a node that hangs could cost it its jobs.
+const MIN_PATIENT_LEASE: Duration = Duration::from_secs(60);
 /// How long `UpdateWorkerStatus` may take. A node that cannot be reached delays the end of the agent by no more than
 /// this.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -259,11 +264,21 @@ impl<D: Dial> Session<D> {
     }
 
     async fn dial(&self, server: &str) -> io::Result<Channel> {
-        let is_large = self.servers.lock().is_large();
-        if is_large { self.dialer.dial_patiently(server).await } else { self.dialer.dial(server).await }
+        if self.is_patient() { self.dialer.dial_patiently(server).await } else { self.dialer.dial(server).await }
+    }
+
+    fn has_time(&self) -> bool {
+        self.shared.leases.shortest().is_none_or(|shortest| shortest >= MIN_PATIENT_LEASE)
+    }
+
+    fn is_patient(&self) -> bool {
+        self.has_time() && self.servers.lock().is_large()
     }
 
     fn patience(&self) -> Duration {
+        if self.is_patient() {
+            return PATIENT_ATTACH_TIMEOUT;
+        }
         let [haste, patience] = ATTACH_TIMEOUTS;
         if self.servers.lock().has_untried() { haste } else { patience }
     }

@@ -4,17 +4,14 @@
 //! stream stays open until the new one has replaced it, so the cluster never sees the worker disconnected. Terminals and
 //! transfers of files have connections of their own, and stay where they are.
 
-use std::{future::pending, sync::Arc, time::Duration};
+use std::{future::pending, sync::Arc};
 
 use hodei_proto::v1::{NodeMessage, WorkerMessage, node_message::Kind};
 use tokio::{sync::mpsc, time::timeout};
 use tonic::{Streaming, transport::Channel};
 use tracing::Instrument as _;
 
-use super::{ATTACH_TIMEOUTS, Session, link::Dial};
-
-/// An agent with a shorter lease stays: if the new node hangs, the agent has no stream for a few seconds.
-const MIN_LEASE_DURATION: Duration = Duration::from_secs(30);
+use super::{PATIENT_ATTACH_TIMEOUT, Session, link::Dial};
 
 impl<D: Dial> Session<D> {
     /// Connects to the first of these nodes that answers, and makes it the current one. Never returns if the agent stays.
@@ -30,8 +27,7 @@ impl<D: Dial> Session<D> {
     }
 
     fn may_move(&self) -> bool {
-        !self.shared.roster.is_draining()
-            && self.shared.leases.shortest().is_none_or(|shortest| shortest >= MIN_LEASE_DURATION)
+        !self.shared.roster.is_draining() && self.has_time()
     }
 
     /// Keeps the stream to `server` open until that node ends it. The new node repeats all orders, except those for terminals.
@@ -50,7 +46,6 @@ impl<D: Dial> Session<D> {
                 }
             }
         };
-        let [_, longest] = ATTACH_TIMEOUTS;
-        self.shared.tasks.spawn(timeout(longest, reading).in_current_span());
+        self.shared.tasks.spawn(timeout(PATIENT_ATTACH_TIMEOUT, reading).in_current_span());
     }
 }

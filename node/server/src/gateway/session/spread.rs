@@ -23,8 +23,14 @@ use super::{Gateway, Session, SessionEnd};
 const ROUND_INTERVAL: Duration = Duration::from_secs(3);
 /// A node with no more workers than this keeps them all.
 const FEW_WORKERS: usize = 32;
-/// A node gets as many workers in a round as it has, or this many. So a node that fails to serve them holds up only a few.
-const FIRST_MOVES: usize = 16;
+/// In a round, a node is sent twice as many workers as it has gained in the last one, within these bounds. So the moves to a node that
+/// is slow to take them hold up only a few.
+const MIN_MOVES: usize = 16;
+const MAX_MOVES: usize = 256;
+/// A round moves no further busy worker once it has moved this many attempts. Each attempt costs the new node a few messages.
+const MAX_MOVED_ATTEMPTS: usize = 8_192;
+/// Nobody moves in a round if one in so many workers has lost its connection since the last one.
+const LOSS_SHARE: usize = 50;
 /// A node asks the same agent at most this often.
 const MIN_MOVE_INTERVAL: Duration = Duration::from_secs(30);
 /// A node that was silent for so long is in trouble.
@@ -56,7 +62,8 @@ struct Load {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mobility {
     Idle,
-    Busy,
+    /// With this many attempts.
+    Busy(usize),
     Pinned,
 }
 
@@ -67,6 +74,7 @@ struct Rounds {
     workers: usize,
     /// The destinations of the moves that are left in this round.
     moves: Vec<NodeId>,
+    moved_attempts: usize,
     /// Whether the idle workers have turned out to be too few.
     moves_busy: bool,
     asked: HashMap<WorkerId, Instant>,
@@ -74,7 +82,6 @@ struct Rounds {
 }
 
 /// What earlier rounds have shown of another node.
-#[derive(Default)]
 struct Peer {
     workers: usize,
     /// When it was in trouble last, and for how long after that it gets no workers.
@@ -82,10 +89,11 @@ struct Peer {
 }
 
 impl Peer {
-    /// Returns whether the node may get workers.
-    fn observe(&mut self, load: Load, now: Instant) -> bool {
+    /// Returns how many workers the node may get in this round; `None` if it is on probation.
+    fn observe(&mut self, load: Load, now: Instant) -> Option<usize> {
+        let before = std::mem::replace(&mut self.workers, load.workers);
         // This also shows a node that has restarted between two rounds.
-        let has_lost_workers = load.workers < std::mem::replace(&mut self.workers, load.workers) / 2;
+        let has_lost_workers = load.workers < before / 2;
         if !load.is_well || has_lost_workers {
             let length = match self.probation {
                 Some((at, length)) if now < at + length => length,
@@ -94,7 +102,8 @@ impl Peer {
             };
             self.probation = Some((now, length));
         }
-        self.probation.is_none_or(|(at, length)| now >= at + length)
+        let allowance = (2 * load.workers.saturating_sub(before)).clamp(MIN_MOVES, MAX_MOVES);
+        self.probation.is_none_or(|(at, length)| now >= at + length).then_some(allowance)
     }
 }
 
@@ -104,14 +113,18 @@ impl Rounds {
     }
 
     fn begin(&mut self, me: NodeId, loads: &[Load], now: Instant) {
-        self.began = Some(now);
-        self.workers = loads.iter().map(|load| load.workers).sum();
+        (self.began, self.moved_attempts) = (Some(now), 0);
+        let before = std::mem::replace(&mut self.workers, loads.iter().map(|load| load.workers).sum());
         self.asked.retain(|_, at| now < *at + MIN_MOVE_INTERVAL);
         self.peers.retain(|node, _| loads.iter().any(|load| load.node == *node));
         let own = loads.iter().find(|load| load.node == me).map_or(0, |load| load.workers);
-        let mut others = loads.to_vec();
-        others.retain(|load| load.node != me && self.peers.entry(load.node).or_default().observe(*load, now));
-        let left_over = std::mem::replace(&mut self.moves, moves(own, &others));
+        let observe = |load: &Load| {
+            let peer = self.peers.entry(load.node).or_insert(Peer { workers: load.workers, probation: None });
+            Some((*load, peer.observe(*load, now)?))
+        };
+        let others: Vec<_> = loads.iter().filter(|load| load.node != me).filter_map(observe).collect();
+        let is_calm = self.workers >= before - before / LOSS_SHARE;
+        let left_over = std::mem::replace(&mut self.moves, if is_calm { moves(own, &others) } else { Vec::new() });
         self.moves_busy = !self.moves.is_empty() && (self.moves_busy || !left_over.is_empty());
     }
 
@@ -122,8 +135,10 @@ impl Rounds {
         }
         match mobility() {
             Mobility::Idle => {}
-            Mobility::Busy if self.moves_busy => {}
-            Mobility::Busy | Mobility::Pinned => return None,
+            Mobility::Busy(attempts) if self.moves_busy && self.moved_attempts < MAX_MOVED_ATTEMPTS => {
+                self.moved_attempts += attempts;
+            }
+            Mobility::Busy(_) | Mobility::Pinned => return None,
         }
         self.asked.insert(worker, now);
         Some(self.moves.swap_remove(rand::random_range(0..self.moves.len())))
@@ -137,18 +152,19 @@ impl Rounds {
 }
 
 /// The destinations of one round's moves from a node with `own` workers. Differences up to a tenth of the mean stay.
-fn moves(own: usize, others: &[Load]) -> Vec<NodeId> {
-    let mean = (own + others.iter().map(|other| other.workers).sum::<usize>()) / (others.len() + 1);
-    if own <= FEW_WORKERS.max(mean) || others.iter().all(|other| own <= other.workers + mean / 10) {
+/// Each of the `others` comes with the most workers that it may get.
+fn moves(own: usize, others: &[(Load, usize)]) -> Vec<NodeId> {
+    let mean = (own + others.iter().map(|(other, _)| other.workers).sum::<usize>()) / (others.len() + 1);
+    if own <= FEW_WORKERS.max(mean) || others.iter().all(|(other, _)| own <= other.workers + mean / 10) {
         return Vec::new();
     }
-    let lacking = || others.iter().filter(|other| other.workers < mean);
-    let all_lack: usize = lacking().map(|other| mean - other.workers).sum();
-    let share = |other: &Load| {
+    let lacking = || others.iter().filter(|(other, _)| other.workers < mean);
+    let all_lack: usize = lacking().map(|(other, _)| mean - other.workers).sum();
+    let share = |&(other, allowance): &(Load, usize)| {
         let lack = mean - other.workers;
-        ((own - mean) * lack).div_ceil(all_lack).min(lack).min(other.workers.max(FIRST_MOVES))
+        std::iter::repeat_n(other.node, ((own - mean) * lack).div_ceil(all_lack).min(lack).min(allowance))
     };
-    lacking().flat_map(|other| std::iter::repeat_n(other.node, share(other))).collect()
+    lacking().flat_map(share).collect()
 }
 
 impl Gateway {
@@ -196,7 +212,7 @@ impl Session {
                 return Mobility::Pinned;
             }
         }
-        if self.attempts.is_empty() { Mobility::Idle } else { Mobility::Busy }
+        if self.attempts.is_empty() { Mobility::Idle } else { Mobility::Busy(self.attempts.len()) }
     }
 }
 

@@ -81,7 +81,7 @@ fn a_fleet_becomes_even_and_then_rests_also_after_a_node_has_returned() {
         let mut fleet = Fleet::new(nodes, rng.random_range(250..800), seed);
         for agent in &mut fleet.agents {
             agent.obeys = rng.random_ratio(19, 20);
-            agent.mobility = if rng.random() { Mobility::Idle } else { Mobility::Busy };
+            agent.mobility = if rng.random() { Mobility::Idle } else { Mobility::Busy(1) };
         }
         for _ in 0..2 {
             fleet.agents.shuffle(&mut fleet.rng);
@@ -111,7 +111,7 @@ fn nobody_moves_in_a_small_cluster() {
 fn busy_workers_move_only_if_the_idle_ones_are_too_few() {
     for (busy, moved) in [(90, false), (200, true)] {
         let mut fleet = Fleet::new(3, 300, 0);
-        fleet.agents[..busy].iter_mut().for_each(|agent| agent.mobility = Mobility::Busy);
+        fleet.agents[..busy].iter_mut().for_each(|agent| agent.mobility = Mobility::Busy(1));
         fleet.agents[..50].iter_mut().for_each(|agent| agent.mobility = Mobility::Pinned);
         fleet.run(10);
         assert!(fleet.is_even() && fleet.agents[..50].iter().all(|agent| agent.moves == 0), "{:?}", fleet.counts());
@@ -135,4 +135,20 @@ fn a_node_that_keeps_restarting_gets_workers_ever_more_seldom() {
         })
         .collect();
     assert_eq!(waits, [5, 8, 15, 28, 55]);
+}
+
+#[test]
+fn moves_are_few_if_they_are_costly_or_fail_and_pause_if_workers_lose_their_nodes() {
+    let mut fleet = Fleet::new(2, 1_000, 0);
+    fleet.agents.iter_mut().for_each(|agent| agent.mobility = Mobility::Busy(MAX_MOVED_ATTEMPTS / 20 + 1));
+    fleet.run(4);
+    assert_eq!(fleet.moves(), MIN_MOVES + 20 + 20);
+    fleet.agents.truncate(900);
+    fleet.run(1);
+    assert_eq!(fleet.moves(), MIN_MOVES + 20 + 20);
+
+    let mut fleet = Fleet::new(2, 1_000, 0);
+    fleet.agents.iter_mut().for_each(|agent| agent.obeys = false);
+    fleet.run(4);
+    assert_eq!(fleet.nodes[0].asked.len(), 4 * MIN_MOVES);
 }
