@@ -20,6 +20,7 @@ use crate::{error::Exit, session::link::Dial};
 
 /// How long it may take to reach a node, for the handshake, and until the node has let the agent in.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const PATIENT_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a node is pinged. If a node does not answer a ping within [`PING_TIMEOUT`], the connection is closed.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
@@ -61,7 +62,8 @@ impl Dial for TlsDialer {
     async fn dial_for_files(&self, address: &str) -> io::Result<Channel> {
         let config = Arc::clone(&self.config.borrow());
         let endpoint = endpoint()?.keep_alive_timeout(FILES_PING_TIMEOUT).keep_alive_while_idle(false);
-        connect_as(address, config, endpoint.initial_connection_window_size(FILES_CONNECTION_WINDOW)).await
+        connect_as(address, config, endpoint.initial_connection_window_size(FILES_CONNECTION_WINDOW), CONNECT_TIMEOUT)
+            .await
     }
 }
 
@@ -83,19 +85,24 @@ pub fn enrolling_config(token: &Token) -> Result<(Arc<ClientConfig>, Arc<NodeVer
 
 /// Connects to a node and waits until it has let this agent in. An error says in one line why there is no connection.
 pub async fn connect(address: &str, config: Arc<ClientConfig>) -> io::Result<Channel> {
-    connect_as(address, config, endpoint()?).await
+    connect_as(address, config, endpoint()?, CONNECT_TIMEOUT).await
 }
 
 /// The same for a node of a large cluster.
 pub async fn connect_patiently(address: &str, config: Arc<ClientConfig>) -> io::Result<Channel> {
     let endpoint =
         endpoint()?.http2_keep_alive_interval(PATIENT_PING_INTERVAL).keep_alive_timeout(PATIENT_PING_TIMEOUT);
-    connect_as(address, config, endpoint).await
+    connect_as(address, config, endpoint, PATIENT_CONNECT_TIMEOUT).await
 }
 
-async fn connect_as(address: &str, config: Arc<ClientConfig>, endpoint: Endpoint) -> io::Result<Channel> {
+async fn connect_as(
+    address: &str,
+    config: Arc<ClientConfig>,
+    endpoint: Endpoint,
+    within: Duration,
+) -> io::Result<Channel> {
     let name = ServerName::try_from(ANY_NODE).map_err(io::Error::other)?;
-    let connected = connection::dial(address, name, config, CONNECT_TIMEOUT).await;
+    let connected = connection::dial(address, name, config, within).await;
     over_as(TokioIo::new(connected.map_err(|error| ConnectError::of(&error))?), endpoint).await
 }
 
