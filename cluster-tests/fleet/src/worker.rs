@@ -1,4 +1,5 @@
-//! The session of one simulated worker. It opens, serves and moves its stream as `hodei_agent::session` does.
+//! The session of one simulated worker. It opens, serves and moves its stream as `hodei_agent::session` does with leases of
+//! the default length.
 
 use std::{error::Error, future::pending, rc::Rc, time::Duration};
 
@@ -7,7 +8,10 @@ use hodei_agent::{
     ISOLATION, KIND, LIMITS,
     clock::Boot,
     error::Exit,
-    session::link::{Dial as _, Servers, VERSION},
+    session::{
+        PATIENT_ATTACH_TIMEOUT,
+        link::{Dial as _, Servers, VERSION},
+    },
     trust::{
         identity::Identity,
         tls::{TlsDialer, client_config},
@@ -123,7 +127,11 @@ impl Worker {
             None => dial(&self.dialer, &server, self.servers.is_large()).await?,
         };
         let mut client = WorkerAgentServiceClient::new(channel).max_decoding_message_size(usize::MAX);
-        let patience = ATTACH_TIMEOUTS[usize::from(!self.servers.has_untried())];
+        let patience = if self.servers.is_large() {
+            PATIENT_ATTACH_TIMEOUT
+        } else {
+            ATTACH_TIMEOUTS[usize::from(!self.servers.has_untried())]
+        };
         if !self.is_registered {
             timeout(patience, client.register(self.registration.clone())).await??;
             self.is_registered = true;
@@ -196,7 +204,7 @@ impl Worker {
         self.leaving = JoinSet::new();
         self.leaving.spawn_local(async move {
             let _open = outgoing;
-            let _ = timeout(ATTACH_TIMEOUTS[1], async { while receive(&mut incoming).await.is_ok() {} }).await;
+            let _ = timeout(PATIENT_ATTACH_TIMEOUT, async { while receive(&mut incoming).await.is_ok() {} }).await;
         });
         Ok(channel)
     }

@@ -21,7 +21,7 @@ const AGENT_SLOTS: u32 = 2;
 /// The jobs of each worker in [`Part::Check`]. With fewer, their CPU time would be too short for the kernel's clock ticks.
 const CHECK_SLOTS: u32 = 5;
 /// How long workers may take to spread evenly.
-const SPREAD_TIMEOUT: Duration = Duration::from_secs(120);
+const SPREAD_TIMEOUT: Duration = Duration::from_secs(300);
 /// Each node of an even cluster has the mean number of workers, give or take this share of it.
 const MAX_DEVIATION: f64 = 0.2;
 
