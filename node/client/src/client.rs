@@ -258,6 +258,7 @@ impl Client {
                     if refused >= self.count() && !open.may_have_had_effect {
                         return Err(failure);
                     }
+                    open.refusal.clone_from(&failure.message);
                     open.add(false, None, failure.message);
                 }
                 Err(TryError::Retryable { sent, code, why }) => {
@@ -393,6 +394,8 @@ fn classify(server: &str, status: &Status) -> TryError {
 struct FailedTries {
     may_have_had_effect: bool,
     last: String,
+    /// What a server that runs has refused. A server that is down must not hide it.
+    refusal: String,
     code: Option<String>,
 }
 
@@ -408,6 +411,7 @@ impl FailedTries {
 
     fn failure(self, kind: Kind) -> Failure {
         let why = if self.last.is_empty() { "the request timeout is too short".to_owned() } else { self.last };
+        let why = if why.contains(&self.refusal) { why } else { format!("{why}; {}", self.refusal) };
         if kind != Kind::Read && self.may_have_had_effect {
             Failure::unknown(format!("outcome unknown: {why}"))
         } else {
@@ -454,6 +458,12 @@ mod tests {
         for bad in ["", ":5", "a:b", "a:0", "::1", "a b:1", "u@h:1", "http://x:1"] {
             assert_eq!(with_default_port(bad).unwrap_err().exit, 2, "{bad}");
         }
+    }
+
+    #[test]
+    fn a_server_that_is_down_hides_no_refusal() {
+        let tries = FailedTries { last: "n3: down".into(), refusal: "n2: another CA".into(), ..FailedTries::default() };
+        assert!(tries.failure(Kind::Read).message.ends_with("n3: down; n2: another CA"));
     }
 
     fn sent(status: &Status) -> Option<bool> {
