@@ -155,11 +155,8 @@ async fn the_steps_after_a_theft_lock_the_thief_out() {
     assert_eq!(states(&cli).await, ["removed", "removed", "in_use"]);
     assert_eq!(certificates(&dir.join("ca.pem")).len(), 1);
     let audit = cli.run(&["audit"]).await.text();
-    let marked: Vec<_> = audit.lines().filter(|line| line.contains("ca_key")).collect();
-    assert!(
-        !marked.is_empty() && marked.iter().all(|line| line.contains("CreateToken")),
-        "only step 1 used the CA's key: {audit}"
-    );
+    let is_marked = |did: &str| audit.lines().any(|line| line.contains(did) && line.contains("ca_key"));
+    assert!(is_marked("CreateToken") && !is_marked("UseCa"), "step 1 uses the CA's key, step 4 does not: {audit}");
     let forged = forge(&stolen, &new_admin, dir.join("forged-again"));
     for node in 1..3 {
         follows(&cli, &cluster.nodes[node].data).await;

@@ -97,7 +97,9 @@ impl State {
         let Some(extras) = spec.extras.as_ref().filter(|_| self.has_restricted_secrets()) else { return Ok(()) };
         let registry = extras.image.as_deref().map(registry_secret);
         let mut names = extras.secrets.iter().map(|secret| &secret.name).chain(&registry);
-        let is_denied = |users: &[UserId]| user.user().is_none_or(|user| !users.contains(&user));
+        // The jobs of a revoked user continue, and must not get the value that replaces a stolen one.
+        let is_denied =
+            |users: &[UserId]| self.is_revoked(user) || user.user().is_none_or(|user| !users.contains(&user));
         match names.find(|name| self.secret_users(name).is_some_and(is_denied)) {
             Some(name) => {
                 Err(Refusal::Forbidden { why: format!("{} may not use the secret {name}", self.shown(user)) })

@@ -97,16 +97,20 @@ fn only_an_explicit_command_opens_a_secret_to_everybody() {
 }
 
 #[test]
-fn an_attempt_of_a_user_who_was_denied_meanwhile_gets_no_secret() {
-    let mut world = team();
-    world.apply(ADMIN, put(1, "db", Some(&[ANA_ID, BOB_ID])));
-    for (user, job) in [(ANA, 1), (BOB, 2)] {
-        world.apply(user, submit(submission(job, with_secret())));
+fn an_attempt_of_a_user_who_was_denied_or_revoked_meanwhile_gets_no_secret() {
+    for meanwhile in
+        [change(UsersChange::Deny(vec![BOB_ID])), Command::RevokePerson { person: BOB_ID, more: More::default() }]
+    {
+        let mut world = team();
+        world.apply(ADMIN, put(1, "db", Some(&[ANA_ID, BOB_ID])));
+        for (user, job) in [(ANA, 1), (BOB, 2)] {
+            world.apply(user, submit(submission(job, with_secret())));
+        }
+        world.apply(ADMIN, meanwhile);
+        let on = world.state.workers().next().unwrap().session_ref();
+        for job in [1, 2].map(JobId) {
+            world.apply(NODE, Command::Assign { job, attempt: 1, on, heartbeat: 1, choice: Choice::default() });
+        }
+        assert_eq!(world.state.secret_uses().map(|used| used.owner).collect::<Vec<_>>(), [ANA]);
     }
-    world.apply(ADMIN, change(UsersChange::Deny(vec![BOB_ID])));
-    let on = world.state.workers().next().unwrap().session_ref();
-    for job in [1, 2].map(JobId) {
-        world.apply(NODE, Command::Assign { job, attempt: 1, on, heartbeat: 1, choice: Choice::default() });
-    }
-    assert_eq!(world.state.secret_uses().map(|used| used.owner).collect::<Vec<_>>(), [ANA]);
 }

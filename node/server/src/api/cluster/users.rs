@@ -62,7 +62,16 @@ impl Cluster {
         }
         let command = Command::RevokePerson { person, more: More::default() };
         let (_, position) = self.commit(call, command).await?;
-        let warnings = definitions::warnings(&self.handle, &before, &position).await;
+        let mut warnings = definitions::warnings(&self.handle, &before, &position).await;
+        let state = before.clone();
+        let has_jobs = move || {
+            state.jobs_newest_first(None).any(|job| job.owner.user() == Some(person) && !job.state.is_terminal())
+        };
+        if tokio::task::spawn_blocking(has_jobs).await.unwrap_or(true) {
+            warnings.push(format!(
+                "the user's jobs continue, and get the secrets that are for everybody: see `hodei-node job list --user {person}`"
+            ));
+        }
         Ok(RevokeUserResponse { position: Some(position), warnings, user: Some(users::user(&before, person)) })
     }
 
