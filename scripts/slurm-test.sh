@@ -33,6 +33,7 @@ nothing_is_left() { slurm_is_empty && [[ -z $(find "$scratch" "$work/home/.hodei
 test_requests() {
   expect "a short option" 'refused: config: -p: *--partition=gpu' "$(config='-p main' create a)"
   expect "an array" 'refused: config: --array *' "$(config=--array=1-3 create a)"
+  expect "an abbreviation" 'refused: config: --arr *' "$(config=--arr=1-3 create a)"
   expect "a partition" 'refused: sbatch: invalid partition*' "$(config=--partition=none create a)"
   expect "an account" 'not_allowed: sbatch: *Invalid account*' "$(config=--account=none create a)"
   expect "a directory" 'refused: *dir=PATH*' "$(config=dir=/proc/none create a)"
