@@ -159,6 +159,7 @@ kv/data/db#user|has no key user
 secret/private#password|permission denied
 kv/db#password|MOUNT/data/NAME
 kv/data/db|expected PATH#KEY
+kv/data/db?v=1#password|expected ?version=NUMBER
 END
 
 say "==> a namespace, and a revocation that hangs"

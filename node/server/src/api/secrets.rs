@@ -26,7 +26,7 @@ use tonic::Status;
 use zeroize::Zeroizing;
 
 use super::Call;
-use crate::{describe, error, provisioning::secret_settings, secret_sources::Sources, secrets::KeyRing, size};
+use crate::{audit, describe, error, provisioning::secret_settings, secret_sources::Sources, secrets::KeyRing, size};
 
 /// How many uses are listed if the request has no limit.
 const LISTED: u32 = 100;
@@ -105,6 +105,7 @@ impl Secrets {
     ) -> Result<RemoveSecretResponse, Status> {
         let wanted = request.name;
         name(&wanted)?;
+        audit::about(|| Some(wanted.clone()));
         let view = call.view(&self.handle, false).await?;
         let Some(secret) = view.state.secret_named(&wanted) else {
             return Err(error::not_found(error::code::UNKNOWN_SECRET, format!("no secret {wanted}")));

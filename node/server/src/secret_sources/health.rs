@@ -28,8 +28,8 @@ const FAILING_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Errors travel in each Hello.
 const MAX_ERROR_CHARS: usize = 300;
-/// So do the references that fail.
-const MAX_SUSPECTS: usize = 2 * MAX_CALLS;
+/// If so many references of a source fail, the source counts as failing: each further one would cost a worker's slot to find out.
+const MAX_SUSPECTS: usize = MAX_CALLS;
 
 /// The error on each node that has checked; empty: it works.
 type Errors = BTreeMap<NodeId, String>;
@@ -56,7 +56,7 @@ impl Drop for Suspicion<'_> {
     fn drop(&mut self) {
         let Some(suspect) = self.suspect.take() else { return };
         let mut suspects = self.sources.0.suspects.lock();
-        if suspects.len() < MAX_SUSPECTS {
+        if suspects.iter().filter(|(source, _)| *source == suspect.0).count() < MAX_SUSPECTS {
             suspects.insert(suspect);
         }
         self.sources.0.check_now.notify_one();
@@ -76,7 +76,7 @@ impl Sources {
             let mut checked: BTreeMap<String, String> =
                 stream::iter(checks).buffer_unordered(MAX_CALLS).collect().await;
             let failing = self.check_suspects(&checked).await;
-            checked.extend(failing);
+            add_references(&mut checked, &failing);
             for (source, error) in &checked {
                 match (errors.get(source).is_none_or(String::is_empty), error.is_empty()) {
                     (true, false) => tracing::warn!(source, error, "a secret source does not work"),
@@ -141,6 +141,18 @@ impl Sources {
     }
 }
 
+/// Adds the errors of references, by [`reference_key`], to those of the sources.
+fn add_references(errors: &mut BTreeMap<String, String>, failing: &[(String, String)]) {
+    for source in errors.keys().cloned().collect::<Vec<_>>() {
+        let prefix = reference_key(&source, "");
+        let own: Vec<_> = failing.iter().filter(|(key, _)| key.starts_with(&prefix)).cloned().collect();
+        match own.iter().min().filter(|_| own.len() >= MAX_SUSPECTS) {
+            Some((_, error)) => errors.extend([(source, format!("{MAX_SUSPECTS} references fail: {error}"))]),
+            None => errors.extend(own),
+        }
+    }
+}
+
 /// An error as a Hello carries it: short, and not empty.
 fn reported(error: &SourceError) -> String {
     let text: String = error.to_string().chars().take(MAX_ERROR_CHARS).collect();
@@ -199,6 +211,16 @@ mod tests {
             of(&["sealed", "missing", "sealed"]).unwrap(),
             "source vault is down: missing (node 2); sealed (node 1, 3)"
         );
+    }
+
+    #[test]
+    fn many_references_that_fail_count_as_their_source() {
+        let failing =
+            |source, count| (0..count).map(move |n: usize| (reference_key(source, &n.to_string()), "429".to_owned()));
+        let mut errors = ["bao", "vault"].map(|source| (source.to_owned(), String::new())).into();
+        add_references(&mut errors, &failing("bao", 1).chain(failing("vault", MAX_SUSPECTS)).collect::<Vec<_>>());
+        let errors: Vec<_> = errors.iter().map(|(key, error)| (key.as_str(), error.as_str())).collect();
+        assert_eq!(errors, [("bao", ""), ("bao 0", "429"), ("vault", "16 references fail: 429")]);
     }
 
     #[test]

@@ -5,7 +5,7 @@ use hodei_proto::v1::ListSecretUsesRequest;
 
 use crate::{Global, exit::CommandResult, output};
 
-/// List the attempts that received secrets, newest first. The list is kept even after the jobs are removed.
+/// List the attempts that were assigned with secrets, newest first, even if they could not start. The list outlasts the jobs.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  hodei-node secret uses db/password --limit 1000 --output json")]
 pub struct Args {

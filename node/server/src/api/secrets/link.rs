@@ -39,9 +39,14 @@ impl Secrets {
         let command = LinkSecret { secret, name: request.name, source, reference, users, more: More::default() };
         let put = self.commit_put(call, Command::LinkSecret(Box::new(command))).await?;
         let now = Instant::now();
-        let trial = self.sources.read(&link, now + TRIAL_TIMEOUT.min(call.by.saturating_duration_since(now) / 2)).await;
+        let end_by = now + TRIAL_TIMEOUT.min(call.by.saturating_duration_since(now) / 2);
+        let trial = self.sources.read(&link, end_by).await;
         let warning = trial.err().map(|error| match error {
             SourceError::Refused(why) => format!("jobs that use this secret will fail: {why}"),
+            SourceError::Unavailable(_) if Instant::now() >= end_by => {
+                "the link is not checked, because the trial read timed out; attempts wait longer for the source"
+                    .to_owned()
+            }
             SourceError::Unavailable(why) => format!("jobs that use this secret wait until it can be read: {why}"),
         });
         Ok(LinkSecretResponse { version: put.version, position: put.position, warnings: warning.into_iter().collect() })
