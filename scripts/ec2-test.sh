@@ -36,7 +36,7 @@ test_requests() {
   expect "a template" 'refused: *NotFound*' "$(config=${config/=hodei/=none} create a)"
   ec2_template spot 'InstanceMarketOptions: {MarketType: "spot"}'
   expect "a template for spot" 'refused: *spot=*' "$(config=${config/=hodei/=spot} create a)"
-  expect "an image" 'refused: *debian*' "$(create a 'image: "debian"')"
+  expect "an image" 'image_denied: *debian*' "$(create a 'image: "debian"')"
   expect "no agent" 'wrong_architecture: *' "$(create a 'bootstrap: null')"
   expect "a size" 'unschedulable: *8 vCPUs*m5.large*' "$(create a 'cpu_millis: 8000')"
   nothing_is_left || die "a refused request has launched an instance"

@@ -37,7 +37,7 @@ test_requests() {
   expect "a partition" 'refused: sbatch: invalid partition*' "$(config=--partition=none create a)"
   expect "an account" 'not_allowed: sbatch: *Invalid account*' "$(config=--account=none create a)"
   expect "a directory" 'refused: *dir=PATH*' "$(config=dir=/proc/none create a)"
-  expect "an image" 'refused: *debian*' "$(create a 'image: "debian"')"
+  expect "an image" 'image_denied: *debian*' "$(create a 'image: "debian"')"
   expect "no agent" 'wrong_architecture: *' "$(create a 'bootstrap: null')"
   expect "memory" 'unschedulable: sbatch: Memory*' "$(create huge 'memory_bytes: 1e12')"
   expect "the same again" '*"failure": "unschedulable"*' "$(create huge 'memory_bytes: 1e12')"

@@ -122,7 +122,7 @@ async fn a_machine_that_does_not_answer_is_named() {
     );
     let image = WorkerSpec { image: "debian:12".to_owned(), ..spec(&machines, "w1", "") };
     let failure = machines.provider.create(&image, &quietly).await.expect_err("it has no images");
-    assert!(failure.kind == FailureKind::Refused && failure.words.contains("debian:12"), "{failure}");
+    assert!(failure.kind == FailureKind::ImageDenied && failure.words.contains("debian:12"), "{failure}");
 }
 
 /// What a call of `list` comes to if the executable is this script.

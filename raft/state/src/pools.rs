@@ -363,7 +363,9 @@ fn trouble_of(
     if provider.lacked_room(failure) {
         // One that went while the newest try was under way may have been too late for it.
         let went = |made: &MadeWorker| {
-            made.gone_at.filter(|at| (made.assigned > 0 || made.engine_id.is_some()) && *at >= newest.wanted_at)
+            let had_none = matches!(made.phase, Phase::Failed { failure, .. } if provider.lacked_room(failure));
+            let had_room = made.assigned > 0 || (made.engine_id.is_some() && !had_none);
+            made.gone_at.filter(|at| had_room && *at >= newest.wanted_at)
         };
         let of_provider = state.made_workers().filter(|made| made.provider == provider.name);
         next_try = of_provider.filter_map(went).min().map_or(next_try, |went| next_try.min(went.max(at)));

@@ -304,12 +304,12 @@ impl<'a> Provisioner<'a> {
             if left == 0 {
                 return;
             }
-            let (provider, size) = match verdict(state, pool, spec, now) {
+            let (provider, size, is_try) = match verdict(state, pool, spec, now) {
                 PoolVerdict::Serves { provider, size, one: true } if self.is_trying(pool, &provider, size) => continue,
                 PoolVerdict::Serves { provider, size, one } => {
                     // One worker shows whether the next ones would be of use.
                     left = if one { 1 } else { left };
-                    (provider, size)
+                    (provider, size, one)
                 }
                 PoolVerdict::ImageFails { next_try: None, failure, message, first } => {
                     given_up = Some((first, format!("{}: {message}", failure.name())));
@@ -346,7 +346,7 @@ impl<'a> Provisioner<'a> {
             }
             if left > 0 && !self.may_grow(pool) {
                 let per_worker = new_worker().take(needed, left).max(1);
-                self.make_room(pool, spec, class, left.div_ceil(per_worker));
+                self.make_room(pool, spec, class, left.div_ceil(per_worker), is_try);
             }
             given_up = None;
         }
@@ -357,7 +357,7 @@ impl<'a> Provisioner<'a> {
 
     /// Releases workers of a full pool that no job before this class needs. If there are not enough of them, preempts
     /// jobs of lower priority. The pool makes new workers once the old ones are gone.
-    fn make_room(&mut self, pool: &Pool, spec: &JobSpec, class: Class, missing: u64) {
+    fn make_room(&mut self, pool: &Pool, spec: &JobSpec, class: Class, missing: u64, is_try: bool) {
         let state = self.state;
         let there = || state.made_workers().filter(|made| made.pool == pool.name && made.gone_at.is_none());
         let leaving = there().filter(|made| made.is_over() || self.released.contains(&made.id)).count();
@@ -366,8 +366,8 @@ impl<'a> Provisioner<'a> {
             if missing == 0 {
                 return;
             }
-            // Jobs before this call's first one may need what is on its way.
-            let unknown = self.goes_on && is_on_its_way(state, made);
+            // Jobs before this call's first one may need what is on its way. A try is not worth a machine's place in its queue.
+            let unknown = (self.goes_on || (is_try && is_custom(state, made))) && is_on_its_way(state, made);
             let needed = self.needed.contains(&made.id) || self.released.contains(&made.id) || unknown;
             if !needed && state.live_attempts(made.id).next().is_none() {
                 self.released.insert(made.id);

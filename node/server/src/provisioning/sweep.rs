@@ -31,11 +31,14 @@ pub(super) async fn run(acting: Provisioner, name: String, engine: EngineResult)
 /// Lists first and reads the state afterwards. In the other order, a node that stood still could remove a worker that was
 /// wanted after its read. `false`: the state could not be read.
 async fn sweep(acting: &Provisioner, name: &str, engine: &EngineResult, lists: &mut Lists) -> Result<bool, Failure> {
-    let provider = engine.as_deref().map_err(Clone::clone)?;
     let began = Instant::now();
-    let listed = provider.list().await;
+    let listed = async {
+        let provider = engine.as_deref().map_err(Clone::clone)?;
+        provider.list().await.map(|listed| (provider, listed))
+    }
+    .await;
     lists.report(acting, name, listed.as_ref().err(), began).await;
-    let listed = listed?;
+    let (provider, listed) = listed?;
     if listed.is_empty() {
         return Ok(true);
     }

@@ -48,13 +48,13 @@ impl Lists {
     }
 
     /// The inspector reports a first list that fails in time. `create` may fail although lists work, so a success ends only an outage
-    /// of the lists, or an unreachable engine's backoff that has passed.
+    /// of the lists, trouble from before this engine was built, as with an old secret, or an unreachable engine's backoff that has passed.
     fn is_news(&mut self, trouble: Option<&Trouble>, fails: bool, began: Instant, now: Instant) -> bool {
         let has_failed = self.has_failed.replace(fails);
         let Some(trouble) = trouble else { return fails && (has_failed.is_some() || now >= began + ENGINE_TIMEOUT) };
         let (_, since) = *self.seen.insert(self.seen.filter(|(at, _)| *at == trouble.at).unwrap_or((trouble.at, now)));
         let backoff = Duration::from_millis(trouble.next_try.0.saturating_sub(trouble.at.0));
-        !fails && (has_failed == Some(true) || (trouble.failure == Kind::Unreachable && now >= since + backoff))
+        !fails && (has_failed != Some(false) || (trouble.failure == Kind::Unreachable && now >= since + backoff))
     }
 }
 
@@ -82,7 +82,7 @@ mod tests {
     #[test]
     fn a_list_ends_only_trouble_that_it_disproves() {
         assert_eq!(news(Some(Kind::Refused), Duration::ZERO, [true, true, false]), [false, false, true]);
-        assert_eq!(news(Some(Kind::Unreachable), Duration::ZERO, [false; 3]), [false, false, true]);
-        assert_eq!(news(Some(Kind::NotAllowed), Duration::ZERO, [false; 3]), [false; 3]);
+        assert_eq!(news(Some(Kind::Unreachable), Duration::ZERO, [false; 3]), [true, false, true]);
+        assert_eq!(news(Some(Kind::NotAllowed), Duration::ZERO, [false; 3]), [true, false, false]);
     }
 }
