@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Tests deploy/providers/slurm on a real Slurm, which it starts on this machine. Needs root, and takes about ten minutes.
 #
-# usage: scripts/slurm-test.sh [STEP…]     steps: see the last line
+# usage: scripts/slurm-test.sh [STEP…]     steps: see the last lines
 #
 # HODEI_BIN_DIR: use the binaries in this directory instead of building them.
 # HODEI_PROVIDER_TESTS: the built test binary `providers`, instead of building it.
@@ -224,5 +224,6 @@ test_proof() {
   say "200 tasks, $(wc -l < "$work/started") attempts, $(($(sacct --allusers --allocations --noheader | wc -l) - before)) allocations"
 }
 
-(($# > 0)) || set -- suite requests allocation signals secrecy lost_answer limits forgotten outage full_partition taken_away killed_agent proof
+(($# > 0)) ||
+  set -- suite requests allocation signals secrecy lost_answer limits forgotten outage full_partition taken_away killed_agent proof
 run_steps "$@"

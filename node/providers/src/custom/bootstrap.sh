@@ -57,7 +57,8 @@ END
     sleep 5
   done
   rm -f "$part.wgetrc"
-  said=$("$agent" --version 2>&1) || fail "the agent for $architecture does not run on this $(uname -m) machine: $(echo "$said" | head -n 1)"
+  said=$("$agent" --version 2>&1) ||
+    fail "the agent for $architecture does not run on this $(uname -m) machine: $(echo "$said" | head -n 1)"
   export HODEI_DATA_DIR="${HODEI_DATA_DIR:-$dir/data}"
   # The agent subtracts this from --ends-in.
   export HODEI_BOOTSTRAP_SECONDS=$(($(now) - began))
