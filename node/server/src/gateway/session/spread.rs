@@ -141,7 +141,8 @@ impl Rounds {
             Mobility::Busy(_) | Mobility::Pinned => return None,
         }
         self.asked.insert(worker, now);
-        Some(self.moves.swap_remove(rand::random_range(0..self.moves.len())))
+        // The last bits of an id are random, so all destinations get some, also in a round that ends early.
+        Some(self.moves.swap_remove(usize::from(worker.0 as u16) % self.moves.len()))
     }
 
     /// Rounded, so that agents are seldom told a new value.
