@@ -41,6 +41,10 @@ impl Lists {
             return;
         }
         let trouble = state.provider(name).and_then(|provider| provider.trouble.clone());
+        // The inspector asks a built-in engine for more than a list, so its first list disproves nothing.
+        if failure.is_none() && state.provider(name).is_some_and(|provider| !provider.is_custom()) {
+            self.has_failed.get_or_insert(false);
+        }
         drop(state);
         if self.is_news(trouble.as_ref(), failure.is_some(), began, Instant::now()) {
             acting.report_health(name, failure).await;
