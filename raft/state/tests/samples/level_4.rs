@@ -26,7 +26,7 @@ use hodei_state::{
 use super::{ADMIN, History, NODE, level_3::submit};
 
 /// The rolling hash after the whole history.
-pub const HASH: &str = "4ecb1fa54b036afcacd9f56704a1c4a7";
+pub const HASH: &str = "f63e287dfeb4df2594a3c06e522ac9e1";
 
 pub fn history() -> Vec<(u64, Envelope)> {
     let mut history = History { entries: Vec::new() };
