@@ -1,6 +1,6 @@
 //! Reads linked secrets from their sources, such as Vault.
 //!
-//! Each node checks the sources that links name, and tells the others with each Hello ([`health`]). [`Sources::read`] calls a source on
+//! Each node checks the sources that links name, and tells the others with each Hello ([`mod@health`]). [`Sources::read`] calls a source on
 //! this node or, if it does not work here, on a node where it does. So a source is down only if it works on no node. Then the leader
 //! assigns no jobs that need it ([`outages`]). A source may also fail for only one reference. So a node checks each reference whose read
 //! has failed, until it works again, and the same rules hold for it.
