@@ -36,7 +36,7 @@ test_requests() {
   expect "a template" 'refused: *NotFound*' "$(config=${config/=hodei/=none} create a)"
   ec2_template spot 'InstanceMarketOptions: {MarketType: "spot"}'
   expect "a template for spot" 'refused: *spot=*' "$(config=${config/=hodei/=spot} create a)"
-  expect "an image" 'refused: *debian*' "$(create a 'image: "debian"')"
+  expect "an image" 'image_denied: *debian*' "$(create a 'image: "debian"')"
   expect "no agent" 'wrong_architecture: *' "$(create a 'bootstrap: null')"
   expect "a size" 'unschedulable: *8 vCPUs*m5.large*' "$(create a 'cpu_millis: 8000')"
   nothing_is_left || die "a refused request has launched an instance"
@@ -95,9 +95,20 @@ test_user_data() {
   ec2_template prepares "UserData: \"$(base64 --wrap 0 <<< "$script")\""
   config=${config/=hodei/=prepares} create prepared > /dev/null
   wait_for "the instance to terminate itself" nothing_is_left
-  expect "its end" '7 *InstanceInitiatedShutdown*: prepared' "$(state prepared '"\(.exit_code) \(.message)"')"
+  expect "its end" '7 *InstanceInitiatedShutdown*: prepared' "$(state prepared '"\(.exit_code) \(.message): \(.output[-1])"')"
   bootstrap="# $(head -c 20000 /dev/urandom | base64 --wrap 0)"
   expect "too much user data" 'refused: *16 KB*' "$(create large)"
+}
+
+# The provider cannot find an instance without its tags, so the instance has to end by itself.
+test_untagged() {
+  local job
+  ec2_faults '{}'
+  start_node "$config" --max 1 --fixed-size --cpu 1 --memory 1GiB --idle 10s
+  job=$(hodei job submit --output quiet -- true)
+  hodei job wait --timeout 3m "$job" > /dev/null || die "the job has failed: $(hodei job explain "$job")"
+  ec2_api delete_tags "{\"Resources\": [\"$(live)\"], \"Tags\": [{\"Key\": \"hodei:worker\"}]}" > /dev/null
+  wait_for "the instance to terminate itself" nothing_is_left
 }
 
 # All instances are terminated under running tasks, as at a spot interruption. The first task outlasts its agent's drain.
@@ -112,5 +123,5 @@ test_proof() {
   wait_for "the end of all instances" nothing_is_left
 }
 
-(($# > 0)) || set -- suite requests shapes errors lost_answer user_data proof
+(($# > 0)) || set -- suite requests shapes errors lost_answer user_data untagged proof
 run_steps "$@"

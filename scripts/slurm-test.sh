@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Tests deploy/providers/slurm on a real Slurm, which it starts on this machine. Needs root, and takes about ten minutes.
 #
-# usage: scripts/slurm-test.sh [STEP…]     steps: see the last line
+# usage: scripts/slurm-test.sh [STEP…]     steps: see the last lines
 #
 # HODEI_BIN_DIR: use the binaries in this directory instead of building them.
 # HODEI_PROVIDER_TESTS: the built test binary `providers`, instead of building it.
@@ -15,6 +15,7 @@ cd "$(dirname "$0")/.."
 
 stop_engine() { slurm_stop; }
 prepare slurm
+need_all wget:wget pgrep:procps
 slurm_install
 slurm_start "$work/slurm" $((port + 1)) accounting
 readonly scratch=$work/slurm/tmp
@@ -32,10 +33,11 @@ nothing_is_left() { slurm_is_empty && [[ -z $(find "$scratch" "$work/home/.hodei
 test_requests() {
   expect "a short option" 'refused: config: -p: *--partition=gpu' "$(config='-p main' create a)"
   expect "an array" 'refused: config: --array *' "$(config=--array=1-3 create a)"
+  expect "an abbreviation" 'refused: config: --arr *' "$(config=--arr=1-3 create a)"
   expect "a partition" 'refused: sbatch: invalid partition*' "$(config=--partition=none create a)"
   expect "an account" 'not_allowed: sbatch: *Invalid account*' "$(config=--account=none create a)"
   expect "a directory" 'refused: *dir=PATH*' "$(config=dir=/proc/none create a)"
-  expect "an image" 'refused: *debian*' "$(create a 'image: "debian"')"
+  expect "an image" 'image_denied: *debian*' "$(create a 'image: "debian"')"
   expect "no agent" 'wrong_architecture: *' "$(create a 'bootstrap: null')"
   expect "memory" 'unschedulable: sbatch: Memory*' "$(create huge 'memory_bytes: 1e12')"
   expect "the same again" '*"failure": "unschedulable"*' "$(create huge 'memory_bytes: 1e12')"
@@ -50,7 +52,7 @@ test_requests() {
 }
 
 test_allocation() {
-  local bootstrap='echo "$HODEI_CPUS $HODEI_MEMORY_MB $HODEI_GPUS $HODEI_ENDS_IN ${PRIVATE:-} $*"; '$ready
+  local job name bootstrap='echo "$HODEI_CPUS $HODEI_MEMORY_MB $HODEI_GPUS $HODEI_ENDS_IN ${PRIVATE:-} $*"; '$ready
   PRIVATE=x SBATCH_PARTITION=none config="$config --time=10" create small 'cpu_millis: 1500' > /dev/null
   config="$config --partition=short --time=60 --time-min=2 --cpus-per-task=6 --mem-per-cpu=100" create large 'cpu_millis: 2000' > /dev/null
   wait_for "the small allocation" runs small
@@ -59,7 +61,24 @@ test_allocation() {
   expect "what Slurm has granted" '6 600 0 [123]??s  --capacity 3' "$(state large '.output[0]')"
   expect "requeueing" '*Requeue=0*' "$(scontrol show job "$(number small)")"
   expect "a filter in the environment" true "$(SQUEUE_PARTITION=short state small '.phase == "running"')"
+  job=$(number small) name=$(state small '.id | split(":")[0]')
+  scontrol update job "$job" JobName=mine
+  expect "a renamed allocation" running "$(state small .phase)"
+  scontrol update job "$job" "JobName=$name"
   destroy small large
+}
+
+test_signals() {
+  bootstrap='trap "exit 9" TERM; echo ready; while sleep 0.1; do :; done' create warned > /dev/null
+  bootstrap='echo ready; sleep 1; kill -KILL $PPID' create alone > /dev/null
+  wait_for "the allocation" runs warned
+  scancel --batch --signal USR1 "$(number warned)"
+  wait_for "a warning to stop the agent" has warned '.exit_code == 9'
+  wait_for "the end of the batch script" has alone '.message | contains("FAILED")'
+  expect "an end without proof" 'exited null' "$(state alone '"\(.phase) \(.exit_code)"')"
+  destroy warned alone
+  # The killed script has not removed its directory.
+  rm -r "$scratch"/hodei.*
 }
 
 test_secrecy() {
@@ -118,9 +137,9 @@ test_forgotten() {
   sed -i 's/^MinJobAge=.*/MinJobAge=2/' "$SLURM_CONF"
   scontrol reconfigure
   wait_for "squeue to forget" eval "! squeue --noheader --states all --format %A | grep -x $job"
-  wait_for "sacct's exit code" has old '.exit_code == 7 and (.message | endswith("broken"))'
+  wait_for "sacct's exit code" has old '.exit_code == 7 and .output == ["broken"]'
   wrap sacct 'echo "Slurm accounting storage is disabled" >&2; exit 1'
-  expect "without accounting" 'exited 143' "$(state old '"\(.phase) \(.exit_code)"')"
+  expect "without accounting" 'exited null' "$(state old '"\(.phase) \(.exit_code)"')"
   expect "a repeated create" "*:$job\"*exited*" "$(create old)"
   unwrap sacct
   destroy old
@@ -145,9 +164,12 @@ test_outage() {
   destroy kept
 }
 
+# The compute node has wget, but no curl.
 test_full_partition() {
   local blocker job
-  start_node "$config" --max 2 --idle 1s
+  cp --recursive --symbolic-link /usr/bin "$work/without-curl"
+  rm "$work/without-curl/curl"
+  start_node "$config --export=PATH=$work/without-curl" --max 2 --idle 1s
   blocker=$("${user[@]}" sbatch --parsable --exclusive --output /dev/null --wrap 'sleep 1000')
   job=$(hodei job submit --output quiet -- true)
   wait_for "Slurm's reason" explains "$job" 'PENDING (Resources)'
@@ -174,6 +196,24 @@ test_taken_away() {
   wait_for "the end of all allocations" nothing_is_left
 }
 
+# The first agent is killed, as by the OOM killer. Its job must be gone before the second attempt starts, or that one finds the lock held.
+# Each download takes 20 seconds, which the worker's end must allow for.
+test_killed_agent() {
+  local job ours
+  wrap curl 'sleep 20; exec /usr/bin/curl "$@"'
+  start_node "$config --time=5" --max 2 --fixed-size --cpu 1 --memory 1GiB --idle 1s
+  install -m 666 /dev/null "$work/started"
+  job=$(hodei job submit --output quiet -- flock --nonblock "$work/started" \
+    sh -c "echo \$HODEI_ATTEMPT >> $work/started; [ \$HODEI_ATTEMPT != 1 ] || sleep 1000")
+  wait_for "the first attempt" has_started 1
+  unwrap curl
+  ours=$(date +%s --date "$(hodei worker list | grep -oP 'ends \K\S+')")
+  ((ours < $(SLURM_TIME_FORMAT=%s squeue --noheader --format %e) - 20)) || die "the worker does not count its download"
+  kill -KILL "$(pgrep --oldest --full "^$scratch/hodei.*/hodei-agent ")"
+  hodei job wait --timeout 3m "$job" > /dev/null || die "the job has failed: $(hodei job get "$job")"
+  wait_for "the end of all allocations" nothing_is_left
+}
+
 test_proof() {
   local before
   before=$(sacct --allusers --allocations --noheader | wc -l)
@@ -184,5 +224,6 @@ test_proof() {
   say "200 tasks, $(wc -l < "$work/started") attempts, $(($(sacct --allusers --allocations --noheader | wc -l) - before)) allocations"
 }
 
-(($# > 0)) || set -- suite requests allocation secrecy lost_answer limits forgotten outage full_partition taken_away proof
+(($# > 0)) ||
+  set -- suite requests allocation signals secrecy lost_answer limits forgotten outage full_partition taken_away killed_agent proof
 run_steps "$@"

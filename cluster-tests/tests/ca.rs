@@ -154,6 +154,9 @@ async fn the_steps_after_a_theft_lock_the_thief_out() {
     let cli = cluster.cli().with_identity(&new_admin);
     assert_eq!(states(&cli).await, ["removed", "removed", "in_use"]);
     assert_eq!(certificates(&dir.join("ca.pem")).len(), 1);
+    let audit = cli.run(&["audit"]).await.text();
+    let is_marked = |did: &str| audit.lines().any(|line| line.contains(did) && line.contains("ca_key"));
+    assert!(is_marked("CreateToken") && !is_marked("UseCa"), "step 1 uses the CA's key, step 4 does not: {audit}");
     let forged = forge(&stolen, &new_admin, dir.join("forged-again"));
     for node in 1..3 {
         follows(&cli, &cluster.nodes[node].data).await;
@@ -201,8 +204,10 @@ async fn backups_from_before_and_after_a_rotation_are_restored() {
     for command in [&["secret", "rotate-key"][..], &["ca", "add"], &["ca", "use", "2"]] {
         cli.ok(command).await;
     }
-    // Two days later, the agent gets a certificate of the new CA.
+    // Two days later, the agent gets a certificate of the new CA, and a session that the first backup does not have.
+    cluster.agents[0].stop().await;
     clock.set_ahead(2);
+    cluster.start_agent(0).await;
     follows(&cli, &cluster.agents[0].data).await;
     let after = back_up("after").await;
 

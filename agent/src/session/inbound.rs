@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use hodei_proto::v1::{Ack, AttemptRef, CancelAttempt, LeaseExtended, LogWanted, Release, RunJob, node_message::Kind};
+use hodei_proto::v1::{Ack, CancelAttempt, LeaseExtended, LogWanted, Release, RunJob, node_message::Kind};
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
@@ -35,7 +35,7 @@ pub fn obey(shared: &Arc<Shared>, kind: Kind) {
         Kind::LogWanted(wanted) => log_wanted(shared, &wanted),
         Kind::Release(release) => released(shared, &release),
         // The session serves these.
-        Kind::Attached(_) | Kind::OpenTerminal(_) => {}
+        Kind::Attached(_) | Kind::OpenTerminal(_) | Kind::Spread(_) => {}
     }
 }
 
@@ -108,12 +108,9 @@ fn acknowledged(shared: &Shared, ack: &Ack) {
 
 fn lease_extended(shared: &Shared, grants: &LeaseExtended) {
     *shared.answered.lock() = Instant::now();
-    let keys =
-        |refs: &[AttemptRef]| refs.iter().filter_map(|wire| AttemptKey::from_wire(Some(wire))).collect::<Vec<_>>();
     crate::failpoint!("agent::before-extend");
-    let refused = keys(&grants.refused);
-    shared.leases.answered(grants.sequence, &keys(&grants.extended), &refused);
-    for key in refused {
+    shared.leases.answered(grants);
+    for key in grants.refused.iter().filter_map(|wire| AttemptKey::from_wire(Some(wire))) {
         shared.roster.decline_waiting(key, "its lease was refused");
     }
 }

@@ -4,14 +4,18 @@
 //! [`Session::run`] keeps a stream to some node. If the stream breaks, the agent opens one to the next node at once.
 //! The session continues: the agent's certificate identifies it, and each stream has a larger number than the one
 //! before. The agent obeys only the newest stream, because it reads no other. [`outbound`] sends heartbeats and
-//! everything else that the node must know. [`inbound`] acts on the messages of the node.
+//! everything else that the node must know. [`inbound`] acts on the messages of the node. A node with too many
+//! workers asks some to go to another one (`moving`).
 
 mod abandoned;
 pub mod inbound;
 pub mod link;
+mod moving;
 pub mod outbound;
 
 use std::{
+    future::pending,
+    io,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -19,9 +23,10 @@ use std::{
     time::Duration,
 };
 
+use futures::future::BoxFuture;
 use hodei_proto::v1::{
-    Attach, Attached, DrainWorker, NodeMessage, RegisterRequest, UnregisterWorkerRequest, UpdateWorkerStatusRequest,
-    WorkerMessage, node_message, update_worker_status_request::Wish,
+    Attach, Attached, DrainWorker, NodeMessage, OpenTerminal, RegisterRequest, UnregisterWorkerRequest,
+    UpdateWorkerStatusRequest, WorkerMessage, node_message, update_worker_status_request::Wish,
     worker_agent_service_client::WorkerAgentServiceClient, worker_message::Kind,
 };
 use parking_lot::Mutex;
@@ -58,6 +63,11 @@ const LARGEST_MESSAGE: usize = 64 << 20;
 /// may be cut off, and the agent's leases run out while it waits. The second duration applies once all nodes have been
 /// tried. It is as long as a slow node may need.
 const ATTACH_TIMEOUTS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(5)];
+/// The same in a large cluster. If thousands of agents gave up on a busy node, its work for them would be lost, and they would bring
+/// the same work to the next one.
+pub const PATIENT_ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
+/// An agent with a shorter lease neither moves nor is patient: a node that hangs could cost it its jobs.
+const MIN_PATIENT_LEASE: Duration = Duration::from_secs(60);
 /// How long `UpdateWorkerStatus` may take. A node that cannot be reached delays the end of the agent by no more than
 /// this.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -115,6 +125,8 @@ enum StreamEnd {
     Broken(String),
     /// The node refuses this agent.
     Refused(Exit),
+    /// The agent goes to another node, and has this connection to it.
+    Moved(Channel),
 }
 
 impl From<Status> for StreamEnd {
@@ -146,21 +158,26 @@ impl<D: Dial> Session<D> {
 
     /// Keeps a stream until the cluster refuses this agent for good.
     pub async fn run(&self) -> Exit {
-        let mut progress = Progress::default();
+        let (mut progress, mut dialed) = (Progress::default(), None);
         loop {
             let Some(server) = self.servers.lock().current() else {
                 return Exit::bad_input("no server to connect to");
             };
             // At level `ERROR`, so that warnings name the node even if `INFO` is filtered out.
             let span = tracing::error_span!("session", worker = %self.shared.executor.worker_id, %server);
-            let lost = self.stream(&server, &mut progress).instrument(span.clone()).await;
+            let lost = self.stream(&server, dialed.take(), &mut progress).instrument(span.clone()).await;
             if self.connected.lock().take().is_some() {
                 *self.left.lock() = Instant::now();
             }
             if let Some(exit) = span.in_scope(|| self.judge(&server, &lost, &mut progress)) {
                 return exit;
             }
-            let pause = self.servers.lock().failed();
+            if let StreamEnd::Moved(channel) = lost {
+                dialed = Some(channel);
+                continue;
+            }
+            let shortest = self.shared.leases.shortest();
+            let pause = self.servers.lock().lost(shortest);
             tokio::time::sleep(pause).await;
         }
     }
@@ -199,6 +216,10 @@ impl<D: Dial> Session<D> {
                 tracing::info!(why, "not connected to this node");
                 None
             }
+            StreamEnd::Moved(_) => {
+                tracing::info!("moving the stream, as the node has asked");
+                None
+            }
             StreamEnd::Refused(exit) => {
                 tracing::warn!(why = exit.message, "this node refuses the agent");
                 let since = *progress.refused_since.get_or_insert_with(Instant::now);
@@ -215,8 +236,12 @@ impl<D: Dial> Session<D> {
     }
 
     /// Opens a stream and serves it until it is lost.
-    async fn stream(&self, server: &str, progress: &mut Progress) -> StreamEnd {
-        let channel = match self.dialer.dial(server).await {
+    async fn stream(&self, server: &str, dialed: Option<Channel>, progress: &mut Progress) -> StreamEnd {
+        let dialed = match dialed {
+            Some(channel) => Ok(channel),
+            None => self.dial(server).await,
+        };
+        let channel = match dialed {
             Ok(channel) => channel,
             Err(error) => return StreamEnd::Broken(error.to_string()),
         };
@@ -235,22 +260,41 @@ impl<D: Dial> Session<D> {
             Ok(Err(lost)) => return lost,
             Err(_) => return StreamEnd::Broken("the node did not attach in time".to_owned()),
         };
-        self.serve(messages, incoming, progress, deadline).await
+        self.serve(server, messages, incoming, progress, deadline).await
+    }
+
+    async fn dial(&self, server: &str) -> io::Result<Channel> {
+        if self.is_patient() { self.dialer.dial_patiently(server).await } else { self.dialer.dial(server).await }
+    }
+
+    fn has_time(&self) -> bool {
+        self.shared.leases.shortest().is_none_or(|shortest| shortest >= MIN_PATIENT_LEASE)
+    }
+
+    fn is_patient(&self) -> bool {
+        self.has_time() && self.servers.lock().is_large()
     }
 
     fn patience(&self) -> Duration {
+        if self.is_patient() {
+            return PATIENT_ATTACH_TIMEOUT;
+        }
         let [haste, patience] = ATTACH_TIMEOUTS;
         if self.servers.lock().has_untried() { haste } else { patience }
     }
 
-    async fn register(&self, client: &mut WorkerAgentServiceClient<Channel>) -> Result<(), StreamEnd> {
-        crate::failpoint!("agent::before-register");
+    fn registration(&self) -> RegisterRequest {
         let mut registration = self.registration.clone();
         if self.shared.lifetime != Lifetime::UNLIMITED {
             // The cluster counts from the registration, so each try says what is left.
             registration.labels.insert(lifetime::LABEL.to_owned(), self.shared.lifetime.left().as_secs().to_string());
         }
-        match timeout(self.patience(), client.register(registration)).await {
+        registration
+    }
+
+    async fn register(&self, client: &mut WorkerAgentServiceClient<Channel>) -> Result<(), StreamEnd> {
+        crate::failpoint!("agent::before-register");
+        match timeout(self.patience(), client.register(self.registration())).await {
             Ok(Ok(_)) => {
                 // From now on, no agent process has to report the attempts that an earlier one has declined.
                 let (dir, declined) = (Arc::clone(&self.shared.dir), self.shared.roster.declined());
@@ -276,7 +320,8 @@ impl<D: Dial> Session<D> {
         stream: u64,
     ) -> Result<(mpsc::Sender<WorkerMessage>, Streaming<NodeMessage>), StreamEnd> {
         let attempts = self.shared.roster.attach();
-        let attach = Attach { session_id: self.shared.id.clone(), stream, attempts };
+        let registration = RegisterRequest { adopted: Vec::new(), dead: Vec::new(), ..self.registration() };
+        let attach = Attach { session_id: self.shared.id.clone(), stream, attempts, registration: Some(registration) };
         let (messages, outgoing) = mpsc::channel(AHEAD);
         let first = WorkerMessage { kind: Some(Kind::Attach(attach)) };
         messages
@@ -288,6 +333,7 @@ impl<D: Dial> Session<D> {
 
     async fn serve(
         &self,
+        server: &str,
         messages: mpsc::Sender<WorkerMessage>,
         mut incoming: Streaming<NodeMessage>,
         progress: &mut Progress,
@@ -304,14 +350,21 @@ impl<D: Dial> Session<D> {
         self.shared.executor.files.nodes.follow(self.servers.lock().clone());
         *self.shared.answered.lock() = Instant::now();
         self.shared.roster.heartbeat(Heartbeat::Asked);
-        let pump = outbound::pump(Arc::clone(&self.shared), messages);
+        let pump = outbound::pump(Arc::clone(&self.shared), messages.clone());
         tokio::pin!(pump);
         let mut look = interval(STREAM_CHECK_INTERVAL);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut jumps = Jumps::new();
+        let mut moving: BoxFuture<'_, Channel> = Box::pin(pending());
         loop {
             tokio::select! {
                 message = incoming.message() => match message {
+                    Ok(Some(NodeMessage { kind: Some(node_message::Kind::Spread(spread)) })) => {
+                        let addresses = self.servers.lock().spread(spread);
+                        if !addresses.is_empty() {
+                            moving = Box::pin(self.move_to(addresses));
+                        }
+                    }
                     Ok(Some(message)) => {
                         if let Err(lost) = self.check_cluster(&message) {
                             return lost;
@@ -321,6 +374,10 @@ impl<D: Dial> Session<D> {
                     Ok(None) => return StreamEnd::Broken("the node closed the stream".to_owned()),
                     Err(status) => return status.into(),
                 },
+                channel = &mut moving => {
+                    self.leave(server.to_owned(), messages, incoming);
+                    return StreamEnd::Moved(channel);
+                }
                 () = &mut pump => return StreamEnd::Broken("cannot send messages on this connection any more".to_owned()),
                 _ = look.tick() => {
                     inbound::sweep(&self.shared);
@@ -357,9 +414,7 @@ impl<D: Dial> Session<D> {
             Some(node_message::Kind::Attached(attached)) => self.learn(attached),
             Some(node_message::Kind::OpenTerminal(order)) => {
                 let Some(server) = self.servers.lock().current() else { return };
-                let (dialer, roster) = (Arc::clone(&self.dialer), Arc::clone(&self.shared.roster));
-                let terminal = terminal::serve(dialer, server, roster, order, self.shared.allows_exec);
-                self.shared.tasks.spawn(terminal.in_current_span());
+                self.shared.open_terminal(Arc::clone(&self.dialer), server, order);
             }
             Some(kind) => inbound::obey(&self.shared, kind),
             None => {}
@@ -409,12 +464,20 @@ impl<D: Dial> Session<D> {
     /// gateway without a majority extends no lease, so the agent must leave it while its leases still last.
     fn is_cut_off(&self) -> bool {
         let Some(shortest) = self.shared.leases.shortest() else { return false };
-        let patience = (shortest / 2).clamp(Duration::from_secs(2), Duration::from_secs(12));
-        self.servers.lock().has_choice() && self.shared.answered.lock().elapsed() > patience
+        let servers = self.servers.lock();
+        // If a large cluster is merely slow, thousands of new connections would make it slower.
+        let longest = Duration::from_secs(if servers.is_large() { 30 } else { 12 });
+        let patience = (shortest / 2).clamp(Duration::from_secs(2), longest);
+        servers.has_choice() && self.shared.answered.lock().elapsed() > patience
     }
 }
 
 impl Shared {
+    fn open_terminal(&self, dialer: Arc<impl Dial>, server: String, order: OpenTerminal) {
+        let terminal = terminal::serve(dialer, server, Arc::clone(&self.roster), order, self.allows_exec);
+        self.tasks.spawn(terminal.in_current_span());
+    }
+
     pub fn next_sequence(&self) -> u64 {
         self.sequence.fetch_add(1, Ordering::Relaxed) + 1
     }

@@ -29,6 +29,8 @@ const CODE: &str = "code";
 pub struct Instruments {
     /// Messages of agents, or to them, that were dropped.
     pub dropped_messages: Counter,
+    /// Heartbeats that the leader answered late, or never.
+    pub late_heartbeats: Counter,
     pub requests: Requests,
     pub agents: Queues,
 }
@@ -117,7 +119,9 @@ impl Queues {
     /// Watches the queue until its stream ends.
     pub fn watch(&self, queue: &mpsc::Sender<Result<NodeMessage, Status>>) {
         let mut queues = self.0.lock();
-        queues.retain(|queue| queue.strong_count() > 0);
+        if queues.len() == queues.capacity() {
+            queues.retain(|queue| queue.strong_count() > 0);
+        }
         queues.push(queue.downgrade());
     }
 

@@ -10,7 +10,7 @@
 //! priority.
 //!
 //! A worker that is on its way, but that no job needs any more, is released once all waiting jobs were looked at. So is
-//! a worker that has run all the jobs that it may, or that was idle for too long.
+//! a worker that has run all the jobs that it may, that was idle for too long, or that a changed pool or provider does not want.
 //!
 //! # Failures
 //!
@@ -19,20 +19,24 @@
 //! jobs with this image wait for the next try. Other failures concern the provider: it is left alone for a while, other
 //! pools are tried, and the jobs wait.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use crate::{
     apply::MAX_REMOVALS,
     command::Command,
+    delivery::{Prospect, prospect},
     fit,
     groups::Planned,
     ids::{Caller, JobId, Millis, Mono, Now, TokenId, WorkerId},
     leader_memory::LeaderMemory,
     more::More,
     plan::Plan,
-    pools::{Prospect, is_custom, prospect, verdict, warm},
+    pools::{is_custom, next_try, unwanted, verdict, warm},
     preemption::preempts_for,
-    provider::{Failure, MadeWorker, Phase, Pool, ProviderState},
+    provider::{Failure, MadeWorker, Phase, Pool, Provider},
     queue::{Class, Order},
     registry::{Capacity, Worker, WorkerState},
     reserved::{Rank, Reserved},
@@ -95,7 +99,7 @@ pub fn provision(state: &State, memory: &LeaderMemory, now: Now, plan: &Plan) ->
 
 /// A worker that has, or will have, room for jobs.
 struct AvailableWorker<'a> {
-    worker: Worker,
+    worker: Cow<'a, Worker>,
     /// `None` if the cluster has not made it, or if this call wants it.
     made: Option<&'a MadeWorker>,
     /// The image that its jobs name.
@@ -108,10 +112,14 @@ struct AvailableWorker<'a> {
 }
 
 impl<'a> AvailableWorker<'a> {
-    fn new(Prospect { worker, max_timeout_ms }: Prospect, made: Option<&'a MadeWorker>) -> Self {
+    fn new(worker: Cow<'a, Worker>, made: Option<&'a MadeWorker>) -> Self {
         let image = made.and_then(|made| made.image.clone());
         let jobs_left = made.map_or(u64::MAX, |made| jobs_left(made.jobs, made.assigned));
-        Self { free: worker.free(), worker, made, image, jobs_left, max_timeout_ms }
+        Self { free: worker.free(), worker, made, image, jobs_left, max_timeout_ms: None }
+    }
+
+    fn expected(Prospect { worker, max_timeout_ms }: Prospect, made: Option<&'a MadeWorker>) -> Self {
+        Self { max_timeout_ms, ..Self::new(Cow::Owned(worker), made) }
     }
 
     fn suits(&self, spec: &JobSpec, now: Millis) -> bool {
@@ -143,7 +151,7 @@ struct Provisioner<'a> {
     available: Vec<AvailableWorker<'a>>,
     /// Workers that a waiting job needs, or that are kept warm.
     needed: BTreeSet<WorkerId>,
-    /// Workers that are released to make room for others.
+    /// Workers that are [`unwanted`], or that are released to make room for others.
     released: BTreeSet<WorkerId>,
     /// How many workers each pool has, and the number of its next one.
     pools: BTreeMap<&'a str, (u32, u64)>,
@@ -166,7 +174,7 @@ impl<'a> Provisioner<'a> {
             let Some(worker) = state.worker(*id).filter(|_| !state.is_revoked(Caller::Agent(*id))) else { continue };
             let made = state.made_worker(*id);
             if memory.lacks(worker.session_ref()).is_none() && made.is_none_or(MadeWorker::takes_jobs) {
-                available.push(AvailableWorker::new(Prospect { worker: worker.clone(), max_timeout_ms: None }, made));
+                available.push(AvailableWorker::new(Cow::Borrowed(worker), made));
             }
         }
         let mut pools: BTreeMap<&str, (u32, u64)> =
@@ -177,12 +185,14 @@ impl<'a> Provisioner<'a> {
             }
             if let (true, Some(pool)) = (is_on_its_way(state, made), state.pool(&made.pool)) {
                 let prospect = prospect(pool, state.provider(&made.provider), made.id, made.size, made.wanted_at);
-                available.push(AvailableWorker::new(prospect, Some(made)));
+                available.push(AvailableWorker::expected(prospect, Some(made)));
             }
         }
+        let released = unwanted(state);
+        available.retain(|one| !released.contains(&one.worker.id));
         // The last ones are released first: those that have not started, and among them the newest.
         available.sort_by_key(|one| one.made.is_some_and(|made| made.is_coming() && made.phase != Phase::Started));
-        let (needed, released, result) = Default::default();
+        let (needed, result) = Default::default();
         Self {
             state,
             now: now.stamp,
@@ -294,11 +304,12 @@ impl<'a> Provisioner<'a> {
             if left == 0 {
                 return;
             }
-            let (provider, size) = match verdict(state, pool, spec, now) {
+            let (provider, size, is_try) = match verdict(state, pool, spec, now) {
+                PoolVerdict::Serves { provider, size, one: true } if self.is_trying(pool, &provider, size) => continue,
                 PoolVerdict::Serves { provider, size, one } => {
-                    // One worker shows whether the image works again.
+                    // One worker shows whether the next ones would be of use.
                     left = if one { 1 } else { left };
-                    (provider, size)
+                    (provider, size, one)
                 }
                 PoolVerdict::ImageFails { next_try: None, failure, message, first } => {
                     given_up = Some((first, format!("{}: {message}", failure.name())));
@@ -312,20 +323,20 @@ impl<'a> Provisioner<'a> {
                     self.wake(trouble.next_try);
                     continue;
                 }
+                PoolVerdict::Unsuitable | PoolVerdict::TooSmall(_) | PoolVerdict::EndsTooSoon { .. } => {
+                    next_try(state, pool, spec, now).into_iter().for_each(|at| self.wake(at));
+                    continue;
+                }
                 PoolVerdict::Missing
                 | PoolVerdict::OtherImages
-                | PoolVerdict::Unsuitable
-                | PoolVerdict::TooSmall(_)
-                | PoolVerdict::EndsTooSoon { .. }
                 | PoolVerdict::NoProvider
                 | PoolVerdict::Full { .. } => continue,
             };
             let image = || fit::image(spec).map(str::to_string);
-            let now = self.now;
             let new_worker = || AvailableWorker {
                 image: image(),
                 jobs_left: jobs_left(pool.jobs_per_worker, 0),
-                ..AvailableWorker::new(prospect(pool, state.provider(&provider), WorkerId(0), size, now), None)
+                ..AvailableWorker::expected(prospect(pool, state.provider(&provider), WorkerId(0), size, now), None)
             };
             while left > 0 && self.result.wants.len() < MAX_WANTS && self.may_grow(pool) {
                 self.add(pool, &provider, image(), size);
@@ -335,7 +346,7 @@ impl<'a> Provisioner<'a> {
             }
             if left > 0 && !self.may_grow(pool) {
                 let per_worker = new_worker().take(needed, left).max(1);
-                self.make_room(pool, spec, class, left.div_ceil(per_worker));
+                self.make_room(pool, spec, class, left.div_ceil(per_worker), is_try);
             }
             given_up = None;
         }
@@ -346,7 +357,7 @@ impl<'a> Provisioner<'a> {
 
     /// Releases workers of a full pool that no job before this class needs. If there are not enough of them, preempts
     /// jobs of lower priority. The pool makes new workers once the old ones are gone.
-    fn make_room(&mut self, pool: &Pool, spec: &JobSpec, class: Class, missing: u64) {
+    fn make_room(&mut self, pool: &Pool, spec: &JobSpec, class: Class, missing: u64, is_try: bool) {
         let state = self.state;
         let there = || state.made_workers().filter(|made| made.pool == pool.name && made.gone_at.is_none());
         let leaving = there().filter(|made| made.is_over() || self.released.contains(&made.id)).count();
@@ -355,8 +366,8 @@ impl<'a> Provisioner<'a> {
             if missing == 0 {
                 return;
             }
-            // Jobs before this call's first one may need what is on its way.
-            let unknown = self.goes_on && is_on_its_way(state, made);
+            // Jobs before this call's first one may need what is on its way. A try is not worth a machine's place in its queue.
+            let unknown = (self.goes_on || (is_try && is_custom(state, made))) && is_on_its_way(state, made);
             let needed = self.needed.contains(&made.id) || self.released.contains(&made.id) || unknown;
             if !needed && state.live_attempts(made.id).next().is_none() {
                 self.released.insert(made.id);
@@ -418,20 +429,25 @@ impl<'a> Provisioner<'a> {
                 continue;
             }
             let pool = self.state.pool(&made.pool);
-            let provider = self.state.provider(&made.provider);
-            let unwanted = pool.is_none()
-                || provider.is_none_or(|provider| provider.state == ProviderState::Disabled)
-                || !made.takes_jobs()
-                || made.is_coming()
-                || self.released.contains(&made.id);
+            let is_due = pool.is_none() || !made.takes_jobs() || made.is_coming() || self.released.contains(&made.id);
             let idle_until = made.active_at.plus(pool.map_or(0, |pool| pool.idle_ms));
-            if unwanted || idle_until <= self.now {
+            if is_due || idle_until <= self.now {
                 self.result.commands.push(Command::ReleaseWorker { worker: made.id, more: More::default() });
             } else {
                 wake = wake.into_iter().chain([idle_until]).min();
             }
         }
         wake.into_iter().for_each(|at| self.wake(at));
+    }
+
+    /// Whether this call has ordered such a machine from a custom provider already. It is the try for all classes of jobs.
+    fn is_trying(&self, pool: &Pool, provider: &str, size: Capacity) -> bool {
+        self.state.provider(provider).is_some_and(Provider::is_custom)
+            && self
+                .result
+                .wants
+                .iter()
+                .any(|want| want.pool == pool.name && want.provider == provider && want.size == size)
     }
 
     /// Whether the pool may have another worker.

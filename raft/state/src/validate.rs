@@ -6,10 +6,11 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    codec,
-    command::{CreatePipeline, SubmitJob},
+    agent, codec,
+    command::{CreatePipeline, PutPool, SubmitJob},
     ids::{JobId, PipelineId},
     invalid::check,
+    provider::Pool,
     registry::AgentInfo,
     spec::{Action, Body, Constraint, Execution, Extras, JobSpec, Resources, Retry, SecretRef, defaults},
 };
@@ -142,6 +143,18 @@ fn resources(resources: &Resources) -> Result<(), Invalid> {
     check(resources.gpu <= MAX_GPU, "resources.gpu", "at most 1,024")?;
     let architecture = resources.architecture.as_ref().is_none_or(|text| plain_text(text, 32));
     check(architecture, "resources.architecture", "1 to 32 bytes, for example x86_64")
+}
+
+/// Checks that an agent of the pool could start and register with its labels. `apply` checks less, as old entries require.
+///
+/// # Errors
+/// The label that no agent can have.
+pub fn pool_labels(pool: &PutPool) -> Result<(), Invalid> {
+    check(!pool.labels.keys().any(|key| key.starts_with('-')), "labels", "keys that do not start with a hyphen")?;
+    let mut all = pool.labels.clone();
+    all.insert(Pool::LABEL.to_string(), pool.name.clone());
+    all.insert("hodei.agent".to_string(), agent::FILES.to_string());
+    labels(&all)
 }
 
 fn labels(labels: &BTreeMap<String, String>) -> Result<(), Invalid> {

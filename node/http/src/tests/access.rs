@@ -4,8 +4,16 @@ use axum::{
     body::Body,
     http::{Request, header},
 };
-use hodei_state::key::Scope;
+use hodei_proto::v1::RevokeUserRequest;
+use hodei_server::api::{Call, deadline};
+use hodei_state::{
+    command::{AccessCommand, Command, CreateToken, Envelope, UseToken},
+    ids::{Caller, Role, TokenId},
+    key::Scope,
+    more::More,
+};
 use serde_json::{Value, json};
+use tonic::Code;
 use tower::ServiceExt as _;
 
 use super::{ADMIN, Node, as_admin};
@@ -24,18 +32,69 @@ async fn names_stand_beside_ids_and_a_user_key_of_an_administrator_has_a_users_r
     node.send(request("POST", "/jobs", &json!({ "command": "true" }))).await;
     let job = node.get("/api/v1/jobs").await.1["items"][0].take();
     assert_eq!((&job["submitted_by"], &job["submitted_by_name"]), (&json!(format!("admin/{ADMIN}")), &json!("Ana")));
+    let pipeline = node.send(request("POST", "/pipelines", &json!({ "name": "nightly" }))).await.1;
+    let shown = node.get(&format!("/api/v1/pipelines/{}", pipeline["id"].as_str().unwrap())).await.1;
+    assert_eq!((&shown["created_by"], &shown["created_by_name"]), (&job["submitted_by"], &json!("Ana")));
     let limit = node.send(request("PUT", "/limits/user:ana", &json!({ "running": 2 }))).await.1;
     assert_eq!((&limit["name"], &limit["user_name"]), (&json!(format!("user:{ADMIN}")), &json!("Ana")));
 
-    let put_limit = async |scope| {
-        let put = request("PUT", "/limits/deploy", &json!({ "running": 2 }));
-        as_admin(&node.api, scope).oneshot(put).await.unwrap().status()
+    let put_limits = async |scope, expected: u16| {
+        for name in ["deploy", "queue:ci", "user:ana"] {
+            let put = request("PUT", &format!("/limits/{name}"), &json!({ "running": 2 }));
+            assert_eq!(as_admin(&node.api, scope).oneshot(put).await.unwrap().status(), expected, "{name}");
+        }
     };
-    assert_eq!(put_limit(Scope::User).await, 200);
+    put_limits(Scope::User, 200).await;
     assert_eq!(node.send(request("PATCH", "/cluster", &json!({ "rights": "mine" }))).await.0, 400);
     assert_eq!(node.send(request("PATCH", "/cluster", &json!({ "rights": "owners" }))).await.0, 200);
     assert_eq!(node.get("/api/v1/cluster").await.1["rights"], "owners");
-    assert_eq!(put_limit(Scope::User).await, 403);
-    assert_eq!(put_limit(Scope::Admin).await, 200);
+    put_limits(Scope::User, 403).await;
+    put_limits(Scope::Admin, 200).await;
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_name_that_is_the_end_of_another_id_is_ambiguous() {
+    let node = Node::start().await;
+    let (secret, more) = ([0xca; 32], More::default());
+    let token = CreateToken { token: TokenId(0xcafe), role: Role::User, secret, ttl_ms: 3_600_000, uses: 1 };
+    let (address, version) = Default::default();
+    let used = UseToken {
+        secret,
+        role: Role::User,
+        nonce: [0xca; 16],
+        key: secret,
+        id: 1,
+        address,
+        version,
+        feature_level: 1,
+    };
+    let invite = AccessCommand::CreateNamedToken { token, name: "ana".to_owned(), more }.into();
+    for (caller, command) in [(Caller::Admin(ADMIN), invite), (Caller::Node(1), Command::UseToken(used))] {
+        node.handle.propose(Envelope { caller, command }, deadline::after(None)).await.unwrap();
+    }
+    let rename = async |user: &str, name: &str| {
+        node.send(request("PATCH", &format!("/users/{user}"), &json!({ "name": name }))).await
+    };
+    assert_eq!(rename("cafe", "anna").await.0, 200);
+    assert_eq!(rename(&ADMIN.to_string(), "cafe").await.0, 200);
+    let (_, refused) = rename("cafe", "bob").await;
+    assert!(refused.to_string().contains("matches several users"), "{refused}");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_text_that_is_neither_a_name_nor_an_id_is_bad_input_for_a_revocation() {
+    let node = Node::start().await;
+    for (id, expected) in [
+        ("ana", Code::InvalidArgument),
+        ("12", Code::InvalidArgument),
+        ("dead", Code::NotFound),
+        ("01a2af31-0000-7000-8000-00000000dead", Code::NotFound),
+    ] {
+        let call = Call { caller: Caller::Admin(ADMIN), by: deadline::after(None), limited: false };
+        let refused = node.api.cluster.revoke_user(call, RevokeUserRequest { id: id.to_owned() }).await.unwrap_err();
+        assert_eq!(refused.code(), expected, "{id}");
+    }
     node.stop().await;
 }

@@ -10,7 +10,7 @@ use hodei_proto::v1::{
 };
 use hodei_providers::{KINDS, Kind, Settings};
 use hodei_raft::Handle;
-use hodei_state::{command::Command, more::More};
+use hodei_state::{command::Command, more::More, validate};
 use tonic::Status;
 
 use super::Call;
@@ -45,13 +45,11 @@ impl Providers {
     ) -> Result<RegisterProviderResponse, Status> {
         let put = providers::put_provider(self.complete(request)?);
         let name = put.name.clone();
-        let (_, mut position) = call.commit(&self.handle, Command::PutProvider(Box::new(put))).await?;
-        if self.handle.wait_applied(position.index, call.by).await.is_ok()
-            && let Some(told) = self.inspector.inspect(&name).await
-        {
-            position = told;
-        }
-        Ok(RegisterProviderResponse { position: Some(position) })
+        let (_, position) = call.commit(&self.handle, Command::PutProvider(Box::new(put))).await?;
+        let is_applied = self.handle.wait_applied(position.index, call.by).await.is_ok();
+        let mut response = if is_applied { self.inspector.inspect(&name).await } else { None }.unwrap_or_default();
+        response.position.get_or_insert(position);
+        Ok(response)
     }
 
     /// Checks the kind and the names of the settings. An engine on a machine of the cluster is on this node's unless the request
@@ -151,6 +149,7 @@ impl Providers {
     pub async fn set_pool(&self, call: Call, request: SetPoolRequest) -> Result<SetPoolResponse, Status> {
         let pool: v1::Pool = request.pool.ok_or_else(|| error::invalid("pool", "a pool"))?;
         let put = pool::put(pool);
+        validate::pool_labels(&put).map_err(|invalid| error::invalid(invalid.field, invalid.expected))?;
         image::check_pool(&self.handle.view().state, &put.providers, put.image.as_deref())?;
         let (_, position) = call.commit(&self.handle, Command::PutPool(Box::new(put))).await?;
         Ok(SetPoolResponse { position: Some(position) })

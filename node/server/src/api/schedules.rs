@@ -156,13 +156,13 @@ impl Schedules {
     pub async fn run_schedule(&self, call: Call, request: RunScheduleRequest) -> Result<RunScheduleResponse, Status> {
         let View { state, .. } = call.view(&self.handle, false).await?;
         let Schedule { name, owner, .. } = find(&state, &request.name)?.clone();
+        audit::about(|| Some(name.clone()));
         call.check_owner(&state, Owned::Schedule(&name))?;
         let is_of_user = matches!((call.caller, owner), (Caller::Admin(_), Caller::User(_)));
         if is_of_user && state.is_revoked(owner) {
             return Err(owner_is_revoked(&name));
         }
         let call = Call { caller: if is_of_user { owner } else { call.caller }, ..call };
-        audit::about(|| Some(name.clone()));
         // The owner wrote what runs, and must not get at the caller's secrets that way.
         if call.caller != owner && matches!(owner, Caller::User(_)) && state.has_restricted_secrets() {
             let source = Source::stored(&self.handle, &state, find(&state, &name)?).await?;
@@ -171,7 +171,9 @@ impl Schedules {
         let at = u64::try_from(request.at_ms).ok().filter(|at| *at > 0).map_or_else(now, WallTime);
         let result = self.start(call, &state, &name, at).await?;
         let position = self.note(call, &name, Run { at, result }, None).await?;
-        Ok(RunScheduleResponse { run: Some(schedules::run(&name, Run { at, result }, None)), position: Some(position) })
+        let run = schedules::run(&name, Run { at, result }, None);
+        audit::created(&run.id);
+        Ok(RunScheduleResponse { run: Some(run), position: Some(position) })
     }
 
     /// Notes what became of a run.

@@ -155,6 +155,11 @@ pub fn about(object: impl FnOnce() -> Option<String>) {
     });
 }
 
+/// The present request gets no line.
+pub fn omit() {
+    let _ = CURRENT.try_with(|entry| entry.line.lock().take());
+}
+
 /// Notes that the present request uploads the bundle with this digest. There may be an upload for each submission.
 pub fn uploads(digest: impl std::fmt::Display) {
     let _ = CURRENT.try_with(|entry| {
@@ -183,6 +188,17 @@ pub fn made(outcome: &Outcome) {
             }
             Outcome::Enrolled { issued, .. } => line.on = Some(issued.to_string()),
             _ => {}
+        });
+    });
+}
+
+/// Notes the job or pipeline that the present request has created from its object, as a retry or the run of a schedule.
+pub fn created(id: &str) {
+    let _ = CURRENT.try_with(|entry| {
+        entry.change(|line| {
+            if let Some(on) = line.on.as_mut().filter(|on| !id.is_empty() && on.as_str() != id) {
+                *on = [on.as_str(), object::CREATED_AS, id].concat();
+            }
         });
     });
 }

@@ -7,6 +7,10 @@ use hodei_state::{
     command::{AccessCommand, UsersChange},
     ids::{Caller, UserId},
 };
+
+/// Stands between an object and the one that the request creates from it.
+pub const CREATED_AS: &str = ", as ";
+
 /// The name or the id of the object that a person's command changes. `None` if the outcome says it.
 pub fn of(state: &State, command: &Command) -> Option<String> {
     Some(match command {
@@ -73,6 +77,7 @@ fn of_access(state: &State, command: &AccessCommand) -> String {
         AccessCommand::SetRights { rights, .. } => rights.as_str().to_owned(),
     }
 }
+
 /// What a command does, if one RPC or route can do several things.
 pub fn action(command: &Command) -> Option<&'static str> {
     Some(match command {

@@ -44,6 +44,25 @@ async fn a_change_has_one_line_with_its_first_object() {
 }
 
 #[tokio::test]
+async fn a_retry_names_the_old_and_the_new_object() {
+    for (id, expected) in [("new", "old, as new"), ("old", "old"), ("", "old")] {
+        let line = line(|| {
+            about(|| Some("old".to_owned()));
+            created(id);
+            http::Response::new(Body::empty())
+        });
+        assert_eq!(line.await.on.unwrap(), expected);
+    }
+}
+
+#[tokio::test]
+async fn a_certificate_for_a_key_that_the_cluster_does_not_know_is_marked() {
+    let line =
+        Line { by: Actor { has_unknown_key: true, ..admin() }, ..line(|| http::Response::new(Body::empty())).await };
+    assert!(line.write(1, None).1.contains(r#""by":"ca_key""#));
+}
+
+#[tokio::test]
 async fn a_failed_change_has_the_code_that_the_client_gets() {
     let refused = || error::not_found(error::code::UNKNOWN_SECRET, "no secret x");
     assert_eq!(line(|| refused().into_http()).await.result, "unknown_secret");
@@ -58,6 +77,17 @@ async fn a_request_that_nobody_waits_for_has_a_line_too() {
     let answering = log.follow(admin(), SECRET, std::future::pending());
     assert!(tokio::time::timeout(std::time::Duration::from_millis(1), answering).await.is_err());
     assert_eq!(lines.taken.try_recv().unwrap().result, "unanswered");
+}
+
+#[tokio::test]
+async fn an_omitted_request_has_no_line() {
+    let (log, mut lines) = Log::new();
+    let answering = async {
+        omit();
+        Ok(Status::aborted("try again").into_http())
+    };
+    log.follow(admin(), SECRET, answering).await.unwrap();
+    assert!(lines.taken.try_recv().is_err());
 }
 
 #[tokio::test]

@@ -7,7 +7,9 @@
 
 pub mod alerts;
 mod archive;
+mod cut_off;
 mod local;
+mod providers;
 mod rights;
 mod rules;
 mod schedules;
@@ -18,6 +20,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use hodei_client::pki::host::Host;
 use hodei_logs::hub::Hub;
 use hodei_objects::clock;
 use hodei_proto::v1::Finding;
@@ -28,6 +31,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use self::{alerts::AlertHistory, local::LocalChecks, rules::Facts, schedules::Definitions};
+pub use self::{cut_off::is_cut_off, providers::orphaned_providers};
 use crate::{
     archive::Archive,
     backup::Backups,
@@ -129,7 +133,7 @@ impl Doctor {
     pub fn findings(&self) -> Vec<Finding> {
         let (view, raft) = (self.handle.view(), self.handle.status());
         let (peers, me) = (&self.finalizer.peers, self.finalizer.myself.node);
-        let just_now = self.finalizer.just_now;
+        let (just_now, reported) = (self.finalizer.just_now, peers.warnings.findings(me));
         let facts = Facts {
             state: &view.state,
             now: Millis(u64::try_from(clock::unix_seconds()).unwrap_or_default().saturating_mul(1_000)),
@@ -140,11 +144,12 @@ impl Doctor {
             late: peers.warnings.late(me),
             backup_settings: peers.warnings.backup_settings(me),
             archive_settings: peers.warnings.archive_settings(me),
-            healthy: &|node| node == me || peers.heard_within(node, just_now),
+            healthy: &|node| (node == me || peers.heard_within(node, just_now)) && !is_cut_off(&reported, node),
             silent: &|node| if node == me { Duration::ZERO } else { peers.silent_since(node).elapsed() },
         };
         let mut findings = rules::examine(&facts);
-        findings.extend(peers.warnings.findings(me));
+        findings.extend(reported);
+        findings.extend(orphaned_providers(&view.state));
         findings.extend(secret_sources::examine(&peers.warnings, me));
         findings.extend(self.definitions.findings());
         findings.sort_by(|one, other| {
@@ -167,6 +172,29 @@ impl Doctor {
         stop.run_until_cancelled(async { tokio::join!(self.check(), inspect) }).await;
     }
 
+    fn examine_replication(&self) -> Option<Finding> {
+        let leaderless = self.leaderless.lock().as_ref()?.elapsed();
+        let (raft, peers) = (self.handle.status(), &self.finalizer.peers);
+        let heard = raft.voters.iter().filter(|node| peers.heard_within(**node, self.finalizer.just_now));
+        let heard: Vec<_> = heard.filter_map(|&node| Some((node, peers.sighting(node)?.applied_index))).collect();
+        cut_off::examine(self.handle.node_id(), raft.applied.index, leaderless, raft.voters.len(), &heard)
+    }
+
+    /// `ca use` checks only the members of its time. A node may join or move later.
+    fn examine_host(&self) -> Option<Finding> {
+        let myself = &self.finalizer.myself;
+        let (node, address) = (myself.node, myself.address());
+        let is_external = self.handle.inspect(|state| state.ca_in_use().is_some_and(|ca| ca.external));
+        let is_refused = || self.authorities.current().try_out(myself.cluster, Host::of(&address).as_ref()).is_err();
+        (is_external && is_refused()).then(|| {
+            let message = format!(
+                "the name constraints of the CA in use do not permit the host of node {node} ({address}), so clients may refuse it: \
+                 change its --advertise, or have a new CA signed"
+            );
+            finding("authority_constraints", Severity::Warning, format!("node/{node}"), message, "hodei-node ca add --request")
+        })
+    }
+
     async fn check(&self) {
         let mut ticks = interval(CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -183,6 +211,8 @@ impl Doctor {
             let leads = matches!(*self.handle.leadership().borrow(), Leadership::Leading { .. });
             let mut found = own.check(&self.handle, self.finalizer.dir.path(), &self.backups, leads).await;
             found.extend(archive::examine(self.archive.as_ref(), &self.handle, leads));
+            found.extend(self.examine_replication());
+            found.extend(self.examine_host());
             // Logs alone fill their space in normal operation, and retention then removes old jobs.
             if self.logs.is_space_used_up() && self.handle.inspect(|state| state.bundles().next().is_some()) {
                 let node = self.handle.node_id();

@@ -20,6 +20,8 @@ const NODE_OFFLINE_THRESHOLD: Duration = Duration::from_secs(3_600);
 const DAY_MS: u64 = 86_400_000;
 /// Keys with a shorter lifetime are meant to expire, so they cause no finding.
 const LONG_KEY_LIFETIME_MS: u64 = 60 * DAY_MS;
+/// The most workers that are away and get a finding of their own.
+const MAX_AGENTS_NAMED: usize = 100;
 
 pub struct Facts<'a> {
     pub state: &'a State,
@@ -56,7 +58,9 @@ pub fn examine(facts: &Facts<'_>) -> Vec<Finding> {
     if seconds < 90 * 86_400 {
         let when = if seconds < 0 { "has ended".to_owned() } else { format!("ends in {} days", seconds / 86_400) };
         let message = format!("the CA in use {when}; clients that check this date will refuse the nodes");
-        found.push(finding("authority_ends", Warning, String::new(), message, "hodei-node ca add"));
+        let is_external = facts.state.ca_in_use().is_some_and(|ca| ca.external);
+        let command = if is_external { "hodei-node ca add --request" } else { "hodei-node ca add" };
+        found.push(finding("authority_ends", Warning, String::new(), message, command));
     }
     for key in facts.state.api_keys() {
         let (left, life) = (key.expires_at.0.saturating_sub(now.0), key.expires_at.0.saturating_sub(key.created_at.0));
@@ -85,7 +89,7 @@ pub fn examine(facts: &Facts<'_>) -> Vec<Finding> {
     found.extend(backup_settings(&facts.backup_settings));
     found.extend(differing(&facts.archive_settings, "archive", "another place or another keep"));
     found.extend(bundles(facts));
-    let held = facts.state.held_since_restore().count();
+    let held = facts.state.count_held_since_restore();
     if held > 0 {
         let message = format!("{held} jobs are held since the restore; cancel those that must not run again");
         found.push(finding("held_since_restore", Warning, String::new(), message, "hodei-node job release --restored"));
@@ -186,22 +190,30 @@ fn agents(facts: &Facts<'_>) -> Vec<Finding> {
             && worker.provider.is_none()
             && worker.opened_at.0.saturating_add(30 * DAY_MS) < facts.now.0
     };
-    let off = facts.state.known_workers().filter(is_off).map(|worker| {
+    let mut off = facts.state.known_workers().filter(is_off);
+    let named = off.by_ref().take(MAX_AGENTS_NAMED).map(|worker| {
         let days = (facts.now.0 - worker.opened_at.0) / DAY_MS;
         let message = format!("worker {} is away, and was last started {days} days ago", worker.hostname);
         let command = format!("hodei-node worker remove {}", worker.id);
         finding("agent_off", Notice, format!("worker/{}", worker.id), message, &command)
     });
-    off.collect()
+    let mut found: Vec<_> = named.collect();
+    let more = off.count();
+    if more > 0 {
+        let message = format!("{} workers are away, and were last started over 30 days ago", found.len() + more);
+        found.push(finding("agent_off", Notice, String::new(), message, "hodei-node worker list"));
+    }
+    found
 }
 
 #[cfg(test)]
 mod tests {
     use hodei_state::{
-        command::{Command, CreateKey},
-        ids::{Caller, KeyId},
+        command::{Command, CreateKey, CreateToken, OpenSession, UseToken},
+        ids::{Caller, KeyId, Role, SessionId, TokenId, WorkerId},
         key::Scope,
         more::More,
+        registry::{AgentInfo, Capacity, SessionRef},
     };
 
     use super::*;
@@ -209,6 +221,44 @@ mod tests {
 
     fn codes(facts: &Facts<'_>) -> Vec<String> {
         examine(facts).into_iter().map(|found| found.code).collect()
+    }
+
+    fn healthy(state: &State) -> Facts<'_> {
+        Facts {
+            state,
+            now: state.stamp(),
+            voters: &[1, 2, 3],
+            leaderless: None,
+            authority_ends: i64::MAX,
+            upgrade: None,
+            late: Vec::new(),
+            backup_settings: vec![(1, 7), (2, 7)],
+            archive_settings: Vec::new(),
+            healthy: &|_| true,
+            silent: &|_| Duration::ZERO,
+        }
+    }
+
+    #[test]
+    fn a_hundred_absent_workers_are_named_and_all_are_counted() {
+        let (replica, secret, role) = (Replica::new(), [0xee; 32], Role::Agent);
+        let token = CreateToken { token: TokenId(0xee), role, secret, ttl_ms: DAY_MS, uses: 101 };
+        replica.done(Caller::Admin(ADMIN), Command::CreateToken(token));
+        for number in 1..=101_u8 {
+            let (id, nonce, key) = (0x1000 + u128::from(number), [number; 16], [100 + number; 32]);
+            let (address, version) = (String::new(), String::new());
+            let used = UseToken { secret, role, nonce, key, id, address, version, feature_level: 1 };
+            replica.done(Caller::Node(1), Command::UseToken(used));
+            let on = SessionRef { worker: WorkerId(id), session: SessionId(1) };
+            let info = AgentInfo { capacity: Capacity { slots: 1, ..Capacity::default() }, ..AgentInfo::default() };
+            let open = OpenSession { on, previous: None, info, adopted: Vec::new(), dead: Vec::new() };
+            replica.done(Caller::Agent(on.worker), Command::OpenSession(Box::new(open)));
+            let state = replica.state();
+            let found = agents(&Facts { now: state.stamp().plus(31 * DAY_MS), ..healthy(&state) });
+            let (sums, named): (Vec<_>, Vec<_>) = found.iter().partition(|found| found.about.is_empty());
+            assert_eq!((named.len(), sums.len()), (usize::from(number.min(100)), usize::from(number > 100)));
+            assert!(sums.iter().all(|sum| sum.message.starts_with("101 workers are away")), "{sums:?}");
+        }
     }
 
     #[test]
@@ -236,19 +286,7 @@ mod tests {
         }
         let state = replica.state();
         let start = state.stamp();
-        let quiet = || Facts {
-            state: &state,
-            now: start,
-            voters: &[1, 2, 3],
-            leaderless: None,
-            authority_ends: i64::MAX,
-            upgrade: None,
-            late: Vec::new(),
-            backup_settings: vec![(1, 7), (2, 7)],
-            archive_settings: Vec::new(),
-            healthy: &|_| true,
-            silent: &|_| Duration::ZERO,
-        };
+        let quiet = || healthy(&state);
         assert_eq!(codes(&quiet()), [""; 0]);
         assert_eq!(codes(&Facts { leaderless: Some(LEADERLESS_GRACE_PERIOD), ..quiet() }), ["no_quorum"]);
         assert_eq!(codes(&Facts { leaderless: Some(LEADERLESS_GRACE_PERIOD / 2), ..quiet() }), [""; 0]);

@@ -1,10 +1,10 @@
 //! Passes the heartbeats of this node's workers to the leader, and the leader's lease extensions back.
 //!
 //! One task per node keeps one link to the leader. The link is a call over the network or, if this node leads, the
-//! leader's [`LeaderClient`]. A heartbeat waits for others for at most [`BATCH_DELAY`], an urgent one not at all. The relay keeps
-//! only the newest heartbeat of each worker. What is lost with a broken link is not repeated: as soon as a new link
-//! stands, every agent is asked for a new heartbeat. The relay itself extends no lease. The leader does, after a read
-//! index.
+//! leader's [`LeaderClient`]. A heartbeat waits for others for at most [`BATCH_DELAY`], an urgent one only if a batch has
+//! just left. The relay keeps only the newest heartbeat of each worker. What is lost with a broken link is not repeated: as
+//! soon as a new link stands, every agent is asked for a new heartbeat. The relay itself extends no lease. The leader does,
+//! after a read index.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -35,6 +35,8 @@ use crate::{
 
 /// How long a heartbeat may wait for others.
 const BATCH_DELAY: Duration = Duration::from_millis(500);
+/// The least time between two batches. Each costs the leader a read index.
+const MIN_BATCH_INTERVAL: Duration = Duration::from_millis(25);
 /// Most messages of streams that may wait for the relay.
 const QUEUE: usize = 1024;
 /// How long it may take to make a link, or to send a message over one.
@@ -73,7 +75,7 @@ pub struct Registration {
 }
 
 impl Registration {
-    /// Passes a heartbeat on; without delay if it is `urgent`.
+    /// Passes a heartbeat on; as soon as possible if it is `urgent`.
     pub async fn heartbeat(&self, heartbeat: WorkerHeartbeat, urgent: bool) {
         // Fails only when the node stops.
         let _ = self.up.send(RelayInput::Heartbeat { worker: self.worker, heartbeat, urgent }).await;
@@ -104,6 +106,7 @@ impl Relay {
             workers: HashMap::new(),
             pending: HashMap::new(),
             flush_at: None,
+            rests_until: Instant::now(),
             link: Link::None,
         };
         let run = async move {
@@ -137,6 +140,8 @@ struct Task {
     /// The newest heartbeat of each worker, if it is not sent yet.
     pending: HashMap<WorkerId, WorkerHeartbeat>,
     flush_at: Option<Instant>,
+    /// The earliest time for the next batch.
+    rests_until: Instant,
     link: Link,
 }
 
@@ -150,7 +155,7 @@ enum Uplink {
 enum Link {
     None,
     Connecting(BoxFuture<'static, Option<(Uplink, Responses)>>),
-    RelayInput(Uplink, Responses),
+    Open(Uplink, Responses),
 }
 
 /// What can happen to the link.
@@ -168,7 +173,7 @@ impl Link {
                 Some((uplink, responses)) => LinkEvent::Linked(uplink, responses),
                 None => LinkEvent::Broken,
             },
-            Self::RelayInput(_, responses) => responses.next().await.map_or(LinkEvent::Broken, LinkEvent::Response),
+            Self::Open(_, responses) => responses.next().await.map_or(LinkEvent::Broken, LinkEvent::Response),
         }
     }
 }
@@ -180,7 +185,10 @@ impl Task {
             let flush_at = self.flush_at;
             tokio::select! {
                 up = queue.recv() => match up {
-                    Some(up) => self.take(up),
+                    Some(up) => {
+                        let waiting = std::iter::from_fn(|| queue.try_recv().ok()).take(QUEUE);
+                        std::iter::once(up).chain(waiting).for_each(|up| self.take(up));
+                    }
                     None => return,
                 },
                 changed = self.leadership.changed() => match changed {
@@ -204,7 +212,7 @@ impl Task {
             }
             RelayInput::Heartbeat { worker, heartbeat, urgent } => {
                 self.pending.insert(worker, heartbeat);
-                let at = if urgent { Instant::now() } else { Instant::now() + BATCH_DELAY };
+                let at = if urgent { self.rests_until } else { Instant::now() + BATCH_DELAY };
                 self.flush_at = Some(self.flush_at.map_or(at, |flush_at| flush_at.min(at)));
             }
             RelayInput::Leave { worker, ticket } => {
@@ -250,7 +258,7 @@ impl Task {
 
     /// Starts to use a new link. A new leader knows nothing of any worker, so every agent is asked for a heartbeat.
     fn linked(&mut self, uplink: Uplink, responses: Responses) {
-        self.link = Link::RelayInput(uplink, responses);
+        self.link = Link::Open(uplink, responses);
         for stream in self.workers.values() {
             // If the queue is full, the agent does not read. Its next heartbeat comes without being asked for.
             let _ = stream.down.try_send(WorkerOrder::AskHeartbeat);
@@ -261,8 +269,8 @@ impl Task {
     }
 
     async fn flush(&mut self) {
-        self.flush_at = None;
-        let Link::RelayInput(uplink, _) = &self.link else { return };
+        (self.flush_at, self.rests_until) = (None, Instant::now() + MIN_BATCH_INTERVAL);
+        let Link::Open(uplink, _) = &self.link else { return };
         while !self.pending.is_empty() {
             let workers: Vec<WorkerId> = self.pending.keys().copied().take(MAX_BATCH).collect();
             let heartbeats = workers.into_iter().filter_map(|worker| {

@@ -5,14 +5,18 @@
 //! not held up.
 
 mod additions;
+mod compare;
 mod inbound;
 mod outbound;
 mod proposals;
 mod secrets;
+mod spread;
+mod turnstile;
 mod unkept_output;
 
 use std::{
-    collections::{BTreeMap, HashSet, btree_map::Entry},
+    collections::{BTreeMap, HashSet},
+    pin::pin,
     sync::Arc,
     time::Duration,
 };
@@ -32,7 +36,7 @@ use hodei_proto::v1::{self, NodeMessage, WorkerMessage, node_message, worker_mes
 use hodei_raft::{Handle, Topic};
 use hodei_state::{
     State,
-    command::{Command, Envelope},
+    command::{Command, Envelope, OpenSession},
     ids::{AttemptRef, Caller, JobId, NodeId, WorkerId},
     outcome::{Outcome, Refusal},
     registry::SessionRef,
@@ -44,9 +48,11 @@ use tokio::{
 };
 use tonic::Status;
 
-use self::proposals::ProposalOutcome;
+use self::{compare::Timers, proposals::ProposalOutcome};
 pub use self::{
     secrets::LinkedSecrets,
+    spread::Spread,
+    turnstile::Turnstile,
     unkept_output::{SentAway, UnkeptOutput},
 };
 use super::{
@@ -84,6 +90,8 @@ pub struct Gateway {
     pub warnings: Arc<Warnings>,
     /// The agents that this node has sent away because it cannot keep their logs.
     pub sent_away: SentAway,
+    pub spread: Spread,
+    pub turnstile: Turnstile,
 }
 
 /// The messages of an agent.
@@ -116,7 +124,7 @@ impl Gateway {
         let attach = first_message(&mut inbound, deadline).await?;
         let on = SessionRef { worker, session: from_proto::id(&attach.session_id, "session_id")? };
         let stream = attach.stream;
-        let state = self.attach(on, stream, deadline).await?;
+        self.attach(on, &attach, deadline).await?;
         tracing::info!(stream, attempts = attach.attempts.len(), "worker attached");
         let (down, orders) = mpsc::channel(64);
         self.terminals.attached(worker, down.clone());
@@ -127,18 +135,22 @@ impl Gateway {
             stream,
             out: out.clone(),
             attempts: BTreeMap::new(),
+            touched: Vec::new(),
+            timers: Timers::default(),
+            compared: AttemptRef::default(),
             proposals: FuturesUnordered::new(),
             reads: JoinSet::new(),
             jobs: FuturesUnordered::new(),
             watched: HashSet::new(),
             log_progress: Arc::new(Notify::new()),
             nodes: Vec::new(),
-            reported: None,
+            reconnect_window_ms: 0,
+            reported: Default::default(),
             results_at: Instant::now(),
             asked: true,
             enlisted: self.relay.enlist(worker, down).await,
         };
-        let ended = session.live(inbound, orders, state, &attach).await;
+        let ended = session.live(inbound, orders, attach).await;
         self.terminals.left(worker, &own);
         let (superseded, result) = match ended {
             SessionEnd::Superseded => (true, Err(Status::aborted("a newer stream of this worker is attached"))),
@@ -152,24 +164,46 @@ impl Gateway {
         result
     }
 
-    /// Commits that the worker is attached through this stream. Returns a state that includes it.
-    async fn attach(&self, on: SessionRef, stream: u64, deadline: Instant) -> Result<State, Status> {
-        let view = self.handle.read(deadline).await.map_err(error::read)?;
-        match view.state.worker(on.worker) {
-            Some(worker) if worker.session == on.session => {}
-            _ => return Err(error::failed_precondition("the session is not open: register first")),
+    /// Commits that the worker is attached through this stream. Returns when this node has applied that.
+    async fn attach(&self, on: SessionRef, attach: &v1::Attach, deadline: Instant) -> Result<(), Status> {
+        let state = self.handle.read(deadline).await.map_err(error::read)?.state;
+        if state.worker(on.worker).is_none_or(|worker| worker.session != on.session) {
+            self.reopen(&state, on, attach, deadline).await?;
         }
+        drop(state);
         hodei_state::failpoint!("gateway::before-attach");
-        let command = Command::AttachWorker { worker: on, stream, gateway: self.handle.node_id() };
+        let command = Command::AttachWorker { worker: on, stream: attach.stream, gateway: self.handle.node_id() };
         let envelope = Envelope { caller: Caller::Agent(on.worker), command };
         let reply = self.handle.propose(envelope, deadline).await.map_err(error::propose)?;
         match reply.outcome {
             Outcome::Refused(refusal @ Refusal::StaleStream { .. }) => Err(Status::aborted(refusal.to_string())),
             Outcome::Refused(refusal) => Err(error::refusal(&refusal)),
-            _ => {
-                self.handle.wait_applied(reply.position.index, deadline).await.map_err(error::read)?;
-                Ok(self.handle.view().state)
-            }
+            _ => self.handle.wait_applied(reply.position.index, deadline).await.map_err(error::read),
+        }
+    }
+
+    /// Opens a session again that a recovery or a restore has lost. An agent registers only once, so it cannot do this itself.
+    async fn reopen(
+        &self,
+        state: &State,
+        on: SessionRef,
+        attach: &v1::Attach,
+        deadline: Instant,
+    ) -> Result<(), Status> {
+        let not_open = || error::failed_precondition("the session is not open: register first");
+        if !state.may_have_lost(on) {
+            return Err(not_open());
+        }
+        let info = match attach.registration.clone() {
+            Some(registration) => from_proto::session(registration, on.worker)?.info,
+            None => state.worker(on.worker).ok_or_else(not_open)?.info(),
+        };
+        let adopted = attach.attempts.iter().filter_map(|status| from_proto::attempt(status.attempt.as_ref()).ok());
+        let open = OpenSession { on, previous: None, info, adopted: adopted.collect(), dead: Vec::new() };
+        let envelope = Envelope { caller: Caller::Agent(on.worker), command: Command::OpenSession(Box::new(open)) };
+        match self.handle.propose(envelope, deadline).await.map_err(error::propose)?.outcome {
+            Outcome::Refused(refusal) => Err(error::refusal(&refusal)),
+            _ => Ok(()),
         }
     }
 
@@ -214,6 +248,12 @@ struct Session {
     stream: u64,
     out: mpsc::Sender<Result<NodeMessage, Status>>,
     attempts: BTreeMap<AttemptRef, Attempt>,
+    /// Whatever changes an attempt adds it here, so that it gets a timer.
+    touched: Vec<AttemptRef>,
+    /// When attempts are [due](Attempt::due).
+    timers: Timers,
+    /// The attempt that a heartbeat has compared last.
+    compared: AttemptRef,
     proposals: FuturesUnordered<BoxFuture<'static, ProposalOutcome>>,
     /// The tasks that read linked secrets. `None`: its attempt was forgotten.
     reads: JoinSet<Option<(AttemptRef, LinkedSecrets)>>,
@@ -223,8 +263,10 @@ struct Session {
     log_progress: Arc<Notify>,
     /// The addresses of the cluster's nodes as the agent was told them.
     nodes: Vec<String>,
-    /// The attempts in the agent's last heartbeat.
-    reported: Option<Vec<v1::AttemptRef>>,
+    /// As the agent was told it.
+    reconnect_window_ms: u32,
+    /// The attempts in the agent's last heartbeat: as messages, and packed.
+    reported: (Vec<v1::AttemptRef>, Vec<u8>),
     /// When results were proposed last, or will be next.
     results_at: Instant,
     /// The leader waits for a heartbeat, so the next one is passed on at once.
@@ -237,41 +279,40 @@ impl Session {
         &mut self,
         mut inbound: Inbound,
         mut orders: mpsc::Receiver<WorkerOrder>,
-        state: State,
-        attach: &v1::Attach,
+        attach: v1::Attach,
     ) -> SessionEnd {
         let stop = self.gateway.background.stop().clone();
         let mut worker = self.gateway.handle.subscribe(Topic::Worker(self.on.worker));
         worker.mark_changed();
-        if let Err(ended) = self.greet(&state, attach).await {
+        if let Err(ended) = self.introduce().await {
             return ended;
         }
-        if let Err(ended) = self.reconcile_all().await {
-            return ended;
-        }
+        let mut listed = self.note_listed(attach);
+        let turnstile = self.gateway.turnstile.clone();
+        let mut turn = pin!(turnstile.pass());
         let progress = self.log_progress.clone();
+        // All sessions share the token, so each registers with it only once.
+        let mut stopped = pin!(stop.cancelled());
         loop {
             let due = self.due();
             let step = tokio::select! {
-                () = stop.cancelled() => Err(SessionEnd::Stopping),
+                () = &mut stopped => Err(SessionEnd::Stopping),
+                () = &mut turn, if !listed.is_empty() => self.resume(std::mem::take(&mut listed)).await,
                 message = inbound.next() => match message {
                     Some(Ok(WorkerMessage { kind: Some(kind) })) => self.take(kind).await,
                     Some(Ok(WorkerMessage { kind: None })) => Ok(()),
                     Some(Err(_)) | None => Err(SessionEnd::Gone),
                 },
                 changed = worker.changed() => match changed {
-                    Ok(()) => self.reconcile().await,
+                    Ok(()) => self.reconcile_new().await,
                     Err(_) => Err(SessionEnd::Stopping),
                 },
-                Some((job, receiver)) = self.jobs.next() => {
-                    self.rewatch(job, receiver);
-                    self.reconcile_job(job).await
-                }
+                Some((job, changes)) = self.jobs.next() => self.reconcile_job(job, changes).await,
                 Some(finished) = self.proposals.next() => self.finished(finished).await,
                 Some(read) = self.reads.join_next() => self.linked_read(read.ok().flatten()).await,
                 () = progress.notified() => self.acknowledge_all().await,
                 Some(order) = orders.recv() => self.order(order).await,
-                () = sleep_until(due.unwrap_or_else(far)), if due.is_some() => self.reconcile().await,
+                () = sleep_until(due.unwrap_or_else(far)), if due.is_some() => self.reconcile_due().await,
                 () = self.out.closed() => Err(SessionEnd::Gone),
             };
             if let Err(ended) = step {
@@ -282,16 +323,19 @@ impl Session {
 
     /// Tells the agent that it is attached and where all nodes are, and again if one has moved: otherwise it would look for them in vain
     /// once this node is gone.
-    async fn introduce(&mut self, state: &State) -> Result<(), SessionEnd> {
-        let members = state.members().filter(|member| member.removed_at.is_none());
-        let nodes: Vec<_> = members.map(|member| member.address.clone()).collect();
+    async fn introduce(&mut self) -> Result<(), SessionEnd> {
+        let nodes: Vec<_> = self.gateway.handle.inspect(|state| {
+            let members = state.members().filter(|member| member.removed_at.is_none());
+            members.map(|member| member.address.clone()).collect()
+        });
         if nodes == self.nodes {
             return Ok(());
         }
         self.nodes = nodes;
+        let state = self.gateway.handle.view().state;
         let (me, upstream) = (self.gateway.handle.node_id(), self.gateway.hub.upstream());
         let attached =
-            self.attached(state, partner(state, me, |node| upstream.silent_for(node) > MEMBER_SILENCE_TIMEOUT));
+            self.attached(&state, partner(&state, me, |node| upstream.silent_for(node) > MEMBER_SILENCE_TIMEOUT));
         self.send(node_message::Kind::Attached(attached)).await
     }
 
@@ -308,11 +352,10 @@ impl Session {
         }
     }
 
-    /// Tells the agent that it is attached, and notes which attempts it says it has.
-    async fn greet(&mut self, state: &State, attach: &v1::Attach) -> Result<(), SessionEnd> {
-        self.introduce(state).await?;
+    /// Notes which attempts the agent says that it has, and returns them.
+    fn note_listed(&mut self, v1::Attach { attempts, .. }: v1::Attach) -> Vec<AttemptRef> {
         let now = Instant::now();
-        for status in &attach.attempts {
+        for status in attempts {
             let Ok(id) = from_proto::attempt(status.attempt.as_ref()) else { continue };
             let mut attempt = Attempt::new(id, now);
             attempt.said = match status.phase() {
@@ -321,8 +364,21 @@ impl Session {
                 _ => ReportedPhase::Starting,
             };
             attempt.known_last = status.last_sequence;
-            if CommittedState::of(state, self.on, id) != CommittedState::Unknown {
-                self.open_log(&mut attempt, Open::Existing).await;
+            self.attempts.insert(id, attempt);
+        }
+        self.attempts.keys().copied().collect()
+    }
+
+    /// Asks for the logs of the attempts that the agent had when it attached, and compares these attempts with the state.
+    async fn resume(&mut self, listed: Vec<AttemptRef>) -> Result<(), SessionEnd> {
+        let state = self.gateway.handle.view().state;
+        for &id in &listed {
+            let Some(mut attempt) = self.attempts.remove(&id) else { continue };
+            if CommittedState::of(&state, self.on, id) != CommittedState::Unknown {
+                let has_log = || attempt.known_last > 0 || state.log_location(id.job, id.attempt).last.is_some();
+                if attempt.file.is_none() && has_log() {
+                    self.open_log(&mut attempt, Open::Existing).await;
+                }
                 let from_sequence = attempt.next;
                 let wanted = v1::LogWanted { attempt: Some(to_proto::attempt_ref(&id)), from_sequence };
                 self.send(node_message::Kind::LogWanted(wanted)).await?;
@@ -330,7 +386,7 @@ impl Session {
             self.attempts.insert(id, attempt);
             self.watch(id.job);
         }
-        Ok(())
+        self.bring_forward(listed).await
     }
 
     /// Checks that the state still knows this stream as the worker's. If another stream has taken over, this node must
@@ -343,71 +399,6 @@ impl Session {
                 && worker.gateway == Some(self.gateway.handle.node_id())
         });
         if current { Ok(()) } else { Err(SessionEnd::Superseded) }
-    }
-
-    /// Compares what the state says of all attempts with what the agent says, and does what follows.
-    async fn reconcile_all(&mut self) -> Result<(), SessionEnd> {
-        let state = self.gateway.handle.view().state;
-        self.introduce(&state).await?;
-        self.bring_forward(self.attempts.keys().copied().collect()).await
-    }
-
-    /// The same for attempts that are new here, and for those of which something is due.
-    async fn reconcile(&mut self) -> Result<(), SessionEnd> {
-        let state = self.gateway.handle.view().state;
-        self.check_current(&state)?;
-        let now = Instant::now();
-        let on = self.on;
-        let mut ids: Vec<AttemptRef> =
-            self.attempts.values().filter(|one| one.due().is_some_and(|due| due <= now)).map(|one| one.id).collect();
-        for live in state.live_attempts(on.worker).filter(|live| live.session == on.session) {
-            if let Entry::Vacant(vacant) = self.attempts.entry(live.id) {
-                vacant.insert(Attempt::new(live.id, now));
-                self.watch(live.id.job);
-                ids.push(live.id);
-            }
-        }
-        self.bring_forward(ids).await
-    }
-
-    /// The same for the attempts of one job, which has changed.
-    async fn reconcile_job(&mut self, job: JobId) -> Result<(), SessionEnd> {
-        let of_job = AttemptRef { job, attempt: 0, fence: 0 }..=AttemptRef { job, attempt: u32::MAX, fence: u64::MAX };
-        let ids = self.attempts.range(of_job).map(|(id, _)| *id).collect();
-        self.bring_forward(ids).await
-    }
-
-    /// Brings these attempts forward. Reads the state again, because a job may have changed before this session watched it.
-    async fn bring_forward(&mut self, ids: Vec<AttemptRef>) -> Result<(), SessionEnd> {
-        let (state, now) = (self.gateway.handle.view().state, Instant::now());
-        for id in ids {
-            self.pump(&state, id, now).await?;
-        }
-        Ok(())
-    }
-
-    /// When to act next, if nothing happens before.
-    fn due(&self) -> Option<Instant> {
-        self.attempts.values().filter_map(Attempt::due).min()
-    }
-
-    fn watch(&mut self, job: JobId) {
-        if self.watched.insert(job) {
-            let receiver = self.gateway.handle.subscribe(Topic::Job(job));
-            self.rewatch(job, receiver);
-        }
-    }
-
-    fn rewatch(&mut self, job: JobId, mut receiver: watch::Receiver<u64>) {
-        if self.attempts.keys().any(|id| id.job == job) || !self.watched.remove(&job) {
-            self.watched.insert(job);
-            self.jobs.push(Box::pin(async move {
-                if receiver.changed().await.is_err() {
-                    std::future::pending::<()>().await;
-                }
-                (job, receiver)
-            }));
-        }
     }
 
     async fn send(&mut self, kind: node_message::Kind) -> Result<(), SessionEnd> {

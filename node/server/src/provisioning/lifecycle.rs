@@ -3,7 +3,7 @@
 //! The task reads how far the state says the worker has come and does the next thing, so it can begin anywhere. What it sees
 //! on the engine it reports as a command, and then reads the state again.
 
-use std::time::Duration;
+use std::{mem, time::Duration};
 
 use hodei_providers::{Failure, FailureKind, Phase as Seen, Polled, Provider, Step};
 use hodei_raft::Topic;
@@ -20,7 +20,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{Provisioner, RETRY_DELAY, engines::EngineResult};
+use super::{Provisioner, RETRY_DELAY, engines::EngineResult, notes::Note};
 
 /// The first and the longest time between two polls.
 const POLL_INTERVAL_RANGE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
@@ -35,12 +35,12 @@ const APPEARANCE_TIMEOUT: Duration = Duration::from_secs(240);
 /// Does what the state wants of the worker, until it is gone.
 pub(super) async fn run(acting: Provisioner, id: WorkerId, engine: EngineResult) {
     let mut changes = acting.handle.subscribe(Topic::Worker(id));
-    let life = Lifecycle { acting: &acting, engine: &engine, id };
+    let life = Lifecycle { acting: &acting, engine: &engine, id, note: acting.notes.begin(id) };
     let is_custom = life.provider().is_ok_and(|provider| provider.kind() == "custom");
     let mut polls = Backoff::new(POLL_INTERVAL_RANGE);
     let mut removals =
         Backoff::new((RETRY_DELAY, if is_custom { MAX_CUSTOM_REMOVAL_BACKOFF } else { MAX_REMOVAL_BACKOFF }));
-    let mut watch = None;
+    let (mut watch, mut has_removal_failed) = (None, false);
     loop {
         changes.borrow_and_update();
         let state = acting.handle.view().state;
@@ -53,7 +53,7 @@ pub(super) async fn run(acting: Provisioner, id: WorkerId, engine: EngineResult)
                 Duration::ZERO
             }
             Phase::Failed { .. } | Phase::Released => {
-                life.remove().await;
+                life.remove(&made, &mut has_removal_failed).await;
                 removals.next()
             }
             _ => {
@@ -107,6 +107,7 @@ struct Lifecycle<'a> {
     acting: &'a Provisioner,
     engine: &'a EngineResult,
     id: WorkerId,
+    note: Note<'a>,
 }
 
 impl Lifecycle<'_> {
@@ -116,6 +117,10 @@ impl Lifecycle<'_> {
 
     fn is_in(&self, phase: &Phase) -> bool {
         self.acting.handle.view().state.made_worker(self.id).is_some_and(|made| made.phase == *phase)
+    }
+
+    fn has_stored_messages(&self) -> bool {
+        self.acting.handle.view().state.feature_level() >= POOL_SHAPES_LEVEL
     }
 
     /// Makes the worker, unless it is released meanwhile.
@@ -141,7 +146,10 @@ impl Lifecycle<'_> {
                     Step::Created => self.report(Phase::Created, None, None).await,
                     // The engine's own id is reported with this step, below.
                     Step::Started => {}
-                    Step::Waits(words) => self.report(Phase::Wanted, None, Some(&words)).await,
+                    Step::Waits(words) if self.has_stored_messages() => {
+                        self.report(Phase::Wanted, None, Some(&words)).await;
+                    }
+                    Step::Waits(words) => self.note.write(one_line(&words)),
                 }
             }
         };
@@ -162,7 +170,7 @@ impl Lifecycle<'_> {
                 hodei_state::failpoint!("provision::before-report");
                 let phase = if observed.phase == Seen::Created { Phase::Created } else { Phase::Started };
                 self.report(phase, Some(observed.id), Some(&observed.words)).await;
-                self.clear_provider_failure(state, made).await;
+                self.clear_provider_failure(made).await;
             }
             Err(failure) => self.failed(made, failure).await,
         }
@@ -178,18 +186,19 @@ impl Lifecycle<'_> {
             () = moved_on => return,
             polled = provider.poll(&worker) => polled,
         };
-        let Polled { observed, cause } = match polled {
+        let Polled { observed, cause, is_lost } = match polled {
             Ok(Some(polled)) => polled,
-            Ok(None) if Instant::now() >= watch.missed_at => return self.vanished(made.phase == Phase::Enrolled).await,
+            Ok(None) if Instant::now() >= watch.missed_at => return self.vanished(made).await,
             Ok(None) => return,
-            Err(failure) => return self.note(made, watch, &failure.words).await,
+            Err(failure) => return self.waits(made, watch, &failure.words).await,
         };
         watch.missed_at = Instant::now();
         match observed.phase {
+            Seen::Running if is_lost => self.lost(made, &observed.words).await,
             Seen::Running if made.phase == Phase::Created => {
                 self.report(Phase::Started, None, Some(&observed.words)).await;
             }
-            Seen::Created | Seen::Running => self.note(made, watch, &observed.words).await,
+            Seen::Created | Seen::Running => self.waits(made, watch, &observed.words).await,
             Seen::Exited(exit) => {
                 let words =
                     observed.failure().map_or_else(|| "its agent has ended".to_owned(), |failure| failure.words);
@@ -204,39 +213,51 @@ impl Lifecycle<'_> {
     }
 
     /// Reports what a worker waits for, if that has changed. A message may have a clock in it, so reports get rarer.
-    async fn note(&self, made: &MadeWorker, watch: &mut Watch, words: &str) {
+    async fn waits(&self, made: &MadeWorker, watch: &mut Watch, words: &str) {
+        self.note.write(one_line(words));
         let is_news = made.is_coming() && made.message().unwrap_or_default() != one_line(words);
-        if is_news && Instant::now() >= watch.next_message_at {
+        if is_news && self.has_stored_messages() && Instant::now() >= watch.next_message_at {
             watch.next_message_at = Instant::now() + watch.messages.next();
             self.report(made.phase.clone(), None, Some(words)).await;
         }
     }
 
-    /// Somebody has removed the worker from its engine. This proves nothing about its processes, so only leases end its
-    /// attempts, unless its agent has said that it was told to end. Without attempts, the jobs that wait for this worker need
-    /// another one.
-    async fn vanished(&self, enrolled: bool) {
-        if !enrolled {
-            let message = "somebody has removed it from its engine".to_owned();
-            return self.report(Phase::Failed { failure: provider::Failure::StartTimeout, message }, None, None).await;
+    /// Somebody has removed the worker from its engine. Its attempts have ended if its agent has said that it was told to end.
+    async fn vanished(&self, made: &MadeWorker) {
+        let has_ended = said_goodbye(&self.acting.handle.view().state, self.id);
+        if !has_ended {
+            return self.lost(made, "somebody has removed it from its engine").await;
         }
-        let state = self.acting.handle.view().state;
-        if said_goodbye(&state, self.id) {
-            tracing::info!(worker = %self.id, "a worker was stopped and removed from its engine externally");
-            let message = "its worker was removed".to_owned();
-            let command = Command::WorkerExited { worker: self.id, message, more: More::default() };
-            self.acting.commit(command).await;
-        } else if state.live_attempts(self.id).next().is_none() {
-            tracing::info!(worker = %self.id, "a worker was removed from its engine externally");
+        tracing::info!(worker = %self.id, "a worker was stopped and removed from its engine externally");
+        let message = "its worker was removed".to_owned();
+        self.acting.commit(Command::WorkerExited { worker: self.id, message, more: More::default() }).await;
+    }
+
+    /// The engine has no proof that the worker's processes have ended, so only leases end its attempts. Without attempts, the jobs
+    /// that wait for this worker need another one.
+    async fn lost(&self, made: &MadeWorker, why: &str) {
+        let is_idle = self.acting.handle.view().state.live_attempts(self.id).next().is_none();
+        if made.phase != Phase::Enrolled {
+            self.report(Phase::Failed { failure: provider::Failure::StartTimeout, message: one_line(why) }, None, None)
+                .await;
+        } else if is_idle {
+            tracing::info!(worker = %self.id, why, "an engine has lost a worker");
             self.acting.commit(Command::ReleaseWorker { worker: self.id, more: More::default() }).await;
         }
     }
 
-    /// Ends the worker's agent, removes what the engine has of the worker, and says so.
-    async fn remove(&self) {
+    /// Ends the worker's agent, removes what the engine has of the worker, and says so. While that fails, the provider has trouble.
+    async fn remove(&self, made: &MadeWorker, has_failed: &mut bool) {
         if let Err(failure) = self.clear().await {
             tracing::warn!(worker = %self.id, %failure, "cannot remove a worker yet");
+            // A single failure may be a race with the engine.
+            if mem::replace(has_failed, true) && !self.has_trouble(made) {
+                self.acting.report_health(&made.provider, Some(&failure)).await;
+            }
             return;
+        }
+        if mem::take(has_failed) {
+            self.clear_provider_failure(made).await;
         }
         let command = Command::WorkerGone { worker: self.id, more: More::default() };
         if let Outcome::Refused(refusal) = self.acting.commit(command).await {
@@ -251,7 +272,9 @@ impl Lifecycle<'_> {
         // An agent that has not connected has nothing to finish, and a machine that boots may not react.
         if observed.phase == Seen::Running && self.acting.handle.view().state.worker(self.id).is_some() {
             hodei_state::failpoint!("provision::before-stop");
-            provider.stop(&observed.id).await?;
+            if let Err(failure) = provider.stop(&observed.id).await {
+                tracing::warn!(worker = %self.id, %failure, "cannot stop a worker; destroying it");
+            }
             observed = provider.status(&worker).await?.unwrap_or(observed);
         }
         // Somebody has removed the worker although it ran jobs.
@@ -270,17 +293,20 @@ impl Lifecycle<'_> {
 
     /// Reports a step. With a phase that the worker has reached already, only the `message` counts.
     async fn report(&self, phase: Phase, engine_id: Option<String>, message: Option<&str>) {
-        let message = message.filter(|_| self.acting.handle.view().state.feature_level() >= POOL_SHAPES_LEVEL);
+        self.note.write(message.map(one_line).unwrap_or_default());
+        let message = message.filter(|_| self.has_stored_messages());
         let more =
             message.map_or_else(More::default, |words| More::default().with(MadeWorker::MESSAGE, &one_line(words)));
         self.acting.commit(Command::WorkerStep { worker: self.id, phase, engine_id, more }).await;
     }
 
-    /// An engine that has made a worker has no trouble any more.
-    async fn clear_provider_failure(&self, state: &State, made: &MadeWorker) {
-        if state.provider(&made.provider).is_some_and(|provider| provider.trouble.is_some()) {
-            let provider = made.provider.clone();
-            self.acting.commit(Command::ProviderHealth { provider, failed: None, more: More::default() }).await;
+    fn has_trouble(&self, made: &MadeWorker) -> bool {
+        self.acting.handle.view().state.provider(&made.provider).is_some_and(|provider| provider.trouble.is_some())
+    }
+
+    async fn clear_provider_failure(&self, made: &MadeWorker) {
+        if self.has_trouble(made) {
+            self.acting.report_health(&made.provider, None).await;
         }
     }
 
@@ -288,8 +314,7 @@ impl Lifecycle<'_> {
         tracing::warn!(worker = %self.id, provider = made.provider, %failure, "cannot create a worker");
         let kind = kind(failure.kind);
         if !kind.is_of_image() && !kind.is_of_size() && !kind.is_passing() {
-            let (provider, failed) = (made.provider.clone(), Some((kind, failure.words.clone())));
-            self.acting.commit(Command::ProviderHealth { provider, failed, more: More::default() }).await;
+            self.acting.report_health(&made.provider, Some(&failure)).await;
         }
         self.report(Phase::Failed { failure: kind, message: failure.words }, None, None).await;
     }

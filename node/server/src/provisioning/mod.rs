@@ -13,9 +13,11 @@ mod engines;
 mod initial;
 mod inspector;
 mod lifecycle;
+mod notes;
 mod size;
 mod spec;
 mod sweep;
+mod trouble;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,11 +41,13 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use self::engines::Engines;
+pub use self::engines::secret_settings;
 pub use self::{
     addresses::WorkerListeners,
     agents::Agents,
     initial::{InitialProvider, wanted},
     inspector::Inspector,
+    notes::Notes,
 };
 use crate::{pki::authorities::Authorities, secret_sources::Sources, secrets::KeyRing};
 
@@ -69,6 +73,7 @@ pub struct Provisioner {
     /// Opens the node's port on the networks of engines.
     pub listeners: WorkerListeners,
     pub agents: Agents,
+    pub notes: Notes,
 }
 
 /// Makes the node's first providers, and keeps the tasks of its engines, until `stop`.

@@ -21,7 +21,7 @@ use zeroize::Zeroizing;
 use super::{Authority, CA_LIFETIME, CA_USAGES, as_ca, fresh, pem};
 use crate::{
     net::tls,
-    pki::{PkiError, lineage::public_key, subject::Subject},
+    pki::{PkiError, host::Host, lineage::public_key, subject::Subject},
 };
 
 impl Authority {
@@ -65,13 +65,16 @@ impl Authority {
         check_may_issue(&parse(own)?)?;
         let mut authority = Self::load(&pem([own]), key_pem)?;
         authority.lineage.above = above;
-        authority.try_out(cluster)?;
+        authority.try_out(cluster, None)?;
         Ok(authority)
     }
 
-    /// Issues a certificate and verifies it as clients and nodes do.
-    fn try_out(&self, cluster: ClusterId) -> Result<(), PkiError> {
-        let chain = self.issue(Subject { cluster, caller: Caller::Node(1) }, &KeyPair::generate()?)?;
+    /// Issues the certificate of a node at `host`, and verifies it as clients and nodes do.
+    ///
+    /// # Errors
+    /// [`PkiError::Trial`] if the CA's name constraints do not permit it.
+    pub fn try_out(&self, cluster: ClusterId, host: Option<&Host>) -> Result<(), PkiError> {
+        let chain = self.issue_node(Subject { cluster, caller: Caller::Node(1) }, &KeyPair::generate()?, host)?;
         let chain = tls::certificates("trial certificate", chain.as_bytes()).map_err(tls::TlsError::from)?;
         let verifier = NodeVerifier::trusting(vec![self.der().clone()]).map_err(tls::TlsError::from)?;
         let name = ServerName::try_from(tls::ANY_NODE).expect("it is a DNS name");
@@ -124,8 +127,8 @@ fn copy_of(name: &X509Name<'_>) -> Result<DistinguishedName, NotOurs> {
 #[cfg(test)]
 mod tests {
     use rcgen::{
-        CertificateSigningRequestParams, ExtendedKeyUsagePurpose, GeneralSubtree, Issuer, KeyUsagePurpose,
-        NameConstraints,
+        CertificateSigningRequestParams, CustomExtension, ExtendedKeyUsagePurpose, GeneralSubtree, Issuer,
+        KeyUsagePurpose, NameConstraints,
     };
 
     use super::*;
@@ -163,6 +166,30 @@ mod tests {
     }
 
     #[test]
+    fn a_cross_certificate_holds_whatever_the_clock_of_the_issuing_node_says() {
+        let [first, second] = [(); 2].map(|()| Authority::create(CLUSTER).unwrap());
+        let cross = [first.cross_sign(&second).unwrap().into()];
+        for year in [2001, 2200] {
+            let (subject, key) = (Subject { cluster: CLUSTER, caller: Caller::Node(1) }, KeyPair::generate().unwrap());
+            let chain = second.issue_dated(subject, &key, date_time_ymd(year, 1, 1), CA_LIFETIME).unwrap();
+            let leaf = tls::certificates("test", chain.as_bytes()).unwrap().remove(0);
+            assert!(first.vouches_for(&leaf, &cross), "{year}");
+        }
+    }
+
+    #[test]
+    fn name_constraints_hold_for_the_host_of_a_node() {
+        let constrained = signed(|params| {
+            let permitted_subtrees =
+                ["hodei.internal", "example.com"].map(|name| GeneralSubtree::DnsName(name.to_owned())).into();
+            params.name_constraints = Some(NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() });
+        });
+        let constrained = constrained.unwrap();
+        let permits = |host: &str| constrained.try_out(CLUSTER, Host::named(host).as_ref()).is_ok();
+        assert!(permits("a.example.com") && !permits("a.example.org"));
+    }
+
+    #[test]
     fn an_intermediate_that_would_not_work_is_refused() {
         let refusal = |change: fn(&mut CertificateParams)| signed(change).err().unwrap().to_string();
         assert!(refusal(|params| params.is_ca = IsCa::ExplicitNoCa).contains("CA:TRUE"));
@@ -177,6 +204,14 @@ mod tests {
             params.name_constraints = Some(NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() });
         });
         assert!(constrained.contains("trial certificate"), "{constrained}");
+        let for_uris = refusal(|params| {
+            // Name constraints that permit the URIs of the cluster. `rcgen` has no type for them.
+            let host = CLUSTER.to_string().into_bytes();
+            let wrap = |inner: Vec<u8>, tag| [vec![tag, u8::try_from(inner.len()).unwrap()], inner].concat();
+            let der = [0x86, 0x30, 0xa0, 0x30].into_iter().fold(host, wrap);
+            params.custom_extensions.push(CustomExtension::from_oid_content(&[2, 5, 29, 30], der));
+        });
+        assert!(for_uris.contains("trial certificate"), "{for_uris}");
 
         let other = Authority::signed(
             CLUSTER,

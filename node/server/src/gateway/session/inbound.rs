@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout};
 use super::{Attempt, CommittedState, ReportedPhase, Session, SessionEnd};
 use crate::{
     gateway::{
-        attempt::{PLACE_DELAY, span},
+        attempt::{PLACE_DELAY, Proposal, span},
         relay::WorkerOrder,
     },
     instruments::instruments,
@@ -34,9 +34,7 @@ impl Session {
             Kind::Heartbeat(heartbeat) => self.heartbeat(heartbeat).await,
             Kind::LogBatch(batch) => self.log_batch(batch).await,
             Kind::LogResume(resume) => self.log_resume(&resume).await,
-            Kind::JobStarted(started) => {
-                self.reported(started.attempt.as_ref(), |attempt| attempt.said = ReportedPhase::Running).await
-            }
+            Kind::JobStarted(started) => self.started(started.attempt.as_ref()).await,
             Kind::JobDeclined(declined) => {
                 let now = Instant::now();
                 self.reported(declined.attempt.as_ref(), |attempt| {
@@ -59,6 +57,15 @@ impl Session {
         }
     }
 
+    /// An agent repeats every start on a new stream, although its `Attach` has said the same.
+    async fn started(&mut self, wire: Option<&v1::AttemptRef>) -> Result<(), SessionEnd> {
+        let known = from_proto::attempt(wire).ok().and_then(|id| self.attempts.get(&id));
+        if known.is_some_and(|attempt| attempt.said == ReportedPhase::Running) {
+            return Ok(());
+        }
+        self.reported(wire, |attempt| attempt.said = ReportedPhase::Running).await
+    }
+
     /// When to propose a result that has just come: at once, unless further attempts wait in the agent. Then it has time,
     /// and the results of many short jobs share few log entries.
     fn next_results(&mut self) -> Instant {
@@ -69,9 +76,15 @@ impl Session {
             let busy = used > capacity;
             self.results_at = now.max(self.results_at + if busy { RESULT_BATCH_INTERVAL } else { Duration::ZERO });
         }
-        let waiting: Vec<_> = self.attempts.values_mut().filter_map(|attempt| attempt.result.due_mut()).collect();
+        let waits = |id: &AttemptRef| self.attempts.get(id).is_some_and(|one| matches!(one.result, Proposal::Due(_)));
+        let waiting: Vec<_> = self.timers.attempts().filter(waits).collect();
         if 2 * (waiting.len() + 1) >= used as usize {
-            waiting.into_iter().for_each(|due| *due = now);
+            for id in waiting {
+                if let Some(attempt) = self.attempts.get_mut(&id) {
+                    attempt.result.want(now);
+                    self.touched.push(id);
+                }
+            }
             self.results_at = now;
         }
         self.results_at
@@ -100,15 +113,16 @@ impl Session {
             return Ok(());
         }
         self.gateway.warnings.heard_agent(self.on.worker, heartbeat.certificate_age_s, &heartbeat.lacks);
-        let changed = self.reported.as_ref() != Some(&heartbeat.attempts);
+        let changed = self.reported.0 != heartbeat.attempts || self.reported.1 != heartbeat.packed_attempts;
         if changed {
-            self.reported = Some(heartbeat.attempts.clone());
+            self.reported = (heartbeat.attempts.clone(), heartbeat.packed_attempts.clone());
         }
-        let urgent = changed || std::mem::take(&mut self.asked);
+        let urgent = std::mem::take(&mut self.asked) || changed;
         self.enlisted.heartbeat(heartbeat, urgent).await;
         self.make_room().await?;
-        // Whoever misses a change of a job learns of it now.
-        self.reconcile_all().await
+        self.spread().await?;
+        self.introduce().await?;
+        self.reconcile_in_turn().await
     }
 
     pub(super) async fn order(&mut self, order: WorkerOrder) -> Result<(), SessionEnd> {
@@ -138,6 +152,7 @@ impl Session {
             }
         };
         self.attempts.insert(id, attempt);
+        self.touched.push(id);
         result
     }
 
@@ -199,6 +214,7 @@ impl Session {
             Ok(())
         };
         self.attempts.insert(id, attempt);
+        self.touched.push(id);
         result
     }
 }
