@@ -1,5 +1,5 @@
-//! Reads a Pod's events. Only they say why a volume or the network is missing. A failed pull also shows in the Pod's status, but up
-//! to ten seconds later, and not with older kubelets.
+//! Reads a Pod's events. Only they say why a volume or the network is missing. An image that cannot be had also shows in the Pod's
+//! status, but only after the kubelet's back-off of ten to fifteen seconds, and a failed pull not at all with older kubelets.
 
 use k8s_openapi::api::core::v1::Event;
 
@@ -32,14 +32,21 @@ impl PodEvents {
         self.0.iter().rfind(of_pulls).is_some_and(|event| event.reason.as_deref() == Some("Pulling"))
     }
 
-    /// Why this image could not be pulled, unless it was pulled since.
-    pub(super) fn failed_pull(&self, image: &str) -> Option<&str> {
-        let (begin, image) = (format!("Failed to pull image \"{image}\": "), format!("\"{image}\""));
-        let about = |event: &Event| {
-            let message = event.message.as_deref().unwrap_or_default();
-            message.starts_with(&begin) || (event.reason.as_deref() == Some("Pulled") && message.contains(&image))
-        };
-        self.0.iter().rfind(|event| about(event))?.message.as_deref()?.strip_prefix(&*begin)
+    /// Why the kubelet did not get this image, unless it has got it since: the reason and message that the status will have.
+    pub(super) fn image_error(&self, image: &str) -> Option<(&'static str, &str)> {
+        let (failed_pull, image) = (format!("Failed to pull image \"{image}\": "), format!("\"{image}\""));
+        let newest = self.0.iter().rev().find_map(|event| {
+            let message = event.message.as_deref().filter(|message| message.contains(&image))?;
+            Some(match event.reason.as_deref()? {
+                "Pulled" => None,
+                "ErrImageNeverPull" => Some(("ErrImageNeverPull", message)),
+                "InspectFailed" if message.starts_with("Failed to apply default image tag") => {
+                    Some(("InvalidImageName", message))
+                }
+                _ => Some(("ErrImagePull", message.strip_prefix(&*failed_pull)?)),
+            })
+        });
+        newest.flatten()
     }
 
     /// What is wrong now, if it is not told by the Pod's status.
@@ -93,12 +100,13 @@ mod tests {
             ("Warning", "02", "Failed", "Error: ErrImagePull"),
             ("Normal", "02", "BackOff", "Back-off pulling image \"a:1\""),
         ]);
-        assert_eq!((failed.failed_pull("a:1"), failed.failed_pull("b")), (Some("502 Bad Gateway"), None));
+        assert_eq!(failed.image_error("a:1"), Some(("ErrImagePull", "502 Bad Gateway")));
+        assert_eq!(failed.image_error("b"), None);
         assert!(!failed.is_pulling() && failed.complaint().is_none());
         let pulled = events(&[
             ("Warning", "02", "Failed", "Failed to pull image \"a:1\": 502 Bad Gateway"),
             ("Normal", "12", "Pulled", "Successfully pulled image \"a:1\" in 1s"),
         ]);
-        assert_eq!(pulled.failed_pull("a:1"), None);
+        assert_eq!(pulled.image_error("a:1"), None);
     }
 }

@@ -74,11 +74,8 @@ fn of_container(container: &ContainerStatus, events: &PodEvents) -> Option<Troub
         return Some(Trouble::Final(Failure::new(FailureKind::Refused, words)));
     }
     let waiting = state.waiting.as_ref()?;
-    let mut reason = waiting.reason.as_deref().unwrap_or_default();
-    let mut message = waiting.message.as_deref().unwrap_or_default();
-    if let Some(why) = events.failed_pull(&container.image) {
-        (reason, message) = ("ErrImagePull", why);
-    }
+    let of_status = (waiting.reason.as_deref().unwrap_or_default(), waiting.message.as_deref().unwrap_or_default());
+    let (reason, message) = events.image_error(&container.image).unwrap_or(of_status);
     let (verdict, otherwise) = match reason {
         "InvalidImageName" | "ErrImageNeverPull" => (Some(FailureKind::ImageMissing), FailureKind::ImageMissing),
         "ErrImagePull" | "ImagePullBackOff" | "RegistryUnavailable" | "ImageInspectError" => {
@@ -209,9 +206,20 @@ mod tests {
         let back_off = json!({"waiting": {"reason": "ImagePullBackOff", "message": "Back-off pulling image \"a:1\""}});
         for state in [back_off, json!({"waiting": {"reason": "PodInitializing"}})] {
             let late = pod(&json!({"containerStatuses": [container(CONTAINER, &state)]}));
-            let words = "Failed to pull image \"a:1\": manifest unknown";
-            let failure = Failure::new(FailureKind::ImageMissing, "ErrImagePull: manifest unknown");
-            assert_eq!(super::trouble(&late, &events("Warning", "Failed", words)), Some(Trouble::Final(failure)));
+            let never = "Container image \"a:1\" is not present with pull policy of Never";
+            let invalid = "Failed to apply default image tag \"a:1\": couldn't parse image name";
+            for (reason, message, words) in [
+                (
+                    "Failed",
+                    "Failed to pull image \"a:1\": manifest unknown",
+                    "ErrImagePull: manifest unknown".to_owned(),
+                ),
+                ("ErrImageNeverPull", never, format!("ErrImageNeverPull: {never}")),
+                ("InspectFailed", invalid, format!("InvalidImageName: {invalid}")),
+            ] {
+                let failure = Failure::new(FailureKind::ImageMissing, words);
+                assert_eq!(super::trouble(&late, &events("Warning", reason, message)), Some(Trouble::Final(failure)));
+            }
         }
 
         let creating = json!({"waiting": {"reason": "ContainerCreating"}});
