@@ -106,7 +106,13 @@ impl Group {
     /// Permits no more memory. The kernel kills the process when it needs its next page.
     #[must_use]
     pub fn starved(process: Pid) -> Self {
-        Self::around(process, Controller::Memory, ("memory.limit_in_bytes", "0"))
+        Self::with_memory(process, 0)
+    }
+
+    /// Limits the memory that a process takes from now on. Without swap, the kernel kills it beyond that.
+    #[must_use]
+    pub fn with_memory(process: Pid, bytes: u64) -> Self {
+        Self::around(process, Controller::Memory, ("memory.limit_in_bytes", &bytes.to_string()))
     }
 
     #[must_use]

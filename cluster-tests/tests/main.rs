@@ -32,6 +32,7 @@ mod leases;
 mod log_damage;
 mod logs;
 mod membership;
+mod memory;
 mod metrics;
 mod quick_path;
 mod quorum;

@@ -67,7 +67,7 @@ pub use config::{Config, Dialer, Founding, Storage, Timing};
 pub use error::{Fatal, MembershipError, NotDone, ProposeError, ReadError, StartError};
 pub use handle::{Handle, LeaderTerm, Leadership, PeerStatus, Reply, Status, Upcoming, View, start, start_simulated};
 pub use machine::{
-    INLINE_LIMIT, Topic,
+    INLINE_LIMIT, JobWatch, Topic,
     copy::Copied,
     salvage::{Backup, SalvagedReplica},
 };

@@ -2,6 +2,7 @@
 
 pub use hodei_objects::error::*;
 use hodei_raft::{NotDone, ProposeError, ReadError};
+use hodei_state::ids::NodeId;
 use tonic::{Code, Status};
 
 /// The error for a command that was not carried out, or perhaps not.
@@ -16,6 +17,17 @@ pub fn propose(error: ProposeError) -> Status {
             NotDone::LeadershipOver { .. } | NotDone::Overloaded | NotDone::Stopped => unavailable(why.to_string()),
         },
     }
+}
+
+/// The error for new work while these nodes are short of memory.
+#[must_use]
+pub fn full(nodes: &[NodeId]) -> Status {
+    let nodes: Vec<_> = nodes.iter().map(|node| format!("node {node}")).collect();
+    let message = format!(
+        "the cluster is full: memory is short on {}. Submit again when jobs have ended, or give the nodes more memory",
+        nodes.join(", ")
+    );
+    refused(Code::ResourceExhausted, code::REFUSED, message)
 }
 
 /// The error for a linearizable read that failed.

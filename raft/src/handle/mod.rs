@@ -64,7 +64,7 @@ use crate::{
     error::{Fatal, NotDone, ProposeError, ReadError},
     log_store::Log,
     machine::{
-        Raft, Replica, Snapshots, Topic, WriteBehind,
+        JobWatch, Raft, Replica, Snapshots, Topic, WriteBehind,
         copy::{self, Copied},
     },
     network::peers::Peers,
@@ -118,6 +118,7 @@ pub(crate) struct Inner {
     write_behind: WriteBehind,
     fatal: watch::Sender<Option<Fatal>>,
     stopping: watch::Sender<bool>,
+    full_nodes: Mutex<Vec<NodeId>>,
     tasks: Mutex<JoinSet<()>>,
 }
 
@@ -313,6 +314,22 @@ impl Handle {
     pub fn subscribe(&self, topic: Topic) -> watch::Receiver<u64> {
         let applied = self.inner.replica.with(|replicated| replicated.applied.map_or(0, |id| id.index()));
         self.inner.replica.topics.subscribe(topic, applied)
+    }
+
+    /// A subscription to a set of jobs, which is empty at first.
+    #[must_use]
+    pub fn watch_jobs(&self) -> JobWatch {
+        self.inner.replica.topics.jobs.subscribe()
+    }
+
+    /// The members whose memory has no room for more state, if that makes the cluster full. Whoever proposes new work checks this.
+    #[must_use]
+    pub fn full_nodes(&self) -> Vec<NodeId> {
+        self.inner.full_nodes.lock().clone()
+    }
+
+    pub fn set_full_nodes(&self, nodes: Vec<NodeId>) {
+        *self.inner.full_nodes.lock() = nodes;
     }
 
     /// Tells who leads, and every change of that.

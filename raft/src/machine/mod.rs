@@ -18,6 +18,7 @@
 
 pub(crate) mod copy;
 mod files;
+mod job_watch;
 mod pages;
 mod payloads;
 pub(crate) mod recover;
@@ -48,7 +49,7 @@ pub(crate) use self::{
     unused_payloads::Pins,
     write_behind::{Stage, WriteBehind},
 };
-pub use self::{payloads::INLINE_LIMIT, topics::Topic};
+pub use self::{job_watch::JobWatch, payloads::INLINE_LIMIT, topics::Topic};
 use self::{payloads::Payloads, unused_payloads::Building};
 use crate::{
     codec,

@@ -9,6 +9,8 @@ use hodei_state::{
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::job_watch::JobWatchers;
+
 /// A subject to subscribe to. The value is the applied index of its last change; several changes may cause one wake-up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Topic {
@@ -35,6 +37,7 @@ pub enum Topic {
 #[derive(Default)]
 pub(crate) struct Topics {
     senders: Mutex<Senders>,
+    pub(crate) jobs: JobWatchers,
 }
 
 #[derive(Default)]
@@ -57,9 +60,6 @@ impl Topics {
     /// Wakes the subscribers of the changed rows.
     pub(super) fn bump(&self, index: u64, keys: &[RowKey]) {
         let mut senders = self.senders.lock();
-        if senders.by_topic.is_empty() {
-            return;
-        }
         let (mut queue, mut members, mut any, mut events) = (false, false, false, false);
         let (mut providers, mut schedules, mut secrets) = (false, false, false);
         for key in keys {
@@ -68,6 +68,7 @@ impl Topics {
                 ChangedItem::Job(job) => {
                     queue = true;
                     wake(&mut senders.by_topic, Topic::Job(job), index);
+                    self.jobs.wake(job);
                 }
                 ChangedItem::Worker(worker) => {
                     queue = true;
@@ -104,6 +105,7 @@ impl Topics {
 
     pub(super) fn bump_all(&self, index: u64) {
         self.senders.lock().by_topic.retain(|_, sender| sender.send(index).is_ok());
+        self.jobs.wake_all();
     }
 }
 

@@ -9,6 +9,7 @@ use hodei_state::{
     ids::{Caller, JobId, KeyId, Millis, Mono, PipelineId, SecretId, TokenId, UserId, WorkerId},
     invariants,
     job::{Attempt, Next},
+    outcome::Outcome,
     plan,
     registry::SessionRef,
     start_time::DEFERRED,
@@ -129,6 +130,28 @@ proptest! {
         prop_assert_eq!(rebuilt.hash(), state.hash());
         prop_assert!(rebuilt.rows().eq(state.rows()));
         prop_assert_eq!(rebuilt.counts(), state.counts());
+    }
+
+    /// A full cluster refuses each command that would add a job or a pipeline, and no other that would have an effect.
+    #[test]
+    fn new_work_is_known_before_it_is_applied(history in prop::collection::vec(dice(), 1..160)) {
+        let mut state = State::new();
+        for (index, offset, stamp, envelope) in run_at(FEATURE_LEVEL, &mut State::new(), &history, |_| ()) {
+            let before = state.clone();
+            let is_part = matches!(&envelope.command, Command::SubmitOnTerms(it) if before.planned(it.pipeline).is_some());
+            let has_added = match state.apply(index, offset, stamp, &envelope) {
+                Outcome::Refused(_) => continue,
+                // It joins an earlier retry of the same pipeline.
+                Outcome::PipelineCreated { pipeline, existing: true } if before.planned(Some(pipeline)).is_some() => continue,
+                Outcome::Submitted { job, .. } => before.job(job).is_none() && !is_part,
+                Outcome::PipelineCreated { existing, .. } => !existing,
+                _ => false,
+            };
+            let mut aged = before;
+            // A command from an unknown caller only advances the time.
+            aged.apply(index, offset, stamp, &Envelope { caller: Caller::Node(u64::MAX), ..envelope.clone() });
+            prop_assert_eq!(aged.adds_work(&envelope), has_added, "{:?}", envelope);
+        }
     }
 
     /// What is read from an index is what a look at all rows finds.

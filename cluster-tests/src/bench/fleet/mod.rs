@@ -54,6 +54,9 @@ pub struct Plan {
     /// Seconds for which `overload` lasts. A lease lasts 120
     #[arg(long, default_value_t = 150)]
     overload_seconds: u64,
+    /// The memory of each node in `overload`, in MB. Needs root and cgroups of version 1
+    #[arg(long)]
+    memory_mb: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -153,6 +156,7 @@ async fn overload(plan: &Plan) {
     let long_jobs = (plan.workers * plan.slots).div_ceil(10);
     heading(&format!("{} simulated workers with {long_jobs} long jobs, overloaded", plan.workers));
     let mut testbed = Testbed::simulated(plan.workers, plan.slots).await;
+    let _limits = plan.memory_mb.map(|megabytes| testbed.limit_memory(megabytes));
     spread(&testbed).await;
     testbed.fill(long_jobs, false).await;
     let begun = Instant::now();

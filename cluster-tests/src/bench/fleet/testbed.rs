@@ -21,7 +21,9 @@ use uuid::Uuid;
 use crate::{
     Agent, Cluster, Proc,
     bench::{cpu, failover},
-    cli, wait,
+    cli,
+    groups::Group,
+    wait,
 };
 
 pub const NODES: usize = 3;
@@ -271,6 +273,11 @@ impl Testbed {
         let [now, peak] = ["VmRSS:", "VmHWM:"]
             .map(|field| self.nodes().map(|pid| gigabytes(pid, field)).collect::<Vec<_>>().join(", "));
         format!("{now} GB; at their peaks {peak}")
+    }
+
+    /// Limits the memory of each node for as long as the groups exist.
+    pub(super) fn limit_memory(&mut self, megabytes: u64) -> Vec<Group> {
+        self.nodes().map(|pid| Group::with_memory(pid, megabytes * 1_000_000)).collect()
     }
 
     fn nodes(&mut self) -> impl Iterator<Item = Pid> {

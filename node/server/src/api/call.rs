@@ -65,7 +65,7 @@ impl Call {
     /// Commits a command for the caller. The outcome may be a refusal.
     ///
     /// # Errors
-    /// The command was not committed, or it is not known whether it was.
+    /// The command was not committed, or it is not known whether it was. A full cluster takes no new work.
     pub fn propose(
         self,
         handle: &Handle,
@@ -75,10 +75,18 @@ impl Call {
         let envelope = Envelope { caller: self.caller, command };
         let propose = move |envelope| handle.propose(envelope, self.by).map_err(error::propose);
         // The log does not say that an API key limits an administrator, so `apply` would let the command change anything.
-        let reply = if self.limited && envelope.command.object().is_some() {
+        let checks_owner = self.limited && envelope.command.object().is_some();
+        let full_nodes = handle.full_nodes();
+        let checks_room = !full_nodes.is_empty() && handle.inspect(|state| state.adds_work(&envelope));
+        let reply = if checks_owner || checks_room {
             let checked = async move {
                 let state = self.view(handle, false).await?.state;
-                envelope.command.object().map_or(Ok(()), |object| self.check_owner(&state, object))?;
+                let object = envelope.command.object().filter(|_| checks_owner);
+                object.map_or(Ok(()), |object| self.check_owner(&state, object))?;
+                // This node may not have known yet that the request is a repetition.
+                if checks_room && state.adds_work(&envelope) {
+                    return Err(error::full(&full_nodes));
+                }
                 drop(state);
                 propose(envelope).await
             };

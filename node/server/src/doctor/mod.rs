@@ -1,6 +1,6 @@
 //! Health checks. A finding names a problem of the cluster and the command that addresses it.
 //!
-//! Some checks are local: a node checks its own disk and clock, and the leader checks the backups. It sends those findings
+//! Some checks are local: a node checks its own disk, memory and clock, and the leader checks the backups. It sends those findings
 //! with each Hello ([`local`]). All others follow from the state and from who was heard, so any node can make them ([`rules`]). So each
 //! node has the whole list: for `doctor`, `cluster status`, the metric and the dashboard. One node, the leader if there is one,
 //! runs the command for [`alerts`].
@@ -9,6 +9,7 @@ pub mod alerts;
 mod archive;
 mod cut_off;
 mod local;
+mod memory;
 mod providers;
 mod rights;
 mod rules;
@@ -169,7 +170,8 @@ impl Doctor {
                 sleep(CHECK_INTERVAL).await;
             }
         };
-        stop.run_until_cancelled(async { tokio::join!(self.check(), inspect) }).await;
+        let memory = memory::watch(&self.handle, &self.finalizer.peers);
+        stop.run_until_cancelled(async { tokio::join!(self.check(), inspect, memory) }).await;
     }
 
     fn examine_replication(&self) -> Option<Finding> {

@@ -14,12 +14,7 @@ mod spread;
 mod turnstile;
 mod unkept_output;
 
-use std::{
-    collections::{BTreeMap, HashSet},
-    pin::pin,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
 use futures::{
     future::BoxFuture,
@@ -33,16 +28,16 @@ use hodei_logs::{
 };
 use hodei_objects::convert::{from_proto, to_proto};
 use hodei_proto::v1::{self, NodeMessage, WorkerMessage, node_message, worker_message};
-use hodei_raft::{Handle, Topic};
+use hodei_raft::{Handle, JobWatch, Topic};
 use hodei_state::{
     State,
     command::{Command, Envelope, OpenSession},
-    ids::{AttemptRef, Caller, JobId, NodeId, WorkerId},
+    ids::{AttemptRef, Caller, NodeId, WorkerId},
     outcome::{Outcome, Refusal},
     registry::SessionRef,
 };
 use tokio::{
-    sync::{Notify, mpsc, watch},
+    sync::{Notify, mpsc},
     task::JoinSet,
     time::{Instant, sleep_until, timeout, timeout_at},
 };
@@ -140,8 +135,7 @@ impl Gateway {
             compared: AttemptRef::default(),
             proposals: FuturesUnordered::new(),
             reads: JoinSet::new(),
-            jobs: FuturesUnordered::new(),
-            watched: HashSet::new(),
+            jobs: self.handle.watch_jobs(),
             log_progress: Arc::new(Notify::new()),
             nodes: Vec::new(),
             reconnect_window_ms: 0,
@@ -247,7 +241,8 @@ struct Session {
     on: SessionRef,
     stream: u64,
     out: mpsc::Sender<Result<NodeMessage, Status>>,
-    attempts: BTreeMap<AttemptRef, Attempt>,
+    /// Boxed, because the nodes of the map are half empty.
+    attempts: BTreeMap<AttemptRef, Box<Attempt>>,
     /// Whatever changes an attempt adds it here, so that it gets a timer.
     touched: Vec<AttemptRef>,
     /// When attempts are [due](Attempt::due).
@@ -257,9 +252,8 @@ struct Session {
     proposals: FuturesUnordered<BoxFuture<'static, ProposalOutcome>>,
     /// The tasks that read linked secrets. `None`: its attempt was forgotten.
     reads: JoinSet<Option<(AttemptRef, LinkedSecrets)>>,
-    /// Each resolves when its job changes. The change may be a request to cancel.
-    jobs: FuturesUnordered<BoxFuture<'static, (JobId, watch::Receiver<u64>)>>,
-    watched: HashSet<JobId>,
+    /// The jobs of the attempts. A change may be a request to cancel.
+    jobs: JobWatch,
     log_progress: Arc<Notify>,
     /// The addresses of the cluster's nodes as the agent was told them.
     nodes: Vec<String>,
@@ -307,7 +301,7 @@ impl Session {
                     Ok(()) => self.reconcile_new().await,
                     Err(_) => Err(SessionEnd::Stopping),
                 },
-                Some((job, changes)) = self.jobs.next() => self.reconcile_job(job, changes).await,
+                jobs = self.jobs.changed() => self.reconcile_jobs(jobs).await,
                 Some(finished) = self.proposals.next() => self.finished(finished).await,
                 Some(read) = self.reads.join_next() => self.linked_read(read.ok().flatten()).await,
                 () = progress.notified() => self.acknowledge_all().await,
@@ -357,7 +351,7 @@ impl Session {
         let now = Instant::now();
         for status in attempts {
             let Ok(id) = from_proto::attempt(status.attempt.as_ref()) else { continue };
-            let mut attempt = Attempt::new(id, now);
+            let mut attempt = Box::new(Attempt::new(id, now));
             attempt.said = match status.phase() {
                 v1::attempt_status::Phase::Running => ReportedPhase::Running,
                 v1::attempt_status::Phase::Ended => ReportedPhase::Ended,
@@ -384,7 +378,7 @@ impl Session {
                 self.send(node_message::Kind::LogWanted(wanted)).await?;
             }
             self.attempts.insert(id, attempt);
-            self.watch(id.job);
+            self.jobs.add(id.job);
         }
         self.bring_forward(listed).await
     }

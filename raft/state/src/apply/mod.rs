@@ -4,6 +4,7 @@
 //! panics on any input: commands come from the log, and a refusal is an outcome that must be the same on every replica.
 
 mod access;
+mod admission;
 mod arrays;
 mod bundles;
 mod caller;

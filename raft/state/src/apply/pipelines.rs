@@ -9,7 +9,7 @@ use super::{
 use crate::{
     command::CreatePipeline,
     events::Event,
-    ids::{JobId, PipelineId},
+    ids::{Caller, JobId, PipelineId},
     index::Owner,
     invalid::check,
     limit::{Queuing, check_job_limits},
@@ -29,9 +29,7 @@ impl State {
     /// idempotency key.
     pub(super) fn create_pipeline(&mut self, context: Context, create: &CreatePipeline) -> Result {
         validate::pipeline(create)?;
-        let by_key = || self.indexes.pipeline_keys.get(&(context.caller, create.idempotency_key.as_deref()?.into()));
-        let known = self.pipelines.get(&create.pipeline).or_else(|| self.pipelines.get(by_key()?));
-        if let Some(known) = known {
+        if let Some(known) = self.known_creation(context.caller, create) {
             let same = known.owner == context.caller && known.digest == create.digest;
             let pipeline = known.id;
             return if same && known.removed_at.is_some() && self.feature_level() >= KEYS_LEVEL {
@@ -95,6 +93,12 @@ impl State {
         self.take_over_run(create.pipeline, resumed);
         self.emit(&Event::PipelineCreated { pipeline: create.pipeline, by: context.caller });
         Ok(Outcome::PipelineCreated { pipeline: create.pipeline, existing: false })
+    }
+
+    /// The pipeline with the id of a request, or with the caller's idempotency key.
+    pub(super) fn known_creation(&self, caller: Caller, create: &CreatePipeline) -> Option<&Pipeline> {
+        let by_key = || self.indexes.pipeline_keys.get(&(caller, create.idempotency_key.as_deref()?.into()));
+        self.pipelines.get(&create.pipeline).or_else(|| self.pipelines.get(by_key()?))
     }
 
     /// Cancels a pipeline, so that it gets no more jobs, and the next of its jobs that have not ended. Those that always

@@ -3,12 +3,14 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
-    ops::Bound::{Excluded, Unbounded},
+    ops::{
+        Bound::{Excluded, Unbounded},
+        RangeInclusive,
+    },
 };
 
-use hodei_raft::Topic;
 use hodei_state::ids::{AttemptRef, JobId};
-use tokio::{sync::watch, time::Instant};
+use tokio::time::Instant;
 
 use super::{Attempt, Session, SessionEnd};
 
@@ -55,8 +57,8 @@ impl Session {
         let (now, mut ids) = (Instant::now(), Vec::new());
         for id in state.owned_attempts(self.on) {
             if let Entry::Vacant(vacant) = self.attempts.entry(id) {
-                vacant.insert(Attempt::new(id, now));
-                self.watch(id.job);
+                vacant.insert(Box::new(Attempt::new(id, now)));
+                self.jobs.add(id.job);
                 ids.push(id);
             }
         }
@@ -70,16 +72,10 @@ impl Session {
         self.bring_forward(ids).await
     }
 
-    /// The same for the attempts of a job that has changed.
-    pub(super) async fn reconcile_job(&mut self, job: JobId, changes: watch::Receiver<u64>) -> Result<(), SessionEnd> {
-        let of_job = AttemptRef { job, attempt: 0, fence: 0 }..=AttemptRef { job, attempt: u32::MAX, fence: u64::MAX };
-        self.bring_forward(self.attempts.range(of_job.clone()).map(|(id, _)| *id).collect()).await?;
-        if self.attempts.range(of_job).next().is_some() {
-            self.await_change(job, changes);
-        } else {
-            self.watched.remove(&job);
-        }
-        Ok(())
+    /// The same for the attempts of jobs that have changed.
+    pub(super) async fn reconcile_jobs(&mut self, jobs: BTreeSet<JobId>) -> Result<(), SessionEnd> {
+        let ids = jobs.into_iter().flat_map(|job| self.attempts.range(attempts_of(job))).map(|(id, _)| *id).collect();
+        self.bring_forward(ids).await
     }
 
     /// Brings these attempts forward. Reads the state again, because a job may have changed before this session watched it.
@@ -94,27 +90,18 @@ impl Session {
         Ok(())
     }
 
-    /// When to act next, if nothing happens before.
+    /// When to act next, if nothing happens before. Stops watching the jobs whose attempts are over.
     pub(super) fn due(&mut self) -> Option<Instant> {
         for id in self.touched.drain(..) {
-            self.timers.set(id, self.attempts.get(&id).and_then(Attempt::due));
+            self.timers.set(id, self.attempts.get(&id).and_then(|attempt| attempt.due()));
+            if self.attempts.range(attempts_of(id.job)).next().is_none() {
+                self.jobs.remove(id.job);
+            }
         }
         self.timers.by_time.first().map(|(at, _)| *at)
     }
+}
 
-    pub(super) fn watch(&mut self, job: JobId) {
-        if self.watched.insert(job) {
-            let changes = self.gateway.handle.subscribe(Topic::Job(job));
-            self.await_change(job, changes);
-        }
-    }
-
-    fn await_change(&mut self, job: JobId, mut changes: watch::Receiver<u64>) {
-        self.jobs.push(Box::pin(async move {
-            if changes.changed().await.is_err() {
-                std::future::pending::<()>().await;
-            }
-            (job, changes)
-        }));
-    }
+fn attempts_of(job: JobId) -> RangeInclusive<AttemptRef> {
+    AttemptRef { job, attempt: 0, fence: 0 }..=AttemptRef { job, attempt: u32::MAX, fence: u64::MAX }
 }

@@ -98,8 +98,8 @@ impl Session {
     ) -> Result<(), SessionEnd> {
         let Some(id) = self.known(id) else { return Ok(()) };
         let now = Instant::now();
-        note(self.attempts.entry(id).or_insert_with(|| Attempt::new(id, now)));
-        self.watch(id.job);
+        note(self.attempts.entry(id).or_insert_with(|| Box::new(Attempt::new(id, now))));
+        self.jobs.add(id.job);
         let state = self.gateway.handle.view().state;
         self.pump(&state, id, now).await
     }

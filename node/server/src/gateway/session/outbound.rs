@@ -159,7 +159,7 @@ impl Session {
             // A file that has failed makes its entries due again.
             self.touched.push(id);
             self.acknowledge(id).await?;
-            if self.attempts.get(&id).is_some_and(super::Attempt::is_over) {
+            if self.attempts.get(&id).is_some_and(|attempt| attempt.is_over()) {
                 self.attempts.remove(&id);
             }
         }

@@ -46,6 +46,8 @@ pub struct Warnings {
     pub full_logs: Arc<AtomicBool>,
     /// What only this node can find about itself.
     findings: Mutex<Vec<Finding>>,
+    /// The same for its memory, which it checks more often.
+    memory: Mutex<Option<Finding>>,
     /// The fingerprint of this node's backup settings.
     backup_settings: OnceLock<u64>,
     /// That of its archive settings.
@@ -110,7 +112,8 @@ impl Warnings {
         let (late_agents, lacking_agents) = (self.late.lock().fresh(), self.lacking.lock().fresh());
         let MissingLogs { looked_at_ms, of: logs_to_copy } = self.lacking_logs.lock().clone();
         let certificate_age_s = u64::try_from(own).unwrap_or(0);
-        let findings = self.findings.lock().clone();
+        let mut findings = self.findings.lock().clone();
+        findings.extend(self.memory.lock().clone());
         let full_logs = self.full_logs.load(Ordering::Relaxed);
         let backup_settings = self.backup_settings.get().copied();
         v1::Warnings {
@@ -200,6 +203,17 @@ impl Warnings {
     /// Notes what this node has found about itself.
     pub fn found(&self, findings: Vec<Finding>) {
         *self.findings.lock() = findings;
+    }
+
+    /// Notes whether this node is short of memory.
+    pub fn found_of_memory(&self, finding: Option<Finding>) {
+        *self.memory.lock() = finding;
+    }
+
+    #[must_use]
+    pub fn short_of_memory(&self, me: NodeId) -> Vec<NodeId> {
+        let is_short = |told: &v1::Warnings| told.findings.iter().any(|found| found.code == "memory");
+        self.all(me).into_iter().filter(|(_, told)| is_short(told)).map(|(node, _)| node).collect()
     }
 
     /// Notes the fingerprint of this node's backup settings, or 0 if it has none.

@@ -1,0 +1,30 @@
+//! Which commands a full cluster refuses. Nodes ask before they propose, because only they know their memory.
+
+use crate::{
+    command::{Command, Envelope},
+    schedule::run_id,
+    state::State,
+};
+
+impl State {
+    /// Whether the command would add a job or a pipeline that the cluster has not accepted yet. It has accepted what a repeated request
+    /// asks for, the jobs of a pipeline file whose pipeline exists, and the run of a schedule that is due.
+    #[must_use]
+    pub fn adds_work(&self, Envelope { caller, command }: &Envelope) -> bool {
+        let (id, is_new) = match command {
+            Command::SubmitJob(it) => (it.job.0, self.known_submission(*caller, it).is_none()),
+            Command::SubmitOnTerms(it) => {
+                (it.job.job.0, self.planned(it.pipeline).is_none() && self.known_submission(*caller, &it.job).is_none())
+            }
+            Command::RetryJob { job, .. } => (job.0, self.job(*job).is_none()),
+            Command::StartJob(it) => {
+                let has_ended = self.job(it.job).is_some_and(|job| job.state.is_terminal());
+                let has_started_it = self.terms(it.job).is_some_and(|terms| terms.start == Some(it.request));
+                (it.request.0, it.again && has_ended && !has_started_it && self.job(it.request).is_none())
+            }
+            Command::CreatePipeline(it) => (it.pipeline.0, self.known_creation(*caller, it).is_none()),
+            _ => return false,
+        };
+        is_new && !self.schedules().any(|schedule| schedule.due.is_some_and(|at| run_id(&schedule.name, at) == id))
+    }
+}
