@@ -13,8 +13,8 @@ use tokio::time::sleep;
 use super::{Severity::Critical, finding};
 use crate::members::peers::Peers;
 
-/// Submissions fill about 20 MB in this time.
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Submissions fill about 5 MB in this time.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// A node is short of memory from this percentage of its limit on. The rest is for the jobs that start, and for snapshots.
 const SHORT_FROM: u64 = 75;
 /// It has room again below this one.
