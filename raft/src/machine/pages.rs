@@ -20,6 +20,8 @@ use hodei_state::{RowKey, State};
 const PAGE: usize = 3 * 1024;
 /// A page that is smaller than this is merged with the next one.
 const SMALL: usize = PAGE / 3;
+/// Most bytes of rows that are collected before they are divided. All new rows of a table may fall into its last page.
+const COLLECTED: usize = 8 * PAGE;
 
 /// A row's key and its encoded value.
 pub(super) type Row = (RowKey, Vec<u8>);
@@ -51,12 +53,16 @@ impl Pages {
     pub(super) fn rewrite(&mut self, state: &State, changed: &[RowKey], mut write: impl FnMut(Rewrite)) {
         let mut changed = changed.iter().peekable();
         while let Some(key) = changed.next() {
-            let low = *self.0.range(..=*key).next_back().expect("the first bound is the smallest key");
+            let mut low = *self.0.range(..=*key).next_back().expect("the first bound is the smallest key");
             let mut high = self.after(low);
             let mut rows = state.rows_from(low).peekable();
             let (mut page, mut size) = (Vec::new(), 0);
             loop {
                 while let Some((key, value)) = rows.next_if(|(key, _)| high.is_none_or(|high| *key < high)) {
+                    if size >= COLLECTED {
+                        self.divide(low, std::mem::take(&mut page), size, &mut write);
+                        (low, size) = (key, 0);
+                    }
                     size += row_len(&value);
                     page.push((key, value));
                 }
