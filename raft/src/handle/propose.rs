@@ -91,6 +91,8 @@ impl Claim {
             biased;
             answer = answered => match answer {
                 Ok(answer) => return answer,
+                // A proposal whose deadline has passed is dropped without an answer.
+                Err(_) if deadline <= Instant::now() => errors.late,
                 Err(_) => errors.lost,
             },
             () = over => errors.over,
