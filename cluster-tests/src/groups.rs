@@ -24,6 +24,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 pub enum Controller {
     /// The number of writes a second to a disk.
     Blkio,
+    /// The CPU time of the processes.
+    Cpu,
     /// Whether the processes run at all.
     Freezer,
     /// The memory of the processes. The kernel kills those that need more.
@@ -34,6 +36,7 @@ impl Controller {
     fn dir(self) -> PathBuf {
         let name = match self {
             Self::Blkio => "blkio",
+            Self::Cpu => "cpu",
             Self::Freezer => "freezer",
             Self::Memory => "memory",
         };
@@ -95,6 +98,17 @@ impl Group {
         let (major, minor) = (nix::sys::stat::major(device), nix::sys::stat::minor(device));
         let value = format!("{major}:{minor} {writes_per_second}");
         Self::around(process, Controller::Blkio, ("blkio.throttle.write_iops_device", &value))
+    }
+
+    /// Permits this share of a core. The period is short, so that the process is slow and does not stand still.
+    ///
+    /// # Panics
+    /// If the kernel refuses.
+    #[must_use]
+    pub fn with_cpu(process: Pid, percent: u32) -> Self {
+        let group = Self::around(process, Controller::Cpu, ("cpu.cfs_period_us", "20000"));
+        group.write("cpu.cfs_quota_us", &(percent * 200).to_string()).expect("the kernel takes the quota");
+        group
     }
 
     /// Stops a process without a signal that it could notice.

@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeMap,
+    path::Path,
     process::Stdio,
     time::{Duration, Instant},
 };
@@ -10,7 +11,7 @@ use futures::future::join_all;
 use tokio::process::Command;
 
 use super::{row, seconds, testbed::write_jobs};
-use crate::Cluster;
+use crate::cli::Cli;
 
 const JOBS_PER_FILE: u32 = 5_000;
 /// Each command, and how many processes repeat it.
@@ -23,10 +24,10 @@ const COMMANDS: [(&str, usize); 5] = [
 ];
 
 /// Prints how often each command has succeeded, and why it has not.
-pub async fn run(cluster: &Cluster, length: Duration) {
-    write_jobs(&cluster.dir().join("flood"), &["true"], JOBS_PER_FILE);
+pub async fn run(cli: &Cli, dir: &Path, length: Duration) {
+    write_jobs(&dir.join("flood"), &["true"], JOBS_PER_FILE);
     let end = Instant::now() + length;
-    let processes = |(args, count)| join_all((0..count).map(move |_| repeat(cluster, args, end)));
+    let processes = |(args, count)| join_all((0..count).map(move |_| repeat(cli, args, end)));
     for ((args, count), runs) in COMMANDS.iter().zip(join_all(COMMANDS.map(processes)).await) {
         let (mut outcomes, mut slowest) = (BTreeMap::<_, u32>::new(), Duration::ZERO);
         for (outcome, took) in runs.into_iter().flatten() {
@@ -38,10 +39,10 @@ pub async fn run(cluster: &Cluster, length: Duration) {
     }
 }
 
-async fn repeat(cluster: &Cluster, args: &str, end: Instant) -> Vec<(String, Duration)> {
+async fn repeat(cli: &Cli, args: &str, end: Instant) -> Vec<(String, Duration)> {
     let (args, mut runs) = (args.split(' ').collect::<Vec<_>>(), Vec::new());
     while Instant::now() < end {
-        let (begun, mut command) = (Instant::now(), Command::from(cluster.cli().command(&args)));
+        let (begun, mut command) = (Instant::now(), Command::from(cli.command(&args)));
         let process = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("the command line starts");
         let output = process.wait_with_output().await.expect("the command line ends");
         let outcome = if output.status.success() {

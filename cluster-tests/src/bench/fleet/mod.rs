@@ -57,6 +57,9 @@ pub struct Plan {
     /// The memory of each node in `overload`, in MB. Needs root and cgroups of version 1
     #[arg(long)]
     memory_mb: Option<u64>,
+    /// The share of a core that each node has while `overload` lasts, in percent. Needs the same
+    #[arg(long, value_parser = clap::value_parser!(u32).range(5..=10_000))]
+    cpu_percent: Option<u32>,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -69,7 +72,8 @@ enum Part {
     Idle,
     /// Simulated workers full of jobs: placement, requests, the leader's death, a new node
     Jobs,
-    /// Simulated workers with long jobs in a tenth of their slots, and more requests and short jobs than the nodes can take
+    /// Simulated workers with long jobs in a tenth of their slots, and more requests and short jobs than the nodes can take.
+    /// The leader dies meanwhile
     Overload,
 }
 
@@ -158,9 +162,22 @@ async fn overload(plan: &Plan) {
     let mut testbed = Testbed::simulated(plan.workers, plan.slots).await;
     let _limits = plan.memory_mb.map(|megabytes| testbed.limit_memory(megabytes));
     spread(&testbed).await;
+    // So every worker has leases to lose.
+    testbed.cluster.cli().ok(&["scheduler", "set", "--bin-packing", "0", "--spread", "100"]).await;
     testbed.fill(long_jobs, false).await;
-    let begun = Instant::now();
-    flood::run(&testbed.cluster, Duration::from_secs(plan.overload_seconds)).await;
+    let _quotas = plan.cpu_percent.map(|percent| testbed.limit_cpu(percent));
+    let (begun, length) = (Instant::now(), Duration::from_secs(plan.overload_seconds));
+    let (cli, dir) = (testbed.cluster.cli(), testbed.cluster.dir().to_owned());
+    let leader = testbed.cluster.leader().await;
+    let failover = async {
+        sleep(length / 6).await;
+        let (killed, workers) = (Instant::now(), testbed.workers);
+        testbed.cluster.nodes[leader].kill();
+        testbed.until_counts("its workers have lost it", |counts| counts.attached < workers).await;
+        testbed.until_counts("they are at the other nodes", |counts| counts.attached == workers).await;
+        row("the leader is killed: all workers are at the other nodes", &seconds(killed.elapsed()));
+    };
+    tokio::join!(flood::run(&cli, &dir, length), failover);
     let short_jobs = testbed.counts().started - long_jobs;
     row("short jobs that have started", &format!("{short_jobs} in {}", seconds(begun.elapsed())));
     row("memory of each node", &testbed.memory());

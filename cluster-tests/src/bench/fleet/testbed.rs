@@ -22,7 +22,7 @@ use crate::{
     Agent, Cluster, Proc,
     bench::{cpu, failover},
     cli,
-    groups::Group,
+    groups::{Controller, Group},
     wait,
 };
 
@@ -278,6 +278,13 @@ impl Testbed {
     /// Limits the memory of each node for as long as the groups exist.
     pub(super) fn limit_memory(&mut self, megabytes: u64) -> Vec<Group> {
         self.nodes().map(|pid| Group::with_memory(pid, megabytes * 1_000_000)).collect()
+    }
+
+    /// The same for their CPU time. The simulator stands for many machines, so it gets what it needs before all other processes.
+    pub(super) fn limit_cpu(&mut self, percent: u32) -> Vec<Group> {
+        let first = |pid| Group::around(pid, Controller::Cpu, ("cpu.shares", "65536"));
+        let simulator = self.simulator.as_ref().map(Proc::pid).map(first);
+        self.nodes().map(|pid| Group::with_cpu(pid, percent)).chain(simulator).collect()
     }
 
     fn nodes(&mut self) -> impl Iterator<Item = Pid> {
