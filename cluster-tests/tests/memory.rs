@@ -11,6 +11,9 @@ use cluster_tests::{
 };
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const JOB: &str = r#"{"command": {"shell": {"cmd": "true"}}}"#;
+/// So many jobs count for a tenth of a node's memory.
+const BALLAST: usize = 5_000;
 
 /// The node finds that it has used its limit. The kernel counts only what it takes from now on.
 fn squeeze(cluster: &mut Cluster, node: usize) -> Group {
@@ -50,18 +53,22 @@ async fn a_full_cluster_refuses_new_work_and_finishes_what_it_has_accepted() {
     let (failed, held) = (cluster.submit(&[], &["false"]).await, cluster.submit(&["--hold"], &["true"]).await);
     cluster.wait_state(&failed, "Failed").await;
 
+    let ballast = write("ballast", &format!("{JOB}\n").repeat(BALLAST));
+    let ballast = cli.ok(&["job", "submit", "--output", "quiet", "--cpu", "999", "--each", &ballast]).await;
+
     let _first = squeeze(&mut cluster, 1);
     until_short(&cluster, 0, 1).await;
     let submit_keyed = ["job", "submit", "--output", "quiet", "--each", &keyed];
     let accepted = cli.ok(&submit_keyed).await;
 
-    let second = squeeze(&mut cluster, 2);
+    let _second = squeeze(&mut cluster, 2);
     let submit = ["job", "submit", "--", "true"];
     let is_refused =
         async |args: &[&str]| cli.run(args).await.stderr.contains("the cluster is full: memory is short on");
     wait::until_true("a job is refused", WAIT_TIMEOUT, async || is_refused(&submit).await).await;
     for args in [
         &["job", "submit", "--array", "1-3", "--", "true"][..],
+        &["job", "submit", "--dry-run", "--", "true"],
         &["job", "retry", &failed],
         &["job", "retry", &failed, "--memory", "64MiB"],
         &["pipeline", "submit", "-f", &pipeline],
@@ -69,6 +76,13 @@ async fn a_full_cluster_refuses_new_work_and_finishes_what_it_has_accepted() {
     ] {
         assert!(is_refused(args).await, "{args:?}");
     }
+    let many = write("many", &format!("{JOB}\n").repeat(3));
+    let refused = cli.run(&["job", "submit", "--each", &many]).await.stderr;
+    assert!(refused.matches("the cluster is full").count() == 1 && refused.contains("0 jobs were"), "{refused}");
+    assert!(
+        String::from_utf8_lossy(&cli.run(&["doctor"]).await.stdout)
+            .contains("the cluster is full, because memory is short on")
+    );
     assert_eq!(cli.ok(&submit_keyed).await, accepted);
     cli.ok(&["job", "release", &held]).await;
     cluster.wait_state(&held, "Succeeded").await;
@@ -78,6 +92,8 @@ async fn a_full_cluster_refuses_new_work_and_finishes_what_it_has_accepted() {
     wait::until_true("the schedule runs", WAIT_TIMEOUT, async || dir.path().join("ran").exists()).await;
     assert!(is_refused(&submit).await);
 
-    drop(second);
+    // Memory stays as short as it is. But cancelled jobs are removed early, and few jobs never make a cluster full.
+    let cancel: Vec<_> = ["job", "cancel", "--output", "quiet"].into_iter().chain(ballast.lines()).collect();
+    cli.ok(&cancel).await;
     wait::until_true("a job is accepted", WAIT_TIMEOUT, async || cli.run(&submit).await.code == 0).await;
 }

@@ -65,7 +65,9 @@ pub mod wal;
 
 pub use config::{Config, Dialer, Founding, Storage, Timing};
 pub use error::{Fatal, MembershipError, NotDone, ProposeError, ReadError, StartError};
-pub use handle::{Handle, LeaderTerm, Leadership, PeerStatus, Reply, Status, Upcoming, View, start, start_simulated};
+pub use handle::{
+    Full, Handle, LeaderTerm, Leadership, PeerStatus, Reply, Status, Upcoming, View, start, start_simulated,
+};
 pub use machine::{
     INLINE_LIMIT, JobWatch, Topic,
     copy::Copied,

@@ -78,6 +78,8 @@ pub mod code {
     pub const TOO_SLOW: &str = "too_slow";
     /// The state does not permit the request, at least not now.
     pub const REFUSED: &str = "refused";
+    /// The nodes are short of memory, and take no new work.
+    pub const CLUSTER_FULL: &str = "cluster_full";
     /// The token is unknown, expired, used up, revoked or for another role.
     pub const TOKEN: &str = "token_refused";
     /// The node is stopping or not ready to serve yet.

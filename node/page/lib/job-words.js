@@ -14,6 +14,7 @@ const BLOCKERS = {
   lacking: "the workers that it would fit on lack something, such as disk space",
   ends_soon: "the workers that it would fit on end before its timeout would pass",
   secret_source: "the source of one of its secrets is down",
+  cluster_full: "the nodes are short of memory, so jobs start only as others end",
   no_room: "other jobs hold what it needs",
   preempting: "jobs of lower priority are being stopped to make room for it",
   heartbeat: "the worker that it fits on has to send a heartbeat first",

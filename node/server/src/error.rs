@@ -1,8 +1,7 @@
 //! API errors, and the conversion of Raft's errors to them.
 
 pub use hodei_objects::error::*;
-use hodei_raft::{NotDone, ProposeError, ReadError};
-use hodei_state::ids::NodeId;
+use hodei_raft::{Full, NotDone, ProposeError, ReadError};
 use tonic::{Code, Status};
 
 /// The error for a command that was not carried out, or perhaps not.
@@ -19,15 +18,12 @@ pub fn propose(error: ProposeError) -> Status {
     }
 }
 
-/// The error for new work while these nodes are short of memory.
+/// The error for new work.
 #[must_use]
-pub fn full(nodes: &[NodeId]) -> Status {
-    let nodes: Vec<_> = nodes.iter().map(|node| format!("node {node}")).collect();
-    let message = format!(
-        "the cluster is full: memory is short on {}. Submit again when jobs have ended, or give the nodes more memory",
-        nodes.join(", ")
-    );
-    refused(Code::ResourceExhausted, code::REFUSED, message)
+pub fn full(Full { why, .. }: &Full) -> Status {
+    let message =
+        format!("the cluster is full: {why}. Submit again when jobs have ended, or give the nodes more memory");
+    refused(Code::ResourceExhausted, code::CLUSTER_FULL, message)
 }
 
 /// The error for a linearizable read that failed.

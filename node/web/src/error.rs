@@ -186,7 +186,7 @@ impl IntoResponse for Failed {
         let details = (!detail.field.is_empty())
             .then(|| Details { field: detail.field, issue: format!("expected {}", detail.expected) });
         let (resource, resource_id) = self.0.resource.unzip();
-        let code = ErrorCode(detail.code.clone());
+        let (code, is_full) = (ErrorCode(detail.code.clone()), detail.code == error::code::CLUSTER_FULL);
         let body = Error {
             error: name,
             message,
@@ -207,8 +207,8 @@ impl IntoResponse for Failed {
             let methods = self.0.methods.join(", ").parse().expect("methods are words");
             response.headers_mut().insert(header::ALLOW, methods);
         }
-        if http == StatusCode::SERVICE_UNAVAILABLE {
-            response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+        if http == StatusCode::SERVICE_UNAVAILABLE || is_full {
+            response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(if is_full { 10 } else { 1 }));
         }
         response
     }

@@ -53,7 +53,7 @@ pub use self::{
     leadership::Leadership,
     propose::MAX_COMMAND,
     start::{start, start_simulated},
-    status::{PeerStatus, Status},
+    status::{Full, PeerStatus, Status},
     transfer::LeaderTerm,
     upcoming::Upcoming,
 };
@@ -118,7 +118,7 @@ pub(crate) struct Inner {
     write_behind: WriteBehind,
     fatal: watch::Sender<Option<Fatal>>,
     stopping: watch::Sender<bool>,
-    full_nodes: Mutex<Vec<NodeId>>,
+    full: Mutex<Option<Full>>,
     tasks: Mutex<JoinSet<()>>,
 }
 
@@ -322,14 +322,14 @@ impl Handle {
         self.inner.replica.topics.jobs.subscribe()
     }
 
-    /// The members whose memory has no room for more state, if that makes the cluster full. Whoever proposes new work checks this.
+    /// Whether the members have no room for more state. Whoever proposes new work checks this.
     #[must_use]
-    pub fn full_nodes(&self) -> Vec<NodeId> {
-        self.inner.full_nodes.lock().clone()
+    pub fn full(&self) -> Option<Full> {
+        self.inner.full.lock().clone()
     }
 
-    pub fn set_full_nodes(&self, nodes: Vec<NodeId>) {
-        *self.inner.full_nodes.lock() = nodes;
+    pub fn set_full(&self, full: Option<Full>) {
+        *self.inner.full.lock() = full;
     }
 
     /// Tells who leads, and every change of that.

@@ -108,7 +108,7 @@ async fn start_on<F: Fs>(
         write_behind,
         fatal: watch::Sender::new(None),
         stopping: watch::Sender::new(false),
-        full_nodes: Mutex::default(),
+        full: Mutex::default(),
         tasks: Mutex::default(),
     };
     let handle = Handle { inner: Arc::new(inner) };

@@ -8,6 +8,15 @@ use openraft::{Instant as _, async_runtime::watch::WatchReceiver};
 use super::Handle;
 use crate::types::Position;
 
+/// The members have no memory for more state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Full {
+    /// Which members, for people.
+    pub why: String,
+    /// Whether even the growth of accepted jobs would use the rest up.
+    pub is_critical: bool,
+}
+
 /// The status of a node, see [`Handle::status`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {

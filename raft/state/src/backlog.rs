@@ -129,7 +129,8 @@ pub fn backlog(state: &State, memory: Option<&LeaderMemory>, now: Now) -> Backlo
             if memory.is_some_and(|memory| memory.awaits_source(state, job.id)) {
                 return Some(Blocker::SecretSource);
             }
-            reserved.full_limit(state, job, order).map(|_| Blocker::Limit)
+            let is_capped = memory.is_some_and(|memory| memory.attempts_left(state) == 0);
+            reserved.full_limit(state, job, order).map(|_| Blocker::Limit).or(is_capped.then_some(Blocker::ClusterFull))
         });
         match seen.get(&(fit_of(class), withheld)) {
             Some(at) => backlog.classes[*at].add(queue.size(class)),

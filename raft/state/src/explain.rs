@@ -183,6 +183,7 @@ fn pending(state: &State, memory: Option<&LeaderMemory>, now: Now, job: Option<&
             _ => Some(Blocker::Backoff { until }),
         },
         None if limit.is_some() => Some(Blocker::Limit),
+        None if memory.is_some_and(|memory| memory.attempts_left(state) == 0) => Some(Blocker::ClusterFull),
         None => match judge.blocker(&workers) {
             Some(Blocker::NoRoom) if job.is_some_and(|job| yields(state, memory, now.mono, job)) => {
                 Some(Blocker::Share)

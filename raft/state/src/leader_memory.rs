@@ -69,6 +69,8 @@ pub struct LeaderMemory {
     pub(crate) go_on: Option<(Order, Class)>,
     /// The secret sources that are down.
     pub(crate) outages: Arc<Outages>,
+    /// The most live attempts for which the nodes have memory. `None`: they are not short of it.
+    pub(crate) attempt_cap: Option<u64>,
 }
 
 impl LeaderMemory {
@@ -86,6 +88,7 @@ impl LeaderMemory {
             recent_usage: RecentUsage::default(),
             go_on: None,
             outages: Arc::default(),
+            attempt_cap: None,
         }
     }
 
@@ -123,6 +126,11 @@ impl LeaderMemory {
     /// How many attempts may wait in the worker's agent beyond those that it has room for.
     pub(crate) fn waiting_room(&self, worker: &Worker) -> u32 {
         self.of(worker.session_ref()).map_or(0, |latest| latest.waiting_room)
+    }
+
+    /// How many more attempts the nodes have memory for.
+    pub(crate) fn attempts_left(&self, state: &State) -> u64 {
+        self.attempt_cap.map_or(u64::MAX, |cap| cap.saturating_sub(state.counts().live_attempts))
     }
 
     /// Whether a node is connected to the leader, or was so a moment ago.

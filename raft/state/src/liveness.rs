@@ -181,6 +181,14 @@ impl Liveness {
     pub fn outages(&mut self, outages: Outages) {
         self.memory.outages = Arc::new(outages);
     }
+
+    /// Keeps the number of live attempts from growing beyond what it is at the first call, or beyond `at_least` if that is more.
+    /// `None` lifts the cap.
+    pub fn cap_attempts(&mut self, state: &State, at_least: Option<u64>) {
+        let cap = self.memory.attempt_cap.unwrap_or(state.counts().live_attempts);
+        self.memory.attempt_cap = at_least.map(|at_least| cap.max(at_least));
+    }
+
     /// Records which nodes are connected to the leader now.
     pub fn connected(&mut self, nodes: impl Iterator<Item = NodeId>, now: Mono) {
         self.memory.nodes.extend(nodes.map(|node| (node, now)));

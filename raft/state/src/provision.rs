@@ -245,7 +245,7 @@ impl<'a> Provisioner<'a> {
         let ended = self.state.backoff_ended(self.now);
         waiting.extend(ended.into_iter().filter(|item| next.is_none_or(|next| *item < next)));
         waiting.sort_unstable();
-        let mut planned = Planned::default();
+        let (mut planned, mut attempts_left) = (Planned::default(), memory.attempts_left(self.state));
         for item in waiting {
             if self.result.wants.len() >= MAX_WANTS {
                 // The next call sees these workers, and begins at the head of the queue.
@@ -263,8 +263,9 @@ impl<'a> Provisioner<'a> {
             }
             let tasks = self.state.array(job.id);
             let jobs = jobs + tasks.map_or(0, |array| u64::from(array.startable().saturating_sub(1)));
-            // What a limit holds back needs no worker.
-            let jobs = u32::try_from(jobs).unwrap_or(u32::MAX).min(planned.room(self.state, job));
+            // What a limit or the nodes' memory holds back needs no worker.
+            let jobs = u32::try_from(jobs.min(attempts_left)).unwrap_or(u32::MAX).min(planned.room(self.state, job));
+            attempts_left -= u64::from(jobs);
             planned.add(self.state, job, jobs);
             if jobs > 0 {
                 self.serve(order, class, jobs.into());

@@ -19,6 +19,8 @@
 //!
 //! A job whose secret source is down is passed over, with its class ([`crate::secret_link`]).
 //!
+//! While the nodes' memory [caps the attempts](Liveness::cap_attempts), jobs start only as others end.
+//!
 //! A job whose limits are reached is passed over, with its class ([`crate::limit`]). With weights, jobs are not taken by
 //! priority, but by fair share ([`crate::shares`]).
 //!
@@ -220,7 +222,8 @@ impl<'a> Planner<'a> {
     }
 
     fn may_go_on(&self) -> bool {
-        let bounded = self.commands.len() < MAX_COMMANDS && !self.is_tired();
+        let is_capped = self.commands.len() as u64 >= self.memory.attempts_left(self.state);
+        let bounded = self.commands.len() < MAX_COMMANDS && !is_capped && !self.is_tired();
         bounded && (self.open > 0 || self.may_preempt())
     }
 
@@ -254,6 +257,8 @@ impl<'a> Planner<'a> {
         // An array stays at its place as long as a task finds a worker.
         let started = self.tasks.get(&job.id).copied().unwrap_or_default();
         let tasks = self.state.array(job.id).map_or(1, |array| array.startable().saturating_sub(started)).min(room);
+        let left = self.memory.attempts_left(self.state).saturating_sub(self.commands.len() as u64);
+        let tasks = tasks.min(u32::try_from(left).unwrap_or(u32::MAX));
         if tasks == 0 {
             return Next::InClass;
         }
@@ -418,7 +423,7 @@ impl<'a> Planner<'a> {
 
     /// Assigns further jobs ahead, to workers that end many. With weights, the next turn is known only when a job has ended.
     fn place_ahead(&mut self) {
-        if self.commands.len() < MAX_COMMANDS && self.shares.is_none() {
+        if self.commands.len() < MAX_COMMANDS && self.shares.is_none() && self.memory.attempt_cap.is_none() {
             let placed = self.commands.iter().filter_map(subject).chain(self.awaiting_better.iter().copied()).collect();
             self.commands.extend(ahead::plan(self.state, self.memory, self.now, &placed));
         }

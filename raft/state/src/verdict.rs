@@ -77,6 +77,8 @@ pub enum Blocker {
     EndsSoon,
     /// The source of one of its secrets is down.
     SecretSource,
+    /// The nodes have no memory for more attempts.
+    ClusterFull,
 }
 
 impl Blocker {
@@ -108,6 +110,7 @@ impl Blocker {
             Self::StartAt { .. } => 22,
             Self::EndsSoon => 23,
             Self::SecretSource => 24,
+            Self::ClusterFull => 25,
         }
     }
 }

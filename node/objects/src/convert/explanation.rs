@@ -187,6 +187,7 @@ pub fn blocker(blocker: Blocker) -> &'static str {
         Blocker::Limit => "limit",
         Blocker::Share => "share",
         Blocker::SecretSource => "secret_source",
+        Blocker::ClusterFull => "cluster_full",
         Blocker::EndsSoon => "ends_soon",
         Blocker::StartAt { .. } => "start_at",
     }

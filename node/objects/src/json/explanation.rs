@@ -31,7 +31,8 @@ pub struct Explanation {
     /// `set_aside`, `lacking`, `ends_soon`, `no_room`, `preempting`, `heartbeat`, `awaits_better`, `avoids`, `making` (a worker is
     /// being made), `not_made` (workers cannot be made now), `held` (until somebody starts it), `needs` (jobs have to end
     /// first), `tasks_run` (of an array, as many tasks as may run at once), `entries` (some have not come), `limit` (as many
-    /// jobs run as it allows), `share` (others have a smaller share) or `start_at` (its time has not come); null: nothing.
+    /// jobs run as it allows), `share` (others have a smaller share), `secret_source` (it is down), `cluster_full` (the nodes
+    /// are short of memory) or `start_at` (its time has not come); null: nothing.
     pub blocker: Option<String>,
     /// More about the blocker, for people.
     pub note: Option<String>,

@@ -76,16 +76,15 @@ impl Call {
         let propose = move |envelope| handle.propose(envelope, self.by).map_err(error::propose);
         // The log does not say that an API key limits an administrator, so `apply` would let the command change anything.
         let checks_owner = self.limited && envelope.command.object().is_some();
-        let full_nodes = handle.full_nodes();
-        let checks_room = !full_nodes.is_empty() && handle.inspect(|state| state.adds_work(&envelope));
-        let reply = if checks_owner || checks_room {
+        let full = handle.full().filter(|_| handle.inspect(|state| state.adds_work(&envelope)));
+        let reply = if checks_owner || full.is_some() {
             let checked = async move {
                 let state = self.view(handle, false).await?.state;
                 let object = envelope.command.object().filter(|_| checks_owner);
                 object.map_or(Ok(()), |object| self.check_owner(&state, object))?;
                 // This node may not have known yet that the request is a repetition.
-                if checks_room && state.adds_work(&envelope) {
-                    return Err(error::full(&full_nodes));
+                if let Some(full) = full.filter(|_| state.adds_work(&envelope)) {
+                    return Err(error::full(&full));
                 }
                 drop(state);
                 propose(envelope).await

@@ -98,6 +98,7 @@ impl Explainer {
                 let spec = checked(&request)?;
                 // `apply` would refuse such a job.
                 view.state.check_secrets(&spec, caller).map_err(|refusal| error::refusal(&refusal))?;
+                self.handle.full().map_or(Ok(()), |full| Err(error::full(&full)))?;
                 CheckedRequest::Spec(Box::new(spec))
             }
             _ => return Err(error::invalid("job", "either a job or a spec")),

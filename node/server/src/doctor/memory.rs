@@ -2,15 +2,17 @@
 //!
 //! Each node compares its memory with its limit, and tells the others by a finding. While a majority of the voters has room, the cluster
 //! survives the loss of the rest. Otherwise it is full, and nodes refuse [new work](hodei_state::State::adds_work).
+//! Accepted jobs grow when they start, so in a critical shortage the leader also [caps the attempts](hodei_state::Liveness::cap_attempts).
 
-use std::{fs, path::Path, time::Duration};
+use std::{collections::BTreeMap, fs, path::Path, time::Duration};
 
+use hodei_objects::clock;
 use hodei_proto::v1::Finding;
-use hodei_raft::Handle;
-use hodei_state::ids::NodeId;
+use hodei_raft::{Full, Handle, Storage};
+use hodei_state::ids::{Millis, NodeId};
 use tokio::time::sleep;
 
-use super::{Severity::Critical, finding};
+use super::{Severity, finding};
 use crate::members::peers::Peers;
 
 /// Submissions fill about 5 MB in this time.
@@ -19,56 +21,88 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 const SHORT_FROM: u64 = 75;
 /// It has room again below this one.
 const ROOM_BELOW: u64 = 70;
+/// The same two percentages for its jobs alone. The allocator keeps the memory of removed jobs, so without these, a cluster that has
+/// worked off its queue could stay full for ever.
+const JOBS_SHORT_FROM: u64 = 10;
+const JOBS_ROOM_BELOW: u64 = 9;
+/// The shortage is critical from this percentage of the limit on.
+const CRITICAL_FROM: u64 = 85;
+const WAITING_JOBS: &str = "hodei-node job list --state pending";
 /// A voter that was silent for so long is not counted on.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub async fn watch(handle: &Handle, peers: &Peers) {
-    let (me, mut is_short, mut full) = (handle.node_id(), false, Vec::new());
+    let (me, mut is_short) = (handle.node_id(), false);
     loop {
-        let own = usage().and_then(|(used, limit)| examine(me, used, limit, is_short));
+        let now = Millis(clock::unix_seconds().unsigned_abs() * 1_000);
+        let (usage, jobs) =
+            (bytes("/proc/self/status", "RssAnon:").zip(limit()), handle.inspect(|state| state.bytes_of_jobs(now)));
+        let own = usage.and_then(|(used, limit)| examine(me, used, limit, jobs, is_short));
         is_short = own.is_some();
         peers.warnings.found_of_memory(own);
-        let short = peers.warnings.short_of_memory(me);
+        let short = peers.warnings.short_of_memory(me).into_iter().map(|(node, found)| (node, Severity::of(&found)));
         let answers = |node| node == me || peers.heard_within(node, SILENCE_TIMEOUT);
-        let now = if short.is_empty() { short } else { full_nodes(&handle.status().voters, &short, answers) };
-        if now != full {
-            if now.is_empty() {
-                tracing::info!("the cluster has room for jobs again");
-            } else {
-                tracing::warn!(nodes = ?now, "the cluster refuses new jobs, because nodes are short of memory");
+        let full = judge(&handle.status().voters, &short.collect(), answers);
+        if full != handle.full() {
+            match &full {
+                Some(Full { why, is_critical }) => tracing::warn!(is_critical, "the cluster is full: {why}"),
+                None => tracing::info!("the cluster has room for jobs again"),
             }
-            handle.set_full_nodes(now.clone());
-            full = now;
+            handle.set_full(full);
         }
         sleep(SAMPLE_INTERVAL).await;
     }
 }
 
-fn examine(node: NodeId, used: u64, limit: u64, was_short: bool) -> Option<Finding> {
-    (used >= limit / 100 * if was_short { ROOM_BELOW } else { SHORT_FROM }).then(|| {
-        let message = format!(
-            "node {node} uses {} of its {} MiB of memory, and new jobs are refused unless a majority of the nodes has room: \
-             give it more memory, or cancel waiting jobs",
-            used >> 20,
-            limit >> 20
-        );
-        finding("memory", Critical, format!("node/{node}"), message, "hodei-node job list --state pending")
+/// All amounts are bytes.
+fn examine(node: NodeId, used: u64, limit: u64, jobs: u64, was_short: bool) -> Option<Finding> {
+    let has_used = |percent| used >= limit / 100 * percent;
+    let (in_all, for_jobs) = if was_short { (ROOM_BELOW, JOBS_ROOM_BELOW) } else { (SHORT_FROM, JOBS_SHORT_FROM) };
+    (has_used(in_all) && jobs >= limit / 100 * for_jobs).then(|| {
+        let (used, limit) = (used >> 20, limit >> 20);
+        let message =
+            format!("node {node} uses {used} of its {limit} MiB of memory: give it more, or cancel waiting jobs");
+        let severity = if has_used(CRITICAL_FROM) { Severity::Critical } else { Severity::Warning };
+        finding("memory", severity, format!("node/{node}"), message, WAITING_JOBS)
     })
 }
 
-/// The voters that are short of memory, if the others that answer are no majority.
-fn full_nodes(voters: &[NodeId], short: &[NodeId], answers: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
-    let (short, others): (Vec<_>, Vec<_>) = voters.iter().partition(|node| short.contains(node));
-    let with_room = others.into_iter().filter(|node| answers(*node)).count();
-    if with_room > voters.len() / 2 { Vec::new() } else { short }
+pub fn examine_cluster(handle: &Handle) -> Option<Finding> {
+    let Full { why, is_critical } = handle.full()?;
+    let starts = if is_critical { ", and starts waiting jobs only as others end" } else { "" };
+    let message = format!("the cluster is full, because {why}: it refuses new jobs{starts}");
+    Some(finding("cluster_full", Severity::Critical, String::new(), message, WAITING_JOBS))
 }
 
-/// The bytes that this process has allocated in memory, and how many it may have.
-fn usage() -> Option<(u64, u64)> {
+/// The cluster is full if a voter is short of memory, and the others that answer are no majority.
+fn judge(voters: &[NodeId], short: &BTreeMap<NodeId, Severity>, answers: impl Fn(NodeId) -> bool) -> Option<Full> {
+    let lacks_majority = |from: Severity| {
+        let (short, others): (Vec<NodeId>, Vec<_>) = voters.iter().partition(|node| short.get(node) >= Some(&from));
+        let (with_room, silent): (Vec<NodeId>, Vec<_>) = others.into_iter().partition(|node| answers(*node));
+        (!short.is_empty() && with_room.len() <= voters.len() / 2).then_some((short, silent))
+    };
+    let names = |nodes: &[NodeId]| nodes.iter().map(|node| format!("node {node}")).collect::<Vec<_>>().join(", ");
+    let why = match lacks_majority(Severity::Warning)? {
+        (short, silent) if silent.is_empty() => format!("memory is short on {}", names(&short)),
+        (short, silent) => {
+            format!("memory is short on {}, and there is no answer from {}", names(&short), names(&silent))
+        }
+    };
+    Some(Full { why, is_critical: lacks_majority(Severity::Critical).is_some() })
+}
+
+/// Shrinks the caches of a node that has less than 2 GiB.
+pub fn fit_caches(storage: &mut Storage) {
+    let Some(limit) = limit() else { return };
+    storage.sled_cache = storage.sled_cache.min(limit / 32);
+    storage.log.cache_bytes = storage.log.cache_bytes.min(usize::try_from(limit / 64).unwrap_or(usize::MAX));
+}
+
+/// How many bytes this process may have in memory.
+fn limit() -> Option<u64> {
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let machine = bytes("/proc/meminfo", "MemTotal:");
-    let limit = group_limit(Path::new("/sys/fs/cgroup"), &groups).into_iter().chain(machine).min()?;
-    Some((bytes("/proc/self/status", "RssAnon:")?, limit))
+    group_limit(Path::new("/sys/fs/cgroup"), &groups).into_iter().chain(machine).min()
 }
 
 fn bytes(file: &str, field: &str) -> Option<u64> {
@@ -100,20 +134,34 @@ mod tests {
     fn a_node_is_short_from_three_quarters_until_it_has_clearly_less() {
         let mut is_short = false;
         for (used, expected) in [(740, false), (750, true), (700, true), (690, false), (740, false)] {
-            is_short = examine(1, used << 20, 1_000 << 20, is_short).is_some();
+            is_short = examine(1, used << 20, 1_000 << 20, 500 << 20, is_short).is_some();
             assert_eq!(is_short, expected, "{used} MiB");
         }
     }
 
     #[test]
+    fn a_node_with_few_jobs_is_not_short() {
+        let is_short = |jobs, was_short| examine(1, 990, 1_000, jobs, was_short).is_some();
+        assert_eq!([is_short(99, false), is_short(100, false)], [false, true]);
+        assert_eq!([is_short(89, true), is_short(90, true)], [false, true]);
+    }
+
+    #[test]
     fn the_cluster_is_full_unless_a_majority_answers_and_has_room() {
-        let full = |voters, short, silent| full_nodes(voters, short, |node| node != silent);
-        assert_eq!(full(&[1, 2, 3], &[2], 0), [0; 0]);
-        assert_eq!(full(&[1, 2, 3], &[2, 3], 0), [2, 3]);
-        assert_eq!(full(&[1, 2, 3], &[2], 3), [2]);
-        assert_eq!(full(&[1, 2, 3], &[2], 2), [0; 0]);
-        assert_eq!(full(&[1], &[1], 0), [1]);
-        assert_eq!(full(&[1], &[2], 0), [0; 0], "a learner does not count");
+        let judged = |voters: &[NodeId], percents: &[u64], silent| {
+            let examined = |(node, used)| Some((node, Severity::of(&examine(node, used, 100, 50, false)?)));
+            let short = (1..).zip(percents.iter().copied()).filter_map(examined).collect();
+            judge(voters, &short, |node| node != silent).map(|full| (full.why, full.is_critical))
+        };
+        let full = |nodes, is_critical| Some((format!("memory is short on {nodes}"), is_critical));
+        assert_eq!(judged(&[1, 2, 3], &[0, 99, 0], 0), None);
+        assert_eq!(judged(&[1, 2, 3], &[0, 99, 0], 2), None);
+        assert_eq!(judged(&[1, 2, 3], &[0, 0, 0], 2), None);
+        assert_eq!(judged(&[1, 2, 3], &[0, 99, 84], 0), full("node 2, node 3", false));
+        assert_eq!(judged(&[1, 2, 3], &[0, 85, 85], 0), full("node 2, node 3", true));
+        assert_eq!(judged(&[1, 2, 3], &[0, 85, 0], 3), full("node 2, and there is no answer from node 3", true));
+        assert_eq!(judged(&[1], &[75], 0), full("node 1", false));
+        assert_eq!(judged(&[1], &[0, 99], 0), None, "a learner does not count");
     }
 
     #[test]

@@ -9,7 +9,7 @@ pub mod alerts;
 mod archive;
 mod cut_off;
 mod local;
-mod memory;
+pub mod memory;
 mod providers;
 mod rights;
 mod rules;
@@ -150,6 +150,7 @@ impl Doctor {
         };
         let mut findings = rules::examine(&facts);
         findings.extend(reported);
+        findings.extend(memory::examine_cluster(&self.handle));
         findings.extend(orphaned_providers(&view.state));
         findings.extend(secret_sources::examine(&peers.warnings, me));
         findings.extend(self.definitions.findings());

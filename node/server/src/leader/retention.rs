@@ -35,10 +35,12 @@ fn ended(counts: &Counts) -> u64 {
 }
 
 /// How many ended jobs a full cluster keeps in this turn. A quarter goes, but only while they outnumber the other jobs: a flood of
-/// submissions must not cost anybody's results.
-fn kept_when_full(counts: &Counts) -> u64 {
+/// submissions must not cost anybody's results. In a critical shortage they go while they are more than a tenth of the others, because
+/// a job grows when it ends.
+fn kept_when_full(counts: &Counts, is_critical: bool) -> u64 {
     let ended = ended(counts);
-    (ended - ended / 4).max(counts.jobs() - ended).max(MIN_ENDED_JOBS)
+    let others = counts.jobs() - ended;
+    (ended - ended / 4).max(if is_critical { others / 10 } else { others }).max(MIN_ENDED_JOBS)
 }
 
 fn is_progress(outcome: &Outcome) -> bool {
@@ -50,16 +52,16 @@ pub async fn run(handle: Handle, warnings: &Warnings, term: u64) {
     let mut due = Instant::now() + RETENTION_INTERVAL;
     loop {
         sleep(FULL_INTERVAL).await;
-        let (is_due, is_full) = (Instant::now() >= due, !handle.full_nodes().is_empty());
+        let (is_due, full) = (Instant::now() >= due, handle.full());
         if is_due {
             due = Instant::now() + RETENTION_INTERVAL;
-        } else if !is_full {
+        } else if full.is_none() {
             continue;
         }
         let has_full_logs = |node| is_due && warnings.has_full_logs(handle.node_id(), node);
         let mut keep = keep(&handle.view().state, has_full_logs);
-        if is_full {
-            keep.count = keep.count.min(kept_when_full(&handle.inspect(State::counts)));
+        if let Some(full) = full {
+            keep.count = keep.count.min(kept_when_full(&handle.inspect(State::counts), full.is_critical));
         }
         loop {
             // A job's age is measured by the newest time stamp in the log. In an idle cluster that stamp stands still,
@@ -88,8 +90,14 @@ mod tests {
 
     #[test]
     fn a_full_cluster_removes_ended_jobs_only_while_they_are_the_majority() {
-        let kept = |pending, succeeded| kept_when_full(&Counts { pending, succeeded, ..Counts::default() });
+        let kept = |pending, succeeded| kept_when_full(&Counts { pending, succeeded, ..Counts::default() }, false);
         assert_eq!([kept(0, 8_000), kept(7_000, 8_000), kept(0, 1_200)], [6_000, 7_000, 1_000]);
         assert!(kept(400_000, 8_000) >= 8_000);
+    }
+
+    #[test]
+    fn in_a_critical_shortage_ended_jobs_are_a_tenth_of_the_others() {
+        let kept = |pending, cancelled| kept_when_full(&Counts { pending, cancelled, ..Counts::default() }, true);
+        assert_eq!([kept(20_000, 8_000), kept(70_000, 8_000), kept(0, 1_200)], [6_000, 7_000, 1_000]);
     }
 }

@@ -54,6 +54,8 @@ const SILENCE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Most heartbeats that may wait for a read index. Further ones are dropped; the agents' next heartbeats replace them.
 const MAX_WAITING: usize = 100_000;
+/// So many attempts may run however short memory is, so that the queue gets shorter.
+const MIN_ATTEMPT_CAP: u64 = 1_000;
 
 /// A heartbeat in the core's terms.
 struct Beat {
@@ -329,6 +331,8 @@ impl Term {
             self.liveness.outages(secret_sources::outages(&self.warnings, self.handle.node_id()));
             self.look_at = at + SILENCE_CHECK_INTERVAL;
         }
+        let is_critical = self.handle.full().is_some_and(|full| full.is_critical);
+        self.liveness.cap_attempts(&state, is_critical.then_some(MIN_ATTEMPT_CAP));
         let plan = plan(&state, &self.liveness, now);
         self.liveness.planned(&state, &plan, now.mono);
         let connected = self.links.values().filter(|link| !link.answers.is_closed()).map(|link| link.node);

@@ -2,11 +2,24 @@
 
 use crate::{
     command::{Command, Envelope},
+    ids::Millis,
     schedule::run_id,
     state::State,
 };
 
+/// Roughly, the memory of a job, and of what a removed one leaves.
+const JOB_BYTES: u64 = 2_000;
+const TOMBSTONE_BYTES: u64 = 350;
+
 impl State {
+    /// An estimate of the memory that jobs hold. Tombstones do not count while some have expired, because only further commands delete these.
+    #[must_use]
+    pub fn bytes_of_jobs(&self, now: Millis) -> u64 {
+        let tombstones = &self.indexes.tombstones;
+        let lasting = tombstones.get_min().filter(|(until, _)| now < *until).map_or(0, |_| tombstones.len() as u64);
+        self.counts().jobs() * JOB_BYTES + lasting * TOMBSTONE_BYTES
+    }
+
     /// Whether the command would add a job or a pipeline that the cluster has not accepted yet. It has accepted what a repeated request
     /// asks for, the jobs of a pipeline file whose pipeline exists, and the run of a schedule that is due.
     #[must_use]

@@ -104,12 +104,20 @@ impl Runner {
                 self.liveness()?.connected(nodes.into_iter(), now);
                 Ok(String::new())
             }
+            "cap-attempts" => {
+                let at_least =
+                    arguments.words().first().map(|word| word.parse()).transpose().map_err(|_| "a number")?;
+                let state = self.state.clone();
+                self.liveness()?.cap_attempts(&state, at_least);
+                Ok(String::new())
+            }
             "sources-down" => {
                 let down =
                     arguments.words().iter().map(|source| ((*source).to_string(), "sealed".to_string())).collect();
                 self.liveness()?.outages(down);
                 Ok(String::new())
             }
+            "bytes" => Ok(format!("{} bytes", self.state.bytes_of_jobs(Millis(self.now)))),
             "stamp" => Ok(format!("stamp {}", self.state.stamp().0)),
             "batch" => {
                 self.batching = arguments.word(0)? == "begin";

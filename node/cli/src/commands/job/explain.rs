@@ -17,7 +17,7 @@ use crate::{
 /// Explain why a job is pending, how each worker fits it and when it should start; or why its worker was chosen.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example:\n  hodei-node job explain nightly\n\nIn JSON, `standing` is pending, scheduled, running or ended; `blocker` is null or one of backoff, no_worker,\nnone_suits, too_small, draining, none_takes_jobs, set_aside, lacking, no_room, preempting, heartbeat, awaits_better,\navoids, making, not_made, held, needs,\ntasks_run, entries, limit, share, secret_source, start_at, ends_soon; `start.kind` is now, after_backoff, by_timeouts or unknown; each worker has a `verdict`: fits, avoided,\nunheard, no_room, takes_none, set_aside, lacking, ends_soon, too_small, architecture or constraint."
+    after_help = "Example:\n  hodei-node job explain nightly\n\nIn JSON, `standing` is pending, scheduled, running or ended; `blocker` is null or one of backoff, no_worker,\nnone_suits, too_small, draining, none_takes_jobs, set_aside, lacking, no_room, preempting, heartbeat, awaits_better,\navoids, making, not_made, held, needs,\ntasks_run, entries, limit, share, secret_source, cluster_full, start_at, ends_soon; `start.kind` is now, after_backoff, by_timeouts or unknown; each worker has a `verdict`: fits, avoided,\nunheard, no_room, takes_none, set_aside, lacking, ends_soon, too_small, architecture or constraint."
 )]
 pub struct Args {
     #[arg(value_name = "ID", help = job_help!())]
@@ -158,6 +158,7 @@ pub fn blocker_text(blocker: &str) -> &str {
         "limit" => "as many jobs run as a limit allows",
         "share" => "other queues or users have a smaller share of the workers, and go first",
         "secret_source" => "the source of one of its secrets is down",
+        "cluster_full" => "the nodes are short of memory, so jobs start only as others end",
         "start_at" => "it is not to start before its time",
         "behind" => "jobs that need the same are before it, and take all the room",
         "" => "nothing is in its way",

@@ -139,6 +139,7 @@ impl Peers {
         self.book.send_if_modified(|book| book.forget(node));
         self.channels.lock().retain(|(to, _), _| *to != node);
         self.outages.forget(node);
+        self.warnings.forget(node);
         self.sightings.lock().remove(&node);
     }
 

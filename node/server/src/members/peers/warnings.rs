@@ -134,6 +134,10 @@ impl Warnings {
         self.others.lock().insert(node, (warnings.unwrap_or_default(), Instant::now()));
     }
 
+    pub fn forget(&self, node: NodeId) {
+        self.others.lock().remove(&node);
+    }
+
     /// How many logs of `holder` the node `partner` should have and lacks. `None` if it has not looked since `ended`.
     #[must_use]
     pub fn logs_to_copy(&self, me: NodeId, partner: NodeId, holder: NodeId, ended: Millis) -> Option<u64> {
@@ -210,10 +214,11 @@ impl Warnings {
         *self.memory.lock() = finding;
     }
 
+    /// The findings of the nodes that are short of memory.
     #[must_use]
-    pub fn short_of_memory(&self, me: NodeId) -> Vec<NodeId> {
-        let is_short = |told: &v1::Warnings| told.findings.iter().any(|found| found.code == "memory");
-        self.all(me).into_iter().filter(|(_, told)| is_short(told)).map(|(node, _)| node).collect()
+    pub fn short_of_memory(&self, me: NodeId) -> BTreeMap<NodeId, Finding> {
+        let of_memory = |told: v1::Warnings| told.findings.into_iter().find(|found| found.code == "memory");
+        self.all(me).into_iter().filter_map(|(node, told)| Some((node, of_memory(told)?))).collect()
     }
 
     /// Notes the fingerprint of this node's backup settings, or 0 if it has none.

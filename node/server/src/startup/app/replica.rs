@@ -88,6 +88,7 @@ pub(crate) async fn open(
     raft.founding = founding;
     // A node that has served must not begin a new log: it would vote without knowing its earlier votes.
     raft.storage.log.wal.must_exist = identity.log_begun;
+    crate::doctor::memory::fit_caches(&mut raft.storage);
     raft.timing.heartbeat = Duration::from_millis(timing.heartbeat_ms);
     raft.timing.election_min = Duration::from_millis(timing.election_min_ms);
     raft.timing.election_max = Duration::from_millis(timing.election_max_ms);

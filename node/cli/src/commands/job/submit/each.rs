@@ -13,6 +13,7 @@ use futures::{StreamExt as _, future, stream};
 use hodei_client::submitter::{MAX_IN_FLIGHT, Submitter};
 use hodei_objects::{
     convert::queueing::features,
+    error::code::CLUSTER_FULL,
     jobfile,
     json::{self, RefusedLine, SubmittedJob, SubmittedLine},
 };
@@ -133,7 +134,7 @@ struct Report {
     exit: u8,
     /// The first line that the cluster did not take although it may be right.
     stopped: Option<(u64, Failure)>,
-    /// How many such lines there are.
+    /// How many such lines there are, without those that a full cluster has refused.
     open: u64,
 }
 
@@ -152,6 +153,10 @@ impl Report {
                     Format::Quiet => job.quiet(),
                     Format::Json => json::value(SubmittedLine { line, job }).to_string(),
                 })
+            }
+            Err(failure) if failure.code == CLUSTER_FULL => {
+                self.stopped.get_or_insert((line, failure));
+                Ok(())
             }
             Err(failure) if matches!(failure.exit, code::UNREACHABLE | code::UNKNOWN | code::NOT_ALLOWED) => {
                 self.open += 1;
@@ -172,9 +177,13 @@ impl Report {
     fn end(self) -> CommandResult {
         let Self { submitted, refused, exit, stopped, open, .. } = self;
         if let Some((line, failure)) = stopped {
+            let rest = match open {
+                0 => "only the lines whose ids were printed are among them".to_owned(),
+                _ => format!("{open} lines that were read have no answer"),
+            };
             let message = format!(
-                "line {line}: {failure}\n{submitted} jobs were submitted. From line {line} on, {open} lines that were read \
-                 have no answer. The same command may be run again: a line with an idempotency_key creates no second job"
+                "line {line}: {failure}\n{submitted} jobs were submitted. From line {line} on, {rest}. \
+                 The same command may be run again: a line with an idempotency_key creates no second job"
             );
             return Err(Failure { message, ..failure });
         }
