@@ -329,6 +329,7 @@ impl Handle {
     }
 
     pub fn set_full(&self, full: Option<Full>) {
+        self.inner.write_behind.spare_memory(full.is_some());
         *self.inner.full.lock() = full;
     }
 

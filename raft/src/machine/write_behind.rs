@@ -33,6 +33,8 @@ use crate::{codec::StoredMembershipV1, os, types::LogId};
 
 /// If more bytes than this are staged, the thread writes them without a rest.
 const URGENT_BYTES: u64 = 64 << 20;
+/// The same while memory is short. Until a batch is written, sled holds several times its size.
+const SPARING_URGENT_BYTES: u64 = 4 << 20;
 /// Estimated bytes of a row beyond those of the command that wrote it.
 const ROW_BYTES: u64 = 128;
 /// Length of a rest, as a multiple of the time that the last pass took.
@@ -64,6 +66,7 @@ struct Shared {
     wake: Condvar,
     /// Index up to which sled holds the state, for tests and status.
     written: AtomicU64,
+    urgent_bytes: AtomicU64,
 }
 
 /// Owner of the thread. In a simulation without threads, a task does the work and ends with its runtime.
@@ -95,7 +98,12 @@ impl WriteBehind {
         log: LogDurable,
         interval: Duration,
     ) -> io::Result<Self> {
-        let shared = Arc::new(Shared { staged: Mutex::default(), wake: Condvar::new(), written: AtomicU64::new(0) });
+        let shared = Arc::new(Shared {
+            staged: Mutex::default(),
+            wake: Condvar::new(),
+            written: AtomicU64::new(0),
+            urgent_bytes: AtomicU64::new(URGENT_BYTES),
+        });
         let writer = Writer {
             shared: shared.clone(),
             store,
@@ -116,6 +124,11 @@ impl WriteBehind {
 
     pub(crate) fn stage(&self) -> Stage {
         Stage(self.shared.clone())
+    }
+
+    /// Chooses between small batches, which take less memory, and large ones, which take less time.
+    pub(crate) fn spare_memory(&self, spares: bool) {
+        self.shared.urgent_bytes.store(if spares { SPARING_URGENT_BYTES } else { URGENT_BYTES }, Ordering::Relaxed);
     }
 
     /// Index up to which sled durably holds the state.
@@ -143,7 +156,7 @@ impl Stage {
         staged.bytes += bytes + keys.len() as u64 * ROW_BYTES;
         staged.log_bytes = log_bytes;
         staged.dirty = true;
-        let urgent = staged.bytes >= URGENT_BYTES;
+        let urgent = staged.bytes >= self.0.urgent_bytes.load(Ordering::Relaxed);
         drop(staged);
         if urgent {
             self.0.wake.notify_one();
@@ -214,7 +227,7 @@ impl Writer {
         let mut staged = self.shared.staged.lock();
         loop {
             let urgent = staged.stop
-                || staged.bytes >= URGENT_BYTES
+                || staged.bytes >= self.shared.urgent_bytes.load(Ordering::Relaxed)
                 || staged.replace
                 || staged.collect
                 || !staged.payload_waiters.is_empty();

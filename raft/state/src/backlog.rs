@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    explain::{Start, start_of, unmet},
+    explain::{Start, capped, start_of, unmet},
     ids::{JobId, Millis, Now, WorkerId},
     index::Counts,
     job::{Job, JobState},
@@ -129,8 +129,7 @@ pub fn backlog(state: &State, memory: Option<&LeaderMemory>, now: Now) -> Backlo
             if memory.is_some_and(|memory| memory.awaits_source(state, job.id)) {
                 return Some(Blocker::SecretSource);
             }
-            let is_capped = memory.is_some_and(|memory| memory.attempts_left(state) == 0);
-            reserved.full_limit(state, job, order).map(|_| Blocker::Limit).or(is_capped.then_some(Blocker::ClusterFull))
+            reserved.full_limit(state, job, order).map(|_| Blocker::Limit)
         });
         match seen.get(&(fit_of(class), withheld)) {
             Some(at) => backlog.classes[*at].add(queue.size(class)),
@@ -205,10 +204,11 @@ fn class_status(
     let blocker_of =
         |job, verdicts: &[_]| Judge::new(state, memory, reserved, now, job, &spec, false).blocker(verdicts);
     let verdicts = judge(None);
-    let others = withheld.or_else(|| blocker_of(None, &verdicts));
-    let own = judge(Some(job));
-    let blocker = withheld.or_else(|| blocker_of(Some(job), &own));
     let (jobs, priorities) = state.indexes.queue.size(class);
+    let others =
+        withheld.or_else(|| blocker_of(None, &verdicts)).or_else(|| capped(state, memory, jobs.saturating_sub(1)));
+    let own = judge(Some(job));
+    let blocker = withheld.or_else(|| blocker_of(Some(job), &own)).or_else(|| capped(state, memory, 0));
     let room = if others.is_none() { room(&verdicts, workers, &spec) } else { 0 };
     let waiting = jobs.saturating_sub(room.max(1));
     Some(ClassStatus {

@@ -183,11 +183,11 @@ fn pending(state: &State, memory: Option<&LeaderMemory>, now: Now, job: Option<&
             _ => Some(Blocker::Backoff { until }),
         },
         None if limit.is_some() => Some(Blocker::Limit),
-        None if memory.is_some_and(|memory| memory.attempts_left(state) == 0) => Some(Blocker::ClusterFull),
         None => match judge.blocker(&workers) {
             Some(Blocker::NoRoom) if job.is_some_and(|job| yields(state, memory, now.mono, job)) => {
                 Some(Blocker::Share)
             }
+            None => capped(state, memory, ahead.unwrap_or_default()),
             blocker => blocker,
         },
     };
@@ -211,6 +211,11 @@ fn pending(state: &State, memory: Option<&LeaderMemory>, now: Now, job: Option<&
         outage: outage.filter(|_| blocker == Some(Blocker::SecretSource)),
         heard: memory.is_some(),
     }
+}
+
+/// The blocker of a job that fits on a worker, if the nodes have no memory for it and the jobs ahead of it.
+pub(crate) fn capped(state: &State, memory: Option<&LeaderMemory>, ahead: u64) -> Option<Blocker> {
+    (memory?.attempts_left(state) <= ahead).then_some(Blocker::ClusterFull)
 }
 
 /// What keeps a job out of the queue that is not held.

@@ -19,6 +19,9 @@ const TIME_PER_COMMAND: Duration = Duration::from_micros(10);
 const BURST_WINDOW: Duration = Duration::from_millis(200);
 /// Bounds the delay of assignments and of lost leases.
 const MAX_REST: Duration = Duration::from_millis(250);
+/// The rest while memory is critically short. A round assigns about a thousand jobs at most.
+const SPARING_REST_PER_COMMAND: Duration = Duration::from_millis(1);
+const MAX_SPARING_REST: Duration = Duration::from_secs(1);
 
 /// The budget of the rounds of one term.
 #[derive(Debug, Default)]
@@ -39,6 +42,12 @@ impl Pace {
     /// Charges a round that has made so many commands.
     pub fn end(&mut self, Round(began): Round, commands: usize) {
         self.charge(thread_time().saturating_sub(began), commands, Instant::now());
+    }
+
+    /// Rests after a round of so many commands, so that retention, snapshots and sled keep up with the jobs that start and end.
+    pub fn spare_memory(&mut self, commands: usize) {
+        let rest = SPARING_REST_PER_COMMAND.saturating_mul(u32::try_from(commands).unwrap_or(u32::MAX));
+        self.paid_at = self.paid_at.max(Some(Instant::now() + rest.min(MAX_SPARING_REST)));
     }
 
     /// When the next round may begin; `None`: now.
@@ -74,6 +83,15 @@ mod tests {
             (now, rounds, longest) = (now + rest.max(gap), rounds + 1, longest.max(rest));
         }
         (rounds, longest)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_leader_that_spares_memory_starts_a_thousand_jobs_a_second() {
+        for (commands, ms) in [(0, None), (200, Some(200)), (5_000, Some(1_000))] {
+            let mut pace = Pace::default();
+            pace.spare_memory(commands);
+            assert_eq!(pace.rests_until().map(|at| (at - Instant::now()).as_millis()), ms);
+        }
     }
 
     #[test]

@@ -350,6 +350,9 @@ impl Term {
         let wakes = deadline.into_iter().chain(wake).chain([self.look_at]);
         self.wake_at = wakes.min().map(|wake| wake.max(at + Duration::from_millis(1)));
         self.pace.end(round, commands.len());
+        if is_critical {
+            self.pace.spare_memory(commands.len());
+        }
         self.propose(commands, at);
     }
 

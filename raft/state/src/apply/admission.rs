@@ -7,9 +7,10 @@ use crate::{
     state::State,
 };
 
-/// Roughly, the memory of a job, and of what a removed one leaves.
+/// Roughly the memory of a job.
 const JOB_BYTES: u64 = 2_000;
-const TOMBSTONE_BYTES: u64 = 350;
+/// A quarter of a tombstone's memory, so that the tombstones of one full queue do not keep the cluster full.
+const TOMBSTONE_BYTES: u64 = 80;
 
 impl State {
     /// An estimate of the memory that jobs hold. Tombstones do not count while some have expired, because only further commands delete these.
