@@ -371,3 +371,20 @@ fn answer(proposal: Proposal, what: Answer) {
 pub(crate) const MIN_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Longest pause between two attempts; each pause is twice the one before.
 pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_millis(200);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_proposal_that_was_dropped_at_its_deadline_does_not_say_that_the_node_stops() {
+        let (queue, mut incoming) = mpsc::channel(1);
+        let proposer = Proposer { queue, room: Arc::new(Semaphore::new(1)) };
+        let deadline = Instant::now() + Duration::from_secs(1);
+        let mut answer = std::pin::pin!(proposer.submit(Vec::new(), None, deadline, std::future::pending()));
+        assert!(futures::poll!(&mut answer).is_pending());
+        drop(incoming.recv().await);
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert!(matches!(answer.await, Answer::NotDone(NotDone::NoQuorum(_))));
+    }
+}

@@ -5,6 +5,7 @@ use std::{
     fs,
     ops::Sub,
     path::Path,
+    process::Command,
     time::{Duration, Instant},
 };
 
@@ -22,7 +23,7 @@ use crate::{
     Agent, Cluster, Proc,
     bench::{cpu, failover},
     cli,
-    groups::{Controller, Group},
+    groups::Group,
     wait,
 };
 
@@ -95,7 +96,7 @@ impl Testbed {
         let mut command = cli::clean("hodei-fleet", &dir);
         command.args(["--server", &testbed.cluster.addresses().join(","), "--token", &token]);
         command.args(["--workers", &workers.to_string(), "--slots", &slots.to_string()]);
-        testbed.simulator = Some(Proc::spawn("fleet", &mut command, &dir));
+        prefer(testbed.simulator.insert(Proc::spawn("fleet", &mut command, &dir)).pid());
         testbed.until_counts("all workers are attached", |counts| counts.attached == workers).await;
         testbed.until_ready(workers).await;
         testbed
@@ -280,15 +281,21 @@ impl Testbed {
         self.nodes().map(|pid| Group::with_memory(pid, megabytes * 1_000_000)).collect()
     }
 
-    /// The same for their CPU time. The simulator stands for many machines, so it gets what it needs before all other processes.
+    /// The same for their CPU time.
     pub(super) fn limit_cpu(&mut self, percent: u32) -> Vec<Group> {
-        let first = |pid| Group::around(pid, Controller::Cpu, ("cpu.shares", "65536"));
-        let simulator = self.simulator.as_ref().map(Proc::pid).map(first);
-        self.nodes().map(|pid| Group::with_cpu(pid, percent)).chain(simulator).collect()
+        self.nodes().map(|pid| Group::with_cpu(pid, percent)).collect()
     }
 
     fn nodes(&mut self) -> impl Iterator<Item = Pid> {
         self.cluster.nodes.iter_mut().filter(|node| node.is_started()).map(|node| node.process().pid())
+    }
+}
+
+/// The simulator's one thread stands for thousands of machines. If it waits behind the nodes' threads, all its workers miss their pings.
+fn prefer(simulator: Pid) {
+    let renice = Command::new("renice").args(["-n", "-15", "-p", &simulator.to_string()]).output();
+    if !renice.is_ok_and(|output| output.status.success()) {
+        eprintln!("cannot raise the simulator's priority: it may lose leases unless it has a core of its own");
     }
 }
 

@@ -13,7 +13,7 @@ const JOB_BYTES: u64 = 2_000;
 const TOMBSTONE_BYTES: u64 = 80;
 
 impl State {
-    /// An estimate of the memory that jobs hold. Tombstones do not count while some have expired, because only further commands delete these.
+    /// An estimate of the memory that jobs hold. Tombstones do not count while some have expired: only further commands delete them.
     #[must_use]
     pub fn bytes_of_jobs(&self, now: Millis) -> u64 {
         let tombstones = &self.indexes.tombstones;
