@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    explain::{Start, capped, start_of, unmet},
+    explain::{Start, or_capped, start_of, unmet},
     ids::{JobId, Millis, Now, WorkerId},
     index::Counts,
     job::{Job, JobState},
@@ -205,10 +205,9 @@ fn class_status(
         |job, verdicts: &[_]| Judge::new(state, memory, reserved, now, job, &spec, false).blocker(verdicts);
     let verdicts = judge(None);
     let (jobs, priorities) = state.indexes.queue.size(class);
-    let others =
-        withheld.or_else(|| blocker_of(None, &verdicts)).or_else(|| capped(state, memory, jobs.saturating_sub(1)));
+    let others = withheld.or_else(|| or_capped(blocker_of(None, &verdicts), state, memory, jobs.saturating_sub(1)));
     let own = judge(Some(job));
-    let blocker = withheld.or_else(|| blocker_of(Some(job), &own)).or_else(|| capped(state, memory, 0));
+    let blocker = withheld.or_else(|| or_capped(blocker_of(Some(job), &own), state, memory, 0));
     let room = if others.is_none() { room(&verdicts, workers, &spec) } else { 0 };
     let waiting = jobs.saturating_sub(room.max(1));
     Some(ClassStatus {

@@ -187,8 +187,7 @@ fn pending(state: &State, memory: Option<&LeaderMemory>, now: Now, job: Option<&
             Some(Blocker::NoRoom) if job.is_some_and(|job| yields(state, memory, now.mono, job)) => {
                 Some(Blocker::Share)
             }
-            None => capped(state, memory, ahead.unwrap_or_default()),
-            blocker => blocker,
+            blocker => or_capped(blocker, state, memory, ahead.unwrap_or_default()),
         },
     };
     let limit = limit.filter(|_| blocker == Some(Blocker::Limit));
@@ -213,9 +212,15 @@ fn pending(state: &State, memory: Option<&LeaderMemory>, now: Now, job: Option<&
     }
 }
 
-/// The blocker of a job that fits on a worker, if the nodes have no memory for it and the jobs ahead of it.
-pub(crate) fn capped(state: &State, memory: Option<&LeaderMemory>, ahead: u64) -> Option<Blocker> {
-    (memory?.attempts_left(state) <= ahead).then_some(Blocker::ClusterFull)
+/// Corrects what the workers and pools say: a job gets no worker if the nodes have no memory for it and the jobs ahead of it.
+pub(crate) fn or_capped(
+    blocker: Option<Blocker>,
+    state: &State,
+    memory: Option<&LeaderMemory>,
+    ahead: u64,
+) -> Option<Blocker> {
+    let is_capped = memory.is_some_and(|memory| memory.attempts_left(state) <= ahead);
+    if is_capped && matches!(blocker, None | Some(Blocker::Making)) { Some(Blocker::ClusterFull) } else { blocker }
 }
 
 /// What keeps a job out of the queue that is not held.
