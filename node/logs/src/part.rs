@@ -1,7 +1,8 @@
 //! Reads a part of an ended log, or searches it, straight at a node that has it.
 //!
 //! A cache holds a log from its first entry on. Whoever wants the last lines of a long log, or some in its middle, would wait
-//! until all before them has come. Who searches gets only what fits. Readers of a log that still grows need its cache.
+//! until all before them has come. Who searches gets only what fits. A node whose disk is full has no cache at all. Readers of a log
+//! that still grows need its cache.
 
 use std::time::Duration;
 
@@ -36,8 +37,7 @@ pub(super) struct Part {
 }
 
 impl Part {
-    /// The entries from `next` on, or the last `tail` lines. `None` if that is the whole log, or if this node has a copy, or
-    /// if the log may still grow.
+    /// The entries from `next` on, or the last `tail` lines. `None` if this node has a copy, or if the log may still grow.
     pub(super) fn new(
         hub: &Hub,
         state: &State,
@@ -59,7 +59,7 @@ impl Part {
         let others = members.filter(|id| *id != hub.node() && !holders.contains(id));
         let mut holders: Vec<_> = holders.iter().copied().chain(others).collect();
         holders.reverse();
-        ((next > 1 || !filter.is_all()) && next <= last).then(|| Self {
+        (next <= last).then(|| Self {
             hub: hub.clone(),
             key,
             holders,
@@ -69,6 +69,11 @@ impl Part {
             next,
             last,
         })
+    }
+
+    /// Whether all of the log is still to be read. A cache does that as fast, and serves the next reader too.
+    pub(super) fn is_whole(&self) -> bool {
+        self.next == 1 && self.filter.is_all()
     }
 
     pub(super) fn position(&self) -> u64 {

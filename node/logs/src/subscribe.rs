@@ -184,6 +184,7 @@ impl Subscriber {
         let state = self.hub.ledger().state();
         if whole.is_none()
             && let Some(part) = Part::new(&self.hub, &state, key, (self.next, self.tail), &self.filter)
+            && !part.is_whole()
             && self.read_part(part, key, &state).await?
         {
             return self.attempt_end(key, &state, true, &[], None).await;
@@ -192,10 +193,22 @@ impl Subscriber {
         let mut job = self.hub.ledger().watch_job(self.job);
         let feed = source.as_ref().map_or_else(|| watch::channel(Feed::of_whole(whole)).1, |source| source.feed());
         let mut reading = AttemptReader::new(key, feed, self.tail == 0);
+        let mut has_bypassed_cache = false;
         loop {
             job.borrow_and_update();
             let feed = self.opened(&mut reading).await?;
             let state = self.hub.ledger().state();
+            let wanted = (self.next, if reading.positioned { 0 } else { self.tail });
+            if feed.broken.is_some()
+                && !has_bypassed_cache
+                && let Some(part) = Part::new(&self.hub, &state, key, wanted, &self.filter)
+            {
+                if self.read_part(part, key, &state).await? {
+                    return self.attempt_end(key, &state, true, &[], None).await;
+                }
+                has_bypassed_cache = true;
+                reading.positioned |= self.tail == 0;
+            }
             let now = self.advance(&mut reading, &feed, &state).await?;
             if matches!(now, Verdict::Stop { .. }) {
                 self.finish_lines().await?;

@@ -390,24 +390,24 @@ async fn what_an_agent_has_yet_to_deliver_is_waited_for() {
     }
 }
 
-/// Where the disk of the node that is asked takes nothing, no holder is blamed.
-#[tokio::test(start_paused = true)]
-async fn a_node_that_cannot_keep_what_it_reads_says_so() {
+#[tokio::test]
+async fn a_node_that_cannot_cache_an_ended_log_passes_it_through() {
     let nodes = Nodes::new();
     let (gateway, elsewhere) = (nodes.start(1), nodes.start(2));
     let attempt = nodes.replica.assigned();
-    let batch = lines(1, &["a\n"]);
+    let batch = lines(1, &["a\n", "b\n"]);
     write(&gateway, attempt, batch.clone()).await;
     nodes.place(attempt, 1);
-    nodes.replica.result(attempt, figures(&[batch]));
     // What should be a directory is a file.
     std::fs::write(nodes.dir.path().join("2").join("cache"), "").unwrap();
-    for follow in [true, false] {
-        let mut reader = Reader::open(&elsewhere, &v1::SubscribeLogsRequest { follow, ..Default::default() });
-        let status = timeout(Duration::from_secs(20), reader.events.recv()).await.unwrap().unwrap().unwrap_err();
-        assert_eq!(status.code(), tonic::Code::Unavailable, "{status:?}");
-        assert!(status.message().contains("cannot cache"), "{status:?}");
-        assert!(reader.next().await.is_none());
+    let mut early = Reader::follow(&elsewhere);
+    nodes.replica.result(attempt, figures(&[batch]));
+    assert_eq!(early.text(2).await, "a\nb\n");
+    assert!(early.attempt_end().await.complete);
+    for (follow, tail) in [(true, 0), (false, 0), (false, 5)] {
+        let mut reader = Reader::open(&elsewhere, &v1::SubscribeLogsRequest { follow, tail, ..Default::default() });
+        assert_eq!(reader.text(2).await, "a\nb\n");
+        assert!(reader.attempt_end().await.complete);
     }
 }
 
