@@ -16,7 +16,7 @@ mod registry;
 pub(crate) mod replica;
 mod tasks;
 
-use std::{collections::HashSet, sync::Arc, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use async_recursion::async_recursion as boxed;
 use hodei_client::{
@@ -322,7 +322,7 @@ impl App {
             dir: self.dir.clone(),
             inbox,
             removed: self.removed.clone(),
-            deaf: HashSet::new(),
+            deaf: HashMap::new(),
             met_other_founding: false,
         };
         tasks.run("Hello", greeter.run(self.stop.clone()));

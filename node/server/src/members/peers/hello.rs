@@ -9,7 +9,11 @@
 //! - It tells the feature level that the node has, and the one that it could have. These decide when an upgrade is
 //!   finalized ([`crate::members::upgrade`]).
 
-use std::{collections::HashSet, sync::Arc, time::Duration};
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use hodei_client::net::{connector, tls};
 use hodei_proto::v1::{HelloRequest, HelloResponse, peer_service_client::PeerServiceClient};
@@ -39,6 +43,8 @@ use crate::{
 /// Interval between Hellos to one member. Several of them fit into two election timeouts.
 const HELLO_INTERVAL: Duration = Duration::from_millis(300);
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
+/// So many answers in a row must say that this node is unreachable. After a restart, the first ones are about the time before it.
+const UNREACHABLE_ANSWERS: u64 = 10;
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Most Hellos that may wait to be committed. One that finds no room comes again with the next interval.
 const INBOX_CAPACITY: usize = 64;
@@ -150,8 +156,8 @@ pub struct Greeter {
     pub inbox: Inbox,
     /// Cancelled when a member says that this node was removed.
     pub removed: CancellationToken,
-    /// The members that cannot reach this node, so that each is logged once.
-    pub deaf: HashSet<NodeId>,
+    /// For each member that cannot reach this node, how many of its answers in a row have said so.
+    pub deaf: HashMap<NodeId, u64>,
     /// Whether a peer of another founding has answered, so that this is logged once.
     pub met_other_founding: bool,
 }
@@ -245,9 +251,9 @@ impl Greeter {
 
     fn heard(&mut self, answer: &HelloResponse) {
         self.peers.heard(answer);
-        if answer.unreachable.is_empty() {
-            self.deaf.remove(&answer.node_id);
-        } else if self.deaf.insert(answer.node_id) {
+        let in_a_row = self.deaf.entry(answer.node_id).or_default();
+        *in_a_row = if answer.unreachable.is_empty() { 0 } else { *in_a_row + 1 };
+        if *in_a_row == UNREACHABLE_ANSWERS {
             let (node, why) = (answer.node_id, &answer.unreachable);
             tracing::warn!(
                 "node {node} cannot reach this node at {why}; set --advertise to an address that other nodes can reach"
