@@ -142,6 +142,10 @@ impl Handle {
             Err(_) => return Err(MembershipError::Unknown("the change is not confirmed by a majority".to_owned())),
         };
         Err(match error {
+            // A leader refuses writes while no majority answers it.
+            ClientWriteError::ForwardToLeader(_) if self.leader() == Some(self.node_id()) => {
+                MembershipError::NoQuorum("the other voters have not answered lately".to_owned())
+            }
             ClientWriteError::ForwardToLeader(_) => MembershipError::NotLeader { leader: self.leader() },
             ClientWriteError::ChangeMembershipError(
                 ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
