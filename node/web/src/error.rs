@@ -249,6 +249,16 @@ mod tests {
     }
 
     #[test]
+    fn a_client_is_told_when_to_come_back() {
+        let after = |status: Status| Failed::from(status).into_response().headers().get(header::RETRY_AFTER).cloned();
+        let full = error::refused(Code::ResourceExhausted, error::code::CLUSTER_FULL, "x");
+        assert_eq!(
+            [after(full), after(error::no_quorum("x")), after(error::invalid("a", "b"))],
+            [Some(10.into()), Some(1.into()), None]
+        );
+    }
+
+    #[test]
     fn another_method_is_answered_with_those_that_there_are() {
         let response = Failed::other_method(vec!["GET", "POST"]).into_response();
         assert_eq!(

@@ -93,7 +93,10 @@ fn judge(voters: &[NodeId], short: &BTreeMap<NodeId, Severity>, answers: impl Fn
 
 /// Shrinks the caches of a node that has less than 2 GiB.
 pub fn fit_caches(storage: &mut Storage) {
-    let Some(limit) = limit() else { return };
+    fit(storage, limit().unwrap_or(u64::MAX));
+}
+
+fn fit(storage: &mut Storage, limit: u64) {
     storage.sled_cache = storage.sled_cache.min(limit / 32);
     storage.log.cache_bytes = storage.log.cache_bytes.min(usize::try_from(limit / 64).unwrap_or(usize::MAX));
 }
@@ -162,6 +165,17 @@ mod tests {
         assert_eq!(judged(&[1, 2, 3], &[0, 85, 0], 3), full("node 2, and there is no answer from node 3", true));
         assert_eq!(judged(&[1], &[75], 0), full("node 1", false));
         assert_eq!(judged(&[1], &[0, 99], 0), None, "a learner does not count");
+    }
+
+    #[test]
+    fn caches_shrink_only_below_two_gib() {
+        let caches = |limit| {
+            let mut storage = Storage::default();
+            fit(&mut storage, limit);
+            (storage.sled_cache, storage.log.cache_bytes)
+        };
+        assert_eq!(caches(2 << 30), caches(u64::MAX));
+        assert_eq!(caches(512 << 20), (16 << 20, 8 << 20));
     }
 
     #[test]

@@ -332,6 +332,16 @@ mod tests {
     }
 
     #[test]
+    fn a_removed_node_is_no_longer_short_of_memory() {
+        let (one, two) = (Warnings::default(), Warnings::default());
+        two.found_of_memory(Some(Finding { code: "memory".to_owned(), ..Finding::default() }));
+        one.heard_node(2, Some(two.own()));
+        assert!(one.short_of_memory(1).contains_key(&2));
+        one.forget(2);
+        assert!(one.short_of_memory(1).is_empty());
+    }
+
+    #[test]
     fn any_node_says_what_a_worker_lacks_until_it_lacks_nothing() {
         let (one, two) = (Warnings::default(), Warnings::default());
         two.heard_agent(WorkerId(1), 0, "inodes: 0 free in /data");
