@@ -48,6 +48,9 @@ pub struct Plan {
     /// Submits the jobs of `jobs` as tasks of one array, and not one by one from a file
     #[arg(long)]
     array: bool,
+    /// How often the leader is killed in `jobs`. Only the first kill meets evenly spread workers
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
+    kills: u32,
     /// Seconds for which a steady load is measured
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
@@ -147,8 +150,11 @@ async fn jobs(plan: &Plan, steady: Duration) {
     requests::of_workers(&testbed.cluster).await;
     requests::of_jobs(&testbed.cluster).await;
     row("so far", &testbed.counts().losses());
-    let dead = kill_leader(&mut testbed).await;
-    row("the dead node restarts and catches up", &seconds(testbed.restart(dead).await));
+    for _ in 0..plan.kills {
+        let dead = kill_leader(&mut testbed).await;
+        row("the dead node restarts and catches up", &seconds(testbed.restart(dead).await));
+        row("memory of each node", &testbed.memory());
+    }
     row("workers of each node", &spread(&testbed).await);
     row("a fourth node joins, from a snapshot", &seconds(testbed.join().await));
     row("memory of each node", &testbed.memory());
