@@ -124,6 +124,8 @@ async fn without_a_majority_the_answer_comes_within_the_deadline() {
     assert!(matches!(error, ReadError::NoQuorum(_)), "{error:?}");
     assert!(error.to_string().starts_with("no quorum"), "{error}");
     assert!(begun.elapsed() < Duration::from_secs(2));
+    let error = handle.add_learner(4).await.unwrap_err();
+    assert!(matches!(error, MembershipError::NoQuorum(_)), "{error:?}");
     cluster.shutdown().await;
 }
 
