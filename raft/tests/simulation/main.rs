@@ -7,7 +7,8 @@
 //! shorter times, the log store with its write-ahead log, the state machine with its snapshots, and gRPC. Turmoil
 //! simulates the network and time, and the disks keep only what was synced. Everything runs on one thread: [`node`]
 //! steps the log by hand, and blocking work is done in place. The state is not stored, so each start rebuilds it from
-//! snapshot and log. All randomness depends on the seed ([`entropy`]), so the same seed gives the same trace.
+//! snapshot and log. All randomness depends on the seed ([`entropy`]) and all clocks show the simulated time
+//! ([`clock`]), so the same seed gives the same trace.
 //!
 //! # Flow
 //!
@@ -36,6 +37,7 @@
 
 mod broken;
 mod check;
+mod clock;
 mod entropy;
 mod faults;
 mod known_bad;

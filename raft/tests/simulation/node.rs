@@ -33,6 +33,7 @@ use turmoil::net::{TcpListener, TcpStream};
 use crate::{
     broken::{self, Broken},
     check::NodeId,
+    clock::BEGINNING,
     operation::Operation,
     simulated::{SeededEntropy, SimFs},
     world::World,
@@ -90,9 +91,6 @@ impl Drift {
         self.gained + (now - self.since).cast_signed() * self.per_mille / 1000
     }
 }
-
-/// The wall clock at the beginning.
-const BEGINNING: u64 = 1_800_000_000_000;
 
 impl SkewedClock {
     pub fn new(now: Arc<AtomicU64>) -> Self {

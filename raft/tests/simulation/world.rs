@@ -15,6 +15,7 @@ use tempfile::TempDir;
 use crate::{
     broken::Broken,
     check::{Checker, NodeId},
+    clock,
     node::{self, Host, SkewedClock},
     operation::{Ledger, Operation},
     simulated::{SeededEntropy, SimFs, Unsynced},
@@ -45,6 +46,9 @@ pub struct World {
 
 impl World {
     pub fn new(nodes: u64, random: &SeededEntropy, trace: Trace, broken: Option<Broken>) -> Self {
+        // First, because the real clock makes its name unique.
+        let dir = tempfile::tempdir().expect("a directory for temporary files");
+        clock::set(0);
         let now = Arc::new(AtomicU64::new(0));
         let host = |id| Host {
             id,
@@ -69,7 +73,7 @@ impl World {
             moving: false,
             broken,
             now,
-            dir: tempfile::tempdir().expect("a directory for temporary files"),
+            dir,
         }
     }
 
@@ -86,7 +90,7 @@ impl World {
     }
 
     pub fn tick(&self, ms: u64) {
-        self.now.fetch_add(ms, Ordering::Relaxed);
+        clock::set(self.now.fetch_add(ms, Ordering::Relaxed) + ms);
     }
 
     /// The hosts that have not crashed.
