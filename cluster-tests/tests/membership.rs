@@ -1,6 +1,6 @@
 //! Nodes join, move and are removed.
 
-use std::time::Duration;
+use std::{net::TcpListener, time::Duration};
 
 use cluster_tests::{Cluster, cluster::START_TIMEOUT, net, wait};
 use serde_json::Value;
@@ -232,4 +232,26 @@ async fn a_node_that_is_only_prepared_does_not_serve() {
         cluster.cli().run(&["job", "submit", "--", "true"]).await.code == 0
     })
     .await;
+}
+
+#[tokio::test]
+async fn only_a_node_that_stays_unreachable_is_told_to_change_its_address() {
+    const ADVICE: &str = "set --advertise";
+    let mut cluster = Cluster::start(3).await;
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let wrong = silent.local_addr().unwrap().to_string();
+    cluster.nodes[2].kill();
+    cluster.nodes[2].launch(&["run", "--advertise", &wrong]);
+    wait::until_true("both other nodes give the advice", START_TIMEOUT, async || {
+        cluster.nodes[2].stderr().lines().filter(|line| line.contains(&wrong) && line.contains(ADVICE)).count() == 2
+    })
+    .await;
+
+    // The first answers that it gets are still about the wrong address.
+    cluster.nodes[2].kill();
+    let right = cluster.nodes[2].address.to_string();
+    cluster.nodes[2].start(&["run", "--advertise", &right]).await;
+    cluster.wait_healthy(3).await;
+    let said = cluster.nodes[2].stderr();
+    assert!(!said.contains(ADVICE), "{said}");
 }
