@@ -257,7 +257,7 @@ async fn a_replica_that_cannot_be_rebuilt_reports_this_and_deletes_nothing() {
     let dir = cluster.dir_of(1);
     fs::remove_dir_all(dir.join("db")).unwrap();
     let list = || fs::read_dir(dir.join("snapshots")).unwrap().map(|entry| entry.unwrap().path()).collect::<Vec<_>>();
-    // The node may be writing its next snapshot when it stops. The older one is removed when the new one is complete.
+    // The node may be writing its next snapshot when it stops. That file is then removed.
     until(
         "one whole snapshot is left",
         || matches!(&list()[..], [one] if one.extension().is_none_or(|it| it != "tmp")),

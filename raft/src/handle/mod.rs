@@ -408,7 +408,11 @@ impl Handle {
             let mut tasks = std::mem::take(&mut *self.inner.tasks.lock());
             tasks.shutdown().await;
             let inner = self.inner.clone();
-            if blocking(move || inner.write_behind.stop()).await.is_err() {
+            let stop_writing = move || {
+                inner.snapshots.close();
+                inner.write_behind.stop();
+            };
+            if blocking(stop_writing).await.is_err() {
                 tracing::error!("the write-behind thread did not end cleanly");
             }
             if let Err(error) = self.inner.log.close().await {

@@ -81,6 +81,8 @@ pub(crate) struct Snapshots {
     current: Mutex<Option<(SnapshotMetaOf<TypeConfig>, SnapshotFile)>>,
     /// Next token for the pins of builds and transfers.
     next_token: AtomicU64,
+    /// Whether the replica has stopped. Locked while a snapshot is adopted.
+    closed: Mutex<bool>,
 }
 
 impl Snapshots {
@@ -102,7 +104,14 @@ impl Snapshots {
             }
         }
         found.sort_by_key(|(meta, _)| meta.last_log_id);
-        Ok(Self { dir: dir.to_owned(), current: Mutex::new(found.pop()), next_token: AtomicU64::new(1) })
+        let (current, closed) = (Mutex::new(found.pop()), Mutex::new(false));
+        Ok(Self { dir: dir.to_owned(), current, next_token: AtomicU64::new(1), closed })
+    }
+
+    /// From now on, no snapshot is adopted. openraft does not end a build when it stops, and a build may take too long to
+    /// wait for it. Blocks.
+    pub(crate) fn close(&self) {
+        *self.closed.lock() = true;
     }
 
     pub(crate) fn dir(&self) -> &Path {
@@ -138,7 +147,13 @@ impl Snapshots {
 
     /// Durably renames a synced file so that it is the newest snapshot, and removes older ones. Blocks.
     pub(crate) fn adopt(&self, written: &Path, id: Option<LogId>) -> io::Result<SnapshotFile> {
-        let path = self.path_of(id);
+        let (path, closed) = (self.path_of(id), self.closed.lock());
+        if *closed {
+            if written != path {
+                fs::remove_file(written)?;
+            }
+            return Err(io::Error::other("the replica has stopped"));
+        }
         if written != path {
             fs::rename(written, &path)?;
             files::sync_dir(&self.dir)?;
