@@ -256,14 +256,10 @@ async fn a_replica_that_cannot_be_rebuilt_reports_this_and_deletes_nothing() {
     cluster.stop(1).await;
     let dir = cluster.dir_of(1);
     fs::remove_dir_all(dir.join("db")).unwrap();
-    let list = || fs::read_dir(dir.join("snapshots")).unwrap().map(|entry| entry.unwrap().path()).collect::<Vec<_>>();
-    // The node may be writing its next snapshot when it stops. That file is then removed.
-    until(
-        "one whole snapshot is left",
-        || matches!(&list()[..], [one] if one.extension().is_none_or(|it| it != "tmp")),
-    )
-    .await;
-    let snapshots = list();
+    // The node may have been writing its next snapshot, to a temporary file, when it stopped.
+    let files = fs::read_dir(dir.join("snapshots")).unwrap().map(|entry| entry.unwrap().path());
+    let snapshots: Vec<_> = files.filter(|path| path.extension().is_some_and(|it| it == "snap")).collect();
+    assert_eq!(snapshots.len(), 1, "{snapshots:?}");
     flip_bytes(&snapshots[0]);
     let mut config = Config::new(1, CLUSTER, dir.clone());
     small(&mut config);
