@@ -21,9 +21,9 @@ zstd=(-DZSTD_EXCLUDE_{DFAST,GREEDY,LAZY,LAZY2,BTLAZY2,BTOPT,BTULTRA}_BLOCK_COMPR
 CFLAGS="${CFLAGS:-} ${zstd[*]}" CARGO_ENCODED_RUSTFLAGS=$(IFS=$'\x1f' && echo "${flags[*]}") \
   cargo rustc --profile agent --target "$target" -p hodei-agent --bin hodei-agent -- \
   -C link-arg=-Wl,--icf=all,-O2 -C link-arg=-Wl,--pack-dyn-relocs=relr \
-  -C "link-arg=-Wl,--no-eh-frame-hdr,-T,$PWD/scripts/no-unwind-tables.ld"
+  -C "link-arg=-Wl,--no-eh-frame-hdr,-T,$PWD/scripts/release/no-unwind-tables.ld"
 binary=${CARGO_TARGET_DIR:-target}/$target/agent/hodei-agent
 size=$(stat -c %s "$binary") limit=$((5 * 1000 * 1000))
 say "$binary: $size bytes"
 ((size <= limit)) || die "the agent must not exceed $limit bytes"
-if [[ $(id -u) == 0 ]]; then scripts/check-agent.sh "$binary"; fi
+if [[ $(id -u) == 0 ]]; then cluster-tests/system/static-agent.sh "$binary"; fi

@@ -26,7 +26,7 @@ if [[ -n ${HODEI_BIN_DIR:-} ]]; then
 else
   need_rust
   scripts/build-agent.sh
-  scripts/build-node.sh
+  scripts/release/build-node.sh
   static=${CARGO_TARGET_DIR:-target}/$(uname -m)-unknown-linux-gnu
   node=$static/dist/hodei-node agent=$static/agent/hodei-agent
 fi

@@ -39,7 +39,7 @@ tar --create --directory "$work" --sort=name --owner=0 --group=0 --numeric-owner
   gzip --no-name "-$gzip_level" > "$work/files/$name.tar.gz"
 
 HODEI_BIN_DIR=$work/$name/bin scripts/build-deb.sh "${quick[@]}" "$work/files"
-scripts/build-wheels.sh "${quick[@]}" "$work/$name/bin" "$work/files"
+scripts/release/build-wheels.sh "${quick[@]}" "$work/$name/bin" "$work/files"
 
 (cd "$work/files" && sha256sum -- *) > "$work/SHA256SUMS"
 mkdir -p "$into"

@@ -1,0 +1,102 @@
+# shellcheck shell=bash disable=SC2154
+# What kubernetes.sh runs as the first process of its namespaces. Arguments: WORK CGROUP TESTS PART…
+set -euo pipefail
+. scripts/lib.sh
+[[ $$ == 1 ]] || die "run cluster-tests/system/kubernetes.sh"
+# shellcheck disable=SC2034
+readonly source=$PWD work=$1 cgroup=$2 tests=$3
+. cluster-tests/system/kubernetes/cluster.sh
+cd "$work"
+
+# expect WHAT WANTED GOT
+expect() { [[ $2 == "$3" ]] || die "$1: expected '$2', got '$3'"; }
+
+check_provider() {
+  mkdir stand-in
+  # shellcheck disable=SC2016
+  printf '#!/bin/sh\neval "$DO"\n' | install /dev/stdin stand-in/hodei-agent
+  import_image stand-in-agent:test '{}' busybox stand-in
+  import_image as-user:test '{"User": "1000", "WorkingDir": "/bin", "Env": ["PATH=/bin", "COLOUR=red"]}' busybox
+  # One at a time, because the tests fill the machine.
+  KUBECONFIG_FOR_TESTS=$KUBECONFIG PRIVATE_IMAGE_FOR_TESTS=$registry/private:test LOGIN_FOR_TESTS=$registry_login \
+    "$tests" --ignored --test-threads 1 kubernetes:: | tee results
+  ! grep -q ' 0 passed' results || die "$tests has no tests for Kubernetes"
+}
+
+# Follows docs/deploy.md.
+deploy_nodes() {
+  local index
+  mkdir node-image
+  add_program node-image "$(command -v hodei-node)" /usr/bin/hodei-node
+  import_image hodei-node:test '{"Entrypoint": ["/usr/bin/hodei-node"], "User": "65532:65532"}' node-image
+  for index in 0 1 2; do
+    mkdir -p "volumes/$index"
+    kubectl create -f - << END
+apiVersion: v1
+kind: PersistentVolume
+metadata: {name: volume-$index}
+spec:
+  capacity: {storage: 10Gi}
+  accessModes: [ReadWriteOnce]
+  local: {path: $work/volumes/$index}
+  nodeAffinity: {required: {nodeSelectorTerms: [{matchExpressions: [{key: kubernetes.io/hostname, operator: Exists}]}]}}
+END
+  done
+  hodei-node bootstrap --dir cluster
+  kubectl create namespace hodei
+  kubectl -n hodei create secret generic hodei-nodes --from-file=cluster/nodes
+  sed 's/image: hodei-node$/&:test/' "$source/deploy/kubernetes/hodei.yaml" | kubectl -n hodei apply -f -
+}
+
+has_three_voters() { hodei-node cluster status --output json | jq -e '[.nodes[] | select(.role == "voter")] | length == 3'; }
+are_ready() { kubectl -n hodei wait --for condition=Ready --timeout 1s pod/hodei-{0,1,2}; }
+has_no_workers() { [[ $(kubectl -n hodei get pods,secrets -l hodei.worker=true -o name 2>&1) == "" ]]; }
+
+check_manifest() {
+  local job leader
+  deploy_nodes > /dev/null
+  export HODEI_IDENTITY=$work/cluster/admin HODEI_SERVER=hodei-0.hodei.hodei.svc,hodei-1.hodei.hodei.svc,hodei-2.hodei.hodei.svc
+  wait_for "the nodes' Pods" are_ready
+  wait_for "three voters" has_three_voters
+  start port-forward kubectl -n hodei port-forward pod/hodei-0 50051
+  wait_for "a forwarded port" hodei-node --server 127.0.0.1 cluster status
+  say "ok: three nodes form a cluster"
+
+  # A debug build of the agent is not static, so the job's image has its libraries.
+  mkdir agent-image
+  add_program agent-image "$(command -v hodei-agent)" /hodei-agent
+  import_image hodei-agent:test '{}' busybox agent-image
+  rm agent-image/hodei-agent
+  import_image job:test '{}' busybox agent-image
+  hodei-node provider add cloud --kind kubernetes --set agent_image=hodei-agent:test > /dev/null
+  hodei-node pool set cloud --provider cloud --idle 1s > /dev/null
+  head -c 3000000 /dev/urandom > sent
+  job=$(hodei-node job submit --output quiet --image job:test --cpu 0.25 --memory 256MiB --input-file sent --output-file copy -- \
+    sh -c 'until [ -e /tmp/gate ]; do sleep 0.1; done; cp sent copy; echo through')
+  wait_for "the job" hodei-node job exec "$job" -- true
+
+  leader=$(hodei-node cluster status --output json | jq -r '.leader as $id | .nodes[] | select(.id == $id).address')
+  kubectl -n hodei delete pod "${leader%%.*}" > /dev/null
+  wait_for "the leader's new Pod" are_ready
+  wait_for "the agent" hodei-node job exec "$job" -- touch /tmp/gate
+  hodei-node job wait "$job" --timeout 2m > /dev/null
+  expect "the job's log" through "$(hodei-node job logs "$job")"
+  expect "the job's attempts" 1 "$(hodei-node job get "$job" --output json | jq .attempt)"
+  hodei-node job download "$job" --to received > /dev/null
+  cmp sent received/copy
+  wait_for "the worker's Pod and Secret to be deleted" has_no_workers
+  say "ok: files go into a Pod and come out, while the leader's Pod is replaced"
+
+  kubectl delete namespace hodei --wait=false > /dev/null
+}
+
+show_cluster() {
+  tail -n 3 ./*.log
+  kubectl get events --all-namespaces --field-selector type=Warning --request-timeout 5s | tail -n 10
+  kubectl get pods --all-namespaces --request-timeout 5s
+}
+trap '(($? == 0)) || show_cluster >&2' EXIT
+
+start_kubernetes
+say "ok: $(kubelet --version) runs after $SECONDS s"
+for part in "${@:4}"; do "check_$part"; done

@@ -1,0 +1,254 @@
+#!/usr/bin/env bash
+# Follows docs/vault.md with three nodes and a real Vault on loopback: both versions of KV, errors, an array, a rotation of the CA,
+# and a Vault that is sealed for six hours of the nodes' clocks. Takes two minutes.
+#
+# HODEI_BIN_DIR: a folder with hodei-node and hodei-agent, if it is not target/debug.
+# Without `vault` in PATH, micromamba installs it from conda-forge into target/vault.
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+. scripts/lib.sh
+
+repository=$PWD
+bin=$(realpath -m "${HODEI_BIN_DIR:-target/debug}")
+[[ -x $bin/hodei-node && -x $bin/hodei-agent ]] || die "no hodei-node and hodei-agent in $bin: run \`cargo build --bins\`"
+need_all jq:jq openssl:openssl python3:python3 :libfaketime
+PATH=$bin:$PATH:$PWD/target/vault/bin
+if ! command -v vault > /dev/null; then
+  command -v micromamba > /dev/null || die "missing: install vault, or micromamba"
+  micromamba create --quiet --yes --prefix "$PWD/target/vault" --channel conda-forge vault
+fi
+
+work=$(mktemp -d)
+declare -A pid
+cleanup() {
+  local status=$?
+  ((status == 0)) || tail -n 10 "$work"/*.log "$work"/hodei/*.log >&2 || true
+  # The agent stops first, because it reports to a node.
+  [[ -z ${pid[hodei/agent]:-} ]] || stop hodei/agent TERM
+  for name in "${!pid[@]}"; do stop "$name" KILL; done
+  rm -rf "$work"
+}
+trap cleanup EXIT
+trap 'exit 130' INT TERM
+cd "$work"
+# Everything that Hodei writes is below hodei/.
+mkdir -p hodei/tmp
+
+for name in $(compgen -e HODEI_ || true) $(compgen -e VAULT_ || true); do unset "$name"; done
+readonly port=$((20000 + RANDOM % 10000)) tasks=60 password=correct-horse-$RANDOM$RANDOM
+readonly servers=127.0.0.1:$port,127.0.0.2:$port,127.0.0.3:$port
+export HOME=$work/hodei XDG_CONFIG_HOME=$work/hodei/.config TMPDIR=$work/hodei/tmp NO_PROXY='*' no_proxy='*'
+export HODEI_SECRET_SOURCES_DIR=$work/sources HODEI_PROVIDERS_DIR=$work/providers
+export VAULT_ADDR=https://127.0.0.1:$((port + 1)) VAULT_CACERT=$work/vault.pem
+
+# start NAME COMMAND…, stop NAME SIGNAL
+start() {
+  "${@:2}" > "$1.log" 2>&1 &
+  pid[$1]=$!
+}
+stop() {
+  { kill "-$2" "${pid[$1]}" && wait "${pid[$1]}"; } 2> /dev/null || true
+  unset "pid[$1]"
+}
+
+# wait_for WHAT COMMAND…: repeats the command until it succeeds, for three minutes at most.
+wait_for() {
+  local deadline=$((SECONDS + 180))
+  until "${@:2}" > /dev/null 2>&1; do
+    ((SECONDS < deadline)) || die "timed out waiting for $1"
+    sleep 0.3
+  done
+}
+
+# expect WHAT WANTED GOT, expect_in WHAT PART GOT
+expect() { [[ $2 == "$3" ]] || die "$1: expected '$2', got '$3'"; }
+expect_in() { [[ $3 == *"$2"* ]] || die "$1: expected '$2' in '$3'"; }
+
+# The wall clock of a node is so many hours ahead.
+hours=0
+# start_node NUMBER VERB…
+start_node() {
+  start "hodei/node$1" env "LD_PRELOAD=$(dpkg -L libfaketime | grep '/libfaketime.so.1$')" "FAKETIME=+${hours}h" \
+    FAKETIME_DONT_FAKE_MONOTONIC=1 hodei-node "${@:2}" --data-dir "$work/hodei/node$1" --listen "127.0.0.$1:$port" --http off
+  wait_for "node $1" grep -qx ready "hodei/node$1.log"
+}
+hodei() { hodei-node --server "$servers" --request-timeout 60s "$@"; }
+token() { hodei token create --role "$1" --output quiet; }
+field() { hodei job get "$1" --output json | jq -r "$2"; }
+# submit SECRET [OPTION…]: a job that prints the hash of the secret, and the secret.
+# shellcheck disable=SC2016
+submit() { hodei job submit --output quiet --secret "$1=VALUE" "${@:2}" -- sh -c 'printf %s "$VALUE" | sha256sum; echo "$VALUE"'; }
+# expect_value WHAT JOB VALUE
+expect_value() {
+  hodei job wait --timeout 3m "$2" > /dev/null || die "$1: $(field "$2" .reason)"
+  expect "$1" "$(printf %s "$3" | sha256sum; echo "${3//?/*}")" "$(hodei job logs "$2")"
+}
+# link NAME REFERENCE: prints the warnings. On a slow machine, the trial read may time out.
+try_link() { hodei secret link "$1" vault "$2" 2> warnings && ! grep 'timed out' warnings; }
+link() { wait_for "the link $1" try_link "$@" && cat warnings; }
+is_blocked() { [[ $(hodei job explain "$1" --output quiet) == secret_source ]]; }
+has_finding() { hodei doctor --output json > findings || true; grep -q "\"$1\"" findings; }
+unseal() { vault operator unseal "$(jq -r '.unseal_keys_b64[0]' keys.json)" > /dev/null; }
+trust() { hodei ca export > ca.pem && vault write auth/cert/certs/hodei certificate=@ca.pem "$@" > /dev/null; }
+
+say "==> Vault and a cluster"
+openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 -subj /CN=vault -addext subjectAltName=IP:127.0.0.1 \
+  -keyout vault.key -out vault.pem 2> /dev/null
+cat > vault.hcl << END
+disable_mlock = true
+disable_clustering = true
+api_addr = "$VAULT_ADDR"
+storage "inmem" {}
+listener "tcp" {
+  address = "${VAULT_ADDR#https://}"
+  tls_cert_file = "vault.pem"
+  tls_key_file = "vault.key"
+}
+END
+start vault vault server -config vault.hcl
+initialize() { vault operator init -key-shares 1 -key-threshold 1 -format json > keys.json; }
+wait_for Vault initialize
+unseal
+VAULT_TOKEN=$(jq -r .root_token keys.json)
+# Only the command `vault` gets the token.
+vault() { VAULT_TOKEN=$VAULT_TOKEN command vault "$@"; }
+wait_for "Vault to be active" vault secrets list
+vault secrets enable -path kv kv-v2 > /dev/null
+vault secrets enable -path secret -version 1 kv > /dev/null
+wait_for "the KV engine" vault kv put kv/db password=first-password
+vault kv put kv/db password="$password" > /dev/null
+vault kv put secret/db password=old-style-password > /dev/null
+vault kv put secret/private password=not-for-hodei > /dev/null
+
+start_node 1 init
+for number in 2 3; do start_node "$number" join "127.0.0.1:$port" --token "$(token node)"; done
+start hodei/agent hodei-agent --server "$servers" --token "$(token agent)" --data-dir "$work/hodei/agent" --capacity 20
+
+say "==> the setup"
+vault policy write hodei - > /dev/null << END
+path "kv/data/*" { capabilities = ["read"] }
+path "secret/db" { capabilities = ["read"] }
+END
+vault auth enable cert > /dev/null
+cluster=$(hodei cluster status --output json | jq -r .cluster_id)
+trust allowed_uri_sans="spiffe://$cluster/node/*" token_policies=hodei token_type=batch token_ttl=1m
+expect_in "a link before the installation" "cannot run $work/sources/vault" "$(link db/password 'kv/data/db#password')"
+job=$(submit db/password)
+wait_for "the job to wait for the source" is_blocked "$job"
+install -D "$repository/deploy/secret-sources/vault" sources/vault
+printf '%s\n' "address = $VAULT_ADDR" "ca_file = $VAULT_CACERT" > sources/vault.conf
+expect_value "KV version 2" "$job" "$password"
+has_no_finding() { ! has_finding secret_source && ! has_finding secret_source_down; }
+wait_for "the source to work on all nodes" has_no_finding
+expect "warnings" "" "$(link first 'kv/data/db?version=1#password')$(link old 'secret/db#password')"
+expect_value "an earlier version" "$(submit first)" first-password
+expect_value "KV version 1" "$(submit old)" old-style-password
+as_admin=$(jq -n --arg dir "$work/hodei/node1/admin" '{certificate_file: "\($dir)/cert.pem", key_file: "\($dir)/key.pem"}')
+expect_admin_refused() { expect_in "an administrator's certificate" "cannot log in" "$(sources/vault check <<< "$as_admin" 2>&1 || true)"; }
+expect_admin_refused
+
+say "==> references that cannot be read"
+while IFS='|' read -r reference message; do
+  expect_in "the warning about $reference" "$message" "$(link wrong "$reference")"
+  job=$(submit wrong)
+  ! hodei job wait --timeout 3m "$job" > /dev/null 2>&1 || die "a job got $reference"
+  expect_in "the job with $reference" "$message" "$(field "$job" .reason.message)"
+done << END
+kv/data/nothing#password|HTTP 404
+kv/data/db#user|has no key user
+secret/private#password|permission denied
+kv/db#password|MOUNT/data/NAME
+kv/data/db|expected PATH#KEY
+kv/data/db?v=1#password|expected ?version=NUMBER
+END
+
+say "==> a namespace, and a revocation that hangs"
+start stalling python3 "$repository/cluster-tests/system/vault/stalling.py" "$((port + 2))" vault.pem vault.key
+ln -s vault sources/stalling
+printf '%s\n' "address = https://127.0.0.1:$((port + 2))" "ca_file = $VAULT_CACERT" "namespace = team" > sources/stalling.conf
+get_in_time() { jq '.reference = "secret/db#namespace"' <<< "$as_admin" | timeout 10 sources/stalling get > value; }
+wait_for "the value" get_in_time
+expect "the value" team "$(jq -r .value value)"
+stop stalling KILL
+
+say "==> other users of secrets"
+job=$(hodei job submit --output quiet --secret db/password=VALUE -- sleep 600)
+# shellcheck disable=SC2016
+exec_has_value() { [[ $(hodei job exec "$job" -- sh -c 'printf %s "$VALUE" | sha256sum') == "$(printf %s "$password" | sha256sum)" ]]; }
+wait_for "the value in job exec" exec_has_value
+hodei job cancel "$job" > /dev/null
+hodei token create --role user --name ana > /dev/null
+hodei secret link hers vault 'kv/data/db#password' --for ana > /dev/null
+expect_in "another user's secret" "may not use" "$(submit hers 2>&1 || true)"
+vault kv put kv/cloud key=cloud-key registry=ci:registry-password > /dev/null
+expect "warnings" "" "$(link cloud 'kv/data/cloud#key')$(link registry/registry.invalid 'kv/data/cloud#registry')"
+install -D /dev/stdin providers/cloud << END
+#!/bin/sh
+case \$1 in
+  create) jq -r '"\(.secret) \(.registry.password)"' >> $work/created; echo "quota: it creates nothing" >&2; exit 1 ;;
+  list) echo '[]' ;;
+  *) echo null ;;
+esac
+END
+hodei provider add cloud --kind custom --set command=cloud --set address=127.0.0.1 --set secret=cloud > /dev/null
+hodei pool set cloud --provider cloud > /dev/null
+job=$(hodei job submit --output quiet --image registry.invalid/app -- true)
+wait_for "the provider to get both values" grep -qx "cloud-key registry-password" created
+hodei job cancel "$job" > /dev/null
+
+say "==> an array, with tokens that Vault stores"
+trust token_type=service token_ttl=1h
+array=$(submit db/password --array "1-$tasks")
+hodei job wait --timeout 3m "$array" > /dev/null || die "the array has failed"
+# A call that runs, or that has timed out on a slow machine, has a token.
+left=$(vault list -format json auth/token/accessors | jq length)
+((left < tasks / 2)) || die "$tasks tasks have left $left tokens"
+trust token_type=batch token_ttl=1m
+
+say "==> a rotation of the CA"
+hodei ca add > /dev/null
+trust
+expect_admin_refused
+wait_for "the new CA to be used" hodei ca use 2
+has_chains() { for number in 1 2 3; do (($(grep -c BEGIN "hodei/node$number/pki/node.pem") > 2)) || return 1; done; }
+wait_for "certificates of the new CA" has_chains
+expect_value "with both CAs" "$(submit db/password)" "$password"
+wait_for "the old CA to be removed" hodei ca remove 1 --force
+trust
+expect "CAs that Vault trusts" 1 "$(grep -c BEGIN ca.pem)"
+expect_value "with the new CA alone" "$(submit db/password)" "$password"
+hodei secret rotate-key > /dev/null
+expect_value "with a new secrets key" "$(submit db/password)" "$password"
+
+say "==> Vault is sealed for six hours"
+vault operator seal > /dev/null
+job=$(submit db/password)
+late=$(submit db/password --start-within 1h)
+wait_for "the job to wait" is_blocked "$job"
+wait_for "the other job to wait" is_blocked "$late"
+# The cluster's time follows the wall clock only at an election.
+for hours in 2 4 6; do
+  for number in 1 2 3; do
+    stop "hodei/node$number" TERM
+    start_node "$number" run
+  done
+  hodei job run -- true 2> /dev/null || die "a job without secrets has failed"
+  wait_for "the job to wait" is_blocked "$job"
+done
+expect_in "the explanation" "Vault is sealed" "$(hodei job explain "$job")"
+# A new leader may assign the job before it knows of the outage.
+(($(field "$job" .attempt) <= 10)) || die "the job has had $(field "$job" .attempt) attempts"
+wait_for "doctor to report the outage" has_finding secret_source_down
+! hodei job wait --timeout 3m "$late" > /dev/null 2>&1 || die "a job has started after its deadline"
+expect "the job with a deadline" Timeout "$(field "$late" .state)"
+unseal
+expect_value "after the outage" "$job" "$password"
+waited=$(($(date -d "$(field "$job" .started_at)" +%s) - $(date -d "$(field "$job" .submitted_at)" +%s)))
+((waited > 5 * 3600)) || die "the job has waited only $waited s"
+
+say "==> no value and no token on a disk"
+stop hodei/agent TERM
+for number in 1 2 3; do stop "hodei/node$number" TERM; done
+grep -rqa 'kv/data/db#password' hodei/node1 || die "the search does not find the link"
+expect "files with a value or a token" "" "$(grep -rlaE "$password|old-style-password|cloud-key|registry-password|(hv)?[sb]\.AAAAA|hvs\." hodei sources || true)"
+say "Vault has passed"
