@@ -44,7 +44,7 @@ fn contain(name: &str, dir: &Path, prepare: impl FnOnce(&mut Command)) {
     let mut command = Command::new("unshare");
     command.args(["--pid", "--fork", "--kill-child", "--mount", "--mount-proc", "sh", "-c", ENTRYPOINT]);
     let name = format!("{}::{name}", module_path!().split_once("::").unwrap().1);
-    command.arg(env::current_exe().unwrap()).args(["--exact", &name, "--nocapture"]).env(INSIDE, dir);
+    command.arg(env::current_exe().unwrap()).args(["--exact", &name, "--ignored", "--nocapture"]).env(INSIDE, dir);
     prepare(&mut command);
     let output = command.output().unwrap();
     let said = [text(&output.stdout), text(&output.stderr)].concat();
@@ -52,26 +52,17 @@ fn contain(name: &str, dir: &Path, prepare: impl FnOnce(&mut Command)) {
     assert!(has_run, "{name} in a container: {}\n{said}", output.status);
 }
 
-fn may_contain() -> bool {
-    let is_root = nix::unistd::geteuid().is_root();
-    if !is_root {
-        eprintln!("skipped: needs root");
-    }
-    is_root
-}
-
 #[tokio::test]
+#[ignore = "needs root"]
 async fn jobs_have_the_environment_and_the_working_directory_of_the_image() {
     let Some(dir) = inside() else {
-        if may_contain() {
-            let image = [("FROM_IMAGE", "a b"), ("OF_BOTH", "image"), ("SHELL", "/bin/image"), ("LANG", "xx")];
-            let own = [("HODEI_TOKEN", "t"), ("WORKER_ID", "w")];
-            for init in ["", "1"] {
-                let dir = Dir::new();
-                contain("jobs_have_the_environment_and_the_working_directory_of_the_image", dir.path(), |command| {
-                    command.envs(image).envs(own).env("WITH_INIT", init).current_dir("/usr/share");
-                });
-            }
+        let image = [("FROM_IMAGE", "a b"), ("OF_BOTH", "image"), ("SHELL", "/bin/image"), ("LANG", "xx")];
+        let own = [("HODEI_TOKEN", "t"), ("WORKER_ID", "w")];
+        for init in ["", "1"] {
+            let dir = Dir::new();
+            contain("jobs_have_the_environment_and_the_working_directory_of_the_image", dir.path(), |command| {
+                command.envs(image).envs(own).env("WITH_INIT", init).current_dir("/usr/share");
+            });
         }
         return;
     };
@@ -94,15 +85,14 @@ async fn jobs_have_the_environment_and_the_working_directory_of_the_image() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn when_the_container_is_started_again_its_jobs_are_reported_dead_at_once() {
     let Some(dir) = inside() else {
-        if may_contain() {
-            let dir = Dir::new();
-            for _life in ["first", "second"] {
-                contain("when_the_container_is_started_again_its_jobs_are_reported_dead_at_once", dir.path(), |_| {});
-            }
-            assert!(dir.path().join("told").exists());
+        let dir = Dir::new();
+        for _life in ["first", "second"] {
+            contain("when_the_container_is_started_again_its_jobs_are_reported_dead_at_once", dir.path(), |_| {});
         }
+        assert!(dir.path().join("told").exists());
         return;
     };
     let cluster = Cluster::new(COOPERATIVE);
@@ -127,11 +117,10 @@ async fn when_the_container_is_started_again_its_jobs_are_reported_dead_at_once(
 const MEMORY_MB: u64 = 256;
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_job_that_uses_all_memory_of_the_container_is_reported_as_out_of_memory() {
     let Some(dir) = inside() else {
-        if may_contain() {
-            limited("a_job_that_uses_all_memory_of_the_container_is_reported_as_out_of_memory");
-        }
+        limited("a_job_that_uses_all_memory_of_the_container_is_reported_as_out_of_memory");
         return;
     };
     let cluster = Cluster::new(COOPERATIVE);
@@ -154,9 +143,7 @@ async fn a_job_that_uses_all_memory_of_the_container_is_reported_as_out_of_memor
 fn limited(name: &str) {
     let root = CgroupRoot::detect();
     let limiter = Limiter::detect(&Mounts::read(), root.as_ref());
-    if !limiter.kinds().contains("memory") {
-        return eprintln!("skipped: memory cannot be limited here");
-    }
+    assert!(limiter.kinds().contains("memory"), "no cgroup can limit memory here");
     let id = format!("container-{}", std::process::id());
     let group = root.and_then(|root| root.create(&id).ok());
     let wanted = Resources { memory_mb: MEMORY_MB, ..Resources::default() };

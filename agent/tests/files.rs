@@ -1,6 +1,7 @@
 //! Checks the files that go into jobs and come out of them.
 
 use std::{
+    cell::Cell,
     fs,
     io::Cursor,
     os::unix::fs::{FileExt as _, PermissionsExt as _},
@@ -13,7 +14,7 @@ use hodei_bundle::{Kind as EntryKind, Reader};
 use hodei_proto::v1::{
     Attended, CancelAttempt, Drain, Input, JobFiles, JobSpec, Output, PlacedBundle, Release, Spread, node_message::Kind,
 };
-use rand::RngCore as _;
+use rand::{RngCore as _, SeedableRng as _, rngs::SmallRng};
 use tonic::Status;
 
 use crate::{
@@ -107,9 +108,11 @@ fn with_inputs(mut spec: JobSpec) -> JobSpec {
     spec
 }
 
+/// Each call in a test gives other bytes.
 fn noise(len: usize) -> Vec<u8> {
+    thread_local!(static SEED: Cell<u64> = const { Cell::new(1) });
     let mut bytes = vec![0; len];
-    rand::rng().fill_bytes(&mut bytes);
+    SmallRng::seed_from_u64(SEED.replace(SEED.get() + 1)).fill_bytes(&mut bytes);
     bytes
 }
 
@@ -186,10 +189,8 @@ async fn an_input_that_arrives_damaged_or_is_gone_starts_no_job() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn files_are_moved_as_the_jobs_user_and_no_link_is_followed() {
-    if !nix::unistd::geteuid().is_root() {
-        return eprintln!("skipped: needs root");
-    }
     let world = World::new();
     let secret = world.dir.path().join("secret");
     fs::create_dir(&secret).unwrap();
@@ -371,9 +372,10 @@ async fn a_job_that_stays_after_its_failure_has_the_outputs_of_its_command() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_job_that_fills_the_disk_keeps_its_outputs_and_learns_what_is_missing() {
     let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
-    let Some(disk) = Disk::new(dir.path()) else { return };
+    let disk = Disk::new(dir.path());
     let node = Node::start(&cluster);
     let _agent = Agent::start(&disk.0.join("agent"), vec![node.address.clone()]);
     // The second try of the upload begins in the middle of the bundle.
@@ -386,9 +388,10 @@ async fn a_job_that_fills_the_disk_keeps_its_outputs_and_learns_what_is_missing(
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn the_cache_yields_to_inputs_and_a_disk_that_is_too_small_declines() {
     let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
-    let Some(disk) = Disk::new(dir.path()) else { return };
+    let disk = Disk::new(dir.path());
     let node = Node::start(&cluster);
     let _agent = Agent::start(&disk.0.join("agent"), vec![node.address.clone()]);
     let run = async |bundle| {

@@ -15,17 +15,12 @@ use nix::mount::{MntFlags, MsFlags, mount, umount, umount2};
 pub struct Disk(pub PathBuf);
 
 impl Disk {
-    /// Returns `None` if `HODEI_SKIP_ROOT_TESTS` is set and this process is not root.
-    pub fn new(below: &Path) -> Option<Self> {
-        if !nix::unistd::geteuid().is_root() {
-            assert!(std::env::var_os("HODEI_SKIP_ROOT_TESTS").is_some(), "mounting a disk needs root");
-            eprintln!("skipped: HODEI_SKIP_ROOT_TESTS is set");
-            return None;
-        }
+    pub fn new(below: &Path) -> Self {
         let path = below.join("disk");
         fs::create_dir(&path).unwrap();
-        mount(Some("none"), &path, Some("tmpfs"), MsFlags::empty(), Some("size=24M,mode=711")).unwrap();
-        Some(Self(path))
+        mount(Some("none"), &path, Some("tmpfs"), MsFlags::empty(), Some("size=24M,mode=711"))
+            .expect("mounting needs root");
+        Self(path)
     }
 }
 
@@ -46,7 +41,7 @@ impl Drop for Disk {
 /// Runs a job that writes to `file` until the disk is full. Returns whether the file is still there after the job.
 async fn fill(file: &str) -> bool {
     let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
-    let Some(disk) = Disk::new(dir.path()) else { return file.starts_with("..") };
+    let disk = Disk::new(dir.path());
     let node = Node::start(&cluster);
     let _agent = Agent::start(&disk.0.join("agent"), vec![node.address.clone()]);
     let key = cluster.run(script(&format!("head -c 40M /dev/zero >{file} || echo full; exit 5"))).await;
@@ -58,19 +53,22 @@ async fn fill(file: &str) -> bool {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_job_that_fills_its_own_directory_ends_and_its_files_are_removed() {
     assert!(!fill("big").await);
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn the_reserve_lets_a_job_end_that_has_filled_the_disk_elsewhere() {
     assert!(fill("../../../big").await);
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn an_agent_without_disk_space_takes_no_jobs_and_recovers() {
     let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
-    let Some(disk) = Disk::new(dir.path()) else { return };
+    let disk = Disk::new(dir.path());
     let node = Node::start(&cluster);
     let _agent = Agent::start(&disk.0.join("agent"), vec![node.address.clone()]);
     cluster.until("a heartbeat", |seen| (!seen.heartbeats.is_empty()).then_some(())).await;
@@ -92,9 +90,10 @@ async fn an_agent_without_disk_space_takes_no_jobs_and_recovers() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn an_agent_whose_disk_has_turned_read_only_takes_no_jobs_until_it_can_write() {
     let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
-    let Some(disk) = Disk::new(dir.path()) else { return };
+    let disk = Disk::new(dir.path());
     let node = Node::start(&cluster);
     let _agent = Agent::start(&disk.0.join("agent"), vec![node.address.clone()]);
     let first = cluster.run(shell("true", &[])).await;

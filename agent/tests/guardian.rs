@@ -140,28 +140,35 @@ async fn killed_watchdog_and_guardian() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn killed_where_control_groups_are_not_permitted() {
-    if !nix::unistd::geteuid().is_root() || CgroupRoot::detect().is_none() {
-        return eprintln!("skipped: needs root, or is there already");
-    }
-    let hidden = "umount -R /sys/fs/cgroup && exec \"$0\" --skip control_groups guardian::killed_";
+    let hidden = "umount -R /sys/fs/cgroup && exec \"$0\" guardian::killed_";
     let own = std::env::current_exe().unwrap();
     let output = Command::new("unshare").args(["--mount", "sh", "-c", hidden]).arg(own).output().unwrap();
     let said = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success() && said.contains("5 passed"), "{said}{}", String::from_utf8_lossy(&output.stderr));
 }
 
-#[tokio::test]
-async fn a_stopped_guardian_does_not_keep_the_job_alive() {
+async fn killed_beside_a_stopped_guardian() -> Scene {
     let mut scene = Scene::begin().await;
     signal(scene.guardian, Signal::SIGSTOP);
     scene.kill(&["watchdog"]);
-    if CgroupRoot::detect().is_some() {
-        let reason = scene.cluster.result(scene.key).await.reason.unwrap();
-        assert!(reason.message.contains("watchdog died"), "{}", reason.message);
-    }
     until_gone(scene.child).await;
     until_gone(scene.guardian).await;
+    scene
+}
+
+#[tokio::test]
+async fn a_stopped_guardian_does_not_keep_the_job_alive() {
+    killed_beside_a_stopped_guardian().await;
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_cgroup_proves_the_end_of_a_job_whose_guardian_is_stopped() {
+    let scene = killed_beside_a_stopped_guardian().await;
+    let reason = scene.cluster.result(scene.key).await.reason.unwrap();
+    assert!(reason.message.contains("watchdog died"), "{}", reason.message);
 }
 
 #[tokio::test]

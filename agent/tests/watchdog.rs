@@ -221,10 +221,9 @@ async fn processes_of_a_dead_agent_and_watchdog_are_killed_by_the_next_agent_and
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_stopped_watchdog_does_not_keep_its_job_alive() {
-    if CgroupRoot::detect().is_none() {
-        return eprintln!("skipped: control groups are not permitted here");
-    }
+    CgroupRoot::detect().expect("root can create cgroups");
     let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
     let node = Node::start(&cluster);
     let agent = Agent::start(dir.path(), vec![node.address.clone()]);
@@ -253,10 +252,9 @@ async fn a_stopped_watchdog_does_not_keep_its_job_alive() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_job_with_a_short_lease_does_not_wait_for_watchdogs_that_are_stopped() {
-    if CgroupRoot::detect().is_none() {
-        return eprintln!("skipped: control groups are not permitted here");
-    }
+    CgroupRoot::detect().expect("root can create cgroups");
     let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
     let node = Node::start(&cluster);
     let agent = Agent::start(dir.path(), vec![node.address.clone()]);

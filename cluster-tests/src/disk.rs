@@ -4,7 +4,6 @@
 //! by fsync are lost, as after a power failure. [`Disk::slow_down`] and [`freeze`] delay writes.
 
 use std::{
-    env,
     fs::{self, File},
     io::{self, Seek as _, SeekFrom, Write as _},
     os::fd::AsRawFd as _,
@@ -36,26 +35,6 @@ nix::ioctl_readwrite! {
 }
 /// The flag for a shutdown that flushes neither the journal nor data.
 const WITHOUT_FLUSHING: u32 = 2;
-
-/// If this variable is set, tests that need root print that they are skipped, and pass.
-pub const SKIP: &str = "HODEI_SKIP_ROOT_TESTS";
-
-/// Whether this test may mount disks and create networks.
-///
-/// # Panics
-/// Without root, unless the environment says to skip.
-#[must_use]
-pub fn permitted() -> bool {
-    if nix::unistd::geteuid().is_root() {
-        return true;
-    }
-    assert!(
-        env::var_os(SKIP).is_some(),
-        "mounting disks and making networks needs root: run as root, or set {SKIP}=1 to skip this test"
-    );
-    eprintln!("skipped: {SKIP} is set");
-    false
-}
 
 /// Moves this thread, and the processes that it starts, into a mount namespace of their own. Call this before the first
 /// disk is created whose power is to be cut. Other tests also create mount namespaces. Without this call, the disk
@@ -296,10 +275,8 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn disks_of_killed_tests_are_unmounted_and_no_others() {
-        if !permitted() {
-            return;
-        }
         let mut owner = Command::new("true").spawn().expect("true runs");
         let dead = owner.id();
         let _ = owner.wait();
@@ -317,10 +294,8 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn writes_to_a_frozen_disk_wait_until_it_is_thawed() {
-        if !permitted() {
-            return;
-        }
         let dir = tempfile::tempdir().expect("a directory can be made");
         let disk = Disk::new(dir.path(), "disk", 16);
         let path = disk.path().to_owned();

@@ -53,9 +53,8 @@ struct Node {
 }
 
 impl DockerCluster {
-    /// A node with the provider `docker` and the pool `builders`, whose workers may be idle for a second. `None` if the
-    /// environment says to skip tests that need root.
-    pub async fn start() -> Option<Self> {
+    /// A node with the provider `docker` and the pool `builders`, whose workers may be idle for a second.
+    pub async fn start() -> Self {
         Self::of(1, false).await
     }
 
@@ -63,10 +62,7 @@ impl DockerCluster {
     ///
     /// # Panics
     /// If something does not start.
-    pub async fn of(nodes: u16, failpoints: bool) -> Option<Self> {
-        if !hodei_engine::permitted() {
-            return None;
-        }
+    pub async fn of(nodes: u16, failpoints: bool) -> Self {
         let dir = tempfile::Builder::new().prefix("hodei-test-").tempdir().expect("a temporary directory");
         let mut docker_cluster =
             Self { agents: Vec::new(), nodes: Vec::new(), engine: Engine::start(), failpoints, dir };
@@ -75,7 +71,7 @@ impl DockerCluster {
         }
         docker_cluster.offer(&[]);
         docker_cluster.ok(&["pool", "set", "builders", "--provider", "docker", "--idle", "1s"]);
-        Some(docker_cluster)
+        docker_cluster
     }
 
     /// Adds the provider `docker` with these settings and the required ones.

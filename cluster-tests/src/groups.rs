@@ -1,4 +1,4 @@
-//! Control groups of version 1 that slow down, stop or starve one process each.
+//! Control groups of version 1 or 2 that slow down, stop or starve one process each.
 
 use std::{
     fs, io,
@@ -10,14 +10,33 @@ use std::{
 
 use nix::unistd::Pid;
 
-/// The mount point of the control groups. Each controller has a directory of its own.
+/// The mount point of the control groups. In version 1, each controller has a directory of its own.
 const ROOT: &str = "/sys/fs/cgroup";
 
 /// The prefix of the names of groups. The owner's process id and a number follow.
 const PREFIX: &str = "hodei-test-";
 /// How long a group may take to become empty. A process may have created another one while it was moved out.
-const CGROUP_EMPTY_TIMEOUT: Duration = Duration::from_secs(1);
+const CGROUP_EMPTY_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(10);
+
+fn is_version_2() -> bool {
+    Path::new(ROOT).join("cgroup.controllers").exists()
+}
+
+fn by_version<T>(version_1: T, version_2: T) -> T {
+    if is_version_2() { version_2 } else { version_1 }
+}
+
+/// The file and the value that freeze or thaw a group.
+fn freezer(is_frozen: bool) -> (&'static str, &'static str) {
+    let (state, flag) = if is_frozen { ("FROZEN", "1") } else { ("THAWED", "0") };
+    by_version(("freezer.state", state), ("cgroup.freeze", flag))
+}
+
+fn set_frozen(group: &Path, is_frozen: bool) -> io::Result<()> {
+    let (file, value) = freezer(is_frozen);
+    fs::write(group.join(file), value)
+}
 
 /// What a group limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,19 +52,25 @@ pub enum Controller {
 }
 
 impl Controller {
-    fn dir(self) -> PathBuf {
-        let name = match self {
-            Self::Blkio => "blkio",
+    fn name(self) -> &'static str {
+        match self {
+            Self::Blkio => by_version("blkio", "io"),
             Self::Cpu => "cpu",
             Self::Freezer => "freezer",
             Self::Memory => "memory",
-        };
-        Path::new(ROOT).join(name)
+        }
     }
 
+    fn dir(self) -> PathBuf {
+        by_version(Path::new(ROOT).join(self.name()), ROOT.into())
+    }
+
+    /// Whether new groups have this controller. In version 2, this call enables it; the freezer is built in.
     #[must_use]
     pub fn is_there(self) -> bool {
-        // The hierarchy of version 2 has neither this file nor these directories.
+        if is_version_2() && self != Self::Freezer {
+            return fs::write(self.dir().join("cgroup.subtree_control"), format!("+{}", self.name())).is_ok();
+        }
         self.dir().join("cgroup.procs").exists()
     }
 
@@ -59,7 +84,7 @@ impl Controller {
         };
         for left in entries.map(|entry| entry.path()).filter(is_left) {
             if self == Self::Freezer {
-                let _ = fs::write(left.join("freezer.state"), "THAWED");
+                let _ = set_frozen(&left, false);
             }
             // A group that is not empty yet is left to the next call.
             let _ = fs::remove_dir(left);
@@ -82,6 +107,7 @@ impl Group {
     #[must_use]
     pub fn around(process: Pid, controller: Controller, (file, value): (&str, &str)) -> Self {
         static MADE: AtomicU32 = AtomicU32::new(0);
+        assert!(controller.is_there(), "the cgroup controller {} is not available", controller.name());
         controller.sweep();
         let name = format!("{PREFIX}{}-{}", std::process::id(), MADE.fetch_add(1, Ordering::Relaxed));
         let group = Self { controller, at: controller.dir().join(name) };
@@ -96,8 +122,9 @@ impl Group {
     #[must_use]
     pub fn slow(process: Pid, device: u64, writes_per_second: u32) -> Self {
         let (major, minor) = (nix::sys::stat::major(device), nix::sys::stat::minor(device));
-        let value = format!("{major}:{minor} {writes_per_second}");
-        Self::around(process, Controller::Blkio, ("blkio.throttle.write_iops_device", &value))
+        let (file, key) = by_version(("blkio.throttle.write_iops_device", ""), ("io.max", "wiops="));
+        let value = format!("{major}:{minor} {key}{writes_per_second}");
+        Self::around(process, Controller::Blkio, (file, &value))
     }
 
     /// Permits this share of a core. The period is short, so that the process is slow and does not stand still.
@@ -106,15 +133,21 @@ impl Group {
     /// If the kernel refuses.
     #[must_use]
     pub fn with_cpu(process: Pid, percent: u32) -> Self {
-        let group = Self::around(process, Controller::Cpu, ("cpu.cfs_period_us", "20000"));
-        group.write("cpu.cfs_quota_us", &(percent * 200).to_string()).expect("the kernel takes the quota");
+        let group = Self::around(
+            process,
+            Controller::Cpu,
+            by_version(("cpu.cfs_period_us", "20000"), ("cpu.max", "max 20000")),
+        );
+        group
+            .write(by_version("cpu.cfs_quota_us", "cpu.max"), &(percent * 200).to_string())
+            .expect("the kernel takes the quota");
         group
     }
 
     /// Stops a process without a signal that it could notice.
     #[must_use]
     pub fn frozen(process: Pid) -> Self {
-        Self::around(process, Controller::Freezer, ("freezer.state", "FROZEN"))
+        Self::around(process, Controller::Freezer, freezer(true))
     }
 
     /// Permits no more memory. The kernel kills the process when it needs its next page.
@@ -126,7 +159,11 @@ impl Group {
     /// Limits the memory that a process takes from now on. Without swap, the kernel kills it beyond that.
     #[must_use]
     pub fn with_memory(process: Pid, bytes: u64) -> Self {
-        Self::around(process, Controller::Memory, ("memory.limit_in_bytes", &bytes.to_string()))
+        Self::around(
+            process,
+            Controller::Memory,
+            (by_version("memory.limit_in_bytes", "memory.max"), &bytes.to_string()),
+        )
     }
 
     #[must_use]
@@ -147,7 +184,7 @@ impl Drop for Group {
     fn drop(&mut self) {
         if self.controller == Controller::Freezer {
             // A frozen process cannot leave the group.
-            let _ = self.write("freezer.state", "THAWED");
+            let _ = set_frozen(&self.at, false);
         }
         let outside = self.controller.dir().join("cgroup.procs");
         let by = Instant::now() + CGROUP_EMPTY_TIMEOUT;
@@ -176,16 +213,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::disk::{Disk, permitted};
-
-    /// Whether the test can run here. Prints a message if it cannot.
-    fn can(controller: Controller) -> bool {
-        let is_there = permitted() && controller.is_there();
-        if !is_there {
-            eprintln!("skipped: no {controller:?} controller of version 1");
-        }
-        is_there
-    }
+    use crate::disk::Disk;
 
     /// A shell with a script. It does not outlive its test.
     struct ShellProcess(Child);
@@ -220,10 +248,8 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_slow_disk_accepts_a_limited_number_of_writes_a_second() {
-        if !can(Controller::Blkio) {
-            return;
-        }
         let dir = tempfile::tempdir().expect("a directory can be made");
         let disk = Disk::new(dir.path(), "disk", 16);
         let script = r#"while [ ! -e "$1" ]; do sleep 0.01; done; for i in 1 2 3 4 5; do dd if=/dev/zero of="$0" bs=512 count=1 oflag=sync 2>&1; done"#;
@@ -241,10 +267,8 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_frozen_process_continues_when_it_is_released() {
-        if !can(Controller::Freezer) {
-            return;
-        }
         let dir = tempfile::tempdir().expect("a directory can be made");
         let [ticks, others] = ["ticks", "others"].map(|name| dir.path().join(name));
         let script = r#"while :; do echo >> "$0"; sleep 0.01; done"#;
@@ -253,8 +277,9 @@ mod tests {
         let count = || count_of(&ticks);
         until("it begins", || count() > 0);
         let group = Group::frozen(child.pid());
-        let state = group.at.join("freezer.state");
-        until("the group is frozen", || fs::read_to_string(&state).is_ok_and(|state| state.trim() == "FROZEN"));
+        let (file, frozen) = by_version(("freezer.state", "FROZEN"), ("cgroup.events", "frozen 1"));
+        let state = group.at.join(file);
+        until("the group is frozen", || fs::read_to_string(&state).is_ok_and(|state| state.contains(frozen)));
         let (before, others_before) = (count(), count_of(&others));
         until("the process in the other group continues", || count_of(&others) > others_before + 10);
         assert_eq!(count(), before);
@@ -263,10 +288,8 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn groups_of_killed_tests_are_removed_and_no_others() {
-        if !can(Controller::Freezer) {
-            return;
-        }
         // The owner lives until the group has a process, because other tests sweep too.
         let mut owner = ShellProcess::sh("exec sleep 60", &[]);
         let dir = Controller::Freezer.dir();
@@ -276,7 +299,7 @@ mod tests {
         }
         let mut child = ShellProcess::sh("exec sleep 60", &[]);
         fs::write(left.join("cgroup.procs"), child.pid().to_string()).expect("a process can be moved");
-        fs::write(left.join("freezer.state"), "FROZEN").expect("a group can be frozen");
+        set_frozen(&left, true).expect("a group can be frozen");
         let _ = owner.0.kill();
         owner.wait();
         // A frozen process cannot die.
@@ -292,13 +315,11 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_process_that_forks_is_moved_out_with_all_its_children() {
-        if !can(Controller::Freezer) {
-            return;
-        }
         let child = ShellProcess::sh("while :; do sleep 0.05 & wait; done", &[]);
         for _ in 0..20 {
-            let group = Group::around(child.pid(), Controller::Freezer, ("freezer.state", "THAWED"));
+            let group = Group::around(child.pid(), Controller::Freezer, freezer(false));
             let at = group.at.clone();
             until("the process has created others in its group", || group.processes().lines().count() > 1);
             drop(group);
@@ -307,10 +328,8 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn the_kernel_kills_a_process_without_memory() {
-        if !can(Controller::Memory) {
-            return;
-        }
         let mut child = ShellProcess::sh("x=y; while :; do x=$x$x; sleep 0.01; done", &[]);
         let group = Group::starved(child.pid());
         assert_eq!(child.wait().signal(), Some(9));

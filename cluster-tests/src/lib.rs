@@ -41,6 +41,7 @@ pub mod report;
 pub mod run;
 pub mod schedule;
 pub mod terminal;
+pub mod timing;
 pub mod wait;
 pub mod witness;
 pub mod workload;

@@ -32,7 +32,6 @@ use nix::sched::{CloneFlags, setns, unshare};
 
 pub use self::switch::{Direction, Link, Links};
 use self::switch::{Switch, tap};
-pub use crate::disk::permitted;
 
 /// The port of all nodes. Every host has all ports to itself.
 pub const PORT: u16 = 7651;
@@ -365,10 +364,8 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn tcp_survives_links_that_lose_delay_duplicate_reorder_and_limit_frames() {
-        if !permitted() {
-            return;
-        }
         let mut net = Net::new();
         let [a, b] = [net.host(), net.host()];
         let with = |link: Link, bytes: usize| {
@@ -387,10 +384,8 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn frames_of_a_jammed_link_arrive_after_the_last_overlapping_fault() {
-        if !permitted() {
-            return;
-        }
         let mut net = Net::new();
         let [a, b, c] = [net.host(), net.host(), net.host()];
         let [at_b, at_c] = [&b, &c].map(|host| SocketAddr::from((host.address(), PORT)));
@@ -427,10 +422,8 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_host_that_moves_has_only_the_new_address_and_keeps_its_link_faults() {
-        if !permitted() {
-            return;
-        }
         let mut net = Net::new();
         let [a, b] = [net.host(), net.host()];
         let listener = on(&b, move || TcpListener::bind(SocketAddr::from(([0, 0, 0, 0], PORT))).unwrap());
@@ -451,10 +444,8 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_cut_link_drops_packets_until_it_is_healed() {
-        if !permitted() {
-            return;
-        }
         let before = std::fs::read_link("/proc/thread-self/ns/net").unwrap();
         {
             let mut net = Net::new();

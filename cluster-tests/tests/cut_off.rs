@@ -10,7 +10,7 @@ use std::{
 
 use cluster_tests::{
     Cluster, Proc, Witness,
-    netns::{Net, permitted},
+    netns::Net,
     wait,
     witness::{check_lines, now},
 };
@@ -119,17 +119,15 @@ async fn cut_off_together(leads: bool) {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_gateway_cut_off_with_its_agent_extends_no_lease() {
-    if permitted() {
-        cut_off_together(false).await;
-    }
+    cut_off_together(false).await;
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_leader_cut_off_with_its_agent_extends_no_lease() {
-    if permitted() {
-        cut_off_together(true).await;
-    }
+    cut_off_together(true).await;
 }
 
 /// Whether there is a connection to a node in the network of a process.
@@ -183,23 +181,20 @@ async fn read_at_one_cut_off(leader: usize, is_alone: bool, within: f64) {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_reader_at_a_follower_that_is_cut_off_continues_at_another_node() {
-    if permitted() {
-        read_at_one_cut_off(0, true, 10.0).await;
-    }
+    read_at_one_cut_off(0, true, 10.0).await;
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_reader_at_a_leader_that_is_cut_off_continues_at_another_node() {
-    if permitted() {
-        read_at_one_cut_off(2, true, 10.0).await;
-    }
+    read_at_one_cut_off(2, true, 10.0).await;
 }
 
 /// The gateway still runs, so the agent stays with it.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_reader_continues_at_another_node_if_its_node_cannot_reach_the_gateway() {
-    if permitted() {
-        read_at_one_cut_off(1, false, 30.0).await;
-    }
+    read_at_one_cut_off(1, false, 30.0).await;
 }

@@ -229,11 +229,8 @@ impl ComposeStack {
 }
 
 #[tokio::test]
-#[ignore = "takes two minutes on a busy machine: scripts/compose-test.sh runs it"]
+#[ignore = "takes two minutes on a busy machine: cluster-tests/system/compose.sh runs it"]
 async fn the_compose_file_makes_a_cluster_that_survives() {
-    if !hodei_engine::permitted() {
-        return;
-    }
     let composed = ComposeStack::new();
     composed.compose(&["up", "--detach"]);
     composed.is_whole().await;

@@ -13,8 +13,9 @@ use cluster_tests::{
 use hodei_engine::BUSYBOX;
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_job_runs_in_its_image_and_leaves_nothing() {
-    let Some(docker) = DockerCluster::start().await else { return };
+    let docker = DockerCluster::start().await;
     let said = docker.ok(&["job", "run", "--image", BUSYBOX, "--", "sh", "-c", "busybox | head -c 7; hostname"]);
     assert!(said.starts_with("BusyBox"), "{said}");
     // Each job gets a new worker.
@@ -37,8 +38,9 @@ async fn a_job_runs_in_its_image_and_leaves_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_missing_image_is_reported_and_other_jobs_run() {
-    let Some(docker) = DockerCluster::start().await else { return };
+    let docker = DockerCluster::start().await;
     docker.ok(&["pool", "set", "airtight", "--provider", "docker", "--pull", "never"]);
     let missing = ["--pool", "airtight", "--image", "nothing:here", "--", "true"];
     let job = docker.ok(&[["job", "submit", "--output", "quiet"].as_slice(), &missing].concat());
@@ -55,8 +57,9 @@ async fn a_missing_image_is_reported_and_other_jobs_run() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_job_fails_with_advice_if_the_agent_is_linked_dynamically() {
-    let Some(docker) = DockerCluster::start().await else { return };
+    let docker = DockerCluster::start().await;
     docker.offer(&["--set", "agent=/bin/bash"]);
     let provider = docker.ok(&["provider", "get", "docker"]);
     assert!(provider.contains("/bin/bash is linked dynamically"), "{provider}");
@@ -67,8 +70,9 @@ async fn a_job_fails_with_advice_if_the_agent_is_linked_dynamically() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_job_outlives_its_node_and_the_end_of_its_engine_is_noticed() {
-    let Some(mut docker) = DockerCluster::start().await else { return };
+    let mut docker = DockerCluster::start().await;
     let gate = "while [ ! -e /gate ]; do sleep 0.05; done; echo through";
     let job = docker.submit(BUSYBOX, gate);
     docker.runs(&job).await;
@@ -103,8 +107,9 @@ async fn a_job_outlives_its_node_and_the_end_of_its_engine_is_noticed() {
 /// The node that manages the workers dies at each step of making, releasing and removing workers. In every other round,
 /// the leader dies with it. `HODEI_KILLS` sets the number of rounds.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn whenever_nodes_die_each_job_runs_once_and_nothing_is_left() {
-    let Some(mut docker) = DockerCluster::of(3, true).await else { return };
+    let mut docker = DockerCluster::of(3, true).await;
     let rounds =
         std::env::var("HODEI_KILLS").map_or(SITES.len(), |kills| kills.parse().expect("HODEI_KILLS: a number"));
     let mut jobs = Vec::new();

@@ -13,8 +13,9 @@ use serde_json::Value;
 type Row = (&'static str, Vec<String>, &'static str);
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn each_failure_is_named_in_one_line_and_other_jobs_go_on() {
-    let Some(docker) = DockerCluster::start().await else { return };
+    let docker = DockerCluster::start().await;
     let registry = Registry::start(&docker.engine, BUSYBOX);
     let password = docker.dir().join("password");
     std::fs::write(&password, "puller:wrong").unwrap();

@@ -16,6 +16,7 @@ use std::{
 use cluster_tests::{Cluster, wait};
 use hodei_damage::{FILES, How, Of, Shown, row};
 use nix::sys::signal::{Signal, kill};
+use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause between two looks. Many files exist for a moment only.
@@ -99,7 +100,7 @@ async fn live(cluster: &mut Cluster, dirs: &[PathBuf]) -> SeenPaths {
     fs::write(&file, text.to_string()).expect("the same");
     // A bundle that is too large for a segment, and a small one.
     fs::create_dir(cluster.dir().join("sent")).expect("the same");
-    let noise: Vec<u8> = rand::random_iter().take(100_000).collect();
+    let noise: Vec<u8> = SmallRng::seed_from_u64(1).random_iter().take(100_000).collect();
     fs::write(cluster.dir().join("sent/noise"), noise).expect("the same");
     let submit = ["--output", "quiet", "job", "submit", "--send", "sent", "--input-file", "large.sh", "-f"];
     let job = cluster.cli().ok(&[&submit[..], &[&file.to_string_lossy()]].concat()).await;

@@ -1,11 +1,9 @@
 //! Runs a cluster under a sample of each class of fault, and judges the history with every checker. In each run,
-//! leaders are also deposed. `HODEI_SEED` chooses the sample. By default the seed is the commit, so each commit gets
-//! another sample. The soak covers all faults.
+//! leaders are also deposed. `HODEI_SEED` chooses the sample, and is 1 by default. The soak covers all faults.
 
-use std::{env, process::Command};
+use std::env;
 
 use cluster_tests::{
-    disk,
     nemesis::{self, Class, Kind},
     report,
     run::run,
@@ -13,7 +11,7 @@ use cluster_tests::{
 };
 use rand::{SeedableRng as _, rngs::SmallRng, seq::IteratorRandom as _};
 
-/// Failpoints that runs of this length may not reach. `scripts/soak.sh --points` covers them, and counts a fault only
+/// Failpoints that runs of this length may not reach. `cluster-tests/system/soak.sh --points` covers them, and counts a fault only
 /// if a process has died. They need a follower that has missed a purge, or an agent that dies at one moment of a job.
 const RARE: &[&str] = &[
     "agent::after-result",
@@ -48,11 +46,7 @@ const RARE: &[&str] = &[
 ];
 
 fn seed() -> u64 {
-    let commit = || {
-        let output = Command::new("git").args(["rev-parse", "HEAD"]).output().ok()?;
-        u64::from_str_radix(String::from_utf8(output.stdout).ok()?.get(..12)?, 16).ok()
-    };
-    env::var("HODEI_SEED").ok().and_then(|seed| seed.parse().ok()).or_else(commit).unwrap_or(1)
+    env::var("HODEI_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1)
 }
 
 /// Runs some faults of each class. They overlap, unless one of them has to happen alone.
@@ -67,9 +61,6 @@ async fn sample(name: &str, classes: &[(Class, usize)]) {
 
 /// Runs these faults, and deposes leaders in the same run.
 async fn survive(name: &str, nodes: usize, mut kinds: Vec<&'static Kind>) {
-    if !disk::permitted() {
-        return;
-    }
     let seed = seed();
     kinds.sort_by_key(|kind| kind.name);
     let plan = Plan::of(name, seed, nodes, &kinds, 2).deposing();
@@ -82,11 +73,13 @@ async fn survive(name: &str, nodes: usize, mut kinds: Vec<&'static Kind>) {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn links_fail_and_clocks_jump() {
     sample("network", &[(Class::Network, 2), (Class::Clock, 1)]).await;
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn five_nodes_survive_faults_that_need_five() {
     let mut rng = SmallRng::seed_from_u64(seed());
     let kinds = nemesis::kinds().filter(|kind| kind.nodes == 5).choose_multiple(&mut rng, 1);
@@ -94,21 +87,25 @@ async fn five_nodes_survive_faults_that_need_five() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn nodes_and_agents_die_and_are_cut_off() {
     sample("process", &[(Class::Process, 2), (Class::Agents, 1)]).await;
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn disks_fill_up_and_files_are_damaged() {
     sample("storage", &[(Class::Storage, 1), (Class::Damage, 1)]).await;
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn members_move_and_are_replaced() {
     sample("membership", &[(Class::Membership, 2)]).await;
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn processes_die_at_failpoints() {
     sample("points", &[(Class::Points, 5)]).await;
 }

@@ -226,10 +226,8 @@ async fn a_job_runs_once_when_its_agent_dies_in_a_transfer() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn uploads_go_past_a_full_disk_or_are_refused() {
-    if !disk::permitted() {
-        return;
-    }
     disk::mount_apart();
     let dir = tempfile::tempdir().unwrap();
     let disk = Disk::new(dir.path(), "disk", 256);

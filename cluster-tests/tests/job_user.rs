@@ -4,22 +4,16 @@ use std::{fs, os::unix::fs::PermissionsExt as _};
 
 use cluster_tests::Cluster;
 
-/// Lets jobs of other users reach their directories. Returns whether the test runs as root.
-fn open_up(cluster: &Cluster) -> bool {
-    fs::set_permissions(cluster.dir(), fs::Permissions::from_mode(0o711)).unwrap_or_default();
-    let root = nix::unistd::geteuid().is_root();
-    if !root {
-        eprintln!("skipped: needs root");
-    }
-    root
+/// Lets jobs of other users reach their directories.
+fn open_up(cluster: &Cluster) {
+    fs::set_permissions(cluster.dir(), fs::Permissions::from_mode(0o711)).unwrap();
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_job_runs_as_the_user_that_it_names_with_that_users_environment() {
     let mut cluster = Cluster::one().await;
-    if !open_up(&cluster) {
-        return;
-    }
+    open_up(&cluster);
     cluster.agent(&[0], &[]).await;
     let look = "id -un; id -Gn; echo $HOME $USER $LOGNAME; pwd >/dev/null && touch mine && stat -c %U . mine";
     let job = cluster.submit(&["--user", "nobody"], &["bash", "-c", look]).await;
@@ -39,11 +33,10 @@ async fn a_job_runs_as_the_user_that_it_names_with_that_users_environment() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn by_default_jobs_run_as_the_user_that_the_agent_is_told_and_cannot_read_its_files() {
     let mut cluster = Cluster::one().await;
-    if !open_up(&cluster) {
-        return;
-    }
+    open_up(&cluster);
     let agent = cluster.agent(&[0], &["--job-user", "nobody"]).await;
     let data = cluster.agents[agent].data.clone();
     let look = format!(

@@ -369,14 +369,13 @@ async fn a_gateway_that_was_stopped_cannot_extend_a_lease_when_it_continues() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_job_that_takes_more_memory_than_it_asked_for_ends_as_out_of_memory() {
     let mut cluster = Cluster::one().await;
     let agent = cluster.agent(&[0], &[]).await;
     let worker = cluster.agents[agent].worker.clone();
     let row = cluster.wait_worker(&worker, |_| true).await;
-    if !row["labels"]["hodei.limits"].as_str().unwrap_or_default().contains("memory") {
-        return eprintln!("skipped: memory cannot be bounded here");
-    }
+    assert!(row["labels"]["hodei.limits"].as_str().unwrap_or_default().contains("memory"), "{row}");
     let greedy = "x=$(head -c 100000000 /dev/zero | tr '\\0' x); echo ${#x}";
     let job = cluster.submit(&["--memory", "32M", "--max-attempts", "1"], &["bash", "-c", greedy]).await;
     let end = cluster.wait_state(&job, "Failed").await;

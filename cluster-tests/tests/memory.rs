@@ -2,13 +2,7 @@
 
 use std::{fs, time::Duration};
 
-use cluster_tests::{
-    Cluster,
-    clock::Clock,
-    disk,
-    groups::{Controller, Group},
-    wait,
-};
+use cluster_tests::{Cluster, clock::Clock, groups::Group, wait};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const JOB: &str = r#"{"command": {"shell": {"cmd": "true"}}}"#;
@@ -32,10 +26,8 @@ async fn until_short(cluster: &Cluster, asked: usize, nodes: usize) {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_full_cluster_refuses_new_work_and_finishes_what_it_has_accepted() {
-    if !disk::permitted() || !Controller::Memory.is_there() {
-        return eprintln!("skipped: no memory controller of version 1");
-    }
     let dir = tempfile::tempdir().unwrap();
     let clock = Clock::new(dir.path(), "all");
     let mut cluster = Cluster::start_with([(); 3], |node, ()| node.env.extend(clock.env())).await;

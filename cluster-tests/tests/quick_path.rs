@@ -32,13 +32,6 @@ async fn dev_in_one_terminal_and_job_run_in_another() {
     let status = run.exit(WAIT_TIMEOUT).await;
     assert_eq!((cli::exit_code(status), run.stdout_text().as_str()), (7, "1\n2\n3\n"));
 
-    if nix::unistd::geteuid().is_root() {
-        let whose = user.run(&["job", "run", "--user", "nobody", "--", "id", "-un"]).await;
-        assert_eq!(whose.expect(0).text(), "nobody");
-    } else {
-        eprintln!("skipped: a job as another user needs root");
-    }
-
     // One of three nodes may die.
     kill(children(&dev)[0], Signal::SIGKILL).unwrap();
     wait::until_true("it says so", WAIT_TIMEOUT, || async { dev.stderr_text().contains("The others go on.") }).await;
@@ -48,6 +41,18 @@ async fn dev_in_one_terminal_and_job_run_in_another() {
     dev.signal(Signal::SIGINT);
     assert!(dev.exit(WAIT_TIMEOUT).await.success(), "{}", dev.stderr_text());
     user.run(&["job", "list"]).await.expect(2);
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn dev_runs_a_job_as_another_user() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut dev = Proc::spawn("dev", cli::clean("hodei-node", dir.path()).args(["dev", "--nodes", "1"]), dir.path());
+    dev.ready(WAIT_TIMEOUT).await;
+    let whose = Cli::nobody(dir.path()).run(&["job", "run", "--user", "nobody", "--", "id", "-un"]).await;
+    dev.signal(Signal::SIGINT);
+    dev.exit(WAIT_TIMEOUT).await;
+    assert_eq!(whose.expect(0).text(), "nobody");
 }
 
 fn arguments_of_children(process: &Proc) -> Vec<String> {

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use cluster_tests::{Cluster, disk::permitted, wait};
+use cluster_tests::{Cluster, wait};
 use serde_json::Value;
 
 use crate::log_damage::flip_a_bit_of_the_log;
@@ -79,9 +79,9 @@ impl Drop for Mount {
     }
 }
 
-/// The mount of `wal/` is missing at the start of the machine, and comes back after the node has got another id.
-#[tokio::test]
-async fn a_voter_whose_log_is_not_mounted_waits_for_a_quorum_and_makes_one_new_member() {
+/// The mount of `wal/` is missing at the start of the third node, which gets another id. Returns the cluster, its jobs
+/// and the directory with the old log.
+async fn replaced_without_its_log() -> (Cluster, Vec<String>, PathBuf) {
     let mut cluster = Cluster::start(3).await;
     let mut jobs = Vec::new();
     for _ in 0..5 {
@@ -115,11 +115,20 @@ async fn a_voter_whose_log_is_not_mounted_waits_for_a_quorum_and_makes_one_new_m
     for job in &jobs {
         assert_eq!(cluster.cli_at(2).json(&["job", "get", job]).await["id"], job.as_str());
     }
+    (cluster, jobs, disk)
+}
 
-    // The mounted log belongs to node 3, not to node 4.
-    if !permitted() {
-        return;
-    }
+#[tokio::test]
+async fn a_voter_whose_log_is_not_mounted_waits_for_a_quorum_and_makes_one_new_member() {
+    replaced_without_its_log().await;
+}
+
+/// The mounted log belongs to node 3, not to node 4.
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_log_that_is_mounted_after_its_voter_was_replaced_is_set_aside() {
+    let (mut cluster, jobs, disk) = replaced_without_its_log().await;
+    let wal = cluster.nodes[2].data.join("wal");
     cluster.nodes[2].stop().await;
     let _mount = Mount::new(&disk, wal.clone());
     cluster.nodes[2].restart().await;

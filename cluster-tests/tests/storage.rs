@@ -19,10 +19,8 @@ use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
+#[ignore = "needs root"]
 fn a_power_cut_takes_what_was_not_synced_and_nothing_else() {
-    if !disk::permitted() {
-        return;
-    }
     disk::mount_apart();
     let dir = tempfile::tempdir().unwrap();
     let disk = Disk::new(dir.path(), "disk", 64);
@@ -38,10 +36,8 @@ fn a_power_cut_takes_what_was_not_synced_and_nothing_else() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_power_cut_of_all_nodes_at_once_loses_nothing_that_was_acknowledged() {
-    if !disk::permitted() {
-        return;
-    }
     disk::mount_apart();
     // Declared before the cluster, so that it is unmounted after all processes have ended.
     let dir = tempfile::tempdir().unwrap();
@@ -59,10 +55,8 @@ async fn a_power_cut_of_all_nodes_at_once_loses_nothing_that_was_acknowledged() 
 
 /// The agent forgets each log that is acknowledged. Every fifth one moves from a segment to a file of its own.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_power_cut_of_all_nodes_loses_no_small_log() {
-    if !disk::permitted() {
-        return;
-    }
     disk::mount_apart();
     let dir = tempfile::tempdir().unwrap();
     let disks: Vec<_> = (1..=3).map(|i| Disk::new(dir.path(), &format!("disk{i}"), 512)).collect();
@@ -165,10 +159,8 @@ impl SmallDiskCluster {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn the_last_lines_of_a_log_are_stored_when_a_full_disk_has_space_again() {
-    if !disk::permitted() {
-        return;
-    }
     disk::mount_apart();
     let mut small = SmallDiskCluster::new().await;
     let short = small.short(&[1]).await;
@@ -178,10 +170,8 @@ async fn the_last_lines_of_a_log_are_stored_when_a_full_disk_has_space_again() {
 
 /// The jobs of the agent continue, and their output can be read, because another gateway has space.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn an_agent_leaves_a_gateway_whose_disk_is_full() {
-    if !disk::permitted() {
-        return;
-    }
     disk::mount_apart();
     let mut small = SmallDiskCluster::new().await;
     small.cluster.lead(0).await;
@@ -235,10 +225,8 @@ async fn an_agent_leaves_a_gateway_whose_logs_take_too_much() {
 
 /// The result is already known. The only news is that the rest of the log is on another node.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn the_last_lines_of_a_log_go_to_another_node_if_the_disk_is_full() {
-    if !disk::permitted() {
-        return;
-    }
     disk::mount_apart();
     let mut small = SmallDiskCluster::new().await;
     small.cluster.lead(0).await;

@@ -14,7 +14,7 @@ use crate::{
     simulated::SeededEntropy,
     support::{
         Model,
-        machine::{self, Loop, Worker, check, child, root_or_skip},
+        machine::{self, Loop, Worker, check, child},
         split,
     },
 };
@@ -48,13 +48,12 @@ fn nothing_acknowledged_is_lost_by_kill_9() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn nothing_acknowledged_is_lost_by_a_power_cut() {
     if let Some((dir, seed)) = child() {
         return machine::work(&RealFs, &dir, seed);
     }
-    if !root_or_skip("cutting the power of a mounted file system") {
-        return;
-    }
+    machine::mount_apart();
     let cuts = std::env::var(CUTS).map_or(ROUNDS, |cuts| cuts.parse().expect("HODEI_POWER_CUTS: expected a number"));
     let disk = Loop::new(64);
     let dir = disk.mount.join("wal");
@@ -191,14 +190,13 @@ fn a_failed_sync_ends_the_process_with_its_code() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_full_disk_under_the_file_system_ends_the_process_with_its_code() {
     if let Some((dir, seed)) = child() {
         let _witness = Witness;
         return machine::work(&RealFs, &dir, seed);
     }
-    if !root_or_skip("a file system on a full disk") {
-        return;
-    }
+    machine::mount_apart();
     let parent = tempfile::tempdir().unwrap();
     let below = parent.path().join("below");
     std::fs::create_dir(&below).unwrap();

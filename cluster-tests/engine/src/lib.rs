@@ -13,7 +13,7 @@
 //!                         └─ nsenter ── docker-registry
 //! ```
 //!
-//! `scripts/test.sh` installs the packages: `docker.io`, `docker-registry` and `busybox-static`.
+//! `scripts/test.sh --all` installs the packages: `docker.io`, `docker-registry` and `busybox-static`.
 
 mod fault;
 mod gpu;
@@ -35,8 +35,6 @@ use nix::sched::{CloneFlags, setns};
 
 pub use self::{fault::Fault, registry::Registry};
 
-/// If this variable is set, tests that need an engine print that they are skipped, and pass.
-pub const SKIP: &str = "HODEI_SKIP_ROOT_TESTS";
 /// The address of the engine's network bridge. Containers reach processes beside the engine at this address.
 pub const BRIDGE: Ipv4Addr = Ipv4Addr::new(172, 17, 0, 1);
 /// The image that every engine has: busybox with its commands in `/bin`.
@@ -62,20 +60,6 @@ pub struct Engine {
     running: Option<Child>,
 }
 
-/// Whether this test may start an engine.
-///
-/// # Panics
-/// Without root, unless the environment says to skip.
-#[must_use]
-pub fn permitted() -> bool {
-    if nix::unistd::geteuid().is_root() {
-        return true;
-    }
-    assert!(env::var_os(SKIP).is_some(), "an engine needs root: run as root, or set {SKIP}=1 to skip this test");
-    eprintln!("skipped: {SKIP} is set");
-    false
-}
-
 impl Engine {
     /// Starts an engine that has the image [`BUSYBOX`].
     ///
@@ -93,6 +77,7 @@ impl Engine {
     #[must_use]
     pub fn with_gpus(count: u32) -> Self {
         static STARTED: AtomicU32 = AtomicU32::new(0);
+        assert!(nix::unistd::geteuid().is_root(), "a Docker engine needs root");
         leftovers::sweep();
         let name = format!("{}{}-{}", leftovers::PREFIX, process::id(), STARTED.fetch_add(1, Ordering::Relaxed));
         let dir = env::temp_dir().join(name);

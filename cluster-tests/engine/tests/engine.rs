@@ -2,13 +2,11 @@
 
 use std::{fs, path::Path, process::Stdio};
 
-use hodei_engine::{BRIDGE, BUSYBOX, Engine, permitted};
+use hodei_engine::{BRIDGE, BUSYBOX, Engine};
 
 #[test]
+#[ignore = "needs root"]
 fn containers_reach_the_bridge_and_nothing_is_left() {
-    if !permitted() {
-        return;
-    }
     let engine = Engine::start();
     let dir = engine.socket().parent().expect("it has a directory").to_owned();
     let bridge = BRIDGE.to_string();

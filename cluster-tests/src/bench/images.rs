@@ -25,12 +25,12 @@ pub struct Images {
     pub plain_ms: Vec<f64>,
 }
 
-/// Measures each variant in turn, `samples` times. `None` if the environment says to skip tests that need root.
+/// Measures each variant in turn, `samples` times.
 ///
 /// # Panics
 /// If a job fails.
-pub async fn run(samples: usize) -> Option<Images> {
-    let mut docker = DockerCluster::start().await?;
+pub async fn run(samples: usize) -> Images {
+    let mut docker = DockerCluster::start().await;
     let mut figures = Images::default();
     let read = || fs::read_to_string("/proc/uptime").expect("the kernel tells its uptime");
     for sample in 0..samples + WARM_UP {
@@ -56,7 +56,7 @@ pub async fn run(samples: usize) -> Option<Images> {
             figures.plain_ms.push(plain);
         }
     }
-    Some(figures)
+    figures
 }
 
 /// The duration of `job run` with a job that does nothing.

@@ -234,7 +234,7 @@ async fn outages(options: &Options) {
 }
 
 async fn workers(options: &Options) {
-    let Some(figures) = images::run(options.workers).await else { return };
+    let figures = images::run(options.workers).await;
     println!("\n## Jobs in images, one node beside a Docker engine, {} in turns\n", options.workers);
     print!("{}", table::images(&figures));
 }

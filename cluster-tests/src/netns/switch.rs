@@ -226,8 +226,8 @@ impl Forwarder {
         Self {
             shared,
             woken,
-            // The lost frames depend on the time of their arrival, so a seed would not reproduce them.
-            rng: SmallRng::from_os_rng(),
+            // Which frames are lost also depends on their order, so the run's seed would not reproduce it.
+            rng: SmallRng::seed_from_u64(1),
             waiting: BinaryHeap::new(),
             jammed: HashMap::new(),
             free: HashMap::new(),

@@ -80,7 +80,7 @@ mod tests {
         evidence.notes().filter_map(|(_, note)| of(note)).collect()
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_panic_and_a_delay_are_recorded() {
         let context = context();
         assert_eq!(Task::spawn("one", async { 7 }).joined(&context, SHORT_TIMEOUT).await, Some(7));
@@ -91,7 +91,7 @@ mod tests {
         assert!(said[0].starts_with("one does not end") && said[1].contains("no luck") && said.len() == 2, "{said:?}");
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_task_that_is_late_can_be_awaited_again() {
         let context = context();
         let (done, wait) = tokio::sync::oneshot::channel::<()>();

@@ -105,6 +105,7 @@ impl Bench for Machines {
 }
 
 #[tokio::test]
+#[ignore = "needs python3"]
 async fn workers_on_machines_over_ssh_live_and_end() {
     let machines = Machines::new();
     conformance::workers_live_and_end(&machines).await;
@@ -112,6 +113,7 @@ async fn workers_on_machines_over_ssh_live_and_end() {
 }
 
 #[tokio::test]
+#[ignore = "needs python3"]
 async fn a_machine_that_does_not_answer_is_named() {
     let machines = Machines::new();
     let provider = Custom { config: "one dead".to_owned(), ..machines.provider.clone() };
@@ -183,7 +185,7 @@ async fn what_an_executable_leaves_running_goes_on() {
     install(&directory.path().join("mine"), &format!("#!/bin/sh\nsleep 60 & echo $! > {}; echo '[]'", pid.display()));
     assert_eq!(custom("c", directory.path(), "mine").list().await, Ok(Vec::new()));
     let pid = fs::read_to_string(pid).expect("it was written");
-    let killed = Command::new("kill").arg(pid.trim()).status();
+    let killed = Command::new("sh").args(["-c", "kill $0", pid.trim()]).status();
     assert!(killed.is_ok_and(|status| status.success()), "it runs");
 }
 
@@ -267,13 +269,14 @@ impl Cloud {
 }
 
 #[tokio::test]
+#[ignore = "needs python3"]
 async fn a_cloud_with_a_queue_passes_the_suite_for_executables() {
     Cloud::new("states").executable.check().await;
 }
 
 /// The suite for the executable in `HODEI_TEST_PROVIDER`. `docs/custom-providers.md` has the other variables.
 #[tokio::test]
-#[ignore = "needs an executable: scripts/slurm-test.sh and scripts/ec2-test.sh run it"]
+#[ignore = "needs an executable: cluster-tests/system/slurm.sh and cluster-tests/system/ec2.sh run it"]
 async fn any_executable() {
     let provider = Custom {
         owner: Owner { cluster: format!("test-{}", std::process::id()), provider: "test".to_owned() },
@@ -287,6 +290,7 @@ async fn any_executable() {
 }
 
 #[tokio::test]
+#[ignore = "needs python3"]
 async fn a_hundred_polls_share_a_list() {
     let cloud = Cloud::new("states");
     let (provider, workers) = (&cloud.executable.provider, cloud.queue(100));
@@ -299,6 +303,7 @@ async fn a_hundred_polls_share_a_list() {
 }
 
 #[tokio::test]
+#[ignore = "needs python3"]
 async fn without_states_in_the_list_polls_take_turns() {
     let cloud = Cloud::new("");
     let (provider, workers) = (&cloud.executable.provider, cloud.queue(3));
@@ -311,6 +316,7 @@ async fn without_states_in_the_list_polls_take_turns() {
 }
 
 #[tokio::test]
+#[ignore = "needs python3"]
 async fn a_poll_asks_for_the_status_if_the_list_fails() {
     let cloud = Cloud::new("partly down");
     let polled = cloud.executable.provider.poll(&cloud.queue(1)[0]).await;
@@ -319,6 +325,7 @@ async fn a_poll_asks_for_the_status_if_the_list_fails() {
 }
 
 #[tokio::test]
+#[ignore = "needs python3"]
 async fn an_ended_machine_that_stays_listed_is_not_shown_again() {
     let cloud = Cloud::new("");
     let provider = &cloud.executable.provider;
@@ -331,6 +338,7 @@ async fn an_ended_machine_that_stays_listed_is_not_shown_again() {
 }
 
 #[tokio::test]
+#[ignore = "needs python3"]
 async fn a_missing_agent_is_named() {
     let cloud = Cloud::new("");
     let mut worker = spec(&cloud.executable, "w1", "");

@@ -1,7 +1,7 @@
 //! The provider `docker` with a real engine.
 
 use crate::conformance::{self, AGENT, Bench, Provider, quietly, spec};
-use hodei_engine::{BRIDGE, BUSYBOX, Engine, Fault, Registry, permitted};
+use hodei_engine::{BRIDGE, BUSYBOX, Engine, Fault, Registry};
 use hodei_providers::{
     Credential, Exit, FailureKind, Owner, Phase, Size, WorkerHealth as _, WorkerLifecycle as _, WorkerLogs as _,
     WorkerProviderIdentity as _, WorkerSpec,
@@ -59,20 +59,16 @@ impl Bench for Machine {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn workers_live_and_end() {
-    if !permitted() {
-        return;
-    }
     let machine = Machine::start();
     conformance::workers_live_and_end(&machine).await;
     conformance::a_worker_without_memory_says_so(&machine).await;
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn bad_images_are_named_soon() {
-    if !permitted() {
-        return;
-    }
     let mut machine = Machine::start();
     machine.registry = Some(Registry::start(&machine.engine, BUSYBOX));
     conformance::bad_images_are_named_soon(&machine).await;
@@ -107,10 +103,8 @@ async fn a_registry_that_fails_is_no_verdict(machine: &Machine) {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_dead_engine_is_unreachable_and_an_engine_that_returns_is_used() {
-    if !permitted() {
-        return;
-    }
     let mut machine = Machine::start();
     let worker = spec(&machine, "w1", "exec sleep 1000");
     let made = machine.provider.create(&worker, &quietly).await.expect("a worker can be made");
@@ -134,11 +128,9 @@ fn static_agent() -> Agent {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_dynamically_linked_agent_fails_with_advice_and_leaves_nothing() {
     const WORKER: &str = "019b0000-0000-7000-8000-000000000001";
-    if !permitted() {
-        return;
-    }
     let machine = Machine::start();
     let agent = Agent::read("/bin/bash".as_ref()).expect("bash can be read");
     let provider = provider(Endpoint::Socket(machine.engine.socket()), "c1", agent);
@@ -153,12 +145,10 @@ async fn a_dynamically_linked_agent_fails_with_advice_and_leaves_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn the_real_agent_runs_as_any_user() {
     const ROOT: &str = "019b0000-0000-7000-8000-000000000001";
     const USER: &str = "019b0000-0000-7000-8000-000000000002";
-    if !permitted() {
-        return;
-    }
     let machine = Machine::start();
     machine.engine.import("as-user:test", &["USER user"]);
     let provider = provider(Endpoint::Socket(machine.engine.socket()), "c1", static_agent());
@@ -184,10 +174,8 @@ async fn the_real_agent_runs_as_any_user() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_container_has_limits_and_few_rights() {
-    if !permitted() {
-        return;
-    }
     let machine = Machine::start();
     machine.engine.import("as-user:test", &["USER user", "WORKDIR /bin", "ENV COLOUR=red", "VOLUME /etc"]);
     // What the agent needs in any image: a directory for its data.
@@ -222,10 +210,8 @@ async fn a_container_has_limits_and_few_rights() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn an_upload_that_a_dead_node_has_left_is_finished() {
-    if !permitted() {
-        return;
-    }
     let machine = Machine::start();
     let worker = spec(&machine, "w1", "exec sleep 1000");
     let made = machine.provider.create(&worker, &quietly).await.expect("a worker can be made");
@@ -250,10 +236,8 @@ async fn an_upload_that_a_dead_node_has_left_is_finished() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn what_an_engine_lacks_is_named() {
-    if !permitted() {
-        return;
-    }
     let machine = Machine::of(Engine::with_gpus(3));
     each_worker_has_gpus_of_its_own(&machine).await;
     machine.engine.import_foreign("foreign:test");

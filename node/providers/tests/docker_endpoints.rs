@@ -55,10 +55,8 @@ async fn a_socket_without_an_engine_is_unreachable() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_forbidden_socket_names_the_group() {
-    if !hodei_engine::permitted() {
-        return;
-    }
     let dir = tempfile::tempdir().expect("a directory can be made");
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).expect("it is ours");
     let socket = dir.path().join("socket");

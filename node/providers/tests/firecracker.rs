@@ -9,7 +9,7 @@ use std::{
 };
 
 use crate::conformance::{self, Bench, Provider, quietly, spec};
-use hodei_engine::{Engine, permitted};
+use hodei_engine::Engine;
 use hodei_providers::{
     FailureKind, Owner, Size, WorkerLifecycle as _, WorkerNetwork as _, WorkerSpec,
     firecracker::{Firecracker, Options},
@@ -86,20 +86,16 @@ impl Bench for Machine {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn machines_live_and_end() {
-    if !permitted() {
-        return;
-    }
     let machine = Machine::new();
     conformance::workers_live_and_end(&machine).await;
     assert_eq!(machine.things(), 0);
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_guest_that_panics_has_the_last_word() {
-    if !permitted() {
-        return;
-    }
     let machine = Machine::new();
     let made = machine.provider.create(&spec(&machine, "w1", "kill -ABRT $$"), &quietly).await;
     let (observed, exit) = conformance::ended(&machine.provider, "w1").await;
@@ -108,10 +104,8 @@ async fn a_guest_that_panics_has_the_last_word() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn machines_without_a_jail_and_an_image_work_too() {
-    if !permitted() {
-        return;
-    }
     let mut machine = Machine::new();
     let rootfs = machine.options.rootfs.join("library_test:1.ext4");
     machine.provider = Firecracker::new(Options { jailer: None, rootfs, ..machine.options.clone() });
@@ -124,10 +118,8 @@ async fn machines_without_a_jail_and_an_image_work_too() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn what_a_machine_cannot_have_is_named() {
-    if !permitted() {
-        return;
-    }
     let machine = Machine::new();
     let worker = spec(&machine, "w1", "exec sleep 1000");
     let sized = |size| WorkerSpec { size, ..worker.clone() };
@@ -149,10 +141,8 @@ async fn what_a_machine_cannot_have_is_named() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn root_file_systems_are_made_from_images() {
-    if !permitted() {
-        return;
-    }
     let engine = Engine::start();
     engine.import("team/tool:1", &["USER 1000", "WORKDIR /bin", "ENV COLOUR=\"it's red\" a.b=50%+1"]);
     let directory = tempfile::tempdir().expect("a directory can be made");
@@ -179,13 +169,11 @@ fn root_file_systems_are_made_from_images() {
 
 /// Needs a kernel in `HODEI_FC_KERNEL_PATH` and a root file system in `HODEI_FC_ROOTFS_PATH`.
 #[tokio::test]
+#[ignore = "needs root, KVM and a Firecracker in HODEI_FC_BIN"]
 async fn firecracker_itself_runs_the_agent() {
     const WORKER: &str = "019b0000-0000-7000-8000-000000000001";
     let path = |name| env::var_os(name).filter(|path| !path.is_empty()).map(PathBuf::from);
-    let Some(binary) = path("HODEI_FC_BIN") else {
-        eprintln!("skipped: HODEI_FC_BIN names no Firecracker");
-        return;
-    };
+    let binary = path("HODEI_FC_BIN").expect("HODEI_FC_BIN names a Firecracker");
     let mut machine = Machine::new();
     machine.options.jailer = Some(binary.with_file_name("jailer"));
     machine.options.binary = binary;

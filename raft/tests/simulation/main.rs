@@ -20,9 +20,9 @@
 //!
 //! # Use
 //!
-//! By default, a run takes a few seeds that depend on the commit. `HODEI_SEED=7` runs one seed. `HODEI_SIM_SEEDS`,
+//! By default, a run takes the first few seeds. `HODEI_SEED=7` runs one seed. `HODEI_SIM_SEEDS`,
 //! `HODEI_SIM_STEPS` and `HODEI_SIM_JOBS` set the number of seeds, of steps for each, and of simulations at a time.
-//! `scripts/soak.sh --simulation` runs many. With `HODEI_SEED`, `HODEI_SIM_TRACE=FILE` and
+//! `cluster-tests/system/soak.sh --simulation` runs many. With `HODEI_SEED`, `HODEI_SIM_TRACE=FILE` and
 //! `HODEI_SIM_LOG=openraft=debug` record everything that happens.
 //!
 //! # Deliberately missing
@@ -64,13 +64,8 @@ fn number(name: &str) -> Option<u64> {
     env::var(name).ok()?.parse().ok()
 }
 
-/// Like the cluster tests, takes `HODEI_SEED` or else a number from the commit, so that each commit runs other seeds.
 fn first_seed() -> u64 {
-    let commit = || {
-        let output = Command::new("git").args(["rev-parse", "HEAD"]).output().ok()?;
-        u64::from_str_radix(String::from_utf8(output.stdout).ok()?.get(..12)?, 16).ok()
-    };
-    number("HODEI_SEED").or_else(commit).unwrap_or(1)
+    number("HODEI_SEED").unwrap_or(1)
 }
 
 /// Runs one seed in a process of its own. Returns what it printed at the end, or why it failed.
@@ -90,7 +85,7 @@ fn simulate(seed: u64, steps: u64, broken: Option<Broken>) -> Result<String, Str
 #[test]
 #[ignore = "run by the others, in a process of its own"]
 fn one_seed() {
-    let seed = number("HODEI_SEED").unwrap_or(1);
+    let seed = first_seed();
     let broken = env::var("HODEI_SIM_BROKEN").ok().and_then(|name| Broken::named(&name));
     let steps = number("HODEI_SIM_STEPS").unwrap_or(STEPS);
     let plan = Plan { seed, steps, trace: env::var("HODEI_SIM_TRACE").ok(), broken };

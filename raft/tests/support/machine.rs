@@ -71,7 +71,13 @@ pub struct Worker {
 impl Worker {
     pub fn start(test: &str, dir: &Path, seed: u64) -> Self {
         let mut process = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", &format!("storage_faults::{test}"), "--nocapture", "--test-threads=1"])
+            .args([
+                "--exact",
+                &format!("storage_faults::{test}"),
+                "--include-ignored",
+                "--nocapture",
+                "--test-threads=1",
+            ])
             .env(DIR, dir)
             .env(SEED, seed.to_string())
             .env("RUST_BACKTRACE", "0")
@@ -134,18 +140,11 @@ pub fn check(dir: &Path, before: &Model, seed: u64, worker: &Worker, case: &str)
     found
 }
 
-/// Returns whether the test runs as root. Otherwise the test fails, or is skipped if `HODEI_SKIP_ROOT_TESTS=1` is set.
-pub fn root_or_skip(what: &str) -> bool {
-    if nix::unistd::geteuid().is_root() {
-        // Other tests create mount namespaces. A disk would stay mounted there after this test has unmounted it.
-        nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).unwrap();
-        command("mount --make-rprivate /");
-        return true;
-    }
-    let skip = std::env::var("HODEI_SKIP_ROOT_TESTS").is_ok_and(|value| value == "1");
-    assert!(skip, "{what} needs root: run as root, or set HODEI_SKIP_ROOT_TESTS=1 to skip");
-    println!("skipped: {what} needs root, and HODEI_SKIP_ROOT_TESTS=1");
-    false
+/// Moves this thread to a mount namespace of its own. Other tests create mount namespaces, too, and a disk would stay
+/// mounted there after this test has unmounted it.
+pub fn mount_apart() {
+    nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).expect("a mount namespace needs root");
+    command("mount --make-rprivate /");
 }
 
 pub fn command(line: &str) {

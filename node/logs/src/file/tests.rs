@@ -1,6 +1,9 @@
+use std::io::IoSliceMut;
+
 use crate::batches::lines;
 use hodei_state::ids::JobId;
 use proptest::prelude::*;
+use rustix::io::{ReadWriteFlags, preadv2};
 
 use super::{
     super::{frame::FILE_HEADER, index},
@@ -55,10 +58,8 @@ fn the_end_is_read_at_once_only_if_it_is_short_and_whole() {
     let (file, batches) = (open(&path), vec![lines(1, &["a\n", "b\n"]), lines(3, &["c\n"])]);
     batches.iter().for_each(|batch| assert!(append(&file, batch.clone())));
     let end = file.progress().len;
-    let Some(read) = file.read_end(0, 1_000) else {
-        return println!("skipped: the file system of {} has no reads that must not wait", path.display());
-    };
-    assert_eq!(read, (batches, end));
+    let probe = preadv2(file.file.get().unwrap(), &mut [IoSliceMut::new(&mut [0])], 0, ReadWriteFlags::NOWAIT);
+    assert_eq!(file.read_end(0, 1_000), probe.is_ok().then_some((batches, end)));
     assert_eq!(file.read_end(0, 50), None);
     file.file.get().unwrap().write_all_at(b"x", end - 1).unwrap();
     assert_eq!(file.read_end(0, 1_000), None, "damaged");

@@ -133,10 +133,11 @@ struct Packed {
 }
 
 impl Packed {
-    /// One file of random bytes.
+    /// One file of random bytes. Each call in a test gives other bytes.
     fn new(len: usize) -> Self {
+        thread_local!(static SEED: std::cell::Cell<u64> = const { std::cell::Cell::new(1) });
         let (dir, mut selection, mut bytes) = (tempfile::tempdir().unwrap(), Selection::default(), Vec::new());
-        let mut random = hodei_damage::Seeded::new(rand::random());
+        let mut random = hodei_damage::Seeded::new(SEED.replace(SEED.get() + 1));
         let content: Vec<u8> = (0..len / 8).flat_map(|_| random.below(usize::MAX).to_le_bytes()).collect();
         fs::write(dir.path().join("file"), content).unwrap();
         selection.add_path(&dir.path().join("file")).unwrap();

@@ -60,7 +60,7 @@ mod tests {
         found.map_err(|failed| axum::response::IntoResponse::into_response(failed).status().as_u16())
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_key_is_in_the_header_or_in_the_form_of_a_download() {
         let key = Some("hodei-key-a".to_owned());
         assert_eq!(ask("/jobs", ("authorization", "Bearer hodei-key-a"), "").await, Ok(key.clone()));

@@ -1,0 +1,17 @@
+//! Promises of speed. A busy machine breaks them without a fault of the product, so tests enforce them only with
+//! `HODEI_TIMING=1`. `scripts/bench.sh timing` sets it and runs those tests one at a time.
+//!
+//! The tests of other crates include this file by its path.
+
+use std::{env, time::Duration};
+
+/// Checks that `what` took less than `limit`.
+///
+/// # Panics
+/// If it took longer and `HODEI_TIMING` is 1.
+#[track_caller]
+pub fn within(what: &str, took: Duration, limit: Duration) {
+    println!("timing: {what}: {took:.1?}, limit {limit:?}");
+    let is_enforced = env::var_os("HODEI_TIMING").is_some_and(|value| value == "1");
+    assert!(took < limit || !is_enforced, "{what} took {took:?}, and the limit is {limit:?}");
+}
