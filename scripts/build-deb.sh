@@ -45,7 +45,8 @@ pack() {
   local doc=usr/share/doc/$name
   put 755 "$bin/$name" usr/bin
   strip --strip-unneeded --remove-section=.comment --remove-section=.note "$root/usr/bin/$name"
-  put 644 LICENSE deploy/debian/copyright deploy/systemd/README.md "$doc"
+  install_licences "$root/$doc" "$name"
+  put 644 deploy/debian/copyright deploy/systemd/README.md "$doc"
   printf 'hodei (%s) stable; urgency=medium\n\n  * See CHANGELOG.md of the source.\n\n -- %s  %s\n' \
     "$version" "$maintainer" "$(date --utc --rfc-email --date="@$SOURCE_DATE_EPOCH")" | gzip -9n > "$root/$doc/changelog.gz"
   install -d -m 755 "$root/usr/share/man/man1"

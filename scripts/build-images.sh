@@ -33,6 +33,7 @@ fi
 for binary in "$node" "$agent"; do
   [[ -x $binary ]] || die "$binary is missing"
   cp "$binary" "$context/"
+  install_licences "$context/${binary##*/}.doc" "${binary##*/}"
 done
 docker build --quiet --tag hodei-node --file deploy/docker/node.Dockerfile "$context"
 docker build --quiet --tag hodei-agent --file deploy/docker/agent.Dockerfile "${base[@]}" "$context"

@@ -1,5 +1,5 @@
 # shellcheck shell=bash disable=SC1091
-# Shared by the scripts beside it; sourced, never executed.
+# Shared by the scripts beside it and the suites in cluster-tests/system; sourced, never executed.
 
 # Prints one line to stderr and exits.
 die() {
@@ -99,3 +99,11 @@ workspace_version() { sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1
 
 # Archives and packages carry this time, so that the same commit and binaries give the same bytes.
 commit_time() { git log -1 --format=%ct 2> /dev/null || date +%s; }
+
+# install_licences DIRECTORY PROGRAM…: writes LICENSE, and THIRD-PARTY-NOTICES for these programs.
+install_licences() {
+  need_rust
+  need python3 python3
+  install -D -m 644 -t "$1" LICENSE
+  scripts/release/notices.py "${@:2}" | install -m 644 /dev/stdin "$1/THIRD-PARTY-NOTICES"
+}

@@ -2,6 +2,8 @@
 ARG BASE=scratch
 FROM ${BASE}
 COPY hodei-node /usr/bin/hodei-node
+# The licences. With `empty` and the wildcard, a context without them builds too.
+COPY empty hodei-node.doc* /usr/share/doc/hodei-node/
 # New volumes get the owner of the directory that they cover.
 COPY --chown=65532:65532 empty /var/lib/hodei
 COPY --chown=65532:65532 empty /bootstrap/nodes

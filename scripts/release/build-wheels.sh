@@ -35,7 +35,7 @@ umask 022
 
 info=$work/hodei_bin-$version.dist-info
 install -D -m 755 -t "$work/hodei_bin-$version.data/scripts" "${programs[@]}"
-install -D -m 644 -t "$info/licenses" LICENSE
+install_licences "$info/licenses" hodei-node hodei-agent
 cat > "$info/METADATA" << END
 Metadata-Version: 2.4
 Name: hodei_bin
@@ -43,6 +43,7 @@ Version: $version
 Summary: The programs hodei-node and hodei-agent
 License-Expression: Apache-2.0
 License-File: LICENSE
+License-File: THIRD-PARTY-NOTICES
 Classifier: Private :: Do Not Upload
 END
 cat > "$info/WHEEL" << END
