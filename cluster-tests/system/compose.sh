@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
 # Runs deploy/docker/compose.yaml on an engine of its own, crashes each container, and restarts all with other addresses.
-# Needs root, and the binaries of `cargo build --workspace --bins`. It takes one to two minutes.
-set -euo pipefail
-cd "$(dirname "$0")/../.."
-. scripts/lib.sh
-need_idle dockerd docker.io
+# Takes one to two minutes.
+. "$(dirname "$0")/harness.sh"
+
+need_root "to start a Docker engine"
+need_all dockerd:docker.io docker-compose:docker-compose strip:binutils :busybox-static jq:jq
 need docker docker-cli
-need docker-compose docker-compose
-need strip binutils
-need_library busybox-static
-cargo test --workspace --test clusters -- --ignored deployment::
+need_programs
+tests=$(test_program clusters)
+cd cluster-tests
+run_ignored "$tests" --exact deployment::the_compose_file_makes_a_cluster_that_survives

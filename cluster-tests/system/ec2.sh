@@ -4,17 +4,14 @@
 #
 # usage: cluster-tests/system/ec2.sh [STEP…]     steps: see the last line
 #
-# HODEI_BIN_DIR, HODEI_PROVIDER_TESTS, HODEI_TEST_PORT: as for slurm.sh.
-# shellcheck disable=SC2154,SC2034 # variables shared with provider-test-lib.sh
-set -euo pipefail
-cd "$(dirname "$0")/../.."
-. scripts/lib.sh
-. cluster-tests/system/harness.sh
+# HODEI_PROVIDER_TESTS: as for slurm.sh.
+. "$(dirname "$0")/harness.sh"
+. cluster-tests/system/provider/lib.sh
 . cluster-tests/system/ec2/ec2.sh
 
-stop_engine() { ec2_stop; }
 prepare ec2
 ec2_install
+defer ec2_stop
 ec2_start "$work/ec2" $((port + 1))
 config=$ec2_config
 
@@ -28,29 +25,29 @@ nothing_is_left() {
 }
 
 test_requests() {
-  expect "an unknown key" 'refused: config: zone=a: *' "$(config="$config zone=a" call list)"
-  expect "a market" 'refused: config: spot: *' "$(config="$config spot=yes" call list)"
-  expect "a secret" 'refused: secret: *' "$(call list '{secret: "key"}')"
-  expect "a valid secret" '\[*' "$(AWS_ACCESS_KEY_ID='' call list '{secret: "key:secret\n"}')"
-  expect "no credentials" 'not_allowed: no AWS credentials*' "$(AWS_ACCESS_KEY_ID='' call list)"
-  expect "a template" 'refused: *NotFound*' "$(config=${config/=hodei/=none} create a)"
+  expect_like "an unknown key" 'refused: config: zone=a: *' "$(config="$config zone=a" call list)"
+  expect_like "a market" 'refused: config: spot: *' "$(config="$config spot=yes" call list)"
+  expect_like "a secret" 'refused: secret: *' "$(call list '{secret: "key"}')"
+  expect_like "a valid secret" '\[*' "$(AWS_ACCESS_KEY_ID='' call list '{secret: "key:secret\n"}')"
+  expect_like "no credentials" 'not_allowed: no AWS credentials*' "$(AWS_ACCESS_KEY_ID='' call list)"
+  expect_like "a template" 'refused: *NotFound*' "$(config=${config/=hodei/=none} create a)"
   ec2_template spot 'InstanceMarketOptions: {MarketType: "spot"}'
-  expect "a template for spot" 'refused: *spot=*' "$(config=${config/=hodei/=spot} create a)"
-  expect "an image" 'image_denied: *debian*' "$(create a 'image: "debian"')"
-  expect "no agent" 'wrong_architecture: *' "$(create a 'bootstrap: null')"
-  expect "a size" 'unschedulable: *8 vCPUs*m5.large*' "$(create a 'cpu_millis: 8000')"
+  expect_like "a template for spot" 'refused: *spot=*' "$(config=${config/=hodei/=spot} create a)"
+  expect_like "an image" 'image_denied: *debian*' "$(create a 'image: "debian"')"
+  expect_like "no agent" 'wrong_architecture: *' "$(create a 'bootstrap: null')"
+  expect_like "a size" 'unschedulable: *8 vCPUs*m5.large*' "$(create a 'cpu_millis: 8000')"
   nothing_is_left || die "a refused request has launched an instance"
 }
 
 test_shapes() {
   local config="$config instance_type=m5.large,m6g.large,m5.2xlarge,g4dn.xlarge"
   ec2_faults '{"boot": false}'
-  expect "a booting instance" '*"created"*m5.2xlarge*pending*' "$(create wide 'cpu_millis: 3000')"
-  expect "ARM" '*m6g.large*' "$(create arm 'architecture: "aarch64"')"
-  expect "a GPU" '*g4dn.xlarge*' "$(create gpu 'gpus: 1, storage_bytes: 107374182400')"
-  expect "the root volume" '1??' "$(last_launch '."BlockDeviceMapping.1.Ebs.VolumeSize"')"
+  expect_like "a booting instance" '*"created"*m5.2xlarge*pending*' "$(create wide 'cpu_millis: 3000')"
+  expect_like "ARM" '*m6g.large*' "$(create arm 'architecture: "aarch64"')"
+  expect_like "a GPU" '*g4dn.xlarge*' "$(create gpu 'gpus: 1, storage_bytes: 107374182400')"
+  expect_like "the root volume" '1??' "$(last_launch '."BlockDeviceMapping.1.Ebs.VolumeSize"')"
   ec2_faults '{"page_size": 1}'
-  expect "all pages" 'arm gpu wide' "$(call list | jq --raw-output 'map(select(.phase == "created").worker) | sort | join(" ")')"
+  expect_like "all pages" 'arm gpu wide' "$(call list | jq --raw-output 'map(select(.phase == "created").worker) | sort | join(" ")')"
   destroy wide arm gpu
 }
 
@@ -59,30 +56,30 @@ test_errors() {
   for pair in VcpuLimitExceeded:quota InsufficientInstanceCapacity:unschedulable RequestLimitExceeded:unreachable \
     UnauthorizedOperation:not_allowed InvalidAMIID.NotFound:refused; do
     fail RunInstances "${pair%:*}"
-    expect "${pair%:*}" "${pair#*:}: RunInstances: ${pair%:*}*" "$(create a)"
+    expect_like "${pair%:*}" "${pair#*:}: RunInstances: ${pair%:*}*" "$(create a)"
   done
   fail DescribeInstances Unavailable '"status": 503'
-  expect "list during an outage" 'unreachable: *' "$(call list)"
-  expect "no endpoint" 'unreachable: *' "$(config=${config/:$((port + 1))/:$((port + 2))} call status '{worker: "a"}')"
+  expect_like "list during an outage" 'unreachable: *' "$(call list)"
+  expect_like "no endpoint" 'unreachable: *' "$(config=${config/:$((port + 1))/:$((port + 2))} call status '{worker: "a"}')"
   fail RunInstances MaxSpotInstanceCountExceeded '"if": "one-time"'
-  expect "only spot" 'quota: *' "$(config="$config spot=only" create a)"
-  expect "the fall-back" '*on-demand m5.large*' "$(config="$config spot=prefer" create fallback)"
+  expect_like "only spot" 'quota: *' "$(config="$config spot=only" create a)"
+  expect_like "the fall-back" '*on-demand m5.large*' "$(config="$config spot=prefer" create fallback)"
   subnets=$(ec2_api describe_subnets '{}' | jq --raw-output '[.Subnets[:2][].SubnetId] | join(",")')
   fail RunInstances InsufficientInstanceCapacity "\"status\": 500, \"if\": \"${subnets%,*}\""
-  expect "spot in another zone" '*spot m5.large*' "$(config="$config spot=prefer subnet=$subnets" create zone)"
-  expect "the subnet" "${subnets#*,}" "$(last_launch .SubnetId)"
+  expect_like "spot in another zone" '*spot m5.large*' "$(config="$config spot=prefer subnet=$subnets" create zone)"
+  expect_like "the subnet" "${subnets#*,}" "$(last_launch .SubnetId)"
   destroy fallback zone
 }
 
 test_lost_answer() {
   local config="$config spot=prefer"
   ec2_faults '{"boot": false, "hidden_for": 1000, "errors": [{"action": "RunInstances", "code": "InternalError", "after": true}]}'
-  expect "a lost response" 'unreachable: *' "$(create lost)"
-  expect "another bootstrap script" 'unreachable: *' "$(bootstrap=true create lost)"
+  expect_like "a lost response" 'unreachable: *' "$(create lost)"
+  expect_like "another bootstrap script" 'unreachable: *' "$(bootstrap=true create lost)"
   ec2_faults '{"boot": false, "hidden_for": 15}'
-  expect "a repeated create" '*"created"*' "$(create lost)"
-  expect "status after create" created "$(state lost .phase)"
-  expect "instances" 1 "$(live | wc -l)"
+  expect_like "a repeated create" '*"created"*' "$(create lost)"
+  expect_like "status after create" created "$(state lost .phase)"
+  expect_like "instances" 1 "$(live | wc -l)"
   destroy lost
 }
 
@@ -95,16 +92,16 @@ test_user_data() {
   ec2_template prepares "UserData: \"$(base64 --wrap 0 <<< "$script")\""
   config=${config/=hodei/=prepares} create prepared > /dev/null
   wait_for "the instance to terminate itself" nothing_is_left
-  expect "its end" '7 *InstanceInitiatedShutdown*: prepared' "$(state prepared '"\(.exit_code) \(.message): \(.output[-1])"')"
+  expect_like "its end" '7 *InstanceInitiatedShutdown*: prepared' "$(state prepared '"\(.exit_code) \(.message): \(.output[-1])"')"
   bootstrap="# $(head -c 20000 /dev/urandom | base64 --wrap 0)"
-  expect "too much user data" 'refused: *16 KB*' "$(create large)"
+  expect_like "too much user data" 'refused: *16 KB*' "$(create large)"
 }
 
 # The provider cannot find an instance without its tags, so the instance has to end by itself.
 test_untagged() {
   local job
   ec2_faults '{}'
-  start_node "$config" --max 1 --fixed-size --cpu 1 --memory 1GiB --idle 10s
+  start_pool "$config" --max 1 --fixed-size --cpu 1 --memory 1GiB --idle 10s
   job=$(hodei job submit --output quiet -- true)
   hodei job wait --timeout 3m "$job" > /dev/null || die "the job has failed: $(hodei job explain "$job")"
   ec2_api delete_tags "{\"Resources\": [\"$(live)\"], \"Tags\": [{\"Key\": \"hodei:worker\"}]}" > /dev/null
@@ -114,7 +111,7 @@ test_untagged() {
 # All instances are terminated under running tasks, as at a spot interruption. The first task outlasts its agent's drain.
 test_proof() {
   ec2_faults '{}'
-  start_node "$config spot=prefer instance_type=m5.xlarge" --max 3 --fixed-size --cpu 4 --memory 1GiB --idle 1s
+  start_pool "$config spot=prefer instance_type=m5.xlarge" --max 3 --fixed-size --cpu 4 --memory 1GiB --idle 1s
   submit_array 200 "[ \$HODEI_TASK_ID != 1 ] || [ -e $work/finish ] || sleep 1000; sleep 1"
   wait_for "the first tasks" has_started 30
   touch "$work/finish"
@@ -123,5 +120,4 @@ test_proof() {
   wait_for "the end of all instances" nothing_is_left
 }
 
-(($# > 0)) || set -- suite requests shapes errors lost_answer user_data untagged proof
-run_steps "$@"
+run_steps suite requests shapes errors lost_answer user_data untagged proof

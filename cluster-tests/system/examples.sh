@@ -1,53 +1,19 @@
 #!/usr/bin/env bash
 # Runs the commands of docs/examples/README.md on three nodes and two agents, and checks their results. Also checks that
 # docs/configuration.md has a row for every key of the node's configuration file, and for every flag and variable of node and agent.
-#
-# HODEI_BIN_DIR: a folder with hodei-node and hodei-agent, if it is not target/debug.
-set -euo pipefail
-cd "$(dirname "$0")/../.."
-. scripts/lib.sh
+. "$(dirname "$0")/harness.sh"
 
-bin=$(realpath -m "${HODEI_BIN_DIR:-target/debug}")
-readonly bin reference=$PWD/docs/configuration.md
-for program in hodei-node hodei-agent; do
-  [[ -x $bin/$program ]] || die "$bin/$program is missing: run \`cargo build --bins\`"
-done
+need_root "to hide the user's files from workers"
 need_all git:git make:make cc:gcc python3:python3 jq:jq
-venv=$(realpath -m "${CARGO_TARGET_DIR:-target}/examples-test") failures=$PWD/cluster-tests/system/examples/Snakefile
+need_programs
+readonly reference=$PWD/docs/configuration.md venv=$target/examples-test failures=$PWD/cluster-tests/system/examples/Snakefile
 need_venv "$venv" cluster-tests/system/examples/requirements.txt
 
-work=$(mktemp -d)
-nodes=() agents=() workflow=''
-cleanup() {
-  local status=$?
-  ((status == 0)) || tail -n 10 "$work"/*.log >&2 || true
-  [[ -z $workflow ]] || kill -KILL -- "-$workflow" 2> /dev/null || true
-  kill -CONT "${nodes[@]}" 2> /dev/null || true
-  # Agents stop first, because they report to a node.
-  if ((${#agents[@]})); then kill "${agents[@]}" 2> /dev/null || true; wait "${agents[@]}" || true; fi
-  if ((${#nodes[@]})); then kill -KILL "${nodes[@]}" 2> /dev/null || true; wait "${nodes[@]}" 2> /dev/null || true; fi
-  rm -rf "$work"
-}
-trap cleanup EXIT
-trap 'exit 130' INT TERM
-
-for name in $(compgen -e HODEI_ || true) $(compgen -e GIT_ || true); do unset "$name"; done
-export HOME=$work XDG_CONFIG_HOME=$work/.config PATH=$bin:$PATH
+isolate
+use_home
+unset_variables GIT_
 cp -r docs/examples "$work/examples"
 cd "$work/examples"
-
-# wait_for WHAT COMMAND…: repeats the command until it succeeds, for a minute at most.
-wait_for() {
-  local deadline=$((SECONDS + 60)) what=$1
-  shift
-  until "$@"; do
-    ((SECONDS < deadline)) || die "timed out waiting for $what"
-    sleep 0.05
-  done
-}
-
-# expect WHAT WANTED GOT
-expect() { [[ $2 == "$3" ]] || die "$1: expected '$2', got '$3'"; }
 
 # documented START [ARGUMENT…]: runs the README's command that starts with `hodei-node START`, with further arguments.
 documented() {
@@ -72,46 +38,31 @@ for name in $(grep -oE '^ +(-., )?--[a-z-]+|HODEI_[A-Z_]+' <<< "$help" | grep -o
 done
 
 say "==> a cluster"
-start_node() {
-  local name=$1
-  shift
-  hodei-node "$@" --data-dir "$work/$name" --listen 127.0.0.1:0 --http off > "$work/$name.log" 2>&1 &
-  nodes+=("$!")
-  wait_for "$name" grep -qsx ready "$work/$name.log"
-}
-token() { hodei-node token create --role "$1" --output quiet; }
 workers_ready() { [[ $(hodei-node worker list --output json | jq '[.. | select(.state? == "Ready")] | length') == 2 ]]; }
 
-start_node node1 init
-server=$(grep -oE '127\.0\.0\.1:[0-9]+' "$XDG_CONFIG_HOME/hodei/client.toml")
-for name in node2 node3; do start_node "$name" join "$server" --token "$(token node)"; done
+start_cluster
 # Workers cannot see the user's files.
-apart=(unshare --mount sh -c 'mount -t tmpfs none "$0" && cd / && exec "$@"' "$PWD")
-[[ $(id -u) == 0 ]] || { say "skipped: hiding the user's files from workers needs root"; apart=(); }
-for role in storage compute; do
-  "${apart[@]}" hodei-agent --server "$server" --token "$(token agent)" --data-dir "$work/$role" --capacity 2 \
-    --label "role=$role" --drain-timeout 1s > "$work/$role.log" 2>&1 &
-  agents+=("$!")
-done
+launcher=(unshare --mount sh -c 'mount -t tmpfs none "$0" && cd / && exec "$@"' "$PWD")
+for role in storage compute; do start_agent "$role" --capacity 2 --label "role=$role"; done
 wait_for "two workers" workers_ready
 
 say "==> ci.yaml"
-repository=$work/app
-git init --quiet --initial-branch main "$repository"
+app=$work/app
+git init --quiet --initial-branch main "$app"
 git config --global user.name test
 git config --global user.email test@example.com
-printf 'lint:\n\tsh -n add.sh\ntest:\n\ttest "$$(sh add.sh 2 3)" = 5\n' > "$repository/Makefile"
+printf 'lint:\n\tsh -n add.sh\ntest:\n\ttest "$$(sh add.sh 2 3)" = 5\n' > "$app/Makefile"
 # commit OPERATOR: commits an add.sh that calculates with this operator.
 commit() {
-  echo "echo \$((\$1 $1 \$2))" > "$repository/add.sh"
-  git -C "$repository" add .
-  git -C "$repository" commit --quiet --allow-empty --message "Use $1"
+  echo "echo \$((\$1 $1 \$2))" > "$app/add.sh"
+  git -C "$app" add .
+  git -C "$app" commit --quiet --allow-empty --message "Use $1"
 }
-stable() { git -C "$repository" rev-parse stable; }
-sed -i "s|git@git.example.com:app.git|$repository|" README.md
+stable() { git -C "$app" rev-parse stable; }
+sed -i "s|git@git.example.com:app.git|$app|" README.md
 
 commit +
-good=$(git -C "$repository" rev-parse main)
+good=$(git -C "$app" rev-parse main)
 documented "pipeline run" > "$work/ci.log" || die "the pipeline failed on a good commit"
 expect "stable after a good commit" "$good" "$(stable)"
 ! grep -q "CI failed" "$work/ci.log" || die "the failure handler ran without a failure"
@@ -124,7 +75,7 @@ expect "exit code after a bad commit" 2 "$status"
 grep -qF "CI failed: check/test: exit code 2" "$work/ci.log" || die "the failure handler did not name the job"
 expect "stable after a bad commit" "$good" "$(stable)"
 
-git -C "$repository" checkout --quiet -b fix
+git -C "$app" checkout --quiet -b fix
 commit +
 documented "pipeline run" --param branch=fix > "$work/ci.log" || die "the pipeline failed on a good branch"
 expect "stable after another branch" "$good" "$(stable)"
@@ -162,26 +113,25 @@ cd "$work/shared"
 start_workflow() {
   local command
   read -ra command < <(grep '^snakemake ' "$work/examples/README.md")
-  : > "$work/snakemake.log"
-  setsid env --default-signal=INT "PATH=$venv/bin:$PATH" "${command[@]}" "$@" >> "$work/snakemake.log" 2>&1 &
-  workflow=$!
+  start snakemake setsid env --default-signal=INT "PATH=$venv/bin:$PATH" "${command[@]}" "$@"
 }
 logged() { grep -qF "$1" "$work/snakemake.log"; }
-has_exited() { ! kill -0 "$1" 2> /dev/null; }
+signal_nodes() { kill "-$1" "${pid[node1]}" "${pid[node2]}" "${pid[node3]}" 2> /dev/null; }
 # job NAME FILTER
 job() { hodei-node job get "$1" --output json 2> /dev/null | jq --raw-output "$2"; }
 is() { [[ $(job "$1" .state) == "$2" ]]; }
 
 late=$(hodei-node job submit --timeout 1s --output quiet -- sleep 300)
 wait_for "a timeout" is "$late" Timeout
-kill -STOP "${nodes[@]}"
+defer signal_nodes CONT
+signal_nodes STOP
 start_workflow --max-threads "$(nproc)"
 expect "the status during an outage" running "$(profile/status.py "$late" 2>> "$work/commands.log")"
 wait_for "a submission to fail" logged "retrying the submission"
-kill -CONT "${nodes[@]}"
+signal_nodes CONT
 for block in blocks/1.txt blocks/50001.txt primes.txt; do wait_for "$block" test -e "$block"; done
-wait_for "the workflow" has_exited "$workflow"
-wait "$workflow" || die "the workflow failed"
+wait_for "the workflow" has_exited snakemake
+finish snakemake || die "the workflow failed"
 expect "the primes" "9592 99991" "$(wc -l < primes.txt) $(tail -n 1 primes.txt)"
 expect "the workflow's jobs" 3 "$(hodei-node job list --label "snakemake=$(job merge .spec.labels.snakemake)" --output quiet | wc -l)"
 (cd "$work/examples" && documented "job logs") &> /dev/null || die "\`job logs\` failed"
@@ -198,10 +148,9 @@ wait_for "the cancelled job to be reported" logged "Error in rule huge"
 wait_for "the failed job to be reported" logged "Error in rule failing"
 [[ $(hodei-node job logs failing 2>&1) == *"no luck"* ]] || die "the failed job's log lacks its output"
 wait_for "the endless job" is endless Running
-kill -INT -- "-$workflow"
-wait_for "Snakemake to stop" has_exited "$workflow"
+kill -INT -- "-${pid[snakemake]}"
+wait_for "Snakemake to stop" has_exited snakemake
 wait_for "Ctrl-C to cancel the job" is endless Cancelled
-workflow=''
 cd "$work/examples"
 
 say "==> build.toml, while a node is killed for good"
@@ -210,17 +159,14 @@ cat > project/GNUmakefile << END
 CC = touch $work/compiling; until test -e $work/killed; do sleep 0.05; done; cc
 include Makefile
 END
-documented "pipeline run -f build.toml" > "$work/build.log" &
-client=$!
+start build documented "pipeline run -f build.toml"
 wait_for "the first build" test -e "$work/compiling"
-kill -KILL "${nodes[0]}"
+stop node1 KILL
 touch "$work/killed"
-wait "$client" || die "the build failed"
+finish build || die "the build failed"
 expect "the program's answer" 25 "$(out/compile/O2/dist/primes 100)"
 for level in O0 O2 Os; do
   make --silent --always-make -C project CFLAGS="-$level"
   cmp project/dist/primes "out/compile/$level/dist/primes" || die "the program of -$level differs from a local build"
 done
 expect "the tested programs" 3 "$(sed 's|built/|out/compile/|' out/test/checksums.txt | sha256sum --check | grep -c OK)"
-
-say "all examples work"

@@ -6,9 +6,7 @@
 #
 # The product and its tests are built once. Each test has to pass without a bug, and to fail with
 # the bug that it is to catch. Ends with a table and a count; exits non-zero if fewer are caught than must be.
-set -euo pipefail
-cd "$(dirname "$0")/../.."
-. scripts/lib.sh
+. "$(dirname "$0")/harness.sh"
 
 # Of all bugs at most this many may go unnoticed, and there have to be at least so many.
 unnoticed=1
@@ -17,9 +15,7 @@ least=25
 patience=300
 list=$PWD/cluster-tests/mutants.txt
 
-need_rust
-work=$(mktemp -d)
-trap 'rm -rf "$work"' EXIT
+(($# > 0)) || need_root "because some of the tests do"
 
 # runs [NAME…]: the checker that is named must find a violation in the run, whatever others find.
 runs() {
@@ -32,7 +28,7 @@ runs() {
     [[ $# == 0 || " $* " == *" $bug "* ]] || continue
     total=$((total + 1)) begun=$SECONDS verdict=MISSED
     # With small logs, so that snapshots are taken and installed.
-    run=("${CARGO_TARGET_DIR:-target}/debug/soak" --small-logs --kind "$kinds" --seed "$seed" --keep "$work/$bug")
+    run=("$target/debug/soak" --small-logs --kind "$kinds" --seed "$seed" --keep "$work/$bug")
     if [[ $checker == liveness ]] && ! "${run[@]}" > "$work/output" 2>&1; then
       verdict=unclear # It is not valid without the bug, either: this machine is too slow for it.
     else
@@ -50,7 +46,7 @@ runs() {
 }
 
 say "building"
-cargo build --workspace --bins --locked
+build_workspace
 if [[ ${1-} == --runs ]]; then
   shift
   runs "$@"
@@ -74,7 +70,7 @@ run() {
   local program
   program=$(executable "$1")
   [[ -n $program ]] || die "there are no tests $1"
-  (cd "${1%%:*}" && PROPTEST_DISABLE_FAILURE_PERSISTENCE=true CARGO_MANIFEST_DIR=$PWD timeout "$patience" "$program" "$2" --test-threads 2) > "$work/output" 2>&1
+  (cd "${1%%:*}" && PROPTEST_DISABLE_FAILURE_PERSISTENCE=true CARGO_MANIFEST_DIR=$PWD timeout "$patience" "$program" "$2" --include-ignored --test-threads 2) > "$work/output" 2>&1
 }
 
 # The names of the tests that failed, as far as there is room.

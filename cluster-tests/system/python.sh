@@ -3,24 +3,18 @@
 #
 # usage: cluster-tests/system/python.sh [ARGUMENT…]      for pytest, for example: -k model --seeds 100
 #        cluster-tests/system/python.sh install          only installs the tools, which needs the internet
-#
-# HODEI_BIN_DIR: use the binaries in this directory instead of building them.
-set -euo pipefail
-cd "$(dirname "$0")/../.."
-. scripts/lib.sh
+. "$(dirname "$0")/harness.sh"
 
-tools=$(realpath -m "${CARGO_TARGET_DIR:-target}/python-test")
+readonly tools=$target/python-test
 need_venv "$tools" node/python/tests/requirements.txt
 [[ $* != install ]] || exit 0
-build_programs dev
-HODEI_BIN_DIR=$(realpath "$bin")
-export HODEI_BIN_DIR
+need_programs
 
 "$tools/bin/ruff" check
 "$tools/bin/ruff" format --check
 "$tools/bin/ruff" check deploy/secret-sources/vault cluster-tests/system/vault
-"$tools/bin/mypy" --strict deploy/secret-sources/vault cluster-tests/system/vault/stalling.py
+"$tools/bin/mypy" --strict deploy/secret-sources/vault cluster-tests/system/vault/stalling.py scripts/release/notices.py
 "$tools/bin/mypy" --strict --scripts-are-modules --ignore-missing-imports deploy/providers/{ec2,slurm} cluster-tests/system/ec2/cloud.py
 cd node/python
 "$tools/bin/mypy" --strict
-exec "$tools/bin/pytest" "$@"
+PYTHONHASHSEED=0 "$tools/bin/pytest" "$@"

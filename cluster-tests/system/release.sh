@@ -2,51 +2,49 @@
 # Builds the files of a release and uses them as docs/install.md says, outside the checkout: verifies the checksums, installs from the
 # tar, and runs a job. It also runs a job with the programs of the packages; cluster-tests/system/deb.sh tests their installation.
 # Then it runs a `map` with the wheels, and installs the Python package from the last commit as a Git URL.
-#
-# HODEI_BIN_DIR: the binaries to pack (default: target/debug, from `cargo build --workspace --bins`).
-set -euo pipefail
-cd "$(dirname "$0")/../.."
-. scripts/lib.sh
+# Each file with a program, and each image, must have the third-party notices.
+. "$(dirname "$0")/harness.sh"
 
-bin=$(realpath "${HODEI_BIN_DIR:-${CARGO_TARGET_DIR:-target}/debug}")
-tools=$(realpath -m "${CARGO_TARGET_DIR:-target}/build-wheels")
-checkout=$PWD work=$(mktemp -d) cluster=''
-need git git
-stop_cluster() {
-  [[ -z $cluster ]] || { kill "$cluster" && wait "$cluster"; } || true
-  cluster=''
-}
-trap 'stop_cluster; rm -rf "$work"' EXIT
-trap 'exit 130' INT TERM
+need_root "to start a Docker engine"
+need_all git:git dockerd:docker.io unshare:util-linux
+need docker docker-cli
+need_programs
+readonly tools=$target/build-wheels
 
 empty_environment=(env -i "HOME=$work" "TMPDIR=$work" "DOCKER_HOST=unix://$work/no-engine")
 
 # run_job DIRECTORY: starts a cluster with the programs in this directory, in an empty environment, and runs a job.
 run_job() {
-  local deadline=$((SECONDS + 120)) status=0 output
-  local as_user=("${empty_environment[@]}" "PATH=$1:/usr/bin:/bin")
-  : > dev.log
-  "${as_user[@]}" hodei-node dev --nodes 1 >> dev.log 2>&1 &
-  cluster=$!
-  until grep -qx ready dev.log; do
-    kill -0 "$cluster" 2> /dev/null && ((SECONDS < deadline)) || die "the cluster from $1 did not start: $(cat dev.log)"
-    sleep 0.1
-  done
-  output=$(timeout 120 "${as_user[@]}" hodei-node job run -- sh -c 'echo installed; exit 7') || status=$?
-  [[ $status == 7 && $output == installed ]] || die "the job exited with $status and printed \"$output\""
-  stop_cluster
+  local status=0 output launcher=("${empty_environment[@]}" "PATH=$1:/usr/bin:/bin")
+  start_dev --nodes 1
+  output=$(timeout 120 "${launcher[@]}" hodei-node job run -- sh -c 'echo installed; exit 7') || status=$?
+  expect "the job with $1" "7 installed" "$status $output"
+  stop dev
+}
+
+# expect_notices DIRECTORY PROGRAM…: the directory has Hodei's licence and the notices of these programs.
+expect_notices() {
+  local file=$1/THIRD-PARTY-NOTICES text
+  local wanted=('^tokio [0-9]' 'Tokio Contributors' 'LICENSE-BoringSSL' 'Meta Platforms' 'The Rust Project Developers' 'GNU LESSER GENERAL')
+  local unwanted='proptest|turmoil|protox|serde_derive|hodei-[a-z]+'
+  if [[ $2 == hodei-node ]]; then
+    wanted+=('^openraft [0-9]' 'Microsoft Corporation, Daan Leijen' 'Mozilla Public License Version 2.0' 'NOTICE.txt')
+  else
+    unwanted+='|openraft'
+  fi
+  cmp "$repository/LICENSE" "$1/LICENSE"
+  expect "the title of $file" "Third-party software in: ${*:2}" "$(head -n 1 "$file")"
+  expect "missing in $file" "" "$(for text in "${wanted[@]}"; do grep -q "$text" "$file" || say "$text"; done)"
+  expect "needless in $file" "" "$(grep -E "^($unwanted) [0-9]" "$file")"
 }
 
 mkdir "$work"/{programs,bin}
 ln -s "$bin/hodei-node" "$work/programs/"
 ln -s /bin/sh "$work/programs/hodei-agent"
 refusal=$(HODEI_BIN_DIR=$work/programs scripts/release.sh --quick "$work/files" 2>&1) && die "a dynamically linked agent was released"
-[[ $refusal == *"linked dynamically"* ]] || die "unexpected error: $refusal"
+expect_in "the error" "linked dynamically" "$refusal"
 
-# In a build for tests, only `static-agent` is static.
-agent=$bin/static-agent
-[[ -x $agent ]] || agent=$bin/hodei-agent
-ln -sf "$agent" "$work/programs/hodei-agent"
+ln -sf "$(static_agent)" "$work/programs/hodei-agent"
 HODEI_BIN_DIR=$work/programs scripts/release.sh --quick "$work/files"
 
 cd "$work/files"
@@ -55,7 +53,8 @@ for file in hodei*; do grep -qF "  $file" SHA256SUMS || die "$file has no checks
 
 tar -xf hodei-*-linux.tar.gz
 install hodei-*-linux/bin/* "$work/bin"
-for file in LICENSE README.md deploy/providers/{ec2,slurm} deploy/secret-sources/vault deploy/systemd/hodei-{node,agent,jobs}.service; do cmp "$checkout/$file" hodei-*-linux/"$file"; done
+for file in README.md deploy/providers/{ec2,slurm} deploy/secret-sources/vault deploy/systemd/hodei-{node,agent,jobs}.service; do cmp "$repository/$file" hodei-*-linux/"$file"; done
+expect_notices hodei-*-linux hodei-node hodei-agent
 rm -r hodei-*-linux
 run_job "$work/bin"
 rm -r "${work:?}/bin"
@@ -63,9 +62,9 @@ say "installed from the tar and ran a job"
 
 for package in hodei-node hodei-agent; do
   dpkg-deb --extract "$package"_*.deb "$work/root"
-  cmp "$checkout/LICENSE" "$work/root/usr/share/doc/$package/LICENSE"
+  expect_notices "$work/root/usr/share/doc/$package" "$package"
 done
-for provider in ec2 slurm; do cmp "$checkout/deploy/providers/$provider" "$work/root/etc/hodei/providers/$provider"; done
+for provider in ec2 slurm; do cmp "$repository/deploy/providers/$provider" "$work/root/etc/hodei/providers/$provider"; done
 run_job "$work/root/usr/bin"
 say "unpacked the packages and ran a job"
 
@@ -74,7 +73,7 @@ python3 -m venv --without-pip "$work/venv"
 pip_install() { "$tools/bin/pip" --python "$work/venv" install --quiet --disable-pip-version-check --no-compile "$@"; }
 run_python() { timeout 120 "${empty_environment[@]}" PATH=/usr/bin:/bin "$work/venv/bin/python" -; }
 
-pip_install --constraint "$checkout/node/python/tests/requirements.txt" hodei-*.whl hodei_bin-*.whl
+pip_install --constraint "$repository/node/python/tests/requirements.txt" hodei-*.whl hodei_bin-*.whl
 run_python << END || die "the wheels do not work"
 import sys
 from importlib.metadata import distribution
@@ -84,7 +83,7 @@ import hodei
 for wheel in distribution("hodei"), distribution("hodei_bin"):
     assert wheel.version == hodei.__version__, wheel.version
     assert "Private :: Do Not Upload" in wheel.metadata.get_all("Classifier"), wheel.name
-    assert wheel.read_text("licenses/LICENSE") == Path("$checkout/LICENSE").read_text(), wheel.name
+    assert wheel.read_text("licenses/LICENSE") == Path("$repository/LICENSE").read_text(), wheel.name
 assert not distribution("hodei_bin").requires
 assert Path(hodei.__file__).with_name("py.typed").exists()
 
@@ -92,11 +91,12 @@ with hodei.local(workers=2) as cluster:
     results = list(cluster.map(lambda number: (number**2, sys.prefix), [2, 3]))
 assert results == [(4, sys.prefix), (9, sys.prefix)], results
 END
+expect_notices "$work"/venv/lib/*/site-packages/hodei_bin-*.dist-info/licenses hodei-node hodei-agent
 say "installed the wheels and ran a map"
 
 # Unlike the option, the variable also pins what pip installs to build the package.
-PIP_CONSTRAINT=$checkout/scripts/release/requirements.txt \
-  pip_install --force-reinstall --no-deps "git+file://$checkout#subdirectory=node/python"
+PIP_CONSTRAINT=$repository/scripts/release/requirements.txt \
+  pip_install --force-reinstall --no-deps "git+file://$repository#subdirectory=node/python"
 run_python << 'END' || die "the package from Git does not work"
 from importlib.metadata import distribution
 import hodei
@@ -104,3 +104,19 @@ import hodei
 assert "vcs_info" in distribution("hodei").read_text("direct_url.json")
 END
 say "installed the Python package from a Git URL"
+
+# No container starts, so small files stand in for the programs. The engine sees neither the machine's network nor its containerd.
+for program in hodei-node hodei-agent; do ln -sf /bin/true "$work/programs/$program"; done
+unset_variables DOCKER_
+export DOCKER_HOST=unix://$work/docker.sock DOCKER_CONFIG=$work/docker-client
+echo '{}' > "$work/docker.json"
+start engine unshare --net --mount sh -c 'mount -t tmpfs none /run && exec "$@"' sh \
+  dockerd --host "$DOCKER_HOST" --config-file "$work/docker.json" --data-root /run/images --storage-driver vfs --bridge none --iptables=false
+defer stop engine
+wait_for "the Docker engine" docker version
+HODEI_BIN_DIR=$work/programs "$repository/scripts/build-images.sh" --base scratch
+for image in hodei-node hodei-agent; do
+  docker cp "$(docker create "$image"):/usr/share/doc/$image" "$work/$image.doc"
+  expect_notices "$work/$image.doc" "$image"
+done
+say "built the images"

@@ -1,27 +1,17 @@
 #!/usr/bin/env bash
 # Runs the commands of the emergency pages as they are printed, on the layout of deploy/systemd: its user, its paths and the
-# command of its unit. Everything happens in mount, network and process namespaces of its own. Needs root.
-#
-# usage: HODEI_BIN_DIR=target/debug cluster-tests/system/runbook.sh
-set -euo pipefail
-cd "$(dirname "$0")/../.."
-. scripts/lib.sh
+# command of its unit. Everything happens in mount, network and process namespaces of its own.
+. "$(dirname "$0")/harness.sh"
 
-if [[ $(id -u) != 0 ]] || ! unshare --mount --net true 2> /dev/null; then
-  say "skipped: the layout of systemd needs root and namespaces"
-  exit 0
-fi
-if [[ $$ != 1 ]]; then
-  exec unshare --mount --net --pid --fork --kill-child --mount-proc "$PWD/cluster-tests/system/runbook.sh"
-fi
+need_root "to create the user and the paths of the systemd unit"
+need_programs
+isolate
 
-readonly repository=$PWD unit=$PWD/deploy/systemd/hodei-node.service
-program=$(realpath "${HODEI_BIN_DIR:-target/release}/hodei-node")
-ip link set lo up
+readonly unit=$PWD/deploy/systemd/hodei-node.service
 # The program and the pages stay readable wherever the repository is.
 mount -t tmpfs none /run
 mkdir /run/bin /run/work /run/etc /run/overlay
-cp "$program" /run/bin/
+cp "$bin/hodei-node" /run/bin/
 mount -t overlay -o lowerdir=/etc,upperdir=/run/etc,workdir=/run/overlay none /etc
 mount -t tmpfs none /var/lib
 mount -t tmpfs none /var/log
@@ -29,9 +19,9 @@ install -d -m 777 /run/backup
 cp /etc/hosts /run/hosts
 echo '127.0.0.1 a' >> /run/hosts
 mount --bind /run/hosts /etc/hosts
-cd /run/work
-export PATH=/run/bin:$PATH:/usr/sbin HOME=/run/work
-for variable in $(compgen -v HODEI_); do unset "$variable"; done
+work=/run/work PATH=/run/bin:$PATH:/usr/sbin
+cd "$work"
+use_home
 
 # Does what systemd would do with the unit.
 systemctl() {
@@ -39,20 +29,10 @@ systemctl() {
     start | enable)
       local command
       read -ra command <<< "$(sed -n 's|^ExecStart=/usr/bin/||p' "$unit")"
-      setpriv --reuid hodei --regid hodei --clear-groups "${command[@]}" > /run/out 2>> /run/log &
-      node=$!
-      eventually grep -qx ready /run/out
+      start_ready node setpriv --reuid hodei --regid hodei --clear-groups "${command[@]}"
       ;;
-    stop) kill "$node" && wait "$node" && : > /run/out ;;
+    stop) kill "${pid[node]}" && finish node ;;
   esac
-}
-
-eventually() {
-  local deadline=$((SECONDS + 60))
-  until "$@" > /dev/null 2>&1; do
-    ((SECONDS < deadline)) || die "timed out: $*; $(tail -n 5 /run/log)"
-    sleep 0.2
-  done
 }
 
 # printed PAGE TEXT: the first block, or else the first span of code, that contains the text.
@@ -72,7 +52,7 @@ follow() { eval "$(printed "$@")"; }
 # These only show what would be lost, and say so with exit code 2.
 preview() {
   (follow "$@") > /run/said 2>&1 && die "$1: the command did not ask for confirmation"
-  grep -q -- --accept-data-loss /run/said || die "$1: $(cat /run/said)"
+  expect_in "$1" --accept-data-loss "$(cat /run/said)"
 }
 
 eval "$(printed deploy/systemd/README.md useradd | grep -v 'target/release\|/etc/systemd')"
@@ -99,9 +79,9 @@ hodei-node job get "$job" > /dev/null
 
 say "a rehearsal"
 hodei-node backup now > /dev/null
-eval "$(printed docs/restore.md --as-copy | sed 's|/tmp/copy|/run/copy|; $s|$| > /run/copy.out 2>> /run/log \&|')"
+eval "$(printed docs/restore.md --as-copy | sed 's|/tmp/copy|/run/copy|; $s|$| > copy.log 2>\&1 \&|')"
 copy=(hodei-node --server 127.0.0.1:50061 --identity /run/copy/admin)
-eventually "${copy[@]}" job get "$job"
+wait_for "the copy" "${copy[@]}" job get "$job"
 ! "${copy[@]}" backup now 2> /dev/null || die "the copy makes backups"
 ! hodei-node --server 127.0.0.1:50061 --request-timeout 2s job list 2> /dev/null || die "the copy accepts an identity of the original"
 kill $!
@@ -113,7 +93,7 @@ unset HODEI_SERVER HODEI_IDENTITY
 preview docs/restore.md 'install -m 400'
 follow docs/restore.md 'rm /run/operator.key'
 follow docs/restore.md 'systemctl start'
-[[ $(hodei-node doctor -o quiet || true) == *held_since_restore* ]] || die "doctor does not report the held job"
+expect_in "the findings" held_since_restore "$(hodei-node doctor -o quiet || true)"
 follow docs/restore.md 'job release --restored '
 
 say "a share that is not mounted"

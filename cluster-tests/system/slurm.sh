@@ -1,22 +1,17 @@
 #!/usr/bin/env bash
 # Tests deploy/providers/slurm on a real Slurm, which it starts on this machine. Needs root, and takes about ten minutes.
 #
-# usage: cluster-tests/system/slurm.sh [STEP…]     steps: see the last lines
+# usage: cluster-tests/system/slurm.sh [STEP…]     steps: see the last line
 #
-# HODEI_BIN_DIR: use the binaries in this directory instead of building them.
 # HODEI_PROVIDER_TESTS: the built test binary `providers`, instead of building it.
-# HODEI_TEST_PORT: the first of ten ports; default: random.
-# shellcheck disable=SC2154,SC2034 # variables shared with provider-test-lib.sh
-set -euo pipefail
-cd "$(dirname "$0")/../.."
-. scripts/lib.sh
-. cluster-tests/system/harness.sh
+. "$(dirname "$0")/harness.sh"
+. cluster-tests/system/provider/lib.sh
 . cluster-tests/system/slurm/slurm.sh
 
-stop_engine() { slurm_stop; }
 prepare slurm
 need_all wget:wget pgrep:procps
 slurm_install
+defer slurm_stop
 slurm_start "$work/slurm" $((port + 1)) accounting
 readonly scratch=$work/slurm/tmp
 config="scratch=$scratch"
@@ -31,22 +26,22 @@ limit() { sacctmgr --immediate modify "$@" > /dev/null; }
 nothing_is_left() { slurm_is_empty && [[ -z $(find "$scratch" "$work/home/.hodei-slurm" -mindepth 1 -name 'hodei*') ]]; }
 
 test_requests() {
-  expect "a short option" 'refused: config: -p: *--partition=gpu' "$(config='-p main' create a)"
-  expect "an array" 'refused: config: --array *' "$(config=--array=1-3 create a)"
-  expect "an abbreviation" 'refused: config: --arr *' "$(config=--arr=1-3 create a)"
-  expect "a partition" 'refused: sbatch: invalid partition*' "$(config=--partition=none create a)"
-  expect "an account" 'not_allowed: sbatch: *Invalid account*' "$(config=--account=none create a)"
-  expect "a directory" 'refused: *dir=PATH*' "$(config=dir=/proc/none create a)"
-  expect "an image" 'image_denied: *debian*' "$(create a 'image: "debian"')"
-  expect "no agent" 'wrong_architecture: *' "$(create a 'bootstrap: null')"
-  expect "memory" 'unschedulable: sbatch: Memory*' "$(create huge 'memory_bytes: 1e12')"
-  expect "the same again" '*"failure": "unschedulable"*' "$(create huge 'memory_bytes: 1e12')"
-  expect "GPUs" 'unschedulable: *' "$(create a 'gpus: 1')"
-  expect "CPUs" 'unschedulable: *4 CPUs*' "$(config=--cpus-per-task=2 create a 'cpu_millis: 4000')"
+  expect_like "a short option" 'refused: config: -p: *--partition=gpu' "$(config='-p main' create a)"
+  expect_like "an array" 'refused: config: --array *' "$(config=--array=1-3 create a)"
+  expect_like "an abbreviation" 'refused: config: --arr *' "$(config=--arr=1-3 create a)"
+  expect_like "a partition" 'refused: sbatch: invalid partition*' "$(config=--partition=none create a)"
+  expect_like "an account" 'not_allowed: sbatch: *Invalid account*' "$(config=--account=none create a)"
+  expect_like "a directory" 'refused: *dir=PATH*' "$(config=dir=/proc/none create a)"
+  expect_like "an image" 'image_denied: *debian*' "$(create a 'image: "debian"')"
+  expect_like "no agent" 'wrong_architecture: *' "$(create a 'bootstrap: null')"
+  expect_like "memory" 'unschedulable: sbatch: Memory*' "$(create huge 'memory_bytes: 1e12')"
+  expect_like "the same again" '*"failure": "unschedulable"*' "$(create huge 'memory_bytes: 1e12')"
+  expect_like "GPUs" 'unschedulable: *' "$(create a 'gpus: 1')"
+  expect_like "CPUs" 'unschedulable: *4 CPUs*' "$(config=--cpus-per-task=2 create a 'cpu_millis: 4000')"
   config='--partition=short --time=10' create long > /dev/null
   wait_for "a time above the limit" has long '.failure == "unschedulable" and (.message | contains("PartitionTimeLimit"))'
   config=--hold create held > /dev/null
-  expect "a held job" 'created *JobHeldUser*' "$(state held '"\(.phase) \(.message)"')"
+  expect_like "a held job" 'created *JobHeldUser*' "$(state held '"\(.phase) \(.message)"')"
   destroy huge long held
   nothing_is_left || die "destroy has left something"
 }
@@ -57,13 +52,13 @@ test_allocation() {
   config="$config --partition=short --time=60 --time-min=2 --cpus-per-task=6 --mem-per-cpu=100" create large 'cpu_millis: 2000' > /dev/null
   wait_for "the small allocation" runs small
   wait_for "the large allocation" runs large
-  expect "what was asked for" '2 1024 0 [56]??s  ' "$(state small '.output[0]')"
-  expect "what Slurm has granted" '6 600 0 [123]??s  --capacity 3' "$(state large '.output[0]')"
-  expect "requeueing" '*Requeue=0*' "$(scontrol show job "$(number small)")"
-  expect "a filter in the environment" true "$(SQUEUE_PARTITION=short state small '.phase == "running"')"
+  expect_like "what was asked for" '2 1024 0 [56]??s  ' "$(state small '.output[0]')"
+  expect_like "what Slurm has granted" '6 600 0 [123]??s  --capacity 3' "$(state large '.output[0]')"
+  expect_like "requeueing" '*Requeue=0*' "$(scontrol show job "$(number small)")"
+  expect_like "a filter in the environment" true "$(SQUEUE_PARTITION=short state small '.phase == "running"')"
   job=$(number small) name=$(state small '.id | split(":")[0]')
   scontrol update job "$job" JobName=mine
-  expect "a renamed allocation" running "$(state small .phase)"
+  expect_like "a renamed allocation" running "$(state small .phase)"
   scontrol update job "$job" "JobName=$name"
   destroy small large
 }
@@ -75,7 +70,7 @@ test_signals() {
   scancel --batch --signal USR1 "$(number warned)"
   wait_for "a warning to stop the agent" has warned '.exit_code == 9'
   wait_for "the end of the batch script" has alone '.message | contains("FAILED")'
-  expect "an end without proof" 'exited null' "$(state alone '"\(.phase) \(.exit_code)"')"
+  expect_like "an end without proof" 'exited null' "$(state alone '"\(.phase) \(.exit_code)"')"
   destroy warned alone
   # The killed script has not removed its directory.
   rm -r "$scratch"/hodei.*
@@ -88,7 +83,7 @@ test_secrecy() {
   unwrap sbatch
   wait_for "the allocation" runs secret
   job=$(number secret)
-  expect "the owner's view" "*$token*" "$("${user[@]}" scontrol write batch_script "$job" -)"
+  expect_like "the owner's view" "*$token*" "$("${user[@]}" scontrol write batch_script "$job" -)"
   {
     cat "$work/home/sbatch" /proc/[0-9]*/cmdline
     "${other[@]}" sh -c "scontrol -d show job $job; scontrol write batch_script $job -; squeue -o %all; sacct -a -j $job -o ALL -P
@@ -102,13 +97,13 @@ test_secrecy() {
 test_lost_answer() {
   wrap sbatch '/usr/bin/sbatch "$@" > /dev/null
     echo "sbatch: error: Batch job submission failed: Socket timed out on send/recv operation" >&2; exit 1'
-  expect "sbatch times out" '{"id": *' "$(create timeout)"
+  expect_like "sbatch times out" '{"id": *' "$(create timeout)"
   wrap sbatch '/usr/bin/sbatch "$@"; kill -KILL $PPID'
   ! create killed > /dev/null 2>&1 || die "the provider was not killed"
   unwrap sbatch
   create timeout > /dev/null
   create killed > /dev/null
-  expect "allocations" 2 "$(squeue --noheader | wc -l)"
+  expect_like "allocations" 2 "$(squeue --noheader | wc -l)"
   destroy timeout killed
 }
 
@@ -116,7 +111,7 @@ test_limits() {
   bootstrap=$ready create first > /dev/null
   wait_for "the allocation" runs first
   limit user nobody set MaxSubmitJobs=1
-  expect "the association's limit" 'quota: *AssocMaxSubmitJobLimit*' "$(create second)"
+  expect_like "the association's limit" 'quota: *AssocMaxSubmitJobLimit*' "$(create second)"
   limit user nobody set MaxSubmitJobs=-1
   limit qos normal set MaxJobsPerUser=1 MaxTRESPerJob=cpu=4
   create second > /dev/null
@@ -125,7 +120,7 @@ test_limits() {
   create wide 'cpu_millis: 8000' > /dev/null
   wait_for "a limit that stays" has wide '.failure == "unschedulable"'
   limit qos normal set Flags=DenyOnLimit
-  expect "a limit at submission" 'unschedulable: *QOSMaxCpuPerJobLimit*' "$(create denied 'cpu_millis: 8000')"
+  expect_like "a limit at submission" 'unschedulable: *QOSMaxCpuPerJobLimit*' "$(create denied 'cpu_millis: 8000')"
   limit qos normal set MaxJobsPerUser=-1 MaxTRESPerJob=cpu=-1 Flags-=DenyOnLimit
   destroy wide
 }
@@ -139,17 +134,17 @@ test_forgotten() {
   wait_for "squeue to forget" eval "! squeue --noheader --states all --format %A | grep -x $job"
   wait_for "sacct's exit code" has old '.exit_code == 7 and .output == ["broken"]'
   wrap sacct 'echo "Slurm accounting storage is disabled" >&2; exit 1'
-  expect "without accounting" 'exited null' "$(state old '"\(.phase) \(.exit_code)"')"
-  expect "a repeated create" "*:$job\"*exited*" "$(create old)"
+  expect_like "without accounting" 'exited null' "$(state old '"\(.phase) \(.exit_code)"')"
+  expect_like "a repeated create" "*:$job\"*exited*" "$(create old)"
   unwrap sacct
   destroy old
-  expect "after destroy" null "$(state old .)"
+  expect_like "after destroy" null "$(state old .)"
   sed -i 's/^MinJobAge=.*/MinJobAge=300/' "$SLURM_CONF"
   scontrol reconfigure
 }
 
 test_outage() {
-  local id verb calls=()
+  local id verb call calls=()
   id=$(bootstrap=$ready create kept | jq .id)
   wait_for "the allocation" runs kept
   slurm_kill slurmctld
@@ -157,8 +152,8 @@ test_outage() {
     call "$verb" "{worker: \"kept\", id: $id}" > "$work/$verb" &
     calls+=($!)
   done
-  for pid in "${calls[@]}"; do ! wait "$pid" || die "a call succeeded without a controller"; done
-  for verb in create status list stop destroy; do expect "$verb without a controller" 'unreachable: *' "$(cat "$work/$verb")"; done
+  for call in "${calls[@]}"; do ! wait "$call" || die "a call succeeded without a controller"; done
+  for verb in create status list stop destroy; do expect_like "$verb without a controller" 'unreachable: *' "$(cat "$work/$verb")"; done
   slurm_daemon slurmctld -D
   wait_for "the same allocation" has kept ".id == $id and .phase == \"running\""
   destroy kept
@@ -169,7 +164,7 @@ test_full_partition() {
   local blocker job
   cp --recursive --symbolic-link /usr/bin "$work/without-curl"
   rm "$work/without-curl/curl"
-  start_node "$config --export=PATH=$work/without-curl" --max 2 --idle 1s
+  start_pool "$config --export=PATH=$work/without-curl" --max 2 --idle 1s
   blocker=$("${user[@]}" sbatch --parsable --exclusive --output /dev/null --wrap 'sleep 1000')
   job=$(hodei job submit --output quiet -- true)
   wait_for "Slurm's reason" explains "$job" 'PENDING (Resources)'
@@ -184,7 +179,7 @@ test_full_partition() {
 
 # An administrator cancels the allocation, and then shortens the time limit of the next one, which its agent does not learn.
 test_taken_away() {
-  start_node "$config --time=60" --max 1 --fixed-size --cpu 2 --memory 1GiB --idle 1s
+  start_pool "$config --time=60" --max 1 --fixed-size --cpu 2 --memory 1GiB --idle 1s
   submit_array 2 "[ -e $work/finish ] || sleep 1000; true"
   wait_for "the first attempts" has_started 2
   scancel --user nobody
@@ -201,7 +196,7 @@ test_taken_away() {
 test_killed_agent() {
   local job ours
   wrap curl 'sleep 20; exec /usr/bin/curl "$@"'
-  start_node "$config --time=5" --max 2 --fixed-size --cpu 1 --memory 1GiB --idle 1s
+  start_pool "$config --time=5" --max 2 --fixed-size --cpu 1 --memory 1GiB --idle 1s
   install -m 666 /dev/null "$work/started"
   job=$(hodei job submit --output quiet -- flock --nonblock "$work/started" \
     sh -c "echo \$HODEI_ATTEMPT >> $work/started; [ \$HODEI_ATTEMPT != 1 ] || sleep 1000")
@@ -217,13 +212,11 @@ test_killed_agent() {
 test_proof() {
   local before
   before=$(sacct --allusers --allocations --noheader | wc -l)
-  start_node "$config --time=1" --max 3 --fixed-size --cpu 4 --memory 1GiB --idle 1s
+  start_pool "$config --time=1" --max 3 --fixed-size --cpu 4 --memory 1GiB --idle 1s
   submit_array 200 'sleep $((HODEI_TASK_ID % 10 ? 5 : 25))'
   expect_array 200
   wait_for "the end of all allocations" nothing_is_left
   say "200 tasks, $(wc -l < "$work/started") attempts, $(($(sacct --allusers --allocations --noheader | wc -l) - before)) allocations"
 }
 
-(($# > 0)) ||
-  set -- suite requests allocation signals secrecy lost_answer limits forgotten outage full_partition taken_away killed_agent proof
-run_steps "$@"
+run_steps suite requests allocation signals secrecy lost_answer limits forgotten outage full_partition taken_away killed_agent proof

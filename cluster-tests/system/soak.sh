@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs clusters under random faults for some hours and judges everything that happened.
+# Runs clusters under random faults for some hours and judges everything that happened. Without arguments: one run.
 #
 #   cluster-tests/system/soak.sh --hours 2 [--seed S] [--nodes 3|5] [--faults N] [--keep DIR] [--forget-valid]
 #   cluster-tests/system/soak.sh --points [--seed S]        a process dies at each named place in the code
@@ -15,16 +15,13 @@
 #
 #   cargo run -p cluster-tests --bin recheck -- DIR/seed-N                 judges one again
 #   cargo run -p cluster-tests --bin recheck -- --report TO DIR/seed-*     judges all again, and writes their report anew
-#   cluster-tests/system/soak.sh --plan DIR/seed-N/plan.json                            runs its faults again, into DIR/seed-N-again
+#   cluster-tests/system/soak.sh --plan DIR/seed-N/plan.json               runs its faults again, into DIR/seed-N-again
 #
 # Needs root. Exits non-zero if any run was not valid. `--list` names all kinds of fault, `--help` the arguments of runs.
-set -euo pipefail
-cd "$(dirname "$0")/../.."
-. scripts/lib.sh
+. "$(dirname "$0")/harness.sh"
 
 need_rust
-log=$(mktemp)
-trap 'rm -f "$log"' EXIT
+readonly log=$work/output
 
 # counted COMMAND…: runs it, and ends with what it counted beside what is wanted.
 counted() {
@@ -63,7 +60,8 @@ power() {
   [[ $# == 0 || $# == 2 && $1 == --cuts && $2 =~ ^[0-9]+$ ]] || die "usage: cluster-tests/system/soak.sh --power [--cuts N]"
   [[ $# == 0 ]] || cuts=$2
   export HODEI_POWER_CUTS=$cuts
-  counted cargo test --locked -p hodei-raft --test raft -- storage_faults::nothing_acknowledged_is_lost_by_a_power_cut --exact --nocapture
+  counted cargo test --locked --workspace --test raft -- storage_faults::nothing_acknowledged_is_lost_by_a_power_cut \
+    --exact --include-ignored --nocapture
 }
 
 if [[ ${1-} == --simulation ]]; then
@@ -73,9 +71,9 @@ fi
 
 # The program of runs says itself what is bad usage, before the binaries are built. The same packages as
 # below, so that what they have in common is built once.
-soak=${CARGO_TARGET_DIR:-target}/debug/soak
+soak=$target/debug/soak
 if [[ ${1-} != --power ]]; then
-  cargo build --quiet --locked --workspace --bin soak
+  cargo build --quiet --locked --workspace --bin soak --test released
   for argument in "$@"; do
     case $argument in
       --list | --help | -h) "$soak" "$argument" && exit 0 || exit ;;
@@ -84,22 +82,19 @@ if [[ ${1-} != --power ]]; then
   "$soak" --check "$@" || exit
 fi
 
-need mkfs.ext4 e2fsprogs
-need mount mount
-need ip iproute2
-need_library libfaketime
-[[ $(id -u) == 0 ]] || die "creating networks and disks needs root"
+need_root "to create networks and disks"
+need_all mkfs.ext4:e2fsprogs mount:mount ip:iproute2 :libfaketime
 
 if [[ ${1-} == --power ]]; then
   shift
   power "$@"
 fi
 
-keep=(--keep "$PWD/target/soak")
+keep=(--keep "$target/soak")
 for argument in "$@"; do
   [[ $argument != --keep && $argument != --keep=* ]] || keep=()
 done
 
 # Built with checks of arithmetic and debug assertions, which are faults to be found, too.
-cargo build --locked --workspace --bins
+build_workspace
 counted "$soak" "${keep[@]}" "$@"

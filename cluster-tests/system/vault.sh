@@ -2,78 +2,25 @@
 # Follows docs/vault.md with three nodes and a real Vault on loopback: both versions of KV, errors, an array, a rotation of the CA,
 # and a Vault that is sealed for six hours of the nodes' clocks. Takes two minutes.
 #
-# HODEI_BIN_DIR: a folder with hodei-node and hodei-agent, if it is not target/debug.
 # Without `vault` in PATH, micromamba installs it from conda-forge into target/vault.
-set -euo pipefail
-cd "$(dirname "$0")/../.."
-. scripts/lib.sh
+. "$(dirname "$0")/harness.sh"
 
-repository=$PWD
-bin=$(realpath -m "${HODEI_BIN_DIR:-target/debug}")
-[[ -x $bin/hodei-node && -x $bin/hodei-agent ]] || die "no hodei-node and hodei-agent in $bin: run \`cargo build --bins\`"
 need_all jq:jq openssl:openssl python3:python3 :libfaketime
-PATH=$bin:$PATH:$PWD/target/vault/bin
-if ! command -v vault > /dev/null; then
-  command -v micromamba > /dev/null || die "missing: install vault, or micromamba"
-  micromamba create --quiet --yes --prefix "$PWD/target/vault" --channel conda-forge vault
-fi
-
-work=$(mktemp -d)
-declare -A pid
-cleanup() {
-  local status=$?
-  ((status == 0)) || tail -n 10 "$work"/*.log "$work"/hodei/*.log >&2 || true
-  # The agent stops first, because it reports to a node.
-  [[ -z ${pid[hodei/agent]:-} ]] || stop hodei/agent TERM
-  for name in "${!pid[@]}"; do stop "$name" KILL; done
-  rm -rf "$work"
-}
-trap cleanup EXIT
-trap 'exit 130' INT TERM
+need_conda vault "$target/vault" vault
+need_programs
+use_home
 cd "$work"
-# Everything that Hodei writes is below hodei/.
-mkdir -p hodei/tmp
+# Everything that Hodei writes is below home/, or in the logs of its processes.
+mkdir home/tmp
 
-for name in $(compgen -e HODEI_ || true) $(compgen -e VAULT_ || true); do unset "$name"; done
-readonly port=$((20000 + RANDOM % 10000)) tasks=60 password=correct-horse-$RANDOM$RANDOM
-readonly servers=127.0.0.1:$port,127.0.0.2:$port,127.0.0.3:$port
-export HOME=$work/hodei XDG_CONFIG_HOME=$work/hodei/.config TMPDIR=$work/hodei/tmp NO_PROXY='*' no_proxy='*'
+unset_variables VAULT_
+readonly tasks=60 password=correct-horse-$RANDOM$RANDOM
+export TMPDIR=$HOME/tmp NO_PROXY='*' no_proxy='*'
 export HODEI_SECRET_SOURCES_DIR=$work/sources HODEI_PROVIDERS_DIR=$work/providers
 export VAULT_ADDR=https://127.0.0.1:$((port + 1)) VAULT_CACERT=$work/vault.pem
 
-# start NAME COMMAND…, stop NAME SIGNAL
-start() {
-  "${@:2}" > "$1.log" 2>&1 &
-  pid[$1]=$!
-}
-stop() {
-  { kill "-$2" "${pid[$1]}" && wait "${pid[$1]}"; } 2> /dev/null || true
-  unset "pid[$1]"
-}
-
-# wait_for WHAT COMMAND…: repeats the command until it succeeds, for three minutes at most.
-wait_for() {
-  local deadline=$((SECONDS + 180))
-  until "${@:2}" > /dev/null 2>&1; do
-    ((SECONDS < deadline)) || die "timed out waiting for $1"
-    sleep 0.3
-  done
-}
-
-# expect WHAT WANTED GOT, expect_in WHAT PART GOT
-expect() { [[ $2 == "$3" ]] || die "$1: expected '$2', got '$3'"; }
-expect_in() { [[ $3 == *"$2"* ]] || die "$1: expected '$2' in '$3'"; }
-
-# The wall clock of a node is so many hours ahead.
-hours=0
-# start_node NUMBER VERB…
-start_node() {
-  start "hodei/node$1" env "LD_PRELOAD=$(dpkg -L libfaketime | grep '/libfaketime.so.1$')" "FAKETIME=+${hours}h" \
-    FAKETIME_DONT_FAKE_MONOTONIC=1 hodei-node "${@:2}" --data-dir "$work/hodei/node$1" --listen "127.0.0.$1:$port" --http off
-  wait_for "node $1" grep -qx ready "hodei/node$1.log"
-}
-hodei() { hodei-node --server "$servers" --request-timeout 60s "$@"; }
-token() { hodei token create --role "$1" --output quiet; }
+# set_clock HOURS: the wall clock of the nodes that start from now on is so far ahead.
+set_clock() { launcher=(env "LD_PRELOAD=$(dpkg -L libfaketime | grep '/libfaketime.so.1$')" "FAKETIME=+$1h" FAKETIME_DONT_FAKE_MONOTONIC=1); }
 field() { hodei job get "$1" --output json | jq -r "$2"; }
 # submit SECRET [OPTION…]: a job that prints the hash of the secret, and the secret.
 # shellcheck disable=SC2016
@@ -120,9 +67,8 @@ vault kv put kv/db password="$password" > /dev/null
 vault kv put secret/db password=old-style-password > /dev/null
 vault kv put secret/private password=not-for-hodei > /dev/null
 
-start_node 1 init
-for number in 2 3; do start_node "$number" join "127.0.0.1:$port" --token "$(token node)"; done
-start hodei/agent hodei-agent --server "$servers" --token "$(token agent)" --data-dir "$work/hodei/agent" --capacity 20
+start_cluster
+start_agent agent --capacity 20
 
 say "==> the setup"
 vault policy write hodei - > /dev/null << END
@@ -143,7 +89,7 @@ wait_for "the source to work on all nodes" has_no_finding
 expect "warnings" "" "$(link first 'kv/data/db?version=1#password')$(link old 'secret/db#password')"
 expect_value "an earlier version" "$(submit first)" first-password
 expect_value "KV version 1" "$(submit old)" old-style-password
-as_admin=$(jq -n --arg dir "$work/hodei/node1/admin" '{certificate_file: "\($dir)/cert.pem", key_file: "\($dir)/key.pem"}')
+as_admin=$(jq -n --arg dir "$work/home/node1/admin" '{certificate_file: "\($dir)/cert.pem", key_file: "\($dir)/key.pem"}')
 expect_admin_refused() { expect_in "an administrator's certificate" "cannot log in" "$(sources/vault check <<< "$as_admin" 2>&1 || true)"; }
 expect_admin_refused
 
@@ -210,7 +156,7 @@ hodei ca add > /dev/null
 trust
 expect_admin_refused
 wait_for "the new CA to be used" hodei ca use 2
-has_chains() { for number in 1 2 3; do (($(grep -c BEGIN "hodei/node$number/pki/node.pem") > 2)) || return 1; done; }
+has_chains() { for number in 1 2 3; do (($(grep -c BEGIN "home/node$number/pki/node.pem") > 2)) || return 1; done; }
 wait_for "certificates of the new CA" has_chains
 expect_value "with both CAs" "$(submit db/password)" "$password"
 wait_for "the old CA to be removed" hodei ca remove 1 --force
@@ -228,8 +174,9 @@ wait_for "the job to wait" is_blocked "$job"
 wait_for "the other job to wait" is_blocked "$late"
 # The cluster's time follows the wall clock only at an election.
 for hours in 2 4 6; do
+  set_clock "$hours"
   for number in 1 2 3; do
-    stop "hodei/node$number" TERM
+    stop "node$number"
     start_node "$number" run
   done
   hodei job run -- true 2> /dev/null || die "a job without secrets has failed"
@@ -247,8 +194,7 @@ waited=$(($(date -d "$(field "$job" .started_at)" +%s) - $(date -d "$(field "$jo
 ((waited > 5 * 3600)) || die "the job has waited only $waited s"
 
 say "==> no value and no token on a disk"
-stop hodei/agent TERM
-for number in 1 2 3; do stop "hodei/node$number" TERM; done
-grep -rqa 'kv/data/db#password' hodei/node1 || die "the search does not find the link"
-expect "files with a value or a token" "" "$(grep -rlaE "$password|old-style-password|cloud-key|registry-password|(hv)?[sb]\.AAAAA|hvs\." hodei sources || true)"
-say "Vault has passed"
+stop agent
+for number in 1 2 3; do stop "node$number"; done
+grep -rqa 'kv/data/db#password' home/node1 || die "the search does not find the link"
+expect "files with a value or a token" "" "$(grep -rlaE "$password|old-style-password|cloud-key|registry-password|(hv)?[sb]\.AAAAA|hvs\." home node?.log agent.log sources || true)"

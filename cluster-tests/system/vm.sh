@@ -11,23 +11,19 @@
 # HODEI_BIN_DIR: use the binaries in this directory instead of building them. HODEI_VM_CACHE: where the image of the
 # system is kept between runs (default: vm in the target directory). Needs root and, once, a Debian mirror. Without KVM the
 # machine is emulated, which is many times slower.
-set -euo pipefail
-cd "$(dirname "$0")/../.."
-. scripts/lib.sh
+. "$(dirname "$0")/harness.sh"
 
 readonly suite=bookworm mirror=${HODEI_VM_MIRROR:-http://deb.debian.org/debian}
 readonly packages=systemd-sysv,dbus,linux-image-cloud-amd64,iproute2,jq
-target=${CARGO_TARGET_DIR:-$PWD/target}
 cache=${HODEI_VM_CACHE:-$target/vm}
-keep=no
 for argument in "$@"; do
   case $argument in
-    --keep) keep=yes ;;
+    --keep) keep_work=yes ;;
     *) die "unknown argument $argument; usage: cluster-tests/system/vm.sh [--keep]" ;;
   esac
 done
 
-[[ $(id -u) == 0 ]] || die "needs root, to build a system image"
+need_root "to build a system image"
 # A /dev/kvm that is not the processor's own runs only kernels that were made for it.
 if [[ -w /dev/kvm ]] && compgen -G '/sys/module/kvm_[ia]*' > /dev/null; then
   processor=(-accel kvm -cpu host) patience=1
@@ -42,27 +38,13 @@ need debootstrap debootstrap
 need mkfs.ext4 e2fsprogs
 need strip binutils
 
-work=$(mktemp -d "${TMPDIR:-/tmp}/hodei-vm.XXXXXX")
 readonly results=$work/results # of checks from outside; there from the first boot on
-machine="" # the process that has to end with this one
-cleanup() {
-  local status=$?
-  trap - EXIT
-  trap '' INT TERM
-  [[ -z $machine ]] || kill -KILL "$machine" 2> /dev/null || true
-  wait 2> /dev/null || true
-  [[ ! -f $results ]] || count
-  if [[ $keep == yes ]]; then say "left in $work"; else rm -rf "$work"; fi
-  exit "$status"
+report() {
+  stop machine KILL
+  [[ $keep_work == no ]] || say "left in $work"
+  [[ ! -f $results ]] || say "$(said_lines 'PASS ') passed, $(said_lines 'FAIL ') failed"
 }
-# What was found so far, in the last line.
-count() {
-  local good bad
-  good=$(said_lines 'PASS ') bad=$(said_lines 'FAIL ')
-  say "$good passed, $bad failed"
-}
-trap cleanup EXIT
-trap 'exit 130' INT TERM
+defer report
 
 # --- the system ------------------------------------------------------------------------------------------------------
 
@@ -71,11 +53,9 @@ make_image() {
   local root=$work/root into=$work/image
   say "building the system image (once)"
   # What it mounts and starts ends with it, also when this is interrupted.
-  unshare --mount --pid --fork --kill-child --mount-proc \
-    debootstrap --variant=minbase --include="$packages" "$suite" "$root" "$mirror" > "$work/debootstrap.log" 2>&1 &
-  machine=$!
-  wait "$machine" || { tail -n 5 "$work/debootstrap.log" >&2; die "debootstrap failed"; }
-  machine=""
+  start debootstrap unshare --mount --pid --fork --kill-child --mount-proc \
+    debootstrap --variant=minbase --include="$packages" "$suite" "$root" "$mirror"
+  finish debootstrap || die "debootstrap failed"
   echo vm > "$root/etc/hostname"
   printf '127.0.0.1 localhost\n10.77.0.10 vm\n' > "$root/etc/hosts"
   printf '[Match]\nName=en* eth*\n[Network]\nAddress=10.77.0.10/24\nGateway=10.77.0.1\n' > "$root/etc/systemd/network/lan.network"
@@ -111,19 +91,12 @@ image=$cache/$suite-$({ declare -f make_image; say "$packages"; } | sha256sum | 
 
 # --- the product -----------------------------------------------------------------------------------------------------
 
-if [[ -n ${HODEI_BIN_DIR:-} ]]; then
-  bin=$HODEI_BIN_DIR
-else
-  say "building"
-  scripts/build.sh
-  bin=$target/release
-fi
-[[ -x $bin/hodei-node && -x $bin/hodei-agent ]] || die "no hodei-node and hodei-agent in $bin"
+build_programs release
 
 # As the instructions expect it to lie: target/release beside deploy.
 mkdir -p "$work/tree/target/release"
 for binary in hodei-node hodei-agent; do strip -o "$work/tree/target/release/$binary" "$bin/$binary"; done
-cp -r deploy scripts "$work/tree"
+cp -r --parents deploy scripts cluster-tests/system/vm "$work/tree"
 tar -c -f "$work/product" -C "$work/tree" .
 qemu-img create -q -f qcow2 -F raw -b "$image/system" "$work/disk"
 
@@ -131,23 +104,21 @@ qemu-img create -q -f qcow2 -F raw -b "$image/system" "$work/disk"
 
 touch "$results"
 
-# start PHASE: boots. Killing qemu loses what the machine's kernel had not written yet, and of what it had written and not
+# boot PHASE: killing qemu loses what the machine's kernel had not written yet, and of what it had written and not
 # flushed at least what lies where nothing was before.
-start() {
-  qemu-system-x86_64 "${processor[@]}" -smp 2 -m 2560 -nographic -no-reboot -nodefaults \
+boot() {
+  start machine qemu-system-x86_64 "${processor[@]}" -smp 2 -m 2560 -nographic -no-reboot -nodefaults \
     -kernel "$image/kernel" -initrd "$image/initrd" -append "root=/dev/vda rw console=ttyS0 quiet hodei.phase=$1 hodei.patience=$patience" \
     -drive "file=$work/disk,format=qcow2,if=virtio,cache=writeback" \
     -drive "file=$work/product,format=raw,if=virtio,readonly=on" \
     -netdev user,id=lan,net=10.77.0.0/24,restrict=on -device virtio-net-pci,netdev=lan \
-    -serial "file:$work/console.$1" -serial "file:$work/said.$1" < /dev/null > "$work/qemu.$1" 2>&1 &
-  machine=$!
+    -serial "file:$work/console.$1" -serial "file:$work/said.$1"
   limit=$((SECONDS + silence))
 }
 
 # Everything that was said so far, in lines that are complete.
 said() { sed -sn 's/\r$//p' "$work"/said.* 2> /dev/null || true; }
 said_lines() { { said && cat "$results"; } | grep -c "^$1" || true; }
-runs() { kill -0 "$machine" 2> /dev/null; }
 
 # until_it COMMAND…: waits, and shows the results meanwhile.
 until_it() {
@@ -170,26 +141,24 @@ show() {
 }
 
 has_said() {
-  runs || grep -qs "^$1" <(said) || { tail -n 20 "$work"/console.* >&2; die "the machine exited before it reported $1"; }
+  ! has_exited machine || grep -qs "^$1" <(said) || { tail -n 20 "$work"/console.* >&2; die "the machine exited before it reported $1"; }
   grep -qs "^$1" <(said)
 }
-has_ended() { ! runs; }
 acknowledged() { (($(said_lines 'ACK ') >= $1)); }
 
 # result PASS|FAIL WHAT…: of a check from outside.
 result() { say "$*" | tee -a "$results"; }
 
 say "booting: install, and break what can be broken inside"
-start 1
+boot 1
 until_it has_said CUT
 before=$(said_lines 'ACK ')
 until_it acknowledged $((before + 50))
-kill -KILL "$machine"
-wait "$machine" 2> /dev/null || true
+stop machine KILL
 said | sed -n 's/^ACK //p' | sort -u > "$work/acknowledged"
 say "power lost with $(wc -l < "$work/acknowledged") jobs acknowledged; booting again"
 
-start 2
+boot 2
 until_it has_said LISTED-ALL
 ((before > 0)) || die "nothing was acknowledged before the cut"
 said | sed -n 's/^LISTED //p' | sort -u > "$work/listed"
@@ -200,18 +169,18 @@ else
   result FAIL "after the power cut: $lost acknowledged jobs are lost"
 fi
 until_it has_said REBOOT
-until_it has_ended
+until_it has_exited machine
 say "rebooted; booting again"
-start 3
+boot 3
 until_it has_said RESET
-until_it has_ended
+until_it has_exited machine
 say "reset; booting with another address"
-start 4
+boot 4
 until_it has_said DONE
-until_it has_ended
-machine=""
+until_it has_exited machine
+finish machine || true
 
 if (($(said_lines 'FAIL ') > 0)); then
-  keep=yes
+  keep_work=yes
   exit 1
 fi

@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# Checks deploy/alerts/webhook against a server on loopback. Needs python3, curl and jq.
-set -euo pipefail
-cd "$(dirname "$0")/../.."
-exec python3 - <<'END'
+# Checks deploy/alerts/webhook against a server on loopback.
+. "$(dirname "$0")/harness.sh"
+
+need_all python3:python3 curl:curl jq:jq
+python3 - <<'END'
 import http.server, json, os, subprocess, tempfile, threading
 
 received = []

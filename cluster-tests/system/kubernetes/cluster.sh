@@ -1,5 +1,5 @@
 # shellcheck shell=bash disable=SC2154
-# A Kubernetes cluster of one machine. Sourced by checks.sh in new namespaces, with $work as the working directory.
+# A Kubernetes cluster of one machine. Sourced by kubernetes.sh in new namespaces, with $work as the working directory.
 
 readonly machine=10.77.0.1 api_service=10.78.0.1 registry=127.0.0.1:5000
 # The hash is what `htpasswd -B` makes of the password.
@@ -7,18 +7,6 @@ readonly registry_login='puller:a???~~~>>>b'
 # shellcheck disable=SC2016
 readonly registry_passwords='puller:$2y$05$abcdefghijklmnopqrstuu38ZkS1C.HGryvH1pRHQoJc9TItBhYSK'
 export KUBECONFIG=$work/admin.kubeconfig CONTAINERD_ADDRESS=/run/containerd/containerd.sock
-
-# start NAME COMMAND…: the process ends with the namespace.
-start() { "${@:2}" > "$work/$1.log" 2>&1 < /dev/null & }
-
-# wait_for WHAT COMMAND…: repeats the command until it succeeds, for three minutes at most.
-wait_for() {
-  local deadline=$((SECONDS + 180)) said
-  until said=$("${@:2}" 2>&1); do
-    ((SECONDS < deadline)) || die "timed out waiting for $1: $said"
-    sleep 0.5
-  done
-}
 
 # pretend FILE CONTENT: covers a file in this namespace only.
 pretend() {
@@ -28,7 +16,7 @@ pretend() {
   mount --bind "$copy" "$1"
 }
 
-isolate() {
+prepare_namespaces() {
   local dir setting top
   pretend /etc/resolv.conf "nameserver $machine"$'\nsearch cluster.local'
   # Containerd and the kubelet write to fixed paths below these.
@@ -160,7 +148,7 @@ start_images() {
 }
 
 start_kubernetes() {
-  isolate
+  prepare_namespaces
   start_control_plane
   start_machine
   start_images

@@ -1,0 +1,71 @@
+# shellcheck shell=bash disable=SC2154
+# Shared by slurm.sh and ec2.sh; sourced after harness.sh, never executed. Nodes and providers run as the user `nobody`.
+
+# prepare PROVIDER: copies the programs to $work, where `nobody` can run them.
+prepare() {
+  need_root "to run programs as another user"
+  need_all curl:curl jq:jq setpriv:util-linux /usr/bin/python3:python3
+  need_programs
+  provider=$1 provider_tests=${HODEI_PROVIDER_TESTS:-}
+  chmod 755 "$work"
+  install -d "$work/bin" "$work/providers"
+  install -d -o nobody "$work/home"
+  for program in "$bin"/hodei-{node,agent}; do ln -L "$program" "$work/bin" 2> /dev/null || cp "$program" "$work/bin"; done
+  cp "deploy/providers/$provider" "$work/providers"
+  unset_variables HODEI_ XDG_
+  user=(setpriv --reuid nobody --regid nogroup --clear-groups env --chdir / HOME="$work/home" USER=nobody PATH="$work/bin:/usr/bin:/bin")
+}
+
+# call VERB [JQ_OBJECT]: calls the provider as a node would, with $config. Prints its response or its error.
+call() {
+  jq --null-input --arg config "$config" --arg bootstrap "${bootstrap:-exec sleep 1000}" '{
+    cluster: "c", provider: "p", $config, secret: null, name: "hodei-worker", image: "", architecture: "x86_64", $bootstrap,
+    cpu_millis: 1000, memory_bytes: 1073741824, gpus: 0, storage_bytes: 0, environment: {HODEI_CAPACITY: "1"}
+  } + '"${2:-null}" | "${user[@]}" "$work/providers/$provider" "$1" 2>&1
+}
+# create WORKER [JQ_FIELDS], state WORKER JQ_FILTER, has WORKER JQ_CONDITION, destroy WORKER…
+create() { call create "{worker: \"$1\", ${2:-}}"; }
+state() { call status "{worker: \"$1\"}" | jq --raw-output "$2"; }
+has() { [[ $(state "$1" "$2") == true ]]; }
+destroy() { for worker; do expect "destroy $worker" null "$(call destroy "$(state "$worker" '{id}')")"; done; }
+
+# The suite of all providers, with $config.
+test_suite() {
+  [[ -n $provider_tests ]] || provider_tests=$(test_program providers)
+  printf '#!/bin/sh\nexec %s "$@"\n' "${user[*]@Q} $work/providers/$provider" > "$work/as-user"
+  chmod +x "$work/as-user"
+  HODEI_TEST_PROVIDER=$work/as-user HODEI_TEST_PROVIDER_CONFIG=$config run_ignored "$provider_tests" --exact custom::any_executable
+}
+
+hodei() { "${user[@]}" hodei-node --request-timeout 60s "$@"; }
+
+# start_pool CONFIG POOL_FLAG…: a new cluster with the provider, and its pool.
+start_pool() {
+  stop node KILL
+  # Otherwise it would replace the workers that the cleanup removes.
+  defer stop node KILL
+  rm -rf "$work"/home/{node,.config}
+  start node "${user[@]}" HODEI_PROVIDERS_DIR="$work/providers" \
+    hodei-node init --data-dir "$work/home/node" --listen "127.0.0.1:$port" --http off
+  wait_for "the node" hodei job list
+  hodei provider add "$provider" --kind custom --set "command=$provider" --set address=127.0.0.1 --set "config=$1" > /dev/null
+  hodei pool set pool --provider "$provider" "${@:2}" > /dev/null
+}
+
+explains() { hodei job explain "$1" | grep -F "$2"; }
+
+# submit_array TASKS SCRIPT: sets $array. Its tasks have no retries, so one failure that counts fails the array.
+submit_array() {
+  install -m 666 /dev/null "$work/started"
+  array=$(hodei job submit --output quiet --array "1-$1" --retries 0 --retry-infrastructure 0 -- \
+    sh -c "echo \$HODEI_TASK_ID >> $work/started; $2")
+  defer on_failure hodei job tasks "$array"
+}
+has_started() { (($(wc -l < "$work/started") >= $1)); }
+
+# expect_array TASKS: each task has succeeded, and some were interrupted and ran again.
+expect_array() {
+  hodei job wait --timeout 20m "$array" > /dev/null || die "the array has failed: $(hodei job get "$array")"
+  expect "the tasks that ran" "$(seq "$1")" "$(sort -un "$work/started")"
+  has_started $(($1 + 1)) || die "no task was interrupted"
+}
