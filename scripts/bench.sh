@@ -2,11 +2,11 @@
 # Measures Hodei on this machine beside etcd, HyperQueue, `docker run` and a pipe, and prints tables. `nomad` compares with Nomad,
 # `files` with rsync, `python` with multiprocessing, Dask and Ray; these need root, and are no part of `all`. All systems keep their
 # data on the disk of this repository. `fleet` measures large clusters; it needs 20 GB of memory and 20,000 open files for each process,
-# and is no part of `all` either.
+# and is no part of `all` either. Nor is `page`, which fails if the dashboard's log viewer exceeds its time limits.
 #
-# usage: scripts/bench.sh [all|submit|started|noop|array|print|nomad|failover|images|http|logs|files|backup|python|fleet] [OPTION…]      see --help
+# usage: scripts/bench.sh [all|submit|started|noop|array|print|nomad|failover|images|http|logs|files|backup|python|page|fleet] [OPTION…]      see --help
 #
-# HODEI_BIN_DIR: measure the programs in this directory, with its `bench`, instead of building them. `python` needs no `bench`.
+# HODEI_BIN_DIR: measure the programs in this directory, with its `bench`, instead of building them. `python` and `page` need no `bench`.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib.sh
@@ -27,9 +27,11 @@ if [[ -z ${HODEI_BIN_DIR:-} ]]; then
   need_rust
   # Separately: binaries that are built together with the tests have failpoints.
   cargo build --profile dist --locked -p hodei-node -p hodei-agent -p hodei-fleet
-  [[ $1 == python ]] || cargo build --profile dist --locked -p cluster-tests --bin bench
+  [[ $1 == python || $1 == page ]] || cargo build --profile dist --locked -p cluster-tests --bin bench
   export HODEI_BIN_DIR=$target/dist
 fi
+if [[ $1 == page ]]; then HODEI_PAGE_BENCH=1 exec cluster-tests/system/page.sh log; fi
+
 # The same disk for all systems, and not a RAM disk as /tmp may be.
 export TMPDIR=$target/bench
 mkdir -p "$TMPDIR"

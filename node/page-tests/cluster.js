@@ -12,8 +12,8 @@ export const cluster = { url: given.href.replace(given.hash, ""), key: given.has
 /** The ids of what `fill.js` has made. @type {Record<string, string>} */
 export const things = JSON.parse(process.env.HODEI_THINGS ?? "{}");
 
-/** How long a condition may take on a busy machine, in milliseconds. */
-export const PATIENCE = 60_000;
+/** How long a condition may take on a busy machine, in milliseconds. A page whose stream starts slowly polls for a minute. */
+export const PATIENCE = 180_000;
 
 /**
  * Asks the API, and returns the JSON of the answer. With a body, the method is POST.
@@ -64,6 +64,13 @@ let gates = 0;
 export function gate() {
   const file = join(process.env.HOME ?? "", `gate-${process.pid}-${gates++}`);
   return { wait: `until [ -e '${file}' ]; do sleep 0.1; done`, open: () => writeFileSync(file, "") };
+}
+
+/** A running job that writes as many lines as one screen shows. After half of them, it waits for `resume`. */
+export async function counting(exitCode = 0) {
+  const { wait, open } = gate();
+  const job = await run(`for n in $(seq 30); do echo line $n; sleep 0.2; [ $n != 15 ] || ${wait}; done; exit ${exitCode}`, "running");
+  return { id: job.id, resume: open, lines: Array.from({ length: 30 }, (_, n) => `line ${n + 1}`) };
 }
 
 /** Cancels jobs, so that their workers are free for others. */

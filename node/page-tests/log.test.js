@@ -1,14 +1,15 @@
 // The log viewer with 1,000,000 lines of 100 bytes, measured in the browser.
 //
-// The node is an unoptimised build, and other programs may keep the machine busy. So a time counts if one of some tries meets
-// it, and the length of a task is the processor time of the page's main thread.
+// The tests limit what makes the viewer slow: the lines that it loads, its rows and its heap. Only `scripts/bench.sh page` also limits
+// times. There, a time counts if one of some tries meets it, and the length of a task is the processor time of the page's main thread.
 
 import assert from "node:assert/strict";
 import { after, before, test } from "node:test";
 
 import { browser, open, until } from "./browser.js";
-import { api, eventually, run, things } from "./cluster.js";
+import { PATIENCE, api, eventually, run, things } from "./cluster.js";
 
+const BENCH = Boolean(process.env.HODEI_PAGE_BENCH);
 const figures = [];
 let chromium;
 
@@ -28,15 +29,19 @@ function figure(what, value, limit, unit) {
   assert.ok(value <= limit, `${what}: ${value} ${unit}, expected at most ${limit}`);
 }
 
+/** A figure in milliseconds, which only the bench checks. */
+const time = (what, value, limit) => BENCH && figure(what, value, limit, "ms");
+
 /** The least of some tries, which end as soon as one is below the limit. */
 async function best(limit, measure) {
   let least = Infinity;
-  for (let n = 0; n < 6 && least > limit; n++) least = Math.min(least, await measure(n));
+  for (let n = 0; n < (BENCH ? 6 : 1) && least > limit; n++) least = Math.min(least, await measure(n));
   return least;
 }
 
 /** Processor time of the longest task on the main thread of a page while `work` goes on, in milliseconds. */
 async function longestTask(page, work) {
+  if (!BENCH) return work();
   await chromium.startTracing(page, { categories: ["toplevel"] });
   const trace = await work().then(() => chromium.stopTracing(), async (failure) => {
     await chromium.stopTracing();
@@ -49,20 +54,25 @@ async function longestTask(page, work) {
   return Math.max(...tasks.map((task) => task.tdur)) / 1000;
 }
 
-/** A page that shows the log of this job, and the milliseconds until its last line was there. */
+/** A page that shows the log of this job, the milliseconds until its last line was there, and a count of the lines that it loads. */
 async function show(job) {
   const page = await open(chromium, "events");
+  const counts = [];
+  // An aborted request has no body.
+  const count = (response) => response.json().then(({ items }) => items.length, () => 0);
+  page.on("response", (response) => /\/logs\/lines/.test(response.url()) && response.ok() && counts.push(count(response)));
+  const loaded = async () => (await Promise.all(counts.splice(0))).reduce((sum, lines) => sum + lines, 0);
   const ms = await page.evaluate(async ([address, last]) => {
     const began = performance.now();
     location.hash = address;
     while (![...document.querySelectorAll(".log .no")].some((number) => number.textContent === last)) await new Promise(requestAnimationFrame);
     return performance.now() - began;
   }, [`#/jobs/${job.id}`, String(job.attempts[0].log_count)]);
-  return { page, ms };
+  return { page, ms, loaded };
 }
 
 /** Milliseconds from an action until the text of a line is in view. */
-const reach = (page, action, n) => page.evaluate(async ([action, n]) => {
+const reach = (page, action, n) => page.evaluate(async ([action, n, timeout]) => {
   const box = document.querySelector(".lines");
   const began = performance.now();
   if (action === "drag") box.scrollTop = (n / 1_000_000) * (box.scrollHeight - box.clientHeight);
@@ -74,29 +84,35 @@ const reach = (page, action, n) => page.evaluate(async ([action, n]) => {
     return near && top >= upper - 1 && bottom <= lower + 1 && line.querySelector(".text").textContent;
   });
   while (!seen()) {
-    if (performance.now() - began > 5000) throw new Error(`line ${n} did not come into view`);
+    if (performance.now() - began > timeout) throw new Error(`line ${n} did not come into view`);
     await new Promise(requestAnimationFrame);
   }
   return performance.now() - began;
-}, [action, n]);
+}, [action, n, PATIENCE]);
 
 test("a million lines", async () => {
   const job = await api(`jobs/${things.million}`);
   assert.equal(job.attempts[0].log_count, 1_000_000);
-  figure("the end shows after", await best(300, async () => {
+  time("the end shows after", await best(300, async () => {
     const { page, ms } = await show(job);
     await page.context().close();
     return ms;
-  }), 300, "ms");
+  }), 300);
 
-  const { page } = await show(job);
+  const { page, loaded } = await show(job);
+  figure("lines loaded to show the end", await loaded(), 3000, "");
+  let jumps = 0;
   const longest = await longestTask(page, async () => {
     let slowest = 0;
     for (const n of [500_000, 10_000, 990_000, 123_456, 750_000, 30_000]) {
-      slowest = Math.max(slowest, await best(150, (again) => reach(page, "drag", n + again * 1500)));
+      slowest = Math.max(slowest, await best(150, (again) => {
+        jumps++;
+        return reach(page, "drag", n + again * 1500);
+      }));
     }
-    figure("any line shows after", slowest, 150, "ms");
+    time("any line shows after", slowest, 150);
   });
+  figure("lines loaded to show any line", await loaded() / jumps, 3000, "");
   figure("rows in the DOM", await page.locator(".log .line").count(), 500, "");
 
   const at = () => page.evaluate(() => {
@@ -105,7 +121,7 @@ test("a million lines", async () => {
     return Number(line.querySelector(".no").textContent) * 18 - (line.getBoundingClientRect().top - box.top);
   });
   // A short scroll moves by pixels, once the bar is where the lines are.
-  await page.waitForTimeout(300);
+  await page.evaluate(() => new Promise((resolve) => setTimeout(resolve, 300)));
   const before = await at();
   await page.locator(".lines").hover();
   for (let n = 0; n < 10; n++) {
@@ -127,7 +143,7 @@ test("a million lines", async () => {
   await session.send("HeapProfiler.collectGarbage");
   const { usedSize } = await session.send("Runtime.getHeapUsage");
   figure("heap", usedSize / 2 ** 20, 100, "MB");
-  figure("longest task", longest, 50, "ms");
+  time("longest task", longest, 50);
   await page.context().close();
 });
 
@@ -138,9 +154,9 @@ test("10,000 lines a second arrive live, and the end stays in view", async () =>
     await page.locator(".log .no", { hasText: /^30000$/ }).waitFor();
     const shown = Date.now();
     const { items } = await api(`executions/${job.execution.id}/logs/lines?tail=1`);
-    figure("the last of 30,000 live lines shows after", shown - Date.parse(items[0].timestamp), 1000, "ms");
+    time("the last of 30,000 live lines shows after", shown - Date.parse(items[0].timestamp), 1000);
   });
-  figure("longest task with live lines", longest, 50, "ms");
+  time("longest task with live lines", longest, 50);
   figure("rows in the DOM with live lines", await page.locator(".log .line").count(), 500, "");
   await api(`jobs/${job.id}/cancel`, {});
   await page.context().close();

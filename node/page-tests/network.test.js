@@ -5,7 +5,7 @@ import assert from "node:assert/strict";
 import { after, before, describe, test } from "node:test";
 
 import { browser, open, shows } from "./browser.js";
-import { PATIENCE, api, cancel, cluster, gate, run, running, things } from "./cluster.js";
+import { PATIENCE, api, cancel, cluster, counting, eventually, gate, running, things } from "./cluster.js";
 
 let chromium;
 before(async () => (chromium = await browser()));
@@ -28,9 +28,6 @@ const wait = async (condition) => {
   for (const end = Date.now() + PATIENCE; !condition() && Date.now() < end; ) await new Promise((resolve) => setTimeout(resolve, 50));
   assert.ok(condition(), String(condition));
 };
-/** As many lines as one screen shows, over some seconds. */
-const COUNTING = "for n in $(seq 30); do echo line $n; sleep 0.3; done";
-const COUNTED = Array.from({ length: 30 }, (_, n) => `line ${n + 1}`);
 
 describe("keys", { concurrency: 2 }, () => {
   use("the key leaves the address bar, and links in other tabs are signed in", async (page) => {
@@ -92,25 +89,28 @@ describe("streams", { concurrency: 3 }, () => {
 
   use("a proxy that holds streams back leaves the page polling", async (page) => {
     await page.route(/\/stream/, () => {});
-    const job = await run(`${COUNTING}; exit 3`, "running");
+    const job = await counting(3);
     await page.go(`jobs/${job.id}`);
     await page.getByText("Polling").waitFor();
     await page.locator(".log .line").first().waitFor();
-    await shows(page, COUNTED);
+    job.resume();
+    await shows(page, job.lines);
     await page.getByText("exit code 3").first().waitFor();
   });
 
   use("a log has no gap and no repetition after the server was away", async (page) => {
     // The server ends the stream after what there is, and does not answer for a while.
     await page.route(/\/stream/, (route) => route.continue({ url: `${route.request().url()}&follow=false` }));
-    const job = await run(COUNTING, "running");
+    const job = await counting();
     await page.go(`jobs/${job.id}`);
     await page.locator(".log .line").first().waitFor();
     await page.route(/\/api\//, (route) => route.abort("connectionrefused"));
     await page.getByText("Offline").waitFor();
     await page.getByText("The server does not answer.").first().waitFor();
+    job.resume();
+    await eventually(() => api(`jobs/${job.id}`), ({ attempts }) => attempts[0].log_count > 15);
     await page.unrouteAll({ behavior: "ignoreErrors" });
-    await shows(page, COUNTED);
+    await shows(page, job.lines);
   });
 
   use("everything works below a path", async (page) => {

@@ -4,7 +4,7 @@
 import { test } from "node:test";
 
 import { browser, open, shows } from "./browser.js";
-import { api, run } from "./cluster.js";
+import { api, counting, run } from "./cluster.js";
 
 const signal = (name) => process.kill(Number(process.env.HODEI_NODE_PID), name);
 
@@ -30,12 +30,13 @@ test("a log has each line once though a node dies", async () => {
   const chromium = await browser();
   try {
     const page = await open(chromium);
-    const job = await run("for n in $(seq 30); do echo line $n; sleep 0.2; done", "running");
+    const job = await counting();
     await page.go(`jobs/${job.id}`);
     await page.locator(".log .line").nth(4).waitFor();
     signal("SIGKILL");
+    job.resume();
     await page.locator(".head .status", { hasText: "Completed" }).waitFor();
-    await shows(page, Array.from({ length: 30 }, (_, n) => `line ${n + 1}`));
+    await shows(page, job.lines);
   } finally {
     await chromium.close();
   }

@@ -3,6 +3,7 @@
 import importlib
 import math
 import os
+import random
 import sys
 import zipfile
 from pathlib import Path
@@ -29,7 +30,7 @@ def own_modules(monkeypatch, tmp_path):
 
 
 def test_a_task_gets_only_its_chunk(cluster):
-    items = [os.urandom(8) for _ in range(6)]
+    items = [random.Random(seed).randbytes(8) for seed in range(6)]
 
     def files(_):
         return b"".join(path.read_bytes() for path in Path(".hodei-tasks").iterdir())
