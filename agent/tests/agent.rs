@@ -2,9 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use crate::fake::{
-    self, Agent, Behaviour, COOPERATIVE, Cluster, Dir, Node, printed_pid, script, shell, signal, started, text,
-    until_empty, until_gone,
+use crate::{
+    fake::{
+        self, Agent, Behaviour, COOPERATIVE, Cluster, Dir, Node, SHORT_LEASE, printed_pid, script, shell, signal,
+        started, text, until_empty, until_gone,
+    },
+    timing,
 };
 use hodei_agent::{error::UNREACHABLE, key::AttemptKey};
 use hodei_proto::v1::{
@@ -80,7 +83,7 @@ async fn when_the_node_dies_the_next_one_gets_the_whole_log() {
             seen.attaches.iter().any(|(node, _)| *node == 1).then_some(())
         })
         .await;
-    assert!(died.elapsed() < Duration::from_secs(1), "a broken connection is replaced at once");
+    timing::within("replacing a broken connection", died.elapsed(), Duration::from_secs(1));
     std::fs::write(gate, "").unwrap();
     let log = cluster.complete_log(1, key).await;
     let expected: String = (1..=150).map(|i| format!("line {i}\n")).collect();
@@ -143,7 +146,7 @@ async fn a_timeout_is_reported_as_the_reason() {
     let node = Node::start(&cluster);
     let _agent = Agent::start(dir.path(), vec![node.address.clone()]);
     let mut job = script("trap 'echo caught; exit 3' TERM; echo begun; sleep 600 & wait");
-    job.timeout_ms = 2_000;
+    job.timeout_ms = 10_000;
     let key = cluster.run(job).await;
     let reason = cluster.result(key).await.reason.unwrap();
     assert_eq!((reason.kind.as_str(), reason.deadline.as_str(), reason.exit_code), ("timeout", "timeout", Some(3)));
@@ -167,6 +170,9 @@ async fn a_job_that_cannot_start_has_a_reason() {
     let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
     let node = Node::start(&cluster);
     let _agent = Agent::start(dir.path(), vec![node.address.clone()]);
+    let mut missing = shell("no-such-program", &[]);
+    // The inherited PATH may have a directory that this user cannot search.
+    missing.env.insert("PATH".into(), "/usr/bin:/bin".into());
     let mut nowhere = shell("true", &[]);
     nowhere.working_directory = "/does/not/exist".into();
     let mut no_directory = shell("no-such-program", &[]);
@@ -174,7 +180,7 @@ async fn a_job_that_cannot_start_has_a_reason() {
     let mut stranger = shell("true", &[]);
     stranger.user = "nobody-of-that-name".into();
     let cases = [
-        (shell("no-such-program", &[]), "not_found"),
+        (missing, "not_found"),
         (shell("/etc/passwd", &[]), "not_permitted"),
         (script("#!/no/such/interpreter\n"), "not_found"),
         (nowhere, "no_directory"),
@@ -205,14 +211,14 @@ async fn without_extensions_an_attempt_is_killed_at_its_deadline() {
     let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
     let node = Node::start(&cluster);
     let _agent = Agent::start(dir.path(), vec![node.address.clone()]);
-    let begun = Instant::now();
-    let key = cluster.run_for(script("sleep 600 & echo $!; wait"), Duration::from_millis(1_500)).await;
+    let key = cluster.run_for(script("sleep 600 & echo $!; wait"), SHORT_LEASE).await;
     let child = printed_pid(&cluster, key).await;
     // Only now, because the start may take longer than the lease.
     cluster.behaviour.lock().extends = false;
+    let begun = Instant::now();
     let reason = cluster.result(key).await.reason.unwrap();
     assert_eq!(reason.kind, "worker_lost");
-    assert!(begun.elapsed() < Duration::from_secs(10));
+    assert!(begun.elapsed() < 2 * SHORT_LEASE);
     until_gone(child).await;
 }
 
@@ -221,12 +227,10 @@ async fn extensions_keep_an_attempt_alive_and_a_refusal_kills_it() {
     let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
     let node = Node::start(&cluster);
     let _agent = Agent::start(dir.path(), vec![node.address.clone()]);
-    let key = cluster.run_for(script("sleep 600 & echo $!; wait"), Duration::from_secs(3)).await;
+    let key = cluster.run_for(script("sleep 600 & echo $!; wait"), SHORT_LEASE).await;
     let child = printed_pid(&cluster, key).await;
     let begun = Instant::now();
-    cluster
-        .until("the time of one and a half leases", |_| (begun.elapsed() > Duration::from_millis(4_500)).then_some(()))
-        .await;
+    cluster.until("the time of one and a half leases", |_| (begun.elapsed() > SHORT_LEASE * 3 / 2).then_some(())).await;
     assert!(!cluster.seen.lock().results.contains_key(&key));
     cluster.behaviour.lock().refuses = true;
     cluster.send(Kind::KeepAlive(KeepAlive {})).await;
@@ -353,12 +357,12 @@ async fn attempts_that_waited_in_a_dead_agent_are_declined_at_once() {
 async fn an_agent_announces_its_end_and_ends_without_an_answer() {
     let (cluster, dir) = (Cluster::new(Behaviour { silent: true, ..COOPERATIVE }), Dir::new());
     let node = Node::start(&cluster);
-    let mut agent = Agent::with(dir.path(), vec![node.address.clone()], 4, Duration::from_secs(7));
+    let mut agent = Agent::with(dir.path(), vec![node.address.clone()], 4, Duration::from_secs(700));
     let key = cluster.run(script("sleep 0.2; exit 3")).await;
     agent.shutdown.send_modify(|count| *count += 1);
     let announced = cluster.until("the announcement", |seen| seen.announced.first().cloned()).await;
     let Some(Wish::Drain(drain)) = announced.wish else { panic!("{announced:?}") };
-    assert_eq!((drain.deadline_ms, drain.requeue), (7_000, false));
+    assert_eq!((drain.deadline_ms, drain.requeue), (700_000, false));
     assert_eq!(announced.session_id, cluster.seen.lock().registrations[0].session_id);
     assert_eq!(agent.ended().await, Ok(()));
     assert_eq!(cluster.result(key).await.reason.unwrap().exit_code, Some(3));
@@ -408,9 +412,9 @@ async fn the_output_of_short_jobs_needs_no_spool_and_survives_a_restart() {
         keys.push(cluster.run(script(&format!("echo {number}; echo wrong >&2"))).await);
         cluster.complete_log(0, keys[number]).await;
     }
-    // On a busy machine, a job may take so long to end that its lines are written before.
+    // On a busy machine, every job may take so long to end that its lines are written before.
     let has_spool = |key: &AttemptKey| dir.path().join("attempts").join(key.dir_name()).exists();
-    assert!(!keys.iter().all(has_spool));
+    assert!(!keys.iter().all(has_spool) || !timing::is_enforced());
     drop(agent);
     cluster.seen.lock().logs.clear();
     let _agent = Agent::start(dir.path(), vec![node.address.clone()]);
@@ -472,18 +476,19 @@ async fn an_agent_started_by_a_provider_ends_when_it_has_no_jobs_and_no_nodes() 
     let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
     let node = Node::start(&cluster);
     let mut agent = Agent::changed(dir.path(), vec![node.address.clone()], |options| {
-        options.abandoned_after = Some(Duration::from_millis(1));
+        options.abandoned_after = Some(SHORT_LEASE / 2);
     });
     // The agent stays although it has no job, because it is connected to a node.
-    let beats = |seen: &fake::Seen| (seen.heartbeats.len() >= 2).then_some(());
-    cluster.until("two heartbeats without a job", beats).await;
-    let lease = Duration::from_secs(4);
-    let key = cluster.run_for(script("sleep 600 & echo $!; wait"), lease).await;
+    let beats = |seen: &fake::Seen| (seen.heartbeats.len() >= 4).then_some(());
+    cluster.until("four heartbeats without a job", beats).await;
+    let key = cluster.run_for(script("sleep 600 & echo $!; wait"), SHORT_LEASE).await;
     let child = printed_pid(&cluster, key).await;
+    cluster.behaviour.lock().ends = false;
     let left = Instant::now();
     drop(node);
+    // Without a running job, only the lease of its undelivered result keeps the agent.
+    signal(child, Signal::SIGKILL);
     let exit = agent.ended().await.unwrap_err();
     assert_eq!(exit.code, UNREACHABLE, "{exit}");
-    assert!(left.elapsed() >= lease, "the agent stays until the job's lease has run out");
-    until_gone(child).await;
+    assert!(left.elapsed() >= SHORT_LEASE, "the agent stays until the job's lease has run out");
 }

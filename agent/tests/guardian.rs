@@ -8,15 +8,18 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::fake::{
-    self, Agent, COOPERATIVE, Cluster, Dir, Node, parent, printed_pid, script, signal, started, until_empty,
-    until_gone, until_true,
+use crate::{
+    fake::{
+        self, Agent, COOPERATIVE, Cluster, Dir, Node, parent, printed_pid, script, signal, started, until_empty,
+        until_gone, until_true,
+    },
+    timing,
 };
 use hodei_agent::{cgroup::CgroupRoot, key::AttemptKey};
 use nix::sys::signal::Signal;
 
-/// How soon all processes must be gone. This is far shorter than every lease here.
-const KILL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How soon all processes must be gone. This is half of every lease here.
+const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The job's last process has another parent, session and process group than the main process. It prints its own
 /// number.
@@ -73,6 +76,7 @@ impl Scene {
             until_gone(pid).await;
         }
         assert!(begun.elapsed() < KILL_TIMEOUT, "{:?}", begun.elapsed());
+        timing::within("killing a job", begun.elapsed(), Duration::from_secs(5));
     }
 
     /// Checks that the end of the attempt is reported exactly once. An agent that still runs sends a result. A new

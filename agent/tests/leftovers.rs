@@ -2,7 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use crate::fake::{Agent, COOPERATIVE, Cluster, Dir, Node, printed_pid, script, started, text, until_gone};
+use crate::{
+    fake::{Agent, COOPERATIVE, Cluster, Dir, Node, printed_pid, script, started, text, until_gone},
+    timing,
+};
 use hodei_proto::v1::{CancelAttempt, node_message::Kind};
 
 /// How long the remaining processes may continue to write output.
@@ -46,6 +49,6 @@ async fn remaining_processes_that_keep_writing_are_killed_after_a_limit_or_by_a_
         CancelAttempt { attempt: Some(key.to_wire()), session_id, reason: "enough".into(), grace_period_ms: 50 };
     cluster.send(Kind::Cancel(cancel)).await;
     assert_eq!(cluster.result(key).await.reason.unwrap().kind, "exited", "the main process had already ended");
-    assert!(begun.elapsed() < MAX_LINGER_TIME, "{:?}", begun.elapsed());
+    timing::within("cancelling remaining processes", begun.elapsed(), MAX_LINGER_TIME);
     until_gone(child).await;
 }

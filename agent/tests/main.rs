@@ -10,12 +10,16 @@ mod enrol;
 mod fake;
 mod files;
 mod full_disk;
+mod grace;
 mod guardian;
+mod job_paths;
 mod leftovers;
 mod nodes;
 mod process;
 mod renewal;
 mod slots;
 mod spans;
+#[path = "../../cluster-tests/src/timing.rs"]
+mod timing;
 mod victim;
 mod watchdog;

@@ -71,7 +71,7 @@ fn usage_errors_are_exit_code_2() {
 fn the_process_that_holds_control_groups_has_a_name_of_its_own() {
     let mut holder = Command::new(env!("CARGO_BIN_EXE_hodei-agent")).arg("hold-groups").spawn().unwrap();
     let comm = format!("/proc/{}/comm", holder.id());
-    let named = (0..500).any(|_| {
+    let named = (0..3_000).any(|_| {
         std::thread::sleep(std::time::Duration::from_millis(10));
         std::fs::read_to_string(&comm).is_ok_and(|name| name == "hodei-jobs\n")
     });

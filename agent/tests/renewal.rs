@@ -1,9 +1,17 @@
 //! Checks the renewal of an agent's certificate over real TLS: which answers the agent accepts, and which files it has
 //! afterwards.
 
-use std::{fs, sync::Arc, time::Duration};
+use std::{
+    fs,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
-use crate::nodes::{Ca, Node, good_node};
+use crate::{
+    fake::WAIT_TIMEOUT,
+    nodes::{Ca, Node, good_node},
+    timing,
+};
 use hodei_agent::{
     data_dir::DataDir,
     trust::{
@@ -17,8 +25,6 @@ use rcgen::KeyPair;
 use tokio::{sync::watch, time::timeout};
 
 const WORKER: &str = "w-7";
-/// How long a renewal may take. It begins at once, and a second try would come after ten seconds.
-const RENEWAL_TIMEOUT: Duration = Duration::from_secs(9);
 /// How long a test watches a renewal that cannot succeed.
 const FAILURE_WATCH_TIME: Duration = Duration::from_secs(3);
 
@@ -82,7 +88,10 @@ async fn a_renewal_asks_all_nodes_until_one_returns_a_valid_certificate() {
     let (old, wrong) = (agent.node(None).await, agent.node(Some(("w-8", 0))).await);
     let (ahead, good) = (agent.node(Some((WORKER, -30))).await, agent.node(Some((WORKER, 0))).await);
     let before = agent.identity().certificate;
-    agent.renew(&[&old, &wrong, &ahead, &good], RENEWAL_TIMEOUT).await;
+    let begun = Instant::now();
+    agent.renew(&[&old, &wrong, &ahead, &good], WAIT_TIMEOUT).await;
+    // The first round begins at once, and a second one would come after ten seconds.
+    timing::within("a renewal", begun.elapsed(), Duration::from_secs(9));
     let after = agent.identity().certificate;
     assert_eq!((&after.uri, after.key), (&before.uri, before.key));
     assert!(!agent.is_due(), "{after:?}");

@@ -9,9 +9,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::fake::{
-    self, Agent, COOPERATIVE, Cluster, Dir, Node, parent, printed_pid, script, shell, signal, started, text,
-    until_gone, until_true, until_unused,
+use crate::{
+    fake::{
+        self, Agent, COOPERATIVE, Cluster, Dir, Node, SHORT_LEASE, parent, printed_pid, script, shell, signal, started,
+        text, until_gone, until_true, until_unused,
+    },
+    timing,
 };
 use hodei_agent::{
     clock::Boot,
@@ -30,12 +33,10 @@ use hodei_agent::{
 use hodei_proto::v1::{CancelAttempt, SecretValue, node_message::Kind};
 use nix::sys::signal::Signal;
 
-/// The lease of a job that is not extended.
-const SHORT_LEASE_DURATION: Duration = Duration::from_millis(300);
-/// The next lease of a job for which a busy machine was too slow.
-const LONGER_LEASE_DURATION: Duration = Duration::from_secs(4);
+/// The lease of a job that is to expire in the queue.
+const EXPIRING_LEASE: Duration = Duration::from_millis(300);
 /// A lease that outlasts the test.
-const LONG_LEASE_DURATION: Duration = Duration::from_secs(60);
+const LONG_LEASE: Duration = Duration::from_secs(600);
 
 fn launch(script: &str, lease: Duration) -> Launch {
     let image = Image {
@@ -53,8 +54,9 @@ fn launch(script: &str, lease: Duration) -> Launch {
         is_alone: false,
         deadline,
         timeout: None,
-        grace: SHORT_LEASE_DURATION,
+        grace: EXPIRING_LEASE,
         masked,
+        private: "/".into(),
     }
 }
 
@@ -87,34 +89,21 @@ async fn a_late_extension_does_not_prolong_the_next_job() {
         watchdog.launch(&name, &sleeps(time, lease), None).unwrap();
         (watchdog.orders(Some(&name)), reports)
     };
-    let (first, mut reports) = order(1, Duration::ZERO, LONG_LEASE_DURATION);
+    let (first, mut reports) = order(1, Duration::ZERO, LONG_LEASE);
     assert_eq!(end(&mut reports).await, Ok(Cause::Itself));
 
-    let mut ended = Err(Obstacle::TooLate);
-    for lease in [SHORT_LEASE_DURATION, LONGER_LEASE_DURATION] {
-        let (second, mut reports) = order(2, lease + Duration::from_secs(4), lease);
-        first.extend(Boot::now().plus(LONG_LEASE_DURATION));
-        first.send(&Order::Kill(Cause::HandedBack));
-        let begun = Instant::now();
-        ended = end(&mut reports).await;
-        assert!(begun.elapsed() < lease + Duration::from_millis(2_700), "{:?}", begun.elapsed());
-        second.send(&Order::Forget);
-        if ended != Err(Obstacle::TooLate) {
-            break;
-        }
-    }
-    assert_eq!(ended, Ok(Cause::LeaseLost));
+    let (second, mut reports) = order(2, 3 * SHORT_LEASE, SHORT_LEASE);
+    first.extend(Boot::now().plus(LONG_LEASE));
+    first.send(&Order::Kill(Cause::HandedBack));
+    let begun = Instant::now();
+    assert_eq!(end(&mut reports).await, Ok(Cause::LeaseLost));
+    timing::within("the end of a lease", begun.elapsed(), SHORT_LEASE + Duration::from_millis(2_700));
+    second.send(&Order::Forget);
     first.send(&Order::Forget);
 
-    for lease in [SHORT_LEASE_DURATION, LONGER_LEASE_DURATION] {
-        let (third, mut reports) = order(3, lease + Duration::from_millis(200), lease);
-        third.extend(Boot::now().plus(LONG_LEASE_DURATION));
-        ended = end(&mut reports).await;
-        if !matches!(ended, Err(Obstacle::TooLate) | Ok(Cause::LeaseLost)) {
-            break;
-        }
-    }
-    assert_eq!(ended, Ok(Cause::Itself), "the third job's own extension is applied");
+    let (third, mut reports) = order(3, SHORT_LEASE + Duration::from_millis(200), SHORT_LEASE);
+    third.extend(Boot::now().plus(LONG_LEASE));
+    assert_eq!(end(&mut reports).await, Ok(Cause::Itself), "the third job's own extension is applied");
     watchdog.end();
 }
 
@@ -130,9 +119,9 @@ async fn queued_jobs_run_in_order_unless_they_are_withdrawn_or_their_lease_has_e
         let name = format!("job-{job}-{job}");
         let reports = watchdog.reports(Some(&name));
         let ordered = if job == 1 {
-            launch(&format!("until [ -e {} ]; do /bin/sleep 0.01; done", gate.display()), LONG_LEASE_DURATION)
+            launch(&format!("until [ -e {} ]; do /bin/sleep 0.01; done", gate.display()), LONG_LEASE)
         } else {
-            sleeps(Duration::ZERO, SHORT_LEASE_DURATION)
+            sleeps(Duration::ZERO, EXPIRING_LEASE)
         };
         watchdog.launch(&name, &ordered, None).unwrap();
         (watchdog.orders(Some(&name)), reports)
@@ -141,8 +130,8 @@ async fn queued_jobs_run_in_order_unless_they_are_withdrawn_or_their_lease_has_e
     jobs[2].0.send(&Order::Withdraw);
     jobs[3].0.send(&Order::Terminate { reason: "enough".into(), grace_ms: 1 });
     // Of the queued jobs, only 2 and 6 have a lease that outlasts job 1.
-    [1, 5].into_iter().for_each(|at: usize| jobs[at].0.extend(Boot::now().plus(LONG_LEASE_DURATION)));
-    tokio::time::sleep(SHORT_LEASE_DURATION).await;
+    [1, 5].into_iter().for_each(|at: usize| jobs[at].0.extend(Boot::now().plus(LONG_LEASE)));
+    tokio::time::sleep(EXPIRING_LEASE).await;
     fs::write(&gate, "").unwrap();
     let mut ends = Vec::new();
     for (_, reports) in &mut jobs {

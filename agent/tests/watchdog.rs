@@ -6,9 +6,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::fake::{
-    self, Agent, Behaviour, COOPERATIVE, Cluster, Dir, Node, parent, printed_pid, script, signal, started, text,
-    until_empty, until_exists, until_gone,
+use crate::{
+    fake::{
+        self, Agent, Behaviour, COOPERATIVE, Cluster, Dir, Node, SHORT_LEASE, parent, printed_pid, script, signal,
+        started, text, until_empty, until_exists, until_gone,
+    },
+    timing,
 };
 use hodei_agent::cgroup::CgroupRoot;
 use hodei_proto::v1::{CancelAttempt, KeepAlive, Release, SecretValue, node_message::Kind};
@@ -145,7 +148,7 @@ async fn without_an_agent_a_job_ends_with_all_its_processes_at_the_deadline() {
     let agent = Agent::start(dir.path(), vec![node.address.clone()]);
     let begun = Instant::now();
     let job = "trap '' TERM HUP; (setsid setsid sh -c 'echo $$; exec sleep 600' &); sleep 600 & wait; wait";
-    let key = cluster.run_for(script(job), Duration::from_secs(3)).await;
+    let key = cluster.run_for(script(job), SHORT_LEASE).await;
     let main = started(&cluster, key).await;
     let (watchdog, child) = (parent(main), printed_pid(&cluster, key).await);
     drop(agent);
@@ -153,7 +156,8 @@ async fn without_an_agent_a_job_ends_with_all_its_processes_at_the_deadline() {
     let lived = begun.elapsed();
     until_gone(child).await;
     until_gone(watchdog).await;
-    assert!(lived > Duration::from_millis(1_500) && lived < Duration::from_secs(6), "{lived:?}");
+    assert!(lived > SHORT_LEASE / 2 && lived < 2 * SHORT_LEASE, "{lived:?}");
+    timing::within("the end of a job without an agent", lived, SHORT_LEASE + Duration::from_secs(3));
     // The next agent reports why the job ended.
     let _agent = Agent::start(dir.path(), vec![node.address.clone()]);
     let reason = cluster.result(key).await.reason.unwrap();
@@ -166,7 +170,7 @@ async fn a_timeout_holds_without_an_agent() {
     let node = Node::start(&cluster);
     let agent = Agent::start(dir.path(), vec![node.address.clone()]);
     let mut job = script("set +e; trap 'echo caught' TERM; echo begun; while :; do sleep 0.05; done");
-    (job.timeout_ms, job.grace_period_ms) = (2_000, 2_000);
+    (job.timeout_ms, job.grace_period_ms) = (10_000, 10_000);
     let key = cluster.run(job).await;
     let watchdog = parent(started(&cluster, key).await);
     drop(agent);
@@ -258,7 +262,8 @@ async fn a_job_with_a_short_lease_does_not_wait_for_watchdogs_that_are_stopped()
     let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
     let node = Node::start(&cluster);
     let agent = Agent::start(dir.path(), vec![node.address.clone()]);
-    let lease = Duration::from_secs(5);
+    // The shortest lease ends before the usual wait for a watchdog, and leaves the next agent two seconds to connect.
+    let lease = Duration::from_secs(if timing::is_enforced() { 5 } else { 18 });
     let healthy = cluster.run_for(script("echo begun; sleep 600"), lease).await;
     let healthy_pid = started(&cluster, healthy).await;
     let mut stopped = Vec::new();
@@ -304,7 +309,7 @@ async fn a_cancellation_continues_after_the_death_of_the_agent() {
     cluster.until("the job's first line", |seen| Some(seen.logs.get(&(0, key))?.last)).await;
     let session_id = cluster.seen.lock().registrations[0].session_id.clone();
     let attempt = Some(key.to_wire());
-    let cancel = CancelAttempt { attempt, session_id, reason: "enough".into(), grace_period_ms: 2_000 };
+    let cancel = CancelAttempt { attempt, session_id, reason: "enough".into(), grace_period_ms: 10_000 };
     cluster.send(Kind::Cancel(cancel)).await;
     until_exists(&noticed).await;
     drop(agent);

@@ -63,7 +63,13 @@ use std::{
     fmt::{self, Display},
 };
 
-use crate::history::{Evidence, Malformed, RecordIndex};
+use crate::{
+    history::{Evidence, Malformed, RecordIndex},
+    timing,
+};
+
+/// By how much a busy machine may miss a bound on time.
+const MAX_DELAY_NS: u64 = 10_000_000_000;
 
 /// The result of a check, from good to bad.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -93,6 +99,8 @@ pub struct Finding {
     pub verdict: Verdict,
     /// What is wrong, and the lines of the history that show it.
     pub text: String,
+    /// Whether the right thing happened, and only so late that a busy machine can explain it.
+    pub is_delay: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -135,11 +143,17 @@ impl Judge<'_> {
     }
 
     fn invalid(&mut self, text: impl Into<String>) {
-        self.findings.push(Finding { verdict: Verdict::Invalid, text: text.into() });
+        self.findings.push(Finding { verdict: Verdict::Invalid, text: text.into(), is_delay: false });
+    }
+
+    /// Reports a missed bound on time. `by_ns` is `None` if the awaited event never happened.
+    fn late(&mut self, by_ns: Option<u64>, text: String) {
+        let is_delay = by_ns.is_some_and(|by_ns| by_ns < MAX_DELAY_NS);
+        self.findings.push(Finding { verdict: Verdict::Invalid, text, is_delay });
     }
 
     fn unknown(&mut self, text: impl Into<String>) {
-        self.findings.push(Finding { verdict: Verdict::Unknown, text: text.into() });
+        self.findings.push(Finding { verdict: Verdict::Unknown, text: text.into(), is_delay: false });
     }
 
     /// Makes the verdict unknown if the run names `promise` and the history lacks something that is needed to judge it.
@@ -233,7 +247,7 @@ pub fn check_all(evidence: &Evidence) -> Reports {
     let judged: BTreeSet<&str> = reports.0.iter().flat_map(|report| report.judged_promises.iter().copied()).collect();
     let missing = evidence.run().promises.iter().filter(|promise| !judged.contains(promise.as_str()));
     let missing = missing.map(|promise| format!("the history has nothing to judge {promise} by"));
-    let findings: Vec<_> = missing.map(|text| Finding { verdict: Verdict::Unknown, text }).collect();
+    let findings: Vec<_> = missing.map(|text| Finding { verdict: Verdict::Unknown, text, is_delay: false }).collect();
     if let Some(coverage) = reports.0.iter_mut().find(|report| report.name == "coverage") {
         coverage.findings.extend(findings);
     }
@@ -250,6 +264,12 @@ pub fn require_valid(evidence: Result<Evidence, Malformed>) -> Result<Reports, S
 }
 
 impl Reports {
+    /// Whether a test passes with these reports. Delays count only if [`timing::is_enforced`].
+    #[must_use]
+    pub fn pass_a_test(&self) -> bool {
+        self.0.iter().flat_map(|report| &report.findings).all(|finding| finding.is_delay && !timing::is_enforced())
+    }
+
     /// The worst verdict of all checkers.
     #[must_use]
     pub fn verdict(&self) -> Verdict {

@@ -5,6 +5,12 @@
 
 use std::{env, time::Duration};
 
+/// Whether `HODEI_TIMING` is 1.
+#[must_use]
+pub fn is_enforced() -> bool {
+    env::var_os("HODEI_TIMING").is_some_and(|value| value == "1")
+}
+
 /// Checks that `what` took less than `limit`.
 ///
 /// # Panics
@@ -12,6 +18,5 @@ use std::{env, time::Duration};
 #[track_caller]
 pub fn within(what: &str, took: Duration, limit: Duration) {
     println!("timing: {what}: {took:.1?}, limit {limit:?}");
-    let is_enforced = env::var_os("HODEI_TIMING").is_some_and(|value| value == "1");
-    assert!(took < limit || !is_enforced, "{what} took {took:?}, and the limit is {limit:?}");
+    assert!(took < limit || !is_enforced(), "{what} took {took:?}, and the limit is {limit:?}");
 }

@@ -82,6 +82,17 @@ impl Witness {
         self.marks().iter().filter(|mark| mark.attempt == attempt).map(|mark| mark.at).fold(0.0, f64::max)
     }
 
+    /// Checks that the first attempt ran for less than `seconds` after `since`; see [`crate::timing`].
+    ///
+    /// # Panics
+    /// In any case if it ran ten seconds longer.
+    #[track_caller]
+    pub fn ended_within(&self, since: f64, seconds: f64) {
+        let ran = (self.last_of(1) - since).max(0.0);
+        assert!(ran < seconds + 10.0, "the job ran for {ran} s");
+        crate::timing::within("the end of a job", Duration::from_secs_f64(ran), Duration::from_secs_f64(seconds));
+    }
+
     /// The time of an attempt's first mark; infinite if there is none.
     #[must_use]
     pub fn first_of(&self, attempt: u32) -> f64 {

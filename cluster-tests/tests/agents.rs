@@ -13,7 +13,7 @@ async fn a_dead_agents_job_is_run_again_by_another_under_a_larger_fence() {
     let mut cluster = Cluster::start(3).await;
     let first = cluster.agent(&[0], &[]).await;
     let script = "echo attempt $HODEI_ATTEMPT; [ $HODEI_ATTEMPT -gt 1 ] || sleep 60";
-    let job = cluster.submit(&["--lost-after", "5s"], &["bash", "-c", script]).await;
+    let job = cluster.submit(&["--lost-after", "10s"], &["bash", "-c", script]).await;
     let running = cluster.wait_state(&job, "Running").await;
     assert_eq!(running["worker_id"], cluster.agents[first].worker.as_str());
     let second = cluster.agent(&[1], &[]).await;
@@ -52,7 +52,7 @@ async fn a_dead_agents_job_is_run_again_by_another_under_a_larger_fence() {
 async fn retries_end_when_the_budget_does() {
     let mut cluster = Cluster::one().await;
     let agent = cluster.agent(&[0], &[]).await;
-    let job = cluster.submit(&["--lost-after", "5s", "--max-attempts", "1"], &["sleep", "60"]).await;
+    let job = cluster.submit(&["--lost-after", "10s", "--max-attempts", "1"], &["sleep", "60"]).await;
     cluster.wait_state(&job, "Running").await;
     cluster.agents[agent].kill();
     let end = cluster.wait_state(&job, "Failed").await;

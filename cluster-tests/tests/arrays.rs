@@ -26,7 +26,7 @@ async fn every_task_succeeds_once_although_the_leader_and_an_agent_die() {
     cluster.agent(&[0, 1, 2], &["--capacity", "4"]).await;
     let file = cluster.dir().join("runs");
     let script = format!("sleep 0.2; echo $HODEI_TASK_ID >> {}", file.display());
-    let options = ["--array", "0-590:10", "--max-parallel", "6", "--lost-after", "5s"];
+    let options = ["--array", "0-590:10", "--max-parallel", "6", "--lost-after", "10s"];
     let array = cluster.submit(&options, &["sh", "-c", &script]).await;
     wait::until_true("some tasks have run", WAIT_TIMEOUT, async || runs(&file).len() > 8).await;
     let leader = cluster.leader().await;

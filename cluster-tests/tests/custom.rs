@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster_tests::{Cluster, processes, wait};
+use cluster_tests::{Cluster, processes, timing, wait};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -122,13 +122,13 @@ async fn each_executable_that_fails_is_named_in_one_line_and_other_jobs_go_on() 
         ("hangs", "a worker is being made for it by hangs since "),
     ] {
         offer(&cluster, name, &[]).await;
-        let submitted = Instant::now();
         let job = cluster.submit(&["--pool", name], &["true"]).await;
-        wait::until_true(&format!("explain says {said}"), EXPLAIN_TIMEOUT, || async {
+        let submitted = Instant::now();
+        wait::until_true(&format!("explain says {said}"), WAIT_TIMEOUT, || async {
             cluster.cli().ok(&["job", "explain", &job]).await.lines().any(|line| line.contains(said))
         })
         .await;
-        println!("{name}: told after {:.1} s", submitted.elapsed().as_secs_f64());
+        timing::within(&format!("explaining the provider {name}"), submitted.elapsed(), EXPLAIN_TIMEOUT);
     }
     assert_eq!(cluster.cli().ok(&["job", "run", "--", "echo", "others"]).await.trim(), "others");
 }

@@ -15,8 +15,7 @@ use cluster_tests::{
     witness::{check_lines, now},
 };
 
-/// The shortest lease.
-const SHORT_LEASE: Duration = Duration::from_secs(5);
+const SHORT_LEASE: Duration = Duration::from_secs(10);
 /// A lease that does not expire during a test, however slow the machine is.
 const LONG_LEASE: Duration = Duration::from_secs(60);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -81,9 +80,8 @@ async fn cut_off_together(leads: bool) {
         cluster.job_processes_of(0).is_empty()
     })
     .await;
-    let lived = lasting.witness.last_of(1) - cut;
-    assert!(lived < SHORT_LEASE.as_secs_f64() + 0.5, "the job ran for {lived} s");
-    let asked = cluster.cli_at(2).request_timeout(Duration::from_secs(3)).run(&["job", "get", &lasting.id]).await;
+    lasting.witness.ended_within(cut, SHORT_LEASE.as_secs_f64() + 0.5);
+    let asked = cluster.cli_at(2).request_timeout(Duration::from_secs(10)).run(&["job", "get", &lasting.id]).await;
     assert!(asked.expect(69).stderr.contains("no quorum"));
 
     // The majority runs both jobs again on another worker, but only after their leases have expired.

@@ -207,7 +207,7 @@ async fn an_answer_that_was_lost_is_asked_for_again() {
     let silencer = Silencer::before(cluster.nodes[0].address).await;
 
     let silenced = silencer.address.to_string();
-    let args = ["enroll", &silenced, "--token", &token, "--request-timeout", "2s"];
+    let args = ["enroll", &silenced, "--token", &token, "--request-timeout", "10s"];
     assert_one_line(&person.cli().run(&args).await.expect(75), "outcome unknown");
     let identity = person.config().join("hodei/identity");
     assert_eq!(names(&identity), ["enrolment.toml", "key.pem"]);

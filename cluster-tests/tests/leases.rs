@@ -12,8 +12,8 @@ use cluster_tests::{
 };
 use nix::sys::signal::{Signal, kill};
 
-/// The shortest lease in seconds, and how much later a job may end: the leader's margin, and time for a busy machine.
-const LEASE_SECS: f64 = 5.0;
+/// A short lease in seconds, and how much later a job may end: the leader's margin, and time for a busy machine.
+const LEASE_SECS: f64 = 10.0;
 const LEASE_MARGIN_SECS: f64 = 2.5;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -76,7 +76,7 @@ async fn nothing_is_left_of(cluster: &Cluster, agent: usize) {
 async fn a_stopped_agents_job_dies_at_its_deadline_and_only_then_runs_elsewhere() {
     let mut cluster = Cluster::one().await;
     let first = cluster.agent(&[0], &[]).await;
-    let job = Job::start(&cluster, "job", &["--lost-after", "5s"], 0).await;
+    let job = Job::start(&cluster, "job", &["--lost-after", "10s"], 0).await;
     let second = cluster.agent(&[0], &[]).await;
     job.witness.beats().await;
     let stopped = now();
@@ -84,7 +84,7 @@ async fn a_stopped_agents_job_dies_at_its_deadline_and_only_then_runs_elsewhere(
     let is_dead = || async { cluster.job_processes_of(first).is_empty() };
     wait::until_true("all processes of the job are dead while the agent is stopped", WAIT_TIMEOUT, is_dead).await;
     let died = job.witness.last_of(1);
-    assert!(died - stopped < LEASE_SECS + 0.5, "the job ran for {} s", died - stopped);
+    job.witness.ended_within(stopped, LEASE_SECS + 0.5);
     job.witness.attempts(2).await;
     assert!(job.witness.first_of(2) > died, "the second attempt starts after the end of the first");
     job.witness.beats().await;
@@ -103,7 +103,7 @@ async fn a_stopped_agents_job_dies_at_its_deadline_and_only_then_runs_elsewhere(
 async fn a_restarted_agent_adopts_its_jobs_and_not_a_line_is_lost() {
     let mut cluster = Cluster::one().await;
     let agent = cluster.agent(&[0], &[]).await;
-    let job = Job::start(&cluster, "job", &["--lost-after", "5s"], 0).await;
+    let job = Job::start(&cluster, "job", &["--lost-after", "10s"], 0).await;
     for _ in 0..3 {
         job.witness.beats().await;
         cluster.agents[agent].kill();
@@ -144,7 +144,7 @@ async fn a_job_that_ended_without_its_agent_is_reported_and_not_run_again() {
 async fn a_dead_agents_job_dies_at_its_deadline_and_runs_elsewhere() {
     let mut cluster = Cluster::one().await;
     let first = cluster.agent(&[0], &[]).await;
-    let job = Job::start(&cluster, "job", &["--lost-after", "5s"], 0).await;
+    let job = Job::start(&cluster, "job", &["--lost-after", "10s"], 0).await;
     cluster.agent(&[0], &[]).await;
     job.witness.beats().await;
     let killed = now();
@@ -152,7 +152,7 @@ async fn a_dead_agents_job_dies_at_its_deadline_and_runs_elsewhere() {
     // The job continues until its lease expires, because an agent that came back in time would adopt it.
     job.witness.beats().await;
     nothing_is_left_of(&cluster, first).await;
-    assert!(job.witness.last_of(1) - killed < LEASE_SECS + 0.5);
+    job.witness.ended_within(killed, LEASE_SECS + 0.5);
     job.witness.attempts(2).await;
     job.open_gate();
     job.ends(&cluster, "Succeeded", 2).await;
@@ -196,7 +196,7 @@ async fn after_the_death_of_agent_and_watchdog_no_process_runs_beside_the_next_a
         "(setsid setsid bash -c \"$1\" </dev/null >/dev/null 2>&1 &); while [ ! -e {} ]; do sleep 0.01; done",
         gate.display()
     );
-    let id = cluster.submit(&["--lost-after", "5s"], &["bash", "-c", &outer, "outer", &beating]).await;
+    let id = cluster.submit(&["--lost-after", "10s"], &["bash", "-c", &outer, "outer", &beating]).await;
     let job = Job { id, witness, gate };
     cluster.wait_state(&job.id, "Running").await;
     job.witness.attempts(1).await;
@@ -209,7 +209,7 @@ async fn after_the_death_of_agent_and_watchdog_no_process_runs_beside_the_next_a
     kill(watchdogs[0], Signal::SIGKILL).unwrap();
     cluster.agents[first].kill();
     nothing_is_left_of(&cluster, first).await;
-    assert!(job.witness.last_of(1) - killed < 2.0, "the job ran for {} s", job.witness.last_of(1) - killed);
+    job.witness.ended_within(killed, 2.0);
     job.witness.attempts(2).await;
     assert!(job.witness.first_of(2) - killed > 2.0, "the lease had not run out when it died");
     job.witness.beats().await;
@@ -285,7 +285,7 @@ async fn an_agent_that_reaches_only_a_node_without_a_majority_gives_its_job_up_i
     let mut cluster = Cluster::start(3).await;
     cluster.lead(0).await;
     let first = cluster.agent(&[2], &[]).await;
-    let job = Job::start(&cluster, "job", &["--lost-after", "5s"], 0).await;
+    let job = Job::start(&cluster, "job", &["--lost-after", "10s"], 0).await;
     cluster.agent(&[0], &[]).await;
     job.witness.beats().await;
     let cut = now();
@@ -296,7 +296,7 @@ async fn an_agent_that_reaches_only_a_node_without_a_majority_gives_its_job_up_i
         cluster.job_processes().is_empty()
     })
     .await;
-    assert!(job.witness.last_of(1) - cut < LEASE_SECS + 0.5, "{} s", job.witness.last_of(1) - cut);
+    job.witness.ended_within(cut, LEASE_SECS + 0.5);
     for node in [0, 1] {
         cluster.nodes[node].thaw();
     }

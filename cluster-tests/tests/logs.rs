@@ -9,7 +9,7 @@ use cluster_tests::{
     Cluster, cli,
     client::{STDERR, STDOUT},
     cluster::Node,
-    wait,
+    timing, wait,
 };
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -213,6 +213,7 @@ async fn nobody_waits_long_for_the_second_copy() {
         wait::until_true("the agent forgets the attempt", WAIT_TIMEOUT, forgotten).await;
         took.push(ended.elapsed());
     }
-    assert!(took[0] < Duration::from_secs(12) && took[2] < Duration::from_secs(2), "{took:?}");
+    timing::within("the first wait for a frozen node", took[0], Duration::from_secs(12));
+    timing::within("a later wait for a frozen node", took[2], Duration::from_secs(2));
     cluster.nodes[2].thaw();
 }

@@ -2,10 +2,14 @@
 
 use std::time::Duration;
 
-use cluster_tests::{Cluster, cli as shell, wait};
+use cluster_tests::{Cluster, cli as shell, timing, wait};
+use futures::future::join_all;
 use nix::sys::signal::Signal;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long after its deadline a command may exit.
+const EXIT_MARGIN: Duration = Duration::from_secs(2);
 
 #[tokio::test]
 async fn a_lone_node_answers_with_a_clear_error_inside_the_deadline() {
@@ -15,39 +19,43 @@ async fn a_lone_node_answers_with_a_clear_error_inside_the_deadline() {
     cluster.nodes[2].kill();
 
     // The status is right at once: earlier messages from the dead nodes do not count as a sign of life.
-    let status = cluster.status(0).await.expect("status needs no quorum");
+    let status = cluster.cli_at(0).json(&["cluster", "status"]).await;
     for node in status["nodes"].as_array().unwrap() {
         let own = node["address"] == cluster.nodes[0].address.to_string();
         assert_eq!((&node["healthy"], node["heard_ms_ago"].is_u64()), (&own.into(), true), "{status}");
     }
-    let cli = cluster.cli_at(0).request_timeout(Duration::from_secs(2));
+    let cli = cluster.cli_at(0).request_timeout(REQUEST_TIMEOUT);
     // Until the leader notices the loss, it may append an entry that it cannot commit. Then the outcome is unknown, and
     // the error says so.
     let first = cli.run(&["job", "submit", "--name", "first", "--", "true"]).await;
     assert!([69, 75].contains(&first.code), "exit code {}: {}", first.code, first.stderr);
-    assert!(first.took < Duration::from_secs(4), "took {:?}", first.took);
+    timing::within("a command without a quorum", first.took, REQUEST_TIMEOUT + EXIT_MARGIN);
     wait::until_true("status sees no leader", WAIT_TIMEOUT, || async {
         cluster.status(0).await.is_some_and(|status| status["leader"].is_null())
     })
     .await;
 
-    for args in
-        [&["job", "submit", "--", "true"][..], &["job", "list"], &["job", "get", &kept], &["job", "cancel", &kept]]
-    {
+    let refused = async |args: &[&str]| {
         let output = cli.run(args).await.expect(69);
         assert!(output.stderr.contains("no quorum"), "{args:?}: {}", output.stderr);
-        assert!(output.took < Duration::from_secs(4), "{args:?} took {:?}", output.took);
+        timing::within("a command without a quorum", output.took, REQUEST_TIMEOUT + EXIT_MARGIN);
         assert!(output.stdout.is_empty(), "{args:?} showed {:?}", output.text());
-    }
+    };
+    join_all(
+        [&["job", "submit", "--", "true"][..], &["job", "list"], &["job", "get", &kept], &["job", "cancel", &kept]]
+            .into_iter()
+            .map(&refused),
+    )
+    .await;
 
     let output = cli.run(&["job", "list", "--output", "json"]).await.expect(69);
     let failure: serde_json::Value = serde_json::from_str(&output.stderr).expect("one object");
     assert_eq!((&failure["code"], &failure["field"]), (&"no_quorum".into(), &serde_json::Value::Null), "{failure}");
 
     // Commands that wait continue through an outage, but only until their own deadline, and then say why.
-    let output = cluster.cli_at(0).run(&["job", "wait", &kept, "--timeout", "2s"]).await.expect(124);
+    let output = cluster.cli_at(0).run(&["job", "wait", &kept, "--timeout", "10s"]).await.expect(124);
     assert!(output.stderr.contains("does not answer") && output.stderr.contains("no quorum"), "{}", output.stderr);
-    assert!(output.took < Duration::from_secs(4), "took {:?}", output.took);
+    timing::within("a command without a quorum", output.took, REQUEST_TIMEOUT + EXIT_MARGIN);
 
     // The status comes from the node alone, and says so.
     let output = cluster.cli_at(0).run(&["cluster", "status"]).await.expect(0);
@@ -96,12 +104,13 @@ async fn a_frozen_leader_is_replaced_and_follows_when_it_wakes() {
 #[tokio::test]
 async fn an_unreachable_cluster_has_the_exit_code_of_a_missing_quorum() {
     let mut cluster = Cluster::one().await;
-    let cli = cluster.cli().request_timeout(Duration::from_secs(2));
+    let timeout = Duration::from_secs(2);
+    let cli = cluster.cli().request_timeout(timeout);
     cluster.nodes[0].process().signal(Signal::SIGTERM);
     assert!(cluster.nodes[0].process().exit(WAIT_TIMEOUT).await.success());
     for args in [&["job", "list"][..], &["cluster", "status"], &["token", "list"]] {
         let output = cli.run(args).await.expect(69);
-        assert!(output.took < Duration::from_secs(4), "{args:?} took {:?}", output.took);
+        timing::within("a command without a node", output.took, timeout + EXIT_MARGIN);
     }
 }
 

@@ -246,7 +246,7 @@ async fn a_leader_that_dies_while_it_sends_a_backup_leaves_none() {
     let failpoints = cluster.nodes[0].failpoints.clone().unwrap();
     let site = SITES[2];
     failpoints.arm(site, 0);
-    let cli = cluster.cli().request_timeout(Duration::from_secs(5));
+    let cli = cluster.cli().request_timeout(Duration::from_secs(10));
     assert_ne!(cli.run(&["backup", "now"]).await.code, 0);
     assert_eq!(failpoints.ended_at(site), 1);
     cluster.nodes[0].kill();

@@ -82,7 +82,7 @@ async fn a_removed_worker_never_comes_back() {
     let mut cluster = Cluster::one().await;
     let agent = cluster.agent(&[0], &[]).await;
     let worker = cluster.agents[agent].worker.clone();
-    let job = cluster.submit(&["--lost-after", "5s"], &["bash", "-c", "[ $HODEI_ATTEMPT -gt 1 ] || sleep 60"]).await;
+    let job = cluster.submit(&["--lost-after", "10s"], &["bash", "-c", "[ $HODEI_ATTEMPT -gt 1 ] || sleep 60"]).await;
     cluster.wait_state(&job, "Running").await;
 
     let output = cluster.cli().run(&["worker", "remove", &worker]).await.expect(1);

@@ -1,6 +1,9 @@
 //! A cluster at an older feature level refuses commands that some members could not read.
 
-use crate::nodes::{Cluster, soon, submission};
+use crate::{
+    failover::slow_elections,
+    nodes::{Cluster, soon, submission},
+};
 use hodei_raft::{NotDone, ProposeError};
 use hodei_state::{
     command::{Command, Envelope, NodeHello},
@@ -19,7 +22,7 @@ fn with_image(job: u128) -> Envelope {
 
 #[tokio::test]
 async fn commands_above_the_feature_level_are_refused_on_every_node() {
-    let cluster = Cluster::start_at(1, 3, |_| {}).await;
+    let cluster = Cluster::start_at(1, 3, slow_elections).await;
     let refusal = ProposeError::NotDone(NotDone::FeatureLevel { needed: 2, level: 1 });
     assert!(refusal.to_string().contains("hodei-node cluster upgrade finalize"), "{refusal}");
     for (node, job) in [(1, 1), (2, 2), (3, 3)] {

@@ -16,4 +16,6 @@ mod storage_damage;
 mod storage_faults;
 mod strangers;
 mod support;
+#[path = "../../cluster-tests/src/timing.rs"]
+mod timing;
 mod upcoming;

@@ -7,7 +7,11 @@ use std::{
     time::Duration,
 };
 
-use crate::nodes::{ADMIN, CLUSTER, Cluster, OPERATION_TIMEOUT, execution, soon, submission, until};
+use crate::{
+    failover::slow_elections,
+    nodes::{ADMIN, CLUSTER, Cluster, OPERATION_TIMEOUT, execution, soon, submission, until},
+    timing,
+};
 use hodei_damage::copy_dir;
 use hodei_proto::v1::{RaftMessage, raft_service_client::RaftServiceClient};
 use hodei_raft::{
@@ -31,6 +35,11 @@ fn small(config: &mut Config) {
     config.storage.keep_entries = 4;
     config.storage.purge_batch = 1;
     config.storage.lag_entries = 8;
+}
+
+fn small_with_one_leader(config: &mut Config) {
+    small(config);
+    slow_elections(config);
 }
 
 async fn stored(handle: &Handle) {
@@ -65,7 +74,7 @@ async fn fill(cluster: &Cluster, first: u128, bytes: usize) -> u128 {
 
 #[tokio::test]
 async fn a_restarted_node_has_the_same_state() {
-    let mut cluster = Cluster::start(3, as_is).await;
+    let mut cluster = Cluster::start(3, slow_elections).await;
     for job in 1..=50 {
         cluster.submit(1 + (job % 3) as u64, job).await;
     }
@@ -77,6 +86,7 @@ async fn a_restarted_node_has_the_same_state() {
         stored(cluster.node(id)).await;
         cluster.stop(id).await;
     }
+    cluster.tweak = as_is;
     for id in 1..=3 {
         cluster.run(id).await;
         let status = cluster.node(id).status();
@@ -144,7 +154,7 @@ async fn a_store_that_the_log_does_not_know_is_discarded() {
 
 #[tokio::test]
 async fn a_large_body_becomes_a_payload_file() {
-    let mut cluster = Cluster::start(3, as_is).await;
+    let mut cluster = Cluster::start(3, slow_elections).await;
     cluster.propose(2, submission(1, 5000)).await;
     for id in 1..=3 {
         let view = cluster.read(id).await;
@@ -271,22 +281,18 @@ async fn a_replica_that_cannot_be_rebuilt_reports_this_and_deletes_nothing() {
 
 #[tokio::test]
 async fn a_node_that_lacks_purged_entries_gets_a_snapshot() {
-    let mut cluster = Cluster::start(3, small).await;
+    let mut cluster = Cluster::start(3, small_with_one_leader).await;
     cluster.submit(1, 1).await;
     let behind = if cluster.leader().await == 3 { 2 } else { 3 };
     cluster.stop(behind).await;
-    cluster.propose(1, submission(2, 5000)).await;
+    let missed = cluster.propose(1, submission(2, 5000)).await.position.index;
     let first = fill(&cluster, 100, 200).await;
     let last = fill(&cluster, first + 1, 200).await;
-    let mut applied = 0;
+    until("the leader has purged what the node lacks", || cluster.node(1).status().purged_index >= missed).await;
     cluster.run(behind).await;
     let mut woken = cluster.node(behind).subscribe(hodei_raft::Topic::Job(JobId(last)));
-    until("the node has caught up", || {
-        applied = cluster.node(behind).status().applied.index;
-        cluster.node(behind).view().state.job(JobId(last)).is_some()
-    })
-    .await;
-    assert!(cluster.node(behind).status().snapshot_index > 0, "by a snapshot");
+    until("the node has caught up", || cluster.node(behind).view().state.job(JobId(last)).is_some()).await;
+    until("its status shows the snapshot", || cluster.node(behind).status().snapshot_index > 0).await;
     tokio::time::timeout(OPERATION_TIMEOUT, woken.changed()).await.unwrap().unwrap();
     let view = cluster.read(behind).await;
     let spec = view.state.spec(JobId(2)).unwrap();
@@ -315,7 +321,7 @@ fn newest_snapshot(dir: &Path) -> (PathBuf, Vec<u8>) {
 #[tokio::test]
 async fn an_interrupted_snapshot_transfer_continues_and_a_damaged_one_restarts() {
     for damaged in [false, true] {
-        let mut cluster = Cluster::start(3, small).await;
+        let mut cluster = Cluster::start(3, small_with_one_leader).await;
         let leader = cluster.leader().await;
         let behind = if leader == 3 { 2 } else { 3 };
         cluster.stop(behind).await;
@@ -344,7 +350,7 @@ async fn an_interrupted_snapshot_transfer_continues_and_a_damaged_one_restarts()
 /// The receiver may remove a payload after it has told the sender that it has it.
 #[tokio::test]
 async fn a_snapshot_whose_payload_is_gone_is_refused_and_sent_again() {
-    let mut cluster = Cluster::start(3, small).await;
+    let mut cluster = Cluster::start(3, small_with_one_leader).await;
     let leader = cluster.leader().await;
     let behind = if leader == 3 { 2 } else { 3 };
     cluster.stop(behind).await;
@@ -385,7 +391,7 @@ async fn a_single_node_is_ready_soon_after_a_restart() {
     let begun = std::time::Instant::now();
     restart(&mut cluster, 1).await;
     cluster.submit(1, 2).await;
-    assert!(begun.elapsed() < Duration::from_secs(5));
+    timing::within("a restart", begun.elapsed(), Duration::from_secs(5));
     cluster.shutdown().await;
 }
 
@@ -440,7 +446,7 @@ fn forge(db: &Path) {
 
 #[tokio::test]
 async fn a_node_that_differs_from_the_majority_stops_itself() {
-    let mut cluster = Cluster::start(3, as_is).await;
+    let mut cluster = Cluster::start(3, slow_elections).await;
     cluster.submit(1, 1).await;
     cluster.converged().await;
     let odd = cluster.follower().await;

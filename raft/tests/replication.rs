@@ -11,6 +11,7 @@ use std::{
 use crate::{
     failover::slow_elections,
     nodes::{self, Cluster, Flow, soon, submission, until},
+    timing,
 };
 use hodei_raft::{
     Config, Handle, MembershipError, NotDone, ProposeError, ReadError,
@@ -24,9 +25,16 @@ use tokio::time::Instant;
 
 fn as_is(_: &mut Config) {}
 
+/// Node 1 notices silent followers as usual, and no stall makes them replace it.
+fn node_1_stays_leader(config: &mut Config) {
+    if config.node_id != 1 {
+        slow_elections(config);
+    }
+}
+
 #[tokio::test]
 async fn a_single_node_takes_commands() {
-    let cluster = Cluster::start(1, as_is).await;
+    let cluster = Cluster::start(1, slow_elections).await;
     let reply = cluster.submit(1, 1).await;
     let view = cluster.read(1).await;
     assert!(view.position >= reply.position);
@@ -36,7 +44,7 @@ async fn a_single_node_takes_commands() {
 
 #[tokio::test]
 async fn every_node_accepts_writes_and_reads_all_writes() {
-    let cluster = Cluster::start(3, as_is).await;
+    let cluster = Cluster::start(3, slow_elections).await;
     for id in 1..=3 {
         cluster.submit(id, u128::from(id)).await;
         for reader in 1..=3 {
@@ -106,7 +114,7 @@ async fn no_acknowledged_write_is_lost_with_the_leader() {
 
 #[tokio::test]
 async fn without_a_majority_the_answer_comes_within_the_deadline() {
-    let mut cluster = Cluster::start(3, as_is).await;
+    let mut cluster = Cluster::start(3, node_1_stays_leader).await;
     let leader = cluster.leader().await;
     for id in 1..=3 {
         if id != leader {
@@ -123,7 +131,8 @@ async fn without_a_majority_the_answer_comes_within_the_deadline() {
     let error = handle.read(deadline).await.unwrap_err();
     assert!(matches!(error, ReadError::NoQuorum(_)), "{error:?}");
     assert!(error.to_string().starts_with("no quorum"), "{error}");
-    assert!(begun.elapsed() < Duration::from_secs(2));
+    assert!(begun.elapsed() < nodes::OPERATION_TIMEOUT);
+    timing::within("two refusals without a majority", begun.elapsed(), Duration::from_secs(2));
     let error = handle.add_learner(4).await.unwrap_err();
     assert!(matches!(error, MembershipError::NoQuorum(_)), "{error:?}");
     cluster.shutdown().await;
@@ -148,7 +157,7 @@ async fn submit_until(over: Arc<AtomicBool>, handle: Handle, first: u128) -> (Ve
 
 #[tokio::test]
 async fn commands_refused_without_a_majority_never_take_effect() {
-    let mut cluster = Cluster::start(3, as_is).await;
+    let mut cluster = Cluster::start(3, node_1_stays_leader).await;
     let leader = cluster.leader().await;
     let handle = cluster.node(leader).clone();
     let over = Arc::new(AtomicBool::new(false));
@@ -299,18 +308,12 @@ async fn a_node_without_a_leader_reports_no_quorum() {
 
 #[tokio::test]
 async fn leadership_is_handed_over_from_any_node() {
-    let cluster = Cluster::start(3, as_is).await;
+    let cluster = Cluster::start(3, slow_elections).await;
     let old = cluster.leader().await;
     let to = cluster.follower().await;
     let asked = 6 - old - to;
-    // On a busy machine, another node may be elected instead. The error names it.
-    let led = loop {
-        match cluster.node(asked).transfer_leader(Some(to)).await {
-            Ok(led) => break led,
-            Err(MembershipError::OtherLeads { leader, .. }) => assert_ne!(leader, to),
-            Err(error) => panic!("{error}"),
-        }
-    };
+    cluster.converged().await;
+    let led = cluster.node(asked).transfer_leader(Some(to)).await.unwrap();
     assert_eq!(led.leader, to);
     cluster.submit(old, 1).await;
     // Without a named successor, on the leader itself.
@@ -325,7 +328,7 @@ async fn leadership_is_handed_over_from_any_node() {
 
 #[tokio::test]
 async fn leadership_is_not_handed_over_to_a_silent_node() {
-    let mut cluster = Cluster::start(3, as_is).await;
+    let mut cluster = Cluster::start(3, node_1_stays_leader).await;
     let (old, dead) = (cluster.leader().await, cluster.follower().await);
     cluster.stop(dead).await;
     let asked = 6 - old - dead;
@@ -335,18 +338,8 @@ async fn leadership_is_not_handed_over_to_a_silent_node() {
     };
     until("it is silent", || heard().is_some_and(|silent| silent > Duration::from_secs(2))).await;
     for node in [old, asked] {
-        // On a busy machine, the leader may change meanwhile. Try again then.
-        let mut tries = 0;
-        loop {
-            tries += 1;
-            let term = cluster.node(node).status().term;
-            let refusal = cluster.node(node).transfer_leader(Some(dead)).await.unwrap_err().to_string();
-            if cluster.node(node).status().term == term {
-                assert!(refusal.starts_with(&format!("node {dead} has not answered")), "{refusal}");
-                break;
-            }
-            assert!(tries < 5, "each time leaders changed");
-        }
+        let refusal = cluster.node(node).transfer_leader(Some(dead)).await.unwrap_err().to_string();
+        assert!(refusal.starts_with(&format!("node {dead} has not answered")), "{refusal}");
     }
     let from = cluster.leader().await;
     let led = cluster.node(from).transfer_leader(None).await.unwrap();
@@ -357,7 +350,7 @@ async fn leadership_is_not_handed_over_to_a_silent_node() {
 
 #[tokio::test]
 async fn commands_of_one_term_are_not_done_in_another() {
-    let cluster = Cluster::start(3, as_is).await;
+    let cluster = Cluster::start(3, slow_elections).await;
     let old = cluster.leader().await;
     let term = cluster.node(old).status().term;
     let stale = term - 1;
@@ -373,7 +366,7 @@ async fn commands_of_one_term_are_not_done_in_another() {
 
 #[tokio::test]
 async fn a_learner_becomes_a_voter_and_is_removed() {
-    let mut cluster = Cluster::start(3, as_is).await;
+    let mut cluster = Cluster::start(3, slow_elections).await;
     cluster.run(4).await;
     cluster.on_leader(async |leader| leader.add_learner(4).await).await;
     cluster.caught_up(4).await;
@@ -392,6 +385,36 @@ async fn a_learner_becomes_a_voter_and_is_removed() {
     cluster.node(new).remove_member(leader).await.unwrap();
     assert_eq!(cluster.node(new).status().voters.len(), 2);
     cluster.submit(new, 2).await;
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn no_change_begins_unless_a_majority_of_the_new_voters_answers() {
+    let mut cluster = Cluster::start(3, slow_elections).await;
+    cluster.run(4).await;
+    cluster.on_leader(async |leader| leader.add_learner(4).await).await;
+    cluster.caught_up(4).await;
+    cluster.stop(3).await;
+    cluster.stop(4).await;
+    for change in ["remove", "promote", "swap"] {
+        let refusal = cluster.on_leader(async |leader| {
+            let follower = 3 - leader.node_id();
+            let changed = match change {
+                "remove" => leader.remove_member(follower).await,
+                "promote" => leader.promote([4]).await,
+                _ => leader.swap(follower, 4).await,
+            };
+            match changed.unwrap_err() {
+                error @ MembershipError::NotLeader { .. } => Err(error),
+                error => Ok(error.to_string()),
+            }
+        });
+        let refusal = refusal.await;
+        assert!(refusal.contains("would have no majority"), "{change}: {refusal}");
+    }
+    cluster.submit(1, 1).await;
+    cluster.on_leader(async |leader| leader.remove_member(3).await).await;
+    assert_eq!(cluster.node(cluster.leader().await).status().voters, [1, 2]);
     cluster.shutdown().await;
 }
 
@@ -428,7 +451,7 @@ async fn the_next_leader_finishes_a_membership_change() {
 
 #[tokio::test]
 async fn time_stamps_never_go_back_under_a_new_leader() {
-    let cluster = Cluster::start(3, as_is).await;
+    let cluster = Cluster::start(3, slow_elections).await;
     cluster.submit(1, 1).await;
     let before = cluster.read(1).await.state.stamp();
     assert!(before.0 > 0);

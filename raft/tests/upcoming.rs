@@ -1,7 +1,10 @@
 //! The leader's loop sees submissions before they are proposed, and can add assignments to the same log entry.
 
-use crate::nodes::{ADMIN, Cluster, soon, submission};
-use hodei_raft::{Config, Handle, Leadership};
+use crate::{
+    failover::slow_elections,
+    nodes::{ADMIN, Cluster, soon, submission},
+};
+use hodei_raft::{Handle, Leadership};
 use hodei_state::{
     command::{Command, CreateToken, Envelope, OpenSession, UseToken},
     ids::{Caller, JobId, Role, SessionId, TokenId, WorkerId},
@@ -42,7 +45,7 @@ async fn worker(leader: &Handle) {
 
 #[tokio::test]
 async fn an_assignment_goes_into_the_entry_of_its_submission() {
-    let cluster = Cluster::start(3, |_: &mut Config| {}).await;
+    let cluster = Cluster::start(3, slow_elections).await;
     let id = cluster.leader().await;
     let leader = cluster.node(id).clone();
     let Leadership::Leading { term } = *leader.leadership().borrow() else { panic!("it leads") };

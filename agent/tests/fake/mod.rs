@@ -61,6 +61,8 @@ pub use jobs::*;
 
 /// The timeout for everything that a test waits for. It is long enough for a busy machine.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// A lease that a test can wait for, and that a busy machine can extend in time.
+pub const SHORT_LEASE: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Behaviour {

@@ -12,7 +12,7 @@ pub(crate) const PREFIX: &str = "hodei-engine-";
 /// Where the kernel has control groups. Version 1 has a hierarchy for each controller below.
 const GROUPS: &str = "/sys/fs/cgroup";
 /// How long the kernel may take to empty a group whose processes were killed.
-const CGROUP_EMPTY_TIMEOUT: Duration = Duration::from_secs(5);
+const CGROUP_EMPTY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Removes what killed tests have left.
 pub(crate) fn sweep() {

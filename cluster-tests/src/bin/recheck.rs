@@ -18,8 +18,8 @@ struct Cli {
     /// Folders of runs, whose files *.jsonl are read, or single files *.jsonl
     #[arg(required = true, value_name = "HISTORY")]
     histories: Vec<PathBuf>,
-    /// Writes report.md and timeline.svg about all histories to this folder, and prints the lines that cluster-tests/system/bars.sh
-    /// counts
+    /// Writes report.md and timeline.svg about all histories to this folder, and prints the lines that
+    /// cluster-tests/system/bars.sh counts
     #[arg(long, value_name = "DIR")]
     report: Option<PathBuf>,
 }

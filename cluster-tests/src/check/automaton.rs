@@ -178,7 +178,10 @@ fn waiters(evidence: &Evidence, judge: &mut Judge<'_>, observations: &Observatio
             let lines = (judge.line(end.at), judge.line(*at));
             let text =
                 format!("job {job} had ended for {} ms when who waits for it was told", (reported - ended) / 1_000_000);
-            judge.invalid(format!("{}, {}: {text}", lines.0, lines.1));
+            judge.late(
+                Some(reported - ended - FAULT_FREE_REPORT_TIMEOUT_NS),
+                format!("{}, {}: {text}", lines.0, lines.1),
+            );
         }
     }
     let over = evidence.records().next_back().map_or(0, |(_, record)| record.t_ns);

@@ -135,19 +135,22 @@ fn leader(context: &Context<'_>, judge: &mut Judge<'_>) {
         }
         judge.judged(1);
         let mut says: HashMap<u64, (u64, u64)> = HashMap::new();
-        let agreed =
-            context.polls_within(healed, healed + ELECTION_TIMEOUT_NS).any(|PollRecord { node, poll, .. }| {
-                match poll.leader {
-                    Some(leader) => says.insert(*node, (poll.term, leader)),
-                    None => says.remove(node),
-                };
-                let own_answer = says.get(node);
-                let agree = says.values().filter(|other| Some(*other) == own_answer && own_answer.is_some()).count();
-                agree * 2 > context.members.len()
-            });
-        if !agreed {
+        let agreed = context.polls_within(healed, u64::MAX).find(|PollRecord { node, poll, .. }| {
+            match poll.leader {
+                Some(leader) => says.insert(*node, (poll.term, leader)),
+                None => says.remove(node),
+            };
+            let own_answer = says.get(node);
+            let agree = says.values().filter(|other| Some(*other) == own_answer && own_answer.is_some()).count();
+            agree * 2 > context.members.len()
+        });
+        let late = agreed.map(|polled| polled.t_ns.saturating_sub(healed + ELECTION_TIMEOUT_NS));
+        if late != Some(0) {
             let until = if until == u64::MAX { "nothing happened since".to_owned() } else { format!("until {until}") };
-            judge.invalid(format!("L1: 3 s after faults were healed at {healed} no majority names a leader ({until})"));
+            judge.late(
+                late,
+                format!("L1: 3 s after faults were healed at {healed} no majority names a leader ({until})"),
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The provider `kubernetes` on a real Kubernetes. `cluster-tests/system/kubernetes.sh` starts one, with the images that are named here.
+//! The provider `kubernetes` on a real Kubernetes. `cluster-tests/system/kubernetes.sh` starts one, with the images
+//! that are named here.
 
 #[path = "kubernetes/namespace.rs"]
 mod namespace;

@@ -41,7 +41,7 @@ pub struct Node {
 pub struct Cluster {
     pub net: Arc<Net>,
     pub nodes: BTreeMap<NodeId, Node>,
-    tweak: fn(&mut Config),
+    pub tweak: fn(&mut Config),
     id: ClusterId,
     dir: TempDir,
 }

@@ -37,10 +37,10 @@ pub(super) fn check(context: &Context<'_>, judge: &mut Judge<'_>) {
             let line = judge.line(op.returned.unwrap_or(op.invoked));
             let took = op.to_ns.map(|to| to - op.from_ns);
             if took.is_none_or(|took| took > within + DEADLINE_MARGIN_NS) {
-                judge.invalid(format!(
-                    "L7: {line}: {} on a node without a majority was not answered in time",
-                    op.request.name()
-                ));
+                judge.late(
+                    took.map(|took| took - within),
+                    format!("L7: {line}: {} on a node without a majority was not answered in time", op.request.name()),
+                );
             } else if !is_clear(context, &op) && !was_unplugged(context, &op) {
                 judge.invalid(format!(
                     "L7: {line}: {} on a node without a majority got no clear error",

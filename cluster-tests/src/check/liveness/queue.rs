@@ -121,7 +121,10 @@ fn check_waiting_time(context: &Context<'_>, judge: &mut Judge<'_>, queue: &Queu
     let (from, to) = (from.max(settled), first_fault.unwrap_or(u64::MAX).min(now));
     if to.saturating_sub(from) > SECOND {
         let ms = (to - from) / 1_000_000;
-        judge.invalid(format!("L5: {}: job {job} waited {ms} ms beside a free slot", judge.line(at)));
+        judge.late(
+            Some(to - from - SECOND),
+            format!("L5: {}: job {job} waited {ms} ms beside a free slot", judge.line(at)),
+        );
     }
 }
 

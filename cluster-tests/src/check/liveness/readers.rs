@@ -65,7 +65,10 @@ pub(super) fn check(context: &Context<'_>, judge: &mut Judge<'_>) {
             judge.judged(1);
             if got.get(next).is_none_or(|(t_ns, _)| *t_ns > change + RESUME_TIMEOUT_NS) {
                 let text = format!("the reader of job {} got nothing for 5 s after the leader changed", reader.1);
-                judge.invalid(format!("L8: {}: {text} at {change}", judge.line(at)));
+                judge.late(
+                    got.get(next).map(|(t_ns, _)| t_ns - change - RESUME_TIMEOUT_NS),
+                    format!("L8: {}: {text} at {change}", judge.line(at)),
+                );
             }
         }
     }

@@ -128,14 +128,19 @@ async fn a_node_without_a_majority_sends_its_readers_elsewhere_once_nothing_come
         let (nodes, [gateway, other], attempt) = with_a_line_on_node_1().await;
         let reading = if is_gateway { &gateway } else { &other };
         nodes.replica.is_alone.store(true, Ordering::Relaxed);
+        // The paused clock stands still while a blocking task runs, so the disk takes no time.
+        tokio::time::pause();
+        let (release, held) = std::sync::mpsc::channel::<()>();
+        tokio::task::spawn_blocking(move || held.recv_timeout(Duration::from_secs(60)));
         let mut reader = Reader::follow(reading);
         assert_eq!(reader.text(1).await, "a\n");
+        tokio::time::advance(Duration::from_secs(1)).await;
         // The reader's patience begins with this line, so the test does not wait for its sync.
         let key = LogKey { job: attempt.job, attempt: attempt.attempt };
         let copy = gateway.copy(key, Open::Existing).await.unwrap().unwrap();
         gateway.append(&copy, lines(2, &["b\n"]), 0).await.unwrap();
         assert_eq!(reader.text(1).await, "b\n");
-        tokio::time::pause();
+        drop(release);
         let begun = Instant::now();
         let status = reader.events.recv().await.unwrap().unwrap_err();
         assert_eq!(status.code(), tonic::Code::Unavailable, "{status:?}");

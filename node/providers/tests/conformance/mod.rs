@@ -241,7 +241,7 @@ pub async fn bad_images_are_named_soon(bench: &dyn Bench) {
         let failure = provider.create(&spec, &quietly).await.expect_err("there is no such image");
         assert_eq!(failure.kind, kind, "{failure}");
         assert!(kind.is_of_image() && !failure.words.is_empty());
-        assert!(begun.elapsed() < BAD_IMAGE_TIMEOUT, "{failure} took {:?}", begun.elapsed());
+        crate::timing::within("refusing an image", begun.elapsed(), BAD_IMAGE_TIMEOUT);
         assert_eq!(provider.status("w6").await, Ok(None));
     }
     let steps = Mutex::new(Vec::new());
