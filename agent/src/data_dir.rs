@@ -22,7 +22,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use crate::{disk, error::Exit, journal::Journal, key::AttemptKey, reserve::Reserve, trust::identity::CERT};
+use crate::{disk, error::Exit, job_dir, journal::Journal, key::AttemptKey, reserve::Reserve, trust::identity::CERT};
 
 /// What may be in a directory that no agent has used yet: the lock, the fingerprint, and what new file systems contain.
 const UNUSED: [&str; 3] = ["lock", FINGERPRINT, "lost+found"];
@@ -76,10 +76,26 @@ impl DataDir {
         refuse_copy(&root)?;
         let journal = Journal::open(&root).map_err(|error| failed(&error))?;
         let dir = Self { root, journal, _lock: lock };
-        disk::make_dir(&dir.attempts(), 0o700).map_err(|error| failed(&error))?;
-        disk::make_dir(&dir.work(), 0o711).map_err(|error| failed(&error))?;
-        disk::make_dir(&dir.slots(), 0o700).map_err(|error| failed(&error))?;
+        for (part, mode) in [(dir.attempts(), 0o700), (dir.work(), 0o711), (dir.slots(), 0o700)] {
+            disk::make_dir(&part, mode).map_err(|error| failed(&error))?;
+            // A mount may be open to everybody. If the agent may not change that, `open_to_others` finds it.
+            if fs::metadata(&part).is_ok_and(|meta| is_shared(&meta)) {
+                let _ = fs::set_permissions(&part, fs::Permissions::from_mode(mode));
+            }
+        }
         Ok(dir)
+    }
+
+    /// A directory in which another user could replace files of the agent: a part of the data directory, or one above.
+    #[must_use]
+    pub fn open_to_others(&self) -> Option<PathBuf> {
+        let is_open =
+            |meta: fs::Metadata| is_shared(&meta) || ![0, nix::unistd::geteuid().as_raw()].contains(&meta.uid());
+        let parts = [self.attempts(), self.work(), self.slots(), self.pki()];
+        parts
+            .into_iter()
+            .chain(self.root.ancestors().map(Path::to_owned))
+            .find(|dir| fs::metadata(dir).is_ok_and(is_open))
     }
 
     /// Certificates and keys.
@@ -237,33 +253,21 @@ fn make_private(root: &Path) -> io::Result<()> {
     fs::set_permissions(root, permissions)
 }
 
+/// Whether the mode of a directory lets other users replace its entries.
+fn is_shared(meta: &fs::Metadata) -> bool {
+    meta.mode() & 0o022 != 0 && meta.mode() & nix::libc::S_ISVTX == 0
+}
+
 /// Removes a directory. The directory is renamed first, so that a crash in between leaves nothing that looks like an
 /// attempt. Blocking.
 pub fn discard(dir: &Path) {
     let Some(name) = dir.file_name() else { return };
     let trash = dir.with_file_name(format!(".gone-{}", name.to_string_lossy()));
-    let gone = fs::rename(dir, &trash).and_then(|()| match fs::remove_dir_all(&trash) {
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            // Some tools leave directories that even their owner may not write to.
-            make_writable(&trash);
-            fs::remove_dir_all(&trash)
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotADirectory => fs::remove_file(&trash),
-        removed => removed,
-    });
+    let gone = fs::remove_dir(dir).or_else(|_| fs::rename(dir, &trash).and_then(|()| job_dir::remove(&trash)));
     if let Err(error) = gone
         && error.kind() != io::ErrorKind::NotFound
     {
         tracing::warn!(dir = %dir.display(), %error, "cannot remove a directory");
-    }
-}
-
-/// Makes this directory and all directories below it writable, as far as they belong to this user.
-fn make_writable(dir: &Path) {
-    let _ = fs::set_permissions(dir, fs::Permissions::from_mode(0o700));
-    let below = fs::read_dir(dir).into_iter().flatten().flatten();
-    for entry in below.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())) {
-        make_writable(&entry.path());
     }
 }
 
@@ -316,6 +320,17 @@ mod tests {
         drop(DataDir::open(dir.path()).unwrap());
         fs::write(dir.path().join("notes"), "").unwrap();
         DataDir::open(dir.path()).unwrap();
+    }
+
+    #[test]
+    fn a_part_that_others_could_write_is_closed_and_such_a_parent_is_named() {
+        let parent = tempfile::tempdir().unwrap();
+        let open = || DataDir::open(&parent.path().join("agent")).unwrap();
+        for part in ["agent/attempts", "agent/work", ""].map(|part| parent.path().join(part)) {
+            fs::create_dir_all(&part).unwrap();
+            fs::set_permissions(part, fs::Permissions::from_mode(0o777)).unwrap();
+        }
+        assert_eq!(open().open_to_others(), parent.path().canonicalize().ok());
     }
 
     #[test]

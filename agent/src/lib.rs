@@ -42,6 +42,8 @@
 //! 4. [`executor`] runs attempts, and [`recover`] takes over those of an earlier process.
 //! 5. [`session`] talks to a node.
 //!
+//! **Files of jobs.** The agent never follows a path that a job could write with its own rights ([`job_dir`]).
+//!
 //! **Identity.** The agent renews its certificate while it runs ([`trust::renewal`]). An expired certificate does not
 //! lock the agent out.
 
@@ -61,6 +63,7 @@ pub mod files;
 pub mod gpu;
 pub mod holder;
 pub mod intent;
+pub mod job_dir;
 pub mod journal;
 mod kernel_file;
 pub mod key;
@@ -172,6 +175,9 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), Exit> {
     }
     check_token_before_writing(&config)?;
     let dir = Arc::new(DataDir::open(&config.data_dir)?);
+    if let Some(open) = config.accounts().by_default.and_then(|_| dir.open_to_others()) {
+        tracing::warn!(dir = %open.display(), "another user can replace the agent's files; let only the agent's user write here");
+    }
     let identity = tokio::select! {
         identity = identify(&config, &dir, &servers) => identity,
         () = shutdown.due(&lifetime) => return Ok(()),

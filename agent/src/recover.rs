@@ -40,6 +40,7 @@ use crate::{
     },
     files::outputs::Outputs,
     intent::{INTENT, Intent, PROCESS},
+    job_dir,
     journal::Journal,
     key::AttemptKey,
     log::{Log, mask::Mask, progress::Progress, rest, spool},
@@ -269,7 +270,7 @@ fn remove(dir: &Path) {
     if !is_hidden(dir) {
         return discard(dir);
     }
-    if let Err(error) = fs::remove_dir_all(dir) {
+    if let Err(error) = job_dir::remove(dir) {
         tracing::warn!(dir = %dir.display(), %error, "cannot remove a directory");
     }
 }

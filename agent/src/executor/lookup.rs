@@ -1,4 +1,4 @@
-//! Finds the program that a job names, in the job's own PATH.
+//! Finds the program that a job names, in the job's own PATH. Callers act [as the job's user](crate::job_dir::as_user).
 
 use std::{
     fs, io,
@@ -6,7 +6,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use nix::unistd::{AccessFlags, access};
+use rustix::{
+    fs::{Access, AtFlags, CWD, accessat},
+    io::Errno,
+};
 
 use crate::watchdog::{
     process::User,
@@ -18,8 +21,8 @@ use crate::watchdog::{
 ///
 /// If the modes of a program and of the directories above it do not permit `user` to execute it, the program is used
 /// only if there is no better one. It may still work, because only the kernel knows the access control lists. The same
-/// holds for a program that this process cannot see although it is root: a file server may show a home directory only
-/// to its owner.
+/// holds for a program that this process cannot see although the modes permit it: FUSE shows files only to its
+/// owner's processes.
 pub fn program(name: &str, path: &str, dir: &Path, user: Option<&User>) -> Result<PathBuf, NotStarted> {
     if name.contains('/') {
         let found = dir.join(name);
@@ -36,6 +39,8 @@ pub fn program(name: &str, path: &str, dir: &Path, user: Option<&User>) -> Resul
             Ok(()) if user.is_none_or(|user| may_execute(user, &found)) => return Ok(found),
             Ok(()) => doubtful = doubtful.or(Some(found)),
             Err(Unusable::Nothing) => {}
+            // The agent's PATH may have directories that are closed to the user.
+            Err(Unusable::Hidden) if user.is_some_and(|user| !may_execute(user, &dir.join(entry))) => {}
             Err(Unusable::Hidden) if user.is_some() => hidden = hidden.or(Some(found)),
             Err(why) => refused = Some(why),
         }
@@ -45,9 +50,18 @@ pub fn program(name: &str, path: &str, dir: &Path, user: Option<&User>) -> Resul
 
 /// Whether a job of this user, or of the agent's, can work in a directory.
 pub fn may_enter(dir: &Path, user: Option<&User>) -> bool {
-    access(dir, AccessFlags::X_OK).is_ok() && user.is_none_or(|user| may_execute(user, dir))
+    is_executable(dir) && user.is_none_or(|user| may_execute(user, dir))
 }
 
+/// Asks the kernel. Without `EACCESS` it would answer for root. Old container runtimes forbid the call with `EPERM`.
+fn is_executable(path: &Path) -> bool {
+    match accessat(CWD, path, Access::EXEC_OK, AtFlags::EACCESS) {
+        Err(Errno::PERM) => rustix::fs::access(path, Access::EXEC_OK).is_ok(),
+        answer => answer.is_ok(),
+    }
+}
+
+/// Whether the modes permit it, as far as they can be seen.
 fn may_execute(user: &User, path: &Path) -> bool {
     let permits = |meta: &fs::Metadata| {
         let class = match meta {
@@ -57,7 +71,7 @@ fn may_execute(user: &User, path: &Path) -> bool {
         };
         meta.mode() >> class & 1 == 1
     };
-    user.uid == 0 || path.ancestors().all(|part| fs::metadata(part).is_ok_and(|meta| permits(&meta)))
+    user.uid == 0 || path.ancestors().flat_map(fs::metadata).all(|meta| permits(&meta))
 }
 
 enum Unusable {
@@ -83,7 +97,7 @@ fn check(path: &Path) -> Result<(), Unusable> {
     match fs::metadata(path) {
         Ok(meta) if meta.is_dir() => Err(Unusable::NotExecutable),
         Ok(meta) if meta.permissions().mode() & 0o111 == 0 => Err(Unusable::NotExecutable),
-        Ok(_) => access(path, AccessFlags::X_OK).map_err(|_| Unusable::Hidden),
+        Ok(_) => is_executable(path).then_some(()).ok_or(Unusable::Hidden),
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(Unusable::Hidden),
         Err(error) if is_unreachable(&error) => Err(Unusable::Unreachable(error)),
         Err(_) => Err(Unusable::Nothing),

@@ -2,23 +2,18 @@
 //! private directory, which only the job creates. So a job that writes nothing costs nothing.
 //!
 //! A value is delivered as it was written, or it is refused and the job fails. No secret leaves either file.
-//!
-//! The agent may be root, and the job must not make it read files of others. So links are not followed, and a file with
-//! a second name is not read.
 
 use std::{
     collections::BTreeMap,
-    fs::OpenOptions,
     io::{self, Read as _},
-    os::unix::fs::{MetadataExt as _, OpenOptionsExt as _},
     path::Path,
 };
 
 use hodei_proto::v1::JobResult;
-use nix::libc;
 
 use super::outcome;
 use crate::{
+    job_dir::JobDir,
     log::mask::Mask,
     watchdog::wire::{NotStarted, Obstacle},
 };
@@ -50,7 +45,7 @@ impl Values {
     #[must_use]
     pub fn read(private: &Path, mask: Option<&Mask>) -> Self {
         let mut values = Self::default();
-        let text = read(&private.join(VALUES), LONGEST_FILE).and_then(|(bytes, is_whole)| {
+        let text = read(private, VALUES, LONGEST_FILE).and_then(|(bytes, is_whole)| {
             let bytes = is_whole.then_some(bytes).ok_or_else(|| io::Error::other("it is larger than 1 MiB"))?;
             String::from_utf8(bytes).map_err(|_| io::Error::other("it is not UTF-8"))
         });
@@ -112,7 +107,7 @@ impl Values {
 /// The last line that a job wrote about its progress, with its secrets masked.
 #[must_use]
 pub fn progress(private: &Path, mask: &Mask) -> Option<String> {
-    let (mut bytes, is_whole) = read(&private.join(PROGRESS), 4 << 10).ok()?;
+    let (mut bytes, is_whole) = read(private, PROGRESS, 4 << 10).ok()?;
     mask.apply(&mut bytes);
     let text = String::from_utf8_lossy(&bytes);
     // A line that is cut may begin with the end of a secret.
@@ -122,15 +117,10 @@ pub fn progress(private: &Path, mask: &Mask) -> Option<String> {
 }
 
 /// The last bytes of a file, at most `most`, and whether that is all of it.
-fn read(path: &Path, most: u64) -> io::Result<(Vec<u8>, bool)> {
-    let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK | libc::O_CLOEXEC;
-    let file = OpenOptions::new().read(true).custom_flags(flags).open(path)?;
-    let about = file.metadata()?;
-    if !about.is_file() || about.nlink() != 1 {
-        return Err(io::Error::other("it is not a plain file"));
-    }
+fn read(private: &Path, name: &str, most: u64) -> io::Result<(Vec<u8>, bool)> {
+    let file = JobDir::open(private)?.file(name)?;
     let mut bytes = Vec::new();
-    let from = about.len().saturating_sub(most);
+    let from = file.metadata()?.len().saturating_sub(most);
     io::Seek::seek(&mut &file, io::SeekFrom::Start(from))?;
     file.take(most).read_to_end(&mut bytes)?;
     Ok((bytes, from == 0))

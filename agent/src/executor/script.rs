@@ -4,17 +4,12 @@
 //! The agent starts the interpreter by itself. If the kernel did, it would pass everything behind the interpreter in
 //! the `#!` line as one argument. It would also refuse to start a script on a file system that is mounted `noexec`.
 
-use std::{
-    fs::OpenOptions,
-    io::{self, Write as _},
-    os::unix::fs::OpenOptionsExt as _,
-    path::{Path, PathBuf},
-};
+use std::path::PathBuf;
 
 use hodei_proto::v1::Script;
 
 /// The name of the file. It is hidden, because the job works in the same directory.
-const NAME: &str = ".hodei-script";
+pub const NAME: &str = ".hodei-script";
 const BASH: &str = "/bin/bash";
 /// Strict mode for sh. Some versions do not know `pipefail` and would exit.
 const STRICT_SH: &str = "set -eu; if (set -o pipefail) 2>/dev/null; then set -o pipefail; fi";
@@ -70,13 +65,6 @@ pub fn without_env(words: &[String]) -> Option<&[String]> {
     let (env, rest) = words.split_first()?;
     let is_plain = |word: &String| !word.starts_with('-') && !word.contains('=');
     (env.ends_with("/env") && rest.first().is_some_and(is_plain)).then_some(rest)
-}
-
-pub fn write(dir: &Path, text: &str) -> io::Result<PathBuf> {
-    let path = dir.join(NAME);
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o700).open(&path)?;
-    file.write_all(text.as_bytes())?;
-    Ok(path)
 }
 
 #[cfg(test)]

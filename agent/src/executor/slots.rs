@@ -11,19 +11,18 @@
 //!   secrets.
 //! - The control group has no groups inside, has no limits, and was not killed. Otherwise the workspace gets another
 //!   group.
-//! - The directory is empty and has the same owner and mode. Otherwise it is removed. The directory is renamed after
-//!   the attempt for each job, and back after the end. For a short job this would take longer than writing its records,
-//!   so a queued attempt uses the directory under its old name.
+//! - Only queued jobs of the agent's own user share the directory, and only while it is [`Untouched`]: a new one would
+//!   slow them down by a tenth. Every other job gets a new directory.
 //!
 //! Unused slots end after some seconds, or with the agent.
 
 use std::{
     collections::BTreeMap,
     fs, io,
-    os::unix::fs::{MetadataExt as _, chown},
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     sync::Arc,
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, Instant},
 };
 
 use parking_lot::Mutex;
@@ -32,6 +31,7 @@ use crate::{
     cgroup::{Cgroup, CgroupRoot},
     data_dir::discard,
     disk,
+    job_dir::{JobDir, Untouched},
     watchdog::{
         handle::{Program, WatchdogHandle},
         process::User,
@@ -42,10 +42,6 @@ use crate::{
 pub const SLOT_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A control group gets no new job after this. Other agents remove empty groups that are much older.
 const MAX_GROUP_AGE: Duration = Duration::from_secs(300);
-/// A file system may date a change too early, but by less than this.
-const FILE_TIME_TOLERANCE: Duration = Duration::from_secs(1);
-/// The mode of a job's private directory.
-const MODE: u32 = 0o700;
 
 /// The slots by the numbers of their places.
 pub struct Slots {
@@ -89,12 +85,8 @@ pub struct Workspace {
     grouped: Option<Instant>,
     /// The path of the empty directory. The directory may not exist yet.
     pub spare: PathBuf,
-    /// The owner of the empty directory, if there is one.
-    owner: Option<(u32, u32)>,
-    /// When the empty directory was changed last, in seconds and nanoseconds.
-    changed: Option<(i64, i64)>,
-    /// When a job got the workspace last.
-    given: Option<SystemTime>,
+    /// The state in which the empty directory was created, if there is one.
+    created: Option<Untouched>,
 }
 
 impl Slots {
@@ -165,7 +157,7 @@ impl Slot {
         }
         state.used += 1;
         let mut workspace = state.free.pop().unwrap_or_default();
-        if workspace.owner.is_none() {
+        if workspace.created.is_none() {
             // The old directory may still exist, so use a new name.
             state.dirs += 1;
             workspace.spare = work.join(format!("{}-{}", self.id, state.dirs));
@@ -216,7 +208,7 @@ impl Slot {
         let mut state = self.state.lock();
         for workspace in state.free.drain(..) {
             workspace.cgroup.iter().for_each(Cgroup::remove);
-            if workspace.owner.is_some() {
+            if workspace.created.is_some() {
                 discard(&workspace.spare);
             }
         }
@@ -245,39 +237,38 @@ impl Workspace {
         }
     }
 
-    /// Gives a job its private directory, which belongs to `user`.
-    pub fn prepare_dir(&mut self, private: &Path, user: Option<&User>) -> io::Result<()> {
-        self.given = Some(SystemTime::now());
-        let own = || (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
-        let owner = user.map_or_else(own, |user| (user.uid, user.gid));
-        let before = self.owner.take();
-        if before == Some(owner) && (private == self.spare || fs::rename(&self.spare, private).is_ok()) {
+    /// Gives a job its private directory, which belongs to `user` and holds nothing but `folder`.
+    pub fn prepare_dir(&mut self, private: &Path, folder: Option<&str>, user: Option<&User>) -> io::Result<()> {
+        if private != self.spare {
+            return JobDir::create(private, folder, user);
+        }
+        let may_share = user.is_none() && folder.is_none();
+        // Another job may have written to the directory since it was taken back.
+        if may_share && self.is_untouched() {
             return Ok(());
         }
-        if before.is_some() {
-            // A process of another user may still have the directory open.
-            discard(&self.spare);
+        if self.created.take().is_some() {
+            discard(private);
         }
-        if fs::symlink_metadata(private).is_ok() {
-            return Err(io::ErrorKind::AlreadyExists.into());
-        }
-        disk::make_dir(private, MODE)?;
-        if user.is_some() { chown(private, Some(owner.0), Some(owner.1)) } else { Ok(()) }
+        JobDir::create(private, folder, user)?;
+        self.created = may_share.then(|| Untouched::of(private)).flatten();
+        Ok(())
     }
 
-    /// Takes the private directory back if it is empty and unchanged. Returns whether it was taken back. Otherwise the
+    /// Takes the private directory back if the next job can use it. Returns whether it was taken back. Otherwise the
     /// caller must remove it.
     pub fn clear(&mut self, private: &Path) -> bool {
-        let Ok(meta) = fs::symlink_metadata(private) else { return false };
-        let changed = (meta.ctime(), meta.ctime_nsec());
-        let is_untouched =
-            || self.changed == Some(changed) && self.given.is_some_and(|given| is_long_before(changed, given));
-        let is_empty = || fs::read_dir(private).is_ok_and(|mut entries| entries.next().is_none());
-        let is_unchanged = is_untouched() || (meta.is_dir() && meta.mode() & 0o7777 == MODE && is_empty());
-        let taken = is_unchanged && (private == self.spare || fs::rename(private, &self.spare).is_ok());
-        self.owner = taken.then(|| (meta.uid(), meta.gid()));
-        self.changed = taken.then_some(changed);
-        taken
+        if private != self.spare {
+            return false;
+        }
+        if !self.is_untouched() {
+            self.created = None;
+        }
+        self.created.is_some()
+    }
+
+    fn is_untouched(&self) -> bool {
+        self.created.is_some() && self.created == Untouched::of(&self.spare)
     }
 
     /// Removes the control group if another job cannot use it. `changed` says that the group has limits or was killed
@@ -291,13 +282,44 @@ impl Workspace {
     }
 }
 
-fn is_long_before((seconds, _): (i64, i64), moment: SystemTime) -> bool {
-    let since = moment.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(seconds).is_ok_and(|seconds| Duration::from_secs(seconds + 1) + FILE_TIME_TOLERANCE < since)
-}
-
 /// The prefix of the names of a slot's control groups.
 #[must_use]
 pub fn group_name(id: &str) -> String {
     format!("slot-{id}")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::{PermissionsExt as _, symlink};
+
+    use nix::unistd::{getegid, geteuid};
+
+    use super::*;
+
+    /// Whether the second of two jobs gets the directory of the first.
+    fn is_shared(users: [Option<&User>; 2], between: fn(&Path)) -> bool {
+        let work = tempfile::tempdir().unwrap();
+        let private = work.path().join("spare");
+        let mut workspace = Workspace { spare: private.clone(), ..Workspace::default() };
+        workspace.prepare_dir(&private, None, users[0]).unwrap();
+        let first = fs::File::open(&private).unwrap();
+        if !workspace.clear(&private) {
+            discard(&private);
+        }
+        between(&private);
+        workspace.prepare_dir(&private, None, users[1]).unwrap();
+        first.metadata().unwrap().ino() == fs::metadata(private).unwrap().ino()
+    }
+
+    #[test]
+    fn only_an_untouched_directory_of_the_agents_user_is_used_again() {
+        assert!(is_shared([None, None], |_| ()));
+        assert!(!is_shared([None, None], |dir| symlink("target", dir.join("link")).unwrap()));
+        assert!(!is_shared([None, None], |dir| fs::set_permissions(dir, fs::Permissions::from_mode(0o777)).unwrap()));
+        let ids = User { uid: geteuid().as_raw(), gid: getegid().as_raw(), groups: Vec::new() };
+        let user = Some(&ids);
+        for users in [[user, user], [None, user], [user, None]] {
+            assert!(!is_shared(users, |_| ()), "{users:?}");
+        }
+    }
 }

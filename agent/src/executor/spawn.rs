@@ -8,10 +8,7 @@ use std::{
     env,
     ffi::CString,
     fs, io,
-    os::{
-        fd::OwnedFd,
-        unix::fs::{chown, lchown},
-    },
+    os::fd::OwnedFd,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -35,6 +32,7 @@ use crate::{
     files::{self, outputs::Outputs},
     gpu,
     intent::{Intent, Terms},
+    job_dir::{self, JobDir},
     journal::{Journal, Written},
     key::AttemptKey,
     lease_keeper::{Leases, Tree},
@@ -43,7 +41,7 @@ use crate::{
     watchdog::{
         handle::{FORK, OrderSender},
         launch::Launch,
-        process::{Image, c_string},
+        process::{Image, User, c_string},
         reports::Reports,
         wire::{NotStarted, Obstacle},
     },
@@ -190,6 +188,7 @@ impl Plan {
             timeout: ms(self.job.spec.timeout_ms),
             grace: ms(self.job.spec.grace_period_ms).unwrap_or(DEFAULT_GRACE_PERIOD),
             masked: ready.masked,
+            private: self.dirs.private.clone(),
         };
         let (name, watchdog) = (self.key.full_name(), &allocation.slot.watchdog);
         let reports = watchdog.reports(Some(&name));
@@ -260,20 +259,15 @@ impl Plan {
     /// Creates what the process needs on disk.
     fn furnish(&self, workspace: &mut Workspace, user: Option<Account>) -> Result<Readiness, NotStarted> {
         let ids = user.as_ref().map(|user| &user.ids);
-        let make_folder = |folder: PathBuf| {
-            fs::create_dir(&folder)?;
-            ids.map_or(Ok(()), |ids| lchown(&folder, Some(ids.uid), Some(ids.gid)))
-        };
-        workspace
-            .prepare_dir(&self.dirs.private, ids)
-            .and_then(|()| self.folder().map_or(Ok(()), make_folder))
-            .map_err(|error| match &user {
+        workspace.prepare_dir(&self.dirs.private, files::of(&self.job.spec).map(|_| files::FOLDER), ids).map_err(
+            |error| match &user {
                 // In a container, the agent may not be permitted to change owners, or the user's id may not exist.
                 Some(user) if matches!(error.raw_os_error(), Some(libc::EPERM | libc::EINVAL)) => {
                     NotStarted::not_permitted(format!("user {}: {error}", user.login.name))
                 }
                 _ => NotStarted::lacking("private directory", &error),
-            })?;
+            },
+        )?;
         if files::has_inputs(&self.job.spec) {
             return Ok(Readiness::AwaitsInputs(user));
         }
@@ -291,18 +285,19 @@ impl Plan {
     }
 
     fn image(&self, user: Option<&Account>) -> Result<Image, NotStarted> {
-        let dir = self.working_directory(user)?;
+        let ids = user.map(|user| &user.ids);
+        let dir = look_as(ids, || self.working_directory(user))?;
         let env = self.environment(user);
         let kind = self.job.spec.command.as_ref().and_then(|command| command.kind.as_ref());
         let path = env.get("PATH").map_or("", String::as_str);
-        let find = |name: &str, path: &str| lookup::program(name, path, &dir, user.map(|account| &account.ids));
+        let find = |name: &str, path: &str| look_as(ids, || lookup::program(name, path, &dir, ids));
         let (program, arguments) = match kind {
             Some(Kind::Shell(shell)) if !shell.cmd.is_empty() => {
                 (find(&shell.cmd, path)?, [&shell.cmd].into_iter().chain(&shell.args).map(c_string).collect())
             }
             Some(Kind::Script(script)) => {
                 let text = script::text(script, |name| find(name, path).ok());
-                let file = self.script(script::file(script, &text), user)?;
+                let file = self.script(script::file(script, &text), ids)?;
                 let words = script::interpreter(&text);
                 let program = words.first().ok_or_else(|| NotStarted::not_found("the script names no interpreter"))?;
                 let (program, words) = match (find(program, ""), script::without_env(&words)) {
@@ -323,7 +318,7 @@ impl Plan {
                     .map(|(name, value)| c_string(format!("{name}={value}")))
                     .collect::<io::Result<_>>()?,
                 directory: c_string(dir)?,
-                user: user.map(|user| user.ids.clone()),
+                user: ids.cloned(),
             })
         };
         image(arguments).map_err(|error| NotStarted::io("exec", &error))
@@ -346,18 +341,18 @@ impl Plan {
         Ok((c"/proc/self/exe".to_owned(), words.into_iter().chain(arguments).collect()))
     }
 
-    fn script(&self, text: &str, user: Option<&Account>) -> Result<PathBuf, NotStarted> {
+    fn script(&self, text: &str, user: Option<&User>) -> Result<PathBuf, NotStarted> {
         let _nothing_is_forked = FORK.lock();
-        let written = script::write(&self.dirs.private, text).and_then(|path| {
-            user.map_or(Ok(()), |user| chown(&path, Some(user.ids.uid), Some(user.ids.gid)))?;
-            Ok(path)
-        });
-        written.map_err(|error| NotStarted::lacking("script", &error))
+        match JobDir::open(&self.dirs.private).and_then(|dir| dir.write_new(script::NAME, text.as_bytes(), user)) {
+            Ok(()) => Ok(self.dirs.private.join(script::NAME)),
+            // Another process of the job's user has put something there. That must not stop the worker.
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Err(NotStarted::io("script", &error)),
+            Err(error) => Err(NotStarted::lacking("script", &error)),
+        }
     }
 
     /// Checks the working directory before the start, because exec reports a missing directory and a missing program
-    /// with the same error. The agent may not be able to see the directory although it is root, because a file server
-    /// may show a home directory only to its owner. Then the start decides.
+    /// with the same error. If the directory is hidden, the start decides: FUSE shows it only to its owner's processes.
     fn working_directory(&self, user: Option<&Account>) -> Result<PathBuf, NotStarted> {
         let named = self.job.spec.working_directory.as_str();
         if named.is_empty() {
@@ -417,4 +412,10 @@ impl Plan {
         ]);
         env
     }
+}
+
+/// Looks at paths that a job names.
+fn look_as(user: Option<&User>, look: impl FnOnce() -> Result<PathBuf, NotStarted>) -> Result<PathBuf, NotStarted> {
+    job_dir::as_user(user, look)
+        .map_err(|error| NotStarted::not_permitted(format!("cannot run as another user: {error}")))?
 }

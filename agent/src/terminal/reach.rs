@@ -1,10 +1,9 @@
 //! Connects the agent to a process inside a job.
 
 use std::{
-    fs::{self, File},
-    io,
+    fs, io,
     os::{
-        fd::{AsFd as _, AsRawFd as _, OwnedFd},
+        fd::{AsFd as _, OwnedFd},
         unix::{fs::MetadataExt as _, net},
     },
     path::Path,
@@ -23,6 +22,7 @@ use super::{Connection, command, framed, input, job_has_ended, memory};
 use crate::{
     attempt::{Attempt, Phase},
     cgroup::Cgroup,
+    job_dir::JobDir,
     users,
     watchdog::process::{self, Image, SpawnOptions, User, c_string},
 };
@@ -56,9 +56,8 @@ async fn knock(pid: u32, attempt: &Attempt, private: &Path) -> io::Result<UnixSt
     if let Ok(stream) = UnixStream::connect(input::address(pid, &attempt.key.job.to_string())).await {
         return Ok(stream);
     }
-    // The path of a socket has a limit, and that of the directory has none.
-    let dir = File::open(private)?;
-    UnixStream::connect(format!("/proc/self/fd/{}/{DOOR_OF_0_3}", dir.as_raw_fd())).await
+    let socket = JobDir::open(private)?.socket(DOOR_OF_0_3)?;
+    UnixStream::connect(socket.path()).await
 }
 
 /// Has the job's watchdog start the process that runs a command, and connects to it.

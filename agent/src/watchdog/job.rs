@@ -1,10 +1,6 @@
 //! A running job, from the watchdog's point of view.
 
-use std::{
-    os::fd::OwnedFd,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{os::fd::OwnedFd, path::PathBuf, time::Duration};
 
 use nix::poll::PollTimeout;
 
@@ -42,7 +38,6 @@ pub struct Job {
     pub started_at: Boot,
     /// What the job was started from.
     image: Image,
-    has_secrets: bool,
     /// The directory with the values of a job that has secrets.
     private: Option<PathBuf>,
 }
@@ -52,7 +47,7 @@ impl Job {
         image: Image,
         options: SpawnOptions,
         memory: Memory,
-        has_secrets: bool,
+        private: Option<PathBuf>,
         now: Boot,
     ) -> Result<Self, NotStarted> {
         let limits: Vec<_> = options.limits.iter().cloned().map(Cgroup::at).collect();
@@ -60,8 +55,6 @@ impl Job {
         crate::failpoint!("watchdog::before-spawn");
         let made = image.spawn(&options)?;
         let (tree, output) = (Tree::new(made.pid, options.cgroup), memory.of(made.stdout, made.stderr));
-        let values = || image.environment.iter().find_map(|entry| entry.to_str().ok()?.strip_prefix("HODEI_VALUES="));
-        let private = has_secrets.then(values).flatten().and_then(|path| Some(Path::new(path).parent()?.to_owned()));
         Ok(Self {
             tree,
             output,
@@ -70,7 +63,6 @@ impl Job {
             report_at: Some(now.plus(START_REPORT_DELAY)),
             started_at: now,
             image,
-            has_secrets,
             private,
         })
     }
@@ -132,6 +124,6 @@ impl Job {
     /// The memory for the output, if the next job can use it.
     #[must_use]
     pub fn into_unused_memory(self) -> Option<Memory> {
-        (self.is_unknown() && !self.has_secrets).then(|| self.output.into_memory())
+        (self.is_unknown() && self.private.is_none()).then(|| self.output.into_memory())
     }
 }

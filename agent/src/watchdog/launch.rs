@@ -37,6 +37,8 @@ pub struct Launch {
     pub grace: Duration,
     /// The texts to mask in the output.
     pub masked: Vec<CString>,
+    /// The job's private directory.
+    pub private: PathBuf,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -71,8 +73,8 @@ impl Launch {
         let mut bytes = serde_json::to_vec(&head).map_err(io::Error::other)?;
         bytes.push(0);
         let groups = self.cgroup.iter().chain(&self.limits).map(c_string).collect::<io::Result<Vec<_>>>()?;
-        let image = [&self.image.program, &self.image.directory];
-        let strings = image
+        let paths = [&self.image.program, &self.image.directory, &c_string(&self.private)?];
+        let strings = paths
             .into_iter()
             .chain(&self.image.arguments)
             .chain(&self.image.environment)
@@ -89,7 +91,7 @@ impl Launch {
             string.map(CStr::to_owned).ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))
         };
         let head: Head = serde_json::from_slice(next()?.as_bytes()).map_err(io::Error::other)?;
-        let (program, directory) = (next()?, next()?);
+        let (program, directory, private) = (next()?, next()?, path(next()?));
         let mut many = |count: usize| (0..count).map(|_| next()).collect::<io::Result<Vec<CString>>>();
         let (arguments, environment) = (many(head.arguments)?, many(head.environment)?);
         let cgroup = if head.cgroup { many(1)?.pop().map(path) } else { None };
@@ -97,7 +99,7 @@ impl Launch {
         let masked = many(head.masked)?;
         let image = Image { program, arguments, environment, directory, user: head.user };
         let Head { is_alone, deadline, timeout, grace, .. } = head;
-        Ok(Self { image, cgroup, limits, is_alone, deadline, timeout, grace, masked })
+        Ok(Self { image, cgroup, limits, is_alone, deadline, timeout, grace, masked, private })
     }
 }
 
@@ -140,6 +142,7 @@ mod tests {
             timeout: Some(Duration::from_millis(5)),
             grace: Duration::from_secs(10),
             masked: vec![c"hunter2".to_owned()],
+            private: "/work/1".into(),
         };
         let bytes = whole.to_bytes().unwrap();
         assert_eq!(Launch::read(&bytes).unwrap(), whole);

@@ -1,5 +1,4 @@
-//! Starts and reaps a job's process, in its watchdog. Besides this module, only [`crate::socket`] and
-//! [`super::guardian`] contain `unsafe` code.
+//! Starts and reaps a job's process, in its watchdog.
 //!
 //! If the kernel supports it (`clone3` with `CLONE_INTO_CGROUP`, which needs cgroup v2 and Linux 5.7), the process is
 //! created inside its control group, which costs nothing. On x86-64 it also shares the watchdog's memory until it
@@ -50,7 +49,7 @@ use super::{
     failure::{Failure, FailurePipe, Step},
     wire::{NotStarted, Usage},
 };
-use crate::cgroup::Cgroup;
+use crate::{cgroup::Cgroup, job_dir::as_user};
 
 #[cfg(not(target_pointer_width = "64"))]
 compile_error!("there setuid and setgid are other system calls: the plain ones take 16 bits");
@@ -174,7 +173,7 @@ impl Image {
             (Step::Exec, Some(libc::ENOENT | libc::ENOTDIR)) => {
                 // If only the job's user can see the program, it is not known whether the program or its interpreter is
                 // missing.
-                let is_there = Path::new(&*program).exists();
+                let is_there = as_user(self.user.as_ref(), || Path::new(&*program).exists()).unwrap_or(false);
                 let missing = if is_there { "its interpreter" } else { "the program or its interpreter" };
                 NotStarted::not_found(format!("{program}: {missing} does not exist"))
             }

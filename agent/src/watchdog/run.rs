@@ -335,8 +335,8 @@ impl Watchdog {
             None => Memory::new(&launch.masked)
                 .map_err(|error| NotStarted::lacking("cannot create memory for the output", &error))?,
         };
-        let has_secrets = !launch.masked.is_empty();
-        let job = Job::start(launch.image, options, memory, has_secrets, Boot::now())?;
+        let private = (!launch.masked.is_empty()).then_some(launch.private);
+        let job = Job::start(launch.image, options, memory, private, Boot::now())?;
         crate::failpoint!("watchdog::after-spawn");
         Ok((job, Termination::new(launch.deadline, launch.timeout, launch.grace, Boot::now())))
     }

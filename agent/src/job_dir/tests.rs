@@ -1,0 +1,123 @@
+use std::{
+    fs::Permissions,
+    os::unix::{
+        fs::{PermissionsExt as _, chown, symlink},
+        net::{UnixListener, UnixStream},
+    },
+    thread,
+};
+
+use nix::{
+    mount::{MsFlags, mount, umount},
+    sched::{CloneFlags, unshare},
+};
+use tempfile::TempDir;
+
+use super::*;
+
+const NOBODY: User = User { uid: 65_534, gid: 65_534, groups: Vec::new() };
+
+/// A private directory, and a file in a directory beside it.
+fn setup(user: Option<&User>) -> (TempDir, PathBuf, PathBuf) {
+    let root = tempfile::tempdir().unwrap();
+    let (private, foreign) = (root.path().join("private"), root.path().join("other/file"));
+    JobDir::create(&private, None, user).unwrap();
+    fs::create_dir(foreign.parent().unwrap()).unwrap();
+    fs::write(&foreign, "foreign").unwrap();
+    (root, private, foreign)
+}
+
+fn chmod(path: &Path, mode: u32) {
+    fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
+}
+
+#[test]
+fn links_and_fifos_are_neither_written_nor_read() {
+    let (root, private, foreign) = setup(None);
+    symlink(&foreign, private.join("symbolic")).unwrap();
+    symlink(root.path().join("absent"), private.join("dangling")).unwrap();
+    nix::unistd::mkfifo(&private.join("fifo"), nix::sys::stat::Mode::S_IRWXU).unwrap();
+    let dir = JobDir::open(&private).unwrap();
+    let is_refused = |name| dir.write_new(name, b"job", None).is_err() && dir.file(name).is_err();
+    assert_eq!(["symbolic", "dangling", "fifo"].map(is_refused), [true; 3]);
+    fs::hard_link(&foreign, private.join("hard")).unwrap();
+    assert!(is_refused("hard"));
+    assert_eq!(fs::read_to_string(foreign).unwrap(), "foreign");
+    assert!(!root.path().join("absent").exists());
+}
+
+#[test]
+fn a_link_is_no_private_directory() {
+    let (root, private, foreign) = setup(None);
+    fs::remove_dir(&private).unwrap();
+    symlink(root.path().join("other"), &private).unwrap();
+    assert!(JobDir::open(&private).is_err() && JobDir::create(&private, None, None).is_err());
+    remove(&private).unwrap();
+    assert!(foreign.exists() && !private.exists());
+}
+
+#[test]
+fn a_socket_is_not_reached_through_a_link() {
+    let (_root, private, _) = setup(None);
+    let _listener = UnixListener::bind(private.join("socket")).unwrap();
+    symlink("socket", private.join("link")).unwrap();
+    let dir = JobDir::open(&private).unwrap();
+    assert!(dir.socket("link").is_err());
+    UnixStream::connect(dir.socket("socket").unwrap().path()).unwrap();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_file_that_the_job_may_not_read_is_not_read_for_it() {
+    let (_root, private, foreign) = setup(Some(&NOBODY));
+    let (dir, file) = (JobDir::open(&private).unwrap(), private.join("file"));
+    fs::rename(foreign, &file).unwrap();
+    for (owner, mode, is_read) in [(0, 0o640, false), (0, 0o644, true), (NOBODY.uid, 0o600, true)] {
+        chown(&file, Some(owner), None).unwrap();
+        chmod(&file, mode);
+        assert_eq!(dir.file("file").is_ok(), is_read, "{owner} {mode:o}");
+    }
+}
+
+#[test]
+fn a_deep_and_locked_tree_is_removed_without_the_targets_of_its_links() {
+    let (root, private, foreign) = setup(None);
+    symlink(root.path().join("other"), private.join("link")).unwrap();
+    let mut dir = File::open(&private).unwrap();
+    for _ in 0..3_000 {
+        mkdirat(&dir, "d", Mode::RWXU).unwrap();
+        let inner = open(&dir, "d", OFlags::DIRECTORY).unwrap();
+        std::mem::replace(&mut dir, inner).set_permissions(Permissions::from_mode(0o000)).unwrap();
+    }
+    drop(dir);
+    let small_stack = thread::Builder::new().stack_size(256 << 10);
+    thread::scope(|scope| small_stack.spawn_scoped(scope, || remove(&private)).unwrap().join()).unwrap().unwrap();
+    assert!(foreign.exists() && !private.exists());
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_removal_enters_no_mount() {
+    let (_root, private, foreign) = setup(None);
+    let (point, none) = (private.join("mount"), None::<&str>);
+    fs::create_dir(&point).unwrap();
+    fs::write(private.join("own"), "").unwrap();
+    unshare(CloneFlags::CLONE_NEWNS).unwrap();
+    mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).unwrap();
+    mount(foreign.parent(), &point, none, MsFlags::MS_BIND, none).unwrap();
+    assert_eq!(remove(&private).unwrap_err().kind(), io::ErrorKind::ResourceBusy);
+    umount(&point).unwrap();
+    assert!(foreign.exists() && !private.join("own").exists());
+}
+
+#[test]
+#[ignore = "needs root"]
+fn a_thread_has_the_permissions_of_a_user_and_then_its_own() {
+    let (root, _, foreign) = setup(None);
+    chown(root.path(), None, Some(4_242)).unwrap();
+    chmod(root.path(), 0o710);
+    let (sees, groups) = (|| root.path().join("other").exists(), getgroups().unwrap());
+    assert!(!as_user(Some(&NOBODY), sees).unwrap());
+    assert!(as_user(Some(&User { groups: vec![4_242], ..NOBODY }), sees).unwrap());
+    assert!(foreign.exists() && getgroups().unwrap() == groups);
+}
