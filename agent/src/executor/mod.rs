@@ -8,7 +8,7 @@
 //! If a watchdog dies, [`orphans`] kills what is left of its job. [`outcome`] translates the end of an attempt for the
 //! cluster. [`notes`] reads what the job itself wrote for the cluster. [`transfers`] adds the steps of a job with files.
 //!
-//! A job has ended when its main process has ended. The end is reported only when no process of the job is left.
+//! A job has the exit status of its main process. The end is reported only when no process of the job is left.
 
 pub mod account;
 pub mod limits;

@@ -16,10 +16,7 @@ use std::{
     time::Duration,
 };
 
-use nix::{
-    sys::signal::{Signal, killpg},
-    unistd::Pid,
-};
+use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 use tokio::{
     io::AsyncWriteExt as _,
@@ -39,7 +36,14 @@ use super::{
     pty::Terminal,
     session,
 };
-use crate::{executor::notes, watchdog::process::die_of};
+use crate::{
+    executor::notes,
+    watchdog::{
+        process::die_of,
+        strays::{STRAY_POLL_INTERVAL, Strays},
+        tree::children_of,
+    },
+};
 
 /// The command that starts this binary as such a process: `attend-job SETTINGS PROGRAM NAME ARGUMENT…`.
 pub const COMMAND: &str = "attend-job";
@@ -117,10 +121,13 @@ async fn attend(settings: &Settings, command: Vec<OsString>) -> io::Result<ExitS
                 // Without a terminal, the program is in the same group and has the signal, too.
                 _ = terminate.recv() => {
                     is_told = true;
-                    screen.inspect(|_| end_group(leader));
+                    screen.inspect(|_| session::terminate(leader));
                 }
                 status = child.wait() => break status?,
                 () = &mut serving => {
+                    if is_told {
+                        break child.wait().await?;
+                    }
                     eprintln!("hodei: the client was away for {} s, and the rest of the input is lost", CLIENT_RECONNECT_TIMEOUT.as_secs());
                     break ExitStatus::from_raw(i32::from(NOT_RUN) << 8);
                 }
@@ -128,15 +135,18 @@ async fn attend(settings: &Settings, command: Vec<OsString>) -> io::Result<ExitS
             }
         }
     };
-    if screen.is_none() && server.input.is_some() && (is_told || child.id().is_some()) {
+    if screen.is_none() && server.input.is_some() && child.id().is_some() {
         // This process leads the job's session. The input is still open, so no other process sees its end.
         session::end(Pid::this().as_raw());
     }
-    exited.cancel();
     screen.inspect(|screen| screen.expect(None));
-    if !has_all {
-        showing.await?;
-    }
+    let ending = async {
+        if is_told && (screen.is_some() || server.input.is_some()) {
+            outlast_job(leader).await;
+        }
+        exited.cancel();
+    };
+    tokio::join!(ending, async { if has_all { Ok(()) } else { showing.await } }).1?;
     if !status.success() && !is_told && !settings.keep.is_zero() {
         let left = settings.timeout.map(|timeout| timeout.saturating_sub(begun.elapsed() + TIMEOUT_MARGIN));
         let keep = left.map_or(settings.keep, |left| left.min(settings.keep));
@@ -156,11 +166,17 @@ async fn attend(settings: &Settings, command: Vec<OsString>) -> io::Result<ExitS
     Ok(status)
 }
 
-/// Asks the program in a terminal to end. An interactive shell ignores SIGTERM, and ends when its terminal is hung up.
-fn end_group(leader: Pid) {
-    let _ = killpg(leader, Signal::SIGTERM);
-    if session::has_job_control(leader) {
-        let _ = killpg(leader, Signal::SIGHUP);
+/// Waits for the other processes of a stopped job. During their grace period, the terminal must stay open, and half an input
+/// must not look whole. For the watchdog, the main process still runs, so this process signals the strays.
+async fn outlast_job(leader: Pid) {
+    let mut strays = Strays::outside(&[Pid::this(), leader]);
+    loop {
+        let left = children_of(Pid::parent());
+        if left.iter().all(|pid| *pid == Pid::this()) {
+            return;
+        }
+        strays.terminate(&left);
+        sleep(STRAY_POLL_INTERVAL).await;
     }
 }
 

@@ -8,7 +8,7 @@
 //! The watchdog [`start`]s it as it has started the job: same user, directory, variables and control groups. So it
 //! belongs to the job, and all that the command leaves behind ends with the job. Its standard input is a connection to
 //! the agent. If that closes, it hangs the command up. A pipe for input stays open until nothing of the command's
-//! session is left: half an input must not look whole.
+//! session is left: half an input must not look whole. If the job is stopped, the command shares its grace period.
 
 use std::{
     io,
@@ -16,7 +16,7 @@ use std::{
         fd::OwnedFd,
         unix::{net, process::ExitStatusExt as _},
     },
-    process::{ExitCode, Stdio},
+    process::{ExitCode, ExitStatus, Stdio},
     time::Duration,
 };
 
@@ -33,8 +33,9 @@ use tokio::{
     net::UnixStream,
     process::Child,
     runtime::Builder,
+    signal::unix::{SignalKind, signal},
     sync::mpsc,
-    time::timeout,
+    time::{sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -48,6 +49,7 @@ use super::{
 use crate::socket;
 use crate::watchdog::{
     process::{Image, SpawnOptions, take_stdin},
+    strays::STRAY_POLL_INTERVAL,
     wire::NotStarted,
 };
 
@@ -110,6 +112,7 @@ async fn run(
 ) -> io::Result<()> {
     let size = order.size.unwrap_or(TerminalSize { rows: 24, columns: 80 });
     let terminal = order.tty.then(|| Terminal::open(size.rows, size.columns)).transpose()?;
+    let mut terminate = signal(SignalKind::terminate())?;
     let mut child = spawn(order, terminal.as_ref())?;
     let leader = Pid::from_raw(child.id().unwrap_or_default().cast_signed());
     let (mut input, output): (Input, Option<Box<dyn AsyncRead + Send + Unpin>>) = match &terminal {
@@ -123,6 +126,7 @@ async fn run(
     let waiting = async {
         let ended = tokio::select! {
             status = child.wait() => Some(status),
+            _ = terminate.recv() => Some(stop(&mut child, leader).await),
             () = feed(inputs, &mut input, terminal.as_ref()) => None,
             // A command that reads nothing holds up the messages, but not this.
             () = closed(agent) => None,
@@ -157,7 +161,17 @@ fn spawn(order: &OpenTerminal, terminal: Option<&Terminal>) -> io::Result<Child>
     command.spawn()
 }
 
-async fn hang_up(child: &mut Child, leader: Pid, has_half_an_input: bool) -> io::Result<std::process::ExitStatus> {
+/// Passes the job's SIGTERM on, and waits for the command's session. However the command exits, it was cut short.
+async fn stop(child: &mut Child, leader: Pid) -> io::Result<ExitStatus> {
+    session::terminate(leader);
+    child.wait().await?;
+    while !session::is_empty(leader) {
+        sleep(STRAY_POLL_INTERVAL).await;
+    }
+    Ok(ExitStatus::from_raw(Signal::SIGKILL as i32))
+}
+
+async fn hang_up(child: &mut Child, leader: Pid, has_half_an_input: bool) -> io::Result<ExitStatus> {
     let _ = killpg(leader, Signal::SIGHUP);
     let is_stubborn = timeout(HANGUP_GRACE_PERIOD, child.wait()).await.is_err();
     if has_half_an_input {

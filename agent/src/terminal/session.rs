@@ -3,7 +3,7 @@
 use std::fs;
 
 use nix::{
-    sys::signal::{Signal, kill},
+    sys::signal::{Signal, kill, killpg},
     unistd::Pid,
 };
 
@@ -26,8 +26,20 @@ pub fn end(leader: i32) {
     }
 }
 
+/// Asks a program that leads a session to end. An interactive shell ignores SIGTERM, and ends when its terminal is hung up.
+pub fn terminate(leader: Pid) {
+    let _ = killpg(leader, Signal::SIGTERM);
+    if has_job_control(leader) {
+        let _ = killpg(leader, Signal::SIGHUP);
+    }
+}
+
+pub fn is_empty(leader: Pid) -> bool {
+    members(leader.as_raw()).next().is_none()
+}
+
 /// Whether a process controls jobs, as an interactive shell does. It has to ignore SIGTTOU for that.
-pub fn has_job_control(pid: Pid) -> bool {
+fn has_job_control(pid: Pid) -> bool {
     hodei_common::hangup::ignores(&pid.to_string(), Signal::SIGTTOU as u32)
 }
 

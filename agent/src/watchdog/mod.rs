@@ -23,8 +23,9 @@
 //! deadline, and an agent sends it only after the leader has extended the lease. The watchdog also keeps the job's
 //! timeout and the time between SIGTERM and SIGKILL.
 //!
-//! **End.** The job has ended when its main process has. If the main process ended by itself, the rest of the tree may
-//! continue while it still writes output (`silence`). Then the watchdog kills the tree until nothing is left. Only
+//! **End.** If the job was stopped, all its processes have the grace period, even if the main process exits first
+//! ([`strays`]). If the main process ended by itself, the rest of the tree may continue only while it still writes output
+//! (`silence`). Then the watchdog kills the tree until nothing is left. Only
 //! after that does it note the end on disk, report it ([`wire::Report::Ended`]), and start the next job. It keeps the
 //! end until the agent has the result on disk ([`wire::Order::Forget`]). Each order names its attempt, so a late order
 //! does not affect the next job. If there is no agent, the watchdog leaves a final report in the record of each attempt
@@ -61,6 +62,7 @@ pub mod reports;
 mod run;
 mod signals;
 mod silence;
+pub mod strays;
 pub mod termination;
 mod timer;
 pub mod tree;

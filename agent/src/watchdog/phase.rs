@@ -12,7 +12,9 @@ pub enum Phase {
     /// The main process has ended by itself, but other processes may still write its last output. The main process is
     /// not reaped yet, so that no other process group gets its number.
     Lingering(Box<Job>, Termination, Silence),
-    /// The main process has ended, but other processes of the job have not.
+    /// The main process of a stopped job has ended and is not reaped. The others have the rest of the grace period.
+    Stopping(Box<Job>, Termination),
+    /// The remaining processes were killed, and are not gone yet.
     Ending {
         job: Box<Job>,
         end: End,
@@ -38,7 +40,9 @@ impl Phase {
     /// When and why the job is ended, as long as its main process is not reaped.
     pub fn termination(&mut self) -> Option<&mut Termination> {
         match self {
-            Self::Running(_, termination) | Self::Lingering(_, termination, _) => Some(termination),
+            Self::Running(_, termination) | Self::Stopping(_, termination) | Self::Lingering(_, termination, _) => {
+                Some(termination)
+            }
             Self::Idle | Self::Ending { .. } => None,
         }
     }

@@ -1,6 +1,8 @@
 //! The main loop of the watchdog. It waits for the agent, the watchdog's children and its timer, and works in a
 //! directory of its own.
 
+mod ending;
+
 use std::{
     io,
     os::fd::{AsFd as _, BorrowedFd, OwnedFd},
@@ -27,17 +29,16 @@ use super::{
     phase::Phase,
     process::SpawnOptions,
     signals::Signals,
-    silence::Silence,
-    termination::{DueSignal, Termination},
+    strays::STRAY_POLL_INTERVAL,
+    termination::Termination,
     timer::Timer,
-    tree::{self, MAX_POLL_INTERVAL, MIN_POLL_INTERVAL},
-    wire::{Addressed, Cause, End, NotStarted, Obstacle, Order, Report, send_message},
+    tree,
+    wire::{Addressed, Cause, NotStarted, Obstacle, Order, Report, send_message},
 };
 use crate::{
-    cgroup::{Cgroup, KnownGroups},
+    cgroup::KnownGroups,
     clock::Boot,
     log::output::Memory,
-    shutdown::MAX_GRACE_PERIOD,
     socket::{Received, Socket},
 };
 
@@ -182,6 +183,7 @@ impl Watchdog {
         let due = match &self.phase {
             Phase::Running(_, termination) => Some(termination.next()),
             Phase::Lingering(_, termination, silence) => Some(termination.next().min(silence.next())),
+            Phase::Stopping(_, termination) => Some(termination.next().min(Boot::now().plus(STRAY_POLL_INTERVAL))),
             Phase::Ending { look_at, .. } => Some(*look_at),
             Phase::Idle => self.ends.next(),
         };
@@ -345,7 +347,9 @@ impl Watchdog {
     fn answer_adoption(&mut self) {
         let attempt = self.attempt.clone();
         let (job, deadline) = match &mut self.phase {
-            Phase::Running(job, termination) | Phase::Lingering(job, termination, _) => (job, termination.deadline()),
+            Phase::Running(job, termination)
+            | Phase::Stopping(job, termination)
+            | Phase::Lingering(job, termination, _) => (job, termination.deadline()),
             Phase::Ending { job, until, .. } => (job, *until),
             // The job has just ended. The new agent finds the final report when this process is gone.
             Phase::Idle => return self.agent_is_gone(),
@@ -371,91 +375,12 @@ impl Watchdog {
         match std::mem::replace(&mut self.phase, Phase::Idle) {
             Phase::Running(job, termination) => self.look_at_running(job, termination, now),
             Phase::Lingering(job, termination, silence) => self.look_at_lingering(job, termination, silence, now),
+            Phase::Stopping(job, termination) => self.look_at_stopping(job, termination, now),
             Phase::Ending { job, end, until, look, look_at } => {
                 self.look_at_rest(job, end, until, (look, look_at), now);
             }
             Phase::Idle => self.ends.sync(now),
         }
-    }
-
-    fn look_at_running(&mut self, mut job: Box<Job>, mut termination: Termination, now: Boot) {
-        let has_ended = job.tree.main_has_ended();
-        if has_ended {
-            self.signals.settle(now.until(job.started_at), termination.next());
-        }
-        if self.signals.has_sigterm {
-            termination.hand_back(MAX_GRACE_PERIOD, now);
-        }
-        if !has_ended {
-            match termination.due(now) {
-                Some(DueSignal::Terminate) => job.tree.terminate(),
-                Some(DueSignal::Kill) => job.tree.kill(),
-                None => {}
-            }
-            if job.report_at.is_some_and(|at| now >= at) {
-                self.report_start(&mut job);
-            }
-            self.phase = Phase::Running(job, termination);
-            return;
-        }
-        crate::failpoint!("watchdog::before-reap");
-        if *termination.cause() == Cause::Itself {
-            if job.tree.has_only_main() {
-                // No process is left that could create another one.
-                let end = job.reap(Cause::Itself);
-                return self.has_ended(job, end, termination.deadline());
-            }
-            self.report_start(&mut job);
-            let silence = Silence::new(&job.output, now);
-            return self.look_at_lingering(job, termination, silence, now);
-        }
-        self.end(job, termination.cause().clone(), termination.deadline(), now);
-    }
-
-    /// The main process has ended by itself. Another process may be a filter that still has to write the last lines of
-    /// the output, which often contain the error message.
-    fn look_at_lingering(&mut self, job: Box<Job>, mut termination: Termination, mut silence: Silence, now: Boot) {
-        let ends = termination.due(now).is_some() || silence.is_long_enough(&job.output, now);
-        if ends || job.tree.has_only_main() {
-            return self.end(job, Cause::Itself, termination.deadline(), now);
-        }
-        self.phase = Phase::Lingering(job, termination, silence);
-    }
-
-    fn end(&mut self, mut job: Box<Job>, cause: Cause, until: Boot, now: Boot) {
-        job.tree.kill();
-        let end = job.reap(cause);
-        self.look_at_rest(job, end, until, (MIN_POLL_INTERVAL, now), now);
-    }
-
-    /// Kills the remaining processes until none is left.
-    fn look_at_rest(&mut self, job: Box<Job>, end: End, until: Boot, (look, at): (Duration, Boot), now: Boot) {
-        if !job.tree.is_empty() {
-            job.tree.kill();
-            let (look, look_at) =
-                if now >= at { ((look * 2).min(MAX_POLL_INTERVAL), now.plus(look)) } else { (look, at) };
-            self.phase = Phase::Ending { job, end, until, look, look_at };
-            return;
-        }
-        self.has_ended(job, end, until);
-    }
-
-    fn has_ended(&mut self, mut job: Box<Job>, mut end: End, until: Boot) {
-        end.usage = end.usage.plus(job.tree.orphans_used());
-        end.out_of_memory = job.oom_kills.concern(end.status());
-        end.group_killed = job.tree.cgroup().is_some_and(Cgroup::was_killed);
-        if job.has_output() {
-            self.report_start(&mut job);
-        }
-        let groups = job.groups();
-        let job = if job.is_unknown() {
-            self.memory = job.into_unused_memory();
-            None
-        } else {
-            Some(job)
-        };
-        let (attempt, outcome) = (self.attempt.clone(), AttemptOutcome::Ended(end));
-        self.told(EndedAttempt { attempt, outcome, job, groups, until });
     }
 
     /// Notes the end of an attempt on disk, then reports it. If there is no agent, leaves the final report.

@@ -24,6 +24,7 @@ pub struct Termination {
     grace: Duration,
     kill_at: Option<Boot>,
     terminate: bool,
+    has_killed: bool,
     cause: Cause,
 }
 
@@ -31,7 +32,7 @@ impl Termination {
     #[must_use]
     pub fn new(deadline: Boot, timeout: Option<Duration>, grace: Duration, now: Boot) -> Self {
         let timeout = timeout.map(|timeout| now.plus(timeout));
-        Self { deadline, timeout, grace, kill_at: None, terminate: false, cause: Cause::Itself }
+        Self { deadline, timeout, grace, kill_at: None, terminate: false, has_killed: false, cause: Cause::Itself }
     }
 
     /// Until when the job may run.
@@ -44,6 +45,12 @@ impl Termination {
     #[must_use]
     pub fn cause(&self) -> &Cause {
         &self.cause
+    }
+
+    /// Whether SIGKILL has been due.
+    #[must_use]
+    pub fn has_killed(&self) -> bool {
+        self.has_killed
     }
 
     /// The lease was extended. This counts even if the watchdog reads the order after the old deadline, because the
@@ -90,7 +97,7 @@ impl Termination {
         }
         if self.kill_at.is_some_and(|at| now >= at) {
             self.kill_at = Some(now.plus(KILL_RETRY_DELAY));
-            self.terminate = false;
+            (self.terminate, self.has_killed) = (false, true);
             return Some(DueSignal::Kill);
         }
         std::mem::take(&mut self.terminate).then_some(DueSignal::Terminate)

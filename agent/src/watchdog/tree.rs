@@ -17,13 +17,15 @@ use nix::{
     unistd::{Pid, getpid},
 };
 
-use super::{process, wire::Usage};
+use super::{process, strays::Strays, wire::Usage};
 use crate::{cgroup::Cgroup, kernel_file::KernelFile};
 
 /// The first pause before the rest of a tree is checked again. Each further pause is twice as long …
 pub const MIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// … but no longer than this.
 pub const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Asks how a child has ended, without waiting or reaping.
+const PEEK: WaitPidFlag = WaitPidFlag::WEXITED.union(WaitPidFlag::WNOHANG).union(WaitPidFlag::WNOWAIT);
 
 /// All children of this process, which is their subreaper, and their control group. The process must have no other
 /// children.
@@ -89,13 +91,14 @@ pub struct Tree {
     /// How the main process ended, once it is reaped. From then on another process may get its pid.
     ended: Option<(i32, Usage)>,
     descendants: Descendants,
+    strays: Strays,
 }
 
 impl Tree {
     /// The tree of a process that leads a process group of its own.
     #[must_use]
     pub fn new(main: Pid, cgroup: Option<Cgroup>) -> Self {
-        Self { main, ended: None, descendants: Descendants::new(cgroup) }
+        Self { main, ended: None, descendants: Descendants::new(cgroup), strays: Strays::outside(&[main]) }
     }
 
     #[must_use]
@@ -108,6 +111,11 @@ impl Tree {
         self.signal_group(Signal::SIGTERM);
     }
 
+    /// Asks new [strays](super::strays) to end.
+    pub fn terminate_strays(&mut self) {
+        self.strays.terminate(&children());
+    }
+
     /// Kills the processes that exist now. To be repeated until [`Tree::is_empty`].
     pub fn kill(&self) {
         self.signal_group(Signal::SIGKILL);
@@ -116,9 +124,8 @@ impl Tree {
 
     /// Whether the main process has ended. Reaps all other children that have ended.
     pub fn main_has_ended(&mut self) -> bool {
-        let how = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
         // Everything but "still alive" means the end: nix reports a signal that it does not know as an error.
-        let has_ended = |whom| !matches!(waitid(whom, how), Ok(WaitStatus::StillAlive));
+        let has_ended = |whom| !matches!(waitid(whom, PEEK), Ok(WaitStatus::StillAlive));
         if self.ended.is_some() || has_ended(Id::Pid(self.main)) {
             return true;
         }
@@ -126,6 +133,15 @@ impl Tree {
             self.reap_others();
         }
         false
+    }
+
+    /// Whether SIGTERM has ended the main process or, as shells report it, a child that it waited for.
+    #[must_use]
+    pub fn main_ended_by_sigterm(&self) -> bool {
+        matches!(
+            waitid(Id::Pid(self.main), PEEK),
+            Ok(WaitStatus::Signaled(_, Signal::SIGTERM, _) | WaitStatus::Exited(_, 143))
+        )
     }
 
     /// Reaps the main process, which has ended. Signals to its group must be sent before this.
@@ -211,14 +227,18 @@ fn children() -> Vec<Pid> {
     match LIST.text(format!("/proc/self/task/{own}/children")) {
         Some(list) => list.split_whitespace().filter_map(|pid| pid.parse().ok()).map(Pid::from_raw).collect(),
         // This kernel has no such list.
-        None => {
-            let parent = |pid: &i32| {
-                let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-                stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse::<i32>().ok()
-            };
-            let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-            let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-            pids.filter(|pid| parent(pid) == Some(own.as_raw())).map(Pid::from_raw).collect()
-        }
+        None => children_of(own),
     }
+}
+
+/// The children of any process. Reads all of `/proc`.
+#[must_use]
+pub fn children_of(process: Pid) -> Vec<Pid> {
+    let parent = |pid: &i32| {
+        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+        stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse::<i32>().ok()
+    };
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    pids.filter(|pid| parent(pid) == Some(process.as_raw())).map(Pid::from_raw).collect()
 }
