@@ -58,10 +58,12 @@ impl CgroupRoot {
         Self::usable_in(mounts).next()
     }
 
-    /// All such places, the best one first.
+    /// All such places, the best one first. Panics if there is none.
     #[cfg(test)]
-    pub(crate) fn usable_ones() -> impl Iterator<Item = Self> {
-        Self::usable_in(&Mounts::read())
+    pub(crate) fn usable_ones() -> Vec<Self> {
+        let roots: Vec<_> = Self::usable_in(&Mounts::read()).collect();
+        assert!(!roots.is_empty(), "this test needs the permission to create cgroups");
+        roots
     }
 
     fn usable_in(mounts: &Mounts) -> impl Iterator<Item = Self> + use<> {
@@ -429,6 +431,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn groups_of_attempts_that_never_began_are_swept_and_no_others() {
         for root in CgroupRoot::usable_ones() {
             let job = format!("unbegun-{}", std::process::id());
@@ -442,6 +445,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn groups_that_a_job_has_made_inside_its_own_are_killed_and_removed_with_it() {
         for root in CgroupRoot::usable_ones() {
             let group = root.create(&format!("nested-{}", std::process::id())).unwrap();

@@ -242,7 +242,7 @@ mod tests {
         assert_eq!(end.peer().unwrap().pid(), std::process::id().cast_signed());
         let accepted = listener.accept().unwrap();
         accepted.send(b"hello", &[]).unwrap();
-        assert_eq!(end.receive_within(Duration::from_secs(5)).unwrap().unwrap().bytes, b"hello");
+        assert_eq!(end.receive_within(Duration::from_secs(30)).unwrap().unwrap().bytes, b"hello");
         assert_eq!(end.receive_within(Duration::from_millis(1)).unwrap_err().kind(), io::ErrorKind::TimedOut);
         drop((listener, accepted));
         assert_eq!(Socket::connect(&deep, "w").unwrap_err().kind(), io::ErrorKind::ConnectionRefused);

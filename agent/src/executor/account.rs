@@ -122,7 +122,7 @@ mod tests {
     use crate::watchdog::wire::Obstacle;
 
     #[test]
-    fn the_jobs_user_comes_before_the_default_and_unknown_users_are_refused() {
+    fn unknown_and_unreachable_users_are_refused() {
         assert_eq!(of("", None), Ok(None));
         let unknown = of("no-user-of-that-name", Some("root")).unwrap_err();
         assert_eq!(unknown.obstacle, Obstacle::NotPermitted);
@@ -130,8 +130,12 @@ mod tests {
         assert_eq!(gone.obstacle, Obstacle::Lacking, "no fault of jobs that name nobody");
         if !geteuid().is_root() {
             assert_eq!(of("root", None).unwrap_err().obstacle, Obstacle::NotPermitted);
-            return eprintln!("skipped: needs root");
         }
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn the_jobs_user_comes_before_the_default() {
         assert_eq!(of("root", Some("nobody")), Ok(None), "its own user");
         let nobody = of("", Some("nobody")).unwrap().unwrap();
         assert_eq!((nobody.login.name.as_str(), nobody.ids.uid), ("nobody", 65_534));
@@ -141,10 +145,8 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn with_a_default_user_jobs_run_only_as_listed_users() {
-        if !geteuid().is_root() {
-            return eprintln!("skipped: needs root");
-        }
         let bound = |allowed: &[&str]| Accounts {
             by_default: Some("nobody".to_owned()),
             allowed: allowed.iter().map(|&name| name.to_owned()).collect(),

@@ -224,11 +224,14 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn with_version_one_each_bound_has_a_group_of_its_own() {
-        let limiter = Limiter::detect(&Mounts::read(), CgroupRoot::detect().as_ref());
-        if limiter.roots().count() < 2 {
-            return eprintln!("skipped: no hierarchies of version 1 for memory and CPU here");
+        let mounts = Mounts::read();
+        if mounts.group("memory").is_none() || mounts.group("cpu").is_none() {
+            return eprintln!("skipped: this machine has no cgroup version 1");
         }
+        let limiter = Limiter::detect(&mounts, CgroupRoot::detect().as_ref());
+        assert_eq!(limiter.roots().count(), 2, "this test needs the permission to create cgroups");
         let wanted = Resources { cpu_millis: 250, memory_mb: 64, ..Resources::default() };
         let groups = limiter.apply(&format!("limits-{}", std::process::id()), None, &wanted).unwrap();
         let read = |at: usize, file: &str| fs::read_to_string(groups[at].dir().join(file)).unwrap().trim().to_owned();

@@ -33,7 +33,11 @@ impl RecoveryTimeout {
 
     /// Shortens the time limit for a running job, which is killed at `deadline` unless its lease is extended.
     pub fn limit_to_lease(&self, deadline: Boot) {
-        let half = Instant::now() + deadline.until(Boot::now()) / 2;
+        self.limit(deadline.until(Boot::now()), Instant::now());
+    }
+
+    fn limit(&self, lease: Duration, now: Instant) {
+        let half = now + lease / 2;
         let mut until = self.until.lock();
         *until = half.max(self.begun + MIN_TIMEOUT).min(*until);
     }
@@ -58,18 +62,15 @@ mod tests {
     #[test]
     fn the_shortest_lease_limits_the_timeout_within_bounds() {
         let timeout = RecoveryTimeout::new();
-        assert!(timeout.left() > Duration::from_secs(4));
-        timeout.limit_to_lease(Boot::now().plus(Duration::from_secs(60)));
-        assert!(timeout.left() > Duration::from_secs(4), "a long lease has time");
-        timeout.limit_to_lease(Boot::now().plus(Duration::from_secs(4)));
+        let after_lease = |seconds| {
+            timeout.limit(Duration::from_secs(seconds), timeout.begun);
+            *timeout.until.lock() - timeout.begun
+        };
+        assert_eq!(after_lease(60), Duration::from_secs(5), "a long lease has time");
+        assert_eq!(after_lease(4), Duration::from_secs(2));
+        assert_eq!(after_lease(60), Duration::from_secs(2), "it never grows");
+        assert_eq!(after_lease(0), MIN_TIMEOUT, "what is only slow has its moment");
         let left = timeout.left();
-        assert!(left > Duration::from_secs(1) && left <= Duration::from_secs(2), "{left:?}");
-        timeout.limit_to_lease(Boot::now().plus(Duration::from_secs(60)));
-        assert!(timeout.left() <= Duration::from_secs(2), "it never grows");
-        timeout.limit_to_lease(Boot::now());
-        assert!(timeout.left() <= MIN_TIMEOUT);
-        let timeout = RecoveryTimeout::new();
-        timeout.limit_to_lease(Boot::now());
-        assert!(timeout.left() > Duration::ZERO, "what is only slow has its moment");
+        assert!(left <= MIN_TIMEOUT && left + timeout.begun.elapsed() >= MIN_TIMEOUT, "{left:?}");
     }
 }
