@@ -1,6 +1,6 @@
 // The log viewer with 1,000,000 lines of 100 bytes, measured in the browser.
 //
-// The tests limit what makes the viewer slow: the lines that it loads, its rows and its heap. Only `scripts/bench.sh page` also limits
+// The tests limit what makes the viewer slow: the bytes that it loads, its rows and its heap. Only `scripts/bench.sh page` also limits
 // times. There, a time counts if one of some tries meets it, and the length of a task is the processor time of the page's main thread.
 
 import assert from "node:assert/strict";
@@ -54,14 +54,14 @@ async function longestTask(page, work) {
   return Math.max(...tasks.map((task) => task.tdur)) / 1000;
 }
 
-/** A page that shows the log of this job, the milliseconds until its last line was there, and a count of the lines that it loads. */
+/** A page that shows the log of this job, the milliseconds until its last line was there, and a meter of the KB loaded since its last reading. */
 async function show(job) {
   const page = await open(chromium, "events");
-  const counts = [];
-  // An aborted request has no body.
-  const count = (response) => response.json().then(({ items }) => items.length, () => 0);
-  page.on("response", (response) => /\/logs\/lines/.test(response.url()) && response.ok() && counts.push(count(response)));
-  const loaded = async () => (await Promise.all(counts.splice(0))).reduce((sum, lines) => sum + lines, 0);
+  const session = await page.context().newCDPSession(page);
+  const received = [];
+  session.on("Network.dataReceived", ({ dataLength }) => received.push(dataLength));
+  await session.send("Network.enable");
+  const loaded = () => received.splice(0).reduce((sum, bytes) => sum + bytes, 0) / 1000;
   const ms = await page.evaluate(async ([address, last]) => {
     const began = performance.now();
     location.hash = address;
@@ -100,7 +100,7 @@ test("a million lines", async () => {
   }), 300);
 
   const { page, loaded } = await show(job);
-  figure("lines loaded to show the end", await loaded(), 3000, "");
+  figure("loaded to show the end", loaded(), 500, "KB");
   let jumps = 0;
   const longest = await longestTask(page, async () => {
     let slowest = 0;
@@ -112,7 +112,7 @@ test("a million lines", async () => {
     }
     time("any line shows after", slowest, 150);
   });
-  figure("lines loaded to show any line", await loaded() / jumps, 3000, "");
+  figure("loaded to show any line", loaded() / jumps, 500, "KB");
   figure("rows in the DOM", await page.locator(".log .line").count(), 500, "");
 
   const at = () => page.evaluate(() => {
