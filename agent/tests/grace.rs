@@ -80,6 +80,20 @@ async fn a_child_in_any_process_group_gets_one_sigterm_and_the_grace_period() {
 }
 
 #[tokio::test]
+async fn half_an_input_does_not_end_during_the_grace_period() {
+    // The shell's end races with the SIGTERM of the process that holds the input.
+    for _ in 0..8 {
+        let scene = Scene::begin("", |job| {
+            job.attended = Some(Attended { input: true, ..Attended::default() });
+            job.env.insert("TRAINING".into(), "trap '' TERM; echo $$; read -r; echo whole".into());
+        })
+        .await;
+        scene.cancel(200).await;
+        assert_eq!(text(&scene.cluster.complete_log(0, scene.key).await.out), format!("{}\n", scene.training));
+    }
+}
+
+#[tokio::test]
 async fn outputs_are_collected_after_the_grace_period_of_a_timeout() {
     let outputs = vec![Output { path: "checkpoint".into(), optional: false }];
     let files = Some(JobFiles { outputs, ..JobFiles::default() });

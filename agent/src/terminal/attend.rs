@@ -24,7 +24,7 @@ use tokio::{
     process::Child,
     runtime::Builder,
     signal::unix::{SignalKind, signal},
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -51,6 +51,8 @@ pub const COMMAND: &str = "attend-job";
 const KEPT: &str = ".hodei-kept";
 /// A kept job ends so long before its time-out, so that its exit code counts.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
+/// The runtime delivers a signal in its next turn, so it may first report that the program has died of the same signal.
+const SIGNAL_DELAY: Duration = Duration::from_millis(1);
 
 /// What the agent says of the job.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -135,6 +137,7 @@ async fn attend(settings: &Settings, command: Vec<OsString>) -> io::Result<ExitS
             }
         }
     };
+    let is_told = is_told || timeout(SIGNAL_DELAY, terminate.recv()).await.is_ok();
     if screen.is_none() && server.input.is_some() && child.id().is_some() {
         // This process leads the job's session. The input is still open, so no other process sees its end.
         session::end(Pid::this().as_raw());
