@@ -13,6 +13,7 @@
 //! which the directories were packed, through libfaketime.
 
 mod answers;
+mod files_and_keys;
 mod fill;
 mod groups;
 mod queueing;

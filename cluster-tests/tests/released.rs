@@ -46,6 +46,11 @@ async fn jobs_go_on(cluster: &mut Cluster, record: &Record) {
         cluster.cli().ok(&["job", "release", held]).await;
         cluster.wait_state(held, "Succeeded").await;
     }
+    if record.answers.iter().any(|(command, _)| command == "job files copy") {
+        let to = cluster.dir().join("downloaded");
+        cluster.cli().ok(&["job", "download", "copy", "--to", to.to_str().unwrap()]).await;
+        assert_eq!(fs::read_to_string(to.join("output.txt")).unwrap(), "kept");
+    }
     let print = format!("[ $PASSWORD = {PASSWORD} ] && echo right");
     let job = cluster.submit(&["--secret", "password=PASSWORD"], &["bash", "-c", &print]).await;
     cluster.wait_state(&job, "Succeeded").await;

@@ -11,7 +11,7 @@
 //! ```
 //!
 //! Protocol and commands are described as text, one fact a line. A later build may add lines but not lose any.
-//! `scripts/keep-release.sh` adds the folder of a new release. Existing folders never change.
+//! `cluster-tests/released/keep.sh` adds the folder of a new release. Existing folders never change.
 
 pub mod commands;
 pub mod wire;

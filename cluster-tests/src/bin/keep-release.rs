@@ -1,4 +1,4 @@
-//! Stores data directories of a release; `scripts/keep-release.sh` calls it.
+//! Stores data directories of a release; `cluster-tests/released/keep.sh` calls it.
 //!
 //! The release is that of the binaries beside this one, or of those in `HODEI_BIN_DIR`.
 

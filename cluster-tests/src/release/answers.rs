@@ -44,6 +44,8 @@ pub async fn ask(cluster: &Cluster) -> Vec<(String, Value)> {
         "limit list",
         "template list",
         "schedule list",
+        "ca list",
+        "job files copy",
     ];
     let mut answers = answer_all(cluster, lists.map(str::to_owned).to_vec()).await;
     let all = |list: usize, key: &'static str| {

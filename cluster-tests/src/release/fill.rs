@@ -4,13 +4,13 @@ use std::{fs, time::Duration};
 
 use serde_json::{Value, json};
 
-use super::{PASSWORD, Record, groups, queueing};
+use super::{PASSWORD, Record, files_and_keys, groups, queueing};
 use crate::{Cli, Cluster, wait};
 
 pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Adds workers, users, tokens, secrets, settings and jobs: some ended, each in another way, one waits and one runs.
-/// [`groups`] adds the rest.
+/// The modules beside this one add the rest.
 pub(super) async fn fill(cluster: &mut Cluster) -> Record {
     let gateways: Vec<_> = (0..cluster.nodes.len()).collect();
     let cli = cluster.cli();
@@ -31,6 +31,7 @@ pub(super) async fn fill(cluster: &mut Cluster) -> Record {
     let once = end_jobs(cluster, &user).await;
     let held = Some(groups::add(cluster, &user).await);
     queueing::add(cluster).await;
+    files_and_keys::add(cluster).await;
     cli.ok(&["secret", "remove", "old"]).await;
     let waiting = cluster.submit(&["--name", "waiting", "--constraint", "label.zone=new"], &["echo", "placed"]).await;
     let script = "echo attempt $HODEI_ATTEMPT; [ $HODEI_ATTEMPT = 2 ] || sleep 600";

@@ -1,4 +1,4 @@
-//! Upgrades a cluster of a release to this build while jobs run; `scripts/upgrade-test.sh` calls it.
+//! Upgrades a cluster of a release to this build while jobs run; `cluster-tests/system/upgrade.sh` calls it.
 //!
 //! Three nodes and two agents start with the binaries of the release. [`upgrade`] replaces them one by one, returns one
 //! node to the release in between, and finalizes the upgrade. After each step every node serves requests, all nodes
@@ -112,12 +112,18 @@ async fn upgrade(released: &Path, report: &mut Report) {
     report.step("node 1 returns to the released binary and leads, and the upgrade cannot be finalized");
     change(&mut cluster, 0, Some(released)).await;
     cluster.cli_at(1).run(&["cluster", "upgrade", "finalize"]).await.expect(1);
-    // The release would misread the first of these, and refuse the second one at each run.
-    for more in ["jobs.a.if = '${params.p} != a && ${params.p} != b'", "limits = ['etl']"] {
-        let file = format!("name = 'p'\nparams.p.default = 'a'\njobs.a.run = 'true'\n{more}");
-        let put = ["schedule", "put", "early", "--cron", "@daily", "-f", "-"];
-        let said = cluster.cli_at(1).run_with_input(&put, Some(&file)).await.expect(1).stderr;
-        assert!(said.contains("needs feature level 4"), "{said}");
+    let level = cluster.wait_status(1).await["feature_level"].as_u64().expect("a cluster has a level");
+    if level < 4 {
+        // The release would misread the first of these, and refuse the second one at each run.
+        for more in ["jobs.a.if = '${params.p} != a && ${params.p} != b'", "limits = ['etl']"] {
+            let file = format!("name = 'p'\nparams.p.default = 'a'\njobs.a.run = 'true'\n{more}");
+            let put = ["schedule", "put", "early", "--cron", "@daily", "-f", "-"];
+            let said = cluster.cli_at(1).run_with_input(&put, Some(&file)).await.expect(1).stderr;
+            assert!(said.contains("needs feature level 4"), "{said}");
+        }
+    } else {
+        // Level 5 applies these differently. Until then, both versions must compute the same state.
+        take_turns(&cluster).await;
     }
     cluster.lead(0).await;
     check(&cluster, released).await;
@@ -217,6 +223,14 @@ async fn check(cluster: &Cluster, released: &Path) {
     })
     .await;
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "nodes disagree about the state: {hashes:?}");
+}
+
+/// Runs two pipelines with the same limit, whose last jobs are skipped.
+async fn take_turns(cluster: &Cluster) {
+    let file = "name = 'turns'\nlimits = ['etl']\njobs.a.run = 'sleep 1'\njobs.b = {depends_on = 'a', if = 'failure', run = 'true'}";
+    for verb in ["submit", "run"] {
+        cluster.cli().run_with_input(&["pipeline", verb, "-f", "-"], Some(file)).await.expect(0);
+    }
 }
 
 /// Runs a job on this agent.
