@@ -15,8 +15,18 @@ cd "$(dirname "$0")/.."
 need sha256sum coreutils
 need cmp diffutils
 
-[[ -n ${HODEI_BIN_DIR:-} ]] || say "building without optimization (the first time takes some minutes)"
-build_programs quick
+target=${CARGO_TARGET_DIR:-$PWD/target}
+bin=${HODEI_BIN_DIR:-$target/quick}
+if [[ -z ${HODEI_BIN_DIR:-} ]]; then
+  need_rust
+  say "building without optimization (the first time takes some minutes)"
+  # As scripts/test.sh builds, which then continues from here. The static agent also runs inside images.
+  cargo build --workspace --bin hodei-node --bin static-agent --locked
+  mkdir -p "$bin"
+  cp --remove-destination "$target/debug/hodei-node" "$bin/hodei-node"
+  cp --remove-destination "$target/debug/static-agent" "$bin/hodei-agent"
+fi
+[[ -x $bin/hodei-node && -x $bin/hodei-agent ]] || die "no hodei-node and hodei-agent in $bin"
 
 readonly lines=200
 # In seconds, for each step. Only a failure takes this long: a busy machine must not miss it.

@@ -1,4 +1,4 @@
-//! Upgrades a cluster from feature level 1. `scripts/upgrade-test.sh` does this with the binaries of that release.
+//! Upgrades a cluster from feature level 1. `cluster-tests/system/upgrade.sh` does this with the binaries of that release.
 //! Here, data directories of level 1 are enough.
 
 use std::{fs, path::Path, process::Stdio, time::Duration};
@@ -12,12 +12,12 @@ fn make_level_1(data: &Path) {
     let path = data.join("identity.toml");
     let sealed = fs::read_to_string(&path).unwrap();
     let (content, _) = sealed.split_once("\n# crc32c ").unwrap();
-    let content = content.replace("level = 4\n", "");
+    let content = content.replace("level = 5\n", "");
     fs::write(&path, format!("{content}\n# crc32c {:08x}\n", crc32c::crc32c(content.as_bytes()))).unwrap();
 }
 
 fn is_finalized(data: &Path) -> bool {
-    fs::read_to_string(data.join("identity.toml")).unwrap().contains("level = 4\n")
+    fs::read_to_string(data.join("identity.toml")).unwrap().contains("level = 5\n")
 }
 
 #[tokio::test]
@@ -34,7 +34,7 @@ async fn an_upgrade_is_finalized_once_every_node_is_there() {
     cluster.wait_healthy(3).await;
     assert!(cluster.nodes.iter().all(|node| !is_finalized(&node.data)), "new nodes take the cluster's level");
     let status = cluster.wait_status(0).await;
-    assert_eq!((&status["feature_level"], &status["upgrade"]["feature_level"]), (&1.into(), &4.into()), "{status}");
+    assert_eq!((&status["feature_level"], &status["upgrade"]["feature_level"]), (&1.into(), &5.into()), "{status}");
     assert!(status["upgrade"]["due_in_ms"].as_u64().unwrap() > 6 * 24 * 60 * 60 * 1000, "{status}");
 
     // The upgrade waits for a node that is off, and names it.
@@ -50,10 +50,10 @@ async fn an_upgrade_is_finalized_once_every_node_is_there() {
 
     cluster.nodes[2].restart().await;
     cluster.wait_healthy(3).await;
-    assert_eq!(cluster.cli_at(1).ok(&["cluster", "upgrade", "finalize", "--output", "quiet"]).await, "4");
+    assert_eq!(cluster.cli_at(1).ok(&["cluster", "upgrade", "finalize", "--output", "quiet"]).await, "5");
     assert!(cluster.nodes.iter().all(|node| is_finalized(&node.data)));
     let status = cluster.wait_status(1).await;
-    assert_eq!((&status["feature_level"], &status["upgrade"]), (&4.into(), &serde_json::Value::Null), "{status}");
+    assert_eq!((&status["feature_level"], &status["upgrade"]), (&5.into(), &serde_json::Value::Null), "{status}");
 
     // Restarted nodes and new nodes have the new level.
     cluster.nodes[0].stop().await;
