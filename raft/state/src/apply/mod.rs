@@ -46,6 +46,7 @@ use crate::{
 
 pub(crate) use arrays::MAX_ALL_ENTRIES;
 pub(crate) use jobs::{IDEMPOTENCY_KEY_TTL_MS, MAX_REMOVALS};
+pub(crate) use needs::ADMIT_AFTER_SKIP_LEVEL;
 pub(crate) use scheduling::MAX_AHEAD;
 
 /// From this feature level on, every command with a malformed field is rejected.

@@ -23,6 +23,8 @@ pub(super) const AT_ONCE: usize = 10;
 const PER_COMMAND: usize = 1_000;
 /// The first place in the queue ([`State::released`]) for jobs whose needs are settled. The ones before it are for tasks.
 const FIRST_PLACE: u32 = MAX_TASKS + 1;
+/// From this feature level on, a limit that a skipped job frees goes to the next pipeline in the same command.
+pub(crate) const ADMIT_AFTER_SKIP_LEVEL: u32 = 5;
 
 /// The rows of a job that is about to be inserted.
 pub(super) struct NewJob<'a> {
@@ -124,9 +126,14 @@ impl State {
         (dependent, open)
     }
 
+    /// Whether jobs wait only for the next command, whichever it is. The leader then proposes `SettleNeeds`.
+    pub(crate) fn is_unsettled(&self) -> bool {
+        !self.indexes.settling.is_empty() || self.next_admission().is_some()
+    }
+
     /// Settles needs of jobs that have ended.
     pub(super) fn settle_needs(&mut self, context: Context) -> Outcome {
-        let is_idle = self.indexes.settling.is_empty();
+        let is_idle = !self.is_unsettled();
         self.settle(context, PER_COMMAND);
         if is_idle { Outcome::Unchanged } else { Outcome::Done }
     }
@@ -142,7 +149,14 @@ impl State {
             };
             self.remove_need(earlier, later);
             self.one_need_less(context, later, end, place);
+            if self.feature_level() >= ADMIT_AFTER_SKIP_LEVEL && self.has_pipeline_at_rest(later) {
+                self.admit_pipelines();
+            }
         }
+    }
+
+    fn has_pipeline_at_rest(&self, job: JobId) -> bool {
+        self.terms(job).and_then(|terms| self.pipeline(terms.pipeline?)).is_some_and(Pipeline::is_at_rest)
     }
 
     fn one_need_less(&mut self, context: Context, id: JobId, failed: Option<JobId>, place: u32) {

@@ -138,7 +138,7 @@ impl State {
     }
 
     /// The oldest waiting pipeline whose limits all have a free slot. Looks at one pipeline for each set of limits.
-    fn next_admission(&self) -> Option<&Pipeline> {
+    pub(crate) fn next_admission(&self) -> Option<&Pipeline> {
         let waiting = &self.indexes.admission;
         let heads = std::iter::successors(waiting.iter().next(), |((groups, _), _)| {
             waiting.range((Excluded((groups.clone(), (u64::MAX, u32::MAX))), Unbounded)).next()
