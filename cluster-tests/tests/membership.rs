@@ -95,6 +95,19 @@ async fn a_removed_node_is_refused_for_good() {
     assert!(cluster.id_of(newcomer).await > 3, "ids are never reused");
 }
 
+#[tokio::test]
+async fn a_node_that_the_majority_needs_is_not_removed() {
+    let mut cluster = Cluster::start(3).await;
+    let ids = [cluster.id_of(0).await, cluster.id_of(1).await, cluster.id_of(2).await].map(|id| id.to_string());
+    cluster.nodes[2].kill();
+    for (asked, removed) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
+        let said = cluster.cli_at(asked).run(&["cluster", "remove", &ids[removed], "--lose-logs"]).await.expect(1).stderr;
+        assert!(said.contains(&format!("node {} does not answer", ids[2])), "{said}");
+    }
+    cluster.cli_at(0).ok(&["cluster", "remove", &ids[2]]).await;
+    cluster.cli_at(1).ok(&["job", "submit", "--", "true"]).await;
+}
+
 /// Removes a node as soon as another one has its logs.
 async fn remove_when_copied(cluster: &Cluster, by: usize, id: &str) {
     let removed = async || cluster.cli_at(by).run(&["cluster", "remove", id]).await.code == 0;

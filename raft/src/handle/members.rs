@@ -1,10 +1,13 @@
 //! Changes the members of the cluster, one change at a time. Only the leader can do that.
+//!
+//! Raft needs a majority of the new voters from the moment that a change is appended, and cannot take the change back. So no change
+//! begins unless that majority answers ([`Handle::require_majority_of`]).
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::{Handle, Leadership};
+use super::{Handle, Leadership, leadership::probe_once};
 use crate::{error::MembershipError, types::TypeConfig};
-use futures::future::BoxFuture;
+use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use hodei_state::ids::NodeId;
 use openraft::{
     ChangeMembers,
@@ -14,6 +17,8 @@ use openraft::{
 
 /// Time limit for a majority to confirm one change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time limit for a future voter to show that it is there.
+const ROLL_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Handle {
     /// Makes this node the first and only voter. Succeeds also if that was done before.
@@ -39,7 +44,8 @@ impl Handle {
 
     /// Makes learners voters in one change. The caller must have checked that they have caught up.
     pub fn promote(&self, nodes: impl IntoIterator<Item = NodeId>) -> BoxFuture<'_, Result<(), MembershipError>> {
-        self.change(ChangeMembers::AddVoterIds(nodes.into_iter().collect()))
+        let nodes: BTreeSet<NodeId> = nodes.into_iter().collect();
+        Box::pin(self.change_voters(&self.voter_ids() | &nodes, ChangeMembers::AddVoterIds(nodes)))
     }
 
     /// Removes a voter or learner. If it is this node itself, this node hands leadership over and leaves the change to
@@ -62,7 +68,8 @@ impl Handle {
                 return self.leave_it_to(None).await;
             }
             if voter {
-                self.change(ChangeMembers::RemoveVoters(BTreeSet::from([node]))).await
+                let removed = BTreeSet::from([node]);
+                self.change_voters(&self.voter_ids() - &removed, ChangeMembers::RemoveVoters(removed)).await
             } else {
                 self.change(ChangeMembers::RemoveNodes(BTreeSet::from([node]))).await
             }
@@ -76,14 +83,10 @@ impl Handle {
             if old == self.node_id() {
                 return self.leave_it_to(None).await;
             }
-            let mut voters: BTreeSet<NodeId> = {
-                let metrics = self.inner.raft.server_metrics();
-                let metrics = metrics.borrow_watched();
-                metrics.membership_config.voter_ids().collect()
-            };
+            let mut voters = self.voter_ids();
             voters.remove(&old);
             voters.insert(new);
-            self.change(ChangeMembers::ReplaceAllVoters(voters)).await
+            self.change_voters(voters.clone(), ChangeMembers::ReplaceAllVoters(voters)).await
         })
     }
 
@@ -120,6 +123,52 @@ impl Handle {
     async fn leave_it_to(&self, to: Option<NodeId>) -> Result<(), MembershipError> {
         self.transfer_leader(to).await?;
         Err(MembershipError::NotLeader { leader: self.leader() })
+    }
+
+    /// Asks these nodes, and returns as soon as a majority of them has answered. Works on any node.
+    ///
+    /// # Errors
+    /// [`MembershipError::Refused`], which names the nodes that do not answer.
+    pub fn require_majority_of(&self, voters: BTreeSet<NodeId>) -> BoxFuture<'_, Result<(), MembershipError>> {
+        Box::pin(async move {
+            let ask = |node| async move {
+                (node, node == self.node_id() || probe_once(&self.inner.peers, node, ROLL_CALL_TIMEOUT).await.is_ok())
+            };
+            let mut asked: FuturesUnordered<_> = voters.iter().copied().map(ask).collect();
+            let mut silent = voters.clone();
+            while let Some((node, answers)) = asked.next().await {
+                if answers && silent.remove(&node) && silent.len() * 2 < voters.len() {
+                    return Ok(());
+                }
+            }
+            let list = |nodes: &BTreeSet<NodeId>| nodes.iter().map(u64::to_string).collect::<Vec<_>>().join(", ");
+            let cause = match silent.len() {
+                0 => return Err(MembershipError::Refused("the last voter cannot be removed".to_owned())),
+                1 => format!("node {} does not answer; start it or remove it first", list(&silent)),
+                _ => format!("nodes {} do not answer; start them or remove them first", list(&silent)),
+            };
+            Err(MembershipError::Refused(format!(
+                "the voters after this change ({}) would have no majority: {cause}",
+                list(&voters)
+            )))
+        })
+    }
+
+    fn voter_ids(&self) -> BTreeSet<NodeId> {
+        self.inner.raft.server_metrics().borrow_watched().membership_config.voter_ids().collect()
+    }
+
+    /// Makes a change whose result is `voters`.
+    async fn change_voters(
+        &self,
+        voters: BTreeSet<NodeId>,
+        change: ChangeMembers<NodeId, ()>,
+    ) -> Result<(), MembershipError> {
+        if self.leader() != Some(self.node_id()) {
+            return Err(MembershipError::NotLeader { leader: self.leader() });
+        }
+        self.require_majority_of(voters).await?;
+        self.change(change).await
     }
 
     fn change(&self, change: ChangeMembers<NodeId, ()>) -> BoxFuture<'_, Result<(), MembershipError>> {

@@ -8,7 +8,7 @@
 //! Two voters survive no failure, so a new cluster must not have two for longer than needed. Where the number of voters is
 //! odd, two learners become voters in one change. The first that has caught up waits a while for another.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use hodei_raft::{Handle, Leadership, MembershipError, Status, Topic};
 use hodei_state::{
@@ -148,13 +148,10 @@ fn next(state: &State, raft: &Status, patient: bool) -> Step {
         return if raft.half_changed { Step::Finish } else { Step::Wait };
     }
     let member = |node: &NodeId| raft.counts_in(*node);
-    let (removed, present): (Vec<_>, Vec<_>) = state.members().partition(|member| member.removed_at.is_some());
-    let awaited = |gone: &Member| {
-        let heir = gone.replaced_by.and_then(|heir| state.member(heir));
-        heir.is_some_and(|heir| heir.removed_at.is_none() && !raft.voters.contains(&heir.id))
-    };
+    let present: Vec<_> = state.members().filter(|member| member.removed_at.is_none()).collect();
+    // Silent members leave first: the majority may need the others until then.
     if let Some(gone) =
-        removed.iter().find(|gone| member(&gone.id) && !(raft.voters.contains(&gone.id) && awaited(gone)))
+        state.members().filter(|member| must_leave(state, raft, member)).min_by_key(|gone| is_alive(raft, gone.id))
     {
         return Step::Remove(gone.id);
     }
@@ -187,6 +184,20 @@ fn next(state: &State, raft: &Status, patient: bool) -> Step {
         [_] if odd && patient && learners.len() > 1 => Step::Pair,
         [one, ..] => Step::Promote(one, None),
     }
+}
+
+/// Whether Raft still counts a member that is removed, and does not wait for its replacement.
+fn must_leave(state: &State, raft: &Status, member: &Member) -> bool {
+    let heir = member.replaced_by.and_then(|heir| state.member(heir));
+    let awaits_heir = heir.is_some_and(|heir| heir.removed_at.is_none() && !raft.voters.contains(&heir.id));
+    member.removed_at.is_some() && raft.counts_in(member.id) && !(raft.voters.contains(&member.id) && awaits_heir)
+}
+
+/// The voters after all committed removals.
+#[must_use]
+pub fn remaining_voters(state: &State, raft: &Status) -> BTreeSet<NodeId> {
+    let leaves = |voter: NodeId| state.member(voter).is_some_and(|member| must_leave(state, raft, member));
+    raft.voters.iter().copied().filter(|voter| !leaves(*voter)).collect()
 }
 
 fn caught_up(raft: &Status, learner: NodeId) -> bool {
@@ -321,6 +332,17 @@ mod tests {
         assert_eq!(step(&state, &raft(&[1, 2], &[3], 950, NO_SILENCE)), Step::Remove(1));
         assert_eq!(step(&state, &raft(&[2], &[3], 950, NO_SILENCE)), Step::Promote(3, None));
         assert_eq!(step(&state, &raft(&[2, 3], &[], 950, NO_SILENCE)), Step::Rest);
+    }
+
+    #[test]
+    fn a_silent_member_leaves_before_one_that_the_majority_needs() {
+        let mut state = cluster(3);
+        apply(&mut state, 50, Caller::Admin(ADMIN), Command::RemoveNode { node: 2 });
+        let mut raft = raft(&[1, 2, 3], &[], 950, NO_SILENCE);
+        assert_eq!(remaining_voters(&state, &raft), [1, 3].into());
+        raft.peers[1].heard = Some(Duration::from_secs(5));
+        apply(&mut state, 51, Caller::Admin(ADMIN), Command::RemoveNode { node: 3 });
+        assert_eq!(step(&state, &raft), Step::Remove(3));
     }
 
     #[test]

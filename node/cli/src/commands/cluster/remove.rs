@@ -11,7 +11,7 @@ use crate::{
 /// Remove a node permanently. It transfers leadership first; its id is never reused.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "The output of a job is on the node that its agent was connected to. If this node has the only copy of some output, the\ncommand changes nothing and exits with 1.\n\nExample:\n  hodei-node cluster remove 3"
+    after_help = "The output of a job is on the node that its agent was connected to. If this node has the only copy of some output, or if\nno majority of the remaining voters answers, the command changes nothing and exits with 1.\n\nExample:\n  hodei-node cluster remove 3"
 )]
 pub struct Args {
     /// The node's id, as `cluster status` shows it

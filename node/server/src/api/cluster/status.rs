@@ -26,7 +26,7 @@ use crate::{
     audit, describe,
     doctor::{Severity, is_cut_off, orphaned_providers},
     error,
-    members::peers::hello,
+    members::{membership::remaining_voters, peers::hello},
 };
 
 /// How often a change of the membership is checked.
@@ -239,14 +239,24 @@ impl Cluster {
     /// that: until then the member's vote may be needed, and the administrator will probably stop the node next.
     ///
     /// # Errors
-    /// The node has the only copy of some output or files; a refusal of the state, no quorum.
+    /// The other voters would have no majority; the node has the only copy of some output or files; a refusal of the state, no quorum.
     pub async fn remove(&self, call: Call, request: RemoveRequest) -> Result<RemoveResponse, Status> {
         let node = request.node_id;
+        let state = call.view(&self.handle, false).await?.state;
+        let mut voters = remaining_voters(&state, &self.handle.status());
+        // The leader checks this too, but by then the node's identity is revoked. The state itself keeps its last member.
+        if state.is_member(node)
+            && voters.remove(&node)
+            && state.members().any(|other| other.id != node && other.removed_at.is_none())
+        {
+            let asked = timeout_at(call.by, self.handle.require_majority_of(voters)).await;
+            asked.map_err(|_| error::no_quorum("the remaining voters have not answered"))?.map_err(membership)?;
+        }
         if !request.lose_logs {
-            let state = call.view(&self.handle, false).await?.state;
             self.keeps_no_log_alone(&state, node)?;
             self.keeps_no_bundle_alone(&state, node)?;
         }
+        drop(state);
         let (_, position) = self.commit(call, Command::RemoveNode { node }).await?;
         timeout_at(call.by, self.votes_no_more(node)).await.map_err(|_| {
             error::outcome_unknown(format!(
