@@ -1,43 +1,84 @@
 #!/usr/bin/env bash
-# Every test of the workspace: formatting, lints, documentation, unit tests, storage under faults, clusters of real processes,
-# the dashboard, the Python package, the systemd units, the Compose file, the quickstart, the examples and the release files. Ends
-# with the runners' closing lines and one line per step.
+# Runs the tests, and ends with one line per step.
 #
-# usage: scripts/test.sh [STEP…]      for example: scripts/test.sh tests api; without a step, all of them
+#   scripts/test.sh              tier 1: unit tests, models, Raft, the agent, three real nodes. No root; installs nothing
+#   scripts/test.sh --all        also tier 2: lints, clusters, faults, Python, dashboard, packages. As root; installs programs
+#   scripts/test.sh --release    also tier 3: Kubernetes, Slurm, Vault, S3, a virtual machine, the upgrade. Needs micromamba
+#   scripts/test.sh STEP…        only these steps, for example: clippy vault
+#
+# With --skip-first, --all and --release leave out tier 1.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib.sh
 
-# These begin first, and run whenever a core would be idle.
-readonly lints="clippy docs"
-# In this order. Those of one line run side by side. The dashboard's tests measure times, so nothing runs beside them.
-readonly order=(
-  "format scripts"
-  "packages build"
-  "tests"
-  "agent units doctests monitoring api quickstart examples release runbooks"
-  "compose python"
-  "$lints"
-  "page"
+# Lines run in order, and the steps of a line side by side. A step is a function run_STEP, or else cluster-tests/system/STEP.sh.
+readonly tier_1=(
+  "build"
+  "unit integration"
+  "doctests quickstart"
 )
+# These begin with their tier, and run whenever a core would be idle.
+readonly lints="clippy docs"
+readonly tier_2=(
+  "packages build-all format features"
+  "privileged scripts"
+  "clusters"
+  "static-agent units monitoring webhook api examples release runbook"
+  "compose python page"
+  "$lints"
+)
+readonly tier_3=(workflow upgrade vault archive kubernetes ec2 slurm deb vm mutants soak fuzz)
+
+# What tier 2 starts, as COMMAND:PACKAGE.
+readonly packages=(
+  mkfs.ext4:e2fsprogs mount:mount unshare:util-linux ip:iproute2 :libfaketime :busybox-static curl:curl wget:wget jq:jq pgrep:procps
+  dockerd:docker.io docker-registry:docker-registry nginx:nginx openssl:openssl prometheus:prometheus :python3-venv git:git make:make
+  docker-compose:docker-compose strip:binutils dpkg-shlibdeps:dpkg-dev systemd-analyze:systemd shellcheck:shellcheck node:nodejs npm:npm
+  "${HODEI_CHROMIUM:-chromium}:chromium"
+)
+
+# --- tier 1 ----------------------------------------------------------------------------------------------------------
+
+readonly without_clusters=(--workspace --exclude cluster-tests --locked)
+
+run_build() { cargo build "${without_clusters[@]}" --bins --tests; }
+
+# Most tests wait for other processes, so more of them run than there are cores.
+cargo_test() { cargo test "${without_clusters[@]}" --no-fail-fast "$@" -- --test-threads $(($(nproc) + 2)); }
+
+run_unit() { cargo_test --lib --bins; }
+
+run_integration() { cargo_test --test '*'; }
+
+run_doctests() { cargo_test --doc; }
+
+run_quickstart() { scripts/quickstart.sh; }
+
+# --- tier 2 ----------------------------------------------------------------------------------------------------------
+
+run_packages() {
+  need_all "${packages[@]}"
+  need docker docker-cli # a part of docker.io before Debian 13
+  cluster-tests/system/python.sh install
+}
+
+run_build-all() { cargo build --workspace --bins --tests --locked; }
 
 run_format() { cargo fmt --all --check; }
 
-run_scripts() {
-  local script
-  for script in scripts/*.sh .ci/run; do bash -n "$script" || return 1; done
-  need shellcheck shellcheck
-  shellcheck --severity=warning -x scripts/*.sh scripts/{ec2,slurm}-test/*.sh .ci/run node/providers/src/custom/bootstrap.sh deploy/alerts/webhook docs/examples/snakemake/profile/*.sh
+features() { cargo tree --locked --prefix none --format '{p} {f}' "$@" | sed 's/ (\*)$//' | sort -u; }
+
+run_features() {
+  local twice
+  twice=$({ features && features --workspace --edges no-dev; } | sort -u | comm -23 - <(features --workspace))
+  [[ -z $twice ]] || die "these are compiled twice; enable the features that tests add in cluster-tests/build/Cargo.toml: $twice"
 }
 
-# What the tests start: engines, registries, disks, networks, browsers.
-run_packages() {
-  need_all mkfs.ext4:e2fsprogs mount:mount unshare:util-linux ip:iproute2 :libfaketime :busybox-static curl:curl wget:wget jq:jq pgrep:procps \
-    dockerd:docker.io docker-registry:docker-registry nginx:nginx openssl:openssl prometheus:prometheus \
-    :python3-venv git:git make:make docker-compose:docker-compose strip:binutils dpkg-shlibdeps:dpkg-dev systemd-analyze:systemd \
-    "${HODEI_CHROMIUM:-chromium}:chromium"
-  need docker docker-cli # a part of docker.io before Debian 13
-  scripts/python-test.sh install
+run_scripts() {
+  need shellcheck shellcheck
+  find scripts cluster-tests docs/examples/snakemake node/providers -name '*.sh' -exec \
+    shellcheck --severity=warning -x .ci/run deploy/alerts/webhook {} +
+  ! git grep -n 'println!("skipped' -- '*.rs' || die 'a test must not skip itself: give it #[ignore = "needs …"]'
 }
 
 # In a directory of its own, because cargo locks the one that it builds in.
@@ -47,66 +88,72 @@ run_clippy() { idle_cargo clippy --workspace --all-targets --locked -- -D warnin
 
 run_docs() { RUSTDOCFLAGS="-D warnings" idle_cargo doc --workspace --no-deps --document-private-items; }
 
-run_build() { cargo build --workspace --bins --tests --locked; }
+# Tier 2 runs every ignored test but these, which a suite or another test starts, or which need KVM. A test fails if it lacks anything.
+skips=(--skip the_compose_file_makes_a_cluster --skip custom::any_executable --skip one_seed --skip firecracker_itself)
 
-run_agent() { scripts/check-agent.sh "$bin/static-agent"; }
+has_nextest() { command -v cargo-nextest > /dev/null; }
 
-run_tests() {
-  if command -v cargo-nextest > /dev/null; then
-    cargo nextest run --workspace --no-fail-fast --color never
+# The tests that tier 1 reports as ignored.
+run_privileged() {
+  skips+=(--skip kubernetes::)
+  if [[ -e /sys/fs/cgroup/cgroup.controllers ]]; then
+    say "this machine has only cgroup version 2, so the test of version 1 does not apply"
+    skips+=(--skip cgroup_version_1)
+  fi
+  if has_nextest; then
+    cargo nextest run --workspace --locked --color never -E 'not package(cluster-tests)' -- --ignored "${skips[@]}"
   else
-    # One test at a time where each test is a cluster or a mount. What fails first does not keep the rest from being run.
-    local status=0
-    cargo test --workspace --lib --bins --test core --test released --no-fail-fast -- --show-output || status=1
-    cargo test --workspace --tests --no-fail-fast -- --test-threads=1 --show-output || status=1
-    return "$status"
+    cargo test "${without_clusters[@]}" --tests --no-fail-fast -- --ignored --test-threads 1 --show-output "${skips[@]}"
   fi
 }
 
-run_doctests() { cargo test --workspace --doc --no-fail-fast; }
-
-run_monitoring() { scripts/monitoring-test.sh && scripts/webhook-test.sh; }
-
-run_api() { HODEI_BIN_DIR=$bin scripts/api-test.sh; }
-
-run_runbooks() { HODEI_BIN_DIR=$bin scripts/runbook-test.sh; }
-
-run_page() { HODEI_BIN_DIR=$bin scripts/page-test.sh; }
-
-run_python() { HODEI_BIN_DIR=$bin scripts/python-test.sh; }
-
-run_compose() { scripts/compose-test.sh; }
-
-run_quickstart() { HODEI_BIN_DIR=$bin scripts/quickstart.sh; }
-
-run_examples() { HODEI_BIN_DIR=$bin scripts/examples-test.sh; }
-
-run_release() { HODEI_BIN_DIR=$bin scripts/release-test.sh; }
-
-# The units name the installed binaries; verify them against what was just built.
-run_units() {
-  command -v systemd-analyze > /dev/null || { say "skipped: systemd-analyze is missing"; return 0; }
-  local unit verdict units=(hodei-node hodei-jobs hodei-agent)
-  for unit in "${units[@]}"; do
-    sed "s|/usr/bin/|$bin/|" "deploy/systemd/$unit.service" > "$logs/$unit.service"
-  done
-  for unit in "${units[@]}"; do
-    verdict=$(systemd-analyze verify --man=no "$logs/$unit.service" 2>&1 | grep -F "$unit" || true)
-    [[ -z $verdict ]] || { say "$verdict"; return 1; }
-    say "$unit.service: verified"
-  done
+run_clusters() {
+  if has_nextest; then
+    cargo nextest run --workspace --locked --color never -E 'package(cluster-tests)' -- --include-ignored "${skips[@]}"
+  else
+    cargo test -p cluster-tests --locked --tests --no-fail-fast -- --include-ignored --test-threads 1 --show-output "${skips[@]}"
+  fi
 }
 
-wanted=" $* "
-for step in "$@"; do
-  [[ " ${order[*]} " == *" $step "* ]] || die "no step $step; there are: ${order[*]}"
-done
+# --- the runner ------------------------------------------------------------------------------------------------------
+
+run_step() {
+  if declare -F "run_$1" > /dev/null; then "run_$1"; else "cluster-tests/system/$1.sh"; fi
+}
+
+announce() {
+  local missing
+  [[ $(id -u) == 0 ]] || die "$1 needs root, to mount disks and to create networks and containers"
+  missing=$(lacks "${packages[@]}" | paste -sd ' ')
+  say "will install with apt-get: ${missing:-nothing}"
+  say "will install into this checkout: test tools from PyPI and npm"
+  if [[ $1 == --release ]]; then
+    command -v micromamba > /dev/null || die "--release needs micromamba, to install Kubernetes, Vault and MinIO"
+    say "tier 3 will also install Slurm, QEMU and debootstrap with apt-get, and Kubernetes, Vault, MinIO and actionlint from conda-forge"
+  fi
+}
+
+case $* in
+  '') order=("${tier_1[@]}") ;;
+  --all | '--all --skip-first' | --release | '--release --skip-first')
+    announce "$1"
+    order=("${tier_2[@]}")
+    [[ $# == 2 ]] || order=("${tier_1[@]}" "${order[@]}")
+    [[ $1 == --all ]] || order+=("${tier_3[@]}")
+    ;;
+  -h | --help) exec sed -n '2,9s/^# \?//p' scripts/test.sh ;;
+  *)
+    steps="${tier_1[*]} ${tier_2[*]} ${tier_3[*]}" order=("$@")
+    for step; do [[ " $steps " == *" $step "* ]] || die "unknown step $step; see --help. The steps are: $steps"; done
+    [[ " $* " != *" privileged "* && " $* " != *" clusters "* ]] || order=(build-all "$@")
+    ;;
+esac
+command -v cc > /dev/null || die "cc is missing: install a C compiler"
 need_rust
 target=${CARGO_TARGET_DIR:-$PWD/target}
-bin=$target/debug
 # Nodes and agents flush all that they write. In memory, a slow disk does not decide how long the tests take.
 memory='' room=$(df --output=avail -B1G /dev/shm 2> /dev/null | tail -n 1)
-if ((${room:-0} >= 8)); then
+if ((${room:-0} >= 8)) && ! grep -q ' /dev/shm .*noexec' /proc/mounts; then
   memory=$(mktemp -d /dev/shm/hodei.XXXXXX)
   chmod 1777 "$memory"
   export TMPDIR=$memory
@@ -124,41 +171,48 @@ trap 'exit 130' INT TERM
 report=() failed=0
 declare -A pids
 
-# begin STEP: runs it in the background if it is wanted and has not begun, with its output in a file.
+# begin STEP: runs it in the background if it has not begun, with its output in a file.
 begin() {
   [[ -z ${pids[$1]:-} ]] || return 0
-  [[ -z ${wanted// /} || $wanted == *" $1 "* ]] || return 0
   (
-    start=$SECONDS status=0
-    "run_$1" > "$logs/$1" 2>&1 || status=$?
+    set +em
+    start=$SECONDS
+    (set -e && run_step "$1") < /dev/null > "$logs/$1" 2>&1
+    status=$?
     printf '%s %s\n' "$status" $((SECONDS - start)) > "$logs/$1.end"
   ) &
   pids[$1]=$!
 }
 
-# finish STEP: if it has begun, shows its output as it comes, and remembers how it ended.
+# counts LOG: the closing lines of the test runners. Those of `cargo test`, one for each program, are added up.
+counts() {
+  sed 's/\x1b\[[0-9;]*m//g; s/^ *//' "$1" | awk '
+    /^test result:/ { passed += $4; failed += $6; skipped += $8; programs++ }
+    /^(Summary|ℹ (pass|fail) |[0-9]+ (passed|failed))/ { lines = lines (lines ? "; " : "") $0 }
+    END { print lines ? lines : programs ? passed " passed, " failed " failed, " skipped " skipped" : "" }'
+}
+
+# finish STEP: shows its output as it comes, and remembers how it ended.
 finish() {
-  local step=$1 pid=${pids[$1]:-} status seconds closing
-  [[ -n $pid ]] || return 0
+  local step=$1 pid=${pids[$1]} status seconds closing
   printf '\n==> %s\n' "$step"
   until [[ -e $logs/$step ]]; do sleep 0.1; done
   tail -n +1 --follow --pid="$pid" "$logs/$step"
   wait "$pid"
   read -r status seconds < "$logs/$step.end"
-  closing=$(sed 's/\x1b\[[0-9;]*m//g; s/^ *//' "$logs/$step" | grep -aE '^(Summary|test result:|ℹ (pass|fail) |[0-9]+ (passed|failed))' |
-    tail -n 3 | paste -sd ';' || true)
+  closing=$(counts "$logs/$step")
   [[ $status == 0 ]] || failed=1
-  report+=("$(printf '%-7s %-11s %4d s  %s' "$([[ $status == 0 ]] && echo ok || echo FAILED)" "$step" "$seconds" "$closing")")
+  report+=("$(printf '%-7s %-12s %4d s  %s' "$([[ $status == 0 ]] && echo ok || echo FAILED)" "$step" "$seconds" "$closing")")
 }
 
-for step in $lints; do begin "$step"; done
 for line in "${order[@]}"; do
+  if [[ $line == "${tier_2[0]}" ]]; then for step in $lints; do begin "$step"; done; fi
   for step in $line; do begin "$step"; done
   for step in $line; do finish "$step"; done
 done
 
 printf '\n'
-if [[ -e $logs/tests ]]; then scripts/bars.sh "$logs/tests" || failed=1; fi
+if [[ -e $logs/privileged && -e $logs/clusters ]]; then cluster-tests/system/bars.sh "$logs"/{privileged,clusters} || failed=1; fi
 printf '%s\n' "${report[@]}"
 [[ $failed == 0 ]] || die "not everything passed"
 say "all passed in $((SECONDS / 60)) min $((SECONDS % 60)) s on $(nproc) cores"

@@ -239,7 +239,8 @@ fn tear(bytes: &mut Vec<u8>, offset: usize, write: &[u8], random: &SeededEntropy
 fn put(bytes: &mut Vec<u8>, offset: usize, write: &[u8]) {
     let end = offset + write.len();
     if bytes.len() < end {
-        bytes.resize(end, 0);
+        // Without optimization, `resize` takes many times as long.
+        bytes.append(&mut vec![0; end - bytes.len()]);
     }
     bytes[offset..end].copy_from_slice(write);
 }
