@@ -16,6 +16,7 @@ mod storage_damage;
 mod storage_faults;
 mod strangers;
 mod support;
+mod time_stamps;
 #[path = "../../cluster-tests/src/timing.rs"]
 mod timing;
 mod upcoming;
