@@ -148,7 +148,7 @@ impl Upstream for Others {
         };
         let node = self.nodes.lock().get(&holder).cloned();
         let [is_frozen, is_hanging] = [&self.frozen, &self.hanging].map(|these| these.lock().contains(&holder));
-        let pause = Duration::from_millis(if self.slow.lock().contains(&holder) { 500 } else { 0 });
+        let is_slow = self.slow.lock().contains(&holder);
         async move {
             if is_frozen {
                 return std::future::pending().await;
@@ -158,7 +158,9 @@ impl Upstream for Others {
             }
             let (hub, dead) = node.ok_or_else(|| Status::unavailable("dead"))?;
             let answers = ReceiverStream::new(pull::serve(&hub, &request)?).then(move |answer| async move {
-                tokio::time::sleep(pause).await;
+                if is_slow {
+                    tokio::time::sleep(Duration::from_millis(500)).await;
+                }
                 answer
             });
             Ok(answers.take_until(dead.cancelled_owned()).boxed())
