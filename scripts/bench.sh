@@ -2,14 +2,15 @@
 # Measures Hodei on this machine beside etcd, HyperQueue, `docker run` and a pipe, and prints tables. `nomad` compares with Nomad,
 # `files` with rsync, `python` with multiprocessing, Dask and Ray; these need root, and are no part of `all`. All systems keep their
 # data on the disk of this repository. `fleet` measures large clusters; it needs 20 GB of memory and 20,000 open files for each process,
-# and is no part of `all` either. Nor is `page`, which fails if the dashboard's log viewer exceeds its time limits.
+# and is no part of `all` either. Nor are `page` and `timing`, which enforce the time limits of the dashboard's and the Rust tests.
 #
-# usage: scripts/bench.sh [all|submit|started|noop|array|print|nomad|failover|images|http|logs|files|backup|python|page|fleet] [OPTION…]      see --help
+# usage: scripts/bench.sh [all|submit|started|noop|array|print|nomad|failover|images|http|logs|files|backup|python|page|timing|fleet] [OPTION…]      see --help
 #
 # HODEI_BIN_DIR: measure the programs in this directory, with its `bench`, instead of building them. `python` and `page` need no `bench`.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib.sh
+if [[ ${1:-} == timing ]]; then exec cluster-tests/system/timing.sh "${@:2}"; fi
 
 [[ ${1:-} == [a-z]* ]] || set -- all "$@"
 target=${CARGO_TARGET_DIR:-$PWD/target}

@@ -27,14 +27,14 @@ readonly tier_2=(
   "compose python page"
   "$lints"
 )
-readonly tier_3=(workflow upgrade vault archive kubernetes ec2 slurm deb vm mutants soak fuzz)
+readonly tier_3=(workflow timing upgrade vault archive kubernetes ec2 slurm deb vm mutants soak fuzz)
 
 # What tier 2 starts, as COMMAND:PACKAGE.
 readonly packages=(
   mkfs.ext4:e2fsprogs mount:mount unshare:util-linux ip:iproute2 :libfaketime :busybox-static curl:curl wget:wget jq:jq pgrep:procps
   dockerd:docker.io docker-registry:docker-registry nginx:nginx openssl:openssl prometheus:prometheus :python3-venv git:git make:make
   docker-compose:docker-compose strip:binutils dpkg-shlibdeps:dpkg-dev systemd-analyze:systemd shellcheck:shellcheck node:nodejs npm:npm
-  "${HODEI_CHROMIUM:-chromium}:chromium"
+  zstd:zstd "${HODEI_CHROMIUM:-chromium}:chromium"
 )
 
 # --- tier 1 ----------------------------------------------------------------------------------------------------------
@@ -78,7 +78,7 @@ run_scripts() {
   need shellcheck shellcheck
   find scripts cluster-tests docs/examples/snakemake node/providers -name '*.sh' -exec \
     shellcheck --severity=warning -x .ci/run deploy/alerts/webhook {} +
-  ! git grep -n 'println!("skipped' -- '*.rs' || die 'a test must not skip itself: give it #[ignore = "needs …"]'
+  ! git grep -nE 'return e?println!|println!\("skipped' -- '*.rs' || die 'a test must not skip itself: give it #[ignore = "needs …"]'
 }
 
 # In a directory of its own, because cargo locks the one that it builds in.
@@ -98,7 +98,7 @@ run_privileged() {
   skips+=(--skip kubernetes::)
   if [[ -e /sys/fs/cgroup/cgroup.controllers ]]; then
     say "this machine has only cgroup version 2, so the test of version 1 does not apply"
-    skips+=(--skip cgroup_version_1)
+    skips+=(--skip with_version_one_each_bound)
   fi
   if has_nextest; then
     cargo nextest run --workspace --locked --color never -E 'not package(cluster-tests)' -- --ignored "${skips[@]}"

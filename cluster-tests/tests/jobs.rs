@@ -23,7 +23,7 @@ async fn cancel_ends_pending_and_running_jobs_and_their_whole_group() {
     cluster.agent(&[0], &[]).await;
     // A grandchild ignores SIGTERM, and its parent waits for it.
     let script = "(trap '' TERM; exec sleep 300) & echo started; wait";
-    let mut run = cluster.cli_at(2).spawn("run", &["job", "run", "--", "bash", "-c", script]);
+    let mut run = cluster.cli_at(2).spawn("run", &["job", "run", "--grace-period", "1s", "--", "bash", "-c", script]);
     wait::until_true("the job has started", WAIT_TIMEOUT, || async { run.stdout() == b"started\n" }).await;
     assert!(!cluster.job_processes().is_empty());
     // Ctrl-C cancels the job, even if a second signal follows at once, as `timeout` sends it.

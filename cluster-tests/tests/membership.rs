@@ -101,7 +101,8 @@ async fn a_node_that_the_majority_needs_is_not_removed() {
     let ids = [cluster.id_of(0).await, cluster.id_of(1).await, cluster.id_of(2).await].map(|id| id.to_string());
     cluster.nodes[2].kill();
     for (asked, removed) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
-        let said = cluster.cli_at(asked).run(&["cluster", "remove", &ids[removed], "--lose-logs"]).await.expect(1).stderr;
+        let said =
+            cluster.cli_at(asked).run(&["cluster", "remove", &ids[removed], "--lose-logs"]).await.expect(1).stderr;
         assert!(said.contains(&format!("node {} does not answer", ids[2])), "{said}");
     }
     cluster.cli_at(0).ok(&["cluster", "remove", &ids[2]]).await;

@@ -224,13 +224,9 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "needs root"]
+    #[ignore = "needs root and cgroup version 1"]
     fn with_version_one_each_bound_has_a_group_of_its_own() {
-        let mounts = Mounts::read();
-        if mounts.group("memory").is_none() || mounts.group("cpu").is_none() {
-            return eprintln!("skipped: this machine has no cgroup version 1");
-        }
-        let limiter = Limiter::detect(&mounts, CgroupRoot::detect().as_ref());
+        let limiter = Limiter::detect(&Mounts::read(), CgroupRoot::detect().as_ref());
         assert_eq!(limiter.roots().count(), 2, "this test needs the permission to create cgroups");
         let wanted = Resources { cpu_millis: 250, memory_mb: 64, ..Resources::default() };
         let groups = limiter.apply(&format!("limits-{}", std::process::id()), None, &wanted).unwrap();

@@ -55,8 +55,8 @@ fn what_tar_writes_is_read() {
 }
 
 #[test]
-fn tar_and_zstd_read_what_is_written() {
-    let (from, work) = (sample(), folder(&["plain/", "bundle/"]));
+fn tar_reads_what_is_written() {
+    let (from, work) = (sample(), folder(&["plain/"]));
     symlink("t".repeat(300), from.path().join("n".repeat(200))).unwrap();
     let bundle = bundle_of(from.path());
     let mut tar = TarWriter::new(Vec::new());
@@ -66,11 +66,14 @@ fn tar_and_zstd_read_what_is_written() {
     shell(work.path(), "tar xpf all.tar -C plain");
     assert_eq!(look(&work.path().join("plain/1")), in_seconds(look(from.path())));
     assert_eq!(names(&bundle_of(&work.path().join("plain/2"))), ["a/", "a/b"]);
+}
 
-    if Command::new("zstd").arg("--version").output().is_err() {
-        return eprintln!("zstd is not installed, so it is not tried on a bundle");
-    }
-    fs::write(work.path().join("bundle.zst"), bundle).unwrap();
+#[test]
+#[ignore = "needs zstd"]
+fn zstd_and_tar_read_a_bundle() {
+    let (from, work) = (sample(), folder(&["bundle/"]));
+    symlink("t".repeat(300), from.path().join("n".repeat(200))).unwrap();
+    fs::write(work.path().join("bundle.zst"), bundle_of(from.path())).unwrap();
     shell(work.path(), "zstd -dc bundle.zst >bundle.tar; tar xpf bundle.tar -C bundle");
     assert_eq!(look(&work.path().join("bundle")), in_seconds(look(from.path())));
 }
