@@ -20,7 +20,7 @@ releases=$PWD/cluster-tests/released
 [[ -z $(git status --porcelain) ]] || die "there are uncommitted changes: the folder of a release is named after its commit"
 need_rust
 
-cargo build --workspace --bins --test released --locked
+cargo build --workspace --bins --locked
 new=$(mktemp -d)
 trap 'rm -rf "$new"' EXIT
 for program in hodei-node hodei-agent; do

@@ -3,6 +3,9 @@
 # step. The system is a directory without systemd; units and what starts them are the subject of cluster-tests/system/vm.sh.
 #
 # The first run needs a Debian mirror.
+
+# debootstrap creates devices, which a directory in memory usually forbids.
+export TMPDIR=/var/tmp
 . "$(dirname "$0")/harness.sh"
 
 need_root "to bootstrap a Debian system"

@@ -116,7 +116,8 @@ start_workflow() {
   start snakemake setsid env --default-signal=INT "PATH=$venv/bin:$PATH" "${command[@]}" "$@"
 }
 logged() { grep -qF "$1" "$work/snakemake.log"; }
-signal_nodes() { kill "-$1" "${pid[node1]}" "${pid[node2]}" "${pid[node3]}" 2> /dev/null; }
+nodes=("${pid[node1]}" "${pid[node2]}" "${pid[node3]}")
+signal_nodes() { kill "-$1" "${nodes[@]}" 2> /dev/null; }
 # job NAME FILTER
 job() { hodei-node job get "$1" --output json 2> /dev/null | jq --raw-output "$2"; }
 is() { [[ $(job "$1" .state) == "$2" ]]; }

@@ -36,7 +36,7 @@ on_failure() { ((exit_status == 0 || exit_status == 130)) || "$@" >&2; }
 
 cleanup() {
   local exit_status=$? action name
-  set +e
+  set +eu
   trap : INT TERM HUP
   [[ $show_logs == no ]] || on_failure find "$work" -maxdepth 2 -name '*.log' -exec tail --verbose -n 10 {} +
   for action in "${deferred[@]}"; do eval "$action"; done
@@ -53,10 +53,9 @@ trap 'exit 130' INT TERM HUP
 # need_root PURPOSE
 need_root() { [[ $(id -u) == 0 ]] || die "needs root, $1"; }
 
-# With a test among the targets, dependencies get the same features as in `cargo test --workspace`, so nothing is built twice.
 build_workspace() {
   need_rust
-  cargo build --workspace --bins --test released --locked
+  cargo build --workspace --bins --locked
 }
 
 # Sets $bin to the directory with hodei-node and hodei-agent, and puts it in PATH.

@@ -73,7 +73,7 @@ fi
 # below, so that what they have in common is built once.
 soak=$target/debug/soak
 if [[ ${1-} != --power ]]; then
-  cargo build --quiet --locked --workspace --bin soak --test released
+  cargo build --quiet --locked --workspace --bin soak
   for argument in "$@"; do
     case $argument in
       --list | --help | -h) "$soak" "$argument" && exit 0 || exit ;;

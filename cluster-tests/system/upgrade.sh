@@ -17,9 +17,10 @@ if [[ ! -d $released ]]; then
   say "building $commit"
   git worktree add --quiet --detach "$work/source" "$commit"
   defer git worktree remove --force "$work/source"
-  (cd "$work/source" && CARGO_TARGET_DIR=$work/target cargo build --bins --locked -p hodei-node -p hodei-agent)
+  defer rm -rf "$released.build"
+  (cd "$work/source" && CARGO_TARGET_DIR=$released.build cargo build --bins --locked -p hodei-node -p hodei-agent)
   mkdir -p "$released.new"
-  cp "$work"/target/debug/hodei-{node,agent} "$released.new/"
+  cp "$released.build"/debug/hodei-{node,agent} "$released.new/"
   mv "$released.new" "$released"
 fi
 build_workspace

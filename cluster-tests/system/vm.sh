@@ -11,6 +11,9 @@
 # HODEI_BIN_DIR: use the binaries in this directory instead of building them. HODEI_VM_CACHE: where the image of the
 # system is kept between runs (default: vm in the target directory). Needs root and, once, a Debian mirror. Without KVM the
 # machine is emulated, which is many times slower.
+
+# debootstrap creates devices, which a directory in memory usually forbids.
+export TMPDIR=/var/tmp
 . "$(dirname "$0")/harness.sh"
 
 readonly suite=bookworm mirror=${HODEI_VM_MIRROR:-http://deb.debian.org/debian}
