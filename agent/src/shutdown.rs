@@ -60,11 +60,11 @@ impl Shutdown {
         *self.requests.borrow() > 0
     }
 
-    /// Whether the first request has come within [`SIGTERM_WINDOW`] before now, or comes as soon after.
-    pub async fn coincides(&self) -> bool {
+    /// Whether the first request falls into the `last` stretch of time, or within [`SIGTERM_WINDOW`] before or after it.
+    pub async fn coincides(&self, last: Duration) -> bool {
         let now = Instant::now();
         timeout(SIGTERM_WINDOW, self.requested()).await.is_ok()
-            && self.requested_at.get().is_some_and(|at| now <= *at + SIGTERM_WINDOW)
+            && self.requested_at.get().is_some_and(|at| now <= *at + last + SIGTERM_WINDOW)
     }
 
     /// Waits until the process is asked to end, or until its lifetime requires a drain.

@@ -2,9 +2,12 @@
 
 use std::{fs, sync::Arc, time::Duration};
 
-use hodei_agent::key::AttemptKey;
+use hodei_agent::{key::AttemptKey, shutdown::SIGTERM_WINDOW};
 use hodei_proto::v1::{Attended, CancelAttempt, JobFiles, JobSpec, Output, node_message::Kind};
-use nix::sys::signal::Signal;
+use nix::{
+    sys::signal::{Signal, killpg},
+    unistd::Pid,
+};
 
 use crate::fake::{
     Agent, COOPERATIVE, Cluster, Dir, Node, SHORT_LEASE, parent, printed_pid, script, signal, started, text, until_gone,
@@ -29,9 +32,13 @@ struct Scene {
 
 impl Scene {
     async fn begin(wrapper: &str, change: impl FnOnce(&mut JobSpec)) -> Self {
+        Self::with_drain_timeout(Duration::ZERO, wrapper, change).await
+    }
+
+    async fn with_drain_timeout(timeout: Duration, wrapper: &str, change: impl FnOnce(&mut JobSpec)) -> Self {
         let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
         let node = Node::start(&cluster);
-        let agent = Some(Agent::with(dir.path(), vec![node.address.clone()], 1, Duration::ZERO));
+        let agent = Some(Agent::with(dir.path(), vec![node.address.clone()], 1, timeout));
         let mut job = script(&format!("{wrapper} bash -c \"$TRAINING\" 2>/dev/null; echo done"));
         job.env.insert("TRAINING".into(), TRAINING.into());
         job.env.insert("GATE".into(), dir.path().join("gate").display().to_string());
@@ -114,6 +121,24 @@ async fn a_watchdog_that_gets_sigterm_waits_for_the_child() {
     let scene = Scene::begin("", |_| ()).await;
     signal(parent(started(&scene.cluster, scene.key).await), Signal::SIGTERM);
     assert_eq!(scene.saves().await, "worker_lost");
+}
+
+#[tokio::test]
+async fn a_shutdown_that_signals_the_job_but_not_its_watchdog_waits_for_the_child() {
+    let scene = Scene::with_drain_timeout(Duration::from_millis(LONG_GRACE_MS), "", |_| ()).await;
+    killpg(Pid::from_raw(scene.shell.cast_signed()), Signal::SIGTERM).unwrap();
+    until_gone(scene.shell).await;
+    scene.agent.as_ref().unwrap().shutdown.send_modify(|count| *count += 1);
+    tokio::time::sleep(SIGTERM_WINDOW).await;
+    assert_eq!(scene.saves().await, "worker_lost");
+}
+
+#[tokio::test]
+async fn a_child_under_timeout_gets_sigterm_while_its_shell_waits() {
+    let scene = Scene::begin("trap : TERM; timeout 600", |_| ()).await;
+    fs::write(scene.dir.path().join("gate"), "").unwrap();
+    scene.cancel(LONG_GRACE_MS).await;
+    assert!(text(&scene.cluster.complete_log(0, scene.key).await.out).contains("term"));
 }
 
 #[tokio::test]

@@ -25,7 +25,7 @@ impl Executor {
         let (status, out_of_memory) = (end.status(), end.out_of_memory);
         let by_sigterm = status.signal() == Some(SIGTERM) || status.code() == Some(128 + SIGTERM);
         match end.cause {
-            Cause::Itself if by_sigterm && self.shutdown.coincides().await => {}
+            Cause::Itself if by_sigterm && self.shutdown.coincides(end.outlived_by.unwrap_or_default()).await => {}
             Cause::HandedBack => {}
             cause => return outcome::reason(cause, status, out_of_memory),
         }

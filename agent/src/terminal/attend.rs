@@ -172,7 +172,8 @@ async fn attend(settings: &Settings, command: Vec<OsString>) -> io::Result<ExitS
 /// Waits for the other processes of a stopped job. During their grace period, the terminal must stay open, and half an input
 /// must not look whole. For the watchdog, the main process still runs, so this process signals the strays.
 async fn outlast_job(leader: Pid) {
-    let mut strays = Strays::outside(&[Pid::this(), leader]);
+    // A child that the watchdog is just starting is still in the watchdog's session.
+    let mut strays = Strays::outside(&[Pid::this(), leader, Pid::parent()]);
     loop {
         let left = children_of(Pid::parent());
         if left.iter().all(|pid| *pid == Pid::this()) {

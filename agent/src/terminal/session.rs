@@ -7,6 +7,8 @@ use nix::{
     unistd::Pid,
 };
 
+use crate::watchdog::{strays::terminate_session, tree::processes};
+
 /// A process may fork while the list is read.
 const ROUNDS: usize = 10;
 
@@ -28,7 +30,7 @@ pub fn end(leader: i32) {
 
 /// Asks a program that leads a session to end. An interactive shell ignores SIGTERM, and ends when its terminal is hung up.
 pub fn terminate(leader: Pid) {
-    let _ = killpg(leader, Signal::SIGTERM);
+    terminate_session(leader);
     if has_job_control(leader) {
         let _ = killpg(leader, Signal::SIGHUP);
     }
@@ -44,8 +46,7 @@ fn has_job_control(pid: Pid) -> bool {
 }
 
 fn members(leader: i32) -> impl Iterator<Item = i32> {
-    let all = fs::read_dir("/proc").into_iter().flatten().flatten();
-    all.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).filter(move |pid| {
+    processes().map(Pid::as_raw).filter(move |pid| {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
         is_in(&stat, leader)
     })

@@ -36,6 +36,8 @@ pub struct Job {
     /// When to report to the agent that the job runs. `None` after the report.
     pub report_at: Option<Boot>,
     pub started_at: Boot,
+    /// When a SIGTERM from outside ended the main process, if other processes were left.
+    pub signalled_at: Option<Boot>,
     /// What the job was started from.
     image: Image,
     /// The directory with the values of a job that has secrets.
@@ -62,6 +64,7 @@ impl Job {
             oom_kills,
             report_at: Some(now.plus(START_REPORT_DELAY)),
             started_at: now,
+            signalled_at: None,
             image,
             private,
         })
@@ -81,7 +84,8 @@ impl Job {
             complain(format_args!("cannot wait for the process: {error}"));
         }
         let (status, usage) = self.tree.end().unwrap_or_default();
-        End { cause, status, out_of_memory: false, usage, group_killed: false }
+        let outlived_by = self.signalled_at.map(|at| Boot::now().until(at));
+        End { cause, status, out_of_memory: false, usage, group_killed: false, outlived_by }
     }
 
     /// Whether the job had secrets, and an agent would accept its values.

@@ -1,37 +1,49 @@
-//! Passes SIGTERM on to the processes of a stopped job that nobody else would tell.
+//! Which processes of a stopped job get SIGTERM, and when.
 //!
-//! SIGTERM goes to the process group of the main process. A process in another group, as under `timeout` or `setsid`, is
-//! left to its parent, and a daemon to the main process, which may still need it. Once the main process has exited, each
-//! process without a parent in the job is a *stray*, and its group gets SIGTERM. No group gets it twice, because many
+//! SIGTERM goes to the session of the main process, which includes process groups such as that of `timeout`. A process in another
+//! session is left to its parent, and a daemon to the main process, which may still need it. Once the main process has exited, each
+//! such process without a parent in the job is a *stray*, and its session gets SIGTERM. No session gets it twice, because many
 //! programs give up their checkpoint at the second one.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use nix::{
     sys::signal::{Signal, killpg},
-    unistd::{Pid, getpgid},
+    unistd::{Pid, getpgid, getsid},
 };
+
+use super::tree::processes;
 
 /// No signal announces a new stray.
 pub const STRAY_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Sends SIGTERM to each process group of a session. Groups that a signal handler creates are spared.
+pub fn terminate_session(session: Pid) {
+    let members = processes().filter(|pid| getsid(Some(*pid)) == Ok(session));
+    let others: BTreeSet<Pid> = members.flat_map(|pid| getpgid(Some(pid))).filter(|group| *group != session).collect();
+    // The leader first: a shell that loses its child would start its next command.
+    for group in [session].into_iter().chain(others) {
+        let _ = killpg(group, Signal::SIGTERM);
+    }
+}
 
 pub struct Strays {
     signalled: Vec<Pid>,
 }
 
 impl Strays {
-    /// `groups` get SIGTERM in another way.
+    /// `sessions` get SIGTERM in another way.
     #[must_use]
-    pub fn outside(groups: &[Pid]) -> Self {
-        Self { signalled: groups.to_vec() }
+    pub fn outside(sessions: &[Pid]) -> Self {
+        Self { signalled: sessions.to_vec() }
     }
 
-    /// `children` are the watchdog's. The job has sessions of its own, so their groups have no other processes.
+    /// `children` are the watchdog's. Their sessions have only processes of the job.
     pub fn terminate(&mut self, children: &[Pid]) {
-        for group in children.iter().flat_map(|child| getpgid(Some(*child))) {
-            if !self.signalled.contains(&group) {
-                self.signalled.push(group);
-                let _ = killpg(group, Signal::SIGTERM);
+        for session in children.iter().flat_map(|child| getsid(Some(*child))) {
+            if !self.signalled.contains(&session) {
+                self.signalled.push(session);
+                terminate_session(session);
             }
         }
     }

@@ -76,6 +76,11 @@ impl Termination {
         }
     }
 
+    /// Somebody else has sent SIGTERM, so only SIGKILL is left to send. The agent finds out whether the machine is shutting down.
+    pub fn begin_grace(&mut self, within: Duration, now: Boot) {
+        self.kill_at = Some(now.plus(self.grace.min(within)));
+    }
+
     /// The job must end at once. A lost lease replaces any other cause, and no cause replaces a lost lease. A lost
     /// guardian counts only if there is no other cause.
     pub fn kill(&mut self, cause: Cause, now: Boot) {

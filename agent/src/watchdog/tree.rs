@@ -17,7 +17,11 @@ use nix::{
     unistd::{Pid, getpid},
 };
 
-use super::{process, strays::Strays, wire::Usage};
+use super::{
+    process,
+    strays::{Strays, terminate_session},
+    wire::Usage,
+};
 use crate::{cgroup::Cgroup, kernel_file::KernelFile};
 
 /// The first pause before the rest of a tree is checked again. Each further pause is twice as long …
@@ -95,7 +99,7 @@ pub struct Tree {
 }
 
 impl Tree {
-    /// The tree of a process that leads a process group of its own.
+    /// The tree of a process that leads a session.
     #[must_use]
     pub fn new(main: Pid, cgroup: Option<Cgroup>) -> Self {
         Self { main, ended: None, descendants: Descendants::new(cgroup), strays: Strays::outside(&[main]) }
@@ -106,9 +110,11 @@ impl Tree {
         self.main.as_raw().unsigned_abs()
     }
 
-    /// Asks the process group of the main process to end.
+    /// Asks the session of the main process to end.
     pub fn terminate(&self) {
-        self.signal_group(Signal::SIGTERM);
+        if self.ended.is_none() {
+            terminate_session(self.main);
+        }
     }
 
     /// Asks new [strays](super::strays) to end.
@@ -118,7 +124,10 @@ impl Tree {
 
     /// Kills the processes that exist now. To be repeated until [`Tree::is_empty`].
     pub fn kill(&self) {
-        self.signal_group(Signal::SIGKILL);
+        if self.ended.is_none() {
+            // The process may have ended in between, which is fine.
+            let _ = killpg(self.main, Signal::SIGKILL);
+        }
         self.descendants.kill();
     }
 
@@ -186,13 +195,6 @@ impl Tree {
         self.descendants.cgroup.as_ref()
     }
 
-    fn signal_group(&self, signal: Signal) {
-        if self.ended.is_none() {
-            // The process may have ended in between, which is fine.
-            let _ = killpg(self.main, signal);
-        }
-    }
-
     /// Reaps all children that have ended, except the main process.
     fn reap_others(&self) {
         for child in children().into_iter().filter(|child| *child != self.main) {
@@ -234,11 +236,15 @@ fn children() -> Vec<Pid> {
 /// The children of any process. Reads all of `/proc`.
 #[must_use]
 pub fn children_of(process: Pid) -> Vec<Pid> {
-    let parent = |pid: &i32| {
+    let parent = |pid: &Pid| {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
         stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse::<i32>().ok()
     };
+    processes().filter(|pid| parent(pid) == Some(process.as_raw())).collect()
+}
+
+/// All processes of the machine.
+pub fn processes() -> impl Iterator<Item = Pid> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    pids.filter(|pid| parent(pid) == Some(process.as_raw())).map(Pid::from_raw).collect()
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).map(Pid::from_raw)
 }

@@ -114,6 +114,9 @@ pub struct End {
     /// Whether its control group [was killed](crate::cgroup::Cgroup::was_killed).
     #[serde(default)]
     pub group_killed: bool,
+    /// How long other processes ran after a SIGTERM from outside had ended the main process.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outlived_by: Option<std::time::Duration>,
 }
 
 impl End {

@@ -126,6 +126,7 @@ pub fn end() -> AttemptOutcome {
         out_of_memory: false,
         usage: Usage::default(),
         group_killed: false,
+        outlived_by: None,
     })
 }
 

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! Running ─┬ the main process exits by itself ───── Lingering ─┬ SIGKILL ─ Ending ─ Idle
-//!          └ it exits after the job was stopped ─── Stopping ──┘
+//!          └ it was stopped, or died of SIGTERM ─── Stopping ──┘
 //! ```
 
 use std::time::Duration;
@@ -52,6 +52,11 @@ impl Watchdog {
                 let end = job.reap(Cause::Itself);
                 return self.has_ended(job, end, termination.deadline());
             }
+            if job.tree.main_ended_by_sigterm() {
+                job.signalled_at = Some(now);
+                termination.begin_grace(MAX_GRACE_PERIOD, now);
+                return self.look_at_stopping(job, termination, now);
+            }
             self.report_start(&mut job);
             let silence = Silence::new(&job.output, now);
             return self.look_at_lingering(job, termination, silence, now);
@@ -83,11 +88,6 @@ impl Watchdog {
         mut silence: Silence,
         now: Boot,
     ) {
-        if self.signals.has_sigterm && job.tree.main_ended_by_sigterm() {
-            // The machine is being taken away, and the job was signalled before its watchdog.
-            termination.hand_back(MAX_GRACE_PERIOD, now);
-            return self.look_at_stopping(job, termination, now);
-        }
         let ends = termination.due(now).is_some() || silence.is_long_enough(&job.output, now);
         if ends || job.tree.has_only_main() {
             return self.end(job, Cause::Itself, termination.deadline(), now);
