@@ -109,6 +109,16 @@ async fn a_node_that_the_majority_needs_is_not_removed() {
     cluster.cli_at(1).ok(&["job", "submit", "--", "true"]).await;
 }
 
+#[tokio::test]
+async fn of_two_removals_at_once_the_one_that_ends_the_majority_is_refused() {
+    let mut cluster = Cluster::start(4).await;
+    let [one, other] = [cluster.id_of(1).await, cluster.id_of(2).await];
+    cluster.nodes[3].kill();
+    let remove = async |id: u64| cluster.cli_at(0).run(&["cluster", "remove", &id.to_string()]).await.code;
+    let codes = tokio::join!(remove(one), remove(other));
+    assert!(matches!(codes, (0, 1) | (1, 0)), "{codes:?}");
+}
+
 /// Removes a node as soon as another one has its logs.
 async fn remove_when_copied(cluster: &Cluster, by: usize, id: &str) {
     let removed = async || cluster.cli_at(by).run(&["cluster", "remove", id]).await.code == 0;

@@ -59,6 +59,8 @@ pub struct Cluster {
     /// A member is healthy if this node has heard from it within this time.
     healthy: Duration,
     enrolments: Semaphore,
+    /// Held from the checks of a removal to its commit, so that the next removal counts without that member.
+    removal: Semaphore,
     finalizer: Finalizer,
     this: NodeParts,
     /// Cancelled once the cluster has everything that it is founded with.
@@ -76,9 +78,10 @@ impl Cluster {
         founded: CancellationToken,
     ) -> Self {
         let enrolments = Semaphore::new(ENROLMENTS);
+        let removal = Semaphore::new(1);
         let key_ring = credentials.key_ring.clone();
         let Finalizer { myself, handle, peers, just_now: healthy, .. } = finalizer.clone();
-        Self { myself, handle, peers, authorities, key_ring, healthy, enrolments, finalizer, this, founded }
+        Self { myself, handle, peers, authorities, key_ring, healthy, enrolments, removal, finalizer, this, founded }
     }
 
     /// Why this node cannot commit jobs at present, as far as it knows. `None` if it can.

@@ -242,6 +242,8 @@ impl Cluster {
     /// The other voters would have no majority; the node has the only copy of some output or files; a refusal of the state, no quorum.
     pub async fn remove(&self, call: Call, request: RemoveRequest) -> Result<RemoveResponse, Status> {
         let node = request.node_id;
+        let turn =
+            timeout_at(call.by, self.removal.acquire()).await.map_err(|_| membership(MembershipError::InProgress))?;
         let state = call.view(&self.handle, false).await?.state;
         let mut voters = remaining_voters(&state, &self.handle.status());
         // The leader checks this too, but by then the node's identity is revoked. The state itself keeps its last member.
@@ -258,6 +260,7 @@ impl Cluster {
         }
         drop(state);
         let (_, position) = self.commit(call, Command::RemoveNode { node }).await?;
+        drop(turn);
         timeout_at(call.by, self.votes_no_more(node)).await.map_err(|_| {
             error::outcome_unknown(format!(
                 "node {node} is removed, but still has a vote: keep it running, and repeat this command"
