@@ -215,7 +215,7 @@ async fn a_stream_of_submissions_survives_the_leader_and_creates_no_job_twice() 
     let follower = (leader + 1) % 3;
     let mut servers = cluster.addresses();
     servers.rotate_left(follower);
-    let cli = cluster.cli().at(servers.iter().map(ToString::to_string));
+    let cli = cluster.cli().at(servers.iter().map(ToString::to_string)).request_timeout(WAIT_TIMEOUT);
     let submit = ["job", "submit", "--each", pipe.to_str().unwrap(), "--output", "quiet"];
     let mut command = cli.spawn("submit", &submit);
     let printed = || command.stdout().iter().filter(|byte| **byte == b'\n').count();

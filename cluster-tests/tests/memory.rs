@@ -46,7 +46,8 @@ async fn a_full_cluster_refuses_new_work_and_finishes_what_it_has_accepted() {
     cluster.wait_state(&failed, "Failed").await;
 
     let ballast = write("ballast", &format!("{JOB}\n").repeat(BALLAST));
-    let ballast = cli.ok(&["job", "submit", "--output", "quiet", "--cpu", "999", "--each", &ballast]).await;
+    let bulk = cluster.cli_at(0).request_timeout(Duration::from_secs(50));
+    let ballast = bulk.ok(&["job", "submit", "--output", "quiet", "--cpu", "999", "--each", &ballast]).await;
 
     let _first = squeeze(&mut cluster, 1);
     until_short(&cluster, 0, 1).await;

@@ -7,6 +7,7 @@ use cluster_tests::{
     release::{self, PASSWORD, Record},
 };
 use futures::future::join_all;
+use tokio::sync::Mutex;
 
 #[tokio::test]
 async fn this_build_reads_everything_that_a_released_node_stored() {
@@ -20,15 +21,19 @@ async fn this_build_reads_everything_that_three_released_nodes_stored() {
 
 /// Each test waits half of the time for a lease to expire, so it uses the directories of all releases at once.
 async fn use_each(name: &str) {
-    join_all(hodei_released::releases().iter().map(|folder| use_all(folder, name))).await;
+    let comparing = Mutex::new(());
+    join_all(hodei_released::releases().iter().map(|folder| use_all(folder, name, &comparing))).await;
 }
 
-async fn use_all(folder: &Path, name: &str) {
+async fn use_all(folder: &Path, name: &str, comparing: &Mutex<()>) {
+    // The answers hold only until that lease expires, so no other release may slow this part down.
+    let turn = comparing.lock().await;
     let (mut cluster, record) = release::unpack(folder, name);
     let alone = release::start_again(&mut cluster, record.nodes).await;
     assert_eq!(alone, record.alone, "index and hash of the state before anything new is written");
     let changed = release::changed(&cluster, &record.answers, &record.interrupted).await;
     assert!(changed.is_empty(), "{}: {}", folder.display(), changed.join("\n"));
+    drop(turn);
     jobs_go_on(&mut cluster, &record).await;
     people_and_tokens_are_known(&mut cluster, &record).await;
 }
