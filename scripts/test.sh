@@ -129,7 +129,8 @@ announce() {
   say "will install into this checkout: test tools from PyPI and npm"
   if [[ $1 == --release ]]; then
     command -v micromamba > /dev/null || die "--release needs micromamba, to install Kubernetes, Vault and MinIO"
-    say "tier 3 will also install Slurm, QEMU and debootstrap with apt-get, and Kubernetes, Vault, MinIO and actionlint from conda-forge"
+    say "will install with apt-get for tier 3: Slurm, MariaDB, etcd, containerd, boto3, QEMU, debootstrap, and what they need"
+    say "will install from conda-forge: Kubernetes, CoreDNS, Vault, MinIO, actionlint; with cargo: cargo-fuzz"
   fi
 }
 
