@@ -49,7 +49,10 @@ async fn a_socket_without_an_engine_is_unreachable() {
         "{silent}"
     );
 
+    // A process that another test is starting may still hold the listener, so the dead socket is a new one.
     drop(listener);
+    let socket = dir.path().join("dead");
+    tokio::net::UnixSocket::new_stream().and_then(|unused| unused.bind(&socket)).expect("a socket can be made");
     let dead = failure(&socket).await;
     assert_eq!((dead.kind, dead.words.contains("refused")), (FailureKind::Unreachable, true), "{dead}");
 }

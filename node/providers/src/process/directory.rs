@@ -349,6 +349,8 @@ mod tests {
         File::open(&stale).unwrap().set_modified(SystemTime::now() - 2 * STALE_DIRECTORY_AGE).unwrap();
         directories.clean();
         assert_eq!([&gone, &stale, &new, &directory.path].map(|path| path.exists()), [false, false, true, true]);
+        // Otherwise only root could delete the test's directory.
+        fs::set_permissions(new.join("a"), fs::Permissions::from_mode(0o700)).unwrap();
     }
 
     #[test]
