@@ -2,13 +2,13 @@
 //!
 //! - Identities: [`role`], [`token`], [`api_key`], [`certificate`], the certificate [`request`], and [`verify`] for the
 //!   certificates of nodes.
-//! - Connections to nodes: [`connection`], and the reason if one fails ([`refusal`]).
+//! - Connections to nodes: [`connection`], the reason if one fails ([`refusal`]), and when and where to [`retry`].
 //! - Small files that must be complete: [`durable`], [`seal`], and [`pem`] for keys and certificates.
 //! - What SIGHUP means: [`hangup`]. What a program has done to its terminal: [`screen`].
 //! - The [`checksum`] of a job's log, and [failpoints](mod@failpoint) for tests.
 //!
 //! The core of the state uses only [`role`], [`VALUES_REFUSED`] and [`mod@failpoint`].
-//! Everything else needs the feature `full`.
+//! Everything else but [`retry`] needs the feature `full`.
 
 #[cfg(feature = "full")]
 pub mod api_key;
@@ -33,6 +33,7 @@ pub mod pem;
 pub mod refusal;
 #[cfg(feature = "full")]
 pub mod request;
+pub mod retry;
 pub mod role;
 #[cfg(feature = "full")]
 pub mod screen;

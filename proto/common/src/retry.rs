@@ -1,0 +1,115 @@
+//! When a failed call is retried ([`Backoff`]), and on which server ([`Rotation`]).
+//!
+//! Neither reads a clock or sleeps. The caller decides which failures it retries, and until when.
+
+use std::time::Duration;
+
+/// Delays that double up to a limit. Declare it as a constant, and assign that constant again after a success.
+#[derive(Clone, Debug)]
+pub struct Backoff {
+    next: Duration,
+    max: Duration,
+}
+
+impl Backoff {
+    #[must_use]
+    pub const fn new(first: Duration, max: Duration) -> Self {
+        Self { next: first, max }
+    }
+
+    /// What [`Backoff::next_delay`] will return.
+    #[must_use]
+    pub const fn peek(&self) -> Duration {
+        self.next
+    }
+
+    pub fn next_delay(&mut self) -> Duration {
+        let delay = self.next;
+        self.next = delay.saturating_mul(2).min(self.max);
+        delay
+    }
+
+    /// A random part of the next delay, at least `min_share` (below 1) of it, so that callers do not retry in step.
+    #[cfg(feature = "full")]
+    pub fn next_jittered(&mut self, min_share: f64) -> Duration {
+        self.next_delay().mul_f64(rand::random_range(min_share..1.0))
+    }
+}
+
+/// A ring of servers, one of which is the current one.
+#[derive(Clone, Debug, Default)]
+pub struct Rotation {
+    all: Vec<String>,
+    at: usize,
+}
+
+impl Rotation {
+    #[must_use]
+    pub const fn new(all: Vec<String>) -> Self {
+        Self { all, at: 0 }
+    }
+
+    #[must_use]
+    pub fn all(&self) -> &[String] {
+        &self.all
+    }
+
+    #[must_use]
+    pub fn current(&self) -> Option<&String> {
+        self.all.get(self.at)
+    }
+
+    /// Each server once, starting with the current one.
+    pub fn round(&self) -> impl Iterator<Item = &String> {
+        self.all[self.at..].iter().chain(&self.all[..self.at])
+    }
+
+    /// Appends the servers that are new.
+    pub fn add(&mut self, servers: &[String]) {
+        for server in servers {
+            if !server.is_empty() && !self.all.contains(server) {
+                self.all.push(server.clone());
+            }
+        }
+    }
+
+    pub fn advance(&mut self) {
+        self.at = (self.at + 1) % self.all.len().max(1);
+    }
+
+    /// Advances to `server`. Returns false if it is unknown.
+    pub fn move_to(&mut self, server: &str) -> bool {
+        let Some(steps) = self.round().position(|known| known == server) else { return false };
+        self.at = (self.at + steps) % self.all.len();
+        true
+    }
+
+    /// Moves a known `server` directly behind the current one, so that a round still visits all others.
+    pub fn put_next(&mut self, server: &str) {
+        if let Some(place) = self.all.iter().position(|known| known == server).filter(|place| *place != self.at) {
+            let next = self.all.remove(place);
+            self.at -= usize::from(place < self.at);
+            self.all.insert(self.at + 1, next);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn delays_double_up_to_the_limit() {
+        let mut backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(5));
+        assert_eq!([(); 5].map(|()| backoff.next_delay().as_secs()), [1, 2, 4, 5, 5]);
+    }
+
+    #[test]
+    fn a_server_that_is_listed_twice_does_not_hide_the_others() {
+        let mut servers = Rotation::new(vec!["a".into(), "a".into()]);
+        servers.add(&["b".into(), "a".into()]);
+        servers.advance();
+        assert!(servers.move_to("a") && !servers.move_to("c"));
+        assert_eq!(servers.round().collect::<Vec<_>>(), ["a", "b", "a"]);
+    }
+}
