@@ -38,13 +38,14 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut rpcs = fs::File::create(out.join("rpcs.rs"))?;
     // Nodes call each other with some of the clients' request types.
     for service in set.file.iter().filter(|file| file.name() != "hodei/v1/peer.proto").flat_map(|file| &file.service) {
-        for rpc in service.method.iter().filter(|rpc| !rpc.client_streaming() && !rpc.server_streaming()) {
+        for rpc in service.method.iter().filter(|rpc| !rpc.client_streaming()) {
             let [request, response] =
                 [rpc.input_type(), rpc.output_type()].map(|name| name.replace(".hodei.v1.", "v1::"));
             let path = format!("/hodei.v1.{}/{}", service.name(), rpc.name());
+            let kind = if rpc.server_streaming() { "StreamRpc" } else { "Rpc" };
             writeln!(
                 rpcs,
-                "impl Rpc for {request} {{ type Response = {response}; const PATH: &'static str = {path:?}; }}"
+                "impl {kind} for {request} {{ type Response = {response}; const PATH: &'static str = {path:?}; }}"
             )?;
         }
     }

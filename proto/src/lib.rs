@@ -1,13 +1,14 @@
 //! The messages and services between clients, agents and nodes, generated from `proto/hodei/v1/*.proto`. Conversion to
 //! and from the core's types is in `node/objects/src/convert`, so that the core does not depend on this crate.
 
-mod log_batch;
 pub mod packed;
 
 /// Messages, clients and servers of package `hodei.v1`.
 #[allow(missing_docs, unused_qualifications, clippy::all, reason = "generated code")]
 pub mod v1 {
-    pub use crate::log_batch::LogBatch;
+    #[warn(unused_qualifications, clippy::all)]
+    mod log_batch;
+    pub use log_batch::LogBatch;
 
     tonic::include_proto!("hodei.v1");
 
@@ -37,6 +38,12 @@ pub trait Rpc: prost::Message {
     /// The message that answers the request.
     type Response: prost::Message + Default + 'static;
     /// `/hodei.v1.SERVICE/METHOD`.
+    const PATH: &'static str;
+}
+
+/// As [`Rpc`], for a request that a stream of responses answers.
+pub trait StreamRpc: prost::Message {
+    type Response: prost::Message + Default + 'static;
     const PATH: &'static str;
 }
 
