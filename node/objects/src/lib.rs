@@ -13,6 +13,7 @@ pub mod log_entries;
 pub mod pipelinefile;
 pub mod pool;
 pub mod reason;
+mod text;
 pub mod upgrade;
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use hodei_state::{
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::json::text;
+use crate::text::text;
 
 /// For pools that do not say how many workers there may be, and how long these may be idle.
 const MAX: u32 = 10;

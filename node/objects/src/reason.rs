@@ -24,6 +24,15 @@ pub fn reason_text(reason: &Reason) -> String {
     }
 }
 
+/// How a job ended, in a few words; `None` if it exited with code 0.
+pub(crate) fn in_short(reason: &Reason) -> Option<String> {
+    match (reason.kind.as_str(), reason.exit_code) {
+        ("exited", Some(0)) => None,
+        ("exited", Some(code)) => Some(format!("exit code {code}")),
+        (kind, _) => Some(kind.replace('_', " ")),
+    }
+}
+
 /// What happened, and how the process ended if there was one.
 fn ended_as(what: &str, reason: &Reason) -> String {
     match (reason.exit_code, reason.signal) {

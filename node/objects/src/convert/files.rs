@@ -180,6 +180,3 @@ pub fn keep(new: &mut v1::JobSpec, kept: Option<JobFiles>) -> Result<(), Bad> {
     new.files = kept.map(to_wire);
     check_directory(new)
 }
-
-#[cfg(test)]
-mod tests;

@@ -11,6 +11,7 @@ use super::{
     from_proto::Bad,
     to_proto::{ms, named, reason, wall_ms},
 };
+use crate::{reason::in_short, text::time};
 
 /// The most live runs that a schedule shows.
 const MAX_LIVE_RUNS: usize = 1_000;
@@ -85,7 +86,7 @@ pub fn schedule(state: &State, schedule: &Schedule, now: WallTime) -> v1::Schedu
 /// Why a run failed, in one line.
 #[must_use]
 pub fn failure(state: &State, schedule: &str, run: Run) -> String {
-    let due = crate::json::time(wall_ms(run.at)).unwrap_or_default();
+    let due = time(wall_ms(run.at)).unwrap_or_default();
     let Some(job) = state.failed_job(schedule, run) else {
         let is_kept = state.run_end(schedule, run) == Some(RunEnd::Failed);
         return format!(
@@ -94,7 +95,7 @@ pub fn failure(state: &State, schedule: &str, run: Run) -> String {
         );
     };
     let name = state.spec(job.id).and_then(|spec| spec.name).unwrap_or_else(|| job.id.to_string());
-    let why = job.reason.as_deref().and_then(|why| crate::json::in_short(&reason(why))).unwrap_or_default();
+    let why = job.reason.as_deref().and_then(|why| in_short(&reason(why))).unwrap_or_default();
     format!("job {name} in the run of {due}: {why}")
 }
 

@@ -173,3 +173,6 @@ fn flag<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
     };
     flag.ok_or_else(|| de::Error::custom("expected true or false"))
 }
+
+#[cfg(test)]
+mod tests;

@@ -4,7 +4,7 @@ use hodei_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::text::{number, text, time};
+use crate::text::{number, text, time};
 
 /// A change that somebody asked for, or a request that was refused.
 #[derive(Debug, Serialize, ToSchema)]

@@ -4,7 +4,7 @@ use hodei_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::text::{text, time};
+use crate::text::{text, time};
 
 /// A backup.
 #[derive(Debug, Serialize, ToSchema)]

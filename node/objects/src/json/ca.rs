@@ -4,7 +4,7 @@ use hodei_proto::v1::{self, CaState};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::text::time;
+use crate::text::time;
 
 /// A certificate authority (CA) of the cluster.
 #[derive(Debug, Serialize, ToSchema)]

@@ -4,12 +4,8 @@ use hodei_proto::v1::{self, Role};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::{
-    attempt::Reason,
-    job::state,
-    schedule::Run,
-    text::{number, party, role, text, time},
-};
+use super::{attempt::Reason, job::state, schedule::Run};
+use crate::text::{number, party, role, text, time};
 
 /// An event. Some kinds have more fields, see [`Details`].
 #[derive(Debug, Serialize, ToSchema)]

@@ -8,9 +8,9 @@ use super::{
     attempt::{Attempt, Reason, Score},
     limit::Limit,
     spec::Constraint,
-    text::{text, time},
     worker::SetAside,
 };
+use crate::text::{text, time};
 
 /// What the scheduler would do with a job now, and why.
 #[derive(Debug, Serialize, ToSchema)]

@@ -4,7 +4,7 @@ use hodei_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::text::{text, time};
+use crate::text::{text, time};
 
 /// A file, a directory or a symbolic link among the inputs or outputs of a job.
 #[derive(Debug, Serialize, ToSchema)]

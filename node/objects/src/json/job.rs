@@ -10,8 +10,8 @@ use super::{
     attempt::{Attempt, Reason},
     file::OutputTotals,
     spec::Spec,
-    text::{party, text, time},
 };
+use crate::text::{party, text, time};
 
 /// A job.
 #[derive(Debug, Serialize)]

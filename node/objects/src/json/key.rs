@@ -4,8 +4,10 @@ use hodei_proto::v1::{self, KeyScope};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::text::{party, time};
-use crate::clock;
+use crate::{
+    clock,
+    text::{party, time},
+};
 
 /// An API key, without its secret.
 #[derive(Debug, Serialize, ToSchema)]

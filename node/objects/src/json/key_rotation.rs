@@ -4,7 +4,7 @@ use hodei_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::text::{name, party, time};
+use crate::text::{name, party, time};
 
 /// The newest secrets key, and what it encrypts.
 #[derive(Debug, Serialize, ToSchema)]

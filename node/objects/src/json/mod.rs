@@ -35,7 +35,6 @@ mod spec;
 mod template;
 #[cfg(test)]
 mod tests;
-mod text;
 mod token;
 mod user;
 mod worker;
@@ -43,7 +42,6 @@ mod worker;
 use serde::Serialize;
 use serde_json::Value;
 
-pub(crate) use self::pipeline::in_short;
 pub use self::{
     attempt::{AttemptUsage, Choice, Reason},
     audit::AuditLine,
@@ -69,11 +67,11 @@ pub use self::{
     secret::{PutSecret, RemovedSecret, Secret, SecretUse},
     spec::Spec,
     template::{PutTemplate, Removed, Template, TemplateFile},
-    text::{name, party, role, shown, text, time},
     token::{CreatedToken, Party, Token},
     user::{Rights, SecretUsers, User, UserRef},
     worker::{Capacity, RemovedWorker, Worker, WorkerAndAttempts, attempt_state},
 };
+pub use crate::text::{name, party, role, shown, text, time};
 
 /// The value that is sent or printed. Its keys are in alphabetical order.
 ///

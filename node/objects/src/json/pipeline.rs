@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use hodei_proto::v1::{self, PipelineState};
 use serde::Serialize;
 
-use super::{
-    job::state,
+use super::job::state;
+use crate::{
+    reason::in_short,
     text::{party, text, time},
 };
 
@@ -177,13 +178,5 @@ impl From<&v1::GetPipelineResponse> for PipelineAndJobs {
 impl From<&v1::CreatePipelineResponse> for CreatedPipeline {
     fn from(answer: &v1::CreatePipelineResponse) -> Self {
         Self { id: answer.id.clone(), existing: answer.existing }
-    }
-}
-/// How a job ended, in a few words; `None` if it exited with code 0.
-pub(crate) fn in_short(reason: &v1::Reason) -> Option<String> {
-    match (reason.kind.as_str(), reason.exit_code) {
-        ("exited", Some(0)) => None,
-        ("exited", Some(code)) => Some(format!("exit code {code}")),
-        (kind, _) => Some(kind.replace('_', " ")),
     }
 }

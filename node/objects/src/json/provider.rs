@@ -6,7 +6,7 @@ use hodei_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::text::{text, time};
+use crate::text::{text, time};
 
 /// An engine on which the cluster makes workers.
 #[derive(Debug, Serialize, ToSchema)]

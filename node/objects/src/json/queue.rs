@@ -4,12 +4,8 @@ use hodei_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::{
-    explanation::Start,
-    spec::Constraint,
-    text::{text, time},
-    worker::Capacity,
-};
+use super::{explanation::Start, spec::Constraint, worker::Capacity};
+use crate::text::{text, time};
 
 /// The queue, and how much of the workers' capacity is taken.
 #[derive(Debug, Serialize, ToSchema)]

@@ -6,7 +6,7 @@ use hodei_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::text::{number, party, text, time};
+use crate::text::{number, party, text, time};
 
 /// A job or a pipeline that starts again and again.
 #[derive(Debug, Serialize, ToSchema)]

@@ -4,7 +4,7 @@ use hodei_proto::v1::{self, Role};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::text::{party, time};
+use crate::text::{party, time};
 
 /// A secret.
 #[derive(Debug, Serialize, ToSchema)]

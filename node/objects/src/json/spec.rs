@@ -7,11 +7,11 @@ use serde::Serialize;
 use serde_json::Number;
 use utoipa::ToSchema;
 
-use super::{
-    file::{Input, Output},
+use super::file::{Input, Output};
+use crate::{
+    jobfile::{array::ids_text, units::DurationText},
     text::{number, text, time},
 };
-use crate::jobfile::{array::ids_text, units::DurationText};
 
 /// What a job runs and needs. This is also a job file.
 #[derive(Debug, Serialize, ToSchema)]

@@ -4,7 +4,7 @@ use hodei_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::text::{party, text, time};
+use crate::text::{party, text, time};
 
 /// A version of a template.
 #[derive(Debug, Serialize, ToSchema)]

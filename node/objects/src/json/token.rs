@@ -3,8 +3,10 @@
 use hodei_proto::v1;
 use serde::Serialize;
 
-use super::text::{role, text, time};
-use crate::clock;
+use crate::{
+    clock,
+    text::{role, text, time},
+};
 
 /// A token, without its secret.
 #[derive(Debug, Serialize)]

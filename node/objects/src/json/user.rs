@@ -4,7 +4,7 @@ use hodei_proto::v1::{self, Role};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::text::{name, role, time};
+use crate::text::{name, role, time};
 
 /// A user or an administrator.
 #[derive(Debug, Serialize, ToSchema)]

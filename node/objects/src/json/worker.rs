@@ -6,7 +6,7 @@ use hodei_proto::v1::{self, JobState};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::text::{party, text, time};
+use crate::text::{party, text, time};
 
 /// A worker.
 #[derive(Debug, Serialize, ToSchema)]

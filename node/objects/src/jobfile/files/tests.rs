@@ -1,8 +1,9 @@
+use hodei_proto::v1;
 use hodei_state::command::{Command, SubmitOnTerms};
 
-use super::*;
 use crate::{
     convert::{
+        files::{hex, keep},
         queueing::features,
         submissions::{Submission, submission},
     },
