@@ -4,6 +4,8 @@
 
 #[path = "http/files.rs"]
 mod files;
+#[path = "http/job_options.rs"]
+mod job_options;
 
 use std::{
     net::{SocketAddr, TcpListener},

@@ -30,6 +30,7 @@ const SPANS: &[&str] = &[
     "backoff_max",
     "grace_period",
     "interval",
+    "keep_on_failure",
     "lost_after",
     "start_within",
     "step",

@@ -188,11 +188,7 @@ pub async fn assign(
 impl Requirements {
     fn constraints(self) -> Vec<Constraint> {
         let kind = self.kind.map(|value| Constraint { attribute: "label.type".into(), operator: "=".into(), value });
-        let given = self.constraints.into_iter().map(|given| Constraint {
-            attribute: given.attribute,
-            operator: given.operator,
-            value: given.value,
-        });
+        let given = self.constraints.into_iter().map(jobfile::Constraint::into_proto);
         kind.into_iter().chain(given).collect()
     }
 }

@@ -51,7 +51,7 @@ function flags(spec) {
     prefer: spec.preferences?.map((one) => `${condition(one)}:${one.weight}`),
     timeout: spec.timeout, priority: spec.priority, queue: spec.queue, limit: spec.limits, "start-at": spec.start_at, "start-within": spec.start_within, label: pairs(spec.labels), env: pairs(spec.env),
     secret: spec.secrets?.map(({ name, env }) => (env ? `${name}=${env}` : name)),
-    "lost-after": spec.lost_after, "grace-period": spec.grace_period, user: spec.user,
+    "lost-after": spec.lost_after, "grace-period": spec.grace_period, "keep-on-failure": spec.keep_on_failure, user: spec.user,
     "output-file": spec.outputs?.map(({ path }) => path),
     "working-directory": spec.working_directory, preemptible: spec.preemptible || null,
     "retry-failure": retry.failure, "retry-exit-codes": retry.exit_codes?.join(",") || null, "retry-timeout": retry.timeout,

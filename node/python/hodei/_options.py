@@ -79,6 +79,7 @@ def job_file(options: JobOptions, base: Json | None = None) -> Json:
     spec["secrets"] = [other for other in spec.get("secrets", []) if other.get("env") not in secrets]
     extend(spec, "secrets", [{"name": name, "env": variable} for variable, name in secrets.items()])
     if pool:
+        spec.pop("pool", None)
         others = [other for other in spec.get("constraints", []) if other["attribute"] != "label.hodei.pool"]
         spec["constraints"] = [*others, {"attribute": "label.hodei.pool", "operator": "=", "value": pool}]
     return spec

@@ -97,7 +97,7 @@ impl Dice {
             limits: vec![self.name()],
             start_at_ms: 4_000_000_000_000 + i64::from(self.number(9_000)),
             start_within_ms: Some(self.seconds()),
-            // Job files have no key for it.
+            // It excludes arrays and retries.
             attended: None,
             // They exclude a working directory.
             files: None,

@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 
 use hodei_proto::v1;
+use hodei_state::provider::Pool;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, de};
 
@@ -31,6 +32,9 @@ pub use instant::Instant;
 pub use read::{parse, parse_stored};
 pub(crate) use scalar::Texts;
 pub use scalar::{Cores, Duration, Size};
+
+/// The feature level from which all nodes know the keys `pool` and `keep_on_failure`.
+const POOL_AND_KEEP_LEVEL: u32 = 5;
 
 /// The rules by which a file is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,6 +100,8 @@ pub struct JobFile {
     /// What happens if the job prints faster than its output can be sent.
     #[serde(default)]
     pub output_policy: OutputPolicy,
+    /// The pool whose workers run the job. It is short for the constraint `label.hodei.pool = NAME`.
+    pub pool: Option<String>,
     /// Conditions that the worker must meet.
     #[serde(default)]
     pub constraints: Vec<Constraint>,
@@ -133,6 +139,8 @@ pub struct JobFile {
     pub start_at: Option<Instant>,
     /// The job ends if it has not started so long after it could. With `0s`, it needs a free worker at once.
     pub start_within: Option<Duration>,
+    /// If the command fails, the job is kept for this long, to inspect it with `job exec`. It excludes `array` and `retry.failure`.
+    pub keep_on_failure: Option<Duration>,
     /// The digests of at most 8 uploads that are unpacked into the job's working directory. Later ones overwrite earlier ones.
     #[serde(default, deserialize_with = "scalar::texts")]
     #[schemars(with = "Texts")]
@@ -349,6 +357,7 @@ impl JobFile {
             ("name", &self.name, "expected 1 to 128 bytes without control characters"),
             ("idempotency_key", &self.idempotency_key, "expected 1 to 128 bytes without control characters"),
             ("user", &self.user, "expected a user's name"),
+            ("pool", &self.pool, "expected a pool's name"),
             ("queue", &self.queue, "expected a queue's name"),
             ("working_directory", &self.working_directory, "expected a directory"),
         ];
@@ -371,11 +380,27 @@ impl JobFile {
         }
     }
 
+    /// The feature level that a cluster needs to store this file: any node may have to read it again.
+    #[must_use]
+    pub fn feature_level(&self) -> u32 {
+        if self.pool.is_some() || self.keep_on_failure.is_some() { POOL_AND_KEEP_LEVEL } else { 1 }
+    }
+
+    /// Replaces the job's pool, whether `pool` or a constraint names it.
+    pub fn set_pool(&mut self, name: String) {
+        let new = Constraint::pool(name);
+        self.pool = None;
+        self.constraints.retain(|old| *old == new || old.attribute != new.attribute || old.operator != new.operator);
+        self.constraints.push(new);
+    }
+
     /// Converts the job to the spec that is sent, without the idempotency key. Does not check the spec:
     /// `convert::from_proto` does.
     #[must_use]
-    pub fn into_spec(self) -> v1::JobSpec {
+    pub fn into_spec(mut self) -> v1::JobSpec {
         let ms = |duration: Option<Duration>| duration.map_or(0, |duration| duration.0);
+        let keep_on_failure_ms = ms(self.keep_on_failure);
+        self.constraints.extend(self.pool.take().map(Constraint::pool));
         v1::JobSpec {
             files: self.files(),
             name: self.name.unwrap_or_default(),
@@ -406,7 +431,7 @@ impl JobFile {
             limits: self.limits,
             start_at_ms: self.start_at.map_or(0, |at| at.0),
             start_within_ms: self.start_within.map(|duration| duration.0),
-            attended: None,
+            attended: (keep_on_failure_ms > 0).then(|| v1::Attended { keep_on_failure_ms, ..v1::Attended::default() }),
         }
     }
 }
@@ -468,7 +493,14 @@ impl Retry {
 }
 
 impl Constraint {
-    fn into_proto(self) -> v1::Constraint {
+    /// Admits only the workers of this pool.
+    #[must_use]
+    pub fn pool(name: String) -> Self {
+        Self { attribute: format!("label.{}", Pool::LABEL), operator: "=".to_owned(), value: name }
+    }
+
+    #[must_use]
+    pub fn into_proto(self) -> v1::Constraint {
         v1::Constraint { attribute: self.attribute, operator: self.operator, value: self.value }
     }
 }

@@ -68,6 +68,10 @@ pub struct Spec {
     pub start_at: Option<String>,
     /// The job ends if it has not started so long after it could, such as `10m`; null: it waits for any time.
     pub start_within: Option<String>,
+    /// If the command fails, the job is kept for this long, such as `30m`. Absent if it is not kept.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub keep_on_failure: Option<String>,
     /// The digests of the uploads that are unpacked into the job's working directory.
     pub bundles: Vec<String>,
     /// Outputs of earlier jobs that the job gets.
@@ -223,6 +227,7 @@ impl From<&v1::JobSpec> for Spec {
             limits: spec.limits.clone(),
             start_at: time(spec.start_at_ms),
             start_within: spec.start_within_ms.map(|ms| DurationText(ms).to_string()),
+            keep_on_failure: spec.attended.as_ref().and_then(|it| duration(it.keep_on_failure_ms)),
             bundles: files.map(|files| files.bundles.clone()).unwrap_or_default(),
             inputs: files.iter().flat_map(|files| &files.inputs).map(Input::from).collect(),
             outputs: files.iter().flat_map(|files| &files.outputs).map(Output::from).collect(),

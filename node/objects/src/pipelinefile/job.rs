@@ -133,6 +133,7 @@ impl<'a> Job<'a> {
             return Err(place("run", "expected a script; or command.shell, which runs without a shell".to_owned()));
         }
         file.name = Some(combination.name.clone());
+        let level = file.feature_level();
         let mut spec = file.into_spec();
         needs.extend(inputs::resolve(&mut spec, names, &self.params.budget).map_err(|bad| self.place(bad))?);
         if needs.len() > MAX_NEEDS {
@@ -147,7 +148,18 @@ impl<'a> Job<'a> {
         used.extend(compared.into_iter().map(|earlier| (earlier, "if".to_owned())));
         let name = combination.name.clone();
         Ok((
-            PlannedJob { name, spec, needs, after_rest, when, comparisons, condition, allow_failure, uses_values },
+            PlannedJob {
+                name,
+                spec,
+                needs,
+                after_rest,
+                when,
+                comparisons,
+                condition,
+                allow_failure,
+                uses_values,
+                level,
+            },
             used,
         ))
     }

@@ -85,6 +85,14 @@ pub struct Plan {
     pub has_compound_condition: bool,
 }
 
+impl Plan {
+    /// The feature level from which all nodes know the keys of its jobs.
+    #[must_use]
+    pub fn feature_level(&self) -> u32 {
+        self.jobs.iter().map(|job| job.level).fold(1, u32::max)
+    }
+}
+
 #[derive(Clone, Debug, PartialEq)]
 pub struct PlannedJob {
     /// No other job has it. A combination of a matrix is `image/x86_64`.
@@ -106,6 +114,8 @@ pub struct PlannedJob {
     /// The command, the environment or the directory have `${job.key}`: [`fill_values`] has to fill them in before the job is
     /// sent. It must not be called for other jobs.
     pub uses_values: bool,
+    /// See [`JobFile::feature_level`](crate::jobfile::JobFile::feature_level).
+    pub level: u32,
 }
 
 /// How earlier jobs have to end.

@@ -462,3 +462,10 @@ fn a_directory_from_a_value_must_be_absolute_when_the_job_starts() {
     let is_accepted = |value: &str| fill_values(&mut job.spec.clone(), &|_, _| Some(value.to_owned())).is_ok();
     assert_eq!(["/srv", "srv", ""].map(is_accepted), [true, false, false]);
 }
+
+#[test]
+fn keys_that_earlier_releases_refuse_need_their_feature_level() {
+    let level =
+        |keys| parse(&format!("name = 'p'\njobs.a.run = 'x'\n{keys}"), &BTreeMap::new()).unwrap().feature_level();
+    assert_eq!(["", "defaults.pool = 'gpu'", "jobs.a.keep_on_failure = '1m'"].map(level), [1, 5, 5]);
+}

@@ -240,7 +240,8 @@ impl Explainer {
 }
 
 fn checked(request: &GetSchedulingDecisionRequest) -> Result<JobSpec, Status> {
-    let spec = request.spec.clone().unwrap_or_default();
+    let mut spec = request.spec.clone().unwrap_or_default();
+    convert::attended::prepare(&mut spec)?;
     spec.files.iter().try_for_each(files::check_paths)?;
     files::check_directory(&spec)?;
     let has_files = files::of_spec(&spec).is_some();

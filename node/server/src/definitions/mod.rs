@@ -210,13 +210,14 @@ fn check_now(state: &State, source: &Source, is_stored: bool) -> Result<Missing,
         let bundles = source.bundles.clone();
         let run = Run::new(plan, PipelineSource { bundles, ..PipelineSource::default() }).map_err(bad_file)?;
         // Any node may start a run, also one of the previous release.
+        needed = run.plan.feature_level();
         if !run.plan.limits.is_empty() || (run.plan.has_compound_condition && !is_stored) {
-            needed = ANCESTRY_LEVEL;
+            needed = needed.max(ANCESTRY_LEVEL);
         }
         run.submissions(PipelineId(1), state.feature_level())?
     } else if source.params.is_empty() || is_stored {
         if !is_stored {
-            jobfile::parse(&source.file).map_err(bad_file)?;
+            needed = jobfile::parse(&source.file).map_err(bad_file)?.feature_level();
         }
         vec![job(JobId(1), "", source, &Values::new())?]
     } else {

@@ -19,7 +19,7 @@ use hodei_objects::{
     },
 };
 use hodei_proto::v1::{QueueJobRequest, SubmitJobRequest};
-use hodei_state::{ids::JobId, provider::Pool};
+use hodei_state::ids::JobId;
 use uuid::Uuid;
 
 use super::array::read_entries;
@@ -180,6 +180,9 @@ pub struct Options {
     /// End the job if it has not started this long after it became eligible; 0s requires a free worker immediately
     #[arg(long, value_name = "TIME", value_parser = duration)]
     start_within: Option<Duration>,
+    /// If the command fails, keep the job for this long, to inspect it with `job exec`
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    keep_on_failure: Option<Duration>,
 }
 
 fn start_at(text: &str) -> Result<Instant, String> {
@@ -247,11 +250,9 @@ impl Options {
         file.resources.gpu = self.gpu.unwrap_or(file.resources.gpu);
         file.resources.architecture = self.architecture.or(file.resources.architecture);
         file.image = self.image.or(file.image);
-        file.constraints.extend(self.pool.map(|pool| Constraint {
-            attribute: format!("label.{}", Pool::LABEL),
-            operator: "=".to_owned(),
-            value: pool,
-        }));
+        if let Some(pool) = self.pool {
+            file.set_pool(pool);
+        }
         file.constraints.extend(self.constraint);
         file.preferences.extend(self.prefer);
         file.timeout = self.timeout.or(file.timeout);
@@ -283,6 +284,7 @@ impl Options {
         file.limits.extend(self.limit);
         file.start_at = self.start_at.or(file.start_at);
         file.start_within = self.start_within.or(file.start_within);
+        file.keep_on_failure = self.keep_on_failure.or(file.keep_on_failure);
         file.depends_on.extend(self.depends_on);
         if self.array.is_some() || self.entries.is_some() {
             let (entries, lines) = self.entries.as_deref().map(read_entries).transpose()?.unzip();

@@ -3,10 +3,7 @@
 use std::{future::pending, path::PathBuf, time};
 
 use futures::{FutureExt as _, future::Fuse};
-use hodei_objects::{
-    convert::attended,
-    jobfile::{Duration, JobFile},
-};
+use hodei_objects::{convert::attended, jobfile::JobFile};
 use hodei_proto::v1::{Attended, GetSchedulingDecisionRequest, Job, JobState, SubmitJobRequest, TerminalSize};
 use tokio::time::{sleep, timeout};
 
@@ -16,7 +13,7 @@ use super::{
     ending::{self, exit_code},
     explain::waits_for,
     follow::{FollowEnd, Follower, OutputSelection},
-    options::{Options, attach, duration, read_file},
+    options::{Options, attach, read_file},
     selector,
     session::{
         InputMode, Session, SessionAction,
@@ -64,9 +61,6 @@ pub struct Args {
     /// Allocate a TTY, for example for a shell
     #[arg(short, long)]
     tty: bool,
-    /// If the command fails, keep the job for this long, to inspect it with `job exec`
-    #[arg(long, value_name = "TIME", value_parser = duration)]
-    keep_on_failure: Option<Duration>,
     #[command(flatten)]
     options: Options,
     #[command(flatten)]
@@ -82,7 +76,6 @@ impl Args {
         if part.tty {
             terminal::check()?;
         }
-        let keep = self.keep_on_failure.map_or(0, |time| time.0);
         if part.input && self.file.as_ref().is_some_and(|file| file.as_os_str() == "-") {
             return Err(Failure::bad_input("--file: expected a path, because --interactive needs stdin").of("--file"));
         }
@@ -90,7 +83,8 @@ impl Args {
         let uploads = self.options.uploads.clone();
         let mut request = self.options.submission(file, self.command)?;
         self.fetch.check(request.spec.as_ref().is_some_and(has_outputs))?;
-        if let Some(spec) = request.spec.as_mut().filter(|_| part.input || part.tty || keep > 0) {
+        if let Some(spec) = request.spec.as_mut().filter(|_| part.input || part.tty) {
+            let keep = spec.attended.as_ref().map_or(0, |attended| attended.keep_on_failure_ms);
             spec.attended = Some(attended(part, keep));
             attended::prepare(&mut spec.clone()).map_err(|bad| Failure::bad_input(bad.to_string()).of(bad.field))?;
         }

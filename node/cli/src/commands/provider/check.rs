@@ -6,12 +6,14 @@
 use std::time::Duration;
 
 use hodei_common::hangup;
-use hodei_objects::json::{Check, CheckStep};
+use hodei_objects::{
+    jobfile::Constraint,
+    json::{Check, CheckStep},
+};
 use hodei_proto::v1::{
     self, GetProviderHealthRequest, GetProviderHealthResponse, GetSchedulingDecisionRequest, JobSpec, QueueJobRequest,
     RegisterProviderRequest, RemovePoolRequest, SetPoolRequest, Shell, SubmitJobRequest, command,
 };
-use hodei_state::provider::Pool;
 use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
@@ -146,11 +148,7 @@ fn request(pool: &str, image: String) -> QueueJobRequest {
     let spec = JobSpec {
         name: pool.to_owned(),
         command: Some(v1::Command { kind: Some(command::Kind::Shell(Shell { cmd: "true".into(), args: Vec::new() })) }),
-        constraints: vec![v1::Constraint {
-            attribute: format!("label.{}", Pool::LABEL),
-            operator: "=".into(),
-            value: pool.to_owned(),
-        }],
+        constraints: vec![Constraint::pool(pool.to_owned()).into_proto()],
         image,
         ..JobSpec::default()
     };

@@ -181,6 +181,10 @@ impl Pipelines {
             state = call.view(&self.handle, false).await?.state;
             check_level(&state, FILES_LEVEL)?;
         }
+        if run.plan.feature_level() > state.feature_level() {
+            state = call.view(&self.handle, false).await?.state;
+            check_level(&state, run.plan.feature_level())?;
+        }
         if state.has_restricted_secrets() {
             // Another node may have allowed a secret a moment ago.
             state = call.view(&self.handle, false).await?.state;
