@@ -6,40 +6,42 @@ use utoipa::ToSchema;
 
 use crate::text::{text, time};
 
-/// One attempt to run a job.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = AttemptDetails)]
-pub struct Attempt {
-    /// 1 for the job's first attempt, 2 for the second.
-    pub number: u32,
-    /// The worker that runs it.
-    pub worker_id: Option<String>,
-    /// The agent process that it was given to.
-    pub session_id: Option<String>,
-    /// Higher for each later attempt of any job. The job finds it in `HODEI_FENCE`.
-    pub fence: u64,
-    /// How it ended: `result` (the worker reported it), `declined` (it was never started), `expiry` (its lease ran out)
-    /// or `dead` (the worker's next agent process found it dead); null while it is live.
-    pub ended_by: Option<String>,
-    /// What happened to the job when the attempt ended; null while it is live.
-    pub next: Option<Next>,
-    /// Why its worker was told to give it back, for no fault of its own: `drained`, `preempted`, `no_room` (it was
-    /// assigned ahead and could not start in time) or `lacking` (the worker lacked something, such as disk space).
-    pub taken_back: Option<String>,
-    /// The job that it makes room for, if it was preempted.
-    pub preempted_for: Option<String>,
-    /// Why it ended as it did.
-    pub reason: Option<Reason>,
-    /// When the worker was chosen.
-    pub assigned_at: Option<String>,
-    /// When the process started.
-    pub started_at: Option<String>,
-    /// When the end was recorded.
-    pub finished_at: Option<String>,
-    /// Why this worker was chosen.
-    pub choice: Option<Choice>,
-    /// What its processes used; null while it is live, or if its agent has not reported that.
-    pub usage: Option<AttemptUsage>,
+view! {
+    /// One attempt to run a job.
+    #[derive(Debug, Serialize, ToSchema)]
+    #[schema(as = AttemptDetails)]
+    pub struct Attempt from attempt: &v1::Attempt {
+        /// 1 for the job's first attempt, 2 for the second.
+        pub number: u32,
+        /// The worker that runs it.
+        pub worker_id: Option<String> = text(&attempt.worker_id),
+        /// The agent process that it was given to.
+        pub session_id: Option<String> = text(&attempt.session_id),
+        /// Higher for each later attempt of any job. The job finds it in `HODEI_FENCE`.
+        pub fence: u64,
+        /// How it ended: `result` (the worker reported it), `declined` (it was never started), `expiry` (its lease ran out)
+        /// or `dead` (the worker's next agent process found it dead); null while it is live.
+        pub ended_by: Option<String> = text(&attempt.ended_by),
+        /// What happened to the job when the attempt ended; null while it is live.
+        pub next: Option<Next> = attempt.next.as_ref().map(Next::from),
+        /// Why its worker was told to give it back, for no fault of its own: `drained`, `preempted`, `no_room` (it was
+        /// assigned ahead and could not start in time) or `lacking` (the worker lacked something, such as disk space).
+        pub taken_back: Option<String> = text(&attempt.taken_back),
+        /// The job that it makes room for, if it was preempted.
+        pub preempted_for: Option<String> = text(&attempt.preempted_for),
+        /// Why it ended as it did.
+        pub reason: Option<Reason> = attempt.reason.as_ref().map(Reason::from),
+        /// When the worker was chosen.
+        pub assigned_at: Option<String> = time(attempt.assigned_at_ms),
+        /// When the process started.
+        pub started_at: Option<String> = time(attempt.started_at_ms),
+        /// When the end was recorded.
+        pub finished_at: Option<String> = time(attempt.finished_at_ms),
+        /// Why this worker was chosen.
+        pub choice: Option<Choice> = attempt.choice.as_ref().map(Choice::from),
+        /// What its processes used; null while it is live, or if its agent has not reported that.
+        pub usage: Option<AttemptUsage> = attempt.usage.map(AttemptUsage::from),
+    }
 }
 
 /// What the processes of an attempt used.
@@ -51,26 +53,30 @@ pub struct AttemptUsage {
     pub peak_memory_mb: u64,
 }
 
-/// What happened to the job when an attempt ended.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct Next {
-    /// `end` (the job ended), `retry` (there is another attempt), `put_back` (there is another attempt, which uses up no
-    /// retry), `spent` (the job ended, because it had no retry left) or `max_attempts` (the job ended, because it may not
-    /// be started more often).
-    pub kind: String,
-    /// Which retries count: `infrastructure`, `failure`, `timeout` or `preemption`.
-    pub budget: Option<String>,
-    /// The next attempt does not start before this time.
-    pub not_before: Option<String>,
+view! {
+    /// What happened to the job when an attempt ended.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct Next from next: &v1::Next {
+        /// `end` (the job ended), `retry` (there is another attempt), `put_back` (there is another attempt, which uses up no
+        /// retry), `spent` (the job ended, because it had no retry left) or `max_attempts` (the job ended, because it may not
+        /// be started more often).
+        pub kind: String,
+        /// Which retries count: `infrastructure`, `failure`, `timeout` or `preemption`.
+        pub budget: Option<String> = text(&next.budget),
+        /// The next attempt does not start before this time.
+        pub not_before: Option<String> = time(next.not_before_ms),
+    }
 }
 
-/// Why a worker was chosen for an attempt.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct Choice {
-    /// The number of workers on which the job would have fitted.
-    pub candidates: u32,
-    /// The score of the chosen worker, which was the highest.
-    pub score: Option<Score>,
+view! {
+    /// Why a worker was chosen for an attempt.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct Choice from choice: &v1::Choice {
+        /// The number of workers on which the job would have fitted.
+        pub candidates: u32,
+        /// The score of the chosen worker, which was the highest.
+        pub score: Option<Score> = choice.score.as_ref().map(Score::from),
+    }
 }
 
 /// How well a worker suits a job. Each part is multiplied by its weight, which `scheduler get` shows.
@@ -90,52 +96,33 @@ pub struct Score {
     pub reliability: i32,
 }
 
-/// Why a job or an attempt ended as it did. Fields that do not apply are left out.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct Reason {
-    /// `exited`, `signaled`, `out_of_memory`, `worker_lost`, `not_provisioned`, `cancelled`, `timeout`,
-    /// `could_not_start`, `taken_back`, `skipped` or `outputs_missing`.
-    pub kind: String,
-    /// The exit code of the process.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub exit_code: Option<i32>,
-    /// The number of the signal that ended the process.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub signal: Option<i32>,
-    /// Who cancelled the job, as `role/id`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub by: Option<String>,
-    /// Why the job was cancelled, or what went wrong.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub message: Option<String>,
-    /// For `timeout`: the deadline that passed, `timeout` (the job's own) or `backstop`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub deadline: Option<String>,
-    /// For `could_not_start`: `not_found`, `not_permitted`, `no_secret`, `no_directory` or `other`. For `taken_back`:
-    /// `drained`, `preempted`, `no_room` or `lacking`. For `exited`: `out_of_memory` if a process of the job was killed because
-    /// memory had run out.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub cause: Option<String>,
-}
-
-impl From<&v1::Attempt> for Attempt {
-    fn from(attempt: &v1::Attempt) -> Self {
-        Self {
-            number: attempt.number,
-            worker_id: text(&attempt.worker_id),
-            session_id: text(&attempt.session_id),
-            fence: attempt.fence,
-            ended_by: text(&attempt.ended_by),
-            next: attempt.next.as_ref().map(Next::from),
-            taken_back: text(&attempt.taken_back),
-            preempted_for: text(&attempt.preempted_for),
-            reason: attempt.reason.as_ref().map(Reason::from),
-            assigned_at: time(attempt.assigned_at_ms),
-            started_at: time(attempt.started_at_ms),
-            finished_at: time(attempt.finished_at_ms),
-            choice: attempt.choice.as_ref().map(Choice::from),
-            usage: attempt.usage.map(AttemptUsage::from),
-        }
+view! {
+    /// Why a job or an attempt ended as it did. Fields that do not apply are left out.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct Reason from reason: &v1::Reason {
+        /// `exited`, `signaled`, `out_of_memory`, `worker_lost`, `not_provisioned`, `cancelled`, `timeout`,
+        /// `could_not_start`, `taken_back`, `skipped` or `outputs_missing`.
+        pub kind: String,
+        /// The exit code of the process.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub exit_code: Option<i32>,
+        /// The number of the signal that ended the process.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub signal: Option<i32>,
+        /// Who cancelled the job, as `role/id`.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub by: Option<String> = text(&reason.by),
+        /// Why the job was cancelled, or what went wrong.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub message: Option<String> = text(&reason.message),
+        /// For `timeout`: the deadline that passed, `timeout` (the job's own) or `backstop`.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub deadline: Option<String> = text(&reason.deadline),
+        /// For `could_not_start`: `not_found`, `not_permitted`, `no_secret`, `no_directory` or `other`. For `taken_back`:
+        /// `drained`, `preempted`, `no_room` or `lacking`. For `exited`: `out_of_memory` if a process of the job was killed because
+        /// memory had run out.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub cause: Option<String> = text(&reason.cause),
     }
 }
 
@@ -145,35 +132,9 @@ impl From<v1::AttemptUsage> for AttemptUsage {
     }
 }
 
-impl From<&v1::Next> for Next {
-    fn from(next: &v1::Next) -> Self {
-        Self { kind: next.kind.clone(), budget: text(&next.budget), not_before: time(next.not_before_ms) }
-    }
-}
-
-impl From<&v1::Choice> for Choice {
-    fn from(choice: &v1::Choice) -> Self {
-        Self { candidates: choice.candidates, score: choice.score.as_ref().map(Score::from) }
-    }
-}
-
 impl From<&v1::Score> for Score {
     fn from(score: &v1::Score) -> Self {
         let v1::Score { total, bin_packing, spread, load, affinity, reliability } = *score;
         Self { total, bin_packing, spread, load, affinity, reliability }
-    }
-}
-
-impl From<&v1::Reason> for Reason {
-    fn from(reason: &v1::Reason) -> Self {
-        Self {
-            kind: reason.kind.clone(),
-            exit_code: reason.exit_code,
-            signal: reason.signal,
-            by: text(&reason.by),
-            message: text(&reason.message),
-            deadline: text(&reason.deadline),
-            cause: text(&reason.cause),
-        }
     }
 }

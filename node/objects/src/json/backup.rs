@@ -6,20 +6,16 @@ use utoipa::ToSchema;
 
 use crate::text::{text, time};
 
-/// A backup.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct Backup {
-    /// Its address, as `hodei-node restore` takes it.
-    pub address: String,
-    /// When it was made.
-    pub taken_at: Option<String>,
-    /// Its size.
-    pub bytes: u64,
-}
-
-impl From<&v1::Backup> for Backup {
-    fn from(backup: &v1::Backup) -> Self {
-        Self { address: backup.address.clone(), taken_at: time(backup.taken_at_ms), bytes: backup.bytes }
+view! {
+    /// A backup.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct Backup from backup: &v1::Backup {
+        /// Its address, as `hodei-node restore` takes it.
+        pub address: String,
+        /// When it was made.
+        pub taken_at: Option<String> = time(backup.taken_at_ms),
+        /// Its size.
+        pub bytes: u64,
     }
 }
 

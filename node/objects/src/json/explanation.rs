@@ -103,75 +103,55 @@ pub struct Verdict {
     pub ends_at: Option<String>,
 }
 
-/// What a pool could do for a job.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct PoolVerdict {
-    /// The pool.
-    pub pool: String,
-    /// `serves`, `other_images`, `unsuitable`, `no_provider`, `full`, `trouble` (its engine fails) or `image_fails`.
-    pub verdict: String,
-    /// The provider that would make a worker, or fails.
-    pub provider: Option<String>,
-    /// What failed, such as `unreachable` or `image_missing`.
-    pub failure: Option<String>,
-    /// The engine's own words about the failure.
-    pub message: Option<String>,
-    /// When it is tried again.
-    pub next_try_at: Option<String>,
-}
-
-impl From<&v1::PoolVerdict> for PoolVerdict {
-    fn from(pool: &v1::PoolVerdict) -> Self {
-        Self {
-            pool: pool.pool.clone(),
-            verdict: pool.verdict.clone(),
-            provider: text(&pool.provider),
-            failure: text(&pool.failure),
-            message: text(&pool.message),
-            next_try_at: time(pool.next_try_at_ms),
-        }
+view! {
+    /// What a pool could do for a job.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct PoolVerdict from pool: &v1::PoolVerdict {
+        /// The pool.
+        pub pool: String,
+        /// `serves`, `other_images`, `unsuitable`, `no_provider`, `full`, `trouble` (its engine fails) or `image_fails`.
+        pub verdict: String,
+        /// The provider that would make a worker, or fails.
+        pub provider: Option<String> = text(&pool.provider),
+        /// What failed, such as `unreachable` or `image_missing`.
+        pub failure: Option<String> = text(&pool.failure),
+        /// The engine's own words about the failure.
+        pub message: Option<String> = text(&pool.message),
+        /// When it is tried again.
+        pub next_try_at: Option<String> = time(pool.next_try_at_ms),
     }
 }
 
-/// A worker that is being made.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct Making {
-    /// The worker.
-    pub worker_id: String,
-    /// Its pool.
-    pub pool: String,
-    /// The provider that makes it.
-    pub provider: String,
-    /// `wanted` (its provider has not answered yet), `pulling`, `created`, `started` or `enrolled`.
-    pub phase: String,
-    /// When the cluster decided to make it.
-    pub wanted_at: Option<String>,
-    /// What it waits for, in the engine's words, such as `waits for a machine: Insufficient cpu`.
-    pub message: Option<String>,
-}
-
-impl From<&v1::MadeWorker> for Making {
-    fn from(made: &v1::MadeWorker) -> Self {
-        Self {
-            worker_id: made.id.clone(),
-            pool: made.pool.clone(),
-            provider: made.provider.clone(),
-            phase: made.phase.clone(),
-            wanted_at: time(made.wanted_at_ms),
-            message: text(&made.message),
-        }
+view! {
+    /// A worker that is being made.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct Making from made: &v1::MadeWorker {
+        /// The worker.
+        pub worker_id: String = made.id.clone(),
+        /// Its pool.
+        pub pool: String,
+        /// The provider that makes it.
+        pub provider: String,
+        /// `wanted` (its provider has not answered yet), `pulling`, `created`, `started` or `enrolled`.
+        pub phase: String,
+        /// When the cluster decided to make it.
+        pub wanted_at: Option<String> = time(made.wanted_at_ms),
+        /// What it waits for, in the engine's words, such as `waits for a machine: Insufficient cpu`.
+        pub message: Option<String> = text(&made.message),
     }
 }
 
-/// Something of which a worker has too little.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct Lack {
-    /// `slots`, `cpu_millis` (thousandths of a core), `memory_mb` (MiB), `storage_mb` (MiB) or `gpu`.
-    pub what: String,
-    /// How much the job needs.
-    pub needed: u64,
-    /// How much there is.
-    pub there: u64,
+view! {
+    /// Something of which a worker has too little.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct Lack from lack: &v1::Lack {
+        /// `slots`, `cpu_millis` (thousandths of a core), `memory_mb` (MiB), `storage_mb` (MiB) or `gpu`.
+        pub what: String,
+        /// How much the job needs.
+        pub needed: u64,
+        /// How much there is.
+        pub there: u64,
+    }
 }
 
 /// A constraint that a worker does not meet.
@@ -230,11 +210,5 @@ impl From<&v1::WorkerVerdict> for Verdict {
             lacking: text(&worker.lacking),
             ends_at: time(worker.ends_at_ms),
         }
-    }
-}
-
-impl From<&v1::Lack> for Lack {
-    fn from(lack: &v1::Lack) -> Self {
-        Self { what: lack.what.clone(), needed: lack.needed, there: lack.there }
     }
 }

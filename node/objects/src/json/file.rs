@@ -6,21 +6,23 @@ use utoipa::ToSchema;
 
 use crate::text::{text, time};
 
-/// A file, a directory or a symbolic link among the inputs or outputs of a job.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct File {
-    /// Its relative path. The outputs of an array or a pipeline have a folder for each task or job.
-    pub path: String,
-    /// `file`, `directory` or `link`.
-    pub kind: String,
-    /// Its size in bytes.
-    pub size: u64,
-    /// Its permission bits: 493 is octal 755.
-    pub mode: u32,
-    /// When it was modified.
-    pub modified_at: Option<String>,
-    /// What a link points to.
-    pub target: Option<String>,
+view! {
+    /// A file, a directory or a symbolic link among the inputs or outputs of a job.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct File from file: &v1::File {
+        /// Its relative path. The outputs of an array or a pipeline have a folder for each task or job.
+        pub path: String,
+        /// `file`, `directory` or `link`.
+        pub kind: String,
+        /// Its size in bytes.
+        pub size: u64,
+        /// Its permission bits: 493 is octal 755.
+        pub mode: u32,
+        /// When it was modified.
+        pub modified_at: Option<String> = time(file.modified_at_ms),
+        /// What a link points to.
+        pub target: Option<String> = text(&file.target),
+    }
 }
 
 /// Files that were uploaded together.
@@ -36,13 +38,15 @@ pub struct Bundle {
     pub files: u32,
 }
 
-/// The sum of a job's outputs, or of those of its tasks.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct OutputTotals {
-    /// The number of files.
-    pub files: u64,
-    /// Their size in bytes.
-    pub bytes: u64,
+view! {
+    /// The sum of a job's outputs, or of those of its tasks.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct OutputTotals from totals: &v1::OutputTotals {
+        /// The number of files.
+        pub files: u64,
+        /// Their size in bytes.
+        pub bytes: u64,
+    }
 }
 
 /// Files that were downloaded.
@@ -56,38 +60,29 @@ pub struct Downloaded {
     pub bytes: u64,
 }
 
-/// Outputs of an earlier job that a job gets.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct Input {
-    /// The earlier job.
-    pub job: String,
-    /// Only the files that match this pattern; null: all.
-    pub path: Option<String>,
-    /// The relative folder in which they arrive; null: the working directory.
-    pub to: Option<String>,
-    /// Whether the job also starts if no file matches.
-    pub optional: bool,
+view! {
+    /// Outputs of an earlier job that a job gets.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct Input from input: &v1::Input {
+        /// The earlier job.
+        pub job: String = input.job_id.clone(),
+        /// Only the files that match this pattern; null: all.
+        pub path: Option<String> = text(&input.path),
+        /// The relative folder in which they arrive; null: the working directory.
+        pub to: Option<String> = text(&input.to),
+        /// Whether the job also starts if no file matches.
+        pub optional: bool,
+    }
 }
 
-/// Files that are kept when a job ends.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct Output {
-    /// A pattern, relative to the working directory.
-    pub path: String,
-    /// Whether the job also succeeds if no file matches.
-    pub optional: bool,
-}
-
-impl From<&v1::File> for File {
-    fn from(file: &v1::File) -> Self {
-        Self {
-            path: file.path.clone(),
-            kind: file.kind.clone(),
-            size: file.size,
-            mode: file.mode,
-            modified_at: time(file.modified_at_ms),
-            target: text(&file.target),
-        }
+view! {
+    /// Files that are kept when a job ends.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct Output from output: &v1::Output {
+        /// A pattern, relative to the working directory.
+        pub path: String,
+        /// Whether the job also succeeds if no file matches.
+        pub optional: bool,
     }
 }
 
@@ -95,23 +90,5 @@ impl From<&v1::Bundle> for Bundle {
     fn from(bundle: &v1::Bundle) -> Self {
         let v1::Bundle { digest, size, unpacked, files } = bundle.clone();
         Self { digest, size, unpacked, files }
-    }
-}
-
-impl From<&v1::OutputTotals> for OutputTotals {
-    fn from(totals: &v1::OutputTotals) -> Self {
-        Self { files: totals.files, bytes: totals.bytes }
-    }
-}
-
-impl From<&v1::Input> for Input {
-    fn from(input: &v1::Input) -> Self {
-        Self { job: input.job_id.clone(), path: text(&input.path), to: text(&input.to), optional: input.optional }
-    }
-}
-
-impl From<&v1::Output> for Output {
-    fn from(output: &v1::Output) -> Self {
-        Self { path: output.path.clone(), optional: output.optional }
     }
 }

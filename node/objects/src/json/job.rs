@@ -13,69 +13,80 @@ use super::{
 };
 use crate::text::{party, text, time};
 
-/// A job.
-#[derive(Debug, Serialize)]
-pub struct Job {
-    /// The job's id, a UUID.
-    pub id: String,
-    /// Its name; several jobs may have the same.
-    pub name: Option<String>,
-    /// `Pending`, `Scheduled`, `Running`, `Succeeded`, `Failed`, `Cancelled` or `Timeout`.
-    pub state: &'static str,
-    /// Why it ended as it did; null until it has ended.
-    pub reason: Option<Reason>,
-    /// The number of its newest attempt; 0 before the first.
-    pub attempt: u32,
-    /// The exit code of its process, if it exited.
-    pub exit_code: Option<i32>,
-    /// The worker of its newest attempt.
-    pub worker_id: Option<String>,
-    /// Who submitted it, as `role/id`.
-    pub submitted_by: Option<String>,
-    /// That user's name.
-    pub submitted_by_name: Option<String>,
-    /// When it was submitted.
-    pub submitted_at: Option<String>,
-    /// When the process of its newest attempt started.
-    pub started_at: Option<String>,
-    /// When it ended.
-    pub finished_at: Option<String>,
-    /// Lines of output of its newest attempt, once that has ended.
-    pub log_lines: Option<u64>,
-    /// Lines of output that its newest attempt lost, once that has ended.
-    pub log_dropped: Option<u64>,
-    /// Whether somebody asked to cancel it.
-    pub cancel_requested: bool,
-    /// Who asked to cancel it, and why.
-    pub cancel: Option<Cancel>,
-    /// The ended job that this one runs again.
-    pub retry_of: Option<String>,
-    /// Its next attempt does not start before this time.
-    pub not_before: Option<String>,
-    /// How many retries it has used.
-    pub retries_used: Option<RetriesUsed>,
-    /// Its attempts, the oldest first.
-    pub attempts: Vec<Attempt>,
-    /// What was submitted. It can be submitted again as a job file.
-    pub spec: Option<Spec>,
-    /// The pipeline that it belongs to.
-    pub pipeline_id: Option<String>,
-    /// A text for people.
-    pub description: Option<String>,
-    /// Who held it; null: it is not held. A held job waits until somebody starts it.
-    pub hold: Option<Hold>,
-    /// How many of its tasks are in which state; null: it is no array.
-    pub array: Option<ArrayStatus>,
-    /// Which task of which array it is; null: it is none.
-    pub task: Option<TaskOf>,
-    /// How many jobs have to end before it starts.
-    pub open_needs: u32,
-    /// What it wrote for later jobs of its pipeline.
-    pub values: BTreeMap<String, String>,
-    /// It ends if it has not started by then.
-    pub start_by: Option<String>,
-    /// The files that were kept of it, or of its tasks; null: none.
-    pub outputs: Option<OutputTotals>,
+view! {
+    /// A job.
+    #[derive(Debug, Serialize)]
+    pub struct Job from job: &v1::Job {
+        /// The job's id, a UUID.
+        pub id: String,
+        /// Its name; several jobs may have the same.
+        pub name: Option<String> = text(&job.name),
+        /// `Pending`, `Scheduled`, `Running`, `Succeeded`, `Failed`, `Cancelled` or `Timeout`.
+        pub state: &'static str = state(job.state()),
+        /// Why it ended as it did; null until it has ended.
+        pub reason: Option<Reason> = job.reason.as_ref().map(Reason::from),
+        /// The number of its newest attempt; 0 before the first.
+        pub attempt: u32,
+        /// The exit code of its process, if it exited.
+        pub exit_code: Option<i32>,
+        /// The worker of its newest attempt.
+        pub worker_id: Option<String> = text(&job.worker_id),
+        /// Who submitted it, as `role/id`.
+        pub submitted_by: Option<String> = job.submitted_by.as_ref().map(party),
+        /// That user's name.
+        pub submitted_by_name: Option<String> = super::name(job.submitted_by.as_ref()),
+        /// When it was submitted.
+        pub submitted_at: Option<String> = time(job.submitted_at_ms),
+        /// When the process of its newest attempt started.
+        pub started_at: Option<String> = time(job.started_at_ms),
+        /// When it ended.
+        pub finished_at: Option<String> = time(job.finished_at_ms),
+        /// Lines of output of its newest attempt, once that has ended.
+        pub log_lines: Option<u64> = job.attempts.last().and_then(|attempt| Some(attempt.log?.lines)),
+        /// Lines of output that its newest attempt lost, once that has ended.
+        pub log_dropped: Option<u64> = job.attempts.last().and_then(|attempt| Some(attempt.log?.dropped)),
+        /// Whether somebody asked to cancel it.
+        pub cancel_requested: bool,
+        /// Who asked to cancel it, and why.
+        pub cancel: Option<Cancel> = job.cancel.as_ref().map(Cancel::from),
+        /// The ended job that this one runs again.
+        pub retry_of: Option<String> = text(&job.retry_of),
+        /// Its next attempt does not start before this time.
+        pub not_before: Option<String> = time(job.not_before_ms),
+        /// How many retries it has used.
+        pub retries_used: Option<RetriesUsed> = job.retries_used.as_ref().map(RetriesUsed::from),
+        /// Its attempts, the oldest first.
+        pub attempts: Vec<Attempt> = job.attempts.iter().map(Attempt::from).collect(),
+        /// What was submitted. It can be submitted again as a job file.
+        pub spec: Option<Spec> =
+            job.spec.as_ref().map(|spec| Spec { omitted: job.omitted.clone(), ..Spec::from(spec) }),
+        /// The pipeline that it belongs to.
+        pub pipeline_id: Option<String> = text(&job.pipeline_id),
+        /// A text for people.
+        pub description: Option<String> = text(&job.description),
+        /// Who held it; null: it is not held. A held job waits until somebody starts it.
+        pub hold: Option<Hold> = job.hold.as_ref().map(|hold| Hold {
+            by: hold.by.as_ref().map(party),
+            by_name: super::name(hold.by.as_ref()),
+            since: time(hold.since_ms),
+        }),
+        /// How many of its tasks are in which state; null: it is no array.
+        pub array: Option<ArrayStatus> = job.array.as_ref().map(ArrayStatus::from),
+        /// Which task of which array it is; null: it is none.
+        pub task: Option<TaskOf> = job.task.as_ref().map(|task| TaskOf {
+            array_id: task.array_id.clone(),
+            number: task.number,
+            entry: task.entry.clone(),
+        }),
+        /// How many jobs have to end before it starts.
+        pub open_needs: u32,
+        /// What it wrote for later jobs of its pipeline.
+        pub values: BTreeMap<String, String>,
+        /// It ends if it has not started by then.
+        pub start_by: Option<String> = time(job.start_by_ms),
+        /// The files that were kept of it, or of its tasks; null: none.
+        pub outputs: Option<OutputTotals> = job.outputs.as_ref().map(OutputTotals::from),
+    }
 }
 
 /// How many tasks of an array are in which state.
@@ -109,31 +120,33 @@ pub struct TaskOf {
     pub entry: Option<String>,
 }
 
-/// A task of an array.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct Task {
-    /// Its number.
-    pub number: u32,
-    /// As a job's `state`.
-    pub state: &'static str,
-    /// Its job; null if it was not started yet, or its job was removed.
-    pub job_id: Option<String>,
-    /// The number of its newest attempt; 0 before the first.
-    pub attempt: u32,
-    /// The exit code of its process, if it exited.
-    pub exit_code: Option<i32>,
-    /// Why it ended as it did.
-    pub reason: Option<Reason>,
-    /// The worker of its newest attempt.
-    pub worker_id: Option<String>,
-    /// When its process started.
-    pub started_at: Option<String>,
-    /// When it ended.
-    pub finished_at: Option<String>,
-    /// Its entry; null if the array has none.
-    pub entry: Option<String>,
-    /// What it wrote to `$HODEI_VALUES`.
-    pub values: BTreeMap<String, String>,
+view! {
+    /// A task of an array.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct Task from task: &v1::Task {
+        /// Its number.
+        pub number: u32,
+        /// As a job's `state`.
+        pub state: &'static str = state(task.state()),
+        /// Its job; null if it was not started yet, or its job was removed.
+        pub job_id: Option<String> = text(&task.job_id),
+        /// The number of its newest attempt; 0 before the first.
+        pub attempt: u32,
+        /// The exit code of its process, if it exited.
+        pub exit_code: Option<i32>,
+        /// Why it ended as it did.
+        pub reason: Option<Reason> = task.reason.as_ref().map(Reason::from),
+        /// The worker of its newest attempt.
+        pub worker_id: Option<String> = text(&task.worker_id),
+        /// When its process started.
+        pub started_at: Option<String> = time(task.started_at_ms),
+        /// When it ended.
+        pub finished_at: Option<String> = time(task.finished_at_ms),
+        /// Its entry; null if the array has none.
+        pub entry: Option<String>,
+        /// What it wrote to `$HODEI_VALUES`.
+        pub values: BTreeMap<String, String>,
+    }
 }
 
 /// A job is held: it is `Pending`, but not in the queue.
@@ -147,17 +160,19 @@ pub struct Hold {
     pub since: Option<String>,
 }
 
-/// A request to cancel a job.
-#[derive(Debug, Serialize)]
-pub struct Cancel {
-    /// Who asked, as `role/id`.
-    pub by: String,
-    /// That user's name.
-    pub by_name: Option<String>,
-    /// The reason that was given.
-    pub reason: Option<String>,
-    /// When the request was recorded.
-    pub at: Option<String>,
+view! {
+    /// A request to cancel a job.
+    #[derive(Debug, Serialize)]
+    pub struct Cancel from cancel: &v1::CancelRequest {
+        /// Who asked, as `role/id`.
+        pub by: String,
+        /// That user's name.
+        pub by_name: Option<String> = text(&cancel.by_name),
+        /// The reason that was given.
+        pub reason: Option<String> = text(&cancel.reason),
+        /// When the request was recorded.
+        pub at: Option<String> = time(cancel.at_ms),
+    }
 }
 
 /// How many retries a job has used, by what they were for.
@@ -173,13 +188,15 @@ pub struct RetriesUsed {
     pub preemption: u32,
 }
 
-/// A job that was submitted.
-#[derive(Debug, Serialize)]
-pub struct SubmittedJob {
-    /// The job's id.
-    pub id: String,
-    /// Whether the job was there already, from an earlier submission with the same idempotency key.
-    pub existing: bool,
+view! {
+    /// A job that was submitted.
+    #[derive(Debug, Serialize)]
+    pub struct SubmittedJob from answer: &v1::QueueJobResponse {
+        /// The job's id.
+        pub id: String,
+        /// Whether the job was there already, from an earlier submission with the same idempotency key.
+        pub existing: bool,
+    }
 }
 
 /// A job that was submitted with others, from a file.
@@ -205,22 +222,26 @@ pub struct RefusedLine {
     pub field: Option<String>,
 }
 
-/// A job that is or will be cancelled.
-#[derive(Debug, Serialize)]
-pub struct CancelledJob {
-    /// The job's id.
-    pub id: String,
-    /// The job's state now. A job that runs is `Cancelled` only when its process has ended.
-    pub state: &'static str,
+view! {
+    /// A job that is or will be cancelled.
+    #[derive(Debug, Serialize)]
+    pub struct CancelledJob from answer: &v1::CancelJobResponse {
+        /// The job's id.
+        pub id: String,
+        /// The job's state now. A job that runs is `Cancelled` only when its process has ended.
+        pub state: &'static str = state(answer.state()),
+    }
 }
 
-/// A new job that runs an ended one again.
-#[derive(Debug, Serialize)]
-pub struct RetriedJob {
-    /// The new job's id.
-    pub id: String,
-    /// The ended job's id.
-    pub retry_of: String,
+view! {
+    /// A new job that runs an ended one again.
+    #[derive(Debug, Serialize)]
+    pub struct RetriedJob from answer: &v1::RetryJobResponse {
+        /// The new job's id.
+        pub id: String,
+        /// The ended job's id.
+        pub retry_of: String,
+    }
 }
 
 /// A job that was started or held.
@@ -247,52 +268,6 @@ pub fn state(state: JobState) -> &'static str {
     }
 }
 
-impl From<&v1::Job> for Job {
-    fn from(job: &v1::Job) -> Self {
-        let log = job.attempts.last().and_then(|attempt| attempt.log);
-        Self {
-            id: job.id.clone(),
-            name: text(&job.name),
-            state: state(job.state()),
-            reason: job.reason.as_ref().map(Reason::from),
-            attempt: job.attempt,
-            exit_code: job.exit_code,
-            worker_id: text(&job.worker_id),
-            submitted_at: time(job.submitted_at_ms),
-            started_at: time(job.started_at_ms),
-            finished_at: time(job.finished_at_ms),
-            log_lines: log.map(|log| log.lines),
-            log_dropped: log.map(|log| log.dropped),
-            cancel_requested: job.cancel_requested,
-            cancel: job.cancel.as_ref().map(Cancel::from),
-            retry_of: text(&job.retry_of),
-            not_before: time(job.not_before_ms),
-            retries_used: job.retries_used.as_ref().map(RetriesUsed::from),
-            attempts: job.attempts.iter().map(Attempt::from).collect(),
-            spec: job.spec.as_ref().map(|spec| Spec { omitted: job.omitted.clone(), ..Spec::from(spec) }),
-            submitted_by: job.submitted_by.as_ref().map(party),
-            submitted_by_name: super::name(job.submitted_by.as_ref()),
-            pipeline_id: text(&job.pipeline_id),
-            description: text(&job.description),
-            hold: job.hold.as_ref().map(|hold| Hold {
-                by: hold.by.as_ref().map(party),
-                by_name: super::name(hold.by.as_ref()),
-                since: time(hold.since_ms),
-            }),
-            array: job.array.as_ref().map(ArrayStatus::from),
-            task: job.task.as_ref().map(|task| TaskOf {
-                array_id: task.array_id.clone(),
-                number: task.number,
-                entry: task.entry.clone(),
-            }),
-            open_needs: job.open_needs,
-            values: job.values.clone(),
-            start_by: time(job.start_by_ms),
-            outputs: job.outputs.as_ref().map(OutputTotals::from),
-        }
-    }
-}
-
 impl From<&v1::ArrayStatus> for ArrayStatus {
     fn from(array: &v1::ArrayStatus) -> Self {
         let v1::ArrayStatus { tasks, open, waiting, running, succeeded, failed, cancelled, entries_missing: _ } =
@@ -301,57 +276,10 @@ impl From<&v1::ArrayStatus> for ArrayStatus {
     }
 }
 
-impl From<&v1::Task> for Task {
-    fn from(task: &v1::Task) -> Self {
-        Self {
-            number: task.number,
-            state: state(task.state()),
-            job_id: text(&task.job_id),
-            attempt: task.attempt,
-            exit_code: task.exit_code,
-            reason: task.reason.as_ref().map(Reason::from),
-            worker_id: text(&task.worker_id),
-            started_at: time(task.started_at_ms),
-            finished_at: time(task.finished_at_ms),
-            entry: task.entry.clone(),
-            values: task.values.clone(),
-        }
-    }
-}
-
-impl From<&v1::CancelRequest> for Cancel {
-    fn from(cancel: &v1::CancelRequest) -> Self {
-        Self {
-            by: cancel.by.clone(),
-            by_name: text(&cancel.by_name),
-            reason: text(&cancel.reason),
-            at: time(cancel.at_ms),
-        }
-    }
-}
-
 impl From<&v1::RetriesUsed> for RetriesUsed {
     fn from(used: &v1::RetriesUsed) -> Self {
         let v1::RetriesUsed { infrastructure, failure, timeout, preemption } = *used;
         Self { infrastructure, failure, timeout, preemption }
-    }
-}
-
-impl From<&v1::QueueJobResponse> for SubmittedJob {
-    fn from(answer: &v1::QueueJobResponse) -> Self {
-        Self { id: answer.id.clone(), existing: answer.existing }
-    }
-}
-
-impl From<&v1::CancelJobResponse> for CancelledJob {
-    fn from(answer: &v1::CancelJobResponse) -> Self {
-        Self { id: answer.id.clone(), state: state(answer.state()) }
-    }
-}
-
-impl From<&v1::RetryJobResponse> for RetriedJob {
-    fn from(answer: &v1::RetryJobResponse) -> Self {
-        Self { id: answer.id.clone(), retry_of: answer.retry_of.clone() }
     }
 }
 

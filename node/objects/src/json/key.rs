@@ -9,27 +9,34 @@ use crate::{
     text::{party, time},
 };
 
-/// An API key, without its secret.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct ApiKey {
-    /// The key's id, a UUID.
-    pub id: String,
-    /// Its name.
-    pub name: String,
-    /// What it may do: `read`, `user` or `admin`.
-    pub scope: &'static str,
-    /// `valid`, `expired`, `revoked` or `owner_revoked`.
-    pub state: &'static str,
-    /// The person for whom it acts, as `role/id`.
-    pub owner: Option<String>,
-    /// That user's name.
-    pub owner_name: Option<String>,
-    /// When it was created.
-    pub created_at: Option<String>,
-    /// When it expires.
-    pub expires_at: Option<String>,
-    /// When it was revoked.
-    pub revoked_at: Option<String>,
+view! {
+    /// An API key, without its secret.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct ApiKey from key: &v1::ApiKey {
+        /// The key's id, a UUID.
+        pub id: String,
+        /// Its name.
+        pub name: String,
+        /// What it may do: `read`, `user` or `admin`.
+        pub scope: &'static str = match key.scope() {
+            KeyScope::Unspecified => "unknown",
+            KeyScope::Read => "read",
+            KeyScope::User => "user",
+            KeyScope::Admin => "admin",
+        },
+        /// `valid`, `expired`, `revoked` or `owner_revoked`.
+        pub state: &'static str = state(key),
+        /// The person for whom it acts, as `role/id`.
+        pub owner: Option<String> = key.owner.as_ref().map(party),
+        /// That user's name.
+        pub owner_name: Option<String> = super::name(key.owner.as_ref()),
+        /// When it was created.
+        pub created_at: Option<String> = time(key.created_at_ms),
+        /// When it expires.
+        pub expires_at: Option<String> = time(key.expires_at_ms),
+        /// When it was revoked.
+        pub revoked_at: Option<String> = time(key.revoked_at_ms),
+    }
 }
 
 /// A key that was created just now. It has a secret and therefore no `Debug`.
@@ -45,27 +52,6 @@ pub struct CreatedKey {
     pub scope: &'static str,
     /// When it expires.
     pub expires_at: Option<String>,
-}
-
-impl From<&v1::ApiKey> for ApiKey {
-    fn from(key: &v1::ApiKey) -> Self {
-        Self {
-            id: key.id.clone(),
-            name: key.name.clone(),
-            scope: match key.scope() {
-                KeyScope::Unspecified => "unknown",
-                KeyScope::Read => "read",
-                KeyScope::User => "user",
-                KeyScope::Admin => "admin",
-            },
-            state: state(key),
-            owner: key.owner.as_ref().map(party),
-            owner_name: super::name(key.owner.as_ref()),
-            created_at: time(key.created_at_ms),
-            expires_at: time(key.expires_at_ms),
-            revoked_at: time(key.revoked_at_ms),
-        }
-    }
 }
 
 fn state(key: &v1::ApiKey) -> &'static str {

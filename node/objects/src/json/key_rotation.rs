@@ -6,38 +6,25 @@ use utoipa::ToSchema;
 
 use crate::text::{name, party, time};
 
-/// The newest secrets key, and what it encrypts.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct SecretsKey {
-    /// Grows by 1 with each rotation; 1: the key was never rotated.
-    pub number: u32,
-    /// When the key was added.
-    pub rotated_at: Option<String>,
-    /// Who added it, as `role/id`.
-    pub rotated_by: Option<String>,
-    /// That administrator's name.
-    pub rotated_by_name: Option<String>,
-    /// How many secrets it encrypts.
-    pub secrets: u32,
-    /// How many private keys of CAs it encrypts.
-    pub ca_keys: u32,
-    /// How many secrets and CA keys the leader has yet to encrypt with it.
-    pub pending: u32,
-    /// What cannot be decrypted and keeps its old key, such as `secret db/password`.
-    pub unreadable: Vec<String>,
-}
-
-impl From<&v1::SecretsKeyStatus> for SecretsKey {
-    fn from(status: &v1::SecretsKeyStatus) -> Self {
-        Self {
-            number: status.number,
-            rotated_at: time(status.rotated_at_ms),
-            rotated_by: status.rotated_by.as_ref().map(party),
-            rotated_by_name: name(status.rotated_by.as_ref()),
-            secrets: status.secrets,
-            ca_keys: status.ca_keys,
-            pending: status.pending,
-            unreadable: status.unreadable.clone(),
-        }
+view! {
+    /// The newest secrets key, and what it encrypts.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct SecretsKey from status: &v1::SecretsKeyStatus {
+        /// Grows by 1 with each rotation; 1: the key was never rotated.
+        pub number: u32,
+        /// When the key was added.
+        pub rotated_at: Option<String> = time(status.rotated_at_ms),
+        /// Who added it, as `role/id`.
+        pub rotated_by: Option<String> = status.rotated_by.as_ref().map(party),
+        /// That administrator's name.
+        pub rotated_by_name: Option<String> = name(status.rotated_by.as_ref()),
+        /// How many secrets it encrypts.
+        pub secrets: u32,
+        /// How many private keys of CAs it encrypts.
+        pub ca_keys: u32,
+        /// How many secrets and CA keys the leader has yet to encrypt with it.
+        pub pending: u32,
+        /// What cannot be decrypted and keeps its old key, such as `secret db/password`.
+        pub unreadable: Vec<String>,
     }
 }

@@ -4,29 +4,19 @@ use hodei_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-/// How many jobs of a group run at once.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct Limit {
-    /// A name that jobs name, `queue:NAME` or `user:ID`.
-    pub name: String,
-    /// The most jobs at once; null: any number.
-    pub running: Option<u32>,
-    /// How much a queue or a user gets compared to others; null: it was not set and counts as 1.
-    pub weight: Option<u32>,
-    /// How many such jobs have a worker now.
-    pub now: u32,
-    /// The name of the user whose jobs a limit `user:ID` counts.
-    pub user_name: Option<String>,
-}
-
-impl From<&v1::Limit> for Limit {
-    fn from(limit: &v1::Limit) -> Self {
-        Self {
-            name: limit.name.clone(),
-            running: limit.running,
-            weight: limit.weight,
-            now: limit.now,
-            user_name: super::text(&limit.user_name),
-        }
+view! {
+    /// How many jobs of a group run at once.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct Limit from limit: &v1::Limit {
+        /// A name that jobs name, `queue:NAME` or `user:ID`.
+        pub name: String,
+        /// The most jobs at once; null: any number.
+        pub running: Option<u32>,
+        /// How much a queue or a user gets compared to others; null: it was not set and counts as 1.
+        pub weight: Option<u32>,
+        /// How many such jobs have a worker now.
+        pub now: u32,
+        /// The name of the user whose jobs a limit `user:ID` counts.
+        pub user_name: Option<String> = super::text(&limit.user_name),
     }
 }

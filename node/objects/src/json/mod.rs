@@ -1,4 +1,4 @@
-//! The JSON that users see. A file for each noun has plain structs and their conversion from the messages of the API.
+//! The JSON that users see. A file for each noun has plain structs; `view!` derives their conversion from the messages of the API.
 //!
 //! ```text
 //! v1::Job ── From ──► json::Job ── value ──► { "attempt": 1, "attempts": [ … ], … }
@@ -7,6 +7,30 @@
 //! Programs rely on these objects: a key is never renamed or removed, and a value keeps its type. What is absent is
 //! null, unless a struct says otherwise. Times are RFC 3339 in UTC. The comments of the fields are for the users of the
 //! objects.
+
+/// Declares a struct together with its `From` of a message. A field has the value after its `=`, or else that of the
+/// message's field of the same name.
+macro_rules! view {
+    (
+        $(#[$attribute:meta])*
+        pub struct $name:ident from $message:ident: $source:ty {
+            $($(#[$field_attribute:meta])* pub $field:ident: $kind:ty $(= $value:expr)?,)*
+        }
+    ) => {
+        $(#[$attribute])*
+        pub struct $name {
+            $($(#[$field_attribute])* pub $field: $kind,)*
+        }
+
+        impl From<$source> for $name {
+            fn from($message: $source) -> Self {
+                Self { $($field: view!(@value $message.$field $(, $value)?),)* }
+            }
+        }
+    };
+    (@value $message:ident.$field:ident) => { Clone::clone(&$message.$field) };
+    (@value $message:ident.$field:ident, $value:expr) => { $value };
+}
 
 mod attempt;
 mod audit;

@@ -54,25 +54,27 @@ pub struct ProviderAndWorkers {
     pub made: Vec<MadeWorker>,
 }
 
-/// A worker that the cluster makes.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct MadeWorker {
-    /// The worker's id.
-    pub id: String,
-    /// Its pool.
-    pub pool: String,
-    /// The image that its jobs name; null: the pool's own.
-    pub image: Option<String>,
-    /// `wanted`, `pulling`, `created`, `started`, `enrolled`, `failed`, `released` or `gone`.
-    pub phase: String,
-    /// Why it failed, such as `image_missing`.
-    pub failure: Option<String>,
-    /// The engine's own words: why it has failed, or what it waits for.
-    pub message: Option<String>,
-    /// When the cluster decided to make it.
-    pub wanted_at: Option<String>,
-    /// The engine's own id of the worker.
-    pub engine_id: Option<String>,
+view! {
+    /// A worker that the cluster makes.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct MadeWorker from made: &v1::MadeWorker {
+        /// The worker's id.
+        pub id: String,
+        /// Its pool.
+        pub pool: String,
+        /// The image that its jobs name; null: the pool's own.
+        pub image: Option<String> = text(&made.image),
+        /// `wanted`, `pulling`, `created`, `started`, `enrolled`, `failed`, `released` or `gone`.
+        pub phase: String,
+        /// Why it failed, such as `image_missing`.
+        pub failure: Option<String> = text(&made.failure),
+        /// The engine's own words: why it has failed, or what it waits for.
+        pub message: Option<String> = text(&made.message),
+        /// When the cluster decided to make it.
+        pub wanted_at: Option<String> = time(made.wanted_at_ms),
+        /// The engine's own id of the worker.
+        pub engine_id: Option<String> = text(&made.engine_id),
+    }
 }
 
 /// How a provider made one worker.
@@ -127,21 +129,6 @@ impl From<&v1::Provider> for Provider {
             trouble,
             added_at: time(provider.added_at_ms),
             workers: provider.workers,
-        }
-    }
-}
-
-impl From<&v1::MadeWorker> for MadeWorker {
-    fn from(made: &v1::MadeWorker) -> Self {
-        Self {
-            id: made.id.clone(),
-            pool: made.pool.clone(),
-            image: text(&made.image),
-            phase: made.phase.clone(),
-            failure: text(&made.failure),
-            message: text(&made.message),
-            wanted_at: time(made.wanted_at_ms),
-            engine_id: text(&made.engine_id),
         }
     }
 }

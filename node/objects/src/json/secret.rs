@@ -6,28 +6,30 @@ use utoipa::ToSchema;
 
 use crate::text::{party, time};
 
-/// A secret.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = ClusterSecret)]
-pub struct Secret {
-    /// The secret's name.
-    pub name: String,
-    /// Grows by 1 with each new value.
-    pub version: u64,
-    /// The only users whose jobs get it; null: it is for everybody.
-    pub users: Option<Vec<super::UserRef>>,
-    /// When it got its first value.
-    pub created_at: Option<String>,
-    /// When it got its newest value.
-    pub put_at: Option<String>,
-    /// Who gave it the newest value, as `role/id`.
-    pub put_by: String,
-    /// That user's name.
-    pub put_by_name: Option<String>,
-    /// The secret source that has the value; null if the cluster stores it.
-    pub source: Option<String>,
-    /// What names the value within the source.
-    pub reference: Option<String>,
+view! {
+    /// A secret.
+    #[derive(Debug, Serialize, ToSchema)]
+    #[schema(as = ClusterSecret)]
+    pub struct Secret from secret: &v1::Secret {
+        /// The secret's name.
+        pub name: String,
+        /// Grows by 1 with each new value.
+        pub version: u64,
+        /// The only users whose jobs get it; null: it is for everybody.
+        pub users: Option<Vec<super::UserRef>> = super::UserRef::list(secret.users.as_ref()),
+        /// When it got its first value.
+        pub created_at: Option<String> = time(secret.created_at_ms),
+        /// When it got its newest value.
+        pub put_at: Option<String> = time(secret.put_at_ms),
+        /// Who gave it the newest value, as `role/id`.
+        pub put_by: String = who(secret.put_by.as_ref()),
+        /// That user's name.
+        pub put_by_name: Option<String> = super::name(secret.put_by.as_ref()),
+        /// The secret source that has the value; null if the cluster stores it.
+        pub source: Option<String> = secret.link.as_ref().map(|link| link.source.clone()),
+        /// What names the value within the source.
+        pub reference: Option<String> = secret.link.as_ref().map(|link| link.reference.clone()),
+    }
 }
 
 /// An attempt that was given a secret.
@@ -67,22 +69,6 @@ pub struct RemovedSecret {
     pub name: String,
     /// Always true.
     pub removed: bool,
-}
-
-impl From<&v1::Secret> for Secret {
-    fn from(secret: &v1::Secret) -> Self {
-        Self {
-            name: secret.name.clone(),
-            version: secret.version,
-            users: super::UserRef::list(secret.users.as_ref()),
-            created_at: time(secret.created_at_ms),
-            put_at: time(secret.put_at_ms),
-            source: secret.link.as_ref().map(|link| link.source.clone()),
-            reference: secret.link.as_ref().map(|link| link.reference.clone()),
-            put_by: who(secret.put_by.as_ref()),
-            put_by_name: super::name(secret.put_by.as_ref()),
-        }
-    }
 }
 
 impl From<&v1::SecretUse> for SecretUse {

@@ -13,77 +13,79 @@ use crate::{
     text::{number, text, time},
 };
 
-/// What a job runs and needs. This is also a job file.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct Spec {
-    /// The job's name.
-    pub name: Option<String>,
-    /// What the job runs.
-    pub command: Option<Command>,
-    /// Variables that are added to the job's clean environment.
-    pub env: BTreeMap<String, String>,
-    /// What the job needs on its worker, beside a slot.
-    pub resources: Resources,
-    /// The job is ended if it runs longer than this, such as `1h30m`; null: it may run for any time.
-    pub timeout: Option<String>,
-    /// Jobs with a higher priority start first.
-    pub priority: i32,
-    /// Labels by which to select jobs.
-    pub labels: BTreeMap<String, String>,
-    /// How long the worker may be unreachable before the attempt counts as lost, such as `2m`.
-    pub lost_after: Option<String>,
-    /// How often the job is tried again, and after what wait.
-    pub retry: Retry,
-    /// The time between SIGTERM and SIGKILL, such as `10s`.
-    pub grace_period: Option<String>,
-    /// What happens if the job prints faster than its output can be sent: `block` (the job waits) or `drop` (lines are
-    /// dropped and counted).
-    pub output_policy: &'static str,
-    /// Conditions that the worker must meet.
-    pub constraints: Vec<Constraint>,
-    /// Conditions that the worker should meet, with weights.
-    pub preferences: Vec<Preference>,
-    /// Jobs that have to end before this one starts.
-    pub depends_on: Vec<String>,
-    /// How they have to end: `success`, `failure` or `always`; null: `success`.
-    #[serde(rename = "if")]
-    pub run_if: Option<String>,
-    /// Runs many tasks with this spec.
-    pub array: Option<Array>,
-    /// A container image.
-    pub image: Option<String>,
-    /// Secrets that the job is given.
-    pub secrets: Vec<SecretRef>,
-    /// The user of the worker's machine as whom the job runs; null: the agent decides.
-    pub user: Option<String>,
-    /// The directory in which the job runs; null: a private directory.
-    pub working_directory: Option<String>,
-    /// Whether the job may be ended to make room for a job of higher priority.
-    pub preemptible: bool,
-    /// The queue that the job is in; null: `default`.
-    pub queue: Option<String>,
-    /// The limits that count the job.
-    pub limits: Vec<String>,
-    /// The job does not start before this time.
-    pub start_at: Option<String>,
-    /// The job ends if it has not started so long after it could, such as `10m`; null: it waits for any time.
-    pub start_within: Option<String>,
-    /// If the command fails, the job is kept for this long, such as `30m`. Absent if it is not kept.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(nullable = false)]
-    pub keep_on_failure: Option<String>,
-    /// The digests of the uploads that are unpacked into the job's working directory.
-    pub bundles: Vec<String>,
-    /// Outputs of earlier jobs that the job gets.
-    pub inputs: Vec<Input>,
-    /// Files that are kept when the job ends.
-    pub outputs: Vec<Output>,
-    /// Fields that were submitted and are missing here: `array.entries` in lists and above 256 KiB, `depends_on` of jobs from
-    /// before feature level 4, and `task` for the number and entry of a task.
-    /// Such a spec would mean another job, so submitting it is refused. Absent if the spec is complete.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[schema(required = false)]
-    pub omitted: Vec<String>,
+view! {
+    /// What a job runs and needs. This is also a job file.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct Spec from spec: &v1::JobSpec {
+        /// The job's name.
+        pub name: Option<String> = text(&spec.name),
+        /// What the job runs.
+        pub command: Option<Command> = spec.command.as_ref().and_then(|it| it.kind.as_ref()).map(Command::from),
+        /// Variables that are added to the job's clean environment.
+        pub env: BTreeMap<String, String>,
+        /// What the job needs on its worker, beside a slot.
+        pub resources: Resources = Resources::from(&spec.resources.clone().unwrap_or_default()),
+        /// The job is ended if it runs longer than this, such as `1h30m`; null: it may run for any time.
+        pub timeout: Option<String> = duration(spec.timeout_ms),
+        /// Jobs with a higher priority start first.
+        pub priority: i32,
+        /// Labels by which to select jobs.
+        pub labels: BTreeMap<String, String>,
+        /// How long the worker may be unreachable before the attempt counts as lost, such as `2m`.
+        pub lost_after: Option<String> = duration(spec.lost_after_ms),
+        /// How often the job is tried again, and after what wait.
+        pub retry: Retry = Retry::from(&spec.retry.clone().unwrap_or_default()),
+        /// The time between SIGTERM and SIGKILL, such as `10s`.
+        pub grace_period: Option<String> = duration(spec.grace_period_ms),
+        /// What happens if the job prints faster than its output can be sent: `block` (the job waits) or `drop` (lines are
+        /// dropped and counted).
+        pub output_policy: &'static str = if spec.output_policy() == v1::OutputPolicy::Drop { "drop" } else { "block" },
+        /// Conditions that the worker must meet.
+        pub constraints: Vec<Constraint> = spec.constraints.iter().map(Constraint::from).collect(),
+        /// Conditions that the worker should meet, with weights.
+        pub preferences: Vec<Preference> = spec.preferences.iter().map(Preference::from).collect(),
+        /// Jobs that have to end before this one starts.
+        pub depends_on: Vec<String>,
+        /// How they have to end: `success`, `failure` or `always`; null: `success`.
+        #[serde(rename = "if")]
+        pub run_if: Option<String> = text(&spec.run_if),
+        /// Runs many tasks with this spec.
+        pub array: Option<Array> = spec.array.as_ref().map(Array::from),
+        /// A container image.
+        pub image: Option<String> = text(&spec.image),
+        /// Secrets that the job is given.
+        pub secrets: Vec<SecretRef> = spec.secrets.iter().map(SecretRef::from).collect(),
+        /// The user of the worker's machine as whom the job runs; null: the agent decides.
+        pub user: Option<String> = text(&spec.user),
+        /// The directory in which the job runs; null: a private directory.
+        pub working_directory: Option<String> = text(&spec.working_directory),
+        /// Whether the job may be ended to make room for a job of higher priority.
+        pub preemptible: bool,
+        /// The queue that the job is in; null: `default`.
+        pub queue: Option<String> = text(&spec.queue),
+        /// The limits that count the job.
+        pub limits: Vec<String>,
+        /// The job does not start before this time.
+        pub start_at: Option<String> = time(spec.start_at_ms),
+        /// The job ends if it has not started so long after it could, such as `10m`; null: it waits for any time.
+        pub start_within: Option<String> = spec.start_within_ms.map(|ms| DurationText(ms).to_string()),
+        /// If the command fails, the job is kept for this long, such as `30m`. Absent if it is not kept.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schema(nullable = false)]
+        pub keep_on_failure: Option<String> = spec.attended.as_ref().and_then(|it| duration(it.keep_on_failure_ms)),
+        /// The digests of the uploads that are unpacked into the job's working directory.
+        pub bundles: Vec<String> = spec.files.iter().flat_map(|files| &files.bundles).cloned().collect(),
+        /// Outputs of earlier jobs that the job gets.
+        pub inputs: Vec<Input> = spec.files.iter().flat_map(|files| &files.inputs).map(Input::from).collect(),
+        /// Files that are kept when the job ends.
+        pub outputs: Vec<Output> = spec.files.iter().flat_map(|files| &files.outputs).map(Output::from).collect(),
+        /// Fields that were submitted and are missing here: `array.entries` in lists and above 256 KiB, `depends_on` of jobs from
+        /// before feature level 4, and `task` for the number and entry of a task.
+        /// Such a spec would mean another job, so submitting it is refused. Absent if the spec is complete.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        #[schema(required = false)]
+        pub omitted: Vec<String> = Vec::new(),
+    }
 }
 
 /// What a job runs: an object with one key, `shell` or `script`.
@@ -114,41 +116,45 @@ pub struct Script {
     pub content: String,
 }
 
-/// What one attempt needs.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct Resources {
-    /// The number of cores, in steps of 0.001.
-    #[schema(value_type = Option<f64>)]
-    pub cpu_cores: Option<Number>,
-    /// Memory in MiB.
-    pub memory_mb: Option<u64>,
-    /// Disk space in MiB.
-    pub storage_mb: Option<u64>,
-    /// The number of GPUs.
-    pub gpu: u32,
-    /// The worker's architecture, for example `x86_64`.
-    pub architecture: Option<String>,
+view! {
+    /// What one attempt needs.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct Resources from resources: &v1::Resources {
+        /// The number of cores, in steps of 0.001.
+        #[schema(value_type = Option<f64>)]
+        pub cpu_cores: Option<Number> = cores(resources.cpu_millis),
+        /// Memory in MiB.
+        pub memory_mb: Option<u64> = number(resources.memory_mb),
+        /// Disk space in MiB.
+        pub storage_mb: Option<u64> = number(resources.storage_mb),
+        /// The number of GPUs.
+        pub gpu: u32,
+        /// The worker's architecture, for example `x86_64`.
+        pub architecture: Option<String> = text(&resources.architecture),
+    }
 }
 
-/// How often a job is tried again, and after what wait. If a value is null, the default holds.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct Retry {
-    /// How often to try again after the infrastructure has lost an attempt.
-    pub infrastructure: Option<u32>,
-    /// How often to try again after the job itself has failed.
-    pub failure: Option<u32>,
-    /// The exit codes that count for `failure`; empty: all but 0.
-    pub exit_codes: Vec<i32>,
-    /// How often to try again after a time-out.
-    pub timeout: Option<u32>,
-    /// How often a preemptible job may make room for others.
-    pub preemption: Option<u32>,
-    /// The wait before the second attempt, such as `1s`.
-    pub backoff_initial: Option<String>,
-    /// The longest wait between two attempts, such as `1m`.
-    pub backoff_max: Option<String>,
-    /// The most attempts, whatever the reasons.
-    pub max_attempts: Option<u32>,
+view! {
+    /// How often a job is tried again, and after what wait. If a value is null, the default holds.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct Retry from retry: &v1::Retry {
+        /// How often to try again after the infrastructure has lost an attempt.
+        pub infrastructure: Option<u32>,
+        /// How often to try again after the job itself has failed.
+        pub failure: Option<u32>,
+        /// The exit codes that count for `failure`; empty: all but 0.
+        pub exit_codes: Vec<i32>,
+        /// How often to try again after a time-out.
+        pub timeout: Option<u32>,
+        /// How often a preemptible job may make room for others.
+        pub preemption: Option<u32>,
+        /// The wait before the second attempt, such as `1s`.
+        pub backoff_initial: Option<String> = duration(retry.backoff_initial_ms),
+        /// The longest wait between two attempts, such as `1m`.
+        pub backoff_max: Option<String> = duration(retry.backoff_max_ms),
+        /// The most attempts, whatever the reasons.
+        pub max_attempts: Option<u32> = (retry.max_attempts > 0).then_some(retry.max_attempts),
+    }
 }
 
 /// A condition on workers: `attribute operator value`.
@@ -162,14 +168,16 @@ pub struct Constraint {
     pub value: String,
 }
 
-/// A condition that a worker should meet.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct Preference {
-    /// The condition.
-    #[serde(flatten)]
-    pub constraint: Option<Constraint>,
-    /// How much it counts among the job's preferences: -100 to 100, not 0.
-    pub weight: i32,
+view! {
+    /// A condition that a worker should meet.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct Preference from preference: &v1::Preference {
+        /// The condition.
+        #[serde(flatten)]
+        pub constraint: Option<Constraint> = preference.constraint.as_ref().map(Constraint::from),
+        /// How much it counts among the job's preferences: -100 to 100, not 0.
+        pub weight: i32,
+    }
 }
 
 /// Many tasks with the same spec.
@@ -189,50 +197,14 @@ pub struct Array {
     pub entries: Vec<String>,
 }
 
-/// A secret that a job is given.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct SecretRef {
-    /// The secret's name.
-    pub name: String,
-    /// The variable that has the value; null: the value comes as JSON on standard input.
-    pub env: Option<String>,
-}
-
-impl From<&v1::JobSpec> for Spec {
-    fn from(spec: &v1::JobSpec) -> Self {
-        let files = spec.files.as_ref();
-        Self {
-            name: text(&spec.name),
-            command: spec.command.as_ref().and_then(|command| command.kind.as_ref()).map(Command::from),
-            env: spec.env.clone(),
-            resources: Resources::from(&spec.resources.clone().unwrap_or_default()),
-            timeout: duration(spec.timeout_ms),
-            priority: spec.priority,
-            labels: spec.labels.clone(),
-            lost_after: duration(spec.lost_after_ms),
-            retry: Retry::from(&spec.retry.clone().unwrap_or_default()),
-            grace_period: duration(spec.grace_period_ms),
-            output_policy: if spec.output_policy() == v1::OutputPolicy::Drop { "drop" } else { "block" },
-            constraints: spec.constraints.iter().map(Constraint::from).collect(),
-            preferences: spec.preferences.iter().map(Preference::from).collect(),
-            depends_on: spec.depends_on.clone(),
-            run_if: text(&spec.run_if),
-            array: spec.array.as_ref().map(Array::from),
-            image: text(&spec.image),
-            secrets: spec.secrets.iter().map(SecretRef::from).collect(),
-            user: text(&spec.user),
-            working_directory: text(&spec.working_directory),
-            preemptible: spec.preemptible,
-            queue: text(&spec.queue),
-            limits: spec.limits.clone(),
-            start_at: time(spec.start_at_ms),
-            start_within: spec.start_within_ms.map(|ms| DurationText(ms).to_string()),
-            keep_on_failure: spec.attended.as_ref().and_then(|it| duration(it.keep_on_failure_ms)),
-            bundles: files.map(|files| files.bundles.clone()).unwrap_or_default(),
-            inputs: files.iter().flat_map(|files| &files.inputs).map(Input::from).collect(),
-            outputs: files.iter().flat_map(|files| &files.outputs).map(Output::from).collect(),
-            omitted: Vec::new(),
-        }
+view! {
+    /// A secret that a job is given.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct SecretRef from secret: &v1::SecretRef {
+        /// The secret's name.
+        pub name: String,
+        /// The variable that has the value; null: the value comes as JSON on standard input.
+        pub env: Option<String> = text(&secret.env),
     }
 }
 
@@ -247,43 +219,10 @@ impl From<&command::Kind> for Command {
     }
 }
 
-impl From<&v1::Resources> for Resources {
-    fn from(resources: &v1::Resources) -> Self {
-        Self {
-            cpu_cores: cores(resources.cpu_millis),
-            memory_mb: number(resources.memory_mb),
-            storage_mb: number(resources.storage_mb),
-            gpu: resources.gpu,
-            architecture: text(&resources.architecture),
-        }
-    }
-}
-
-impl From<&v1::Retry> for Retry {
-    fn from(retry: &v1::Retry) -> Self {
-        Self {
-            infrastructure: retry.infrastructure,
-            failure: retry.failure,
-            exit_codes: retry.exit_codes.clone(),
-            timeout: retry.timeout,
-            preemption: retry.preemption,
-            backoff_initial: duration(retry.backoff_initial_ms),
-            backoff_max: duration(retry.backoff_max_ms),
-            max_attempts: (retry.max_attempts > 0).then_some(retry.max_attempts),
-        }
-    }
-}
-
 impl From<&v1::Constraint> for Constraint {
     fn from(constraint: &v1::Constraint) -> Self {
         let v1::Constraint { attribute, operator, value } = constraint.clone();
         Self { attribute, operator, value }
-    }
-}
-
-impl From<&v1::Preference> for Preference {
-    fn from(preference: &v1::Preference) -> Self {
-        Self { constraint: preference.constraint.as_ref().map(Constraint::from), weight: preference.weight }
     }
 }
 
@@ -297,12 +236,6 @@ impl From<&v1::Array> for Array {
             max_fails: array.max_fails,
             entries: array.entries.clone(),
         }
-    }
-}
-
-impl From<&v1::SecretRef> for SecretRef {
-    fn from(secret: &v1::SecretRef) -> Self {
-        Self { name: secret.name.clone(), env: text(&secret.env) }
     }
 }
 

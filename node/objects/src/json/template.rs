@@ -21,35 +21,39 @@ pub struct Template {
     pub at: Option<String>,
 }
 
-/// A version of a template with its file.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct TemplateFile {
-    /// The version.
-    #[serde(flatten)]
-    pub template: Template,
-    /// The text of the pipeline file.
-    pub file: String,
-    /// What can be chosen for a run.
-    pub params: Vec<Param>,
-    /// All versions that are kept, newest first.
-    pub versions: Vec<Template>,
+view! {
+    /// A version of a template with its file.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct TemplateFile from answer: &v1::GetTemplateResponse {
+        /// The version.
+        #[serde(flatten)]
+        pub template: Template = Template::from(&answer.template.clone().unwrap_or_default()),
+        /// The text of the pipeline file.
+        pub file: String,
+        /// What can be chosen for a run.
+        pub params: Vec<Param> = answer.params.iter().map(Param::from).collect(),
+        /// All versions that are kept, newest first.
+        pub versions: Vec<Template> = answer.versions.iter().map(Template::from).collect(),
+    }
 }
 
-/// What can be chosen for a run of a pipeline file.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = TemplateParam)]
-pub struct Param {
-    /// Its name.
-    pub name: String,
-    /// `string`, `int`, `bool`, `duration` or `size`.
-    #[serde(rename = "type")]
-    pub kind: String,
-    /// What it is for.
-    pub description: Option<String>,
-    /// The value if none is given; null: each run has to give one.
-    pub default: Option<String>,
-    /// The values that are allowed; empty: any of the type.
-    pub one_of: Vec<String>,
+view! {
+    /// What can be chosen for a run of a pipeline file.
+    #[derive(Debug, Serialize, ToSchema)]
+    #[schema(as = TemplateParam)]
+    pub struct Param from param: &v1::TemplateParam {
+        /// Its name.
+        pub name: String,
+        /// `string`, `int`, `bool`, `duration` or `size`.
+        #[serde(rename = "type")]
+        pub kind: String = param.r#type.clone(),
+        /// What it is for.
+        pub description: Option<String> = text(&param.description),
+        /// The value if none is given; null: each run has to give one.
+        pub default: Option<String>,
+        /// The values that are allowed; empty: any of the type.
+        pub one_of: Vec<String>,
+    }
 }
 
 /// A version of a template that was put.
@@ -87,29 +91,6 @@ impl From<&v1::Template> for Template {
             by: by.as_ref().map(party),
             by_name: super::name(by.as_ref()),
             at: time(*at_ms),
-        }
-    }
-}
-
-impl From<&v1::GetTemplateResponse> for TemplateFile {
-    fn from(answer: &v1::GetTemplateResponse) -> Self {
-        Self {
-            template: Template::from(&answer.template.clone().unwrap_or_default()),
-            file: answer.file.clone(),
-            params: answer.params.iter().map(Param::from).collect(),
-            versions: answer.versions.iter().map(Template::from).collect(),
-        }
-    }
-}
-
-impl From<&v1::TemplateParam> for Param {
-    fn from(param: &v1::TemplateParam) -> Self {
-        Self {
-            name: param.name.clone(),
-            kind: param.r#type.clone(),
-            description: text(&param.description),
-            default: param.default.clone(),
-            one_of: param.one_of.clone(),
         }
     }
 }

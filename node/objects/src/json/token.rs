@@ -8,38 +8,42 @@ use crate::{
     text::{role, text, time},
 };
 
-/// A token, without its secret.
-#[derive(Debug, Serialize)]
-pub struct Token {
-    /// The token's id, a UUID.
-    pub id: String,
-    /// The role that it grants: `node`, `agent`, `user` or `admin`.
-    pub role: &'static str,
-    /// `valid`, `used` (it can let in nobody else), `expired` or `revoked`.
-    pub state: &'static str,
-    /// How many more it may let in.
-    pub uses_left: u32,
-    /// Whether it was revoked.
-    pub revoked: bool,
-    /// When it was made.
-    pub created_at: Option<String>,
-    /// When it expires.
-    pub expires_at: Option<String>,
-    /// Whom it has let in.
-    pub issued: Vec<Party>,
-    /// The name of the user that it is for.
-    pub name: Option<String>,
+view! {
+    /// A token, without its secret.
+    #[derive(Debug, Serialize)]
+    pub struct Token from token: &v1::Token {
+        /// The token's id, a UUID.
+        pub id: String,
+        /// The role that it grants: `node`, `agent`, `user` or `admin`.
+        pub role: &'static str = role(token.role()),
+        /// `valid`, `used` (it can let in nobody else), `expired` or `revoked`.
+        pub state: &'static str = state(token),
+        /// How many more it may let in.
+        pub uses_left: u32,
+        /// Whether it was revoked.
+        pub revoked: bool,
+        /// When it was made.
+        pub created_at: Option<String> = time(token.created_at_ms),
+        /// When it expires.
+        pub expires_at: Option<String> = time(token.expires_at_ms),
+        /// Whom it has let in.
+        pub issued: Vec<Party> = token.issued.iter().map(Party::from).collect(),
+        /// The name of the user that it is for.
+        pub name: Option<String> = text(&token.name),
+    }
 }
 
-/// A node, an agent or a person.
-#[derive(Debug, Serialize)]
-pub struct Party {
-    /// `node`, `agent`, `user` or `admin`.
-    pub role: &'static str,
-    /// A node's number; otherwise a UUID.
-    pub id: String,
-    /// The name of a user or an administrator.
-    pub name: Option<String>,
+view! {
+    /// A node, an agent or a person.
+    #[derive(Debug, Serialize)]
+    pub struct Party from who: &v1::Identity {
+        /// `node`, `agent`, `user` or `admin`.
+        pub role: &'static str = role(who.role()),
+        /// A node's number; otherwise a UUID.
+        pub id: String,
+        /// The name of a user or an administrator.
+        pub name: Option<String> = text(&who.name),
+    }
 }
 
 /// A token that was made just now. It has a secret and therefore no `Debug`.
@@ -57,28 +61,6 @@ pub struct CreatedToken {
     pub name: Option<String>,
     /// When it expires.
     pub expires_at: Option<String>,
-}
-
-impl From<&v1::Token> for Token {
-    fn from(token: &v1::Token) -> Self {
-        Self {
-            id: token.id.clone(),
-            role: role(token.role()),
-            state: state(token),
-            uses_left: token.uses_left,
-            revoked: token.revoked,
-            created_at: time(token.created_at_ms),
-            expires_at: time(token.expires_at_ms),
-            issued: token.issued.iter().map(Party::from).collect(),
-            name: text(&token.name),
-        }
-    }
-}
-
-impl From<&v1::Identity> for Party {
-    fn from(who: &v1::Identity) -> Self {
-        Self { role: role(who.role()), id: who.id.clone(), name: text(&who.name) }
-    }
 }
 
 fn state(token: &v1::Token) -> &'static str {

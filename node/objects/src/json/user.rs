@@ -37,13 +37,15 @@ impl From<&v1::User> for User {
     }
 }
 
-/// A user or an administrator, in short.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct UserRef {
-    /// The user's id, a UUID.
-    pub id: String,
-    /// The present name.
-    pub name: Option<String>,
+view! {
+    /// A user or an administrator, in short.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct UserRef from who: &v1::Identity {
+        /// The user's id, a UUID.
+        pub id: String,
+        /// The present name.
+        pub name: Option<String> = name(Some(who)),
+    }
 }
 
 /// Whose jobs get a secret.
@@ -64,12 +66,6 @@ pub struct Rights {
     pub rights: String,
     /// What the change means for schedules.
     pub warnings: Vec<String>,
-}
-
-impl From<&v1::Identity> for UserRef {
-    fn from(who: &v1::Identity) -> Self {
-        Self { id: who.id.clone(), name: name(Some(who)) }
-    }
 }
 
 impl UserRef {

@@ -8,58 +8,62 @@ use utoipa::ToSchema;
 
 use crate::text::{party, text, time};
 
-/// A worker.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = WorkerDetails)]
-pub struct Worker {
-    /// The worker's id, a UUID.
-    pub id: String,
-    /// `Creating`, `Connecting`, `Ready`, `Busy`, `Disconnected`, `Draining`, `Terminating` or `Terminated`.
-    pub state: String,
-    /// What it has for jobs.
-    pub capacity: Option<Capacity>,
-    /// What of that no job holds.
-    pub free: Option<Capacity>,
-    /// The number of attempts that it has and that have not ended.
-    pub running: u32,
-    /// Its labels, which constraints can name.
-    pub labels: BTreeMap<String, String>,
-    /// The node that its agent is connected to.
-    pub gateway: Option<u64>,
-    /// The provider that made its machine.
-    pub provider: Option<String>,
-    /// The version of its agent.
-    pub version: Option<String>,
-    /// The name of its machine.
-    pub hostname: Option<String>,
-    /// The machine's architecture, for example `x86_64`.
-    pub architecture: Option<String>,
-    /// The version of the machine's kernel.
-    pub kernel: Option<String>,
-    /// Its agent process; each start of the agent has a new one.
-    pub session_id: Option<String>,
-    /// When its agent first came.
-    pub registered_at: Option<String>,
-    /// When it was removed for good.
-    pub removed_at: Option<String>,
-    /// How its newest attempts ended, in thousandths: 1000 if all succeeded or there were none.
-    pub recent: u32,
-    /// Why it gets no jobs, if it is drained.
-    pub drain: Option<Drain>,
-    /// Until when it gets no jobs, if it is set aside.
-    pub set_aside: Option<SetAside>,
-    /// When it hands back its jobs, if its agent has `--ends-in`. It takes only jobs whose timeout passes before that.
-    pub ends_at: Option<String>,
+view! {
+    /// A worker.
+    #[derive(Debug, Serialize, ToSchema)]
+    #[schema(as = WorkerDetails)]
+    pub struct Worker from worker: &v1::Worker {
+        /// The worker's id, a UUID.
+        pub id: String,
+        /// `Creating`, `Connecting`, `Ready`, `Busy`, `Disconnected`, `Draining`, `Terminating` or `Terminated`.
+        pub state: String,
+        /// What it has for jobs.
+        pub capacity: Option<Capacity> = worker.capacity.as_ref().map(Capacity::from),
+        /// What of that no job holds.
+        pub free: Option<Capacity> = worker.free.as_ref().map(Capacity::from),
+        /// The number of attempts that it has and that have not ended.
+        pub running: u32,
+        /// Its labels, which constraints can name.
+        pub labels: BTreeMap<String, String>,
+        /// The node that its agent is connected to.
+        pub gateway: Option<u64>,
+        /// The provider that made its machine.
+        pub provider: Option<String> = text(&worker.provider),
+        /// The version of its agent.
+        pub version: Option<String> = text(&worker.version),
+        /// The name of its machine.
+        pub hostname: Option<String> = text(&worker.hostname),
+        /// The machine's architecture, for example `x86_64`.
+        pub architecture: Option<String> = text(&worker.architecture),
+        /// The version of the machine's kernel.
+        pub kernel: Option<String> = text(&worker.kernel),
+        /// Its agent process; each start of the agent has a new one.
+        pub session_id: Option<String> = text(&worker.session_id),
+        /// When its agent first came.
+        pub registered_at: Option<String> = time(worker.registered_at_ms),
+        /// When it was removed for good.
+        pub removed_at: Option<String> = time(worker.removed_at_ms),
+        /// How its newest attempts ended, in thousandths: 1000 if all succeeded or there were none.
+        pub recent: u32,
+        /// Why it gets no jobs, if it is drained.
+        pub drain: Option<Drain> = worker.drain.as_ref().map(Drain::from),
+        /// Until when it gets no jobs, if it is set aside.
+        pub set_aside: Option<SetAside> = worker.set_aside.as_ref().map(SetAside::from),
+        /// When it hands back its jobs, if its agent has `--ends-in`. It takes only jobs whose timeout passes before that.
+        pub ends_at: Option<String> = time(worker.ends_at_ms),
+    }
 }
 
-/// A worker and what it runs.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct WorkerAndAttempts {
-    /// The worker.
-    #[serde(flatten)]
-    pub worker: Worker,
-    /// Its attempts that have not ended.
-    pub attempts: Vec<WorkerAttempt>,
+view! {
+    /// A worker and what it runs.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct WorkerAndAttempts from worker: &v1::Worker {
+        /// The worker.
+        #[serde(flatten)]
+        pub worker: Worker = worker.into(),
+        /// Its attempts that have not ended.
+        pub attempts: Vec<WorkerAttempt> = worker.attempts.iter().map(WorkerAttempt::from).collect(),
+    }
 }
 
 /// What a worker has for jobs.
@@ -77,33 +81,37 @@ pub struct Capacity {
     pub gpu: u32,
 }
 
-/// A drained worker gets no more jobs until it is undrained.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = DrainDetails)]
-pub struct Drain {
-    /// Who drained it, as `role/id`.
-    pub by: String,
-    /// That user's name.
-    pub by_name: Option<String>,
-    /// When it was drained.
-    pub at: Option<String>,
-    /// Jobs that still run then are stopped and put back in the queue; null: they may run to their end.
-    pub deadline: Option<String>,
-    /// Whether its jobs are stopped now and put back in the queue.
-    pub requeue: bool,
+view! {
+    /// A drained worker gets no more jobs until it is undrained.
+    #[derive(Debug, Serialize, ToSchema)]
+    #[schema(as = DrainDetails)]
+    pub struct Drain from drain: &v1::WorkerDrain {
+        /// Who drained it, as `role/id`.
+        pub by: String = drain.by.as_ref().map(party).unwrap_or_default(),
+        /// That user's name.
+        pub by_name: Option<String> = super::name(drain.by.as_ref()),
+        /// When it was drained.
+        pub at: Option<String> = time(drain.at_ms),
+        /// Jobs that still run then are stopped and put back in the queue; null: they may run to their end.
+        pub deadline: Option<String> = time(drain.deadline_ms),
+        /// Whether its jobs are stopped now and put back in the queue.
+        pub requeue: bool,
+    }
 }
 
-/// A worker that loses sessions or attempts gets no jobs for a while.
-#[derive(Debug, Serialize, ToSchema)]
-pub struct SetAside {
-    /// When it was set aside.
-    pub since: Option<String>,
-    /// When it gets jobs again.
-    pub until: Option<String>,
-    /// The number of lost agent processes that led to it.
-    pub lost_sessions: u32,
-    /// The number of lost attempts that led to it.
-    pub lost_attempts: u32,
+view! {
+    /// A worker that loses sessions or attempts gets no jobs for a while.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct SetAside from aside: &v1::WorkerSetAside {
+        /// When it was set aside.
+        pub since: Option<String> = time(aside.since_ms),
+        /// When it gets jobs again.
+        pub until: Option<String> = time(aside.until_ms),
+        /// The number of lost agent processes that led to it.
+        pub lost_sessions: u32 = aside.sessions,
+        /// The number of lost attempts that led to it.
+        pub lost_attempts: u32 = aside.attempts,
+    }
 }
 
 /// An attempt that a worker has.
@@ -142,65 +150,10 @@ pub fn attempt_state(attempt: &v1::WorkerAttempt) -> &'static str {
     if attempt.state() == JobState::Running { "Running" } else { "Scheduled" }
 }
 
-impl From<&v1::Worker> for Worker {
-    fn from(worker: &v1::Worker) -> Self {
-        Self {
-            id: worker.id.clone(),
-            state: worker.state.clone(),
-            capacity: worker.capacity.as_ref().map(Capacity::from),
-            free: worker.free.as_ref().map(Capacity::from),
-            running: worker.running,
-            labels: worker.labels.clone(),
-            gateway: worker.gateway,
-            provider: text(&worker.provider),
-            version: text(&worker.version),
-            hostname: text(&worker.hostname),
-            architecture: text(&worker.architecture),
-            kernel: text(&worker.kernel),
-            session_id: text(&worker.session_id),
-            registered_at: time(worker.registered_at_ms),
-            removed_at: time(worker.removed_at_ms),
-            recent: worker.recent,
-            drain: worker.drain.as_ref().map(Drain::from),
-            set_aside: worker.set_aside.as_ref().map(SetAside::from),
-            ends_at: time(worker.ends_at_ms),
-        }
-    }
-}
-
-impl From<&v1::Worker> for WorkerAndAttempts {
-    fn from(worker: &v1::Worker) -> Self {
-        Self { worker: worker.into(), attempts: worker.attempts.iter().map(WorkerAttempt::from).collect() }
-    }
-}
-
 impl From<&v1::Capacity> for Capacity {
     fn from(capacity: &v1::Capacity) -> Self {
         let v1::Capacity { slots, cpu_millis, memory_mb, storage_mb, gpu } = *capacity;
         Self { slots, cpu_millis, memory_mb, storage_mb, gpu }
-    }
-}
-
-impl From<&v1::WorkerDrain> for Drain {
-    fn from(drain: &v1::WorkerDrain) -> Self {
-        Self {
-            by: drain.by.as_ref().map(party).unwrap_or_default(),
-            by_name: super::name(drain.by.as_ref()),
-            at: time(drain.at_ms),
-            deadline: time(drain.deadline_ms),
-            requeue: drain.requeue,
-        }
-    }
-}
-
-impl From<&v1::WorkerSetAside> for SetAside {
-    fn from(aside: &v1::WorkerSetAside) -> Self {
-        Self {
-            since: time(aside.since_ms),
-            until: time(aside.until_ms),
-            lost_sessions: aside.sessions,
-            lost_attempts: aside.attempts,
-        }
     }
 }
 
