@@ -29,10 +29,11 @@ mod status;
 mod transfer;
 mod upcoming;
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use hodei_common::retry::Backoff;
 use hodei_state::{
     State,
     command::{Command, Envelope},
@@ -71,6 +72,8 @@ use crate::{
     os::blocking,
     types::Position,
 };
+
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(200));
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reply {
@@ -154,7 +157,7 @@ impl Handle {
         let mut leadership = self.inner.leadership.subscribe();
         let mut unknown = None;
         let mut not_done = NotDone::NoLeader;
-        let mut pause = propose::MIN_RETRY_DELAY;
+        let mut backoff = RETRY_BACKOFF;
         loop {
             let part = *leadership.borrow_and_update();
             match self.attempt(part, &command, deadline).await {
@@ -175,10 +178,7 @@ impl Handle {
             if Instant::now() >= deadline {
                 return Err(unknown.map_or(not_done.into(), ProposeError::Unknown));
             }
-            let until = deadline.min(Instant::now() + pause);
-            if tokio::time::timeout_at(until, leadership.changed()).await.is_err() {
-                pause = (pause * 2).min(propose::MAX_RETRY_DELAY);
-            }
+            pause(&mut backoff, &mut leadership, deadline).await;
         }
     }
 
@@ -259,7 +259,7 @@ impl Handle {
     pub fn read(&self, deadline: Instant) -> BoxFuture<'_, Result<View, ReadError>> {
         Box::pin(async move {
             let mut leadership = self.inner.leadership.subscribe();
-            let mut pause = propose::MIN_RETRY_DELAY;
+            let mut backoff = RETRY_BACKOFF;
             let position = loop {
                 leadership.borrow_and_update();
                 let why = match self.inner.reads.confirm(deadline).await {
@@ -272,10 +272,7 @@ impl Handle {
                 if Instant::now() >= deadline {
                     return Err(ReadError::NoQuorum(why));
                 }
-                let until = deadline.min(Instant::now() + pause);
-                if tokio::time::timeout_at(until, leadership.changed()).await.is_err() {
-                    pause = (pause * 2).min(propose::MAX_RETRY_DELAY);
-                }
+                pause(&mut backoff, &mut leadership, deadline).await;
             };
             self.wait_applied(position.index, deadline).await?;
             Ok(self.view())
@@ -380,7 +377,7 @@ impl Handle {
 
     /// Waits until this node has applied everything that it may have acknowledged before its restart. Returns false if
     /// that takes longer than `time_limit`; `None` waits without a limit.
-    pub fn recovered(&self, time_limit: Option<std::time::Duration>) -> BoxFuture<'_, bool> {
+    pub fn recovered(&self, time_limit: Option<Duration>) -> BoxFuture<'_, bool> {
         Box::pin(async move { self.inner.raft.wait_for_recovery(time_limit).await.is_ok() })
     }
 
@@ -450,5 +447,12 @@ impl Handle {
 
     pub(crate) fn is_stopping(&self) -> bool {
         *self.inner.stopping.borrow()
+    }
+}
+
+/// Waits between two attempts, unless the leadership changes earlier.
+async fn pause(backoff: &mut Backoff, leadership: &mut watch::Receiver<Leadership>, deadline: Instant) {
+    if tokio::time::timeout_at(deadline.min(Instant::now() + backoff.peek()), leadership.changed()).await.is_err() {
+        backoff.next_delay();
     }
 }

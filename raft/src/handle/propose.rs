@@ -16,7 +16,6 @@ use std::{
         Arc,
         atomic::{AtomicU8, Ordering},
     },
-    time::Duration,
 };
 
 use bytes::Bytes;
@@ -367,13 +366,10 @@ fn answer(proposal: Proposal, what: Answer) {
     let _ = proposal.answer.send(what);
 }
 
-/// Pause between two attempts of a command, unless the leadership changes earlier.
-pub(crate) const MIN_RETRY_DELAY: Duration = Duration::from_millis(20);
-/// Longest pause between two attempts; each pause is twice the one before.
-pub(crate) const MAX_RETRY_DELAY: Duration = Duration::from_millis(200);
-
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[tokio::test(start_paused = true)]

@@ -10,7 +10,7 @@ use kube::{
 };
 use tower::{buffer::BufferLayer, retry::RetryLayer};
 
-use super::retry::Backoff;
+use super::retry::BusyRetries;
 use crate::{Failure, Secret, factory::refused};
 
 /// How many requests may wait to be sent.
@@ -39,7 +39,7 @@ impl Access {
                 ))
             })?,
         };
-        // The client's own retries can outlast a call's timeout, which would lose the server's message. `Backoff` retries instead.
+        // The client's own retries can outlast a call's timeout, which would lose the server's message. `BusyRetries` retries instead.
         config.default_retry = false;
         Ok(config)
     }
@@ -49,7 +49,7 @@ impl Access {
         let config = self.config()?;
         let namespace = config.default_namespace.clone();
         let client = ClientBuilder::try_from(config).map_err(|error| refused(format!("kubeconfig: {error}")))?;
-        let client = client.with_layer(&BufferLayer::new(QUEUE)).with_layer(&RetryLayer::new(Backoff::default()));
+        let client = client.with_layer(&BufferLayer::new(QUEUE)).with_layer(&RetryLayer::new(BusyRetries::default()));
         Ok((client.build(), namespace))
     }
 }

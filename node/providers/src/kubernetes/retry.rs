@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use hodei_common::retry::Backoff;
 use hyper::{Request, Response, header::RETRY_AFTER};
 use kube::client::Body;
 use tokio::time::{Instant, Sleep, sleep_until};
@@ -9,8 +10,8 @@ use tower::{BoxError, retry::Policy};
 
 /// For all retries of one call. A call's timeout is two seconds longer, so that the server's last message is not lost.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(8);
-/// The first and the longest delay, unless the server sends `Retry-After`.
-const RETRY_DELAY_RANGE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(2));
+/// Unless the server sends `Retry-After`.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(2));
 
 pub(super) const fn is_busy(status: u16) -> bool {
     matches!(status, 429 | 502..=504)
@@ -18,25 +19,25 @@ pub(super) const fn is_busy(status: u16) -> bool {
 
 /// The retry policy. Each call gets its own copy at its first rejection.
 #[derive(Clone, Debug)]
-pub(super) struct Backoff {
+pub(super) struct BusyRetries {
     by: Option<Instant>,
-    pause: Duration,
+    backoff: Backoff,
 }
 
-impl Default for Backoff {
+impl Default for BusyRetries {
     fn default() -> Self {
-        Self { by: None, pause: RETRY_DELAY_RANGE.0 }
+        Self { by: None, backoff: RETRY_BACKOFF }
     }
 }
 
-impl<B> Policy<Request<Body>, Response<B>, BoxError> for Backoff {
+impl<B> Policy<Request<Body>, Response<B>, BoxError> for BusyRetries {
     type Future = Sleep;
 
     fn retry(&mut self, _: &mut Request<Body>, answer: &mut Result<Response<B>, BoxError>) -> Option<Sleep> {
         let answer = answer.as_ref().ok().filter(|answer| is_busy(answer.status().as_u16()))?;
         let wanted = answer.headers().get(RETRY_AFTER).and_then(|wanted| wanted.to_str().ok()?.parse().ok());
-        let at = Instant::now() + wanted.map_or(self.pause, Duration::from_secs).max(RETRY_DELAY_RANGE.0);
-        self.pause = (self.pause * 2).min(RETRY_DELAY_RANGE.1);
+        let at =
+            Instant::now() + wanted.map_or(self.backoff.next_delay(), Duration::from_secs).max(RETRY_BACKOFF.peek());
         let by = *self.by.get_or_insert_with(|| Instant::now() + RETRY_TIMEOUT);
         (at <= by).then(|| sleep_until(at))
     }
@@ -60,7 +61,7 @@ mod tests {
 
     /// The pauses before each further try, in milliseconds.
     async fn pauses(status: u16, wanted: Option<&str>) -> Vec<u128> {
-        let mut policy = Backoff::default();
+        let mut policy = BusyRetries::default();
         let mut request = Request::new(Body::empty());
         let mut pauses = Vec::new();
         loop {

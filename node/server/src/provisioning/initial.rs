@@ -19,7 +19,7 @@
 use std::{collections::BTreeMap, env, fmt::Display, fs, time::Duration};
 
 use hodei_client::failure::Failure;
-use hodei_common::durable;
+use hodei_common::{durable, retry::Backoff};
 use hodei_objects::{convert::providers::put_provider, pool};
 use hodei_proto::v1;
 use hodei_providers::{
@@ -36,8 +36,7 @@ use uuid::Uuid;
 use super::{Provisioner, RESYNC_INTERVAL};
 use hodei_objects::convert::secrets::check_value;
 
-/// How long to wait after the first attempt that failed; then twice as long each time.
-const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(100);
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), RESYNC_INTERVAL);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InitialProvider {
@@ -142,10 +141,9 @@ pub(super) async fn make(acting: &Provisioner, wanted: Vec<InitialProvider>) {
         }
         let name = first.name(acting.handle.node_id());
         // At the start of a cluster, it takes a moment until providers are allowed.
-        let mut pause = INITIAL_RETRY_DELAY;
+        let mut backoff = RETRY_BACKOFF;
         while !first.put(acting, &name).await {
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(RESYNC_INTERVAL);
+            tokio::time::sleep(backoff.next_delay()).await;
         }
         tracing::info!(provider = name, "registered a provider from the environment");
         let remembered = durable::make_directory(&acting.directory).and_then(|_| fs::write(&made, ""));

@@ -5,6 +5,7 @@
 
 use std::{mem, time::Duration};
 
+use hodei_common::retry::Backoff;
 use hodei_providers::{Failure, FailureKind, Phase as Seen, Polled, Provider, Step};
 use hodei_raft::Topic;
 use hodei_state::{
@@ -22,10 +23,9 @@ use tokio::{
 
 use super::{Provisioner, RETRY_DELAY, engines::EngineResult, notes::Note};
 
-/// The first and the longest time between two polls.
-const POLL_INTERVAL_RANGE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
-/// The first and the longest time between two messages about what a worker waits for. Each one is an entry of the log.
-const MESSAGE_INTERVAL_RANGE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(120));
+const POLL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(5));
+/// Between two messages about what a worker waits for. Each one is an entry of the log.
+const MESSAGE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(120));
 const MAX_MESSAGE_CHARS: usize = 400;
 const MAX_REMOVAL_BACKOFF: Duration = Duration::from_secs(5);
 const MAX_CUSTOM_REMOVAL_BACKOFF: Duration = Duration::from_secs(60);
@@ -37,9 +37,9 @@ pub(super) async fn run(acting: Provisioner, id: WorkerId, engine: EngineResult)
     let mut changes = acting.handle.subscribe(Topic::Worker(id));
     let life = Lifecycle { acting: &acting, engine: &engine, id, note: acting.notes.begin(id) };
     let is_custom = life.provider().is_ok_and(|provider| provider.kind() == "custom");
-    let mut polls = Backoff::new(POLL_INTERVAL_RANGE);
+    let mut polls = POLL_BACKOFF;
     let mut removals =
-        Backoff::new((RETRY_DELAY, if is_custom { MAX_CUSTOM_REMOVAL_BACKOFF } else { MAX_REMOVAL_BACKOFF }));
+        Backoff::new(RETRY_DELAY, if is_custom { MAX_CUSTOM_REMOVAL_BACKOFF } else { MAX_REMOVAL_BACKOFF });
     let (mut watch, mut has_removal_failed) = (None, false);
     loop {
         changes.borrow_and_update();
@@ -54,36 +54,18 @@ pub(super) async fn run(acting: Provisioner, id: WorkerId, engine: EngineResult)
             }
             Phase::Failed { .. } | Phase::Released => {
                 life.remove(&made, &mut has_removal_failed).await;
-                removals.next()
+                removals.next_delay()
             }
             _ => {
                 // A poll may wait for its turn, and must not keep an old state in memory meanwhile.
                 drop(state);
                 life.poll(&made, watch.get_or_insert_with(|| Watch::new(is_custom)), &mut changes).await;
-                polls.next()
+                polls.next_delay()
             }
         };
         if life.is_in(&made.phase) {
             let _ = timeout(pause, changes.changed()).await;
         }
-    }
-}
-
-/// Intervals that double up to a limit.
-struct Backoff {
-    next: Duration,
-    max: Duration,
-}
-
-impl Backoff {
-    const fn new((next, max): (Duration, Duration)) -> Self {
-        Self { next, max }
-    }
-
-    fn next(&mut self) -> Duration {
-        let interval = self.next;
-        self.next = (interval * 2).min(self.max);
-        interval
     }
 }
 
@@ -99,7 +81,7 @@ impl Watch {
     fn new(is_custom: bool) -> Self {
         let now = Instant::now();
         let missed_at = if is_custom { now + APPEARANCE_TIMEOUT } else { now };
-        Self { missed_at, next_message_at: now, messages: Backoff::new(MESSAGE_INTERVAL_RANGE) }
+        Self { missed_at, next_message_at: now, messages: MESSAGE_BACKOFF }
     }
 }
 
@@ -217,7 +199,7 @@ impl Lifecycle<'_> {
         self.note.write(one_line(words));
         let is_news = made.is_coming() && made.message().unwrap_or_default() != one_line(words);
         if is_news && self.has_stored_messages() && Instant::now() >= watch.next_message_at {
-            watch.next_message_at = Instant::now() + watch.messages.next();
+            watch.next_message_at = Instant::now() + watch.messages.next_delay();
             self.report(made.phase.clone(), None, Some(words)).await;
         }
     }
