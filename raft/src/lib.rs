@@ -9,7 +9,7 @@
 //! ```text
 //!             Handle (handle/)            the only way in: propose, read, subscribe, members, status
 //!                │
-//!            openraft ───────── network/  gRPC to and from the other nodes
+//!            openraft ───────── network/  gRPC to the other nodes, whose service/ answers
 //!             │     │
 //!   log_store.rs   machine/               the state in memory; sled, payload files and snapshots behind it
 //!        wal/
@@ -60,6 +60,7 @@ mod machine;
 pub mod measured;
 pub mod network;
 pub mod os;
+mod service;
 pub mod types;
 pub mod wal;
 
@@ -73,5 +74,5 @@ pub use machine::{
     copy::Copied,
     salvage::{Backup, SalvagedReplica},
 };
-pub use network::Service;
+pub use service::Service;
 pub use types::Position;

@@ -47,7 +47,7 @@ pub struct Row {
 
 const LOG: Shown = Shown::By("raft/tests/storage_damage.rs");
 const STATE: Shown = Shown::By("raft/tests/state_damage.rs");
-const TRANSFER: Shown = Shown::By("raft/src/network/receive.rs");
+const TRANSFER: Shown = Shown::By("raft/src/service/receive.rs");
 const NODE: Shown = Shown::By("node/server/tests/inside/damage.rs");
 const JOB_LOGS: Shown = Shown::By("node/logs/src/damage.rs");
 const BUNDLES: Shown = Shown::By("node/logs/src/bundles/damage.rs");

@@ -9,12 +9,11 @@ use std::{
 
 use clap::ValueEnum;
 use comfy_table::{Table, presets};
+use hodei_client::failure::{CommandResult, Failure};
 use hodei_objects::json;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use serde::Serialize;
 use tokio::time::sleep;
-
-use super::exit::{CommandResult, Failure};
 
 pub use hodei_client::stdio::{line, line_to_reader};
 pub use hodei_objects::json::{role, shown as party, time as time_text};

@@ -424,41 +424,9 @@ impl FailedTries {
     }
 }
 
-/// `host` or `host:port`; the default port is 50051. IPv6 literals stand in brackets.
-///
-/// # Errors
-/// Bad input: the text is neither.
-pub fn with_default_port(server: &str) -> Result<String, Failure> {
-    let bad = || Failure::bad_input(format!("server {server:?}: expected HOST:PORT, for example 10.0.0.1:50051"));
-    let server = server.trim();
-    let has_port = match server.rsplit_once(':') {
-        Some((host, port)) if !host.contains(':') || host.ends_with(']') => {
-            port.parse::<u16>().ok().filter(|&port| port > 0).ok_or_else(bad)?;
-            true
-        }
-        Some(_) if server.starts_with('[') && server.ends_with(']') => false,
-        Some(_) => return Err(bad()),
-        None => false,
-    };
-    let full = if has_port { server.to_owned() } else { format!("{server}:50051") };
-    let authority: http::uri::Authority = full.parse().map_err(|_| bad())?;
-    if authority.host().is_empty() || authority.as_str().contains('@') { Err(bad()) } else { Ok(full) }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn servers_get_the_default_port() {
-        assert_eq!(with_default_port("10.0.0.1").unwrap(), "10.0.0.1:50051");
-        assert_eq!(with_default_port("n1.example:7").unwrap(), "n1.example:7");
-        assert_eq!(with_default_port("[::1]").unwrap(), "[::1]:50051");
-        assert_eq!(with_default_port("[::1]:9").unwrap(), "[::1]:9");
-        for bad in ["", ":5", "a:b", "a:0", "::1", "a b:1", "u@h:1", "http://x:1"] {
-            assert_eq!(with_default_port(bad).unwrap_err().exit, 2, "{bad}");
-        }
-    }
 
     #[test]
     fn a_server_that_is_down_hides_no_refusal() {

@@ -13,7 +13,8 @@ pub mod pki;
 mod race;
 pub mod stdio;
 
-pub use client::{Client, Conn, download, listing, submitter, with_default_port};
+pub use client::{Client, Conn, download, listing, submitter};
+pub use net::with_default_port;
 
 /// Installs one cryptography provider for the whole process. Every TLS configuration uses it.
 pub fn install_crypto() {

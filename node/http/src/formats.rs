@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 
 use serde_json::{Map, Value, json};
 
-use super::openapi::SCHEMAS;
+/// Where the document has its schemas.
+pub const SCHEMAS: &str = "#/components/schemas/";
 
 /// A UUID, as a part of ids.
 const UUID: &str = "[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}";

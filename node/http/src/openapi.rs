@@ -8,12 +8,16 @@ use serde_json::{Value, json};
 use utoipa::OpenApi;
 use utoipa_axum::router::OpenApiRouter;
 
-use super::{BASE, follow::Done, formats, line::Gap, metrics::Now};
+use super::{
+    BASE,
+    follow::Done,
+    formats::{self, SCHEMAS},
+    line::Gap,
+    metrics::Now,
+};
 
 /// The key with the schema of one event of a stream. OpenAPI 3.1 has no word for that.
 const EVENT: &str = "x-event-schema";
-/// Where the document has its schemas.
-pub const SCHEMAS: &str = "#/components/schemas/";
 
 #[derive(OpenApi)]
 #[openapi(

@@ -29,9 +29,9 @@ use tonic::Status;
 
 use super::{
     copies::partner,
-    file::{LogFile, small::SMALL_BYTES},
+    file::{LogFile, blocking, small::SMALL_BYTES},
     frame::LogKey,
-    hub::{Hub, blocking},
+    hub::Hub,
 };
 
 /// The most logs in one request.

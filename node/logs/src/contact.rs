@@ -8,7 +8,7 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use super::hub::Ledger;
+use super::ledger::Ledger;
 
 /// How long a reader waits without data and without a majority before it is sent to another node. An election usually
 /// takes less.

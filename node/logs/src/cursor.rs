@@ -4,7 +4,10 @@ use std::{io, sync::Arc};
 
 use hodei_proto::v1::LogBatch;
 
-use super::{file::LogFile, frame::FILE_HEADER, hub::blocking};
+use super::{
+    file::{LogFile, blocking},
+    frame::FILE_HEADER,
+};
 
 /// Bytes read from a file at once.
 const CHUNK: usize = 256 << 10;

@@ -6,6 +6,7 @@
 //! how far the file is written, and its totals so far.
 
 mod read;
+mod recover;
 pub(crate) mod small;
 
 use std::{
@@ -16,7 +17,7 @@ use std::{
     os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
     sync::{
-        Arc, OnceLock,
+        Arc, OnceLock, Weak,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -27,12 +28,10 @@ use parking_lot::Mutex;
 use rustix::fs::{Advice, fadvise};
 use tokio::sync::{Notify, watch};
 
-use self::small::Small;
+use self::{recover::recover, small::Small};
 use super::{
-    copies::send::Follower,
     frame::{self, LogKey},
     index::Index,
-    recover::recover,
     tally::{Continuation, Tally},
 };
 use crate::instruments::instruments;
@@ -384,3 +383,38 @@ const _: () = assert!(log_entries::MAX_BATCH_BYTES < u32::MAX as usize);
 
 #[cfg(test)]
 mod tests;
+
+/// Runs blocking file work off the runtime's threads.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(io::Error::other(error)))
+}
+
+/// Logs that have changed.
+#[derive(Default)]
+pub(crate) struct ChangedLogs {
+    pub files: Mutex<Vec<Arc<LogFile>>>,
+    pub wake: Notify,
+    /// Whether agents wait for second copies.
+    pub in_step: AtomicBool,
+}
+
+/// The place of a log among those that have changed.
+pub(crate) struct Follower {
+    pub touched: Arc<ChangedLogs>,
+    pub file: Weak<LogFile>,
+    pub is_queued: AtomicBool,
+}
+
+impl Follower {
+    /// The log has changed.
+    pub fn touch(&self) {
+        if !self.is_queued.swap(true, Ordering::AcqRel)
+            && let Some(file) = self.file.upgrade()
+        {
+            self.touched.files.lock().push(file);
+            self.touched.wake.notify_one();
+        }
+    }
+}

@@ -14,48 +14,23 @@ use std::{
 use futures::{FutureExt as _, future::BoxFuture, stream::BoxStream};
 use hodei_common::background::Background;
 use hodei_proto::v1;
-use hodei_state::{
-    State,
-    command::Command,
-    ids::{JobId, NodeId, WorkerId},
-};
+use hodei_state::ids::NodeId;
 use parking_lot::Mutex;
-use tokio::{
-    sync::{mpsc, watch},
-    time::Instant,
-};
+use tokio::{sync::mpsc, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::{
     contact::{self, Alone},
-    file::{LogFile, Progress},
+    feed::Source,
+    file::{LogFile, Progress, blocking},
     frame::LogKey,
-    source::{self, Source},
+    ledger::Ledger,
     space::{self, Space},
     store::{SEGMENTS_LEVEL, Store},
     verdict::may_come,
     writer::{Stopped, Writer},
 };
-
-/// What the log plane needs from the replicated state.
-pub trait Ledger: Send + Sync + 'static {
-    fn state(&self) -> State;
-    fn feature_level(&self) -> u32 {
-        self.state().feature_level()
-    }
-    /// A counter that changes whenever something about the job changes: its state, its attempts, where its logs lie.
-    fn watch_job(&self, job: JobId) -> watch::Receiver<u64>;
-    /// A counter that changes whenever something about the worker changes, above all its gateway.
-    fn watch_worker(&self, worker: WorkerId) -> watch::Receiver<u64>;
-    /// Whether a linearizable read succeeds before `by`: a majority answers through the leader, and this node has
-    /// applied what the majority has committed.
-    fn reaches_majority(&self, by: Instant) -> BoxFuture<'_, bool>;
-    /// Commits a command of this node. A refusal is an error.
-    fn commit(&self, command: Command, by: Instant) -> BoxFuture<'_, Result<(), Status>>;
-    /// How the job ended, as clients are told; `None` if the job was removed.
-    fn describe(&self, job: JobId) -> BoxFuture<'_, Option<v1::JobEnd>>;
-}
 
 /// The answers to one pull.
 pub type Pulled = BoxStream<'static, Result<v1::PullLogResponse, Status>>;
@@ -325,9 +300,7 @@ impl Hub {
         self.inner.writer.append(file.clone(), batch, flags).await
     }
 
-    /// The source of a log on this node. All readers of the log share it, and it ends with the last of them.
-    #[must_use]
-    pub fn source(&self, key: LogKey) -> Arc<Source> {
+    pub(super) fn source(&self, key: LogKey, start: fn(&Self, LogKey) -> Arc<Source>) -> Arc<Source> {
         let mut sources = self.inner.sources.lock();
         if let Some(source) = sources.get(&key).and_then(Weak::upgrade) {
             return source;
@@ -335,7 +308,7 @@ impl Hub {
         if sources.len() >= 1024 && sources.len().is_power_of_two() {
             sources.retain(|_, source| source.strong_count() > 0);
         }
-        let source = source::start(self, key);
+        let source = start(self, key);
         sources.insert(key, Arc::downgrade(&source));
         source
     }
@@ -354,11 +327,4 @@ impl Hub {
         let state = self.inner.ledger.state();
         blocking(move || store.sweep(inventory, |job| state.job(job).is_some())).await
     }
-}
-
-/// Runs blocking file work off the runtime's threads.
-pub(crate) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(io::Error::other(error)))
 }

@@ -10,7 +10,6 @@
 //! figures to compare the log with, and nobody can tell who has the most. So all holders are asked then, whichever of
 //! them is the last one.
 
-mod feed;
 pub(crate) mod holders;
 mod remote;
 
@@ -21,11 +20,12 @@ use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
 };
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::CancellationToken;
 
-pub use self::feed::{Feed, Silent};
 use self::holders::{LogHolders, SourceWatches};
+pub use super::feed::{Feed, Silent};
 use super::{
+    feed::Source,
     file::LogFile,
     frame::LogKey,
     hub::{Hub, Open},
@@ -38,21 +38,13 @@ const ROUND_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The same for a lost attempt, once all holders have given what they have. Its agent may still deliver something.
 const LOST_ATTEMPT_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Decides where one log is read; see the module.
-pub struct Source {
-    feed: watch::Receiver<Feed>,
-    _stop: DropGuard,
+/// The source of a log on this node. All readers of the log share it, and it ends with the last of them.
+#[must_use]
+pub fn of(hub: &Hub, key: LogKey) -> Arc<Source> {
+    hub.source(key, start)
 }
 
-impl Source {
-    /// What it offers, to read and to wait for.
-    #[must_use]
-    pub fn feed(&self) -> watch::Receiver<Feed> {
-        self.feed.clone()
-    }
-}
-
-pub(super) fn start(hub: &Hub, key: LogKey) -> Arc<Source> {
+fn start(hub: &Hub, key: LogKey) -> Arc<Source> {
     let stop = hub.stop().child_token();
     let (sender, feed) = watch::channel(Feed::default());
     let task = Task {

@@ -8,26 +8,14 @@ use std::{
     fs, io,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
+    sync::Arc,
 };
 
-use async_recursion::async_recursion as boxed;
 use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
 
-use super::{
-    bundles,
-    hub::{Hub, blocking},
-};
+use super::file::blocking;
 
-const MEASURE_INTERVAL: Duration = Duration::from_secs(60);
-/// The interval while the logs exceed their limit.
-const FULL_MEASURE_INTERVAL: Duration = Duration::from_secs(10);
 /// A disk with less free space, in percent, takes no copies.
 pub const FREE: u64 = 5;
 
@@ -53,13 +41,13 @@ impl Disk {
     }
 
     /// Whether logs of so many bytes take too much of the disk. If something else fills it, removing logs would not help.
-    fn is_filled_by(self, logs: u64, limit: Option<u64>) -> bool {
+    pub(crate) fn is_filled_by(self, logs: u64, limit: Option<u64>) -> bool {
         logs >= self.limit(limit) || (self.is_full() && logs >= self.size / 100 * FREE)
     }
 
     /// Whether it helps to remove ended jobs from a filled disk, if `spared` of the `used` bytes stay even without them. If those
     /// exceed the limit by themselves, only the rest is judged.
-    fn is_helped_by_removal(self, used: u64, spared: u64, limit: Option<u64>) -> bool {
+    pub(crate) fn is_helped_by_removal(self, used: u64, spared: u64, limit: Option<u64>) -> bool {
         self.is_filled_by(used - spared, limit) || (spared < self.limit(limit) && used >= self.limit(limit))
     }
 
@@ -130,6 +118,20 @@ impl Space {
         self.budget.lock().is_used_up
     }
 
+    pub fn set_limit(&self, limit: Option<u64>) {
+        self.budget.lock().limit = limit;
+    }
+
+    pub fn measured(&self, disk: Disk, used: u64) {
+        let mut budget = self.budget.lock();
+        *budget = Budget { used, is_used_up: used >= disk.limit(budget.limit), has_shrunk: false, ..*budget };
+    }
+
+    pub fn is_stale(&self) -> bool {
+        let budget = self.budget.lock();
+        budget.is_used_up || budget.has_shrunk
+    }
+
     /// Has the next measurement come soon.
     pub fn note_removal(&self) {
         self.budget.lock().has_shrunk = true;
@@ -156,54 +158,8 @@ impl Drop for Claim {
     }
 }
 
-/// Measures logs and bundles until the node stops, and tells whether old jobs must go. `limit`: in bytes; by default half of the disk.
-#[boxed]
-pub async fn run(hub: Hub, limit: Option<u64>, told: Arc<AtomicBool>) {
-    hub.space().budget.lock().limit = limit;
-    let is_due = || {
-        let budget = hub.space().budget.lock();
-        hub.is_full() || budget.is_used_up || budget.has_shrunk
-    };
-    let measuring = async {
-        loop {
-            let measured = hub.clone();
-            match blocking(move || measure(&measured, limit)).await {
-                Ok(is_full) => told.store(is_full, Ordering::Relaxed),
-                Err(error) => tracing::warn!(%error, "cannot measure the logs"),
-            }
-            hub.set_full(told.load(Ordering::Relaxed));
-            let next = Instant::now() + MEASURE_INTERVAL;
-            sleep(FULL_MEASURE_INTERVAL).await;
-            while !is_due() && Instant::now() < next {
-                sleep(FULL_MEASURE_INTERVAL).await;
-            }
-        }
-    };
-    tokio::select! {
-        () = hub.stop().cancelled() => {}
-        () = measuring => {}
-    }
-}
-
-/// Whether old jobs must go. Blocks.
-fn measure(hub: &Hub, limit: Option<u64>) -> io::Result<bool> {
-    let dir = hub.store().dir();
-    let (disk, used) = (Disk::of(dir)?, bytes_in(dir)?);
-    let mut budget = hub.space().budget.lock();
-    *budget = Budget { limit, used, claimed: budget.claimed, is_used_up: used >= disk.limit(limit), has_shrunk: false };
-    drop(budget);
-    if !disk.is_filled_by(used, limit) {
-        return Ok(false);
-    }
-    let state = hub.ledger().state();
-    let (pinned, held) = (state.pinned_bundles(), state.bundles_held(|holders| holders.contains(&hub.node())));
-    let freeable = held.filter(|bundle| !pinned.contains(&bundle.info.digest)).map(|bundle| bundle.info.size).sum();
-    let spared = bytes_in(&dir.join(bundles::DIRECTORY)).unwrap_or_default().saturating_sub(freeable);
-    Ok(disk.is_helped_by_removal(used, spared.min(used), limit))
-}
-
 /// What the files below a directory take on the disk. Files that go meanwhile do not count.
-fn bytes_in(dir: &Path) -> io::Result<u64> {
+pub(crate) fn bytes_in(dir: &Path) -> io::Result<u64> {
     let mut bytes = 0;
     for entry in fs::read_dir(dir)?.flatten() {
         match entry.metadata() {

@@ -25,12 +25,12 @@ pub use super::contact::NO_QUORUM_TIMEOUT;
 use super::{
     bulk::Fetch,
     contact::{Contact, MAX_GATEWAY_NO_QUORUM_TIMEOUT, SILENT_GATEWAY_TIMEOUT},
-    file::LogFile,
+    file::{LogFile, blocking},
     filter::{Filter, Last, Sieve},
     frame::LogKey,
-    hub::{Hub, blocking},
+    hub::Hub,
     part::Part,
-    source::{Feed, holders::live_gateway},
+    source::{self, Feed, holders::live_gateway},
     tail,
     tally::Tally,
     unreached::Unreached,
@@ -189,7 +189,7 @@ impl Subscriber {
         {
             return self.attempt_end(key, &state, true, &[], None).await;
         }
-        let source = whole.is_none().then(|| self.hub.source(key));
+        let source = whole.is_none().then(|| source::of(&self.hub, key));
         let mut job = self.hub.ledger().watch_job(self.job);
         let feed = source.as_ref().map_or_else(|| watch::channel(Feed::of_whole(whole)).1, |source| source.feed());
         let mut reading = AttemptReader::new(key, feed, self.tail == 0);

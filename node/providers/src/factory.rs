@@ -1,6 +1,6 @@
 //! Makes a provider from its settings.
 //!
-//! Each kind has its own module with a function `new(&Settings, Kit)`. A new kind is a row in [`KINDS`].
+//! Each kind has its own module with a function `new(&Settings, Kit)`. A new kind is a row in [`crate::KINDS`].
 
 use std::{
     collections::BTreeMap,
@@ -11,7 +11,6 @@ use std::{
 
 use crate::{
     Answer, Failure, FailureKind, Owner, Secret, WorkerHealth, WorkerLifecycle, WorkerLogs, WorkerProviderIdentity,
-    custom, docker, firecracker, kubernetes, process,
 };
 
 /// Where workers reach the node that makes them.
@@ -60,8 +59,6 @@ pub struct Setting {
     pub is_secret: bool,
 }
 
-pub const KINDS: &[Kind] = &[docker::KIND, kubernetes::KIND, process::KIND, custom::KIND, firecracker::KIND];
-
 /// The values of a provider's settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
@@ -72,11 +69,6 @@ pub struct Settings {
 }
 
 impl Kind {
-    #[must_use]
-    pub fn named(name: &str) -> Option<&'static Self> {
-        KINDS.iter().find(|kind| kind.name == name)
-    }
-
     /// The name of a setting that this kind does not know.
     #[must_use]
     pub fn unknown<'a>(&self, mut names: impl Iterator<Item = &'a String>) -> Option<&'a str> {

@@ -43,7 +43,7 @@ mod words;
 use futures::future::BoxFuture;
 
 pub use self::{
-    factory::{KINDS, Kind, Kit, Made, Provider, Setting, Settings, WorkerNetwork},
+    factory::{Kind, Kit, Made, Provider, Setting, Settings, WorkerNetwork},
     failure::{Failure, FailureKind},
     health::{Health, WorkerHealth},
     identity::{Capabilities, Owner, WorkerProviderIdentity},
@@ -57,3 +57,12 @@ pub use self::{
 
 /// What a call of a provider returns. The traits can be used as objects.
 pub type Answer<'a, T> = BoxFuture<'a, Result<T, Failure>>;
+
+pub const KINDS: &[Kind] = &[docker::KIND, kubernetes::KIND, process::KIND, custom::KIND, firecracker::KIND];
+
+impl Kind {
+    #[must_use]
+    pub fn named(name: &str) -> Option<&'static Self> {
+        KINDS.iter().find(|kind| kind.name == name)
+    }
+}

@@ -2,7 +2,7 @@
 //!
 //! The client side (`factory.rs`) implements openraft's network. It has one channel per peer, which connects on first
 //! use. Entries go over a bidirectional stream (`append.rs`), and snapshots in resumable pieces (`transfer.rs`). The
-//! server side is [`Service`], which the node mounts behind its authorisation table.
+//! server side is [`crate::Service`], which the node mounts behind its authorisation table.
 //!
 //! Messages are versioned bytes ([`wire`]) in an envelope that names cluster, sender and receiver (`peers.rs`). A node
 //! refuses messages of another cluster or for another node.
@@ -10,9 +10,5 @@
 mod append;
 pub(crate) mod factory;
 pub(crate) mod peers;
-mod receive;
-mod service;
 mod transfer;
 pub mod wire;
-
-pub use self::service::Service;

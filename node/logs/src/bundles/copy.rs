@@ -16,7 +16,7 @@ use super::{
     receive::{Small, ended_early},
     within,
 };
-use crate::hub::blocking;
+use crate::file::blocking;
 
 /// The most small bundles in one message, which then has up to 2 MiB.
 pub(super) const BATCH: usize = 32;

@@ -53,7 +53,8 @@ pub use self::{
 };
 use crate::{
     copies::{MEMBER_SILENCE_TIMEOUT, partners},
-    hub::{Hub, blocking},
+    file::blocking,
+    hub::Hub,
     space::Claim,
 };
 

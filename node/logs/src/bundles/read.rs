@@ -24,7 +24,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use super::{Bundles, CHUNK_BYTES, Chunks, SMALL_BYTES, within};
-use crate::hub::blocking;
+use crate::file::blocking;
 
 /// The most spans in a page.
 const PAGE_SPANS: usize = 1_000;

@@ -24,7 +24,7 @@ use super::{
     store::{Pin, Slot},
     within,
 };
-use crate::{hub::blocking, space::Claim};
+use crate::{file::blocking, space::Claim};
 
 /// A stream that is silent for so long gives its partial upload to another one that asks for it: it is probably broken.
 const STALE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -32,7 +32,7 @@ use super::{
 };
 use crate::{
     copies::repair::{MAX_ROUND_INTERVAL, MIN_ROUND_INTERVAL, REST},
-    hub::blocking,
+    file::blocking,
     instruments::instruments,
 };
 

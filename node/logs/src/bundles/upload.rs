@@ -26,7 +26,7 @@ use super::{
     receive::{Answers, Small, data, ended_early},
     within,
 };
-use crate::{hub::blocking, writer::SYNC_INTERVAL};
+use crate::{file::blocking, writer::SYNC_INTERVAL};
 
 /// The most small bundles that wait for a sync. When the queue is full, uploads wait.
 pub(super) const QUEUE: usize = 256;

@@ -22,9 +22,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{MEMBER_SILENCE_TIMEOUT, homes, receive::DISK_CHECK_BYTES};
 use crate::{
-    file::Progress,
+    file::{Progress, blocking},
     frame::LogKey,
-    hub::{Hub, Open, blocking},
+    hub::{Hub, Open},
 };
 
 /// The pause between two looks for missing logs is so many times as long as a look, which reads every attempt.

@@ -3,7 +3,7 @@
 use std::{
     collections::{HashMap, VecDeque},
     sync::{
-        Arc, Weak,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -13,19 +13,15 @@ use futures::StreamExt as _;
 use hodei_objects::log_entries;
 use hodei_proto::v1::{CopyLogsRequest, CopyLogsResponse, LogBatch};
 use hodei_state::ids::NodeId;
-use parking_lot::Mutex;
 use tokio::{
-    sync::{
-        Notify,
-        mpsc::{self, error::TrySendError},
-    },
+    sync::mpsc::{self, error::TrySendError},
     time::{Instant, MissedTickBehavior, interval, sleep, timeout},
 };
 
 use super::{MEMBER_SILENCE_TIMEOUT, partner, receive::key};
 use crate::{
     cursor::Cursor,
-    file::LogFile,
+    file::{ChangedLogs, Follower, LogFile},
     frame::LogKey,
     hub::{Copied, Hub},
     instruments::instruments,
@@ -50,34 +46,6 @@ const WINDOW_BYTES: usize = 16 << 20;
 #[derive(Clone)]
 pub struct Copies {
     touched: Arc<ChangedLogs>,
-}
-
-/// Logs that have changed.
-#[derive(Default)]
-pub struct ChangedLogs {
-    files: Mutex<Vec<Arc<LogFile>>>,
-    wake: Notify,
-    /// Whether agents wait for second copies.
-    in_step: AtomicBool,
-}
-
-/// The place of a log among those that have changed.
-pub struct Follower {
-    touched: Arc<ChangedLogs>,
-    file: Weak<LogFile>,
-    is_queued: AtomicBool,
-}
-
-impl Follower {
-    /// The log has changed.
-    pub fn touch(&self) {
-        if !self.is_queued.swap(true, Ordering::AcqRel)
-            && let Some(file) = self.file.upgrade()
-        {
-            self.touched.files.lock().push(file);
-            self.touched.wake.notify_one();
-        }
-    }
 }
 
 impl Copies {

@@ -17,7 +17,7 @@ use tonic::Code;
 use super::*;
 use crate::{
     bundles::{Bundles, Span},
-    space,
+    measure,
 };
 
 const SMALL: usize = 100;
@@ -52,7 +52,7 @@ impl Cluster {
 
     async fn limit(&self, node: NodeId, bytes: u64) {
         let hub = self.0.others.nodes.lock()[&node].0.clone();
-        tokio::spawn(space::run(hub, Some(bytes), Arc::default()));
+        tokio::spawn(measure::run(hub, Some(bytes), Arc::default()));
         sleep(Duration::from_millis(1)).await;
     }
 

@@ -13,7 +13,7 @@ use hodei_logs::{
     hub::Hub,
     merge::{self, NamedJob, Selection},
     output::Output,
-    source::Feed,
+    source::{self, Feed},
     subscribe, unreached,
 };
 use hodei_objects::log_entries::{self, GAP};
@@ -155,7 +155,7 @@ impl Logs {
             return std::future::pending().await;
         }
         drop(state);
-        let source = self.hub.source(LogKey { job, attempt });
+        let source = source::of(&self.hub, LogKey { job, attempt });
         let mut feed = source.feed();
         let is_unreached = |feed: &Feed| {
             let state = self.hub.ledger().state();

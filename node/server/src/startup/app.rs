@@ -25,7 +25,7 @@ use hodei_client::{
     stdio,
 };
 use hodei_common::hangup;
-use hodei_logs::space;
+use hodei_logs::measure;
 use hodei_raft::{Handle, Leadership};
 use tokio::{
     net::TcpListener,
@@ -183,7 +183,7 @@ impl App {
         )
         .map_err(|error| Failure::other(format!("{}: {error}", dir.join("logs").display())))?;
         let (hub, told) = (work.peer.hub.clone(), peers.warnings.full_logs.clone());
-        work.peer.background.spawn(space::run(hub, config.log_space.map(|mb| mb << 20), told));
+        work.peer.background.spawn(measure::run(hub, config.log_space.map(|mb| mb << 20), told));
         backup::tidy(&dir);
         let (authorities, background) = (Authorities::new(handle.clone(), &credentials), work.peer.background.clone());
         let to = config.backup.clone();

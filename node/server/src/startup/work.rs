@@ -14,7 +14,8 @@ use hodei_common::background::Background;
 use hodei_logs::{
     bundles::{self, BundlePeers, Bundles, Received},
     copies::{repair, send::Copies},
-    hub::{Copied, Hub, Ledger, Pulled, Upstream},
+    hub::{Copied, Hub, Pulled, Upstream},
+    ledger::Ledger,
 };
 use hodei_proto::v1::{
     CopyLogsRequest, CopySmallBundlesRequest, JobEnd, PullBundlesResponse, PullLogRequest, PullSmallLogsRequest,

@@ -3,6 +3,8 @@
 //! Every call names cluster, sender and receiver, and this node refuses calls of another cluster or for another node.
 //! The node's authorisation table has checked before that the sender is genuine.
 
+mod receive;
+
 use std::{pin::Pin, time::Duration};
 
 use futures::{FutureExt, Stream, StreamExt, future::BoxFuture, stream::FuturesUnordered};
@@ -20,19 +22,18 @@ use serde::Serialize;
 use tokio::{sync::Notify, task::unconstrained, time::Instant};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{
-    peers::bare,
-    receive,
-    wire::{
-        AppendRequestV1, AppendResponseV1, ForwardAnswerV1, ForwardRequestV1, ForwardResponseV1, ForwardedV1,
-        NotDoneV1, ProbeRequestV1, ProbeResponseV1, ReadRequestV1, ReadResponseV1, TransferRequestV1,
-        TransferResponseV1, VoteRequestV1, VoteResponseV1,
-    },
-};
 use crate::{
     codec::{self, DecodeError},
     error::MembershipError,
     handle::{Handle, confirm_here},
+    network::{
+        peers::bare,
+        wire::{
+            AppendRequestV1, AppendResponseV1, ForwardAnswerV1, ForwardRequestV1, ForwardResponseV1, ForwardedV1,
+            NotDoneV1, ProbeRequestV1, ProbeResponseV1, ReadRequestV1, ReadResponseV1, TransferRequestV1,
+            TransferResponseV1, VoteRequestV1, VoteResponseV1,
+        },
+    },
     types::{TypeConfig, Vote},
 };
 

@@ -16,11 +16,11 @@ use hodei_proto::v1::RaftMessage;
 use openraft::alias::SnapshotOf;
 use tonic::{Status, Streaming};
 
-use super::wire::{OffsetRequestV1, OffsetResponseV1, SnapshotIdV1, SnapshotPartV1, SnapshotResponseV1};
 use crate::{
     codec,
     handle::Handle,
     machine::{PayloadDigest, Pins, SnapshotFile, SyncingWriter, digest_of, hex},
+    network::wire::{OffsetRequestV1, OffsetResponseV1, SnapshotIdV1, SnapshotPartV1, SnapshotResponseV1},
     os,
     types::{TypeConfig, Vote},
 };
@@ -272,7 +272,7 @@ mod tests {
         let state = state(ClusterId(1));
         let (foreign, whole) = (write(&self::state(ClusterId(2))), write(&state));
         let (half, quarter) = (whole.len() / 2, whole.len() / 4);
-        let mut matrix = Matrix::new("raft/src/network/receive.rs");
+        let mut matrix = Matrix::new("raft/src/service/receive.rs");
         let (content, older) = (&whole[..half], [whole[..quarter].to_vec(), Vec::new()]);
         let foreign = [foreign[..half].to_vec()];
         for case in cases(content, &older, 7).chain(hodei_damage::whole(content, &foreign)) {

@@ -1,13 +1,13 @@
 //! Finds out what a log's file holds when it is opened.
 //!
-//! Every frame is read and checked, but for those before the last checkpoint of the log's [`index`](super::index). Damage
+//! Every frame is read and checked, but for those before the last checkpoint of the log's [`index`](crate::index). Damage
 //! there shows when somebody reads that part, and the file is then opened once more, without the index.
 
 use std::{fs::File, io, os::unix::fs::FileExt as _, path::Path};
 
 use bytes::Bytes;
 
-use super::{
+use crate::{
     file::Progress,
     frame::{self, FILE_HEADER, FRAME_HEADER, Header, LogKey},
     index::Index,

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use hodei_state::ids::NodeId;
-use tokio::time::Instant;
+use tokio::{sync::watch, time::Instant};
+use tokio_util::sync::DropGuard;
 
 use crate::file::LogFile;
 
@@ -48,4 +49,18 @@ pub struct Silent {
     pub since: Instant,
     /// When it last did not answer.
     pub asked: Instant,
+}
+
+/// Keeps the task of a [`source`](crate::source) running.
+pub struct Source {
+    pub(crate) feed: watch::Receiver<Feed>,
+    pub(crate) _stop: DropGuard,
+}
+
+impl Source {
+    /// What it offers, to read and to wait for.
+    #[must_use]
+    pub fn feed(&self) -> watch::Receiver<Feed> {
+        self.feed.clone()
+    }
 }
