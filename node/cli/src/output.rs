@@ -141,11 +141,8 @@ pub fn warn(warnings: &[String]) {
     warnings.iter().for_each(|warning| note(format_args!("warning: {warning}")));
 }
 
-/// Reports a lost connection once for each outage. The caller resets `is_reported` when the cluster answers again.
-pub fn note_reconnect(is_reported: &mut bool, why: &str) {
-    if !std::mem::replace(is_reported, true) {
-        note(format_args!("hodei: lost the connection ({why}); trying again"));
-    }
+pub fn note_reconnect(why: &str) {
+    note(format_args!("hodei: lost the connection ({why}); trying again"));
 }
 
 /// Says that a list is longer than what was printed.

@@ -14,12 +14,14 @@
 mod call;
 pub mod download;
 pub mod listing;
+pub mod resuming;
 pub mod submitter;
 mod transfer;
 mod upload;
 
 use std::{future::Future, sync::Arc, time::Duration};
 
+use hodei_common::retry::Rotation;
 use hodei_objects::error;
 use hodei_proto::Rpc;
 use parking_lot::Mutex;
@@ -81,17 +83,20 @@ enum Kind {
 
 /// A client of the whole cluster.
 pub struct Client {
-    /// Members that an answer names are added at the end.
-    servers: Mutex<Vec<String>>,
+    route: Mutex<Route>,
     known: Mutex<Option<KnownServers>>,
     tls: Arc<ClientConfig>,
     request_timeout: Duration,
     /// Why the newest try got no answer, if it got none.
     trouble: Mutex<Option<String>>,
-    /// The index of the server that is asked next, and the channel to it while that works.
-    current: Mutex<(usize, Option<Channel>)>,
     /// Held while a channel is made, so that many requests at once share it.
     connecting: tokio::sync::Mutex<()>,
+}
+
+struct Route {
+    servers: Rotation,
+    /// To the current server, while it works.
+    channel: Option<Channel>,
 }
 
 impl Client {
@@ -99,12 +104,11 @@ impl Client {
     #[must_use]
     pub fn to(servers: Vec<String>, tls: Arc<ClientConfig>, request_timeout: Duration) -> Self {
         Self {
-            servers: Mutex::new(servers),
+            route: Mutex::new(Route { servers: Rotation::new(servers), channel: None }),
             known: Mutex::new(None),
             tls,
             request_timeout,
             trouble: Mutex::new(None),
-            current: Mutex::new((0, None)),
             connecting: tokio::sync::Mutex::new(()),
         }
     }
@@ -134,11 +138,11 @@ impl Client {
     }
 
     fn count(&self) -> usize {
-        self.servers.lock().len()
+        self.route.lock().servers.all().len()
     }
 
-    /// Notes which server has answered, and adds the members that its answer names. Known servers keep their places,
-    /// because `current` has an index. Returns what is known if it has changed and must be written to disk.
+    /// Notes which server has answered, and adds the members that its answer names.
+    /// Returns what is known if it has changed and must be written to disk.
     fn learn(&self, server: &str, metadata: &MetadataMap) -> Option<KnownServers> {
         let named = metadata.get(SERVERS_KEY).and_then(|named| named.to_str().ok());
         let mut known = self.known.lock();
@@ -147,9 +151,7 @@ impl Client {
         if !known.answered(server) && !is_new {
             return None;
         }
-        let mut servers = self.servers.lock();
-        let new: Vec<_> = known.all().into_iter().filter(|server| !servers.contains(server)).collect();
-        servers.extend(new);
+        self.route.lock().servers.add(&known.all());
         Some(known.clone())
     }
 
@@ -190,45 +192,56 @@ impl Client {
         typed(self.call(Kind::WriteOnce, self.request_timeout, unary(request)))
     }
 
-    /// Opens a stream on the first server that answers. `within` limits the wait for the head of the response; by
-    /// default, the request timeout does. The stream itself has no deadline.
+    /// Opens a stream on the first server that answers within the request timeout. The stream itself has no deadline.
     ///
     /// # Errors
     /// As [`Client::read`].
-    pub fn open<'a, T, Fut>(
-        &'a self,
-        within: Option<Duration>,
-        mut call: impl FnMut(Conn) -> Fut + Send + 'a,
-    ) -> Reply<'a, T>
+    pub fn open<'a, T, Fut>(&'a self, mut call: impl FnMut(Conn) -> Fut + Send + 'a) -> Reply<'a, T>
     where
         T: Send + 'static,
         Fut: Future<Output = Result<Response<T>, Status>> + Send + 'a,
     {
         let without_deadline = erased(move |conn| call(Conn { timeout: None, ..conn }));
-        typed(self.call(Kind::Read, within.unwrap_or(self.request_timeout), without_deadline))
+        typed(self.call(Kind::Read, self.request_timeout, without_deadline))
     }
 
     /// Goes on to the next server, for example after a stream from the current one broke.
     pub fn next_server(&self) {
-        let mut current = self.current.lock();
-        *current = ((current.0 + 1) % self.count(), None);
+        let mut route = self.route.lock();
+        route.servers.advance();
+        route.channel = None;
+    }
+
+    /// Goes on to the next server, and waits before the caller opens its stream again.
+    pub async fn reconnect(&self, delay: Duration) {
+        self.next_server();
+        sleep(delay).await;
+    }
+
+    /// Goes on to the next server after so many failed tries in a row, and pauses after each round.
+    async fn fail_over(&self, tries: usize) {
+        self.next_server();
+        if tries.is_multiple_of(self.count()) {
+            sleep(RETRY_DELAY).await;
+        }
     }
 
     /// Asks this server from now on, over this channel.
-    fn stay_with(&self, server: String, channel: Channel) {
-        let mut servers = self.servers.lock();
-        let at = servers.iter().position(|known| *known == server).unwrap_or_else(|| {
-            servers.push(server);
-            servers.len() - 1
-        });
-        drop(servers);
-        *self.current.lock() = (at, Some(channel));
+    fn stay_with(&self, server: &str, channel: Channel) {
+        let mut route = self.route.lock();
+        route.servers.add(&[server.to_owned()]);
+        route.servers.move_to(server);
+        route.channel = Some(channel);
     }
 
     /// The server that is asked now.
     fn server(&self) -> String {
-        let at = self.current.lock().0;
-        self.servers.lock()[at].clone()
+        self.route.lock().servers.current().cloned().unwrap_or_default()
+    }
+
+    /// How much of the time that is left one try may take.
+    fn share(&self, left: Duration) -> Duration {
+        if self.count() > 1 { (left / 2).max(MIN_TRY_TIMEOUT).min(left) } else { left }
     }
 
     fn call<'a>(&'a self, kind: Kind, timeout: Duration, call: AnyCall<'a>) -> Reply<'a, AnyResponse> {
@@ -246,8 +259,7 @@ impl Client {
             if left.is_zero() || (tries > 0 && left < MIN_RETRY_TIME) {
                 return Err(open.failure(kind));
             }
-            let share = if self.count() > 1 { (left / 2).max(MIN_TRY_TIMEOUT).min(left) } else { left };
-            match self.attempt(share, &mut call).await {
+            match self.attempt(self.share(left), &mut call).await {
                 Ok(answer) => {
                     *self.trouble.lock() = None;
                     return Ok(answer);
@@ -270,11 +282,8 @@ impl Client {
                     }
                 }
             }
-            self.next_server();
             tries += 1;
-            if tries % self.count() == 0 {
-                sleep(RETRY_DELAY.min(deadline.saturating_duration_since(Instant::now()))).await;
-            }
+            let _ = timeout_at(deadline, self.fail_over(tries)).await;
         }
     }
 
@@ -309,26 +318,22 @@ impl Client {
         if let Some(open) = self.open_channel() {
             return Ok(open);
         }
-        let (first, servers) = (self.current.lock().0, self.servers.lock().clone());
-        let ways = (0..servers.len()).map(|further| {
-            let at = (first + further) % servers.len();
-            let (server, tls) = (servers[at].clone(), self.tls.clone());
-            async move {
-                match connector::connect(&server, tls::ANY_NODE, tls).await {
-                    Ok(channel) => Ok((at, server, channel)),
-                    Err(error) => Err(unconnected(&server, error)),
-                }
+        let servers: Vec<_> = self.route.lock().servers.round().cloned().collect();
+        let ways = servers.into_iter().map(|server| async move {
+            match connector::connect(&server, tls::ANY_NODE, self.tls.clone()).await {
+                Ok(channel) => Ok((server, channel)),
+                Err(error) => Err(unconnected(&server, error)),
             }
         });
         let connected = race::first(ways, |tried| matches!(tried, TryError::Definite(_))).await;
-        let (at, server, channel) = connected.expect("a client has at least one server")?;
-        *self.current.lock() = (at, Some(channel.clone()));
+        let (server, channel) = connected.expect("a client has at least one server")?;
+        self.stay_with(&server, channel.clone());
         Ok((server, channel))
     }
 
     fn open_channel(&self) -> Option<(String, Channel)> {
-        let (at, channel) = self.current.lock().clone();
-        channel.map(|channel| (self.servers.lock()[at].clone(), channel))
+        let route = self.route.lock();
+        route.servers.current().cloned().zip(route.channel.clone())
     }
 }
 

@@ -13,7 +13,7 @@ pub mod pki;
 mod race;
 pub mod stdio;
 
-pub use client::{Client, Conn, download, listing, submitter};
+pub use client::{Client, Conn, download, listing, resuming, submitter};
 pub use net::with_default_port;
 
 /// Installs one cryptography provider for the whole process. Every TLS configuration uses it.

@@ -1,28 +1,23 @@
 //! `events`: shows past events and follows new ones. The server may change on the way, but each event is printed once
 //! and in order.
 
-use std::{str::FromStr, time::Duration};
+use std::str::FromStr;
 
+use hodei_client::resuming::{Next, Resuming};
 use hodei_objects::{
     error,
     json::{self, position},
 };
 use hodei_proto::v1::{
-    EventPosition, ExecutionEvent, ExecutionEventStreamRequest, ExecutionEventStreamResponse, Identity, JobSelector,
-    JobState, Role, job_execution_service_client::JobExecutionServiceClient,
+    EventPosition, ExecutionEvent, ExecutionEventStreamRequest, Identity, JobSelector, JobState, Role,
 };
-use tokio::time::sleep;
-use tonic::Streaming;
 
 use super::job::reason_text;
 use crate::{
     Global,
-    client::Client,
-    exit::{CommandResult, Failure, code},
+    exit::{CommandResult, Failure},
     output::{self, Format},
 };
-
-const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
 /// Show events, oldest first; the newest 20,000 or more are kept.
 #[derive(Debug, clap::Args)]
@@ -80,21 +75,32 @@ impl Args {
     async fn show(self, global: &Global) -> CommandResult {
         let client = global.client()?;
         let mut request = self.request();
-        let mut told = false;
+        let mut stream = Resuming::new(&client, self.follow, output::note_reconnect);
         loop {
-            let read = match open(&client, &request).await {
-                Ok(mut stream) => read(&mut stream, &mut request, global.output, &mut told).await,
-                Err(failure) => Err(failure),
-            };
-            match read {
-                Ok(StreamEnd::StdoutClosed) => return Ok(0),
-                Ok(StreamEnd::Complete) if !self.follow => return Ok(0),
-                Ok(StreamEnd::Complete) => {}
-                Err(failure) if !self.follow || failure.exit != code::UNREACHABLE => return Err(failure),
-                Err(failure) => output::note_reconnect(&mut told, &failure.message),
+            match stream.next(|| request.clone()).await? {
+                Next::Message(answer) => {
+                    stream.recovered();
+                    for event in &answer.events {
+                        if !output::line_to_reader(&line(event, global.output))? {
+                            return Ok(0);
+                        }
+                        (request.after, request.now) = (event.position, false);
+                    }
+                    if answer.through.is_some() {
+                        (request.after, request.now) = (answer.through, false);
+                    }
+                }
+                Next::End if self.follow => stream.resume_quietly(stream.delay).await,
+                Next::End => return Ok(0),
+                Next::Broken(status) => {
+                    let failure = Failure::from_status(&status);
+                    match failure.code.as_str() {
+                        error::code::COMPACTED | error::code::REVOKED => return Err(failure),
+                        _ if self.follow => stream.resume(&failure.message).await,
+                        _ => return Err(Failure::unreachable(failure.message)),
+                    }
+                }
             }
-            client.next_server();
-            sleep(RECONNECT_DELAY).await;
         }
     }
 
@@ -109,61 +115,6 @@ impl Args {
             job: self.job.clone().map(|text| JobSelector { text }),
             worker: self.worker.clone().unwrap_or_default(),
             kinds: self.kinds.clone(),
-        }
-    }
-}
-
-async fn open(
-    client: &Client,
-    request: &ExecutionEventStreamRequest,
-) -> Result<Streaming<ExecutionEventStreamResponse>, Failure> {
-    client
-        .open(None, |conn| {
-            let request = conn.request(request.clone());
-            async move {
-                let client = JobExecutionServiceClient::new(conn.channel);
-                client.max_decoding_message_size(hodei_proto::MAX_MESSAGE).execution_event_stream(request).await
-            }
-        })
-        .await
-}
-
-/// Why no more events come from a stream.
-enum StreamEnd {
-    Complete,
-    /// Nobody reads the output any more.
-    StdoutClosed,
-}
-
-/// Prints events until the stream ends. Keeps the position in `request`, from where the next stream goes on.
-async fn read(
-    stream: &mut Streaming<ExecutionEventStreamResponse>,
-    request: &mut ExecutionEventStreamRequest,
-    format: Format,
-    told: &mut bool,
-) -> Result<StreamEnd, Failure> {
-    loop {
-        match stream.message().await {
-            Ok(Some(answer)) => {
-                *told = false;
-                for event in &answer.events {
-                    if !output::line_to_reader(&line(event, format))? {
-                        return Ok(StreamEnd::StdoutClosed);
-                    }
-                    (request.after, request.now) = (event.position, false);
-                }
-                if answer.through.is_some() {
-                    (request.after, request.now) = (answer.through, false);
-                }
-            }
-            Ok(None) => return Ok(StreamEnd::Complete),
-            Err(status) => {
-                let definite = error::detail(&status).is_some_and(|detail| {
-                    [error::code::COMPACTED, error::code::REVOKED].contains(&detail.code.as_str())
-                });
-                let failure = Failure::from_status(&status);
-                return Err(if definite { failure } else { Failure::unreachable(failure.message) });
-            }
         }
     }
 }

@@ -3,14 +3,14 @@
 use std::any::Any;
 
 use futures::{FutureExt as _, TryFutureExt as _, future::BoxFuture};
-use hodei_proto::{MAX_MESSAGE, Rpc};
+use hodei_proto::{MAX_MESSAGE, Rpc, StreamRpc};
 use http::uri::PathAndQuery;
 use prost::{
     DecodeError, Message,
     bytes::{BufMut as _, Bytes},
 };
 use tonic::{
-    Response, Status,
+    Request, Response, Status,
     client::Grpc,
     codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
 };
@@ -24,7 +24,7 @@ pub type Reply<'a, T> = BoxFuture<'a, Result<T, Failure>>;
 pub type AnyResponse = Box<dyn Any + Send>;
 
 /// tonic needs a decoded message to be `Sync`; a streamed HTTP response is not.
-type AnyMessage = Box<dyn Any + Send + Sync>;
+pub type AnyMessage = Box<dyn Any + Send + Sync>;
 
 type AnyTry<'a> = BoxFuture<'a, Result<Response<AnyResponse>, Status>>;
 
@@ -57,19 +57,30 @@ pub fn downcast<T: 'static>(response: AnyResponse) -> T {
 }
 
 pub fn unary<'a, R: Rpc>(request: &R) -> AnyCall<'a> {
-    send_encoded(R::PATH, request.encode_to_vec().into(), AnyCodec(decode::<R::Response>))
+    send_encoded(R::PATH, request.encode_to_vec().into(), AnyCodec(decode::<R::Response>), false)
+}
+
+/// Its response is a `Streaming<AnyMessage>`, which has no deadline.
+pub fn streamed<'a, R: StreamRpc>(request: &R) -> AnyCall<'a> {
+    send_encoded(R::PATH, request.encode_to_vec().into(), AnyCodec(decode::<R::Response>), true)
 }
 
 fn decode<T: Message + Default + 'static>(bytes: &mut DecodeBuf<'_>) -> Result<AnyMessage, DecodeError> {
     Ok(Box::new(T::decode(bytes)?))
 }
 
-fn send_encoded<'a>(path: &'static str, message: Bytes, codec: AnyCodec) -> AnyCall<'a> {
+fn send_encoded<'a>(path: &'static str, message: Bytes, codec: AnyCodec, is_stream: bool) -> AnyCall<'a> {
     AnyCall(Box::new(move |conn: Conn| {
-        let request = conn.request(message.clone());
+        let request = if is_stream { Request::new(message.clone()) } else { conn.request(message.clone()) };
         let mut grpc = Grpc::new(conn.channel).max_decoding_message_size(MAX_MESSAGE);
         Box::pin(async move {
             grpc.ready().await.map_err(|error| Status::unknown(format!("the connection is not ready: {error}")))?;
+            if is_stream {
+                return grpc
+                    .server_streaming(request, PathAndQuery::from_static(path), codec)
+                    .await
+                    .map(erase_response);
+            }
             let response = grpc.unary(request, PathAndQuery::from_static(path), codec).await?;
             Ok(response.map(|message| -> AnyResponse { message }))
         })

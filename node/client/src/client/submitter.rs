@@ -23,13 +23,13 @@ use hodei_proto::v1::{
 use prost::Message as _;
 use tokio::{
     sync::{mpsc, oneshot},
-    time::{Instant, sleep, sleep_until},
+    time::{Instant, sleep_until},
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Streaming, transport::Channel};
 
 use super::{
-    Client, FailedTries, Kind, MIN_TRY_TIMEOUT, RETRY_DELAY, TryError,
+    Client, FailedTries, Kind, MIN_TRY_TIMEOUT, TryError,
     call::{downcast, erased},
     classify,
 };
@@ -144,7 +144,7 @@ impl Driver<'_> {
             match end {
                 StreamEnd::Done => return,
                 StreamEnd::Leader(leader, channel) => {
-                    self.client.stay_with(leader.address.clone(), channel);
+                    self.client.stay_with(&leader.address, channel);
                     self.visited = Some(leader);
                     continue;
                 }
@@ -162,11 +162,8 @@ impl Driver<'_> {
                     self.note(sent, code.as_deref(), &why);
                 }
             }
-            self.client.next_server();
             failed += 1;
-            if failed % self.client.count() == 0 {
-                sleep(RETRY_DELAY).await;
-            }
+            self.client.fail_over(failed).await;
         }
     }
 
@@ -205,14 +202,9 @@ impl Driver<'_> {
             let sent = sent.take().expect("a try makes one call");
             async move { JobExecutionServiceClient::new(conn.channel).queue_jobs(sent).await }
         });
-        let answers = downcast(self.client.attempt(self.share(left), &mut call).await?);
+        let answers = downcast(self.client.attempt(self.client.share(left), &mut call).await?);
         // Only now is it known which server has accepted the connection.
         Ok(Stream { server: self.client.server(), requests, answers })
-    }
-
-    /// The time that one server gets.
-    fn share(&self, left: Duration) -> Duration {
-        if self.client.count() > 1 { (left / 2).max(MIN_TRY_TIMEOUT).min(left) } else { left }
     }
 
     /// Sends what is under way and whatever comes, until the stream is of no use any more.
@@ -268,7 +260,7 @@ impl Driver<'_> {
         else {
             return true;
         };
-        let share = self.share(left);
+        let share = self.client.share(left);
         // The node answers a little earlier than this side stops listening.
         let timeout = share - (share / 10).min(MAX_RESPONSE_MARGIN);
         let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX).max(1);

@@ -5,10 +5,10 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use hodei_objects::error;
 use hodei_proto::{MAX_MESSAGE, v1::file_service_client::FileServiceClient};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 use tonic::{Code, Status, transport::Channel};
 
-use super::{Client, FailedTries, Kind, RETRY_DELAY, TryError, classify};
+use super::{Client, FailedTries, Kind, TryError, classify};
 use crate::failure::Failure;
 
 /// How long a transfer that has begun may stand still, unless the request timeout is longer. Keepalives notice a dead node sooner.
@@ -90,17 +90,15 @@ impl Client {
             }
             if has_advanced && refusals == 0 {
                 // This server has the first part of an upload, so it is asked again, on a new connection.
-                self.current.lock().1 = None;
+                self.route.lock().channel = None;
                 continue;
             }
-            self.next_server();
             tries += 1;
             if refusals >= self.count() || (tries >= self.count() && Instant::now() >= deadline) {
+                self.next_server();
                 return Err(refusal.unwrap_or_else(|| failed.failure(Kind::Read)));
             }
-            if tries % self.count() == 0 {
-                sleep(RETRY_DELAY).await;
-            }
+            self.fail_over(tries).await;
         }
     }
 }

@@ -5,29 +5,21 @@
 
 use std::{io, time::Duration};
 
-use futures::FutureExt as _;
+use hodei_client::resuming::{Next, Resuming};
 use hodei_objects::{
     error,
     log_entries::{self, GAP, STDERR},
 };
-use hodei_proto::v1::{
-    Job, LogBatch, LogEvent, SubscribeLogsRequest, log_event::Kind, log_stream_service_client::LogStreamServiceClient,
-};
-use tokio::time::sleep;
-use tonic::{Code, Status, Streaming};
+use hodei_proto::v1::{Job, LogBatch, LogEvent, SubscribeLogsRequest, log_event::Kind};
+use tonic::{Code, Status};
 
 use super::{
     completeness::{Completeness, tell_gap},
     selector,
     session::terminal,
 };
-use crate::{
-    client::Client,
-    exit::{Failure, code},
-    output,
-};
+use crate::{client::Client, exit::Failure, output};
 
-const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 /// The pause before another server is asked for missing output.
 const MISSING_OUTPUT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Without `follow`, so many streams may break in a row: enough for each node of a large cluster.
@@ -64,8 +56,6 @@ pub struct Follower<'a> {
     /// Where to go on: the attempt (0: not known yet) and the sequence number in its log.
     attempt: u32,
     next: u64,
-    /// Whether the user has been told about the present outage.
-    told: bool,
     /// How many streams in a row have broken without a line.
     breaks: usize,
     completeness: Completeness,
@@ -77,16 +67,7 @@ impl<'a> Follower<'a> {
     #[must_use]
     pub fn new(client: &'a Client, wanted: OutputSelection) -> Self {
         let sinks = Sinks::default();
-        Self {
-            client,
-            wanted,
-            attempt: 0,
-            next: 1,
-            told: false,
-            breaks: 0,
-            completeness: Completeness::default(),
-            sinks,
-        }
+        Self { client, wanted, attempt: 0, next: 1, breaks: 0, completeness: Completeness::default(), sinks }
     }
 
     /// From now on, goes on until the job ends.
@@ -99,81 +80,59 @@ impl<'a> Follower<'a> {
     /// # Errors
     /// A definite refusal; no server answers (only without `follow`); or the output cannot be written.
     pub async fn run(&mut self) -> Result<FollowEnd, Failure> {
+        let mut stream = Resuming::new(self.client, self.wanted.follow, output::note_reconnect);
         loop {
-            let mut stream = match self.open().await {
-                Ok(stream) => stream,
-                Err(failure) if self.wanted.follow && failure.exit == code::UNREACHABLE => {
-                    output::note_reconnect(&mut self.told, &failure.message);
-                    sleep(RECONNECT_DELAY).await;
-                    continue;
-                }
-                Err(failure) => return Err(failure),
-            };
             match self.read(&mut stream).await? {
                 Step::Done(_) if self.completeness.is_lacking() && !self.wanted.follow => {
                     return Ok(FollowEnd::Lacking);
                 }
                 Step::Done(followed) => return Ok(followed),
-                Step::Missing => {
-                    self.client.next_server();
-                    sleep(MISSING_OUTPUT_RETRY_DELAY).await;
-                }
+                Step::Missing => stream.resume_quietly(MISSING_OUTPUT_RETRY_DELAY).await,
                 Step::Broken(why) => {
                     self.breaks += 1;
                     if self.breaks > MAX_BREAKS && !self.wanted.follow {
                         return Err(Failure::unreachable(why));
                     }
-                    output::note_reconnect(&mut self.told, &why);
-                    self.client.next_server();
-                    sleep(RECONNECT_DELAY).await;
+                    stream.resume(&why).await;
                 }
             }
         }
     }
 
-    async fn open(&self) -> Result<Streaming<LogEvent>, Failure> {
+    fn request(&self) -> SubscribeLogsRequest {
         let begun = self.attempt > 0;
-        let message = SubscribeLogsRequest {
+        SubscribeLogsRequest {
             job: selector(&self.wanted.job),
             attempt: if begun { self.attempt } else { self.wanted.attempt },
             follow: self.wanted.follow,
             from_sequence: self.next,
             tail: if begun { 0 } else { self.wanted.tail },
             since_ms: if begun { 0 } else { self.wanted.since_ms },
-        };
-        self.client
-            .open(None, |conn| {
-                let request = conn.request(message.clone());
-                async move {
-                    let client = LogStreamServiceClient::new(conn.channel);
-                    client.max_decoding_message_size(hodei_proto::MAX_MESSAGE).subscribe_logs(request).await
-                }
-            })
-            .await
+        }
     }
 
-    async fn read(&mut self, stream: &mut Streaming<LogEvent>) -> Result<Step, Failure> {
+    async fn read(&mut self, stream: &mut Resuming<'_, SubscribeLogsRequest>) -> Result<Step, Failure> {
         loop {
-            let event = match stream.message().now_or_never() {
+            let event = match stream.ready() {
                 Some(event) => event,
                 None => {
                     self.sinks.flush().await?;
-                    stream.message().await
+                    stream.next(|| self.request()).await?
                 }
             };
-            let is_output = matches!(event, Ok(Some(LogEvent { kind: Some(Kind::Batch(_)) })));
+            let is_output = matches!(event, Next::Message(LogEvent { kind: Some(Kind::Batch(_)) }));
             if !is_output || self.sinks.are_full() {
                 self.sinks.flush().await?;
             }
             let event = match event {
-                Ok(Some(LogEvent { kind: Some(kind) })) => kind,
-                Ok(Some(LogEvent { kind: None })) => continue,
-                Ok(None) if self.wanted.follow => return Ok(Step::Broken("the stream ended early".to_owned())),
-                Ok(None) => return Ok(Step::Done(FollowEnd::Printed)),
-                Err(status) if is_definite(&status) => return Err(Failure::from_status(&status)),
-                Err(status) => return Ok(Step::Broken(status.message().to_owned())),
+                Next::Message(LogEvent { kind: Some(kind) }) => kind,
+                Next::Message(LogEvent { kind: None }) => continue,
+                Next::End if self.wanted.follow => return Ok(Step::Broken("the stream ended early".to_owned())),
+                Next::End => return Ok(Step::Done(FollowEnd::Printed)),
+                Next::Broken(status) if is_definite(&status) => return Err(Failure::from_status(&status)),
+                Next::Broken(status) => return Ok(Step::Broken(status.message().to_owned())),
             };
-            self.told = false;
+            stream.recovered();
             match event {
                 Kind::Batch(batch) => self.print(&batch).await?,
                 Kind::AttemptEnd(end) => {

@@ -2,28 +2,22 @@
 //!
 //! If the connection breaks, all output is asked for again, and what was printed is left out.
 
-use std::{collections::BTreeMap, io, time::Duration};
+use std::{collections::BTreeMap, io};
 
-use hodei_client::stdio;
-use hodei_objects::log_entries::{self, GAP, STDERR};
-use hodei_proto::v1::{
-    LogBatch, MergeLogsRequest, MergedLog, log_event::Kind, log_stream_service_client::LogStreamServiceClient,
+use hodei_client::{
+    resuming::{Next, Resuming},
+    stdio,
 };
+use hodei_objects::log_entries::{self, GAP, STDERR};
+use hodei_proto::v1::{LogBatch, MergeLogsRequest, MergedLog, log_event::Kind};
 use serde_json::json;
-use tokio::time::sleep;
 
 use super::{
     completeness::{Completeness, tell_gap},
     follow::is_definite,
     selector,
 };
-use crate::{
-    client::Client,
-    exit::{Failure, code},
-    output,
-};
-
-const RECONNECT_DELAY: Duration = Duration::from_millis(100);
+use crate::{client::Client, exit::Failure, output};
 
 #[derive(Default)]
 pub struct MergedLogs {
@@ -68,42 +62,22 @@ impl MergedLogs {
             (MergeLogsRequest { without_job_ends: true, ..self.wanted.clone() }, self.wanted.follow);
         let mut completeness = Completeness::default();
         let mut printed: BTreeMap<String, JobPrinter> = BTreeMap::new();
-        let mut is_told = false;
+        let mut stream = Resuming::new(client, follow, output::note_reconnect);
         loop {
-            let opened = client
-                .open(None, |conn| {
-                    let request = conn.request(message.clone());
-                    async move {
-                        let client = LogStreamServiceClient::new(conn.channel);
-                        client.max_decoding_message_size(hodei_proto::MAX_MESSAGE).merge_logs(request).await
-                    }
-                })
-                .await;
-            let why = match opened {
-                Ok(mut stream) => loop {
-                    match stream.message().await {
-                        Ok(Some(log)) => {
-                            is_told = false;
-                            // After a reconnect, the last lines could begin after those that were printed.
-                            message.tail = 0;
-                            self.print(&mut printed, &mut completeness, log)?;
-                        }
-                        Ok(None) => {
-                            printed.values_mut().try_for_each(JobPrinter::finish_lines)?;
-                            return Ok(!completeness.is_lacking());
-                        }
-                        Err(status) if is_definite(&status) || !follow => {
-                            return Err(Failure::from_status(&status));
-                        }
-                        Err(status) => break status.message().to_owned(),
-                    }
-                },
-                Err(failure) if follow && failure.exit == code::UNREACHABLE => failure.message,
-                Err(failure) => return Err(failure),
-            };
-            output::note_reconnect(&mut is_told, &why);
-            client.next_server();
-            sleep(RECONNECT_DELAY).await;
+            match stream.next(|| message.clone()).await? {
+                Next::Message(log) => {
+                    stream.recovered();
+                    // After a reconnect, the last lines could begin after those that were printed.
+                    message.tail = 0;
+                    self.print(&mut printed, &mut completeness, log)?;
+                }
+                Next::End => {
+                    printed.values_mut().try_for_each(JobPrinter::finish_lines)?;
+                    return Ok(!completeness.is_lacking());
+                }
+                Next::Broken(status) if is_definite(&status) || !follow => return Err(Failure::from_status(&status)),
+                Next::Broken(status) => stream.resume(status.message()).await,
+            }
         }
     }
 

@@ -2,8 +2,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use hodei_proto::v1::{Job, WatchJobsRequest, job_execution_service_client::JobExecutionServiceClient};
-use tokio::time::{sleep, timeout};
+use hodei_client::resuming::{Next, Resuming};
+use hodei_proto::v1::{Job, WatchJobsRequest};
+use tokio::time::timeout;
 
 use super::{
     array,
@@ -27,7 +28,6 @@ use crate::{
     output,
 };
 
-const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 const MIN_REQUEST_TIMEOUT: Duration = Duration::from_millis(200);
 /// The most jobs in one watch. If there are more, the others are watched later.
 const MAX_WATCHED_JOBS: usize = 1_000;
@@ -102,49 +102,23 @@ pub async fn wait_until_ended(client: &Client, jobs: Vec<Job>) -> Result<Vec<Job
     let ids: Vec<String> = jobs.iter().map(|job| job.id.clone()).collect();
     let mut ended: BTreeMap<String, Job> = BTreeMap::new();
     ended.extend(jobs.into_iter().filter(is_over).map(|job| (job.id.clone(), job)));
-    let mut told = false;
-    loop {
-        let open: Vec<&String> = ids.iter().filter(|id| !ended.contains_key(*id)).take(MAX_WATCHED_JOBS).collect();
-        if open.is_empty() {
-            return Ok(ids.iter().filter_map(|id| ended.get(id).cloned()).collect());
-        }
-        match watch(client, &open, &mut ended).await {
-            Ok(()) => told = false,
-            Err(failure) if failure.exit == code::UNREACHABLE => {
-                output::note_reconnect(&mut told, &failure.message);
-                client.next_server();
-                sleep(RECONNECT_DELAY).await;
-            }
-            Err(failure) => return Err(failure),
-        }
-    }
-}
-
-/// Adds jobs to `ended` as they end, until the stream ends.
-async fn watch(client: &Client, jobs: &[&String], ended: &mut BTreeMap<String, Job>) -> Result<(), Failure> {
-    let message = WatchJobsRequest { jobs: jobs.iter().filter_map(|id| selector(id)).collect() };
-    let mut stream = client
-        .open(None, |conn| {
-            let request = conn.request(message.clone());
-            async move {
-                let client = JobExecutionServiceClient::new(conn.channel);
-                client.max_decoding_message_size(hodei_proto::MAX_MESSAGE).watch_jobs(request).await
-            }
-        })
-        .await?;
-    loop {
-        match stream.message().await {
-            Ok(Some(answer)) => {
-                if let Some(job) = answer.job.filter(is_over) {
-                    ended.insert(job.id.clone(), job);
+    let mut stream = Resuming::new(client, true, output::note_reconnect);
+    while ids.iter().any(|id| !ended.contains_key(id)) {
+        let open = ids.iter().filter(|id| !ended.contains_key(*id)).take(MAX_WATCHED_JOBS);
+        let request = WatchJobsRequest { jobs: open.filter_map(|id| selector(id)).collect() };
+        loop {
+            match stream.next(|| request.clone()).await? {
+                Next::Message(answer) => ended.extend(answer.job.filter(is_over).map(|job| (job.id.clone(), job))),
+                Next::End => break stream.recovered(),
+                Next::Broken(status) => {
+                    let failure = Failure::from_status(&status);
+                    if hodei_objects::error::detail(&status).is_some() && failure.exit == code::FAILURE {
+                        return Err(failure);
+                    }
+                    break stream.resume(&failure.message).await;
                 }
             }
-            Ok(None) => return Ok(()),
-            Err(status) => {
-                let failure = Failure::from_status(&status);
-                let definite = hodei_objects::error::detail(&status).is_some() && failure.exit == code::FAILURE;
-                return Err(if definite { failure } else { Failure::unreachable(failure.message) });
-            }
         }
     }
+    Ok(ids.iter().filter_map(|id| ended.get(id).cloned()).collect())
 }

@@ -95,7 +95,7 @@ async fn pass(State(shared): State<Shared>, request: Request) -> Result<Response
         let value = HeaderValue::from_str(&api_key).map_err(|_| error::unauthenticated("invalid API key"))?;
         outgoing.headers.insert(header::AUTHORIZATION, value);
     }
-    let sent = shared.client.open(None, |conn| outgoing.clone().send(conn)).await;
+    let sent = shared.client.open(|conn| outgoing.clone().send(conn)).await;
     let mut response = sent.map_err(|failure| {
         let code = if failure.code == "unreachable" { error::code::NOT_READY } else { failure.code.as_str() };
         let detail = ErrorDetail { code: code.to_owned(), ..ErrorDetail::default() };

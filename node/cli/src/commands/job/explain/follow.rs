@@ -2,17 +2,14 @@
 
 use std::time::Duration;
 
+use hodei_client::resuming::{Next, Resuming};
 use hodei_objects::json;
-use hodei_proto::v1::{
-    GetSchedulingDecisionRequest, GetSchedulingDecisionResponse, scheduler_service_client::SchedulerServiceClient,
-};
-use tokio::time::sleep;
-use tonic::Streaming;
+use hodei_proto::v1::{GetSchedulingDecisionRequest, GetSchedulingDecisionResponse};
 
 use super::{SchedulingDecision, selector};
 use crate::{
     client::Client,
-    exit::{CommandResult, Failure, code},
+    exit::CommandResult,
     output::{self, Format, Output as _},
 };
 
@@ -24,41 +21,22 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 /// Bad input, no such job, no node that answers at first.
 pub async fn follow(client: &Client, mut request: GetSchedulingDecisionRequest, format: Format) -> CommandResult {
     let mut is_first = true;
-    let mut told = false;
+    let mut stream = Resuming::new(client, false, output::note_reconnect);
+    stream.delay = RECONNECT_DELAY;
     loop {
-        match open(client, &request).await {
-            Ok(mut answers) => {
-                while let Ok(Some(answer)) = answers.message().await {
-                    let has_ended = answer.standing == "ended";
-                    // A name can come to mean another job.
-                    request.job = selector(&answer.job_id);
-                    if !output::line_to_reader(&text(answer, format, is_first))? || has_ended {
-                        return Ok(0);
-                    }
-                    (is_first, told) = (false, false);
-                }
-            }
-            Err(failure) if is_first || failure.exit != code::UNREACHABLE => return Err(failure),
-            Err(failure) => output::note_reconnect(&mut told, &failure.message),
+        let Next::Message(answer) = stream.next(|| request.clone()).await? else {
+            stream.resume_quietly(RECONNECT_DELAY).await;
+            continue;
+        };
+        let has_ended = answer.standing == "ended";
+        // A name can come to mean another job.
+        request.job = selector(&answer.job_id);
+        if !output::line_to_reader(&text(answer, format, is_first))? || has_ended {
+            return Ok(0);
         }
-        client.next_server();
-        sleep(RECONNECT_DELAY).await;
+        (is_first, stream.outlasts_outages) = (false, true);
+        stream.recovered();
     }
-}
-
-async fn open(
-    client: &Client,
-    request: &GetSchedulingDecisionRequest,
-) -> Result<Streaming<GetSchedulingDecisionResponse>, Failure> {
-    client
-        .open(None, |conn| {
-            let request = conn.request(request.clone());
-            async move {
-                let client = SchedulerServiceClient::new(conn.channel);
-                client.max_decoding_message_size(hodei_proto::MAX_MESSAGE).scheduling_decision_stream(request).await
-            }
-        })
-        .await
 }
 
 /// One explanation. In JSON it is one line.

@@ -3,17 +3,15 @@
 //! The job acknowledges the bytes that it has received. After a broken connection, the input resumes through another node,
 //! and each byte arrives exactly once.
 
-use std::{collections::VecDeque, time::Duration};
+use std::collections::VecDeque;
 
 use futures::{FutureExt as _, future::LocalBoxFuture};
+use hodei_client::resuming::RECONNECT_DELAY;
 use hodei_proto::v1::{
     OpenTerminal, TerminalEnd, TerminalInput, TerminalOutput, terminal_input::Kind, terminal_output,
     terminal_service_client::TerminalServiceClient,
 };
-use tokio::{
-    sync::mpsc::{self, Sender},
-    time::sleep,
-};
+use tokio::sync::mpsc::{self, Sender};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
@@ -24,7 +22,6 @@ use crate::{
     exit::{Failure, code},
 };
 
-const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 /// How many bytes may be on their way. They are kept until the job has them.
 const MAX_UNCONFIRMED_BYTES: usize = 1 << 20;
 
@@ -33,7 +30,7 @@ pub type Streams = (Sender<TerminalInput>, Streaming<TerminalOutput>);
 
 pub async fn open(client: &Client, order: OpenTerminal) -> Result<Streams, Failure> {
     client
-        .open(None, |conn| {
+        .open(|conn| {
             let (sender, body) = mpsc::channel(64);
             let _ = sender.try_send(TerminalInput { kind: Some(Kind::Open(order.clone())) });
             let request = conn.request(ReceiverStream::new(body));
@@ -155,7 +152,7 @@ impl<'a> Link<'a> {
         };
         let (client, job) = (self.client, self.job);
         let again = async move {
-            pause(client).await;
+            client.reconnect(RECONNECT_DELAY).await;
             connect(client, job).await
         };
         self.state = if event == Event::Lost { State::Connecting(again.boxed_local()) } else { State::Over };
@@ -180,13 +177,8 @@ async fn connect(client: &Client, job: &str) -> Result<(Streams, u64), (Event, S
             Err(failure) if failure.exit == code::UNREACHABLE => {}
             Err(failure) => return Err((Event::Refused, failure.message)),
         }
-        pause(client).await;
+        client.reconnect(RECONNECT_DELAY).await;
     }
-}
-
-async fn pause(client: &Client) {
-    client.next_server();
-    sleep(RECONNECT_DELAY).await;
 }
 
 #[cfg(test)]

@@ -1,0 +1,101 @@
+//! A stream of responses that continues on another server when it breaks.
+//!
+//! Only the reader knows its position, and which ends and errors are final. So it makes the request each time that the stream
+//! opens, and calls [`Resuming::resume`] to continue.
+
+use std::{marker::PhantomData, time::Duration};
+
+use futures::FutureExt as _;
+use hodei_proto::StreamRpc;
+use tokio::time::sleep;
+use tonic::{Status, Streaming};
+
+use super::{
+    Client, Kind,
+    call::{AnyMessage, downcast, streamed},
+};
+use crate::failure::{Failure, code};
+
+pub const RECONNECT_DELAY: Duration = Duration::from_millis(100);
+
+pub struct Resuming<'a, R> {
+    /// Whether to keep trying if no server opens the stream within the request timeout.
+    pub outlasts_outages: bool,
+    pub delay: Duration,
+    client: &'a Client,
+    stream: Option<Streaming<AnyMessage>>,
+    report: fn(&str),
+    is_reported: bool,
+    request: PhantomData<R>,
+}
+
+pub enum Next<T> {
+    Message(T),
+    End,
+    Broken(Status),
+}
+
+impl<'a, R: StreamRpc> Resuming<'a, R> {
+    /// `report` gets the first error of each outage.
+    pub fn new(client: &'a Client, outlasts_outages: bool, report: fn(&str)) -> Self {
+        let (delay, request) = (RECONNECT_DELAY, PhantomData);
+        Self { outlasts_outages, delay, client, stream: None, report, is_reported: false, request }
+    }
+
+    /// Opens the stream if it is closed, and waits for what comes next.
+    ///
+    /// # Errors
+    /// The stream cannot be opened; see [`Client::read`].
+    pub async fn next(&mut self, request: impl Fn() -> R) -> Result<Next<R::Response>, Failure> {
+        loop {
+            if let Some(next) = self.receive().await {
+                return Ok(next);
+            }
+            match self.client.call(Kind::Read, self.client.request_timeout, streamed(&request())).await {
+                Ok(stream) => self.stream = Some(downcast(stream)),
+                Err(failure) if self.outlasts_outages && failure.exit == code::UNREACHABLE => {
+                    self.report(&failure.message);
+                    sleep(self.delay).await;
+                }
+                Err(failure) => return Err(failure),
+            }
+        }
+    }
+
+    /// What comes next, if it has arrived already.
+    pub fn ready(&mut self) -> Option<Next<R::Response>> {
+        self.receive().now_or_never().flatten()
+    }
+
+    async fn receive(&mut self) -> Option<Next<R::Response>> {
+        let last = match self.stream.as_mut()?.message().await {
+            Ok(Some(message)) => return Some(Next::Message(downcast(message))),
+            Ok(None) => Next::End,
+            Err(status) => Next::Broken(status),
+        };
+        self.stream = None;
+        Some(last)
+    }
+
+    /// Reports an outage, and moves to the next server.
+    pub async fn resume(&mut self, why: &str) {
+        self.report(why);
+        self.resume_quietly(self.delay).await;
+    }
+
+    pub async fn resume_quietly(&mut self, delay: Duration) {
+        self.stream = None;
+        self.client.reconnect(delay).await;
+    }
+
+    /// The outage is over, so the next one is reported.
+    pub fn recovered(&mut self) {
+        self.is_reported = false;
+    }
+
+    fn report(&mut self, why: &str) {
+        if !std::mem::replace(&mut self.is_reported, true) {
+            (self.report)(why);
+        }
+    }
+}
