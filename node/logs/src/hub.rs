@@ -132,10 +132,9 @@ impl Hub {
             space: Arc::new(Space::new(dir)),
             background,
         };
-        let looking = contact::look(inner.ledger.clone(), inner.alone.clone());
-        let looking = inner.background.stop().clone().run_until_cancelled_owned(looking);
-        inner.background.spawn(looking.map(drop));
-        Ok(Self { inner: Arc::new(inner) })
+        let hub = Self { inner: Arc::new(inner) };
+        hub.spawn_until_stop(contact::look(hub.inner.ledger.clone(), hub.alone().clone()));
+        Ok(hub)
     }
 
     #[must_use]
@@ -214,6 +213,10 @@ impl Hub {
         self.inner.background.spawn(task);
     }
 
+    pub(super) fn spawn_until_stop(&self, task: impl Future + Send + 'static) {
+        self.spawn(self.stop().clone().run_until_cancelled_owned(task).map(drop));
+    }
+
     /// This node's copy of a log; `None` if it has none and may not create one.
     ///
     /// # Errors
@@ -272,7 +275,7 @@ impl Hub {
                 offset = next;
             }
         };
-        self.spawn(self.stop().clone().run_until_cancelled_owned(checking).map(drop));
+        self.spawn_until_stop(checking);
         true
     }
 

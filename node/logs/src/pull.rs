@@ -41,13 +41,7 @@ pub fn serve(hub: &Hub, request: &PullLogRequest) -> Result<mpsc::Receiver<Resul
         told: Instant::now(),
         answers,
     };
-    let stop = hub.stop().clone();
-    hub.spawn(async move {
-        tokio::select! {
-            () = stop.cancelled() => {}
-            _ = puller.run() => {}
-        }
-    });
+    hub.spawn_until_stop(puller.run());
     Ok(receiver)
 }
 

@@ -20,7 +20,6 @@ use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
 };
-use tokio_util::sync::CancellationToken;
 
 use self::holders::{LogHolders, SourceWatches};
 pub use super::feed::{Feed, Silent};
@@ -60,7 +59,7 @@ fn start(hub: &Hub, key: LogKey) -> Arc<Source> {
         pulled: 0,
         broken: None,
     };
-    hub.spawn(task.run(stop.clone()));
+    hub.spawn_until_stop(stop.clone().run_until_cancelled_owned(task.follow()));
     Arc::new(Source { feed, _stop: stop.drop_guard() })
 }
 
@@ -99,14 +98,7 @@ enum PullOutcome {
 }
 
 impl Task {
-    async fn run(mut self, stop: CancellationToken) {
-        tokio::select! {
-            () = stop.cancelled() => {}
-            () = self.follow() => {}
-        }
-    }
-
-    async fn follow(&mut self) {
+    async fn follow(mut self) {
         let mut wakes = SourceWatches::new(&self.hub, self.key);
         let mut asked = LogHolders::default();
         loop {

@@ -169,7 +169,7 @@ impl Bundles {
 
     /// Runs a task until the node stops.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.hub.spawn(self.hub.stop().clone().run_until_cancelled_owned(task).map(drop));
+        self.hub.spawn_until_stop(task);
     }
 
     /// Whether this node's state has all that was committed before the call.

@@ -44,13 +44,7 @@ pub fn serve(
         unlooked: 0,
         room_until: Instant::now(),
     };
-    let stop = hub.stop().clone();
-    hub.spawn(async move {
-        tokio::select! {
-            () = stop.cancelled() => {}
-            _ = receiving.run(requests) => {}
-        }
-    });
+    hub.spawn_until_stop(receiving.run(requests));
     receiver
 }
 

@@ -65,13 +65,7 @@ impl Copies {
             silent_since: None,
             is_full: false,
         };
-        let stop = hub.stop().clone();
-        hub.spawn(async move {
-            tokio::select! {
-                () = stop.cancelled() => {}
-                () = task.run() => {}
-            }
-        });
+        hub.spawn_until_stop(task.run());
         Self { touched }
     }
 
