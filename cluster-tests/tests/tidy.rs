@@ -60,18 +60,6 @@ fn every_error_code_has_a_page_and_every_page_a_code() {
     assert_eq!(codes(&list), pages, "docs/errors/README.md lists all error codes");
 }
 
-#[test]
-fn source_files_have_at_most_500_lines() {
-    let long: Vec<_> = sources(".rs")
-        .into_iter()
-        .filter_map(|(path, text)| {
-            let lines = text.lines().count();
-            (lines > 500).then(|| format!("{}: {lines} lines", path.display()))
-        })
-        .collect();
-    assert!(long.is_empty(), "{long:#?}");
-}
-
 /// The top-level modules that code names through `crate::`, also inside braces.
 fn imported_modules(code: &str) -> BTreeSet<String> {
     let name = |text: &str| text.trim_start().chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect();

@@ -3,8 +3,6 @@
 //! For each attempt, a subscriber reads the file that the attempt's [`source`](super::source) offers. When it has sent
 //! all of it, [`verdict`] says whether to wait for more.
 
-mod attempt;
-
 use std::{sync::Arc, time::Duration};
 
 use futures::future::OptionFuture;
@@ -20,12 +18,12 @@ use tokio::{
 };
 use tonic::Status;
 
-use self::attempt::{AttemptReader, grown};
 pub use super::contact::NO_QUORUM_TIMEOUT;
 use super::{
     bulk::Fetch,
     contact::{Contact, MAX_GATEWAY_NO_QUORUM_TIMEOUT, SILENT_GATEWAY_TIMEOUT},
-    file::{LogFile, blocking},
+    cursor::Cursor,
+    file::{LogFile, Progress, blocking},
     filter::{Filter, Last, Sieve},
     frame::LogKey,
     hub::Hub,
@@ -34,7 +32,7 @@ use super::{
     tail,
     tally::Tally,
     unreached::Unreached,
-    verdict::{Situation, Verdict, is_awaited, is_gone, may_come, verdict},
+    verdict::{MissingEntriesTimer, Situation, Verdict, is_awaited, is_gone, may_come, verdict},
 };
 use crate::instruments::Following;
 
@@ -468,4 +466,50 @@ impl Subscriber {
         let _ = self.events.send(Err(status)).await;
         Err(StreamClosed)
     }
+}
+
+/// One attempt's log while it is read.
+struct AttemptReader {
+    key: LogKey,
+    feed: watch::Receiver<Feed>,
+    progress: Option<watch::Receiver<Progress>>,
+    cursor: Cursor,
+    pulled: u64,
+    patience: MissingEntriesTimer,
+    /// Whether it is known where the last `tail` lines begin.
+    positioned: bool,
+    /// How long the file was before that. While it grows, its end is waited for.
+    seen: u64,
+}
+
+impl AttemptReader {
+    fn new(key: LogKey, feed: watch::Receiver<Feed>, positioned: bool) -> Self {
+        let (cursor, patience) = (Cursor::default(), MissingEntriesTimer::new(Instant::now()));
+        Self { key, feed, progress: None, cursor, pulled: 0, patience, positioned, seen: 0 }
+    }
+
+    /// What the source offers now. Only later changes wake the subscriber.
+    fn look(&mut self) -> Feed {
+        let feed = self.feed.borrow_and_update().clone();
+        // Entries that this node cannot keep come again and again, so they do not count.
+        if std::mem::replace(&mut self.pulled, feed.pulled) != feed.pulled && feed.broken.is_none() {
+            self.patience.came(Instant::now());
+        }
+        self.progress = feed.file.as_ref().map(|file| {
+            let mut progress = file.watch();
+            progress.borrow_and_update();
+            progress
+        });
+        feed
+    }
+}
+
+/// Waits until the file grows; for ever if there is none.
+async fn grown(progress: &mut Option<watch::Receiver<Progress>>) {
+    if let Some(progress) = progress
+        && progress.changed().await.is_ok()
+    {
+        return;
+    }
+    std::future::pending::<()>().await;
 }

@@ -11,7 +11,6 @@
 //! its tasks fails, or when the cluster has removed it. A leader hands its leadership over first.
 
 mod founding;
-mod milestones;
 mod registry;
 pub(crate) mod replica;
 mod tasks;
@@ -26,12 +25,13 @@ use hodei_client::{
 };
 use hodei_common::hangup;
 use hodei_logs::measure;
-use hodei_raft::{Handle, Leadership};
+use hodei_raft::{Handle, Leadership, Topic};
+use hodei_state::{State, ids::NodeId};
 use tokio::{
     net::TcpListener,
     signal::unix::{SignalKind, signal},
     sync::{mpsc, watch},
-    time::timeout,
+    time::{Instant, timeout},
 };
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -100,6 +100,8 @@ const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the replica may take to write what is staged.
 const REPLICA_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a removed node goes on until Raft no longer counts it. The others may have no majority without its vote.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs the node until a signal, a fatal error or its removal from the cluster.
 ///
@@ -403,7 +405,7 @@ impl App {
             founding::complete(&self.handle, &self.dir, &self.identity, &self.credentials, &self.myself).await?;
             self.founded.cancel();
             if ready == Ready::TakesJobs {
-                milestones::takes_jobs(&self.handle, self.myself.node).await;
+                takes_jobs(&self.handle, self.myself.node).await;
                 stdio::line("ready")?;
             }
             std::future::pending::<Result<(), Failure>>().await
@@ -417,7 +419,7 @@ impl App {
             () = terminal_closed => Ok(0),
             other = twin.found(self.suspect.clone()) => Err(other),
             fatal = self.handle.fatal() => Err(Failure::other(fatal.to_string())),
-            () = milestones::left(&self.handle, self.myself.node, &self.removed) => {
+            () = left(&self.handle, self.myself.node, &self.removed) => {
                 Err(Failure::not_allowed(format!("node {} was removed from the cluster", self.myself.node)))
             }
             ended = becoming => ended.map(|()| 0),
@@ -469,4 +471,39 @@ fn listen_for(kind: SignalKind) -> Result<tokio::signal::unix::Signal, Failure> 
 
 fn no_signals(error: &std::io::Error) -> Failure {
     Failure::other(format!("cannot listen for signals: {error}"))
+}
+
+/// Resolves once this node answers linearizable reads and is a voter.
+async fn takes_jobs(handle: &Handle, me: NodeId) {
+    let mut members = handle.subscribe(Topic::Any);
+    loop {
+        let read = handle.read(Instant::now() + Duration::from_secs(1)).await;
+        let voter = handle.status().voters.contains(&me);
+        if voter && read.is_ok_and(|view| view.state.cluster().is_some()) {
+            return;
+        }
+        // `members` reports changes of the state only. A change of Raft's membership is none, so look again soon in any
+        // case.
+        let _ = timeout(Duration::from_millis(50), members.changed()).await;
+    }
+}
+
+/// Resolves once this node has left the cluster: its removal is committed, and Raft no longer counts it as a voter or
+/// learner. Until then the others may need its vote, even for the change that removes it. `told` is cancelled when
+/// another member says that the node was removed; then there is nothing left to wait for.
+async fn left(handle: &Handle, me: NodeId, told: &CancellationToken) {
+    let mut members = handle.subscribe(Topic::Members);
+    let removed = |state: &State| state.member(me).is_some_and(|member| member.removed_at.is_some());
+    while !told.is_cancelled() && !handle.inspect(removed) {
+        tokio::select! {
+            () = told.cancelled() => {}
+            changed = members.changed() => if changed.is_err() { return std::future::pending().await },
+        }
+    }
+    let out = async {
+        while handle.status().counts_in(me) && !told.is_cancelled() {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    let _ = timeout(LEAVE_TIMEOUT, out).await;
 }
