@@ -1,7 +1,9 @@
 //! Checks rules about the repository that the compiler does not check.
 
+mod imports;
+
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     fs,
     path::{Path, PathBuf},
 };
@@ -60,42 +62,45 @@ fn every_error_code_has_a_page_and_every_page_a_code() {
     assert_eq!(codes(&list), pages, "docs/errors/README.md lists all error codes");
 }
 
-/// The top-level modules that code names through `crate::`, also inside braces.
-fn imported_modules(code: &str) -> BTreeSet<String> {
-    let name = |text: &str| text.trim_start().chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect();
-    let mut found = BTreeSet::new();
-    for rest in code.split("crate::").skip(1) {
-        found.insert(name(rest));
-        let mut depth = 0;
-        for (at, c) in rest.char_indices() {
-            depth += i32::from(c == '{') - i32::from(c == '}');
-            match (depth, c) {
-                (0, _) => break,
-                (1, '{' | ',') => drop(found.insert(name(&rest[at + 1..]))),
-                _ => {}
-            }
-        }
-    }
-    found
+#[test]
+fn the_modules_of_the_product_have_no_import_cycle() {
+    let (crates, server) = (imports::product_roots(&root()), root().join("node/server/src/lib.rs"));
+    assert!(crates.contains(&server) && imports::of_crate(&server, false)["startup"].contains_key("ports"));
+    // A unit test may set itself up with higher layers. Those of the server have fixtures outside of `src` for that.
+    let cycle = |file: &PathBuf| imports::cycle(&imports::of_crate(file, *file == server));
+    let cycles: Vec<_> =
+        crates.iter().filter_map(|file| Some(format!("{}: {}", file.display(), cycle(file)?))).collect();
+    assert!(cycles.is_empty(), "{}", cycles.join("\n"));
 }
 
 #[test]
-fn the_modules_of_the_server_have_no_import_cycle() {
-    let server = root().join("node/server/src");
-    let mut imports = BTreeMap::<String, BTreeSet<String>>::new();
-    for (path, text) in sources(".rs") {
-        let Ok(path) = path.strip_prefix(&server) else { continue };
-        let module = path.iter().next().unwrap().to_str().unwrap().trim_end_matches(".rs");
-        let code: String = text.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
-        let others = imported_modules(&code).into_iter().filter(|other| other != module);
-        imports.entry(module.to_owned()).or_default().extend(others);
+fn an_import_cycle_is_named_however_it_is_written() {
+    let src = tempfile::tempdir().unwrap();
+    let write = |file: &str, text: &str| fs::write(src.path().join(file), text).unwrap();
+    fs::create_dir(src.path().join("c")).unwrap();
+    write("lib.rs", "mod a { use crate::b; } mod b { use super::c; } mod c; pub use self::{a::{A, B as Renamed}};");
+    write("c/mod.rs", "mod inner;");
+    let cycle = |code: &str| {
+        write("c/inner.rs", code);
+        imports::cycle(&imports::of_crate(&src.path().join("lib.rs"), false))
+    };
+    assert_eq!(cycle("use crate::a::A;").unwrap(), "a -> b -> c -> a\n  lib.rs: b\n  lib.rs: c\n  c/inner.rs: a::A");
+    for code in [
+        "use crate::{c::{X, Y,}, a::{self}};",
+        "use super::super::a;",
+        "use crate::Renamed;",
+        "use crate::*;",
+        "mod deep { use super::super::super::A; }",
+        r#"fn f<'a>() { g('"', "//\"", crate::a::h::<u8>()) }"#,
+        "#[cfg(test)] mod tests {} use crate::A;",
+    ] {
+        assert!(cycle(code).is_some(), "{code}");
     }
-    assert!(imports["startup"].contains("ports"), "{imports:#?}");
-    while let Some((lowest, _)) = imports.iter().find(|(_, used)| used.iter().all(|other| !imports.contains_key(other)))
+    for code in
+        ["use super::a;", "/// [`crate::a`]", r##"r#"" crate::a ""#"##, "#[cfg(test)] mod tests { use crate::a; }"]
     {
-        imports.remove(&lowest.clone());
+        assert_eq!(cycle(code), None, "{code}");
     }
-    assert!(imports.is_empty(), "these modules are in a cycle or import one: {:?}", imports.keys());
 }
 
 /// The names of functions that the text has in backticks, such as `Handle::propose`, `plan` and `job::run::run`.
