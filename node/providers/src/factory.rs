@@ -1,4 +1,4 @@
-//! Makes a provider from its settings.
+//! What a [`Provider`] offers, and how it is made from its settings.
 //!
 //! Each kind has its own module with a function `new(&Settings, Kit)`. A new kind is a row in [`crate::KINDS`].
 
@@ -7,11 +7,28 @@ use std::{
     net::IpAddr,
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 
-use crate::{
-    Answer, Failure, FailureKind, Owner, Secret, WorkerHealth, WorkerLifecycle, WorkerLogs, WorkerProviderIdentity,
-};
+use crate::{Answer, Failure, FailureKind, Owner, Secret, WorkerLifecycle, WorkerProviderIdentity};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Health {
+    pub version: String,
+    pub took: Duration,
+}
+
+/// Whether a provider can be used now.
+pub trait WorkerHealth: Send + Sync {
+    /// Asks the engine. A dead one gives [`Unreachable`](crate::FailureKind::Unreachable).
+    fn check(&self) -> Answer<'_, Health>;
+}
+
+/// Output of agents, for a look at why one has failed. Output of jobs does not come this way.
+pub trait WorkerLogs: Send + Sync {
+    /// The last lines of a worker; none if it is gone. `id` is the engine's own.
+    fn tail<'a>(&'a self, id: &'a str, lines: u32) -> Answer<'a, Vec<String>>;
+}
 
 /// Where workers reach the node that makes them.
 pub trait WorkerNetwork: Send + Sync {

@@ -27,11 +27,9 @@ mod executable;
 mod factory;
 mod failure;
 pub mod firecracker;
-mod health;
 mod identity;
 pub mod kubernetes;
 mod lifecycle;
-mod logs;
 mod observed;
 pub mod process;
 mod reference;
@@ -43,12 +41,10 @@ mod words;
 use futures::future::BoxFuture;
 
 pub use self::{
-    factory::{Kind, Kit, Made, Provider, Setting, Settings, WorkerNetwork},
+    factory::{Health, Kind, Kit, Made, Provider, Setting, Settings, WorkerHealth, WorkerLogs, WorkerNetwork},
     failure::{Failure, FailureKind},
-    health::{Health, WorkerHealth},
     identity::{Capabilities, Owner, WorkerProviderIdentity},
     lifecycle::{Step, Steps, WorkerLifecycle},
-    logs::WorkerLogs,
     observed::{Exit, Observed, Phase, Polled, WorkerEntry},
     reference::check_image,
     secret::Secret,
