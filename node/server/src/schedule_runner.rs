@@ -17,7 +17,8 @@ use hodei_raft::{Handle, Topic};
 use hodei_state::{
     State,
     ids::WallTime,
-    schedule::{Calendar, Run, RunResult, Schedule, Step, step},
+    schedule::{Run, RunResult, Schedule},
+    schedule_step::{Calendar, Step, step},
 };
 use parking_lot::Mutex;
 use tokio::{

@@ -19,6 +19,19 @@
 //! These functions depend only on their arguments. The callers (crates `raft` and `node`) do the I/O and read the
 //! clocks.
 //!
+//! # Layers
+//!
+//! A layer uses only those below it, and names them by their paths. The re-exports of this file are for other crates.
+//!
+//! | directory | what |
+//! | --- | --- |
+//! | `leader/` | what the leader decides and only it knows: scheduler, leases, provisioning, explanations, retention |
+//! | `apply/` | how each command changes the state |
+//! | `state/` | [`State`]: its rows and indexes, and the functions that read and write them |
+//! | `command/` | the commands, their feature levels and their limits |
+//! | `model/` | the stored values: jobs, workers, pipelines … |
+//! | `format/` | the encoding of records, and fields that are added later |
+//!
 //! # Vocabulary
 //!
 //! - **Command**: a requested change of the state. Its proposer has already put all ids and random choices into it.
@@ -28,22 +41,22 @@
 //!   execution of a job on one worker. **Fence**: the log index of an attempt's Assign; every message about an attempt
 //!   carries it.
 //! - **Pipeline**: a named group of jobs. **Held job**: a pending job that is not in the queue until a user starts it
-//!   (`pipeline.rs`).
-//! - **Array**: a job that stands for many tasks. Each becomes a job of its own when a worker has capacity (`array.rs`).
-//!   **Need**: a dependency on a job that has to end first (`needs.rs`).
-//! - **Limit**: the concurrency limit of a group of jobs (`limit.rs`). **Schedule**: a recurring job or pipeline
-//!   (`schedule.rs`). **Template**: a pipeline file with a name (`template.rs`).
+//!   (`model/pipeline.rs`).
+//! - **Array**: a job that stands for many tasks. Each becomes a job of its own when a worker has capacity (`model/array.rs`).
+//!   **Need**: a dependency on a job that has to end first (`model/needs.rs`).
+//! - **Limit**: the concurrency limit of a group of jobs (`model/limit.rs`). **Schedule**: a recurring job or pipeline
+//!   (`model/schedule.rs`). **Template**: a pipeline file with a name (`model/template.rs`).
 //! - **Bundle**: packed files, named by their digest. **Input**, **output**: files that a job gets from another one, and that it
-//!   leaves (`files.rs`).
-//! - **Provider**: an engine that provisions workers. **Pool**: the size, image and number of such workers (`provider.rs`).
+//!   leaves (`model/files.rs`).
+//! - **Provider**: an engine that provisions workers. **Pool**: the size, image and number of such workers (`model/provider.rs`).
 //! - **Worker**: an installation of the agent. **Session**: one agent process; it owns attempts. **Stream**: the
 //!   connection of the agent to its **gateway**, the node that relays its messages.
 //! - **Row**: the value stored under one [`RowKey`]. **Index**: data derived from rows; it is never stored.
 //!
 //! # Flow of a job
 //!
-//! 1. `SubmitJob` creates a job and its spec, and puts the job into the queue (`apply/jobs.rs`, `queue.rs`).
-//! 2. [`plan()`] finds the best worker that has capacity and a recent confirmed heartbeat (`score.rs`), and proposes
+//! 1. `SubmitJob` creates a job and its spec, and puts the job into the queue (`apply/jobs.rs`, `state/index/queue.rs`).
+//! 2. [`plan()`] finds the best worker that has capacity and a recent confirmed heartbeat (`model/score.rs`), and proposes
 //!    `Assign`. If a better worker has no recent heartbeat, the plan first asks that worker for one.
 //! 3. `Assign` checks all of this again, reserves the capacity and creates the attempt (`apply/scheduling.rs`).
 //! 4. The worker's gateway sees the attempt in the state and tells the agent to run it. The session that owns the
@@ -57,9 +70,9 @@
 //!
 //! # How the state is kept
 //!
-//! Tables are persistent maps (`table.rs`). A clone costs O(1), so snapshots and readers never block `apply`. Each
+//! Tables are persistent maps (`state/rows/table.rs`). A clone costs O(1), so snapshots and readers never block `apply`. Each
 //! write encodes its row once to update a rolling hash, by which nodes compare their states. Specs are kept as encoded
-//! bytes (`specs.rs`), so that a million pending jobs fit into memory. Because of the indexes (`index.rs`), no
+//! bytes (`state/rows/specs.rs`), so that a million pending jobs fit into memory. Because of the indexes (`state/index/mod.rs`), no
 //! operation costs O(all jobs).
 //!
 //! # Invariants, as absences
@@ -70,89 +83,42 @@
 //!
 #![forbid(unsafe_code)]
 
-pub mod access;
-pub mod agent;
-pub mod array;
-pub mod attended;
-pub mod backlog;
-pub mod ca;
-pub mod codec;
-pub mod command;
-pub mod condition;
-pub mod events;
-pub mod explain;
-pub mod files;
-pub mod flapping;
-pub mod ids;
-pub mod invariants;
-pub mod job;
-pub mod key;
-pub mod level;
-pub mod limit;
-pub mod more;
-pub mod needs;
-pub mod outcome;
-pub mod pipeline;
-pub mod pools;
-pub mod provider;
-pub mod registry;
-pub mod schedule;
-pub mod score;
-pub mod secret;
-pub mod secret_link;
-pub mod secrets_key;
-pub mod silence;
-pub mod spec;
-pub mod template;
-pub mod upgrade;
-pub mod validate;
-pub mod verdict;
-
-mod ahead;
 mod apply;
-mod blocked;
-mod candidate;
-mod delivery;
-mod fit;
-mod groups;
-mod index;
-mod invalid;
-mod judge;
-mod keep_free;
-mod leader_memory;
-mod liveness;
-mod location;
-mod never_started;
-mod plan;
-mod preemption;
-mod provision;
-mod queue;
-mod ranking;
-mod reserved;
-mod retention;
-mod row_key;
-mod rows;
-mod scheduler;
-mod shares;
-mod short_jobs;
-mod specs;
-pub mod start_time;
+pub mod command;
+mod format;
+mod leader;
+mod model;
 mod state;
-mod table;
-mod upcoming;
-mod usage;
 
-pub use fit::architecture_name;
+pub use apply::invariants;
+pub use command::{
+    level::{self, FEATURE_LEVEL},
+    validate,
+};
+pub use format::more;
 pub use hodei_common::{armed, failpoint};
-pub use ids::Now;
-pub use index::Counts;
-pub use leader_memory::LeaderMemory;
-pub use level::FEATURE_LEVEL;
-pub use liveness::{Grants, Liveness};
-pub use location::LogLocation;
-pub use plan::Plan;
-pub use provision::{Provision, Want, provision};
-pub use retention::{Retention, retention};
-pub use row_key::RowKey;
-pub use scheduler::plan;
-pub use state::{Changes, CorruptRow, SelectError, SelectWorkerError, State, payload_digests};
+pub use leader::{
+    explain::{self, backlog, verdict},
+    liveness::{Grants, Liveness},
+    memory::LeaderMemory,
+    provision::{Provision, Want, pools, provision},
+    retention::{Retention, retention},
+    schedule_step,
+    scheduler::{Plan, plan},
+    silence, upgrade,
+};
+pub use model::{
+    access, agent, array, attended, ca, condition, events, files, flapping, ids, job, key, limit, needs, outcome,
+    pipeline, provider, registry, schedule, score, secret, secret_link, secrets_key, spec, start_time, template,
+};
+pub use model::{fit::architecture_name, ids::Now};
+pub use state::{
+    Changes, CorruptRow, SelectError, SelectWorkerError, State, index::Counts, location::LogLocation, payload_digests,
+    rows::key::RowKey,
+};
+
+/// What other crates need of the stored format.
+pub mod codec {
+    pub use crate::format::codec::{CodecError, MAX_ROW};
+    pub use crate::model::spec::{decode_execution, encode_execution};
+}

@@ -21,10 +21,8 @@ use hodei_state::{
     more::{Field, More},
     outcome::Outcome,
     registry::{AgentInfo, Capacity, SessionRef},
-    schedule::{
-        Calendar, Due, Health, MissedRuns, Overlap, Run, RunEnd, RunResult, Schedule, Step, TRACKING_LEVEL, Timing,
-        run_id, step,
-    },
+    schedule::{Due, Health, MissedRuns, Overlap, Run, RunEnd, RunResult, Schedule, TRACKING_LEVEL, Timing, run_id},
+    schedule_step::{Calendar, Step, step},
     score::Choice,
     spec::{Body, JobSpec, defaults},
 };

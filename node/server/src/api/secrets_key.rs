@@ -8,10 +8,10 @@ use hodei_proto::v1::{GetSecretsKeyRequest, RotateSecretsKeyRequest, SecretsKeyS
 use hodei_raft::{Handle, View};
 use hodei_state::{
     State,
-    command::Command,
+    command::{AddSecretsKey, Command},
     ids::SecretId,
     more::More,
-    secrets_key::{AddSecretsKey, FIRST_KEY, SealedItem},
+    secrets_key::{FIRST_KEY, SealedItem},
 };
 use tokio::task::spawn_blocking;
 use tonic::Status;

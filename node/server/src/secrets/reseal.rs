@@ -8,10 +8,10 @@ use std::{collections::BTreeSet, time::Duration};
 use hodei_raft::{Handle, Topic};
 use hodei_state::{
     State,
-    command::Command,
+    command::{Command, Reseal},
     more::More,
     outcome::Outcome,
-    secrets_key::{Reseal, SealedItem},
+    secrets_key::SealedItem,
 };
 use tokio::time::{Instant, sleep};
 

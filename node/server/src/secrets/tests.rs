@@ -5,12 +5,11 @@ use std::collections::BTreeSet;
 use hodei_state::{
     FEATURE_LEVEL,
     ca::CrossCertificate,
-    command::{AddCa, CaChange, Command, CreateToken, Envelope, PutSecret},
+    command::{AddCa, AddSecretsKey, CaChange, Command, CreateToken, Envelope, PutSecret},
     ids::{Caller, Millis, Role},
     invariants,
     more::More,
     outcome::Outcome,
-    secrets_key::AddSecretsKey,
 };
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 

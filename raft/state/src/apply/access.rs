@@ -1,18 +1,17 @@
-//! Commands for names, the users of secrets, and the cluster's rights.
+//! Commands for users: their names, their revocation, the secrets that they may use, and the cluster's rights.
 
 use std::{collections::BTreeSet, result::Result as StdResult};
 
 use super::{Context, Result};
-use crate::{
+use crate::command::{AccessCommand, CreateToken, PutSecret, UsersChange};
+use crate::format::{invalid::check, more::More};
+use crate::model::{
     access::{MAX_SECRET_USERS, Rights, User, check_user_name},
-    command::{AccessCommand, CreateToken, PutSecret, UsersChange},
     events::Event,
-    ids::{Role, TokenId, UserId},
-    invalid::check,
-    more::More,
+    ids::{Caller, Role, TokenId, UserId},
     outcome::{Outcome, Refusal},
-    state::State,
 };
+use crate::state::State;
 
 const UNUSED_NAME: &str = "a name that no other user has or had, in any letter case";
 
@@ -156,6 +155,36 @@ impl State {
         self.put_rights(rights);
         self.emit(&Event::RightsSet { rights, by: context.caller });
         Outcome::Done
+    }
+
+    /// Revokes a user or an administrator for good, and revokes the tokens that this person created: with a kept token,
+    /// the person could enrol again. The person's jobs continue. Parties that already enrolled with one of those tokens
+    /// stay.
+    pub(super) fn revoke_person(&mut self, context: Context, person: UserId) -> Result {
+        // The same id stands for the same person, as a user and as an administrator.
+        let roles = [Caller::User(person), Caller::Admin(person)];
+        if roles.iter().all(|who| self.identity(*who).is_none()) {
+            return Err(Refusal::UnknownPerson { person });
+        }
+        let valid: Vec<_> = roles.into_iter().filter(|who| !self.is_revoked(*who)).collect();
+        if valid.is_empty() {
+            return Ok(Outcome::Unchanged);
+        }
+        let stays = |who: Caller| matches!(who, Caller::Admin(id) if id != person) && !self.is_revoked(who);
+        if valid.contains(&Caller::Admin(person)) && !self.people().any(|identity| stays(identity.who)) {
+            return Err(Refusal::LastAdministrator);
+        }
+        for who in valid {
+            self.revoke(who, self.stamp());
+            self.emit(&Event::PersonRevoked { person: who, by: context.caller });
+            self.pause_schedules_of(who, context.caller);
+        }
+        let made: Vec<_> =
+            self.tokens().filter(|token| roles.contains(&token.created_by)).map(|token| token.id).collect();
+        for token in made {
+            self.revoke_token(context, token)?;
+        }
+        Ok(Outcome::Done)
     }
 }
 

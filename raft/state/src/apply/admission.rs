@@ -1,11 +1,8 @@
 //! Which commands a full cluster refuses. Nodes ask before they propose, because only they know their memory.
 
-use crate::{
-    command::{Command, Envelope},
-    ids::Millis,
-    schedule::run_id,
-    state::State,
-};
+use crate::command::{Command, Envelope};
+use crate::model::{ids::Millis, schedule::run_id};
+use crate::state::State;
 
 /// Roughly the memory of a job.
 const JOB_BYTES: u64 = 2_000;

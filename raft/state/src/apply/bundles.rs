@@ -1,14 +1,13 @@
 //! Commands by which nodes record bundles and the progress of the archive, and remove what nothing needs.
 
 use super::{MAX_REMOVALS, Result};
-use crate::{
+use crate::format::{invalid::check, more::More};
+use crate::model::{
     files::{ArchiveMark, Bundle, BundleInfo, Digest, MAX_PLACED, unknown_bundle},
     ids::{JobId, Millis, NodeId},
-    invalid::check,
-    more::More,
     outcome::{Outcome, Refusal},
-    state::State,
 };
+use crate::state::State;
 
 /// Maximum number of holders that are recorded of a bundle.
 const MAX_HOLDERS: usize = 16;

@@ -6,14 +6,14 @@
 use std::{fmt::Display, iter};
 
 use super::Context;
-use crate::{
+use crate::command::{Command, CreatePipeline};
+use crate::model::{
     access::{Owned, Rights},
-    command::{Command, CreatePipeline},
     ids::{Caller, PipelineId, WorkerId},
     limit::Group,
     outcome::Refusal,
-    state::State,
 };
+use crate::state::State;
 
 /// The feature level from which on nodes cancel what nobody finishes.
 const NODES_CANCEL_LEVEL: u32 = 3;

@@ -3,16 +3,18 @@
 use std::iter;
 
 use super::Result;
-use crate::{
-    ca::{CaNumber, CaRequest, CaState, ClusterCa, FIRST_CA, MAX_BYTES, MAX_CAS, MAX_ISSUERS},
-    command::{AddCa, CaChange},
-    ids::Millis,
+use crate::command::{AddCa, CaChange};
+use crate::format::{
     invalid::{Invalid, check},
     more::More,
+};
+use crate::model::{
+    ca::{CaNumber, CaRequest, CaState, ClusterCa, FIRST_CA, MAX_BYTES, MAX_CAS, MAX_ISSUERS},
+    ids::Millis,
     outcome::{Outcome, Refusal},
     secrets_key::Sealed,
-    state::State,
 };
+use crate::state::State;
 
 /// How many workers a refusal names.
 const MAX_NAMED_WORKERS: usize = 10;

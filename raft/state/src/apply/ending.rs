@@ -1,20 +1,21 @@
 //! Decides what happens to a job when one of its attempts ends: the job ends too, or it gets another attempt.
 
-use crate::{
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::model::{
     agent::STOPPED_LEVEL,
     events::{End, Event},
     flapping::{Loss, SetAside},
     ids::{AttemptRef, Millis, WorkerId},
     job::{
-        Attempt, AttemptEnd, Budget, CancelRequest, EndedBy, Job, JobState, LogEnd, Next, Reason, RetriesUsed,
-        StartFailure, TakenBack,
+        Attempt, AttemptEnd, Budget, EndedBy, Job, JobState, LogEnd, Next, Reason, RetriesUsed, StartFailure,
+        TakenBack, cancelled, finish,
     },
     pipeline::Terms,
     registry::{Capacity, Worker, WorkerState},
     spec::{JobSpec, Retry},
-    state::State,
 };
-use xxhash_rust::xxh3::xxh3_64;
+use crate::state::State;
 
 /// From this feature level on, an attempt that never had a process costs its job nothing.
 const FREE_LEVEL: u32 = 3;
@@ -214,38 +215,6 @@ fn settle(job: &mut Job, retry: &Retry, reason: Reason, worker: WorkerId, (again
     job.not_before = backoff(job, retry).map(|wait| now.plus(wait));
     job.avoid = Some(worker);
     Next::Retry { budget, not_before: job.not_before }
-}
-
-pub(super) fn finish(job: &mut Job, reason: Reason, now: Millis) {
-    job.state = match reason {
-        ref reason if reason.is_success() => JobState::Succeeded,
-        Reason::Cancelled { .. } | Reason::Skipped { .. } => JobState::Cancelled,
-        Reason::Timeout { .. } => JobState::Timeout,
-        _ => JobState::Failed,
-    };
-    job.reason = Some(Box::new(reason));
-    job.finished_at = Some(now);
-    job.not_before = None;
-}
-
-/// The reason of a cancelled job. Keeps how the process ended, if there was one.
-pub(super) fn cancelled(request: &CancelRequest, end: Option<&Reason>) -> Reason {
-    let (exit_code, signal) = end.map_or((None, None), exit_of);
-    Reason::Cancelled { by: request.by, reason: request.reason.clone(), exit_code, signal }
-}
-
-/// The exit code and the signal of an ended attempt.
-fn exit_of(reason: &Reason) -> (Option<i32>, Option<i32>) {
-    match reason {
-        Reason::Exited { code } | Reason::ExitedAfterKill { code } | Reason::OutputsMissing { code, .. } => {
-            (Some(*code), None)
-        }
-        Reason::Signaled { signal } => (None, Some(*signal)),
-        Reason::Cancelled { exit_code, signal, .. } | Reason::TakenBack { exit_code, signal, .. } => {
-            (*exit_code, *signal)
-        }
-        _ => (None, None),
-    }
 }
 
 /// The budget that pays for a retry after this end; `None` if this end is not retried.

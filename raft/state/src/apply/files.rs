@@ -2,18 +2,18 @@
 
 use std::collections::BTreeSet;
 
-use crate::{
+use crate::command::validate::MAX_MEMORY_MB;
+use crate::format::more::More;
+use crate::model::{
     agent,
     files::{self, Digest, Input, JobFiles, OutputBundle, Outputs, RunOutputs},
     ids::{JobId, PipelineId},
     job::{JobState, Reason},
-    more::More,
     needs::Needs,
     outcome::Refusal,
     spec::JobSpec,
-    state::State,
-    validate::MAX_MEMORY_MB,
 };
+use crate::state::State;
 
 impl State {
     /// Checks that a new job can get its files. In a planned pipeline, the jobs that it needs may come later.

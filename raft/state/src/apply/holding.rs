@@ -1,23 +1,22 @@
 //! Commands for jobs with [`Terms`]: submit, hold and start.
 
 use super::{Context, Result, needs::NewJob};
-use crate::{
+use crate::command::{StartJob, SubmitOnTerms, validate};
+use crate::format::invalid::check;
+use crate::model::{
     array::{self, Array},
     attended::Attended,
-    command::{StartJob, SubmitOnTerms},
     condition::Condition,
     events::Event,
     files::JobFiles,
     ids::{Caller, JobId},
-    invalid::check,
     job::{Job, JobState},
     needs::{self, ANCESTRY_LEVEL},
     outcome::{Outcome, Refusal},
     pipeline::{Hold, Released, Terms},
     spec::JobSpec,
-    state::State,
-    validate,
 };
+use crate::state::State;
 
 impl State {
     /// Submits a job that is more than a plain one: it belongs to a pipeline, is held, needs others or has tasks.

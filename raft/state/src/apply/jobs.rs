@@ -1,21 +1,19 @@
 //! Commands for jobs: submit, cancel, and the removal of ended jobs.
 
-use super::{Context, Result, ending};
-use crate::{
+use super::{Context, Result};
+use crate::command::{SubmitJob, validate};
+use crate::format::invalid::check;
+use crate::model::{
     array::DERIVED_IDS_LEVEL,
-    command::SubmitJob,
     events::{End, Event},
     ids::{Caller, JobId},
-    index::body_len,
-    invalid::check,
-    job::{CancelRequest, Job, JobState, RetriesUsed},
+    job::{CancelRequest, Job, JobState, RetriesUsed, cancelled, finish},
     outcome::{Outcome, Refusal},
     pipeline::Terms,
     registry::Tombstone,
     spec::JobSpec,
-    state::State,
-    validate,
 };
+use crate::state::{State, index::body_len};
 
 /// Maximum size of the bodies of all jobs that have not ended, in bytes.
 const MAX_QUEUED_BYTES: u64 = 4 << 30;
@@ -148,8 +146,8 @@ impl State {
         let id = job.id;
         let has_tasks = self.array(id).is_some_and(|array| array.tasks.busy() > 0);
         if job.state == JobState::Pending && !has_tasks {
-            let reason = ending::cancelled(&request, None);
-            ending::finish(&mut job, reason, self.stamp());
+            let reason = cancelled(&request, None);
+            finish(&mut job, reason, self.stamp());
         }
         job.cancel = Some(Box::new(request));
         if let Some(attempt) = self.attempts.get(&(id, job.attempt)) {

@@ -1,17 +1,18 @@
 //! Commands for API keys: create and revoke.
 
 use super::{Context, Result};
-use crate::{
-    command::CreateKey,
+use crate::command::CreateKey;
+use crate::format::{
+    invalid::{check, plain_text},
+    more::More,
+};
+use crate::model::{
     events::Event,
     ids::{Caller, KeyId},
-    invalid::check,
     key::{ApiKey, MAX_KEYS, Scope},
-    more::More,
     outcome::{Outcome, Refusal},
-    state::State,
-    validate,
 };
+use crate::state::State;
 
 const MAX_TTL_MS: u64 = 366 * 24 * 3_600_000;
 
@@ -21,7 +22,7 @@ impl State {
     pub(super) fn create_key(&mut self, context: Context, create: &CreateKey) -> Result {
         let owner = context.caller;
         check(create.key != KeyId(0), "id", "a UUIDv7")?;
-        check(validate::plain_text(&create.name, 128), "name", "1 to 128 bytes without control characters")?;
+        check(plain_text(&create.name, 128), "name", "1 to 128 bytes without control characters")?;
         check((1..=MAX_TTL_MS).contains(&create.ttl_ms), "ttl", "1 ms to 366 days")?;
         check(
             Some(create.scope) <= Scope::widest(owner),

@@ -1,16 +1,15 @@
 //! Commands for limits, and for the priority of a job.
 
 use super::{Context, Result};
-use crate::{
-    command::{PutLimit, RemoveByName, SetPriority},
+use crate::command::{PutLimit, RemoveByName, SetPriority};
+use crate::format::{invalid::check, more::More};
+use crate::model::{
     events::Event,
-    invalid::check,
     limit::{CANONICAL_NAMES_LEVEL, Group, Limit, MAX_LIMITS, MAX_WEIGHT, canonical_name},
-    more::More,
     outcome::{Outcome, Refusal},
     pipeline::Terms,
-    state::State,
 };
+use crate::state::State;
 
 impl State {
     /// Sets a limit, or changes it. Jobs that run go on.

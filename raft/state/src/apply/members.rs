@@ -1,18 +1,17 @@
 //! Commands for the cluster and its members.
 
 use super::{Context, Result, sessions::without_stream};
-use crate::{
-    command::{Init, NodeHello, ReplaceNode, RetireNode},
+use crate::command::{Init, NodeHello, ReplaceNode, RetireNode, validate};
+use crate::format::invalid::check;
+use crate::model::{
     events::Event,
     flapping::SetAsidePolicy,
     ids::{Caller, Millis, NodeId},
-    invalid::check,
     outcome::{Outcome, Refusal},
     registry::{Cluster, Identity, Member},
     score::Weights,
-    state::State,
-    validate,
 };
+use crate::state::State;
 
 const FIRST_NODE: NodeId = 1;
 
@@ -216,7 +215,8 @@ impl State {
         match lowest {
             Some(offered) if offered < level => Err(Refusal::FeatureLevel { offered, required: level }),
             _ => {
-                let renames_limits = (cluster.feature_level + 1..=level).contains(&crate::limit::CANONICAL_NAMES_LEVEL);
+                let renames_limits =
+                    (cluster.feature_level + 1..=level).contains(&crate::model::limit::CANONICAL_NAMES_LEVEL);
                 let cluster = Cluster { feature_level: level, ..cluster.clone() };
                 self.put_cluster(cluster);
                 if renames_limits {

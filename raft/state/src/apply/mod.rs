@@ -12,12 +12,13 @@ mod cas;
 mod ending;
 mod files;
 mod holding;
+pub mod invariants;
 mod jobs;
 mod keys;
 mod limits;
 mod members;
 mod needs;
-mod people;
+mod never_started;
 mod pipelines;
 mod providers;
 mod recovery;
@@ -25,24 +26,26 @@ mod restoring;
 mod retries;
 mod schedules;
 mod scheduling;
-mod secret_links;
 mod secrets;
 mod secrets_keys;
 mod sessions;
 mod templates;
 mod tokens;
+mod upcoming;
 mod workers;
 
 use serde::de::DeserializeOwned;
 
-use crate::{
-    command::{Command, Envelope},
-    ids::{Caller, Millis},
+use crate::command::{Command, Envelope};
+use crate::format::{
     invalid::Invalid,
     more::{Field, More},
-    outcome::{Outcome, Refusal},
-    state::State,
 };
+use crate::model::{
+    ids::{Caller, Millis},
+    outcome::{Outcome, Refusal},
+};
+use crate::state::State;
 
 pub(crate) use arrays::MAX_ALL_ENTRIES;
 pub(crate) use jobs::{IDEMPOTENCY_KEY_TTL_MS, MAX_REMOVALS};

@@ -1,21 +1,20 @@
 //! Settles a job's dependencies when its upstream jobs have ended, and starts pipelines that have a file.
 
-use super::{Context, Result, ending};
-use crate::{
+use super::{Context, Result};
+use crate::command::{StartPipeline, validate};
+use crate::format::invalid::check;
+use crate::model::{
     array::{Array, MAX_TASKS},
-    command::StartPipeline,
     events::{End, Event},
     files::JobFiles,
     ids::{JobId, PipelineId},
-    invalid::check,
-    job::{Job, JobState, Reason},
+    job::{Job, JobState, Reason, finish},
     needs::{ANCESTRY_LEVEL, Dependent, Needs, PipelineFile, Planned, When, rest_of, start_of},
     outcome::{Outcome, Refusal},
     pipeline::{Pipeline, PipelineState, Terms},
     spec::JobSpec,
-    state::State,
-    validate,
 };
+use crate::state::State;
 
 /// How many needs each command settles besides its own work.
 pub(super) const AT_ONCE: usize = 10;
@@ -210,7 +209,7 @@ impl State {
     fn skip(&mut self, id: JobId, why: Reason) {
         let Some(mut job) = self.job(id).cloned() else { return };
         let end = End::from(&why);
-        ending::finish(&mut job, why, self.stamp());
+        finish(&mut job, why, self.stamp());
         let state = job.state;
         self.update_job(job);
         self.emit(&Event::JobEnded { job: id, attempt: 0, worker: None, state, end });

@@ -6,20 +6,17 @@ use super::{
     Context, MAX_REMOVALS, Result,
     jobs::{IDEMPOTENCY_KEY_TTL_MS, KEYS_LEVEL},
 };
-use crate::{
-    command::CreatePipeline,
+use crate::command::{CreatePipeline, validate};
+use crate::format::{invalid::check, more::More};
+use crate::model::{
     events::Event,
     ids::{Caller, JobId, PipelineId},
-    index::Owner,
-    invalid::check,
     limit::{Queuing, check_job_limits},
-    more::More,
     needs::{ANCESTRY_LEVEL, Planned, rest_of, start_of},
     outcome::{Outcome, Refusal},
     pipeline::{JobCounts, MAX_JOBS, MAX_PIPELINES, Pipeline, PipelineState},
-    state::State,
-    validate,
 };
+use crate::state::{State, index::Owner};
 
 /// Maximum number of jobs that one command cancels, so that no command takes long.
 const MAX_CANCELS: usize = 1_000;

@@ -1,20 +1,20 @@
 //! Commands for providers, pools and provisioned workers.
 
-use super::{Context, Result, ending};
-use crate::{
-    command::{PutPool, PutProvider, WantWorker},
+use super::{Context, Result};
+use crate::command::{PutPool, PutProvider, WantWorker};
+use crate::format::{
+    invalid::{check, plain_text, shorten},
+    more::More,
+};
+use crate::model::{
     events::{End, Event},
     ids::{Caller, JobId, Millis, Role, TokenId, WorkerId},
-    invalid::check,
-    job::{Attempt, Deadline, EndedBy, Job, JobState, Reason},
-    more::More,
+    job::{Attempt, Deadline, EndedBy, Job, JobState, Reason, finish},
     outcome::{Outcome, Refusal},
-    pools::{backoff_ms, size_of},
-    provider::{Failure, MadeWorker, POOL_SHAPES_LEVEL, Phase, Pool, Provider, ProviderState, Trouble},
+    provider::{Failure, MadeWorker, POOL_SHAPES_LEVEL, Phase, Pool, Provider, ProviderState, Trouble, backoff_ms},
     registry::{Token, Worker, WorkerState},
-    state::State,
-    validate::{plain_text, shorten},
 };
+use crate::state::{State, providers::size_of};
 
 /// How long a worker's token lasts beyond the time that the worker may be queued: an hour, which includes the pull of its image.
 const TOKEN_TTL_MS: u64 = 3_600_000;
@@ -386,7 +386,7 @@ impl State {
                 failed += 1;
                 continue;
             }
-            ending::finish(&mut job, reason, self.stamp());
+            finish(&mut job, reason, self.stamp());
             let (state, attempt) = (job.state, job.attempt);
             self.update_job(job);
             self.emit(&Event::JobEnded { job: *id, attempt, worker: None, state, end });

@@ -1,16 +1,14 @@
 //! Recovery: one member continues alone after all others were lost for good.
 
 use super::{Context, Result};
-use crate::{
+use crate::model::{
     events::Event,
     ids::{Millis, NodeId},
-    job::{Attempt, Job, JobState},
-    liveness::lease_ms,
+    job::{Attempt, Job},
     outcome::{Outcome, Refusal},
     registry::{Cluster, SessionRef},
-    spec::JobSpec,
-    state::State,
 };
+use crate::state::State;
 
 /// Number of node ids to skip: the lost members may have issued ids that the survivor does not know.
 const SKIPPED_IDS: NodeId = 1_000;
@@ -60,15 +58,5 @@ impl State {
         let Some(recovered_at) = self.cluster().and_then(|cluster| cluster.recovered_at) else { return false };
         self.worker(on.worker)
             .is_none_or(|worker| worker.opened_at <= recovered_at && !worker.past_sessions.contains(&on.session))
-    }
-
-    /// Delays a pending job after a recovery until a lease that the lost members may have granted has expired.
-    pub(crate) fn held_back(&self, job: Job, spec: &JobSpec) -> Job {
-        let recovered = self.cluster().and_then(|cluster| cluster.recovered_at);
-        let until = recovered.map(|at| at.plus(lease_ms(spec.lost_after_ms))).filter(|until| *until > self.stamp());
-        match until {
-            Some(until) if job.state == JobState::Pending => Job { not_before: job.not_before.max(Some(until)), ..job },
-            _ => job,
-        }
     }
 }

@@ -3,16 +3,16 @@
 //! This is no command: the state changes before any node runs. Nobody is left who knows what happened after the backup. So
 //! no id that the lost nodes may have given out is given out again, and no job runs a second time before somebody wants it.
 
-use crate::{
-    command::{Command, Envelope, ReplaceNode},
+use crate::command::{Command, Envelope, ReplaceNode};
+use crate::model::{
     ids::{Caller, ClusterId, JobId, Millis, NodeId, UserId},
     job::Job,
     outcome::{Outcome, Refusal},
     pipeline::Hold,
     registry::{Cluster, Identity, Member},
     schedule::Schedule,
-    state::State,
 };
+use crate::state::State;
 
 /// The feature level from which on jobs can be held.
 const HOLD_LEVEL: u32 = 2;

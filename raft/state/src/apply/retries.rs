@@ -1,18 +1,18 @@
 //! Runs ended jobs again. A retry is a new job that means the same as the old one, minus the tasks that succeeded.
 
 use super::{Context, Result, needs::NewJob};
-use crate::{
+use crate::format::invalid::check;
+use crate::model::{
     array::{Array, TaskSet},
     ids::JobId,
-    invalid::check,
     job::{Job, JobState},
     needs::{ANCESTRY_LEVEL, Dependent, Needs},
     outcome::{Outcome, Refusal},
     pipeline::Terms,
     schedule::TRACKING_LEVEL,
     spec::JobSpec,
-    state::State,
 };
+use crate::state::State;
 
 impl State {
     /// Runs a job again that ended without success. This creates a new job of the caller with the same spec and a link

@@ -1,20 +1,21 @@
 //! Commands for schedules.
 
 use super::{Context, Result, templates::check_file};
-use crate::{
-    command::{Fire, Fired, PauseSchedule, PutSchedule, RemoveByName, SettleRuns},
+use crate::command::{Fire, Fired, PauseSchedule, PutSchedule, RemoveByName, SettleRuns};
+use crate::format::{
+    invalid::{Invalid, check, shorten},
+    more::{Field, More},
+};
+use crate::model::{
     events::Event,
     ids::WallTime,
-    invalid::{Invalid, check},
-    more::{Field, More},
     outcome::{Outcome, Refusal},
     schedule::{
         Due, Expectation, LONGEST_PROBLEM, MAX_SCHEDULES, Run, RunEnd, RunResult, Schedule, ScheduledWork,
         TRACKING_LEVEL, check_name,
     },
-    state::State,
-    validate::shorten,
 };
+use crate::state::State;
 
 impl State {
     /// Adds a schedule, or replaces it. Its runs stay, and from [`TRACKING_LEVEL`] on also its pause and a time that is due.

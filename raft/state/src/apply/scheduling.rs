@@ -2,17 +2,17 @@
 //! each function checks all conditions again.
 
 use super::{Context, Result};
-use crate::{
+use crate::format::invalid::check;
+use crate::model::{
     events::Event,
     flapping::SetAsideChange,
     ids::{AttemptRef, Caller, JobId},
-    invalid::check,
     job::{Attempt, Deadline, EndedBy, Job, JobState, Reason, TakenBack},
     outcome::{Outcome, Refusal},
     registry::{Capacity, Cluster, SessionRef, Worker, WorkerState},
     score::{Choice, WeightsChange},
-    state::State,
 };
+use crate::state::State;
 
 /// Most attempts that a worker may have beyond its slots.
 pub(crate) const MAX_AHEAD: u32 = 64;

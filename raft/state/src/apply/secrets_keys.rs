@@ -1,14 +1,14 @@
 //! Commands that rotate the secrets key ([`crate::secrets_key`]).
 
 use super::{Context, Result};
-use crate::{
-    invalid::check,
-    more::More,
+use crate::command::{AddSecretsKey, Reseal};
+use crate::format::{invalid::check, more::More};
+use crate::model::{
     outcome::Outcome,
     secret::{MAX_SEAL, Secret},
-    secrets_key::{AddSecretsKey, FIRST_KEY, MAX_KEYS, Reseal, SealedItem, SecretsKey},
-    state::State,
+    secrets_key::{FIRST_KEY, MAX_KEYS, SealedItem, SecretsKey},
 };
+use crate::state::State;
 
 /// Maximum size of a sealed key of 256 bits.
 const MAX_SEALED_KEY: usize = 32 + MAX_SEAL;

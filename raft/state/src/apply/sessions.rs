@@ -3,20 +3,19 @@
 use std::collections::BTreeSet;
 
 use super::Result;
-use crate::{
+use crate::command::{JobFinished, OpenSession, PlacePart, validate};
+use crate::format::invalid::{check, shorten};
+use crate::model::{
     agent::STOPPED_LEVEL,
-    command::{JobFinished, OpenSession, PlacePart},
     events::Event,
     flapping::{Flaps, Loss},
     ids::{AttemptRef, Caller, NodeId},
-    invalid::check,
     job::{Attempt, Deadline, EndedBy, JobState, LogEnd, LogPart, Reason, TakenBack},
     needs::check_values,
     outcome::{Outcome, Refusal},
     registry::{Capacity, SessionRef, Worker, WorkerState},
-    state::State,
-    validate::{self, shorten},
 };
+use crate::state::State;
 
 /// Maximum number of adopted, and of dead, attempts in one [`OpenSession`].
 const MAX_NAMED: usize = 10_000;

@@ -1,20 +1,18 @@
 //! Commands for templates.
 
 use super::{Context, Result};
-use crate::{
+use crate::command::{PutTemplate, RemoveByName, validate::stored_body};
+use crate::format::{invalid::check, more::More};
+use crate::model::{
     access::ACCESS_LEVEL,
-    command::{PutTemplate, RemoveByName},
     events::Event,
-    invalid::check,
-    more::More,
     outcome::{Outcome, Refusal},
     provider::name_key,
     schedule::{TRACKING_LEVEL, check_name},
     spec::Body,
-    state::State,
     template::{MAX_TEMPLATES, MAX_VERSIONS, Template, TemplateVersion},
-    validate::stored_body,
 };
+use crate::state::State;
 
 /// The size limit of a template, and of a schedule's work.
 const MAX_FILE_BYTES: u64 = 3 << 19;

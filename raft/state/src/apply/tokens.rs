@@ -1,16 +1,16 @@
 //! Commands for enrolment tokens: create, revoke and use.
 
 use super::{Context, Result, members::NewNode};
-use crate::{
-    command::{CreateToken, UseToken},
+use crate::command::{CreateToken, UseToken};
+use crate::format::invalid::check;
+use crate::model::{
     events::Event,
     ids::{Caller, ClusterId, NodeId, Role, TokenId, UserId, WorkerId},
-    invalid::check,
     outcome::{Outcome, Refusal},
     provider::{MadeWorker, POOL_SHAPES_LEVEL},
     registry::{Identity, Token, TokenUse},
-    state::State,
 };
+use crate::state::State;
 
 const MAX_USES: u32 = 10_000;
 const MAX_TTL_MS: u64 = 366 * 24 * 3_600_000;

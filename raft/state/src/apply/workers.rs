@@ -1,18 +1,18 @@
 //! Commands for operating workers: drain, undrain, set aside and remove.
 
 use super::{Context, Result};
-use crate::{
-    command::DrainWorker,
+use crate::command::DrainWorker;
+use crate::format::invalid::check;
+use crate::model::{
     events::Event,
     flapping::{Flaps, SetAside},
     ids::{Caller, Millis, WorkerId},
-    invalid::check,
     job::{Attempt, EndedBy, Reason, TakenBack},
     outcome::{Outcome, Refusal},
     provider::{MadeWorker, Phase},
     registry::{Drain, Worker, WorkerState},
-    state::State,
 };
+use crate::state::State;
 
 /// The longest deadline of a drain: 366 days.
 const MAX_DEADLINE_MS: u64 = 366 * 24 * 3_600_000;

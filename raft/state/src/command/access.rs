@@ -1,9 +1,14 @@
-//! The commands about names, the users of secrets, and rights.
+//! The commands about names, API keys, the users of secrets, and rights.
 
 use serde::{Deserialize, Serialize};
 
 use super::{Command, CreateToken, PutSecret};
-use crate::{access::Rights, ids::UserId, more::More};
+use crate::format::more::More;
+use crate::model::{
+    access::Rights,
+    ids::{KeyId, UserId},
+    key::Scope,
+};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AccessCommand {
@@ -52,4 +57,19 @@ impl From<AccessCommand> for Command {
     fn from(command: AccessCommand) -> Self {
         Self::Access(Box::new(command))
     }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CreateKey {
+    /// The key's id, made by the client. A repeated request with the same content succeeds.
+    pub key: KeyId,
+    /// SHA-256 of the secret.
+    pub secret: [u8; 32],
+    /// Its name, at most 128 bytes.
+    pub name: String,
+    /// What the key may do: at most what its owner may do.
+    pub scope: Scope,
+    /// How long the key is valid, counted from the stamp of the command.
+    pub ttl_ms: u64,
+    pub more: More,
 }

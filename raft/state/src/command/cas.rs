@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{
+use crate::format::more::More;
+use crate::model::{
     ca::{CaNumber, CaRequest, CrossCertificate},
-    more::More,
     secrets_key::Sealed,
 };
 

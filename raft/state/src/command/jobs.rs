@@ -1,11 +1,11 @@
-//! The larger commands about jobs, and the bodies that commands carry.
+//! The larger commands about jobs and their limits, and the bodies that commands carry.
 
 use serde::{Deserialize, Serialize};
 
 use super::Command;
-use crate::{
+use crate::format::more::{Field, More};
+use crate::model::{
     ids::JobId,
-    more::{Field, More},
     spec::{Body, JobSpec},
 };
 
@@ -50,5 +50,23 @@ pub struct SubmitJob {
 pub struct SetPriority {
     pub job: JobId,
     pub priority: i32,
+    pub more: More,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PutLimit {
+    /// Its name ([`crate::limit`]).
+    pub name: String,
+    /// The most jobs at once, or any number; `None`: as before.
+    pub running: Option<Option<u32>>,
+    /// How much a queue or a user gets compared to others; `None`: as before.
+    pub weight: Option<u32>,
+    pub more: More,
+}
+
+/// Removes a limit, a schedule or a template.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RemoveByName {
+    pub name: String,
     pub more: More,
 }

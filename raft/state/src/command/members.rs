@@ -2,10 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    ids::{ClusterId, NodeId, Role, TokenId, UserId},
-    more::More,
-};
+use crate::format::more::More;
+use crate::model::ids::{ClusterId, NodeId, Role, TokenId, UserId};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Init {

@@ -3,14 +3,14 @@
 use serde::{Deserialize, Serialize};
 
 use super::SubmitJob;
-use crate::{
+use crate::format::more::{Field, More};
+use crate::model::{
     array::{Entries, TaskSet},
     attended::Attended,
     condition::Condition,
     files::JobFiles,
     ids::{JobId, PipelineId},
     limit::Queuing,
-    more::{Field, More},
     needs::Needs,
     spec::{Body, Constraint, JobSpec},
 };

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{
+use crate::format::more::More;
+use crate::model::{
     ids::{NodeId, WorkerId},
-    more::More,
     provider::{PoolFields, Pull},
     registry::Capacity,
 };

@@ -1,11 +1,11 @@
-//! The larger commands about schedules.
+//! The larger commands about schedules and templates.
 
 use serde::{Deserialize, Serialize};
 
-use crate::{
+use crate::format::more::{Field, More};
+use crate::model::{
     files::Digest,
     ids::WallTime,
-    more::{Field, More},
     schedule::{Due, RunResult, Timing},
     spec::Body,
 };
@@ -72,5 +72,14 @@ pub struct Fired {
     pub at: WallTime,
     pub result: RunResult,
     pub problem: Option<String>,
+    pub more: More,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PutTemplate {
+    pub name: String,
+    /// SHA-256 of the file.
+    pub digest: [u8; 32],
+    pub file: Body,
     pub more: More,
 }

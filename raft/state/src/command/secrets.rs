@@ -4,9 +4,10 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{
+use crate::format::more::More;
+use crate::model::{
     ids::{SecretId, UserId},
-    more::More,
+    secrets_key::{KeyLink, Sealed, SealedItem},
 };
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,5 +38,22 @@ pub struct LinkSecret {
     pub reference: String,
     /// Restricts the secret to these users. `None` keeps who may use it.
     pub users: Option<Vec<UserId>>,
+    pub more: More,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AddSecretsKey {
+    /// Chosen by the client. The same id again succeeds and changes nothing.
+    pub request: u128,
+    /// Its old key must be the newest one.
+    pub link: KeyLink,
+    pub more: More,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reseal {
+    pub item: SealedItem,
+    /// The same value, sealed with the newest key.
+    pub sealed: Sealed,
     pub more: More,
 }

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{
+use crate::format::more::{Field, More};
+use crate::model::{
     files::Digest,
     ids::{AttemptRef, NodeId, SessionId, WorkerId},
     job::{AttemptUsage, LogEnd, Reason},
-    more::{Field, More},
     registry::{AgentInfo, SessionRef},
 };
 

@@ -2,14 +2,13 @@
 
 use std::iter;
 
-use super::State;
-use crate::{
+use super::{State, index};
+use crate::format::invalid::{Invalid, check};
+use crate::model::{
     array::{Array, Entries, PER_ROW, TaskState, TaskStates, task_id},
-    events::Event,
+    events::{End, Event},
     ids::JobId,
-    index,
-    invalid::{Invalid, check},
-    job::{Job, JobState},
+    job::{Job, JobState, Reason, cancelled, finish},
     needs::pipeline_of,
     pipeline::{Terms, is_failure},
     spec::JobSpec,
@@ -163,5 +162,57 @@ impl State {
         let failed = self.array(array).map_or(0, |array| array.tasks.failed);
         let fails = |state: JobState| is_failure(state) && state != JobState::Cancelled;
         !matches!(event, Event::JobEnded { state, .. } if fails(*state) && failed <= FAILURES_TOLD)
+    }
+
+    /// Counts the new state of a task's job for its array, which may end with it.
+    pub(super) fn follow_task(&mut self, id: JobId, before: JobState, after: JobState) {
+        if before == after {
+            return;
+        }
+        let Some((of, position)) = self.terms(id).and_then(Terms::task) else { return };
+        let Some(mut array) = self.array(of).cloned() else { return };
+        array.tasks.count(Some(before), after);
+        if after.is_terminal() {
+            let noted = if crate::armed!("bug::ended-task-open-again") { TaskState::Open } else { after.into() };
+            self.note_task(of, position, noted);
+            let is_cancelled = |reason: &Reason| matches!(reason, Reason::Cancelled { .. });
+            let is_first =
+                array.failure.as_deref().is_none_or(|first| is_cancelled(first) && after != JobState::Cancelled);
+            if is_failure(after) && is_first {
+                array.failure = self.job(id).and_then(|job| job.reason.clone());
+            }
+            array.stopped |= array.max_fails > 0 && array.tasks.failed >= array.max_fails;
+        }
+        self.change_array(array);
+    }
+
+    /// Writes the row of an array. Ends its job if the array is over, and takes the job out of the queue as long as no
+    /// task may start.
+    pub(crate) fn change_array(&mut self, array: Array) {
+        let (id, is_over, waits) = (array.job, array.is_over(), u32::from(array.startable() == 0));
+        self.put_array(array);
+        if is_over {
+            return self.end_array(id);
+        }
+        let Some(terms) = self.terms(id) else { return };
+        let open_needs = waits + terms.dependent().map_or(0, |dependent| dependent.open);
+        if terms.open_needs != open_needs {
+            self.update_terms(Terms { open_needs, ..terms.clone() }, None);
+        }
+    }
+
+    fn end_array(&mut self, id: JobId) {
+        let job = self.job(id).filter(|job| !job.state.is_terminal()).cloned();
+        let Some((mut job, array)) = job.zip(self.array(id)) else { return };
+        let reason = match (&job.cancel, &array.failure) {
+            (Some(request), _) => cancelled(request, None),
+            (None, Some(failure)) => (**failure).clone(),
+            (None, None) => Reason::Exited { code: 0 },
+        };
+        let end = End::from(&reason);
+        finish(&mut job, reason, self.stamp());
+        let state = job.state;
+        self.update_job(job);
+        self.emit(&Event::JobEnded { job: id, attempt: 0, worker: None, state, end });
     }
 }

@@ -3,10 +3,10 @@
 use std::iter;
 
 use super::State;
-use crate::{
+use crate::format::more::More;
+use crate::model::{
     agent,
     ca::{CaIssuer, CaNumber, CaRequest, CaState, ClusterCa},
-    more::More,
     registry::Worker,
     secrets_key::Sealed,
 };

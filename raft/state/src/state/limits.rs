@@ -1,7 +1,7 @@
 //! Reads and writes the rows of limits.
 
 use super::State;
-use crate::{
+use crate::model::{
     ids::{JobId, UserId},
     limit::{FullLimit, Group, Limit},
     provider::name_key,

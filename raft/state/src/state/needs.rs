@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::State;
-use crate::{
+use crate::model::{
+    condition::Condition,
     ids::{JobId, PipelineId},
-    job::{Job, JobState, Reason},
-    needs::{Need, PipelineFile, Planned, Values, When, pipeline_of, rest_of, start_of},
-    pipeline::{Pipeline, PipelineState, is_failure},
+    job::{Job, JobState, Reason, StartFailure},
+    needs::{Comparison, Need, PipelineFile, Planned, Values, When, pipeline_of, rest_of, start_of},
+    pipeline::{Pipeline, PipelineState, Terms, is_failure},
     spec::Body,
 };
 
@@ -179,5 +180,16 @@ impl State {
             }
         }
         self.pipeline_files.remove(&pipeline, &mut self.dirty);
+    }
+
+    /// Why the values of upstream jobs keep a job from running; `None` if they do not.
+    pub(crate) fn unmet_condition(&self, job: JobId, comparisons: &[Comparison]) -> Option<Reason> {
+        let parts = comparisons.iter().map(Condition::from).chain(self.terms(job).and_then(Terms::condition));
+        let all = Condition::All(parts.collect());
+        match all.holds(&|job, key| self.values(job)?.get(key).map(String::as_str)) {
+            Ok(true) => None,
+            Ok(false) => Some(Reason::Skipped { failed: None }),
+            Err(message) => Some(Reason::CouldNotStart { cause: StartFailure::Other, message }),
+        }
     }
 }

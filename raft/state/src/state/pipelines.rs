@@ -6,14 +6,15 @@ use std::{
     ops::Bound::{Excluded, Included, Unbounded},
 };
 
-use super::State;
-use crate::{
+use super::{
+    State,
+    index::{self, queue::Order},
+};
+use crate::model::{
     ids::{JobId, Millis, PipelineId},
-    index,
     job::{Job, JobState, Reason},
     needs::planned_job,
     pipeline::{Hold, Pipeline, PipelineState, Terms, is_failure},
-    queue::Order,
     spec::JobSpec,
 };
 

@@ -1,7 +1,7 @@
 //! Reads tokens, members and identities.
 
 use super::State;
-use crate::{
+use crate::model::{
     ids::{Caller, NodeId, TokenId, UserId},
     registry::{Identity, Member, Token, TokenUse},
 };

@@ -1,12 +1,11 @@
 //! Rebuilds the state from its rows, after a restart or from a snapshot.
 
-use super::{CorruptRow, State, with_priority};
-use crate::{
+use super::{CorruptRow, State, rows::key::RowKey, with_priority};
+use crate::model::{
     ids::WorkerId,
     job::{Attempt, JobState},
     limit::{Group, groups_of},
     registry::Capacity,
-    row_key::RowKey,
 };
 
 impl State {

@@ -1,9 +1,8 @@
 //! Reads and writes the rows of schedules.
 
-use super::State;
-use crate::{
+use super::{State, index::BundleUse};
+use crate::model::{
     ids::Caller,
-    index::BundleUse,
     provider::name_key,
     schedule::{Schedule, ScheduledWork, TRACKING_LEVEL},
     spec::Body,
@@ -61,7 +60,7 @@ impl State {
 
     /// What was missed until now is not made up for.
     pub(crate) fn forget_missed_runs(&mut self) {
-        let since = crate::ids::WallTime(self.stamp().0);
+        let since = crate::model::ids::WallTime(self.stamp().0);
         for schedule in self.schedules().cloned().collect::<Vec<_>>() {
             self.write_schedule(Schedule { since, due: None, ..schedule });
         }

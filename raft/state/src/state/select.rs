@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use super::State;
-use crate::{
+use super::{
+    State,
+    index::{hash_name, position, reverse_digits},
+};
+use crate::model::{
     array::TaskState,
     ids::{Caller, JobId, WorkerId},
-    index::{hash_name, position, reverse_digits},
     job::Job,
     registry::Worker,
 };

@@ -1,8 +1,8 @@
 //! All writes of `apply` to the tables. Each function also updates the indexes. The functions are private to the crate;
 //! other crates change the state through [`State::apply`].
 
-use super::State;
-use crate::{
+use super::{State, providers::still_counts, rows::Meta};
+use crate::model::{
     events::Event,
     ids::{Caller, JobId, KeyId, Millis, PipelineId, SecretId, TokenId, WorkerId},
     job::{Attempt, AttemptUsage, Job, JobState, LogPart},
@@ -12,7 +12,6 @@ use crate::{
     pipeline::{Pipeline, Terms},
     provider::{MadeWorker, Pool, Provider, name_key},
     registry::{Capacity, Cluster, Identity, Member, Token, TokenUse, Tombstone, Worker},
-    rows::Meta,
     secret::{MAX_USES, PART, Secret, SecretPart, SecretUse},
     spec::JobSpec,
     start_time::DEFERRED,
@@ -179,7 +178,7 @@ impl State {
     /// more.
     fn forget_made(&mut self, at: Millis, id: WorkerId) {
         self.indexes.gone.remove(&(at, id));
-        if let Some(made) = self.made_worker(id).filter(|made| crate::pools::still_counts(self, made)).cloned() {
+        if let Some(made) = self.made_worker(id).filter(|made| still_counts(self, made)).cloned() {
             return self.put_made(MadeWorker { gone_at: Some(self.stamp()), ..made });
         }
         self.made_workers.remove(&id, &mut self.dirty);

@@ -1,9 +1,11 @@
 //! Reads and writes the rows of templates.
 
 use super::State;
-use crate::{
+use crate::model::{
+    access::Rights,
+    ids::Caller,
     provider::name_key,
-    schedule::TRACKING_LEVEL,
+    schedule::{Schedule, TRACKING_LEVEL},
     template::{Template, TemplateVersion},
 };
 
@@ -41,5 +43,46 @@ impl State {
 
     pub(crate) fn delete_version(&mut self, name: &str, version: u32) {
         self.template_versions.remove(&(name_key(name), version), &mut self.dirty);
+    }
+
+    /// Who put the first version of a template.
+    #[must_use]
+    pub fn template_owner(&self, name: &str) -> Option<Caller> {
+        let recorded = self.template(name)?.more.stored(Template::OWNER);
+        recorded.or_else(|| self.template_versions(name).next().map(|oldest| oldest.by))
+    }
+
+    /// Whether the schedules of `owner` follow a version. They do not follow that of another user if the owner is an
+    /// administrator, or if the rights are not shared.
+    fn is_followed(&self, version: &TemplateVersion, owner: Caller) -> bool {
+        let is_trusted = version.by == owner || matches!(version.by, Caller::Admin(_));
+        is_trusted || (!matches!(owner, Caller::Admin(_)) && self.rights() == Rights::Shared)
+    }
+
+    /// The version of a template that runs for `owner`: the `pinned` one, or else the newest one that the owner follows.
+    #[must_use]
+    pub fn version_for(&self, owner: Caller, template: &str, pinned: Option<u32>) -> Option<&TemplateVersion> {
+        self.template_versions(template).rev().find(|version| match pinned {
+            Some(pinned) => version.version == pinned,
+            None => self.is_followed(version, owner),
+        })
+    }
+
+    /// As [`State::version_for`], for a stored schedule.
+    #[must_use]
+    pub fn scheduled_version(
+        &self,
+        schedule: &Schedule,
+        template: &str,
+        pinned: Option<u32>,
+    ) -> Option<&TemplateVersion> {
+        // Below level 4, a removed template starts at version 1 again, so the pinned number may be another file by now.
+        let is_chosen =
+            |version: &&TemplateVersion| version.at <= schedule.put_at || self.is_followed(version, schedule.owner);
+        self.version_for(schedule.owner, template, pinned).filter(is_chosen).or_else(|| {
+            // Earlier releases accepted a template that only users had put. Such a schedule keeps the version it was put with.
+            let mut versions = self.template_versions(template).rev();
+            versions.find(|version| version.at < schedule.put_at).filter(|_| pinned.is_none() && schedule.is_legacy())
+        })
     }
 }

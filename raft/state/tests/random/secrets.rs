@@ -3,10 +3,10 @@
 use hodei_state::{
     State,
     access::Rights,
-    command::{AccessCommand, Command, LinkSecret, PutSecret, UsersChange},
+    command::{AccessCommand, AddSecretsKey, Command, LinkSecret, PutSecret, Reseal, UsersChange},
     ids::{Caller, SecretId, UserId},
     more::More,
-    secrets_key::{AddSecretsKey, KeyLink, Reseal, Sealed, SealedItem},
+    secrets_key::{KeyLink, Sealed, SealedItem},
 };
 
 use super::{ADMIN, Dice};

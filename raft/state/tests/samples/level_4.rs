@@ -4,22 +4,21 @@
 use hodei_state::{
     access::Rights,
     array::{TaskNumbers, TaskSet},
-    command::{AccessCommand, CreateToken, PutSecret, UsersChange},
     command::{
-        Command, CreatePipeline, Envelope, Fire, Fired, JobFinished, NodeHello, PauseSchedule, PutSchedule,
-        PutTemplate, RemoveByName, SettleRuns, StartPipeline, SubmitOnTerms,
+        AccessCommand, AddSecretsKey, Command, CreatePipeline, CreateToken, Envelope, Fire, Fired, JobFinished,
+        NodeHello, PauseSchedule, PutSchedule, PutSecret, PutTemplate, RemoveByName, Reseal, SettleRuns, StartPipeline,
+        SubmitOnTerms, UsersChange,
     },
     condition::{Condition, Test},
     files::{BundleInfo, Input, JobFiles, Output},
-    ids::{AttemptRef, Caller, JobId, Millis, PipelineId, WallTime},
-    ids::{Role, SecretId, TokenId, UserId},
+    ids::{AttemptRef, Caller, JobId, Millis, PipelineId, Role, SecretId, TokenId, UserId, WallTime},
     job::{AttemptUsage, LogEnd, Reason, StartFailure},
     limit::Queuing,
     more::More,
     needs::Needs,
     schedule::{Due, MAX_RUNS, MissedRuns, Overlap, RunResult, Timing},
     score::Choice,
-    secrets_key::{AddSecretsKey, KeyLink, Reseal, Sealed, SealedItem},
+    secrets_key::{KeyLink, Sealed, SealedItem},
     spec::Body,
 };
 

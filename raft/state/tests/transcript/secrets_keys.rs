@@ -4,9 +4,9 @@ use std::error::Error;
 
 use hodei_state::{
     State,
-    command::{Command, Envelope},
+    command::{AddSecretsKey, Command, Envelope, Reseal},
     more::More,
-    secrets_key::{AddSecretsKey, KeyLink, Reseal, Sealed, SealedItem},
+    secrets_key::{KeyLink, Sealed, SealedItem},
 };
 
 use super::{names, parse::Arguments};

@@ -1,0 +1,257 @@
+//! Feature levels: how stored data may change while nodes of two releases work together.
+//!
+//! The **feature level of the cluster** is part of the replicated state. A node proposes only commands of that level or
+//! below, so that every member can read the log. The level rises by [`Command::SetFeatureLevel`] once every member has
+//! said that it reads more, and never falls.
+//!
+//! # Rules
+//!
+//! What a release has written is frozen: structs and enums in the log, in rows, in snapshots and in messages between
+//! nodes. Nodes compare hashes of encoded rows, so one more field in an old row would make equal nodes differ.
+//!
+//! - A new fact goes into a new kind of row beside the old row.
+//! - A changed command is a new variant at the end of [`Command`].
+//! - Changed behaviour of an old command needs a new level, and so does a new variant of an enum inside a command, a
+//!   row or an outcome ([`Reason`], [`crate::events::Event`], [`crate::outcome::Outcome`]).
+//! - A new struct, or a new command with named fields, ends with `more: More`. It holds the fields that later releases
+//!   add ([`crate::more::More`]).
+//! - `apply` must compute the same state from an old log for ever. So new behaviour depends on something that only a
+//!   log of the new level has: a new command, a field in `more`, or [`crate::State::feature_level`], which rises at the
+//!   same entry on every replica. It never depends on [`FEATURE_LEVEL`].
+//!
+//! [`Command::feature_level`] has no wildcard: a new variant does not compile before somebody has chosen its level.
+
+use super::{Command, CreatePipeline, SubmitOnTerms};
+use crate::format::more::More;
+use crate::model::{
+    array::TaskNumbers,
+    ids::Role,
+    job::{Deadline, Reason, StartFailure, TakenBack},
+    spec::{Body, Extras, JobSpec, OutputPolicy},
+};
+
+/// The highest feature level that this build reads and writes.
+pub const FEATURE_LEVEL: u32 = 5;
+
+/// The level of the first release. Every node reads it, also before the cluster has a level.
+pub const FIRST_LEVEL: u32 = 1;
+
+impl Command {
+    /// The lowest feature level of the cluster at which this command may be proposed: from this level on, every member
+    /// can read it and acts on it in the same way.
+    #[must_use]
+    pub fn feature_level(&self) -> u32 {
+        match self {
+            Self::CreateToken(create) => role(create.role),
+            Self::UseToken(used) => role(used.role),
+            Self::SubmitJob(submission) => spec(&submission.spec),
+            Self::SubmitOnTerms(submission)
+                if submission.more.has(SubmitOnTerms::CONDITION)
+                    || submission.more.has(SubmitOnTerms::RESUMES)
+                    || submission.more.has(SubmitOnTerms::FILES)
+                    || has_entries_with_gaps(submission) => 4,
+            Self::CreatePipeline(create)
+                if create.more.has(CreatePipeline::ANCESTRY)
+                    || create.more.has(CreatePipeline::LIMITS)
+                    || create.more.has(CreatePipeline::JOB_LIMITS) => 4,
+            Self::CancelTasks { more, .. } if more.has(Self::ONE_TASK) => 4,
+            Self::JobGivenBack { more, .. } if more.has(Self::SOURCE_ERROR) => 4,
+            Self::SubmitOnTerms(submission) => {
+                spec(&submission.job.spec).max(if submission.more == More::default() { 2 } else { 3 })
+            }
+            Self::CreatePipeline(create) => if create.more.has(CreatePipeline::PLANNED) { 3 } else { 2 },
+            Self::CancelPipeline { more, .. } => if more.has(Self::CANCEL_ALL) { 3 } else { 2 },
+            Self::FailJobs { more, .. } => if more.has(Self::TOO_LATE) { 3 } else { 2 },
+            Self::StartJob(start) => start.spec.as_ref().map_or(2, |changed| spec(changed).max(2)),
+            Self::JobResult { reason, .. } => self::reason(reason),
+            Self::Init(_)
+            | Self::NodeHello(_)
+            | Self::RemoveNode { .. }
+            | Self::SetFeatureLevel { .. }
+            | Self::RevokeToken { .. }
+            | Self::CancelJob { .. }
+            | Self::RemoveJobs { .. }
+            | Self::Assign { .. }
+            | Self::AttemptLost { .. }
+            | Self::AttemptOverdue { .. }
+            | Self::OpenSession(_)
+            | Self::AttachWorker { .. }
+            | Self::DetachWorker { .. }
+            | Self::CloseSession { .. }
+            | Self::JobStarted { .. }
+            | Self::JobDeclined { .. }
+            | Self::PlaceLog { .. }
+            | Self::DrainWorker(_)
+            | Self::DrainOverdue { .. }
+            | Self::UndrainWorker { .. }
+            | Self::RemoveWorker { .. }
+            | Self::ConfigureScheduler { .. }
+            // The job that is retried was submitted at a level that allowed it, and levels never fall.
+            | Self::RetryJob { .. }
+            | Self::Preempt { .. }
+            | Self::PutSecret(_)
+            | Self::RemoveSecret { .. }
+            | Self::SetAsideOver { .. }
+            | Self::ReplaceNode(_)
+            | Self::Recover { .. } => 1,
+            Self::RevokePerson { .. }
+            | Self::JobTurnedAway { .. }
+            | Self::PutProvider(_)
+            | Self::SetProviderState { .. }
+            | Self::ProviderHealth { .. }
+            | Self::RemoveProvider { .. }
+            | Self::RemovePool { .. }
+            | Self::WantWorker(_)
+            | Self::WorkerExited { .. }
+            | Self::ReleaseWorker { .. }
+            | Self::WorkerGone { .. }
+            | Self::RemovePipelines { .. }
+            | Self::HoldJob { .. }
+            | Self::CreateKey(_)
+            | Self::RevokeKey { .. }
+            | Self::AssignAhead { .. }
+            | Self::JobGivenBack { .. } => 2,
+            Self::RetireNode(_)
+            | Self::StartTask { .. }
+            | Self::CancelTasks { .. }
+            | Self::AddEntries(_)
+            | Self::StartPipeline(_)
+            | Self::SettleNeeds { .. }
+            | Self::PutLimit(_)
+            | Self::RemoveLimit(_)
+            | Self::SetPriority(_)
+            | Self::RemoveSchedule(_)
+            | Self::Fire(_)
+            | Self::Fired(_)
+            | Self::PutTemplate(_)
+            | Self::RemoveTemplate(_) => 3,
+            Self::JobFinished(finished) => if finished.more == More::default() { reason(&finished.reason).max(3) } else { 4 },
+            Self::PutPool(put) => if put.more == More::default() { 2 } else { 4 },
+            Self::WorkerStep { more, .. } => if *more == More::default() { 2 } else { 4 },
+            Self::PutSchedule(put) => if put.more == More::default() { 3 } else { 4 },
+            Self::PauseSchedule(pause) => if pause.more == More::default() { 3 } else { 4 },
+            Self::ReachTime { .. }
+            | Self::ChangeCa(_)
+            | Self::SettleRuns(_)
+            | Self::AddBundle { .. }
+            | Self::PlaceBundles { .. }
+            | Self::RemoveFiles { .. }
+            | Self::Access(_)
+            | Self::AddSecretsKey(_)
+            | Self::Reseal(_)
+            | Self::LinkSecret(_)
+            | Self::ProcessEnded { .. }
+            | Self::MarkArchived { .. } => 4,
+        }
+    }
+}
+
+/// A leader of level 1 ignores an image, an array and dependencies: it would run the command only once, immediately and
+/// directly on the host. Nodes below level 3 refuse names of hex digits.
+fn spec(spec: &JobSpec) -> u32 {
+    if spec.name.as_ref().is_some_and(|name| name.bytes().all(|byte| byte.is_ascii_hexdigit())) {
+        return 3;
+    }
+    let (Body::Inline(_) | Body::Payload { .. }) = spec.body;
+    let (OutputPolicy::Block | OutputPolicy::Drop) = spec.output_policy;
+    let Some(extras) = &spec.extras else { return 1 };
+    let Extras { constraints: _, preferences: _, depends_on, array, image, secrets: _, user: _ } = &**extras;
+    if image.is_some() || array.is_some() || !depends_on.is_empty() { 2 } else { 1 }
+}
+
+/// Below level 4, the tasks of an array with entries are numbered from 1 without gaps.
+fn has_entries_with_gaps(submission: &SubmitOnTerms) -> bool {
+    // `apply` rejects malformed tasks at every level.
+    let Ok(Some(tasks)) = submission.more.get(SubmitOnTerms::TASKS) else { return false };
+    tasks.has_entries && !matches!(tasks.numbers[..], [TaskNumbers { first: 1, step: 1, .. }])
+}
+
+fn role(role: Role) -> u32 {
+    match role {
+        Role::Node | Role::Agent | Role::User | Role::Admin => 1,
+    }
+}
+
+impl Reason {
+    /// The same reason as a cluster of this level can store it.
+    #[must_use]
+    pub fn at_level(self, level: u32) -> Self {
+        match self {
+            Self::ExitedAfterKill { code } if level < reason(&self) => Self::Exited { code },
+            other => other,
+        }
+    }
+}
+
+fn reason(reason: &Reason) -> u32 {
+    match reason {
+        Reason::Exited { .. }
+        | Reason::Signaled { .. }
+        | Reason::OutOfMemory
+        | Reason::WorkerLost { .. }
+        | Reason::NotProvisioned { .. }
+        | Reason::Cancelled { .. }
+        | Reason::Timeout { deadline: Deadline::Run | Deadline::Backstop }
+        | Reason::TakenBack { why: TakenBack::Drained | TakenBack::Preempted { .. }, .. } => 1,
+        Reason::TakenBack { why: TakenBack::Lacking | TakenBack::NoRoom, .. } => 2,
+        Reason::ExitedAfterKill { .. } | Reason::Skipped { .. } | Reason::Timeout { deadline: Deadline::Start } => 3,
+        Reason::OutputsMissing { .. } | Reason::SecretUnavailable { .. } => 4,
+        Reason::CouldNotStart { cause, .. } => match cause {
+            StartFailure::NotFound
+            | StartFailure::NotPermitted
+            | StartFailure::Other
+            | StartFailure::NoSecret
+            | StartFailure::NoDirectory => 1,
+            StartFailure::NoInput => 4,
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::{StartJob, SubmitJob};
+    use crate::model::{
+        ids::JobId,
+        spec::{Array, Extras},
+    };
+
+    #[test]
+    fn commands_that_an_old_leader_would_ignore_need_level_2() {
+        let level = |extras: Extras| {
+            let spec = JobSpec { extras: Some(Box::new(extras)), ..JobSpec::default() };
+            let submission = SubmitJob { job: JobId(1), digest: [0; 32], idempotency_key: None, spec };
+            Command::SubmitJob(Box::new(submission)).feature_level()
+        };
+        assert_eq!(level(Extras { user: Some("nobody".to_string()), ..Extras::default() }), 1);
+        assert_eq!(level(Extras { image: Some("debian:12".to_string()), ..Extras::default() }), 2);
+        assert_eq!(level(Extras { array: Some(Array { count: 2, max_parallel: 0 }), ..Extras::default() }), 2);
+        assert_eq!(level(Extras { depends_on: vec![JobId(7)], ..Extras::default() }), 2);
+    }
+
+    #[test]
+    fn a_name_of_hex_digits_needs_level_3_however_it_is_submitted() {
+        for (name, plain, later) in [("e2e", 3, 3), ("20261221", 3, 3), ("e2e-test", 1, 2)] {
+            let spec = JobSpec { name: Some(name.to_string()), ..JobSpec::default() };
+            let submission = SubmitJob { job: JobId(1), digest: [0; 32], idempotency_key: None, spec: spec.clone() };
+            let start = StartJob {
+                job: JobId(1),
+                request: JobId(2),
+                again: false,
+                spec: Some(spec),
+                constraints: Vec::new(),
+                more: More::default(),
+            };
+            let on_terms = SubmitOnTerms {
+                job: submission.clone(),
+                pipeline: None,
+                hold: true,
+                description: None,
+                more: More::default(),
+            };
+            assert_eq!(Command::SubmitJob(Box::new(submission)).feature_level(), plain, "{name}");
+            assert_eq!(Command::SubmitOnTerms(Box::new(on_terms)).feature_level(), later, "{name}");
+            assert_eq!(Command::StartJob(Box::new(start)).feature_level(), later, "{name}");
+        }
+    }
+}

@@ -1,0 +1,488 @@
+//! The commands: everything that can change the state. Variants of [`Command`] are stored by their position, so a new
+//! command goes to the end.
+
+mod access;
+mod cas;
+mod jobs;
+pub mod level;
+mod members;
+mod pipelines;
+mod providers;
+mod schedules;
+mod secrets;
+pub mod validate;
+mod workers;
+
+use serde::{Deserialize, Serialize};
+
+use crate::format::{
+    codec::{CodecError, decode, encode},
+    more::More,
+};
+use crate::model::{
+    files::{BundleInfo, Digest},
+    flapping::SetAsideChange,
+    ids::{
+        AttemptRef, Caller, JobId, KeyId, Millis, NodeId, PipelineId, SecretId, TokenId, UserId, WallTime, WorkerId,
+    },
+    job::{LogEnd, Reason},
+    provider::{Failure, Phase, ProviderState},
+    registry::SessionRef,
+    score::{Choice, WeightsChange},
+};
+
+pub use access::{AccessCommand, CreateKey, UsersChange};
+pub use cas::{AddCa, CaChange};
+pub use jobs::{PutLimit, RemoveByName, SetPriority, SubmitJob};
+pub use members::{CreateToken, Init, NodeHello, ReplaceNode, RetireNode, UseToken};
+pub use pipelines::{AddEntries, CreatePipeline, StartJob, StartPipeline, SubmitOnTerms};
+pub use providers::{PutPool, PutProvider, WantWorker};
+pub use schedules::{Fire, Fired, PauseSchedule, PutSchedule, PutTemplate, SettleRuns};
+pub use secrets::{AddSecretsKey, LinkSecret, PutSecret, Reseal};
+pub use workers::{DrainWorker, JobFinished, OpenSession, PlacePart};
+
+/// Maximum size in memory of a decoded batch of commands. A log entry carries at most about 1 MiB of commands, plus one
+/// submission of up to 1 MiB. The rest allows for the overhead of the decoded structures.
+const MAX_BATCH: usize = 64 * 1024 * 1024;
+
+/// A change of the state. The proposer puts ids, nonces and random choices into the command, so that every node applies
+/// the same values.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Command {
+    /// The first command of a cluster: creates the cluster, its certificate authority and its first member (node 1).
+    Init(Init),
+    /// A node reports its address and version after a start. Reports with an older start counter are ignored.
+    NodeHello(NodeHello),
+    /// Removes a member for good. The reconcile loop then removes the node from the Raft membership.
+    RemoveNode {
+        node: NodeId,
+    },
+    /// Raises the feature level of the cluster: every member can now read commands of this level.
+    SetFeatureLevel {
+        level: u32,
+    },
+    CreateToken(CreateToken),
+    RevokeToken {
+        token: TokenId,
+    },
+    /// Registers a party by a token.
+    UseToken(UseToken),
+
+    /// Submits a job and puts it in the queue.
+    SubmitJob(Box<SubmitJob>),
+    CancelJob {
+        job: JobId,
+        /// At most 256 bytes.
+        reason: String,
+    },
+    /// Removes finished jobs (retention).
+    RemoveJobs {
+        /// The jobs. Jobs that are unknown or have not ended are skipped.
+        jobs: Vec<JobId>,
+    },
+
+    /// The scheduler's decision to run a job on a worker. `apply` checks the job's state, the session and the capacity
+    /// again.
+    Assign {
+        /// The job. Its next attempt must be `attempt`.
+        job: JobId,
+        /// 1, 2, 3 …
+        attempt: u32,
+        /// The worker and its session.
+        on: SessionRef,
+        /// Sequence of a confirmed heartbeat of that session.
+        heartbeat: u64,
+        /// Why the scheduler chose this worker.
+        choice: Choice,
+    },
+    /// The leader reports that an attempt's lease has expired.
+    AttemptLost {
+        attempt: AttemptRef,
+    },
+    /// The leader reports that an attempt should have timed out long ago.
+    AttemptOverdue {
+        attempt: AttemptRef,
+    },
+
+    /// A new agent process takes over its worker.
+    OpenSession(Box<OpenSession>),
+    /// The worker's stream is now connected to this gateway. Older stream numbers are refused.
+    AttachWorker {
+        /// The worker and its session.
+        worker: SessionRef,
+        /// The number of the stream. It grows within the session.
+        stream: u64,
+        /// The node that the stream is connected to.
+        gateway: NodeId,
+    },
+    /// The worker's stream broke. Refused if a newer stream is attached.
+    DetachWorker {
+        /// The worker and its session.
+        worker: SessionRef,
+        /// The number of the stream.
+        stream: u64,
+    },
+    /// The agent process ends its session for good.
+    CloseSession {
+        /// The worker and its session.
+        worker: SessionRef,
+    },
+    /// The process of an attempt has started.
+    JobStarted {
+        attempt: AttemptRef,
+        /// The session that reports it.
+        by: SessionRef,
+        /// Where the attempt's log is, if there is any output yet.
+        part: Option<PlacePart>,
+    },
+    /// The session has not started the attempt and never will.
+    JobDeclined {
+        attempt: AttemptRef,
+        /// The session that reports it.
+        by: SessionRef,
+        /// The reason given by the agent.
+        reason: String,
+    },
+    JobResult {
+        attempt: AttemptRef,
+        /// The session that reports it.
+        by: SessionRef,
+        /// How the attempt ended.
+        reason: Reason,
+        /// The figures that the attempt's complete log must match.
+        log: LogEnd,
+        /// Where the attempt's log is, unless an earlier command said so.
+        part: Option<PlacePart>,
+    },
+    /// Records where another part of an attempt's log is. Accepted for ended attempts too.
+    PlaceLog {
+        attempt: AttemptRef,
+        /// Where this part of the log is.
+        part: PlacePart,
+    },
+    /// Drains a worker: it gets no new jobs until [`Command::UndrainWorker`]. Replaces an earlier drain, unless the
+    /// nonce is the same.
+    DrainWorker(DrainWorker),
+    /// The leader reports that the deadline of a drain has passed.
+    DrainOverdue {
+        worker: WorkerId,
+        nonce: u128,
+    },
+    /// The worker gets jobs again, whether it was drained or set aside. Attempts that are already taken back stay so.
+    UndrainWorker {
+        worker: WorkerId,
+    },
+    /// Removes a worker for good. Its identity is revoked, and its key cannot be registered again.
+    RemoveWorker {
+        worker: WorkerId,
+        /// Remove the worker even if it has live attempts. This does not end them: their leases are no longer extended,
+        /// and they end when the leases expire.
+        force: bool,
+    },
+
+    /// Changes the weights of the scheduler, and when workers are set aside.
+    ConfigureScheduler {
+        /// The weights that change.
+        weights: WeightsChange,
+        /// The values of the set-aside policy that change.
+        set_aside: SetAsideChange,
+    },
+    /// Runs an ended job again. This creates a new job with the same spec, because a terminal state never changes.
+    RetryJob {
+        /// The id of the new job, made by the client.
+        job: JobId,
+        /// The job to run again. It has ended without success.
+        of: JobId,
+    },
+    /// The scheduler's decision to end an attempt for a job of higher priority. `apply` checks the priorities and the
+    /// budget again.
+    Preempt {
+        attempt: AttemptRef,
+        /// The job that needs the capacity.
+        for_job: JobId,
+    },
+    /// Creates a secret, or a new version of a secret.
+    PutSecret(Box<PutSecret>),
+    RemoveSecret {
+        /// The id of its newest version.
+        secret: SecretId,
+    },
+    /// The leader reports that a worker has been set aside for long enough.
+    SetAsideOver {
+        worker: WorkerId,
+    },
+    /// A member may have lost Raft votes and log entries, so it continues under a new id. The old id is revoked at
+    /// once. In the Raft membership, the new id replaces the old one after it has caught up.
+    ReplaceNode(ReplaceNode),
+    /// All other members are lost for good, and this member continues alone with the data that it has. This command is
+    /// never proposed: an operator has it applied to the state of a node that is not running.
+    Recover {
+        /// The member that continues.
+        survivor: NodeId,
+    },
+    /// Revokes a user or an administrator, and voids the tokens that this person made. The last administrator cannot be
+    /// revoked. Level 2.
+    RevokePerson {
+        /// Whom to revoke.
+        person: UserId,
+        more: More,
+    },
+    /// The session has not started the attempt and never will, because its worker lacks something that every job needs,
+    /// such as disk space. This costs the job no retry. Level 2.
+    JobTurnedAway {
+        attempt: AttemptRef,
+        /// The session that reports it.
+        by: SessionRef,
+        more: More,
+    },
+
+    /// Adds a provider, or replaces its settings. Level 2, like all commands below.
+    PutProvider(Box<PutProvider>),
+    /// An administrator says whether a provider may make workers.
+    SetProviderState {
+        provider: String,
+        /// Whether it may make workers.
+        state: ProviderState,
+        more: More,
+    },
+    /// The acting node reports that an engine fails, or that it works again.
+    ProviderHealth {
+        provider: String,
+        /// The kind of failure and the engine's own words; `None`: the engine works.
+        failed: Option<(Failure, String)>,
+        more: More,
+    },
+    /// Removes a provider that no pool uses.
+    RemoveProvider {
+        provider: String,
+        more: More,
+    },
+    /// Adds a pool, or changes it.
+    PutPool(Box<PutPool>),
+    /// Removes a pool. Its workers are released when they are idle.
+    RemovePool {
+        pool: String,
+        more: More,
+    },
+    /// The leader wants a worker. Nothing is created before this command is committed.
+    WantWorker(Box<WantWorker>),
+    /// The acting node reports how far a worker has come.
+    WorkerStep {
+        worker: WorkerId,
+        /// Pulling, Created, Started or Failed.
+        phase: Phase,
+        /// The engine's own id of the worker, once it is known.
+        engine_id: Option<String>,
+        /// [`crate::provider::MadeWorker::MESSAGE`]; an empty one removes the last.
+        more: More<1>,
+    },
+    /// The engine has proved that the agent of a worker has ended, so its attempts have ended too.
+    WorkerExited {
+        worker: WorkerId,
+        /// How it ended, in the engine's own words.
+        message: String,
+        more: More,
+    },
+    /// The worker gets no more jobs, and its provider removes it. Refused while it has live attempts.
+    ReleaseWorker {
+        worker: WorkerId,
+        more: More,
+    },
+    /// The acting node has removed everything that the engine had of a worker.
+    WorkerGone {
+        worker: WorkerId,
+        more: More,
+    },
+    /// No worker can be made for these jobs, or they have not started in time.
+    FailJobs {
+        /// The jobs. Those that do not wait any more are skipped.
+        jobs: Vec<JobId>,
+        /// Why, for people.
+        message: String,
+        /// Field [`Command::TOO_LATE`].
+        more: More<1>,
+    },
+
+    /// Creates a pipeline without jobs.
+    CreatePipeline(Box<CreatePipeline>),
+    /// Cancels a pipeline and its next 1,000 jobs. Nothing changes once all of them are cancelled or have ended.
+    CancelPipeline {
+        pipeline: PipelineId,
+        /// At most 256 bytes.
+        reason: String,
+        /// Field [`Command::CANCEL_ALL`].
+        more: More<1>,
+    },
+    /// Removes pipelines with their jobs (retention), at most 1,000 jobs at once. Pipelines with jobs that have not
+    /// ended are skipped.
+    RemovePipelines {
+        pipelines: Vec<PipelineId>,
+        more: More,
+    },
+    /// Submits a job that belongs to a pipeline or is held.
+    SubmitOnTerms(Box<SubmitOnTerms>),
+    /// Takes a pending job out of the queue until it is started.
+    HoldJob {
+        job: JobId,
+        more: More,
+    },
+    /// Starts a held job: it enters the queue. Can also run an ended job again.
+    StartJob(Box<StartJob>),
+    /// Creates an API key for the caller.
+    CreateKey(Box<CreateKey>),
+    /// Revokes an API key. The caller is its owner or an administrator.
+    RevokeKey {
+        key: KeyId,
+        more: More,
+    },
+    /// The scheduler's decision to assign a short job before its worker has room. The agent starts the attempt as soon
+    /// as others have ended. `apply` checks the same as for [`Command::Assign`], except that the worker only has to be
+    /// large enough for the job, and that few attempts may wait there.
+    AssignAhead {
+        /// The job. Its next attempt must be `attempt`.
+        job: JobId,
+        /// 1, 2, 3 …
+        attempt: u32,
+        /// The worker and its session.
+        on: SessionRef,
+        /// Sequence of a confirmed heartbeat of that session.
+        heartbeat: u64,
+        /// Why the scheduler chose this worker.
+        choice: Choice,
+        more: More,
+    },
+    /// The session gives an attempt back that it has not started, because there was no room for it in time, or a secret was unavailable.
+    JobGivenBack {
+        attempt: AttemptRef,
+        /// The session that had it.
+        by: SessionRef,
+        /// Field [`Command::SOURCE_ERROR`].
+        more: More<1>,
+    },
+    /// A member lost its disk and has joined again at the same address. Its old self is removed. Level 3, like all
+    /// commands below.
+    RetireNode(RetireNode),
+    /// The scheduler's decision to run the next task of an array on a worker. `apply` chooses the task, makes a job of it,
+    /// and checks everything that it checks for [`Command::Assign`] or, if `ahead`, for [`Command::AssignAhead`].
+    StartTask {
+        /// The job of the array.
+        array: JobId,
+        /// The worker and its session.
+        on: SessionRef,
+        /// Sequence of a confirmed heartbeat of that session.
+        heartbeat: u64,
+        /// Why the scheduler chose this worker.
+        choice: Choice,
+        /// Whether the worker need not have room for the task yet.
+        ahead: bool,
+        more: More,
+    },
+    /// An array is stopped: cancels its next 1,000 tasks.
+    CancelTasks {
+        /// The job of the array.
+        array: JobId,
+        /// Field [`Command::ONE_TASK`].
+        more: More<1>,
+    },
+    /// Brings the next entries of an array.
+    AddEntries(Box<AddEntries>),
+    /// All jobs of a pipeline with a file are there: it starts.
+    StartPipeline(Box<StartPipeline>),
+    /// Settles the next 1,000 needs of jobs that have ended.
+    SettleNeeds {
+        more: More,
+    },
+    /// [`Command::JobResult`] of a job that wrote values for later jobs.
+    JobFinished(Box<JobFinished>),
+    /// Sets a limit, or changes it.
+    PutLimit(Box<PutLimit>),
+    /// Removes what was set of a limit.
+    RemoveLimit(RemoveByName),
+    SetPriority(SetPriority),
+    /// Adds a schedule, or replaces it.
+    PutSchedule(Box<PutSchedule>),
+    RemoveSchedule(RemoveByName),
+    /// Pauses a schedule, or lets it go on.
+    PauseSchedule(PauseSchedule),
+    /// The leader says that a schedule is due, and when it is due next.
+    Fire(Box<Fire>),
+    /// What became of a schedule's run.
+    Fired(Box<Fired>),
+    /// Adds a version of a template.
+    PutTemplate(Box<PutTemplate>),
+    /// Removes a template with all versions.
+    RemoveTemplate(RemoveByName),
+
+    /// The leader reports the time on the majority's wall clock, because jobs wait for it ([`crate::start_time`]). Level 4.
+    ReachTime {
+        now: WallTime,
+        more: More,
+    },
+    /// Records the ends of a schedule's runs. Level 4, like all commands below.
+    SettleRuns(SettleRuns),
+
+    /// A bundle was uploaded, and stays for a day. For a known digest, the day begins again and the holders are added.
+    AddBundle {
+        info: BundleInfo,
+        /// The members that have it durably. Empty: those that are recorded; refused if there are none any more.
+        holders: Vec<NodeId>,
+        more: More,
+    },
+    /// A member has got copies of bundles, or has lost them. At most 1,000 of each; unknown bundles are skipped.
+    PlaceBundles {
+        node: NodeId,
+        added: Vec<Digest>,
+        lost: Vec<Digest>,
+        more: More,
+    },
+    /// Deletes the next 1,000 rows of bundles and outputs that nothing needs (retention). `apply` chooses them.
+    RemoveFiles {
+        more: More,
+    },
+    /// Nothing of an attempt runs any more, and the upload of its outputs lasts. From now on it does not time out, and is neither
+    /// preempted nor taken back by a drain.
+    ProcessEnded {
+        attempt: AttemptRef,
+        /// The session that reports it.
+        by: SessionRef,
+        more: More,
+    },
+    /// The archive has all jobs up to this end and id.
+    MarkArchived {
+        /// Stands for the place of the archive. With another place, the mark begins anew. 0: there is no archive.
+        place: u64,
+        through: (Millis, JobId),
+        more: More,
+    },
+    /// Adds, uses or removes a CA.
+    ChangeCa(Box<CaChange>),
+    /// Changes a name, the users of a secret, or the cluster's rights.
+    Access(Box<AccessCommand>),
+    /// Rotates the secrets key.
+    AddSecretsKey(Box<AddSecretsKey>),
+    /// The leader has sealed a secret or the private key of a CA with the newest secrets key.
+    Reseal(Box<Reseal>),
+    /// As [`Command::PutSecret`], for a secret whose value is in a secret source.
+    LinkSecret(Box<LinkSecret>),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Envelope {
+    /// The party that asks for the command. `apply` checks that it is not revoked and may give this command.
+    pub caller: Caller,
+    pub command: Command,
+}
+
+/// Encodes a batch of commands, in order. A log entry holds one batch.
+#[must_use]
+pub fn encode_batch(batch: &[Envelope]) -> Vec<u8> {
+    encode(batch)
+}
+
+/// Decodes the bytes of [`encode_batch`].
+///
+/// # Errors
+/// If the bytes are not a batch. If this happens for a committed log entry, the node stops; it never skips the entry.
+pub fn decode_batch(bytes: &[u8]) -> Result<Vec<Envelope>, CodecError> {
+    decode::<_, MAX_BATCH>(bytes)
+}

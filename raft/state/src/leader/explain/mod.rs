@@ -1,0 +1,284 @@
+//! Explains why a job waits, or why it runs where it does: what the scheduler would decide about the job now, and how
+//! it judges each worker.
+//!
+//! The rules are those of [`crate::plan()`] (`fit`, `ranking`, `score`), applied to one job without changing anything.
+//! A spec that is not submitted yet is explained as if it were submitted now. An explanation costs O(workers).
+//! The number of jobs ahead in the queue is counted up to [`MAX_AHEAD`].
+//!
+//! A start time is predicted only from events that are certain (the end of a backoff, or the time-outs of the attempts
+//! that hold the capacity), and only if no other job is ahead.
+
+pub mod backlog;
+pub(crate) mod judge;
+pub mod verdict;
+
+use std::cmp::Reverse;
+
+use self::{
+    judge::Judge,
+    verdict::{Blocker, PoolVerdict, WorkerVerdict},
+};
+use super::{
+    memory::LeaderMemory,
+    provision::pools,
+    scheduler::{reserved::Reserved, shares::yields},
+};
+use crate::model::{
+    array::Array,
+    ids::{AttemptRef, JobId, Millis, Now, WorkerId},
+    job::{Job, JobState, Reason},
+    limit::FullLimit,
+    score::Choice,
+    secret_link::Outage,
+    spec::JobSpec,
+    start_time::DEFERRED,
+};
+use crate::state::{State, index::queue::Order};
+
+/// The number of jobs ahead in the queue is counted up to this.
+pub const MAX_AHEAD: u64 = 10_000;
+
+#[derive(Clone, Copy, Debug)]
+pub enum Subject<'a> {
+    Job(JobId),
+    /// A spec that is not submitted.
+    Spec(&'a JobSpec),
+}
+
+/// The explanation of a job or a spec.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Explanation {
+    /// Whether the job waits, runs or has ended.
+    pub standing: JobStanding,
+    /// Number of jobs before it in the queue, at most [`MAX_AHEAD`]; `None` if it is not in the queue.
+    pub ahead: Option<u64>,
+    /// What keeps the job waiting; `None` if nothing does, or if the job is not pending.
+    pub blocker: Option<Blocker>,
+    /// The worker that the job would be assigned to now.
+    pub chosen: Option<WorkerId>,
+    /// When the job is expected to be assigned; `None` if it is not pending.
+    pub start: Option<Start>,
+    /// The verdict on each worker, ordered by id. Workers that are terminated or removed are left out. Empty if the job
+    /// is not pending.
+    pub workers: Vec<(WorkerId, WorkerVerdict)>,
+    /// What each pool could do for the job, ordered by name. Empty if the job is not pending.
+    pub pools: Vec<(String, PoolVerdict)>,
+    /// The worker that is being made for jobs like this one, if the job waits for that. If there are several, the one
+    /// that was wanted first.
+    pub making: Option<WorkerId>,
+    /// What the job last said of its progress, if it runs.
+    pub progress: Option<String>,
+    /// The limit that it waits for.
+    pub limit: Option<FullLimit>,
+    /// The secret source that it waits for.
+    pub outage: Option<Outage>,
+    /// Whether the newest heartbeats of the workers were known. Only a leader knows them.
+    pub heard: bool,
+}
+
+/// Whether a job waits, runs or has ended.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum JobStanding {
+    NotSubmitted,
+    /// The job waits.
+    Pending,
+    /// The job has a live attempt.
+    Placed {
+        attempt: AttemptRef,
+        /// The worker that runs it.
+        worker: WorkerId,
+        /// When the process started, or when the attempt was assigned if the process does not run yet.
+        since: Millis,
+        /// Whether the process runs.
+        running: bool,
+        /// Why the scheduler chose this worker.
+        choice: Choice,
+    },
+    Ended {
+        /// The terminal state.
+        state: JobState,
+        reason: Reason,
+        at: Millis,
+    },
+}
+
+/// When a job is expected to be assigned.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Start {
+    /// Now: in the scheduler's current or next plan.
+    Now,
+    /// When the backoff has ended.
+    AfterBackoff(Millis),
+    /// When the attempts that hold the capacity have timed out, at the latest, unless a job of higher priority comes.
+    ByTimeouts(Millis),
+    Unknown,
+}
+
+/// Explains a job or a spec. `memory` contains what the leader knows from heartbeats, if this node is the leader.
+/// Returns `None` if there is no such job.
+#[must_use]
+pub fn explain(state: &State, memory: Option<&LeaderMemory>, now: Now, subject: Subject<'_>) -> Option<Explanation> {
+    match subject {
+        Subject::Spec(spec) => Some(pending(state, memory, now, None, spec)),
+        Subject::Job(id) => {
+            let (job, spec) = (state.job(id)?, state.spec(id)?);
+            Some(match standing(state, job) {
+                JobStanding::Pending => pending(state, memory, now, Some(job), &spec),
+                standing => Explanation {
+                    progress: match standing {
+                        JobStanding::Placed { worker, .. } => memory.and_then(|memory| memory.progress(worker, id)),
+                        _ => None,
+                    }
+                    .map(str::to_string),
+                    standing,
+                    ahead: None,
+                    blocker: None,
+                    chosen: None,
+                    start: None,
+                    workers: Vec::new(),
+                    pools: Vec::new(),
+                    making: None,
+                    limit: None,
+                    outage: None,
+                    heard: memory.is_some(),
+                },
+            })
+        }
+    }
+}
+
+fn standing(state: &State, job: &Job) -> JobStanding {
+    let live = state.attempt(job.id, job.attempt).filter(|attempt| attempt.is_live());
+    match (&job.reason, live) {
+        (Some(reason), _) => {
+            let at = job.finished_at.unwrap_or_default();
+            JobStanding::Ended { state: job.state, reason: (**reason).clone(), at }
+        }
+        (None, Some(attempt)) => JobStanding::Placed {
+            attempt: attempt.id,
+            worker: attempt.worker,
+            since: attempt.started_at.unwrap_or(attempt.assigned_at),
+            running: attempt.started_at.is_some(),
+            choice: attempt.choice,
+        },
+        (None, None) => JobStanding::Pending,
+    }
+}
+
+fn pending(state: &State, memory: Option<&LeaderMemory>, now: Now, job: Option<&Job>, spec: &JobSpec) -> Explanation {
+    let reserved = Reserved::new(state, memory);
+    let judge = Judge::new(state, memory, &reserved, now, job, spec, true);
+    let workers: Vec<_> = state.known_workers().map(|worker| (worker.id, judge.verdict(worker))).collect();
+    let backoff = job.and_then(|job| job.not_before).filter(|until| *until > now.stamp);
+    let order = job.map_or((Reverse(spec.priority), u64::MAX, u32::MAX), |job| state.order(job, spec));
+    let held = job.is_some_and(|job| state.hold(job).is_some());
+    let needs = job.and_then(|job| unmet(state, job.id));
+    let ahead = (backoff.is_none() && !held && needs.is_none()).then(|| ahead(state, order));
+    let pipeline_limit = job.and_then(|job| state.pipeline_limit(job));
+    let waits_as_pipeline = pipeline_limit.is_some();
+    let limit = pipeline_limit.or_else(|| reserved.full_limit(state, job?, order));
+    let start_at = job.filter(|job| job.attempt == 0).and_then(|job| state.terms(job.id)?.start_at);
+    let outage = memory.and_then(|memory| memory.outage(state, spec));
+    let blocker = match backoff {
+        _ if held => Some(Blocker::Held),
+        _ if waits_as_pipeline => Some(Blocker::Limit),
+        _ if needs.is_some() => needs,
+        _ if outage.is_some() && (backoff.is_none() || start_at.is_none()) => Some(Blocker::SecretSource),
+        Some(until) => match start_at {
+            Some(at) if until == DEFERRED || until.0 == at.0 => Some(Blocker::StartAt { at }),
+            _ => Some(Blocker::Backoff { until }),
+        },
+        None if limit.is_some() => Some(Blocker::Limit),
+        None => match judge.blocker(&workers) {
+            Some(Blocker::NoRoom) if job.is_some_and(|job| yields(state, memory, now.mono, job)) => {
+                Some(Blocker::Share)
+            }
+            blocker => or_capped(blocker, state, memory, ahead.unwrap_or_default()),
+        },
+    };
+    let limit = limit.filter(|_| blocker == Some(Blocker::Limit));
+    let start = match blocker {
+        Some(Blocker::Backoff { until }) if judge.blocker(&workers).is_none() => Start::AfterBackoff(until),
+        Some(Blocker::StartAt { at }) if judge.blocker(&workers).is_none() => Start::AfterBackoff(Millis(at.0)),
+        _ => start_of(blocker, ahead, &workers),
+    };
+    Explanation {
+        standing: if job.is_some() { JobStanding::Pending } else { JobStanding::NotSubmitted },
+        ahead,
+        blocker,
+        chosen: blocker.is_none().then(|| best(&workers)).flatten(),
+        start: Some(start),
+        workers,
+        pools: pools::verdicts(state, spec, now.stamp),
+        making: (blocker == Some(Blocker::Making)).then(|| pools::slowest(state, spec)).flatten(),
+        progress: None,
+        limit,
+        outage: outage.filter(|_| blocker == Some(Blocker::SecretSource)),
+        heard: memory.is_some(),
+    }
+}
+
+/// Corrects what the workers and pools say: a job gets no worker if the nodes have no memory for it and the jobs ahead of it.
+pub(crate) fn or_capped(
+    blocker: Option<Blocker>,
+    state: &State,
+    memory: Option<&LeaderMemory>,
+    ahead: u64,
+) -> Option<Blocker> {
+    let is_capped = memory.is_some_and(|memory| memory.attempts_left(state) <= ahead);
+    if is_capped && matches!(blocker, None | Some(Blocker::Making)) { Some(Blocker::ClusterFull) } else { blocker }
+}
+
+/// What keeps a job out of the queue that is not held.
+pub(crate) fn unmet(state: &State, job: JobId) -> Option<Blocker> {
+    let terms = state.terms(job).filter(|terms| terms.open_needs > 0)?;
+    let open = terms.dependent().map_or(0, |dependent| dependent.open);
+    let missing = state.array(job).map_or(0, Array::missing_entries);
+    Some(match (open, missing) {
+        (0, 0) => Blocker::TasksRun,
+        (0, missing) => Blocker::Entries { missing },
+        (open, _) => Blocker::Needs { open },
+    })
+}
+
+/// When a job in the queue is expected to be assigned.
+pub(crate) fn start_of(blocker: Option<Blocker>, ahead: Option<u64>, workers: &[(WorkerId, WorkerVerdict)]) -> Start {
+    match blocker {
+        None | Some(Blocker::AwaitsBetter) => Start::Now,
+        Some(Blocker::NoRoom | Blocker::Preempting) if ahead == Some(0) => {
+            earliest_room(workers).map_or(Start::Unknown, Start::ByTimeouts)
+        }
+        _ => Start::Unknown,
+    }
+}
+
+/// The number of jobs before a place in the queue, at most [`MAX_AHEAD`].
+fn ahead(state: &State, order: Order) -> u64 {
+    let mut walk = state.indexes.queue.walk();
+    let mut count = 0;
+    while let Some(item) = walk.next().filter(|(item, _)| *item < order && count < MAX_AHEAD) {
+        walk.go_on(item);
+        count += 1;
+    }
+    count
+}
+
+/// The worker with the best score, and among equal scores the first. The worker that the job avoids is chosen only if
+/// there is no other.
+fn best(workers: &[(WorkerId, WorkerVerdict)]) -> Option<WorkerId> {
+    let score = |verdict: &WorkerVerdict| match verdict {
+        WorkerVerdict::Fits(score) => Some((true, score.total())),
+        WorkerVerdict::Avoided(score) => Some((false, score.total())),
+        _ => None,
+    };
+    let scored = workers.iter().filter_map(|(worker, verdict)| Some((score(verdict)?, Reverse(*worker))));
+    scored.max().map(|(_, Reverse(worker))| worker)
+}
+
+fn earliest_room(workers: &[(WorkerId, WorkerVerdict)]) -> Option<Millis> {
+    let rooms = workers.iter().filter_map(|(_, verdict)| match verdict {
+        WorkerVerdict::NoRoom { free_by, .. } => *free_by,
+        _ => None,
+    });
+    rooms.min()
+}

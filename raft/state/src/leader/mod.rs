@@ -1,0 +1,14 @@
+//! What the leader decides, from the state and from what only it knows ([`memory`], [`liveness`]). It changes nothing: each decision
+//! is a command to propose. No other layer imports this one, so a change here needs no feature level.
+//!
+//! It is no crate of its own, because its inner loops read the private indexes of the state.
+
+pub mod explain;
+pub(crate) mod liveness;
+pub(crate) mod memory;
+pub(crate) mod provision;
+pub(crate) mod retention;
+pub mod schedule_step;
+pub(crate) mod scheduler;
+pub mod silence;
+pub mod upgrade;

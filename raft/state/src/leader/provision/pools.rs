@@ -1,0 +1,438 @@
+//! What each pool could do for a job: the rules by which [`crate::provision()`] chooses, and what
+//! [`crate::explain::explain`] tells people.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::prospect::{Prospect, max_timeout_ms, prospect, prospect_like, with_disk};
+use crate::leader::explain::{
+    judge::shortages,
+    verdict::{Blocker, PoolVerdict},
+};
+use crate::model::{
+    delivery::Delivery,
+    fit,
+    ids::{Millis, WorkerId},
+    provider::{
+        Failure, MadeWorker, POOL_SHAPES_LEVEL, PROVIDER_BACKOFF_RANGE_MS, Phase, Pool, Provider, ProviderState,
+        Trouble, backoff_ms,
+    },
+    registry::Capacity,
+    spec::JobSpec,
+};
+use crate::state::{
+    State,
+    providers::{IMAGE_FAILURE_WINDOW_MS, image_failures, is_custom, size_of},
+};
+
+/// How often workers of an image are tried before its jobs fail.
+const IMAGE_TRIES: usize = 3;
+/// The time before the next try, by the number of failures so far.
+const IMAGE_RETRY_DELAYS_MS: [u64; 3] = [0, 2_000, 10_000];
+/// The longest time before the next try with an image if something fails for the moment.
+const MAX_RETRY_DELAY_MS: u64 = 60_000;
+/// The most classes of waiting jobs that are compared with a worker.
+const MAX_WAITING: usize = 1_000;
+/// What a worker offers if neither the job nor the pool says it: two cores and 4 GiB.
+const DEFAULT_SIZE: (u64, u64) = (2_000, 4_096);
+
+/// What a pool could do for a job with this spec.
+#[must_use]
+pub fn verdict(state: &State, pool: &Pool, spec: &JobSpec, now: Millis) -> PoolVerdict {
+    let image = fit::image(spec);
+    let needed = Capacity::needed(&spec.resources);
+    let size = with_default(pool.size_for(&needed));
+    let objection = |provider: &Provider| {
+        let backs_off = |last: &Delivery| {
+            let is_try = |made: &MadeWorker| made.size == size && is_unconnected(state, made);
+            last.next_try(pool) > now || made_by(state, pool, provider).any(is_try)
+        };
+        misfit(prospect(pool, Some(provider), WorkerId(0), size, now), size, spec)
+            .or_else(|| misdelivery(pool, provider, size, spec).filter(|(last, _)| backs_off(last)).map(|(_, why)| why))
+            .or_else(|| misfit_of_recent(state, pool, provider, spec))
+    };
+    let (provider, one) = match provider_of(state, pool, image, size, now, objection) {
+        Ok(found) => found,
+        Err(verdict) => return verdict,
+    };
+    let one = one || misdelivery(pool, provider, size, spec).is_some();
+    match tries(state, pool, image, now) {
+        RetryAllowance::Now => PoolVerdict::Serves { provider: provider.name.clone(), size, one },
+        RetryAllowance::One => PoolVerdict::Serves { provider: provider.name.clone(), size, one: true },
+        RetryAllowance::Fails(verdict) => verdict,
+    }
+}
+
+/// Why the worker that an order of this size is expected to bring could not run the job.
+fn misfit(Prospect { worker, max_timeout_ms }: Prospect, size: Capacity, spec: &JobSpec) -> Option<PoolVerdict> {
+    let needed = Capacity::needed(&spec.resources);
+    if !fit::suits(spec, &worker) {
+        return Some(PoolVerdict::Unsuitable);
+    }
+    // A job that is larger than the pool's machine size is not ordered in the hope of a larger machine.
+    if let Some(small) = [with_disk(size), worker.capacity].iter().find(|offered| !offered.holds(&needed)) {
+        return Some(PoolVerdict::TooSmall(shortages(small, &needed)));
+    }
+    let max_timeout_ms = max_timeout_ms.filter(|max| spec.timeout_ms.is_some_and(|timeout| timeout > *max))?;
+    Some(PoolVerdict::EndsTooSoon { max_timeout_ms })
+}
+
+/// The provider's last delivery for an order of this size, if it could not run the job, and why.
+fn misdelivery(pool: &Pool, provider: &Provider, size: Capacity, spec: &JobSpec) -> Option<(Delivery, PoolVerdict)> {
+    let last = provider.delivery(pool, size)?;
+    let why = misfit(prospect_like(Some(&last), pool, Some(provider), WorkerId(0), size), size, spec)?;
+    Some((last, why))
+}
+
+/// When the pool tries the next machine for a job that did not fit the last one, if that is still to come.
+pub(crate) fn next_try(state: &State, pool: &Pool, spec: &JobSpec, now: Millis) -> Option<Millis> {
+    let size = with_default(pool.size_for(&Capacity::needed(&spec.resources)));
+    let missed = pool.providers.iter().filter_map(|name| misdelivery(pool, state.provider(name)?, size, spec));
+    missed.map(|(last, _)| last.next_try(pool)).filter(|at| *at > now).min()
+}
+
+/// Why none of the workers that a provider has made for the pool lately could run the job. Another one could not either.
+fn misfit_of_recent(state: &State, pool: &Pool, provider: &Provider, spec: &JobSpec) -> Option<PoolVerdict> {
+    let recent = || made_by(state, pool, provider).filter_map(|made| state.worker(made.id));
+    let storage_mb = Capacity::needed(&spec.resources).storage_mb;
+    if storage_mb > 0 && recent().map(|worker| worker.capacity.storage_mb).max().is_some_and(|most| most < storage_mb) {
+        return Some(PoolVerdict::Unsuitable);
+    }
+    // From that level on, deliveries have the lifetimes.
+    let timeout_ms = spec.timeout_ms.filter(|_| state.feature_level() < POOL_SHAPES_LEVEL)?;
+    let max_timeout_ms = recent().map(|worker| worker.lifetime_ms().map_or(u64::MAX, max_timeout_ms)).max()?;
+    (timeout_ms > max_timeout_ms).then_some(PoolVerdict::EndsTooSoon { max_timeout_ms })
+}
+
+fn made_by<'a>(state: &'a State, pool: &'a Pool, provider: &'a Provider) -> impl Iterator<Item = &'a MadeWorker> {
+    state.made_workers().filter(move |made| made.pool == pool.name && made.provider == provider.name)
+}
+
+/// Whether a worker that is on its way will be able to run the job.
+fn will_fit(state: &State, made: &MadeWorker, spec: &JobSpec) -> bool {
+    let size = with_default(made.size);
+    let fits = |pool| {
+        misfit(prospect(pool, state.provider(&made.provider), made.id, size, made.wanted_at), size, spec).is_none()
+    };
+    fit::suits_image(spec, Some(made)) && state.pool(&made.pool).is_some_and(fits)
+}
+
+/// The pools that a spec names and that do not exist.
+pub fn missing<'a>(state: &'a State, spec: &'a JobSpec) -> impl Iterator<Item = &'a str> {
+    fit::pools(spec).filter(|name| state.pool(name).is_none())
+}
+
+/// What each pool could do for a job with this spec, ordered by name. Those that the job wants in vain are among them.
+pub(crate) fn verdicts(state: &State, spec: &JobSpec, now: Millis) -> Vec<(String, PoolVerdict)> {
+    let mut verdicts: Vec<_> =
+        state.pools().map(|pool| (pool.name.clone(), verdict_at_size(state, pool, spec, now))).collect();
+    verdicts.extend(missing(state, spec).map(|name| (name.to_string(), PoolVerdict::Missing)));
+    verdicts.sort_by(|a, b| a.0.cmp(&b.0));
+    verdicts
+}
+
+/// Like [`verdict`], but a pool without room for another worker is [`PoolVerdict::Full`]. If its provider fails, that
+/// is why: workers that have failed take up room until the engine says that nothing is left of them.
+fn verdict_at_size(state: &State, pool: &Pool, spec: &JobSpec, now: Millis) -> PoolVerdict {
+    match verdict(state, pool, spec, now) {
+        PoolVerdict::Serves { provider, .. } if size_of(state, pool) >= pool.max as usize => {
+            match state.provider(&provider).and_then(|provider| provider.trouble.clone()) {
+                // The next try comes when one of them is gone, and nobody knows when that is.
+                Some(trouble) => PoolVerdict::Trouble { provider, trouble: Trouble { next_try: Millis(0), ..trouble } },
+                None => PoolVerdict::Full { max: pool.max },
+            }
+        }
+        verdict => verdict,
+    }
+}
+
+/// The workers to release even if jobs wait for them: idle ones of a disabled provider, and those that are being made although their
+/// pool would not order them any more. Beyond a pool's maximum, those that have not started go first, and among them the newest.
+pub(crate) fn unwanted(state: &State) -> BTreeSet<WorkerId> {
+    let mut workers: Vec<_> = state.made_workers().filter(|made| !made.is_over()).collect();
+    workers.sort_by_key(|made| (made.is_coming(), made.is_coming() && made.phase != Phase::Started));
+    let mut kept = BTreeMap::<&str, u32>::new();
+    let mut unwanted = BTreeSet::new();
+    for made in workers {
+        let kept = kept.entry(&made.pool).or_default();
+        let is_disabled =
+            state.provider(&made.provider).is_some_and(|provider| provider.state == ProviderState::Disabled);
+        let would_order = |pool: &Pool| {
+            *kept < pool.max
+                && pool.providers.contains(&made.provider)
+                && (made.size == pool.size || !pool.has_fixed_size())
+        };
+        if (is_disabled && state.live_attempts(made.id).next().is_none())
+            || (made.is_coming() && !state.pool(&made.pool).is_some_and(would_order))
+        {
+            unwanted.insert(made.id);
+        } else {
+            *kept += 1;
+        }
+    }
+    unwanted
+}
+
+/// Whether a worker for the job is on its way, or could be made now.
+pub(crate) fn may_serve(state: &State, spec: &JobSpec, now: Millis) -> bool {
+    state.pools().next().is_some() && blocker(state, spec, now) == Some(Blocker::Making)
+}
+
+/// What the pools do about a job for which there is no room: whether a worker is being made, or cannot be made now.
+/// `None`: no pool has workers for the job.
+pub(crate) fn blocker(state: &State, spec: &JobSpec, now: Millis) -> Option<Blocker> {
+    if coming(state, spec).next().is_some() {
+        return Some(Blocker::Making);
+    }
+    let verdicts = state.pools().map(|pool| verdict_at_size(state, pool, spec, now));
+    let blockers = verdicts.filter_map(|verdict| match verdict {
+        PoolVerdict::Serves { .. } => Some(Blocker::Making),
+        PoolVerdict::Full { .. } | PoolVerdict::Trouble { .. } | PoolVerdict::ImageFails { .. } => {
+            Some(Blocker::NotMade)
+        }
+        PoolVerdict::Missing
+        | PoolVerdict::OtherImages
+        | PoolVerdict::Unsuitable
+        | PoolVerdict::TooSmall(_)
+        | PoolVerdict::EndsTooSoon { .. }
+        | PoolVerdict::NoProvider => None,
+    });
+    blockers.min()
+}
+
+/// The worker that is on its way for jobs with this spec for the longest time.
+pub(crate) fn slowest(state: &State, spec: &JobSpec) -> Option<WorkerId> {
+    coming(state, spec).min_by_key(|made| made.wanted_at).map(|made| made.id)
+}
+
+/// The workers that are on their way and could take a job with this spec.
+fn coming<'a>(state: &'a State, spec: &'a JobSpec) -> impl Iterator<Item = &'a MadeWorker> {
+    state.made_workers().filter(move |made| is_unconnected(state, made) && will_fit(state, made, spec))
+}
+
+/// Whether the worker is being made, or has enrolled and not connected yet.
+fn is_unconnected(state: &State, made: &MadeWorker) -> bool {
+    made.is_coming() || (made.phase == Phase::Enrolled && state.worker(made.id).is_none_or(|worker| worker.stream == 0))
+}
+
+/// The waiting jobs that could run on a worker which is being made; one of each class.
+fn waiting<'a>(state: &'a State, made: &'a MadeWorker) -> impl Iterator<Item = JobSpec> + 'a {
+    let heads = state.indexes.queue.heads().take(MAX_WAITING);
+    let specs = heads.filter_map(|(order, _)| state.spec(state.queued_job(order)?.id));
+    specs.filter(move |spec| will_fit(state, made, spec))
+}
+
+/// The least that jobs have asked for which wait for a worker that is being made. What is 0 here may be only a default
+/// in the worker's size.
+#[must_use]
+pub fn asked(state: &State, made: &MadeWorker) -> Capacity {
+    let needs = waiting(state, made).map(|spec| Capacity::needed(&spec.resources));
+    let least = needs.reduce(|least, needed| Capacity {
+        slots: least.slots.min(needed.slots),
+        cpu_millis: least.cpu_millis.min(needed.cpu_millis),
+        memory_mb: least.memory_mb.min(needed.memory_mb),
+        storage_mb: least.storage_mb.min(needed.storage_mb),
+        gpu: least.gpu.min(needed.gpu),
+    });
+    least.unwrap_or_default()
+}
+
+/// Whether another provider could make a worker for a job that waits for this one. Then nobody has to wait until the
+/// engine of this one has room.
+#[must_use]
+pub fn has_alternative(state: &State, made: &MadeWorker) -> bool {
+    let others = || {
+        let pools = state.pools().flat_map(|pool| pool.providers.iter().map(move |name| (pool, name)));
+        let known = pools.filter_map(|(pool, name)| Some((pool, state.provider(name)?)));
+        known.filter(|(_, provider)| provider.name != made.provider && provider.state == ProviderState::Active)
+    };
+    waiting(state, made).any(|spec| {
+        let needed = Capacity::needed(&spec.resources);
+        others().any(|(pool, provider)| {
+            let size = with_default(pool.size_for(&needed));
+            provider.trouble.is_none()
+                && provider.serves(pool, fit::image(&spec))
+                && misfit(prospect(pool, Some(provider), WorkerId(0), size, state.stamp()), size, &spec).is_none()
+                && no_place(state, provider, size, state.stamp()).is_none()
+                && (pool.name == made.pool || size_of(state, pool) < pool.max as usize)
+        })
+    })
+}
+
+/// What the pool could do for a worker of its own image that no job needs yet.
+pub(crate) fn warm(state: &State, pool: &Pool, now: Millis) -> Option<(String, Capacity)> {
+    let size = with_default(pool.size);
+    let (provider, _) = provider_of(state, pool, None, size, now, |_| None).ok()?;
+    let works = matches!(tries(state, pool, None, now), RetryAllowance::Now);
+    works.then(|| (provider.name.clone(), size))
+}
+
+/// The first of a pool's providers that makes workers of this size now, and whether only one should be tried.
+/// `objection` says why a provider's workers would be of no use.
+fn provider_of<'a>(
+    state: &'a State,
+    pool: &Pool,
+    image: Option<&str>,
+    size: Capacity,
+    now: Millis,
+    objection: impl Fn(&Provider) -> Option<PoolVerdict>,
+) -> Result<(&'a Provider, bool), PoolVerdict> {
+    let mut objected = None;
+    let mut first: Option<(&Provider, Trouble)> = None;
+    let known = || pool.providers.iter().filter_map(|name| state.provider(name));
+    if known().next().is_some() && !known().any(|provider| provider.serves(pool, image)) {
+        return Err(PoolVerdict::OtherImages);
+    }
+    for provider in known().filter(|provider| provider.serves(pool, image)) {
+        if provider.state != ProviderState::Active {
+            continue;
+        }
+        if let Some(verdict) = objection(provider) {
+            objected.get_or_insert(verdict);
+            continue;
+        }
+        let lately = no_place(state, provider, size, now).into_iter().chain(passing(state, provider, pool, image, now));
+        let lately: Vec<_> = lately.collect();
+        let one = !lately.is_empty();
+        match provider.trouble.clone().into_iter().chain(lately).find(|trouble| trouble.next_try > now) {
+            Some(trouble) if first.as_ref().is_none_or(|(_, first)| trouble.next_try < first.next_try) => {
+                first = Some((provider, trouble));
+            }
+            Some(_) => {}
+            None => return Ok((provider, one)),
+        }
+    }
+    Err(first.map_or(objected.unwrap_or(PoolVerdict::NoProvider), |(provider, trouble)| PoolVerdict::Trouble {
+        provider: provider.name.clone(),
+        trouble,
+    }))
+}
+
+/// Whether an engine had no place lately for a worker of this size or a smaller one, and none of this size was made
+/// since. Jobs that need less do not suffer from that.
+fn no_place(state: &State, provider: &Provider, size: Capacity, now: Millis) -> Option<Trouble> {
+    let of_provider = || state.made_workers().filter(|made| made.provider == provider.name);
+    let worked = of_provider().filter(|made| works(made) && made.size.holds(&size)).map(|made| made.wanted_at).max();
+    let alike = of_provider().filter(|made| size.holds(&made.size) && worked.is_none_or(|at| made.active_at > at));
+    trouble_of(state, provider, &alike.collect::<Vec<_>>(), Failure::is_of_size, now)
+}
+
+fn works(made: &MadeWorker) -> bool {
+    made.phase == Phase::Enrolled || made.assigned > 0
+}
+
+/// Whether something failed for the moment when a worker of this image was made, and none was made since. Jobs with
+/// other images do not suffer from that.
+fn passing(state: &State, provider: &Provider, pool: &Pool, image: Option<&str>, now: Millis) -> Option<Trouble> {
+    let alike = state.made_workers().filter(|made| {
+        made.provider == provider.name
+            && made.image.as_deref() == image
+            // Without an image of the job, it is the pool's.
+            && (image.is_some() || made.pool == pool.name)
+    });
+    let alike: Vec<_> = alike.collect();
+    let worked = alike.iter().filter(|made| works(made)).map(|made| made.wanted_at).max();
+    let since: Vec<_> = alike.into_iter().filter(|made| worked.is_none_or(|worked| made.active_at > worked)).collect();
+    trouble_of(state, provider, &since, Failure::is_passing, now)
+}
+
+/// The newest failure among these workers of a provider, and when to try again. If the engine lacked room, the end of
+/// another worker is the time for the next try.
+fn trouble_of(
+    state: &State,
+    provider: &Provider,
+    alike: &[&MadeWorker],
+    counts: fn(Failure) -> bool,
+    now: Millis,
+) -> Option<Trouble> {
+    let mut failed: Vec<_> = alike
+        .iter()
+        .filter_map(|made| match &made.phase {
+            Phase::Failed { failure, message } if counts(*failure) => Some((*made, *failure, message)),
+            _ => None,
+        })
+        .collect();
+    failed.sort_by_key(|(made, ..)| made.active_at);
+    let (newest, failure, message) = *failed.last()?;
+    let times = count_tries(failed.iter().map(|(made, ..)| *made));
+    let at = newest.active_at;
+    let longest = if failure.is_of_size() { PROVIDER_BACKOFF_RANGE_MS.1 } else { MAX_RETRY_DELAY_MS };
+    let mut next_try = at.plus(backoff_ms(times).min(longest));
+    if provider.lacked_room(failure) {
+        // One that went while the newest try was under way may have been too late for it.
+        let went = |made: &MadeWorker| {
+            let had_none = matches!(made.phase, Phase::Failed { failure, .. } if provider.lacked_room(failure));
+            let had_room = made.assigned > 0 || (made.engine_id.is_some() && !had_none);
+            made.gone_at.filter(|at| had_room && *at >= newest.wanted_at)
+        };
+        let of_provider = state.made_workers().filter(|made| made.provider == provider.name);
+        next_try = of_provider.filter_map(went).min().map_or(next_try, |went| next_try.min(went.max(at)));
+    }
+    if alike.iter().any(|made| made.is_coming()) {
+        // The try that is under way decides.
+        next_try = next_try.max(now.plus(IMAGE_RETRY_DELAYS_MS[1]));
+    }
+    Some(Trouble { failure, message: message.clone(), times, at, next_try })
+}
+
+/// How many tries these workers were, in the order of their failures. Those ordered before a failure was known belong to its try.
+fn count_tries<'a>(failed: impl Iterator<Item = &'a MadeWorker>) -> u32 {
+    let (mut tries, mut ended) = (0, None);
+    for made in failed {
+        if ended.is_none_or(|ended| made.wanted_at > ended) {
+            (tries, ended) = (tries + 1, Some(made.active_at));
+        }
+    }
+    tries
+}
+
+/// Whether another worker of an image may be tried.
+enum RetryAllowance {
+    /// As many as needed.
+    Now,
+    /// Only one, because others have failed.
+    One,
+    /// Not now.
+    Fails(PoolVerdict),
+}
+
+fn tries(state: &State, pool: &Pool, image: Option<&str>, now: Millis) -> RetryAllowance {
+    let of_image = || state.made_workers().filter(|made| made.pool == pool.name && made.image.as_deref() == image);
+    let failed = image_failures(state, &pool.name, image, now);
+    let (Some((oldest, ..)), Some((newest, failure, message))) = (failed.first(), failed.last()) else {
+        return RetryAllowance::Now;
+    };
+    let fails = |next_try| {
+        let (failure, message, first) = (*failure, (*message).clone(), oldest.wanted_at);
+        RetryAllowance::Fails(PoolVerdict::ImageFails { failure, message, next_try, first })
+    };
+    // One outage of the nodes fails all machines that leave their queue meanwhile.
+    let count = if is_custom(state, newest) {
+        count_tries(failed.iter().map(|(made, ..)| *made)) as usize
+    } else {
+        failed.len()
+    };
+    let Some(pause) = IMAGE_RETRY_DELAYS_MS.get(count).filter(|_| count < IMAGE_TRIES) else {
+        // Some machines of a provider may be broken while others work.
+        let others_may_work = of_image().any(|made| is_custom(state, made) && !made.is_over());
+        let next = newest.active_at.plus(IMAGE_FAILURE_WINDOW_MS).max(now.plus(IMAGE_RETRY_DELAYS_MS[1]));
+        return fails(others_may_work.then_some(next));
+    };
+    let next = newest.active_at.plus(*pause);
+    if of_image().any(MadeWorker::is_coming) {
+        // The try that is under way decides.
+        return fails(Some(next.max(now.plus(IMAGE_RETRY_DELAYS_MS[1]))));
+    }
+    if next > now { fails(Some(next)) } else { RetryAllowance::One }
+}
+
+/// A worker's size, with the default for what is zero.
+#[must_use]
+pub fn with_default(size: Capacity) -> Capacity {
+    let or = |own: u64, default: u64| if own > 0 { own } else { default };
+    Capacity {
+        slots: size.slots.max(1),
+        cpu_millis: or(size.cpu_millis, DEFAULT_SIZE.0),
+        memory_mb: or(size.memory_mb, DEFAULT_SIZE.1),
+        ..size
+    }
+}

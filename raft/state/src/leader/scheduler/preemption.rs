@@ -1,0 +1,150 @@
+//! Preemption: chooses which attempts of lower priority to stop for a job that fits nowhere.
+//!
+//! An attempt can be chosen only if its job allows preemption and has enough budget left, so that preemption never ends
+//! a job for good. The plan preempts only as many attempts as necessary, all on one worker, and only if the job then
+//! fits there. It prefers the worker on which the highest priority among the attempts to preempt is lowest, then the
+//! worker with the fewest of them. On a worker, it preempts the lowest priority first, and among equal priorities the
+//! newest attempt.
+//!
+//! A preempted attempt is stopped as for a cancel and may use its grace period. Meanwhile, the capacity that it frees
+//! is reserved for the waiting job ([`crate::leader::scheduler::reserved`]). Only this job and jobs before it in the queue can use this
+//! capacity.
+//!
+//! With weights, an attempt is spared if its queue or user would then have a smaller share than the waiting job's.
+
+use std::{cmp::Reverse, collections::BTreeMap};
+
+use super::shares::Party;
+use crate::model::{
+    fit::{suits, suits_image},
+    ids::{AttemptRef, JobId, Millis, WorkerId},
+    job::Job,
+    registry::{Capacity, Worker},
+    spec::JobSpec,
+};
+use crate::state::State;
+
+/// Maximum number of attempts that one plan considers for preemption.
+const MAX_VICTIMS: usize = 2_000;
+
+/// An attempt that may be preempted.
+#[derive(Clone, Copy, Debug)]
+struct Victim {
+    priority: i32,
+    assigned_at: Millis,
+    attempt: AttemptRef,
+    holds: Capacity,
+    party: Party,
+    taken: bool,
+}
+
+/// All attempts that may be preempted, by worker. Created once per plan, when a job first needs it.
+#[derive(Debug, Default)]
+pub(crate) struct Victims {
+    by_worker: BTreeMap<WorkerId, Vec<Victim>>,
+}
+
+impl Victims {
+    pub(crate) fn new(state: &State) -> Self {
+        let mut victims = Self::default();
+        for &(priority, (worker, job, attempt)) in state.indexes.victims.iter().take(MAX_VICTIMS) {
+            let (Some(row), Some(spec), Some(attempt)) = (state.job(job), state.spec(job), state.attempt(job, attempt))
+            else {
+                continue;
+            };
+            if state.may_be_preempted(row, &spec) {
+                let (assigned_at, holds) = (attempt.assigned_at, Capacity::needed(&spec.resources));
+                let party = state.queue_and_user(row);
+                let victim = Victim { priority, assigned_at, attempt: attempt.id, holds, party, taken: false };
+                victims.by_worker.entry(worker).or_default().push(victim);
+            }
+        }
+        for victims in victims.by_worker.values_mut() {
+            victims.sort_by_key(|victim| (victim.priority, Reverse(victim.assigned_at), victim.attempt));
+        }
+        victims
+    }
+
+    /// The number of attempts that [`Victims::take`] looks at.
+    pub(crate) fn len(&self) -> usize {
+        self.by_worker.values().map(Vec::len).sum()
+    }
+
+    /// Chooses the attempts that must end so that the job fits on one of the workers, and marks them as taken. Returns
+    /// the worker, the attempts and what they hold. `room` returns what is free on a worker and what is reserved there
+    /// for others, or `None` if the job may not have the worker.
+    pub(crate) fn take(
+        &mut self,
+        state: &State,
+        job: &Job,
+        spec: &JobSpec,
+        room: impl Fn(&Worker) -> Option<(Capacity, Capacity)>,
+        is_spared: impl Fn(Party, &Capacity) -> bool,
+    ) -> Option<(WorkerId, Vec<AttemptRef>, Capacity)> {
+        // A job that needs a free worker now, or whose deadline has passed, would end before any capacity is free.
+        let is_impatient = state.terms(job.id).is_some_and(|terms| terms.start_within() == Some(0));
+        if (is_impatient && job.attempt == 0 && job.started_at.is_none()) || state.had_to_start(job) {
+            return None;
+        }
+        let needed = Capacity::needed(&spec.resources);
+        let workers = self.by_worker.iter().filter_map(|(id, victims)| Some((state.worker(*id)?, victims)));
+        let able = workers.filter(|(worker, _)| {
+            job.avoid != Some(worker.id)
+                && worker.capacity.holds(&needed)
+                && suits(spec, worker)
+                && suits_image(spec, state.made_worker(worker.id))
+        });
+        let choices = able.filter_map(|(worker, victims)| {
+            let (free, reserved) = room(worker)?;
+            let may_end = |victim: &Victim| {
+                victim.priority < spec.priority && !victim.taken && !is_spared(victim.party, &victim.holds)
+            };
+            let chosen = enough(victims, may_end, free, |free| free.minus(&reserved).holds(&needed))?;
+            let dearest = chosen.iter().map(|at| victims[*at].priority).max()?;
+            Some(((dearest, chosen.len(), worker.id), chosen))
+        });
+        let ((.., worker), chosen) = choices.min_by_key(|(loss, _)| *loss)?;
+        let victims = self.by_worker.get_mut(&worker)?;
+        let (mut attempts, mut holds) = (Vec::with_capacity(chosen.len()), Capacity::default());
+        for at in chosen {
+            victims[at].taken = true;
+            attempts.push(victims[at].attempt);
+            holds = holds.plus(&victims[at].holds);
+        }
+        Some((worker, attempts, holds))
+    }
+}
+
+/// Chooses victims in order until enough capacity is free, then drops those that turn out to be unnecessary.
+fn enough(
+    victims: &[Victim],
+    may_end: impl Fn(&Victim) -> bool,
+    mut free: Capacity,
+    is_enough: impl Fn(Capacity) -> bool,
+) -> Option<Vec<usize>> {
+    let mut chosen = Vec::new();
+    for (at, victim) in victims.iter().enumerate().filter(|(_, victim)| may_end(victim)) {
+        if is_enough(free) {
+            break;
+        }
+        free = free.plus(&victim.holds);
+        chosen.push(at);
+    }
+    if !is_enough(free) || chosen.is_empty() {
+        return None;
+    }
+    for at in chosen.clone().into_iter().rev() {
+        let without = free.minus(&victims[at].holds);
+        if is_enough(without) {
+            free = without;
+            chosen.retain(|one| *one != at);
+        }
+    }
+    Some(chosen)
+}
+
+/// Whether attempts are being preempted for a job.
+pub(crate) fn preempts_for(state: &State, job: JobId) -> bool {
+    let first = (job, (WorkerId(0), JobId(0), 0));
+    state.indexes.preempted.range(first..).next().is_some_and(|(for_job, _)| *for_job == job)
+}

@@ -1,0 +1,262 @@
+//! Reservations: capacity of a worker and places in limits that later jobs may not take from a waiting job.
+//!
+//! A plan makes a reservation when it reaches a job that has waited long enough ([`crate::leader::scheduler::blocked`]), so the
+//! reservation binds only the jobs that the plan takes afterwards. The next plan decides anew. Therefore nothing is
+//! reserved for a job that may not start, or against a job with a better fair share.
+//!
+//! A *firm* reservation holds from the beginning of each plan, until its job starts. A reservation becomes firm when
+//! something was paid for it: attempts were preempted, or, with weights, capacity stayed idle. Otherwise the order of
+//! the shares could change just before the job fits, again and again.
+//!
+//! A reservation never binds the holder of an earlier one, so two jobs never wait for each other.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use super::shares::Party;
+use crate::leader::memory::LeaderMemory;
+use crate::model::{
+    ids::{JobId, WorkerId},
+    job::{Job, JobState},
+    limit::{FullLimit, Group},
+    registry::{Capacity, Worker},
+};
+use crate::state::{
+    State,
+    index::queue::{Class, Order, class_of},
+};
+
+/// Maximum number of reservations of one worker or limit, without those of preemption. It bounds the cost of a decision.
+const MAX_PER_RESOURCE: usize = 32;
+
+/// What decides which reservations bind a job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Rank {
+    /// `None` for a spec that is not submitted.
+    pub(crate) job: Option<JobId>,
+    pub(crate) order: Order,
+    /// `None` without weights.
+    pub(crate) party: Option<Party>,
+}
+
+impl Rank {
+    pub(crate) fn of(state: &State, job: &Job, order: Order) -> Self {
+        let party = state.indexes.groups.has_weights().then(|| state.queue_and_user(job));
+        Self { job: Some(job.id), order, party }
+    }
+}
+
+/// What is reserved for one job.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Reservation {
+    pub(crate) job: JobId,
+    pub(crate) class: Class,
+    pub(crate) rank: Rank,
+    /// Of the job's own party, only the jobs after this place in the queue are bound.
+    pub(crate) before: Order,
+    pub(crate) worker: Option<WorkerId>,
+    /// What is reserved on the worker.
+    pub(crate) needed: Capacity,
+    /// One place is reserved in each.
+    pub(crate) limits: Vec<Group>,
+    pub(crate) is_firm: bool,
+}
+
+impl Reservation {
+    /// The reservation of a job for which attempts are preempted. These still hold `releasing`, which is not free yet
+    /// and needs no reservation.
+    pub(crate) fn preempting(state: &State, job: &Job, worker: WorkerId, releasing: &Capacity) -> Option<Self> {
+        let spec = state.spec(job.id)?;
+        let order = state.order(job, &spec);
+        Some(Self {
+            job: job.id,
+            class: class_of(&spec, job.owner, state.terms(job.id)),
+            rank: Rank::of(state, job, order),
+            before: order,
+            worker: Some(worker),
+            needed: Capacity::needed(&spec.resources).minus(releasing),
+            limits: state.limits_on(job).map(|(group, _)| group).collect(),
+            is_firm: true,
+        })
+    }
+
+    pub(crate) fn resources(&self) -> impl Iterator<Item = Resource> {
+        self.worker.map(Resource::Worker).into_iter().chain(self.limits.iter().copied().map(Resource::Limit))
+    }
+
+    /// A reservation of the last plan as it applies now; `None` if its job no longer waits for it.
+    fn renewed(&self, state: &State) -> Option<Self> {
+        let job = state.job(self.job).filter(|_| state.indexes.queue.contains(self.class, self.rank.order))?;
+        if self.worker.is_some() && state.full_limit(job).is_some() {
+            return None;
+        }
+        let needed = Capacity::needed(&state.spec(job.id)?.resources);
+        Some(Self { rank: Rank::of(state, job, self.rank.order), needed, ..self.clone() })
+    }
+}
+
+/// What can be reserved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Resource {
+    Worker(WorkerId),
+    Limit(Group),
+}
+
+/// All reservations, numbered in the order in which they were made.
+#[derive(Debug, Default)]
+pub(crate) struct Reserved {
+    all: BTreeMap<usize, Reservation>,
+    by_job: BTreeMap<JobId, usize>,
+    by_resource: BTreeSet<(Resource, usize)>,
+}
+
+impl Reserved {
+    /// What is reserved now. `memory`: what the leader knows, if this node leads.
+    pub(crate) fn new(state: &State, memory: Option<&LeaderMemory>) -> Self {
+        Self::renew(state, memory.into_iter().flat_map(|memory| memory.reservations.iter()))
+    }
+
+    /// What is reserved when a plan begins: the firm reservations, and those of classes that the plan passes over. A job
+    /// whose secret source is down keeps none.
+    pub(crate) fn for_plan(state: &State, memory: &LeaderMemory) -> Self {
+        let holds = |one: &&Reservation| {
+            (one.is_firm || memory.blocked.is_passed_over(one.class)) && !memory.awaits_source(state, one.job)
+        };
+        Self::renew(state, memory.reservations.iter().filter(holds))
+    }
+
+    fn renew<'a>(state: &State, earlier: impl Iterator<Item = &'a Reservation>) -> Self {
+        let mut reserved = Self::default();
+        earlier.filter_map(|one| one.renewed(state)).for_each(|one| reserved.put(one));
+        // The state knows of preemptions, so their reservations survive an election.
+        let mut releasing: BTreeMap<(JobId, WorkerId), Capacity> = BTreeMap::new();
+        for &(for_job, (worker, victim, _)) in &state.indexes.preempted {
+            let holds = state.spec(victim).map_or_else(Capacity::default, |spec| Capacity::needed(&spec.resources));
+            let sum = releasing.entry((for_job, worker)).or_default();
+            *sum = sum.plus(&holds);
+        }
+        let may_start =
+            |job: &&Job| job.state == JobState::Pending && state.hold(job).is_none() && state.full_limit(job).is_none();
+        for ((job, worker), releasing) in releasing {
+            let job = state.job(job).filter(may_start);
+            if let Some(reservation) = job.and_then(|job| Reservation::preempting(state, job, worker, &releasing)) {
+                reserved.put(reservation);
+            }
+        }
+        reserved
+    }
+
+    /// Adds a reservation. It replaces an earlier one of the same job, and keeps that one's number.
+    pub(crate) fn put(&mut self, reservation: Reservation) {
+        let next = self.all.last_key_value().map_or(0, |(last, _)| last + 1);
+        let number = self.by_job.get(&reservation.job).copied().unwrap_or(next);
+        self.release(reservation.job);
+        self.by_job.insert(reservation.job, number);
+        self.by_resource.extend(reservation.resources().map(|resource| (resource, number)));
+        self.all.insert(number, reservation);
+    }
+
+    /// Adds a reservation that also binds the later jobs of its party that have one already.
+    pub(crate) fn put_before_later_jobs(&mut self, reservation: Reservation) {
+        let numbers = reservation.resources().flat_map(|it| self.by_resource.range((it, 0)..=(it, usize::MAX)));
+        let numbers: BTreeSet<usize> = numbers.map(|(_, number)| *number).collect();
+        let Rank { party, order, .. } = reservation.rank;
+        let others = numbers.iter().filter_map(|number| self.all.get(number));
+        let later: Vec<_> = others.filter(|one| one.rank.party == party && one.rank.order > order).cloned().collect();
+        self.put(reservation);
+        for one in later {
+            self.release(one.job);
+            self.put(one);
+        }
+    }
+
+    pub(crate) fn release(&mut self, job: JobId) {
+        let Some((number, reservation)) = self.by_job.remove(&job).and_then(|at| self.all.remove_entry(&at)) else {
+            return;
+        };
+        for resource in reservation.resources() {
+            self.by_resource.remove(&(resource, number));
+        }
+    }
+
+    pub(crate) fn of(&self, job: JobId) -> Option<&Reservation> {
+        self.all.get(self.by_job.get(&job)?)
+    }
+
+    /// Makes the reservations firm that keep a job from a resource.
+    pub(crate) fn make_firm(&mut self, resource: Resource, rank: Rank) {
+        for job in self.binding(resource, rank).map(|one| one.job).collect::<Vec<_>>() {
+            if let Some(reservation) = self.by_job.get(&job).and_then(|number| self.all.get_mut(number)) {
+                reservation.is_firm = true;
+            }
+        }
+    }
+
+    /// The capacity of a worker that a job must leave to others.
+    pub(crate) fn on_worker(&self, worker: WorkerId, rank: Rank) -> Capacity {
+        self.binding(Resource::Worker(worker), rank).fold(Capacity::default(), |sum, one| sum.plus(&one.needed))
+    }
+
+    /// The part of a worker's free capacity that a job may use.
+    pub(crate) fn left(&self, worker: WorkerId, free: Capacity, rank: Rank) -> Capacity {
+        free.minus(&self.on_worker(worker, rank))
+    }
+
+    /// The jobs for which capacity of a worker is reserved from a job.
+    pub(crate) fn for_jobs(&self, worker: WorkerId, rank: Rank) -> impl Iterator<Item = JobId> {
+        self.binding(Resource::Worker(worker), rank).map(|one| one.job)
+    }
+
+    /// How many of the `free` places in a limit a job may use.
+    pub(crate) fn places_left(&self, limit: Group, free: u32, rank: Rank) -> u32 {
+        self.binding(Resource::Limit(limit), rank).take(free as usize).fold(free, |free, _| free - 1)
+    }
+
+    /// The first limit that keeps a job from starting, because its places are taken or reserved.
+    pub(crate) fn full_limit(&self, state: &State, job: &Job, order: Order) -> Option<FullLimit> {
+        state.full_limit(job).or_else(|| {
+            let rank = Rank::of(state, job, order);
+            state.first_limit(job, |limit, free| self.places_left(limit, free, rank) == 0)
+        })
+    }
+
+    /// Whether the empty worker would hold the job beside those for which it is reserved already.
+    pub(crate) fn has_capacity(&self, worker: &Worker, needed: &Capacity, rank: Rank) -> bool {
+        let ahead = || self.ahead(Resource::Worker(worker.id), rank);
+        ahead().count() < MAX_PER_RESOURCE
+            && worker.capacity.holds(&ahead().fold(*needed, |sum, one| sum.plus(&one.needed)))
+    }
+
+    /// Whether a limit has more places than are reserved for the jobs ahead.
+    pub(crate) fn has_place(&self, (limit, most): (Group, u32), rank: Rank) -> bool {
+        self.ahead(Resource::Limit(limit), rank).count() < MAX_PER_RESOURCE.min(most as usize)
+    }
+
+    /// Whether anything is reserved on a worker for a job ahead.
+    pub(crate) fn is_taken(&self, worker: WorkerId, rank: Rank) -> bool {
+        self.ahead(Resource::Worker(worker), rank).next().is_some()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
+    /// What the next plan has to know.
+    pub(crate) fn into_list(self) -> Arc<[Reservation]> {
+        self.all.into_values().collect()
+    }
+
+    /// The reservations of a resource for jobs that go before this one.
+    fn ahead(&self, resource: Resource, rank: Rank) -> impl Iterator<Item = &Reservation> {
+        let own = rank.job.and_then(|job| self.by_job.get(&job)).copied().unwrap_or(usize::MAX);
+        let earlier = self.by_resource.range((resource, 0)..(resource, own)).filter_map(|(_, at)| self.all.get(at));
+        earlier.filter(move |one| one.rank.party != rank.party || one.rank.order < rank.order)
+    }
+
+    /// Those of them that the job may not pass.
+    fn binding(&self, resource: Resource, rank: Rank) -> impl Iterator<Item = &Reservation> {
+        self.ahead(resource, rank).filter(move |one| one.rank.party != rank.party || one.before < rank.order)
+    }
+}

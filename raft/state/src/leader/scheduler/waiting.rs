@@ -1,0 +1,237 @@
+//! What the plan does for a job that cannot start: it preempts attempts, or reserves capacity and limits.
+
+use super::{
+    MAX_PREEMPTIONS, Planner,
+    blocked::{Obstacle, Target, Waiting},
+    preemption::Victims,
+    reserved::{Rank, Reservation, Resource},
+    shares::Party,
+};
+use crate::command::Command;
+use crate::leader::{memory::LeaderMemory, provision::pools};
+use crate::model::{
+    fit::{lasts, suits, suits_image},
+    ids::{Now, WorkerId},
+    job::Job,
+    registry::{Capacity, Worker},
+    spec::JobSpec,
+};
+use crate::state::{State, index::queue::Class};
+
+/// Maximum number of workers and attempts per call that are looked at to choose workers for reservations.
+const MAX_CHOICE_PROBES: usize = 10_000;
+/// Maximum number of attempts that count for one choice, which looks at those of a few workers only.
+const MAX_CHOICE_ATTEMPTS: usize = 1_000;
+/// Maximum number of rivals that a plan remembers.
+const MAX_RIVALS: usize = 64;
+/// Maximum number of workers whose attempts are looked at for one choice.
+const MAX_LOOKED_AT: usize = 64;
+
+/// A job that this plan has found no room for. It goes before the jobs that the plan takes afterwards.
+pub(super) struct Rival {
+    party: Option<Party>,
+    spec: JobSpec,
+    has_reservation: bool,
+}
+
+impl Planner<'_> {
+    /// How many jobs like this one its limits let start.
+    pub(super) fn places(&self, job: &Job, rank: Rank) -> u32 {
+        let free = self.planned.free_places(self.state, job);
+        free.map(|(limit, free)| self.reserved.places_left(limit, free, rank)).min().unwrap_or(u32::MAX)
+    }
+
+    /// Handles the first job of a class for which a limit has no place.
+    pub(super) fn await_limits(&mut self, job: &Job, class: Class, rank: Rank) {
+        let mut full: Vec<_> = self.planned.free_places(self.state, job).collect();
+        full.retain(|(limit, free)| self.reserved.places_left(*limit, *free, rank) == 0);
+        if self.shares.is_some() && full.iter().all(|(_, free)| *free > 0) {
+            full.iter().for_each(|(limit, _)| self.reserved.make_firm(Resource::Limit(*limit), rank));
+        }
+        let obstacle = match full.iter().find(|(limit, free)| *free == 0 && self.planned.counts(*limit)) {
+            Some((limit, _)) => Obstacle::Overtaken(*limit),
+            None => Obstacle::Limits(full.into_iter().map(|(limit, _)| limit).collect()),
+        };
+        self.reserve(job, class, rank, &obstacle);
+    }
+
+    /// Handles the first job of a class that fits on no worker. `hopeful`: it fits if a worker sends a heartbeat.
+    pub(super) fn await_capacity(&mut self, job: &Job, spec: JobSpec, class: Class, rank: Rank, hopeful: bool) {
+        // Do not preempt while jobs wait for a better worker: each of them reserves room on two workers and will free
+        // one of them.
+        let is_served = match hopeful || !self.awaiting_better.is_empty() {
+            true => self.reserved.of(job.id).is_some_and(|reservation| reservation.worker.is_some()),
+            false => self.preempt(job, &spec, rank),
+        };
+        if !is_served {
+            self.reserve(job, class, rank, &Obstacle::Capacity);
+        }
+        if !hopeful && self.rivals.len() < MAX_RIVALS {
+            self.rivals.push(Rival { party: rank.party, spec, has_reservation: self.reserved.of(job.id).is_some() });
+        }
+    }
+
+    /// Gives a job its reservation, if it has waited long enough and would be the next to use what is reserved.
+    fn reserve(&mut self, job: &Job, class: Class, rank: Rank, obstacle: &Obstacle) {
+        let mut waiting = self.blocked.waiting((rank.order, class), obstacle, self.now.mono);
+        let may_take_job = |id| {
+            let both = self.state.worker(id).zip(self.state.spec(job.id));
+            both.is_some_and(|(worker, spec)| self.may_take(worker, &spec))
+        };
+        if matches!(waiting.target, Some(Target::Worker(id)) if !may_take_job(id)) {
+            (waiting.target, waiting.choose_at) = (None, self.now.mono);
+        }
+        // A job that waits for its first limit has nothing to keep: each plan offers it a free place before later jobs.
+        let may_reserve = (waiting.needs_capacity || waiting.limits.len() > 1)
+            && self.state.limits_on(job).all(|limit| self.reserved.has_place(limit, rank));
+        if may_reserve && self.now.mono >= waiting.choose_at && self.choice_probes < MAX_CHOICE_PROBES {
+            waiting.choose(self.choose_target(job, rank), self.now.mono);
+        }
+        let reservation = may_reserve.then(|| self.reservation(job, class, rank, &waiting)).flatten();
+        self.has_released |= self.reserved.of(job.id).is_some_and(|old| {
+            old.resources().any(|resource| reservation.iter().flat_map(Reservation::resources).all(|it| it != resource))
+        });
+        match reservation {
+            Some(reservation) => self.reserved.put(reservation),
+            None => self.reserved.release(job.id),
+        }
+        self.blocked.put(class, waiting);
+    }
+
+    /// Whether a worker that suits a job may still get it once it has room.
+    fn may_take(&self, worker: &Worker, spec: &JobSpec) -> bool {
+        self.memory.may_take_jobs(self.state, worker) && lasts(spec, worker, self.now.stamp)
+    }
+
+    fn choose_target(&mut self, job: &Job, rank: Rank) -> Option<Target> {
+        let (state, spec) = (self.state, self.state.spec(job.id)?);
+        self.choice_probes += 1 + state.workers.len() + state.indexes.live.len().min(MAX_CHOICE_ATTEMPTS);
+        if pools::may_serve(state, &spec, self.now.stamp) {
+            return Some(Target::Pool);
+        }
+        let is_taken = |worker: &Worker| self.reserved.is_taken(worker.id, rank);
+        choose_worker(state, self.memory, self.now, job, &spec, is_taken).map(Target::Worker)
+    }
+
+    fn reservation(&self, job: &Job, class: Class, rank: Rank, waiting: &Waiting) -> Option<Reservation> {
+        let target = waiting.target?;
+        let needed = Capacity::needed(&self.state.spec(job.id)?.resources);
+        let is_firm = self.reserved.of(job.id).is_some_and(|reservation| reservation.is_firm);
+        let worker = match target {
+            Target::Worker(id) if waiting.needs_capacity => Some(self.state.worker(id)?),
+            Target::Worker(_) | Target::Pool => None,
+        };
+        if let Some(worker) = worker {
+            let mut rivals = self.rivals_on(worker).filter(|(rival, _)| !rival.has_reservation);
+            let is_contested = !is_firm && rivals.any(|(_, wanted)| !worker.capacity.holds(&wanted.plus(&needed)));
+            if is_contested || !self.reserved.has_capacity(worker, &needed, rank) {
+                return None;
+            }
+        }
+        let limits = self.state.limits_on(job).map(|(limit, _)| limit);
+        let limits = limits.filter(|limit| waiting.needs_capacity || waiting.limits.contains(limit)).collect();
+        let (before, worker) = (waiting.before(self.now.mono), worker.map(|worker| worker.id));
+        Some(Reservation { job: job.id, class, rank, before, worker, needed, limits, is_firm })
+    }
+
+    /// The rivals that could run on a worker, with what they need.
+    fn rivals_on(&self, worker: &Worker) -> impl Iterator<Item = (&Rival, Capacity)> {
+        let rivals = self.rivals.iter().map(|rival| (rival, Capacity::needed(&rival.spec.resources)));
+        rivals.filter(|(Rival { spec, .. }, wanted)| {
+            worker.capacity.holds(wanted)
+                && suits(spec, worker)
+                && lasts(spec, worker, self.now.stamp)
+                && suits_image(spec, self.state.made_worker(worker.id))
+        })
+    }
+
+    pub(super) fn may_preempt(&self) -> bool {
+        self.preemptions < MAX_PREEMPTIONS && !self.state.indexes.victims.is_empty()
+    }
+
+    /// Preempts attempts of lower priority, if the job starts afterwards. Returns whether it does.
+    fn preempt(&mut self, job: &Job, spec: &JobSpec, rank: Rank) -> bool {
+        let cheapest = self.state.indexes.victims.get_min().map(|(priority, _)| *priority);
+        if !self.may_preempt() || cheapest.is_none_or(|priority| priority >= spec.priority) {
+            return false;
+        }
+        // Jobs are preempted only if no pool can make a worker.
+        if pools::may_serve(self.state, spec, self.now.stamp) {
+            return false;
+        }
+        let mut victims = self.victims.take().unwrap_or_else(|| Victims::new(self.state));
+        self.probes += victims.len();
+        // With a better share, the victim's job would be the next to get the capacity.
+        let shares = self.shares.as_ref().zip(rank.party);
+        let is_spared = |party, holds: &_| shares.is_some_and(|(shares, own)| shares.goes_first((party, holds), own));
+        let room = |worker: &Worker| self.room_to_preempt(worker, spec, rank);
+        let chosen = victims.take(self.state, job, spec, room, is_spared);
+        self.victims = Some(victims);
+        let Some((worker, attempts, releasing)) = chosen else { return false };
+        self.preemptions += 1;
+        self.commands.extend(attempts.into_iter().map(|attempt| Command::Preempt { attempt, for_job: job.id }));
+        if let Some(reservation) = Reservation::preempting(self.state, job, worker, &releasing) {
+            self.reserved.put_before_later_jobs(reservation);
+        }
+        true
+    }
+
+    /// What is free on a worker, and what is reserved there for others. `None`: the worker takes no jobs, or a job with
+    /// a better share waits for what preemption would free.
+    fn room_to_preempt(&self, worker: &Worker, spec: &JobSpec, rank: Rank) -> Option<(Capacity, Capacity)> {
+        let at = self.candidates.binary_search_by_key(&worker.id, |candidate| candidate.worker.id);
+        let free = at.map_or_else(|_| worker.free(), |at| self.candidates[at].free);
+        let freed = free.or_more(&Capacity::needed(&spec.resources));
+        let is_contested = self.shares.is_some()
+            && self.rivals_on(worker).any(|(rival, wanted)| rival.party != rank.party && freed.holds(&wanted));
+        let may_preempt = !is_contested && self.may_take(worker, spec);
+        may_preempt.then(|| (free, self.reserved.on_worker(worker.id, rank)))
+    }
+}
+
+/// The worker that will probably have room for the job first. One that `is_taken` by a job ahead is chosen only if
+/// all are. [`crate::leader::scheduler::blocked`] says when a worker is kept free.
+///
+/// Nobody knows which worker will have room first. The choice falls on the one whose attempts have run for the shortest
+/// time: where jobs are short, they end soon.
+fn choose_worker(
+    state: &State,
+    memory: &LeaderMemory,
+    now: Now,
+    job: &Job,
+    spec: &JobSpec,
+    is_taken: impl Fn(&Worker) -> bool,
+) -> Option<WorkerId> {
+    let needed = Capacity::needed(&spec.resources);
+    let able = state.known_workers().filter(|worker| {
+        worker.capacity.holds(&needed)
+            && memory.may_take_jobs(state, worker)
+            && memory.may_answer(worker, spec, now.mono)
+            && suits(spec, worker)
+            && lasts(spec, worker, now.stamp)
+            && suits_image(spec, state.made_worker(worker.id))
+    });
+    let mut able: Vec<&Worker> = able.collect();
+    able.sort_by_cached_key(|worker| (is_taken(worker), worker.used.slots));
+    able.truncate(MAX_LOOKED_AT);
+    let avoided = |worker: &Worker| job.avoid == Some(worker.id);
+    able.into_iter()
+        .min_by_key(|worker| (is_taken(worker), avoided(worker), busy_ms(state, worker, &needed, now)))
+        .map(|one| one.id)
+}
+
+/// How long the attempts have run that must end before the worker has room. The youngest are expected to end first.
+fn busy_ms(state: &State, worker: &Worker, needed: &Capacity, now: Now) -> u64 {
+    let mut attempts: Vec<_> = state.live_attempts(worker.id).collect();
+    attempts.sort_by_key(|attempt| std::cmp::Reverse(attempt.assigned_at));
+    let (mut free, mut longest) = (worker.free(), 0);
+    for attempt in attempts {
+        if free.holds(needed) {
+            break;
+        }
+        let spec = state.spec(attempt.id.job);
+        free = free.plus(&spec.map_or_else(Capacity::default, |spec| Capacity::needed(&spec.resources)));
+        longest = now.stamp.0.saturating_sub(attempt.assigned_at.0);
+    }
+    longest
+}

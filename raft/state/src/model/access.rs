@@ -1,0 +1,131 @@
+//! The rows that say who users are and what they may use: names, the users of a secret, and the cluster's [`Rights`].
+//!
+//! A name belongs to a user id. A token with a name creates that id in advance, so secrets and limits can name a user who
+//! has not enrolled yet. After the enrolment, the user keeps every name for good, so that no name ever means two users.
+//!
+//! `apply/caller.rs` decides who may change what, and `apply/secrets.rs` who may use a secret.
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    ids::{JobId, PipelineId, TokenId, UserId},
+    provider::name_key,
+};
+use crate::format::{
+    invalid::{Invalid, check},
+    more::More,
+};
+
+/// The feature level from which on the state has these rows.
+pub const ACCESS_LEVEL: u32 = 4;
+/// Maximum number of users of one secret. They have to fit into a row.
+pub const MAX_SECRET_USERS: usize = 150;
+
+/// The present name of a user or an administrator.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct User {
+    pub id: UserId,
+    pub name: String,
+    /// The newest token that was created for this user.
+    pub token: Option<TokenId>,
+    pub more: More,
+}
+
+/// A present or former name. Its key is [`user_key`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UserName {
+    pub user: UserId,
+    pub more: More,
+}
+
+/// The only users whose jobs get a secret. A secret without this row is for everybody.
+///
+/// The key is the hash of the secret's name, so a new version of the secret keeps its users.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SecretUsers {
+    /// Sorted. If there are none, no job gets the secret.
+    pub users: Vec<UserId>,
+    pub more: More,
+}
+
+/// Who may change jobs, arrays, pipelines, schedules, templates and limits.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Rights {
+    /// Every user.
+    #[default]
+    Shared,
+    /// The owner and administrators. Limits belong to the administrators.
+    Owners,
+}
+
+impl Rights {
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Shared => "shared",
+            Self::Owners => "owners",
+        }
+    }
+}
+
+impl std::str::FromStr for Rights {
+    type Err = UnknownRights;
+
+    fn from_str(text: &str) -> Result<Self, UnknownRights> {
+        [Self::Shared, Self::Owners].into_iter().find(|rights| rights.as_str() == text).ok_or(UnknownRights)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("expected owners or shared")]
+pub struct UnknownRights;
+
+/// The single row with the cluster's rights. Without it, they are shared.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RightsSetting {
+    pub rights: Rights,
+    pub more: More,
+}
+
+/// What a user may need an owner's rights for ([`crate::State::check_owner`]).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Owned<'a> {
+    /// A job, an array or a task.
+    Job(JobId),
+    /// The processes of a job, with their secrets: `job exec` and `job attach`.
+    Terminal(JobId),
+    Pipeline(PipelineId),
+    /// A pipeline to retry. Retries form a chain, so the owners of the pipelines that it retries may continue from it.
+    Retried(PipelineId),
+    Schedule(&'a str),
+    Template(&'a str),
+    Limit(&'a str),
+}
+
+/// The key of a name, whatever its letter case.
+pub(crate) fn user_key(name: &str) -> u128 {
+    name_key(&name.to_ascii_lowercase())
+}
+
+/// Checks a user's name. It has no `/` or `:` and is no UUID, so it cannot be mistaken for another user's id.
+pub(crate) fn check_user_name(name: &str) -> Result<(), Invalid> {
+    let is_known = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-@".contains(&byte);
+    let is_name = name.len() <= 63 && name.starts_with(|first: char| first.is_ascii_alphabetic());
+    check(
+        is_name && name.bytes().all(is_known),
+        "name",
+        "1 to 63 ASCII letters, digits, _, ., - or @, with a letter first",
+    )?;
+    check(name.parse::<UserId>().is_err(), "name", "a name that is not a UUID")
+}
+
+/// The name of the secret with the credentials for an image's registry.
+#[must_use]
+pub fn registry_secret(image: &str) -> String {
+    match image.split_once('/') {
+        Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => {
+            format!("registry/{}", host.replace(':', "_"))
+        }
+        _ => "registry/docker.io".to_owned(),
+    }
+}

@@ -1,0 +1,460 @@
+//! Arrays: many tasks with one spec.
+//!
+//! An array is a job with one place in the queue. A **task** is four bits until a worker has room for it. Then it becomes a
+//! job of its own, with a lease, retries and a log like any other. So a million waiting tasks take half a megabyte.
+//!
+//! ```text
+//! SubmitOnTerms ──► pending job and Array ── plan: StartTask ──► job of task 1 ──► its end is noted in TaskStates
+//!                   └ AddEntries, if it has any └ plan: StartTask ──► job of task 2 ──► …  the last end is that of the array
+//! ```
+//!
+//! Tasks start in the order of their numbers. A task's **position** is its place in that order: 0, 1, 2 …
+//!
+//! While no further task may start, that counts as one of the array's [`Terms::open_needs`](crate::pipeline::Terms): the
+//! array waits for the end of a task, and is not in the queue.
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    ids::JobId,
+    job::{JobState, Reason},
+    needs,
+    spec::Body,
+};
+use crate::format::{
+    invalid::{Invalid, check},
+    more::More,
+};
+
+/// The feature level from which on `apply` gives no job an id that the cluster derives, such as that of a task.
+pub const DERIVED_IDS_LEVEL: u32 = 4;
+/// Maximum number of tasks of an array.
+pub const MAX_TASKS: u32 = 1_000_000;
+/// Maximum number of ranges of task numbers. The row of an array has to fit them.
+pub const MAX_RANGES: usize = 100;
+/// Maximum size of the entries of an array, in bytes.
+pub const MAX_ENTRY_BYTES: u64 = 64 << 20;
+/// Maximum size of the entries that one command brings, in bytes.
+pub const MAX_PART: usize = 64 << 10;
+/// Maximum number of commands that bring the entries of an array.
+const MAX_PARTS: u32 = 2_048;
+/// Separates entries in a row.
+const END_OF_ENTRY: u8 = 0;
+/// How many tasks share a row of states.
+pub(crate) const PER_ROW: u32 = 4_096;
+/// If so many tasks wait for another attempt, no further one is started.
+const MAX_WAITING: u32 = 10_000;
+
+/// The numbers `first`, `first + step`, … of `count` tasks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskNumbers {
+    pub first: u32,
+    /// The difference between two numbers.
+    pub step: u32,
+    pub count: u32,
+}
+
+/// The tasks that a submission asks for.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskSet {
+    /// Their numbers. They grow.
+    pub numbers: Vec<TaskNumbers>,
+    /// The most tasks at once; 0: no limit.
+    pub max_parallel: u32,
+    /// After so many failures, the other tasks are cancelled; 0: never.
+    pub max_fails: u32,
+    /// Whether each task gets an entry. The array starts when all of them are there.
+    pub has_entries: bool,
+}
+
+/// Some entries of an array.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Entries {
+    /// The position of the first task that gets one of them.
+    pub first: u32,
+    pub count: u32,
+    /// The entries ([`join_entries`]).
+    pub body: Body,
+    pub more: More,
+}
+
+/// What is known of a task without its job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TaskState {
+    /// It has no job yet.
+    Open,
+    /// Its job waits for another attempt, or runs.
+    Started,
+    Succeeded,
+    Failed,
+    Cancelled,
+    Timeout,
+}
+
+/// The row of an array.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Array {
+    pub job: JobId,
+    /// The numbers of its tasks. They grow.
+    pub numbers: Vec<TaskNumbers>,
+    /// The most tasks that are started and have not ended; 0: no limit.
+    pub max_parallel: u32,
+    /// After so many failures, the other tasks are cancelled; 0: never.
+    pub max_fails: u32,
+    /// If the tasks get entries: how many of these have come.
+    pub entries: Option<ArrivedEntries>,
+    /// How many tasks are in which state.
+    pub tasks: TaskCounts,
+    /// The position of the next task to start. All tasks from there on are open, or had succeeded from the beginning.
+    pub next: u32,
+    /// Whether no further task is started, and those that were started are cancelled.
+    pub stopped: bool,
+    /// If the array is stopped: the position up to which tasks were told to end.
+    pub told: u32,
+    /// The position up to which the jobs of tasks were removed.
+    pub removed: u32,
+    /// How the first task that did not succeed has ended. A failure goes before a cancelled task.
+    pub failure: Option<Box<Reason>>,
+    pub more: More,
+}
+
+/// The entries of an array that have come.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ArrivedEntries {
+    pub count: u32,
+    /// Their size.
+    pub bytes: u64,
+    /// In how many rows they are.
+    pub parts: u32,
+}
+
+/// Numbers of tasks. The rest of `all` was never started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskCounts {
+    pub all: u32,
+    /// Tasks that wait for another attempt.
+    pub waiting: u32,
+    /// Tasks with a live attempt.
+    pub live: u32,
+    pub succeeded: u32,
+    /// Tasks that failed or timed out.
+    pub failed: u32,
+    /// Tasks that were cancelled after their start.
+    pub cancelled: u32,
+}
+
+/// The states of [`PER_ROW`] tasks, two in a byte.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TaskStates {
+    #[serde(with = "serde_bytes")]
+    packed: Vec<u8>,
+}
+
+impl TaskCounts {
+    fn of(&mut self, state: JobState) -> &mut u32 {
+        match state {
+            JobState::Pending => &mut self.waiting,
+            JobState::Scheduled | JobState::Running => &mut self.live,
+            JobState::Succeeded => &mut self.succeeded,
+            JobState::Failed | JobState::Timeout => &mut self.failed,
+            JobState::Cancelled => &mut self.cancelled,
+        }
+    }
+
+    /// Counts a task whose job is new, or has changed its state.
+    pub(crate) fn count(&mut self, before: Option<JobState>, after: JobState) {
+        if let Some(before) = before {
+            let count = self.of(before);
+            *count = count.saturating_sub(1);
+        }
+        *self.of(after) += 1;
+    }
+
+    /// Tasks that were not started yet, or never will be.
+    #[must_use]
+    pub fn open(&self) -> u32 {
+        let Self { all, waiting, live, succeeded, failed, cancelled } = *self;
+        all.saturating_sub(waiting + live + succeeded + failed + cancelled)
+    }
+
+    /// Tasks that were started and have not ended.
+    #[must_use]
+    pub fn busy(&self) -> u32 {
+        self.waiting.saturating_add(self.live)
+    }
+}
+
+impl Array {
+    pub(crate) fn new(job: JobId, tasks: TaskSet) -> Self {
+        let TaskSet { numbers, max_parallel, max_fails, has_entries } = tasks;
+        let all = numbers.iter().map(|range| range.count).sum();
+        Self {
+            job,
+            numbers,
+            max_parallel,
+            max_fails,
+            entries: has_entries.then(ArrivedEntries::default),
+            tasks: TaskCounts { all, ..TaskCounts::default() },
+            next: 0,
+            stopped: false,
+            told: 0,
+            removed: 0,
+            failure: None,
+            more: More::default(),
+        }
+    }
+
+    /// How many entries have not come yet.
+    #[must_use]
+    pub fn missing_entries(&self) -> u32 {
+        self.entries.map_or(0, |come| self.tasks.all.saturating_sub(come.count))
+    }
+
+    /// How many tasks may be started now.
+    #[must_use]
+    pub fn startable(&self) -> u32 {
+        if self.stopped || self.tasks.waiting >= MAX_WAITING || self.missing_entries() > 0 {
+            return 0;
+        }
+        let most = if self.max_parallel == 0 { u32::MAX } else { self.max_parallel.saturating_sub(self.tasks.busy()) };
+        if self.next >= self.tasks.all { 0 } else { self.tasks.open().min(most) }
+    }
+
+    /// Whether no further task starts.
+    #[must_use]
+    pub fn starts_no_more(&self) -> bool {
+        self.stopped || self.next >= self.tasks.all
+    }
+
+    /// Whether the last task has ended, and no further one starts.
+    pub(crate) fn is_over(&self) -> bool {
+        self.tasks.busy() == 0 && self.starts_no_more()
+    }
+
+    /// Whether tasks still have to be told to end.
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.stopped && self.told < self.next && self.tasks.busy() > 0
+    }
+
+    /// The number of the task at a position.
+    #[must_use]
+    pub fn number(&self, position: u32) -> Option<u32> {
+        let mut left = position;
+        for range in &self.numbers {
+            if left < range.count {
+                return range.step.checked_mul(left)?.checked_add(range.first);
+            }
+            left -= range.count;
+        }
+        None
+    }
+
+    /// Whether an id is that of one of the tasks. It tells bits 8 to 19 of the task's number ([`task_id`]).
+    pub(crate) fn has_task_id(&self, id: JobId) -> bool {
+        let block = ((id.0 >> 64) as u32 & 0xfff) << 8;
+        let last = self.number(self.tasks.all.saturating_sub(1)).unwrap_or_default();
+        let mut numbers = (block..=last).step_by(1 << 20).flat_map(|first| first..=last.min(first | 0xff));
+        numbers.any(|number| self.position(number).is_some() && task_id(self.job, number) == id)
+    }
+
+    /// The position of the task with a number.
+    #[must_use]
+    pub fn position(&self, number: u32) -> Option<u32> {
+        let mut before = 0;
+        for range in &self.numbers {
+            let at = number.checked_sub(range.first).filter(|past| past.is_multiple_of(range.step));
+            if let Some(at) = at.map(|past| past / range.step).filter(|at| *at < range.count) {
+                return Some(before + at);
+            }
+            before += range.count;
+        }
+        None
+    }
+}
+
+impl TaskStates {
+    pub(crate) fn open() -> Self {
+        Self { packed: vec![0; PER_ROW as usize / 2] }
+    }
+
+    pub(crate) fn get(&self, at: u32) -> TaskState {
+        let both = self.packed.get(at as usize / 2).copied().unwrap_or_default();
+        match if at.is_multiple_of(2) { both & 15 } else { both >> 4 } {
+            0 => TaskState::Open,
+            1 => TaskState::Started,
+            2 => TaskState::Succeeded,
+            3 => TaskState::Failed,
+            4 => TaskState::Cancelled,
+            _ => TaskState::Timeout,
+        }
+    }
+
+    /// The same tasks before another run: what has succeeded stays so, and the rest is open. Also how many succeeded.
+    pub(crate) fn only_successes(&self) -> (Self, u32) {
+        let mut count = 0;
+        let mut kept = |bits: u8| {
+            let has_succeeded = bits == TaskState::Succeeded as u8;
+            count += u32::from(has_succeeded);
+            if has_succeeded { bits } else { 0 }
+        };
+        let packed = self.packed.iter().map(|both| kept(both & 15) | (kept(both >> 4) << 4)).collect();
+        (Self { packed }, count)
+    }
+
+    pub(crate) fn set(&mut self, at: u32, state: TaskState) {
+        if let Some(both) = self.packed.get_mut(at as usize / 2) {
+            let shift = if at.is_multiple_of(2) { 0 } else { 4 };
+            *both = (*both & !(15 << shift)) | ((state as u8) << shift);
+        }
+    }
+}
+
+impl From<JobState> for TaskState {
+    fn from(state: JobState) -> Self {
+        match state {
+            JobState::Pending | JobState::Scheduled | JobState::Running => Self::Started,
+            JobState::Succeeded => Self::Succeeded,
+            JobState::Failed => Self::Failed,
+            JobState::Cancelled => Self::Cancelled,
+            JobState::Timeout => Self::Timeout,
+        }
+    }
+}
+
+/// Puts entries into one body. An entry has no NUL.
+#[must_use]
+pub fn join_entries<'a>(entries: impl IntoIterator<Item = &'a str>) -> Vec<u8> {
+    entries.into_iter().flat_map(|entry| entry.bytes().chain([END_OF_ENTRY])).collect()
+}
+
+pub fn split_entries(body: &[u8]) -> impl Iterator<Item = String> {
+    body.split(|byte| *byte == END_OF_ENTRY).map(|entry| String::from_utf8_lossy(entry).into_owned())
+}
+
+/// One of the entries in a body, from 0.
+#[must_use]
+pub fn entry_at(body: &[u8], at: usize) -> Option<&str> {
+    let entry = body.split(|byte| *byte == END_OF_ENTRY).nth(at)?;
+    std::str::from_utf8(entry).ok()
+}
+
+impl Entries {
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        match &self.body {
+            Body::Inline(bytes) => bytes.len() as u64,
+            Body::Payload { len, .. } => *len,
+        }
+    }
+}
+
+/// Checks that an array can take further entries.
+pub(crate) fn check_entries(array: &Array, come: ArrivedEntries, entries: &Entries) -> Result<(), Invalid> {
+    let bytes = entries.bytes();
+    let fits = bytes <= MAX_PART as u64 && entries.count > 0 && come.parts < MAX_PARTS;
+    check(fits, "array.entries", "non-empty parts of at most 64 KiB, within the limit on their number")?;
+    check(come.bytes.saturating_add(bytes) <= MAX_ENTRY_BYTES, "array.entries", "at most 64 MiB")?;
+    let all = come.count.checked_add(entries.count);
+    check(all.is_some_and(|all| all <= array.tasks.all), "array.entries", "no more entries than tasks")
+}
+
+/// Checks the numbers of an array's tasks.
+///
+/// # Errors
+/// They do not grow, or there are too many.
+pub fn check_numbers(numbers: &[TaskNumbers]) -> Result<(), Invalid> {
+    const RANGES: &str = "ranges such as 1-100 or 0-90:10";
+    check((1..=MAX_RANGES).contains(&numbers.len()), "array.ids", RANGES)?;
+    let all = numbers.iter().fold(0_u32, |all, range| all.saturating_add(range.count));
+    check(all <= MAX_TASKS, "array.ids", "at most 1,000,000 tasks")?;
+    let mut from = Some(0);
+    for range in numbers {
+        let last = range.step.checked_mul(range.count.saturating_sub(1)).and_then(|past| past.checked_add(range.first));
+        let grows = from.is_some_and(|from| range.first >= from) && range.step > 0 && range.count > 0;
+        check(grows && last.is_some(), "array.ids", RANGES)?;
+        from = last.and_then(|last| last.checked_add(1));
+    }
+    Ok(())
+}
+
+/// The id of a task's job. It follows from the array and the number, and begins like the id of the array.
+///
+/// The twelve bits after the version are equal for 256 numbers in a row. So tasks that run at about the same time are
+/// neighbours in all tables, and share the pages that are written to disk. 62 bits are a hash.
+#[must_use]
+pub fn task_id(array: JobId, number: u32) -> JobId {
+    const NEIGHBOURS: u128 = 0xfff << 64;
+    let mut seed = [0; 20];
+    seed[..16].copy_from_slice(&array.0.to_be_bytes());
+    seed[16..].copy_from_slice(&number.to_be_bytes());
+    JobId((needs::derived(array.0, &seed).0 & !NEIGHBOURS) | ((u128::from(number / 256) << 64) & NEIGHBOURS))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn positions_and_numbers_belong_together() {
+        let range = |first, step, count| TaskNumbers { first, step, count };
+        let numbers = vec![range(0, 10, 10), range(95, 1, 3), range(1_000, 7, 1)];
+        let array = Array::new(JobId(1), TaskSet { numbers, ..TaskSet::default() });
+        let numbers: Vec<_> = (0..).map_while(|at| array.number(at)).collect();
+        assert_eq!(numbers, [0, 10, 20, 30, 40, 50, 60, 70, 80, 90, 95, 96, 97, 1_000]);
+        assert!(numbers.iter().zip(0..).all(|(number, at)| array.position(*number) == Some(at)));
+        assert_eq!([5, 98, 1_007].map(|number| array.position(number)), [None; 3]);
+    }
+
+    #[test]
+    fn numbers_grow_and_are_not_too_many() {
+        let ok = |ranges: &[(u32, u32, u32)]| {
+            let ranges: Vec<_> =
+                ranges.iter().map(|&(first, step, count)| TaskNumbers { first, step, count }).collect();
+            check_numbers(&ranges).is_ok()
+        };
+        assert!(ok(&[(1, 1, MAX_TASKS)]) && ok(&[(u32::MAX, 1, 1)]) && ok(&[(1, 1, 3), (4, 1, 1)]));
+        for wrong in [&[][..], &[(0, 1, MAX_TASKS + 1)], &[(0, 0, 2)], &[(1, 1, 0)], &[(1, 1, 3), (3, 1, 1)]] {
+            assert!(!ok(wrong), "{wrong:?}");
+        }
+        assert!(!ok(&[(u32::MAX, 1, 2)]) && !ok(&[(u32::MAX, 1, 1), (0, 1, 1)]));
+    }
+
+    #[test]
+    fn entries_are_found_by_their_place() {
+        let body = join_entries(["a b", "", "ü\n"]);
+        assert_eq!([0, 1, 2].map(|at| entry_at(&body, at)), [Some("a b"), Some(""), Some("ü\n")]);
+    }
+
+    #[test]
+    fn states_do_not_touch_their_neighbours() {
+        use TaskState::{Failed, Open, Started, Succeeded, Timeout};
+        let mut states = TaskStates::open();
+        for (at, state) in [(0, Timeout), (1, Failed), (2, Started), (4_095, Succeeded)] {
+            states.set(at, state);
+        }
+        states.set(1, Succeeded);
+        let found = [0, 1, 2, 3, 4_095].map(|at| states.get(at));
+        assert_eq!(found, [Timeout, Succeeded, Started, Open, Succeeded]);
+        let (successes, count) = states.only_successes();
+        let found = [0, 1, 2, 3, 4_095].map(|at| successes.get(at));
+        assert_eq!((found, count), ([Open, Succeeded, Open, Open, Succeeded], 2));
+    }
+
+    #[test]
+    fn a_task_has_a_uuid_of_the_same_time() {
+        let array = JobId(0x0199_a1b2_0001_7000_8000_0000_0000_0001);
+        let task = task_id(array, 7);
+        assert_eq!(task.0 >> 76, array.0 >> 76);
+        assert_eq!((task.0 >> 62) & 3, 2);
+        assert!(task != task_id(array, 8) && task == task_id(array, 7));
+    }
+
+    #[test]
+    fn tasks_with_close_numbers_have_close_ids() {
+        let array = JobId(0x0199_a1b2_0001_7abc_8000_0000_0000_0001);
+        let mut numbers: Vec<u32> = (0..1_024).collect();
+        numbers.sort_by_key(|number| task_id(array, *number));
+        assert!(numbers.iter().map(|number| number / 256).is_sorted());
+        assert_eq!(task_id(array, u32::MAX).0 >> 76, array.0 >> 76, "large numbers leave time and version alone");
+    }
+}

@@ -1,0 +1,248 @@
+//! Checks whether a worker meets a job's constraints. Capacity is checked elsewhere. Only the scheduler checks
+//! constraints; `apply` does not, so new kinds of constraints need no new feature level.
+//!
+//! A constraint consists of an attribute, an operator and a value:
+//!
+//! | attribute | meaning |
+//! | --- | --- |
+//! | `label.<key>` | a label of the worker |
+//! | `architecture`, `kernel`, `hostname`, `provider` | what the agent reports about its machine |
+//! | `region` | the worker's label `region` |
+//!
+//! | operator | holds if the attribute |
+//! | --- | --- |
+//! | `=`, `!=` | equals, or does not equal, the value; an attribute that is not set equals no value; `amd64` equals `x86_64` |
+//! | `in`, `not_in` | equals one, or none, of the comma-separated values |
+//! | `exists`, `not_exists` | is set, or is not set; the value must be empty |
+//! | `<`, `<=`, `>`, `>=` | is set and compares to the value in this way ([`order`]) |
+//!
+//! Deliberately missing: regular expressions. `in` and the comparison of versions cover their usual purposes, and a
+//! regular expression would have to be evaluated for each pair of a job and a worker.
+
+use std::cmp::Ordering;
+
+use super::{
+    ids::Millis,
+    provider::{MadeWorker, Pool},
+    registry::Worker,
+    spec::{Constraint, JobSpec, Preference},
+};
+use crate::format::invalid::{Invalid, check};
+
+const ATTRIBUTES: &str = "label.<key>, architecture, kernel, hostname, provider or region";
+const OPERATORS: &str = "=, !=, in, not_in, exists, not_exists, <, <=, > or >=";
+/// The largest weight of a preference. A weight counts relative to the job's other preferences.
+const MAX_WEIGHT: u32 = 100;
+
+/// Whether the worker has the architecture that the spec asks for and meets all its constraints.
+pub(crate) fn suits(spec: &JobSpec, worker: &Worker) -> bool {
+    suits_architecture(spec, worker) && constraints(spec).iter().all(|constraint| holds(constraint, worker))
+}
+
+/// Whether the job's timeout, if it has one, passes before the worker ends.
+pub(crate) fn lasts(spec: &JobSpec, worker: &Worker, now: Millis) -> bool {
+    spec.timeout_ms.is_none_or(|timeout| worker.time_left_ms(now).is_none_or(|left| timeout <= left))
+}
+
+/// Whether the worker runs jobs with the spec's image. Workers that nobody made for an image run jobs that name none.
+pub(crate) fn suits_image(spec: &JobSpec, made: Option<&MadeWorker>) -> bool {
+    made.and_then(|made| made.image.as_deref()) == image(spec)
+}
+
+pub(crate) fn suits_architecture(spec: &JobSpec, worker: &Worker) -> bool {
+    spec.resources.architecture.as_ref().is_none_or(|wanted| is_same_architecture(wanted, &worker.architecture))
+}
+
+/// The names of each architecture. The first one is what agents report. Docker, Kubernetes, Debian, Go and `uname` have
+/// others.
+const ARCHITECTURES: [&[&str]; 6] = [
+    &["x86_64", "amd64", "x86-64", "x64"],
+    &["aarch64", "arm64", "arm64/v8"],
+    &["x86", "386", "i386", "i586", "i686"],
+    &["arm", "armhf", "armv7", "armv7l", "arm/v7"],
+    &["powerpc64", "ppc64le", "ppc64el", "ppc64"],
+    &["loongarch64", "loong64"],
+];
+
+/// The name that agents report for an architecture.
+#[must_use]
+pub fn architecture_name(name: &str) -> &str {
+    ARCHITECTURES.iter().map(|names| names[0]).find(|first| is_same_architecture(first, name)).unwrap_or(name)
+}
+/// Whether two names stand for one architecture. Docker writes `linux/` before it.
+fn is_same_architecture(a: &str, b: &str) -> bool {
+    let plain =
+        |name: &'static str, other: &str| name.eq_ignore_ascii_case(other.strip_prefix("linux/").unwrap_or(other));
+    let has = |names: &&[&'static str], one: &str| names.iter().any(|name| plain(name, one));
+    a == b || ARCHITECTURES.iter().any(|names| has(names, a) && has(names, b))
+}
+
+pub(crate) fn constraints(spec: &JobSpec) -> &[Constraint] {
+    spec.extras.as_deref().map_or(&[], |extras| &extras.constraints)
+}
+
+/// The pools that the job asks for by name.
+pub(crate) fn pools(spec: &JobSpec) -> impl Iterator<Item = &str> {
+    let is_pool = |constraint: &&Constraint| {
+        constraint.operator == "=" && constraint.attribute.strip_prefix("label.") == Some(Pool::LABEL)
+    };
+    constraints(spec).iter().filter(is_pool).map(|constraint| constraint.value.as_str())
+}
+
+/// The container image that the job names.
+pub(crate) fn image(spec: &JobSpec) -> Option<&str> {
+    spec.extras.as_deref()?.image.as_deref()
+}
+
+pub(crate) fn preferences(spec: &JobSpec) -> &[Preference] {
+    spec.extras.as_deref().map_or(&[], |extras| &extras.preferences)
+}
+
+/// How well the worker matches the job's preferences, in thousandths: the sum of the weights of those that hold,
+/// divided by the sum of the absolute values of all weights. Negative if preferences with negative weights outweigh the
+/// others.
+pub(crate) fn affinity(preferences: &[Preference], worker: &Worker) -> i64 {
+    let all: i64 = preferences.iter().map(|preference| i64::from(preference.weight.unsigned_abs())).sum();
+    let held = preferences.iter().filter(|preference| holds(&preference.constraint, worker));
+    let held: i64 = held.map(|preference| i64::from(preference.weight)).sum();
+    if all == 0 { 0 } else { held * 1_000 / all }
+}
+
+/// Checks that [`holds`] can evaluate the constraint.
+///
+/// # Errors
+/// If it cannot. The error says what is wrong; `field` is the path of the constraint.
+pub(crate) fn understood(constraint: &Constraint, field: &str) -> Result<(), Invalid> {
+    let attribute = constraint.attribute.as_str();
+    let known = matches!(attribute, "architecture" | "kernel" | "provider" | "hostname" | "region")
+        || attribute.strip_prefix("label.").is_some_and(|key| !key.is_empty());
+    check(known, &format!("{field}.attribute"), ATTRIBUTES)?;
+    let value = format!("{field}.value");
+    match constraint.operator.as_str() {
+        "=" | "!=" => Ok(()),
+        "in" | "not_in" => {
+            let named = constraint.value.split(',').all(|one| !one.trim().is_empty());
+            check(named, &value, "values separated by commas, none of them empty")
+        }
+        "exists" | "not_exists" => check(constraint.value.is_empty(), &value, "nothing with exists and not_exists"),
+        "<" | "<=" | ">" | ">=" => check(is_ordered(&constraint.value), &value, "a number or a version, such as 5.10"),
+        _ => check(false, &format!("{field}.operator"), OPERATORS),
+    }
+}
+
+/// Checks that [`affinity`] can evaluate the preference.
+///
+/// # Errors
+/// If it cannot. The error says what is wrong; `field` is the path of the preference.
+pub(crate) fn understood_preference(preference: &Preference, field: &str) -> Result<(), Invalid> {
+    understood(&preference.constraint, field)?;
+    let weight = (1..=MAX_WEIGHT).contains(&preference.weight.unsigned_abs());
+    check(weight, &format!("{field}.weight"), "-100 to 100, and not 0")
+}
+
+/// The worker's value of an attribute; `None` if it is not set.
+pub(crate) fn actual<'a>(attribute: &str, worker: &'a Worker) -> Option<&'a str> {
+    match attribute {
+        "architecture" => Some(&worker.architecture),
+        "kernel" => Some(&worker.kernel),
+        "hostname" => Some(&worker.hostname),
+        "provider" => worker.provider.as_deref(),
+        "region" => worker.labels.get("region").map(String::as_str),
+        label => worker.labels.get(label.strip_prefix("label.")?).map(String::as_str),
+    }
+}
+
+/// Whether the constraint holds for the worker. A constraint that this build does not know holds for no worker: the job
+/// waits rather than run in the wrong place.
+pub(crate) fn holds(constraint: &Constraint, worker: &Worker) -> bool {
+    let Constraint { attribute, operator, value } = constraint;
+    let actual = actual(attribute, worker);
+    let is_architecture = attribute == "architecture";
+    let equals = |one: &str| match actual {
+        Some(actual) if is_architecture => is_same_architecture(actual, one),
+        actual => actual == Some(one),
+    };
+    let listed = || value.split(',').any(|one| equals(one.trim()));
+    let ordered = || actual.filter(|actual| is_ordered(actual) && is_ordered(value)).map(|actual| order(actual, value));
+    match operator.as_str() {
+        "=" => equals(value),
+        "!=" => !equals(value),
+        "in" => listed(),
+        "not_in" => !listed(),
+        "exists" => actual.is_some(),
+        "not_exists" => actual.is_none(),
+        "<" => ordered().is_some_and(Ordering::is_lt),
+        "<=" => ordered().is_some_and(Ordering::is_le),
+        ">" => ordered().is_some_and(Ordering::is_gt),
+        ">=" => ordered().is_some_and(Ordering::is_ge),
+        _ => false,
+    }
+}
+
+/// Whether a text can be compared as a number or a version: it starts with a digit, or with a minus and a digit.
+fn is_ordered(text: &str) -> bool {
+    text.strip_prefix('-').unwrap_or(text).starts_with(|first: char| first.is_ascii_digit())
+}
+
+/// Compares two texts. Two whole numbers are compared by value. Everything else is compared as versions: runs of digits
+/// by value, the text between them as text, and if one version is the beginning of the other, the shorter one is less.
+/// So `5.10` comes after `5.9`, and `6.1.0-18-amd64` after `6.1`.
+fn order(a: &str, b: &str) -> Ordering {
+    match (a.parse::<i64>(), b.parse::<i64>()) {
+        (Ok(a), Ok(b)) => a.cmp(&b),
+        _ => order_versions(a, b),
+    }
+}
+
+fn order_versions(mut a: &str, mut b: &str) -> Ordering {
+    while !a.is_empty() && !b.is_empty() {
+        let (digits_a, digits_b) = (run(a, true), run(b, true));
+        let (text_a, text_b) = (run(&a[digits_a.len()..], false), run(&b[digits_b.len()..], false));
+        let ordering = order_digits(digits_a, digits_b).then_with(|| text_a.cmp(text_b));
+        if ordering.is_ne() {
+            return ordering;
+        }
+        a = &a[digits_a.len() + text_a.len()..];
+        b = &b[digits_b.len() + text_b.len()..];
+    }
+    a.len().cmp(&b.len())
+}
+
+/// The longest beginning of a text that consists only of digits, or only of other characters.
+fn run(text: &str, digits: bool) -> &str {
+    &text[..text.find(|c: char| c.is_ascii_digit() != digits).unwrap_or(text.len())]
+}
+
+/// Compares runs of digits of any length by value.
+fn order_digits(a: &str, b: &str) -> Ordering {
+    let (a, b) = (a.trim_start_matches('0'), b.trim_start_matches('0'));
+    a.len().cmp(&b.len()).then_with(|| a.cmp(b))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_architecture_has_several_names() {
+        for (a, b) in [("amd64", "x86_64"), ("AMD64", "x64"), ("linux/arm64", "aarch64"), ("riscv64", "riscv64")] {
+            assert!(is_same_architecture(a, b) && is_same_architecture(b, a), "{a} {b}");
+        }
+        for (a, b) in [("amd64", "aarch64"), ("x86", "x86_64"), ("riscv64", "mips"), ("arm", "arm64")] {
+            assert!(!is_same_architecture(a, b), "{a} {b}");
+        }
+    }
+
+    #[test]
+    fn numbers_and_versions_are_ordered() {
+        let rising = ["-3", "2", "9", "10", "5.4.9", "5.10", "5.10.0-8", "6", "6.1", "6.1.0-18-amd64"];
+        for pair in [&rising[..4], &rising[4..]].iter().flat_map(|part| part.windows(2)) {
+            assert_eq!(order(pair[0], pair[1]), Ordering::Less, "{pair:?}");
+            assert_eq!(order(pair[1], pair[0]), Ordering::Greater, "{pair:?}");
+        }
+        let huge = "123456789012345678901234567890";
+        assert_eq!(order(huge, &format!("{huge}1")), Ordering::Less);
+        assert_eq!(order("1.02", "1.2"), Ordering::Equal);
+        assert!(!is_ordered("amd64") && !is_ordered("") && !is_ordered("-") && is_ordered("5.10"));
+    }
+}

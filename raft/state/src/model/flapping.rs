@@ -1,0 +1,178 @@
+//! Workers that flap are set aside for a while: they get no new jobs, but their live attempts continue.
+//!
+//! # What counts as a flap
+//!
+//! - **A lost session**: a new agent process takes over its worker, but the process before it neither ended its session
+//!   nor announced its end. This does not count if the old process had live attempts and the new one adopts all of
+//!   them, because then nothing was lost.
+//! - **A lost attempt**: its lease expired, or a later session found it dead. This does not count if there is another
+//!   explanation: the job was cancelled, the attempt was taken back, or it had exceeded its time-out.
+//!
+//! Losses with one cause count once: if a session or an attempt began before the newest flap, its loss is part of that
+//! flap. A machine that dies with a hundred jobs and comes back has flapped once. Broken streams do not count, and
+//! neither does anything that an agent reports itself. An agent that is restarted properly, an outage of the nodes and
+//! an upgrade of the nodes therefore cause no flaps.
+//!
+//! # What follows
+//!
+//! A certain number of flaps within a window sets the worker aside for a span of time. If the worker flaps again during
+//! this time, the span starts again. Each time the worker is set aside anew, the span doubles, up to a maximum. After
+//! the worker has had jobs for as long as this maximum without being set aside, the next span has the initial length
+//! again. An operator can end the time early ([`Command::UndrainWorker`]).
+//!
+//! The leader reports when the time is over ([`Command::SetAsideOver`]). The stamp of that command decides whether it
+//! is.
+//!
+//! [`Command::UndrainWorker`]: crate::command::Command::UndrainWorker
+//! [`Command::SetAsideOver`]: crate::command::Command::SetAsideOver
+
+use serde::{Deserialize, Serialize};
+
+use super::ids::Millis;
+use crate::format::invalid::{Invalid, check};
+
+/// The largest allowed value of [`SetAsidePolicy::flaps`]. The worker's row stores that many flaps.
+const MAX_FLAPS: u32 = 16;
+const SECOND_MS: u64 = 1_000;
+const DAY_MS: u64 = 24 * 3_600_000;
+
+/// When workers are set aside, and for how long.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetAsidePolicy {
+    /// This many flaps set a worker aside; 0: workers are never set aside.
+    pub flaps: u32,
+    /// The window in which the flaps must happen, in milliseconds.
+    pub window_ms: u64,
+    /// How long a worker is set aside the first time, in milliseconds.
+    pub first_ms: u64,
+    /// How long a worker is set aside at most, in milliseconds.
+    pub longest_ms: u64,
+}
+
+impl Default for SetAsidePolicy {
+    /// Three flaps in five minutes set a worker aside, for one minute at first and for 15 minutes at most.
+    fn default() -> Self {
+        Self { flaps: 3, window_ms: 300_000, first_ms: 60_000, longest_ms: 900_000 }
+    }
+}
+
+impl SetAsidePolicy {
+    /// How long a worker is set aside when this happens for the nth time in a row.
+    fn span_ms(&self, spells: u32) -> u64 {
+        let doublings = spells.saturating_sub(1).min(63);
+        self.first_ms.saturating_mul(1 << doublings).min(self.longest_ms)
+    }
+}
+
+/// A change of the policy. `None` keeps the current value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetAsideChange {
+    pub flaps: Option<u32>,
+    pub window_ms: Option<u64>,
+    pub first_ms: Option<u64>,
+    pub longest_ms: Option<u64>,
+}
+
+impl SetAsideChange {
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// The policy after the change.
+    ///
+    /// # Errors
+    /// If a value is out of bounds.
+    pub fn of(&self, policy: SetAsidePolicy) -> Result<SetAsidePolicy, Invalid> {
+        let policy = SetAsidePolicy {
+            flaps: self.flaps.unwrap_or(policy.flaps),
+            window_ms: self.window_ms.unwrap_or(policy.window_ms),
+            first_ms: self.first_ms.unwrap_or(policy.first_ms),
+            longest_ms: self.longest_ms.unwrap_or(policy.longest_ms),
+        };
+        check(policy.flaps <= MAX_FLAPS, "set_aside.flaps", "0 to 16")?;
+        check((SECOND_MS..=DAY_MS).contains(&policy.window_ms), "set_aside.window", "1 s to 24 h")?;
+        check((SECOND_MS..=DAY_MS).contains(&policy.longest_ms), "set_aside.longest", "1 s to 24 h")?;
+        let first = (SECOND_MS..=policy.longest_ms).contains(&policy.first_ms);
+        check(first, "set_aside.first", "1 s to set_aside.longest")?;
+        Ok(policy)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Loss {
+    /// An agent process was lost, and its session with it.
+    Session,
+    /// An attempt was lost.
+    Attempt,
+}
+
+/// A loss that counts against a worker. See the module's text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Flap {
+    /// When the loss was committed.
+    pub at: Millis,
+    pub loss: Loss,
+}
+
+/// The flaps that a worker's row remembers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Flaps {
+    /// Flaps within the window before the newest one, newest last. At most as many as set a worker aside.
+    pub recent: Vec<Flap>,
+    /// How often the worker has been set aside in a row.
+    pub spells: u32,
+    /// The end of the last time for which the worker was set aside.
+    pub spell_end: Millis,
+}
+
+/// A worker gets no jobs for a while because it has flapped too often.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetAside {
+    /// When it was set aside.
+    pub since: Millis,
+    /// When it gets jobs again, unless it flaps again before.
+    pub until: Millis,
+    /// Number of lost sessions among the flaps that led to this.
+    pub sessions: u32,
+    /// Number of lost attempts among these flaps.
+    pub attempts: u32,
+}
+
+impl Flaps {
+    /// Records the loss of a session or an attempt that began at `began`. Returns `Some` if this sets the worker aside
+    /// or prolongs the time for which it is set aside. `current`: whether it is set aside now.
+    pub(crate) fn record(
+        &mut self,
+        current: Option<SetAside>,
+        loss: Loss,
+        (began, now): (Millis, Millis),
+        policy: SetAsidePolicy,
+    ) -> Option<SetAside> {
+        let counted = self.recent.last().is_some_and(|newest| began < newest.at);
+        if policy.flaps == 0 || counted {
+            return None;
+        }
+        self.recent.retain(|flap| flap.at.plus(policy.window_ms) > now);
+        self.recent.push(Flap { at: now, loss });
+        let most = policy.flaps as usize;
+        self.recent.drain(..self.recent.len().saturating_sub(most));
+        if self.recent.len() < most {
+            return None;
+        }
+        if current.is_none() {
+            let quiet = now > self.spell_end.plus(policy.longest_ms);
+            self.spells = if quiet { 1 } else { self.spells.saturating_add(1) };
+        }
+        let until = now.plus(policy.span_ms(self.spells));
+        let lost = |what: Loss| self.recent.iter().filter(|flap| flap.loss == what).count();
+        let set_aside = SetAside {
+            since: current.map_or(now, |current| current.since),
+            until: current.map_or(until, |current| current.until.max(until)),
+            sessions: u32::try_from(lost(Loss::Session)).unwrap_or(u32::MAX),
+            attempts: u32::try_from(lost(Loss::Attempt)).unwrap_or(u32::MAX),
+        };
+        self.spell_end = set_aside.until;
+        Some(set_aside)
+    }
+}

@@ -1,0 +1,420 @@
+//! The rows of jobs, of their attempts and of the places of their logs.
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    ids::{AttemptRef, Caller, JobId, Millis, NodeId, SessionId, WorkerId},
+    score::Choice,
+};
+use crate::format::more::More;
+
+/// The smallest margin. The margin is a tenth of the lease, but at least this long. It covers the drift between clocks
+/// and the time that a process takes to die.
+const MIN_MARGIN_MS: u64 = 2_000;
+
+/// The state of a job: `Pending → Scheduled → Running → Succeeded | Failed | Cancelled | Timeout`, or back to `Pending`
+/// for a retry. A terminal state never changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum JobState {
+    /// The job waits in the queue, or for the end of its backoff.
+    Pending,
+    /// An attempt is assigned; no process has been reported yet.
+    Scheduled,
+    /// The process of the newest attempt runs.
+    Running,
+    /// Terminal: exit code 0.
+    Succeeded,
+    Failed,
+    /// Terminal: a cancel was requested before the job ended.
+    Cancelled,
+    /// Terminal: a deadline passed.
+    Timeout,
+}
+
+impl JobState {
+    /// Whether the job has ended. A terminal state never changes.
+    #[must_use]
+    pub fn is_terminal(self) -> bool {
+        matches!(self, Self::Succeeded | Self::Failed | Self::Cancelled | Self::Timeout)
+    }
+}
+
+/// The changing part of a job. Its spec never changes and is a row of its own.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Job {
+    pub id: JobId,
+    /// Who submitted it.
+    pub owner: Caller,
+    /// SHA-256 of the submission as received, before defaults.
+    pub digest: [u8; 32],
+    /// The idempotency key that the caller chose, scoped to this caller.
+    pub idempotency_key: Option<String>,
+    /// Log index of the submission. Within a priority, the queue is ordered by it.
+    pub submitted_index: u64,
+    /// Position of the submission within its log entry, which may hold many commands.
+    pub submitted_offset: u32,
+    pub submitted_at: Millis,
+    pub state: JobState,
+    /// Why the job ended; set only in terminal states. Boxed, because a million pending jobs have none.
+    pub reason: Option<Box<Reason>>,
+    /// Number of the newest attempt; 0 before the first.
+    pub attempt: u32,
+    /// The committed request to cancel the job, if there is one.
+    pub cancel: Option<Box<CancelRequest>>,
+    /// The retries that the job has used.
+    pub retries: RetriesUsed,
+    /// The job is not scheduled before this time (backoff).
+    pub not_before: Option<Millis>,
+    /// The worker of the last attempt that failed or was lost. The scheduler prefers other workers.
+    pub avoid: Option<WorkerId>,
+    /// When the first process of the job started.
+    pub started_at: Option<Millis>,
+    pub finished_at: Option<Millis>,
+    /// The ended job that this job runs again. Boxed, because few jobs have one.
+    pub retry_of: Option<Box<JobId>>,
+}
+
+/// A committed request to cancel.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CancelRequest {
+    pub by: Caller,
+    /// The reason given, at most 256 bytes.
+    pub reason: String,
+    /// When it was committed.
+    pub at: Millis,
+}
+
+/// How many retries of each budget a job has used.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RetriesUsed {
+    pub infrastructure: u32,
+    pub failure: u32,
+    pub timeout: u32,
+    /// For attempts that made room for a job of higher priority.
+    pub preemption: u32,
+}
+
+/// The retry budget that pays for another attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Budget {
+    Infrastructure,
+    Failure,
+    Timeout,
+    /// For attempts that made room for a job of higher priority.
+    Preemption,
+}
+
+/// What happens to the job after an attempt has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Next {
+    /// The job ended: it succeeded, was cancelled, or failed in a way that is not retried.
+    End,
+    /// The job gets another attempt.
+    Retry {
+        /// The budget that paid for the attempt.
+        budget: Budget,
+        /// The end of the backoff, if there is one.
+        not_before: Option<Millis>,
+    },
+    /// The job gets another attempt, which costs no retry.
+    PutBack,
+    /// The job ended: the budget for another attempt was used up.
+    Spent { budget: Budget },
+    /// The job ended: it has used the maximum number of attempts.
+    MaxAttempts,
+}
+
+/// One execution of a job on a worker. An attempt is live until `end` is set. Live attempts hold capacity of their
+/// worker.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Attempt {
+    /// Job, number and fence.
+    pub id: AttemptRef,
+    /// The worker that runs the attempt.
+    pub worker: WorkerId,
+    /// The agent process that owns the attempt.
+    pub session: SessionId,
+    /// Sequence of the heartbeat on which the attempt's first lease is based.
+    pub heartbeat: u64,
+    /// Why the scheduler chose this worker.
+    pub choice: Choice,
+    pub assigned_at: Millis,
+    /// When the agent's first report about the process was committed. The process still runs or has already ended.
+    pub started_at: Option<Millis>,
+    /// When the leader found that the attempt should have timed out long ago. Its lease is no longer extended. Unless
+    /// its session reports a result first, the attempt ends as timed out when the lease expires.
+    pub overdue_at: Option<Millis>,
+    /// If set, the attempt is to be stopped and its job goes back to the queue, although neither has failed. The agent
+    /// stops the attempt as for a cancel, and its lease is extended for the grace period only.
+    pub taken_back: Option<TakenBack>,
+    /// How the attempt ended; `None` while it is live.
+    pub end: Option<AttemptEnd>,
+}
+
+impl Attempt {
+    /// Whether the attempt has not ended. Live attempts hold capacity of their worker.
+    #[must_use]
+    pub fn is_live(&self) -> bool {
+        self.end.is_none()
+    }
+
+    /// Whether it never had a process: its worker declined it.
+    #[must_use]
+    pub fn was_declined(&self) -> bool {
+        self.end.as_ref().is_some_and(|end| end.by == EndedBy::Declined)
+    }
+}
+
+/// What the processes of an ended attempt used, as its agent has measured it. Level 4.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AttemptUsage {
+    /// User and system CPU time of all processes.
+    pub cpu_ms: u64,
+    /// The peak resident set size of the largest process.
+    pub peak_memory_kib: u64,
+    pub more: More,
+}
+
+/// Why an attempt is taken back from its worker: it is stopped, and its job goes back to the queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TakenBack {
+    /// The worker is drained or was removed. This costs the job no retry.
+    Drained,
+    /// The attempt makes room for a job of higher priority. Preemption has its own budget, which is checked before an
+    /// attempt is preempted, so that preemption never ends a job.
+    Preempted {
+        /// The job that needs the capacity.
+        for_job: JobId,
+    },
+    /// The worker lacks something that every job needs, and has not started the attempt. This costs the job no retry.
+    /// Level 2.
+    Lacking,
+    /// The attempt was assigned ahead, and there was no room for it in time. Its process was never started. This costs
+    /// the job no retry. Level 2.
+    NoRoom,
+}
+
+/// What ended an attempt. Nothing else ever ends one (`docs/internals/leases.md`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum EndedBy {
+    /// The attempt's session reported a result.
+    Result,
+    /// The attempt's session has not started it and never will.
+    Declined,
+    /// The attempt's lease expired.
+    Expiry,
+    /// A later session of the worker killed the attempt's remaining processes and checked that none is left.
+    Dead,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AttemptEnd {
+    /// When it was committed.
+    pub at: Millis,
+    /// What ended the attempt.
+    pub by: EndedBy,
+    pub reason: Reason,
+    /// The figures of the attempt's complete log; `None` if no result was reported.
+    pub log: Option<LogEnd>,
+    /// What happened to the job.
+    pub next: Next,
+}
+
+/// Why a job or an attempt ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Reason {
+    Exited {
+        code: i32,
+    },
+    Signaled {
+        signal: i32,
+    },
+    /// The kernel killed the process because it used too much memory.
+    OutOfMemory,
+    /// The lease expired, the worker reported the attempt dead, or the worker did not run it to its end.
+    WorkerLost {
+        /// What is known about the loss.
+        message: String,
+    },
+    /// No worker could be provisioned for the job.
+    NotProvisioned {
+        /// What the provider said.
+        message: String,
+    },
+    /// The job was cancelled. Keeps how the process ended, if there was one.
+    Cancelled {
+        by: Caller,
+        reason: String,
+        /// The exit code, if the process exited.
+        exit_code: Option<i32>,
+        /// The signal, if one ended the process.
+        signal: Option<i32>,
+    },
+    Timeout {
+        deadline: Deadline,
+    },
+    CouldNotStart {
+        cause: StartFailure,
+        message: String,
+    },
+    /// The attempt was taken back from its worker. Keeps how the process ended, if there was one. This ends the job
+    /// only if the job may not be started again.
+    TakenBack {
+        why: TakenBack,
+        /// The exit code, if the process exited.
+        exit_code: Option<i32>,
+        /// The signal, if one ended the process.
+        signal: Option<i32>,
+    },
+    /// The process exited, after the kernel had killed another process of the job because memory had run out.
+    ExitedAfterKill {
+        code: i32,
+    },
+    /// The job was not needed, or one that it needs has failed.
+    Skipped {
+        /// The job that has failed; `None`: what has to hold for this job does not.
+        failed: Option<JobId>,
+    },
+    /// The command succeeded, but its outputs could not be kept. Level 4.
+    OutputsMissing {
+        /// The exit code of the command.
+        code: i32,
+        message: String,
+    },
+    /// The attempt was given back, because a secret could not be read from its source. This never ends a job. Level 4.
+    SecretUnavailable {
+        message: String,
+    },
+}
+
+impl Reason {
+    #[must_use]
+    pub fn is_success(&self) -> bool {
+        matches!(self, Self::Exited { code: 0 } | Self::ExitedAfterKill { code: 0 } | Self::Skipped { failed: None })
+    }
+
+    /// The exit code, if the process exited.
+    #[must_use]
+    pub fn exit_code(&self) -> Option<i32> {
+        match self {
+            Self::Exited { code } | Self::ExitedAfterKill { code } | Self::OutputsMissing { code, .. } => Some(*code),
+            Self::Cancelled { exit_code, .. } | Self::TakenBack { exit_code, .. } => *exit_code,
+            _ => None,
+        }
+    }
+
+    /// Whether this reason implies that there was a process.
+    #[must_use]
+    pub fn had_process(&self) -> bool {
+        match self {
+            Self::Exited { .. }
+            | Self::ExitedAfterKill { .. }
+            | Self::OutputsMissing { .. }
+            | Self::Signaled { .. }
+            | Self::OutOfMemory
+            | Self::Timeout { deadline: Deadline::Run } => true,
+            Self::Cancelled { exit_code, signal, .. } | Self::TakenBack { exit_code, signal, .. } => {
+                exit_code.is_some() || signal.is_some()
+            }
+            Self::WorkerLost { .. }
+            | Self::NotProvisioned { .. }
+            | Self::SecretUnavailable { .. }
+            | Self::CouldNotStart { .. }
+            | Self::Skipped { .. }
+            | Self::Timeout { deadline: Deadline::Backstop | Deadline::Start } => false,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Deadline {
+    /// The job's own time-out, enforced by the agent.
+    Run,
+    /// The same time-out, enforced by the leader because the agent did not act on it.
+    Backstop,
+    /// The job had to start by then. Level 3.
+    Start,
+}
+
+/// Why a process could not be started.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StartFailure {
+    /// No such command or interpreter: exit code 127.
+    NotFound,
+    /// Not executable, no permission, no such user: exit code 126.
+    NotPermitted,
+    /// Anything else: exit code 126.
+    Other,
+    /// A secret of the job was removed before the process started: exit code 126.
+    NoSecret,
+    /// The working directory does not exist or is no directory: exit code 126.
+    NoDirectory,
+    /// An input is gone, or matches nothing and is not optional: exit code 126. Level 4.
+    NoInput,
+}
+
+/// The figures that an attempt's complete log must match.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogEnd {
+    /// Sequence of the last entry; 0 if there was no output.
+    pub last_sequence: u64,
+    /// Number of entries that are output.
+    pub lines: u64,
+    /// Number of dropped lines, which gap records stand for.
+    pub dropped: u64,
+    /// Bytes of output.
+    pub bytes: u64,
+    /// CRC-32C as `LogEnd.checksum` on the wire.
+    pub checksum: u32,
+}
+
+/// Where one part of an attempt's log is. The parts are numbered 1, 2, 3 … within the attempt.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogPart {
+    pub job: JobId,
+    pub attempt: u32,
+    pub number: u32,
+    /// Sequence of the first log entry in this part.
+    pub first_sequence: u64,
+    /// Nodes that hold at least some of this part, in the order in which the agent connected to them. The agent sends
+    /// the whole part again to each of them, so the last holder has the most once the agent has finished.
+    pub holders: Vec<NodeId>,
+}
+
+/// How long an attempt may still run somewhere after its last extension: the lease plus the margin.
+pub(crate) fn lease_ms(lost_after_ms: u64) -> u64 {
+    let margin = if crate::armed!("bug::no-margin") { 0 } else { (lost_after_ms / 10).max(MIN_MARGIN_MS) };
+    lost_after_ms.saturating_add(margin)
+}
+
+pub(crate) fn finish(job: &mut Job, reason: Reason, now: Millis) {
+    job.state = match reason {
+        ref reason if reason.is_success() => JobState::Succeeded,
+        Reason::Cancelled { .. } | Reason::Skipped { .. } => JobState::Cancelled,
+        Reason::Timeout { .. } => JobState::Timeout,
+        _ => JobState::Failed,
+    };
+    job.reason = Some(Box::new(reason));
+    job.finished_at = Some(now);
+    job.not_before = None;
+}
+
+/// The reason of a cancelled job. Keeps how the process ended, if there was one.
+pub(crate) fn cancelled(request: &CancelRequest, end: Option<&Reason>) -> Reason {
+    let (exit_code, signal) = end.map_or((None, None), exit_of);
+    Reason::Cancelled { by: request.by, reason: request.reason.clone(), exit_code, signal }
+}
+
+/// The exit code and the signal of an ended attempt.
+pub(crate) fn exit_of(reason: &Reason) -> (Option<i32>, Option<i32>) {
+    match reason {
+        Reason::Exited { code } | Reason::ExitedAfterKill { code } | Reason::OutputsMissing { code, .. } => {
+            (Some(*code), None)
+        }
+        Reason::Signaled { signal } => (None, Some(*signal)),
+        Reason::Cancelled { exit_code, signal, .. } | Reason::TakenBack { exit_code, signal, .. } => {
+            (*exit_code, *signal)
+        }
+        _ => (None, None),
+    }
+}

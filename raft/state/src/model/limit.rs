@@ -1,0 +1,180 @@
+//! Limits and weights: how many jobs of a group run at once, and which part of the workers the group gets.
+//!
+//! | name | counts |
+//! | --- | --- |
+//! | `deploy` | the jobs that name this limit. As long as nobody has set it, one at a time runs |
+//! | `queue:ci` | the jobs in this queue. Jobs that name no queue are in `default` |
+//! | `user:ID` | the jobs of a user or an administrator |
+//!
+//! Live attempts count, so a job that has ended never keeps a place. `apply` checks the limits with each assignment. A limit
+//! that is lowered ends nothing.
+//!
+//! As soon as any group has a weight, jobs are taken in another order ([`crate::leader::scheduler::shares`]).
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    ids::{Caller, UserId, WallTime},
+    pipeline::Terms,
+    provider::name_key,
+};
+use crate::format::{
+    invalid::{Invalid, check},
+    more::More,
+};
+
+/// Maximum number of limits that are set.
+pub const MAX_LIMITS: usize = 10_000;
+/// Maximum number of limits that a job names.
+pub const MAX_PER_JOB: usize = 4;
+pub const MAX_WEIGHT: u32 = 1_000;
+/// The queue of jobs that name none.
+pub const DEFAULT_QUEUE: &str = "default";
+/// A job gets at least this time to start, because a worker may have to answer first.
+pub(crate) const MIN_START_WITHIN_MS: u64 = 1_000;
+/// How long a job may be told to wait.
+const MAX_START_WITHIN_MS: u64 = 366 * 24 * 3_600_000;
+
+/// What jobs are counted by. Names are hashed, because keys have a fixed length.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Group {
+    /// A limit that jobs name.
+    Named(u128),
+    Queue(u128),
+    /// A user or an administrator.
+    User(UserId),
+}
+
+impl Group {
+    /// The group that a limit with this name counts.
+    ///
+    /// # Errors
+    /// The text is no such name.
+    pub fn of_limit(name: &str) -> Result<Self, Invalid> {
+        const EXPECTED: &str = "a name of letters, digits, _, . and -, queue:NAME or user:ID";
+        let group = match name.split_once(':') {
+            None if is_name(name) => Some(Self::Named(name_key(name))),
+            Some(("queue", queue)) if is_name(queue) => Some(Self::Queue(name_key(queue))),
+            Some(("user", id)) => id.parse().ok().map(Self::User),
+            _ => None,
+        };
+        group.ok_or_else(|| Invalid { field: "name".to_string(), expected: EXPECTED.to_string() })
+    }
+}
+
+/// From this feature level on, a group has one row, under its [`canonical_name`].
+pub(crate) const CANONICAL_NAMES_LEVEL: u32 = 4;
+
+/// The one spelling of a limit's name. Only user ids have several, because hex digits have two cases.
+pub(crate) fn canonical_name(name: &str) -> String {
+    match Group::of_limit(name) {
+        Ok(Group::User(id)) => format!("user:{id}"),
+        _ => name.to_owned(),
+    }
+}
+
+/// Whether a text can be the name of a limit or a queue.
+#[must_use]
+pub fn is_name(name: &str) -> bool {
+    let known = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
+    (1..=63).contains(&name.len()) && name.bytes().all(known)
+}
+
+/// The groups that count a job, with their names.
+pub(crate) fn groups_of(owner: Caller, terms: Option<&Terms>) -> impl Iterator<Item = Group> + '_ {
+    let named = terms.into_iter().flat_map(|terms| &terms.limits).map(|limit| Group::Named(name_key(limit)));
+    named.chain([queue_of(terms)]).chain(owner.user().map(Group::User))
+}
+
+/// The queue that a job is in.
+pub(crate) fn queue_of(terms: Option<&Terms>) -> Group {
+    Group::Queue(name_key(terms.and_then(|terms| terms.queue.as_deref()).unwrap_or(DEFAULT_QUEUE)))
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Limit {
+    /// Its name, see the module.
+    pub name: String,
+    /// The most jobs at once; `None`: any number.
+    pub running: Option<u32>,
+    /// For a queue or a user: how much it gets compared to others. Without a weight, it counts as 1.
+    pub weight: Option<u32>,
+    pub more: More,
+}
+
+/// A limit that keeps a job from starting.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FullLimit {
+    pub name: String,
+    /// How many jobs it counts now.
+    pub running: u32,
+    /// How many it allows.
+    pub most: u32,
+}
+
+/// What a submission says of the job's place in the queue, besides its priority.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Queuing {
+    /// The queue; `None`: `default`.
+    pub queue: Option<String>,
+    /// The limits that count the job, each once.
+    pub limits: Vec<String>,
+    /// The job does not start before this time.
+    pub start_at: Option<WallTime>,
+    /// The job ends if it has not started so long after it could ([`crate::start_time`]).
+    pub start_within_ms: Option<u64>,
+}
+
+/// Checks the limits that the jobs of a pipeline name, if the pipeline has limits of its own.
+///
+/// # Errors
+/// There are too many for the pipeline's row, or a name is wrong.
+pub fn check_job_limits(limits: &[String]) -> Result<(), Invalid> {
+    check(limits.len() <= 16, "limits", "jobs that name at most 16 other limits")?;
+    limits.iter().try_for_each(|name| Queuing { limits: vec![name.clone()], ..Queuing::default() }.check())
+}
+
+impl Queuing {
+    /// Checks what a submission says.
+    ///
+    /// # Errors
+    /// The first value that is out of its limits.
+    pub fn check(&self) -> Result<(), Invalid> {
+        const NAME: &str = "1 to 63 letters, digits, _, . or -";
+        check(self.queue.as_deref().is_none_or(is_name), "queue", NAME)?;
+        check(self.limits.len() <= MAX_PER_JOB, "limits", "at most 4")?;
+        for (at, limit) in self.limits.iter().enumerate() {
+            check(is_name(limit), &format!("limits[{at}]"), NAME)?;
+            check(!self.limits[..at].contains(limit), &format!("limits[{at}]"), "each limit once")?;
+        }
+        check(self.start_within_ms.is_none_or(|ms| ms <= MAX_START_WITHIN_MS), "start_within", "at most 366 days")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_limit_counts_what_its_name_says() {
+        let id = UserId(0x0199_a1b2_0001_7000_8000_0000_0000_0001);
+        assert_eq!(Group::of_limit("deploy"), Ok(Group::Named(name_key("deploy"))));
+        assert_eq!(Group::of_limit("queue:ci"), Ok(Group::Queue(name_key("ci"))));
+        assert_eq!(Group::of_limit(&format!("user:{id}")), Ok(Group::User(id)));
+        for bad in ["", "a b", "queue:", "queue:a:b", "user:ana", "team:x", &"x".repeat(64)] {
+            assert!(Group::of_limit(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn a_job_names_a_limit_once() {
+        let limits = |limits: &[&str]| {
+            let limits = limits.iter().map(ToString::to_string).collect();
+            Queuing { limits, ..Queuing::default() }.check().map_err(|invalid| invalid.to_string())
+        };
+        assert_eq!(limits(&["a", "b", "c", "d"]), Ok(()));
+        assert!(limits(&["a", "b", "a"]).unwrap_err().starts_with("limits[2]"));
+        assert!(limits(&["queue:ci"]).unwrap_err().starts_with("limits[0]"), "queues have a field of their own");
+        assert!(limits(&["a", "b", "c", "d", "e"]).unwrap_err().starts_with("limits:"));
+    }
+}

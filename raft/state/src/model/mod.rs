@@ -1,0 +1,30 @@
+//! The values that the state stores, and the rules that need nothing but these values. This layer does not know the state.
+
+pub mod access;
+pub mod agent;
+pub mod array;
+pub mod attended;
+pub mod ca;
+pub mod condition;
+pub(crate) mod delivery;
+pub mod events;
+pub mod files;
+pub(crate) mod fit;
+pub mod flapping;
+pub mod ids;
+pub mod job;
+pub mod key;
+pub mod limit;
+pub mod needs;
+pub mod outcome;
+pub mod pipeline;
+pub mod provider;
+pub mod registry;
+pub mod schedule;
+pub mod score;
+pub mod secret;
+pub mod secret_link;
+pub mod secrets_key;
+pub mod spec;
+pub mod start_time;
+pub mod template;

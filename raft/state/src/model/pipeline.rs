@@ -1,0 +1,377 @@
+//! The rows of pipelines, and the [`Terms`] of jobs: pipeline, hold, queue, limits and dependencies.
+//!
+//! A **pipeline** is a named group of jobs. It can be created empty and get jobs later. A **held** job is pending, but
+//! not in the queue: it waits until a user starts it. Its place in the queue then counts from its release, and until
+//! its first release its spec can still be replaced.
+//!
+//! [`Terms`] hold both facts for a job. A plain job has no such row.
+//!
+//! ```text
+//! submitted with a hold ──► held ──► released ──► queued, and so on like every job
+//! submitted             ──► queued ──► held again ──► released ──► …
+//! ```
+
+use serde::{Deserialize, Deserializer, Serialize};
+
+use super::{
+    attended::Attended,
+    condition::Condition,
+    ids::{Caller, JobId, Millis, PipelineId, Position, WallTime},
+    job::JobState,
+    limit::Group,
+    needs::{Dependent, Planned, When},
+    provider::name_key,
+};
+use crate::format::more::{Field, More};
+
+/// Maximum number of jobs in a pipeline.
+pub const MAX_JOBS: u32 = 100_000;
+pub const MAX_PIPELINES: usize = 100_000;
+/// What a job is subject to besides its spec.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Terms {
+    pub job: JobId,
+    /// The pipeline that the job belongs to.
+    pub pipeline: Option<PipelineId>,
+    /// Free text for people, at most 1,024 bytes.
+    pub description: Option<String>,
+    /// If set, a pending job is held.
+    pub hold: Option<Hold>,
+    /// When the job was last released; `None` if it never was.
+    pub released: Option<Released>,
+    /// The newest request to start the job, so that a repeated one is recognised.
+    pub start: Option<JobId>,
+    /// The queue that the job is in; `None`: `default`.
+    pub queue: Option<String>,
+    /// The limits that count the job.
+    pub limits: Vec<String>,
+    /// How many jobs still have to end before this one may start. An array also waits for the end of a task.
+    pub open_needs: u32,
+    /// The job is not started before this time.
+    pub start_at: Option<WallTime>,
+    /// The job ends if it has not started by this time.
+    pub start_by: Option<Millis>,
+    /// The priority, if it was changed after the submission.
+    pub priority: Option<i32>,
+    #[serde(deserialize_with = "Terms::deserialize_more")]
+    pub more: More<6>,
+}
+
+impl Terms {
+    /// The field that makes a job a task: the array's job, and the task's position there.
+    const TASK: Field<(JobId, u32)> = Field::new(1, "task");
+    /// What the job needs.
+    const DEPENDENT: Field<Dependent> = Field::new(2, "dependent");
+    /// How a person takes part.
+    const ATTENDED: Field<Attended> = Field::new(3, "attended");
+    /// What must hold of the values of upstream jobs.
+    const CONDITION: Field<Condition> = Field::new(4, "condition");
+    /// The job follows the rules of [`crate::needs::ANCESTRY_LEVEL`].
+    const ANCESTRY: Field<()> = Field::new(5, "ancestry");
+    /// `--start-within` in milliseconds, if it counts only while the job is in the queue ([`crate::start_time`]).
+    const START_WITHIN: Field<u64> = Field::new(6, "start_within");
+
+    fn deserialize_more<'de, D: Deserializer<'de>>(deserializer: D) -> Result<More<6>, D::Error> {
+        More::deserialize_checked(
+            deserializer,
+            &[&Self::TASK, &Self::DEPENDENT, &Self::ATTENDED, &Self::CONDITION, &Self::ANCESTRY, &Self::START_WITHIN],
+        )
+    }
+
+    /// How long the job may wait in the queue. `None` also for jobs from before level 4, which have only `start_by`.
+    #[must_use]
+    pub fn start_within(&self) -> Option<u64> {
+        self.more.stored(Self::START_WITHIN)
+    }
+
+    pub(crate) fn with_start_within(self, ms: u64) -> Self {
+        Self { more: self.more.with(Self::START_WITHIN, &ms), ..self }
+    }
+
+    pub(crate) fn of_task(job: JobId, array: JobId, position: u32) -> Self {
+        Self { job, more: More::default().with(Self::TASK, &(array, position)), ..Self::default() }
+    }
+
+    /// The array and the position of a task; `None` if the job is no task.
+    #[must_use]
+    pub fn task(&self) -> Option<(JobId, u32)> {
+        self.more.stored(Self::TASK)
+    }
+
+    pub(crate) fn is_task(&self) -> bool {
+        self.more.has(Self::TASK)
+    }
+
+    /// What the job needs, and whether it then runs; `None` if it never needed anything.
+    #[must_use]
+    pub fn dependent(&self) -> Option<Dependent> {
+        self.more.stored(Self::DEPENDENT)
+    }
+
+    pub(crate) fn with_dependent(self, dependent: &Dependent) -> Self {
+        Self { more: self.more.with(Self::DEPENDENT, dependent), ..self }
+    }
+
+    pub(crate) fn condition(&self) -> Option<Condition> {
+        self.more.stored(Self::CONDITION)
+    }
+
+    pub(crate) fn with_condition(self, condition: Option<&Condition>) -> Self {
+        match condition {
+            Some(condition) => Self { more: self.more.with(Self::CONDITION, condition), ..self },
+            None => self,
+        }
+    }
+
+    /// Whether the job stands for its ancestors.
+    pub(crate) fn has_ancestry(&self) -> bool {
+        self.more.has(Self::ANCESTRY)
+    }
+
+    pub(crate) fn with_ancestry(self) -> Self {
+        Self { more: self.more.with(Self::ANCESTRY, &()), ..self }
+    }
+
+    /// Whether the job stands for ancestors that have not ended.
+    pub(crate) fn has_open_ancestors(&self) -> bool {
+        self.has_ancestry() && self.dependent().is_some_and(|dependent| dependent.open > 0)
+    }
+
+    /// Whether the job runs even if its pipeline is cancelled.
+    pub(crate) fn runs_always(&self) -> bool {
+        self.dependent().is_some_and(|dependent| dependent.when == When::Always)
+    }
+
+    /// How a person takes part in the job, if one does.
+    #[must_use]
+    pub fn attended(&self) -> Option<Attended> {
+        self.more.stored(Self::ATTENDED)
+    }
+
+    pub(crate) fn with_attended(self, attended: Option<&Attended>) -> Self {
+        match attended {
+            Some(attended) => Self { more: self.more.with(Self::ATTENDED, attended), ..self },
+            None => self,
+        }
+    }
+}
+
+/// Why a job is not in the queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hold {
+    pub by: Caller,
+    pub since: Millis,
+    /// Whether the job was never in the queue. Only then may its spec be replaced.
+    pub fresh: bool,
+}
+
+impl Hold {
+    /// Whether nobody held the job, but the cluster was restored from a backup. Nodes hold no jobs otherwise.
+    #[must_use]
+    pub fn is_of_restore(self) -> bool {
+        matches!(self.by, Caller::Node(_))
+    }
+}
+
+/// When a held job entered the queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Released {
+    /// Log index of the release. Within a priority, the queue is ordered by it.
+    pub index: u64,
+    /// Position of the release within its log entry. A command that releases several jobs must give each of them a
+    /// number of its own; the upper 16 bits are free for this, because an entry holds at most 1,024 commands.
+    pub offset: u32,
+    /// The stamp of the release.
+    pub at: Millis,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum PipelineState {
+    /// None of its jobs was started yet.
+    Created,
+    /// At least one of its jobs was started. A pipeline that can get more jobs stays active.
+    Active,
+    /// All jobs have succeeded. No command writes this or the next state yet: [`crate::State::pipeline_state`] derives
+    /// them.
+    Succeeded,
+    /// All jobs have ended, and one of them without success.
+    Failed,
+    /// It was cancelled with its jobs, and gets no more of them.
+    Cancelled,
+}
+
+/// A named group of jobs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pipeline {
+    pub id: PipelineId,
+    /// Its name. Several pipelines may have the same.
+    pub name: String,
+    /// Free text for people, at most 1,024 bytes.
+    pub description: Option<String>,
+    pub owner: Caller,
+    /// The idempotency key that the owner chose, scoped to the owner.
+    pub idempotency_key: Option<String>,
+    /// SHA-256 of the request as received.
+    pub digest: [u8; 32],
+    /// Log index of its creation. Pipelines are listed by it.
+    pub created_index: u64,
+    /// Position of its creation within the log entry.
+    pub created_offset: u32,
+    pub state: PipelineState,
+    pub jobs: JobCounts,
+    pub created_at: Millis,
+    /// When it last changed: it got a job, or one of its jobs was started or ended.
+    pub updated_at: Millis,
+    /// When the first of its jobs was started.
+    pub started_at: Option<Millis>,
+    /// When it was cancelled, or when the last job of a complete pipeline ended.
+    pub ended_at: Option<Millis>,
+    /// The job that was started last.
+    pub last: Option<JobId>,
+    /// When its removal began. It takes several commands if there are many jobs.
+    pub removed_at: Option<Millis>,
+    #[serde(deserialize_with = "Pipeline::deserialize_more")]
+    pub more: More<5>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobCounts {
+    pub all: u32,
+    pub ended: u32,
+    /// Jobs that have ended without success.
+    pub failed: u32,
+}
+
+impl JobCounts {
+    pub(crate) fn add(&mut self, state: JobState) {
+        self.all = self.all.saturating_add(1);
+        self.ended = self.ended.saturating_add(u32::from(state.is_terminal()));
+        self.failed = self.failed.saturating_add(u32::from(is_failure(state)));
+    }
+
+    pub(crate) fn sub(&mut self, state: JobState) {
+        self.all = self.all.saturating_sub(1);
+        self.ended = self.ended.saturating_sub(u32::from(state.is_terminal()));
+        self.failed = self.failed.saturating_sub(u32::from(is_failure(state)));
+    }
+}
+
+pub(crate) fn is_failure(state: JobState) -> bool {
+    state.is_terminal() && state != JobState::Succeeded
+}
+
+impl Pipeline {
+    /// The field of a pipeline with a file.
+    const PLANNED: Field<Planned> = Field::new(1, "planned");
+    /// Its jobs follow the rules of [`crate::needs::ANCESTRY_LEVEL`].
+    const ANCESTRY: Field<()> = Field::new(2, "ancestry");
+    /// The names of the limits that it holds as a whole.
+    const LIMITS: Field<Vec<String>> = Field::new(3, "limits");
+    /// It has acquired these limits.
+    const ADMITTED: Field<()> = Field::new(4, "admitted");
+    /// The names of the other limits that its jobs need.
+    const JOB_LIMITS: Field<Vec<String>> = Field::new(5, "job_limits");
+
+    fn deserialize_more<'de, D: Deserializer<'de>>(deserializer: D) -> Result<More<5>, D::Error> {
+        More::deserialize_checked(
+            deserializer,
+            &[&Self::PLANNED, &Self::ANCESTRY, &Self::LIMITS, &Self::ADMITTED, &Self::JOB_LIMITS],
+        )
+    }
+
+    pub(crate) fn has_ancestry(&self) -> bool {
+        self.more.has(Self::ANCESTRY)
+    }
+
+    pub(crate) fn with_ancestry(self) -> Self {
+        Self { more: self.more.with(Self::ANCESTRY, &()), ..self }
+    }
+
+    /// The names of the limits that the pipeline holds from its start to its end.
+    #[must_use]
+    pub fn limits(&self) -> Vec<String> {
+        self.more.stored(Self::LIMITS).unwrap_or_default()
+    }
+
+    pub(crate) fn with_limits(self, limits: &[String], of_jobs: &[String]) -> Self {
+        Self { more: self.more.with(Self::LIMITS, &limits.to_vec()).with(Self::JOB_LIMITS, &of_jobs.to_vec()), ..self }
+    }
+
+    /// The limits that must have a free slot before the pipeline acquires its own: these, and those of its jobs. So a
+    /// pipeline that holds limits never waits for an older one, and no two of them deadlock.
+    #[must_use]
+    pub fn awaited_limits(&self) -> Vec<String> {
+        [self.limits(), self.more.stored(Self::JOB_LIMITS).unwrap_or_default()].concat()
+    }
+
+    pub(crate) fn awaited_groups(&self) -> Vec<Group> {
+        self.awaited_limits().iter().map(|name| Group::Named(name_key(name))).collect()
+    }
+
+    pub(crate) fn admitted(self) -> Self {
+        Self { more: self.more.with(Self::ADMITTED, &()), ..self }
+    }
+
+    pub(crate) fn groups(&self) -> Vec<Group> {
+        self.limits().iter().map(|name| Group::Named(name_key(name))).collect()
+    }
+
+    /// Whether the jobs of a pipeline with a file may run: all are there, and the pipeline has acquired its limits.
+    pub(crate) fn is_admitted(&self) -> bool {
+        let has_limits = !self.more.has(Self::LIMITS) || self.more.has(Self::ADMITTED);
+        has_limits && self.planned().is_none_or(|planned| planned.started)
+    }
+
+    /// Whether only its limits keep the pipeline from running.
+    #[must_use]
+    pub fn waits_for_limits(&self) -> bool {
+        self.state == PipelineState::Active && !self.is_admitted() && !self.is_at_rest()
+    }
+
+    /// Whether its limits count the pipeline.
+    pub(crate) fn holds_limits(&self) -> bool {
+        self.more.has(Self::ADMITTED) && !self.is_at_rest()
+    }
+
+    /// Whether a pipeline with a file was cancelled before all of its jobs were there.
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.state == PipelineState::Cancelled && self.planned().is_some_and(|planned| !planned.started)
+    }
+
+    /// Whether a pipeline with a file has run to its end. Other pipelines can get more jobs.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.is_at_rest() && self.planned().is_some_and(|planned| planned.started)
+    }
+
+    /// How far a pipeline with a file is; `None` if it has none.
+    #[must_use]
+    pub fn planned(&self) -> Option<Planned> {
+        self.more.stored(Self::PLANNED)
+    }
+
+    pub(crate) fn with_planned(self, planned: Planned) -> Self {
+        Self { more: self.more.with(Self::PLANNED, &planned), ..self }
+    }
+
+    /// Whether all of its jobs have ended. Only then can the pipeline be removed.
+    #[must_use]
+    pub fn is_at_rest(&self) -> bool {
+        self.jobs.ended == self.jobs.all
+    }
+
+    pub(crate) fn position(&self) -> Position {
+        (self.created_index, self.created_offset)
+    }
+
+    /// The place among the pipelines at rest: those with jobs first, then by time.
+    pub(crate) fn rest(&self) -> Option<(bool, Millis, PipelineId)> {
+        let since = self.removed_at.filter(|_| self.is_empty_shell()).unwrap_or(self.updated_at);
+        self.is_at_rest().then_some((self.jobs.all == 0, since, self.id))
+    }
+
+    /// Whether only its idempotency key is still needed: it was removed with all of its jobs.
+    pub(crate) fn is_empty_shell(&self) -> bool {
+        self.removed_at.is_some() && self.jobs.all == 0
+    }
+}

@@ -1,0 +1,67 @@
+//! Linked secrets: secrets whose value stays in a secret source, such as Vault.
+//!
+//! A linked secret is a [`Secret`] without a sealed value, and a [`SecretLink`] beside it. So jobs name it, and its uses are recorded, as
+//! for any secret. The core never sees the value: the gateway reads it from the source when an attempt starts.
+//!
+//! Whether a source works is not stored. The leader keeps the [`Outages`] in its memory, and jobs that need such a source stay in the
+//! queue without getting a worker, a reservation or a place in a limit. The names of a job's secrets are part of its class (`queue`), so
+//! these jobs cost a plan one check per class.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::secret::Secret;
+use crate::format::{
+    invalid::{Invalid, check, plain_text},
+    more::More,
+};
+
+const MAX_SOURCE_BYTES: usize = 64;
+const MAX_REFERENCE_BYTES: usize = 1_024;
+
+/// Where the value of a linked secret is. Level 4.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SecretLink {
+    /// The file name of the source's executable.
+    pub source: String,
+    /// Names the value within the source. Only the source interprets it.
+    pub reference: String,
+    pub more: More,
+}
+
+/// What works on no node, each with its error: sources by their names, and single references by [`reference_key`].
+pub type Outages = BTreeMap<String, String>;
+
+/// Names one reference of a source. The name of a source has no space.
+#[must_use]
+pub fn reference_key(source: &str, reference: &str) -> String {
+    format!("{source} {reference}")
+}
+
+/// Why a job cannot get one of its secrets now.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Outage {
+    pub secret: String,
+    pub source: String,
+    pub error: String,
+}
+
+/// Checks the parts of a link. The name of a source cannot leave the directory of sources, or name a configuration file there.
+///
+/// # Errors
+/// The first field that is invalid.
+pub fn validate(source: &str, reference: &str) -> Result<(), Invalid> {
+    let known = |byte: u8| byte.is_ascii_alphanumeric() || b"_-".contains(&byte);
+    let is_name = (1..=MAX_SOURCE_BYTES).contains(&source.len()) && source.bytes().all(known);
+    check(is_name, "source", "the name of a secret source: 1 to 64 letters, digits, _ or -")?;
+    check(plain_text(reference, MAX_REFERENCE_BYTES), "reference", "1 to 1,024 bytes without control characters")
+}
+
+impl Secret {
+    /// Whether the value is in a secret source. Such a secret has no parts and no key.
+    #[must_use]
+    pub fn is_linked(&self) -> bool {
+        self.len == 0
+    }
+}

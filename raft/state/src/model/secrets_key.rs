@@ -1,0 +1,75 @@
+//! The keys that seal secrets and the private keys of CAs.
+//!
+//! Key 1 is created with the cluster. It is on the disk of each node and has no row. Each rotation adds a
+//! [`SecretsKey`], so Raft brings the new key to all nodes, also to those that lag or join later:
+//!
+//! ```text
+//! key 1 (on disk) ◄─ row 2 ─► key 2 ◄─ row 3 ─► key 3 (seals)
+//! ```
+//!
+//! The core cannot open anything. It lists what an older key still seals ([`crate::State::stale_seals`]), and the leader
+//! proposes a [`crate::command::Reseal`] for each. So a rotation has no progress of its own that a new leader could lose.
+
+use serde::{Deserialize, Serialize};
+
+use super::ids::{Caller, Millis, SecretId};
+use crate::format::more::More;
+
+/// Identifies a secrets key, and reveals nothing else of it.
+pub type SecretsKeyId = [u8; 8];
+
+/// The number of the key that the cluster was created with.
+pub const FIRST_KEY: u32 = 1;
+/// Maximum number of keys. None is ever deleted, because a new node starts with the first one.
+pub const MAX_KEYS: u32 = 10_000;
+
+/// An encrypted value.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sealed {
+    /// The key that opens it.
+    pub key: SecretsKeyId,
+    pub bytes: Vec<u8>,
+}
+
+/// Two consecutive keys, each sealed with the other: a node that has one of them finds the other.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyLink {
+    /// The new key, sealed with the old one.
+    pub new: Sealed,
+    /// The old key, sealed with the new one.
+    pub old: Sealed,
+}
+
+impl KeyLink {
+    #[must_use]
+    pub fn new_id(&self) -> SecretsKeyId {
+        self.old.key
+    }
+
+    #[must_use]
+    pub fn old_id(&self) -> SecretsKeyId {
+        self.new.key
+    }
+}
+
+/// A key that a rotation has added.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SecretsKey {
+    /// 2, 3, 4 …
+    pub number: u32,
+    /// [`crate::command::AddSecretsKey::request`].
+    pub request: u128,
+    pub link: KeyLink,
+    pub added_at: Millis,
+    pub added_by: Caller,
+    pub more: More,
+}
+
+/// Something that a secrets key seals.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum SealedItem {
+    /// The value of this version of a secret.
+    Secret(SecretId),
+    /// The private key of the CA with this number.
+    CaKey(u32),
+}

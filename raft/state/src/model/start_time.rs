@@ -1,0 +1,27 @@
+//! Jobs that wait for a time on the wall clock (`--start-at`).
+//!
+//! The stamp of the log cannot decide when such a job starts: it stays ahead after a wrong clock, and does not follow a clock
+//! that is corrected. So the job is *deferred*: its `not_before` is [`DEFERRED`], which no stamp reaches. The leader reads
+//! the majority's wall clock and proposes [`Command::ReachTime`](crate::command::Command::ReachTime), which puts the jobs
+//! that are due into the queue.
+//!
+//! `--start-within` counts from when the job could start: it has no deadline while it is deferred, is held or waits for
+//! dependencies.
+//!
+//! Jobs that were submitted before feature level 4 wait for the stamp, and their deadline counts from the submission.
+
+use super::{
+    ids::{Millis, WallTime},
+    job::{Job, JobState},
+    pipeline::Terms,
+};
+
+/// The `not_before` of a deferred job.
+pub const DEFERRED: Millis = Millis(u64::MAX);
+/// From this feature level on, jobs with a start time are deferred.
+pub(crate) const WALL_CLOCK_LEVEL: u32 = 4;
+
+/// The time that a job is deferred until; `None` if it is not deferred.
+pub(crate) fn deferred_until(job: &Job, terms: Option<&Terms>) -> Option<WallTime> {
+    terms?.start_at.filter(|_| job.state == JobState::Pending && job.not_before == Some(DEFERRED))
+}

@@ -1,0 +1,162 @@
+//! The indexes of live attempts: their leases, and which of them may be preempted.
+
+use std::{iter::successors, ops::Bound};
+
+use super::Indexes;
+use crate::model::{
+    ids::{AttemptRef, JobId, Millis, SessionId, WorkerId},
+    job::{Attempt, TakenBack},
+    registry::SessionRef,
+    spec::JobSpec,
+};
+use crate::state::State;
+
+/// What the leader's lease table needs to know about a live attempt. The lease table finds changes by comparing this
+/// index with an older copy, which is cheap because the copies share their unchanged parts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Live {
+    pub(crate) fence: u64,
+    pub(crate) session: SessionId,
+    pub(crate) lost_after_ms: u64,
+    /// The job's time-out plus its grace period.
+    allowed_ms: Option<u64>,
+    started_at: Option<Millis>,
+    pub(crate) overdue: bool,
+    is_cancelled: bool,
+    is_taken_back: bool,
+    /// Its processes have ended.
+    pub(crate) is_uploading: bool,
+    /// The job's priority, if the attempt is preemptible.
+    pub(crate) preemptible: Option<i32>,
+}
+
+impl Live {
+    fn new(attempt: &Attempt, spec: &JobSpec) -> Self {
+        Self {
+            fence: attempt.id.fence,
+            session: attempt.session,
+            lost_after_ms: spec.lost_after_ms,
+            allowed_ms: spec.timeout_ms.map(|timeout| timeout.saturating_add(spec.grace_period_ms)),
+            started_at: None,
+            overdue: false,
+            is_cancelled: false,
+            is_taken_back: false,
+            is_uploading: false,
+            preemptible: spec.preemptible.then_some(spec.priority),
+        }
+    }
+
+    /// Whether the attempt has only its grace period left. That period is for processes: if an attempt that is taken back
+    /// has done its work, its upload may take longer.
+    pub(crate) fn must_stop(&self) -> bool {
+        self.is_cancelled || (self.is_taken_back && !self.is_uploading)
+    }
+
+    /// When the process started, and after how many milliseconds its agent should have ended it. `None` if the job has no
+    /// time-out, if its process is not known to run, or if the leader has enforced the time-out.
+    pub(crate) fn time_limit(&self) -> Option<(Millis, u64)> {
+        self.started_at.filter(|_| !self.overdue && !self.is_uploading).zip(self.allowed_ms)
+    }
+}
+
+impl State {
+    /// The live attempts that a session owns, in order. Reads no rows.
+    pub fn owned_attempts(&self, on: SessionRef) -> impl Iterator<Item = AttemptRef> {
+        self.indexes.live_on(on.worker).filter(move |(_, live)| live.session == on.session).map(|(id, _)| id)
+    }
+}
+
+/// Worker, job, attempt.
+pub(crate) type LiveKey = (WorkerId, JobId, u32);
+
+impl Indexes {
+    /// Updates the indexes for a new or changed attempt. `spec` is called only once in an attempt's life, because it
+    /// decodes the spec.
+    pub(crate) fn set_attempt(&mut self, attempt: &Attempt, spec: impl FnOnce() -> Option<JobSpec>) {
+        let key = (attempt.worker, attempt.id.job, attempt.id.attempt);
+        self.set_ended_log(attempt);
+        let old = self.live.get(&key).copied();
+        let live = old.or_else(|| Some(Live::new(attempt, &attempt.is_live().then(spec)??)));
+        self.set_preemption(attempt, key, live.and_then(|live| live.preemptible));
+        let was_live = old.is_some();
+        if let Some(mut live) = live.filter(|_| attempt.is_live()) {
+            (live.session, live.started_at) = (attempt.session, attempt.started_at);
+            (live.overdue, live.is_taken_back) = (attempt.overdue_at.is_some(), attempt.taken_back.is_some());
+            self.live.insert(key, live);
+        } else {
+            self.live.remove(&key);
+        }
+        match (was_live, attempt.is_live()) {
+            (false, true) => self.counts.live_attempts += 1,
+            (true, false) => self.counts.live_attempts = self.counts.live_attempts.saturating_sub(1),
+            _ => {}
+        }
+    }
+
+    /// The live attempts on a worker, in order.
+    pub(crate) fn live_on(&self, worker: WorkerId) -> impl Iterator<Item = (AttemptRef, &Live)> {
+        let on_worker = self.live.range((worker, JobId(0), 0)..=(worker, JobId(u128::MAX), u32::MAX));
+        on_worker.map(|(&(_, job, attempt), live)| (AttemptRef { job, attempt, fence: live.fence }, live))
+    }
+
+    /// The workers that have live attempts, in order. Skips the attempts.
+    pub(crate) fn busy_workers(&self) -> impl Iterator<Item = WorkerId> {
+        let first_from = move |from: Bound<LiveKey>| {
+            self.live.range::<_, LiveKey>((from, Bound::Unbounded)).next().map(|(key, _)| key.0)
+        };
+        successors(first_from(Bound::Unbounded), move |worker| {
+            first_from(Bound::Excluded((*worker, JobId(u128::MAX), u32::MAX)))
+        })
+    }
+
+    /// Takes into account that the attempt's job is cancelled.
+    pub(crate) fn set_cancelled(&mut self, attempt: &Attempt) {
+        if let Some(live) = self.live.get_mut(&(attempt.worker, attempt.id.job, attempt.id.attempt)) {
+            live.is_cancelled = true;
+        }
+    }
+
+    /// Takes into account that the processes of a live attempt have ended. Nothing is left to preempt.
+    pub(crate) fn set_uploading(&mut self, attempt: &Attempt) {
+        let key = (attempt.worker, attempt.id.job, attempt.id.attempt);
+        let Some(live) = self.live.get_mut(&key) else { return };
+        live.is_uploading = true;
+        if let Some(priority) = live.preemptible.take() {
+            self.victims.remove(&(priority, key));
+        }
+    }
+
+    /// Takes a new priority of the job into account.
+    pub(crate) fn change_priority(&mut self, attempt: &Attempt, priority: i32) {
+        let key = (attempt.worker, attempt.id.job, attempt.id.attempt);
+        let Some(live) = self.live.get_mut(&key) else { return };
+        let Some(old) = live.preemptible else { return };
+        live.preemptible = Some(priority);
+        self.victims.remove(&(old, key));
+        self.set_preemption(attempt, key, Some(priority));
+    }
+
+    fn set_preemption(&mut self, attempt: &Attempt, key: LiveKey, preemptible: Option<i32>) {
+        if let Some(priority) = preemptible {
+            if attempt.is_live() && attempt.taken_back.is_none() {
+                self.victims.insert((priority, key));
+            } else {
+                self.victims.remove(&(priority, key));
+            }
+        }
+        if let Some(TakenBack::Preempted { for_job }) = attempt.taken_back {
+            if attempt.is_live() {
+                self.preempted.insert((for_job, key));
+            } else {
+                self.preempted.remove(&(for_job, key));
+            }
+        }
+    }
+
+    /// Takes into account that an attempt has ended, if it has.
+    fn set_ended_log(&mut self, attempt: &Attempt) {
+        if attempt.end.as_ref().is_some_and(|end| end.log.is_none_or(|log| log.last_sequence > 0)) {
+            self.ended_logs.insert((attempt.id.job, attempt.id.attempt));
+        }
+    }
+}

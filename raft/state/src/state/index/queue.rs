@@ -1,0 +1,188 @@
+//! The queue: the pending jobs that may be scheduled now. Its structure lets a plan skip jobs that cannot be placed.
+//!
+//! Jobs with equal requirements for their worker, the same limits and the same secrets form a class. The queue keeps the jobs of each
+//! class in order (by priority, then by age). Separately, it keeps the first job of each class, its head, in the same order. A walk
+//! starts with the heads and continues within a class only as long as its jobs can be placed: if one job of a class fits
+//! nowhere, no other does either. A million jobs that wait for a worker with a GPU therefore cost a single check.
+
+use std::{cmp::Reverse, collections::BTreeSet};
+
+use imbl::{OrdMap, OrdSet};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::format::codec;
+use crate::model::{fit, ids::Caller, pipeline::Terms, spec::JobSpec};
+
+/// The order of the queue: by priority, then by age.
+pub(crate) type Order = (Reverse<i32>, u64, u32);
+
+/// A hash of everything that decides when a job can start. The upper half is its [`Fit`], the lower half stands for its
+/// user, queue, limits and secrets. If two classes collide, their jobs can at worst delay each other.
+pub(crate) type Class = u64;
+
+/// A hash of everything that decides which workers a job fits and how well.
+pub(crate) type Fit = u32;
+
+/// The class of a job with this spec.
+pub(crate) fn class_of(spec: &JobSpec, owner: Caller, terms: Option<&Terms>) -> Class {
+    let (constraints, preferences) = (fit::constraints(spec), fit::preferences(spec));
+    let (image, times) = (fit::image(spec), (spec.lost_after_ms, spec.timeout_ms));
+    let fit = xxh3_64(&codec::encode_row(&(&spec.resources, times, constraints, preferences, image)));
+    let counted = terms.filter(|terms| terms.queue.is_some() || !terms.limits.is_empty());
+    let counted = counted.map(|terms| (&terms.queue, &terms.limits));
+    let secrets = spec.extras.as_ref().map_or(&[][..], |extras| &extras.secrets);
+    let counted = xxh3_64(&codec::encode_row(&(owner, counted, secrets)));
+    (fit >> 32 << 32) | (counted >> 32)
+}
+
+/// What a class needs of a worker.
+pub(crate) fn fit_of(class: Class) -> Fit {
+    Fit::try_from(class >> 32).unwrap_or_default()
+}
+
+/// The pending jobs that may be scheduled now, by class and order.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Queue {
+    by_class: OrdSet<(Class, Order)>,
+    heads: OrdSet<(Order, Class)>,
+    /// Number of jobs of each class, by priority. There are no entries with 0.
+    sizes: OrdMap<(Class, Reverse<i32>), u64>,
+    /// Number of jobs of all classes, by priority. There are no entries with 0.
+    priorities: OrdMap<Reverse<i32>, u64>,
+}
+
+impl Queue {
+    pub(crate) fn insert(&mut self, class: Class, order: Order) {
+        let head = self.head(class);
+        if self.by_class.insert((class, order)).is_none() {
+            *self.sizes.entry((class, order.0)).or_default() += 1;
+            *self.priorities.entry(order.0).or_default() += 1;
+        }
+        if head.is_none_or(|head| order < head) {
+            if let Some(head) = head {
+                self.heads.remove(&(head, class));
+            }
+            self.heads.insert((order, class));
+        }
+    }
+
+    pub(crate) fn remove(&mut self, class: Class, order: Order) {
+        if self.by_class.remove(&(class, order)).is_none() {
+            return;
+        }
+        one_less(&mut self.sizes, &(class, order.0));
+        one_less(&mut self.priorities, &order.0);
+        let was_head = self.heads.remove(&(order, class)).is_some();
+        if let Some(next) = self.head(class).filter(|_| was_head) {
+            self.heads.insert((next, class));
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.heads.is_empty()
+    }
+
+    pub(crate) fn contains(&self, class: Class, order: Order) -> bool {
+        self.by_class.contains(&(class, order))
+    }
+
+    /// The first job of each class, in the order of the queue.
+    pub(crate) fn heads(&self) -> impl ExactSizeIterator<Item = (Order, Class)> + '_ {
+        self.heads.iter().copied()
+    }
+
+    /// The same, from this one on.
+    pub(crate) fn heads_from(&self, from: Option<(Order, Class)>) -> impl Iterator<Item = (Order, Class)> + '_ {
+        let from = from.map_or(std::ops::Bound::Unbounded, std::ops::Bound::Included);
+        self.heads.range((from, std::ops::Bound::Unbounded)).copied()
+    }
+
+    /// Number of jobs of a class, and the highest and the lowest priority among them.
+    pub(crate) fn size(&self, class: Class) -> (u64, (i32, i32)) {
+        let by_priority = self.sizes.range((class, Reverse(i32::MAX))..=(class, Reverse(i32::MIN)));
+        let mut size = (0, (0, 0));
+        for (&(_, Reverse(priority)), jobs) in by_priority {
+            let (so_far, (highest, _)) = size;
+            size = (so_far + jobs, (if so_far == 0 { priority } else { highest }, priority));
+        }
+        size
+    }
+
+    /// Number of jobs of each priority, highest priority first.
+    pub(crate) fn priorities(&self) -> impl Iterator<Item = (i32, u64)> + '_ {
+        self.priorities.iter().map(|(Reverse(priority), jobs)| (*priority, *jobs))
+    }
+
+    /// The jobs of a class, in order.
+    pub(crate) fn of_class(&self, class: Class) -> impl Iterator<Item = Order> + '_ {
+        std::iter::successors(self.head(class), move |order| self.after(class, Some(*order)))
+    }
+
+    /// The first job of a class.
+    pub(crate) fn head(&self, class: Class) -> Option<Order> {
+        self.after(class, None)
+    }
+
+    /// The job of a class after this one, or the first one.
+    pub(crate) fn after(&self, class: Class, order: Option<Order>) -> Option<Order> {
+        use std::ops::Bound::{Excluded, Included};
+        const FIRST: Order = (Reverse(i32::MAX), 0, 0);
+        const LAST: Order = (Reverse(i32::MIN), u64::MAX, u32::MAX);
+        let start = order.map_or(Included((class, FIRST)), |order| Excluded((class, order)));
+        self.by_class.range((start, Included((class, LAST)))).next().map(|&(_, order)| order)
+    }
+
+    /// Walks the queue in order. After a job of a class, the walk skips the rest of that class unless [`Walk::go_on`]
+    /// is called.
+    pub(crate) fn walk(&self) -> Walk<'_> {
+        let mut heads: Box<dyn Iterator<Item = (Order, Class)> + '_> = Box::new(self.heads.iter().copied());
+        let head = heads.next();
+        Walk { queue: self, heads, head, more: BTreeSet::new() }
+    }
+}
+
+fn one_less<K: Ord + Clone>(counts: &mut OrdMap<K, u64>, key: &K) {
+    match counts.get_mut(key) {
+        Some(count) if *count > 1 => *count -= 1,
+        _ => drop(counts.remove(key)),
+    }
+}
+
+/// Merges the heads of all classes with the next jobs of those classes in which the walk continues.
+pub(crate) struct Walk<'a> {
+    queue: &'a Queue,
+    heads: Box<dyn Iterator<Item = (Order, Class)> + 'a>,
+    head: Option<(Order, Class)>,
+    more: BTreeSet<(Order, Class)>,
+}
+
+impl Walk<'_> {
+    /// The job that [`Iterator::next`] will return.
+    pub(crate) fn peek(&self) -> Option<(Order, Class)> {
+        match (self.head, self.more.first().copied()) {
+            (Some(head), Some(more)) => Some(head.min(more)),
+            (head, more) => head.or(more),
+        }
+    }
+
+    /// Continues with the class of the job that was just returned.
+    pub(crate) fn go_on(&mut self, (order, class): (Order, Class)) {
+        if let Some(next) = self.queue.after(class, Some(order)) {
+            self.more.insert((next, class));
+        }
+    }
+}
+
+impl Iterator for Walk<'_> {
+    type Item = (Order, Class);
+
+    fn next(&mut self) -> Option<(Order, Class)> {
+        let next = self.peek()?;
+        if self.head == Some(next) {
+            self.head = self.heads.next();
+        } else {
+            self.more.remove(&next);
+        }
+        Some(next)
+    }
+}

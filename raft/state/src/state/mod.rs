@@ -1,0 +1,381 @@
+//! The replicated state: its tables, the indexes derived from them, and the functions that read them.
+
+mod access;
+mod arrays;
+mod cas;
+mod files;
+pub(crate) mod index;
+mod limits;
+pub(crate) mod location;
+mod needs;
+mod pipelines;
+pub(crate) mod providers;
+mod registry;
+mod restore;
+pub(crate) mod rows;
+mod runs;
+mod schedules;
+mod secrets;
+mod select;
+mod start_time;
+mod store;
+mod templates;
+
+use std::{collections::BTreeMap, iter};
+
+use self::{
+    index::{
+        Counts, Indexes,
+        queue::{Class, Order, class_of},
+    },
+    rows::{
+        Meta,
+        events::Events,
+        key::RowKey,
+        specs::Specs,
+        table::{Dirty, Table},
+    },
+};
+use crate::model::{
+    access::{RightsSetting, SecretUsers, User, UserName},
+    array::{Array, Entries, TaskStates},
+    ca::{CaIssuer, CaRequest, ClusterCa},
+    events::{Compacted, EventPosition, Occurred},
+    files::{ArchiveMark, Bundle, FilesPart, OutputBundle, Outputs, RunOutputs, Uploading},
+    flapping::SetAsidePolicy,
+    ids::{JobId, Millis, WorkerId},
+    job::{Attempt, AttemptUsage, Job, LogPart},
+    key::ApiKey,
+    limit::Limit,
+    needs::{Need, PipelineFile, Values},
+    pipeline::{Pipeline, Terms},
+    provider::{MadeWorker, Pool, Provider},
+    registry::{Cluster, Identity, Member, Token, TokenUse, Tombstone, Worker, WorkerState},
+    schedule::{OpenRun, Schedule, ScheduledWork},
+    score::Weights,
+    secret::{Secret, SecretPart, SecretUse},
+    secret_link::SecretLink,
+    secrets_key::SecretsKey,
+    spec::{Body, JobSpec},
+    template::{Template, TemplateVersion},
+};
+
+pub use select::{SelectError, SelectWorkerError};
+
+/// Maximum number of jobs that [`State::backoff_ended`] returns.
+const MAX_BACKOFF_ENDED: usize = 1_024;
+
+/// A row that cannot be decoded or contradicts other rows. The storage or snapshot that contains it must not be used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("row {key:?}: {why}")]
+pub struct CorruptRow {
+    pub key: RowKey,
+    pub why: String,
+}
+
+/// Declares the state with its tables, and what is done with all of them.
+macro_rules! tables {
+    ($($table:ident: $kind:ty,)*) => {
+        /// The replicated state. A clone shares all tables with the original and costs O(number of tables). It also
+        /// copies the changes that [`State::take_changes`] has not returned yet, so take them first.
+        #[derive(Clone, Debug, Default)]
+        pub struct State {
+            $(pub(crate) $table: $kind,)*
+            pub(crate) indexes: Indexes,
+            pub(crate) dirty: Dirty,
+        }
+
+        impl State {
+            /// The encoded rows from `from` on, inclusive, in key order. The write-behind stores them.
+            pub fn rows_from(&self, from: RowKey) -> impl Iterator<Item = (RowKey, Vec<u8>)> + '_ {
+                iter::empty()$(.chain(self.$table.encoded_from(from)))*
+            }
+
+            /// The rolling hash: the wrapping sum over all rows of xxh3-128(key, value). It is equal on all nodes that
+            /// applied the same log at the same feature level.
+            #[must_use]
+            pub fn hash(&self) -> u128 {
+                0_u128$(.wrapping_add(self.$table.hash()))*
+            }
+
+            /// Puts a stored row into its table.
+            pub(crate) fn load(&mut self, key: RowKey, bytes: &[u8]) -> Result<(), CorruptRow> {
+                $(if let Some(loaded) = self.$table.load(key, bytes) {
+                    return loaded.map_err(|why| CorruptRow { key, why });
+                })*
+                Err(CorruptRow { key, why: "unknown kind of row".to_owned() })
+            }
+        }
+    };
+}
+
+// In the order of `RowKey`.
+tables! {
+    meta: Table<Meta>,
+    cluster: Table<Cluster>,
+    members: Table<Member>,
+    identities: Table<Identity>,
+    tokens: Table<Token>,
+    token_uses: Table<TokenUse>,
+    jobs: Table<Job>,
+    specs: Specs,
+    attempts: Table<Attempt>,
+    log_parts: Table<LogPart>,
+    workers: Table<Worker>,
+    tombstones: Table<Tombstone>,
+    secrets: Table<Secret>,
+    secret_parts: Table<SecretPart>,
+    secret_uses: Table<SecretUse>,
+    events: Events,
+    providers: Table<Provider>,
+    pools: Table<Pool>,
+    made_workers: Table<MadeWorker>,
+    terms: Table<Terms>,
+    pipelines: Table<Pipeline>,
+    api_keys: Table<ApiKey>,
+    arrays: Table<Array>,
+    task_states: Table<TaskStates>,
+    entries: Table<Entries>,
+    needs: Table<Need>,
+    values: Table<Values>,
+    pipeline_files: Table<PipelineFile>,
+    limits: Table<Limit>,
+    schedules: Table<Schedule>,
+    scheduled_work: Table<ScheduledWork>,
+    templates: Table<Template>,
+    template_versions: Table<TemplateVersion>,
+    open_runs: Table<OpenRun>,
+    attempt_usage: Table<AttemptUsage>,
+    bundles: Table<Bundle>,
+    job_files: Table<FilesPart>,
+    outputs: Table<Outputs>,
+    output_bundles: Table<OutputBundle>,
+    run_outputs: Table<RunOutputs>,
+    uploading: Table<Uploading>,
+    archive_mark: Table<ArchiveMark>,
+    users: Table<User>,
+    user_names: Table<UserName>,
+    secret_users: Table<SecretUsers>,
+    rights_setting: Table<RightsSetting>,
+    cas: Table<ClusterCa>,
+    ca_issuers: Table<CaIssuer>,
+    ca_request: Table<CaRequest>,
+    secrets_keys: Table<SecretsKey>,
+    secret_links: Table<SecretLink>,
+}
+
+/// The result of [`State::take_changes`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Changes {
+    /// Keys of changed rows, in key order.
+    pub keys: Vec<RowKey>,
+}
+
+impl State {
+    /// The state of a cluster that is not initialised.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// The keys of the rows that were written or removed since the last call, in key order. The write-behind stores
+    /// these rows, and subscribers are woken for them.
+    pub fn take_changes(&mut self) -> Changes {
+        Changes { keys: std::mem::take(&mut self.dirty).into_iter().collect() }
+    }
+
+    /// All rows in key order, encoded as in a snapshot.
+    pub fn rows(&self) -> impl Iterator<Item = (RowKey, Vec<u8>)> + '_ {
+        self.rows_from(RowKey::Meta)
+    }
+
+    /// One row, encoded.
+    #[must_use]
+    pub fn row(&self, key: RowKey) -> Option<Vec<u8>> {
+        self.rows_from(key).next().filter(|(found, _)| *found == key).map(|(_, bytes)| bytes)
+    }
+
+    /// The newest applied stamp: the only time that the state knows.
+    #[must_use]
+    pub fn stamp(&self) -> Millis {
+        self.meta.get(&()).map_or(Millis(0), |meta| meta.stamp)
+    }
+
+    /// The cluster; `None` before it is initialised.
+    #[must_use]
+    pub fn cluster(&self) -> Option<&Cluster> {
+        self.cluster.get(&())
+    }
+
+    /// The feature level that every member can read; 0 before the cluster is initialised.
+    #[must_use]
+    pub fn feature_level(&self) -> u32 {
+        self.cluster().map_or(0, |cluster| cluster.feature_level)
+    }
+
+    /// The weights by which the scheduler chooses among workers.
+    #[must_use]
+    pub fn weights(&self) -> Weights {
+        self.cluster().map_or_else(Weights::default, |cluster| cluster.weights)
+    }
+
+    /// When workers are set aside because they flap.
+    #[must_use]
+    pub fn set_aside_policy(&self) -> SetAsidePolicy {
+        self.cluster().map_or_else(SetAsidePolicy::default, |cluster| cluster.set_aside)
+    }
+
+    #[must_use]
+    pub fn job(&self, job: JobId) -> Option<&Job> {
+        self.jobs.get(&job)
+    }
+
+    /// A job's spec, with the priority that the job has now. Each call decodes it, so call this once and keep the result.
+    #[must_use]
+    pub fn spec(&self, job: JobId) -> Option<JobSpec> {
+        let priority = self.terms.get(&job).and_then(|terms| terms.priority);
+        self.specs.get(&job).map(|spec| with_priority(spec, priority))
+    }
+
+    #[must_use]
+    pub fn attempt(&self, job: JobId, attempt: u32) -> Option<&Attempt> {
+        self.attempts.get(&(job, attempt))
+    }
+
+    /// What an ended attempt used, if its agent has reported that.
+    #[must_use]
+    pub fn attempt_usage(&self, job: JobId, attempt: u32) -> Option<&AttemptUsage> {
+        self.attempt_usage.get(&(job, attempt))
+    }
+
+    /// The attempts of a job, oldest first.
+    pub fn attempts(&self, job: JobId) -> impl DoubleEndedIterator<Item = &Attempt> {
+        self.attempts.range((job, 0)..=(job, u32::MAX)).map(|(_, attempt)| attempt)
+    }
+
+    /// Jobs that were submitted before a position (log index and offset), newest first.
+    pub fn jobs_newest_first(&self, before: Option<(u64, u32)>) -> impl Iterator<Item = &Job> {
+        let before = before.map_or(std::ops::Bound::Unbounded, std::ops::Bound::Excluded);
+        let range = (std::ops::Bound::Unbounded, before);
+        self.indexes.submitted.range(range).rev().filter_map(|(_, id)| self.jobs.get(id))
+    }
+
+    /// Pending jobs in the order of the queue: by priority, then by age. Jobs in backoff follow, ordered by the end of
+    /// their backoff, and then jobs that wait for their start time. Held jobs are not in the queue.
+    pub fn pending(&self) -> impl Iterator<Item = &Job> {
+        let mut walk = self.indexes.queue.walk();
+        let queued = iter::from_fn(move || {
+            let item = walk.next()?;
+            walk.go_on(item);
+            Some(item.0)
+        });
+        let waiting = self.indexes.backoff.iter().map(|(_, position)| position).chain(&self.indexes.deferred);
+        let waiting = waiting.filter_map(|position| self.submitted_at_position(*position));
+        queued.filter_map(|order| self.queued_job(order)).chain(waiting)
+    }
+
+    /// The job at a place of the queue: the position of its submission or, if the job was held, of its release.
+    pub(crate) fn queued_job(&self, (_, index, offset): Order) -> Option<&Job> {
+        let released = || self.indexes.released.get(&(index, offset)).and_then(|id| self.jobs.get(id));
+        self.submitted_at_position((index, offset)).or_else(released)
+    }
+
+    pub(crate) fn submitted_at_position(&self, position: (u64, u32)) -> Option<&Job> {
+        let plain = self.indexes.submitted.get(&position);
+        plain.or_else(|| self.indexes.tasks.get(&position)).and_then(|id| self.jobs.get(id))
+    }
+
+    /// The live attempts on a worker, whichever session owns them.
+    pub fn live_attempts(&self, worker: WorkerId) -> impl Iterator<Item = &Attempt> {
+        self.indexes
+            .live
+            .range((worker, JobId(0), 0)..=(worker, JobId(u128::MAX), u32::MAX))
+            .filter_map(|(&(_, job, attempt), _)| self.attempt(job, attempt))
+    }
+
+    /// All live attempts, ordered by worker.
+    pub fn all_live_attempts(&self) -> impl Iterator<Item = &Attempt> {
+        self.indexes.live.keys().filter_map(|&(_, job, attempt)| self.attempt(job, attempt))
+    }
+
+    #[must_use]
+    pub fn worker(&self, worker: WorkerId) -> Option<&Worker> {
+        self.workers.get(&worker)
+    }
+
+    /// All workers, including those that are terminated or removed.
+    pub fn workers(&self) -> impl Iterator<Item = &Worker> {
+        self.workers.iter().map(|(_, worker)| worker)
+    }
+
+    /// Workers that are neither terminated nor removed.
+    pub fn known_workers(&self) -> impl Iterator<Item = &Worker> {
+        self.workers().filter(|worker| worker.state != WorkerState::Terminated && worker.removed_at.is_none())
+    }
+
+    /// The position of the newest dropped event. All kept events come after it.
+    #[must_use]
+    pub fn newest_dropped_event(&self) -> EventPosition {
+        self.meta.get(&()).map_or_else(EventPosition::default, |meta| meta.dropped)
+    }
+
+    /// The position of the newest event. If there are no events, the default position, which comes before all events.
+    #[must_use]
+    pub fn newest_event(&self) -> EventPosition {
+        self.events.newest().unwrap_or_default()
+    }
+
+    /// Events after a position, oldest first, as far as this node has applied the log.
+    ///
+    /// # Errors
+    /// If some of these events were already dropped.
+    pub fn events_after(&self, position: EventPosition) -> Result<impl Iterator<Item = Occurred> + '_, Compacted> {
+        let newest_dropped = self.newest_dropped_event();
+        if position < newest_dropped {
+            return Err(Compacted { newest_dropped });
+        }
+        Ok(self.events.after(position))
+    }
+
+    /// Numbers of jobs and attempts. Costs O(1).
+    #[must_use]
+    pub fn counts(&self) -> Counts {
+        self.indexes.counts
+    }
+
+    /// Jobs whose backoff has ended by the leader's clock, but not yet by the newest applied stamp.
+    pub(crate) fn backoff_ended(&self, now: Millis) -> BTreeMap<Order, Class> {
+        let due = self.indexes.backoff.iter().take_while(|(until, _)| *until <= now).take(MAX_BACKOFF_ENDED);
+        due.filter_map(|&(_, position)| {
+            let job = self.submitted_at_position(position)?;
+            let spec = self.spec(job.id)?;
+            Some((self.order(job, &spec), class_of(&spec, job.owner, self.terms(job.id))))
+        })
+        .collect()
+    }
+
+    /// When the next backoff ends.
+    #[must_use]
+    pub fn next_backoff(&self) -> Option<Millis> {
+        self.indexes.backoff.get_min().map(|&(until, _)| until)
+    }
+}
+
+/// Digests of the payload files that rows refer to. A digest is repeated for each row that refers to it.
+pub fn payload_digests(state: &State) -> impl Iterator<Item = [u8; 32]> + '_ {
+    let digest = |body: &Body| match body {
+        Body::Payload { digest, .. } => Some(*digest),
+        Body::Inline(_) => None,
+    };
+    let of_specs = state.specs.values().filter_map(move |spec| digest(&spec.body));
+    let of_entries = state.entries.iter().filter_map(move |(_, entries)| digest(&entries.body));
+    let of_schedules = state.scheduled_work.iter().filter_map(move |(_, work)| digest(&work.body));
+    let of_templates = state.template_versions.iter().filter_map(move |(_, version)| digest(&version.file));
+    let of_pipelines = state.pipeline_files.iter().filter_map(move |(_, file)| digest(&file.body));
+    of_specs.chain(of_entries).chain(of_pipelines).chain(of_schedules).chain(of_templates)
+}
+
+/// A spec with the priority that a job has now.
+fn with_priority(spec: JobSpec, priority: Option<i32>) -> JobSpec {
+    JobSpec { priority: priority.unwrap_or(spec.priority), ..spec }
+}

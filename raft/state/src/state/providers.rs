@@ -1,0 +1,143 @@
+//! Reads providers, pools and their workers, and records what providers deliver.
+
+use std::cmp::Reverse;
+
+use super::State;
+use crate::format::more::More;
+use crate::model::{
+    delivery::Delivery,
+    ids::{Millis, WorkerId},
+    provider::{Failure, MadeWorker, POOL_SHAPES_LEVEL, Phase, Pool, Provider, name_key},
+};
+
+/// Maximum number of deliveries in a provider's row. The oldest one is forgotten first.
+const MAX_DELIVERIES: usize = 12;
+/// How long a failure of an image counts.
+pub(crate) const IMAGE_FAILURE_WINDOW_MS: u64 = 60_000;
+
+impl State {
+    #[must_use]
+    pub fn provider(&self, name: &str) -> Option<&Provider> {
+        self.providers.get(&name_key(name))
+    }
+
+    /// All providers, in no particular order.
+    pub fn providers(&self) -> impl Iterator<Item = &Provider> {
+        self.providers.iter().map(|(_, provider)| provider)
+    }
+
+    #[must_use]
+    pub fn pool(&self, name: &str) -> Option<&Pool> {
+        self.pools.get(&name_key(name))
+    }
+
+    /// All pools, in no particular order.
+    pub fn pools(&self) -> impl Iterator<Item = &Pool> {
+        self.pools.iter().map(|(_, pool)| pool)
+    }
+
+    /// What the cluster knows of a worker that it makes or has made.
+    #[must_use]
+    pub fn made_worker(&self, worker: WorkerId) -> Option<&MadeWorker> {
+        self.made_workers.get(&worker)
+    }
+
+    /// The workers that the cluster makes or has made, including those that went lately.
+    pub fn made_workers(&self) -> impl DoubleEndedIterator<Item = &MadeWorker> {
+        self.made_workers.iter().map(|(_, made)| made)
+    }
+
+    /// Records what a custom provider has delivered, when the worker has opened its first session.
+    pub(crate) fn record_delivery(&mut self, id: WorkerId) {
+        let (Some(made), Some(worker)) = (self.made_worker(id), self.worker(id)) else { return };
+        let Some(provider) = self.provider(&made.provider).filter(|provider| provider.is_custom()) else { return };
+        if self.feature_level() < POOL_SHAPES_LEVEL || !worker.past_sessions.is_empty() {
+            return;
+        }
+        let mut deliveries = provider.deliveries();
+        let last = deliveries.iter().position(|one| one.is_for(&made.pool, made.size)).map(|at| deliveries.remove(at));
+        let unused_tries = last.map_or(1, |last| last.unused_tries.saturating_add((made.wanted_at > last.at).into()));
+        deliveries.drain(..deliveries.len().saturating_sub(MAX_DELIVERIES - 1));
+        deliveries.push(Delivery {
+            pool: made.pool.clone(),
+            ordered: made.size,
+            capacity: worker.capacity,
+            architecture: worker.architecture.clone(),
+            lifetime_ms: worker.lifetime_ms(),
+            at: self.stamp(),
+            unused_tries,
+            more: More::default(),
+        });
+        self.write_provider(provider.with_deliveries(&deliveries));
+    }
+
+    /// Ends the backoff for orders like this one, because its worker has got a job.
+    pub(crate) fn record_use(&mut self, made: &MadeWorker) {
+        let Some(provider) = self.provider(&made.provider) else { return };
+        let mut deliveries = provider.deliveries();
+        if let Some(last) = deliveries.iter_mut().find(|one| one.is_for(&made.pool, made.size) && one.unused_tries > 0)
+        {
+            last.unused_tries = 0;
+            self.write_provider(provider.with_deliveries(&deliveries));
+        }
+    }
+
+    /// Forgets what was delivered for a pool. Returns whether anything was known.
+    pub(crate) fn forget_deliveries(&mut self, pool: &str) -> bool {
+        let without = |provider: &Provider| {
+            let (forgotten, kept): (Vec<_>, Vec<_>) =
+                provider.deliveries().into_iter().partition(|one| one.pool == pool);
+            (!forgotten.is_empty()).then(|| provider.with_deliveries(&kept))
+        };
+        let changed: Vec<_> = self.providers().filter_map(without).collect();
+        let was_known = !changed.is_empty();
+        changed.into_iter().for_each(|provider| self.write_provider(provider));
+        was_known
+    }
+}
+
+/// How many workers a pool has, from the wish to make them until nothing is left of them.
+pub(crate) fn size_of(state: &State, pool: &Pool) -> usize {
+    state.made_workers().filter(|made| made.pool == pool.name && made.gone_at.is_none()).count()
+}
+
+/// Whether a custom provider makes the worker.
+pub(crate) fn is_custom(state: &State, made: &MadeWorker) -> bool {
+    state.provider(&made.provider).is_some_and(Provider::is_custom)
+}
+
+/// The workers of a pool and image whose failures count against the image at this time, the oldest first.
+pub(crate) fn image_failures<'a>(
+    state: &'a State,
+    pool: &str,
+    image: Option<&str>,
+    now: Millis,
+) -> Vec<(&'a MadeWorker, Failure, &'a String)> {
+    let of_image = || state.made_workers().filter(|made| made.pool == pool && made.image.as_deref() == image);
+    let mut failed: Vec<_> = of_image()
+        .filter_map(|made| match &made.phase {
+            Phase::Failed { failure, message } if failure.is_of_image() => Some((made, *failure, message)),
+            _ => None,
+        })
+        .collect();
+    failed.sort_by_key(|(made, ..)| Reverse(made.active_at));
+    // A machine may take longer than the window to fail. So a failure also counts as long as the try that followed it does.
+    let mut tried: Vec<_> = of_image().filter(|made| made.is_coming()).map(|made| made.wanted_at).collect();
+    failed.retain(|(made, ..)| {
+        let window = made.active_at..made.active_at.plus(IMAGE_FAILURE_WINDOW_MS);
+        let counts = window.end > now || (is_custom(state, made) && tried.iter().any(|at| window.contains(at)));
+        tried.extend(counts.then_some(made.wanted_at));
+        counts
+    });
+    failed.reverse();
+    failed
+}
+
+/// Whether the row of a worker that is gone has to stay, because its failure counts and the next machines are still queued.
+/// `apply` asks this, so a change of the answer needs a new feature level.
+pub(crate) fn still_counts(state: &State, made: &MadeWorker) -> bool {
+    let counted = || image_failures(state, &made.pool, made.image.as_deref(), state.stamp());
+    state.feature_level() >= POOL_SHAPES_LEVEL
+        && matches!(made.phase, Phase::Failed { failure, .. } if failure.is_of_image())
+        && counted().iter().any(|(one, ..)| one.id == made.id)
+}

@@ -1,0 +1,84 @@
+//! The table of specs. Specs never change and are rarely read, but there can be a million of them. Each spec is
+//! therefore kept as the bytes of its row, which take a third of the memory of the value, and is decoded when it is
+//! read.
+
+use std::{ops::Bound, sync::Arc};
+
+use imbl::OrdMap;
+
+use super::{
+    key::RowKey,
+    table::{Dirty, TWICE, hash_row, start},
+};
+use crate::format::codec;
+use crate::model::{ids::JobId, spec::JobSpec};
+
+/// The table of specs. It does for specs what [`crate::state::rows::table::Table`] does for other rows.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Specs {
+    rows: OrdMap<JobId, Arc<[u8]>>,
+    sum: u128,
+}
+
+impl Specs {
+    pub(crate) fn get(&self, job: &JobId) -> Option<JobSpec> {
+        self.rows.get(job).map(|bytes| decode(bytes))
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.rows.len()
+    }
+
+    pub(crate) fn insert(&mut self, job: JobId, spec: &JobSpec, dirty: &mut Dirty) {
+        let bytes = codec::encode_row(spec);
+        debug_assert!(bytes.len() <= codec::MAX_ROW, "spec of {job} has {} bytes", bytes.len());
+        self.set(job, bytes.into());
+        dirty.insert(RowKey::Spec(job));
+    }
+
+    /// Loads a stored row. `None`: the row belongs to another table. An error says what is wrong with the row.
+    pub(crate) fn load(&mut self, row: RowKey, bytes: &[u8]) -> Option<Result<(), String>> {
+        let RowKey::Spec(job) = row else { return None };
+        Some(match codec::decode_row::<JobSpec>(bytes) {
+            Err(error) => Err(error.to_string()),
+            Ok(_) if self.rows.contains_key(&job) => Err(TWICE.to_owned()),
+            // Encode the spec again, so that the bytes do not depend on the build that wrote the row.
+            Ok(spec) => {
+                self.set(job, codec::encode_row(&spec).into());
+                Ok(())
+            }
+        })
+    }
+
+    pub(crate) fn remove(&mut self, job: &JobId, dirty: &mut Dirty) {
+        if let Some(bytes) = self.rows.remove(job) {
+            self.sum = self.sum.wrapping_sub(hash_row(RowKey::Spec(*job), &bytes));
+            dirty.insert(RowKey::Spec(*job));
+        }
+    }
+
+    pub(crate) fn values(&self) -> impl Iterator<Item = JobSpec> + '_ {
+        self.rows.values().map(|bytes| decode(bytes))
+    }
+
+    pub(crate) fn encoded_from(&self, from: RowKey) -> impl Iterator<Item = (RowKey, Vec<u8>)> + '_ {
+        let own = if let RowKey::Spec(job) = from { Some(job) } else { None };
+        let first = self.rows.get_min().map(|(job, _)| RowKey::Spec(*job));
+        let rows = start(own, first, from).map(|start| self.rows.range((start, Bound::Unbounded)));
+        rows.into_iter().flatten().map(|(job, bytes)| (RowKey::Spec(*job), bytes.to_vec()))
+    }
+
+    pub(crate) fn hash(&self) -> u128 {
+        self.sum
+    }
+
+    fn set(&mut self, job: JobId, bytes: Arc<[u8]>) {
+        let added = hash_row(RowKey::Spec(job), &bytes);
+        let removed = self.rows.insert(job, bytes).map_or(0, |old| hash_row(RowKey::Spec(job), &old));
+        self.sum = self.sum.wrapping_sub(removed).wrapping_add(added);
+    }
+}
+
+fn decode(bytes: &[u8]) -> JobSpec {
+    codec::decode_row(bytes).expect("only bytes that decode are inserted")
+}

@@ -1,0 +1,218 @@
+//! Follows the runs of a schedule to their end.
+//!
+//! A run is **open** from its submission until [`crate::command::SettleRuns`] copies its end into the schedule's
+//! [`Outcomes`], where it outlives the job. An open run that drops out of the bounded history gets a row of its own
+//! ([`OpenRun`]). Readers do not wait for that command: [`State::outcomes`] includes the open runs that have ended.
+//! A retry of a run's job or pipeline opens the run again.
+
+use std::iter::successors;
+
+use super::State;
+use crate::format::more::More;
+use crate::model::{
+    ids::{JobId, PipelineId, WallTime},
+    job::{Job, JobState, Reason},
+    pipeline::{Pipeline, PipelineState},
+    provider::name_key,
+    schedule::{Health, MAX_RUNS, OpenRun, Outcomes, Run, RunEnd, RunResult, Schedule, TRACKING_LEVEL, run_id},
+};
+
+/// Among how many tasks of an array a failed one is looked for.
+const MAX_TASKS_SEARCHED: u32 = 10_000;
+/// How far a chain of retries is followed back.
+const MAX_RETRIES_SEARCHED: usize = 1_000;
+
+/// The time with which the id of a run begins.
+fn due_time(id: u128) -> WallTime {
+    WallTime(u64::try_from(id >> 80).unwrap_or_default())
+}
+
+impl State {
+    /// The open runs of a schedule, oldest first.
+    fn open_runs(&self, schedule: &Schedule) -> Vec<Run> {
+        let ends = schedule.settled().ends;
+        let recent = schedule.runs.iter().filter(|run| run.is_started() && !ends.contains_key(&run.at));
+        self.older_open_runs(&schedule.name).chain(recent.copied()).collect()
+    }
+
+    /// The open runs of a schedule that are no longer in its history, oldest first.
+    pub fn older_open_runs(&self, schedule: &str) -> impl DoubleEndedIterator<Item = Run> {
+        let key = name_key(schedule);
+        self.open_runs.range((key, WallTime(0))..=(key, WallTime(u64::MAX))).map(|(_, open)| open.run)
+    }
+
+    /// The runs of a schedule that have not ended, oldest first.
+    #[must_use]
+    pub fn live_runs(&self, schedule: &Schedule) -> Vec<Run> {
+        let mut runs = self.open_runs(schedule);
+        runs.retain(|run| self.run_end(&schedule.name, *run).is_none());
+        runs
+    }
+
+    /// The open runs of a schedule that have ended, oldest first.
+    pub(crate) fn unsettled_runs(&self, schedule: &Schedule) -> Vec<(Run, RunEnd)> {
+        let ended = |run: Run| Some((run, self.run_end(&schedule.name, run)?));
+        self.open_runs(schedule).into_iter().filter_map(ended).collect()
+    }
+
+    /// Whether a schedule will use this id for a time that is not due yet.
+    pub(crate) fn is_future_run(&self, id: u128) -> bool {
+        let at = due_time(id);
+        let is_ahead = |schedule: &Schedule| schedule.due != Some(at) && schedule.next.is_some_and(|next| next <= at);
+        // Cron times are whole minutes, so nearly all ids need no search.
+        at.0.is_multiple_of(60_000)
+            && self.schedules().any(|it| it.paused.is_none() && is_ahead(it) && run_id(&it.name, at) == id)
+    }
+
+    /// The id of the job or pipeline of a run, or of its newest retry. A job may have several retries at once. Then
+    /// one that is live comes first, and then one that has succeeded.
+    #[must_use]
+    pub fn newest_of_run(&self, schedule: &str, run: Run) -> u128 {
+        let id = run_id(schedule, run.at);
+        if run.result != RunResult::Pipeline {
+            let rank = |job: &Job| {
+                let is_live = !job.state.is_terminal();
+                (is_live, is_live && job.cancel.is_none(), job.state == JobState::Succeeded)
+            };
+            let retries = self.retries_of(JobId(id)).into_iter();
+            return retries.max_by_key(|(place, job)| (self.job(*job).map(rank), *place)).map_or(id, |(_, job)| job.0);
+        }
+        let has_started = |retry: &&Pipeline| retry.planned().is_some_and(|planned| planned.started);
+        let retries = successors(self.pipeline(PipelineId(id)), |it| self.retry_of_pipeline(it).filter(has_started));
+        retries.last().map_or(id, |newest| newest.id.0)
+    }
+
+    /// Opens the run again that a new job or pipeline retries, if it is in a schedule's history.
+    pub(crate) fn reopen_run(&mut self, retry: u128) {
+        let earlier = |id: &u128| match self.job(JobId(*id)) {
+            Some(job) => job.retry_of.as_deref().map(|of| of.0),
+            None => self.planned(Some(PipelineId(*id)))?.retry_of.map(|of| of.0),
+        };
+        let first = successors(Some(retry), earlier).take(MAX_RETRIES_SEARCHED).last().unwrap_or(retry);
+        let at = due_time(first);
+        let of_run = |schedule: &&Schedule| run_id(&schedule.name, at) == first;
+        let Some(mut schedule) = self.schedules().find(of_run).cloned() else { return };
+        let mut outcomes = schedule.settled();
+        if outcomes.ends.remove(&at).is_some() {
+            schedule.set_settled(&outcomes);
+            self.write_schedule(schedule);
+        }
+    }
+
+    /// How the job or pipeline of a run ended; `None` while it is live.
+    #[must_use]
+    pub fn run_end(&self, schedule: &str, run: Run) -> Option<RunEnd> {
+        let id = self.newest_of_run(schedule, run);
+        if run.result == RunResult::Pipeline {
+            let Some(pipeline) = self.pipeline(PipelineId(id)) else { return Some(RunEnd::Unknown) };
+            return pipeline.is_at_rest().then(|| match self.pipeline_state(pipeline) {
+                PipelineState::Succeeded => RunEnd::Succeeded,
+                PipelineState::Failed => RunEnd::Failed,
+                // Otherwise `replace` would hide a job that fails in each run.
+                PipelineState::Cancelled if self.failure_in(id, run).is_some() => RunEnd::Failed,
+                PipelineState::Cancelled => RunEnd::Cancelled,
+                PipelineState::Created | PipelineState::Active => RunEnd::Unknown,
+            });
+        }
+        let job = self.job(JobId(id));
+        match job.map(|job| job.state) {
+            // A job that it depends on has failed.
+            Some(JobState::Cancelled) if matches!(job?.reason.as_deref(), Some(Reason::Skipped { .. })) => {
+                Some(RunEnd::Failed)
+            }
+            None => Some(RunEnd::Unknown),
+            Some(JobState::Pending | JobState::Scheduled | JobState::Running) => None,
+            Some(JobState::Succeeded) => Some(RunEnd::Succeeded),
+            Some(JobState::Failed | JobState::Timeout) => Some(RunEnd::Failed),
+            Some(JobState::Cancelled) => Some(RunEnd::Cancelled),
+        }
+    }
+
+    /// The job or task that made a run fail, as long as it is kept.
+    #[must_use]
+    pub fn failed_job(&self, schedule: &str, run: Run) -> Option<&Job> {
+        self.failure_in(self.newest_of_run(schedule, run), run)
+            .or_else(|| self.failure_in(run_id(schedule, run.at), run))
+    }
+
+    /// The job or task that has failed in the job or pipeline with this id.
+    fn failure_in(&self, id: u128, run: Run) -> Option<&Job> {
+        let has_failed =
+            |job: &&Job| matches!(job.state, JobState::Failed | JobState::Timeout) && !self.is_allowed_failure(job);
+        let job = if run.result == RunResult::Pipeline {
+            let named = self.planned(Some(PipelineId(id)))?.failed.and_then(|job| self.job(job));
+            named.filter(has_failed).or_else(|| self.pipeline_jobs(PipelineId(id), None).find(has_failed))?
+        } else {
+            self.job(JobId(id)).filter(has_failed)?
+        };
+        let task = self.array(job.id).and_then(|array| {
+            let mut positions = 0..array.tasks.all.min(MAX_TASKS_SEARCHED);
+            positions.find_map(|position| self.task_job(job.id, array.number(position)?).filter(has_failed))
+        });
+        Some(task.unwrap_or(job))
+    }
+
+    /// The ends of a schedule's runs, including those that are not settled yet.
+    #[must_use]
+    pub fn outcomes(&self, schedule: &Schedule) -> Outcomes {
+        let mut outcomes = schedule.settled();
+        for (run, end) in self.unsettled_runs(schedule) {
+            if schedule.run(run.at).is_some() {
+                outcomes.ends.insert(run.at, end);
+            }
+            match end {
+                RunEnd::Succeeded => (outcomes.last_success, outcomes.failure) = (Some(run), None),
+                RunEnd::Failed => outcomes.failure = Some(run),
+                RunEnd::Cancelled | RunEnd::Unknown => {}
+            }
+        }
+        outcomes
+    }
+
+    /// Whether a schedule needs attention at this wall-clock time.
+    #[must_use]
+    pub fn schedule_health(&self, schedule: &Schedule, now: WallTime) -> Health {
+        if self.keeps_pause(schedule) {
+            Health::Paused
+        } else if self.is_revoked(schedule.owner) {
+            Health::OwnerRevoked
+        } else if schedule.problem.is_some() {
+            Health::Refused
+        } else if let Some(run) = self.outcomes(schedule).failure {
+            Health::Failed(run)
+        } else if schedule.expectation().is_some_and(|expected| expected.since.plus(expected.within_ms) < now) {
+            Health::Overdue
+        } else {
+            Health::Ok
+        }
+    }
+
+    /// Whether a put leaves a schedule paused: it does unless only the revocation of the owner paused it.
+    #[must_use]
+    pub fn keeps_pause(&self, schedule: &Schedule) -> bool {
+        schedule.paused.is_some() && (schedule.is_paused_on_request() || !self.is_revoked(schedule.owner))
+    }
+
+    /// Adds a run to the history, and drops the oldest one if the history is full.
+    pub(crate) fn remember_run(&mut self, schedule: &mut Schedule, run: Run) {
+        let key = name_key(&schedule.name);
+        if schedule.run(run.at).is_none() && !self.open_runs.contains(&(key, run.at)) {
+            schedule.runs.push(run);
+        }
+        let dropped = (schedule.runs.len() > MAX_RUNS).then(|| schedule.runs.remove(0));
+        let Some(run) = dropped.filter(|_| self.feature_level() >= TRACKING_LEVEL) else { return };
+        let mut outcomes = schedule.settled();
+        outcomes.missed_since.remove(&run.at);
+        if outcomes.ends.remove(&run.at).is_none() && run.is_started() {
+            self.open_runs.put((key, run.at), OpenRun { run, more: More::default() }, &mut self.dirty);
+        }
+        schedule.set_settled(&outcomes);
+    }
+
+    pub(crate) fn delete_open_run(&mut self, schedule: &str, at: WallTime) {
+        let key = (name_key(schedule), at);
+        if self.open_runs.contains(&key) {
+            self.open_runs.remove(&key, &mut self.dirty);
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Keeps the start times and the deadlines of jobs, by the rules of [`crate::start_time`].
+
+use super::State;
+use crate::model::{
+    ids::{JobId, Millis, WallTime},
+    job::{Job, JobState, Reason, lease_ms},
+    limit::MIN_START_WITHIN_MS,
+    outcome::Outcome,
+    pipeline::Terms,
+    spec::JobSpec,
+    start_time::{DEFERRED, WALL_CLOCK_LEVEL},
+};
+
+/// Maximum number of jobs that one command puts into the queue.
+const MAX_DUE: usize = 1_000;
+
+impl State {
+    /// Whether the time is over in which a job had to start, and it has not.
+    pub(crate) fn had_to_start(&self, job: &Job) -> bool {
+        let by = self.terms(job.id).and_then(|terms| terms.start_by).filter(|by| *by <= self.stamp());
+        by.is_some_and(|by| self.indexes.start_by.contains(&(by, job.id))) && self.awaits_first_start(job.id)
+    }
+
+    /// The earliest time that a deferred job waits for.
+    #[must_use]
+    pub fn next_start_time(&self) -> Option<WallTime> {
+        self.indexes.start_times.get_min().map(|&(at, _)| at)
+    }
+
+    /// The `not_before` of a new job with this start time.
+    pub(crate) fn not_before_for(&self, start_at: Option<WallTime>) -> Option<Millis> {
+        let at = start_at?;
+        if self.feature_level() >= WALL_CLOCK_LEVEL {
+            return Some(DEFERRED);
+        }
+        Some(Millis(at.0)).filter(|at| *at > self.stamp())
+    }
+
+    /// Ends the wait of the jobs whose start time is `now` or earlier.
+    pub(crate) fn reach_time(&mut self, now: WallTime) -> Outcome {
+        let due = self.indexes.start_times.iter().take_while(|(at, _)| *at <= now).take(MAX_DUE);
+        let due: Vec<_> =
+            due.filter_map(|&(at, id)| Some((at, self.job(id)?.clone(), self.terms(id)?.clone()))).collect();
+        let outcome = if due.is_empty() { Outcome::Unchanged } else { Outcome::Done };
+        for (at, job, terms) in due {
+            // The time counts from the start time, or from the submission if that was later.
+            let elapsed = (now.0 - at.0).min(self.stamp().0.saturating_sub(job.submitted_at.0));
+            self.update_job(Job { not_before: None, ..job });
+            if let Some(within) = terms.start_within() {
+                let start_by = Some(self.stamp().plus(within.max(MIN_START_WITHIN_MS).saturating_sub(elapsed)));
+                self.update_terms(Terms { start_by, ..terms }, None);
+            }
+        }
+        outcome
+    }
+
+    /// Adds `--start-at` and `--start-within` to the terms of a new job.
+    pub(crate) fn with_start_times(&self, terms: Terms, start_at: Option<WallTime>, within_ms: Option<u64>) -> Terms {
+        let terms = Terms { start_at, ..terms };
+        let Some(within_ms) = within_ms else { return terms };
+        if self.feature_level() >= WALL_CLOCK_LEVEL {
+            return terms.with_start_within(within_ms);
+        }
+        let from = Millis(start_at.unwrap_or_default().0).max(self.stamp());
+        Terms { start_by: Some(from.plus(within_ms.max(MIN_START_WITHIN_MS))), ..terms }
+    }
+
+    /// Sets the deadline of a job that enters the queue, and clears that of a job that leaves it before its first start.
+    pub(crate) fn with_deadline(&self, job: &Job, terms: Terms) -> Terms {
+        let Some(within) = terms.start_within().filter(|_| job.started_at.is_none()) else { return terms };
+        let is_queued = terms.hold.is_none() && terms.open_needs == 0 && job.not_before != Some(DEFERRED);
+        let start_by = terms.start_by.unwrap_or(self.stamp().plus(within.max(MIN_START_WITHIN_MS)));
+        Terms { start_by: is_queued.then_some(start_by), ..terms }
+    }
+
+    /// Whether the job has had no attempt, apart from those that were given back because a source was down. Its deadline to start
+    /// still holds then.
+    pub(crate) fn awaits_first_start(&self, job: JobId) -> bool {
+        self.attempts(job).all(|attempt| {
+            attempt.end.as_ref().is_some_and(|end| matches!(end.reason, Reason::SecretUnavailable { .. }))
+        })
+    }
+
+    /// Delays a pending job after a recovery until a lease that the lost members may have granted has expired.
+    pub(super) fn held_back(&self, job: Job, spec: &JobSpec) -> Job {
+        let recovered = self.cluster().and_then(|cluster| cluster.recovered_at);
+        let until = recovered.map(|at| at.plus(lease_ms(spec.lost_after_ms))).filter(|until| *until > self.stamp());
+        match until {
+            Some(until) if job.state == JobState::Pending => Job { not_before: job.not_before.max(Some(until)), ..job },
+            _ => job,
+        }
+    }
+}
