@@ -9,12 +9,11 @@ use std::{
 };
 
 use hodei_agent::{
-    config::Config,
-    error::Exit,
-    files, holder, lifetime,
-    shutdown::Shutdown,
-    terminal::{self, attend},
-    users, watchdog,
+    attempts::{files, shutdown::Shutdown},
+    host::{error::Exit, holder, lifetime, users},
+    process::terminal::{self, attend},
+    startup::config::Config,
+    watchdog,
 };
 use hodei_common::hangup;
 use tokio::{
@@ -54,7 +53,7 @@ fn main() -> ExitCode {
     let ended = runtime.block_on(async {
         let (requests, shutdown) = Shutdown::new();
         let signals = tokio::spawn(count_signals(requests, config.ends_in.is_some()));
-        let ended = hodei_agent::run(config, shutdown).await;
+        let ended = hodei_agent::startup::run(config, shutdown).await;
         signals.abort();
         ended
     });

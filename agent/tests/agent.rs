@@ -9,7 +9,7 @@ use crate::{
     },
     timing,
 };
-use hodei_agent::{error::UNREACHABLE, key::AttemptKey};
+use hodei_agent::{host::error::UNREACHABLE, store::key::AttemptKey};
 use hodei_proto::v1::{
     CancelAttempt, KeepAlive, OutputPolicy, Release, attempt_status::Phase, node_message::Kind,
     update_worker_status_request::Wish,
@@ -288,8 +288,9 @@ async fn no_attempt_starts_twice_too_late_or_for_another_session() {
 async fn an_attempt_that_gets_no_slot_in_time_is_declined() {
     let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
     let node = Node::start(&cluster);
-    let impatient =
-        |options: &mut hodei_agent::Options| (options.capacity, options.capacity_wait) = (1, Duration::from_secs(1));
+    let impatient = |options: &mut hodei_agent::startup::serve::Options| {
+        (options.capacity, options.capacity_wait) = (1, Duration::from_secs(1))
+    };
     let _agent = Agent::changed(dir.path(), vec![node.address.clone()], impatient);
     let first = started(&cluster, cluster.run(script("exec sleep 600")).await).await;
     let late = cluster.run(shell("true", &[])).await;

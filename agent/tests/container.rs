@@ -10,9 +10,9 @@ use std::{
 
 use crate::fake::{Agent, COOPERATIVE, Cluster, Dir, Node, script, shell, started, text};
 use hodei_agent::{
-    cgroup::{Cgroup, CgroupRoot, Mounts},
-    executor::limits::Limiter,
-    key::AttemptKey,
+    attempts::executor::limits::Limiter,
+    host::cgroup::{Cgroup, CgroupRoot, Mounts},
+    store::key::AttemptKey,
 };
 use hodei_proto::v1::Resources;
 

@@ -11,17 +11,15 @@ use crate::victim::{
     is_in_journal, key, note_in_slot, record, relative,
 };
 use hodei_agent::{
-    attempt::Next,
-    data_dir::DataDir,
-    disk,
-    key::AttemptKey,
+    attempts::{attempt::Next, recover::recover},
+    host::disk,
+    link::identity::Identity,
     log::{
         Figures,
         batch::{GAP, UNCOUNTED},
         entries,
     },
-    recover::recover,
-    trust::identity::Identity,
+    store::{data_dir::DataDir, key::AttemptKey},
 };
 use hodei_damage::{
     Case, FILES, FOREIGN, MISSING, Matrix, Of, Row, STALE, Shown, Verdict, WHOLE, cases, copy_dir, directory, harm_dir,

@@ -2,7 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use hodei_agent::{clock::Boot, key::AttemptKey, lifetime::Lifetime};
+use hodei_agent::{
+    host::{clock::Boot, lifetime::Lifetime},
+    store::key::AttemptKey,
+};
 use hodei_proto::v1::{CancelAttempt, JobSpec, node_message::Kind};
 use nix::{
     sys::signal::{

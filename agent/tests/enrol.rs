@@ -5,8 +5,8 @@ use std::{os::unix::fs::PermissionsExt as _, path::Path, sync::Arc};
 
 use crate::nodes::{Ca, NODE_URI, Node, good_node, node};
 use hodei_agent::{
-    error::Exit,
-    trust::{enrol::enrol, identity::Identity, tls},
+    host::error::Exit,
+    link::{enrol::enrol, identity::Identity, tls},
 };
 use rcgen::ExtendedKeyUsagePurpose;
 use tonic::Status;

@@ -9,7 +9,7 @@ use std::{
     sync::Arc,
 };
 
-use hodei_agent::{container::Container, key::AttemptKey};
+use hodei_agent::{host::container::Container, store::key::AttemptKey};
 use hodei_bundle::{Kind as EntryKind, Reader};
 use hodei_proto::v1::{
     Attended, CancelAttempt, Drain, Input, JobFiles, JobSpec, Output, PlacedBundle, Release, Spread, node_message::Kind,

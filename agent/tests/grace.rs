@@ -2,7 +2,7 @@
 
 use std::{fs, sync::Arc, time::Duration};
 
-use hodei_agent::{key::AttemptKey, shutdown::SIGTERM_WINDOW};
+use hodei_agent::{store::key::AttemptKey, watchdog::termination::SIGTERM_WINDOW};
 use hodei_proto::v1::{Attended, CancelAttempt, JobFiles, JobSpec, Output, node_message::Kind};
 use nix::{
     sys::signal::{Signal, killpg},

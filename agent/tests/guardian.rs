@@ -15,7 +15,7 @@ use crate::{
     },
     timing,
 };
-use hodei_agent::{cgroup::CgroupRoot, key::AttemptKey};
+use hodei_agent::{host::cgroup::CgroupRoot, store::key::AttemptKey};
 use nix::sys::signal::Signal;
 
 /// How soon all processes must be gone. This is half of every lease here.

@@ -5,7 +5,7 @@ use std::{
     process::{Command, Output},
 };
 
-use hodei_agent::data_dir::DataDir;
+use hodei_agent::store::data_dir::DataDir;
 use hodei_common::{
     role::Role,
     token::{Secret, Token},

@@ -13,12 +13,12 @@ use crate::{
     timing,
 };
 use hodei_agent::{
-    data_dir::DataDir,
-    trust::{
+    link::{
         identity::Identity,
         renewal::{IssueTime, Renewal},
         tls,
     },
+    store::data_dir::DataDir,
 };
 use hodei_common::request;
 use rcgen::KeyPair;

@@ -17,17 +17,22 @@ use crate::{
     timing,
 };
 use hodei_agent::{
-    clock::Boot,
-    data_dir::DataDir,
-    intent::{Intent, Terms},
-    key::AttemptKey,
+    host::clock::Boot,
     log::capture::WhenFull,
+    process::{
+        not_started::Obstacle,
+        spawn::{Image, c_string},
+    },
+    store::{
+        data_dir::DataDir,
+        intent::{Intent, Terms},
+        key::AttemptKey,
+    },
     watchdog::{
         handle::{Program, WatchdogHandle},
         launch::Launch,
-        process::{Image, c_string},
         reports::Reports,
-        wire::{Cause, Obstacle, Order, Report},
+        wire::{Cause, Order, Report},
     },
 };
 use hodei_proto::v1::{CancelAttempt, SecretValue, node_message::Kind};

@@ -13,7 +13,7 @@ use crate::{
     },
     timing,
 };
-use hodei_agent::cgroup::CgroupRoot;
+use hodei_agent::host::cgroup::CgroupRoot;
 use hodei_proto::v1::{CancelAttempt, KeepAlive, Release, SecretValue, node_message::Kind};
 use nix::sys::signal::Signal;
 

@@ -1,7 +1,7 @@
 //! Reads the output of a job into its spool.
 //!
 //! If a job has ended before anything was written, and has printed little, it gets no spool: making and syncing the file
-//! would cost more than the job. Its output goes into the [journal](crate::journal) with its result.
+//! would cost more than the job. Its output goes into the [journal](crate::store::journal) with its result.
 
 use std::{
     fs::{self, File},
@@ -26,7 +26,7 @@ use super::{
     spool::Writer,
     stream_buffer::StreamBuffer,
 };
-use crate::{blocking_queue::blocking, clock::wall_ms, reserve::Reserve};
+use crate::host::{blocking_queue::blocking, clock::wall_ms, reserve::Reserve};
 
 /// An unfinished line, such as a prompt, is sent after this.
 const PARTIAL_LINE_DELAY: Duration = Duration::from_millis(500);

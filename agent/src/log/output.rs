@@ -18,7 +18,7 @@ use super::{
     progress::Progress,
     stream_buffer,
 };
-use crate::{disk, seal};
+use crate::{host::disk, seal};
 
 /// How much output is still read after the process tree has ended. A process outside the tree may hold the pipe and
 /// write on.

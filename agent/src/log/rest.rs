@@ -13,7 +13,7 @@ use super::{
     split::Splitter,
     spool::{self, FramePosition, Index, Writer},
 };
-use crate::{clock::wall_ms, disk::damaged};
+use crate::host::{clock::wall_ms, disk::damaged};
 
 /// Completes a spool that goes as far as `from` with the rest of standard output and standard error. May be repeated.
 ///

@@ -24,7 +24,7 @@ use prost::Message as _;
 use rustix::fs::{Advice, fadvise};
 
 use super::{SPOOL_BOUND, last_of};
-use crate::disk;
+use crate::host::disk;
 
 const HEAD: usize = 8;
 /// A frame that claims to be larger than this is damaged.

@@ -20,7 +20,7 @@ use nix::{
 };
 use tokio::io::unix::AsyncFd;
 
-use crate::socket;
+use crate::host::socket;
 
 /// How many bytes are moved or read at a time.
 const CHUNK: usize = 256 << 10;

@@ -8,14 +8,13 @@ use tracing::Instrument as _;
 
 use super::Shared;
 use crate::{
-    attempt::{Phase, Stop},
-    capacity::Needs,
-    data_dir::discard,
-    decline::Decline,
-    executor::{secrets::Secrets, slots::SLOT_IDLE_TIMEOUT, spawn::Job},
-    files,
-    key::AttemptKey,
-    roster::{Admission, Heartbeat, UNSTARTED},
+    attempts::{
+        attempt::{Phase, Stop},
+        executor::{plan::Job, secrets::Secrets, slots::SLOT_IDLE_TIMEOUT},
+        files,
+        roster::{Admission, Decline, Heartbeat, UNSTARTED},
+    },
+    store::{data_dir::discard, intent::Needs, key::AttemptKey},
 };
 
 /// The `lost_after` of an attempt if `RunJob` does not name one.

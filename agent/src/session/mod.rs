@@ -7,11 +7,10 @@
 //! everything else that the node must know. [`inbound`] acts on the messages of the node. A node with too many
 //! workers asks some to go to another one (`moving`).
 
-mod abandoned;
 pub mod inbound;
-pub mod link;
 mod moving;
 pub mod outbound;
+mod terminal;
 
 use std::{
     future::pending,
@@ -32,26 +31,28 @@ use hodei_proto::v1::{
 use parking_lot::Mutex;
 use tokio::{
     sync::mpsc,
-    time::{Instant, MissedTickBehavior, interval, timeout, timeout_at},
+    time::{Instant, MissedTickBehavior, interval, sleep, timeout, timeout_at},
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::TaskTracker;
 use tonic::{Code, Status, Streaming, transport::Channel};
 use tracing::{Instrument as _, Span};
 
-use self::link::{Dial, Servers};
 use crate::{
-    clock::Jumps,
-    data_dir::{DataDir, KnownCluster, discard},
-    error::{Exit, NOT_ALLOWED},
-    executor::Executor,
-    lease_keeper::Leases,
-    lifetime::{self, Lifetime},
-    metrics::Metrics,
-    roster::Heartbeat,
-    roster::Roster,
-    terminal,
-    trust::renewal::IssueTime,
+    attempts::{
+        attempt::Phase,
+        executor::Executor,
+        lease_keeper::Leases,
+        roster::{Heartbeat, Roster},
+    },
+    host::{
+        clock::Jumps,
+        error::{Exit, NOT_ALLOWED},
+        lifetime::{self, Lifetime},
+        metrics::Metrics,
+    },
+    link::{Dial, renewal::IssueTime, servers::Servers},
+    store::data_dir::{DataDir, KnownCluster, discard},
 };
 
 /// The largest message that the agent takes from its node, in bytes. An answer about all attempts of a worker grows
@@ -178,7 +179,7 @@ impl<D: Dial> Session<D> {
             }
             let shortest = self.shared.leases.shortest();
             let pause = self.servers.lock().lost(shortest);
-            tokio::time::sleep(pause).await;
+            sleep(pause).await;
         }
     }
 
@@ -469,6 +470,37 @@ impl<D: Dial> Session<D> {
         let longest = Duration::from_secs(if servers.is_large() { 30 } else { 12 });
         let patience = (shortest / 2).clamp(Duration::from_secs(2), longest);
         servers.has_choice() && self.shared.answered.lock().elapsed() > patience
+    }
+
+    /// Waits until the agent has had neither a job nor a connection to a node for `patience`; `None`: for ever. A provider's
+    /// machine that has lost its cluster must not cost money for ever.
+    ///
+    /// A result that no node has acknowledged is of use until the leader gives up the attempt. The agent waits for
+    /// that, too.
+    pub async fn abandoned(&self, patience: Option<Duration>) -> Exit {
+        let Some(patience) = patience else { return pending().await };
+        let mut had_job = Instant::now();
+        loop {
+            sleep(STREAM_CHECK_INTERVAL).await;
+            if self.runs_jobs() {
+                had_job = Instant::now();
+            }
+            let without_node = self.without_node();
+            let alone = had_job.elapsed().min(without_node);
+            if alone >= patience && without_node >= self.shared.leases.longest().unwrap_or_default() {
+                let minutes = alone.as_secs() / 60;
+                return Exit::unreachable(format!("no job and no node for {minutes} minutes: the cluster is lost"));
+            }
+        }
+    }
+
+    fn runs_jobs(&self) -> bool {
+        self.shared.roster.all().iter().any(|attempt| attempt.phase() != Phase::Ended)
+    }
+
+    /// How long the agent has had no connection to any node.
+    fn without_node(&self) -> Duration {
+        if self.connected.lock().is_some() { Duration::ZERO } else { self.left.lock().elapsed() }
     }
 }
 

@@ -11,7 +11,8 @@ use tokio::{sync::mpsc, time::timeout};
 use tonic::{Streaming, transport::Channel};
 use tracing::Instrument as _;
 
-use super::{PATIENT_ATTACH_TIMEOUT, Session, link::Dial};
+use super::{PATIENT_ATTACH_TIMEOUT, Session};
+use crate::link::Dial;
 
 impl<D: Dial> Session<D> {
     /// Connects to the first of these nodes that answers, and makes it the current one. Never returns if the agent stays.

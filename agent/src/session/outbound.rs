@@ -11,12 +11,13 @@ use tokio::{
 };
 
 use super::Shared;
-use crate::{attempt::Attempt, capacity::MAX_WAITING, log::SpoolRange, roster::Outgoing};
+use crate::{
+    attempts::{attempt::Attempt, capacity::MAX_WAITING, roster::Outgoing},
+    log::SpoolRange,
+};
 
 /// The time between two heartbeats if nothing happens and no lease needs them more often.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
-/// See [`change_delay`].
-const CHANGE_DELAY_PER_ATTEMPT: Duration = Duration::from_millis(100);
 /// While attempts wait for free capacity, messages wait this long for others, so that many short jobs share few
 /// packets.
 const COALESCE_DELAY: Duration = Duration::from_millis(5);
@@ -28,13 +29,6 @@ const LONG_BATCH_BYTES: usize = 64 << 10;
 #[must_use]
 pub fn heartbeat_interval(shortest: Option<Duration>) -> Duration {
     shortest.map_or(HEARTBEAT_INTERVAL, |shortest| (shortest / 6).min(HEARTBEAT_INTERVAL))
-}
-
-/// How long after a change a heartbeat is due. With more attempts there are more changes, and each heartbeat costs more.
-/// No lease depends on it.
-#[must_use]
-pub fn change_delay(attempts: usize) -> Duration {
-    CHANGE_DELAY_PER_ATTEMPT.saturating_mul(u32::try_from(attempts).unwrap_or(u32::MAX).max(1))
 }
 
 /// Sends messages until the stream takes no more.

@@ -13,7 +13,7 @@ use super::{
     final_report::{AttemptOutcome, FinalReport, Note},
     job::Job,
 };
-use crate::{cgroup::Cgroup, clock::Boot, disk, reserve::Reserve};
+use crate::host::{cgroup::Cgroup, clock::Boot, disk, reserve::Reserve};
 
 /// How long an agent usually needs at most to confirm the end of a job. After this, the note is made durable.
 const NOTE_SYNC_DELAY: Duration = Duration::from_secs(1);

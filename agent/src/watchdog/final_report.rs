@@ -11,13 +11,14 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::wire::{End, NotStarted};
+use super::wire::End;
 use crate::{
-    disk,
+    host::disk,
     log::{
         output::{self, Output},
         progress::Progress,
     },
+    process::not_started::NotStarted,
     seal,
 };
 

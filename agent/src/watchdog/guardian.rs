@@ -53,8 +53,11 @@ use nix::{
     unistd::{ForkResult, Pid, fork, pipe2, setsid},
 };
 
-use super::{complain, process::take_stdin, recovery_timeout::RecoveryTimeout, run, tree::Descendants};
-use crate::{cgroup::Cgroup, disk};
+use super::{complain, recovery_timeout::RecoveryTimeout, run, tree::Descendants};
+use crate::{
+    host::{cgroup::Cgroup, disk},
+    process::spawn::take_stdin,
+};
 
 /// The name in process lists. It has the length of the watchdog's name, because it is written over that name.
 pub const NAME: &str = "hodei-guardian";

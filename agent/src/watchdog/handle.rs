@@ -26,9 +26,13 @@ use super::{
     launch::{self, Launch},
     recovery_timeout::RecoveryTimeout,
     reports::{ReportReader, Reports},
-    wire::{Addressed, NotStarted, Order, Report, parse_report, send_message},
+    wire::{Addressed, Order, Report, parse_report, send_message},
 };
-use crate::{clock::Boot, log::output::Output, socket::Socket};
+use crate::{
+    host::{clock::Boot, socket::Socket},
+    log::output::Output,
+    process::not_started::NotStarted,
+};
 
 /// How long a watchdog may take to get ready, and to start a process. Only a very busy machine needs so long.
 pub const WATCHDOG_START_TIMEOUT: Duration = Duration::from_secs(30);

@@ -7,19 +7,21 @@ use nix::poll::PollTimeout;
 use super::{
     complain,
     memory::OomKills,
-    process::{self, Image, SpawnOptions},
     tree::Tree,
-    wire::{Cause, End, NotStarted, Report},
+    wire::{Cause, End, Report},
 };
 use crate::{
-    cgroup::Cgroup,
-    clock::Boot,
-    executor::notes::Values,
+    host::{cgroup::Cgroup, clock::Boot},
     log::{
         mask::Mask,
         output::{Memory, Output},
     },
-    terminal::command,
+    process::{
+        not_started::NotStarted,
+        notes::Values,
+        spawn::{self, Image, SpawnOptions},
+        terminal::command,
+    },
 };
 
 /// After this time, the start of a job is reported if the job still runs. Most short jobs have only their end reported.
@@ -122,7 +124,7 @@ impl Job {
 
     #[must_use]
     pub fn has_output(&self) -> bool {
-        self.output.pipes.iter().any(|pipe| process::readable(pipe) > 0)
+        self.output.pipes.iter().any(|pipe| spawn::readable(pipe) > 0)
     }
 
     /// The memory for the output, if the next job can use it.

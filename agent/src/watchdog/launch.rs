@@ -7,8 +7,7 @@ use std::{
     ffi::{CStr, CString, OsString},
     fs::File,
     io::{self, Read as _, Seek as _, Write as _},
-    os::fd::OwnedFd,
-    os::unix::ffi::OsStringExt as _,
+    os::{fd::OwnedFd, unix::ffi::OsStringExt as _},
     path::PathBuf,
     time::Duration,
 };
@@ -16,8 +15,10 @@ use std::{
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
 
-use super::process::{Image, User, c_string};
-use crate::clock::Boot;
+use crate::{
+    host::{clock::Boot, job_dir::User},
+    process::spawn::{Image, c_string},
+};
 
 /// A process to start, and the limits under which it runs.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use super::{
     launch::{self, Launch},
     wire::Order,
 };
-use crate::cgroup::Cgroup;
+use crate::host::cgroup::Cgroup;
 
 /// A job that waits for its start.
 pub struct QueuedLaunch {

@@ -8,7 +8,7 @@
 use std::{process::ExitStatus, sync::OnceLock};
 
 use super::wire::was_killed;
-use crate::cgroup::{Cgroup, Mounts};
+use crate::host::cgroup::{Cgroup, Mounts};
 
 /// The counters that matter for one job, with their values before its start.
 #[derive(Debug)]

@@ -1,5 +1,5 @@
 //! The watchdog: the parent of a job's main process. It outlives the agent for as long as the job's lease lasts. It has
-//! one job after the other ([`crate::executor::slots`]), and never two at a time.
+//! one job after the other ([`crate::attempts::executor::slots`]), and never two at a time.
 //!
 //! The watchdog is the agent's binary under another name. It is small: one thread, no async runtime, no network. Its
 //! parent is its [`guardian`]: the agent starts one process, which forks and stays as the guardian, and the child goes
@@ -15,7 +15,7 @@
 //!    [`wire::Order::Launch`]. So every watchdog that starts a process can be found by the next agent process.
 //! 4. The watchdog starts one job after the other (`launch_queue`). So the next short job does not wait for the agent.
 //! 5. The watchdog tells the guardian which control group the job has. Then it starts the process inside that group
-//!    ([`process`]), in such a way that the kernel kills the process if the watchdog dies. It passes the output to the
+//!    ([`crate::process::spawn`]), in such a way that the kernel kills the process if the watchdog dies. It passes the output to the
 //!    agent ([`crate::log::output`]), unless the job ends at once and without output.
 //!
 //! **Deadline.** The watchdog has a timer on CLOCK_BOOTTIME ([`termination`]). At the deadline it kills the whole
@@ -24,7 +24,7 @@
 //! timeout and the time between SIGTERM and SIGKILL.
 //!
 //! **End.** If the job was stopped, all its processes have the grace period, even if the main process exits first
-//! ([`strays`]). If the main process ended by itself, the rest of the tree may continue only while it still writes output
+//! ([`crate::process::sessions`]). If the main process ended by itself, the rest of the tree may continue only while it still writes output
 //! (`silence`). Then the watchdog kills the tree until nothing is left. Only
 //! after that does it note the end on disk, report it ([`wire::Report::Ended`]), and start the next job. It keeps the
 //! end until the agent has the result on disk ([`wire::Order::Forget`]). Each order names its attempt, so a late order
@@ -40,14 +40,13 @@
 //! **If the watchdog dies**, the kernel kills the main process, and the guardian kills everything else, with or without
 //! an agent. The agent sees the connection close, waits for the guardian, and kills what is left in the control group.
 //! It reports the end only if the guardian or the agent has seen that nothing is left. A starting agent does the same
-//! for every attempt whose watchdog does not answer, and for all of them at the same time ([`crate::recover`],
+//! for every attempt whose watchdog does not answer, and for all of them at the same time ([`crate::attempts::recover`],
 //! [`recovery_timeout`]).
 //!
 //! **If the guardian dies**, the watchdog ends the job. If agent, watchdog and guardian are all killed at once,
 //! processes that have detached themselves from the main process run on until the next agent kills them.
 
 mod ends;
-mod failure;
 pub mod final_report;
 pub mod guardian;
 pub mod handle;
@@ -55,22 +54,18 @@ mod job;
 pub mod launch;
 mod launch_queue;
 mod memory;
-mod phase;
-pub mod process;
 pub mod recovery_timeout;
 pub mod reports;
 mod run;
 mod signals;
 mod silence;
-pub mod strays;
 pub mod termination;
 mod timer;
 pub mod tree;
 pub mod wire;
 
-use std::io::Write as _;
-
 pub use self::guardian::main;
+use std::io::Write as _;
 
 /// Writes a line to standard error, which is a file in the watchdog's directory. `eprintln!` would panic if the disk is
 /// full.

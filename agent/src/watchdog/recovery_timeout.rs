@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::clock::Boot;
+use crate::host::clock::Boot;
 
 /// The longest wait. A process that takes longer to answer is stopped or stuck.
 const MAX_TIMEOUT: Duration = Duration::from_secs(5);

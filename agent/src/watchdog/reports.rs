@@ -7,8 +7,11 @@ use parking_lot::Mutex;
 use tokio::{io::unix::AsyncFd, sync::mpsc, time::sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::wire::{NotStarted, Report, parse_report};
-use crate::socket::{self, Received, Socket};
+use super::wire::{Report, parse_report};
+use crate::{
+    host::socket::{self, Received, Socket},
+    process::not_started::NotStarted,
+};
 
 /// How many unread reports about one attempt are kept. A watchdog sends at most two.
 const UNREAD: usize = 4;

@@ -1,10 +1,9 @@
 //! The main loop of the watchdog. It waits for the agent, the watchdog's children and its timer, and works in a
 //! directory of its own.
 
-mod ending;
-
 use std::{
-    io,
+    fs::File,
+    io::{self, Write as _},
     os::fd::{AsFd as _, BorrowedFd, OwnedFd},
     path::Path,
     process::ExitCode,
@@ -26,20 +25,25 @@ use super::{
     job::Job,
     launch::Launch,
     launch_queue::{LaunchQueue, OrderEffect, QueuedLaunch},
-    phase::Phase,
-    process::SpawnOptions,
     signals::Signals,
-    strays::STRAY_POLL_INTERVAL,
-    termination::Termination,
+    silence::Silence,
+    termination::{DueSignal, MAX_GRACE_PERIOD, Termination},
     timer::Timer,
-    tree,
-    wire::{Addressed, Cause, NotStarted, Obstacle, Order, Report, send_message},
+    tree::{self, MAX_POLL_INTERVAL, MIN_POLL_INTERVAL},
+    wire::{Addressed, Cause, End, Order, Report, send_message},
 };
 use crate::{
-    cgroup::KnownGroups,
-    clock::Boot,
+    host::{
+        cgroup::{Cgroup, KnownGroups},
+        clock::Boot,
+        socket::{Received, Socket},
+    },
     log::output::Memory,
-    socket::{Received, Socket},
+    process::{
+        not_started::{NotStarted, Obstacle},
+        sessions::STRAY_POLL_INTERVAL,
+        spawn::SpawnOptions,
+    },
 };
 
 /// How long a new agent waits for the final reports of other jobs. If they take longer, it finds the notes.
@@ -58,6 +62,55 @@ pub fn main(inherited: Inherited) -> ExitCode {
         Err(error) => {
             complain(format_args!("the watchdog cannot continue: {error}"));
             ExitCode::FAILURE
+        }
+    }
+}
+
+/// What the watchdog does with its job, until no process of it is left.
+///
+/// ```text
+/// Running ─┬ the main process exits by itself ───── Lingering ─┬ SIGKILL ─ Ending ─ Idle
+///          └ it was stopped, or died of SIGTERM ─── Stopping ──┘
+/// ```
+enum Phase {
+    /// There is no job.
+    Idle,
+    Running(Box<Job>, Termination),
+    /// The main process has ended by itself, but other processes may still write its last output. The main process is
+    /// not reaped yet, so that no other process group gets its number.
+    Lingering(Box<Job>, Termination, Silence),
+    /// The main process of a stopped job has ended and is not reaped. The others have the rest of the grace period.
+    Stopping(Box<Job>, Termination),
+    /// The remaining processes were killed, and are not gone yet.
+    Ending {
+        job: Box<Job>,
+        end: End,
+        until: Boot,
+        look: Duration,
+        look_at: Boot,
+    },
+}
+
+impl Phase {
+    /// Obeys [`Order::Enter`]. `is_current` says whether it is about the present job.
+    fn enter(&self, mut along: Vec<OwnedFd>, is_current: bool) {
+        let Some(connection) = along.pop() else { return };
+        let refusal = match (self, connection.try_clone()) {
+            (Self::Running(job, _), Ok(stdin)) if is_current => job.enter(stdin).err().map(|why| why.message),
+            (_, Err(error)) => Some(error.to_string()),
+            _ => Some("the job has ended".to_owned()),
+        };
+        // The socket is empty, so this does not block.
+        let _ = File::from(connection).write_all(format!("{}\n", refusal.unwrap_or_default()).as_bytes());
+    }
+
+    /// When and why the job is ended, as long as its main process is not reaped.
+    fn termination(&mut self) -> Option<&mut Termination> {
+        match self {
+            Self::Running(_, termination) | Self::Stopping(_, termination) | Self::Lingering(_, termination, _) => {
+                Some(termination)
+            }
+            Self::Idle | Self::Ending { .. } => None,
         }
     }
 }
@@ -408,6 +461,106 @@ impl Watchdog {
 
     fn tell(&mut self, attempt: &str, report: &Report) {
         tell(&mut self.agent, attempt, report, &[]);
+    }
+
+    fn look_at_running(&mut self, mut job: Box<Job>, mut termination: Termination, now: Boot) {
+        let has_ended = job.tree.main_has_ended();
+        if has_ended {
+            self.signals.settle(now.until(job.started_at), termination.next());
+        }
+        if self.signals.has_sigterm {
+            termination.hand_back(MAX_GRACE_PERIOD, now);
+        }
+        if !has_ended {
+            match termination.due(now) {
+                Some(DueSignal::Terminate) => job.tree.terminate(),
+                Some(DueSignal::Kill) => job.tree.kill(),
+                None => {}
+            }
+            if job.report_at.is_some_and(|at| now >= at) {
+                self.report_start(&mut job);
+            }
+            self.phase = Phase::Running(job, termination);
+            return;
+        }
+        crate::failpoint!("watchdog::before-reap");
+        if *termination.cause() == Cause::Itself {
+            if job.tree.has_only_main() {
+                // No process is left that could create another one.
+                let end = job.reap(Cause::Itself);
+                return self.has_ended(job, end, termination.deadline());
+            }
+            if job.tree.main_ended_by_sigterm() {
+                job.signalled_at = Some(now);
+                termination.begin_grace(MAX_GRACE_PERIOD, now);
+                return self.look_at_stopping(job, termination, now);
+            }
+            self.report_start(&mut job);
+            let silence = Silence::new(&job.output, now);
+            return self.look_at_lingering(job, termination, silence, now);
+        }
+        self.look_at_stopping(job, termination, now);
+    }
+
+    /// When a job is stopped, SIGKILL comes at the end of the grace period or of the lease, not when the main process
+    /// exits: a shell dies of SIGTERM at once, while its child writes a checkpoint.
+    fn look_at_stopping(&mut self, mut job: Box<Job>, mut termination: Termination, now: Boot) {
+        let is_over = termination.has_killed() || job.tree.has_only_main();
+        if !is_over && termination.due(now) == Some(DueSignal::Terminate) {
+            job.tree.terminate();
+        }
+        if is_over || termination.has_killed() {
+            return self.end(job, termination.cause().clone(), termination.deadline(), now);
+        }
+        job.tree.terminate_strays();
+        self.report_start(&mut job);
+        self.phase = Phase::Stopping(job, termination);
+    }
+
+    /// The main process has ended by itself. Another process may be a filter that still has to write the last lines of
+    /// the output, which often contain the error message.
+    fn look_at_lingering(&mut self, job: Box<Job>, mut termination: Termination, mut silence: Silence, now: Boot) {
+        let ends = termination.due(now).is_some() || silence.is_long_enough(&job.output, now);
+        if ends || job.tree.has_only_main() {
+            return self.end(job, Cause::Itself, termination.deadline(), now);
+        }
+        self.phase = Phase::Lingering(job, termination, silence);
+    }
+
+    fn end(&mut self, mut job: Box<Job>, cause: Cause, until: Boot, now: Boot) {
+        job.tree.kill();
+        let end = job.reap(cause);
+        self.look_at_rest(job, end, until, (MIN_POLL_INTERVAL, now), now);
+    }
+
+    /// Kills the remaining processes until none is left.
+    fn look_at_rest(&mut self, job: Box<Job>, end: End, until: Boot, (look, at): (Duration, Boot), now: Boot) {
+        if !job.tree.is_empty() {
+            job.tree.kill();
+            let (look, look_at) =
+                if now >= at { ((look * 2).min(MAX_POLL_INTERVAL), now.plus(look)) } else { (look, at) };
+            self.phase = Phase::Ending { job, end, until, look, look_at };
+            return;
+        }
+        self.has_ended(job, end, until);
+    }
+
+    fn has_ended(&mut self, mut job: Box<Job>, mut end: End, until: Boot) {
+        end.usage = end.usage.plus(job.tree.orphans_used());
+        end.out_of_memory = job.oom_kills.concern(end.status());
+        end.group_killed = job.tree.cgroup().is_some_and(Cgroup::was_killed);
+        if job.has_output() {
+            self.report_start(&mut job);
+        }
+        let groups = job.groups();
+        let job = if job.is_unknown() {
+            self.memory = job.into_unused_memory();
+            None
+        } else {
+            Some(job)
+        };
+        let (attempt, outcome) = (self.attempt.clone(), AttemptOutcome::Ended(end));
+        self.told(EndedAttempt { attempt, outcome, job, groups, until });
     }
 }
 

@@ -14,7 +14,8 @@ use nix::{
     },
 };
 
-use crate::{clock::Boot, shutdown::SIGTERM_WINDOW};
+use super::termination::SIGTERM_WINDOW;
+use crate::host::clock::Boot;
 
 /// The longest time that the watchdog waits for SIGTERM after the end of a job, unless SIGCONT has announced it.
 const MAX_SIGTERM_DELAY: Duration = Duration::from_millis(20);

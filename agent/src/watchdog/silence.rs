@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use nix::fcntl::{FcntlArg, fcntl};
 
-use super::process;
-use crate::{clock::Boot, log::output::Output};
+use crate::{host::clock::Boot, log::output::Output, process::spawn};
 
 /// The pause between two looks at the output.
 const OUTPUT_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -65,7 +64,7 @@ impl Silence {
 fn written(output: &Output) -> Option<u64> {
     let mut written = 0;
     for (pipe, store) in output.pipes.iter().zip(&output.buffers) {
-        let waiting = process::readable(pipe);
+        let waiting = spawn::readable(pipe);
         let room = fcntl(pipe, FcntlArg::F_GETPIPE_SZ).map_or(u64::MAX, |size| u64::try_from(size).unwrap_or(0));
         if waiting + PIPE_BUF > room {
             return None;

@@ -3,8 +3,12 @@
 use std::time::Duration;
 
 use super::wire::Cause;
-use crate::clock::Boot;
+use crate::host::clock::Boot;
 
+/// The longest grace period of jobs that are handed back. Whoever stops the agent has to wait for it.
+pub const MAX_GRACE_PERIOD: Duration = Duration::from_secs(30);
+/// How far apart the signals to the agent and to its jobs may be when every process of the machine gets SIGTERM.
+pub const SIGTERM_WINDOW: Duration = Duration::from_secs(2);
 /// The pause before a process tree that still exists is killed again.
 const KILL_RETRY_DELAY: Duration = Duration::from_secs(1);
 

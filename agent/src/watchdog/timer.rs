@@ -8,7 +8,7 @@ use std::{
 
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
 
-use crate::clock::Boot;
+use crate::host::clock::Boot;
 
 /// A timer that can be polled. It may fire too early, but never too late. Setting it costs more than an unnecessary
 /// check, so it is set only if it would fire after the requested moment.

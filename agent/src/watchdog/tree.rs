@@ -6,7 +6,7 @@
 //! if there is no child left and the control group is empty, nothing is left. If control groups are not permitted, the
 //! absence of children is enough.
 
-use std::{cell::Cell, fs, thread, time::Duration};
+use std::{cell::Cell, thread, time::Duration};
 
 use nix::{
     errno::Errno,
@@ -17,12 +17,16 @@ use nix::{
     unistd::{Pid, getpid},
 };
 
-use super::{
-    process,
-    strays::{Strays, terminate_session},
-    wire::Usage,
+use crate::{
+    host::{
+        cgroup::Cgroup,
+        procfs::{KernelFile, children_of},
+    },
+    process::{
+        exit::{self, Usage},
+        sessions::{Strays, terminate_session},
+    },
 };
-use crate::{cgroup::Cgroup, kernel_file::KernelFile};
 
 /// The first pause before the rest of a tree is checked again. Each further pause is twice as long …
 pub const MIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -117,7 +121,7 @@ impl Tree {
         }
     }
 
-    /// Asks new [strays](super::strays) to end.
+    /// Asks new [strays](crate::process::sessions) to end.
     pub fn terminate_strays(&mut self) {
         self.strays.terminate(&children());
     }
@@ -156,7 +160,7 @@ impl Tree {
     /// Reaps the main process, which has ended. Signals to its group must be sent before this.
     pub fn reap_main(&mut self) -> std::io::Result<()> {
         if self.ended.is_none() {
-            self.ended = Some(process::reap(self.main)?);
+            self.ended = Some(exit::reap(self.main)?);
         }
         Ok(())
     }
@@ -198,7 +202,7 @@ impl Tree {
     /// Reaps all children that have ended, except the main process.
     fn reap_others(&self) {
         for child in children().into_iter().filter(|child| *child != self.main) {
-            if let Ok(Some(usage)) = process::reap_ended(Some(child)) {
+            if let Ok(Some(usage)) = exit::reap_ended(Some(child)) {
                 self.descendants.count(usage);
             }
         }
@@ -213,7 +217,7 @@ pub fn no_child_is_left() -> bool {
 
 fn reap_all(mut count: impl FnMut(Usage)) -> bool {
     loop {
-        match process::reap_ended(None) {
+        match exit::reap_ended(None) {
             Ok(Some(usage)) => count(usage),
             Ok(None) => return false,
             Err(error) => return error.raw_os_error() == Some(Errno::ECHILD as i32),
@@ -231,20 +235,4 @@ fn children() -> Vec<Pid> {
         // This kernel has no such list.
         None => children_of(own),
     }
-}
-
-/// The children of any process. Reads all of `/proc`.
-#[must_use]
-pub fn children_of(process: Pid) -> Vec<Pid> {
-    let parent = |pid: &Pid| {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse::<i32>().ok()
-    };
-    processes().filter(|pid| parent(pid) == Some(process.as_raw())).collect()
-}
-
-/// All processes of the machine.
-pub fn processes() -> impl Iterator<Item = Pid> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).map(Pid::from_raw)
 }

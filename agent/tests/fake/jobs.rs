@@ -2,7 +2,7 @@
 
 use std::{path::Path, time::Duration};
 
-use hodei_agent::key::AttemptKey;
+use hodei_agent::store::key::AttemptKey;
 use hodei_proto::v1::{Command, JobSpec, Script, Shell, command};
 use tokio::time::timeout;
 

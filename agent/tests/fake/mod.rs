@@ -20,18 +20,13 @@ use std::{
 
 use futures::Stream;
 use hodei_agent::{
-    Options,
-    container::Container,
-    data_dir::DataDir,
-    error::Exit,
-    executor::account::Accounts,
-    key::AttemptKey,
-    lifetime::Lifetime,
+    attempts::shutdown::Shutdown,
+    host::{container::Container, error::Exit, lifetime::Lifetime},
+    link::{Dial, renewal::IssueTime, tls},
     log::{Figures, entries},
-    session::link::Dial,
-    shutdown::Shutdown,
-    trust::renewal::IssueTime,
-    trust::tls,
+    process::account::Accounts,
+    startup::serve::Options,
+    store::{data_dir::DataDir, key::AttemptKey},
     watchdog::handle::Program,
 };
 use hodei_proto::v1::{
@@ -478,7 +473,7 @@ impl Agent {
                     Err(_) => tokio::task::yield_now().await,
                 }
             };
-            let _ = tell.send(hodei_agent::serve(dir, WithoutTls, options, shutdown).await);
+            let _ = tell.send(hodei_agent::startup::serve::serve(dir, WithoutTls, options, shutdown).await);
         });
         Self { runtime: Some(runtime), shutdown: requests, ended: Some(ended) }
     }

@@ -15,22 +15,25 @@ use std::{
 };
 
 use hodei_agent::{
-    data_dir::{DataDir, KnownCluster},
-    disk,
-    executor::outcome,
-    intent::{INTENT, Intent, Terms},
-    journal::Journal,
-    key::AttemptKey,
+    attempts::executor::outcome,
+    host::disk,
+    link::identity::Identity,
     log::{
         batch::{Batcher, STDERR, STDOUT},
         capture::WhenFull,
         output::Memory,
         spool::Writer,
     },
-    trust::identity::Identity,
+    process::exit::Usage,
+    store::{
+        data_dir::{DataDir, KnownCluster},
+        intent::{INTENT, Intent, Terms},
+        journal::Journal,
+        key::AttemptKey,
+    },
     watchdog::{
         final_report::{AttemptOutcome, FinalReport, Note},
-        wire::{Cause, End, Usage},
+        wire::{Cause, End},
     },
 };
 use hodei_proto::v1::{JobResult, LogEnd};

@@ -8,11 +8,10 @@ use std::{
 };
 
 use hodei_agent::{
-    capacity::MAX_WAITING,
-    clock::{Boot, wall_ms},
-    key::AttemptKey,
-    lease::LeaseTable,
-    session::outbound::{change_delay, heartbeat_interval},
+    attempts::{capacity::MAX_WAITING, lease::LeaseTable, roster::change_delay},
+    host::clock::{Boot, wall_ms},
+    session::outbound::heartbeat_interval,
+    store::key::AttemptKey,
 };
 use hodei_proto::v1::{
     Ack, AttemptStatus, JobDeclined, JobResult, JobSpec, JobStarted, LogEnd, Reason, RunJob, WorkerHeartbeat,

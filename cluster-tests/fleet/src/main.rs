@@ -21,8 +21,8 @@ use std::{
 use clap::Parser;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use hodei_agent::{
-    error::Exit,
-    trust::{enrol::enrol, identity::Identity},
+    host::error::Exit,
+    link::{enrol::enrol, identity::Identity},
 };
 use tokio::{
     sync::Semaphore,

@@ -2,7 +2,7 @@
 
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
 
-use hodei_agent::clock::Boot;
+use hodei_agent::host::clock::Boot;
 use serde::Serialize;
 
 pub type SharedTally = Rc<RefCell<Tally>>;

@@ -5,17 +5,15 @@ use std::{error::Error, future::pending, rc::Rc, time::Duration};
 
 use futures::future::LocalBoxFuture;
 use hodei_agent::{
-    ISOLATION, KIND, LIMITS,
-    clock::Boot,
-    error::Exit,
-    session::{
-        PATIENT_ATTACH_TIMEOUT,
-        link::{Dial as _, Servers, VERSION},
-    },
-    trust::{
+    host::{clock::Boot, error::Exit},
+    link::{
+        Dial as _, VERSION,
         identity::Identity,
+        servers::Servers,
         tls::{TlsDialer, client_config},
     },
+    session::PATIENT_ATTACH_TIMEOUT,
+    startup::serve::{ISOLATION, KIND, LIMITS},
 };
 use hodei_proto::v1::{
     Attach, Capacity, NodeMessage, RegisterRequest, WorkerMessage, node_message,

@@ -1,0 +1,458 @@
+//! One attempt in this process: its state, and what the node still has to be told about it.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::{Arc, OnceLock},
+    time::{Duration, Instant},
+};
+
+use hodei_proto::v1::{
+    AttemptRef, AttemptStatus, JobResult, JobStarted, LogResume, ProcessEnded, Progress, WorkerMessage,
+    attempt_status::Phase as WirePhase, worker_message::Kind,
+};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+
+use crate::{
+    log::{Log, NextOutput, SpoolRange, addressed, mask::Mask},
+    process::notes,
+    store::{intent::Needs, key::AttemptKey},
+    watchdog::handle::OrderSender,
+};
+
+/// How long a released attempt is kept if no node takes its remaining log lines.
+const RELEASED_RETENTION_PERIOD: Duration = Duration::from_secs(600);
+
+/// How far an attempt has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    /// There is no free capacity for the attempt yet.
+    Waiting,
+    /// The attempt is queued at a place. The watchdog there starts it when the jobs before it have ended.
+    Queued,
+    /// The attempt has a place. The agent writes the intent and fetches the inputs, and the watchdog starts the process.
+    Starting,
+    Running,
+    /// No process is left. The outputs are being uploaded, or the result is being written. Another attempt may already use
+    /// the place.
+    Ending,
+    /// There is no process any more, or there never was one.
+    Ended,
+}
+
+/// What the executor is asked to do with a running attempt.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Stop {
+    /// Let it run.
+    No,
+    /// SIGTERM, then SIGKILL after the grace period.
+    Cancel {
+        /// The reason, from whoever cancelled the job.
+        reason: String,
+        /// The time between the two signals.
+        grace: Duration,
+    },
+    /// The agent stops: the attempt gets SIGTERM, its grace period and SIGKILL, and the cluster gets the job back.
+    HandBack {
+        /// The longest grace period.
+        within: Duration,
+    },
+}
+
+struct State {
+    phase: Phase,
+    /// The number of the attempt's place. It is set as soon as the attempt is queued there.
+    place: Option<usize>,
+    /// Whether the attempt needs a place of its own, so that it must not be queued.
+    needs_own_place: bool,
+    /// Whether the watchdog has been ordered to start the attempt.
+    is_ordered: bool,
+    pid: u32,
+    /// The way to its watchdog, while that has the job.
+    orders: Option<OrderSender>,
+    /// Whether the attempt may have more files on disk than its records in the journal.
+    has_record: bool,
+    tell_started: bool,
+    /// What is happening to the job's files, for people.
+    transfer: Option<String>,
+    /// Whether the upload of the outputs lasts, so that the cluster has to know that the process has ended.
+    upload_lasts: bool,
+    tell_process_ended: bool,
+    result: Option<JobResult>,
+    tell_result: bool,
+    released: Option<Instant>,
+}
+
+/// One attempt, as this process knows it.
+pub struct Attempt {
+    pub key: AttemptKey,
+    /// The same key, as it is sent to nodes.
+    pub wire: AttemptRef,
+    pub log: Arc<Log>,
+    pub needs: Needs,
+    gpus: OnceLock<Vec<String>>,
+    private: OnceLock<PathBuf>,
+    /// The secrets of the job, once its output is read.
+    mask: OnceLock<Mask>,
+    state: Mutex<State>,
+    stop: watch::Sender<Stop>,
+    /// Signalled when the attempt no longer waits.
+    turn: Notify,
+}
+
+/// What to do next for an attempt when the stream has room.
+#[allow(clippy::large_enum_variant, reason = "it is returned and used at once")]
+pub enum Next {
+    /// Send this message. There may be more.
+    Message(WorkerMessage),
+    /// Read a part of the log from disk first.
+    Read(SpoolRange),
+    Nothing,
+}
+
+impl Attempt {
+    /// An attempt that waits until it is given a place.
+    #[must_use]
+    pub fn waiting(key: AttemptKey, needs: Needs) -> Self {
+        Self { needs, ..Self::new(key, Log::new(), Phase::Waiting, None) }
+    }
+
+    /// An attempt that an earlier process has started and that continues in this one.
+    #[must_use]
+    pub fn adopted(key: AttemptKey, log: Log, pid: u32, needs: Needs, gpus: Vec<String>) -> Self {
+        let this = Self { needs, gpus: gpus.into(), ..Self::new(key, log, Phase::Running, None) };
+        this.state.lock().pid = pid;
+        this
+    }
+
+    /// An attempt found on disk that has ended, with its result if there is one.
+    #[must_use]
+    pub fn recovered(key: AttemptKey, log: Log, result: Option<JobResult>) -> Self {
+        Self::new(key, log, Phase::Ended, result)
+    }
+
+    /// An attempt found on disk whose outputs are still to be uploaded.
+    #[must_use]
+    pub fn exited(key: AttemptKey, log: Log) -> Self {
+        Self::new(key, log, Phase::Ending, None)
+    }
+
+    fn new(key: AttemptKey, log: Log, phase: Phase, result: Option<JobResult>) -> Self {
+        let tell_result = result.is_some();
+        let state = State {
+            phase,
+            place: None,
+            needs_own_place: false,
+            is_ordered: false,
+            pid: 0,
+            orders: None,
+            has_record: phase != Phase::Waiting,
+            tell_started: false,
+            transfer: None,
+            upload_lasts: false,
+            tell_process_ended: false,
+            result,
+            tell_result,
+            released: None,
+        };
+        Self {
+            key,
+            wire: key.to_wire(),
+            log: Arc::new(log),
+            needs: Needs::default(),
+            gpus: OnceLock::new(),
+            private: OnceLock::new(),
+            mask: OnceLock::new(),
+            state: Mutex::new(state),
+            stop: watch::Sender::new(Stop::No),
+            turn: Notify::new(),
+        }
+    }
+
+    pub fn works_in(&self, private: &Path) {
+        self.private.get_or_init(|| private.to_owned());
+    }
+
+    /// The private directory of the job, once it has one.
+    #[must_use]
+    pub fn private(&self) -> Option<&Path> {
+        self.private.get().map(PathBuf::as_path)
+    }
+
+    /// Notes the way to the watchdog that has the job, or that none has it any more.
+    pub fn set_orders(&self, orders: Option<OrderSender>) {
+        self.state.lock().orders = orders;
+    }
+
+    #[must_use]
+    pub fn orders(&self) -> Option<OrderSender> {
+        self.state.lock().orders.clone()
+    }
+
+    pub fn set_mask(&self, mask: Mask) {
+        self.mask.get_or_init(|| mask);
+    }
+
+    /// The secrets of the job, if they are known.
+    #[must_use]
+    pub fn mask(&self) -> Option<&Mask> {
+        self.mask.get()
+    }
+
+    pub fn set_transfer(&self, text: Option<String>) {
+        self.state.lock().transfer = text;
+    }
+
+    /// What is happening to the job's files, or else what the job last said of its progress. Reads a small file.
+    #[must_use]
+    pub fn progress(&self) -> Option<Progress> {
+        let said = || notes::progress(self.private.get().filter(|_| self.phase() == Phase::Running)?, self.mask()?);
+        let transfer = self.state.lock().transfer.clone();
+        let text = transfer.or_else(said)?;
+        Some(Progress { attempt: Some(self.wire.clone()), text })
+    }
+
+    /// The GPUs of the attempt. No other attempt gets them while this one lives.
+    #[must_use]
+    pub fn gpus(&self) -> &[String] {
+        self.gpus.get().map_or(&[], Vec::as_slice)
+    }
+
+    /// Gives the attempt a place and GPUs.
+    pub fn start_at(&self, place: usize, gpus: Vec<String>) {
+        self.gpus.get_or_init(|| gpus);
+        self.go(Phase::Starting, place);
+    }
+
+    pub fn queue_at(&self, place: usize) {
+        self.go(Phase::Queued, place);
+    }
+
+    fn go(&self, phase: Phase, place: usize) {
+        let mut state = self.state.lock();
+        (state.phase, state.place) = (phase, Some(place));
+        drop(state);
+        self.turn.notify_one();
+    }
+
+    /// The watchdog has not started the attempt. It waits again, now for a place of its own.
+    pub fn step_back(&self) {
+        let mut state = self.state.lock();
+        (state.phase, state.place, state.needs_own_place, state.is_ordered) = (Phase::Waiting, None, true, false);
+    }
+
+    /// Notes that the watchdog has been ordered to start the attempt. Returns whether the attempt already has its
+    /// place.
+    pub fn ordered(&self) -> bool {
+        let mut state = self.state.lock();
+        state.is_ordered = true;
+        state.phase == Phase::Starting
+    }
+
+    /// Whether the watchdog has been ordered to start the attempt and has not reported the start.
+    #[must_use]
+    pub fn is_about_to_start(&self) -> bool {
+        let state = self.state.lock();
+        state.is_ordered && state.phase == Phase::Starting
+    }
+
+    /// Whether the attempt must not be queued.
+    #[must_use]
+    pub fn needs_own_place(&self) -> bool {
+        self.state.lock().needs_own_place
+    }
+
+    /// The phase, and the number of the place.
+    #[must_use]
+    pub fn place(&self) -> (Phase, Option<usize>) {
+        let state = self.state.lock();
+        (state.phase, state.place)
+    }
+
+    /// Waits until the attempt has a place or is queued. Returns the number of the place; `None` if the attempt was
+    /// declined. Only one task may wait.
+    pub async fn turn(&self) -> Option<usize> {
+        loop {
+            match self.place() {
+                (Phase::Waiting, _) => self.turn.notified().await,
+                (Phase::Queued | Phase::Starting, place) => return place,
+                (Phase::Running | Phase::Ending | Phase::Ended, _) => return None,
+            }
+        }
+    }
+
+    #[must_use]
+    pub fn phase(&self) -> Phase {
+        self.state.lock().phase
+    }
+
+    #[must_use]
+    pub fn has_result(&self) -> bool {
+        self.state.lock().result.is_some()
+    }
+
+    /// Notes that the attempt has a process now.
+    pub fn started(&self, pid: u32) {
+        let mut state = self.state.lock();
+        state.phase = Phase::Running;
+        state.pid = pid;
+        state.has_record = true;
+        state.tell_started = true;
+    }
+
+    /// The main process of the job, if there is one.
+    #[must_use]
+    pub fn pid(&self) -> Option<u32> {
+        Some(self.state.lock().pid).filter(|pid| *pid > 0)
+    }
+
+    /// Whether the attempt may have more files on disk than its records in the journal.
+    #[must_use]
+    pub fn has_record(&self) -> bool {
+        self.state.lock().has_record
+    }
+
+    pub fn gets_record(&self) {
+        self.state.lock().has_record = true;
+    }
+
+    pub fn upload_lasts(&self) {
+        let mut state = self.state.lock();
+        (state.upload_lasts, state.tell_process_ended) = (true, true);
+    }
+
+    pub fn processes_gone(&self) {
+        self.state.lock().phase = Phase::Ending;
+    }
+
+    /// Notes that the attempt has ended with this result. Returns whether the attempt still had its place.
+    pub fn ended(&self, result: JobResult) -> bool {
+        let mut state = self.state.lock();
+        let had_place = state.phase != Phase::Ending;
+        state.phase = Phase::Ended;
+        state.tell_started = false;
+        state.tell_result = state.released.is_none();
+        state.result = Some(result);
+        had_place
+    }
+
+    /// Notes that the attempt is over without a known result. Some of its processes may be left, so its lease must
+    /// expire.
+    pub fn given_up(&self) {
+        let mut state = self.state.lock();
+        state.phase = Phase::Ended;
+        state.tell_started = false;
+        drop(state);
+        self.turn.notify_one();
+    }
+
+    /// Whether the agent asks the leader to extend the lease of this attempt.
+    #[must_use]
+    pub fn needs_lease(&self) -> bool {
+        let state = self.state.lock();
+        state.phase != Phase::Ended || state.result.is_some()
+    }
+
+    /// The node has asked about the attempt again: its start or its result is sent once more.
+    pub fn asked_again(&self) {
+        let mut state = self.state.lock();
+        state.tell_started = state.phase == Phase::Running;
+        state.tell_process_ended = state.upload_lasts;
+        state.tell_result = state.result.is_some() && state.released.is_none();
+    }
+
+    /// A new stream has opened: everything that was not acknowledged is sent again.
+    pub fn attached(&self) {
+        self.log.detach();
+        self.asked_again();
+    }
+
+    /// The cluster has committed the start: it need not be sent again.
+    pub fn start_known(&self) {
+        self.state.lock().tell_started = false;
+    }
+
+    /// The cluster does not need this attempt any more. Only its remaining log lines are still of use.
+    pub fn release(&self) {
+        let mut state = self.state.lock();
+        state.released.get_or_insert_with(Instant::now);
+        state.tell_started = false;
+        state.tell_result = false;
+    }
+
+    #[must_use]
+    pub fn is_released(&self) -> bool {
+        self.state.lock().released.is_some()
+    }
+
+    /// Whether the attempt can be forgotten: it was released and has ended, and its log is durable on the nodes or has
+    /// been kept for long enough.
+    #[must_use]
+    pub fn is_done_for(&self) -> bool {
+        let state = self.state.lock();
+        let Some(released) = state.released else { return false };
+        state.phase == Phase::Ended && (self.log.all_durable() || released.elapsed() > RELEASED_RETENTION_PERIOD)
+    }
+
+    /// Asks the executor to stop the attempt. The first request counts, except that `HandBack` replaces a `Cancel`.
+    pub fn stop(&self, stop: Stop) {
+        self.stop.send_if_modified(|current| {
+            let hands_back = |stop: &Stop| matches!(stop, Stop::HandBack { .. });
+            let newer = *current == Stop::No || (hands_back(&stop) && !hands_back(current));
+            if newer {
+                *current = stop;
+            }
+            newer
+        });
+    }
+
+    /// The requests to stop, for the executor.
+    #[must_use]
+    pub fn stops(&self) -> watch::Receiver<Stop> {
+        let mut stops = self.stop.subscribe();
+        // A request from before the process was started counts too.
+        stops.mark_changed();
+        stops
+    }
+
+    /// The status of the attempt, for `Attach`.
+    #[must_use]
+    pub fn status(&self) -> AttemptStatus {
+        let phase = match self.phase() {
+            Phase::Waiting | Phase::Queued | Phase::Starting => WirePhase::Starting,
+            Phase::Running | Phase::Ending => WirePhase::Running,
+            Phase::Ended => WirePhase::Ended,
+        };
+        AttemptStatus { attempt: Some(self.wire.clone()), phase: phase.into(), last_sequence: self.log.last_sequence() }
+    }
+
+    /// The next message about the attempt: its start, then its end, then its output.
+    #[must_use]
+    pub fn next(&self) -> Next {
+        if let Some(kind) = self.next_event() {
+            return Next::Message(WorkerMessage { kind: Some(kind) });
+        }
+        let attempt = Some(self.wire.clone());
+        let kind = match self.log.take() {
+            NextOutput::Batch(batch) => Kind::LogBatch(addressed(batch, &self.wire)),
+            NextOutput::Resume(first_available) => Kind::LogResume(LogResume { attempt, first_available }),
+            NextOutput::Read(wanted) => return Next::Read(wanted),
+            NextOutput::Nothing => return Next::Nothing,
+        };
+        Next::Message(WorkerMessage { kind: Some(kind) })
+    }
+
+    fn next_event(&self) -> Option<Kind> {
+        let mut state = self.state.lock();
+        if std::mem::take(&mut state.tell_started) {
+            return Some(Kind::JobStarted(JobStarted { attempt: Some(self.wire.clone()), pid: state.pid }));
+        }
+        if std::mem::take(&mut state.tell_process_ended) && state.phase == Phase::Ending {
+            return Some(Kind::ProcessEnded(ProcessEnded { attempt: Some(self.wire.clone()) }));
+        }
+        if std::mem::take(&mut state.tell_result) {
+            return state.result.clone().map(Kind::JobResult);
+        }
+        None
+    }
+}

@@ -1,0 +1,239 @@
+//! Limits the memory and the CPU time of jobs, if the kernel permits it.
+//!
+//! With cgroup v2, the limits are set on the job's own group. The group above must hand the controllers down first. The
+//! kernel refuses this as long as that group has processes in it, so the agent moves into a group of its own, unless
+//! other processes are in the way. With v1, and on machines that have both versions, each controller has its own
+//! hierarchy. A job that asks for resources then gets a further group there.
+
+use std::{
+    fs,
+    io::{self, ErrorKind},
+    path::{Path, PathBuf},
+};
+
+use hodei_proto::v1::Resources;
+
+use crate::{
+    host::cgroup::{Cgroup, CgroupRoot, LEAF, Mounts},
+    watchdog::{self, guardian},
+};
+
+/// The usual and the longest period over which CPU time is counted, in microseconds.
+const CPU_PERIOD_US: u64 = 100_000;
+const MAX_CPU_PERIOD_US: u64 = 1_000_000;
+/// The least CPU time per period that the kernel accepts, in microseconds.
+const MIN_CPU_QUOTA_US: u64 = 1_000;
+
+/// The groups in which the limits of a resource are set.
+#[derive(Clone, Debug, Default)]
+pub struct Limiter {
+    memory: Option<LimitGroup>,
+    cpu: Option<LimitGroup>,
+}
+
+#[derive(Clone, Debug)]
+enum LimitGroup {
+    /// The job's own group.
+    Own,
+    /// A further group below this one.
+    Below(CgroupRoot),
+}
+
+impl Limiter {
+    /// Finds out where limits can be set. Moves this process to another group if that is necessary and does no harm.
+    /// Blocking.
+    #[must_use]
+    pub fn detect(mounts: &Mounts, root: Option<&CgroupRoot>) -> Self {
+        let unified = root.filter(|root| root.kind() == "cgroup2");
+        let limit_group = |controller: &str| {
+            if unified.is_some_and(|root| hand_down(root.dir(), controller, mounts.is_given(root.dir()))) {
+                return Some(LimitGroup::Own);
+            }
+            let apart = mounts.group(controller).map(CgroupRoot::at).filter(CgroupRoot::usable)?;
+            Some(LimitGroup::Below(apart))
+        };
+        Self { memory: limit_group("memory"), cpu: limit_group("cpu") }
+    }
+
+    /// The resources that can be limited, for people and for constraints.
+    #[must_use]
+    pub fn kinds(&self) -> &'static str {
+        match (&self.memory, &self.cpu) {
+            (Some(_), Some(_)) => "memory,cpu",
+            (Some(_), None) => "memory",
+            (None, Some(_)) => "cpu",
+            (None, None) => "none",
+        }
+    }
+
+    /// Limits the resources of a job. `group` is the job's own group. Returns the further groups that the job has to
+    /// join.
+    pub fn apply(&self, name: &str, group: Option<&Cgroup>, wanted: &Resources) -> io::Result<Vec<Cgroup>> {
+        let mut further = Vec::new();
+        let mut bound = |at: Option<&LimitGroup>, set: &dyn Fn(&Path, bool) -> io::Result<()>| match (at, group) {
+            (Some(LimitGroup::Own), Some(group)) => set(group.dir(), true),
+            (Some(LimitGroup::Below(root)), _) => {
+                let apart = root.create(name)?;
+                let done = set(apart.dir(), false);
+                further.push(apart);
+                done
+            }
+            _ => Ok(()),
+        };
+        let mut result = Ok(());
+        if wanted.memory_mb > 0 {
+            result = bound(self.memory.as_ref(), &|dir, unified| bound_memory(dir, unified, wanted.memory_mb));
+        }
+        if wanted.cpu_millis > 0 && result.is_ok() {
+            result = bound(self.cpu.as_ref(), &|dir, unified| bound_cpu(dir, unified, wanted.cpu_millis));
+        }
+        match result {
+            Ok(()) => Ok(further),
+            Err(error) => {
+                further.iter().for_each(Cgroup::remove);
+                Err(error)
+            }
+        }
+    }
+
+    /// The groups below which jobs get further groups for their limits.
+    pub fn roots(&self) -> impl Iterator<Item = &CgroupRoot> {
+        [&self.memory, &self.cpu].into_iter().filter_map(|at| match at {
+            Some(LimitGroup::Below(root)) => Some(root),
+            _ => None,
+        })
+    }
+}
+
+fn bound_memory(dir: &Path, unified: bool, mb: u64) -> io::Result<()> {
+    let bytes = mb.saturating_mul(1 << 20).to_string();
+    if unified {
+        fs::write(dir.join("memory.max"), &bytes)?;
+        // Not every kernel has these files. They keep the job from using swap instead, and kill it as a whole.
+        let _ = fs::write(dir.join("memory.swap.max"), "0");
+        let _ = fs::write(dir.join("memory.oom.group"), "1");
+        return Ok(());
+    }
+    fs::write(dir.join("memory.limit_in_bytes"), &bytes)?;
+    let _ = fs::write(dir.join("memory.memsw.limit_in_bytes"), &bytes);
+    Ok(())
+}
+
+fn bound_cpu(dir: &Path, unified: bool, millis: u64) -> io::Result<()> {
+    let (quota, period) = share(millis);
+    if unified {
+        return fs::write(dir.join("cpu.max"), format!("{quota} {period}"));
+    }
+    fs::write(dir.join("cpu.cfs_period_us"), period.to_string())?;
+    fs::write(dir.join("cpu.cfs_quota_us"), quota.to_string())
+}
+
+/// Converts thousandths of a core to CPU time per period. Both results are in microseconds.
+fn share(millis: u64) -> (u64, u64) {
+    let of = |period: u64| millis.saturating_mul(period) / 1_000;
+    if of(CPU_PERIOD_US) >= MIN_CPU_QUOTA_US {
+        (of(CPU_PERIOD_US), CPU_PERIOD_US)
+    } else {
+        (of(MAX_CPU_PERIOD_US).max(MIN_CPU_QUOTA_US), MAX_CPU_PERIOD_US)
+    }
+}
+
+/// Whether the groups below `root` have the controller. Enables the controller for them if necessary. `given` says that
+/// the group was made for jobs.
+fn hand_down(root: &Path, controller: &str, given: bool) -> bool {
+    let has = |file: &str| {
+        let list = fs::read_to_string(root.join(file)).unwrap_or_default();
+        list.split_whitespace().any(|name| name == controller)
+    };
+    if has("cgroup.subtree_control") {
+        return true;
+    }
+    if !has("cgroup.controllers") {
+        return false;
+    }
+    let ask = || fs::write(root.join("cgroup.subtree_control"), format!("+{controller}"));
+    match ask() {
+        Ok(()) => true,
+        Err(error) if error.kind() == ErrorKind::ResourceBusy => make_room(root, given).and_then(|()| ask()).is_ok(),
+        Err(_) => false,
+    }
+}
+
+/// Moves this process, its watchdogs and their guardians into a group below their own, if no other process is in the
+/// way. A `given` group has only processes that keep it in existence, and all of them are moved.
+fn make_room(root: &Path, given: bool) -> io::Result<()> {
+    let members = fs::read_to_string(root.join("cgroup.procs"))?;
+    let own = std::process::id().to_string();
+    let name = |pid: &str| fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+    let ours = |pid: &str| given || pid == own || [watchdog::NAME, guardian::NAME].contains(&name(pid).trim_end());
+    if !members.lines().all(ours) {
+        return Err(ErrorKind::ResourceBusy.into());
+    }
+    let leaf: PathBuf = root.join(LEAF);
+    match fs::create_dir(&leaf) {
+        Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
+        _ => {}
+    }
+    members.lines().try_for_each(|pid| fs::write(leaf.join("cgroup.procs"), pid))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cpu_quota_is_at_least_the_kernels_minimum() {
+        assert_eq!(share(1_500), (150_000, CPU_PERIOD_US));
+        assert_eq!(share(10), (1_000, CPU_PERIOD_US));
+        assert_eq!(share(5), (5_000, MAX_CPU_PERIOD_US));
+        assert_eq!(share(1), (1_000, MAX_CPU_PERIOD_US));
+    }
+
+    /// The files that are written on a machine with cgroup v2 only.
+    #[test]
+    fn with_version_two_the_bounds_are_on_the_jobs_own_group() {
+        let dir = tempfile::tempdir().unwrap();
+        let limiter = Limiter { memory: Some(LimitGroup::Own), cpu: Some(LimitGroup::Own) };
+        let wanted = Resources { cpu_millis: 250, memory_mb: 64, ..Resources::default() };
+        let group = Cgroup::at(dir.path().to_owned());
+        assert!(limiter.apply("x", Some(&group), &wanted).unwrap().is_empty());
+        let written = |file: &str| fs::read_to_string(dir.path().join(file)).unwrap();
+        assert_eq!((written("memory.max"), written("cpu.max")), ("67108864".to_owned(), "25000 100000".to_owned()));
+        assert_eq!(limiter.kinds(), "memory,cpu");
+    }
+
+    #[test]
+    fn missing_controllers_are_enabled_for_child_groups() {
+        let dir = tempfile::tempdir().unwrap();
+        let write = |file: &str, text: &str| fs::write(dir.path().join(file), text).unwrap();
+        write("cgroup.controllers", "cpu memory\n");
+        write("cgroup.subtree_control", "cpu\n");
+        assert!(hand_down(dir.path(), "cpu", false) && !hand_down(dir.path(), "io", false));
+        assert!(hand_down(dir.path(), "memory", false));
+        assert_eq!(fs::read_to_string(dir.path().join("cgroup.subtree_control")).unwrap(), "+memory");
+    }
+
+    #[test]
+    fn all_processes_leave_a_given_group() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("cgroup.procs"), "1\n").unwrap();
+        assert_eq!(make_room(dir.path(), false).unwrap_err().kind(), ErrorKind::ResourceBusy);
+        assert!(!dir.path().join(LEAF).exists());
+        make_room(dir.path(), true).unwrap();
+        assert_eq!(fs::read_to_string(dir.path().join(LEAF).join("cgroup.procs")).unwrap(), "1");
+    }
+
+    #[test]
+    #[ignore = "needs root and cgroup version 1"]
+    fn with_version_one_each_bound_has_a_group_of_its_own() {
+        let limiter = Limiter::detect(&Mounts::read(), CgroupRoot::detect().as_ref());
+        assert_eq!(limiter.roots().count(), 2, "this test needs the permission to create cgroups");
+        let wanted = Resources { cpu_millis: 250, memory_mb: 64, ..Resources::default() };
+        let groups = limiter.apply(&format!("limits-{}", std::process::id()), None, &wanted).unwrap();
+        let read = |at: usize, file: &str| fs::read_to_string(groups[at].dir().join(file)).unwrap().trim().to_owned();
+        assert_eq!(read(0, "memory.limit_in_bytes"), "67108864");
+        assert_eq!(read(1, "cpu.cfs_quota_us"), "25000");
+        groups.iter().for_each(Cgroup::remove);
+        assert!(groups.iter().all(|group| !group.dir().exists()));
+    }
+}

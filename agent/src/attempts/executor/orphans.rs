@@ -1,0 +1,132 @@
+//! Kills what is left of an attempt whose watchdog has died.
+
+use std::{fs, path::Path};
+
+use nix::{
+    sys::signal::{Signal, kill, killpg},
+    unistd::Pid,
+};
+
+use crate::{
+    store::{
+        intent::{Intent, ProcessMark},
+        key::AttemptKey,
+    },
+    watchdog::{final_report::Note, guardian, handle::WatchdogAddress, recovery_timeout::RecoveryTimeout},
+};
+
+/// Waits for the guardian, which kills what is left of the attempt, and then does the same.
+///
+/// True only if it is proven that nothing is left: the guardian has seen it, the control group was seen to be empty, or
+/// the container of the attempt has ended. A process group is no proof, because processes can leave it. A changed boot
+/// id is no proof either.
+#[must_use]
+pub fn kill_orphans(intent: &Intent, watchdog: &WatchdogAddress, record: &Path, patience: &RecoveryTimeout) -> bool {
+    let alone = guardian::outlast(&watchdog.dir, patience);
+    if alone && (guardian::saw_the_end(&watchdog.dir) || intent.ended_with_its_container()) {
+        intent.remove_cgroups();
+        return true;
+    }
+    if !intent.is_of_this_boot() {
+        return false;
+    }
+    if let Some(main) = ProcessMark::read(record).and_then(|mark| mark.living()) {
+        // The process may end in between, which is fine.
+        let _ = killpg(main, Signal::SIGKILL);
+    }
+    let proven = intent.cgroup().is_some_and(|cgroup| {
+        let empty = cgroup.kill_until_empty();
+        if empty {
+            intent.remove_cgroups();
+        }
+        empty
+    });
+    kill_by_environment(intent.key());
+    proven
+}
+
+/// Whether the attempt certainly never had a process, although its watchdog had been ordered to start it and is gone
+/// now. This is certain if the watchdog has started another attempt last, and no end of this one is recorded.
+#[must_use]
+pub fn never_began(intent: &Intent, watchdog: &WatchdogAddress, record: &Path) -> bool {
+    let Some(name) = &watchdog.attempt else { return false };
+    let is_passed_over = guardian::last_started(&watchdog.dir).is_some_and(|last| last != *name);
+    // Notes do not survive a restart of the machine.
+    is_passed_over
+        && intent.is_of_this_boot()
+        && !record.exists()
+        && matches!(Note::read(&watchdog.dir, name), Ok(None))
+}
+
+/// Kills the processes that have left the group, or that were started just before the agent died. They are recognized
+/// by the environment that they have inherited.
+fn kill_by_environment(key: AttemptKey) {
+    let wanted = [
+        format!("HODEI_JOB_ID={}", key.job),
+        format!("HODEI_ATTEMPT={}", key.attempt),
+        format!("HODEI_FENCE={}", key.fence),
+    ];
+    let Ok(processes) = fs::read_dir("/proc") else { return };
+    for entry in processes.flatten() {
+        let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse::<i32>().ok()) else { continue };
+        let Ok(environment) = fs::read(entry.path().join("environ")) else { continue };
+        let has = |text: &String| environment.split(|byte| *byte == 0).any(|item| item == text.as_bytes());
+        if pid > 1 && wanted.iter().all(has) {
+            let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{os::unix::process::CommandExt as _, process::Command, time::Duration};
+
+    use super::*;
+    use crate::{log::capture::WhenFull, store::intent::Terms};
+
+    const TERMS: Terms = Terms {
+        lost_after: Duration::from_secs(5),
+        when_full: WhenFull::Block,
+        has_terminal: false,
+        has_secrets: false,
+    };
+
+    #[test]
+    fn a_left_over_group_is_killed_and_a_reused_pid_is_not() {
+        let dir = tempfile::tempdir().unwrap();
+        let key = AttemptKey { job: uuid::Uuid::now_v7(), attempt: 1, fence: 9 };
+        let intent = Intent::new(key, "s", TERMS, None, &[]);
+        let mut child = Command::new("sleep").arg("600").process_group(0).spawn().unwrap();
+        let mark = ProcessMark::of(child.id()).unwrap();
+        mark.of_a_later_process().write(dir.path()).unwrap();
+        let watchdog = intent.watchdog(dir.path(), dir.path());
+        assert!(!kill_orphans(&intent, &watchdog, dir.path(), &RecoveryTimeout::new()));
+        assert!(child.try_wait().unwrap().is_none(), "another process with the same pid is left alone");
+        mark.write(dir.path()).unwrap();
+        assert!(
+            !kill_orphans(&intent, &watchdog, dir.path(), &RecoveryTimeout::new()),
+            "a process group proves nothing"
+        );
+        assert!(!child.wait().unwrap().success());
+    }
+
+    #[test]
+    fn a_process_outside_its_group_is_found_by_its_environment() {
+        let dir = tempfile::tempdir().unwrap();
+        let key = AttemptKey { job: uuid::Uuid::now_v7(), attempt: 3, fence: 9 };
+        let mut child = Command::new("sleep")
+            .arg("600")
+            .env("HODEI_JOB_ID", key.job.to_string())
+            .env("HODEI_ATTEMPT", "3")
+            .env("HODEI_FENCE", "9")
+            .spawn()
+            .unwrap();
+        // `spawn` returns a moment before the new program has its environment.
+        while fs::read(format!("/proc/{}/environ", child.id())).unwrap().is_empty() {
+            std::thread::yield_now();
+        }
+        let intent = Intent::new(key, "s", TERMS, None, &[]);
+        let _ = kill_orphans(&intent, &intent.watchdog(dir.path(), dir.path()), dir.path(), &RecoveryTimeout::new());
+        assert!(!child.wait().unwrap().success());
+    }
+}

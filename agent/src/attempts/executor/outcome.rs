@@ -1,0 +1,165 @@
+//! Translates the end of an attempt into the `Reason` of `job.proto`.
+
+use std::{os::unix::process::ExitStatusExt as _, process::ExitStatus};
+
+use hodei_proto::v1::{AttemptUsage, JobResult, Reason};
+
+use crate::{
+    process::{
+        not_started::{NotStarted, Obstacle},
+        notes::Values,
+    },
+    watchdog::{
+        final_report::AttemptOutcome,
+        wire::{Cause, End, was_killed},
+    },
+};
+
+/// The reason of an attempt that ran. It contains the exit code or the signal, whatever the cause.
+#[must_use]
+pub fn reason(cause: Cause, status: ExitStatus, out_of_memory: bool) -> Reason {
+    let reason = Reason { exit_code: status.code(), signal: status.signal(), ..Reason::default() };
+    let (kind, message, deadline) = match cause {
+        Cause::Itself if out_of_memory && was_killed(status) => ("out_of_memory", String::new(), ""),
+        // Only a child process was killed, and the job continued. The exit code counts, but people should see the
+        // cause.
+        Cause::Itself if out_of_memory && status.code().is_some() => {
+            let cause = "out_of_memory".to_owned();
+            return Reason { kind: "exited".to_owned(), cause, ..reason };
+        }
+        Cause::Itself if status.signal().is_some() => ("signaled", String::new(), ""),
+        Cause::Itself => ("exited", String::new(), ""),
+        Cause::Cancelled(why) => ("cancelled", why, ""),
+        Cause::Timeout => ("timeout", String::new(), "timeout"),
+        Cause::HandedBack => {
+            return Reason {
+                cause: "stopped".to_owned(),
+                exit_code: reason.exit_code,
+                signal: reason.signal,
+                ..lost("the agent was stopped")
+            };
+        }
+        Cause::LeaseLost => ("worker_lost", "the lease was lost".to_owned(), ""),
+        Cause::Unguarded => ("worker_lost", "the guardian of its watchdog died".to_owned(), ""),
+    };
+    Reason { kind: kind.to_owned(), message, deadline: deadline.to_owned(), ..reason }
+}
+
+#[must_use]
+pub fn is_success(reason: &Reason) -> bool {
+    reason.kind == "exited" && reason.exit_code == Some(0)
+}
+
+/// What an attempt used, if it ran.
+#[must_use]
+pub fn usage(outcome: &AttemptOutcome) -> Option<AttemptUsage> {
+    let AttemptOutcome::Ended(End { usage, .. }) = outcome else { return None };
+    Some(AttemptUsage { cpu_ms: usage.user_ms + usage.system_ms, peak_memory_kib: usage.largest_kib })
+}
+
+/// The reason of an attempt that never had a process.
+#[must_use]
+pub fn could_not_start(why: NotStarted) -> Reason {
+    let cause = match why.obstacle {
+        Obstacle::NotFound => "not_found",
+        Obstacle::NotPermitted => "not_permitted",
+        Obstacle::Other => "other",
+        Obstacle::NoSecret => "no_secret",
+        Obstacle::NoDirectory => "no_directory",
+        Obstacle::NoInput => "no_input",
+        Obstacle::TooLate
+        | Obstacle::Withdrawn
+        | Obstacle::Unclear
+        | Obstacle::NoWatchdog
+        | Obstacle::Lacking
+        | Obstacle::Unreachable => return lost(why.message),
+    };
+    let (kind, cause) = ("could_not_start".to_owned(), cause.to_owned());
+    Reason { kind, cause, message: why.message, ..Reason::default() }
+}
+
+/// The reason of an attempt whose end nobody has seen. It is only known that no process is left.
+#[must_use]
+pub fn lost(message: impl Into<String>) -> Reason {
+    Reason { kind: "worker_lost".to_owned(), message: message.into(), ..Reason::default() }
+}
+
+/// Adds the accepted values to a result. After a refusal, a job that would have succeeded fails.
+pub fn add_values(values: Values, result: &mut JobResult) {
+    result.values.extend(values.accepted);
+    let success = result.reason.as_mut().filter(|reason| is_success(reason));
+    if let Some((reason, why)) = success.zip(values.refusal) {
+        // Of the failures that nodes of all releases know, only this one has a message.
+        let message = format!("{}: {why}", hodei_common::VALUES_REFUSED);
+        *reason = could_not_start(NotStarted { obstacle: Obstacle::Other, message });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        log::mask::Mask,
+        process::notes::{MOST_VALUES, VALUES},
+    };
+
+    #[test]
+    fn the_death_of_a_watchdog_is_reported_as_a_lost_worker() {
+        let told = |obstacle| could_not_start(NotStarted { obstacle, message: "why".to_owned() });
+        for obstacle in [Obstacle::TooLate, Obstacle::NoWatchdog, Obstacle::Lacking, Obstacle::Unreachable] {
+            assert_eq!(told(obstacle).kind, "worker_lost", "{obstacle:?}");
+        }
+        assert_eq!(
+            (told(Obstacle::Other).kind, told(Obstacle::NoSecret).cause),
+            ("could_not_start".to_owned(), "no_secret".to_owned())
+        );
+    }
+
+    #[test]
+    fn the_exit_code_is_kept_whatever_the_cause() {
+        let exited = reason(Cause::Itself, ExitStatus::from_raw(7 << 8), false);
+        assert_eq!((exited.kind.as_str(), exited.exit_code, exited.signal), ("exited", Some(7), None));
+        let killed = reason(Cause::Itself, ExitStatus::from_raw(9), false);
+        assert_eq!((killed.kind.as_str(), killed.exit_code, killed.signal), ("signaled", None, Some(9)));
+        let cancelled = reason(Cause::Cancelled("enough".into()), ExitStatus::from_raw(0), false);
+        assert_eq!((cancelled.kind.as_str(), cancelled.exit_code), ("cancelled", Some(0)));
+        for status in [9, 137 << 8] {
+            assert_eq!(reason(Cause::Itself, ExitStatus::from_raw(status), true).kind, "out_of_memory");
+        }
+        let went_on = reason(Cause::Itself, ExitStatus::from_raw(3 << 8), true);
+        assert_eq!(
+            (went_on.kind.as_str(), went_on.exit_code, went_on.cause.as_str()),
+            ("exited", Some(3), "out_of_memory")
+        );
+        assert_eq!(reason(Cause::Timeout, ExitStatus::from_raw(15), false).deadline, "timeout");
+    }
+
+    /// The values and the end of a job that wrote this text and exited with this code.
+    fn result(text: &str, mask: Option<&Mask>, code: i32) -> String {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join(VALUES), text).unwrap();
+        let reason = Reason { kind: "exited".to_owned(), exit_code: Some(code), ..Reason::default() };
+        let mut result = JobResult { reason: Some(reason), ..JobResult::default() };
+        add_values(Values::read(dir.path(), mask), &mut result);
+        let Reason { kind, message, .. } = result.reason.unwrap();
+        format!("{:?} {}", result.values, message.split_once("refused: ").map_or(&*kind, |(_, why)| why))
+    }
+
+    #[test]
+    fn a_value_is_delivered_or_the_job_fails() {
+        let mask = Mask::of([&b"hunter2"[..]].into_iter()).unwrap();
+        let many: String = (0..10_000).map(|at| format!("at={at}\n")).collect();
+        let long = format!("a=1\nlong={}\n", "x".repeat(MOST_VALUES));
+        for (text, expected) in [
+            ("v=1\n\nv=a=b\n", r#"{"v": "a=b"} exited"#),
+            (&format!("first=1\n{many}"), r#"{"at": "9999", "first": "1"} exited"#),
+            (&long, r#"{"a": "1"} the value "long" exceeds the limit of 2,000 bytes for all values"#),
+            ("files=a\nb\n", r#"{"files": "a"} line 2 is not name=value"#),
+            ("a=1\nurl=app:hunter2@db\nhunter2=1\n", r#"{"a": "1"} line 2 contains a secret"#),
+        ] {
+            assert_eq!(result(text, Some(&mask), 0), expected);
+        }
+        assert_eq!(result("a=hunter2", Some(&mask), 3), "{} exited", "its own failure says more");
+        assert!(result("a=1", None, 0).starts_with("{} it could not be checked"));
+    }
+}

@@ -1,0 +1,430 @@
+//! Prepares the start of an attempt, and orders it.
+//!
+//! The steps have a fixed order, so that the next agent process can clean up after a crash at any point: a slot with
+//! its watchdog, the control group, the intent on disk, the private directory, the inputs, the process.
+
+use std::{
+    collections::BTreeMap,
+    env,
+    ffi::CString,
+    fs, io,
+    os::fd::OwnedFd,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use hodei_proto::v1::{self, JobSpec, OutputPolicy, command::Kind};
+use nix::libc;
+
+use super::{
+    limits::Limiter,
+    script,
+    secrets::Secrets,
+    slots::{Slot, Slots, Workspace},
+};
+use crate::{
+    attempts::{
+        files,
+        lease_keeper::{Leases, Tree},
+    },
+    host::{
+        cgroup::Cgroup,
+        container::Container,
+        gpu,
+        job_dir::{self, JobDir, User},
+    },
+    log::capture::WhenFull,
+    process::{
+        account::{Account, Accounts, Login},
+        lookup,
+        not_started::{NotStarted, Obstacle},
+        notes,
+        spawn::{Image, c_string},
+        terminal::attend,
+    },
+    store::{
+        data_dir::{AttemptDirs, discard},
+        intent::{Intent, Needs, Outputs, Terms},
+        journal::{Journal, Written},
+        key::AttemptKey,
+    },
+    watchdog::{
+        handle::{FORK, OrderSender},
+        launch::Launch,
+        reports::Reports,
+    },
+};
+
+const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+/// The time between SIGTERM and SIGKILL if the job does not name one.
+const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
+
+/// A job as the node has sent it.
+pub struct Job {
+    pub spec: JobSpec,
+    pub secrets: Secrets,
+    /// Why the job cannot be started; empty: it can.
+    pub cannot_start: String,
+    /// How long the lease lasts after the last extension.
+    pub lost_after: Duration,
+}
+
+/// Everything that is needed to start an attempt.
+#[derive(Clone)]
+pub struct Plan {
+    pub key: AttemptKey,
+    pub job: Arc<Job>,
+    pub dirs: AttemptDirs,
+    pub session: String,
+    pub worker_id: String,
+    /// Where the job's resources can be limited.
+    pub limiter: Limiter,
+    pub accounts: Accounts,
+    /// The attempt's GPUs; `None` if this machine has no GPUs for jobs.
+    pub gpus: Option<Vec<String>>,
+    /// What the agent's container sets for jobs.
+    pub container: Option<Container>,
+    /// Whether no other job runs in the agent's container at the same time.
+    pub is_alone: bool,
+}
+
+/// What an attempt uses while its process runs.
+pub struct Allocation {
+    /// The slot, which the attempt shares with those before and after it.
+    pub slot: Arc<Slot>,
+    /// The workspace, which only this attempt uses.
+    pub workspace: Workspace,
+    /// The control groups that limit its resources.
+    limits: Vec<Cgroup>,
+}
+
+/// An attempt whose intent is written.
+pub struct Prepared {
+    /// Where it will run.
+    pub allocation: Allocation,
+    pub intent: Intent,
+    /// An error says why the process cannot be started.
+    pub ready: Result<Readiness, NotStarted>,
+}
+
+pub enum Readiness {
+    Ready(Ready),
+    /// The private directory is there, and belongs to this user. [`Plan::ready`] follows the inputs.
+    AwaitsInputs(Option<Account>),
+}
+
+/// The input from which the watchdog starts the process.
+pub struct Ready {
+    image: Image,
+    stdin: Option<OwnedFd>,
+    pub masked: Vec<CString>,
+}
+
+impl Plan {
+    /// Takes a slot, writes the intent, and creates what the process needs. Blocking.
+    ///
+    /// # Errors
+    /// The attempt has no record on disk, and so no process.
+    pub fn prepare(&self, place: usize, journal: &Journal, slots: &Slots) -> io::Result<(Prepared, Written)> {
+        self.prepare_in(slots.take(place)?, journal)
+    }
+
+    /// Like [`Plan::prepare`], for one of many short jobs. Uses the private directory of the workspace under its old
+    /// name, and never waits for a new watchdog: returns `None` if no watchdog takes jobs.
+    pub fn prepare_queued(
+        &mut self,
+        place: usize,
+        journal: &Journal,
+        slots: &Slots,
+    ) -> io::Result<Option<(Prepared, Written)>> {
+        let Some(allocation) = slots.take_ready(place) else { return Ok(None) };
+        self.dirs.private.clone_from(&allocation.1.spare);
+        self.prepare_in(allocation, journal).map(Some)
+    }
+
+    fn prepare_in(
+        &self,
+        (slot, workspace): (Arc<Slot>, Workspace),
+        journal: &Journal,
+    ) -> io::Result<(Prepared, Written)> {
+        let limits = self.bounds(&self.key.full_name(), workspace.cgroup.as_ref());
+        crate::failpoint!("agent::before-intent");
+        let mut intent = Intent::new(self.key, &self.session, self.terms(), workspace.cgroup.as_ref(), &limits)
+            .in_slot(&slot.id)
+            .working_in(&self.dirs.private)
+            .having(Needs::of(self.job.spec.resources.as_ref()), self.gpus.as_deref().unwrap_or_default());
+        let user = self.user();
+        intent.outputs =
+            user.as_ref().ok().and_then(|user| Outputs::of(&self.job.spec, user.as_ref().map(|user| &user.ids)));
+        let mut allocation = Allocation { slot, workspace, limits };
+        match journal.intend(&intent) {
+            Ok(written) => {
+                let ready = user.and_then(|user| self.furnish(&mut allocation.workspace, user));
+                Ok((Prepared { allocation, intent, ready }, written))
+            }
+            Err(error) => {
+                self.give_back(allocation);
+                Err(error)
+            }
+        }
+    }
+
+    /// Orders the watchdog to start the process, if the lease has not expired. From then on, the lease keeper guards
+    /// the lease. The intent must be durable.
+    ///
+    /// # Errors
+    /// There is no process.
+    pub fn order(
+        &self,
+        allocation: &Allocation,
+        ready: Ready,
+        leases: &Leases,
+    ) -> Result<(OrderSender, Reports), NotStarted> {
+        crate::failpoint!("agent::after-intent");
+        let Some(deadline) = leases.deadline(self.key) else {
+            let message = "its lease had already run out".to_owned();
+            return Err(NotStarted { obstacle: Obstacle::TooLate, message });
+        };
+        let ms = |value: u64| (value > 0).then(|| Duration::from_millis(value));
+        let dir = |group: &Cgroup| group.dir().to_owned();
+        let launch = Launch {
+            image: ready.image,
+            cgroup: allocation.workspace.cgroup.as_ref().map(dir),
+            limits: allocation.limits.iter().map(dir).collect(),
+            is_alone: self.is_alone,
+            deadline,
+            timeout: ms(self.job.spec.timeout_ms),
+            grace: ms(self.job.spec.grace_period_ms).unwrap_or(DEFAULT_GRACE_PERIOD),
+            masked: ready.masked,
+            private: self.dirs.private.clone(),
+        };
+        let (name, watchdog) = (self.key.full_name(), &allocation.slot.watchdog);
+        let reports = watchdog.reports(Some(&name));
+        crate::failpoint!("agent::before-spawn");
+        watchdog.launch(&name, &launch, ready.stdin.as_ref())?;
+        crate::failpoint!("agent::after-spawn");
+        let orders = watchdog.orders(Some(&name));
+        // From now on, the lease keeper tells the watchdog of lease extensions, and kills the process tree if the lease
+        // is lost. It works even if the async runtime is stuck.
+        leases.watch(self.key, Tree::new(orders.clone(), allocation.workspace.cgroup.clone()).into(), Some(deadline));
+        Ok((orders, reports))
+    }
+
+    /// Gives back the resources of a process that was not started. Blocking.
+    pub fn give_back(&self, Allocation { slot, mut workspace, limits }: Allocation) {
+        limits.iter().for_each(Cgroup::remove);
+        if !workspace.clear(&self.dirs.private) {
+            discard(&self.dirs.private);
+        }
+        workspace.check_group(self.is_limited());
+        if slot.put(workspace) {
+            slot.end();
+        }
+    }
+
+    /// Whether the job's control group may have limits.
+    #[must_use]
+    pub fn is_limited(&self) -> bool {
+        self.job.spec.resources.as_ref().is_some_and(|wanted| wanted.memory_mb > 0 || wanted.cpu_millis > 0)
+    }
+
+    /// Limits the job's resources if this is possible. Otherwise only the scheduler's accounting keeps jobs within
+    /// their limits.
+    fn bounds(&self, name: &str, cgroup: Option<&Cgroup>) -> Vec<Cgroup> {
+        let Some(wanted) = &self.job.spec.resources else { return Vec::new() };
+        self.limiter.apply(name, cgroup, wanted).unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot limit the resources of this attempt");
+            Vec::new()
+        })
+    }
+
+    /// The settings of the job that the agent needs while the job runs.
+    #[must_use]
+    pub fn terms(&self) -> Terms {
+        let drop = self.job.spec.output_policy() == OutputPolicy::Drop;
+        Terms {
+            lost_after: self.job.lost_after,
+            when_full: if drop { WhenFull::Drop } else { WhenFull::Block },
+            has_terminal: self.job.spec.attended.as_ref().is_some_and(|attended| attended.tty),
+            has_secrets: !self.job.spec.secrets.is_empty(),
+        }
+    }
+
+    /// The user of a job that may be started; `None`: the agent's.
+    fn user(&self) -> Result<Option<Account>, NotStarted> {
+        let secrets = self.job.secrets.check(&self.job.spec);
+        if !self.job.cannot_start.is_empty() {
+            let said = NotStarted::other(self.job.cannot_start.clone());
+            return Err(NotStarted {
+                obstacle: secrets.err().map_or(said.obstacle, |missing| missing.obstacle),
+                ..said
+            });
+        }
+        secrets?;
+        self.accounts.of(&self.job.spec.user)
+    }
+
+    /// Creates what the process needs on disk.
+    fn furnish(&self, workspace: &mut Workspace, user: Option<Account>) -> Result<Readiness, NotStarted> {
+        let ids = user.as_ref().map(|user| &user.ids);
+        workspace.prepare_dir(&self.dirs.private, files::of(&self.job.spec).map(|_| files::FOLDER), ids).map_err(
+            |error| match &user {
+                // In a container, the agent may not be permitted to change owners, or the user's id may not exist.
+                Some(user) if matches!(error.raw_os_error(), Some(libc::EPERM | libc::EINVAL)) => {
+                    NotStarted::not_permitted(format!("user {}: {error}", user.login.name))
+                }
+                _ => NotStarted::lacking("private directory", &error),
+            },
+        )?;
+        if files::has_inputs(&self.job.spec) {
+            return Ok(Readiness::AwaitsInputs(user));
+        }
+        self.ready(user.as_ref()).map(Readiness::Ready)
+    }
+
+    /// The folder for the files of a job that has some.
+    fn folder(&self) -> Option<PathBuf> {
+        files::of(&self.job.spec).map(|_| self.dirs.private.join(files::FOLDER))
+    }
+
+    /// What the process is started from. Blocking.
+    pub fn ready(&self, user: Option<&Account>) -> Result<Ready, NotStarted> {
+        Ok(Ready { image: self.image(user)?, stdin: self.job.secrets.stdin()?, masked: self.job.secrets.masked()? })
+    }
+
+    fn image(&self, user: Option<&Account>) -> Result<Image, NotStarted> {
+        let ids = user.map(|user| &user.ids);
+        let dir = look_as(ids, || self.working_directory(user))?;
+        let env = self.environment(user);
+        let kind = self.job.spec.command.as_ref().and_then(|command| command.kind.as_ref());
+        let path = env.get("PATH").map_or("", String::as_str);
+        let find = |name: &str, path: &str| look_as(ids, || lookup::program(name, path, &dir, ids));
+        let (program, arguments) = match kind {
+            Some(Kind::Shell(shell)) if !shell.cmd.is_empty() => {
+                (find(&shell.cmd, path)?, [&shell.cmd].into_iter().chain(&shell.args).map(c_string).collect())
+            }
+            Some(Kind::Script(script)) => {
+                let text = script::text(script, |name| find(name, path).ok());
+                let file = self.script(script::file(script, &text), ids)?;
+                let words = script::interpreter(&text);
+                let program = words.first().ok_or_else(|| NotStarted::not_found("the script names no interpreter"))?;
+                let (program, words) = match (find(program, ""), script::without_env(&words)) {
+                    (Err(_), Some(rest)) => (find(&rest[0], path)?, rest),
+                    (program, _) => (program?, &words[..]),
+                };
+                (program, words.iter().map(c_string).chain([c_string(&file)]).collect())
+            }
+            _ => return Err(NotStarted::other("the job names no command")),
+        };
+        let image = |arguments: io::Result<Vec<CString>>| {
+            let (program, arguments) = self.attended(c_string(program)?, arguments?)?;
+            Ok(Image {
+                program,
+                arguments,
+                environment: env
+                    .iter()
+                    .map(|(name, value)| c_string(format!("{name}={value}")))
+                    .collect::<io::Result<_>>()?,
+                directory: c_string(dir)?,
+                user: ids.cloned(),
+            })
+        };
+        image(arguments).map_err(|error| NotStarted::io("exec", &error))
+    }
+
+    /// If a person takes part in the job, another process runs its program: see [`attend`].
+    fn attended(&self, program: CString, arguments: Vec<CString>) -> io::Result<(CString, Vec<CString>)> {
+        let Some(attended) = &self.job.spec.attended else { return Ok((program, arguments)) };
+        let v1::Attended { input, tty, term, rows, columns, keep_on_failure_ms } = attended.clone();
+        let settings = attend::Settings {
+            private: self.dirs.private.clone(),
+            agent: nix::unistd::geteuid().as_raw(),
+            input,
+            terminal: tty.then_some((term, rows, columns)),
+            keep: Duration::from_millis(keep_on_failure_ms),
+            timeout: (self.job.spec.timeout_ms > 0).then(|| Duration::from_millis(self.job.spec.timeout_ms)),
+        };
+        let settings = serde_json::to_string(&settings).map_err(io::Error::other)?;
+        let words = [c_string("hodei-agent")?, c_string(attend::COMMAND)?, c_string(settings)?, program];
+        Ok((c"/proc/self/exe".to_owned(), words.into_iter().chain(arguments).collect()))
+    }
+
+    fn script(&self, text: &str, user: Option<&User>) -> Result<PathBuf, NotStarted> {
+        let _nothing_is_forked = FORK.lock();
+        match JobDir::open(&self.dirs.private).and_then(|dir| dir.write_new(script::NAME, text.as_bytes(), user)) {
+            Ok(()) => Ok(self.dirs.private.join(script::NAME)),
+            // Another process of the job's user has put something there. That must not stop the worker.
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Err(NotStarted::io("script", &error)),
+            Err(error) => Err(NotStarted::lacking("script", &error)),
+        }
+    }
+
+    /// Checks the working directory before the start, because exec reports a missing directory and a missing program
+    /// with the same error. If the directory is hidden, the start decides: FUSE shows it only to its owner's processes.
+    fn working_directory(&self, user: Option<&Account>) -> Result<PathBuf, NotStarted> {
+        let named = self.job.spec.working_directory.as_str();
+        if named.is_empty() {
+            let of_image = self.container.as_ref().and_then(|container| container.directory.as_ref());
+            // An image may name a directory that its user cannot enter. Its programs can use no file there.
+            let of_image = of_image.filter(|dir| lookup::may_enter(dir, user.map(|user| &user.ids)));
+            return Ok(self.folder().unwrap_or_else(|| of_image.unwrap_or(&self.dirs.private).clone()));
+        }
+        let dir = Path::new(named);
+        let not_there = |why: &str| NotStarted::no_directory(format!("working directory {named}: {why}"));
+        match fs::metadata(dir) {
+            Ok(meta) if meta.is_dir() && dir.is_absolute() => Ok(dir.to_owned()),
+            Ok(_) if dir.is_absolute() => Err(not_there("not a directory")),
+            Ok(_) => Err(not_there("not an absolute path")),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(not_there("does not exist")),
+            Err(error) if error.kind() == io::ErrorKind::NotADirectory => Err(not_there("not a directory")),
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied && dir.is_absolute() => Ok(dir.to_owned()),
+            Err(error) => Err(NotStarted::io(&format!("working directory {named}"), &error)),
+        }
+    }
+
+    /// The job's environment. It takes over only PATH, HOME, LANG and TMPDIR from the agent, and sets USER, LOGNAME and
+    /// SHELL as login shells do. In a container, it also takes over what the image sets; another user than the agent's
+    /// still gets its own HOME, USER, LOGNAME and SHELL. A job can override all of these, but not the GPU variables and
+    /// those that begin with `HODEI_`.
+    fn environment(&self, user: Option<&Account>) -> BTreeMap<String, String> {
+        let inherited = |name: &str, default: &str| {
+            (name.to_owned(), env::var(name).ok().filter(|value| !value.is_empty()).unwrap_or(default.to_owned()))
+        };
+        let private = self.dirs.private.to_string_lossy();
+        let mut env = self.container.as_ref().map(|container| container.environment.clone()).unwrap_or_default();
+        env.extend([
+            inherited("PATH", DEFAULT_PATH),
+            inherited("HOME", &private),
+            inherited("LANG", "C.UTF-8"),
+            inherited("TMPDIR", "/tmp"),
+        ]);
+        if let Some(user) = user {
+            env.insert("HOME".to_owned(), user.home.clone());
+            ["USER", "LOGNAME", "SHELL"].into_iter().for_each(|name| drop(env.remove(name)));
+        }
+        let login = user.map_or_else(Login::own, |user| user.login.clone());
+        for (name, value) in [("USER", &login.name), ("LOGNAME", &login.name), ("SHELL", &login.shell)] {
+            env.entry(name.to_owned()).or_insert_with(|| value.clone());
+        }
+        let note = |name: &str| self.dirs.private.join(name).to_string_lossy().into_owned();
+        env.insert("HODEI_VALUES".to_owned(), note(notes::VALUES));
+        env.insert("HODEI_PROGRESS".to_owned(), note(notes::PROGRESS));
+        env.extend(self.job.spec.env.iter().map(|(name, value)| (name.clone(), value.clone())));
+        env.extend(self.job.secrets.environment());
+        env.extend(self.gpus.iter().flat_map(|has| gpu::environment(has)));
+        env.extend([
+            ("HODEI_JOB_ID".to_owned(), self.key.job.to_string()),
+            ("HODEI_ATTEMPT".to_owned(), self.key.attempt.to_string()),
+            ("HODEI_FENCE".to_owned(), self.key.fence.to_string()),
+            ("HODEI_WORKER_ID".to_owned(), self.worker_id.clone()),
+        ]);
+        env
+    }
+}
+
+/// Looks at paths that a job names.
+fn look_as(user: Option<&User>, look: impl FnOnce() -> Result<PathBuf, NotStarted>) -> Result<PathBuf, NotStarted> {
+    job_dir::as_user(user, look)
+        .map_err(|error| NotStarted::not_permitted(format!("cannot run as another user: {error}")))?
+}

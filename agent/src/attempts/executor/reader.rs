@@ -1,0 +1,82 @@
+//! The task that reads a job's output, from the executor's side.
+
+use std::{io, sync::Arc, time::Duration};
+
+use tokio::{task::JoinHandle, time::timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
+
+use super::{Executor, Running};
+use crate::{
+    attempts::attempt::Attempt,
+    log::{
+        capture::{Capture, Captured},
+        mask::Mask,
+        output::Output,
+        spool::Writer,
+    },
+};
+
+/// How long the pipes are read after the process tree has ended, if a process outside the tree still holds them.
+const PIPE_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) struct Reader {
+    task: JoinHandle<io::Result<Captured>>,
+    ended: CancellationToken,
+    give_up: CancellationToken,
+}
+
+impl Executor {
+    /// Starts to read a job's output into its spool. `new`: the spool is empty.
+    pub(super) fn read(&self, attempt: &Arc<Attempt>, job: &Running, output: Output, new: bool) -> Reader {
+        let (writer, index) = Writer::new(&job.dirs.record);
+        // The intent of an earlier release does not say whether the job has secrets.
+        let mask = if job.intent.terms.has_secrets || !new { Mask::read(&output.mask) } else { Ok(Mask::default()) };
+        mask.into_iter().for_each(|mask| attempt.set_mask(mask));
+        if new {
+            attempt.log.begin(index);
+        }
+        let (ended, give_up) = (CancellationToken::new(), CancellationToken::new());
+        let (roster, ready) = (Arc::clone(&self.roster), Arc::clone(attempt));
+        let capture = Capture {
+            log: Arc::clone(&attempt.log),
+            writer,
+            when_full: job.intent.terms.when_full,
+            has_terminal: job.intent.terms.has_terminal,
+            published: move || roster.ready(&ready),
+            ended: ended.clone(),
+            give_up: give_up.clone(),
+            reserve: self.dir.reserve(),
+        };
+        Reader { task: tokio::spawn(capture.run(output).in_current_span()), ended, give_up }
+    }
+}
+
+impl Reader {
+    /// The job's main process has ended.
+    pub(super) fn job_ended(&self) {
+        self.ended.cancel();
+    }
+
+    /// Waits for the rest of the output, for a limited time.
+    pub(super) async fn drain(mut self) -> Captured {
+        let captured = match timeout(PIPE_DRAIN_TIMEOUT, &mut self.task).await {
+            Ok(captured) => captured,
+            Err(_) => {
+                self.give_up.cancel();
+                self.task.await
+            }
+        };
+        match captured {
+            Ok(Ok(captured)) => captured,
+            Ok(Err(error)) => {
+                tracing::error!(%error, "cannot write the output of a job");
+                Captured::default()
+            }
+            Err(error) => {
+                tracing::error!(%error, "the task that captures the job's output failed");
+                Captured::default()
+            }
+        }
+    }
+}

@@ -1,0 +1,324 @@
+//! Slots and workspaces, which several jobs use one after the other. A slot is a watchdog with its guardian. A
+//! workspace is a control group with an empty directory. Creating them takes several times as long as a short job.
+//!
+//! Each place of the agent has a slot, whose watchdog runs one job at a time. A job keeps its workspace until its
+//! result is on disk. So the next job can run in another workspace while the agent still records the end of the last
+//! one. The next job finds nothing of the last one:
+//!
+//! - The watchdog starts a job only when no child process is left, the control group is empty, and the end of the last
+//!   job is noted.
+//! - A slot that has run a job with secrets gets no other job, because the memory of the two processes held the
+//!   secrets.
+//! - The control group has no groups inside, has no limits, and was not killed. Otherwise the workspace gets another
+//!   group.
+//! - Only queued jobs of the agent's own user share the directory, and only while it is [`Untouched`]: a new one would
+//!   slow them down by a tenth. Every other job gets a new directory.
+//!
+//! Unused slots end after some seconds, or with the agent.
+
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+
+use crate::{
+    host::{
+        cgroup::{Cgroup, CgroupRoot},
+        disk,
+        job_dir::{JobDir, Untouched, User},
+    },
+    store::data_dir::discard,
+    watchdog::handle::{Program, WatchdogHandle},
+};
+
+/// How long a slot waits for its next job before it ends.
+pub const SLOT_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+/// A control group gets no new job after this. Other agents remove empty groups that are much older.
+const MAX_GROUP_AGE: Duration = Duration::from_secs(300);
+
+/// The slots by the numbers of their places.
+pub struct Slots {
+    dir: PathBuf,
+    work: PathBuf,
+    program: Program,
+    cgroups: Option<CgroupRoot>,
+    places: Mutex<BTreeMap<usize, CurrentSlot>>,
+}
+
+/// The slot of one place. It stays locked while the slot is created.
+type CurrentSlot = Arc<Mutex<Option<Arc<Slot>>>>;
+
+/// A watchdog with its guardian.
+pub struct Slot {
+    /// The name of its directory.
+    pub id: String,
+    pub watchdog: WatchdogHandle,
+    dir: PathBuf,
+    state: Mutex<State>,
+}
+
+struct State {
+    /// The workspaces that no job uses.
+    free: Vec<Workspace>,
+    /// How many workspaces jobs use.
+    used: usize,
+    since: Instant,
+    dirs: u32,
+    groups: u32,
+    is_closed: bool,
+    /// Whether the slot's directory must stay for the next agent process.
+    is_kept: bool,
+}
+
+/// A control group and an empty directory for one job.
+#[derive(Default)]
+pub struct Workspace {
+    pub cgroup: Option<Cgroup>,
+    /// When the workspace got the control group.
+    grouped: Option<Instant>,
+    /// The path of the empty directory. The directory may not exist yet.
+    pub spare: PathBuf,
+    /// The state in which the empty directory was created, if there is one.
+    created: Option<Untouched>,
+}
+
+impl Slots {
+    /// Creates the slots' directories in `dir`, and the jobs' directories in `work`.
+    #[must_use]
+    pub fn new(dir: PathBuf, work: PathBuf, program: Program, cgroups: Option<CgroupRoot>) -> Self {
+        Self { dir, work, program, cgroups, places: Mutex::default() }
+    }
+
+    /// The slot of this place, and a workspace for one job. Blocking if one of them has to be created.
+    pub fn take(&self, place: usize) -> io::Result<(Arc<Slot>, Workspace)> {
+        let place = self.place(place);
+        let mut current = place.lock();
+        if let Some(slot) = &*current {
+            if let Some(workspace) = slot.workspace(&self.work, self.cgroups.as_ref()) {
+                return Ok((Arc::clone(slot), workspace));
+            }
+            if slot.close() {
+                slot.end();
+            }
+        }
+        let id = uuid::Uuid::now_v7().simple().to_string();
+        let dir = self.dir.join(&id);
+        disk::make_dir(&dir, 0o700)?;
+        let watchdog = WatchdogHandle::start(&self.program.0, &dir, &id).inspect_err(|_| discard(&dir))?;
+        let state = State {
+            free: Vec::new(),
+            used: 0,
+            since: Instant::now(),
+            dirs: 0,
+            groups: 0,
+            is_closed: false,
+            is_kept: false,
+        };
+        let slot = Arc::new(Slot { id, watchdog, dir, state: Mutex::new(state) });
+        *current = Some(Arc::clone(&slot));
+        let workspace = slot.workspace(&self.work, self.cgroups.as_ref());
+        Ok((slot, workspace.ok_or_else(|| io::Error::other("the watchdog exited right after its start"))?))
+    }
+
+    /// Like [`Slots::take`], but returns `None` if the slot does not exist or takes no jobs.
+    pub fn take_ready(&self, place: usize) -> Option<(Arc<Slot>, Workspace)> {
+        let place = self.place(place);
+        let slot = Arc::clone(place.try_lock()?.as_ref()?);
+        let workspace = slot.workspace(&self.work, self.cgroups.as_ref())?;
+        Some((slot, workspace))
+    }
+
+    fn place(&self, place: usize) -> CurrentSlot {
+        Arc::clone(self.places.lock().entry(place).or_default())
+    }
+
+    /// Removes the slots that nobody has used for `long`, and returns them. The caller must [end](Slot::end) them.
+    #[must_use]
+    pub fn unused(&self, long: Duration) -> Vec<Arc<Slot>> {
+        let places: Vec<_> = self.places.lock().values().cloned().collect();
+        let unused = |place: &CurrentSlot| place.try_lock()?.take_if(|slot| slot.is_unused(long));
+        places.iter().filter_map(unused).collect()
+    }
+}
+
+impl Slot {
+    /// A workspace for a job; `None` if the slot takes no more jobs.
+    fn workspace(&self, work: &Path, root: Option<&CgroupRoot>) -> Option<Workspace> {
+        let mut state = self.state.lock();
+        if state.is_closed || !self.watchdog.is_alive() {
+            return None;
+        }
+        state.used += 1;
+        let mut workspace = state.free.pop().unwrap_or_default();
+        if workspace.created.is_none() {
+            // The old directory may still exist, so use a new name.
+            state.dirs += 1;
+            workspace.spare = work.join(format!("{}-{}", self.id, state.dirs));
+        }
+        if workspace.cgroup.is_none() || workspace.grouped.is_none_or(|at| at.elapsed() > MAX_GROUP_AGE) {
+            state.groups += 1;
+            let name = format!("{}-{}", group_name(&self.id), state.groups);
+            drop(state);
+            workspace.regroup(root, &name);
+        }
+        Some(workspace)
+    }
+
+    /// Takes a workspace back. Returns whether the caller must [end](Self::end) the slot now.
+    #[must_use]
+    pub fn put(&self, workspace: Workspace) -> bool {
+        let mut state = self.state.lock();
+        state.free.push(workspace);
+        state.freed()
+    }
+
+    /// A job leaves something for the next agent process: the slot gets no further job, and its directory stays.
+    /// Returns whether the caller must [end](Self::end) the slot now.
+    #[must_use]
+    pub fn keep(&self) -> bool {
+        let mut state = self.state.lock();
+        (state.is_closed, state.is_kept) = (true, true);
+        state.freed()
+    }
+
+    /// Closes the slot for further jobs. Returns whether the caller must [end](Self::end) the slot now.
+    #[must_use]
+    pub fn close(&self) -> bool {
+        let mut state = self.state.lock();
+        !std::mem::replace(&mut state.is_closed, true) && state.used == 0
+    }
+
+    fn is_unused(&self, long: Duration) -> bool {
+        let mut state = self.state.lock();
+        let is_unused = state.used == 0 && !state.is_closed && state.since.elapsed() >= long;
+        state.is_closed |= is_unused;
+        is_unused
+    }
+
+    /// Ends the watchdog and its guardian, and removes their files and control groups. Blocking.
+    pub fn end(&self) {
+        self.watchdog.end();
+        let mut state = self.state.lock();
+        for workspace in state.free.drain(..) {
+            workspace.cgroup.iter().for_each(Cgroup::remove);
+            if workspace.created.is_some() {
+                discard(&workspace.spare);
+            }
+        }
+        if !state.is_kept {
+            discard(&self.dir);
+        }
+    }
+}
+
+impl State {
+    fn freed(&mut self) -> bool {
+        self.used -= 1;
+        self.since = Instant::now();
+        self.is_closed && self.used == 0
+    }
+}
+
+impl Workspace {
+    fn regroup(&mut self, root: Option<&CgroupRoot>, name: &str) {
+        self.cgroup.take().iter().for_each(Cgroup::remove);
+        self.grouped = Some(Instant::now());
+        let Some(root) = root else { return };
+        match root.create(name) {
+            Ok(cgroup) => self.cgroup = Some(cgroup),
+            Err(error) => tracing::warn!(%error, "cannot create a cgroup for a job"),
+        }
+    }
+
+    /// Gives a job its private directory, which belongs to `user` and holds nothing but `folder`.
+    pub fn prepare_dir(&mut self, private: &Path, folder: Option<&str>, user: Option<&User>) -> io::Result<()> {
+        if private != self.spare {
+            return JobDir::create(private, folder, user);
+        }
+        let may_share = user.is_none() && folder.is_none();
+        // Another job may have written to the directory since it was taken back.
+        if may_share && self.is_untouched() {
+            return Ok(());
+        }
+        if self.created.take().is_some() {
+            discard(private);
+        }
+        JobDir::create(private, folder, user)?;
+        self.created = may_share.then(|| Untouched::of(private)).flatten();
+        Ok(())
+    }
+
+    /// Takes the private directory back if the next job can use it. Returns whether it was taken back. Otherwise the
+    /// caller must remove it.
+    pub fn clear(&mut self, private: &Path) -> bool {
+        if private != self.spare {
+            return false;
+        }
+        if !self.is_untouched() {
+            self.created = None;
+        }
+        self.created.is_some()
+    }
+
+    fn is_untouched(&self) -> bool {
+        self.created.is_some() && self.created == Untouched::of(&self.spare)
+    }
+
+    /// Removes the control group if another job cannot use it. `changed` says that the group has limits or was killed
+    /// by the watchdog.
+    pub fn check_group(&mut self, changed: bool) {
+        // Each group inside adds a link to the directory.
+        let has_groups = |group: &Cgroup| fs::metadata(group.dir()).map_or(true, |meta| meta.nlink() > 2);
+        if self.cgroup.as_ref().is_some_and(|group| changed || group.was_killed() || has_groups(group)) {
+            self.cgroup.take().iter().for_each(Cgroup::remove);
+        }
+    }
+}
+
+/// The prefix of the names of a slot's control groups.
+#[must_use]
+pub fn group_name(id: &str) -> String {
+    format!("slot-{id}")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::{PermissionsExt as _, symlink};
+
+    use nix::unistd::{getegid, geteuid};
+
+    use super::*;
+
+    /// Whether the second of two jobs gets the directory of the first.
+    fn is_shared(users: [Option<&User>; 2], between: fn(&Path)) -> bool {
+        let work = tempfile::tempdir().unwrap();
+        let private = work.path().join("spare");
+        let mut workspace = Workspace { spare: private.clone(), ..Workspace::default() };
+        workspace.prepare_dir(&private, None, users[0]).unwrap();
+        let first = fs::File::open(&private).unwrap();
+        if !workspace.clear(&private) {
+            discard(&private);
+        }
+        between(&private);
+        workspace.prepare_dir(&private, None, users[1]).unwrap();
+        first.metadata().unwrap().ino() == fs::metadata(private).unwrap().ino()
+    }
+
+    #[test]
+    fn only_an_untouched_directory_of_the_agents_user_is_used_again() {
+        assert!(is_shared([None, None], |_| ()));
+        assert!(!is_shared([None, None], |dir| symlink("target", dir.join("link")).unwrap()));
+        assert!(!is_shared([None, None], |dir| fs::set_permissions(dir, fs::Permissions::from_mode(0o777)).unwrap()));
+        let ids = User { uid: geteuid().as_raw(), gid: getegid().as_raw(), groups: Vec::new() };
+        let user = Some(&ids);
+        for users in [[user, user], [None, user], [user, None]] {
+            assert!(!is_shared(users, |_| ()), "{users:?}");
+        }
+    }
+}

@@ -1,0 +1,182 @@
+//! Brings an attempt from its admission to the order to start its process.
+//!
+//! An attempt starts when there is free capacity for it, or it is queued at a place ([`crate::attempts::roster`]). In both cases
+//! it needs a slot, the intent on disk, and an order to the watchdog. A queued attempt may miss something, such as a
+//! program that the job before it creates. Then the agent tries again when the attempt has a place of its own.
+
+use std::{ffi::CString, io, sync::Arc};
+
+use tokio::time::{Instant, timeout_at};
+
+use super::{
+    Executor, Running, Supervisor,
+    plan::{Job, Plan, Prepared, Readiness},
+};
+use crate::{
+    attempts::{
+        attempt::{Attempt, Phase},
+        roster::Decline,
+    },
+    host::blocking_queue::blocking,
+    log::mask::Mask,
+    process::not_started::Obstacle,
+};
+
+/// The attempt was not started, and waits again.
+pub(super) struct SteppedBack;
+
+impl Executor {
+    /// Runs an admitted attempt to its end, once there is free capacity for it. If that takes too long, gives it back.
+    pub async fn run(&self, attempt: Arc<Attempt>, job: Job) {
+        let (until, job) = (Instant::now() + self.capacity_wait, Arc::new(job));
+        loop {
+            match timeout_at(until, attempt.turn()).await {
+                Ok(Some(place)) => {
+                    let lacks = self.shortage.current();
+                    if !lacks.is_empty() {
+                        return self.decline(&attempt, Decline::lacking(&lacks)).await;
+                    }
+                    match self.start(&attempt, &job, place).await {
+                        Ok(()) => return,
+                        Err(SteppedBack) if Instant::now() >= until => {
+                            return self.decline(&attempt, Decline::no_room()).await;
+                        }
+                        Err(SteppedBack) => {
+                            self.dir.journal().waits(attempt.key);
+                            self.roster.step_back(&attempt);
+                        }
+                    }
+                }
+                Ok(None) => {
+                    self.dir.journal().forget(attempt.key);
+                    return self.leases.forget(attempt.key);
+                }
+                Err(_) => _ = self.roster.decline_waiting(attempt.key, Decline::no_room()),
+            }
+        }
+    }
+
+    fn plan(&self, attempt: &Attempt, job: &Arc<Job>) -> Plan {
+        Plan {
+            key: attempt.key,
+            job: Arc::clone(job),
+            dirs: self.dir.of(attempt.key),
+            session: self.session.clone(),
+            worker_id: self.worker_id.clone(),
+            limiter: self.limiter.clone(),
+            accounts: self.accounts.clone(),
+            gpus: self.has_gpus.then(|| attempt.gpus().to_owned()),
+            container: self.container.clone(),
+            is_alone: self.is_alone,
+        }
+    }
+
+    async fn start(&self, attempt: &Arc<Attempt>, job: &Arc<Job>, place: usize) -> Result<(), SteppedBack> {
+        let (plan, is_in_line) = (self.plan(attempt, job), attempt.phase() == Phase::Queued);
+        let prepared =
+            if is_in_line { self.prepare_queued(plan, place).await } else { self.prepare(plan, place).await };
+        let (plan, Prepared { allocation, intent, ready }) = match prepared {
+            Ok(Some(prepared)) => prepared,
+            Ok(None) => return Err(SteppedBack),
+            Err(error) => {
+                tracing::error!(%error, "cannot write the record of an attempt to disk; the attempt is declined");
+                let why = format!("the agent cannot write its record to disk: {error}");
+                self.decline(attempt, self.lacks(&why)).await;
+                return Ok(());
+            }
+        };
+        let ready = match ready {
+            Ok(Readiness::Ready(ready)) => Ok(ready),
+            Ok(Readiness::AwaitsInputs(user)) => Box::pin(self.fetch_inputs(attempt, &plan, user)).await,
+            Err(why) => Err(why),
+        };
+        // The values of a job that ends without output are checked, too, and such a job gets no reader.
+        if let Some(ready) = ready.as_ref().ok().filter(|_| !job.spec.secrets.is_empty())
+            && let Ok(mask) = Mask::of(ready.masked.iter().map(CString::as_bytes))
+        {
+            attempt.set_mask(mask);
+        }
+        match ready.and_then(|ready| plan.order(&allocation, ready, &self.leases)) {
+            Ok((orders, mut reports)) => {
+                if attempt.ordered() {
+                    // Other attempts can be queued behind this one.
+                    self.roster.place_freed();
+                    tracing::info!(name = job.spec.name, "starting");
+                } else {
+                    tracing::debug!(name = job.spec.name, "queued behind another job");
+                }
+                if !job.spec.secrets.is_empty() {
+                    // The slot cannot end yet, because this job uses it.
+                    let _ = allocation.slot.close();
+                }
+                let (changed, dirs) = (plan.is_limited(), plan.dirs);
+                let supervisor = Supervisor::Own(allocation.slot, allocation.workspace);
+                let job = Running { dirs, intent, supervisor, orders, changed, cleared: false };
+                self.see_through(attempt, job, &mut reports, None).await
+            }
+            Err(why) => {
+                let takes_no_orders = why.obstacle == Obstacle::NoWatchdog;
+                blocking(move || {
+                    if takes_no_orders {
+                        let _ = allocation.slot.close();
+                    }
+                    plan.give_back(allocation);
+                })
+                .await;
+                if is_in_line || takes_no_orders {
+                    return Err(SteppedBack);
+                }
+                self.not_started(attempt, why, None).await;
+                Ok(())
+            }
+        }
+    }
+
+    /// Does everything that must happen before the order to start.
+    async fn prepare(&self, plan: Plan, place: usize) -> io::Result<Option<(Plan, Prepared)>> {
+        let (dir, slots) = (Arc::clone(&self.dir), Arc::clone(&self.slots));
+        blocking(move || {
+            let (prepared, written) = plan.prepare(place, dir.journal(), &slots)?;
+            match dir.journal().sync(written) {
+                Ok(()) => Ok(Some((plan, prepared))),
+                Err(error) => {
+                    plan.give_back(prepared.allocation);
+                    Err(error)
+                }
+            }
+        })
+        .await
+    }
+
+    /// Like [`Self::prepare`], for a queued attempt. Its record shares a sync with others. `None` if the watchdog
+    /// takes no more jobs.
+    async fn prepare_queued(&self, mut plan: Plan, place: usize) -> io::Result<Option<(Plan, Prepared)>> {
+        let (dir, slots) = (Arc::clone(&self.dir), Arc::clone(&self.slots));
+        let prepare = move || io::Result::Ok((plan.prepare_queued(place, dir.journal(), &slots)?, plan));
+        let (Some((prepared, written)), plan) = self.disk_queue.run(prepare).await? else { return Ok(None) };
+        if let Err(error) = self.dir.journal().synced(written).await {
+            blocking(move || plan.give_back(prepared.allocation)).await;
+            return Err(error);
+        }
+        Ok(Some((plan, prepared)))
+    }
+
+    /// The watchdog has not started the attempt and never will. `closed` says that it takes no other jobs, either.
+    pub(super) async fn step_back(&self, attempt: &Attempt, job: Running, closed: bool) -> Result<(), SteppedBack> {
+        self.leases.unwatch(attempt.key);
+        blocking(move || {
+            if let (true, Supervisor::Own(slot, _)) = (closed, &job.supervisor) {
+                let _ = slot.close();
+            }
+            job.release();
+        })
+        .await;
+        match self.why_not_start(attempt) {
+            Some(why) => {
+                self.decline(attempt, why.into()).await;
+                Ok(())
+            }
+            None => Err(SteppedBack),
+        }
+    }
+}

@@ -1,0 +1,247 @@
+//! The connection over which all attempts move files, and the rule for how long they keep trying.
+//!
+//! The connection goes to the session's gateway, whose state knows the agent's attempts first. After a failure it goes to the
+//! next node. All calls pass encoded messages, so that the agent has the large code of a gRPC client only once for them.
+
+use std::{io, sync::Arc, time::Duration};
+
+use bytes::{Buf as _, BufMut as _, Bytes};
+use futures::future::BoxFuture;
+use hodei_proto::v1::ErrorDetail;
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::{
+    sync::mpsc,
+    time::{sleep, timeout},
+};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{
+    Code, Request, Status, Streaming,
+    client::Grpc,
+    codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
+    codegen::http::uri::PathAndQuery,
+    transport::Channel,
+};
+
+use super::Trouble;
+use crate::{
+    attempts::attempt::Attempt,
+    link::{
+        Dial,
+        servers::{Backoff, Servers},
+    },
+};
+
+/// How long a call may move no message.
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// What the failures of a transfer may [`cost`] while it gets no further. Most pauses between them take 1 to 2 s.
+const PATIENCE: u32 = 1_800;
+/// The metadata of a status that holds its `ErrorDetail`.
+const DETAIL_KEY: &str = "hodei-error-bin";
+
+type Dialer = Box<dyn Fn(String) -> BoxFuture<'static, io::Result<Channel>> + Send + Sync>;
+
+pub struct Nodes {
+    dial: Dialer,
+    route: Mutex<Route>,
+    /// Held while a connection is made, so that attempts share it.
+    dialing: tokio::sync::Mutex<()>,
+}
+
+struct Route {
+    servers: Servers,
+    channel: Option<Channel>,
+    /// Counts the changes of the node. Of the calls that fail together, only the first one moves on.
+    turn: u64,
+}
+
+/// The tries of one transfer.
+pub(super) struct Tries<'a> {
+    nodes: &'a Nodes,
+    pub attempt: &'a Attempt,
+    /// The [`Route::turn`] of the last call.
+    turn: u64,
+    furthest: u64,
+    spent: u32,
+    backoff: Backoff,
+}
+
+impl Nodes {
+    #[must_use]
+    pub fn new<D: Dial>(dialer: Arc<D>, servers: Servers) -> Self {
+        let dial: Dialer = Box::new(move |server| {
+            let dialer = Arc::clone(&dialer);
+            Box::pin(async move { dialer.dial_for_files(&server).await })
+        });
+        Self {
+            dial,
+            route: Mutex::new(Route { servers, channel: None, turn: 0 }),
+            dialing: tokio::sync::Mutex::default(),
+        }
+    }
+
+    /// The session has attached to the current one of these servers. Calls that are under way stay where they are.
+    pub fn follow(&self, servers: Servers) {
+        let mut route = self.route.lock();
+        *route = Route { servers, channel: None, turn: route.turn + 1 };
+    }
+
+    pub(super) fn tries<'a>(&'a self, attempt: &'a Attempt) -> Tries<'a> {
+        Tries { nodes: self, attempt, turn: 0, furthest: 0, spent: 0, backoff: Backoff::default() }
+    }
+}
+
+impl Tries<'_> {
+    /// Calls a method, and waits for the node to accept the call.
+    pub async fn call(
+        &mut self,
+        path: &'static str,
+        requests: mpsc::Receiver<Bytes>,
+    ) -> Result<Streaming<Bytes>, Status> {
+        let mut client = Grpc::new(self.channel().await?);
+        let calling = async {
+            client.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
+            client
+                .streaming(Request::new(ReceiverStream::new(requests)), PathAndQuery::from_static(path), Encoded)
+                .await
+        };
+        Ok(timeout(STALL_TIMEOUT, calling).await.map_err(|_| stalled())??.into_inner())
+    }
+
+    async fn channel(&mut self) -> Result<Channel, Status> {
+        let _alone = self.nodes.dialing.lock().await;
+        let server = {
+            let route = self.nodes.route.lock();
+            self.turn = route.turn;
+            if let Some(channel) = &route.channel {
+                return Ok(channel.clone());
+            }
+            route.servers.current().unwrap_or_default()
+        };
+        match (self.nodes.dial)(server).await {
+            Ok(channel) => {
+                let mut route = self.nodes.route.lock();
+                if route.turn == self.turn {
+                    route.channel = Some(channel.clone());
+                }
+                Ok(channel)
+            }
+            Err(error) => {
+                // Before the lock is free: those who wait for it shall not try the same node.
+                self.move_on();
+                Err(Status::unavailable(error.to_string()))
+            }
+        }
+    }
+
+    fn move_on(&self) {
+        let mut route = self.nodes.route.lock();
+        if route.turn == self.turn {
+            route.servers.failed();
+            (route.channel, route.turn) = (None, self.turn + 1);
+        }
+    }
+
+    /// Notes how far the transfer is. If it has never been so far, the failures until now are forgiven.
+    pub fn reached(&mut self, position: u64) {
+        if position > self.furthest {
+            (self.furthest, self.spent, self.backoff) = (position, 0, Backoff::default());
+        }
+    }
+
+    /// Pauses before the next try, which goes to another node.
+    ///
+    /// # Errors
+    /// There is to be no further try.
+    pub async fn failed(&mut self, status: &Status) -> Result<(), Trouble> {
+        let (code, message) = (status.code(), status.message());
+        tracing::info!(?code, why = message, "a transfer of files has failed");
+        self.move_on();
+        self.spent += cost(status);
+        if self.spent >= PATIENCE {
+            let is_for_good = matches!(code, Code::NotFound | Code::DataLoss | Code::InvalidArgument);
+            return Err(if is_for_good { Trouble::Refused } else { Trouble::Passing }(message.to_owned()));
+        }
+        self.attempt.set_transfer(Some(format!("waiting for a node to move files: {message}")));
+        sleep(self.backoff.pause()).await;
+        Ok(())
+    }
+}
+
+/// What a failure takes of the [`PATIENCE`].
+fn cost(status: &Status) -> u32 {
+    let detail =
+        status.metadata().get_bin(DETAIL_KEY).and_then(|bytes| decode::<ErrorDetail>(bytes.to_bytes().ok()?).ok());
+    match status.code() {
+        // A few tries: one node may lag behind, or have a bad copy.
+        Code::NotFound
+        | Code::DataLoss
+        | Code::InvalidArgument
+        | Code::OutOfRange
+        | Code::PermissionDenied
+        | Code::FailedPrecondition
+        | Code::Unimplemented => PATIENCE / 6,
+        // About four minutes: retention may free the disks.
+        _ if detail.is_some_and(|detail| detail.code == "no_space") => PATIENCE / 150,
+        // About 45 minutes: a cluster that was down still wants the attempt, and a holder may come back.
+        _ => 1,
+    }
+}
+
+/// The requests of a call, beginning with this one. They end when the sender is dropped.
+pub(super) fn requests(first: &impl Message) -> (mpsc::Sender<Bytes>, mpsc::Receiver<Bytes>) {
+    let (sender, receiver) = mpsc::channel(1);
+    sender.try_send(first.encode_to_vec().into()).expect("a new channel has room");
+    (sender, receiver)
+}
+
+/// The next answer of a call; `None` after the last one.
+pub(super) async fn next(answers: &mut Streaming<Bytes>) -> Result<Option<Bytes>, Status> {
+    timeout(STALL_TIMEOUT, answers.message()).await.map_err(|_| stalled())?
+}
+
+pub(super) fn decode<M: Message + Default>(answer: Bytes) -> Result<M, Status> {
+    M::decode(answer).map_err(|error| Status::internal(error.to_string()))
+}
+
+pub(super) fn stalled() -> Status {
+    Status::deadline_exceeded("the node does not answer")
+}
+
+/// The codec for messages that are encoded already.
+#[derive(Clone, Copy)]
+struct Encoded;
+
+impl Codec for Encoded {
+    type Encode = Bytes;
+    type Decode = Bytes;
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        Self
+    }
+
+    fn decoder(&mut self) -> Self {
+        Self
+    }
+}
+
+impl Encoder for Encoded {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn encode(&mut self, message: Bytes, to: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        to.put_slice(&message);
+        Ok(())
+    }
+}
+
+impl Decoder for Encoded {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(from.copy_to_bytes(from.remaining())))
+    }
+}

@@ -1,0 +1,227 @@
+//! Packs a job's outputs and uploads them.
+//!
+//! An upload begins with the digest, so the bundle is made first: in memory if it is small, or in a scratch file. If the disk
+//! has no room for it, it is made again while it is sent. Equal files give equal bytes.
+
+use std::{
+    fs::File,
+    io::{self, Read as _},
+    ops::Range,
+    os::{fd::OwnedFd, unix::fs::FileExt as _},
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use hodei_proto::v1::{Bundle, UploadRequest, UploadResponse, upload_response::Kind};
+use nix::sys::memfd::{MFdFlags, memfd_create};
+use prost::Message as _;
+use tokio::{
+    sync::mpsc,
+    task::spawn_blocking,
+    time::{sleep, timeout},
+};
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use super::{
+    Files, Scratch, Trouble,
+    nodes::{self, STALL_TIMEOUT, Tries},
+    progress, scratch_file,
+    task::{Done, Task},
+};
+use crate::{
+    attempts::attempt::Attempt,
+    host::{blocking_queue::blocking, shortage::spare_disk_space},
+    store::intent::Outputs,
+    watchdog::handle::Program,
+};
+
+const UPLOAD: &str = "/hodei.v1.FileService/Upload";
+/// The largest bundle that goes with the first request.
+const MAX_INLINE_BYTES: u64 = 64 << 10;
+const CHUNK_BYTES: u64 = 256 << 10;
+/// After the last byte, the node syncs the bundle and copies it to a second one. It may be as slow as this.
+const MIN_STORED_BYTES_PER_SECOND: u64 = 2 << 20;
+
+/// The outputs of a job, ready for the upload.
+pub struct Packed {
+    /// `None` if no pattern matches anything.
+    bundle: Option<(Bundle, Content)>,
+    /// Why the outputs are not complete.
+    pub missing: Option<String>,
+}
+
+enum Content {
+    Inline(Bytes),
+    Streamed(Source),
+}
+
+enum Source {
+    File(Arc<Scratch>),
+    /// There was no room for a file.
+    Repacked(Arc<Packer>),
+}
+
+/// Reads the next bytes of a bundle, given their offset and their number. Blocking.
+type NextBytes = Box<dyn FnMut(u64, u64) -> io::Result<Bytes> + Send>;
+
+struct Packer {
+    private: PathBuf,
+    outputs: Outputs,
+    program: Program,
+}
+
+impl Files {
+    /// Packs what is in the job's directory now. The packing ends if this future is dropped.
+    pub async fn pack(&self, outputs: &Outputs, private: &Path) -> Result<Packed, Trouble> {
+        let packer = Packer { private: private.to_owned(), outputs: outputs.clone(), program: self.program.clone() };
+        let (work, stop) = (self.work.clone(), CancellationToken::new());
+        let _stop_on_drop = stop.clone().drop_guard();
+        blocking(move || packer.pack(&work, &stop)).await
+    }
+
+    /// Returns the digest when the cluster has the bundle; an empty one if there is none.
+    pub async fn upload(&self, attempt: &Attempt, packed: &Packed) -> Result<String, Trouble> {
+        let Some((bundle, content)) = &packed.bundle else { return Ok(String::new()) };
+        let mut tries = self.nodes.tries(attempt);
+        while let Err(status) = upload(&mut tries, bundle, content).await {
+            tries.failed(&status).await?;
+        }
+        Ok(bundle.digest.clone())
+    }
+}
+
+impl Packer {
+    /// Blocking.
+    fn pack(self, work: &Path, stop: &CancellationToken) -> Result<Packed, Trouble> {
+        // For a short job, a file on disk costs more than the packing.
+        let mut file = File::from(memfd_create(c"hodei-outputs", MFdFlags::MFD_CLOEXEC).map_err(io::Error::from)?);
+        let mut done = self.run(&file, None, stop)?;
+        if done.needs_disk {
+            let mut room = 0;
+            if let Ok(scratch) = scratch_file(work) {
+                (file, room) = (scratch, spare_disk_space(work));
+            }
+            done = self.run(&file, Some(0..room), stop)?;
+        }
+        let Some((digest, size, unpacked, files)) = done.bundle else {
+            return Ok(Packed { bundle: None, missing: done.missing });
+        };
+        let content = match size {
+            _ if !done.is_written => Content::Streamed(Source::Repacked(Arc::new(self))),
+            ..=MAX_INLINE_BYTES => Content::Inline(read(&file, 0, size)?),
+            _ => Content::Streamed(Source::File(Arc::new(file.into()))),
+        };
+        Ok(Packed { bundle: Some((Bundle { digest, size, unpacked, files }, content)), missing: done.missing })
+    }
+
+    /// Blocking.
+    fn run(&self, file: &File, part: Option<Range<u64>>, stop: &CancellationToken) -> Result<Done, Trouble> {
+        let task = Task::Pack { private: self.private.clone(), outputs: self.outputs.clone(), part };
+        task.run_as(self.outputs.user.as_ref(), &self.program, file, stop)
+    }
+}
+
+impl Source {
+    /// The bundle from `offset` on. A packing for it ends when the result is dropped.
+    fn open(&self, offset: u64) -> io::Result<NextBytes> {
+        let packer = match self {
+            Self::File(file) => {
+                let file = Arc::clone(file);
+                return Ok(Box::new(move |offset: u64, len: u64| read(file.file(), offset, len)));
+            }
+            Self::Repacked(packer) => Arc::clone(packer),
+        };
+        let ((mut reader, writer), stop) = (io::pipe()?, CancellationToken::new());
+        let (writer, stop_on_drop) = (File::from(OwnedFd::from(writer)), stop.clone().drop_guard());
+        drop(spawn_blocking(move || {
+            if let Err(why) = packer.run(&writer, Some(offset..u64::MAX), &stop) {
+                tracing::info!(%why, "packing into an upload has ended early");
+            }
+        }));
+        Ok(Box::new(move |_: u64, len: u64| {
+            let _owned = &stop_on_drop;
+            let mut data = vec![0; len as usize];
+            let changed =
+                |_| io::Error::other("the worker's disk has no room for them, and packing them again has failed");
+            reader.read_exact(&mut data).map_err(changed)?;
+            Ok(Bytes::from(data))
+        }))
+    }
+}
+
+/// Sends what one node still needs.
+async fn upload(tries: &mut Tries<'_>, bundle: &Bundle, content: &Content) -> Result<(), Status> {
+    let (data, source) = match content {
+        Content::Inline(data) => (data.clone(), None),
+        Content::Streamed(source) => (Bytes::new(), Some(source)),
+    };
+    let first = UploadRequest { bundle: Some(bundle.clone()), attempt: Some(tries.attempt.wire.clone()), data };
+    let (sender, requests) = nodes::requests(&first);
+    let rest = source.zip(Some(sender));
+    let mut answers = tries.call(UPLOAD, requests).await?;
+    let kind = |answer: Option<Bytes>| {
+        Ok::<_, Status>(answer.map(nodes::decode::<UploadResponse>).transpose()?.and_then(|it| it.kind))
+    };
+    let mut answer = kind(nodes::next(&mut answers).await?)?;
+    if let (Some(Kind::Offset(offset)), Some((source, sender))) = (&answer, rest) {
+        let offset = *offset;
+        answer = tokio::select! {
+            answer = answers.message() => kind(answer?)?,
+            status = send(tries, sender, source, offset, bundle.size) => return Err(status),
+        };
+    }
+    if !matches!(answer, Some(Kind::Stored(_))) {
+        return Err(Status::unavailable("the node has not stored the bundle"));
+    }
+    // A stream that is dropped before its end is reset, and nodes close connections that reset many.
+    let _ = nodes::next(&mut answers).await;
+    Ok(())
+}
+
+/// Sends the bundle from `offset` on. Returns only if that fails, or if the node's answer is overdue.
+async fn send(
+    tries: &mut Tries<'_>,
+    sender: mpsc::Sender<Bytes>,
+    source: &Source,
+    mut offset: u64,
+    size: u64,
+) -> Status {
+    let mut next = match source.open(offset) {
+        Ok(next) => next,
+        Err(error) => return Status::unavailable(format!("cannot pack the files: {error}")),
+    };
+    while offset < size {
+        tries.attempt.set_transfer(Some(progress("uploading outputs", offset, size)));
+        let len = CHUNK_BYTES.min(size - offset);
+        let encode = move || {
+            let request = next(offset, len).map(|data| UploadRequest { data, ..Default::default() }.encode_to_vec());
+            (request, next)
+        };
+        let request;
+        (request, next) = blocking(encode).await;
+        let request = match request {
+            Ok(request) => request,
+            Err(error) => return Status::data_loss(format!("cannot read the packed files: {error}")),
+        };
+        match timeout(STALL_TIMEOUT, sender.send(request.into())).await {
+            Ok(Ok(())) => offset += len,
+            // The call is over, and its answer says why.
+            Ok(Err(_)) => break,
+            Err(_) => return nodes::stalled(),
+        }
+        tries.reached(offset);
+    }
+    drop(sender);
+    sleep(STALL_TIMEOUT + Duration::from_secs(size / MIN_STORED_BYTES_PER_SECOND)).await;
+    nodes::stalled()
+}
+
+/// Blocking. `len` is at most a chunk.
+fn read(file: &File, offset: u64, len: u64) -> io::Result<Bytes> {
+    let mut data = vec![0; len as usize];
+    file.read_exact_at(&mut data, offset)?;
+    Ok(data.into())
+}

@@ -1,0 +1,247 @@
+//! The work inside a job's directory: unpacking and packing. It is the same on a thread of the agent and in a
+//! [child] that runs as the job's user. Blocking.
+
+use std::{
+    collections::BTreeSet,
+    fs::{self, File},
+    io::{self, Read, Seek, SeekFrom, Write},
+    ops::Range,
+    os::unix::fs::FileExt as _,
+    path::{Path, PathBuf},
+};
+
+use hodei_bundle::{Error, Pattern, Selection, Summary};
+use nix::libc::{EIO, ENOMEM, EROFS};
+use serde::{Deserialize, Serialize};
+use tokio_util::sync::CancellationToken;
+
+use super::{FOLDER, Trouble, child};
+use crate::{
+    host::{job_dir::User, reserve::is_full, shortage::Shortage},
+    store::intent::Outputs,
+    watchdog::handle::Program,
+};
+
+/// Messages name files, whose paths may be long.
+const MAX_MESSAGE_BYTES: usize = 1_000;
+/// The limits of outputs that are packed in memory.
+const MAX_MEMORY_BYTES: u64 = 1 << 20;
+const MAX_MEMORY_FILES: u64 = 100;
+/// In this folder of an upload, a task gets only the entry that has its number as the name.
+const TASKS_FOLDER: &str = ".hodei-tasks";
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Task {
+    /// Reads bundles from the file. `task` is the number of the job in its array.
+    Unpack { private: PathBuf, pieces: Vec<Piece>, task: Option<String> },
+    /// Makes a bundle, and appends this part of it to the file. Without a part the file is in memory, and gets all of a small
+    /// bundle or nothing.
+    Pack { private: PathBuf, outputs: Outputs, part: Option<Range<u64>> },
+}
+
+/// Where a bundle is in the file, and the rest of its `PlacedBundle`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Piece {
+    pub start: u64,
+    pub end: u64,
+    pub folder: String,
+    pub pattern: String,
+    pub input: Option<u32>,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Done {
+    /// After unpacking: the inputs of which something has arrived.
+    pub matched: BTreeSet<u32>,
+    /// After packing: the fields of `Bundle`, if anything matches.
+    pub bundle: Option<(String, u64, u64, u32)>,
+    /// After packing: whether the file has the bundle up to its end.
+    pub is_written: bool,
+    /// After packing: names a file that may not be read, or a pattern that is not optional and matches nothing.
+    pub missing: Option<String>,
+    /// After packing: nothing was written, because the files are too many or too large for memory.
+    pub needs_disk: bool,
+}
+
+impl Task {
+    /// Runs the task as this user, or as the agent's. When this returns, nothing works on it any more.
+    pub fn run_as(
+        &self,
+        user: Option<&User>,
+        program: &Program,
+        file: &File,
+        stop: &CancellationToken,
+    ) -> Result<Done, Trouble> {
+        match user {
+            Some(user) => child::run(self, user, program, file, stop),
+            None => self.run(file, stop),
+        }
+    }
+
+    pub fn run(&self, file: &File, stop: &CancellationToken) -> Result<Done, Trouble> {
+        let (Self::Pack { private, .. } | Self::Unpack { private, .. }) = self;
+        let dir = folder(private)?;
+        let done = match self {
+            Self::Unpack { pieces, task, .. } => unpack(pieces, task.as_deref(), &dir, file, stop),
+            Self::Pack { outputs, part, .. } => pack(outputs, &dir, part.clone(), file, stop),
+        };
+        done.map_err(|error| trouble(&error, &dir))
+    }
+}
+
+/// The folder in which the job works, unless the job has put a link there.
+fn folder(private: &Path) -> Result<PathBuf, Trouble> {
+    let folder = private.join(FOLDER);
+    if [private, &folder].iter().all(|dir| fs::symlink_metadata(dir).is_ok_and(|found| found.is_dir())) {
+        return Ok(folder);
+    }
+    Err(Trouble::Refused("the working directory was removed or replaced".to_owned()))
+}
+
+fn unpack(
+    pieces: &[Piece],
+    task: Option<&str>,
+    dir: &Path,
+    file: &File,
+    stop: &CancellationToken,
+) -> Result<Done, Error> {
+    let mut done = Done::default();
+    for Piece { start, end, folder, pattern, input } in pieces {
+        let pattern = (!pattern.is_empty()).then(|| Pattern::parse(pattern)).transpose()?;
+        let (task, mut has_match) = (task.filter(|_| input.is_none()), pattern.is_none());
+        let mut wanted = |path: &Path| {
+            let is_match = pattern.as_ref().is_none_or(|pattern| pattern.matches(path));
+            has_match |= is_match;
+            is_match && !task.is_some_and(|task| is_for_another_task(path, task))
+        };
+        let source = Window { file, start: *start, end: *end, at: *start, stop };
+        hodei_bundle::unpack_if(source, dir, Path::new(folder), &mut wanted, &mut |_| {})?;
+        done.matched.extend(input.filter(|_| has_match));
+    }
+    Ok(done)
+}
+
+fn is_for_another_task(path: &Path, task: &str) -> bool {
+    let mut names = path.iter();
+    names.next().is_some_and(|name| name == TASKS_FOLDER) && names.next().is_some_and(|name| name != task)
+}
+
+fn pack(
+    outputs: &Outputs,
+    dir: &Path,
+    part: Option<Range<u64>>,
+    file: &File,
+    stop: &CancellationToken,
+) -> Result<Done, Error> {
+    let patterns = outputs.patterns.iter().map(|(text, _)| Pattern::parse(text)).collect::<Result<Vec<_>, _>>()?;
+    let (selection, unmatched) = Selection::matching(dir, &patterns)?;
+    let denied = selection.denied().map(|path| shortened(format!("cannot read {}: Permission denied", path.display())));
+    let unmatched = unmatched.into_iter().map(|at| &outputs.patterns[at]).find(|(_, is_optional)| !is_optional);
+    let missing = denied.or(unmatched.map(|(text, _)| format!("nothing matches `{text}`")));
+    let needs_disk = part.is_none() && (selection.bytes() > MAX_MEMORY_BYTES || selection.files() > MAX_MEMORY_FILES);
+    let mut done = Done { missing, needs_disk, ..Done::default() };
+    if !selection.is_empty() && !needs_disk {
+        let mut out = PartWriter { file, part: part.unwrap_or(0..u64::MAX), at: 0, stop };
+        let Summary { digest, size, unpacked, files } = hodei_bundle::pack(&selection, &mut out, &mut |_| {})?;
+        done.bundle = Some((digest.to_string(), size, unpacked, u32::try_from(files).unwrap_or(u32::MAX)));
+        done.is_written = out.part.end >= size;
+    }
+    Ok(done)
+}
+
+fn shortened(mut message: String) -> String {
+    message.truncate(message.floor_char_boundary(MAX_MESSAGE_BYTES));
+    message
+}
+
+/// The message names files as the job does.
+fn trouble(error: &Error, dir: &Path) -> Trouble {
+    let message = shortened(error.to_string().replace(&format!("{}/", dir.display()), ""));
+    match error {
+        _ if error.is_no_space() => Trouble::NoSpace(message),
+        Error::Damaged(_) => Trouble::Damaged(message),
+        Error::Stream(_) => Trouble::Passing(message),
+        Error::File { error, .. } if is_of_the_machine(error) => Trouble::Passing(message),
+        _ => Trouble::Refused(message),
+    }
+}
+
+fn is_of_the_machine(error: &io::Error) -> bool {
+    Shortage::caused(error) || matches!(error.raw_os_error(), Some(EIO | ENOMEM | EROFS))
+}
+
+/// A part of a file, with a position of its own: many tasks read one file of the cache. Fails after `stop`.
+struct Window<'a> {
+    file: &'a File,
+    start: u64,
+    end: u64,
+    at: u64,
+    stop: &'a CancellationToken,
+}
+
+impl Read for Window<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        check(self.stop)?;
+        let len = usize::try_from(self.end.saturating_sub(self.at)).unwrap_or(usize::MAX).min(buffer.len());
+        let read = self.file.read_at(&mut buffer[..len], self.at)?;
+        self.at += read as u64;
+        Ok(read)
+    }
+}
+
+impl Seek for Window<'_> {
+    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
+        let at = match to {
+            SeekFrom::Start(offset) => self.start.checked_add(offset),
+            SeekFrom::End(offset) => self.end.checked_add_signed(offset),
+            SeekFrom::Current(offset) => self.at.checked_add_signed(offset),
+        };
+        self.at = at.filter(|at| *at >= self.start).ok_or(io::ErrorKind::InvalidInput)?;
+        Ok(self.at - self.start)
+    }
+}
+
+/// Appends a part of the bytes that it gets to a file, and drops the others. A full disk ends the part. Fails after `stop`.
+struct PartWriter<'a> {
+    file: &'a File,
+    part: Range<u64>,
+    at: u64,
+    stop: &'a CancellationToken,
+}
+
+impl Write for PartWriter<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        check(self.stop)?;
+        let within = |place: u64| usize::try_from(place.saturating_sub(self.at)).unwrap_or(usize::MAX).min(bytes.len());
+        let wanted = &bytes[within(self.part.start)..within(self.part.end)];
+        match self.file.write_all(wanted) {
+            Err(error) if is_full(&error) => self.part = 0..0,
+            written => written?,
+        }
+        self.at += bytes.len() as u64;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn check(stop: &CancellationToken) -> io::Result<()> {
+    if stop.is_cancelled() { Err(io::Error::other("stopped")) } else { Ok(()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_broken_disk_is_not_the_fault_of_the_files() {
+        let of = |code| {
+            let error = io::Error::from_raw_os_error(code);
+            trouble(&Error::File { action: "write", path: "/work/a".into(), error }, Path::new("/work"))
+        };
+        assert!(matches!([EIO, EROFS].map(of), [Trouble::Passing(_), Trouble::Passing(_)]));
+        assert!(matches!(of(nix::libc::ENAMETOOLONG), Trouble::Refused(why) if why.starts_with("cannot write a: ")));
+    }
+}

@@ -1,0 +1,364 @@
+//! The lease table: until when each attempt may run. It holds data and rules only; callers pass in the time.
+//!
+//! The agent notes the time at which it sends each heartbeat. If the leader extends a lease for heartbeat `n`, the new
+//! deadline is the send time of `n` plus the attempt's `lost_after`. The leader counts from the moment at which it
+//! received `n`, which is later. So the agent always gives up an attempt before the leader does. A lease that is over
+//! is never revived.
+//!
+//! The answer to a heartbeat with packed attempts names only those that it refuses. So each lease knows which heartbeats
+//! have named it, and no other heartbeat extends it.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    ops::Range,
+    time::Duration,
+};
+
+use hodei_proto::{
+    packed,
+    v1::{AttemptRef, LeaseExtended, WorkerHeartbeat},
+};
+
+use crate::{host::clock::Boot, store::key::AttemptKey};
+
+/// How many send times are kept. Old ones are not needed: a job is assigned on a heartbeat that is at most
+/// `lost_after / 3` old.
+const SENT_KEPT: usize = 65_536;
+/// How long send times are kept at least, unless there are too many.
+const SEND_TIME_RETENTION_PERIOD: Duration = Duration::from_secs(600);
+
+/// Why an attempt may not be started.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NotAdmitted {
+    /// The lease counts from a heartbeat whose send time is not known, or not known any more.
+    #[error("the agent does not know the heartbeat from which its lease counts")]
+    UnknownHeartbeat,
+    #[error("its lease had already run out")]
+    TooLate,
+}
+
+#[derive(Debug)]
+struct Lease {
+    lost_after: Duration,
+    deadline: Boot,
+    state: LeaseState,
+    /// The sequences of the latest heartbeats that have all named the attempt.
+    named_by: Range<u64>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum LeaseState {
+    Running,
+    /// Refused by the leader or past its deadline: the attempt must not run.
+    Over,
+    /// No process of the attempt is left. Heartbeats list the attempt until its end is acknowledged.
+    Ended,
+}
+
+/// The send times of heartbeats, and the lease of each attempt.
+#[derive(Debug, Default)]
+pub struct LeaseTable {
+    sent: VecDeque<(u64, Boot)>,
+    held: BTreeMap<AttemptKey, Lease>,
+    /// Kept, because it is needed for each message.
+    shortest: Option<Duration>,
+    /// The leader has said on this stream that heartbeats may be packed.
+    may_pack: bool,
+}
+
+impl LeaseTable {
+    /// A new stream has opened, perhaps to a node of an earlier release.
+    pub fn new_stream(&mut self) {
+        self.may_pack = false;
+    }
+
+    /// Names `attempts` in a heartbeat that is sent now.
+    pub fn sign_off(&mut self, heartbeat: &mut WorkerHeartbeat, attempts: &[AttemptKey], now: Boot) {
+        let sequence = heartbeat.sequence;
+        self.sent(sequence, now);
+        for key in attempts {
+            if let Some(Lease { named_by, .. }) = self.held.get_mut(key) {
+                let first = if named_by.end == sequence { named_by.start } else { sequence };
+                *named_by = first..sequence + 1;
+            }
+        }
+        if self.may_pack {
+            heartbeat.packed_attempts =
+                packed::pack(attempts.iter().map(|key| (key.job.as_u128(), key.attempt, key.fence)));
+        } else {
+            heartbeat.attempts = attempts.iter().map(|key| key.to_wire()).collect();
+        }
+    }
+
+    /// Applies the leader's answer to a heartbeat. Returns the deadlines that have moved.
+    pub fn answered(&mut self, answer: &LeaseExtended, now: Boot) -> Vec<(AttemptKey, Boot)> {
+        self.may_pack = answer.may_pack;
+        let key = |wire: &AttemptRef| AttemptKey::from_wire(Some(wire));
+        answer.refused.iter().filter_map(key).for_each(|key| self.refuse(key));
+        let rest =
+            self.held.iter().filter(|(_, lease)| answer.rest_extended && lease.named_by.contains(&answer.sequence));
+        let extended: Vec<_> = answer.extended.iter().filter_map(key).chain(rest.map(|(key, _)| *key)).collect();
+        extended.into_iter().filter_map(|key| Some((key, self.extend(key, answer.sequence, now)?))).collect()
+    }
+
+    /// Notes that heartbeat `sequence` is sent now. Sequence numbers grow.
+    fn sent(&mut self, sequence: u64, now: Boot) {
+        debug_assert!(self.sent.back().is_none_or(|(last, _)| *last < sequence), "heartbeat sequences grow");
+        self.sent.push_back((sequence, now));
+        let keep =
+            self.held.values().map(|lease| lease.lost_after).max().unwrap_or_default().max(SEND_TIME_RETENTION_PERIOD);
+        while self.sent.len() > SENT_KEPT || self.sent.front().is_some_and(|(_, at)| at.plus(keep) < now) {
+            self.sent.pop_front();
+        }
+    }
+
+    /// Adds an attempt whose lease counts from heartbeat `sequence`. Returns the deadline.
+    pub fn admit(
+        &mut self,
+        key: AttemptKey,
+        sequence: u64,
+        lost_after: Duration,
+        now: Boot,
+    ) -> Result<Boot, NotAdmitted> {
+        let deadline = self.send_time(sequence).ok_or(NotAdmitted::UnknownHeartbeat)?.plus(lost_after);
+        if deadline <= now {
+            return Err(NotAdmitted::TooLate);
+        }
+        self.adopt(key, lost_after, deadline);
+        Ok(deadline)
+    }
+
+    /// Adds an attempt that an earlier process has started. It may run until `deadline`, which that process was
+    /// granted.
+    pub fn adopt(&mut self, key: AttemptKey, lost_after: Duration, deadline: Boot) {
+        self.held.insert(key, Lease { lost_after, deadline, state: LeaseState::Running, named_by: 0..0 });
+        self.shortest = self.shortest.into_iter().chain([lost_after]).min();
+    }
+
+    /// The leader has extended the lease of `key` for heartbeat `sequence`. Returns the new deadline if it has moved.
+    fn extend(&mut self, key: AttemptKey, sequence: u64, now: Boot) -> Option<Boot> {
+        let sent = if crate::armed!("bug::lease-counts-from-the-answer") { now } else { self.send_time(sequence)? };
+        let lease = self.held.get_mut(&key)?;
+        let deadline = sent.plus(lease.lost_after);
+        let over = lease.state != LeaseState::Running || lease.deadline <= now;
+        if (over && !crate::armed!("bug::lease-revived")) || deadline <= lease.deadline {
+            return None;
+        }
+        lease.deadline = deadline;
+        Some(deadline)
+    }
+
+    /// Until when `key` may run, if it may run now.
+    #[must_use]
+    pub fn deadline(&self, key: AttemptKey, now: Boot) -> Option<Boot> {
+        let lease = self.held.get(&key)?;
+        (lease.state == LeaseState::Running && lease.deadline > now).then_some(lease.deadline)
+    }
+
+    /// The leader has refused `key`, which must not run any more.
+    pub fn refuse(&mut self, key: AttemptKey) {
+        if let Some(lease) = self.held.get_mut(&key)
+            && lease.state == LeaseState::Running
+        {
+            lease.state = LeaseState::Over;
+        }
+    }
+
+    /// Marks every lease whose deadline has passed.
+    pub fn expire(&mut self, now: Boot) {
+        for lease in self.held.values_mut() {
+            if lease.state == LeaseState::Running && lease.deadline <= now {
+                lease.state = LeaseState::Over;
+            }
+        }
+    }
+
+    /// The attempts to kill: their lease is over, and they have not ended yet.
+    pub fn over(&self) -> impl Iterator<Item = AttemptKey> + '_ {
+        self.held.iter().filter(|(_, lease)| lease.state == LeaseState::Over).map(|(key, _)| *key)
+    }
+
+    /// Notes that no process of `key` is left. Returns whether the attempt had lost its lease before.
+    pub fn ended(&mut self, key: AttemptKey) -> bool {
+        self.held
+            .get_mut(&key)
+            .is_some_and(|lease| std::mem::replace(&mut lease.state, LeaseState::Ended) == LeaseState::Over)
+    }
+
+    pub fn forget(&mut self, key: AttemptKey) {
+        self.held.remove(&key);
+        self.shortest = self.held.values().map(|lease| lease.lost_after).min();
+    }
+
+    /// The earliest deadline of the running attempts.
+    #[must_use]
+    pub fn next_deadline(&self) -> Option<Boot> {
+        self.held.values().filter(|lease| lease.state == LeaseState::Running).map(|lease| lease.deadline).min()
+    }
+
+    /// The shortest `lost_after` of all attempts. Ended attempts count too: the leader must not declare them lost
+    /// before it has heard of their end.
+    #[must_use]
+    pub fn shortest(&self) -> Option<Duration> {
+        self.shortest
+    }
+
+    /// The longest `lost_after` of all attempts. After this time without a heartbeat, the leader has given up all of
+    /// them.
+    #[must_use]
+    pub fn longest(&self) -> Option<Duration> {
+        self.held.values().map(|lease| lease.lost_after).max()
+    }
+
+    fn send_time(&self, sequence: u64) -> Option<Boot> {
+        let at = self.sent.binary_search_by_key(&sequence, |(sent, _)| *sent).ok()?;
+        Some(self.sent[at].1)
+    }
+}
+
+#[cfg(test)]
+mod model;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key(attempt: u32) -> AttemptKey {
+        AttemptKey { job: uuid::Uuid::nil(), attempt, fence: 7 }
+    }
+
+    fn at(seconds: u64) -> Boot {
+        Boot(Duration::from_secs(seconds))
+    }
+
+    const LEASE_DURATION: Duration = Duration::from_secs(10);
+
+    fn table() -> LeaseTable {
+        let mut table = LeaseTable::default();
+        table.sent(1, at(100));
+        table.sent(2, at(103));
+        table
+    }
+
+    #[test]
+    fn an_attempt_runs_until_the_send_time_of_its_heartbeat_plus_lost_after() {
+        let mut table = table();
+        assert_eq!(table.admit(key(1), 1, LEASE_DURATION, at(105)), Ok(at(110)));
+        assert_eq!(table.deadline(key(1), at(109)), Some(at(110)));
+        assert_eq!(table.deadline(key(1), at(110)), None);
+        table.expire(at(109));
+        assert_eq!(table.over().count(), 0);
+        table.expire(at(110));
+        assert_eq!(table.over().collect::<Vec<_>>(), [key(1)]);
+    }
+
+    #[test]
+    fn a_grant_counts_from_when_its_heartbeat_was_sent_not_from_when_it_arrives() {
+        let mut table = table();
+        table.admit(key(1), 1, LEASE_DURATION, at(104)).unwrap();
+        table.extend(key(1), 2, at(109));
+        assert_eq!(table.next_deadline(), Some(at(113)));
+        // An older extension that arrives late does not move the deadline back.
+        table.extend(key(1), 1, at(109));
+        assert_eq!(table.next_deadline(), Some(at(113)));
+        // An extension for a heartbeat that was never sent has no effect.
+        table.extend(key(1), 99, at(109));
+        assert_eq!(table.next_deadline(), Some(at(113)));
+    }
+
+    #[test]
+    fn an_adopted_attempt_keeps_its_deadline_until_the_new_session_extends_it() {
+        let mut table = table();
+        table.adopt(key(1), LEASE_DURATION, at(106));
+        assert_eq!(table.deadline(key(1), at(105)), Some(at(106)));
+        assert_eq!(table.extend(key(1), 2, at(105)), Some(at(113)));
+        assert_eq!(table.extend(key(1), 2, at(105)), None, "it has not moved");
+        table.adopt(key(2), LEASE_DURATION, at(104));
+        assert_eq!(table.extend(key(2), 2, at(104)), None, "too late");
+        table.expire(at(104));
+        assert_eq!(table.over().collect::<Vec<_>>(), [key(2)]);
+    }
+
+    fn heartbeat(table: &mut LeaseTable, sequence: u64, attempts: &[AttemptKey], now: Boot) -> WorkerHeartbeat {
+        let mut heartbeat = WorkerHeartbeat { sequence, ..WorkerHeartbeat::default() };
+        table.sign_off(&mut heartbeat, attempts, now);
+        heartbeat
+    }
+
+    #[test]
+    fn the_rest_is_what_the_answered_heartbeat_named_and_the_answer_does_not_refuse() {
+        let mut table = table();
+        for attempt in 1..=4 {
+            table.admit(key(attempt), 1, LEASE_DURATION, at(104)).unwrap();
+        }
+        heartbeat(&mut table, 3, &[key(1), key(2), key(3)], at(104));
+        heartbeat(&mut table, 4, &[key(1), key(2)], at(105));
+        heartbeat(&mut table, 5, &[key(1), key(2), key(3), key(4)], at(106));
+        let answer = LeaseExtended { sequence: 4, refused: vec![key(2).to_wire()], ..LeaseExtended::default() };
+        assert_eq!(table.answered(&answer, at(107)), []);
+        assert_eq!(table.answered(&LeaseExtended { rest_extended: true, ..answer }, at(107)), [(key(1), at(115))]);
+        assert_eq!(table.over().collect::<Vec<_>>(), [key(2)]);
+    }
+
+    #[test]
+    fn attempts_are_packed_only_after_the_leader_has_allowed_it_on_this_stream() {
+        let mut table = table();
+        let mut sizes = Vec::new();
+        for sequence in 3..=5 {
+            let sent = heartbeat(&mut table, sequence, &[key(1)], at(104));
+            sizes.push((sent.attempts.len(), sent.packed_attempts.len()));
+            table.answered(&LeaseExtended { sequence, may_pack: true, ..LeaseExtended::default() }, at(104));
+            if sequence == 4 {
+                table.new_stream();
+            }
+        }
+        assert_eq!(sizes, [(1, 0), (0, 28), (1, 0)]);
+    }
+
+    #[test]
+    fn an_expired_lease_is_never_revived() {
+        let mut table = table();
+        table.admit(key(1), 1, LEASE_DURATION, at(104)).unwrap();
+        // The extension arrives after the deadline, but before the expiry was noticed.
+        table.extend(key(1), 2, at(111));
+        table.expire(at(111));
+        assert_eq!(table.deadline(key(1), at(111)), None);
+        table.admit(key(2), 2, LEASE_DURATION, at(104)).unwrap();
+        table.refuse(key(2));
+        table.extend(key(2), 2, at(104));
+        assert_eq!(table.deadline(key(2), at(104)), None);
+        assert_eq!(table.over().count(), 2);
+    }
+
+    #[test]
+    fn too_late_and_unknown_heartbeats_are_not_admitted() {
+        let mut table = table();
+        assert_eq!(table.admit(key(1), 1, LEASE_DURATION, at(110)), Err(NotAdmitted::TooLate));
+        assert_eq!(table.admit(key(1), 3, LEASE_DURATION, at(104)), Err(NotAdmitted::UnknownHeartbeat));
+        assert_eq!(table.shortest(), None);
+    }
+
+    #[test]
+    fn an_ended_attempt_is_not_killed_but_still_limits_the_heartbeat_interval() {
+        let mut table = table();
+        table.admit(key(1), 1, LEASE_DURATION, at(104)).unwrap();
+        assert!(!table.ended(key(1)));
+        table.expire(at(200));
+        table.refuse(key(1));
+        assert_eq!(table.over().count(), 0);
+        assert_eq!(table.shortest(), Some(LEASE_DURATION));
+        table.forget(key(1));
+        assert_eq!(table.shortest(), None);
+    }
+
+    #[test]
+    fn send_times_are_bounded() {
+        let mut table = LeaseTable::default();
+        for sequence in 1..=70_000 {
+            table.sent(sequence, at(1));
+        }
+        assert_eq!(table.sent.len(), SENT_KEPT);
+        table.sent(70_001, at(1_000));
+        assert_eq!(table.sent.len(), 1);
+    }
+}

@@ -1,0 +1,262 @@
+//! Keeps the leases of this process: tells each watchdog when its job's lease was extended, and kills jobs that have
+//! lost their lease.
+//!
+//! At the deadline, each watchdog kills its job by itself. The keeper kills the jobs that the leader has refused,
+//! because only the agent knows of the refusal, and the jobs whose watchdog is stopped or stuck. It is a thread outside
+//! the async runtime, so that a stuck runtime cannot keep a job alive after its deadline.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    sync::Arc,
+    thread::{self, JoinHandle},
+    time::Duration,
+};
+
+use hodei_proto::v1::{LeaseExtended, WorkerHeartbeat};
+use parking_lot::{Condvar, Mutex};
+
+use super::lease::{LeaseTable, NotAdmitted};
+use crate::{
+    host::{cgroup::Cgroup, clock::Boot},
+    store::key::AttemptKey,
+    watchdog::{
+        handle::OrderSender,
+        wire::{Cause, Order},
+    },
+};
+
+/// How often the thread reads the boot-time clock at least. Its own timer stands still while the machine is suspended.
+const CLOCK_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The pause before a tree that has not ended yet is killed again.
+const KILL_RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// The process tree of an attempt. The agent reaches it through the watchdog, and also through the control group,
+/// because the watchdog may be stopped.
+pub struct Tree {
+    watchdog: OrderSender,
+    cgroup: Option<Cgroup>,
+    has_ended: Mutex<bool>,
+}
+
+impl Tree {
+    /// The tree that this watchdog watches over.
+    #[must_use]
+    pub fn new(watchdog: OrderSender, cgroup: Option<Cgroup>) -> Self {
+        Self { watchdog, cgroup, has_ended: Mutex::new(false) }
+    }
+
+    /// Tells the watchdog that the leader has extended the lease.
+    pub fn extend(&self, to: Boot) {
+        self.watchdog.extend(to);
+    }
+
+    /// No process of the attempt is left. From now on its control group must not be killed, because the next attempt
+    /// may use it.
+    pub fn ended(&self) {
+        *self.has_ended.lock() = true;
+    }
+
+    /// Kills the whole tree. May be repeated.
+    pub fn kill(&self, cause: Cause) {
+        let has_ended = self.has_ended.lock();
+        if *has_ended {
+            return;
+        }
+        // Tell the watchdog first, so that it knows the cause.
+        self.watchdog.send(&Order::Kill(cause));
+        if let Some(cgroup) = &self.cgroup {
+            cgroup.kill();
+        }
+    }
+}
+
+#[derive(Default)]
+struct State {
+    table: LeaseTable,
+    trees: BTreeMap<AttemptKey, Arc<Tree>>,
+    /// When the thread looks at the table again, unless it is woken before.
+    looks_at: Boot,
+    stop: bool,
+}
+
+#[derive(Default)]
+struct Shared {
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+/// A handle to the leases of this process. Cheap to clone.
+#[derive(Clone)]
+pub struct Leases {
+    shared: Arc<Shared>,
+}
+
+/// The thread that watches over the leases. Dropping this value ends the thread.
+pub struct LeaseKeeper {
+    leases: Leases,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl LeaseKeeper {
+    pub fn start() -> io::Result<Self> {
+        let leases = Leases { shared: Arc::default() };
+        let shared = Arc::clone(&leases.shared);
+        let thread = thread::Builder::new().name("keeper".into()).spawn(move || watch(&shared))?;
+        Ok(Self { leases, thread: Some(thread) })
+    }
+
+    #[must_use]
+    pub fn leases(&self) -> Leases {
+        self.leases.clone()
+    }
+}
+
+impl Drop for LeaseKeeper {
+    fn drop(&mut self) {
+        self.leases.shared.state.lock().stop = true;
+        self.leases.shared.changed.notify_all();
+        if let Some(thread) = self.thread.take() {
+            // A panic of the thread has already been reported by its hook; there is nothing to add here.
+            let _ = thread.join();
+        }
+    }
+}
+
+impl Leases {
+    /// See [`LeaseTable::new_stream`].
+    pub fn new_stream(&self) {
+        self.shared.state.lock().table.new_stream();
+    }
+
+    /// See [`LeaseTable::sign_off`]; the clock is read here.
+    pub fn sign_off(&self, heartbeat: &mut WorkerHeartbeat, attempts: &[AttemptKey]) {
+        self.shared.state.lock().table.sign_off(heartbeat, attempts, Boot::now());
+    }
+
+    /// See [`LeaseTable::admit`].
+    pub fn admit(&self, key: AttemptKey, sequence: u64, lost_after: Duration) -> Result<Boot, NotAdmitted> {
+        self.change(|state| state.table.admit(key, sequence, lost_after, Boot::now()))
+    }
+
+    /// Applies the leader's answer to a heartbeat.
+    pub fn answered(&self, answer: &LeaseExtended) {
+        self.change(|state| {
+            for (key, to) in state.table.answered(answer, Boot::now()) {
+                if let Some(tree) = state.trees.get(&key) {
+                    tree.extend(to);
+                }
+            }
+        });
+    }
+
+    /// See [`LeaseTable::adopt`].
+    pub fn adopt(&self, key: AttemptKey, lost_after: Duration, deadline: Boot) {
+        self.change(|state| state.table.adopt(key, lost_after, deadline));
+    }
+
+    /// The cluster does not want this agent to run `key` any more: if it runs, it is killed.
+    pub fn refuse(&self, key: AttemptKey) {
+        self.change(|state| state.table.refuse(key));
+    }
+
+    /// Until when `key` may run; `None` if it may not run, or not any more.
+    #[must_use]
+    pub fn deadline(&self, key: AttemptKey) -> Option<Boot> {
+        self.shared.state.lock().table.deadline(key, Boot::now())
+    }
+
+    /// Adds the process tree of `key`. From now on, its watchdog is told of lease extensions. `told` is the deadline
+    /// that the watchdog knows; a later one is sent at once.
+    pub fn watch(&self, key: AttemptKey, tree: Arc<Tree>, told: Option<Boot>) {
+        self.change(|state| {
+            if let Some(to) = state.table.deadline(key, Boot::now()).filter(|to| Some(*to) != told) {
+                tree.extend(to);
+            }
+            state.trees.insert(key, tree);
+        });
+    }
+
+    /// Removes the process tree of `key`, which has no process yet, because another attempt gets its control group. The
+    /// lease stays.
+    pub fn unwatch(&self, key: AttemptKey) {
+        if let Some(tree) = self.change(|state| state.trees.remove(&key)) {
+            tree.ended();
+        }
+    }
+
+    /// Notes that no process of `key` is left, or that there never was one. Returns whether the lease had been lost
+    /// before.
+    pub fn ended(&self, key: AttemptKey) -> bool {
+        let (tree, was_over) = self.change(|state| (state.trees.remove(&key), state.table.ended(key)));
+        if let Some(tree) = tree {
+            tree.ended();
+        }
+        was_over
+    }
+
+    pub fn forget(&self, key: AttemptKey) {
+        self.change(|state| state.table.forget(key));
+    }
+
+    /// Kills every process tree at once, because the agent ends.
+    pub fn kill_all(&self) {
+        let trees: Vec<_> = self.shared.state.lock().trees.values().cloned().collect();
+        trees.iter().for_each(|tree| tree.kill(Cause::HandedBack));
+    }
+
+    /// See [`LeaseTable::shortest`].
+    #[must_use]
+    pub fn shortest(&self) -> Option<Duration> {
+        self.shared.state.lock().table.shortest()
+    }
+
+    /// See [`LeaseTable::longest`].
+    #[must_use]
+    pub fn longest(&self) -> Option<Duration> {
+        self.shared.state.lock().table.longest()
+    }
+
+    /// Wakes the thread only if there is something to kill, or will be before it looks again.
+    fn change<T>(&self, act: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.shared.state.lock();
+        let result = act(&mut state);
+        let is_due = state.table.next_deadline().is_some_and(|deadline| deadline < state.looks_at);
+        if is_due || state.table.over().next().is_some() {
+            self.shared.changed.notify_all();
+        }
+        result
+    }
+}
+
+fn watch(shared: &Shared) {
+    let mut state = shared.state.lock();
+    while !state.stop {
+        state.table.expire(Boot::now());
+        let doomed: Vec<_> =
+            state.table.over().filter_map(|key| Some((key, Arc::clone(state.trees.get(&key)?)))).collect();
+        if doomed.is_empty() {
+            match state.table.next_deadline() {
+                Some(deadline) => {
+                    let now = Boot::now();
+                    let wait = deadline.until(now).min(CLOCK_POLL_INTERVAL);
+                    state.looks_at = now.plus(wait);
+                    shared.changed.wait_for(&mut state, wait);
+                }
+                None => {
+                    state.looks_at = Boot::MAX;
+                    shared.changed.wait(&mut state);
+                }
+            }
+            continue;
+        }
+        drop(state);
+        for (key, tree) in doomed {
+            let _span = key.span().entered();
+            tracing::warn!("lease lost, killing the process tree");
+            tree.kill(Cause::LeaseLost);
+        }
+        thread::sleep(KILL_RETRY_DELAY);
+        state = shared.state.lock();
+    }
+}

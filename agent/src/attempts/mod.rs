@@ -1,0 +1,11 @@
+//! The attempts of this process: the [`roster`] admits them, and the [`executor`] runs them while they have a [`lease`].
+
+pub mod attempt;
+pub mod capacity;
+pub mod executor;
+pub mod files;
+pub mod lease;
+pub mod lease_keeper;
+pub mod recover;
+pub mod roster;
+pub mod shutdown;

@@ -1,0 +1,529 @@
+//! All attempts of this process: which ones are admitted, and which message is sent next.
+//!
+//! There is no queue of messages. When the stream has room, the roster derives the next message from the state of the
+//! attempts. So a new stream simply starts over.
+//!
+//! The agent has as many *places* as jobs may run at the same time. An attempt gets a place when there is free capacity
+//! for it ([`crate::attempts::capacity`]). Until then it waits, in the order of arrival: no later attempt overtakes it, because a
+//! large one might otherwise wait for ever.
+//!
+//! Many short jobs follow each other faster than the agent can react. So each place has a queue of attempts with the
+//! same needs as the attempt that runs there. The watchdog starts them one after the other by itself, and reports their
+//! starts and ends. An attempt is queued only behind an attempt whose start is ordered and not reported yet. If a
+//! start has been reported, the job is not short.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
+
+use hodei_proto::v1::{AttemptStatus, JobDeclined, Progress, WorkerMessage, worker_message::Kind};
+use parking_lot::Mutex;
+use tokio::{sync::Notify, time::Instant};
+
+use super::{
+    attempt::{Attempt, Next, Phase},
+    capacity::{MAX_QUEUED, MAX_WAITING, WorkerCapacity},
+};
+use crate::{
+    process::not_started::{NotStarted, Obstacle},
+    store::{intent::Needs, key::AttemptKey},
+};
+
+/// How many attempts are remembered after they are over, so that a repeated `RunJob` does not start one of them twice.
+const REMEMBERED: usize = 4_096;
+
+/// See [`change_delay`].
+const CHANGE_DELAY_PER_ATTEMPT: Duration = Duration::from_millis(100);
+/// The reason with which a draining agent declines attempts.
+pub const DRAINING: &str = "the agent is draining";
+/// The reason with which attempts are declined that were cancelled before their start.
+pub const UNSTARTED: &str = "cancelled before it started";
+
+/// Why the agent gives back an attempt that never had a process.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Decline {
+    /// The reason, for people.
+    pub reason: String,
+    /// The machine lacks something that every job needs. This does not count against the job's retries.
+    pub lacks: bool,
+    /// The attempt has waited for free capacity too long. This does not count against the job's retries.
+    pub no_room: bool,
+}
+
+impl Decline {
+    /// The machine lacks `what`.
+    #[must_use]
+    pub fn lacking(what: &str) -> Self {
+        Self { reason: format!("the worker lacks something: {what}"), lacks: true, no_room: false }
+    }
+
+    /// Why an attempt is declined that was not started for this reason; `None` if the reason may be the job's fault, or
+    /// if it is not certain that there was no process.
+    #[must_use]
+    pub fn of(why: &NotStarted) -> Option<Self> {
+        match why.obstacle {
+            Obstacle::TooLate | Obstacle::Withdrawn => Some(why.message.clone().into()),
+            Obstacle::Lacking => Some(Self::lacking(&why.message)),
+            _ => None,
+        }
+    }
+
+    /// There was no room in time.
+    #[must_use]
+    pub fn no_room() -> Self {
+        Self { reason: "the agent had no room in time".to_owned(), lacks: false, no_room: true }
+    }
+}
+
+impl From<String> for Decline {
+    fn from(reason: String) -> Self {
+        Self { reason, lacks: false, no_room: false }
+    }
+}
+
+impl From<&str> for Decline {
+    fn from(reason: &str) -> Self {
+        reason.to_owned().into()
+    }
+}
+
+/// The answer to a request to run an attempt.
+pub enum Admission {
+    /// The attempt is new: run it when it is its [turn](Attempt::turn).
+    New(Arc<Attempt>),
+    /// The agent has the attempt, or had it before. There is nothing to do.
+    Known,
+    /// The attempt is declined. The roster tells the node.
+    Declined,
+}
+
+/// The attempts of this process.
+pub struct Roster {
+    inner: Mutex<Inner>,
+    wake: Notify,
+    changed: Notify,
+}
+
+struct Inner {
+    attempts: BTreeMap<AttemptKey, Arc<Attempt>>,
+    /// Attempts that are over: `None` if the attempt was forgotten, else why it was declined.
+    settled: BTreeMap<AttemptKey, Option<Decline>>,
+    settled_order: VecDeque<AttemptKey>,
+    ready: VecDeque<AttemptKey>,
+    declines: VecDeque<AttemptKey>,
+    /// When the next heartbeat is due, if that is before its regular time.
+    heartbeat_at: Option<Instant>,
+    capacity: WorkerCapacity,
+    /// The attempts that wait for free capacity, the oldest one first.
+    waiting: VecDeque<AttemptKey>,
+    /// The attempts that are queued at a place, in the order in which they got there.
+    queued: VecDeque<AttemptKey>,
+    draining: bool,
+}
+
+/// Why a heartbeat is due before its regular time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Heartbeat {
+    /// Something has changed.
+    Changed,
+    /// The node asked for it, or the session needs an answer.
+    Asked,
+}
+
+/// What to do next when the stream has room.
+#[allow(clippy::large_enum_variant, reason = "it is returned and used at once")]
+pub enum Outgoing {
+    Message(WorkerMessage),
+    /// Read a part of an attempt's log from disk first.
+    Read(Arc<Attempt>, crate::log::SpoolRange),
+    Nothing,
+}
+
+impl Roster {
+    /// A roster that starts attempts as long as there is free capacity.
+    #[must_use]
+    pub fn new(capacity: WorkerCapacity) -> Self {
+        let inner = Inner {
+            attempts: BTreeMap::new(),
+            settled: BTreeMap::new(),
+            settled_order: VecDeque::new(),
+            ready: VecDeque::new(),
+            declines: VecDeque::new(),
+            heartbeat_at: None,
+            capacity,
+            waiting: VecDeque::new(),
+            queued: VecDeque::new(),
+            draining: false,
+        };
+        Self { inner: Mutex::new(inner), wake: Notify::new(), changed: Notify::new() }
+    }
+
+    /// Decides on a request to run `key`.
+    pub fn admit(&self, key: AttemptKey, needs: Needs) -> Admission {
+        let mut inner = self.inner.lock();
+        if let Some(attempt) = inner.attempts.get(&key) {
+            attempt.asked_again();
+            let attempt = Arc::clone(attempt);
+            drop(inner);
+            self.ready(&attempt);
+            return Admission::Known;
+        }
+        if let Some(over) = inner.settled.get(&key).filter(|_| !crate::armed!("bug::started-twice")) {
+            if over.is_none() {
+                return Admission::Known;
+            }
+            inner.redecline(key);
+            drop(inner);
+            self.wake.notify_one();
+            return Admission::Declined;
+        }
+        if let Some(reason) = inner.refusal(key, &needs) {
+            drop(inner);
+            self.decline(key, reason);
+            return Admission::Declined;
+        }
+        let attempt = Arc::new(Attempt::waiting(key, needs));
+        inner.attempts.insert(key, Arc::clone(&attempt));
+        inner.waiting.push_back(key);
+        inner.assign_places();
+        drop(inner);
+        self.heartbeat(Heartbeat::Changed);
+        // A short lease makes the regular heartbeat due earlier.
+        self.wake.notify_one();
+        Admission::New(attempt)
+    }
+
+    /// Adds an attempt that an earlier process has started.
+    pub fn insert(&self, attempt: Arc<Attempt>) {
+        self.inner.lock().attempts.insert(attempt.key, attempt);
+        self.heartbeat(Heartbeat::Changed);
+    }
+
+    /// Declines `key`, which was never started and never will be.
+    pub fn decline(&self, key: AttemptKey, reason: impl Into<Decline>) {
+        self.inner.lock().decline(key, reason.into());
+        self.changed.notify_waiters();
+        self.wake.notify_one();
+        self.heartbeat(Heartbeat::Changed);
+    }
+
+    /// The newest attempts that were declined.
+    #[must_use]
+    pub fn declined(&self) -> Vec<AttemptKey> {
+        let inner = self.inner.lock();
+        inner.settled.iter().filter(|(_, why)| why.is_some()).map(|(key, _)| *key).collect()
+    }
+
+    /// Declines `key` if it still waits for free capacity. Returns whether it did.
+    pub fn decline_waiting(&self, key: AttemptKey, reason: impl Into<Decline>) -> bool {
+        let mut inner = self.inner.lock();
+        if !inner.waiting.contains(&key) {
+            return false;
+        }
+        inner.decline(key, reason.into());
+        drop(inner);
+        self.changed.notify_waiters();
+        self.wake.notify_one();
+        self.heartbeat(Heartbeat::Changed);
+        true
+    }
+
+    /// The attempts that wait for free capacity.
+    #[must_use]
+    pub fn waiting(&self) -> Vec<AttemptKey> {
+        self.inner.lock().waiting.iter().copied().collect()
+    }
+
+    /// Declines an attempt that is not in the roster. Does nothing if it was there before.
+    pub fn decline_unseen(&self, key: AttemptKey, reason: impl Into<Decline>) {
+        let over = self.inner.lock().settled.get(&key).cloned();
+        match over {
+            Some(None) => {}
+            Some(Some(known)) => self.decline(key, known),
+            None => self.decline(key, reason),
+        }
+    }
+
+    /// The attempt, if it is in the roster.
+    #[must_use]
+    pub fn get(&self, key: AttemptKey) -> Option<Arc<Attempt>> {
+        self.inner.lock().attempts.get(&key).cloned()
+    }
+
+    #[must_use]
+    pub fn all(&self) -> Vec<Arc<Attempt>> {
+        self.inner.lock().attempts.values().cloned().collect()
+    }
+
+    /// The attempts that heartbeats list.
+    #[must_use]
+    pub fn refs(&self) -> Vec<AttemptKey> {
+        let inner = self.inner.lock();
+        inner.attempts.values().filter(|attempt| attempt.needs_lease()).map(|attempt| attempt.key).collect()
+    }
+
+    /// Forgets `key`. Returns the attempt if it was in the roster.
+    pub fn forget(&self, key: AttemptKey) -> Option<Arc<Attempt>> {
+        let mut inner = self.inner.lock();
+        let was_here = inner.attempts.remove(&key)?;
+        inner.settle(key, None);
+        if was_here.phase() != Phase::Ended {
+            inner.assign_places();
+        }
+        drop(inner);
+        self.changed.notify_waiters();
+        self.heartbeat(Heartbeat::Changed);
+        Some(was_here)
+    }
+
+    /// A new stream has opened: everything that was not acknowledged is sent again. Returns the status of each attempt.
+    pub fn attach(&self) -> Vec<AttemptStatus> {
+        let mut inner = self.inner.lock();
+        inner.attempts.values().for_each(|attempt| attempt.attached());
+        inner.ready = inner.attempts.keys().copied().collect();
+        inner.attempts.values().map(|attempt| attempt.status()).collect()
+    }
+
+    /// Notes that the attempt may have something to send.
+    pub fn ready(&self, attempt: &Attempt) {
+        let mut inner = self.inner.lock();
+        if !inner.ready.contains(&attempt.key) {
+            inner.ready.push_back(attempt.key);
+        }
+        drop(inner);
+        self.wake.notify_one();
+    }
+
+    /// Notes a change of an attempt that the leader should learn of soon.
+    pub fn changed(&self, attempt: &Attempt) {
+        self.ready(attempt);
+        self.changed.notify_waiters();
+        self.heartbeat(Heartbeat::Changed);
+    }
+
+    /// Whether attempts wait for free capacity or are queued.
+    #[must_use]
+    pub fn is_busy(&self) -> bool {
+        let inner = self.inner.lock();
+        !inner.waiting.is_empty() || !inner.queued.is_empty()
+    }
+
+    /// The watchdog has not started this attempt. The attempt now waits for a place of its own, before all others. A
+    /// draining agent declines it.
+    pub fn step_back(&self, attempt: &Attempt) {
+        let mut inner = self.inner.lock();
+        attempt.step_back();
+        inner.queued.retain(|queued| *queued != attempt.key);
+        inner.waiting.push_front(attempt.key);
+        if inner.draining {
+            drop(inner);
+            self.decline_waiting(attempt.key, DRAINING);
+        } else {
+            inner.assign_places();
+        }
+    }
+
+    /// Notes that an attempt has left its place.
+    pub fn place_freed(&self) {
+        self.inner.lock().assign_places();
+    }
+
+    pub fn heartbeat(&self, why: Heartbeat) {
+        let mut inner = self.inner.lock();
+        let delay = if why == Heartbeat::Changed { change_delay(inner.attempts.len()) } else { Duration::ZERO };
+        let at = Instant::now() + delay;
+        if inner.heartbeat_at.is_some_and(|due| due <= at) {
+            return;
+        }
+        inner.heartbeat_at = Some(at);
+        drop(inner);
+        self.wake.notify_one();
+    }
+
+    /// When the next heartbeat is due, if that is before its regular time.
+    #[must_use]
+    pub fn heartbeat_at(&self) -> Option<Instant> {
+        self.inner.lock().heartbeat_at
+    }
+
+    /// The attempts for the heartbeat that is sent now. The next one is due at its regular time again.
+    #[must_use]
+    pub fn take_heartbeat(&self) -> Vec<AttemptKey> {
+        self.inner.lock().heartbeat_at = None;
+        self.refs()
+    }
+
+    /// What the running jobs last said of their progress.
+    #[must_use]
+    pub fn progress(&self) -> Vec<Progress> {
+        let attempts: Vec<_> = self.inner.lock().attempts.values().cloned().collect();
+        attempts.iter().filter_map(|attempt| attempt.progress()).collect()
+    }
+
+    /// Waits until there may be something to send.
+    pub async fn woken(&self) {
+        self.wake.notified().await;
+    }
+
+    /// What to do next. Declined attempts come first, then the others in turn.
+    pub fn next(&self) -> Outgoing {
+        let mut inner = self.inner.lock();
+        if let Some(key) = inner.declines.pop_front() {
+            let Decline { reason, lacks, no_room } = inner.settled.get(&key).cloned().flatten().unwrap_or_default();
+            let kind = Kind::JobDeclined(JobDeclined { attempt: Some(key.to_wire()), reason, lacks, no_room });
+            return Outgoing::Message(WorkerMessage { kind: Some(kind) });
+        }
+        while let Some(key) = inner.ready.pop_front() {
+            let Some(attempt) = inner.attempts.get(&key).cloned() else { continue };
+            match attempt.next() {
+                Next::Message(message) => {
+                    inner.ready.push_back(key);
+                    return Outgoing::Message(message);
+                }
+                Next::Read(wanted) => return Outgoing::Read(attempt, wanted),
+                Next::Nothing => {}
+            }
+        }
+        Outgoing::Nothing
+    }
+
+    /// Declines new attempts from now on, and those that wait.
+    pub fn drain(&self) {
+        self.inner.lock().draining = true;
+        for key in self.waiting() {
+            self.decline_waiting(key, DRAINING);
+        }
+    }
+
+    #[must_use]
+    pub fn is_draining(&self) -> bool {
+        self.inner.lock().draining
+    }
+
+    /// Waits until no attempt is left.
+    pub async fn empty(&self) {
+        loop {
+            let changed = self.changed.notified();
+            tokio::pin!(changed);
+            // Register before the check, so that no change in between is missed.
+            changed.as_mut().enable();
+            if self.inner.lock().attempts.is_empty() {
+                return;
+            }
+            changed.await;
+        }
+    }
+}
+
+impl Inner {
+    fn refusal(&self, key: AttemptKey, needs: &Needs) -> Option<&'static str> {
+        let same = |other: &AttemptKey| other.job == key.job && other.attempt == key.attempt;
+        if self.draining {
+            Some(DRAINING)
+        } else if self.waiting.len() >= MAX_WAITING {
+            Some("the agent is full")
+        } else if !self.capacity.could_hold(needs) {
+            Some("the agent does not have what the job asks for")
+        } else if self.attempts.keys().any(same) {
+            Some("the agent has this attempt under another fence")
+        } else {
+            None
+        }
+    }
+
+    /// Gives places to waiting attempts while there is free capacity. Queues other attempts.
+    fn assign_places(&mut self) {
+        let mut held = self.held();
+        self.queued.retain(|key| {
+            let Some(attempt) = self.attempts.get(key) else { return false };
+            match attempt.place() {
+                (Phase::Queued, Some(place)) if held.contains_key(&place) => true,
+                (Phase::Queued, Some(place)) => {
+                    // The watchdog has started the attempt, or is about to.
+                    attempt.start_at(place, Vec::new());
+                    held.insert(place, Arc::clone(attempt));
+                    false
+                }
+                // The attempt has already ended.
+                _ => false,
+            }
+        });
+        while let Some(key) = self.waiting.front() {
+            if let Some(attempt) = self.attempts.get(key) {
+                let others = self.attempts.values().map(|attempt| &**attempt);
+                let Some(gpus) = self.capacity.fit_beside(others, &attempt.needs) else { break };
+                let free = (0..).find(|place| !held.contains_key(place)).expect("there are more numbers than attempts");
+                attempt.start_at(free, gpus);
+                held.insert(free, Arc::clone(attempt));
+            }
+            self.waiting.pop_front();
+        }
+        while let Some(attempt) = self.waiting.front().and_then(|key| self.attempts.get(key))
+            && let Some(place) = self.shortest_queue(&held, attempt)
+        {
+            attempt.queue_at(place);
+            self.queued.extend(self.waiting.pop_front());
+        }
+    }
+
+    /// The attempts that have a place, by its number.
+    fn held(&self) -> BTreeMap<usize, Arc<Attempt>> {
+        let holder = |attempt: &Arc<Attempt>| match attempt.place() {
+            (Phase::Starting | Phase::Running, Some(place)) => Some((place, Arc::clone(attempt))),
+            _ => None,
+        };
+        self.attempts.values().filter_map(holder).collect()
+    }
+
+    /// The place with the shortest queue in which `attempt` can wait; `None` if it needs a place of its own.
+    fn shortest_queue(&self, held: &BTreeMap<usize, Arc<Attempt>>, attempt: &Attempt) -> Option<usize> {
+        let is_short = |holder: &Attempt| holder.is_about_to_start() && attempt.needs.can_follow(&holder.needs);
+        let length = |place: usize| {
+            let at = |key: &&AttemptKey| self.attempts.get(key).is_some_and(|attempt| attempt.place().1 == Some(place));
+            self.queued.iter().filter(at).count()
+        };
+        let places = held.iter().filter(|(_, holder)| is_short(holder)).map(|(place, _)| (length(*place), *place));
+        let (length, place) = places.min().filter(|_| !attempt.needs_own_place())?;
+        (length < MAX_QUEUED).then_some(place)
+    }
+
+    fn decline(&mut self, key: AttemptKey, reason: Decline) {
+        self.waiting.retain(|waiting| *waiting != key);
+        self.queued.retain(|queued| *queued != key);
+        if let Some(attempt) = self.attempts.remove(&key) {
+            attempt.given_up();
+        }
+        self.settle(key, Some(reason));
+        self.redecline(key);
+        self.assign_places();
+    }
+
+    fn redecline(&mut self, key: AttemptKey) {
+        if self.declines.len() < REMEMBERED && !self.declines.contains(&key) {
+            self.declines.push_back(key);
+        }
+    }
+
+    fn settle(&mut self, key: AttemptKey, declined: Option<Decline>) {
+        if self.settled.insert(key, declined).is_none() {
+            self.settled_order.push_back(key);
+        }
+        if self.settled_order.len() > REMEMBERED
+            && let Some(oldest) = self.settled_order.pop_front()
+        {
+            self.settled.remove(&oldest);
+        }
+    }
+}
+
+/// How long after a change a heartbeat is due. With more attempts there are more changes, and each heartbeat costs more.
+/// No lease depends on it.
+#[must_use]
+pub fn change_delay(attempts: usize) -> Duration {
+    CHANGE_DELAY_PER_ATTEMPT.saturating_mul(u32::try_from(attempts).unwrap_or(u32::MAX).max(1))
+}
+
+#[cfg(test)]
+mod tests;

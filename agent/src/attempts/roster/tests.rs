@@ -1,0 +1,148 @@
+use hodei_proto::v1::{Capacity, Resources};
+
+use super::*;
+use crate::{attempts::attempt::Phase, log::Log};
+
+fn key(attempt: u32) -> AttemptKey {
+    AttemptKey { job: uuid::Uuid::nil(), attempt, fence: 1 }
+}
+
+fn roster(slots: u32, gpus: &[&str]) -> Roster {
+    let capacity = Capacity { slots, cpu_millis: 2_000, memory_mb: 100, storage_mb: 100, gpu: 0 };
+    Roster::new(WorkerCapacity::new(&capacity, gpus.iter().map(|id| (*id).to_owned()).collect()))
+}
+
+fn gpus(gpu: u32) -> Needs {
+    Needs::of(Some(&Resources { gpu, ..Resources::default() }))
+}
+
+const SLOT: fn() -> Needs = Needs::default;
+
+fn admitted(roster: &Roster, attempt: u32, needs: Needs) -> Arc<Attempt> {
+    let Admission::New(admitted) = roster.admit(key(attempt), needs) else { panic!("{attempt} is new") };
+    admitted
+}
+
+fn declined(roster: &Roster) -> String {
+    let Outgoing::Message(message) = roster.next() else { panic!("a decline is due") };
+    let Some(Kind::JobDeclined(declined)) = message.kind else { panic!("a decline is due") };
+    declined.reason
+}
+
+#[test]
+fn no_attempt_is_admitted_twice() {
+    let roster = roster(1, &[]);
+    admitted(&roster, 1, SLOT());
+    assert!(matches!(roster.admit(key(1), SLOT()), Admission::Known));
+    assert!(matches!(roster.admit(key(2), gpus(1)), Admission::Declined), "there is no GPU");
+    assert!(roster.forget(key(1)).is_some());
+    assert!(matches!(roster.admit(key(1), SLOT()), Admission::Known), "it was here");
+    assert!(matches!(roster.admit(key(2), SLOT()), Admission::Declined), "what was declined stays declined");
+    admitted(&roster, 3, SLOT());
+    assert!(matches!(roster.admit(AttemptKey { fence: 2, ..key(3) }, SLOT()), Admission::Declined));
+}
+
+#[test]
+fn attempts_that_do_not_fit_wait_in_order() {
+    let roster = roster(2, &[]);
+    let [half, small] = [51, 1].map(|memory_mb| Needs::of(Some(&Resources { memory_mb, ..Resources::default() })));
+    let first = admitted(&roster, 1, half);
+    first.started(7);
+    let others = [half, SLOT(), small].into_iter().zip(2..).map(|(needs, at)| admitted(&roster, at, needs));
+    let all: Vec<_> = std::iter::once(first).chain(others).collect();
+    let phases = || all.iter().map(|attempt| attempt.phase()).collect::<Vec<_>>();
+    assert_eq!(phases(), [Phase::Running, Phase::Waiting, Phase::Waiting, Phase::Waiting], "nobody overtakes");
+    assert_eq!(roster.refs().len(), 4, "heartbeats list all");
+    all[0].given_up();
+    roster.place_freed();
+    assert_eq!(phases(), [Phase::Ended, Phase::Starting, Phase::Starting, Phase::Waiting]);
+    assert!(!roster.decline_waiting(key(3), "too late"));
+    assert!(roster.decline_waiting(key(4), "cancelled"));
+    assert_eq!((phases()[3], declined(&roster).as_str()), (Phase::Ended, "cancelled"));
+    let waiting = (0..).take_while(|at| matches!(roster.admit(key(at + 10), SLOT()), Admission::New(_))).count();
+    assert_eq!(waiting, 64);
+    assert_eq!(declined(&roster), "the agent is full");
+    roster.drain();
+    assert_eq!((roster.waiting().len(), declined(&roster).as_str()), (0, DRAINING));
+    assert_eq!(roster.refs().len(), 2, "those that have their place go on");
+}
+
+#[test]
+fn attempts_with_equal_resources_are_queued_at_a_slot_and_run_in_order() {
+    let roster = roster(2, &[]);
+    let ordered = |at: u32| {
+        let attempt = admitted(&roster, at + 1, SLOT());
+        attempt.ordered();
+        attempt
+    };
+    let all: Vec<_> = (0..20).map(ordered).collect();
+    let places = |of: &[usize]| of.iter().map(|at| all[*at].place()).collect::<Vec<_>>();
+    let (holds, lines) = (|place| (Phase::Starting, Some(place)), |place| (Phase::Queued, Some(place)));
+    assert_eq!(places(&[0, 1, 2, 3, 4, 17]), [holds(0), holds(1), lines(0), lines(1), lines(0), lines(1)]);
+    assert_eq!(places(&[18, 19]), [(Phase::Waiting, None); 2], "the lines are long enough");
+    // No process of the first attempt is left. This frees capacity, although the result is not written yet.
+    all[0].processes_gone();
+    roster.place_freed();
+    assert_eq!(places(&[1, 2, 3, 4, 18]), [holds(1), holds(0), lines(1), lines(0), lines(0)]);
+    // The next two have ended as well. The agent learns of their ends in the other order.
+    all[4].processes_gone();
+    all[2].processes_gone();
+    roster.place_freed();
+    assert_eq!((places(&[6, 8]), all[19].phase()), (vec![holds(0), lines(0)], Phase::Queued));
+    assert!(!roster.decline_waiting(key(9), "cancelled"), "its watchdog may have started it");
+    // One attempt steps back. It gets the next free place and is in no line.
+    roster.step_back(&all[8]);
+    assert_eq!(all[8].place(), (Phase::Waiting, None));
+    for place in [6, 10, 12, 14, 16, 18, 19] {
+        all[place].processes_gone();
+    }
+    roster.place_freed();
+    assert_eq!(all[8].place(), holds(0));
+    roster.drain();
+    roster.step_back(&all[5]);
+    assert_eq!((all[5].phase(), declined(&roster).as_str()), (Phase::Ended, DRAINING));
+}
+
+#[test]
+fn attempts_are_queued_only_behind_short_jobs_with_equal_resources() {
+    let small = Needs::of(Some(&Resources { memory_mb: 1, ..Resources::default() }));
+    for (first, second) in [(SLOT(), small), (small, SLOT()), (SLOT(), SLOT().with_secrets(true)), (gpus(1), gpus(1))] {
+        let roster = roster(1, &["0"]);
+        assert!(admitted(&roster, 1, first).ordered());
+        assert_eq!(admitted(&roster, 2, second).phase(), Phase::Waiting, "{first:?}, {second:?}");
+        assert_eq!(admitted(&roster, 3, first).phase(), Phase::Waiting, "nobody overtakes");
+    }
+    let roster = roster(1, &[]);
+    let first = admitted(&roster, 1, SLOT());
+    assert_eq!(admitted(&roster, 2, SLOT()).phase(), Phase::Waiting, "the first one is not ordered");
+    first.ordered();
+    first.started(7);
+    assert_eq!(admitted(&roster, 3, SLOT()).phase(), Phase::Waiting);
+}
+
+#[test]
+fn no_gpu_is_given_to_two_live_attempts() {
+    let roster = roster(8, &["3", "5", "8"]);
+    // An earlier process gave it a GPU that this process assigns as well, and one that it does not.
+    let old = ["5", "7"].map(str::to_owned).into();
+    roster.insert(Arc::new(Attempt::adopted(key(1), Log::new(), 1, SLOT(), old)));
+    assert!(admitted(&roster, 2, SLOT()).gpus().is_empty());
+    assert_eq!(admitted(&roster, 3, gpus(2)).gpus(), ["3", "8"]);
+    let waits = admitted(&roster, 4, gpus(1));
+    assert_eq!((waits.phase(), waits.gpus().len()), (Phase::Waiting, 0));
+    assert!(matches!(roster.admit(key(5), gpus(4)), Admission::Declined));
+    let old = roster.get(key(1)).unwrap();
+    old.given_up();
+    roster.place_freed();
+    assert_eq!(waits.gpus(), ["5"]);
+    assert!(roster.forget(key(3)).is_some());
+    assert_eq!(admitted(&roster, 6, gpus(1)).gpus(), ["3"]);
+}
+
+#[test]
+fn a_draining_agent_takes_nothing() {
+    let roster = roster(8, &[]);
+    roster.drain();
+    assert!(matches!(roster.admit(key(1), SLOT()), Admission::Declined));
+    assert_eq!(declined(&roster), DRAINING);
+}

@@ -1,0 +1,128 @@
+//! The end of the process: the first request drains the agent, the second one ends it at once. An agent with a
+//! [`Lifetime`] also drains without a request.
+
+use std::{
+    future::Future,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout},
+};
+
+use super::{attempt::Stop, roster::Roster};
+use crate::{
+    host::{
+        clock::{self, Boot},
+        lifetime::Lifetime,
+    },
+    watchdog::termination::{MAX_GRACE_PERIOD, SIGTERM_WINDOW},
+};
+
+/// How long the nodes may take to acknowledge the results of jobs that were killed.
+const HAND_BACK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How the process ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ending {
+    /// The drain is complete: all jobs have ended or were handed back.
+    Drained,
+    /// A second request came before the drain was complete.
+    AtOnce,
+}
+
+/// Counts requests to end. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Shutdown {
+    requests: watch::Receiver<u32>,
+    requested_at: Arc<OnceLock<Instant>>,
+}
+
+impl Shutdown {
+    /// A shutdown, and the sender with which to request it.
+    #[must_use]
+    pub fn new() -> (watch::Sender<u32>, Self) {
+        let (sender, requests) = watch::channel(0);
+        (sender, Self { requests, requested_at: Arc::default() })
+    }
+
+    pub async fn requested(&self) {
+        self.at_least(1).await;
+        self.requested_at.get_or_init(Instant::now);
+    }
+
+    #[must_use]
+    pub fn is_requested(&self) -> bool {
+        *self.requests.borrow() > 0
+    }
+
+    /// Whether the first request falls into the `last` stretch of time, or within [`SIGTERM_WINDOW`] before or after it.
+    pub async fn coincides(&self, last: Duration) -> bool {
+        let now = Instant::now();
+        timeout(SIGTERM_WINDOW, self.requested()).await.is_ok()
+            && self.requested_at.get().is_some_and(|at| now <= *at + last + SIGTERM_WINDOW)
+    }
+
+    /// Waits until the process is asked to end, or until its lifetime requires a drain.
+    pub async fn due(&self, lifetime: &Lifetime) {
+        tokio::select! {
+            () = self.requested() => {}
+            () = clock::sleep_until(lifetime.drain_at) => tracing::info!("the time of --ends-in is almost over"),
+        }
+    }
+
+    /// Waits until the jobs have ended and their results are acknowledged, but not beyond `end`.
+    ///
+    /// Jobs that take longer than `patience` get SIGTERM, their grace period and SIGKILL, and are handed back to the
+    /// cluster. `announced` tells the cluster of the drain and ends within a time of its own, which counts towards
+    /// `patience`. New jobs are declined only after that: until then jobs may be on their way here, and none should be
+    /// declined without need.
+    pub async fn drain(
+        &self,
+        roster: &Roster,
+        patience: Duration,
+        end: Boot,
+        announced: impl Future<Output = ()>,
+    ) -> Ending {
+        tracing::info!("draining: no new jobs, running ones may finish");
+        let drained = async {
+            let begun = Instant::now();
+            announced.await;
+            roster.drain();
+            hand_back(roster, patience.saturating_sub(begun.elapsed()), end).await;
+        };
+        tokio::select! {
+            () = drained => Ending::Drained,
+            () = async {
+                self.requested().await;
+                self.at_least(2).await;
+            } => {
+                tracing::warn!("asked to stop again: exiting immediately");
+                Ending::AtOnce
+            }
+        }
+    }
+
+    async fn at_least(&self, count: u32) {
+        if self.requests.clone().wait_for(|requests| *requests >= count).await.is_err() {
+            // Nobody can request anything any more.
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+async fn hand_back(roster: &Roster, patience: Duration, end: Boot) {
+    if timeout(patience, roster.empty()).await.is_ok() {
+        return;
+    }
+    tracing::warn!("jobs still run: they get SIGTERM, their grace period and SIGKILL, and are handed back");
+    // Of the time until the end, half is for the jobs, a quarter for their results, and the rest for leaving the cluster.
+    let left = end.until(Boot::now());
+    let within = MAX_GRACE_PERIOD.min(left / 2);
+    roster.all().iter().for_each(|attempt| attempt.stop(Stop::HandBack { within }));
+    if timeout(within + HAND_BACK_TIMEOUT.min(left / 4), roster.empty()).await.is_err() {
+        tracing::warn!("the nodes have not acknowledged everything; the rest stays on disk for the next start");
+    }
+}

@@ -1,0 +1,465 @@
+//! Control groups. They are the only way to reach every descendant of a job, even one that has detached itself. The
+//! agent uses them if it is permitted to.
+//!
+//! Each attempt gets its own group below the agent's. With cgroup v2, `cgroup.kill` kills the group as a whole. With
+//! v1, the agent kills the listed processes until the list is empty, and freezes the group meanwhile if it can.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File, OpenOptions},
+    io::{self, Write as _},
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    thread,
+    time::{Duration, Instant, SystemTime},
+};
+
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::{AccessFlags, Pid, access},
+};
+use rustix::fs::{XattrFlags, getxattr, setxattr};
+
+use super::procfs::KernelFile;
+
+/// How long a killed group may take to become empty.
+const EMPTY_GROUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// An empty group that is older than this is abandoned. An agent needs only moments between creating a group and
+/// starting its first process, and between the end of its last process and removing it.
+const ABANDONED_GROUP_AGE: Duration = Duration::from_secs(600);
+/// The names of groups begin with this.
+const GROUP: &str = "hodei-";
+/// The group that the agent's own processes move to if the agent's group must not have any. The groups of attempts lie
+/// beside it.
+pub const LEAF: &str = "hodei-agent";
+/// The extended attribute of a group that [`Cgroup::excuse_oom_kills`] writes.
+const EXCUSED: &str = "user.hodei.excused";
+
+/// The directory below which attempts get their groups.
+#[derive(Clone, Debug)]
+pub struct CgroupRoot {
+    dir: PathBuf,
+}
+
+impl CgroupRoot {
+    /// Finds out where this process may create groups; `None` if it may not.
+    #[must_use]
+    pub fn detect() -> Option<Self> {
+        Self::best_of(&Mounts::read())
+    }
+
+    /// The best place in which this process may create groups.
+    #[must_use]
+    pub fn best_of(mounts: &Mounts) -> Option<Self> {
+        Self::usable_in(mounts).next()
+    }
+
+    /// All such places, the best one first. Panics if there is none.
+    #[cfg(test)]
+    pub(crate) fn usable_ones() -> Vec<Self> {
+        let roots: Vec<_> = Self::usable_in(&Mounts::read()).collect();
+        assert!(!roots.is_empty(), "this test needs the permission to create cgroups");
+        roots
+    }
+
+    fn usable_in(mounts: &Mounts) -> impl Iterator<Item = Self> + use<> {
+        mounts.candidates().into_iter().map(Self::at).filter(Self::usable)
+    }
+
+    #[must_use]
+    pub fn at(dir: PathBuf) -> Self {
+        Self { dir }
+    }
+
+    #[must_use]
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Removes empty groups that no attempt needs any more:
+    ///
+    /// - The groups of `unbegun` attempts and of abandoned slots of this agent, which are given by the beginnings of
+    ///   their names. A group is created before the intent is written, so an agent that dies in between leaves a group
+    ///   that no record names.
+    /// - Old groups of any agent. Their watchdog and their agent have died for good.
+    pub fn sweep(&self, unbegun: &[String]) {
+        let now = self.now();
+        let Ok(entries) = fs::read_dir(&self.dir) else { return };
+        for entry in entries.flatten() {
+            let name = entry.file_name();
+            let Some(attempt) = name.to_str().and_then(|name| name.strip_prefix(GROUP)).filter(|_| name != LEAF) else {
+                continue;
+            };
+            // The fence of the attempt follows, or the number of the slot's group.
+            let is_unbegun =
+                unbegun.iter().any(|of| attempt.strip_prefix(of).is_some_and(|rest| rest.starts_with('-')));
+            let made = entry.metadata().and_then(|meta| meta.modified()).ok();
+            let is_old = made.zip(now).is_some_and(|(made, now)| made + ABANDONED_GROUP_AGE < now);
+            let group = Cgroup::at(entry.path());
+            if (is_unbegun || is_old) && group.is_empty() == Some(true) {
+                group.remove();
+            }
+        }
+    }
+
+    /// The time by the clock that dates groups. If this process' clock is ahead, the groups of living agents look old by it.
+    fn now(&self) -> Option<SystemTime> {
+        let new = self.create(&format!("now-{}", uuid::Uuid::now_v7().simple())).ok()?;
+        let now = fs::metadata(new.dir()).and_then(|meta| meta.modified());
+        new.remove();
+        now.ok()
+    }
+
+    /// The version of the control groups: `cgroup2` or `cgroup1`.
+    #[must_use]
+    pub fn kind(&self) -> &'static str {
+        if self.dir.join("cgroup.controllers").exists() { "cgroup2" } else { "cgroup1" }
+    }
+
+    /// Creates a group, unless it exists.
+    pub fn create(&self, name: &str) -> io::Result<Cgroup> {
+        let dir = self.dir.join(format!("{GROUP}{name}"));
+        match fs::create_dir(&dir) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+            _ => {}
+        }
+        Ok(Cgroup::at(dir))
+    }
+
+    /// Whether this process can create groups here and move processes into them. With cgroup v2, a process can be moved
+    /// only with write access to the `cgroup.procs` of the common ancestor too.
+    pub(crate) fn usable(&self) -> bool {
+        let Ok(probe) = self.create(&format!("probe-{}", std::process::id())) else { return false };
+        let domain = fs::read_to_string(probe.dir.join("cgroup.type")).map_or(true, |kind| kind.trim() == "domain");
+        let writable = |dir: &Path| access(&dir.join("cgroup.procs"), AccessFlags::W_OK).is_ok();
+        let usable = domain && writable(&probe.dir) && writable(&self.dir);
+        let removed = fs::remove_dir(&probe.dir).is_ok();
+        usable && removed
+    }
+}
+
+/// The groups that this process is in, and where they are mounted.
+#[derive(Default)]
+pub struct Mounts {
+    mounts: String,
+    own: String,
+    /// The group made for jobs, as a path from the top of a hierarchy. It replaces the own group in each hierarchy that
+    /// has it.
+    given: Option<String>,
+}
+
+impl Mounts {
+    /// The groups and mounts of this process.
+    #[must_use]
+    pub fn read() -> Self {
+        let read = |name: &str| fs::read_to_string(format!("/proc/self/{name}")).unwrap_or_default();
+        Self { mounts: read("mountinfo"), own: read("cgroup"), given: None }
+    }
+
+    /// The groups of another process, and the mounts of this one.
+    pub fn of(pid: &str) -> io::Result<Self> {
+        Ok(Self { own: fs::read_to_string(format!("/proc/{pid}/cgroup"))?, ..Self::read() })
+    }
+
+    /// The files through which a process joins all of these groups.
+    #[must_use]
+    pub fn entrances(&self) -> Vec<PathBuf> {
+        let controllers = self.own.lines().filter_map(|line| line.split(':').nth(1)?.split(',').next());
+        controllers.filter_map(|wanted| self.own_in(wanted)).map(|group| group.join("cgroup.procs")).collect()
+    }
+
+    /// Uses `given`, a group that was made for the jobs, if one is named. In the agent's own group, controllers would
+    /// have to be handed down to the groups below it. The kernel then lets no process into the own group, not even the
+    /// next agent process.
+    pub fn with(mut self, given: Option<&str>) -> io::Result<Self> {
+        let Some(given) = given else { return Ok(self) };
+        self.given = Some(given.trim_start_matches('/').to_owned());
+        let exists =
+            ["", "freezer", "memory", "name=systemd"].into_iter().any(|wanted| self.given_in(wanted).is_some());
+        let missing = || io::Error::new(io::ErrorKind::NotFound, format!("--cgroup {given}: no such cgroup"));
+        if exists { Ok(self) } else { Err(missing()) }
+    }
+
+    /// The directories to create groups in, in the order of preference: v2, then the v1 hierarchies that every system
+    /// has.
+    fn candidates(&self) -> Vec<PathBuf> {
+        ["", "freezer", "pids", "name=systemd"].into_iter().filter_map(|wanted| self.group(wanted)).collect()
+    }
+
+    /// The group below which jobs get theirs, in the hierarchy of the v1 controller `wanted`; if `wanted` is empty, in
+    /// that of v2.
+    #[must_use]
+    pub fn group(&self, wanted: &str) -> Option<PathBuf> {
+        self.given_in(wanted).or_else(|| self.own_in(wanted))
+    }
+
+    /// Whether `dir` is the group that was made for the jobs, in the hierarchy of v2.
+    #[must_use]
+    pub fn is_given(&self, dir: &Path) -> bool {
+        self.given_in("").is_some_and(|given| given == dir)
+    }
+
+    fn given_in(&self, wanted: &str) -> Option<PathBuf> {
+        let (root, point) = self.mount(wanted)?;
+        // If only a part of the hierarchy is mounted, paths from its top cannot be found.
+        let dir = Path::new(point).join(self.given.as_ref()?);
+        (root == "/" && dir.is_dir()).then_some(dir)
+    }
+
+    fn own_in(&self, wanted: &str) -> Option<PathBuf> {
+        let path = self.own.lines().find_map(|line| {
+            let mut fields = line.splitn(3, ':');
+            let (_, controllers, path) = (fields.next()?, fields.next()?, fields.next()?);
+            controllers.split(',').any(|controller| controller == wanted).then_some(path)
+        })?;
+        let (root, point) = self.mount(wanted)?;
+        let below = path.strip_prefix(root.trim_end_matches('/')).unwrap_or(path).trim_start_matches('/');
+        let own = if below == LEAF { "" } else { below.strip_suffix(&format!("/{LEAF}")).unwrap_or(below) };
+        Some(Path::new(point).join(own))
+    }
+
+    /// Which part of a hierarchy is mounted, and where.
+    fn mount(&self, wanted: &str) -> Option<(&str, &str)> {
+        self.mounts.lines().find_map(|line| {
+            let (left, right) = line.split_once(" - ")?;
+            let mut right = right.split(' ');
+            let (kind, options) = (right.next()?, right.nth(1)?);
+            let fits = if wanted.is_empty() { kind == "cgroup2" } else { options.split(',').any(|o| o == wanted) };
+            let mut left = left.split(' ').skip(3);
+            let (root, point) = (left.next()?, left.next()?);
+            (fits && kind.starts_with("cgroup")).then_some((root, point))
+        })
+    }
+}
+
+/// The group of one attempt.
+#[derive(Clone, Debug)]
+pub struct Cgroup {
+    dir: PathBuf,
+    shared: Arc<Shared>,
+}
+
+/// What all clones share.
+#[derive(Debug, Default)]
+struct Shared {
+    was_killed: AtomicBool,
+    events: KernelFile,
+    /// Version 2 and version 1 count in different files.
+    oom_kills: [KernelFile; 2],
+}
+
+impl Cgroup {
+    #[must_use]
+    pub fn at(dir: PathBuf) -> Self {
+        Self { dir, shared: Arc::default() }
+    }
+
+    /// Whether the group was killed through this value or a clone of it. Some kernels kill every process that is then
+    /// made inside (seen with Linux 6.18), so such a group is of no use to another job.
+    #[must_use]
+    pub fn was_killed(&self) -> bool {
+        self.shared.was_killed.load(Ordering::Relaxed)
+    }
+
+    #[must_use]
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// The file through which a process joins the group: the process writes `0` to it. For a process that cannot be
+    /// created inside.
+    pub fn entrance(&self) -> io::Result<File> {
+        OpenOptions::new().write(true).open(self.dir.join("cgroup.procs"))
+    }
+
+    /// Kills the processes that are in the group now.
+    pub fn kill(&self) {
+        self.shared.was_killed.store(true, Ordering::Relaxed);
+        let switch = OpenOptions::new().write(true).open(self.dir.join("cgroup.kill"));
+        if switch.and_then(|mut file| file.write_all(b"1")).is_ok() {
+            return;
+        }
+        // A frozen group cannot create processes meanwhile. Killed processes end when the group thaws.
+        let freezer = self.dir.join("freezer.state");
+        let frozen = freezer.exists() && fs::write(&freezer, "FROZEN").is_ok();
+        for pid in groups_of(&self.dir).iter().flat_map(|dir| members(dir)) {
+            // The process may have ended in between. The next round looks again.
+            let _ = kill(pid, Signal::SIGKILL);
+        }
+        if frozen && let Err(error) = fs::write(&freezer, "THAWED") {
+            tracing::error!(%error, "cannot thaw a frozen cgroup");
+        }
+    }
+
+    /// Kills processes until the group is empty. False if the group was not seen to be empty in time.
+    #[must_use]
+    pub fn kill_until_empty(&self) -> bool {
+        let deadline = Instant::now() + EMPTY_GROUP_TIMEOUT;
+        loop {
+            match self.is_empty() {
+                Some(true) => return true,
+                None => return false,
+                Some(false) if Instant::now() >= deadline => return false,
+                Some(false) => self.kill(),
+            }
+            thread::sleep(Duration::from_millis(1));
+        }
+    }
+
+    /// Whether no process is in the group; `None` if this cannot be seen.
+    #[must_use]
+    pub fn is_empty(&self) -> Option<bool> {
+        match self.shared.events.text(self.dir.join("cgroup.events")) {
+            Some(events) => Some(events.lines().any(|line| line == "populated 0")),
+            None => {
+                fs::read_to_string(self.dir.join("cgroup.procs")).ok()?;
+                Some(groups_of(&self.dir).iter().all(|dir| members(dir).is_empty()))
+            }
+        }
+    }
+
+    /// How many processes in the group the kernel has killed because memory had run out, without those that are excused;
+    /// `None` if the group does not count them.
+    #[must_use]
+    pub fn oom_kills(&self) -> Option<u64> {
+        self.all_oom_kills().map(|kills| if kills == 0 { 0 } else { kills.saturating_sub(self.excused()) })
+    }
+
+    /// Notes that so many of these kills have not hit a job. The group itself keeps the note, for all processes that look.
+    pub fn excuse_oom_kills(&self, kills: u64) -> io::Result<()> {
+        let excused = self.excused().saturating_add(kills);
+        Ok(setxattr(&self.dir, EXCUSED, &excused.to_le_bytes(), XattrFlags::empty())?)
+    }
+
+    fn excused(&self) -> u64 {
+        let mut value = [0; 8];
+        getxattr(&self.dir, EXCUSED, &mut value).map_or(0, |_| u64::from_le_bytes(value))
+    }
+
+    fn all_oom_kills(&self) -> Option<u64> {
+        let files = ["memory.events", "memory.oom_control"];
+        self.shared.oom_kills.iter().zip(files).find_map(|(counter, file)| {
+            let events = counter.text(self.dir.join(file))?;
+            events.lines().find_map(|line| line.strip_prefix("oom_kill ")?.trim().parse().ok())
+        })
+    }
+
+    /// Removes the group, and the groups that the job has created in it. A group that still has processes stays.
+    pub fn remove(&self) {
+        for dir in groups_of(&self.dir).iter().rev() {
+            if let Err(error) = fs::remove_dir(dir)
+                && error.kind() != io::ErrorKind::NotFound
+            {
+                tracing::debug!(dir = %dir.display(), %error, "cannot remove a cgroup");
+            }
+        }
+    }
+}
+
+/// How many groups are [kept](KnownGroups). Jobs that follow each other use the same few groups.
+const KNOWN: usize = 16;
+
+/// The groups that earlier jobs have used, with their open files.
+#[derive(Default)]
+pub struct KnownGroups(BTreeMap<PathBuf, Cgroup>);
+
+impl KnownGroups {
+    pub fn at(&mut self, dir: PathBuf) -> Cgroup {
+        if self.0.len() >= KNOWN && !self.0.contains_key(&dir) {
+            self.0.clear();
+        }
+        self.0.entry(dir).or_insert_with_key(|dir| Cgroup::at(dir.clone())).clone()
+    }
+}
+
+/// The group and all groups below it. Each one comes after its parent.
+fn groups_of(dir: &Path) -> Vec<PathBuf> {
+    let mut found = vec![dir.to_owned()];
+    let mut at = 0;
+    while let Some(dir) = found.get(at) {
+        let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+        let below = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+        let below: Vec<_> = below.map(|entry| entry.path()).collect();
+        found.extend(below);
+        at += 1;
+    }
+    found
+}
+
+fn members(dir: &Path) -> Vec<Pid> {
+    let procs = fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
+    procs.lines().filter_map(|pid| pid.parse().ok()).map(Pid::from_raw).filter(|pid| pid.as_raw() > 1).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn version_two_is_preferred_and_paths_are_relative_to_the_mounted_root() {
+        let mounts = "30 24 0:26 / /sys/fs/cgroup/unified rw - cgroup2 cgroup2 rw\n\
+                      31 24 0:27 /docker/abc /sys/fs/cgroup/pids rw - cgroup cgroup rw,pids\n";
+        let own = "12:pids:/docker/abc/x\n0::/system.slice/agent.service\n";
+        let mounts = Mounts { mounts: mounts.to_owned(), own: own.to_owned(), given: None };
+        let service = Path::new("/sys/fs/cgroup/unified/system.slice/agent.service");
+        assert_eq!(mounts.candidates(), [service, Path::new("/sys/fs/cgroup/pids/x")]);
+        // A process in the leaf group still belongs to the service's group.
+        let own = "0::/system.slice/agent.service/hodei-agent\n".to_owned();
+        assert_eq!(Mounts { own, ..mounts }.candidates(), [service]);
+        assert!(Mounts { own: "0::/\n".to_owned(), ..Mounts::default() }.candidates().is_empty());
+    }
+
+    #[test]
+    fn a_group_for_jobs_is_used_in_each_hierarchy_that_has_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let point = |name: &str| dir.path().join(name).display().to_string();
+        let mounts = format!(
+            "30 24 0:26 / {} rw - cgroup2 cgroup2 rw\n31 24 0:27 / {} rw - cgroup cgroup rw,pids\n",
+            point("unified"),
+            point("pids")
+        );
+        let own = "12:pids:/agent\n0::/agent\n".to_owned();
+        let mounts = Mounts { mounts, own, given: None };
+        fs::create_dir_all(dir.path().join("unified/jobs")).unwrap();
+        let mounts = mounts.with(Some("/jobs")).unwrap();
+        assert_eq!(mounts.candidates(), [dir.path().join("unified/jobs"), dir.path().join("pids/agent")]);
+        assert!(mounts.with(Some("/gone")).is_err_and(|error| error.to_string().contains("--cgroup /gone")));
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn groups_of_attempts_that_never_began_are_swept_and_no_others() {
+        for root in CgroupRoot::usable_ones() {
+            let job = format!("unbegun-{}", std::process::id());
+            let [unbegun, other, young] =
+                ["1-7", "11-7", "2-8"].map(|attempt| root.create(&format!("{job}-{attempt}")).unwrap());
+            root.sweep(&[format!("{job}-1")]);
+            assert!(!unbegun.dir().exists(), "{}", unbegun.dir().display());
+            assert!(other.dir().exists() && young.dir().exists());
+            [other, young].iter().for_each(Cgroup::remove);
+        }
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn groups_that_a_job_has_made_inside_its_own_are_killed_and_removed_with_it() {
+        for root in CgroupRoot::usable_ones() {
+            let group = root.create(&format!("nested-{}", std::process::id())).unwrap();
+            let inner = Cgroup::at(group.dir().join("inner"));
+            fs::create_dir(inner.dir()).unwrap();
+            let mut child = std::process::Command::new("sleep").arg("600").spawn().unwrap();
+            fs::write(inner.dir().join("cgroup.procs"), child.id().to_string()).unwrap();
+            assert_eq!(group.is_empty(), Some(false), "{}", group.dir().display());
+            // The child is this process' own, so it stays in the list of v1 until it is waited for.
+            group.kill();
+            assert!(!child.wait().unwrap().success());
+            assert!(group.kill_until_empty());
+            group.remove();
+            assert!(!group.dir().exists());
+        }
+    }
+}

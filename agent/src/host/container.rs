@@ -1,0 +1,82 @@
+//! What differs if this agent is the first process of a container.
+//!
+//! All processes of the container end with the agent, because the kernel kills them when process 1 ends. The next agent
+//! knows this from the record of each attempt ([`crate::store::intent::Intent::ended_with_its_container`]).
+//!
+//! If a provider has made the container from a job's image, jobs also get the environment and the working directory of
+//! the image ([`Container`]), as with `docker run`. If somebody else runs an agent in a container, its jobs get the
+//! same environment as on a machine.
+//!
+//! An engine may start an init process before the agent (`docker run --init`), and the containers of a Pod may share
+//! their processes. Then the agent is not process 1. Its end does not prove that the jobs have ended, but jobs still
+//! get the settings of the image.
+//!
+//! None of this applies to an agent on a machine, or to an agent that another process of the container has started.
+
+use std::{collections::BTreeMap, env, ffi::OsString, fs, os::unix::fs::MetadataExt as _, path::PathBuf};
+
+use nix::unistd::getppid;
+
+use super::procfs::start_time;
+
+/// The inode of the PID namespace that a machine starts with. It is the same on every Linux (`PID_NS_INIT_INO`).
+const NAMESPACE_OF_MACHINE: u64 = 0xEFFF_FFFC;
+
+/// Variables that are about the agent and not about the image. So are all that begin with [`OWN_PREFIX`].
+const OWN: [&str; 5] = ["WORKER_ID", "PWD", "OLDPWD", "SHLVL", "_"];
+const OWN_PREFIX: &str = "HODEI_";
+
+/// What the image of the agent's container sets for its processes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Container {
+    pub environment: BTreeMap<String, String>,
+    pub directory: Option<PathBuf>,
+}
+
+impl Container {
+    /// Reads what this process was started with; `None` if no engine has started it in a container.
+    #[must_use]
+    pub fn of_this_process() -> Option<Self> {
+        // The parent is the engine's init, or outside (0).
+        let is_first = std::process::id() == 1 || getppid().as_raw() <= 1;
+        let read = || Self { environment: of_image(env::vars_os()), directory: env::current_dir().ok() };
+        (is_first && is_in_container()).then(read)
+    }
+}
+
+/// The variables of an agent's environment that come from the image. Images have variables in UTF-8 only.
+fn of_image(variables: impl Iterator<Item = (OsString, OsString)>) -> BTreeMap<String, String> {
+    let text = |(name, value): (OsString, OsString)| Some((name.into_string().ok()?, value.into_string().ok()?));
+    let is_own = |name: &str| name.starts_with(OWN_PREFIX) || OWN.contains(&name);
+    variables.filter_map(text).filter(|(name, _)| !is_own(name)).collect()
+}
+
+/// When this process was started, in clock ticks after boot, if it is the first process of a container. This value
+/// identifies the container among all others since the machine has booted.
+#[must_use]
+pub fn first_process() -> Option<u64> {
+    if std::process::id() == 1 && is_in_container() { start_time(1) } else { None }
+}
+
+fn is_in_container() -> bool {
+    fs::metadata("/proc/self/ns/pid").is_ok_and(|namespace| namespace.ino() != NAMESPACE_OF_MACHINE)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn jobs_get_the_variables_of_the_image_and_not_those_of_the_agent() {
+        let given = ["RUST_LOG=x", "HODEI_TOKEN=t", "HODEI_SERVER_GRPC_URL=u", "WORKER_ID=w", "PWD=/", "EMPTY="];
+        let variables =
+            given.map(|text| text.split_once('=').unwrap()).map(|(name, value)| (name.into(), value.into()));
+        let passed: Vec<_> = of_image(variables.into_iter()).into_iter().collect();
+        assert_eq!(passed, [("EMPTY".to_owned(), String::new()), ("RUST_LOG".to_owned(), "x".to_owned())]);
+    }
+
+    #[test]
+    fn a_test_process_is_not_taken_for_a_container() {
+        assert_eq!((first_process(), Container::of_this_process()), (None, None));
+    }
+}

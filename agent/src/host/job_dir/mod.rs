@@ -1,0 +1,167 @@
+//! All access to paths that a job could write. The rule: **the agent never follows such a path with its own rights.** It may
+//! be root, and any process of the job's user can change the job's files at any moment, also before and after the job.
+//!
+//! - In a private directory, the agent takes a descriptor and one name, and follows no link: [`JobDir`], [`remove`].
+//! - It looks at the paths that a job names only [`as_user`].
+//! - Inputs and outputs are moved by a [process of the job's user](crate::attempts::files::child).
+//! - A directory that another user has owned is never used again. One of the agent's own user is, if it is [`Untouched`].
+//!
+//! No other user can write to the rest of the [data directory](crate::store::data_dir). Everything here is blocking.
+
+mod removal;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    fs::{self, DirBuilder, File},
+    io::{self, Write as _},
+    os::{
+        fd::{AsFd, AsRawFd as _},
+        unix::fs::{DirBuilderExt as _, MetadataExt as _, fchown},
+    },
+    path::{Path, PathBuf},
+};
+
+use nix::{
+    errno::Errno,
+    libc,
+    unistd::{Gid, geteuid, getgroups, setfsgid, setfsuid},
+};
+use rustix::fs::{CWD, Mode, OFlags, llistxattr, mkdirat, openat};
+use serde::{Deserialize, Serialize};
+
+pub use self::removal::remove;
+use super::disk;
+
+/// The user that a process runs as.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct User {
+    pub uid: libc::uid_t,
+    pub gid: libc::gid_t,
+    /// Further groups.
+    pub groups: Vec<libc::gid_t>,
+}
+
+/// An open private directory.
+pub struct JobDir(File);
+
+impl JobDir {
+    /// Creates a private directory, and `folder` in it. `user` gets the directory last.
+    pub fn create(path: &Path, folder: Option<&str>, user: Option<&User>) -> io::Result<()> {
+        let create = || DirBuilder::new().mode(0o700).create(path);
+        create().or_else(|error| match path.parent() {
+            Some(work) if error.kind() == io::ErrorKind::NotFound => {
+                disk::make_dir(work, 0o711).and_then(|()| create())
+            }
+            _ => Err(error),
+        })?;
+        let dir = open(CWD, path, OFlags::DIRECTORY)?;
+        if let Some(folder) = folder {
+            mkdirat(&dir, folder, Mode::from_raw_mode(0o777))?;
+            give(&open(&dir, folder, OFlags::DIRECTORY)?, user)?;
+        }
+        give(&dir, user)
+    }
+
+    pub fn open(path: &Path) -> io::Result<Self> {
+        open(CWD, path, OFlags::PATH | OFlags::DIRECTORY).map(Self)
+    }
+
+    /// Creates an executable file for `user`. Fails if anything has this name.
+    pub fn write_new(&self, name: &str, content: &[u8], user: Option<&User>) -> io::Result<()> {
+        let mut file = open(&self.0, name, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
+        file.write_all(content)?;
+        give(&file, user)
+    }
+
+    /// Opens a regular file for reading.
+    pub fn file(&self, name: &str) -> io::Result<File> {
+        let entry = self.entry(name, fs::FileType::is_file, libc::S_IROTH)?;
+        // With a lease on the file, the job could delay a blocking open.
+        Ok(rustix::fs::open(entry.path(), OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?.into())
+    }
+
+    /// Finds a socket to connect to.
+    pub fn socket(&self, name: &str) -> io::Result<Entry> {
+        self.entry(name, std::os::unix::fs::FileTypeExt::is_socket, 0)
+    }
+
+    /// An entry of the job's user, or with the mode bit `public`: a container that the job starts may write as root. The
+    /// number of links alone proves nothing, because a job can remove its hard link once the agent has opened it.
+    fn entry(&self, name: &str, is_kind: fn(&fs::FileType) -> bool, public: u32) -> io::Result<Entry> {
+        let entry = open(&self.0, name, OFlags::PATH)?;
+        let (meta, user) = (entry.metadata()?, self.0.metadata()?.uid());
+        if !is_kind(&meta.file_type()) || meta.nlink() != 1 {
+            return Err(io::Error::other("it is not a plain file"));
+        }
+        if meta.uid() != user && meta.mode() & public == 0 && user != geteuid().as_raw() {
+            return Err(io::Error::other("it belongs to another user"));
+        }
+        Ok(Entry(entry))
+    }
+}
+
+/// A file that is held, but not opened.
+pub struct Entry(File);
+
+impl Entry {
+    /// A path to this very file, whatever happens to its name. It is valid as long as `self` exists.
+    #[must_use]
+    pub fn path(&self) -> PathBuf {
+        format!("/proc/self/fd/{}", self.0.as_raw_fd()).into()
+    }
+}
+
+fn open(parent: impl AsFd, name: impl AsRef<Path>, flags: OFlags) -> io::Result<File> {
+    Ok(openat(parent, name.as_ref(), flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::RWXU)?.into())
+}
+
+fn give(file: &File, user: Option<&User>) -> io::Result<()> {
+    user.map_or(Ok(()), |user| fchown(file, Some(user.uid), Some(user.gid)))
+}
+
+/// The state of an empty directory, to compare with a later one. The time alone misses a change in the same clock tick.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Untouched {
+    changed: (i64, i64),
+    access: [u32; 3],
+    /// The length of the list of extended attributes, which include ACLs.
+    attributes: usize,
+}
+
+impl Untouched {
+    /// `None` unless this is an empty directory.
+    #[must_use]
+    pub fn of(path: &Path) -> Option<Self> {
+        let dir = open(CWD, path, OFlags::DIRECTORY).ok()?;
+        let meta = dir.metadata().ok()?;
+        removal::names(dir).ok()?.next().is_none().then(|| Self {
+            changed: (meta.ctime(), meta.ctime_nsec()),
+            access: [meta.mode(), meta.uid(), meta.gid()],
+            attributes: llistxattr(path, &mut [0_u8; 0]).unwrap_or(0),
+        })
+    }
+}
+
+/// Runs `look` with the file permissions of `user`, in this thread only. The user gains no right to signal or trace it.
+pub fn as_user<T>(user: Option<&User>, look: impl FnOnce() -> T) -> io::Result<T> {
+    let Some(user) = user else { return Ok(look()) };
+    let groups: Vec<_> = getgroups()?.into_iter().map(Gid::as_raw).collect();
+    set_thread_groups(&user.groups)?;
+    let (gid, uid) = (setfsgid(user.gid.into()), setfsuid(user.uid.into()));
+    // These calls report no error. Each returns the previous id.
+    let has_changed = (setfsgid(user.gid.into()), setfsuid(user.uid.into())) == (user.gid.into(), user.uid.into());
+    let seen = has_changed.then(look);
+    setfsuid(uid);
+    setfsgid(gid);
+    // In a user namespace, the agent's own groups may have no ids. Root needs none.
+    set_thread_groups(&groups).or_else(|_| set_thread_groups(&[]))?;
+    Ok(seen.ok_or(Errno::EPERM)?)
+}
+
+fn set_thread_groups(groups: &[libc::gid_t]) -> nix::Result<()> {
+    // SAFETY: the kernel only reads the slice.
+    #[expect(unsafe_code, reason = "the C library's function changes all threads")]
+    let result = unsafe { libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()) };
+    Errno::result(result).map(drop)
+}

@@ -1,0 +1,73 @@
+//! The schedule of an agent whose machine ends at a known time (`--ends-in`).
+//!
+//! ```text
+//! start                      drain                 hand-back                 end
+//!   │ takes jobs that fit      │ running jobs finish │ SIGTERM, SIGKILL, results │
+//!                              └── --drain-timeout ──┴──────── margin ───────────┘
+//! ```
+//!
+//! The drain takes at most a quarter of the whole time, and the margin a tenth. So a worker of one minute takes jobs for 44 s.
+
+use std::time::Duration;
+
+use super::clock::Boot;
+
+/// The label that says for how many seconds after its registration the session runs jobs.
+pub const LABEL: &str = "hodei.lifetime";
+const MAX_MARGIN: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Lifetime {
+    pub drain_at: Boot,
+    pub hand_back_at: Boot,
+    /// By then the process has to be gone.
+    pub end: Boot,
+}
+
+impl Lifetime {
+    /// The lifetime of an agent without a known end.
+    pub const UNLIMITED: Self = Self { drain_at: Boot::MAX, hand_back_at: Boot::MAX, end: Boot::MAX };
+
+    #[must_use]
+    pub fn new(start: Boot, length: Duration, drain_timeout: Duration) -> Self {
+        let for_jobs = length - (length / 10).min(MAX_MARGIN);
+        let for_new_jobs = for_jobs - drain_timeout.min(length / 4);
+        Self { drain_at: start.plus(for_new_jobs), hand_back_at: start.plus(for_jobs), end: start.plus(length) }
+    }
+
+    /// How long jobs may still run.
+    #[must_use]
+    pub fn left(&self) -> Duration {
+        self.hand_back_at.until(Boot::now())
+    }
+}
+
+/// What is left of `--ends-in` after a provider's bootstrap script has taken so long to download the agent. It is never used up.
+#[must_use]
+pub fn after_bootstrap(length: Duration, seconds: u64) -> Duration {
+    length.saturating_sub(Duration::from_secs(seconds.min(length.as_secs().saturating_sub(1))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_download_counts_towards_the_lifetime() {
+        for (length, seconds, left) in [(120, 0, 120), (120, 75, 45), (60, 75, 1), (0, 75, 0)] {
+            assert_eq!(after_bootstrap(Duration::from_secs(length), seconds), Duration::from_secs(left));
+        }
+    }
+
+    #[test]
+    fn drain_and_margin_shrink_with_a_short_lifetime() {
+        for (length, drain_timeout, expected) in
+            [(14_400, 10, [14_330, 14_340]), (14_400, 600, [13_740, 14_340]), (60, 10, [44, 54]), (60, 80, [39, 54])]
+        {
+            let lifetime =
+                Lifetime::new(Boot::default(), Duration::from_secs(length), Duration::from_secs(drain_timeout));
+            assert_eq!([lifetime.drain_at, lifetime.hand_back_at].map(|at| at.0.as_secs()), expected);
+            assert_eq!(lifetime.end.0.as_secs(), length);
+        }
+    }
+}

@@ -1,0 +1,18 @@
+//! The machine: its clocks, disks, cgroups, users and resources. This layer knows nothing of attempts or nodes.
+
+pub mod blocking_queue;
+pub mod cgroup;
+pub mod clock;
+pub mod container;
+pub mod disk;
+pub mod error;
+pub mod gpu;
+pub mod holder;
+pub mod job_dir;
+pub mod lifetime;
+pub mod metrics;
+pub mod procfs;
+pub mod reserve;
+pub mod shortage;
+pub mod socket;
+pub mod users;

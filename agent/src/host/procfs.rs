@@ -1,0 +1,94 @@
+//! Reads the files of the kernel, such as those in `/proc`.
+
+use std::{
+    fs::{self, File},
+    io,
+    os::unix::fs::FileExt as _,
+    path::Path,
+    sync::OnceLock,
+};
+
+use nix::unistd::Pid;
+
+/// How many bytes are read at a time.
+const PART: usize = 1 << 10;
+
+/// A file that is read repeatedly, such as a counter. It stays open, because opening it costs more than reading it.
+#[derive(Debug, Default)]
+pub struct KernelFile(OnceLock<Option<File>>);
+
+impl KernelFile {
+    /// A file that is not open yet.
+    #[must_use]
+    pub const fn new() -> Self {
+        Self(OnceLock::new())
+    }
+
+    /// The current content; `None` if the file cannot be read. Later calls ignore `path`.
+    pub fn text(&self, path: impl AsRef<Path>) -> Option<String> {
+        let file = self.0.get_or_init(|| File::open(path).ok()).as_ref()?;
+        read(file).ok()
+    }
+}
+
+fn read(file: &File) -> io::Result<String> {
+    let (mut text, mut end) = (vec![0; PART], 0);
+    loop {
+        let len = file.read_at(&mut text[end..], end as u64)?;
+        end += len;
+        if len == 0 {
+            text.truncate(end);
+            return String::from_utf8(text).map_err(io::Error::other);
+        }
+        text.resize(end + PART, 0);
+    }
+}
+
+/// When a process was started, in clock ticks after boot: field 22 of `/proc/<pid>/stat`. The name in parentheses may
+/// contain anything.
+#[must_use]
+pub fn start_time(pid: i32) -> Option<u64> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()
+}
+
+#[must_use]
+pub fn boot_id() -> String {
+    static ID: OnceLock<String> = OnceLock::new();
+    let read = || fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned();
+    ID.get_or_init(read).clone()
+}
+
+/// The children of any process. Reads all of `/proc`.
+#[must_use]
+pub fn children_of(process: Pid) -> Vec<Pid> {
+    let parent = |pid: &Pid| {
+        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+        stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse::<i32>().ok()
+    };
+    processes().filter(|pid| parent(pid) == Some(process.as_raw())).collect()
+}
+
+/// All processes of the machine.
+pub fn processes() -> impl Iterator<Item = Pid> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).map(Pid::from_raw)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_call_returns_the_whole_current_content() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("counter");
+        let counter = KernelFile::new();
+        for text in ["1".repeat(3 * PART), "2".to_owned()] {
+            std::fs::write(&path, &text).unwrap();
+            assert_eq!(counter.text(&path), Some(text));
+        }
+        let absent = KernelFile::new();
+        assert_eq!(absent.text(dir.path().join("absent")), None);
+    }
+}

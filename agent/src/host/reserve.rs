@@ -1,0 +1,117 @@
+//! Disk space and inodes that the agent keeps for its own records.
+//!
+//! A job can fill the disk that its agent works on. The agent still has to record how the job ended. So it holds a few
+//! files that contain nothing ([`Reserve::take`]). If one of its own writes finds no space, it removes these files and
+//! writes again ([`Reserve::retry_when_full`]). [`crate::host::shortage`] takes the reserve again when there is room.
+
+use std::{
+    fs::{self, OpenOptions},
+    io,
+    os::unix::fs::OpenOptionsExt as _,
+    path::{Path, PathBuf},
+};
+
+use nix::{
+    fcntl::{FallocateFlags, fallocate},
+    sys::statvfs::statvfs,
+};
+
+/// The directory with the files.
+const NAME: &str = "reserve";
+/// Each file also holds an inode. A result and a part of a log need one each, and one more while they are written.
+const FILES: u64 = 4;
+/// The size of the whole reserve, in bytes.
+const LARGEST: u64 = 8 << 20;
+/// On a small disk the reserve is the size of the disk divided by this.
+const PART: u64 = 32;
+/// The reserve is taken only if this many times its size is free.
+const ROOM: u64 = 3;
+
+/// The agent's reserve of disk space and inodes.
+#[derive(Clone, Debug)]
+pub struct Reserve {
+    dir: PathBuf,
+}
+
+impl Reserve {
+    #[must_use]
+    pub fn of(root: &Path) -> Self {
+        Self { dir: root.join(NAME) }
+    }
+
+    /// Creates the reserve if it does not exist and there is enough space. Blocking.
+    pub fn take(&self) -> io::Result<()> {
+        if self.dir.exists() {
+            return Ok(());
+        }
+        let disk = statvfs(self.dir.parent().unwrap_or(&self.dir))?;
+        let size = (disk.blocks() * disk.fragment_size() / PART).min(LARGEST);
+        if disk.blocks_available() * disk.fragment_size() < size * ROOM {
+            return Ok(());
+        }
+        crate::host::disk::make_dir(&self.dir, 0o700)?;
+        let taken = (0..FILES).try_for_each(|file| allocate(&self.dir.join(file.to_string()), size / FILES));
+        if taken.is_err() {
+            self.give_up();
+        }
+        taken
+    }
+
+    /// Runs `write`. If the disk is full, frees the reserve and runs `write` again. Blocking.
+    pub fn retry_when_full<T>(&self, mut write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+        match write() {
+            Err(error) if is_full(&error) && self.give_up() => write(),
+            written => written,
+        }
+    }
+
+    /// Frees the reserve. Returns whether there was one.
+    fn give_up(&self) -> bool {
+        let given_up = fs::remove_dir_all(&self.dir).is_ok();
+        if given_up {
+            tracing::warn!("the disk is full: the agent uses its reserve");
+        }
+        given_up
+    }
+}
+
+/// Whether a write failed because there was no space.
+#[must_use]
+pub fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+fn allocate(path: &Path, len: u64) -> io::Result<()> {
+    let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+    let len = i64::try_from(len).map_err(io::Error::other)?;
+    Ok(fallocate(&file, FallocateFlags::empty(), 0, len)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_reserve_is_used_once_and_only_for_want_of_space() {
+        let dir = tempfile::tempdir().unwrap();
+        let reserve = Reserve::of(dir.path());
+        reserve.take().unwrap();
+        let held: u64 = fs::read_dir(&reserve.dir).unwrap().map(|file| file.unwrap().metadata().unwrap().len()).sum();
+        assert!(held > 0 && held <= LARGEST, "{held}");
+        let mut writes = 0;
+        let mut fail = |kind: io::ErrorKind| {
+            writes = 0;
+            let failed = reserve.retry_when_full(|| {
+                writes += 1;
+                Err::<(), _>(kind.into())
+            });
+            assert_eq!(failed.unwrap_err().kind(), kind);
+            (writes, reserve.dir.exists())
+        };
+        assert_eq!(fail(io::ErrorKind::PermissionDenied), (1, true));
+        assert_eq!(fail(io::ErrorKind::StorageFull), (2, false));
+        assert_eq!(fail(io::ErrorKind::StorageFull), (1, false));
+        reserve.take().unwrap();
+        assert!(reserve.dir.exists());
+    }
+}

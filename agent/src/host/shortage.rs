@@ -1,0 +1,316 @@
+//! Watches what jobs need from the machine: disk space, inodes, file descriptors, process ids, memory, and a writable
+//! disk.
+//!
+//! While one of these stocks is short, the agent takes no jobs, and each heartbeat names it ([`Shortage::current`]). A
+//! stock becomes short when less than its floor is left, and stays short until twice the floor is left
+//! (`Stock::is_short`). So the worker does not change its state all the time.
+//!
+//! A blocking task reads the stocks, at most once a second. Heartbeats never wait for it. The agent tries to write to
+//! the disk only if there is a reason to doubt that it can, because each try costs a write.
+
+use std::{
+    collections::BTreeSet,
+    fs, io,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use nix::{
+    errno::Errno,
+    sys::{
+        resource::{Resource, getrlimit},
+        statvfs::{FsFlags, statvfs},
+    },
+};
+use parking_lot::Mutex;
+
+use super::{
+    metrics,
+    reserve::{Reserve, is_full},
+};
+
+/// How often the stocks are read at most.
+const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the agent takes no jobs after one could not be started because the machine lacks something, even if no
+/// stock is short.
+const START_FAILURE_BACKOFF: Duration = Duration::from_secs(10);
+
+/// The amount that is left of one resource.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Stock {
+    what: &'static str,
+    left: u64,
+    /// The total, used and free.
+    of: u64,
+    /// The floor. On a small machine it is the total divided by `part`.
+    floor: u64,
+    part: u64,
+    in_mib: bool,
+}
+
+impl Stock {
+    fn is_short(&self, was_short: bool) -> bool {
+        self.left < self.least(was_short)
+    }
+
+    fn least(&self, was_short: bool) -> u64 {
+        let floor = self.floor.min(self.of / self.part);
+        if was_short { 2 * floor } else { floor }
+    }
+
+    fn text(&self, dir: &Path) -> String {
+        let Self { what, left, .. } = self;
+        let left = if self.in_mib { format!("{} MiB", left >> 20) } else { left.to_string() };
+        match *what {
+            DISK | INODES => format!("{what}: {left} free in {}", dir.display()),
+            _ => format!("{what}: {left} free"),
+        }
+    }
+}
+
+const DISK: &str = "disk space";
+const INODES: &str = "inodes";
+/// The name of the shortage if the disk is not writable. It is not a stock.
+const WRITABLE: &str = "a writable disk";
+/// The directory that is created and removed as a test. It is hidden, and a starting agent removes it.
+const PROBE: &str = ".writable";
+
+#[derive(Default)]
+struct ShortageState {
+    /// The names of the stocks that are short, and a message about them.
+    short: BTreeSet<&'static str>,
+    text: String,
+    looked: Option<Instant>,
+    looking: bool,
+    /// Why a start failed, and when.
+    failed: Option<(String, Instant)>,
+}
+
+type Callback<T> = Arc<dyn Fn() -> T + Send + Sync>;
+
+/// What the machine lacks. Cheap to clone.
+#[derive(Clone)]
+pub struct Shortage {
+    known: Arc<Mutex<ShortageState>>,
+    /// Where jobs work.
+    dir: PathBuf,
+    reserve: Reserve,
+    /// Called before the disk counts as short. Returns whether it has freed anything.
+    clear_cache: Callback<bool>,
+    /// Called when the agent begins to take jobs again, or to take none.
+    changed: Callback<()>,
+}
+
+impl Shortage {
+    /// Reads the stocks for the first time. `dir` is the directory in which jobs work.
+    #[must_use]
+    pub fn new(dir: PathBuf, reserve: Reserve, clear_cache: Callback<bool>, changed: Callback<()>) -> Self {
+        let this = Self { known: Arc::default(), dir, reserve, clear_cache, changed };
+        this.look();
+        this
+    }
+
+    /// A message that names what is short; empty if nothing is. Starts to read the stocks again if the values are old.
+    #[must_use]
+    pub fn current(&self) -> String {
+        let mut known = self.known.lock();
+        if !known.looking && known.looked.is_none_or(|looked| looked.elapsed() >= MIN_CHECK_INTERVAL) {
+            known.looking = true;
+            let this = self.clone();
+            drop(tokio::task::spawn_blocking(move || this.look()));
+        }
+        let failed = known.failed.as_ref().filter(|(_, at)| at.elapsed() < START_FAILURE_BACKOFF);
+        if known.text.is_empty() { failed.map(|(why, _)| why.clone()).unwrap_or_default() } else { known.text.clone() }
+    }
+
+    /// A job could not be started because the machine lacks something.
+    pub fn failed(&self, why: &str) {
+        self.known.lock().failed = Some((why.to_owned(), Instant::now()));
+        (self.changed)();
+    }
+
+    /// Whether an error was caused by a shortage of the machine.
+    #[must_use]
+    pub fn caused(error: &io::Error) -> bool {
+        let lacking = [Errno::ENOSPC, Errno::EDQUOT, Errno::EMFILE, Errno::ENFILE, Errno::EAGAIN];
+        error.raw_os_error().is_some_and(|code| lacking.contains(&Errno::from_raw(code)))
+    }
+
+    /// Whether the disk may not be writable: it is mounted read-only, or a start has failed recently. Not every file
+    /// system that has become read-only reports it.
+    fn is_doubtful(&self) -> bool {
+        let known = self.known.lock();
+        let failed = known.failed.is_some() || known.short.contains(WRITABLE);
+        drop(known);
+        failed || statvfs(&self.dir).is_ok_and(|disk| disk.flags().contains(FsFlags::ST_RDONLY))
+    }
+
+    fn look(&self) {
+        let mut stocks = stocks(&self.dir);
+        if stocks.iter().any(|stock| stock.what == DISK && stock.is_short(true)) && (self.clear_cache)() {
+            stocks = self::stocks(&self.dir);
+        }
+        let unwritable = if self.is_doubtful() { try_to_write(&self.dir).err() } else { None };
+        let mut known = self.known.lock();
+        known.failed.take_if(|(_, at)| at.elapsed() >= START_FAILURE_BACKOFF);
+        let short: Vec<_> = stocks.iter().filter(|stock| stock.is_short(known.short.contains(stock.what))).collect();
+        let unwritable = unwritable.map(|error| (WRITABLE, format!("{WRITABLE}: {}: {error}", self.dir.display())));
+        let lacks = || short.iter().map(|stock| (stock.what, stock.text(&self.dir))).chain(unwritable.clone());
+        let text = lacks().map(|(_, text)| text).collect::<Vec<_>>().join("; ");
+        let changed = known.text.is_empty() != text.is_empty();
+        known.short = lacks().map(|(what, _)| what).collect();
+        known.text.clone_from(&text);
+        (known.looked, known.looking) = (Some(Instant::now()), false);
+        let has_disk = ![DISK, INODES, WRITABLE].iter().any(|what| known.short.contains(what));
+        drop(known);
+        if has_disk && let Err(error) = self.reserve.take() {
+            tracing::debug!(%error, "cannot reserve disk space");
+        }
+        if changed {
+            if text.is_empty() {
+                tracing::info!("resources are available again: the agent takes jobs again");
+            } else {
+                tracing::warn!(lacks = text, "the agent takes no jobs");
+            }
+            (self.changed)();
+        }
+    }
+}
+
+/// Tests whether the disk is writable, by creating and removing a directory. A full disk counts as writable, because
+/// disk space is a stock.
+fn try_to_write(dir: &Path) -> io::Result<()> {
+    let probe = dir.join(PROBE);
+    match fs::create_dir(&probe) {
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists && !is_full(&error) => Err(error),
+        _ => fs::remove_dir(&probe).or_else(|error| if probe.exists() { Err(error) } else { Ok(()) }),
+    }
+}
+
+/// The stocks of this machine. Stocks that cannot be read are left out.
+fn stocks(dir: &Path) -> Vec<Stock> {
+    let stock = |what, (left, of): (u64, u64), floor, part| Stock { what, left, of, floor, part, in_mib: false };
+    let in_mib = |stock: Stock| Stock { in_mib: true, ..stock };
+    let disk = statvfs(dir).ok();
+    let space = disk.map(|disk| (disk.blocks_available(), disk.blocks())).zip(disk.map(|disk| disk.fragment_size()));
+    let space = space.map(|((left, of), size)| (left * size, of * size));
+    // Some file systems do not count inodes.
+    let inodes = disk.map(|disk| (disk.files_available(), disk.files())).filter(|(_, of)| *of > 0);
+    let stocks = [
+        space.map(|space| in_mib(stock(DISK, space, 100 << 20, 20))),
+        inodes.map(|inodes| stock(INODES, inodes, 1_000, 20)),
+        descriptors().map(|descriptors| stock("file descriptors", descriptors, 200, 5)),
+        process_ids().map(|ids| stock("process ids", ids, 200, 20)),
+        metrics::free_memory().map(|memory| in_mib(stock("memory", memory, 64 << 20, 20))),
+    ];
+    stocks.into_iter().flatten().collect()
+}
+
+/// The bytes that the agent may write to the disk of `dir` without making it short. Blocking.
+#[must_use]
+pub fn spare_disk_space(dir: &Path) -> u64 {
+    let disk = stocks(dir).into_iter().find(|stock| stock.what == DISK);
+    disk.map_or(u64::MAX, |disk| disk.left.saturating_sub(disk.least(true)))
+}
+
+/// The file descriptors of this process: how many are left, and the limit.
+fn descriptors() -> Option<(u64, u64)> {
+    let (limit, _) = getrlimit(Resource::RLIMIT_NOFILE).ok()?;
+    let open = fs::read_dir("/proc/self/fd").map_or(limit, |open| open.count() as u64);
+    Some((limit.saturating_sub(open), limit))
+}
+
+/// The process ids of the container, or of the machine: how many are left, and the limit.
+fn process_ids() -> Option<(u64, u64)> {
+    let number = |path: &str| fs::read_to_string(path).ok()?.trim().parse::<u64>().ok();
+    let group = |dir: &str| Some((number(&format!("{dir}/pids.max"))?, number(&format!("{dir}/pids.current"))?));
+    let machine = || {
+        let limit = number("/proc/sys/kernel/pid_max")?.min(number("/proc/sys/kernel/threads-max")?);
+        let load = fs::read_to_string("/proc/loadavg").ok()?;
+        // The fourth field is `runnable/all` threads.
+        Some((limit, load.split_whitespace().nth(3)?.split_once('/')?.1.parse().ok()?))
+    };
+    let (limit, used) = group("/sys/fs/cgroup").or_else(|| group("/sys/fs/cgroup/pids")).or_else(machine)?;
+    Some((limit.saturating_sub(used), limit))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stock_below_its_minimum_is_short_until_it_has_twice_the_minimum() {
+        const MIB: u64 = 1 << 20;
+        let cases = [
+            // left, of, short before, short now
+            (99 * MIB, 100_000 * MIB, false, true),
+            (100 * MIB, 100_000 * MIB, false, false),
+            (199 * MIB, 100_000 * MIB, true, true),
+            (200 * MIB, 100_000 * MIB, true, false),
+            // On a small disk the floor is a twentieth.
+            (MIB, 24 * MIB, false, true),
+            (2 * MIB, 24 * MIB, false, false),
+            (2 * MIB, 24 * MIB, true, true),
+            (3 * MIB, 24 * MIB, true, false),
+            (0, 0, false, false),
+        ];
+        for (left, of, before, now) in cases {
+            let stock = Stock { what: DISK, left, of, floor: 100 * MIB, part: 20, in_mib: true };
+            assert_eq!(stock.is_short(before), now, "{} of {} MiB, short before: {before}", left / MIB, of / MIB);
+        }
+    }
+
+    #[test]
+    fn the_message_names_the_stock_and_the_directory() {
+        let disk = Stock { what: DISK, left: 3 << 20, of: 1 << 40, floor: 1, part: 1, in_mib: true };
+        let ids = Stock { what: "process ids", left: 7, in_mib: false, ..disk.clone() };
+        let dir = Path::new("/var/lib/hodei-agent/work");
+        assert_eq!(disk.text(dir), "disk space: 3 MiB free in /var/lib/hodei-agent/work");
+        assert_eq!(ids.text(dir), "process ids: 7 free");
+    }
+
+    #[test]
+    fn every_stock_of_this_machine_can_be_read() {
+        let stocks = stocks(Path::new("/"));
+        let read: Vec<_> = stocks.iter().map(|stock| stock.what).collect();
+        for what in [DISK, "file descriptors", "process ids", "memory"] {
+            assert!(read.contains(&what), "{what} is not among {read:?}");
+        }
+        assert!(stocks.iter().all(|stock| stock.left <= stock.of && stock.of > 0), "{stocks:?}");
+    }
+
+    #[tokio::test]
+    async fn after_a_failure_the_agent_takes_no_jobs_until_it_can_write_where_they_work() {
+        let root = tempfile::tempdir().unwrap();
+        let work = root.path().join("work");
+        fs::create_dir(&work).unwrap();
+        let shortage = Shortage::new(work.clone(), Reserve::of(root.path()), Arc::new(|| false), Arc::new(|| ()));
+        let lacks = || shortage.known.lock().short.contains(WRITABLE);
+        fs::remove_dir(&work).unwrap();
+        shortage.look();
+        assert!(!lacks(), "nobody has tried to write there");
+        shortage.failed("no private directory");
+        shortage.look();
+        let text = shortage.current();
+        assert!(lacks() && text.contains("a writable disk: ") && text.contains("No such file"), "{text}");
+        shortage.known.lock().failed = None;
+        shortage.look();
+        assert!(lacks(), "it is tried until it works");
+        fs::create_dir(&work).unwrap();
+        shortage.look();
+        assert!(!lacks() && fs::read_dir(&work).unwrap().next().is_none());
+    }
+
+    #[tokio::test]
+    async fn a_failed_start_keeps_jobs_away_for_a_while() {
+        let dir = tempfile::tempdir().unwrap();
+        let shortage =
+            Shortage::new(dir.path().to_owned(), Reserve::of(dir.path()), Arc::new(|| false), Arc::new(|| ()));
+        shortage.failed("cannot start jobs: no space");
+        assert!(shortage.current().contains(':'));
+        let long_ago = Instant::now().checked_sub(START_FAILURE_BACKOFF).unwrap();
+        shortage.known.lock().failed = Some((String::new(), long_ago));
+        assert_eq!(shortage.current(), shortage.known.lock().text);
+    }
+}

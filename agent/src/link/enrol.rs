@@ -1,0 +1,183 @@
+//! Enrolment: the agent exchanges a token for a certificate, once.
+//!
+//! Before the agent sends anything, its key and a nonce are on disk. It sends the same request until it gets an answer.
+//! The node ties token, nonce and key together, so if an answer was lost, the same request succeeds again. The token is
+//! sent only over a connection whose other side has proven to be a node of the cluster that the token names.
+
+use std::{error::Error as _, fs, path::Path, time::Duration};
+
+use hodei_common::{request, role::Role, token::Token, verify::OtherAuthority};
+use hodei_proto::v1::{EnrollRequest, EnrollResponse, cluster_service_client::ClusterServiceClient};
+use rand::{Rng as _, RngCore as _};
+use rcgen::KeyPair;
+use tokio::time::{Instant, timeout};
+use tonic::{Code, Status};
+
+use super::{VERSION, identity::Identity, servers::Backoff, tls};
+use crate::{
+    host::{disk, error::Exit},
+    store::data_dir::{CA, CERT, KEY},
+};
+
+const NONCE: &str = "nonce";
+/// The file with the SHA-256 of the token that let this agent in. If the agent is removed, another token lets it in
+/// again.
+const TOKEN: &str = "token";
+/// How long the agent asks the nodes before it gives up.
+const ENROL_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long one request may take.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// A node drops requests if too many agents enrol at once. An agent then waits for a random part of a window, which doubles from
+/// the first of these durations to the second.
+const CROWD_WINDOWS: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(16)];
+/// The highest feature level that this binary speaks.
+const FEATURE_LEVEL: u32 = 1;
+
+/// The key, and the request that is sent on each try.
+struct Pending {
+    key: KeyPair,
+    request: EnrollRequest,
+}
+
+/// Enrols with any of `servers`, and stores the new identity in `pki`.
+pub async fn enrol(pki: &Path, token: &str, servers: &[String], worker_id: &str) -> Result<Identity, Exit> {
+    let token = parse_token(token)?;
+    let pending = prepare(pki, &token, worker_id).map_err(|error| unwritable(pki, &error))?;
+    match ask_all(&token, &pending.request, servers).await {
+        Ok(response) => store(pki, &token, &pending.key, &response),
+        Err(exit) => {
+            if exit.code != crate::host::error::UNREACHABLE {
+                // After a definite refusal, key and nonce are of no use. If the outcome is unknown, the next try needs
+                // them.
+                let _ = fs::remove_dir_all(pki);
+            }
+            Err(exit)
+        }
+    }
+}
+
+/// Whether `token` is another one than the token that let this agent in. The same token does not mean that a removed
+/// agent is wanted back: it may have many uses, and may still be in a unit file. False for agents of version 0.1.0,
+/// which did not record their token.
+#[must_use]
+pub fn is_new(pki: &Path, token: &Token) -> bool {
+    let known = disk::read_if_there(&pki.join(TOKEN)).ok().flatten();
+    known.is_some_and(|known| known != token.secret_hash())
+}
+
+/// Parses a token, which must let agents in.
+pub fn parse_token(text: &str) -> Result<Token, Exit> {
+    let token: Token = text.parse().map_err(|error| Exit::bad_input(format!("token: {error}")))?;
+    match token.role {
+        Role::Agent => Ok(token),
+        // The token is valid, but for another role.
+        role => Err(Exit::not_allowed(format!(
+            "the token is for the role {role}; create one for an agent with `token create --role agent`"
+        ))),
+    }
+}
+
+fn unwritable(pki: &Path, error: &std::io::Error) -> Exit {
+    Exit::bad_input(format!("{}: {error}", pki.display()))
+}
+
+/// Reads the key and the nonce of an earlier try, or creates them. Both are durable before this returns.
+fn prepare(pki: &Path, token: &Token, worker_id: &str) -> std::io::Result<Pending> {
+    disk::make_dir(pki, 0o700)?;
+    let (key_path, nonce_path) = (pki.join(KEY), pki.join(NONCE));
+    let known = disk::read_if_there(&key_path)?.zip(disk::read_if_there(&nonce_path)?);
+    let known = known.and_then(|(key, nonce)| Some((KeyPair::from_pem(std::str::from_utf8(&key).ok()?).ok()?, nonce)));
+    let (key, nonce) = match known {
+        Some(known) => known,
+        None => {
+            let key = KeyPair::generate().map_err(std::io::Error::other)?;
+            let mut nonce = vec![0; 16];
+            rand::rng().fill_bytes(&mut nonce);
+            disk::write_durably(&key_path, key.serialize_pem().as_bytes())?;
+            disk::write_durably(&nonce_path, &nonce)?;
+            pki.parent().map_or(Ok(()), disk::sync_dir)?;
+            (key, nonce)
+        }
+    };
+    let request = EnrollRequest {
+        token: token.reveal(),
+        nonce,
+        csr_der: request::create(&key).map_err(std::io::Error::other)?,
+        address: String::new(),
+        version: VERSION.to_owned(),
+        worker_id: worker_id.to_owned(),
+        feature_level: FEATURE_LEVEL,
+    };
+    Ok(Pending { key, request })
+}
+
+async fn ask_all(token: &Token, request: &EnrollRequest, servers: &[String]) -> Result<EnrollResponse, Exit> {
+    let until = Instant::now() + ENROL_TIMEOUT;
+    let mut backoff = Backoff::default();
+    let [mut window, widest] = CROWD_WINDOWS;
+    let mut last = "no server named".to_owned();
+    while !servers.is_empty() && Instant::now() < until {
+        for server in servers {
+            match ask(token, request, server).await {
+                Ok(response) => return Ok(response),
+                Err(EnrolError::Definitely(exit)) => return Err(exit),
+                Err(EnrolError::TryAgain(why)) => last = format!("{server}: {why}"),
+                Err(EnrolError::Dropped(why)) => {
+                    last = format!("{server}: {why}");
+                    tokio::time::sleep(window.mul_f64(rand::rng().random_range(0.0..1.0))).await;
+                    window = (window * 2).min(widest);
+                }
+            }
+        }
+        tracing::info!(reason = last, "not enrolled yet; retrying");
+        tokio::time::sleep(backoff.pause()).await;
+    }
+    Err(Exit::unreachable(format!("no node could enrol this agent: {last}")))
+}
+
+enum EnrolError {
+    Definitely(Exit),
+    TryAgain(String),
+    /// The node has accepted the connection, and closed it without an answer.
+    Dropped(String),
+}
+
+async fn ask(token: &Token, request: &EnrollRequest, server: &str) -> Result<EnrollResponse, EnrolError> {
+    let (config, verifier) = tls::enrolling_config(token).map_err(EnrolError::Definitely)?;
+    let channel = tls::connect(server, config).await.map_err(|error| match verifier.mismatched() {
+        true => EnrolError::Definitely(Exit::bad_input(format!("{server}: {OtherAuthority}"))),
+        false => EnrolError::TryAgain(error.to_string()),
+    })?;
+    let mut client = ClusterServiceClient::new(channel);
+    let answer = timeout(REQUEST_TIMEOUT, client.enroll(request.clone())).await;
+    let answer = answer.map_err(|_| EnrolError::TryAgain("no answer in time".to_owned()))?;
+    answer.map(tonic::Response::into_inner).map_err(|status| judge(&status))
+}
+
+/// What a refusal means. If the outcome is unknown or may change, the agent asks again.
+fn judge(status: &Status) -> EnrolError {
+    let message = format!("enrolment refused: {}", status.message());
+    match status.code() {
+        Code::PermissionDenied | Code::Unauthenticated => EnrolError::Definitely(Exit::not_allowed(message)),
+        Code::InvalidArgument => EnrolError::Definitely(Exit::bad_input(message)),
+        Code::NotFound | Code::AlreadyExists | Code::FailedPrecondition | Code::OutOfRange | Code::Unimplemented => {
+            EnrolError::Definitely(Exit::other(message))
+        }
+        _ if status.source().is_some() => EnrolError::Dropped(status.message().to_owned()),
+        _ => EnrolError::TryAgain(status.message().to_owned()),
+    }
+}
+
+fn store(pki: &Path, token: &Token, key: &KeyPair, response: &EnrollResponse) -> Result<Identity, Exit> {
+    let key_pem = key.serialize_pem();
+    let (ca, cert) = (response.ca_bundle_pem.as_bytes(), response.certificate_pem.as_bytes());
+    let identity = Identity::from_pem(ca, cert, key_pem.as_bytes())
+        .map_err(|what| Exit::other(format!("the node's answer cannot be used: {what}")))?;
+    let written = disk::write_durably(&pki.join(TOKEN), &token.secret_hash())
+        .and_then(|()| disk::write_durably(&pki.join(CA), ca))
+        .and_then(|()| disk::write_durably(&pki.join(CERT), cert));
+    written.map_err(|error| unwritable(pki, &error))?;
+    // The nonce is of no further use, and does no harm if it stays.
+    let _ = fs::remove_file(pki.join(NONCE));
+    Ok(identity)
+}

@@ -1,0 +1,30 @@
+//! The way to the nodes: the agent's identity, how the agent gets and renews it, TLS, and which node is next.
+
+pub mod enrol;
+pub mod identity;
+pub mod renewal;
+pub mod servers;
+pub mod tls;
+
+use std::{future::Future, io};
+
+use tonic::transport::Channel;
+
+/// This binary's version.
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// Connects to a node. The agent uses TLS; tests may use something else.
+pub trait Dial: Send + Sync + 'static {
+    /// Returns an established connection, which must not reconnect by itself.
+    fn dial(&self, address: &str) -> impl Future<Output = io::Result<Channel>> + Send;
+
+    /// Like [`Dial::dial`], for a large cluster: the connection checks its node seldom, and gives it more time to answer.
+    fn dial_patiently(&self, address: &str) -> impl Future<Output = io::Result<Channel>> + Send {
+        self.dial(address)
+    }
+
+    /// Like [`Dial::dial`], for a connection that carries much data.
+    fn dial_for_files(&self, address: &str) -> impl Future<Output = io::Result<Channel>> + Send {
+        self.dial(address)
+    }
+}

@@ -1,0 +1,210 @@
+//! Renews the agent's certificate while the agent runs.
+//!
+//! Any node can renew it. The new authorities are written before the new certificate, because the old certificate works
+//! with the new authorities, but not the other way round. The whole TLS configuration is replaced for later
+//! connections; open streams stay open.
+
+use std::{
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicI64, Ordering},
+    },
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use hodei_common::{certificate::Certificate, pem, request};
+use hodei_proto::v1::{RenewRequest, RenewResponse, cluster_service_client::ClusterServiceClient};
+use rustls::ClientConfig;
+use tokio::{
+    sync::watch,
+    task::spawn_blocking,
+    time::{Instant, MissedTickBehavior, interval, timeout},
+};
+use tonic::Code;
+
+use super::{identity::Identity, tls};
+use crate::{
+    host::disk,
+    store::data_dir::{CA, CERT, DataDir, KEY},
+};
+
+/// How often the dates are compared. The agent does not sleep until a date, because the wall clock may jump.
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// How long one node may take to answer.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The first pause after a try that did not help. It doubles up to [`MAX_RETRY_DELAY`].
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(10);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(3600);
+
+pub struct Renewal {
+    dir: Arc<DataDir>,
+    /// Nodes that the operator named. The others are remembered in the directory.
+    servers: Vec<String>,
+    current: Certificate,
+    config: watch::Sender<Arc<ClientConfig>>,
+    issued: IssueTime,
+    pause: Duration,
+}
+
+/// When the certificate in use was issued: heartbeats tell its age.
+#[derive(Clone, Debug, Default)]
+pub struct IssueTime(Arc<AtomicI64>);
+
+impl IssueTime {
+    /// The moment at which the certificate's validity starts.
+    #[must_use]
+    pub fn of(certificate: &Certificate) -> Self {
+        Self(Arc::new(certificate.dates.not_before.into()))
+    }
+
+    /// The age of the certificate in seconds; 0 if it is not known.
+    #[must_use]
+    pub fn age(&self) -> u64 {
+        match self.0.load(Ordering::Relaxed) {
+            0 => 0,
+            issued => u64::try_from(now() - issued).unwrap_or(0),
+        }
+    }
+}
+
+impl Renewal {
+    /// `config` is how the agent connects to nodes. `issued` is updated with each renewal.
+    #[must_use]
+    pub fn new(
+        dir: Arc<DataDir>,
+        servers: Vec<String>,
+        current: Certificate,
+        config: watch::Sender<Arc<ClientConfig>>,
+        issued: IssueTime,
+    ) -> Self {
+        Self { dir, servers, current, config, issued, pause: MIN_RETRY_DELAY }
+    }
+
+    /// Renews the certificate whenever that is due, for ever.
+    pub async fn run(mut self) {
+        let mut look = interval(EXPIRY_CHECK_INTERVAL);
+        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut not_before = Instant::now();
+        loop {
+            look.tick().await;
+            if !self.is_due() || Instant::now() < not_before {
+                continue;
+            }
+            let Err(why) = self.renew().await else {
+                tracing::info!("renewed this agent's certificate");
+                self.pause = MIN_RETRY_DELAY;
+                continue;
+            };
+            tracing::warn!(why, again_in = ?self.pause, "cannot renew this agent's certificate");
+            not_before = Instant::now() + self.pause;
+            self.pause = (self.pause * 2).min(MAX_RETRY_DELAY);
+        }
+    }
+
+    fn is_due(&self) -> bool {
+        self.current.dates.is_due(now())
+    }
+
+    /// Asks one node after the other. Returns the error of the last one.
+    async fn renew(&mut self) -> Result<(), String> {
+        let dir = self.dir.clone();
+        let prepared = spawn_blocking(move || prepare(&dir)).await.map_err(|error| error.to_string())?;
+        let (key, csr_der, remembered) = prepared.map_err(|error| error.to_string())?;
+        let mut servers = self.servers.clone();
+        servers.extend(remembered.into_iter().filter(|server| !self.servers.contains(server)));
+        let mut last = "no node is known".to_owned();
+        for server in servers {
+            let renewed = match self.ask(&server, csr_der.clone()).await {
+                Ok(answer) => self.take(answer, &key).await,
+                Err(why) => Err(why),
+            };
+            match renewed {
+                Ok(()) => return Ok(()),
+                Err(why) => last = format!("{server}: {why}"),
+            }
+        }
+        Err(last)
+    }
+
+    async fn ask(&self, server: &str, csr_der: Vec<u8>) -> Result<RenewResponse, String> {
+        let config = self.config.borrow().clone();
+        let asking = async {
+            let channel = tls::connect(server, config).await.map_err(|error| error.to_string())?;
+            let answer = ClusterServiceClient::new(channel).renew(RenewRequest { csr_der }).await;
+            answer.map(tonic::Response::into_inner).map_err(|status| match status.code() {
+                Code::Unimplemented => "an older version, which cannot renew certificates".to_owned(),
+                _ => status.message().to_owned(),
+            })
+        };
+        timeout(REQUEST_TIMEOUT, asking).await.unwrap_or_else(|_| Err("no answer in time".to_owned()))
+    }
+
+    /// Checks, stores and uses an answer.
+    async fn take(&mut self, answer: RenewResponse, key: &[u8]) -> Result<(), String> {
+        let (ca, cert) = (answer.ca_bundle_pem.into_bytes(), answer.certificate_pem.into_bytes());
+        let identity = Identity::from_pem(&ca, &cert, key).map_err(str::to_owned)?;
+        let renewed = identity.certificate.clone();
+        if (&renewed.uri, renewed.key) != (&self.current.uri, self.current.key) {
+            return Err("the node returned another agent's certificate".to_owned());
+        }
+        if renewed.dates.is_due(now()) {
+            // Keep the old certificate, which is as good. Nodes of version 0.1.0 would refuse one that is dated in the
+            // future.
+            return Err(format!(
+                "the new certificate is dated {} and this machine's clock says {}: check both clocks",
+                date(renewed.dates.not_before),
+                date(now())
+            ));
+        }
+        let config = tls::client_config(identity).map_err(|exit| exit.message)?;
+        let pki = self.dir.pki();
+        let write = move || -> io::Result<()> {
+            disk::write_durably(&pki.join(CA), &ca)?;
+            disk::write_durably(&pki.join(CERT), &cert)
+        };
+        let written = spawn_blocking(write).await.map_err(|error| error.to_string())?;
+        written.map_err(|error| format!("{}: {error}", self.dir.pki().display()))?;
+        self.config.send_replace(config);
+        self.issued.0.store(renewed.dates.not_before, Ordering::Relaxed);
+        self.current = renewed;
+        Ok(())
+    }
+}
+
+/// Whether the cluster has removed this agent. `false` if no node can say.
+pub async fn is_removed(dir: &Arc<DataDir>, identity: &Identity, servers: &[String]) -> bool {
+    let Ok(config) = tls::client_config(identity.clone()) else { return false };
+    let preparing = dir.clone();
+    let Ok(Ok((_, csr_der, _))) = spawn_blocking(move || prepare(&preparing)).await else { return false };
+    for server in servers {
+        let asking = async {
+            let channel = tls::connect(server, config.clone()).await.ok()?;
+            Some(ClusterServiceClient::new(channel).renew(RenewRequest { csr_der: csr_der.clone() }).await)
+        };
+        match timeout(REQUEST_TIMEOUT, asking).await {
+            Ok(Some(Err(status))) if status.code() == Code::Unauthenticated => return true,
+            Ok(Some(Ok(_))) => return false,
+            _ => {}
+        }
+    }
+    false
+}
+
+/// The agent's key, a certificate request for the key, and the remembered nodes. Blocking.
+fn prepare(dir: &DataDir) -> io::Result<(Vec<u8>, Vec<u8>, Vec<String>)> {
+    let path = dir.pki().join(KEY);
+    let key = pem::read(&path)?.ok_or_else(|| io::Error::other(format!("{} is missing", path.display())))?;
+    let csr = pem::key_pair(&key).and_then(|key| Ok(request::create(&key)?));
+    Ok((key, csr.map_err(|error| io::Error::other(format!("{}: {error}", path.display())))?, dir.remembered().peers))
+}
+
+fn now() -> i64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
+}
+
+fn date(unix_seconds: i64) -> String {
+    let since = Duration::from_secs(u64::try_from(unix_seconds).unwrap_or(0));
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + since).to_string()
+}

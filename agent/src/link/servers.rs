@@ -1,0 +1,260 @@
+//! Which node to connect to next, and how long to wait before.
+
+use std::time::Duration;
+
+use hodei_proto::v1::Spread;
+use rand::Rng as _;
+
+const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(50);
+const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(2);
+/// To spare the nodes, an agent waits for at most this part of its shortest lease.
+const LEASE_SHARE: u32 = 8;
+/// The reconnect window doubles with each round in which no node has served the agent, up to this.
+const MAX_RECONNECT_WINDOW: Duration = Duration::from_secs(30);
+
+/// The pauses between two tries: from 50 ms to 2 s, with jitter.
+#[derive(Clone, Debug)]
+pub struct Backoff {
+    pause: Duration,
+}
+
+impl Default for Backoff {
+    fn default() -> Self {
+        Self { pause: MIN_RECONNECT_DELAY }
+    }
+}
+
+impl Backoff {
+    /// The next pause. Its length is random, between half and all of the current limit, so that agents do not reconnect
+    /// in step.
+    pub fn pause(&mut self) -> Duration {
+        let pause = self.pause;
+        self.pause = (pause * 2).min(MAX_RECONNECT_DELAY);
+        pause.mul_f64(rand::rng().random_range(0.5..1.0))
+    }
+}
+
+/// The nodes, in the order in which the agent tries them.
+#[derive(Clone, Debug)]
+pub struct Servers {
+    given: Vec<String>,
+    all: Vec<String>,
+    at: usize,
+    /// The node that can go on best if the current one fails.
+    next: String,
+    /// Failures since the last success. The first round over all nodes has no pauses.
+    failed: usize,
+    backoff: Backoff,
+    /// Whether the current node has served the agent.
+    is_attached: bool,
+    reconnect_window: Duration,
+}
+
+impl Servers {
+    /// The servers that the operator named come first, then the remembered ones.
+    #[must_use]
+    pub fn new(given: Vec<String>, remembered: &[String]) -> Self {
+        let mut servers = Self {
+            given,
+            all: Vec::new(),
+            at: 0,
+            next: String::new(),
+            failed: 0,
+            backoff: Backoff::default(),
+            is_attached: false,
+            reconnect_window: Duration::ZERO,
+        };
+        servers.learn(remembered);
+        servers
+    }
+
+    /// Takes the members of the cluster, as a node has named them. Returns whether the list has changed.
+    pub fn learn(&mut self, members: &[String]) -> bool {
+        let current = self.all.get(self.at).cloned();
+        let mut all = self.given.clone();
+        for member in members {
+            if !member.is_empty() && !all.contains(member) {
+                all.push(member.clone());
+            }
+        }
+        let changed = all != self.all;
+        self.all = all;
+        self.at = current.and_then(|server| self.all.iter().position(|other| *other == server)).unwrap_or(0);
+        changed
+    }
+
+    /// The current node has named the one that can go on best with the agent's logs.
+    pub fn go_on_at(&mut self, next: String) {
+        self.next = next;
+    }
+
+    /// Makes `address` the current node, and the current one the next. Returns false if `address` is unknown.
+    pub fn move_to(&mut self, address: &str) -> bool {
+        let Some(place) = self.all.iter().position(|server| server == address) else {
+            return false;
+        };
+        self.next = self.current().unwrap_or_default();
+        (self.at, self.is_attached) = (place, false);
+        true
+    }
+
+    /// Takes the gateway's advice. Returns the addresses to try for a move, the best one first. If the cluster has turned out to be
+    /// large, the current node is one of them, for a [patient](super::Dial::dial_patiently) connection.
+    pub fn spread(&mut self, Spread { move_to, reconnect_window_ms }: Spread) -> Vec<String> {
+        let (was_large, current) = (self.is_large(), self.current());
+        self.reconnect_window = Duration::from_millis(reconnect_window_ms.into());
+        let other = Some(move_to).filter(|address| !address.is_empty() && Some(address) != current.as_ref());
+        other.into_iter().chain(current.filter(|_| self.is_large() && !was_large)).collect()
+    }
+
+    /// Whether the cluster has so many workers that they must spare its nodes.
+    #[must_use]
+    pub fn is_large(&self) -> bool {
+        !self.reconnect_window.is_zero()
+    }
+
+    /// Whether there is more than one node.
+    #[must_use]
+    pub fn has_choice(&self) -> bool {
+        self.all.len() > 1
+    }
+
+    /// Whether there is another node that has not failed since the last success.
+    #[must_use]
+    pub fn has_untried(&self) -> bool {
+        self.failed + 1 < self.all.len()
+    }
+
+    #[must_use]
+    pub fn current(&self) -> Option<String> {
+        self.all.get(self.at).cloned()
+    }
+
+    /// The current node serves this agent.
+    pub fn succeeded(&mut self) {
+        self.failed = 0;
+        self.is_attached = true;
+        self.backoff = Backoff::default();
+    }
+
+    /// The current node does not serve this agent, or not any more. Moves on to the next node and returns how long to
+    /// wait before.
+    pub fn failed(&mut self) -> Duration {
+        let next = std::mem::take(&mut self.next);
+        if let Some(place) = self.all.iter().position(|server| *server == next).filter(|place| *place != self.at) {
+            let next = self.all.remove(place);
+            self.at -= usize::from(place < self.at);
+            self.all.insert(self.at + 1, next);
+        }
+        self.at = (self.at + 1) % self.all.len().max(1);
+        self.failed += 1;
+        if self.failed < self.all.len() { Duration::ZERO } else { self.backoff.pause() }
+    }
+
+    /// Like [`Servers::failed`], for the stream of a session. When a node dies, all its agents lose their streams at once. So the
+    /// pause after that, and after each round over all nodes, includes a random part of the reconnect window.
+    pub fn lost(&mut self, shortest_lease: Option<Duration>) -> Duration {
+        let (was_attached, pause) = (std::mem::take(&mut self.is_attached), self.failed());
+        if !was_attached && !self.failed.is_multiple_of(self.all.len()) {
+            return pause;
+        }
+        let rounds = (self.failed / self.all.len().max(1)).min(16);
+        let longest =
+            shortest_lease.map_or(MAX_RECONNECT_WINDOW, |lease| MAX_RECONNECT_WINDOW.min(lease / LEASE_SHARE));
+        let window = (self.reconnect_window * (1_u32 << rounds)).min(longest);
+        pause + window.mul_f64(rand::rng().random_range(0.0..1.0))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_link_pauses_only_after_it_has_tried_all_nodes() {
+        let mut servers = Servers::new(vec!["a".into()], &["b".into(), "a".into(), "c".into()]);
+        let mut tried: Vec<String> = Vec::new();
+        let mut pauses = Vec::new();
+        let mut untried = Vec::new();
+        for _ in 0..4 {
+            tried.push(servers.current().unwrap());
+            untried.push(servers.has_untried());
+            pauses.push(servers.failed());
+        }
+        assert_eq!(
+            (tried, untried),
+            (vec!["a".into(), "b".into(), "c".into(), "a".into()], vec![true, true, false, false])
+        );
+        assert_eq!(pauses[..2], [Duration::ZERO; 2]);
+        assert!(
+            pauses[2] >= MIN_RECONNECT_DELAY / 2 && pauses[2] < MIN_RECONNECT_DELAY && pauses[3] >= MIN_RECONNECT_DELAY
+        );
+        assert_eq!(servers.current().unwrap(), "b");
+        assert!(servers.learn(&["b".into(), "d".into()]));
+        assert_eq!(servers.current().unwrap(), "b", "learning does not move the agent");
+        servers.succeeded();
+        assert_eq!(servers.failed(), Duration::ZERO);
+    }
+
+    #[test]
+    fn a_crowd_reconnects_over_a_window_that_leases_shorten() {
+        let first_pauses = |lease| -> Vec<Duration> {
+            let pause = || {
+                let mut servers = Servers::new(["a", "b", "c"].map(str::to_owned).to_vec(), &[]);
+                servers.spread(Spread { move_to: String::new(), reconnect_window_ms: 4_000 });
+                servers.succeeded();
+                let pause = servers.lost(lease);
+                assert_eq!(servers.lost(lease), Duration::ZERO, "the next node is tried at once");
+                pause
+            };
+            std::iter::repeat_with(pause).take(200).collect()
+        };
+        for (lease, window) in [(None, 4), (Some(120), 4), (Some(8), 1)] {
+            let (pauses, window) = (first_pauses(lease.map(Duration::from_secs)), Duration::from_secs(window));
+            assert!(pauses.iter().all(|pause| *pause <= window));
+            assert!(
+                pauses.iter().any(|pause| *pause < window / 4) && pauses.iter().any(|pause| *pause > window * 3 / 4)
+            );
+        }
+    }
+
+    #[test]
+    fn a_crowd_that_no_node_serves_waits_ever_longer() {
+        let mut servers = Servers::new(vec!["a".to_owned()], &[]);
+        servers.spread(Spread { move_to: String::new(), reconnect_window_ms: 250 });
+        let longest = (0..200).map(|_| servers.lost(Some(Duration::from_secs(120)))).max().unwrap();
+        assert!(longest > Duration::from_secs(10) && longest <= Duration::from_secs(15) + MAX_RECONNECT_DELAY);
+    }
+
+    #[test]
+    fn a_failed_move_leads_back_at_once() {
+        let mut servers = Servers::new(["a", "b", "c"].map(str::to_owned).to_vec(), &[]);
+        servers.succeeded();
+        let mut told = |address: &str| servers.spread(Spread { move_to: address.into(), reconnect_window_ms: 4_000 });
+        assert_eq!(told("b"), ["b", "a"], "the first connection is not patient");
+        assert_eq!((told("b"), told("a"), told("")), (vec!["b".into()], vec![], vec![]));
+        assert!(!servers.move_to("unknown") && servers.move_to("b"));
+        assert_eq!((servers.lost(None), servers.current().unwrap()), (Duration::ZERO, "a".to_owned()));
+    }
+
+    #[test]
+    fn the_node_with_second_copies_is_tried_first_and_all_others_after_it() {
+        for (current, next) in [(0, "d"), (3, "b"), (1, "c"), (2, "gone")] {
+            let mut servers = Servers::new(["a", "b", "c", "d"].map(str::to_owned).to_vec(), &[]);
+            for _ in 0..current {
+                servers.failed();
+            }
+            servers.go_on_at(next.to_owned());
+            let mut tried: Vec<_> = std::iter::repeat_with(|| {
+                let tried = servers.current().unwrap();
+                servers.failed();
+                tried
+            })
+            .take(4)
+            .collect();
+            assert!(tried[1] == next || next == "gone", "{tried:?}");
+            tried.sort();
+            assert_eq!(tried, ["a", "b", "c", "d"]);
+        }
+    }
+}

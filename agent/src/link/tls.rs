@@ -1,0 +1,133 @@
+//! Connections to nodes. The agent connects to every node under the name [`ANY_NODE`], whatever the node's address is.
+
+use std::{io, sync::Arc, time::Duration};
+
+use hodei_common::{
+    connection,
+    refusal::ConnectError,
+    token::Token,
+    verify::{ANY_NODE, NodeVerifier},
+};
+use hyper_util::rt::TokioIo;
+use rustls::ClientConfig;
+use rustls_pki_types::ServerName;
+use tokio::sync::watch;
+use tonic::transport::{Channel, Endpoint};
+use tower::service_fn;
+
+use super::{Dial, identity::Identity};
+use crate::host::error::Exit;
+
+/// How long it may take to reach a node, for the handshake, and until the node has let the agent in.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const PATIENT_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often a node is pinged. If a node does not answer a ping within [`PING_TIMEOUT`], the connection is closed.
+const PING_INTERVAL: Duration = Duration::from_secs(1);
+const PING_TIMEOUT: Duration = Duration::from_secs(1);
+/// The same in a large cluster. The interval is longer than that of heartbeats, so a node that answers them is never pinged. The
+/// timeout is so long that a busy node does not lose thousands of agents at once.
+const PATIENT_PING_INTERVAL: Duration = Duration::from_secs(5);
+const PATIENT_PING_TIMEOUT: Duration = Duration::from_secs(10);
+/// On a connection for files, a ping waits behind their bytes.
+const FILES_PING_TIMEOUT: Duration = Duration::from_secs(15);
+/// So large that only the windows of the streams count: a job with a slow disk must not hold up the others.
+const FILES_CONNECTION_WINDOW: u32 = 1 << 30;
+
+/// TLS with the agent's identity. The newest configuration is used for each new connection, so that a renewed
+/// certificate takes effect without a restart.
+#[derive(Clone)]
+pub struct TlsDialer {
+    config: watch::Receiver<Arc<ClientConfig>>,
+}
+
+impl TlsDialer {
+    /// Connects with the newest configuration in the channel.
+    #[must_use]
+    pub fn new(config: watch::Receiver<Arc<ClientConfig>>) -> Self {
+        Self { config }
+    }
+}
+
+impl Dial for TlsDialer {
+    async fn dial(&self, address: &str) -> io::Result<Channel> {
+        let config = Arc::clone(&self.config.borrow());
+        connect(address, config).await
+    }
+
+    async fn dial_patiently(&self, address: &str) -> io::Result<Channel> {
+        let config = Arc::clone(&self.config.borrow());
+        connect_patiently(address, config).await
+    }
+
+    async fn dial_for_files(&self, address: &str) -> io::Result<Channel> {
+        let config = Arc::clone(&self.config.borrow());
+        let endpoint = endpoint()?.keep_alive_timeout(FILES_PING_TIMEOUT).keep_alive_while_idle(false);
+        connect_as(address, config, endpoint.initial_connection_window_size(FILES_CONNECTION_WINDOW), CONNECT_TIMEOUT)
+            .await
+    }
+}
+
+/// The TLS configuration of an agent that has an identity.
+pub fn client_config(identity: Identity) -> Result<Arc<ClientConfig>, Exit> {
+    let failed = |error: String| Exit::bad_input(format!("identity: {error}"));
+    let verifier = NodeVerifier::trusting(identity.ca).map_err(|error| failed(error.to_string()))?;
+    let own = Some((identity.chain, identity.key));
+    verifier.client_config(own).map(Arc::new).map_err(|error| failed(error.to_string()))
+}
+
+/// The TLS configuration of an agent that has only a token. Afterwards the verifier tells whether the node's authority
+/// was another one than the token's.
+pub fn enrolling_config(token: &Token) -> Result<(Arc<ClientConfig>, Arc<NodeVerifier>), Exit> {
+    let verifier = NodeVerifier::pinned(token.authority);
+    let config = verifier.client_config(None).map_err(|error| Exit::other(error.to_string()))?;
+    Ok((Arc::new(config), verifier))
+}
+
+/// Connects to a node and waits until it has let this agent in. An error says in one line why there is no connection.
+pub async fn connect(address: &str, config: Arc<ClientConfig>) -> io::Result<Channel> {
+    connect_as(address, config, endpoint()?, CONNECT_TIMEOUT).await
+}
+
+/// The same for a node of a large cluster.
+pub async fn connect_patiently(address: &str, config: Arc<ClientConfig>) -> io::Result<Channel> {
+    let endpoint =
+        endpoint()?.http2_keep_alive_interval(PATIENT_PING_INTERVAL).keep_alive_timeout(PATIENT_PING_TIMEOUT);
+    connect_as(address, config, endpoint, PATIENT_CONNECT_TIMEOUT).await
+}
+
+async fn connect_as(
+    address: &str,
+    config: Arc<ClientConfig>,
+    endpoint: Endpoint,
+    within: Duration,
+) -> io::Result<Channel> {
+    let name = ServerName::try_from(ANY_NODE).map_err(io::Error::other)?;
+    let connected = connection::dial(address, name, config, within).await;
+    over_as(TokioIo::new(connected.map_err(|error| ConnectError::of(&error))?), endpoint).await
+}
+
+/// HTTP/2 over an established connection. The channel never reconnects, so that its user learns when the connection has
+/// ended.
+pub async fn over<S>(stream: TokioIo<S>) -> io::Result<Channel>
+where
+    S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin + 'static,
+{
+    over_as(stream, endpoint()?).await
+}
+
+fn endpoint() -> io::Result<Endpoint> {
+    let endpoint = Endpoint::from_shared(format!("http://{ANY_NODE}")).map_err(io::Error::other)?;
+    Ok(endpoint.http2_keep_alive_interval(PING_INTERVAL).keep_alive_timeout(PING_TIMEOUT).keep_alive_while_idle(true))
+}
+
+async fn over_as<S>(stream: TokioIo<S>, endpoint: Endpoint) -> io::Result<Channel>
+where
+    S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin + 'static,
+{
+    let mut once = Some(stream);
+    let connector = service_fn(move |_| {
+        let stream = once.take();
+        async move { stream.ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected)) }
+    });
+    endpoint.connect_with_connector(connector).await.map_err(io::Error::other)
+}

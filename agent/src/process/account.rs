@@ -1,0 +1,161 @@
+//! The user that a job runs as.
+
+use std::{io, path::Path, sync::OnceLock};
+
+use nix::unistd::{User, geteuid};
+
+use super::not_started::NotStarted;
+use crate::host::{job_dir, users};
+
+/// A user of this machine.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Account {
+    /// For USER, LOGNAME and SHELL.
+    pub login: Login,
+    /// For HOME.
+    pub home: String,
+    /// The ids with which the process runs.
+    pub ids: job_dir::User,
+}
+
+/// What a login shell tells its programs about the user.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Login {
+    pub name: String,
+    pub shell: String,
+}
+
+impl Login {
+    fn of(user: &User) -> Self {
+        // Tools run commands with this shell. That of a service account refuses them.
+        let refuses = |name: &std::ffi::OsStr| name == "nologin" || name == "false";
+        let shell = if user.shell.file_name().is_none_or(refuses) { Path::new("/bin/sh") } else { &user.shell };
+        Self { name: user.name.clone(), shell: shell.to_string_lossy().into_owned() }
+    }
+
+    /// The login of the agent's own user. A container may have a user without a name.
+    #[must_use]
+    pub fn own() -> Self {
+        static OWN: OnceLock<Login> = OnceLock::new();
+        let look = || match users::by_id(geteuid()) {
+            Ok(Some(user)) => Self::of(&user),
+            _ => Self { name: geteuid().to_string(), shell: "/bin/sh".to_owned() },
+        };
+        OWN.get_or_init(look).clone()
+    }
+}
+
+/// The users that jobs may run as.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Accounts {
+    /// The user of jobs that name none. If absent, jobs run as the agent's user and may name any user.
+    pub by_default: Option<String>,
+    /// The other users that jobs may name. Only used together with `by_default`.
+    pub allowed: Vec<String>,
+}
+
+impl Accounts {
+    /// The user that a job names, or else the default user; `None` means the agent's own user. Blocking.
+    ///
+    /// # Errors
+    /// The user is not known on this machine or not allowed, or the agent cannot start a process as this user.
+    pub fn of(&self, named: &str) -> Result<Option<Account>, NotStarted> {
+        let account = of(named, self.by_default.as_deref())?;
+        let Some(by_default) = &self.by_default else { return Ok(account) };
+        // Several names may stand for the same user, so compare the ids.
+        let wanted = account.as_ref().map_or_else(|| geteuid().as_raw(), |account| account.ids.uid);
+        let listed = self.allowed.iter().chain([by_default]).filter_map(|name| users::by_name(name).ok().flatten());
+        if named.is_empty() || listed.into_iter().any(|user| user.uid.as_raw() == wanted) {
+            return Ok(account);
+        }
+        let names = self.names().join(", ");
+        Err(NotStarted::not_permitted(format!("user {named}: on this worker jobs run as {names} only")))
+    }
+
+    /// The names of all users that jobs may run as. Empty if jobs may name any user.
+    #[must_use]
+    pub fn names(&self) -> Vec<&str> {
+        let Some(by_default) = &self.by_default else { return Vec::new() };
+        [by_default].into_iter().chain(&self.allowed).map(String::as_str).collect()
+    }
+
+    /// Checks all users when the agent starts, so that jobs do not fail later.
+    ///
+    /// # Errors
+    /// The first user that is not known here or that this agent cannot start a process as, with the flag that names it.
+    pub fn check(&self) -> Result<(), (&'static str, NotStarted)> {
+        of("", self.by_default.as_deref()).map_err(|why| ("--job-user", why))?;
+        self.allowed.iter().try_for_each(|name| of(name, None).map(drop)).map_err(|why| ("--allow-user", why))
+    }
+}
+
+fn of(named: &str, by_default: Option<&str>) -> Result<Option<Account>, NotStarted> {
+    let name = Some(named).filter(|named| !named.is_empty()).or(by_default);
+    let Some(name) = name else { return Ok(None) };
+    let user = match users::by_name(name) {
+        Ok(Some(user)) => user,
+        found if named.is_empty() => {
+            // Jobs that name no user are not at fault: the agent knew the default user when it started.
+            let error = found.err().unwrap_or_else(|| io::Error::other("not known on this machine"));
+            return Err(NotStarted::lacking(&format!("user {name}"), &error));
+        }
+        Ok(None) => return Err(NotStarted::not_permitted(format!("user {name}: not known on this machine"))),
+        Err(error) => return Err(NotStarted::other(format!("user {name}: {error}"))),
+    };
+    let own = geteuid();
+    if user.uid == own {
+        return Ok(None);
+    }
+    if !own.is_root() {
+        return Err(NotStarted::not_permitted(format!("user {name}: this agent does not run as root")));
+    }
+    let groups = users::groups(&user).map_err(|error| NotStarted::other(format!("groups of user {name}: {error}")))?;
+    let ids = job_dir::User { uid: user.uid.as_raw(), gid: user.gid.as_raw(), groups };
+    Ok(Some(Account { login: Login::of(&user), home: user.dir.to_string_lossy().into_owned(), ids }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::process::not_started::Obstacle;
+
+    #[test]
+    fn unknown_and_unreachable_users_are_refused() {
+        assert_eq!(of("", None), Ok(None));
+        let unknown = of("no-user-of-that-name", Some("root")).unwrap_err();
+        assert_eq!(unknown.obstacle, Obstacle::NotPermitted);
+        let gone = of("", Some("no-user-of-that-name")).unwrap_err();
+        assert_eq!(gone.obstacle, Obstacle::Lacking, "no fault of jobs that name nobody");
+        if !geteuid().is_root() {
+            assert_eq!(of("root", None).unwrap_err().obstacle, Obstacle::NotPermitted);
+        }
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn the_jobs_user_comes_before_the_default() {
+        assert_eq!(of("root", Some("nobody")), Ok(None), "its own user");
+        let nobody = of("", Some("nobody")).unwrap().unwrap();
+        assert_eq!((nobody.login.name.as_str(), nobody.ids.uid), ("nobody", 65_534));
+        assert_eq!(nobody.login.shell, "/bin/sh", "not the shell that refuses everybody");
+        assert!(nobody.ids.groups.contains(&nobody.ids.gid) && !nobody.ids.groups.contains(&0), "{nobody:?}");
+        assert_eq!(of("nobody", None).unwrap(), Some(nobody));
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn with_a_default_user_jobs_run_only_as_listed_users() {
+        let bound = |allowed: &[&str]| Accounts {
+            by_default: Some("nobody".to_owned()),
+            allowed: allowed.iter().map(|&name| name.to_owned()).collect(),
+        };
+        let refused = bound(&["daemon"]).of("root").unwrap_err();
+        assert_eq!(refused.obstacle, Obstacle::NotPermitted);
+        assert_eq!(refused.message, "user root: on this worker jobs run as nobody, daemon only");
+        assert_eq!(bound(&["daemon"]).of("daemon").unwrap().unwrap().login.name, "daemon");
+        assert_eq!(bound(&[]).of("nobody").unwrap(), bound(&[]).of("").unwrap());
+        assert_eq!(bound(&["root"]).of("root"), Ok(None), "its own user");
+        assert_eq!(Accounts::default().of("root"), Ok(None), "as jobs that name nobody");
+        assert_eq!(bound(&["no-user-of-that-name"]).check().unwrap_err().0, "--allow-user");
+    }
+}

@@ -1,0 +1,148 @@
+//! Finds the program that a job names, in the job's own PATH. Callers act [as the job's user](crate::host::job_dir::as_user).
+
+use std::{
+    fs, io,
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _},
+    path::{Path, PathBuf},
+};
+
+use rustix::{
+    fs::{Access, AtFlags, CWD, accessat},
+    io::Errno,
+};
+
+use super::not_started::{NotStarted, is_unreachable};
+use crate::host::job_dir::User;
+
+/// Finds the program `name` as execvp does, but distinguishes "not found" from "not permitted", and never falls back to
+/// a shell. A name with a slash is taken as it is, relative to `dir`.
+///
+/// If the modes of a program and of the directories above it do not permit `user` to execute it, the program is used
+/// only if there is no better one. It may still work, because only the kernel knows the access control lists. The same
+/// holds for a program that this process cannot see although the modes permit it: FUSE shows files only to its
+/// owner's processes.
+pub fn program(name: &str, path: &str, dir: &Path, user: Option<&User>) -> Result<PathBuf, NotStarted> {
+    if name.contains('/') {
+        let found = dir.join(name);
+        return match check(&found) {
+            Ok(()) => Ok(found),
+            Err(Unusable::Hidden) if user.is_some() => Ok(found),
+            Err(why) => Err(why.naming(name)),
+        };
+    }
+    let (mut refused, mut doubtful, mut hidden) = (None, None, None);
+    for entry in path.split(':') {
+        let found = dir.join(entry).join(name);
+        match check(&found) {
+            Ok(()) if user.is_none_or(|user| may_execute(user, &found)) => return Ok(found),
+            Ok(()) => doubtful = doubtful.or(Some(found)),
+            Err(Unusable::Nothing) => {}
+            // The agent's PATH may have directories that are closed to the user.
+            Err(Unusable::Hidden) if user.is_some_and(|user| !may_execute(user, &dir.join(entry))) => {}
+            Err(Unusable::Hidden) if user.is_some() => hidden = hidden.or(Some(found)),
+            Err(why) => refused = Some(why),
+        }
+    }
+    doubtful.or(hidden).ok_or_else(|| refused.unwrap_or(Unusable::Nothing).naming(name))
+}
+
+/// Whether a job of this user, or of the agent's, can work in a directory.
+pub fn may_enter(dir: &Path, user: Option<&User>) -> bool {
+    is_executable(dir) && user.is_none_or(|user| may_execute(user, dir))
+}
+
+/// Asks the kernel. Without `EACCESS` it would answer for root. Old container runtimes forbid the call with `EPERM`.
+fn is_executable(path: &Path) -> bool {
+    match accessat(CWD, path, Access::EXEC_OK, AtFlags::EACCESS) {
+        Err(Errno::PERM) => rustix::fs::access(path, Access::EXEC_OK).is_ok(),
+        answer => answer.is_ok(),
+    }
+}
+
+/// Whether the modes permit it, as far as they can be seen.
+fn may_execute(user: &User, path: &Path) -> bool {
+    let permits = |meta: &fs::Metadata| {
+        let class = match meta {
+            _ if meta.uid() == user.uid => 6,
+            _ if meta.gid() == user.gid || user.groups.contains(&meta.gid()) => 3,
+            _ => 0,
+        };
+        meta.mode() >> class & 1 == 1
+    };
+    user.uid == 0 || path.ancestors().flat_map(fs::metadata).all(|meta| permits(&meta))
+}
+
+enum Unusable {
+    Nothing,
+    NotExecutable,
+    /// This process may not look at it, or not execute it.
+    Hidden,
+    /// The file system does not answer.
+    Unreachable(io::Error),
+}
+
+impl Unusable {
+    fn naming(self, name: &str) -> NotStarted {
+        match self {
+            Self::Nothing => NotStarted::not_found(format!("{name}: command not found")),
+            Self::NotExecutable | Self::Hidden => NotStarted::not_permitted(format!("{name}: permission denied")),
+            Self::Unreachable(error) => NotStarted::io(name, &error),
+        }
+    }
+}
+
+fn check(path: &Path) -> Result<(), Unusable> {
+    match fs::metadata(path) {
+        Ok(meta) if meta.is_dir() => Err(Unusable::NotExecutable),
+        Ok(meta) if meta.permissions().mode() & 0o111 == 0 => Err(Unusable::NotExecutable),
+        Ok(_) => is_executable(path).then_some(()).ok_or(Unusable::Hidden),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(Unusable::Hidden),
+        Err(error) if is_unreachable(&error) => Err(Unusable::Unreachable(error)),
+        Err(_) => Err(Unusable::Nothing),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::process::not_started::Obstacle;
+
+    #[test]
+    fn tells_not_found_from_not_permitted() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("plain"), "").unwrap();
+        let path = dir.path().to_str().unwrap();
+        let cause = |name: &str| program(name, path, Path::new("/"), None).map_err(|error| error.obstacle);
+        assert_eq!(cause("absent"), Err(Obstacle::NotFound));
+        assert_eq!(cause("plain"), Err(Obstacle::NotPermitted));
+        assert_eq!(cause(path), Err(Obstacle::NotPermitted));
+        assert_eq!(program("sh", "/nowhere:/bin", Path::new("/"), None).unwrap(), Path::new("/bin/sh"));
+        assert_eq!(program("./plain", "", dir.path(), None).unwrap_err().obstacle, Obstacle::NotPermitted);
+    }
+
+    #[test]
+    fn programs_that_a_user_may_not_execute_come_last() {
+        let dir = tempfile::tempdir().unwrap();
+        let set = |path: &Path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+        set(dir.path(), 0o755);
+        let [closed, open] = ["closed", "open"].map(|name| dir.path().join(name));
+        for (place, mode) in [(&closed, 0o700), (&open, 0o755)] {
+            fs::create_dir(place).unwrap();
+            fs::write(place.join("tool"), "").unwrap();
+            set(&place.join("tool"), 0o755);
+            set(place, mode);
+        }
+        let me = fs::metadata(dir.path()).unwrap();
+        let other = User { uid: me.uid() + 1, gid: me.gid() + 1, groups: Vec::new() };
+        let path = format!("{}:{}", closed.display(), open.display());
+        let found = |path: &str, user: Option<&User>| program("tool", path, Path::new("/"), user).unwrap();
+        assert_eq!(found(&path, None), closed.join("tool"));
+        assert_eq!(found(&path, Some(&other)), open.join("tool"));
+        let alike = User { groups: vec![me.gid()], ..other.clone() };
+        set(&closed, 0o710);
+        assert_eq!(found(&path, Some(&alike)), closed.join("tool"));
+        // If there is no other program, use this one. The kernel decides whether it can be executed.
+        set(&closed, 0o700);
+        assert_eq!(found(&closed.display().to_string(), Some(&other)), closed.join("tool"));
+    }
+}

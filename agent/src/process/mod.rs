@@ -1,0 +1,10 @@
+//! The processes of a job: their user and program, their start ([`spawn`]) and exit, and what runs inside the job.
+
+pub mod account;
+pub mod exit;
+pub mod lookup;
+pub mod not_started;
+pub mod notes;
+pub mod sessions;
+pub mod spawn;
+pub mod terminal;

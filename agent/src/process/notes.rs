@@ -1,0 +1,141 @@
+//! Reads what a job writes for the cluster: values for later jobs, and how far it is. Both are files in the job's
+//! private directory, which only the job creates. So a job that writes nothing costs nothing.
+//!
+//! A value is delivered as it was written, or it is refused and the job fails. No secret leaves either file.
+
+use std::{
+    collections::BTreeMap,
+    io::{self, Read as _},
+    path::Path,
+};
+
+use crate::{host::job_dir::JobDir, log::mask::Mask};
+
+/// The file with values for later jobs: a line `name=value` for each. Its path is in `HODEI_VALUES`.
+pub const VALUES: &str = ".hodei-values";
+/// The file that says how far the job is. Its path is in `HODEI_PROGRESS`.
+pub const PROGRESS: &str = ".hodei-progress";
+
+/// The most bytes of values that count. The cluster refuses more.
+pub const MOST_VALUES: usize = 2_000;
+/// The size limit of the file with values, in bytes. A job may write the same name many times.
+const LONGEST_FILE: u64 = 1 << 20;
+/// The most bytes of a name in a message.
+const LONGEST_NAME: usize = 64;
+/// The longest text about the progress, in bytes.
+const LONGEST_PROGRESS: usize = 128;
+
+/// What a job has written for later jobs.
+#[derive(Debug, Default)]
+pub struct Values {
+    pub accepted: BTreeMap<String, String>,
+    pub refusal: Option<String>,
+}
+
+impl Values {
+    /// Reads the values. A later line replaces an earlier one with the same name. `mask` has the job's secrets; it is `None`
+    /// if the job had secrets that are no longer known.
+    #[must_use]
+    pub fn read(private: &Path, mask: Option<&Mask>) -> Self {
+        let mut values = Self::default();
+        let text = read(private, VALUES, LONGEST_FILE).and_then(|(bytes, is_whole)| {
+            let bytes = is_whole.then_some(bytes).ok_or_else(|| io::Error::other("it is larger than 1 MiB"))?;
+            String::from_utf8(bytes).map_err(|_| io::Error::other("it is not UTF-8"))
+        });
+        match (text, mask) {
+            (Ok(text), Some(mask)) => values.parse(&text, mask),
+            (Ok(text), None) if text.trim().is_empty() => {}
+            (Ok(_), None) => values.refuse("it could not be checked for secrets after a restart of the agent".into()),
+            (Err(error), _) if error.kind() == io::ErrorKind::NotFound => {}
+            (Err(error), _) => values.refuse(error.to_string()),
+        }
+        values
+    }
+
+    fn parse(&mut self, text: &str, mask: &Mask) {
+        let mut last = BTreeMap::new();
+        for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty()) {
+            match line.split_once('=') {
+                // The name may be a part of the secret, so the message has only the number.
+                _ if mask.matches(line.as_bytes()) => self.refuse(format!("line {number} contains a secret")),
+                Some((name, value)) => drop(last.insert(name.trim(), value)),
+                None => self.refuse(format!("line {number} is not name=value")),
+            }
+        }
+        let mut bytes = 0;
+        for (name, value) in last {
+            let len = name.len() + value.len() + 2;
+            if bytes + len <= MOST_VALUES {
+                bytes += len;
+                self.accepted.insert(name.to_owned(), value.to_owned());
+            } else {
+                let name = &name[..name.floor_char_boundary(LONGEST_NAME)];
+                self.refuse(format!("the value {name:?} exceeds the limit of 2,000 bytes for all values"));
+            }
+        }
+    }
+
+    fn refuse(&mut self, why: String) {
+        self.refusal.get_or_insert(why);
+    }
+
+    /// Whether nothing was refused.
+    #[must_use]
+    pub fn are_accepted(&self) -> bool {
+        self.refusal.is_none()
+    }
+}
+
+/// The last line that a job wrote about its progress, with its secrets masked.
+#[must_use]
+pub fn progress(private: &Path, mask: &Mask) -> Option<String> {
+    let (mut bytes, is_whole) = read(private, PROGRESS, 4 << 10).ok()?;
+    mask.apply(&mut bytes);
+    let text = String::from_utf8_lossy(&bytes);
+    // A line that is cut may begin with the end of a secret.
+    let line = text.lines().skip(usize::from(!is_whole)).filter(|line| !line.trim().is_empty()).last()?;
+    let line: String = line.trim().chars().filter(|char| !char.is_control()).collect();
+    Some(line[..line.floor_char_boundary(LONGEST_PROGRESS)].to_owned())
+}
+
+/// The last bytes of a file, at most `most`, and whether that is all of it.
+fn read(private: &Path, name: &str, most: u64) -> io::Result<(Vec<u8>, bool)> {
+    let file = JobDir::open(private)?.file(name)?;
+    let mut bytes = Vec::new();
+    let from = file.metadata()?.len().saturating_sub(most);
+    io::Seek::seek(&mut &file, io::SeekFrom::Start(from))?;
+    file.take(most).read_to_end(&mut bytes)?;
+    Ok((bytes, from == 0))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, os::unix::fs::symlink};
+
+    use super::*;
+    use crate::log::mask;
+
+    fn mask() -> Mask {
+        Mask::read(&mask::write(mask::texts(["hunter2"])).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn the_progress_is_the_last_line_without_secrets() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(progress(dir.path(), &mask()), None);
+        fs::write(dir.path().join(PROGRESS), "1/9 reading\n2/9 \x07writing hunter2\n\n").unwrap();
+        assert_eq!(progress(dir.path(), &mask()).unwrap(), "2/9 writing *******");
+    }
+
+    #[test]
+    fn files_of_others_are_not_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let secret = dir.path().join("secret");
+        fs::write(&secret, "key=secret\n").unwrap();
+        symlink(&secret, dir.path().join(VALUES)).unwrap();
+        assert!(Values::read(dir.path(), Some(&mask())).accepted.is_empty());
+        fs::remove_file(dir.path().join(VALUES)).unwrap();
+        fs::hard_link(&secret, dir.path().join(VALUES)).unwrap();
+        assert!(Values::read(dir.path(), Some(&mask())).accepted.is_empty());
+    }
+}

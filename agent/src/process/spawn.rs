@@ -1,0 +1,494 @@
+//! Starts and reaps a job's process, in its watchdog.
+//!
+//! If the kernel supports it (`clone3` with `CLONE_INTO_CGROUP`, which needs cgroup v2 and Linux 5.7), the process is
+//! created inside its control group, which costs nothing. On x86-64 it also shares the watchdog's memory until it
+//! executes the program, and the watchdog waits meanwhile. Copying the memory would take longer than the rest of the
+//! start.
+//!
+//! Otherwise the process is forked and moves itself into the group before it can have children. The kernel may delay
+//! this for a grace period of RCU, about ten milliseconds. Groups of cgroup v1 that limit the job's resources are
+//! always joined in this way.
+//!
+//! In both cases the process and all its descendants are in their groups before the first instruction of the job's
+//! program. The kernel kills the process if the watchdog dies at any time after the start.
+//!
+//! **Between fork and exec.** The new process has its watchdog's memory, or a copy of it, and makes system calls only.
+//! Everything that it needs is in [`Image`] and `ChildSetup`, which are built before the fork. Every descriptor of the
+//! watchdog is close-on-exec, and the new process resets the signals that the watchdog ignores or blocks. So the job
+//! inherits nothing but its three standard streams.
+
+#![allow(unsafe_code, reason = "std offers no way to make a process inside a control group, nor code before exec")]
+
+use std::{
+    convert::Infallible,
+    ffi::{CString, OsStr, c_char, c_int, c_long},
+    fs::File,
+    io::{self, Read as _},
+    os::{
+        fd::{AsRawFd, FromRawFd as _, OwnedFd, RawFd},
+        unix::{ffi::OsStrExt as _, fs::fchown},
+    },
+    path::{Path, PathBuf},
+    ptr,
+    sync::{
+        OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use nix::{
+    errno::Errno,
+    fcntl::OFlag,
+    libc,
+    sys::signal::{SigSet, SigmaskHow},
+    unistd::{Pid, pipe2},
+};
+
+use super::{exit::reap, not_started::NotStarted};
+use crate::host::{
+    cgroup::Cgroup,
+    job_dir::{User, as_user},
+};
+
+#[cfg(not(target_pointer_width = "64"))]
+compile_error!("there setuid and setgid are other system calls: the plain ones take 16 bits");
+
+/// From `<linux/sched.h>`. The constant of the libc crate is an `int`, which cannot hold this value.
+const CLONE_INTO_CGROUP: u64 = 0x2_0000_0000;
+/// From the same file: signals that the watchdog handles are reset to their defaults. Linux 5.5 has it.
+const CLONE_CLEAR_SIGHAND: u64 = 0x1_0000_0000;
+/// The stack of a process that shares the watchdog's memory, in bytes. The dynamic linker may need some of it.
+#[cfg(target_arch = "x86_64")]
+const STACK: usize = 32 << 10;
+/// The soft limit of a job's open files. The agent's own limit is much higher. With that limit `select()` breaks, and
+/// tools that close every possible descriptor take long. A job may raise its limit again.
+const OPEN_FILES: libc::rlim_t = 65_536;
+/// The highest signal number of Linux.
+const LAST_SIGNAL: c_int = 64;
+
+/// A program with its arguments, environment, working directory and user.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Image {
+    /// The path of the program. No directories are searched.
+    pub program: CString,
+    /// The arguments. The first one is the name that the program is called by.
+    pub arguments: Vec<CString>,
+    /// `NAME=value`, each name once.
+    pub environment: Vec<CString>,
+    pub directory: CString,
+    /// The user that the process runs as; `None`: the agent's user.
+    pub user: Option<User>,
+}
+
+/// The other settings with which a process is started.
+#[derive(Debug, Default)]
+pub struct SpawnOptions {
+    /// The control group through which the process is killed.
+    pub cgroup: Option<Cgroup>,
+    /// Further control groups, which limit the job's resources.
+    pub limits: Vec<PathBuf>,
+    /// Whether no other job runs in the same container at the same time.
+    pub is_alone: bool,
+    /// The standard input; `None`: empty.
+    pub stdin: Option<OwnedFd>,
+    /// The process' `oom_score_adj`: how soon the kernel kills it when memory runs out. `None`: the same as the
+    /// watchdog's.
+    pub oom_score: Option<String>,
+}
+
+/// A process that was started, with the read ends of its standard output and standard error. These do not block.
+#[derive(Debug)]
+pub struct Spawned {
+    /// The pid. No other process gets it before this one is reaped.
+    pub pid: Pid,
+    pub stdout: OwnedFd,
+    pub stderr: OwnedFd,
+}
+
+impl Image {
+    /// Starts the process in a session and a process group of its own. Returns when the program has taken over, or with
+    /// the reason why it could not.
+    pub fn spawn(&self, options: &SpawnOptions) -> Result<Spawned, NotStarted> {
+        self.make(options).map_err(|error| NotStarted::lacking("cannot start a process", &error))?
+    }
+
+    fn make(&self, options: &SpawnOptions) -> io::Result<Result<Spawned, NotStarted>> {
+        let stdin = match &options.stdin {
+            Some(stdin) => stdin.as_raw_fd(),
+            None => nothing()?.as_raw_fd(),
+        };
+        let (stdout, stdout_end) = pipe2(OFlag::O_CLOEXEC)?;
+        let (stderr, stderr_end) = pipe2(OFlag::O_CLOEXEC)?;
+        for end in [&stdout, &stderr] {
+            nix::fcntl::fcntl(end, nix::fcntl::FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
+        }
+        if let Some(user) = &self.user {
+            // Scripts and servers open /dev/stdout and /dev/stderr by name, so their user must own the pipes.
+            for end in [&stdout_end, &stderr_end] {
+                if let Err(error) = fchown(end, Some(user.uid), Some(user.gid)) {
+                    return Ok(Err(self.why_not(Step::User, &error)));
+                }
+            }
+        }
+        let streams = [stdin, stdout_end.as_raw_fd(), stderr_end.as_raw_fd()];
+        // Descriptors 0 to 2 are open in every watchdog. So no source of a dup2 is also a target.
+        assert!(streams.iter().all(|fd| *fd > libc::STDERR_FILENO), "standard streams are open");
+        let (arguments, environment) = (pointers(&self.arguments), pointers(&self.environment));
+        let limits = options.limits.iter().map(|dir| Cgroup::at(dir.clone()).entrance());
+        let recipe = ChildSetup {
+            image: self,
+            arguments: &arguments,
+            environment: &environment,
+            streams,
+            failure: AtomicU64::new(0),
+            limits: &limits.collect::<io::Result<Vec<_>>>()?,
+            oom_score: options.oom_score.as_deref().map(str::as_bytes),
+            parent: nix::unistd::getpid().as_raw(),
+            ignored: ignored(),
+        };
+        let (pid, failure) = recipe.make(options.cgroup.as_ref())?;
+        Ok(match failure {
+            None => Ok(Spawned { pid, stdout, stderr }),
+            Some(Failure(step, error)) => {
+                reap(pid)?;
+                Err(self.why_not(step, &error))
+            }
+        })
+    }
+
+    fn why_not(&self, step: Step, error: &io::Error) -> NotStarted {
+        let program = self.program.to_string_lossy();
+        let directory = self.directory.to_string_lossy();
+        match (step, error.raw_os_error()) {
+            (Step::Exec, Some(libc::ENOENT | libc::ENOTDIR)) => {
+                // If only the job's user can see the program, it is not known whether the program or its interpreter is
+                // missing.
+                let is_there = as_user(self.user.as_ref(), || Path::new(&*program).exists()).unwrap_or(false);
+                let missing = if is_there { "its interpreter" } else { "the program or its interpreter" };
+                NotStarted::not_found(format!("{program}: {missing} does not exist"))
+            }
+            (Step::Exec, Some(libc::ENOEXEC)) => {
+                NotStarted::not_permitted(format!("{program}: neither a program nor a script that begins with #!"))
+            }
+            (Step::Exec, _) => NotStarted::io(&program, error),
+            (Step::Directory, Some(libc::ENOENT | libc::ENOTDIR)) => {
+                NotStarted::no_directory(format!("working directory {directory}: does not exist"))
+            }
+            (Step::Directory, _) => NotStarted::io(&format!("working directory {directory}"), error),
+            (Step::User, _) => NotStarted::not_permitted(format!("cannot run as another user: {error}")),
+            (Step::Groups, _) => NotStarted::lacking("control group", error),
+            (Step::Other, _) => NotStarted::lacking("cannot start a process", error),
+        }
+    }
+}
+
+/// How many bytes can be read from a pipe.
+pub fn readable(pipe: &OwnedFd) -> u64 {
+    let mut bytes = 0;
+    // SAFETY: FIONREAD writes one int, which outlives the call.
+    let asked = unsafe { libc::ioctl(pipe.as_raw_fd(), libc::FIONREAD, &raw mut bytes) };
+    if asked == 0 { u64::try_from(bytes).unwrap_or(0) } else { 0 }
+}
+
+/// The data for the new process. All of them are borrowed, because the new process must not allocate memory.
+struct ChildSetup<'a> {
+    image: &'a Image,
+    /// `arguments` and `environment` end with a null pointer.
+    arguments: &'a [*const c_char],
+    environment: &'a [*const c_char],
+    /// The descriptors that become 0, 1 and 2.
+    streams: [RawFd; 3],
+    /// Where a process that shares the watchdog's memory leaves its [`Failure`]; 0: there was none.
+    failure: AtomicU64,
+    /// The files through which the process joins further groups.
+    limits: &'a [File],
+    oom_score: Option<&'a [u8]>,
+    /// The pid of the watchdog, which starts the process.
+    parent: libc::pid_t,
+    /// The signals that the watchdog ignores.
+    ignored: &'static [c_int],
+}
+
+impl ChildSetup<'_> {
+    /// Blocks all signals until the new process has reset them, because no signal handler may run in the new process.
+    fn make(&self, cgroup: Option<&Cgroup>) -> io::Result<(Pid, Option<Failure>)> {
+        let before = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;
+        let made = match cgroup {
+            None => self.fork(None),
+            // `clone3` fails with an old kernel, cgroup v1 or a filter of system calls. Then the process joins by
+            // itself.
+            Some(cgroup) => self.clone_into(cgroup).or_else(|_| self.fork(Some(&cgroup.entrance()?))),
+        };
+        before.thread_set_mask()?;
+        made
+    }
+
+    fn clone_into(&self, cgroup: &Cgroup) -> io::Result<(Pid, Option<Failure>)> {
+        let group = File::open(cgroup.dir())?;
+        // SAFETY: all zeros is a valid value of this structure of integers, and the kernel takes a zero as "not given".
+        let mut how: libc::clone_args = unsafe { std::mem::zeroed() };
+        how.flags = CLONE_INTO_CGROUP | CLONE_CLEAR_SIGHAND;
+        how.exit_signal = libc::SIGCHLD.unsigned_abs().into();
+        how.cgroup = group.as_raw_fd().unsigned_abs().into();
+        let pipe = if cfg!(target_arch = "x86_64") { None } else { Some(FailurePipe::new()?) };
+        match self.clone(&mut how, pipe.as_ref().map(FailurePipe::end)) {
+            pid if pid > 0 => {
+                let shared = || Failure::read(self.failure.load(Ordering::Relaxed));
+                Ok((Pid::from_raw(narrow(pid)), pipe.map_or_else(shared, FailurePipe::failure)))
+            }
+            error => Err(io::Error::from_raw_os_error(narrow(-error))),
+        }
+    }
+
+    /// Returns the pid, or the negative errno.
+    #[cfg(target_arch = "x86_64")]
+    fn clone(&self, how: &mut libc::clone_args, _: Option<RawFd>) -> c_long {
+        unsafe extern "C" fn child(recipe: *const std::ffi::c_void) -> ! {
+            // SAFETY: `clone` has passed a `ChildSetup`, and does not continue before this process has stopped using
+            // its memory.
+            unsafe { &*recipe.cast::<ChildSetup<'_>>() }.become_job(None, true, None)
+        }
+        let mut stack = Vec::<u128>::with_capacity(STACK / size_of::<u128>());
+        how.flags |= (libc::CLONE_VM | libc::CLONE_VFORK).unsigned_abs() as u64;
+        (how.stack, how.stack_size) = (stack.as_mut_ptr() as u64, STACK as u64);
+        let result;
+        // SAFETY: the new process begins behind the system call with a stack of its own, on which it calls `child`,
+        // which never returns. All signals are blocked. This thread stands still until the new process has executed a
+        // program or has exited, so everything borrowed outlives its use, and no memory is used by two processes at the
+        // same time.
+        unsafe {
+            std::arch::asm!(
+                "syscall",
+                "test rax, rax",
+                "jnz 2f",
+                "xor ebp, ebp",
+                "mov rdi, r12",
+                "call r13",
+                "ud2",
+                "2:",
+                inlateout("rax") libc::SYS_clone3 => result,
+                in("rdi") ptr::from_mut(how),
+                in("rsi") size_of::<libc::clone_args>(),
+                in("r12") ptr::from_ref(self),
+                in("r13") child as unsafe extern "C" fn(*const std::ffi::c_void) -> !,
+                lateout("rcx") _,
+                lateout("r11") _,
+            );
+        }
+        result
+    }
+
+    /// Returns the pid, or the negative errno.
+    #[cfg(not(target_arch = "x86_64"))]
+    fn clone(&self, how: &mut libc::clone_args, failure: Option<RawFd>) -> c_long {
+        // SAFETY: without CLONE_VM and without a stack this is a fork: the child has a copy of all memory, and
+        // it only calls `become_job`. The kernel writes nothing to the structure.
+        match unsafe { libc::syscall(libc::SYS_clone3, ptr::from_ref(how), size_of_val(how)) } {
+            0 => self.become_job(None, true, failure),
+            -1 => -c_long::from(Errno::last_raw()),
+            pid => pid,
+        }
+    }
+
+    /// Forks. `entrance` is the file through which the new process joins its control group.
+    fn fork(&self, entrance: Option<&File>) -> io::Result<(Pid, Option<Failure>)> {
+        let pipe = FailurePipe::new()?;
+        // SAFETY: the child only calls `become_job`, which makes system calls only.
+        match unsafe { libc::fork() } {
+            0 => self.become_job(entrance.map(AsRawFd::as_raw_fd), false, Some(pipe.end())),
+            pid if pid > 0 => Ok((Pid::from_raw(pid), pipe.failure())),
+            _ => Err(io::Error::last_os_error()),
+        }
+    }
+
+    /// Runs in the new process: becomes the job's program, or reports why it cannot and exits. `unhandled`: the process
+    /// has no signal handlers. `failure`: where to write the report, unless the process shares the watchdog's memory.
+    fn become_job(&self, entrance: Option<RawFd>, unhandled: bool, failure: Option<RawFd>) -> ! {
+        let Err(Failed(step)) = self.exec(entrance, unhandled);
+        let told = Failure::write(step, Errno::last_raw());
+        self.failure.store(told, Ordering::Relaxed);
+        let told = told.to_ne_bytes();
+        // SAFETY: this writes a local variable and exits, without running anything that is registered for exit.
+        unsafe {
+            if let Some(failure) = failure {
+                libc::write(failure, told.as_ptr().cast(), told.len());
+            }
+            libc::_exit(127);
+        }
+    }
+
+    /// Returns only if it fails, with `errno` set.
+    fn exec(&self, entrance: Option<RawFd>, unhandled: bool) -> Result<Infallible, Failed> {
+        self.die_with_watchdog()?;
+        // SAFETY: these are system calls only. Each gets integers, or pointers into what `self` borrows: strings that
+        // end with a zero and arrays that end with a null pointer. All of them were created before the process was.
+        unsafe {
+            for entrance in entrance.into_iter().chain(self.limits.iter().map(AsRawFd::as_raw_fd)) {
+                done(Step::Groups, libc::write(entrance, b"0".as_ptr().cast(), 1) as c_long)?;
+            }
+            done(Step::Other, libc::setsid().into())?;
+            for signal in (1..=LAST_SIGNAL).filter(|signal| !unhandled || self.ignored.contains(signal)) {
+                // This fails for SIGKILL, SIGSTOP and the signals of the C library.
+                libc::signal(signal, libc::SIG_DFL);
+            }
+            for (target, source) in (0..).zip(self.streams) {
+                done(Step::Other, libc::dup2(source, target).into())?;
+            }
+            if let Some(score) = self.oom_score {
+                let file = libc::open(c"/proc/self/oom_score_adj".as_ptr(), libc::O_WRONLY | libc::O_CLOEXEC);
+                done(Step::Other, file.into())?;
+                done(Step::Other, libc::write(file, score.as_ptr().cast(), score.len()) as c_long)?;
+            }
+            let mut files = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
+            if libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut files) == 0 && files.rlim_cur > OPEN_FILES {
+                files.rlim_cur = OPEN_FILES;
+                done(Step::Other, libc::setrlimit(libc::RLIMIT_NOFILE, &raw const files).into())?;
+            }
+            if let Some(user) = &self.image.user {
+                done(Step::User, libc::syscall(libc::SYS_setgid, user.gid))?;
+                if libc::getuid() == 0 {
+                    let (count, groups) = (user.groups.len(), user.groups.as_ptr());
+                    done(Step::User, libc::syscall(libc::SYS_setgroups, count, groups))?;
+                }
+                done(Step::User, libc::syscall(libc::SYS_setuid, user.uid))?;
+                // The kernel drops the request when the user changes.
+                self.die_with_watchdog()?;
+            }
+            done(Step::Directory, libc::chdir(self.image.directory.as_ptr()).into())?;
+            // Fails before Linux 5.11, which does no harm: every descriptor of the watchdog is close-on-exec.
+            libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_CLOEXEC);
+            let mut none = std::mem::MaybeUninit::uninit();
+            libc::sigemptyset(none.as_mut_ptr());
+            done(Step::Other, libc::sigprocmask(libc::SIG_SETMASK, none.as_ptr(), ptr::null_mut()).into())?;
+            let (arguments, environment) = (self.arguments.as_ptr(), self.environment.as_ptr());
+            libc::execve(self.image.program.as_ptr(), arguments, environment);
+            Err(Failed(Step::Exec))
+        }
+    }
+
+    /// Asks the kernel to kill this process when the watchdog dies. Exits if the watchdog has died just before.
+    fn die_with_watchdog(&self) -> Result<(), Failed> {
+        // SAFETY: system calls with integers only.
+        unsafe {
+            done(Step::Other, libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL).into())?;
+            if libc::getppid() != self.parent {
+                libc::_exit(127);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The signals that this process ignores. It never changes them.
+fn ignored() -> &'static [c_int] {
+    static IGNORED: OnceLock<Vec<c_int>> = OnceLock::new();
+    IGNORED.get_or_init(|| {
+        let is_ignored = |signal: &c_int| {
+            // SAFETY: all zeros is a valid value of this structure, and the call only writes to it.
+            unsafe {
+                let mut now: libc::sigaction = std::mem::zeroed();
+                libc::sigaction(*signal, ptr::null(), &raw mut now) == 0 && now.sa_sigaction == libc::SIG_IGN
+            }
+        };
+        (1..=LAST_SIGNAL).filter(is_ignored).collect()
+    })
+}
+
+/// The steps at which a new process may fail.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+enum Step {
+    Other,
+    Groups,
+    User,
+    Directory,
+    Exec,
+}
+
+/// Why the new process could not start the program: the step, and the error.
+struct Failure(Step, io::Error);
+
+impl Failure {
+    /// Encodes a failure as a number that is never 0.
+    fn write(step: Step, errno: c_int) -> u64 {
+        (u64::from(step as u8) + 1) << 32 | u64::from(errno.unsigned_abs())
+    }
+
+    /// Decodes a failure; `None` if the number is 0.
+    fn read(told: u64) -> Option<Self> {
+        let steps = [Step::Other, Step::Groups, Step::User, Step::Directory, Step::Exec];
+        let step = usize::try_from((told >> 32).checked_sub(1)?).ok()?;
+        let errno = c_int::try_from(told & u64::from(u32::MAX)).unwrap_or(0);
+        Some(Self(steps.get(step).copied().unwrap_or(Step::Other), io::Error::from_raw_os_error(errno)))
+    }
+}
+
+/// A pipe through which a process that does not share the watchdog's memory reports its [`Failure`]. A successful exec
+/// closes the pipe.
+struct FailurePipe(OwnedFd, OwnedFd);
+
+impl FailurePipe {
+    /// A pipe that no process has inherited yet.
+    fn new() -> io::Result<Self> {
+        let (failure, end) = pipe2(OFlag::O_CLOEXEC)?;
+        Ok(Self(failure, end))
+    }
+
+    /// The end to which the new process writes.
+    fn end(&self) -> RawFd {
+        self.1.as_raw_fd()
+    }
+
+    /// Waits until the new process has failed or has started the program.
+    fn failure(self) -> Option<Failure> {
+        let Self(failure, end) = self;
+        drop(end);
+        let mut told = [0; size_of::<u64>()];
+        File::from(failure).read_exact(&mut told).ok()?;
+        Failure::read(u64::from_ne_bytes(told))
+    }
+}
+
+/// The step that has failed. `errno` says why.
+struct Failed(Step);
+
+fn done(step: Step, result: c_long) -> Result<(), Failed> {
+    if result < 0 { Err(Failed(step)) } else { Ok(()) }
+}
+
+/// An empty standard input.
+fn nothing() -> io::Result<&'static File> {
+    static NOTHING: OnceLock<File> = OnceLock::new();
+    match NOTHING.get() {
+        Some(nothing) => Ok(nothing),
+        None => File::open("/dev/null").map(|file| NOTHING.get_or_init(|| file)),
+    }
+}
+
+/// Converts a text for system calls.
+pub fn c_string(text: impl AsRef<OsStr>) -> io::Result<CString> {
+    Ok(CString::new(text.as_ref().as_bytes())?)
+}
+
+/// Takes the descriptor that this process has as its standard input, and replaces it by an empty one.
+pub fn take_stdin() -> io::Result<OwnedFd> {
+    let taken = nix::fcntl::fcntl(io::stdin(), nix::fcntl::FcntlArg::F_DUPFD_CLOEXEC(3))?;
+    let nothing = File::open("/dev/null")?;
+    // SAFETY: both descriptors are open. The old standard input has just been duplicated.
+    if unsafe { libc::dup2(nothing.as_raw_fd(), libc::STDIN_FILENO) } < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    // SAFETY: a new descriptor that nobody else owns.
+    Ok(unsafe { OwnedFd::from_raw_fd(taken) })
+}
+
+fn pointers(strings: &[CString]) -> Vec<*const c_char> {
+    strings.iter().map(|string| string.as_ptr()).chain([ptr::null()]).collect()
+}
+
+fn narrow(number: c_long) -> c_int {
+    c_int::try_from(number).expect("process ids are ints")
+}
+
+#[cfg(test)]
+mod tests;

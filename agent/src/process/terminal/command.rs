@@ -1,0 +1,222 @@
+//! The process that runs a command of `job exec`.
+//!
+//! ```text
+//! watchdog ─┬ the job's main process
+//!           └ this process ─ command          client ⇄ nodes ⇄ agent ⇄ this process ⇄ command
+//! ```
+//!
+//! The watchdog [`start`]s it as it has started the job: same user, directory, variables and control groups. So it
+//! belongs to the job, and all that the command leaves behind ends with the job. Its standard input is a connection to
+//! the agent. If that closes, it hangs the command up. A pipe for input stays open until nothing of the command's
+//! session is left: half an input must not look whole. If the job is stopped, the command shares its grace period.
+
+use std::{
+    io,
+    os::{
+        fd::OwnedFd,
+        unix::{net, process::ExitStatusExt as _},
+    },
+    process::{ExitCode, ExitStatus, Stdio},
+    time::Duration,
+};
+
+use futures::{StreamExt as _, future::join_all, stream::SplitStream};
+use hodei_proto::v1::{
+    OpenTerminal, TerminalEnd, TerminalInput, TerminalOutput, TerminalSize, terminal_input, terminal_output::Kind,
+};
+use nix::{
+    sys::signal::{Signal, killpg},
+    unistd::Pid,
+};
+use tokio::{
+    io::{AsyncRead, AsyncWriteExt as _, unix::AsyncFd},
+    net::UnixStream,
+    process::Child,
+    runtime::Builder,
+    signal::unix::{SignalKind, signal},
+    sync::mpsc,
+    time::{sleep, timeout},
+};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    Connection, NOT_RUN, framed,
+    output::Output,
+    program::{self, Input, Session},
+    pty::Terminal,
+    receive, send,
+};
+use crate::{
+    host::socket,
+    process::{
+        not_started::NotStarted,
+        sessions::{self, STRAY_POLL_INTERVAL},
+        spawn::{Image, SpawnOptions, take_stdin},
+    },
+};
+
+/// The command that starts this binary as such a process.
+pub const COMMAND: &str = "enter-job";
+/// How long a command may take to end after its client is gone.
+const HANGUP_GRACE_PERIOD: Duration = Duration::from_secs(5);
+/// The `oom_score_adj` with which the command goes before the job if memory runs out.
+const FIRST_TO_GO: &str = "1000";
+
+/// Starts this process beside a job. `options` are the job's, with the connection as standard input.
+pub fn start(job: &Image, options: SpawnOptions) -> Result<Pid, NotStarted> {
+    let arguments = vec![c"hodei-agent".to_owned(), std::ffi::CString::new(COMMAND).unwrap_or_default()];
+    let image = Image { program: c"/proc/self/exe".to_owned(), arguments, ..job.clone() };
+    Ok(image.spawn(&SpawnOptions { oom_score: Some(FIRST_TO_GO.to_owned()), ..options })?.pid)
+}
+
+/// Runs the command that the agent names.
+#[must_use]
+pub fn main() -> ExitCode {
+    let served = take_stdin().and_then(|agent| {
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let served = runtime.block_on(serve(agent));
+        runtime.shutdown_background();
+        served
+    });
+    if served.is_ok() { ExitCode::SUCCESS } else { ExitCode::from(NOT_RUN) }
+}
+
+async fn serve(agent: OwnedFd) -> io::Result<()> {
+    let closing = socket::readable(agent.try_clone()?)?;
+    let agent = net::UnixStream::from(agent);
+    agent.set_nonblocking(true)?;
+    let (mut to_agent, mut from_agent) = framed(UnixStream::from_std(agent)?).split();
+    let Some(TerminalInput { kind: Some(terminal_input::Kind::Open(order)) }) = receive(&mut from_agent).await else {
+        return Ok(());
+    };
+    let (outputs, mut written) = mpsc::channel(1);
+    let running = async move {
+        if let Err(error) = run(&order, &mut from_agent, &closing, &outputs).await {
+            let _ =
+                outputs.send(Kind::End(TerminalEnd { exit_code: NOT_RUN.into(), message: error.to_string() })).await;
+        }
+    };
+    let sending = async {
+        // Without an agent, output is dropped, so that the command can end in its own way.
+        while let Some(kind) = written.recv().await {
+            send(&mut to_agent, TerminalOutput { kind: Some(kind) }).await;
+        }
+    };
+    tokio::join!(running, sending);
+    Ok(())
+}
+
+async fn run(
+    order: &OpenTerminal,
+    inputs: &mut SplitStream<Connection>,
+    agent: &AsyncFd<OwnedFd>,
+    outputs: &mpsc::Sender<Kind>,
+) -> io::Result<()> {
+    let size = order.size.unwrap_or(TerminalSize { rows: 24, columns: 80 });
+    let terminal = order.tty.then(|| Terminal::open(size.rows, size.columns)).transpose()?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut child = spawn(order, terminal.as_ref())?;
+    let leader = Pid::from_raw(child.id().unwrap_or_default().cast_signed());
+    let (mut input, output): (Input, Option<Box<dyn AsyncRead + Send + Unpin>>) = match &terminal {
+        Some(terminal) => (Some(Box::new(terminal.file()?)), Some(Box::new(terminal.file()?))),
+        None => {
+            (child.stdin.take().map(|pipe| Box::new(pipe) as _), child.stdout.take().map(|pipe| Box::new(pipe) as _))
+        }
+    };
+    let errors = child.stderr.take().map(|pipe| Box::new(pipe) as _);
+    let exited = CancellationToken::new();
+    let waiting = async {
+        let ended = tokio::select! {
+            status = child.wait() => Some(status),
+            _ = terminate.recv() => Some(stop(&mut child, leader).await),
+            () = feed(inputs, &mut input, terminal.as_ref()) => None,
+            // A command that reads nothing holds up the messages, but not this.
+            () = closed(agent) => None,
+        };
+        let status = match ended {
+            Some(status) => status,
+            None => hang_up(&mut child, leader, input.is_some() && terminal.is_none()).await,
+        };
+        exited.cancel();
+        status
+    };
+    let [mut output, mut errors] = [output, errors].map(|from| from.map(|from| Output::new(from, &exited)));
+    let (status, (), ()) =
+        tokio::join!(waiting, read(&mut output, outputs, Kind::Stdout), read(&mut errors, outputs, Kind::Stderr));
+    let status = status?;
+    let exit_code = status.code().or_else(|| status.signal().map(|signal| 128 + signal)).unwrap_or(NOT_RUN.into());
+    let _ = outputs.send(Kind::End(TerminalEnd { exit_code, message: String::new() })).await;
+    drop(input);
+    join_all([output, errors].into_iter().flatten().map(Output::discard)).await;
+    Ok(())
+}
+
+fn spawn(order: &OpenTerminal, terminal: Option<&Terminal>) -> io::Result<Child> {
+    let words = order.command.first().into_iter().chain(&order.command);
+    let mut command = program::command(terminal.map_or(Session::Own, Session::In), words)?;
+    if terminal.is_some() {
+        command.env("TERM", if order.term.is_empty() { "xterm" } else { &order.term });
+    } else {
+        command.stdin(if order.has_input { Stdio::piped() } else { Stdio::null() });
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+    }
+    command.spawn()
+}
+
+/// Passes the job's SIGTERM on, and waits for the command's session. However the command exits, it was cut short.
+async fn stop(child: &mut Child, leader: Pid) -> io::Result<ExitStatus> {
+    sessions::terminate(leader);
+    child.wait().await?;
+    while !sessions::is_empty(leader) {
+        sleep(STRAY_POLL_INTERVAL).await;
+    }
+    Ok(ExitStatus::from_raw(Signal::SIGKILL as i32))
+}
+
+async fn hang_up(child: &mut Child, leader: Pid, has_half_an_input: bool) -> io::Result<ExitStatus> {
+    let _ = killpg(leader, Signal::SIGHUP);
+    let is_stubborn = timeout(HANGUP_GRACE_PERIOD, child.wait()).await.is_err();
+    if has_half_an_input {
+        sessions::end(leader.as_raw());
+    } else if is_stubborn {
+        let _ = killpg(leader, Signal::SIGKILL);
+    }
+    child.wait().await
+}
+
+/// Returns when the other side has closed a socket, even if its messages have not been read.
+async fn closed(socket: &AsyncFd<OwnedFd>) {
+    while let Ok(mut ready) = socket.readable().await
+        && !ready.ready().is_read_closed()
+    {
+        ready.clear_ready();
+    }
+}
+
+/// Passes on what the client sends, until it is gone.
+async fn feed(inputs: &mut SplitStream<Connection>, input: &mut Input, terminal: Option<&Terminal>) {
+    while let Some(TerminalInput { kind }) = receive(inputs).await {
+        match kind {
+            Some(terminal_input::Kind::Data(data)) => {
+                let Some(to) = input else { continue };
+                if to.write_all(&data).await.is_err() || to.flush().await.is_err() {
+                    // It reads nothing more.
+                    *input = None;
+                }
+            }
+            Some(terminal_input::Kind::Size(size)) => {
+                terminal.iter().for_each(|terminal| terminal.resize(size.rows, size.columns));
+            }
+            Some(terminal_input::Kind::EndOfInput(_)) => *input = None,
+            _ => {}
+        }
+    }
+}
+
+/// Passes output on until its end. A reader who pauses gets everything all the same.
+async fn read(output: &mut Option<Output<'_>>, outputs: &mpsc::Sender<Kind>, kind: fn(Vec<u8>) -> Kind) {
+    let Some(output) = output else { return };
+    while let Some(bytes) = output.next().await {
+        let _ = outputs.send(kind(bytes.to_vec())).await;
+    }
+}

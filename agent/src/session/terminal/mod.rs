@@ -1,0 +1,143 @@
+//! Passes messages on between a client of `job exec` or `job attach` and a [process inside the job](crate::process::terminal).
+//!
+//! For each client the agent connects to its node once more, so that a reader who stands still holds up nothing else.
+
+mod memory;
+mod reach;
+
+use std::{io, sync::Arc, time::Duration};
+
+use futures::StreamExt as _;
+use hodei_proto::v1::{
+    OpenTerminal, TerminalEnd, TerminalInput, TerminalOutput, terminal_input, terminal_output::Kind,
+    worker_agent_service_client::WorkerAgentServiceClient,
+};
+use tokio::{
+    sync::mpsc,
+    time::{sleep, timeout},
+};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Streaming;
+
+use self::memory::{GroupOomKillPause, KillsBefore};
+use crate::{
+    attempts::{
+        attempt::{Attempt, Phase},
+        roster::Roster,
+    },
+    link::Dial,
+    process::terminal::{Connection, NOT_RUN, receive, send},
+    store::key::AttemptKey,
+};
+
+/// The exit code of a program that was killed.
+const KILLED: i32 = 128 + 9;
+/// How long it may take to connect to the node.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the last output may wait for a slow reader.
+const FINAL_OUTPUT_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
+/// The end of a job is noted so much later than the end of its processes, at most.
+const JOB_END_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often to look whether it has been noted.
+const JOB_END_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+fn job_has_ended() -> io::Error {
+    io::Error::other("the job has ended")
+}
+
+/// Serves a client that a node has announced.
+pub async fn serve(dialer: Arc<impl Dial>, server: String, roster: Arc<Roster>, order: OpenTerminal, allowed: bool) {
+    let Ok(Ok(channel)) = timeout(CONNECT_TIMEOUT, dialer.dial(&server)).await else {
+        return tracing::warn!("cannot connect to the node for `job exec` or `job attach`");
+    };
+    let (outputs, body) = mpsc::channel(64);
+    let ticket = TerminalOutput { kind: Some(Kind::Ticket(order.ticket.clone())) };
+    let _ = outputs.try_send(ticket);
+    let mut inputs = match WorkerAgentServiceClient::new(channel).terminal(ReceiverStream::new(body)).await {
+        Ok(inputs) => inputs.into_inner(),
+        Err(status) => return tracing::warn!(%status, "the node rejected the terminal stream"),
+    };
+    let ran = match AttemptKey::from_wire(order.attempt.as_ref()).and_then(|key| roster.get(key)) {
+        _ if !allowed && !order.attach => {
+            Err(io::Error::other("the worker's owner does not permit commands inside jobs"))
+        }
+        None => Err(job_has_ended()),
+        Some(attempt) if order.attach => attach(&attempt, &mut inputs, &outputs).await,
+        Some(attempt) => run(&attempt, order, &mut inputs, &outputs).await,
+    };
+    let end = ran.unwrap_or_else(|error| TerminalEnd { exit_code: NOT_RUN.into(), message: error.to_string() });
+    let _ = outputs.send(TerminalOutput { kind: Some(Kind::End(end)) }).await;
+    drop(outputs);
+    // The connection ends with this function, so wait until the node has everything.
+    let _ = timeout(FINAL_OUTPUT_TIMEOUT, async { while let Ok(Some(_)) = inputs.message().await {} }).await;
+}
+
+async fn attach(
+    attempt: &Attempt,
+    inputs: &mut Streaming<TerminalInput>,
+    outputs: &mpsc::Sender<TerminalOutput>,
+) -> io::Result<TerminalEnd> {
+    Ok(relay(reach::input(attempt).await?, inputs, outputs).await.unwrap_or_default())
+}
+
+async fn run(
+    attempt: &Attempt,
+    order: OpenTerminal,
+    inputs: &mut Streaming<TerminalInput>,
+    outputs: &mpsc::Sender<TerminalOutput>,
+) -> io::Result<TerminalEnd> {
+    let is_running = || attempt.phase() == Phase::Running;
+    let pid = attempt.pid().filter(|_| is_running()).ok_or_else(job_has_ended)?;
+    let (_spared, kills) = (GroupOomKillPause::job_of(pid), KillsBefore::job_of(pid));
+    let (mut connection, _own_child) = reach::command(attempt, pid).await?;
+    let order = OpenTerminal { ticket: String::new(), ..order };
+    send(&mut connection, TerminalInput { kind: Some(terminal_input::Kind::Open(order)) }).await;
+    let end = relay(connection, inputs, outputs).await;
+    let mut end = end.unwrap_or(TerminalEnd { exit_code: KILLED, message: String::new() });
+    let was_killed = end.exit_code == KILLED;
+    if was_killed {
+        let noted = async {
+            while is_running() {
+                sleep(JOB_END_POLL_INTERVAL).await;
+            }
+        };
+        let _ = timeout(JOB_END_TIMEOUT, noted).await;
+    }
+    if !is_running() {
+        end.message = job_has_ended().to_string();
+    } else if kills.excuse(was_killed) {
+        "a process was killed, because the job's memory had run out".clone_into(&mut end.message);
+    }
+    Ok(end)
+}
+
+/// Passes messages on between a client and a process inside a job. `None` if one of them is gone before the last one.
+async fn relay(
+    job: Connection,
+    inputs: &mut Streaming<TerminalInput>,
+    outputs: &mpsc::Sender<TerminalOutput>,
+) -> Option<TerminalEnd> {
+    let (mut to_job, mut from_job) = job.split();
+    let feeding = async {
+        while let Ok(Some(input)) = inputs.message().await {
+            if !send(&mut to_job, input).await {
+                // The job's last words may still come.
+                return std::future::pending().await;
+            }
+        }
+    };
+    let reading = async {
+        loop {
+            match receive::<TerminalOutput>(&mut from_job).await?.kind {
+                Some(Kind::End(end)) => return Some(end),
+                Some(Kind::Ticket(_)) | None => {}
+                kind => drop(outputs.send(TerminalOutput { kind }).await),
+            }
+        }
+    };
+    tokio::select! {
+        () = feeding => None,
+        () = outputs.closed() => None,
+        end = reading => end,
+    }
+}

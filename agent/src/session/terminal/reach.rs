@@ -1,0 +1,125 @@
+//! Connects the agent to a process inside a job.
+
+use std::{
+    fs, io,
+    os::{
+        fd::{AsFd as _, OwnedFd},
+        unix::{fs::MetadataExt as _, net},
+    },
+    path::Path,
+    time::Duration,
+};
+
+use nix::unistd::{Pid, Uid, geteuid};
+use tokio::{
+    io::{AsyncBufReadExt as _, BufReader},
+    net::UnixStream,
+    task::spawn_blocking,
+    time::{sleep, timeout},
+};
+
+use super::{job_has_ended, memory};
+use crate::{
+    attempts::attempt::{Attempt, Phase},
+    host::{
+        cgroup::Cgroup,
+        job_dir::{JobDir, User},
+        users,
+    },
+    process::{
+        exit,
+        spawn::{Image, SpawnOptions, c_string},
+        terminal::{Connection, command, framed, input},
+    },
+};
+
+/// How long the process may take to answer.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause before the next try.
+const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(10);
+/// Where a job that version 0.3.0 has started listens, in its private directory.
+const DOOR_OF_0_3: &str = ".hodei-input";
+
+/// Connects to the process that [attends](crate::process::terminal::attend) a job, as soon as it listens.
+pub async fn input(attempt: &Attempt) -> io::Result<Connection> {
+    let connecting = async {
+        while attempt.phase() == Phase::Running {
+            if let (Some(pid), Some(private)) = (attempt.pid(), attempt.private())
+                && let Ok(stream) = knock(pid, attempt, private).await
+                // Any process could listen there.
+                && stream.peer_cred()?.pid() == Some(pid.cast_signed())
+            {
+                return Ok(framed(stream));
+            }
+            sleep(CONNECT_RETRY_DELAY).await;
+        }
+        Err(job_has_ended())
+    };
+    timeout(CONNECT_TIMEOUT, connecting).await.map_err(|_| io::Error::other("the job takes no input"))?
+}
+
+async fn knock(pid: u32, attempt: &Attempt, private: &Path) -> io::Result<UnixStream> {
+    if let Ok(stream) = UnixStream::connect(input::address(pid, &attempt.key.job.to_string())).await {
+        return Ok(stream);
+    }
+    let socket = JobDir::open(private)?.socket(DOOR_OF_0_3)?;
+    UnixStream::connect(socket.path()).await
+}
+
+/// Has the job's watchdog start the process that runs a command, and connects to it.
+pub async fn command(attempt: &Attempt, pid: u32) -> io::Result<(Connection, Option<OwnChild>)> {
+    let (ours, theirs) = pair()?;
+    attempt.orders().ok_or_else(job_has_ended)?.enter(theirs.as_fd())?;
+    drop(theirs);
+    // The process says nothing until it has its command, so the reader takes no more than this line.
+    let (mut reader, mut answer) = (BufReader::new(ours), String::new());
+    let silent = |_| io::Error::other("the job's watchdog does not answer");
+    timeout(CONNECT_TIMEOUT, reader.read_line(&mut answer)).await.map_err(silent)??;
+    match answer.as_str() {
+        "\n" => Ok((framed(reader.into_inner()), None)),
+        "" => without_watchdog(attempt, pid).await,
+        why => Err(io::Error::other(why.trim_end().to_owned())),
+    }
+}
+
+fn pair() -> io::Result<(UnixStream, OwnedFd)> {
+    let (ours, theirs) = net::UnixStream::pair()?;
+    ours.set_nonblocking(true)?;
+    Ok((UnixStream::from_std(ours)?, theirs.into()))
+}
+
+/// Watchdogs of 0.3.0 and before drop the order. For their jobs the agent starts the process, from what `/proc` shows.
+async fn without_watchdog(attempt: &Attempt, pid: u32) -> io::Result<(Connection, Option<OwnChild>)> {
+    let private = attempt.private().ok_or_else(job_has_ended)?.to_owned();
+    let user = spawn_blocking(move || owner(&private)).await.map_err(io::Error::other)??;
+    let variables = fs::read(format!("/proc/{pid}/environ")).map_err(|_| job_has_ended())?;
+    let variables = variables.split(|byte| *byte == 0).filter(|variable| !variable.is_empty());
+    let job = Image {
+        program: c_string("")?,
+        arguments: Vec::new(),
+        environment: variables.map(std::ffi::CString::new).collect::<Result<_, _>>()?,
+        directory: c_string(fs::read_link(format!("/proc/{pid}/cwd"))?)?,
+        user: geteuid().is_root().then_some(user),
+    };
+    let limits = memory::groups_of(pid).filter(|group| Cgroup::at(group.clone()).entrance().is_ok()).collect();
+    let (ours, theirs) = pair()?;
+    let started = command::start(&job, SpawnOptions { limits, stdin: Some(theirs), ..SpawnOptions::default() });
+    Ok((framed(ours), Some(OwnChild(started.map_err(|why| io::Error::other(why.message))?))))
+}
+
+/// The owner of a directory, with all groups. Blocking.
+fn owner(dir: &Path) -> io::Result<User> {
+    let meta = fs::symlink_metadata(dir)?;
+    let groups = users::by_id(Uid::from_raw(meta.uid()))?.map(|user| users::groups(&user)).transpose()?;
+    Ok(User { uid: meta.uid(), gid: meta.gid(), groups: groups.unwrap_or_else(|| vec![meta.gid()]) })
+}
+
+/// A process that the agent has to reap. It ends with its command and all that has the command's output open.
+pub struct OwnChild(Pid);
+
+impl Drop for OwnChild {
+    fn drop(&mut self) {
+        let pid = self.0;
+        drop(spawn_blocking(move || exit::reap(pid)));
+    }
+}

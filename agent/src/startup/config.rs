@@ -1,0 +1,365 @@
+//! Command line flags and environment variables.
+
+use std::{
+    collections::BTreeMap,
+    ffi::OsStr,
+    net::{Ipv6Addr, SocketAddr},
+    path::PathBuf,
+    process,
+    time::Duration,
+};
+
+use clap::{CommandFactory as _, FromArgMatches as _, Parser, error::ErrorKind};
+
+use crate::{
+    host::{error::BAD_INPUT, gpu},
+    process::account::Accounts,
+};
+
+/// The port of a server that is named without a port.
+const PORT: u16 = 50051;
+/// The variable by which providers name the worker once more. Unlike `HODEI_WORKER_ID`, no agent reads it, so people do
+/// not set it for an agent of their own.
+const PROVIDED: &str = "WORKER_ID";
+
+/// Runs jobs for a Hodei cluster.
+///
+/// The first start needs a token (`hodei-node token create --role agent`). Later starts use the certificate in the data
+/// directory. On SIGTERM the agent drains: it takes no new jobs and lets running jobs finish.
+///
+/// Example: hodei-agent --server 10.0.0.1,10.0.0.2 --token hodei1.agent.… --label zone=a
+#[derive(Clone, Debug, Parser)]
+#[command(version, verbatim_doc_comment)]
+pub struct Config {
+    /// Node addresses, comma-separated: host or host:port
+    #[arg(long, env = "HODEI_SERVER", value_delimiter = ',', value_parser = server, default_value = "127.0.0.1:50051")]
+    pub server: Vec<String>,
+    /// Enrolment token, or @FILE to read it from a file; needed only for the first start
+    #[arg(long, env = "HODEI_TOKEN", hide_env_values = true)]
+    pub token: Option<String>,
+    /// The worker id to request when enrolling (a UUID); default: chosen by the cluster
+    #[arg(long, env = "HODEI_WORKER_ID")]
+    pub worker_id: Option<uuid::Uuid>,
+    /// The directory for the agent's identity and its jobs
+    #[arg(long, env = "HODEI_DATA_DIR", default_value_os_t = default_data_dir())]
+    pub data_dir: PathBuf,
+    /// Maximum number of concurrent jobs; default: the number of cores
+    #[arg(long, env = "HODEI_CAPACITY", value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    pub capacity: Option<u32>,
+    /// Cores for jobs, if the agent may use only a part of its machine; default: detected
+    #[arg(long, env = "HODEI_CPUS", value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    pub cpus: Option<u32>,
+    /// Memory for jobs in MiB, if the agent may use only a part of its machine; default: detected
+    #[arg(long, env = "HODEI_MEMORY_MB", value_parser = clap::value_parser!(u32).range(1..), value_name = "MIB")]
+    pub memory_mb: Option<u32>,
+    /// GPUs for jobs: auto (detect NVIDIA GPUs), a count, or a list (0,1 or GPU-…); a list of one ends with a comma: 1,
+    #[arg(long, env = "HODEI_GPUS", value_parser = gpu::parse, default_value = "auto", value_name = "GPUS")]
+    pub gpus: gpu::Choice,
+    /// A worker label, key=value; may be repeated
+    #[arg(long = "label", value_parser = label, value_name = "K=V")]
+    pub labels: Vec<(String, String)>,
+    /// The user that jobs run as unless they name one; default: the agent's own user
+    #[arg(long, env = "HODEI_JOB_USER", value_name = "NAME")]
+    pub job_user: Option<String>,
+    /// Another user that jobs may run as, even root; may be repeated. Without --job-user, any user is allowed
+    #[arg(
+        long = "allow-user",
+        env = "HODEI_ALLOW_USER",
+        value_delimiter = ',',
+        value_name = "NAME",
+        requires = "job_user"
+    )]
+    pub allow_users: Vec<String>,
+    /// The parent cgroup of jobs, such as /system.slice/hodei-jobs.service; default: the agent's cgroup
+    #[arg(long, env = "HODEI_CGROUP", value_parser = cgroup, value_name = "PATH")]
+    pub cgroup: Option<String>,
+    /// Reject `hodei-node job exec` on this worker
+    #[arg(long, env = "HODEI_NO_EXEC")]
+    pub no_exec: bool,
+    /// Disk space for input files that later jobs may need again, in MiB; default: a fifth of the disk, at most 20 GiB
+    #[arg(long, env = "HODEI_INPUT_CACHE_MB", value_name = "MIB")]
+    pub input_cache_mb: Option<u64>,
+    /// How long running jobs may continue after SIGTERM
+    #[arg(long, env = "HODEI_DRAIN_TIMEOUT", value_parser = humantime::parse_duration, default_value = "10s")]
+    pub drain_timeout: Duration,
+    /// Time until this machine ends, such as 4h: take only jobs whose timeout fits, then drain and exit before the end
+    #[arg(long, env = "HODEI_ENDS_IN", value_parser = humantime::parse_duration, value_name = "DURATION")]
+    pub ends_in: Option<Duration>,
+}
+
+impl Config {
+    /// Reads flags and environment variables. Ends the process if they are wrong.
+    #[must_use]
+    pub fn read() -> Self {
+        let command = without_empty_variables(Self::command(), is_empty);
+        let read = command.try_get_matches().and_then(|matches| Self::from_arg_matches(&matches));
+        read.unwrap_or_else(|error| exit(&error))
+    }
+
+    /// Takes the token from its file, if there is one.
+    ///
+    /// # Errors
+    /// The file cannot be read. The text says why.
+    pub fn read_token_file(&mut self) -> Result<(), String> {
+        let Some(path) = self.token.as_ref().and_then(|token| token.strip_prefix('@')) else { return Ok(()) };
+        let text = std::fs::read_to_string(path);
+        self.token = Some(text.map_err(|error| format!("--token: {path}: {error}"))?);
+        Ok(())
+    }
+
+    /// The servers, each with a port. Empty ones are left out.
+    #[must_use]
+    pub fn servers(&self) -> Vec<String> {
+        self.server.iter().filter(|server| !server.is_empty()).cloned().collect()
+    }
+
+    /// The labels. If a key is given twice, the later value wins.
+    #[must_use]
+    pub fn labels(&self) -> BTreeMap<String, String> {
+        self.labels.iter().cloned().collect()
+    }
+
+    /// The users that jobs may run as.
+    #[must_use]
+    pub fn accounts(&self) -> Accounts {
+        Accounts { by_default: self.job_user.clone(), allowed: self.allow_users.clone() }
+    }
+
+    /// Whether a provider has made this agent for its cluster. Providers name the worker in two variables.
+    #[must_use]
+    pub fn is_provisioned(&self) -> bool {
+        let provided = std::env::var(PROVIDED).ok().and_then(|id| id.parse().ok());
+        self.worker_id.is_some() && self.worker_id == provided
+    }
+
+    /// How many jobs may run at a time.
+    #[must_use]
+    pub fn capacity(&self) -> u32 {
+        self.capacity.or(self.cpus).unwrap_or_else(cores)
+    }
+}
+
+/// The command line, with empty environment variables treated as not set.
+fn without_empty_variables(command: clap::Command, is_empty: fn(&OsStr) -> bool) -> clap::Command {
+    command.mut_args(
+        |arg| {
+            if arg.get_env().is_some_and(is_empty) { arg.env(clap::builder::Resettable::Reset) } else { arg }
+        },
+    )
+}
+
+fn is_empty(variable: &OsStr) -> bool {
+    std::env::var_os(variable).is_some_and(|value| value.is_empty())
+}
+
+/// The number of cores that this process may use.
+#[must_use]
+pub fn cores() -> u32 {
+    std::thread::available_parallelism().ok().and_then(|cores| u32::try_from(cores.get()).ok()).unwrap_or(1)
+}
+
+fn default_data_dir() -> PathBuf {
+    let variable = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    if nix::unistd::geteuid().is_root() {
+        return PathBuf::from("/var/lib/hodei-agent");
+    }
+    user_data_dir(variable("HOME"), variable("XDG_DATA_HOME"))
+}
+
+/// `$XDG_DATA_HOME/hodei-agent`, or `~/.local/share/hodei-agent` if the variable is not set or an agent has used that
+/// directory before.
+fn user_data_dir(home: Option<PathBuf>, data: Option<PathBuf>) -> PathBuf {
+    let usual = home.map(|home| home.join(".local/share/hodei-agent"));
+    match (data, usual) {
+        (Some(data), Some(usual)) if !usual.exists() => data.join("hodei-agent"),
+        (Some(data), None) => data.join("hodei-agent"),
+        (_, Some(usual)) => usual,
+        (None, None) => PathBuf::from("/var/lib/hodei-agent"),
+    }
+}
+
+/// Checks a server and adds the default port if it has none. An empty text is allowed and stays empty.
+fn server(text: &str) -> Result<String, String> {
+    let text = text.trim();
+    if text.is_empty() || text.parse::<SocketAddr>().is_ok_and(|address| address.port() > 0) {
+        return Ok(text.to_owned());
+    }
+    let inside = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
+    if inside.parse::<Ipv6Addr>().is_ok() {
+        return Ok(format!("[{inside}]:{PORT}"));
+    }
+    let (host, port) = text.split_once(':').unwrap_or((text, ""));
+    let named = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+    let host_is_one = (1..=253).contains(&host.len()) && host.bytes().all(named);
+    match port.parse::<u16>() {
+        _ if !host_is_one => {}
+        Ok(port) if port > 0 => return Ok(format!("{host}:{port}")),
+        Err(_) if text == host => return Ok(format!("{host}:{PORT}")),
+        _ => {}
+    }
+    Err("expected host, host:port or [IPv6]:port, with a port from 1 to 65535 and without a scheme".to_owned())
+}
+
+fn label(text: &str) -> Result<(String, String), String> {
+    match text.split_once('=') {
+        Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
+        _ => Err("expected key=value".to_owned()),
+    }
+}
+
+fn cgroup(text: &str) -> Result<String, String> {
+    let is_plain = |path: &str| path.split('/').all(|part| !["", ".", ".."].contains(&part));
+    if text.strip_prefix('/').is_some_and(is_plain) {
+        return Ok(text.to_owned());
+    }
+    Err("expected a path from the root of the cgroup hierarchy, such as /a/b".to_owned())
+}
+
+/// Reports bad usage in one or two lines, as the node does, and ends the process. `--help` and `--version` are no errors.
+fn exit(error: &clap::Error) -> ! {
+    if matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) {
+        error.exit();
+    }
+    eprintln!("hodei-agent: {}", short(error));
+    process::exit(BAD_INPUT.into());
+}
+
+/// The message of clap, without repetitions and guesses.
+fn short(error: &clap::Error) -> String {
+    let text = error.render().to_string();
+    let mut blocks = text.split("\n\n").map(|block| block.split_whitespace().collect::<Vec<_>>().join(" "));
+    let what = blocks.next().unwrap_or_default();
+    let what =
+        what.strip_prefix("error: ").unwrap_or(&what).replace("invalid digit found in string", "expected a number");
+    let usage = blocks.find_map(|block| block.strip_prefix("Usage: ").map(str::to_owned));
+    match usage {
+        Some(usage) => format!("{what}\nusage: {usage} (more with --help)"),
+        None => format!("{what} (more with --help)"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hodei_released::commands;
+
+    use super::*;
+
+    #[test]
+    fn servers_get_a_port() {
+        for (given, expected) in [
+            ("a", "a:50051"),
+            ("a:1", "a:1"),
+            ("::1", "[::1]:50051"),
+            ("[::1]", "[::1]:50051"),
+            ("[::1]:7", "[::1]:7"),
+            ("10.0.0.1", "10.0.0.1:50051"),
+            (" node_1.example-a.org:80 ", "node_1.example-a.org:80"),
+            ("", ""),
+        ] {
+            assert_eq!(server(given).unwrap(), expected);
+        }
+        let wrong = [
+            "bad::addr",
+            "a:",
+            "a:0",
+            "a:65536",
+            "a:b",
+            ":1",
+            "http://a:1",
+            "a b",
+            "[::1",
+            "[::1]:x",
+            "a:1:2",
+            "\u{fc}",
+        ];
+        for given in wrong {
+            assert!(server(given).is_err(), "{given}");
+        }
+    }
+
+    #[test]
+    fn an_empty_variable_is_not_set() {
+        let command = without_empty_variables(Config::command(), |name| name != "HODEI_TOKEN");
+        let variables: Vec<_> = command.get_arguments().filter_map(clap::Arg::get_env).collect();
+        assert_eq!(variables, ["HODEI_TOKEN"]);
+    }
+
+    #[test]
+    fn bad_usage_is_refused() {
+        for wrong in [
+            &["--capacity", "0"][..],
+            &["--label", "x"],
+            &["--worker-id", "7"],
+            &["--drain-timeout", "soon"],
+            &["--cgroup", "a"],
+            &["--cgroup", "/../x"],
+            &["--allow-user", "root"],
+        ] {
+            assert!(Config::try_parse_from([&["hodei-agent"], wrong].concat()).is_err(), "{wrong:?}");
+        }
+        let config = Config::try_parse_from(["hodei-agent", "--server", "a,b:2", "--label", "k=v=w"]).unwrap();
+        assert_eq!(config.servers(), ["a:50051", "b:2"]);
+        assert_eq!(config.labels()["k"], "v=w");
+    }
+
+    /// The test runs itself again with the variable.
+    #[test]
+    fn an_agent_is_provisioned_only_if_both_variables_name_the_same_worker() {
+        let id = uuid::Uuid::nil().to_string();
+        let config = Config::try_parse_from(["hodei-agent", "--worker-id", &id]).unwrap();
+        let named = std::env::var_os(PROVIDED).is_some();
+        assert_eq!(config.is_provisioned(), named);
+        let other = Config::try_parse_from(["hodei-agent", "--worker-id", &uuid::Uuid::max().to_string()]).unwrap();
+        assert!(!other.is_provisioned(), "the variable names another worker, or is not set");
+        if !named {
+            let name = "tests::an_agent_is_provisioned_only_if_both_variables_name_the_same_worker";
+            let mut again = std::process::Command::new(std::env::current_exe().unwrap());
+            let output = again.args(["--exact", name]).env(PROVIDED, id).output().unwrap();
+            assert!(output.status.success() && String::from_utf8_lossy(&output.stdout).contains("1 passed"));
+        }
+    }
+
+    #[test]
+    fn a_token_may_be_in_a_file() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), "secret\n").unwrap();
+        let read = |path: &str| {
+            let mut config = Config::try_parse_from(["hodei-agent", "--token", &format!("@{path}")]).unwrap();
+            config.read_token_file().map(|()| config.token)
+        };
+        assert_eq!(read(file.path().to_str().unwrap()).unwrap().as_deref(), Some("secret\n"));
+        assert!(read("/nowhere").unwrap_err().contains("/nowhere"));
+    }
+
+    #[test]
+    fn a_directory_that_was_used_before_is_used_again() {
+        let base = tempfile::tempdir().unwrap();
+        let (home, data) = (base.path().to_owned(), base.path().join("data"));
+        let usual = home.join(".local/share/hodei-agent");
+        let found = || user_data_dir(Some(home.clone()), Some(data.clone()));
+        assert_eq!(user_data_dir(Some(home.clone()), None), usual);
+        assert_eq!(found(), data.join("hodei-agent"));
+        std::fs::create_dir_all(&usual).unwrap();
+        assert_eq!(found(), usual);
+    }
+
+    #[test]
+    fn the_flags_of_each_release_still_work() {
+        hodei_released::require("hodei-agent.txt", &commands::describe(Config::command()));
+        commands::require_uses("hodei-agent", |words| Config::try_parse_from(words).map(drop));
+    }
+
+    #[test]
+    fn usage_errors_are_short_and_name_what_is_wrong() {
+        for (words, first) in [
+            (&["--capacity", "x"][..], "invalid value 'x' for '--capacity <CAPACITY>': expected a number"),
+            (&["--frob"], "unexpected argument '--frob' found"),
+            (&["--label", "x"], "invalid value 'x' for '--label <K=V>': expected key=value"),
+            (&["--allow-user", "root"], "the following required arguments were not provided: --job-user <NAME>"),
+        ] {
+            let error = Config::try_parse_from([&["hodei-agent"], words].concat()).unwrap_err();
+            let said = short(&error);
+            assert!(said.starts_with(first) && said.lines().count() <= 2, "{said}");
+        }
+    }
+}

@@ -1,0 +1,350 @@
+//! The agent's data directory. Only one process at a time can hold it.
+//!
+//! ```text
+//! lock                     locked while an agent runs
+//! place                    distinguishes the directory from a copy
+//! pki/                     certificates and keys
+//! state                    the addresses of the cluster's nodes
+//! reserve/                 disk space for the agent's own records
+//! journal                  the intent and the result of each attempt
+//! attempts/<job>-<n>/      the stored output of an attempt, and the final report of its watchdog
+//! work/<job>-<n>/          the job's private directory; a job with files works in `files` below it
+//! work/<id>-<n>/           a private directory that several short jobs use, one after the other
+//! slots/<id>/              a watchdog and its guardian
+//! ```
+
+use std::{
+    fs::{self, File, OpenOptions, TryLockError},
+    io,
+    os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _},
+    path::{Path, PathBuf},
+};
+
+use serde::{Deserialize, Serialize};
+
+use super::{journal::Journal, key::AttemptKey};
+use crate::host::{disk, error::Exit, job_dir, reserve::Reserve};
+
+/// What may be in a directory that no agent has used yet: the lock, the fingerprint, and what new file systems contain.
+const UNUSED: [&str; 3] = ["lock", FINGERPRINT, "lost+found"];
+
+/// The CA bundle, in [`DataDir::pki`] like the next two.
+pub const CA: &str = "ca.pem";
+/// The certificate, leaf first.
+pub const CERT: &str = "cert.pem";
+/// The key.
+pub const KEY: &str = "key.pem";
+/// The file with the [`Fingerprint`] of the directory.
+const FINGERPRINT: &str = "place";
+
+/// A data directory that this process holds.
+pub struct DataDir {
+    root: PathBuf,
+    journal: Journal,
+    /// The lock, which is held as long as this value exists.
+    _lock: File,
+}
+
+/// The two directories of an attempt.
+#[derive(Clone, Debug)]
+pub struct AttemptDirs {
+    /// The stored output of the attempt, and the final report of its watchdog.
+    pub record: PathBuf,
+    pub private: PathBuf,
+}
+
+/// What an agent process remembers for the next one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct KnownCluster {
+    /// Addresses of all nodes, as the last gateway named them.
+    pub peers: Vec<String>,
+    /// When the cluster was recovered or restored, in Unix milliseconds; 0: never.
+    pub recovered_at_ms: i64,
+}
+
+impl DataDir {
+    /// Creates what is missing, takes the lock, and removes the permissions of other users.
+    pub fn open(root: &Path) -> Result<Self, Exit> {
+        let failed = |error: &io::Error| Exit::bad_input(format!("data directory {}: {error}", root.display()));
+        disk::make_dir(root, mode()).map_err(|error| failed(&error))?;
+        let root = root.canonicalize().map_err(|error| failed(&error))?;
+        check_ours(&root)?;
+        let lock = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(root.join("lock"));
+        let lock = lock.map_err(|error| failed(&error))?;
+        match lock.try_lock() {
+            Ok(()) => {}
+            Err(TryLockError::WouldBlock) => {
+                return Err(Exit::bad_input(format!("data directory {}: in use by another process", root.display())));
+            }
+            Err(TryLockError::Error(error)) => return Err(failed(&error)),
+        }
+        make_private(&root).map_err(|error| failed(&error))?;
+        refuse_copy(&root)?;
+        let journal = Journal::open(&root).map_err(|error| failed(&error))?;
+        let dir = Self { root, journal, _lock: lock };
+        for (part, mode) in [(dir.attempts(), 0o700), (dir.work(), 0o711), (dir.slots(), 0o700)] {
+            disk::make_dir(&part, mode).map_err(|error| failed(&error))?;
+            // A mount may be open to everybody. If the agent may not change that, `open_to_others` finds it.
+            if fs::metadata(&part).is_ok_and(|meta| is_shared(&meta)) {
+                let _ = fs::set_permissions(&part, fs::Permissions::from_mode(mode));
+            }
+        }
+        Ok(dir)
+    }
+
+    /// A directory in which another user could replace files of the agent: a part of the data directory, or one above.
+    #[must_use]
+    pub fn open_to_others(&self) -> Option<PathBuf> {
+        let is_open =
+            |meta: fs::Metadata| is_shared(&meta) || ![0, nix::unistd::geteuid().as_raw()].contains(&meta.uid());
+        let parts = [self.attempts(), self.work(), self.slots(), self.pki()];
+        parts
+            .into_iter()
+            .chain(self.root.ancestors().map(Path::to_owned))
+            .find(|dir| fs::metadata(dir).is_ok_and(is_open))
+    }
+
+    /// Certificates and keys.
+    #[must_use]
+    pub fn pki(&self) -> PathBuf {
+        self.root.join("pki")
+    }
+
+    /// One directory for each attempt that has output.
+    #[must_use]
+    pub fn attempts(&self) -> PathBuf {
+        self.root.join("attempts")
+    }
+
+    /// The jobs' private directories.
+    #[must_use]
+    pub fn work(&self) -> PathBuf {
+        self.root.join("work")
+    }
+
+    /// The records of all attempts.
+    #[must_use]
+    pub fn journal(&self) -> &Journal {
+        &self.journal
+    }
+
+    #[must_use]
+    pub fn slots(&self) -> PathBuf {
+        self.root.join("slots")
+    }
+
+    /// Disk space for the agent's own records.
+    #[must_use]
+    pub fn reserve(&self) -> Reserve {
+        Reserve::of(&self.root)
+    }
+
+    /// The directories of one attempt.
+    #[must_use]
+    pub fn of(&self, key: AttemptKey) -> AttemptDirs {
+        let name = key.dir_name();
+        AttemptDirs { record: self.attempts().join(&name), private: self.work().join(name) }
+    }
+
+    /// Refuses the identity of another worker: `pki` may be a mount, and the mount may be another agent's. Both agents
+    /// would take the worker from each other.
+    pub fn check_worker(&self, worker: &str) -> Result<(), Exit> {
+        let path = self.root.join(FINGERPRINT);
+        let known = disk::read_json::<Fingerprint>(&path).map_err(|error| Exit::bad_input(error.to_string()))?;
+        match known.and_then(|known| known.worker) {
+            Some(known) if known != worker => Err(Exit::bad_input(format!(
+                "{} is the identity of worker {worker}, and the data directory is that of worker {known}; mount the right \
+                 one, or remove {} if this is to be worker {worker}",
+                self.pki().display(),
+                path.display()
+            ))),
+            Some(_) => Ok(()),
+            None => self.set_worker(Some(worker)),
+        }
+    }
+
+    /// Records which worker the directory belongs to; `None`: the worker that enrols next.
+    pub fn set_worker(&self, worker: Option<&str>) -> Result<(), Exit> {
+        let path = self.root.join(FINGERPRINT);
+        let failed = |error: io::Error| Exit::bad_input(format!("{}: {error}", path.display()));
+        let Some(known) = disk::read_json::<Fingerprint>(&path).map_err(failed)? else { return Ok(()) };
+        let text =
+            serde_json::to_vec(&Fingerprint { worker: worker.map(str::to_owned), ..known }).map_err(io::Error::other);
+        text.and_then(|text| disk::write_durably(&path, &text)).map_err(failed)
+    }
+
+    /// What an earlier process remembered of the cluster.
+    #[must_use]
+    pub fn remembered(&self) -> KnownCluster {
+        let remembered = disk::read_json::<KnownCluster>(&self.root.join("state")).unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot read the saved node addresses; using those of --server");
+            None
+        });
+        remembered.unwrap_or_default()
+    }
+
+    /// Remembers the cluster for the next process. Blocking.
+    pub fn remember(&self, cluster: &KnownCluster) -> io::Result<()> {
+        let text = serde_json::to_vec(cluster).map_err(io::Error::other)?;
+        disk::write_durably(&self.root.join("state"), &text)
+    }
+}
+
+/// Refuses the directory of a node, and a directory that no agent has used yet but that holds other files.
+fn check_ours(root: &Path) -> Result<(), Exit> {
+    let refuse = |why: String| Err(Exit::bad_input(format!("data directory {}: {why}", root.display())));
+    if root.join("identity.toml").exists() || root.join("wal").exists() {
+        return refuse("it belongs to a node".to_owned());
+    }
+    // A certificate is enough: `attempts` may be a mount that is missing now.
+    if root.join("attempts").exists() || root.join("pki").join(CERT).exists() {
+        return Ok(());
+    }
+    let Ok(entries) = fs::read_dir(root) else { return refuse("it cannot be read".to_owned()) };
+    let foreign =
+        entries.flatten().map(|entry| entry.file_name()).find(|name| !UNUSED.iter().any(|known| name == *known));
+    foreign.map_or(Ok(()), |name| refuse(format!("it is not empty, it holds {}", name.display())))
+}
+
+/// Identifies the directory, so that a copy of it can be recognized.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Fingerprint {
+    /// `/etc/machine-id`; empty if there is none.
+    machine: String,
+    /// The directory's inode. The device does not help: devices get new numbers when a machine starts.
+    inode: u64,
+    /// The worker that the directory belongs to, once it is enrolled. Older versions neither write nor read it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    worker: Option<String>,
+}
+
+/// Refuses a copy. Two agents with one identity would take the worker and its jobs from each other for as long as both
+/// run. Neither the cluster nor the agents could tell which one is meant.
+fn refuse_copy(root: &Path) -> Result<(), Exit> {
+    let failed = |error: io::Error| Exit::bad_input(format!("data directory {}: {error}", root.display()));
+    let machine = fs::read_to_string("/etc/machine-id").unwrap_or_default().trim().to_owned();
+    let here = Fingerprint { machine, inode: fs::metadata(root).map_err(failed)?.ino(), worker: None };
+    let file = root.join(FINGERPRINT);
+    match disk::read_json::<Fingerprint>(&file).map_err(failed)? {
+        Some(known) if (&known.machine, known.inode) == (&here.machine, here.inode) => Ok(()),
+        Some(known) => {
+            let from = if known.machine == here.machine { "elsewhere on this machine" } else { "another machine" };
+            Err(Exit::bad_input(format!(
+                "data directory {}: it was copied or moved from {from}, and an agent may still run there with the same \
+                 identity; if none does nor ever will, remove {}",
+                root.display(),
+                file.display()
+            )))
+        }
+        None => {
+            let text = serde_json::to_vec(&here).map_err(io::Error::other).map_err(failed)?;
+            disk::write_durably(&file, &text).map_err(failed)
+        }
+    }
+}
+
+/// The mode of the data directory: other users cannot read it. If the agent is root, jobs may run as other users, who
+/// must be able to pass through to their private directories.
+fn mode() -> u32 {
+    if nix::unistd::geteuid().is_root() { 0o711 } else { 0o700 }
+}
+
+/// Removes the permissions of other users from a directory that existed before, except what [`mode`] permits.
+fn make_private(root: &Path) -> io::Result<()> {
+    let mut permissions = fs::metadata(root)?.permissions();
+    if permissions.mode() & 0o777 == mode() {
+        return Ok(());
+    }
+    permissions.set_mode(mode());
+    fs::set_permissions(root, permissions)
+}
+
+/// Whether the mode of a directory lets other users replace its entries.
+fn is_shared(meta: &fs::Metadata) -> bool {
+    meta.mode() & 0o022 != 0 && meta.mode() & nix::libc::S_ISVTX == 0
+}
+
+/// Removes a directory. The directory is renamed first, so that a crash in between leaves nothing that looks like an
+/// attempt. Blocking.
+pub fn discard(dir: &Path) {
+    let Some(name) = dir.file_name() else { return };
+    let trash = dir.with_file_name(format!(".gone-{}", name.to_string_lossy()));
+    let gone = fs::remove_dir(dir).or_else(|_| fs::rename(dir, &trash).and_then(|()| job_dir::remove(&trash)));
+    if let Err(error) = gone
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        tracing::warn!(dir = %dir.display(), %error, "cannot remove a directory");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_process_at_a_time() {
+        let dir = tempfile::tempdir().unwrap();
+        let first = DataDir::open(dir.path()).unwrap();
+        let refused = DataDir::open(dir.path()).err().unwrap();
+        assert!(refused.message.contains("in use"), "{refused}");
+        let cluster = KnownCluster { peers: vec!["a:1".into()], recovered_at_ms: 7 };
+        first.remember(&cluster).unwrap();
+        drop(first);
+        assert_eq!(DataDir::open(dir.path()).unwrap().remembered(), cluster);
+    }
+
+    #[test]
+    fn a_copy_is_refused_until_the_operator_removes_its_fingerprint() {
+        let parent = tempfile::tempdir().unwrap();
+        let (original, copy) = (parent.path().join("original"), parent.path().join("copy"));
+        drop(DataDir::open(&original).unwrap());
+        fs::create_dir_all(copy.join("attempts")).unwrap();
+        fs::copy(original.join(FINGERPRINT), copy.join(FINGERPRINT)).unwrap();
+        let refused = DataDir::open(&copy).err().unwrap();
+        assert!(refused.message.contains("copied or moved from elsewhere on this machine"), "{refused}");
+        fs::remove_file(copy.join(FINGERPRINT)).unwrap();
+        drop(DataDir::open(&copy).unwrap());
+        drop(DataDir::open(&original).unwrap());
+        let away =
+            Fingerprint { machine: "another".to_owned(), inode: fs::metadata(&copy).unwrap().ino(), worker: None };
+        disk::write_durably(&copy.join(FINGERPRINT), &serde_json::to_vec(&away).unwrap()).unwrap();
+        assert!(DataDir::open(&copy).err().unwrap().message.contains("from another machine"));
+        // The directory may be renamed.
+        fs::rename(&original, parent.path().join("renamed")).unwrap();
+        DataDir::open(&parent.path().join("renamed")).unwrap();
+    }
+
+    #[test]
+    fn somebody_elses_directory_is_refused() {
+        for (name, why) in [("identity.toml", "belongs to a node"), ("important", "it holds important")] {
+            let dir = tempfile::tempdir().unwrap();
+            fs::write(dir.path().join(name), "").unwrap();
+            let refused = DataDir::open(dir.path()).err().unwrap();
+            assert!(refused.message.contains(why), "{refused}");
+        }
+        let dir = tempfile::tempdir().unwrap();
+        drop(DataDir::open(dir.path()).unwrap());
+        fs::write(dir.path().join("notes"), "").unwrap();
+        DataDir::open(dir.path()).unwrap();
+    }
+
+    #[test]
+    fn a_part_that_others_could_write_is_closed_and_such_a_parent_is_named() {
+        let parent = tempfile::tempdir().unwrap();
+        let open = || DataDir::open(&parent.path().join("agent")).unwrap();
+        for part in ["agent/attempts", "agent/work", ""].map(|part| parent.path().join(part)) {
+            fs::create_dir_all(&part).unwrap();
+            fs::set_permissions(part, fs::Permissions::from_mode(0o777)).unwrap();
+        }
+        assert_eq!(open().open_to_others(), parent.path().canonicalize().ok());
+    }
+
+    #[test]
+    fn a_directory_that_others_could_read_is_made_private() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
+        let _held = DataDir::open(dir.path()).unwrap();
+        assert_eq!(fs::metadata(dir.path()).unwrap().permissions().mode() & 0o7777, mode());
+    }
+}

@@ -1,0 +1,352 @@
+//! The records that the agent writes about an attempt before its end: [`Intent`] before its process is started, and
+//! [`ProcessMark`] after that. With them, the next agent process finds and kills the processes that this one has left.
+//! It never kills another process that has got the same pid.
+//!
+//! **Format.** Both are JSON. Fields are never removed or given another meaning. A new field is optional, because
+//! records of earlier versions lack it, and earlier versions ignore it.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use hodei_proto::v1::{JobSpec, Reason, Resources};
+use nix::unistd::Pid;
+use serde::{Deserialize, Serialize};
+
+use super::key::AttemptKey;
+use crate::{
+    host::{
+        cgroup::Cgroup,
+        container, disk,
+        job_dir::User,
+        procfs::{boot_id, start_time},
+    },
+    log::capture::WhenFull,
+    watchdog::handle::WatchdogAddress,
+};
+
+/// The file in which version 0.1.0 has an [`Intent`]. Since then, intents are in the [journal](crate::store::journal).
+pub const INTENT: &str = "intent";
+/// The file of a [`ProcessMark`].
+pub const PROCESS: &str = "process";
+
+/// Everything that the next agent must know about an attempt. It is synced to disk before the process is started.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Intent {
+    job: uuid::Uuid,
+    attempt: u32,
+    fence: u64,
+    pub session: String,
+    boot_id: String,
+    cgroup: Option<PathBuf>,
+    /// Further control groups, which limit the job's resources.
+    limits: Vec<PathBuf>,
+    /// The settings that the next agent process needs for the job.
+    pub terms: Terms,
+    #[serde(default)]
+    pub gpus: Vec<String>,
+    /// The other resources that the attempt asks for.
+    #[serde(default, skip_serializing_if = "Needs::is_nothing")]
+    pub needs: Needs,
+    /// The slot with the attempt's watchdog. Version 0.1.0 has no slots: the watchdog is in the attempt's record.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    slot: Option<String>,
+    /// The name of the private directory, if it is not that of the record.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    private: Option<String>,
+    /// The agent's container, if the agent is its first process; see [`container::first_process`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    container: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outputs: Option<Outputs>,
+}
+
+/// What the agent has to know of a job while it runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Terms {
+    /// How long the lease lasts after the last extension.
+    pub lost_after: Duration,
+    /// What happens to output when the spool is full.
+    pub when_full: WhenFull,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_terminal: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_secrets: bool,
+}
+
+/// The resources that an attempt asks for besides its slot. GPUs are counted here and assigned by name elsewhere.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Needs {
+    pub cpu_millis: u64,
+    pub memory_mb: u64,
+    pub storage_mb: u64,
+    #[serde(skip)]
+    pub gpu: usize,
+    /// Whether the job has secrets. No other job gets its slot afterwards.
+    #[serde(skip)]
+    pub has_secrets: bool,
+    /// Whether the job has inputs. It needs a place of its own while they are fetched.
+    #[serde(skip)]
+    pub has_inputs: bool,
+}
+
+impl Needs {
+    #[must_use]
+    pub fn of(resources: Option<&Resources>) -> Self {
+        let Some(Resources { cpu_millis, memory_mb, storage_mb, gpu, .. }) = resources else { return Self::default() };
+        let (cpu_millis, memory_mb, storage_mb) = (*cpu_millis, *memory_mb, *storage_mb);
+        let gpu = usize::try_from(*gpu).unwrap_or(usize::MAX);
+        Self { cpu_millis, memory_mb, storage_mb, gpu, ..Self::default() }
+    }
+
+    #[must_use]
+    pub fn with_secrets(self, has_secrets: bool) -> Self {
+        Self { has_secrets, ..self }
+    }
+
+    #[must_use]
+    pub fn with_inputs(self, has_inputs: bool) -> Self {
+        Self { has_inputs, ..self }
+    }
+
+    /// Whether a job with these needs can take over the place of a job with the needs `other`.
+    #[must_use]
+    pub fn can_follow(&self, other: &Self) -> bool {
+        self == other && !self.has_secrets && !self.has_inputs && self.gpu == 0
+    }
+
+    /// Whether a job asks for nothing but a slot.
+    #[must_use]
+    pub fn is_nothing(&self) -> bool {
+        *self == Self::default()
+    }
+
+    #[must_use]
+    pub fn plus(&self, other: &Self) -> Self {
+        Self {
+            cpu_millis: self.cpu_millis.saturating_add(other.cpu_millis),
+            memory_mb: self.memory_mb.saturating_add(other.memory_mb),
+            storage_mb: self.storage_mb.saturating_add(other.storage_mb),
+            gpu: self.gpu.saturating_add(other.gpu),
+            ..Self::default()
+        }
+    }
+}
+
+/// What a job wants to keep. It is part of the intent, because the next agent process may have to pack it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Outputs {
+    /// Each pattern, and whether it is optional.
+    pub patterns: Vec<(String, bool)>,
+    /// `None`: the agent's user.
+    pub user: Option<User>,
+    /// Whether the job stays after a failure.
+    pub stays: bool,
+    /// The digest of what was uploaded during the stay, and why it is incomplete. The files may have changed since.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uploaded: Option<(String, Option<String>)>,
+}
+
+impl Outputs {
+    /// `None` if the job declares no outputs.
+    #[must_use]
+    pub fn of(spec: &JobSpec, user: Option<&User>) -> Option<Self> {
+        let outputs = &spec.files.as_ref().filter(|files| !files.outputs.is_empty())?.outputs;
+        Some(Self {
+            patterns: outputs.iter().map(|output| (output.path.clone(), output.optional)).collect(),
+            user: user.cloned(),
+            stays: spec.attended.as_ref().is_some_and(|attended| attended.keep_on_failure_ms > 0),
+            uploaded: None,
+        })
+    }
+
+    /// Whether an attempt whose process has ended for this reason has outputs. Refused values change the reason, so ask before.
+    #[must_use]
+    pub fn are_kept_after(reason: Option<&Reason>) -> bool {
+        reason.is_some_and(|reason| ["exited", "signaled", "out_of_memory", "timeout"].contains(&reason.kind.as_str()))
+    }
+}
+
+impl Intent {
+    #[must_use]
+    pub fn new(key: AttemptKey, session: &str, terms: Terms, cgroup: Option<&Cgroup>, limits: &[Cgroup]) -> Self {
+        Self {
+            job: key.job,
+            attempt: key.attempt,
+            fence: key.fence,
+            session: session.to_owned(),
+            boot_id: boot_id(),
+            cgroup: cgroup.map(|cgroup| cgroup.dir().to_owned()),
+            limits: limits.iter().map(|group| group.dir().to_owned()).collect(),
+            terms,
+            gpus: Vec::new(),
+            needs: Needs::default(),
+            slot: None,
+            private: None,
+            container: container::first_process(),
+            outputs: None,
+        }
+    }
+
+    /// Adds the resources of the attempt.
+    #[must_use]
+    pub fn having(self, needs: Needs, gpus: &[String]) -> Self {
+        Self { needs, gpus: gpus.to_owned(), ..self }
+    }
+
+    #[must_use]
+    pub fn in_slot(self, id: &str) -> Self {
+        Self { slot: Some(id.to_owned()), ..self }
+    }
+
+    /// Names the private directory.
+    #[must_use]
+    pub fn working_in(self, private: &Path) -> Self {
+        let name = private.file_name().map(|name| name.to_string_lossy().into_owned());
+        Self { private: name.filter(|name| *name != self.key().dir_name()), ..self }
+    }
+
+    #[must_use]
+    pub fn private(&self) -> String {
+        self.private.clone().unwrap_or_else(|| self.key().dir_name())
+    }
+
+    /// The slot with the attempt's watchdog, if there is one.
+    #[must_use]
+    pub fn slot(&self) -> Option<&str> {
+        self.slot.as_deref()
+    }
+
+    /// The watchdog of the attempt: in a directory below `slots`, or in the record.
+    #[must_use]
+    pub fn watchdog(&self, slots: &Path, record: &Path) -> WatchdogAddress {
+        match &self.slot {
+            Some(id) => WatchdogAddress { dir: slots.join(id), attempt: Some(self.key().full_name()) },
+            None => WatchdogAddress { dir: record.to_owned(), attempt: None },
+        }
+    }
+
+    #[must_use]
+    pub fn key(&self) -> AttemptKey {
+        AttemptKey { job: self.job, attempt: self.attempt, fence: self.fence }
+    }
+
+    /// The attempt's control group. It is created before the intent is written.
+    #[must_use]
+    pub fn cgroup(&self) -> Option<Cgroup> {
+        self.cgroup.clone().map(Cgroup::at)
+    }
+
+    /// Whether the attempt was started since this machine has booted.
+    #[must_use]
+    pub fn is_of_this_boot(&self) -> bool {
+        self.boot_id == boot_id()
+    }
+
+    /// Whether no process of the attempt is left because its container has ended. The agent was the first process of
+    /// that container, so all processes ended with it, and this process is the first one of another container. On
+    /// another machine this proves nothing, because the data directory may be a volume that was moved while the old
+    /// container still runs.
+    #[must_use]
+    pub fn ended_with_its_container(&self) -> bool {
+        self.ended_before(container::first_process(), &boot_id())
+    }
+
+    fn ended_before(&self, container: Option<u64>, boot_id: &str) -> bool {
+        let is_another = self.container.zip(container).is_some_and(|(its, this)| its != this);
+        is_another && !boot_id.is_empty() && self.boot_id == boot_id
+    }
+
+    /// Removes the control groups that limit the attempt's resources. They must be empty.
+    pub fn remove_limits(&self) {
+        self.limits.iter().for_each(|dir| Cgroup::at(dir.clone()).remove());
+    }
+
+    /// Removes all of the attempt's control groups, which must be empty.
+    pub fn remove_cgroups(&self) {
+        self.cgroup.iter().chain(&self.limits).for_each(|dir| Cgroup::at(dir.clone()).remove());
+    }
+
+    /// Reads the intent that version 0.1.0 has written; `None` if there is none.
+    ///
+    /// # Errors
+    /// Of kind `InvalidData` if the intent is damaged.
+    pub fn read(record: &Path) -> io::Result<Option<Self>> {
+        disk::read_json(&record.join(INTENT))
+    }
+}
+
+/// Identifies the main process. Its start time distinguishes it from any later process with the same pid.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProcessMark {
+    pid: i32,
+    started: u64,
+}
+
+impl ProcessMark {
+    /// The mark of an existing process. It may be a zombie.
+    pub fn of(pid: u32) -> io::Result<Self> {
+        let pid = i32::try_from(pid).map_err(io::Error::other)?;
+        Ok(Self { pid, started: start_time(pid).ok_or(io::ErrorKind::NotFound)? })
+    }
+
+    /// Writes the mark without a sync: it is of use only as long as the machine runs.
+    pub fn write(&self, record: &Path) -> io::Result<()> {
+        let text = serde_json::to_vec(self).map_err(io::Error::other)?;
+        disk::write_for_now(&record.join(PROCESS), &text)
+    }
+
+    /// Reads the mark. `None` if there is none or if it is damaged, because a damaged mark could name another process.
+    #[must_use]
+    pub fn read(record: &Path) -> Option<Self> {
+        disk::read_json(&record.join(PROCESS)).unwrap_or_else(|error| {
+            tracing::error!(%error, "cannot read the recorded pid of an attempt");
+            None
+        })
+    }
+
+    /// The process, if it still exists.
+    #[must_use]
+    pub fn living(&self) -> Option<Pid> {
+        (self.pid > 1 && start_time(self.pid) == Some(self.started)).then(|| Pid::from_raw(self.pid))
+    }
+
+    /// The mark of another process that has got the same pid.
+    #[cfg(test)]
+    pub(crate) fn of_a_later_process(&self) -> Self {
+        Self { started: self.started + 1, ..self.clone() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// As release 0.1.0 writes it.
+    const RELEASED: &str = r#"{"job":"00000000-0000-0000-0000-000000000007","attempt":2,"fence":9,"session":"s",
+        "boot_id":"b","cgroup":"/sys/fs/cgroup/hodei-x","limits":[],
+        "terms":{"lost_after":{"secs":120,"nanos":0},"when_full":"Block"},"gpus":["3"]}"#;
+
+    #[test]
+    fn a_record_of_version_0_1_0_is_read_and_does_not_prove_that_a_container_ended() {
+        let intent: Intent = serde_json::from_str(RELEASED).unwrap();
+        assert_eq!(intent.key(), AttemptKey { job: uuid::Uuid::from_u128(7), attempt: 2, fence: 9 });
+        assert_eq!((intent.gpus.as_slice(), intent.terms.lost_after.as_secs()), (&["3".to_owned()][..], 120));
+        assert!(!intent.ended_before(Some(5), "b"));
+        let written: serde_json::Value = serde_json::to_value(&intent).unwrap();
+        assert_eq!(written, serde_json::from_str::<serde_json::Value>(RELEASED).unwrap(), "as the release writes it");
+    }
+
+    #[test]
+    fn only_the_next_container_of_the_same_boot_proves_the_end_of_an_attempt() {
+        let released: Intent = serde_json::from_str(RELEASED).unwrap();
+        let intent = Intent { container: Some(4), ..released };
+        assert!(intent.ended_before(Some(5), "b"));
+        assert!(!intent.ended_before(Some(5), "another boot, or another machine"));
+        assert!(!intent.ended_before(Some(4), "b"), "it is still the same container");
+        assert!(!intent.ended_before(None, "b"), "this agent is not in a container");
+        assert!(!Intent { boot_id: String::new(), ..intent }.ended_before(Some(5), ""), "the boot is not known");
+    }
+}

@@ -1,0 +1,460 @@
+//! The journal: everything that the agent must know about its attempts after a crash. It is one file, so that a record
+//! costs one write and one sync.
+//!
+//! An attempt has up to four records: the attempt waits for free capacity; its [`Intent`], which is durable before the
+//! attempt has a process; its result, which is durable before a node gets it; the attempt is forgotten. If only the
+//! first one exists, the attempt never had a process, and the next agent can report this. The result of a short job may
+//! have its whole output with it. A job with output files has a preliminary result, its exit, until they are uploaded.
+//!
+//! A thread makes the records durable. While many records come, it waits two milliseconds between two syncs, so that
+//! the records of many short jobs share a sync. A caller that may block can sync at once.
+//!
+//! **Format.** The file has its full length from the beginning, because a sync that changes no length is several times
+//! as fast. Behind the last record are zeros. A record consists of
+//!
+//! ```text
+//! length of the payload    u32, little endian
+//! CRC-32C of the payload   u32, little endian
+//! payload                  a byte for the kind, then JSON (intent) or a message (JobResult, AttemptRef)
+//! ```
+//!
+//! When the file is full, and whenever an agent starts, the records that are still needed go to a new file, which takes
+//! the place of the old one. A crash may leave the last records half written; nobody relies on those. If an earlier
+//! record is damaged, it and all after it are lost, and the leases of their attempts expire.
+//!
+//! The first record names a session. The file has every attempt of that session that may have had a process, so the
+//! next agent knows that all others had none. The record also has the number of the file's inode, because a copy may
+//! lack attempts.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File, OpenOptions},
+    io::{self, Write as _},
+    os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _},
+    path::{Path, PathBuf},
+    sync::Arc,
+    thread::{self, JoinHandle},
+    time::{Duration, Instant},
+};
+
+use hodei_proto::v1::{AttemptRef, JobResult, LogBatch};
+use parking_lot::{Condvar, Mutex};
+use prost::Message as _;
+use tokio::sync::oneshot;
+use uuid::Uuid;
+
+use super::{intent::Intent, key::AttemptKey};
+use crate::host::disk;
+
+/// The name of the file.
+const NAME: &str = "journal";
+/// The length of the file, unless the records that are needed take up a large part of it.
+const LEN: usize = 1 << 20;
+/// The file is at least this many times as long as the records that are needed when it is begun.
+const ROOM: usize = 4;
+const HEAD: usize = 8;
+
+/// The time between two syncs while records keep coming.
+const MIN_SYNC_INTERVAL: Duration = Duration::from_millis(2);
+
+const INTENT: u8 = 1;
+const RESULT: u8 = 2;
+const FORGOTTEN: u8 = 3;
+const WAITS: u8 = 4;
+const SESSION: u8 = 5;
+
+/// Further fields behind those of a `JobResult`. An earlier release skips them, and reports the lines as lost.
+#[derive(prost::Message)]
+struct Output {
+    #[prost(message, optional, tag = "1000")]
+    short: Option<LogBatch>,
+    #[prost(bool, tag = "1001")]
+    awaits_outputs: bool,
+}
+
+/// The records of all attempts that are not forgotten.
+pub struct Journal {
+    shared: Arc<Shared>,
+    session: Uuid,
+    /// The session whose attempts are all in the journal that was found.
+    previous: Option<Uuid>,
+    syncer: Option<JoinHandle<()>>,
+}
+
+struct Shared {
+    path: PathBuf,
+    state: Mutex<State>,
+    /// Wakes the thread that syncs.
+    wake: Condvar,
+    /// Held during a sync. If two syncs ran at the same time, only one would return an error.
+    syncing: Mutex<()>,
+}
+
+/// A record that is written, and has to be [made durable](Journal::sync).
+#[must_use]
+pub struct Written(oneshot::Receiver<io::Result<()>>);
+
+/// What the journal has of one attempt: the payloads of its records.
+#[derive(Clone, Default)]
+struct Records {
+    /// Set only while there is no other record.
+    waits: Option<Vec<u8>>,
+    intent: Option<Vec<u8>>,
+    result: Option<Vec<u8>>,
+}
+
+#[derive(Default)]
+struct State {
+    live: BTreeMap<AttemptKey, Records>,
+    /// The newest session that the cluster knows, if the journal has all its attempts.
+    names: Option<Uuid>,
+    /// `None`: begin a new file before the next record.
+    file: Option<Arc<File>>,
+    len: usize,
+    end: usize,
+    /// The callers that wait until their records are durable.
+    waiting: Vec<oneshot::Sender<io::Result<()>>>,
+    closed: bool,
+}
+
+impl Journal {
+    /// Opens the journal in the data directory, or begins one. Blocking.
+    pub fn open(root: &Path) -> io::Result<Self> {
+        let path = root.join(NAME);
+        let content = match fs::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            content => content?,
+        };
+        let (mut live, damage) = replay(&content);
+        let is_whole = damage.is_none() && content.len() >= LEN;
+        let named = record(&content, 0).and_then(|(payload, _)| session_of(payload)).filter(|_| is_whole);
+        let inode = fs::metadata(&path).map(|file| file.ino());
+        let previous = named.filter(|(_, own)| inode.is_ok_and(|inode| inode == *own)).map(|(session, _)| session);
+        if let Some(at) = damage {
+            let error = disk::damaged(&path, &format!("the records from byte {at} on cannot be read"));
+            tracing::error!(%error, "the journal is damaged; attempts that are recorded only in the damaged part are lost");
+            // The intent of a waiting attempt may be lost, so the attempt may have had a process.
+            live.retain(|_, records| records.waits.is_none());
+        }
+        let state = Mutex::new(State { live, names: previous, ..State::default() });
+        let shared = Arc::new(Shared { path, state, wake: Condvar::new(), syncing: Mutex::default() });
+        let own = Arc::clone(&shared);
+        let syncer = thread::Builder::new().name("journal".to_owned()).spawn(move || own.sync_all())?;
+        Ok(Self { shared, session: Uuid::now_v7(), previous, syncer: Some(syncer) })
+    }
+
+    /// All attempts, with what was written of them.
+    #[must_use]
+    pub fn attempts(&self) -> Vec<(AttemptKey, Option<Intent>, Option<JobResult>)> {
+        let read = |(key, records): (&AttemptKey, &Records)| {
+            let intent = records.intent.as_ref().and_then(|text| serde_json::from_slice(&text[1..]).ok());
+            let result = records.result.as_ref().and_then(|bytes| JobResult::decode(&bytes[1..]).ok());
+            (*key, intent, result)
+        };
+        self.shared.state.lock().live.iter().map(read).collect()
+    }
+
+    /// The output that was written with the result of an attempt.
+    #[must_use]
+    pub fn output(&self, key: AttemptKey) -> Option<LogBatch> {
+        self.beside_result(key)?.short
+    }
+
+    /// Whether the result of an attempt is only its [exit](Self::exited).
+    #[must_use]
+    pub fn awaits_outputs(&self, key: AttemptKey) -> bool {
+        self.beside_result(key).is_some_and(|beside| beside.awaits_outputs)
+    }
+
+    fn beside_result(&self, key: AttemptKey) -> Option<Output> {
+        let state = self.shared.state.lock();
+        Output::decode(&state.live.get(&key)?.result.as_ref()?[1..]).ok()
+    }
+
+    #[must_use]
+    pub fn session(&self) -> Uuid {
+        self.session
+    }
+
+    /// The previous session, if the journal has all its attempts that may have had a process.
+    #[must_use]
+    pub fn previous(&self) -> Option<Uuid> {
+        self.previous
+    }
+
+    /// Begins a file that names the session of this process, because the cluster knows it now. Blocking.
+    ///
+    /// # Errors
+    /// The old file is still in use.
+    pub fn registered(&self) -> io::Result<()> {
+        let mut state = self.shared.state.lock();
+        state.names = Some(self.session);
+        state.begin(&self.shared.path)
+    }
+
+    /// The attempts that waited for free capacity and never had a process.
+    #[must_use]
+    pub fn waited(&self) -> Vec<AttemptKey> {
+        let state = self.shared.state.lock();
+        state.live.iter().filter(|(_, records)| records.waits.is_some()).map(|(key, _)| *key).collect()
+    }
+
+    /// Notes that an attempt waits for free capacity, and has no process. This becomes durable with the next record:
+    /// until then, a crash of the machine leaves the attempt to its lease.
+    pub fn waits(&self, key: AttemptKey) {
+        let mut state = self.shared.state.lock();
+        let payload = naming(WAITS, key);
+        // If there is no room, or after an error, the next file names the attempt.
+        let _ = state.put(&payload);
+        state.live.insert(key, Records { waits: Some(payload), ..Records::default() });
+    }
+
+    /// Writes an intent.
+    ///
+    /// # Errors
+    /// It was not written.
+    pub fn intend(&self, intent: &Intent) -> io::Result<Written> {
+        if crate::armed!("bug::intent-not-written") {
+            let (done, durable) = oneshot::channel();
+            let _ = done.send(Ok(()));
+            return Ok(Written(durable));
+        }
+        let mut payload = vec![INTENT];
+        serde_json::to_writer(&mut payload, intent)?;
+        self.append(intent.key(), payload)
+    }
+
+    /// Writes the result of an attempt, and its whole output if that has no spool.
+    ///
+    /// # Errors
+    /// It was not written.
+    pub fn conclude(&self, key: AttemptKey, result: &JobResult, short: Option<LogBatch>) -> io::Result<Written> {
+        self.append_result(key, result, &Output { short, awaits_outputs: false })
+    }
+
+    /// Like [`Self::conclude`], for an attempt whose output files are not uploaded yet.
+    pub fn exited(&self, key: AttemptKey, result: &JobResult, short: Option<LogBatch>) -> io::Result<Written> {
+        self.append_result(key, result, &Output { short, awaits_outputs: true })
+    }
+
+    fn append_result(&self, key: AttemptKey, result: &JobResult, beside: &Output) -> io::Result<Written> {
+        let mut payload = vec![RESULT];
+        result.encode(&mut payload).map_err(io::Error::other)?;
+        beside.encode(&mut payload).map_err(io::Error::other)?;
+        self.append(key, payload)
+    }
+
+    /// Makes a record durable now, unless it is. Blocking.
+    ///
+    /// # Errors
+    /// It may not be durable.
+    pub fn sync(&self, Written(mut durable): Written) -> io::Result<()> {
+        if let Ok(synced) = durable.try_recv() {
+            return synced;
+        }
+        self.shared.sync();
+        durable.try_recv().map_err(io::Error::other)?
+    }
+
+    /// Wakes the thread that makes records durable.
+    pub fn sync_soon(&self) {
+        self.shared.wake.notify_one();
+    }
+
+    /// Waits until a record is durable. While many records come, those of some milliseconds share a sync.
+    ///
+    /// # Errors
+    /// It may not be durable.
+    pub async fn synced(&self, Written(durable): Written) -> io::Result<()> {
+        self.sync_soon();
+        durable.await.map_err(io::Error::other)?
+    }
+
+    /// Forgets an attempt. This becomes durable with the next record: until then, the attempt is only reported once
+    /// more.
+    pub fn forget(&self, key: AttemptKey) {
+        let mut state = self.shared.state.lock();
+        if state.live.remove(&key).is_some() {
+            let payload = naming(FORGOTTEN, key);
+            // Without room, the record is not needed: the next file begins without the attempt.
+            if !state.put(&payload).unwrap_or(false) {
+                state.file = None;
+            }
+        }
+    }
+
+    fn append(&self, key: AttemptKey, payload: Vec<u8>) -> io::Result<Written> {
+        let (done, durable) = oneshot::channel();
+        let mut state = self.shared.state.lock();
+        let is_in = state.put(&payload)?;
+        let records = state.live.entry(key).or_default();
+        records.waits = None;
+        let place = if payload[0] == INTENT { &mut records.intent } else { &mut records.result };
+        *place = Some(payload);
+        if !is_in {
+            state.begin(&self.shared.path)?;
+        }
+        state.waiting.push(done);
+        Ok(Written(durable))
+    }
+}
+
+impl Drop for Journal {
+    fn drop(&mut self) {
+        self.shared.state.lock().closed = true;
+        self.shared.wake.notify_one();
+        if let Some(syncer) = self.syncer.take() {
+            let _ = syncer.join();
+        }
+    }
+}
+
+impl Shared {
+    /// Syncs as long as the journal is open.
+    fn sync_all(&self) {
+        loop {
+            let mut state = self.state.lock();
+            while state.waiting.is_empty() {
+                if state.closed {
+                    return;
+                }
+                self.wake.wait(&mut state);
+            }
+            drop(state);
+            let begun = Instant::now();
+            self.sync();
+            thread::sleep(MIN_SYNC_INTERVAL.saturating_sub(begun.elapsed()));
+        }
+    }
+
+    fn sync(&self) {
+        let _alone = self.syncing.lock();
+        let mut state = self.state.lock();
+        let waiting = std::mem::take(&mut state.waiting);
+        if waiting.is_empty() {
+            return;
+        }
+        let synced = match state.file.clone() {
+            None => state.begin(&self.path),
+            Some(file) => {
+                drop(state);
+                let synced = file.sync_data();
+                state = self.state.lock();
+                // After an error nobody knows what is on the disk. A second sync of the same file would prove nothing.
+                if synced.is_err() && state.file.as_ref().is_some_and(|current| Arc::ptr_eq(current, &file)) {
+                    state.file = None;
+                }
+                synced
+            }
+        };
+        drop(state);
+        for done in waiting {
+            let _ = done.send(synced.as_ref().copied().map_err(copy));
+        }
+    }
+}
+
+impl State {
+    /// Writes a record. False if there is no room for it.
+    fn put(&mut self, payload: &[u8]) -> io::Result<bool> {
+        let Some(file) = self.file.as_ref().filter(|_| self.end + HEAD + payload.len() <= self.len) else {
+            return Ok(false);
+        };
+        let record = framed(payload);
+        file.write_all_at(&record, self.end as u64)?;
+        self.end += record.len();
+        Ok(true)
+    }
+
+    /// Begins a new file with all records that are needed. They are durable afterwards.
+    fn begin(&mut self, path: &Path) -> io::Result<()> {
+        let temporary = path.with_extension("new");
+        let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
+        let inode = file.metadata()?.ino();
+        let session = self.names.map(|session| [&[SESSION], &session.as_bytes()[..], &inode.to_le_bytes()].concat());
+        let payloads =
+            self.live.values().flat_map(|records| records.waits.iter().chain(&records.intent).chain(&records.result));
+        let mut content: Vec<u8> = session.iter().chain(payloads).flat_map(|payload| framed(payload)).collect();
+        let end = content.len();
+        content.resize(LEN.max(end * ROOM), 0);
+        if let Err(error) = file.write_all(&content).and_then(|()| file.sync_all()) {
+            let _ = fs::remove_file(&temporary);
+            return Err(error);
+        }
+        // From here on, nothing may be written to the old file, because the new file may have replaced it.
+        self.file = None;
+        fs::rename(&temporary, path)?;
+        disk::sync_dir(path.parent().unwrap_or(path))?;
+        (self.file, self.len, self.end) = (Some(Arc::new(file)), content.len(), end);
+        Ok(())
+    }
+}
+
+/// The same error, with its number if it has one.
+fn copy(error: &io::Error) -> io::Error {
+    error.raw_os_error().map_or_else(|| io::Error::new(error.kind(), error.to_string()), io::Error::from_raw_os_error)
+}
+
+fn framed(payload: &[u8]) -> Vec<u8> {
+    let len = u32::try_from(payload.len()).expect("a record is short");
+    [&len.to_le_bytes()[..], &crc32c::crc32c(payload).to_le_bytes(), payload].concat()
+}
+
+/// A record that only names an attempt.
+fn naming(kind: u8, key: AttemptKey) -> Vec<u8> {
+    [vec![kind], key.to_wire().encode_to_vec()].concat()
+}
+
+/// The records in a file, and where the first one is that cannot be read.
+fn replay(content: &[u8]) -> (BTreeMap<AttemptKey, Records>, Option<usize>) {
+    let (mut live, mut at) = (BTreeMap::<AttemptKey, Records>::new(), 0);
+    loop {
+        let Some((payload, next)) = record(content, at) else {
+            let is_end = content[at..].iter().all(|byte| *byte == 0);
+            return (live, (!is_end).then_some(at));
+        };
+        if at == 0 && session_of(payload).is_some() {
+            at = next;
+            continue;
+        }
+        let Some(key) = key_of(payload) else { return (live, Some(at)) };
+        let own = Some(payload.to_vec());
+        match payload[0] {
+            WAITS => drop(live.insert(key, Records { waits: own, ..Records::default() })),
+            INTENT => drop(live.insert(key, Records { intent: own, ..Records::default() })),
+            RESULT => {
+                let records = live.entry(key).or_default();
+                (records.waits, records.result) = (None, own);
+            }
+            _ => drop(live.remove(&key)),
+        }
+        at = next;
+    }
+}
+
+/// The payload of the record at this place, and the place of the next one.
+fn record(content: &[u8], at: usize) -> Option<(&[u8], usize)> {
+    let word = |at: usize| Some(u32::from_le_bytes(content.get(at..at + 4)?.try_into().ok()?));
+    let (len, crc) = (usize::try_from(word(at)?).ok()?, word(at + 4)?);
+    let payload = content.get(at + HEAD..at + HEAD + len)?;
+    (len > 0 && crc32c::crc32c(payload) == crc).then_some((payload, at + HEAD + len))
+}
+
+/// The session that a file names, and the file's inode.
+fn session_of(payload: &[u8]) -> Option<(Uuid, u64)> {
+    let (session, inode) = payload.strip_prefix(&[SESSION])?.split_at_checked(16)?;
+    Some((Uuid::from_slice(session).ok()?, u64::from_le_bytes(inode.try_into().ok()?)))
+}
+
+fn key_of(payload: &[u8]) -> Option<AttemptKey> {
+    let (kind, rest) = payload.split_first()?;
+    match *kind {
+        INTENT => serde_json::from_slice::<Intent>(rest).ok().map(|intent| intent.key()),
+        RESULT => AttemptKey::from_wire(JobResult::decode(rest).ok()?.attempt.as_ref()),
+        FORGOTTEN | WAITS => AttemptKey::from_wire(Some(&AttemptRef::decode(rest).ok()?)),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests;
