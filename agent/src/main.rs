@@ -34,7 +34,7 @@ fn main() -> ExitCode {
         Some(command) if command == terminal::command::COMMAND => return terminal::command::main(),
         Some(command) if command == attend::COMMAND => return attend::main(),
         Some(command) if command == terminal::program::COMMAND => return terminal::program::main(),
-        Some(command) if command == files::child::COMMAND => return files::child::main(),
+        Some(command) if command == files::task::COMMAND => return files::task::main(),
         _ => {}
     }
     users::use_built_in_services();

@@ -21,7 +21,7 @@ use hodei_agent::{
     log::capture::WhenFull,
     process::{
         not_started::Obstacle,
-        spawn::{Image, c_string},
+        spawn::{Image, Program, c_string},
     },
     store::{
         data_dir::DataDir,
@@ -29,7 +29,7 @@ use hodei_agent::{
         key::AttemptKey,
     },
     watchdog::{
-        handle::{Program, WatchdogHandle},
+        handle::WatchdogHandle,
         launch::Launch,
         reports::Reports,
         wire::{Cause, Order, Report},

@@ -1,10 +1,11 @@
 //! Files that must be whole or absent after a crash. They are sealed ([`hodei_common::seal`]), so that a damaged file
-//! is recognized, and other users cannot read them.
+//! is recognized, and other users cannot read them. Also files in memory.
 
 use std::{
-    fs::{self, DirBuilder},
+    ffi::CStr,
+    fs::{self, DirBuilder, File},
     io,
-    os::unix::fs::DirBuilderExt as _,
+    os::unix::fs::{DirBuilderExt as _, FileExt as _},
     path::Path,
 };
 
@@ -13,6 +14,7 @@ pub use hodei_common::{
     durable::sync_directory as sync_dir,
     seal::{damaged, read as read_if_there},
 };
+use nix::sys::memfd::{MFdFlags, memfd_create};
 use serde::de::DeserializeOwned;
 
 /// Seals `bytes` and writes them to `path` through a temporary file. The file is durable and never half written. Its
@@ -37,4 +39,16 @@ pub fn write_for_now(path: &Path, bytes: &[u8]) -> io::Result<()> {
 pub fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     let text = read_if_there(path)?;
     text.map(|text| serde_json::from_slice(&text).map_err(|error| damaged(path, &error.to_string()))).transpose()
+}
+
+/// A file in memory with this content, for another process. Its position is at the beginning.
+pub fn memory_file(name: &CStr, content: &[u8]) -> io::Result<File> {
+    let file = File::from(memfd_create(name, MFdFlags::MFD_CLOEXEC)?);
+    file.write_all_at(content, 0).map(|()| file)
+}
+
+/// Reads a whole file without moving its position, which other processes may share.
+pub fn read_all(file: &File) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?];
+    file.read_exact_at(&mut bytes, 0).map(|()| bytes)
 }

@@ -11,13 +11,13 @@ use std::{
     collections::BTreeSet,
     fs::File,
     io::{self, Write as _},
-    os::unix::fs::FileExt as _,
     sync::Arc,
 };
 
 use aho_corasick::{AhoCorasick, AhoCorasickKind};
 
 use super::{split::MAX_ENTRY, stream_buffer::memory};
+use crate::host::disk;
 
 /// Shorter texts are not masked.
 pub const SHORTEST: usize = 4;
@@ -59,9 +59,7 @@ pub fn write<T: AsRef<[u8]>>(texts: impl IntoIterator<Item = T>) -> io::Result<F
 impl Mask {
     /// Reads what [`write()`] has written.
     pub fn read(file: &File) -> io::Result<Self> {
-        let mut bytes = vec![0; usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?];
-        file.read_exact_at(&mut bytes, 0)?;
-        Self::of(bytes.split(|byte| *byte == 0))
+        Self::of(disk::read_all(file)?.split(|byte| *byte == 0))
     }
 
     /// The mask for these [`texts`].

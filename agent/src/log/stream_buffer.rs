@@ -16,11 +16,10 @@ use std::{
 use nix::{
     errno::Errno,
     fcntl::{FallocateFlags, FcntlArg, SpliceFFlags, fallocate, fcntl, splice},
-    sys::memfd::{MFdFlags, memfd_create},
 };
 use tokio::io::unix::AsyncFd;
 
-use crate::host::socket;
+use crate::host::{disk, socket};
 
 /// How many bytes are moved or read at a time.
 const CHUNK: usize = 256 << 10;
@@ -32,7 +31,7 @@ const FULL: u64 = 64 << 10;
 const GIVE_UP: u64 = 1 << 20;
 
 pub fn memory() -> io::Result<File> {
-    Ok(File::from(memfd_create(c"hodei-output", MFdFlags::MFD_CLOEXEC)?))
+    disk::memory_file(c"hodei-output", &[])
 }
 
 /// A stream's pipe, and the file in memory that its bytes move to.

@@ -1,4 +1,5 @@
-//! Starts and reaps a job's process, in its watchdog.
+//! The only place that starts a process as a job's user. [`Image::spawn`] starts the job and each command of `job exec`,
+//! and [`helper`] runs the agent's own code. Both change the user with [`become_user`].
 //!
 //! If the kernel supports it (`clone3` with `CLONE_INTO_CGROUP`, which needs cgroup v2 and Linux 5.7), the process is
 //! created inside its control group, which costs nothing. On x86-64 it also shares the watchdog's memory until it
@@ -18,6 +19,8 @@
 //! inherits nothing but its three standard streams.
 
 #![allow(unsafe_code, reason = "std offers no way to make a process inside a control group, nor code before exec")]
+
+pub mod helper;
 
 use std::{
     convert::Infallible,
@@ -41,13 +44,14 @@ use nix::{
     fcntl::OFlag,
     libc,
     sys::signal::{SigSet, SigmaskHow},
-    unistd::{Pid, pipe2},
+    unistd::{Pid, geteuid, pipe2},
 };
+use parking_lot::Mutex;
 
 use super::{exit::reap, not_started::NotStarted};
 use crate::host::{
     cgroup::Cgroup,
-    job_dir::{User, as_user},
+    job_dir::{User, as_user, set_thread_groups},
 };
 
 #[cfg(not(target_pointer_width = "64"))]
@@ -182,6 +186,21 @@ impl Image {
     }
 }
 
+/// The program that is started as a watchdog or a helper. In tests the binary is elsewhere.
+#[derive(Clone, Debug)]
+pub struct Program(pub PathBuf);
+
+impl Default for Program {
+    /// This process' own binary, even if its file was replaced meanwhile.
+    fn default() -> Self {
+        Self(PathBuf::from("/proc/self/exe"))
+    }
+}
+
+/// Held while a [`Program`] is started, and while a script is written, so that these never happen at the same time. A
+/// child that is forked while a script is open for writing keeps the script open until its own exec. Until then, the
+/// script cannot be executed: "text file busy".
+pub static FORK: Mutex<()> = Mutex::new(());
 /// How many bytes can be read from a pipe.
 pub fn readable(pipe: &OwnedFd) -> u64 {
     let mut bytes = 0;
@@ -345,12 +364,7 @@ impl ChildSetup<'_> {
                 done(Step::Other, libc::setrlimit(libc::RLIMIT_NOFILE, &raw const files).into())?;
             }
             if let Some(user) = &self.image.user {
-                done(Step::User, libc::syscall(libc::SYS_setgid, user.gid))?;
-                if libc::getuid() == 0 {
-                    let (count, groups) = (user.groups.len(), user.groups.as_ptr());
-                    done(Step::User, libc::syscall(libc::SYS_setgroups, count, groups))?;
-                }
-                done(Step::User, libc::syscall(libc::SYS_setuid, user.uid))?;
+                become_user(user).map_err(|_| Failed(Step::User))?;
                 // The kernel drops the request when the user changes.
                 self.die_with_watchdog()?;
             }
@@ -377,6 +391,18 @@ impl ChildSetup<'_> {
         }
         Ok(())
     }
+}
+
+/// Changes the user of this process, which must have one thread. The C library's functions would signal the threads of
+/// the parent, whose memory the process may share.
+fn become_user(user: &User) -> nix::Result<()> {
+    // SAFETY: a system call with an integer.
+    let set = |call, id: u32| Errno::result(unsafe { libc::syscall(call, id) });
+    set(libc::SYS_setgid, user.gid)?;
+    if geteuid().is_root() {
+        set_thread_groups(&user.groups)?;
+    }
+    set(libc::SYS_setuid, user.uid).map(drop)
 }
 
 /// The signals that this process ignores. It never changes them.

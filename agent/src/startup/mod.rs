@@ -20,8 +20,8 @@ use crate::{
         renewal::{self, IssueTime, Renewal},
         tls,
     },
+    process::spawn::Program,
     store::data_dir::{CERT, DataDir},
-    watchdog::handle::Program,
 };
 
 /// How long an agent that a provider has started continues without a job and without a node.

@@ -39,10 +39,9 @@ use crate::{
         shortage::Shortage,
     },
     link::{Dial, VERSION, renewal::IssueTime, servers::Servers},
-    process::account::Accounts,
+    process::{account::Accounts, spawn::Program},
     session::{Session, Shared},
     store::data_dir::DataDir,
-    watchdog::handle::Program,
 };
 
 /// How long tasks that write to disk may take when the process ends.

@@ -45,7 +45,6 @@ use nix::{
     fcntl::{FcntlArg, OFlag, fcntl},
     libc,
     sys::{
-        memfd::{MFdFlags, memfd_create},
         prctl,
         signal::SigSet,
         wait::{WaitStatus, waitpid},
@@ -106,7 +105,7 @@ impl CurrentJob {
     const LEN: usize = 4096 + 256;
 
     fn new() -> io::Result<Self> {
-        Ok(Self(File::from(memfd_create(c"hodei-board", MFdFlags::MFD_CLOEXEC)?)))
+        disk::memory_file(c"hodei-board", &[]).map(Self)
     }
 
     /// Replaces the content. One short write to memory is never half done.

@@ -29,9 +29,9 @@ use super::{
     wire::{Addressed, Order, Report, parse_report, send_message},
 };
 use crate::{
-    host::{clock::Boot, socket::Socket},
+    host::{clock::Boot, disk, socket::Socket},
     log::output::Output,
-    process::not_started::NotStarted,
+    process::{not_started::NotStarted, spawn::FORK},
 };
 
 /// How long a watchdog may take to get ready, and to start a process. Only a very busy machine needs so long.
@@ -147,7 +147,7 @@ impl WatchdogHandle {
         message.push(0);
         let launch = launch.to_bytes().map_err(cannot)?;
         let file = if launch.len() > LONGEST_INLINE {
-            Some(launch::to_file(&launch).map_err(cannot)?)
+            Some(OwnedFd::from(disk::memory_file(c"hodei-launch", &launch).map_err(cannot)?))
         } else {
             message.extend_from_slice(&launch);
             None
@@ -306,19 +306,3 @@ fn ask(socket: &Arc<Socket>, is_old: bool, patience: &RecoveryTimeout) -> io::Re
         }
     }
 }
-
-/// The program that is started as a watchdog. In tests the binary is elsewhere.
-#[derive(Clone, Debug)]
-pub struct Program(pub PathBuf);
-
-impl Default for Program {
-    /// This process' own binary, even if its file was replaced meanwhile.
-    fn default() -> Self {
-        Self(PathBuf::from("/proc/self/exe"))
-    }
-}
-
-/// Held while a watchdog is started, and while a script is written, so that these never happen at the same time. A
-/// child that is forked while a script is open for writing keeps the script open until its own exec. Until then, the
-/// script cannot be executed: "text file busy".
-pub static FORK: Mutex<()> = Mutex::new(());

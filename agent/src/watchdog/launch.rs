@@ -4,19 +4,19 @@
 //! The format is a line of JSON, a zero byte, and then every string with a zero byte after it.
 
 use std::{
+    collections::VecDeque,
     ffi::{CStr, CString, OsString},
-    fs::File,
-    io::{self, Read as _, Seek as _, Write as _},
+    io,
     os::{fd::OwnedFd, unix::ffi::OsStringExt as _},
     path::PathBuf,
     time::Duration,
 };
 
-use nix::sys::memfd::{MFdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
 
+use super::wire::Order;
 use crate::{
-    host::{clock::Boot, job_dir::User},
+    host::{cgroup::Cgroup, clock::Boot, disk, job_dir::User},
     process::spawn::{Image, c_string},
 };
 
@@ -104,22 +104,71 @@ impl Launch {
     }
 }
 
-/// Puts a launch that is too long for a message into a file in memory.
-pub fn to_file(bytes: &[u8]) -> io::Result<OwnedFd> {
-    let mut file = File::from(memfd_create(c"hodei-launch", MFdFlags::MFD_CLOEXEC)?);
-    file.write_all(bytes)?;
-    Ok(file.into())
-}
-
-pub fn from_file(file: OwnedFd) -> io::Result<Vec<u8>> {
-    let (mut file, mut bytes) = (File::from(file), Vec::new());
-    file.rewind()?;
-    file.read_to_end(&mut bytes)?;
-    Ok(bytes)
-}
-
 fn path(string: CString) -> PathBuf {
     PathBuf::from(OsString::from_vec(string.into_bytes()))
+}
+
+/// A job that waits for its start.
+pub struct QueuedLaunch {
+    pub attempt: String,
+    pub launch: Launch,
+    /// The standard input of the process, if it has one.
+    pub stdin: Option<OwnedFd>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OrderEffect {
+    NotQueued,
+    StillQueued,
+    Removed,
+}
+
+/// The queued jobs, in the order of their start.
+#[derive(Default)]
+pub struct LaunchQueue(VecDeque<QueuedLaunch>);
+
+impl LaunchQueue {
+    /// Adds a job. The order's message or the first attached file describes it.
+    pub fn add(&mut self, attempt: String, inline: &[u8], along: Vec<OwnedFd>) -> io::Result<()> {
+        let mut along = along.into_iter();
+        let launch = if inline.is_empty() {
+            Launch::read(&disk::read_all(&along.next().ok_or(io::ErrorKind::UnexpectedEof)?.into())?)?
+        } else {
+            Launch::read(inline)?
+        };
+        self.0.push_back(QueuedLaunch { attempt, launch, stdin: along.next() });
+        Ok(())
+    }
+
+    /// Applies an order to a job in the queue. Every order that would end the job removes it from the queue.
+    pub fn apply(&mut self, attempt: &str, order: &Order) -> OrderEffect {
+        let Some(at) = self.0.iter().position(|queued| queued.attempt == attempt) else {
+            return OrderEffect::NotQueued;
+        };
+        if let Order::Extend(to) = order {
+            let deadline = &mut self.0[at].launch.deadline;
+            *deadline = (*deadline).max(*to);
+            return OrderEffect::StillQueued;
+        }
+        self.0.remove(at);
+        OrderEffect::Removed
+    }
+
+    #[must_use]
+    pub fn is_next(&self, attempt: &str) -> bool {
+        self.0.front().is_some_and(|queued| queued.attempt == attempt)
+    }
+
+    pub fn pop(&mut self) -> Option<QueuedLaunch> {
+        self.0.pop_front()
+    }
+}
+
+impl QueuedLaunch {
+    #[must_use]
+    pub fn groups(&self) -> Vec<Cgroup> {
+        self.launch.cgroup.iter().chain(&self.launch.limits).cloned().map(Cgroup::at).collect()
+    }
 }
 
 #[cfg(test)]
@@ -147,7 +196,7 @@ mod tests {
         };
         let bytes = whole.to_bytes().unwrap();
         assert_eq!(Launch::read(&bytes).unwrap(), whole);
-        assert_eq!(from_file(to_file(&bytes).unwrap()).unwrap(), bytes);
+        assert_eq!(disk::read_all(&disk::memory_file(c"launch", &bytes).unwrap()).unwrap(), bytes);
         let least = Launch {
             image: Image { arguments: Vec::new(), environment: Vec::new(), user: None, ..whole.image },
             cgroup: None,

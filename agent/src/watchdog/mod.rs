@@ -13,7 +13,7 @@
 //!    directory, and reports [`wire::Report::Ready`].
 //! 3. Only then does the agent write the intent of an attempt, which names the directory, and order
 //!    [`wire::Order::Launch`]. So every watchdog that starts a process can be found by the next agent process.
-//! 4. The watchdog starts one job after the other (`launch_queue`). So the next short job does not wait for the agent.
+//! 4. The watchdog starts one job after the other ([`launch`]). So the next short job does not wait for the agent.
 //! 5. The watchdog tells the guardian which control group the job has. Then it starts the process inside that group
 //!    ([`crate::process::spawn`]), in such a way that the kernel kills the process if the watchdog dies. It passes the output to the
 //!    agent ([`crate::log::output`]), unless the job ends at once and without output.
@@ -52,7 +52,6 @@ pub mod guardian;
 pub mod handle;
 mod job;
 pub mod launch;
-mod launch_queue;
 mod memory;
 pub mod recovery_timeout;
 pub mod reports;

@@ -23,8 +23,7 @@ use super::{
     final_report::AttemptOutcome,
     guardian::{CurrentJob, Inherited},
     job::Job,
-    launch::Launch,
-    launch_queue::{LaunchQueue, OrderEffect, QueuedLaunch},
+    launch::{Launch, LaunchQueue, OrderEffect, QueuedLaunch},
     signals::Signals,
     silence::Silence,
     termination::{DueSignal, MAX_GRACE_PERIOD, Termination},
@@ -277,7 +276,7 @@ impl Watchdog {
     fn agent_is_gone(&mut self) {
         // Close the connection last, because a new agent takes the closed connection for the end of this process.
         let _gone = self.agent.take();
-        while let Some(queued) = self.queue.next() {
+        while let Some(queued) = self.queue.pop() {
             let (groups, until) = (queued.groups(), queued.launch.deadline);
             let outcome = AttemptOutcome::NotStarted(NotStarted::withdrawn());
             self.note(EndedAttempt { attempt: queued.attempt, outcome, job: None, groups, until });
@@ -345,7 +344,7 @@ impl Watchdog {
             return self.agent_is_gone();
         }
         while matches!(self.phase, Phase::Idle)
-            && let Some(queued) = self.queue.next()
+            && let Some(queued) = self.queue.pop()
         {
             if !self.is_closed && !tree::no_child_is_left() {
                 complain(format_args!("found a child process that belongs to no job; the guardian will kill it"));

@@ -24,10 +24,9 @@ use hodei_agent::{
     host::{container::Container, error::Exit, lifetime::Lifetime},
     link::{Dial, renewal::IssueTime, tls},
     log::{Figures, entries},
-    process::account::Accounts,
+    process::{account::Accounts, spawn::Program},
     startup::serve::Options,
     store::{data_dir::DataDir, key::AttemptKey},
-    watchdog::handle::Program,
 };
 use hodei_proto::v1::{
     Ack, Attach, Attached, AttemptRef, JobResult, JobSpec, LeaseExtended, LogEnd, LogWanted, NodeMessage,

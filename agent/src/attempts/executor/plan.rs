@@ -40,7 +40,7 @@ use crate::{
         lookup,
         not_started::{NotStarted, Obstacle},
         notes,
-        spawn::{Image, c_string},
+        spawn::{FORK, Image, c_string},
         terminal::attend,
     },
     store::{
@@ -49,11 +49,7 @@ use crate::{
         journal::{Journal, Written},
         key::AttemptKey,
     },
-    watchdog::{
-        handle::{FORK, OrderSender},
-        launch::Launch,
-        reports::Reports,
-    },
+    watchdog::{handle::OrderSender, launch::Launch, reports::Reports},
 };
 
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";

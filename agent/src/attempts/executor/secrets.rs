@@ -1,18 +1,12 @@
 //! The secrets of a job. Their values are in the memory of this process, of the watchdog and of the job. They are never
 //! on a disk, and never in the environment or the arguments of another process.
 
-use std::{
-    collections::BTreeMap,
-    ffi::CString,
-    fs::File,
-    io::{self, Seek as _, Write as _},
-    os::fd::OwnedFd,
-};
+use std::{collections::BTreeMap, ffi::CString, io, os::fd::OwnedFd};
 
 use hodei_proto::v1::{JobSpec, SecretValue};
-use nix::sys::memfd::{MFdFlags, memfd_create};
 
 use crate::{
+    host::disk,
     log::mask,
     process::{
         not_started::{NotStarted, Obstacle},
@@ -60,15 +54,10 @@ impl Secrets {
         if values.is_empty() {
             return Ok(None);
         }
-        let write = || -> io::Result<OwnedFd> {
-            let mut file = File::from(memfd_create(c"hodei-secrets", MFdFlags::MFD_CLOEXEC)?);
-            let mut text = serde_json::to_vec(&values)?;
-            text.push(b'\n');
-            file.write_all(&text)?;
-            file.rewind()?;
-            Ok(file.into())
-        };
-        write().map(Some).map_err(|error| NotStarted::lacking("cannot write the secrets to memory", &error))
+        let write = || disk::memory_file(c"hodei-secrets", (serde_json::to_string(&values)? + "\n").as_bytes());
+        write()
+            .map(|file| Some(file.into()))
+            .map_err(|error| NotStarted::lacking("cannot write the secrets to memory", &error))
     }
 
     /// The texts to mask in the job's output.
@@ -81,7 +70,7 @@ impl Secrets {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Read as _;
+    use std::{fs::File, io::Read as _};
 
     use hodei_proto::v1::SecretRef;
 

@@ -33,8 +33,9 @@ use crate::{
         disk,
         job_dir::{JobDir, Untouched, User},
     },
+    process::spawn::Program,
     store::data_dir::discard,
-    watchdog::handle::{Program, WatchdogHandle},
+    watchdog::handle::WatchdogHandle,
 };
 
 /// How long a slot waits for its next job before it ends.

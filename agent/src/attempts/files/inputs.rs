@@ -24,7 +24,7 @@ use super::{
 use crate::{
     attempts::attempt::Attempt,
     host::{blocking_queue::blocking, job_dir::User},
-    watchdog::handle::FORK,
+    process::spawn::FORK,
 };
 
 const LIST_BUNDLES: &str = "/hodei.v1.FileService/ListBundles";

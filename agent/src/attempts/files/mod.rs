@@ -5,7 +5,7 @@
 //! ```
 //!
 //! [`inputs`] and [`outputs`] are the two directions. Both use one connection of their own ([`nodes`]), so that heartbeats
-//! never wait behind files. Whatever touches the job's directory is a [`task`], and runs as the job's user ([`child`]).
+//! never wait behind files. Whatever touches the job's directory is a [`task`], and runs as the job's user.
 //! The executor decides when they run, and what their [`Trouble`] means for the attempt.
 //!
 //! A job with files works in a folder of its private directory. The agent's own files, such as the script and the values,
@@ -15,12 +15,11 @@
 //! leaves them behind.
 
 pub mod cache;
-pub mod child;
 mod download;
 mod inputs;
 pub mod nodes;
 pub mod outputs;
-mod task;
+pub mod task;
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -34,7 +33,7 @@ use hodei_proto::v1::{JobFiles, JobSpec};
 use serde::{Deserialize, Serialize};
 
 use self::{cache::Cache, nodes::Nodes};
-use crate::{host::reserve::is_full, watchdog::handle::Program};
+use crate::{host::reserve::is_full, process::spawn::Program};
 
 /// The folder of the private directory in which a job with files works.
 pub const FOLDER: &str = "files";

@@ -15,7 +15,6 @@ use std::{
 
 use bytes::Bytes;
 use hodei_proto::v1::{Bundle, UploadRequest, UploadResponse, upload_response::Kind};
-use nix::sys::memfd::{MFdFlags, memfd_create};
 use prost::Message as _;
 use tokio::{
     sync::mpsc,
@@ -33,9 +32,9 @@ use super::{
 };
 use crate::{
     attempts::attempt::Attempt,
-    host::{blocking_queue::blocking, shortage::spare_disk_space},
+    host::{blocking_queue::blocking, disk, shortage::spare_disk_space},
+    process::spawn::Program,
     store::intent::Outputs,
-    watchdog::handle::Program,
 };
 
 const UPLOAD: &str = "/hodei.v1.FileService/Upload";
@@ -97,7 +96,7 @@ impl Packer {
     /// Blocking.
     fn pack(self, work: &Path, stop: &CancellationToken) -> Result<Packed, Trouble> {
         // For a short job, a file on disk costs more than the packing.
-        let mut file = File::from(memfd_create(c"hodei-outputs", MFdFlags::MFD_CLOEXEC).map_err(io::Error::from)?);
+        let mut file = disk::memory_file(c"hodei-outputs", &[])?;
         let mut done = self.run(&file, None, stop)?;
         if done.needs_disk {
             let mut room = 0;

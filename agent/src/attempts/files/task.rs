@@ -1,5 +1,5 @@
 //! The work inside a job's directory: unpacking and packing. It is the same on a thread of the agent and in a
-//! [child] that runs as the job's user. Blocking.
+//! [helper] that runs as the job's user. Blocking.
 
 use std::{
     collections::BTreeSet,
@@ -8,6 +8,7 @@ use std::{
     ops::Range,
     os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
+    process::ExitCode,
 };
 
 use hodei_bundle::{Error, Pattern, Selection, Summary};
@@ -15,13 +16,15 @@ use nix::libc::{EIO, ENOMEM, EROFS};
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
-use super::{FOLDER, Trouble, child};
+use super::{FOLDER, Trouble};
 use crate::{
     host::{job_dir::User, reserve::is_full, shortage::Shortage},
+    process::spawn::{Program, helper},
     store::intent::Outputs,
-    watchdog::handle::Program,
 };
 
+/// The command that starts this binary as the helper for a task.
+pub const COMMAND: &str = "move-files";
 /// Messages name files, whose paths may be long.
 const MAX_MESSAGE_BYTES: usize = 1_000;
 /// The limits of outputs that are packed in memory.
@@ -72,13 +75,12 @@ impl Task {
         file: &File,
         stop: &CancellationToken,
     ) -> Result<Done, Trouble> {
-        match user {
-            Some(user) => child::run(self, user, program, file, stop),
-            None => self.run(file, stop),
-        }
+        let Some(user) = user else { return self.run(file, stop) };
+        helper::run((program, COMMAND), user, self, file, stop)?
+            .map_err(|status| Trouble::Passing(format!("the process that moves files has ended ({status})")))?
     }
 
-    pub fn run(&self, file: &File, stop: &CancellationToken) -> Result<Done, Trouble> {
+    fn run(&self, file: &File, stop: &CancellationToken) -> Result<Done, Trouble> {
         let (Self::Pack { private, .. } | Self::Unpack { private, .. }) = self;
         let dir = folder(private)?;
         let done = match self {
@@ -87,6 +89,11 @@ impl Task {
         };
         done.map_err(|error| trouble(&error, &dir))
     }
+}
+
+#[must_use]
+pub fn main() -> ExitCode {
+    helper::main(|task: Task, file| task.run(&file, &CancellationToken::new()), Trouble::Refused)
 }
 
 /// The folder in which the job works, unless the job has put a link there.

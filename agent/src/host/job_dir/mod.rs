@@ -3,7 +3,7 @@
 //!
 //! - In a private directory, the agent takes a descriptor and one name, and follows no link: [`JobDir`], [`remove`].
 //! - It looks at the paths that a job names only [`as_user`].
-//! - Inputs and outputs are moved by a [process of the job's user](crate::attempts::files::child).
+//! - Inputs and outputs are moved by a [process of the job's user](crate::process::spawn::helper).
 //! - A directory that another user has owned is never used again. One of the agent's own user is, if it is [`Untouched`].
 //!
 //! No other user can write to the rest of the [data directory](crate::store::data_dir). Everything here is blocking.
@@ -159,7 +159,7 @@ pub fn as_user<T>(user: Option<&User>, look: impl FnOnce() -> T) -> io::Result<T
     Ok(seen.ok_or(Errno::EPERM)?)
 }
 
-fn set_thread_groups(groups: &[libc::gid_t]) -> nix::Result<()> {
+pub fn set_thread_groups(groups: &[libc::gid_t]) -> nix::Result<()> {
     // SAFETY: the kernel only reads the slice.
     #[expect(unsafe_code, reason = "the C library's function changes all threads")]
     let result = unsafe { libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()) };

@@ -1,0 +1,75 @@
+//! A helper: a process that works on files for the agent, as the job's user and outside the job.
+//!
+//! Its standard input is a socket. One message brings the task and the file, and one carries the result back. The process
+//! changes its user after its exec, so other processes of that user can neither trace it nor reach its descriptors.
+
+use std::{
+    fs::File,
+    io,
+    os::{fd::AsFd as _, unix::process::CommandExt as _},
+    process::{Command, ExitCode, ExitStatus, Stdio},
+    time::Duration,
+};
+
+use nix::sys::{
+    prctl::set_pdeathsig,
+    signal::{SigSet, Signal},
+};
+use serde::{Serialize, de::DeserializeOwned};
+use tokio_util::sync::CancellationToken;
+
+use super::{FORK, Program, become_user, take_stdin};
+use crate::host::{disk, job_dir::User, socket::Socket};
+
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Runs a task in a new process, and reaps it. Blocking: the process dies with this thread.
+/// The inner error is the status of a process that has exited without an answer.
+pub fn run<Answer: DeserializeOwned>(
+    (program, subcommand): (&Program, &str),
+    user: &User,
+    task: &impl Serialize,
+    file: &File,
+    stop: &CancellationToken,
+) -> io::Result<Result<Answer, ExitStatus>> {
+    let (socket, theirs) = Socket::pair()?;
+    let order = disk::memory_file(c"hodei-launch", &serde_json::to_vec(&(user, task))?)?;
+    socket.send(subcommand.as_bytes(), &[order.as_fd(), file.as_fd()])?;
+    let mut child = {
+        let mut command = Command::new(&program.0);
+        command.arg0("hodei-files").arg(subcommand).env_clear().current_dir("/").stdin(theirs).stdout(Stdio::null());
+        // Ctrl-C in the agent's terminal only begins a drain.
+        command.process_group(0);
+        let _no_script_is_written = FORK.lock();
+        command.spawn()?
+    };
+    let answer = loop {
+        match socket.receive_within(STOP_POLL_INTERVAL) {
+            Err(error) if error.kind() == io::ErrorKind::TimedOut && !stop.is_cancelled() => {}
+            answer => break answer,
+        }
+    };
+    child.kill()?;
+    let status = child.wait()?;
+    Ok(answer?.map(|answer| serde_json::from_slice(&answer.bytes)).transpose()?.ok_or(status))
+}
+
+/// The main function of a helper. `refused` is the answer if it cannot change its user.
+pub fn main<Task: DeserializeOwned, Done: Serialize, Error: Serialize + From<io::Error>>(
+    work: impl FnOnce(Task, File) -> Result<Done, Error>,
+    refused: impl FnOnce(String) -> Error,
+) -> ExitCode {
+    // If every process of the machine gets SIGTERM, the outputs of a job that has succeeded are still needed.
+    let _ = SigSet::from(Signal::SIGTERM).thread_block();
+    let serve = |agent: &Socket| {
+        let along = agent.receive()?.and_then(|order| <[_; 2]>::try_from(order.descriptors).ok());
+        let [order, file] = along.ok_or_else(|| io::Error::other("no task has come"))?;
+        let (user, task) = serde_json::from_slice(&disk::read_all(&order.into())?).map_err(io::Error::other)?;
+        // In this order, because the kernel drops the death signal when the user changes.
+        let changed = become_user(&user).and_then(|()| set_pdeathsig(Signal::SIGKILL));
+        changed.map_err(|error| refused(format!("cannot run as the job's user: {error}")))?;
+        if agent.is_open() { work(task, file.into()) } else { Err(io::Error::other("the agent is gone").into()) }
+    };
+    let answer = |agent: Socket| agent.send(&serde_json::to_vec(&serve(&agent))?, &[]);
+    if take_stdin().map(Socket::inherited).and_then(answer).is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
