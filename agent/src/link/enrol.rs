@@ -6,14 +6,19 @@
 
 use std::{error::Error as _, fs, path::Path, time::Duration};
 
-use hodei_common::{request, role::Role, token::Token, verify::OtherAuthority};
+use hodei_common::{request, retry::Backoff, role::Role, token::Token, verify::OtherAuthority};
 use hodei_proto::v1::{EnrollRequest, EnrollResponse, cluster_service_client::ClusterServiceClient};
-use rand::{Rng as _, RngCore as _};
+use rand::RngCore as _;
 use rcgen::KeyPair;
 use tokio::time::{Instant, timeout};
 use tonic::{Code, Status};
 
-use super::{VERSION, identity::Identity, servers::Backoff, tls};
+use super::{
+    VERSION,
+    identity::Identity,
+    servers::{MIN_DELAY_SHARE, RECONNECT_BACKOFF},
+    tls,
+};
 use crate::{
     host::{disk, error::Exit},
     store::data_dir::{CA, CERT, KEY},
@@ -27,9 +32,8 @@ const TOKEN: &str = "token";
 const ENROL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long one request may take.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// A node drops requests if too many agents enrol at once. An agent then waits for a random part of a window, which doubles from
-/// the first of these durations to the second.
-const CROWD_WINDOWS: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(16)];
+/// A node drops requests if too many agents enrol at once. An agent then waits for a random part of these delays.
+const CROWD_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(16));
 /// The highest feature level that this binary speaks.
 const FEATURE_LEVEL: u32 = 1;
 
@@ -113,8 +117,7 @@ fn prepare(pki: &Path, token: &Token, worker_id: &str) -> std::io::Result<Pendin
 
 async fn ask_all(token: &Token, request: &EnrollRequest, servers: &[String]) -> Result<EnrollResponse, Exit> {
     let until = Instant::now() + ENROL_TIMEOUT;
-    let mut backoff = Backoff::default();
-    let [mut window, widest] = CROWD_WINDOWS;
+    let (mut backoff, mut crowd) = (RECONNECT_BACKOFF, CROWD_BACKOFF);
     let mut last = "no server named".to_owned();
     while !servers.is_empty() && Instant::now() < until {
         for server in servers {
@@ -124,13 +127,12 @@ async fn ask_all(token: &Token, request: &EnrollRequest, servers: &[String]) -> 
                 Err(EnrolError::TryAgain(why)) => last = format!("{server}: {why}"),
                 Err(EnrolError::Dropped(why)) => {
                     last = format!("{server}: {why}");
-                    tokio::time::sleep(window.mul_f64(rand::rng().random_range(0.0..1.0))).await;
-                    window = (window * 2).min(widest);
+                    tokio::time::sleep(crowd.next_jittered(0.0)).await;
                 }
             }
         }
         tracing::info!(reason = last, "not enrolled yet; retrying");
-        tokio::time::sleep(backoff.pause()).await;
+        tokio::time::sleep(backoff.next_jittered(MIN_DELAY_SHARE)).await;
     }
     Err(Exit::unreachable(format!("no node could enrol this agent: {last}")))
 }

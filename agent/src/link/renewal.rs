@@ -13,7 +13,11 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use hodei_common::{certificate::Certificate, pem, request};
+use hodei_common::{
+    certificate::Certificate,
+    pem, request,
+    retry::{Backoff, Rotation},
+};
 use hodei_proto::v1::{RenewRequest, RenewResponse, cluster_service_client::ClusterServiceClient};
 use rustls::ClientConfig;
 use tokio::{
@@ -33,9 +37,7 @@ use crate::{
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long one node may take to answer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The first pause after a try that did not help. It doubles up to [`MAX_RETRY_DELAY`].
-const MIN_RETRY_DELAY: Duration = Duration::from_secs(10);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(3600);
+const RENEWAL_BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(3600));
 
 pub struct Renewal {
     dir: Arc<DataDir>,
@@ -44,7 +46,6 @@ pub struct Renewal {
     current: Certificate,
     config: watch::Sender<Arc<ClientConfig>>,
     issued: IssueTime,
-    pause: Duration,
 }
 
 /// When the certificate in use was issued: heartbeats tell its age.
@@ -78,14 +79,14 @@ impl Renewal {
         config: watch::Sender<Arc<ClientConfig>>,
         issued: IssueTime,
     ) -> Self {
-        Self { dir, servers, current, config, issued, pause: MIN_RETRY_DELAY }
+        Self { dir, servers, current, config, issued }
     }
 
     /// Renews the certificate whenever that is due, for ever.
     pub async fn run(mut self) {
         let mut look = interval(EXPIRY_CHECK_INTERVAL);
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut not_before = Instant::now();
+        let (mut not_before, mut backoff) = (Instant::now(), RENEWAL_BACKOFF);
         loop {
             look.tick().await;
             if !self.is_due() || Instant::now() < not_before {
@@ -93,12 +94,11 @@ impl Renewal {
             }
             let Err(why) = self.renew().await else {
                 tracing::info!("renewed this agent's certificate");
-                self.pause = MIN_RETRY_DELAY;
+                backoff = RENEWAL_BACKOFF;
                 continue;
             };
-            tracing::warn!(why, again_in = ?self.pause, "cannot renew this agent's certificate");
-            not_before = Instant::now() + self.pause;
-            self.pause = (self.pause * 2).min(MAX_RETRY_DELAY);
+            tracing::warn!(why, again_in = ?backoff.peek(), "cannot renew this agent's certificate");
+            not_before = Instant::now() + backoff.next_delay();
         }
     }
 
@@ -111,11 +111,11 @@ impl Renewal {
         let dir = self.dir.clone();
         let prepared = spawn_blocking(move || prepare(&dir)).await.map_err(|error| error.to_string())?;
         let (key, csr_der, remembered) = prepared.map_err(|error| error.to_string())?;
-        let mut servers = self.servers.clone();
-        servers.extend(remembered.into_iter().filter(|server| !self.servers.contains(server)));
+        let mut servers = Rotation::new(self.servers.clone());
+        servers.add(&remembered);
         let mut last = "no node is known".to_owned();
-        for server in servers {
-            let renewed = match self.ask(&server, csr_der.clone()).await {
+        for server in servers.all() {
+            let renewed = match self.ask(server, csr_der.clone()).await {
                 Ok(answer) => self.take(answer, &key).await,
                 Err(why) => Err(why),
             };

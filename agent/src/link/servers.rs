@@ -2,44 +2,25 @@
 
 use std::time::Duration;
 
+use hodei_common::retry::{Backoff, Rotation};
 use hodei_proto::v1::Spread;
 use rand::Rng as _;
 
 const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(50);
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(2);
+pub const RECONNECT_BACKOFF: Backoff = Backoff::new(MIN_RECONNECT_DELAY, MAX_RECONNECT_DELAY);
+/// A pause is at least this part of its delay. The rest is random, so that agents do not reconnect in step.
+pub const MIN_DELAY_SHARE: f64 = 0.5;
 /// To spare the nodes, an agent waits for at most this part of its shortest lease.
 const LEASE_SHARE: u32 = 8;
 /// The reconnect window doubles with each round in which no node has served the agent, up to this.
 const MAX_RECONNECT_WINDOW: Duration = Duration::from_secs(30);
 
-/// The pauses between two tries: from 50 ms to 2 s, with jitter.
-#[derive(Clone, Debug)]
-pub struct Backoff {
-    pause: Duration,
-}
-
-impl Default for Backoff {
-    fn default() -> Self {
-        Self { pause: MIN_RECONNECT_DELAY }
-    }
-}
-
-impl Backoff {
-    /// The next pause. Its length is random, between half and all of the current limit, so that agents do not reconnect
-    /// in step.
-    pub fn pause(&mut self) -> Duration {
-        let pause = self.pause;
-        self.pause = (pause * 2).min(MAX_RECONNECT_DELAY);
-        pause.mul_f64(rand::rng().random_range(0.5..1.0))
-    }
-}
-
 /// The nodes, in the order in which the agent tries them.
 #[derive(Clone, Debug)]
 pub struct Servers {
     given: Vec<String>,
-    all: Vec<String>,
-    at: usize,
+    rotation: Rotation,
     /// The node that can go on best if the current one fails.
     next: String,
     /// Failures since the last success. The first round over all nodes has no pauses.
@@ -56,11 +37,10 @@ impl Servers {
     pub fn new(given: Vec<String>, remembered: &[String]) -> Self {
         let mut servers = Self {
             given,
-            all: Vec::new(),
-            at: 0,
+            rotation: Rotation::default(),
             next: String::new(),
             failed: 0,
-            backoff: Backoff::default(),
+            backoff: RECONNECT_BACKOFF,
             is_attached: false,
             reconnect_window: Duration::ZERO,
         };
@@ -70,17 +50,12 @@ impl Servers {
 
     /// Takes the members of the cluster, as a node has named them. Returns whether the list has changed.
     pub fn learn(&mut self, members: &[String]) -> bool {
-        let current = self.all.get(self.at).cloned();
-        let mut all = self.given.clone();
-        for member in members {
-            if !member.is_empty() && !all.contains(member) {
-                all.push(member.clone());
-            }
+        let before = std::mem::replace(&mut self.rotation, Rotation::new(self.given.clone()));
+        self.rotation.add(members);
+        if let Some(current) = before.current() {
+            self.rotation.move_to(current);
         }
-        let changed = all != self.all;
-        self.all = all;
-        self.at = current.and_then(|server| self.all.iter().position(|other| *other == server)).unwrap_or(0);
-        changed
+        self.rotation.all() != before.all()
     }
 
     /// The current node has named the one that can go on best with the agent's logs.
@@ -90,12 +65,12 @@ impl Servers {
 
     /// Makes `address` the current node, and the current one the next. Returns false if `address` is unknown.
     pub fn move_to(&mut self, address: &str) -> bool {
-        let Some(place) = self.all.iter().position(|server| server == address) else {
-            return false;
-        };
-        self.next = self.current().unwrap_or_default();
-        (self.at, self.is_attached) = (place, false);
-        true
+        let current = self.current().unwrap_or_default();
+        let is_known = self.rotation.move_to(address);
+        if is_known {
+            (self.next, self.is_attached) = (current, false);
+        }
+        is_known
     }
 
     /// Takes the gateway's advice. Returns the addresses to try for a move, the best one first. If the cluster has turned out to be
@@ -116,49 +91,48 @@ impl Servers {
     /// Whether there is more than one node.
     #[must_use]
     pub fn has_choice(&self) -> bool {
-        self.all.len() > 1
+        self.rotation.all().len() > 1
     }
 
     /// Whether there is another node that has not failed since the last success.
     #[must_use]
     pub fn has_untried(&self) -> bool {
-        self.failed + 1 < self.all.len()
+        self.failed + 1 < self.rotation.all().len()
     }
 
     #[must_use]
     pub fn current(&self) -> Option<String> {
-        self.all.get(self.at).cloned()
+        self.rotation.current().cloned()
     }
 
     /// The current node serves this agent.
     pub fn succeeded(&mut self) {
         self.failed = 0;
         self.is_attached = true;
-        self.backoff = Backoff::default();
+        self.backoff = RECONNECT_BACKOFF;
     }
 
     /// The current node does not serve this agent, or not any more. Moves on to the next node and returns how long to
     /// wait before.
     pub fn failed(&mut self) -> Duration {
-        let next = std::mem::take(&mut self.next);
-        if let Some(place) = self.all.iter().position(|server| *server == next).filter(|place| *place != self.at) {
-            let next = self.all.remove(place);
-            self.at -= usize::from(place < self.at);
-            self.all.insert(self.at + 1, next);
-        }
-        self.at = (self.at + 1) % self.all.len().max(1);
+        self.rotation.put_next(&std::mem::take(&mut self.next));
+        self.rotation.advance();
         self.failed += 1;
-        if self.failed < self.all.len() { Duration::ZERO } else { self.backoff.pause() }
+        if self.failed < self.rotation.all().len() {
+            Duration::ZERO
+        } else {
+            self.backoff.next_jittered(MIN_DELAY_SHARE)
+        }
     }
 
     /// Like [`Servers::failed`], for the stream of a session. When a node dies, all its agents lose their streams at once. So the
     /// pause after that, and after each round over all nodes, includes a random part of the reconnect window.
     pub fn lost(&mut self, shortest_lease: Option<Duration>) -> Duration {
         let (was_attached, pause) = (std::mem::take(&mut self.is_attached), self.failed());
-        if !was_attached && !self.failed.is_multiple_of(self.all.len()) {
+        if !was_attached && !self.failed.is_multiple_of(self.rotation.all().len()) {
             return pause;
         }
-        let rounds = (self.failed / self.all.len().max(1)).min(16);
+        let rounds = (self.failed / self.rotation.all().len().max(1)).min(16);
         let longest =
             shortest_lease.map_or(MAX_RECONNECT_WINDOW, |lease| MAX_RECONNECT_WINDOW.min(lease / LEASE_SHARE));
         let window = (self.reconnect_window * (1_u32 << rounds)).min(longest);

@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use hodei_common::retry::Backoff;
 use nix::{
     errno::Errno,
     poll::{PollFd, PollFlags, PollTimeout, poll},
@@ -28,7 +29,7 @@ use super::{
     silence::Silence,
     termination::{DueSignal, MAX_GRACE_PERIOD, Termination},
     timer::Timer,
-    tree::{self, MAX_POLL_INTERVAL, MIN_POLL_INTERVAL},
+    tree::{self, POLL_BACKOFF},
     wire::{Addressed, Cause, End, Order, Report, send_message},
 };
 use crate::{
@@ -85,7 +86,7 @@ enum Phase {
         job: Box<Job>,
         end: End,
         until: Boot,
-        look: Duration,
+        backoff: Backoff,
         look_at: Boot,
     },
 }
@@ -428,8 +429,8 @@ impl Watchdog {
             Phase::Running(job, termination) => self.look_at_running(job, termination, now),
             Phase::Lingering(job, termination, silence) => self.look_at_lingering(job, termination, silence, now),
             Phase::Stopping(job, termination) => self.look_at_stopping(job, termination, now),
-            Phase::Ending { job, end, until, look, look_at } => {
-                self.look_at_rest(job, end, until, (look, look_at), now);
+            Phase::Ending { job, end, until, backoff, look_at } => {
+                self.look_at_rest(job, end, until, (backoff, look_at), now);
             }
             Phase::Idle => self.ends.sync(now),
         }
@@ -529,16 +530,15 @@ impl Watchdog {
     fn end(&mut self, mut job: Box<Job>, cause: Cause, until: Boot, now: Boot) {
         job.tree.kill();
         let end = job.reap(cause);
-        self.look_at_rest(job, end, until, (MIN_POLL_INTERVAL, now), now);
+        self.look_at_rest(job, end, until, (POLL_BACKOFF, now), now);
     }
 
     /// Kills the remaining processes until none is left.
-    fn look_at_rest(&mut self, job: Box<Job>, end: End, until: Boot, (look, at): (Duration, Boot), now: Boot) {
+    fn look_at_rest(&mut self, job: Box<Job>, end: End, until: Boot, (mut backoff, at): (Backoff, Boot), now: Boot) {
         if !job.tree.is_empty() {
             job.tree.kill();
-            let (look, look_at) =
-                if now >= at { ((look * 2).min(MAX_POLL_INTERVAL), now.plus(look)) } else { (look, at) };
-            self.phase = Phase::Ending { job, end, until, look, look_at };
+            let look_at = if now >= at { now.plus(backoff.next_delay()) } else { at };
+            self.phase = Phase::Ending { job, end, until, backoff, look_at };
             return;
         }
         self.has_ended(job, end, until);

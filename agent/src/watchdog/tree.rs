@@ -8,6 +8,7 @@
 
 use std::{cell::Cell, thread, time::Duration};
 
+use hodei_common::retry::Backoff;
 use nix::{
     errno::Errno,
     sys::{
@@ -28,10 +29,8 @@ use crate::{
     },
 };
 
-/// The first pause before the rest of a tree is checked again. Each further pause is twice as long …
-pub const MIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// … but no longer than this.
-pub const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The pauses before the rest of a tree is checked again.
+pub const POLL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(100));
 /// Asks how a child has ended, without waiting or reaping.
 const PEEK: WaitPidFlag = WaitPidFlag::WEXITED.union(WaitPidFlag::WNOHANG).union(WaitPidFlag::WNOWAIT);
 
@@ -77,7 +76,7 @@ impl Descendants {
     /// because another process has killed and removed it. Blocking.
     #[must_use]
     pub fn end(&self) -> bool {
-        let mut look = MIN_POLL_INTERVAL;
+        let mut backoff = POLL_BACKOFF;
         loop {
             if no_child_is_left() {
                 match self.cgroup.as_ref().map(Cgroup::is_empty) {
@@ -87,8 +86,7 @@ impl Descendants {
                 }
             }
             self.kill();
-            thread::sleep(look);
-            look = (look * 2).min(MAX_POLL_INTERVAL);
+            thread::sleep(backoff.next_delay());
         }
     }
 }

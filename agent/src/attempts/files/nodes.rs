@@ -7,6 +7,7 @@ use std::{io, sync::Arc, time::Duration};
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use futures::future::BoxFuture;
+use hodei_common::retry::Backoff;
 use hodei_proto::v1::ErrorDetail;
 use parking_lot::Mutex;
 use prost::Message;
@@ -28,7 +29,7 @@ use crate::{
     attempts::attempt::Attempt,
     link::{
         Dial,
-        servers::{Backoff, Servers},
+        servers::{MIN_DELAY_SHARE, RECONNECT_BACKOFF, Servers},
     },
 };
 
@@ -87,7 +88,7 @@ impl Nodes {
     }
 
     pub(super) fn tries<'a>(&'a self, attempt: &'a Attempt) -> Tries<'a> {
-        Tries { nodes: self, attempt, turn: 0, furthest: 0, spent: 0, backoff: Backoff::default() }
+        Tries { nodes: self, attempt, turn: 0, furthest: 0, spent: 0, backoff: RECONNECT_BACKOFF }
     }
 }
 
@@ -145,7 +146,7 @@ impl Tries<'_> {
     /// Notes how far the transfer is. If it has never been so far, the failures until now are forgiven.
     pub fn reached(&mut self, position: u64) {
         if position > self.furthest {
-            (self.furthest, self.spent, self.backoff) = (position, 0, Backoff::default());
+            (self.furthest, self.spent, self.backoff) = (position, 0, RECONNECT_BACKOFF);
         }
     }
 
@@ -163,7 +164,7 @@ impl Tries<'_> {
             return Err(if is_for_good { Trouble::Refused } else { Trouble::Passing }(message.to_owned()));
         }
         self.attempt.set_transfer(Some(format!("waiting for a node to move files: {message}")));
-        sleep(self.backoff.pause()).await;
+        sleep(self.backoff.next_jittered(MIN_DELAY_SHARE)).await;
         Ok(())
     }
 }
