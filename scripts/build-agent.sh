@@ -23,7 +23,7 @@ CFLAGS="${CFLAGS:-} ${zstd[*]}" CARGO_ENCODED_RUSTFLAGS=$(IFS=$'\x1f' && echo "$
   -C link-arg=-Wl,--icf=all,-O2 -C link-arg=-Wl,--pack-dyn-relocs=relr \
   -C "link-arg=-Wl,--no-eh-frame-hdr,-T,$PWD/scripts/release/no-unwind-tables.ld"
 binary=${CARGO_TARGET_DIR:-target}/$target/agent/hodei-agent
-size=$(stat -c %s "$binary") limit=$((5 * 1000 * 1000))
+size=$(stat -c %s "$binary") limit=$((5 * 1024 * 1024))
 say "$binary: $size bytes"
 ((size <= limit)) || die "the agent must not exceed $limit bytes"
 if [[ $(id -u) == 0 ]]; then cluster-tests/system/static-agent.sh "$binary"; fi

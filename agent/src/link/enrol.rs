@@ -7,7 +7,8 @@
 use std::{error::Error as _, fs, path::Path, time::Duration};
 
 use hodei_common::{request, retry::Backoff, role::Role, token::Token, verify::OtherAuthority};
-use hodei_proto::v1::{EnrollRequest, EnrollResponse, cluster_service_client::ClusterServiceClient};
+use hodei_proto::v1::{EnrollRequest, EnrollResponse};
+use prost::Message as _;
 use rand::RngCore as _;
 use rcgen::KeyPair;
 use tokio::time::{Instant, timeout};
@@ -16,6 +17,7 @@ use tonic::{Code, Status};
 use super::{
     VERSION,
     identity::Identity,
+    rpc,
     servers::{MIN_DELAY_SHARE, RECONNECT_BACKOFF},
     tls,
 };
@@ -150,10 +152,9 @@ async fn ask(token: &Token, request: &EnrollRequest, server: &str) -> Result<Enr
         true => EnrolError::Definitely(Exit::bad_input(format!("{server}: {OtherAuthority}"))),
         false => EnrolError::TryAgain(error.to_string()),
     })?;
-    let mut client = ClusterServiceClient::new(channel);
-    let answer = timeout(REQUEST_TIMEOUT, client.enroll(request.clone())).await;
+    let answer = timeout(REQUEST_TIMEOUT, rpc::unary(channel, rpc::ENROLL, request.encode_to_vec())).await;
     let answer = answer.map_err(|_| EnrolError::TryAgain("no answer in time".to_owned()))?;
-    answer.map(tonic::Response::into_inner).map_err(|status| judge(&status))
+    answer.and_then(rpc::decode).map_err(|status| judge(&status))
 }
 
 /// What a refusal means. If the outcome is unknown or may change, the agent asks again.

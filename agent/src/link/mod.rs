@@ -3,6 +3,7 @@
 pub mod enrol;
 pub mod identity;
 pub mod renewal;
+pub mod rpc;
 pub mod servers;
 pub mod tls;
 

@@ -18,16 +18,17 @@ use hodei_common::{
     pem, request,
     retry::{Backoff, Rotation},
 };
-use hodei_proto::v1::{RenewRequest, RenewResponse, cluster_service_client::ClusterServiceClient};
+use hodei_proto::v1::{RenewRequest, RenewResponse};
+use prost::Message as _;
 use rustls::ClientConfig;
 use tokio::{
     sync::watch,
     task::spawn_blocking,
     time::{Instant, MissedTickBehavior, interval, timeout},
 };
-use tonic::Code;
+use tonic::{Code, Status};
 
-use super::{identity::Identity, tls};
+use super::{identity::Identity, rpc, tls};
 use crate::{
     host::disk,
     store::data_dir::{CA, CERT, DataDir, KEY},
@@ -115,9 +116,13 @@ impl Renewal {
         servers.add(&remembered);
         let mut last = "no node is known".to_owned();
         for server in servers.all() {
-            let renewed = match self.ask(server, csr_der.clone()).await {
+            let config = self.config.borrow().clone();
+            let renewed = match ask(server, config, csr_der.clone()).await {
                 Ok(answer) => self.take(answer, &key).await,
-                Err(why) => Err(why),
+                Err(status) if status.code() == Code::Unimplemented => {
+                    Err("an older version, which cannot renew certificates".to_owned())
+                }
+                Err(status) => Err(status.message().to_owned()),
             };
             match renewed {
                 Ok(()) => return Ok(()),
@@ -125,19 +130,6 @@ impl Renewal {
             }
         }
         Err(last)
-    }
-
-    async fn ask(&self, server: &str, csr_der: Vec<u8>) -> Result<RenewResponse, String> {
-        let config = self.config.borrow().clone();
-        let asking = async {
-            let channel = tls::connect(server, config).await.map_err(|error| error.to_string())?;
-            let answer = ClusterServiceClient::new(channel).renew(RenewRequest { csr_der }).await;
-            answer.map(tonic::Response::into_inner).map_err(|status| match status.code() {
-                Code::Unimplemented => "an older version, which cannot renew certificates".to_owned(),
-                _ => status.message().to_owned(),
-            })
-        };
-        timeout(REQUEST_TIMEOUT, asking).await.unwrap_or_else(|_| Err("no answer in time".to_owned()))
     }
 
     /// Checks, stores and uses an answer.
@@ -178,17 +170,20 @@ pub async fn is_removed(dir: &Arc<DataDir>, identity: &Identity, servers: &[Stri
     let preparing = dir.clone();
     let Ok(Ok((_, csr_der, _))) = spawn_blocking(move || prepare(&preparing)).await else { return false };
     for server in servers {
-        let asking = async {
-            let channel = tls::connect(server, config.clone()).await.ok()?;
-            Some(ClusterServiceClient::new(channel).renew(RenewRequest { csr_der: csr_der.clone() }).await)
-        };
-        match timeout(REQUEST_TIMEOUT, asking).await {
-            Ok(Some(Err(status))) if status.code() == Code::Unauthenticated => return true,
-            Ok(Some(Ok(_))) => return false,
-            _ => {}
+        match ask(server, config.clone(), csr_der.clone()).await {
+            Err(status) if status.code() != Code::Unauthenticated => {}
+            answer => return answer.is_err(),
         }
     }
     false
+}
+
+async fn ask(server: &str, config: Arc<ClientConfig>, csr_der: Vec<u8>) -> Result<RenewResponse, Status> {
+    let asking = async {
+        let channel = tls::connect(server, config).await.map_err(|error| Status::unavailable(error.to_string()))?;
+        rpc::decode(rpc::unary(channel, rpc::RENEW, RenewRequest { csr_der }.encode_to_vec()).await?)
+    };
+    timeout(REQUEST_TIMEOUT, asking).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")))
 }
 
 /// The agent's key, a certificate request for the key, and the remembered nodes. Blocking.

@@ -29,9 +29,10 @@ use hodei_proto::v1::{
     worker_agent_service_client::WorkerAgentServiceClient, worker_message::Kind,
 };
 use parking_lot::Mutex;
+use prost::Message as _;
 use tokio::{
     sync::mpsc,
-    time::{Instant, MissedTickBehavior, interval, sleep, timeout, timeout_at},
+    time::{Instant, MissedTickBehavior, interval, sleep, timeout},
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::TaskTracker;
@@ -51,7 +52,7 @@ use crate::{
         lifetime::{self, Lifetime},
         metrics::Metrics,
     },
-    link::{Dial, renewal::IssueTime, servers::Servers},
+    link::{Dial, renewal::IssueTime, rpc, servers::Servers},
     store::data_dir::{DataDir, KnownCluster, discard},
 };
 
@@ -191,8 +192,7 @@ impl<D: Dial> Session<D> {
         let drain = DrainWorker { request_id: uuid::Uuid::now_v7().to_string(), deadline_ms, requeue: false };
         let (session_id, wish) = (self.shared.id.clone(), Some(Wish::Drain(drain)));
         let request = UpdateWorkerStatusRequest { session_id, wish, ..Default::default() };
-        let mut client = WorkerAgentServiceClient::new(channel);
-        match timeout(ANNOUNCE_TIMEOUT, client.update_worker_status(request)).await {
+        match timeout(ANNOUNCE_TIMEOUT, rpc::unary(channel, rpc::UPDATE_WORKER_STATUS, request.encode_to_vec())).await {
             Ok(Ok(_)) => tracing::info!(parent: &span, "announced the drain to the cluster"),
             Ok(Err(status)) => tracing::warn!(parent: &span, %status, "could not announce the drain"),
             Err(_) => tracing::warn!(parent: &span, "timed out announcing the drain"),
@@ -203,8 +203,7 @@ impl<D: Dial> Session<D> {
     pub async fn unregister(&self) {
         let Some((channel, span)) = self.connected.lock().take() else { return };
         let request = UnregisterWorkerRequest { session_id: self.shared.id.clone(), ..Default::default() };
-        let mut client = WorkerAgentServiceClient::new(channel);
-        match timeout(UNREGISTER_TIMEOUT, client.unregister_worker(request)).await {
+        match timeout(UNREGISTER_TIMEOUT, rpc::unary(channel, rpc::UNREGISTER_WORKER, request.encode_to_vec())).await {
             Ok(Ok(_)) => tracing::info!(parent: &span, "unregistered"),
             Ok(Err(status)) => tracing::warn!(parent: &span, %status, "could not unregister"),
             Err(_) => tracing::warn!(parent: &span, "timed out unregistering"),
@@ -247,21 +246,18 @@ impl<D: Dial> Session<D> {
             Err(error) => return StreamEnd::Broken(error.to_string()),
         };
         *self.connected.lock() = Some((channel.clone(), Span::current()));
-        let mut client = WorkerAgentServiceClient::new(channel).max_decoding_message_size(LARGEST_MESSAGE);
         if !progress.registered {
-            if let Err(lost) = self.register(&mut client).await {
+            if let Err(lost) = self.register(channel.clone()).await {
                 return lost;
             }
             progress.registered = true;
         }
         progress.stream += 1;
-        let deadline = Instant::now() + self.patience();
-        let (messages, incoming) = match timeout_at(deadline, self.attach(&mut client, progress.stream)).await {
-            Ok(Ok(opened)) => opened,
-            Ok(Err(lost)) => return lost,
-            Err(_) => return StreamEnd::Broken("the node did not attach in time".to_owned()),
-        };
-        self.serve(server, messages, incoming, progress, deadline).await
+        match timeout(self.patience(), self.attach(channel, progress.stream)).await {
+            Ok(Ok((messages, incoming))) => self.serve(server, messages, incoming, progress).await,
+            Ok(Err(lost)) => lost,
+            Err(_) => StreamEnd::Broken("the node did not attach in time".to_owned()),
+        }
     }
 
     async fn dial(&self, server: &str) -> io::Result<Channel> {
@@ -293,9 +289,9 @@ impl<D: Dial> Session<D> {
         registration
     }
 
-    async fn register(&self, client: &mut WorkerAgentServiceClient<Channel>) -> Result<(), StreamEnd> {
+    async fn register(&self, channel: Channel) -> Result<(), StreamEnd> {
         crate::failpoint!("agent::before-register");
-        match timeout(self.patience(), client.register(self.registration())).await {
+        match timeout(self.patience(), rpc::unary(channel, rpc::REGISTER, self.registration().encode_to_vec())).await {
             Ok(Ok(_)) => {
                 // From now on, no agent process has to report the attempts that an earlier one has declined.
                 let (dir, declined) = (Arc::clone(&self.shared.dir), self.shared.roster.declined());
@@ -317,7 +313,7 @@ impl<D: Dial> Session<D> {
 
     async fn attach(
         &self,
-        client: &mut WorkerAgentServiceClient<Channel>,
+        channel: Channel,
         stream: u64,
     ) -> Result<(mpsc::Sender<WorkerMessage>, Streaming<NodeMessage>), StreamEnd> {
         let attempts = self.shared.roster.attach();
@@ -328,7 +324,9 @@ impl<D: Dial> Session<D> {
         messages
             .try_send(first)
             .map_err(|_| StreamEnd::Broken("cannot send a message on the new stream".to_owned()))?;
-        let incoming = client.worker_stream(ReceiverStream::new(outgoing)).await?.into_inner();
+        let mut client = WorkerAgentServiceClient::new(channel).max_decoding_message_size(LARGEST_MESSAGE);
+        let mut incoming = client.worker_stream(ReceiverStream::new(outgoing)).await?.into_inner();
+        self.attached(&mut incoming).await?;
         Ok((messages, incoming))
     }
 
@@ -338,13 +336,7 @@ impl<D: Dial> Session<D> {
         messages: mpsc::Sender<WorkerMessage>,
         mut incoming: Streaming<NodeMessage>,
         progress: &mut Progress,
-        deadline: Instant,
     ) -> StreamEnd {
-        match timeout_at(deadline, self.attached(&mut incoming)).await {
-            Ok(Ok(())) => {}
-            Ok(Err(lost)) => return lost,
-            Err(_) => return StreamEnd::Broken("the node did not attach in time".to_owned()),
-        }
         tracing::info!(stream = progress.stream, "attached");
         progress.refused_since = None;
         self.servers.lock().succeeded();

@@ -11,7 +11,7 @@ use super::{
     nodes::{self, Tries},
     progress, scratch_file,
 };
-use crate::{attempts::attempt::Attempt, host::blocking_queue::blocking};
+use crate::{attempts::attempt::Attempt, host::blocking_queue::blocking, link::rpc};
 
 const READ_BUNDLES: &str = "/hodei.v1.FileService/ReadBundles";
 
@@ -58,7 +58,7 @@ async fn resume(
     let size = bundles.iter().map(|bundle| bundle.length).sum();
     while position.whole < bundles.len() {
         let answer = nodes::next(&mut answers).await?.ok_or_else(|| Status::unavailable("the node sent too little"))?;
-        let ReadBundlesResponse { data } = nodes::decode(answer)?;
+        let ReadBundlesResponse { data } = rpc::decode(answer)?;
         let (bundles, scratch, mut next) = (Arc::clone(bundles), Arc::clone(scratch), position.clone());
         let write = move || {
             let written = scratch.file().write_all_at(&data, next.start + next.offset);

@@ -24,6 +24,7 @@ use super::{
 use crate::{
     attempts::attempt::Attempt,
     host::{blocking_queue::blocking, job_dir::User},
+    link::rpc,
     process::spawn::FORK,
 };
 
@@ -85,7 +86,7 @@ impl Fetch<'_> {
         let (mut count, mut batch, mut batch_bytes) = (0, Vec::new(), 0);
         for page in self.unless_stopped(self.list()).await? {
             let page: ListBundlesResponse =
-                nodes::decode(page).map_err(|status| Trouble::Passing(status.message().into()))?;
+                rpc::decode(page).map_err(|status| Trouble::Passing(status.message().into()))?;
             for placed in page.bundles {
                 count += 1;
                 if count <= CACHED_BUNDLES_PER_JOB {

@@ -1,11 +1,11 @@
 //! The connection over which all attempts move files, and the rule for how long they keep trying.
 //!
 //! The connection goes to the session's gateway, whose state knows the agent's attempts first. After a failure it goes to the
-//! next node. All calls pass encoded messages, so that the agent has the large code of a gRPC client only once for them.
+//! next node. All calls pass [encoded](crate::link::rpc) messages.
 
 use std::{io, sync::Arc, time::Duration};
 
-use bytes::{Buf as _, BufMut as _, Bytes};
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use hodei_common::retry::Backoff;
 use hodei_proto::v1::ErrorDetail;
@@ -16,19 +16,14 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{
-    Code, Request, Status, Streaming,
-    client::Grpc,
-    codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
-    codegen::http::uri::PathAndQuery,
-    transport::Channel,
-};
+use tonic::{Code, Request, Status, Streaming, client::Grpc, codegen::http::uri::PathAndQuery, transport::Channel};
 
 use super::Trouble;
 use crate::{
     attempts::attempt::Attempt,
     link::{
         Dial,
+        rpc::{Encoded, decode},
         servers::{MIN_DELAY_SHARE, RECONNECT_BACKOFF, Servers},
     },
 };
@@ -201,48 +196,6 @@ pub(super) async fn next(answers: &mut Streaming<Bytes>) -> Result<Option<Bytes>
     timeout(STALL_TIMEOUT, answers.message()).await.map_err(|_| stalled())?
 }
 
-pub(super) fn decode<M: Message + Default>(answer: Bytes) -> Result<M, Status> {
-    M::decode(answer).map_err(|error| Status::internal(error.to_string()))
-}
-
 pub(super) fn stalled() -> Status {
     Status::deadline_exceeded("the node does not answer")
-}
-
-/// The codec for messages that are encoded already.
-#[derive(Clone, Copy)]
-struct Encoded;
-
-impl Codec for Encoded {
-    type Encode = Bytes;
-    type Decode = Bytes;
-    type Encoder = Self;
-    type Decoder = Self;
-
-    fn encoder(&mut self) -> Self {
-        Self
-    }
-
-    fn decoder(&mut self) -> Self {
-        Self
-    }
-}
-
-impl Encoder for Encoded {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn encode(&mut self, message: Bytes, to: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        to.put_slice(&message);
-        Ok(())
-    }
-}
-
-impl Decoder for Encoded {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(from.copy_to_bytes(from.remaining())))
-    }
 }

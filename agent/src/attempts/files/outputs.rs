@@ -33,6 +33,7 @@ use super::{
 use crate::{
     attempts::attempt::Attempt,
     host::{blocking_queue::blocking, disk, shortage::spare_disk_space},
+    link::rpc,
     process::spawn::Program,
     store::intent::Outputs,
 };
@@ -162,7 +163,7 @@ async fn upload(tries: &mut Tries<'_>, bundle: &Bundle, content: &Content) -> Re
     let rest = source.zip(Some(sender));
     let mut answers = tries.call(UPLOAD, requests).await?;
     let kind = |answer: Option<Bytes>| {
-        Ok::<_, Status>(answer.map(nodes::decode::<UploadResponse>).transpose()?.and_then(|it| it.kind))
+        Ok::<_, Status>(answer.map(rpc::decode::<UploadResponse>).transpose()?.and_then(|it| it.kind))
     };
     let mut answer = kind(nodes::next(&mut answers).await?)?;
     if let (Some(Kind::Offset(offset)), Some((source, sender))) = (&answer, rest) {
