@@ -24,9 +24,10 @@ use crate::{
 const RELEASED_RETENTION_PERIOD: Duration = Duration::from_secs(600);
 
 /// How far an attempt has come.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Phase {
     /// There is no free capacity for the attempt yet.
+    #[default]
     Waiting,
     /// The attempt is queued at a place. The watchdog there starts it when the jobs before it have ended.
     Queued,
@@ -59,6 +60,7 @@ pub enum Stop {
     },
 }
 
+#[derive(Default)]
 struct State {
     phase: Phase,
     /// The number of the attempt's place. It is set as soon as the attempt is queued there.
@@ -139,22 +141,7 @@ impl Attempt {
 
     fn new(key: AttemptKey, log: Log, phase: Phase, result: Option<JobResult>) -> Self {
         let tell_result = result.is_some();
-        let state = State {
-            phase,
-            place: None,
-            needs_own_place: false,
-            is_ordered: false,
-            pid: 0,
-            orders: None,
-            has_record: phase != Phase::Waiting,
-            tell_started: false,
-            transfer: None,
-            upload_lasts: false,
-            tell_process_ended: false,
-            result,
-            tell_result,
-            released: None,
-        };
+        let state = State { phase, has_record: phase != Phase::Waiting, result, tell_result, ..State::default() };
         Self {
             key,
             wire: key.to_wire(),

@@ -12,6 +12,7 @@ pub const MAX_WAITING: usize = 64;
 pub const MAX_QUEUED: usize = 8;
 
 /// The agent's capacity, as it was registered.
+#[derive(Default)]
 pub struct WorkerCapacity {
     slots: usize,
     total: Needs,

@@ -19,7 +19,7 @@ use std::{
 };
 
 use hodei_proto::v1::{AttemptStatus, JobDeclined, Progress, WorkerMessage, worker_message::Kind};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::Notify, time::Instant};
 
 use super::{
@@ -106,6 +106,7 @@ pub struct Roster {
     changed: Notify,
 }
 
+#[derive(Default)]
 struct Inner {
     attempts: BTreeMap<AttemptKey, Arc<Attempt>>,
     /// Attempts that are over: `None` if the attempt was forgotten, else why it was declined.
@@ -145,18 +146,7 @@ impl Roster {
     /// A roster that starts attempts as long as there is free capacity.
     #[must_use]
     pub fn new(capacity: WorkerCapacity) -> Self {
-        let inner = Inner {
-            attempts: BTreeMap::new(),
-            settled: BTreeMap::new(),
-            settled_order: VecDeque::new(),
-            ready: VecDeque::new(),
-            declines: VecDeque::new(),
-            heartbeat_at: None,
-            capacity,
-            waiting: VecDeque::new(),
-            queued: VecDeque::new(),
-            draining: false,
-        };
+        let inner = Inner { capacity, ..Inner::default() };
         Self { inner: Mutex::new(inner), wake: Notify::new(), changed: Notify::new() }
     }
 
@@ -203,7 +193,12 @@ impl Roster {
 
     /// Declines `key`, which was never started and never will be.
     pub fn decline(&self, key: AttemptKey, reason: impl Into<Decline>) {
-        self.inner.lock().decline(key, reason.into());
+        self.decline_locked(self.inner.lock(), key, reason.into());
+    }
+
+    fn decline_locked(&self, mut inner: MutexGuard<'_, Inner>, key: AttemptKey, reason: Decline) {
+        inner.decline(key, reason);
+        drop(inner);
         self.changed.notify_waiters();
         self.wake.notify_one();
         self.heartbeat(Heartbeat::Changed);
@@ -218,16 +213,8 @@ impl Roster {
 
     /// Declines `key` if it still waits for free capacity. Returns whether it did.
     pub fn decline_waiting(&self, key: AttemptKey, reason: impl Into<Decline>) -> bool {
-        let mut inner = self.inner.lock();
-        if !inner.waiting.contains(&key) {
-            return false;
-        }
-        inner.decline(key, reason.into());
-        drop(inner);
-        self.changed.notify_waiters();
-        self.wake.notify_one();
-        self.heartbeat(Heartbeat::Changed);
-        true
+        let inner = self.inner.lock();
+        inner.waiting.contains(&key).then(|| self.decline_locked(inner, key, reason.into())).is_some()
     }
 
     /// The attempts that wait for free capacity.
@@ -358,8 +345,7 @@ impl Roster {
     /// What the running jobs last said of their progress.
     #[must_use]
     pub fn progress(&self) -> Vec<Progress> {
-        let attempts: Vec<_> = self.inner.lock().attempts.values().cloned().collect();
-        attempts.iter().filter_map(|attempt| attempt.progress()).collect()
+        self.all().iter().filter_map(|attempt| attempt.progress()).collect()
     }
 
     /// Waits until there may be something to send.

@@ -5,7 +5,7 @@ use std::{
     ffi::CStr,
     fs::{self, DirBuilder, File},
     io,
-    os::unix::fs::{DirBuilderExt as _, FileExt as _},
+    os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _},
     path::Path,
 };
 
@@ -15,12 +15,22 @@ pub use hodei_common::{
     seal::{damaged, read as read_if_there},
 };
 use nix::sys::memfd::{MFdFlags, memfd_create};
-use serde::de::DeserializeOwned;
+use serde::{Serialize, de::DeserializeOwned};
 
 /// Seals `bytes` and writes them to `path` through a temporary file. The file is durable and never half written. Its
 /// mode is 0600.
 pub fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
     seal::write(path, bytes, SECRET)
+}
+
+/// Like [`write_durably`], for [`read_json`].
+pub fn write_json(path: &Path, value: &impl Serialize) -> io::Result<()> {
+    write_durably(path, &serde_json::to_vec(value)?)
+}
+
+/// Creates or empties a file that other users cannot read.
+pub fn create(path: &Path) -> io::Result<File> {
+    File::options().write(true).create(true).truncate(true).mode(0o600).open(path)
 }
 
 /// Creates a directory with the given mode, and its parents. A directory that exists is left as it is.

@@ -1,7 +1,5 @@
 //! The reason why the agent ends: a message of one line for the operator, and an exit code.
 
-use std::fmt;
-
 /// Bad usage or bad input.
 pub const BAD_INPUT: u8 = 2;
 /// No node could be reached within the deadline.
@@ -10,7 +8,8 @@ pub const UNREACHABLE: u8 = 69;
 pub const NOT_ALLOWED: u8 = 77;
 
 /// Why the process ends, and with which code.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
 pub struct Exit {
     pub code: u8,
     /// One line, without a full stop.
@@ -37,11 +36,3 @@ impl Exit {
         Self { code: 1, message: message.into() }
     }
 }
-
-impl fmt::Display for Exit {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
-impl std::error::Error for Exit {}

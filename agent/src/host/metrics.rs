@@ -12,7 +12,7 @@ use hodei_proto::v1::WorkerStats;
 use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 
-use super::clock::wall_ms;
+use super::{clock::wall_ms, procfs::number};
 
 const SAMPLE_MAX_AGE: Duration = Duration::from_secs(35);
 
@@ -90,10 +90,10 @@ fn memory() -> (u64, u64) {
     let v1 = Path::new("/sys/fs/cgroup/memory");
     // Inactive file cache does not count as used, because the kernel frees it when memory is needed.
     let limited = |limit: PathBuf, usage: PathBuf, stat: PathBuf, idle: &str| {
-        let limit = number(&limit).filter(|limit| *limit < 1 << 50)?;
+        let limit = number(limit).filter(|limit| *limit < 1 << 50)?;
         let stat = fs::read_to_string(stat).unwrap_or_default();
         let idle = stat.lines().find_map(|line| line.strip_prefix(idle)?.trim().parse::<u64>().ok());
-        Some((limit, number(&usage)?.saturating_sub(idle.unwrap_or_default())))
+        Some((limit, number(usage)?.saturating_sub(idle.unwrap_or_default())))
     };
     let stat = "memory.stat";
     limited(v2.join("memory.max"), v2.join("memory.current"), v2.join(stat), "inactive_file ")
@@ -120,7 +120,7 @@ fn cpu_micros() -> Option<u64> {
     {
         return Some(micros);
     }
-    if let Some(nanos) = number(Path::new("/sys/fs/cgroup/cpuacct/cpuacct.usage")) {
+    if let Some(nanos) = number("/sys/fs/cgroup/cpuacct/cpuacct.usage") {
         return Some(nanos / 1_000);
     }
     let text = fs::read_to_string("/proc/stat").ok()?;
@@ -136,10 +136,6 @@ fn load_centi() -> u32 {
     let mut digits = text.split_whitespace().next().unwrap_or("0").split('.');
     let whole: u32 = digits.next().and_then(|text| text.parse().ok()).unwrap_or_default();
     whole * 100 + digits.next().and_then(|text| text.parse::<u32>().ok()).unwrap_or_default()
-}
-
-fn number(path: &Path) -> Option<u64> {
-    fs::read_to_string(path).ok()?.trim().parse().ok()
 }
 
 #[cfg(test)]

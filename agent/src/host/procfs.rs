@@ -1,10 +1,12 @@
 //! Reads the files of the kernel, such as those in `/proc`.
 
 use std::{
+    fmt::Display,
     fs::{self, File},
     io,
     os::unix::fs::FileExt as _,
     path::Path,
+    str::FromStr,
     sync::OnceLock,
 };
 
@@ -44,12 +46,16 @@ fn read(file: &File) -> io::Result<String> {
     }
 }
 
-/// When a process was started, in clock ticks after boot: field 22 of `/proc/<pid>/stat`. The name in parentheses may
-/// contain anything.
+/// A field of `/proc/<pid>/stat`, by its number in proc_pid_stat(5). The second one, in parentheses, may contain anything.
+pub fn stat_field<T: FromStr>(pid: impl Display, field: usize) -> Option<T> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    stat.rsplit_once(')')?.1.split_whitespace().nth(field - 3)?.parse().ok()
+}
+
+/// When a process was started, in clock ticks after boot.
 #[must_use]
 pub fn start_time(pid: i32) -> Option<u64> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()
+    stat_field(pid, 22)
 }
 
 #[must_use]
@@ -62,17 +68,17 @@ pub fn boot_id() -> String {
 /// The children of any process. Reads all of `/proc`.
 #[must_use]
 pub fn children_of(process: Pid) -> Vec<Pid> {
-    let parent = |pid: &Pid| {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse::<i32>().ok()
-    };
-    processes().filter(|pid| parent(pid) == Some(process.as_raw())).collect()
+    processes().filter(|pid| stat_field(pid, 4) == Some(process.as_raw())).collect()
 }
 
 /// All processes of the machine.
 pub fn processes() -> impl Iterator<Item = Pid> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).map(Pid::from_raw)
+}
+
+pub fn number(path: impl AsRef<Path>) -> Option<u64> {
+    fs::read_to_string(path).ok()?.trim().parse().ok()
 }
 
 #[cfg(test)]
@@ -85,7 +91,7 @@ mod tests {
         let path = dir.path().join("counter");
         let counter = KernelFile::new();
         for text in ["1".repeat(3 * PART), "2".to_owned()] {
-            std::fs::write(&path, &text).unwrap();
+            fs::write(&path, &text).unwrap();
             assert_eq!(counter.text(&path), Some(text));
         }
         let absent = KernelFile::new();

@@ -5,9 +5,7 @@
 //! writes again ([`Reserve::retry_when_full`]). [`crate::host::shortage`] takes the reserve again when there is room.
 
 use std::{
-    fs::{self, OpenOptions},
-    io,
-    os::unix::fs::OpenOptionsExt as _,
+    fs, io,
     path::{Path, PathBuf},
 };
 
@@ -15,6 +13,8 @@ use nix::{
     fcntl::{FallocateFlags, fallocate},
     sys::statvfs::statvfs,
 };
+
+use super::disk;
 
 /// The directory with the files.
 const NAME: &str = "reserve";
@@ -49,7 +49,7 @@ impl Reserve {
         if disk.blocks_available() * disk.fragment_size() < size * ROOM {
             return Ok(());
         }
-        crate::host::disk::make_dir(&self.dir, 0o700)?;
+        disk::make_dir(&self.dir, 0o700)?;
         let taken = (0..FILES).try_for_each(|file| allocate(&self.dir.join(file.to_string()), size / FILES));
         if taken.is_err() {
             self.give_up();
@@ -82,7 +82,7 @@ pub fn is_full(error: &io::Error) -> bool {
 }
 
 fn allocate(path: &Path, len: u64) -> io::Result<()> {
-    let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+    let file = disk::create(path)?;
     let len = i64::try_from(len).map_err(io::Error::other)?;
     Ok(fallocate(&file, FallocateFlags::empty(), 0, len)?)
 }

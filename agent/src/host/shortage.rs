@@ -27,6 +27,7 @@ use parking_lot::Mutex;
 
 use super::{
     metrics,
+    procfs::number,
     reserve::{Reserve, is_full},
 };
 
@@ -223,8 +224,7 @@ fn descriptors() -> Option<(u64, u64)> {
 
 /// The process ids of the container, or of the machine: how many are left, and the limit.
 fn process_ids() -> Option<(u64, u64)> {
-    let number = |path: &str| fs::read_to_string(path).ok()?.trim().parse::<u64>().ok();
-    let group = |dir: &str| Some((number(&format!("{dir}/pids.max"))?, number(&format!("{dir}/pids.current"))?));
+    let group = |dir: &str| Some((number(format!("{dir}/pids.max"))?, number(format!("{dir}/pids.current"))?));
     let machine = || {
         let limit = number("/proc/sys/kernel/pid_max")?.min(number("/proc/sys/kernel/threads-max")?);
         let load = fs::read_to_string("/proc/loadavg").ok()?;

@@ -10,7 +10,7 @@ use std::{
         Arc,
         atomic::{AtomicI64, Ordering},
     },
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::{Duration, UNIX_EPOCH},
 };
 
 use hodei_common::{
@@ -30,7 +30,7 @@ use tonic::{Code, Status};
 
 use super::{identity::Identity, rpc, tls};
 use crate::{
-    host::disk,
+    host::{clock::wall_ms, disk},
     store::data_dir::{CA, CERT, DataDir, KEY},
 };
 
@@ -195,8 +195,7 @@ fn prepare(dir: &DataDir) -> io::Result<(Vec<u8>, Vec<u8>, Vec<String>)> {
 }
 
 fn now() -> i64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
+    wall_ms() / 1_000
 }
 
 fn date(unix_seconds: i64) -> String {

@@ -56,7 +56,9 @@ impl Dial for TlsDialer {
 
     async fn dial_patiently(&self, address: &str) -> io::Result<Channel> {
         let config = Arc::clone(&self.config.borrow());
-        connect_patiently(address, config).await
+        let endpoint =
+            endpoint()?.http2_keep_alive_interval(PATIENT_PING_INTERVAL).keep_alive_timeout(PATIENT_PING_TIMEOUT);
+        connect_as(address, config, endpoint, PATIENT_CONNECT_TIMEOUT).await
     }
 
     async fn dial_for_files(&self, address: &str) -> io::Result<Channel> {
@@ -86,13 +88,6 @@ pub fn enrolling_config(token: &Token) -> Result<(Arc<ClientConfig>, Arc<NodeVer
 /// Connects to a node and waits until it has let this agent in. An error says in one line why there is no connection.
 pub async fn connect(address: &str, config: Arc<ClientConfig>) -> io::Result<Channel> {
     connect_as(address, config, endpoint()?, CONNECT_TIMEOUT).await
-}
-
-/// The same for a node of a large cluster.
-pub async fn connect_patiently(address: &str, config: Arc<ClientConfig>) -> io::Result<Channel> {
-    let endpoint =
-        endpoint()?.http2_keep_alive_interval(PATIENT_PING_INTERVAL).keep_alive_timeout(PATIENT_PING_TIMEOUT);
-    connect_as(address, config, endpoint, PATIENT_CONNECT_TIMEOUT).await
 }
 
 async fn connect_as(

@@ -60,6 +60,7 @@ pub struct Log {
     space: Notify,
 }
 
+#[derive(Default)]
 struct Inner {
     index: Index,
     /// The newest batches, without a gap up to `last`.
@@ -122,22 +123,7 @@ impl Log {
     }
 
     fn with(index: Index, last: u64, promised: u64, cursor: Option<u64>) -> Self {
-        let inner = Inner {
-            index,
-            recent: VecDeque::new(),
-            recent_bytes: 0,
-            short: None,
-            replay: VecDeque::new(),
-            reading: false,
-            cursor,
-            flight: PendingBytes::default(),
-            undurable: PendingBytes::default(),
-            last,
-            received: 0,
-            durable: 0,
-            skip: None,
-            promised,
-        };
+        let inner = Inner { index, cursor, last, promised, ..Inner::default() };
         Self { inner: Mutex::new(inner), space: Notify::new() }
     }
 

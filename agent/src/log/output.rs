@@ -2,11 +2,11 @@
 
 use std::{
     ffi::CString,
-    fs::{File, OpenOptions},
+    fs::File,
     io,
     os::{
         fd::{AsFd as _, BorrowedFd, OwnedFd},
-        unix::fs::{FileExt as _, OpenOptionsExt as _},
+        unix::fs::FileExt as _,
     },
     path::Path,
 };
@@ -96,8 +96,7 @@ impl Output {
             store.read_exact_at(&mut rest, taken)?;
             mask.apply(&mut rest);
             if !rest.is_empty() {
-                let mut how = OpenOptions::new();
-                let file = how.write(true).create(true).truncate(true).mode(0o600).open(dir.join(name))?;
+                let file = disk::create(&dir.join(name))?;
                 file.write_all_at(&seal::seal(&rest), 0)?;
                 file.sync_all()?;
             }

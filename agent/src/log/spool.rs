@@ -15,7 +15,6 @@ use std::{
     collections::VecDeque,
     fs::{self, File, OpenOptions},
     io::{self, BufReader, Read as _, Seek as _, SeekFrom, Write as _},
-    os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
 };
 
@@ -195,7 +194,7 @@ impl Writer {
         }
         disk::make_dir(&self.dir, 0o700)?;
         let path = chunk_path(&self.dir, first);
-        let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+        let file = disk::create(&path)?;
         self.file = Some(file);
         self.chunk = first;
         self.len = 0;

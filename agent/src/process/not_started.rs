@@ -60,6 +60,11 @@ impl NotStarted {
         Self { obstacle: Obstacle::NoDirectory, message: message.into() }
     }
 
+    #[must_use]
+    pub fn too_late() -> Self {
+        Self { obstacle: Obstacle::TooLate, message: "its lease had already run out".to_owned() }
+    }
+
     /// The order was withdrawn before it was the job's turn.
     #[must_use]
     pub fn withdrawn() -> Self {

@@ -10,7 +10,11 @@ use super::Shared;
 use crate::{
     attempts::{
         attempt::{Phase, Stop},
-        executor::{plan::Job, secrets::Secrets, slots::SLOT_IDLE_TIMEOUT},
+        executor::{
+            plan::{DEFAULT_GRACE_PERIOD, Job},
+            secrets::Secrets,
+            slots::SLOT_IDLE_TIMEOUT,
+        },
         files,
         roster::{Admission, Decline, Heartbeat, UNSTARTED},
     },
@@ -19,8 +23,6 @@ use crate::{
 
 /// The `lost_after` of an attempt if `RunJob` does not name one.
 const DEFAULT_LEASE_DURATION: Duration = Duration::from_secs(120);
-/// The grace period if `CancelAttempt` does not name one.
-const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Acts on a message of the newest stream.
 pub fn obey(shared: &Arc<Shared>, kind: Kind) {

@@ -166,7 +166,7 @@ impl<D: Dial> Session<D> {
                 return Exit::bad_input("no server to connect to");
             };
             // At level `ERROR`, so that warnings name the node even if `INFO` is filtered out.
-            let span = tracing::error_span!("session", worker = %self.shared.executor.worker_id, %server);
+            let span = tracing::error_span!("session", worker = %self.shared.executor.settings.worker_id, %server);
             let lost = self.stream(&server, dialed.take(), &mut progress).instrument(span.clone()).await;
             if self.connected.lock().take().is_some() {
                 *self.left.lock() = Instant::now();

@@ -313,7 +313,7 @@ mod tests {
         assert!(!other.is_provisioned(), "the variable names another worker, or is not set");
         if !named {
             let name = "tests::an_agent_is_provisioned_only_if_both_variables_name_the_same_worker";
-            let mut again = std::process::Command::new(std::env::current_exe().unwrap());
+            let mut again = process::Command::new(std::env::current_exe().unwrap());
             let output = again.args(["--exact", name]).env(PROVIDED, id).output().unwrap();
             assert!(output.status.success() && String::from_utf8_lossy(&output.stdout).contains("1 passed"));
         }

@@ -20,7 +20,7 @@ use super::config;
 use crate::{
     attempts::{
         capacity::WorkerCapacity,
-        executor::{Executor, limits::Limiter, slots::Slots},
+        executor::{Executor, limits::Limiter, plan::JobSettings, slots::Slots},
         files::{Files, cache::Cache, nodes::Nodes},
         lease_keeper::LeaseKeeper,
         recover::{self, ExitedAttempt, LiveAttempt, Recovered},
@@ -193,18 +193,20 @@ fn share(
     let changed = Arc::new(move || heartbeats.heartbeat(Heartbeat::Asked));
     let executor = Executor {
         dir: Arc::clone(dir),
-        session: id.clone(),
-        worker_id: options.worker_id.clone(),
+        settings: Arc::new(JobSettings {
+            session: id.clone(),
+            worker_id: options.worker_id.clone(),
+            limiter,
+            accounts: options.accounts.clone(),
+            container: options.container.clone(),
+            is_alone: options.container.is_some() && options.capacity == 1,
+        }),
         slots: Arc::new(Slots::new(dir.slots(), dir.work(), options.watchdog.clone(), cgroups)),
-        limiter,
         leases: keeper.leases(),
         roster: Arc::clone(&roster),
         shutdown: shutdown.clone(),
-        accounts: options.accounts.clone(),
         capacity_wait: options.capacity_wait,
         has_gpus: !options.gpus.is_empty(),
-        container: options.container.clone(),
-        is_alone: options.container.is_some() && options.capacity == 1,
         shortage: Shortage::new(dir.work(), dir.reserve(), Arc::new(move || cache.clear()), changed),
         disk_queue: BlockingQueue::default(),
         files,

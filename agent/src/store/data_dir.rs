@@ -169,9 +169,7 @@ impl DataDir {
         let path = self.root.join(FINGERPRINT);
         let failed = |error: io::Error| Exit::bad_input(format!("{}: {error}", path.display()));
         let Some(known) = disk::read_json::<Fingerprint>(&path).map_err(failed)? else { return Ok(()) };
-        let text =
-            serde_json::to_vec(&Fingerprint { worker: worker.map(str::to_owned), ..known }).map_err(io::Error::other);
-        text.and_then(|text| disk::write_durably(&path, &text)).map_err(failed)
+        disk::write_json(&path, &Fingerprint { worker: worker.map(str::to_owned), ..known }).map_err(failed)
     }
 
     /// What an earlier process remembered of the cluster.
@@ -186,8 +184,7 @@ impl DataDir {
 
     /// Remembers the cluster for the next process. Blocking.
     pub fn remember(&self, cluster: &KnownCluster) -> io::Result<()> {
-        let text = serde_json::to_vec(cluster).map_err(io::Error::other)?;
-        disk::write_durably(&self.root.join("state"), &text)
+        disk::write_json(&self.root.join("state"), cluster)
     }
 }
 
@@ -237,10 +234,7 @@ fn refuse_copy(root: &Path) -> Result<(), Exit> {
                 file.display()
             )))
         }
-        None => {
-            let text = serde_json::to_vec(&here).map_err(io::Error::other).map_err(failed)?;
-            disk::write_durably(&file, &text).map_err(failed)
-        }
+        None => disk::write_json(&file, &here).map_err(failed),
     }
 }
 

@@ -28,9 +28,9 @@
 
 use std::{
     collections::BTreeMap,
-    fs::{self, File, OpenOptions},
+    fs::{self, File},
     io::{self, Write as _},
-    os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _},
+    os::unix::fs::{FileExt as _, MetadataExt as _},
     path::{Path, PathBuf},
     sync::Arc,
     thread::{self, JoinHandle},
@@ -369,7 +369,7 @@ impl State {
     /// Begins a new file with all records that are needed. They are durable afterwards.
     fn begin(&mut self, path: &Path) -> io::Result<()> {
         let temporary = path.with_extension("new");
-        let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
+        let mut file = disk::create(&temporary)?;
         let inode = file.metadata()?.ino();
         let session = self.names.map(|session| [&[SESSION], &session.as_bytes()[..], &inode.to_le_bytes()].concat());
         let payloads =

@@ -74,8 +74,7 @@ impl FinalReport {
             rest,
             values_checked,
         };
-        let text = serde_json::to_vec(&left);
-        disk::write_durably(&dir.join(NAME), &text.map_err(io::Error::other)?)
+        disk::write_json(&dir.join(NAME), &left)
     }
 
     /// Reads the report that a watchdog has left; `None` if there is none.

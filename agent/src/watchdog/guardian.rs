@@ -54,7 +54,7 @@ use nix::{
 
 use super::{complain, recovery_timeout::RecoveryTimeout, run, tree::Descendants};
 use crate::{
-    host::{cgroup::Cgroup, disk},
+    host::{cgroup::Cgroup, disk, procfs},
     process::spawn::take_stdin,
 };
 
@@ -213,9 +213,8 @@ fn score_of_job(agents: &str) -> String {
 
 /// Changes the name in the list of arguments, which is the watchdog's until then. This is only for people.
 fn rename() -> Option<()> {
-    let stat = fs::read_to_string("/proc/self/stat").ok()?;
     // Field 48 of proc_pid_stat(5): where the arguments begin.
-    let begin = stat.rsplit_once(')')?.1.split_whitespace().nth(45)?.parse().ok()?;
+    let begin = procfs::stat_field("self", 48)?;
     let memory = File::options().read(true).write(true).open("/proc/self/mem").ok()?;
     let mut now = [0; NAME.len()];
     memory.read_exact_at(&mut now, begin).ok()?;

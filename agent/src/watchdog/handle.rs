@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use super::{
     COMMAND, NAME, SOCKET,
     guardian::DIR_VARIABLE,
-    launch::{self, Launch},
+    launch::Launch,
     recovery_timeout::RecoveryTimeout,
     reports::{ReportReader, Reports},
     wire::{Addressed, Order, Report, parse_report, send_message},

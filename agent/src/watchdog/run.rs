@@ -39,11 +39,7 @@ use crate::{
         socket::{Received, Socket},
     },
     log::output::Memory,
-    process::{
-        not_started::{NotStarted, Obstacle},
-        sessions::STRAY_POLL_INTERVAL,
-        spawn::SpawnOptions,
-    },
+    process::{not_started::NotStarted, sessions::STRAY_POLL_INTERVAL, spawn::SpawnOptions},
 };
 
 /// How long a new agent waits for the final reports of other jobs. If they take longer, it finds the notes.
@@ -363,12 +359,7 @@ impl Watchdog {
         let (groups, until) = (queued.groups(), queued.launch.deadline);
         let QueuedLaunch { attempt, launch, stdin } = queued;
         self.attempt.clone_from(&attempt);
-        let started = if Boot::now() < until {
-            self.start(launch, stdin)
-        } else {
-            let message = "its lease had already run out".to_owned();
-            Err(NotStarted { obstacle: Obstacle::TooLate, message })
-        };
+        let started = if Boot::now() < until { self.start(launch, stdin) } else { Err(NotStarted::too_late()) };
         match started {
             Ok((job, termination)) => self.phase = Phase::Running(Box::new(job), termination),
             Err(why) => {

@@ -31,8 +31,8 @@ use tokio::{
 };
 
 use self::{
-    limits::Limiter,
     orphans::{kill_orphans, never_began},
+    plan::JobSettings,
     reader::Reader,
     slots::{Slot, Slots, Workspace},
     transfers::Exit,
@@ -48,13 +48,11 @@ use super::{
 use crate::{
     host::{
         blocking_queue::{BlockingQueue, blocking},
-        container::Container,
         disk::make_dir,
         shortage::Shortage,
     },
     log::{capture::Captured, mask::Mask, output::Output},
     process::{
-        account::Accounts,
         not_started::{NotStarted, Obstacle},
         notes::Values,
         terminal::attend,
@@ -87,22 +85,14 @@ const MIN_REPORTED_CPU_MS: u64 = 20;
 /// Runs the attempts of one session.
 pub struct Executor {
     pub dir: Arc<DataDir>,
-    pub session: String,
-    /// The id of the worker, which jobs find in their environment.
-    pub worker_id: String,
+    pub settings: Arc<JobSettings>,
     /// Where jobs run.
     pub slots: Arc<Slots>,
-    pub limiter: Limiter,
     pub leases: Leases,
     pub roster: Arc<Roster>,
     pub shutdown: Shutdown,
-    pub accounts: Accounts,
     pub capacity_wait: Duration,
     pub has_gpus: bool,
-    /// What the agent's container sets for jobs.
-    pub container: Option<Container>,
-    /// Whether the agent's container is for one job at a time.
-    pub is_alone: bool,
     /// What this machine lacks.
     pub shortage: Shortage,
     /// Runs short writes to disk for many short jobs.

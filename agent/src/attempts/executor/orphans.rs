@@ -2,12 +2,10 @@
 
 use std::{fs, path::Path};
 
-use nix::{
-    sys::signal::{Signal, kill, killpg},
-    unistd::Pid,
-};
+use nix::sys::signal::{Signal, kill, killpg};
 
 use crate::{
+    host::procfs,
     store::{
         intent::{Intent, ProcessMark},
         key::AttemptKey,
@@ -66,13 +64,11 @@ fn kill_by_environment(key: AttemptKey) {
         format!("HODEI_ATTEMPT={}", key.attempt),
         format!("HODEI_FENCE={}", key.fence),
     ];
-    let Ok(processes) = fs::read_dir("/proc") else { return };
-    for entry in processes.flatten() {
-        let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse::<i32>().ok()) else { continue };
-        let Ok(environment) = fs::read(entry.path().join("environ")) else { continue };
+    for pid in procfs::processes() {
+        let Ok(environment) = fs::read(format!("/proc/{pid}/environ")) else { continue };
         let has = |text: &String| environment.split(|byte| *byte == 0).any(|item| item == text.as_bytes());
-        if pid > 1 && wanted.iter().all(has) {
-            let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+        if pid.as_raw() > 1 && wanted.iter().all(has) {
+            let _ = kill(pid, Signal::SIGKILL);
         }
     }
 }

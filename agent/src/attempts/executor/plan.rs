@@ -38,7 +38,7 @@ use crate::{
     process::{
         account::{Account, Accounts, Login},
         lookup,
-        not_started::{NotStarted, Obstacle},
+        not_started::NotStarted,
         notes,
         spawn::{FORK, Image, c_string},
         terminal::attend,
@@ -53,8 +53,8 @@ use crate::{
 };
 
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// The time between SIGTERM and SIGKILL if the job does not name one.
-const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// The time between SIGTERM and SIGKILL if the job or its cancellation does not name one.
+pub const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// A job as the node has sent it.
 pub struct Job {
@@ -66,23 +66,28 @@ pub struct Job {
     pub lost_after: Duration,
 }
 
+/// What is the same for all jobs of a session.
+pub struct JobSettings {
+    pub session: String,
+    /// The id of the worker, which jobs find in their environment.
+    pub worker_id: String,
+    pub limiter: Limiter,
+    pub accounts: Accounts,
+    /// What the agent's container sets for jobs.
+    pub container: Option<Container>,
+    /// Whether no other job runs in the agent's container at the same time.
+    pub is_alone: bool,
+}
+
 /// Everything that is needed to start an attempt.
 #[derive(Clone)]
 pub struct Plan {
     pub key: AttemptKey,
     pub job: Arc<Job>,
     pub dirs: AttemptDirs,
-    pub session: String,
-    pub worker_id: String,
-    /// Where the job's resources can be limited.
-    pub limiter: Limiter,
-    pub accounts: Accounts,
     /// The attempt's GPUs; `None` if this machine has no GPUs for jobs.
     pub gpus: Option<Vec<String>>,
-    /// What the agent's container sets for jobs.
-    pub container: Option<Container>,
-    /// Whether no other job runs in the agent's container at the same time.
-    pub is_alone: bool,
+    pub settings: Arc<JobSettings>,
 }
 
 /// What an attempt uses while its process runs.
@@ -146,10 +151,11 @@ impl Plan {
     ) -> io::Result<(Prepared, Written)> {
         let limits = self.bounds(&self.key.full_name(), workspace.cgroup.as_ref());
         crate::failpoint!("agent::before-intent");
-        let mut intent = Intent::new(self.key, &self.session, self.terms(), workspace.cgroup.as_ref(), &limits)
-            .in_slot(&slot.id)
-            .working_in(&self.dirs.private)
-            .having(Needs::of(self.job.spec.resources.as_ref()), self.gpus.as_deref().unwrap_or_default());
+        let mut intent =
+            Intent::new(self.key, &self.settings.session, self.terms(), workspace.cgroup.as_ref(), &limits)
+                .in_slot(&slot.id)
+                .working_in(&self.dirs.private)
+                .having(Needs::of(self.job.spec.resources.as_ref()), self.gpus.as_deref().unwrap_or_default());
         let user = self.user();
         intent.outputs =
             user.as_ref().ok().and_then(|user| Outputs::of(&self.job.spec, user.as_ref().map(|user| &user.ids)));
@@ -178,17 +184,14 @@ impl Plan {
         leases: &Leases,
     ) -> Result<(OrderSender, Reports), NotStarted> {
         crate::failpoint!("agent::after-intent");
-        let Some(deadline) = leases.deadline(self.key) else {
-            let message = "its lease had already run out".to_owned();
-            return Err(NotStarted { obstacle: Obstacle::TooLate, message });
-        };
+        let deadline = leases.deadline(self.key).ok_or_else(NotStarted::too_late)?;
         let ms = |value: u64| (value > 0).then(|| Duration::from_millis(value));
         let dir = |group: &Cgroup| group.dir().to_owned();
         let launch = Launch {
             image: ready.image,
             cgroup: allocation.workspace.cgroup.as_ref().map(dir),
             limits: allocation.limits.iter().map(dir).collect(),
-            is_alone: self.is_alone,
+            is_alone: self.settings.is_alone,
             deadline,
             timeout: ms(self.job.spec.timeout_ms),
             grace: ms(self.job.spec.grace_period_ms).unwrap_or(DEFAULT_GRACE_PERIOD),
@@ -229,7 +232,7 @@ impl Plan {
     /// their limits.
     fn bounds(&self, name: &str, cgroup: Option<&Cgroup>) -> Vec<Cgroup> {
         let Some(wanted) = &self.job.spec.resources else { return Vec::new() };
-        self.limiter.apply(name, cgroup, wanted).unwrap_or_else(|error| {
+        self.settings.limiter.apply(name, cgroup, wanted).unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot limit the resources of this attempt");
             Vec::new()
         })
@@ -258,7 +261,7 @@ impl Plan {
             });
         }
         secrets?;
-        self.accounts.of(&self.job.spec.user)
+        self.settings.accounts.of(&self.job.spec.user)
     }
 
     /// Creates what the process needs on disk.
@@ -361,7 +364,7 @@ impl Plan {
     fn working_directory(&self, user: Option<&Account>) -> Result<PathBuf, NotStarted> {
         let named = self.job.spec.working_directory.as_str();
         if named.is_empty() {
-            let of_image = self.container.as_ref().and_then(|container| container.directory.as_ref());
+            let of_image = self.settings.container.as_ref().and_then(|container| container.directory.as_ref());
             // An image may name a directory that its user cannot enter. Its programs can use no file there.
             let of_image = of_image.filter(|dir| lookup::may_enter(dir, user.map(|user| &user.ids)));
             return Ok(self.folder().unwrap_or_else(|| of_image.unwrap_or(&self.dirs.private).clone()));
@@ -388,7 +391,8 @@ impl Plan {
             (name.to_owned(), env::var(name).ok().filter(|value| !value.is_empty()).unwrap_or(default.to_owned()))
         };
         let private = self.dirs.private.to_string_lossy();
-        let mut env = self.container.as_ref().map(|container| container.environment.clone()).unwrap_or_default();
+        let mut env =
+            self.settings.container.as_ref().map(|container| container.environment.clone()).unwrap_or_default();
         env.extend([
             inherited("PATH", DEFAULT_PATH),
             inherited("HOME", &private),
@@ -413,7 +417,7 @@ impl Plan {
             ("HODEI_JOB_ID".to_owned(), self.key.job.to_string()),
             ("HODEI_ATTEMPT".to_owned(), self.key.attempt.to_string()),
             ("HODEI_FENCE".to_owned(), self.key.fence.to_string()),
-            ("HODEI_WORKER_ID".to_owned(), self.worker_id.clone()),
+            ("HODEI_WORKER_ID".to_owned(), self.settings.worker_id.clone()),
         ]);
         env
     }

@@ -56,23 +56,10 @@ impl Executor {
         }
     }
 
-    fn plan(&self, attempt: &Attempt, job: &Arc<Job>) -> Plan {
-        Plan {
-            key: attempt.key,
-            job: Arc::clone(job),
-            dirs: self.dir.of(attempt.key),
-            session: self.session.clone(),
-            worker_id: self.worker_id.clone(),
-            limiter: self.limiter.clone(),
-            accounts: self.accounts.clone(),
-            gpus: self.has_gpus.then(|| attempt.gpus().to_owned()),
-            container: self.container.clone(),
-            is_alone: self.is_alone,
-        }
-    }
-
     async fn start(&self, attempt: &Arc<Attempt>, job: &Arc<Job>, place: usize) -> Result<(), SteppedBack> {
-        let (plan, is_in_line) = (self.plan(attempt, job), attempt.phase() == Phase::Queued);
+        let (key, gpus) = (attempt.key, self.has_gpus.then(|| attempt.gpus().to_owned()));
+        let plan = Plan { key, job: Arc::clone(job), dirs: self.dir.of(key), gpus, settings: self.settings.clone() };
+        let is_in_line = attempt.phase() == Phase::Queued;
         let prepared =
             if is_in_line { self.prepare_queued(plan, place).await } else { self.prepare(plan, place).await };
         let (plan, Prepared { allocation, intent, ready }) = match prepared {
