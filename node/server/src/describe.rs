@@ -2,7 +2,7 @@
 
 use std::io;
 
-use hodei_objects::convert::{pipelines, to_proto};
+use hodei_objects::convert::{pipelines, submissions, to_proto};
 use hodei_proto::v1::{AttemptUsage, Job, JobEnd, JobSpec, JobState, Position, Reason, TaskOf};
 use hodei_raft::{Handle, View};
 use hodei_state::{
@@ -17,16 +17,16 @@ const MAX_SHOWN_ENTRIES: u64 = 256 << 10;
 /// A job as clients see it. The command is absent if its payload is not on this node.
 pub async fn job(handle: &Handle, state: &State, job: JobId) -> Option<Job> {
     let row = state.job(job)?;
-    let spec = state.spec(job);
-    let execution = match &spec {
-        Some(spec) => handle
-            .execution(spec)
+    let submission = state.submission(row);
+    let execution = match &submission {
+        Some(submission) => handle
+            .execution(&submission.job.spec)
             .await
             .inspect_err(|error| tracing::warn!(%job, %error, "cannot read the payload of a job"))
             .ok(),
         None => None,
     };
-    let spec = spec.as_ref().map(|spec| (spec, execution.as_ref()));
+    let spec = submission.map(|submission| submissions::to_wire(submission, execution.as_ref()));
     let mut wire = to_proto::job(row, state.attempts(job), spec);
     for attempt in &mut wire.attempts {
         let usage = state.attempt_usage(job, attempt.number);

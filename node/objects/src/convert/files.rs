@@ -157,7 +157,7 @@ fn folder(to: &str, at: usize) -> Result<String, Bad> {
     Ok(names.join("/"))
 }
 
-fn to_wire(JobFiles { bundles, inputs, outputs }: JobFiles) -> v1::JobFiles {
+pub(super) fn to_wire(JobFiles { bundles, inputs, outputs }: JobFiles) -> v1::JobFiles {
     let input = |Input { job, path, to, optional }| v1::Input { job_id: job.to_string(), path, to, optional };
     v1::JobFiles {
         bundles: bundles.iter().map(hex).collect(),

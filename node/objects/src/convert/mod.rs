@@ -13,7 +13,6 @@ pub mod keys;
 pub mod limits;
 pub mod pipelines;
 pub mod providers;
-pub mod queueing;
 pub mod schedules;
 pub mod secrets;
 pub mod submissions;

@@ -3,12 +3,11 @@
 use hodei_proto::v1;
 use hodei_state::{
     State,
-    array::{Array, TaskCounts, TaskNumbers},
+    array::{Array, TaskCounts},
     command::{CreatePipeline, StartJob},
     ids::{JobId, PipelineId},
     job::{Job, JobState},
     more::More,
-    needs::When,
     pipeline::{Hold, Pipeline, PipelineState},
     spec::{Extras, JobSpec},
     validate,
@@ -19,7 +18,7 @@ use sha2::{Digest as _, Sha256};
 use super::{
     files,
     from_proto::{self, Bad, id, optional},
-    queueing,
+    submissions,
     to_proto::{self, ms, named, optional_ms},
 };
 
@@ -139,9 +138,6 @@ pub const ENTRIES: &str = "array.entries";
 pub fn add_terms(wire: &mut v1::Job, state: &State, job: &Job) {
     wire.runs_alone = true;
     wire.outputs = files::totals(state, job.id);
-    if let Some(spec) = &mut wire.spec {
-        spec.files = files::of_job(state, job.id);
-    }
     let Some(terms) = state.terms(job.id) else { return };
     let pipeline = terms.pipeline.and_then(|pipeline| state.pipeline(pipeline));
     let is_planned = pipeline.is_some_and(|pipeline| pipeline.planned().is_some());
@@ -149,17 +145,6 @@ pub fn add_terms(wire: &mut v1::Job, state: &State, job: &Job) {
         && state.task(job.id).is_none()
         && terms.attended().is_none_or(|attended| !attended.input)
         && pipeline.is_none_or(|pipeline| pipeline.state != PipelineState::Cancelled);
-    // The dependencies of a pipeline file's job are in that file.
-    if let Some((spec, dependent)) = wire.spec.as_mut().zip(terms.dependent()).filter(|_| !is_planned) {
-        spec.depends_on = state.dependencies(job.id).map(|job| job.to_string()).collect();
-        match dependent.when {
-            // Below feature level 4, the state does not keep them.
-            _ if spec.depends_on.is_empty() => wire.omitted.push("depends_on".to_owned()),
-            When::Failure => spec.run_if = "failure".to_owned(),
-            When::Always => spec.run_if = "always".to_owned(),
-            When::Success | When::Never => {}
-        }
-    }
     wire.pipeline_id = terms.pipeline.map(|pipeline| pipeline.to_string()).unwrap_or_default();
     wire.description = terms.description.clone().unwrap_or_default();
     let hold = |Hold { by, since, fresh }| v1::JobHold { by: Some(named(state, &by)), since_ms: ms(since), fresh };
@@ -167,8 +152,13 @@ pub fn add_terms(wire: &mut v1::Job, state: &State, job: &Job) {
     wire.state = to_proto::state(state.shown_state(job)).into();
     wire.open_needs = terms.dependent().filter(|_| !job.state.is_terminal()).map_or(0, |dependent| dependent.open);
     wire.has_dependencies = state.dependencies(job.id).next().is_some();
+    // The dependencies of a pipeline file's job are in that file. Below feature level 4, the state does not keep those of others.
+    if !is_planned && !wire.has_dependencies && terms.dependent().is_some() {
+        wire.omitted.push("depends_on".to_owned());
+    }
     wire.values = state.values(job.id).cloned().unwrap_or_default();
-    queueing::add_queuing(wire, terms, job.submitted_at);
+    wire.start_by_ms = optional_ms(terms.start_by);
+    submissions::show_deferred(wire);
     let task = state.task(job.id);
     wire.omitted.extend(task.map(|_| "task".to_owned()));
     wire.task = task.map(|(array, number)| v1::TaskOf { array_id: array.to_string(), number, entry: None });
@@ -176,9 +166,6 @@ pub fn add_terms(wire: &mut v1::Job, state: &State, job: &Job) {
     wire.array = Some(array_status(array, job.state.is_terminal()));
     if array.entries.is_some() {
         wire.omitted.push(ENTRIES.to_owned());
-    }
-    if let Some(spec) = &mut wire.spec {
-        spec.array = Some(task_set(array));
     }
 }
 
@@ -199,16 +186,4 @@ pub fn array_status(array: &Array, has_ended: bool) -> v1::ArrayStatus {
         cancelled: cancelled + never,
         entries_missing: array.missing_entries(),
     }
-}
-
-/// The tasks of an array as they were submitted, without their entries.
-fn task_set(array: &Array) -> v1::Array {
-    let Array { max_parallel, max_fails, .. } = *array;
-    let (count, ids) = match array.numbers[..] {
-        [TaskNumbers { first: 1, step: 1, count }] => (count, Vec::new()),
-        ref numbers => {
-            (0, numbers.iter().map(|it| v1::TaskNumbers { first: it.first, step: it.step, count: it.count }).collect())
-        }
-    };
-    v1::Array { count, max_parallel, ids, max_fails, ..v1::Array::default() }
 }

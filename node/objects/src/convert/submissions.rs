@@ -1,16 +1,17 @@
-//! Converts submissions: plain jobs, and those that belong to a pipeline, are held, need others, or have tasks or files.
+//! Converts between requests and the [`Submission`] of a job, in both directions.
 
 use std::collections::BTreeSet;
 
 use hodei_proto::v1;
 use hodei_state::{
     array::{self, TaskNumbers, TaskSet},
-    command::{Command, SubmitOnTerms},
+    command::Submission,
     files::JobFiles,
-    ids::{JobId, PipelineId},
-    more::More,
+    ids::{JobId, PipelineId, WallTime},
+    limit::Queuing,
     needs::{Needs, When},
-    spec::JobSpec,
+    spec::Execution,
+    start_time::DEFERRED,
     validate,
 };
 use prost::Message as _;
@@ -19,7 +20,7 @@ use sha2::{Digest as _, Sha256};
 use super::{
     attended, files,
     from_proto::{self, Bad, id, optional},
-    queueing,
+    to_proto,
 };
 
 /// Variables that Hodei sets for tasks.
@@ -27,34 +28,17 @@ const SET_FOR_TASKS: [&str; 3] = ["HODEI_ARRAY_ID", "HODEI_TASK_ID", "HODEI_ENTR
 /// The size limit of an entry, in bytes. It becomes a variable of the task.
 const LONGEST_ENTRY: usize = 32 << 10;
 
-/// A submission after the checks.
-#[derive(Clone, Debug)]
-pub struct Submission {
-    /// The id that the client made for the job.
-    pub job: JobId,
-    /// The client's idempotency key.
-    pub key: Option<String>,
-    /// What the state gets.
-    pub command: Command,
-    /// Entries of an array, which the state gets afterwards.
-    pub entries: Vec<String>,
-}
+/// What a spec may use that earlier releases would ignore.
+pub const FEATURES: [&str; 5] = ["queue", "limits", "start_time", "attended", "files"];
 
-impl Submission {
-    #[must_use]
-    pub fn spec(&self) -> Option<&JobSpec> {
-        match &self.command {
-            Command::SubmitJob(submission) => Some(&submission.spec),
-            Command::SubmitOnTerms(submission) => Some(&submission.job.spec),
-            _ => None,
-        }
-    }
-
-    #[must_use]
-    pub fn files(&self) -> Option<JobFiles> {
-        let Command::SubmitOnTerms(submission) = &self.command else { return None };
-        submission.more.get(SubmitOnTerms::FILES).ok()?
-    }
+/// Which of [`FEATURES`] a spec uses.
+#[must_use]
+pub fn features(spec: &v1::JobSpec) -> Vec<String> {
+    let has_start = spec.start_at_ms != 0 || spec.start_within_ms.is_some();
+    let has_files = files::of_spec(spec).is_some();
+    let used = [!spec.queue.is_empty(), !spec.limits.is_empty(), has_start, spec.attended.is_some(), has_files];
+    let used = FEATURES.into_iter().zip(used).filter(|(_, used)| *used);
+    used.map(|(feature, _)| feature.to_owned()).collect()
 }
 
 /// Checks a submission. `pipeline` is the one that the request names. The digest is over what was received, except the
@@ -71,16 +55,11 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
     let files = spec.and_then(files::of_spec).map(files::job_files).transpose()?;
     let tasks = spec.and_then(|spec| spec.array.as_ref()).map(tasks).transpose()?;
     let needs = spec.map(|spec| needs(spec, files.as_ref())).transpose()?.flatten();
-    let queuing = spec.map(queueing::queuing).transpose()?.flatten();
+    let queuing = spec.map(queuing).transpose()?.unwrap_or_default();
     let variables: BTreeSet<String> = spec.map(|spec| spec.env.keys().cloned().collect()).unwrap_or_default();
     let mut job = from_proto::submission(job)?;
     validate::description(optional(description.clone()).as_deref())?;
     let terms = v1::SubmitJobRequest { job: None, pipeline: named, description: description.clone(), hold };
-    let (id, key) = (job.job, job.idempotency_key.clone());
-    let is_plain = tasks.is_none() && needs.is_none() && queuing.is_none() && attended.is_none() && files.is_none();
-    if terms == v1::SubmitJobRequest::default() && is_plain {
-        return Ok(Submission { job: id, key, command: Command::SubmitJob(Box::new(job)), entries: Vec::new() });
-    }
     if terms != v1::SubmitJobRequest::default() {
         job.digest = Sha256::new().chain_update(job.digest).chain_update(terms.encode_to_vec()).finalize().into();
     }
@@ -88,24 +67,85 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
         return Err(Bad::new(format!("env.{name}"), "a name that Hodei does not set itself"));
     }
     let (tasks, entries) = tasks.map_or((None, Vec::new()), |(tasks, entries)| (Some(tasks), entries));
-    let mut more = More::default();
-    if let Some(tasks) = tasks {
-        more = more.with(SubmitOnTerms::TASKS, &tasks);
+    let (description, rest) = (optional(description), Submission::default());
+    Ok(Submission { job, pipeline, description, hold, tasks, needs, queuing, attended, files, entries, ..rest })
+}
+
+/// The spec that [`submission`] would make this submission of, without the entries. `execution` is its decoded body.
+#[must_use]
+pub fn to_wire(submission: Submission, execution: Option<&Execution>) -> v1::JobSpec {
+    let Submission { job, tasks, needs, queuing, attended, files, .. } = submission;
+    let Needs { jobs, when, .. } = needs.filter(|needs| !needs.jobs.is_empty()).unwrap_or_default();
+    let mut spec = to_proto::spec(&job.spec, execution);
+    spec.depends_on.extend(jobs.iter().map(ToString::to_string));
+    v1::JobSpec {
+        run_if: match when {
+            When::Failure => "failure".to_owned(),
+            When::Always => "always".to_owned(),
+            When::Success | When::Never => String::new(),
+        },
+        array: tasks.as_ref().map(task_set).or(spec.array),
+        queue: queuing.queue.unwrap_or_default(),
+        limits: queuing.limits,
+        start_at_ms: to_proto::wall_ms(queuing.start_at),
+        start_within_ms: queuing.start_within_ms,
+        attended: attended.as_ref().map(attended::to_wire),
+        files: files.map(files::to_wire),
+        ..spec
     }
-    if let Some(needs) = needs {
-        more = more.with(SubmitOnTerms::NEEDS, &needs);
+}
+
+/// Checks that the new spec of a submitted job keeps what cannot be replaced. It may say nothing of that.
+///
+/// # Errors
+/// The first field that says something else.
+pub fn check_kept(new: &mut v1::JobSpec, mut old: Submission) -> Result<(), Bad> {
+    let kept = old.files.take();
+    let old = to_wire(old, None);
+    let same = [
+        ("spec.queue", new.queue.is_empty() || new.queue == old.queue),
+        ("spec.limits", new.limits.is_empty() || new.limits == old.limits),
+        ("spec.start_at", new.start_at_ms == 0 || new.start_at_ms == old.start_at_ms),
+        ("spec.start_within", new.start_within_ms.is_none() || new.start_within_ms == old.start_within_ms),
+        ("spec.attended", new.attended.is_none() || new.attended == old.attended),
+    ];
+    match same.into_iter().find(|(_, same)| !same) {
+        Some((field, _)) => Err(Bad::new(field, "the value that the job was submitted with, which cannot be changed")),
+        None => files::keep(new, kept),
     }
-    if let Some(queuing) = queuing {
-        more = more.with(SubmitOnTerms::QUEUING, &queuing);
+}
+
+/// Replaces the placeholder in a deferred job by its start time, and adds the deadline that it will have then.
+pub(super) fn show_deferred(wire: &mut v1::Job) {
+    if let Some(spec) = wire.spec.as_ref().filter(|_| wire.not_before_ms == to_proto::ms(DEFERRED)) {
+        wire.not_before_ms = spec.start_at_ms;
+        wire.start_by_ms = spec.start_within_ms.map_or(0, |within| spec.start_at_ms.saturating_add_unsigned(within));
     }
-    if let Some(attended) = attended {
-        more = more.with(SubmitOnTerms::ATTENDED, &attended);
-    }
-    if let Some(files) = files {
-        more = more.with(SubmitOnTerms::FILES, &files);
-    }
-    let submission = SubmitOnTerms { job, pipeline, description: optional(description), hold, more };
-    Ok(Submission { job: id, key, command: Command::SubmitOnTerms(Box::new(submission)), entries })
+}
+
+/// What a spec says of its place in the queue.
+fn queuing(spec: &v1::JobSpec) -> Result<Queuing, Bad> {
+    let start_at = u64::try_from(spec.start_at_ms).map_err(|_| Bad::new("start_at", "a time after 1970"))?;
+    let queuing = Queuing {
+        queue: optional(spec.queue.clone()),
+        limits: spec.limits.clone(),
+        start_at: (start_at > 0).then_some(WallTime(start_at)),
+        start_within_ms: spec.start_within_ms,
+    };
+    queuing.check()?;
+    Ok(queuing)
+}
+
+/// The tasks of an array as they were submitted, without their entries.
+fn task_set(tasks: &TaskSet) -> v1::Array {
+    let TaskSet { max_parallel, max_fails, .. } = *tasks;
+    let (count, ids) = match tasks.numbers[..] {
+        [TaskNumbers { first: 1, step: 1, count }] => (count, Vec::new()),
+        ref numbers => {
+            (0, numbers.iter().map(|it| v1::TaskNumbers { first: it.first, step: it.step, count: it.count }).collect())
+        }
+    };
+    v1::Array { count, max_parallel, ids, max_fails, ..v1::Array::default() }
 }
 
 /// The tasks of an array, and their entries as far as the message has them.
@@ -174,6 +214,12 @@ fn needs(spec: &v1::JobSpec, files: Option<&JobFiles>) -> Result<Option<Needs>, 
 
 #[cfg(test)]
 mod tests {
+    use hodei_state::{
+        command::{Command, SubmitOnTerms},
+        ids::Millis,
+        pipeline::Terms,
+    };
+
     use super::*;
 
     const JOB: &str = "0199a1b2-c3d4-7e5f-8a9b-0c1d2e3f4a5b";
@@ -189,9 +235,9 @@ mod tests {
 
     #[test]
     fn a_plain_job_is_submitted_as_old_nodes_know_it() {
-        assert!(matches!(submit(|_| {}).unwrap().command, Command::SubmitJob(_)));
+        assert!(matches!(submit(|_| {}).unwrap().into_command(), Command::SubmitJob(_)));
         assert!(matches!(
-            submit(|spec| spec.depends_on = vec![JOB.into()]).unwrap().command,
+            submit(|spec| spec.depends_on = vec![JOB.into()]).unwrap().into_command(),
             Command::SubmitOnTerms(_)
         ));
     }
@@ -202,7 +248,7 @@ mod tests {
         let entries = vec!["a".to_owned(), "b".to_owned()];
         let submitted = with(v1::Array { entries: entries.clone(), ..v1::Array::default() }).unwrap();
         assert_eq!(submitted.entries, entries);
-        let Command::SubmitOnTerms(command) = submitted.command else { panic!("it has tasks") };
+        let Command::SubmitOnTerms(command) = submitted.into_command() else { panic!("it has tasks") };
         let tasks = command.more.get(SubmitOnTerms::TASKS).unwrap().unwrap();
         assert_eq!((tasks.has_entries, tasks.numbers), (true, vec![TaskNumbers { first: 1, step: 1, count: 2 }]));
         let error = |array| with(array).unwrap_err();
@@ -210,7 +256,7 @@ mod tests {
             let ids = vec![v1::TaskNumbers { first: 1, step, count }];
             v1::Array { ids, entries: entries.clone(), ..v1::Array::default() }
         };
-        assert_eq!([1, 2].map(|step| with(numbered(step, 2)).unwrap().command.feature_level()), [3, 4]);
+        assert_eq!([1, 2].map(|step| with(numbered(step, 2)).unwrap().into_command().feature_level()), [3, 4]);
         assert_eq!(error(numbered(1, 3)), "array.ids: expected one number for each entry");
         assert_eq!(error(v1::Array::default()), "array.count: expected at least 1");
         let both = v1::Array { count: 3, entries, ..v1::Array::default() };
@@ -230,5 +276,26 @@ mod tests {
         assert!(error(|spec| spec.depends_on = vec!["x".into()]).starts_with("depends_on[0]: expected a UUID"));
         assert_eq!(error(|spec| spec.run_if = "always".into()), "if: expected depends_on to be set as well");
         assert_eq!(error(|spec| spec.run_if = "allways".into()), "if: expected success, failure or always");
+    }
+
+    #[test]
+    fn a_new_spec_keeps_the_place_in_the_queue() {
+        let (submitted, start_by) = (Millis(1_000), Some(Millis(61_000)));
+        let terms = Terms { queue: Some("ci".into()), limits: vec!["deploy".into()], start_by, ..Terms::default() };
+        let old = Submission { queuing: Queuing::of(&terms, submitted), ..Submission::default() };
+        let check = |mut spec: v1::JobSpec| check_kept(&mut spec, old.clone()).map_err(|bad| bad.to_string());
+        let same = v1::JobSpec {
+            queue: "ci".into(),
+            limits: vec!["deploy".into()],
+            start_within_ms: Some(60_000),
+            ..v1::JobSpec::default()
+        };
+        assert_eq!((check(same.clone()), check(v1::JobSpec::default())), (Ok(()), Ok(())));
+        let refused = check(v1::JobSpec { limits: vec!["other".into()], ..same }).unwrap_err();
+        assert!(refused.starts_with("spec.limits"), "{refused}");
+        assert!(
+            check_kept(&mut v1::JobSpec { queue: "ci".into(), ..v1::JobSpec::default() }, Submission::default())
+                .is_err()
+        );
     }
 }

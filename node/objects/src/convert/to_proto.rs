@@ -1,7 +1,5 @@
 //! Converts the core's types to messages. Nothing here can fail.
 
-use std::collections::BTreeMap;
-
 use hodei_proto::v1;
 use hodei_state::{
     flapping::{SetAside, SetAsidePolicy},
@@ -54,17 +52,13 @@ pub fn role(role: Role) -> v1::Role {
 
 /// A job with its attempts, and with its spec if that could be read.
 #[must_use]
-pub fn job<'a>(
-    job: &Job,
-    attempts: impl Iterator<Item = &'a Attempt>,
-    spec: Option<(&JobSpec, Option<&Execution>)>,
-) -> v1::Job {
+pub fn job<'a>(job: &Job, attempts: impl Iterator<Item = &'a Attempt>, spec: Option<v1::JobSpec>) -> v1::Job {
     let attempts: Vec<v1::Attempt> = attempts.map(attempt).collect();
     let newest = attempts.last();
     let log = newest.and_then(|attempt| attempt.log).unwrap_or_default();
     v1::Job {
         id: job.id.to_string(),
-        name: spec.and_then(|(spec, _)| spec.name.clone()).unwrap_or_default(),
+        name: spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default(),
         state: state(job.state).into(),
         reason: job.reason.as_deref().map(reason),
         attempt: job.attempt,
@@ -75,7 +69,7 @@ pub fn job<'a>(
         finished_at_ms: optional_ms(job.finished_at),
         log_lines: log.lines,
         log_dropped: log.dropped,
-        spec: spec.map(|(spec, execution)| self::spec(spec, execution)),
+        spec,
         submitted_by: Some(identity(&job.owner)),
         attempts,
         cancel_requested: job.cancel.is_some(),
@@ -93,19 +87,8 @@ pub fn job<'a>(
             reason: cancel.reason.clone(),
             at_ms: ms(cancel.at),
         }),
-        // `pipelines::add_terms` fills them in, if there are any.
-        pipeline_id: String::new(),
-        description: String::new(),
-        hold: None,
-        array: None,
-        task: None,
-        open_needs: 0,
-        has_dependencies: false,
-        runs_alone: false,
-        omitted: Vec::new(),
-        values: BTreeMap::new(),
-        start_by_ms: 0,
-        outputs: None,
+        // `pipelines::add_terms` fills in the rest.
+        ..v1::Job::default()
     }
 }
 
@@ -307,13 +290,8 @@ pub fn spec(spec: &JobSpec, execution: Option<&Execution>) -> v1::JobSpec {
         user: extras.user.unwrap_or_default(),
         working_directory: execution.and_then(|execution| execution.working_directory.clone()).unwrap_or_default(),
         preemptible: spec.preemptible,
-        run_if: String::new(),
-        queue: String::new(),
-        limits: Vec::new(),
-        start_at_ms: 0,
-        start_within_ms: None,
-        attended: None,
-        files: None,
+        // `submissions::to_wire` fills in the rest.
+        ..v1::JobSpec::default()
     }
 }
 

@@ -16,7 +16,7 @@
 use std::collections::BTreeMap;
 
 use hodei_proto::v1;
-use hodei_state::{condition::Condition, limit::check_job_limits, validate};
+use hodei_state::{condition::Condition, limit::check_job_limits, needs::When, validate};
 use serde_json::Value;
 
 use self::{
@@ -116,20 +116,6 @@ pub struct PlannedJob {
     pub uses_values: bool,
     /// See [`JobFile::feature_level`](crate::jobfile::JobFile::feature_level).
     pub level: u32,
-}
-
-/// How earlier jobs have to end.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum When {
-    /// All have succeeded.
-    #[default]
-    Success,
-    /// At least one has failed.
-    Failure,
-    /// In any way.
-    Always,
-    /// The job is skipped: a comparison of constants does not hold.
-    Never,
 }
 
 /// Compares a value that an earlier job writes with a text.

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use hodei_proto::v1::{JobSpec, JobValues, PipelineSource};
 use hodei_state::{
     State, agent,
-    command::{Command, CreatePipeline, SubmitOnTerms},
+    command::{CreatePipeline, Submission},
     ids::{JobId, PipelineId},
     job::{JobState, Reason},
     more::More,
@@ -22,7 +22,7 @@ use hodei_state::{
 
 use super::{MAX_NEEDS, NEEDS, Plan, PlannedJob, When, file::bad, graph};
 use crate::{
-    convert::{files, from_proto::Bad, submissions::Submission},
+    convert::{files, from_proto::Bad},
     jobfile::BadJobFile,
 };
 
@@ -145,11 +145,14 @@ impl Run {
         let named = |name: &str| self.taken_over.get(name).copied().unwrap_or_else(|| planned_job(pipeline, name));
         let one = |job: &PlannedJob| {
             let own = planned_job(pipeline, &job.name);
-            let submission = job
+            let mut submission = job
                 .submission(own, &id, &named)
                 .map_err(|bad| Bad::new(format!("jobs.{}.{}", job.name, bad.field), bad.expected))?;
             let resumes = self.resumes.get(&job.name).copied().filter(|_| level >= ANCESTRY_LEVEL);
-            Ok(planned(submission, pipeline, &needs_of(job, id), uses_values, resumes))
+            if uses_values {
+                agent::require(&mut submission.job.spec.extras.get_or_insert_default().constraints, agent::VALUES);
+            }
+            Ok(Submission { pipeline: Some(pipeline), needs: Some(needs_of(job, id)), resumes, ..submission })
         };
         self.plan.jobs.iter().map(one).collect()
     }
@@ -206,44 +209,9 @@ fn needs_of(job: &PlannedJob, id: impl Fn(u32) -> JobId) -> Needs {
     Needs {
         jobs,
         after_rest: job.after_rest,
-        when: match job.when {
-            When::Success => needs::When::Success,
-            When::Failure => needs::When::Failure,
-            When::Always => needs::When::Always,
-            When::Never => needs::When::Never,
-        },
+        when: job.when,
         comparisons: comparisons.collect(),
         allow_failure: job.allow_failure,
         uses_values: job.uses_values,
     }
-}
-
-/// Makes the submission of a plain job one of a job in this pipeline.
-fn planned(
-    submission: Submission,
-    pipeline: PipelineId,
-    needs: &Needs,
-    uses_values: bool,
-    resumes: Option<JobId>,
-) -> Submission {
-    let Submission { job, key, command, entries } = submission;
-    let (mut submitted, mut more) = match command {
-        Command::SubmitJob(submitted) => (*submitted, More::default()),
-        Command::SubmitOnTerms(on_terms) => (on_terms.job, on_terms.more),
-        other => return Submission { job, key, command: other, entries },
-    };
-    if uses_values {
-        agent::require(&mut submitted.spec.extras.get_or_insert_default().constraints, agent::VALUES);
-    }
-    if let Some(array) = resumes {
-        more = more.with(SubmitOnTerms::RESUMES, &array);
-    }
-    let command = SubmitOnTerms {
-        job: submitted,
-        pipeline: Some(pipeline),
-        description: None,
-        hold: false,
-        more: more.with(SubmitOnTerms::NEEDS, needs),
-    };
-    Submission { job, key, command: Command::SubmitOnTerms(Box::new(command)), entries }
 }

@@ -3,7 +3,7 @@
 use hodei_proto::v1::{QueueJobRequest, SubmitJobRequest};
 use hodei_state::{
     codec,
-    command::{Command, SubmitOnTerms},
+    command::Submission,
     condition::Condition,
     ids::{JobId, PipelineId},
     needs::{self, Needs, planned_job},
@@ -11,10 +11,7 @@ use hodei_state::{
 };
 
 use super::{PlannedJob, references};
-use crate::convert::{
-    from_proto::Bad,
-    submissions::{self, Submission},
-};
+use crate::convert::{from_proto::Bad, submissions};
 
 impl PlannedJob {
     /// Whether the job or its `if` refers to values of other jobs.
@@ -47,12 +44,12 @@ impl PlannedJob {
         let request = SubmitJobRequest { job: Some(job), ..SubmitJobRequest::default() };
         let mut submission = submissions::submission(request, None)?;
         if begins_with_value {
-            set_directory(&mut submission.command, &self.spec.working_directory);
+            set_directory(&mut submission.job.spec.body, &self.spec.working_directory);
         }
         if let Some(condition) = &self.condition {
             let condition: Condition = condition.map_jobs(&|at, _| Ok(upstream(at)));
             condition.check()?;
-            submission.command = with_condition(submission.command, &condition);
+            submission.condition = Some(condition);
         }
         Ok(submission)
     }
@@ -70,28 +67,10 @@ impl PlannedJob {
     }
 }
 
-fn set_directory(command: &mut Command, directory: &str) {
-    let spec = match command {
-        Command::SubmitJob(submission) => &mut submission.spec,
-        Command::SubmitOnTerms(submission) => &mut submission.job.spec,
-        _ => return,
-    };
-    if let Body::Inline(bytes) = &mut spec.body {
+fn set_directory(body: &mut Body, directory: &str) {
+    if let Body::Inline(bytes) = body {
         let mut execution = codec::decode_execution(bytes).expect("the submission has just encoded it");
         execution.working_directory = Some(directory.to_owned());
         *bytes = codec::encode_execution(&execution);
     }
-}
-
-fn with_condition(command: Command, condition: &Condition) -> Command {
-    let mut submission = match command {
-        Command::SubmitJob(job) => {
-            let more = hodei_state::more::More::default();
-            Box::new(SubmitOnTerms { job: *job, pipeline: None, description: None, hold: false, more })
-        }
-        Command::SubmitOnTerms(submission) => submission,
-        other => return other,
-    };
-    submission.more = submission.more.with(SubmitOnTerms::CONDITION, condition);
-    Command::SubmitOnTerms(submission)
 }

@@ -457,7 +457,7 @@ fn a_check_finds_what_a_submission_would_refuse() {
 fn a_directory_from_a_value_must_be_absolute_when_the_job_starts() {
     let job = with_job(&json!({ "run": "x", "depends_on": "build", "working_directory": "${build.v}" })).unwrap();
     let submission = job.submission(hodei_state::ids::JobId(1), &|_| unreachable!(), &|_| unreachable!()).unwrap();
-    let hodei_state::spec::Body::Inline(body) = &submission.spec().unwrap().body else { panic!("{submission:?}") };
+    let hodei_state::spec::Body::Inline(body) = &submission.job.spec.body else { panic!("{submission:?}") };
     assert_eq!(hodei_state::codec::decode_execution(body).unwrap().working_directory.unwrap(), "${build.v}");
     let is_accepted = |value: &str| fill_values(&mut job.spec.clone(), &|_, _| Some(value.to_owned())).is_ok();
     assert_eq!(["/srv", "srv", ""].map(is_accepted), [true, false, false]);

@@ -82,7 +82,7 @@ impl Jobs {
     /// A feature that this node does not know; otherwise as for other submissions.
     pub async fn submit_job(&self, call: Call, request: JobSubmission) -> Result<QueueJobResponse, Status> {
         let JobSubmission { job, pipeline, description, hold, features } = request;
-        let known = |feature: &String| convert::queueing::FEATURES.contains(&feature.as_str());
+        let known = |feature: &String| convert::submissions::FEATURES.contains(&feature.as_str());
         if let Some(unknown) = features.iter().find(|feature| !known(feature)) {
             let message = format!("this node does not know the feature {unknown}: it runs an earlier release");
             return Err(error::failed_precondition(message));

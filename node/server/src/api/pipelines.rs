@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use async_recursion::async_recursion as boxed;
 use hodei_objects::{
-    convert::{files, pipelines, queueing, submissions},
+    convert::{pipelines, submissions},
     files::check_retry,
 };
 use hodei_proto::v1::{
@@ -188,9 +188,10 @@ impl Pipelines {
     pub async fn start_job(&self, call: Call, mut request: StartJobRequest) -> Result<StartJobResponse, Status> {
         let View { state, .. } = call.view(&self.handle, false).await?;
         let job = find::job(&state, request.job.as_ref(), call.caller)?;
-        if let (Some(spec), Some(known)) = (&mut request.spec, state.job(job)) {
-            queueing::check_kept(spec, state.terms(job), known.submitted_at)?;
-            files::keep(spec, state.job_files(job))?;
+        if let Some(spec) = &mut request.spec
+            && let Some(old) = state.job(job).and_then(|job| state.submission(job))
+        {
+            submissions::check_kept(spec, old)?;
         }
         let start = pipelines::start(request, job)?;
         if start.again {

@@ -1,14 +1,11 @@
 //! Commits submissions. The entries of an array follow in further commands, because they can be long.
 
-use hodei_objects::convert::{
-    from_proto::Bad,
-    submissions::{Submission, check_entries},
-};
+use hodei_objects::convert::{from_proto::Bad, submissions::check_entries};
 use hodei_proto::v1::{Position, QueueJobResponse};
 use hodei_raft::{Handle, View};
 use hodei_state::{
     array::{DERIVED_IDS_LEVEL, Entries, MAX_PART, join_entries},
-    command::{AddEntries, Command},
+    command::{AddEntries, Command, Submission, SubmitJob},
     ids::JobId,
     more::More,
     outcome::{Outcome, Refusal},
@@ -23,39 +20,46 @@ use crate::{definitions::image, describe, error};
 ///
 /// # Errors
 /// A refusal of the state, no quorum.
-pub async fn submit(handle: &Handle, call: Call, submission: Submission) -> Result<QueueJobResponse, Status> {
-    if let Some(spec) = submission.spec() {
-        handle.inspect(|state| image::check_job(state, spec).and_then(|()| check_id(state, &submission)))?;
-    }
-    let Submission { job: id, key, command, entries } = submission;
-    hodei_state::failpoint!("submit::before-commit");
-    let (outcome, position) = call.propose(handle, command).await?;
-    hodei_state::failpoint!("submit::before-answer");
-    match outcome {
-        Outcome::Submitted { job, existing } => {
-            // Boxed, because few submissions have entries, and all others would carry the room for this.
-            if !entries.is_empty()
-                && let Err(status) = Box::pin(add_entries(handle, call, job, 0, &entries)).await
-            {
-                return Err(Box::pin(incomplete(handle, call, job, status)).await);
+pub fn submit(
+    handle: &Handle,
+    call: Call,
+    mut submission: Submission,
+) -> impl Future<Output = Result<QueueJobResponse, Status>> + Send {
+    let SubmitJob { job: id, ref spec, ref idempotency_key, .. } = submission.job;
+    let checked = handle.inspect(|state| image::check_job(state, spec).and_then(|()| check_id(state, &submission)));
+    // The future holds the command, which is much smaller than the submission: thousands may wait at once.
+    let (key, entries) = (idempotency_key.clone(), std::mem::take(&mut submission.entries));
+    let command = submission.into_command();
+    async move {
+        checked?;
+        hodei_state::failpoint!("submit::before-commit");
+        let (outcome, position) = call.propose(handle, command).await?;
+        hodei_state::failpoint!("submit::before-answer");
+        match outcome {
+            Outcome::Submitted { job, existing } => {
+                // Boxed, because few submissions have entries, and all others would carry the room for this.
+                if !entries.is_empty()
+                    && let Err(status) = Box::pin(add_entries(handle, call, job, 0, &entries)).await
+                {
+                    return Err(Box::pin(incomplete(handle, call, job, status)).await);
+                }
+                Ok(QueueJobResponse { id: job.to_string(), existing, position: Some(position) })
             }
-            Ok(QueueJobResponse { id: job.to_string(), existing, position: Some(position) })
+            Outcome::Refused(Refusal::PayloadMismatch { job }) if job != id => {
+                Err(error::key_mismatch(&key.unwrap_or_default(), job))
+            }
+            Outcome::Refused(refusal) => Err(error::refusal(&refusal)),
+            other => Err(error::internal(format!("unexpected outcome of a submission: {other:?}"))),
         }
-        Outcome::Refused(Refusal::PayloadMismatch { job }) if job != id => {
-            Err(error::key_mismatch(&key.unwrap_or_default(), job))
-        }
-        Outcome::Refused(refusal) => Err(error::refusal(&refusal)),
-        other => Err(error::internal(format!("unexpected outcome of a submission: {other:?}"))),
     }
 }
 
 /// Refuses an id that the cluster derives, as long as `apply` does not.
 fn check_id(state: &hodei_state::State, submission: &Submission) -> Result<(), Status> {
-    let is_planned = matches!(&submission.command, Command::SubmitOnTerms(it) if state.planned(it.pipeline).is_some());
-    if state.feature_level() >= DERIVED_IDS_LEVEL || is_planned {
+    if state.feature_level() >= DERIVED_IDS_LEVEL || state.planned(submission.pipeline).is_some() {
         return Ok(());
     }
-    Ok(state.check_not_derived(submission.job).map_err(Bad::from)?)
+    Ok(state.check_not_derived(submission.job.job).map_err(Bad::from)?)
 }
 
 /// The error of an array that lacks entries. If they were refused, it can never start and is cancelled.

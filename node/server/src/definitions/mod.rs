@@ -12,7 +12,6 @@ use std::{
 use hodei_objects::{
     convert::{
         files::{add_bundles, digests},
-        submissions::Submission,
         templates::template_and_version,
     },
     cron::Times,
@@ -24,6 +23,7 @@ use hodei_proto::v1::{PipelineSource, Position, QueueJobRequest, ScheduledWork, 
 use hodei_raft::{Handle, NotDone};
 use hodei_state::{
     State,
+    command::Submission,
     files::Digest,
     ids::{Caller, JobId, PipelineId},
     needs::ANCESTRY_LEVEL,
@@ -79,7 +79,7 @@ impl Source {
         if self.is_pipeline() {
             return Ok(digests(&self.bundles)?);
         }
-        Ok(job(JobId(1), "", self, &Values::new())?.files().unwrap_or_default().bundles)
+        Ok(job(JobId(1), "", self, &Values::new())?.files.unwrap_or_default().bundles)
     }
 
     /// The source of a schedule that `owner` puts now.
@@ -223,10 +223,10 @@ fn check_now(state: &State, source: &Source, is_stored: bool) -> Result<Missing,
     } else {
         return Err(error::invalid("params", "none for a job file; pipeline files have parameters"));
     };
-    check_level(state, jobs.iter().map(|job| job.command.feature_level()).fold(needed, u32::max))?;
-    check_available(state, jobs.iter().filter_map(Submission::files))?;
+    check_level(state, jobs.iter().map(|job| job.clone().into_command().feature_level()).fold(needed, u32::max))?;
+    check_available(state, jobs.iter().filter_map(|job| job.files.clone()))?;
     let mut missing = Missing::default();
-    for spec in jobs.iter().filter_map(Submission::spec) {
+    for spec in jobs.iter().map(|submission| &submission.job.spec) {
         image::check_job(state, spec)?;
         if let Some(owner) = source.owner {
             templates::check_secret_users(state, spec, owner, source.author)?;

@@ -1,17 +1,14 @@
 //! Commands for jobs with [`Terms`]: submit, hold and start.
 
-use super::{Context, Result, needs::NewJob};
-use crate::command::{StartJob, SubmitOnTerms, validate};
+use super::{Context, Result};
+use crate::command::{StartJob, Submission, SubmitOnTerms, validate};
 use crate::format::invalid::check;
 use crate::model::{
-    array::{self, Array},
-    attended::Attended,
-    condition::Condition,
+    array::Array,
     events::Event,
-    files::JobFiles,
     ids::{Caller, JobId},
     job::{Job, JobState},
-    needs::{self, ANCESTRY_LEVEL},
+    needs::ANCESTRY_LEVEL,
     outcome::{Outcome, Refusal},
     pipeline::{Hold, Released, Terms},
     spec::JobSpec,
@@ -21,24 +18,10 @@ use crate::state::State;
 impl State {
     /// Submits a job that is more than a plain one: it belongs to a pipeline, is held, needs others or has tasks.
     /// Repetitions are recognised as for plain jobs.
-    pub(super) fn submit_on_terms(&mut self, context: Context, submission: &SubmitOnTerms) -> Result {
-        let SubmitOnTerms { job: submitted, pipeline, description, hold, more } = submission;
+    pub(super) fn submit_on_terms(&mut self, context: Context, command: &SubmitOnTerms) -> Result {
+        let submission = Submission::checked(command)?;
+        let Submission { job: submitted, pipeline, tasks, needs, resumes, files, .. } = &submission;
         let id = submitted.job;
-        validate::stored(submitted)?;
-        validate::description(description.as_deref())?;
-        let tasks = more.get(SubmitOnTerms::TASKS)?;
-        let needs = more.get(SubmitOnTerms::NEEDS)?;
-        let queuing = more.get(SubmitOnTerms::QUEUING)?.unwrap_or_default();
-        queuing.check()?;
-        let attended = more.get(SubmitOnTerms::ATTENDED)?;
-        attended.iter().try_for_each(Attended::check)?;
-        let condition = more.get(SubmitOnTerms::CONDITION)?;
-        condition.iter().try_for_each(Condition::check)?;
-        let resumes = more.get(SubmitOnTerms::RESUMES)?;
-        let files = more.get(SubmitOnTerms::FILES)?.filter(|files| !files.is_empty());
-        files.iter().try_for_each(JobFiles::check)?;
-        tasks.iter().try_for_each(|tasks| array::check_numbers(&tasks.numbers))?;
-        needs.iter().try_for_each(|needs| needs::check_needs(needs, id))?;
         if let Some(known) = self.known_submission(context.caller, submitted) {
             return known;
         }
@@ -53,26 +36,12 @@ impl State {
         self.check_secrets(&submitted.spec, context.caller)?;
         self.check_queued_bytes(&submitted.spec)?;
         let idempotency_key = submitted.idempotency_key.clone();
-        let not_before = self.not_before_for(queuing.start_at);
-        let mut job = Job { idempotency_key, not_before, ..self.pending_job(context, id, submitted.digest) };
-        let (by, since) = (context.caller, self.stamp());
-        let terms = Terms {
-            job: id,
-            pipeline: *pipeline,
-            description: description.clone(),
-            hold: hold.then_some(Hold { by, since, fresh: true }),
-            queue: queuing.queue,
-            limits: queuing.limits,
-            ..Terms::default()
-        }
-        .with_condition(condition.as_ref())
-        .with_attended(attended.as_ref());
-        let terms = self.with_start_times(terms, queuing.start_at, queuing.start_within_ms);
-        let mut array = tasks.map(|tasks| Array::new(id, tasks));
-        if let Some((array, of)) = array.as_mut().zip(resumes) {
+        let mut job = Job { idempotency_key, ..self.pending_job(context, id, submitted.digest) };
+        let mut array = tasks.clone().map(|tasks| Array::new(id, tasks));
+        if let Some((array, of)) = array.as_mut().zip(*resumes) {
             job.retry_of = self.resume_array(array, of).then(|| Box::new(of));
         }
-        self.insert_dependent(NewJob { job, spec: &submitted.spec, terms, array, files }, needs);
+        self.insert_submission(job, submission, array, None);
         Ok(Outcome::Submitted { job: id, existing: false })
     }
 

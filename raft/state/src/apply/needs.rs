@@ -1,18 +1,16 @@
 //! Settles a job's dependencies when its upstream jobs have ended, and starts pipelines that have a file.
 
 use super::{Context, Result};
-use crate::command::{StartPipeline, validate};
+use crate::command::{StartPipeline, Submission, validate};
 use crate::format::invalid::check;
 use crate::model::{
     array::{Array, MAX_TASKS},
     events::{End, Event},
-    files::JobFiles,
     ids::{JobId, PipelineId},
     job::{Job, JobState, Reason, finish},
     needs::{ANCESTRY_LEVEL, Dependent, Needs, PipelineFile, Planned, When, rest_of, start_of},
     outcome::{Outcome, Refusal},
-    pipeline::{Pipeline, PipelineState, Terms},
-    spec::JobSpec,
+    pipeline::{Hold, Pipeline, PipelineState, Terms},
 };
 use crate::state::State;
 
@@ -24,16 +22,6 @@ const PER_COMMAND: usize = 1_000;
 const FIRST_PLACE: u32 = MAX_TASKS + 1;
 /// From this feature level on, a limit that a skipped job frees goes to the next pipeline in the same command.
 pub(crate) const ADMIT_AFTER_SKIP_LEVEL: u32 = 5;
-
-/// The rows of a job that is about to be inserted.
-pub(super) struct NewJob<'a> {
-    pub job: Job,
-    pub spec: &'a JobSpec,
-    pub terms: Terms,
-    pub array: Option<Array>,
-    /// They are checked, and not empty.
-    pub files: Option<JobFiles>,
-}
 
 impl State {
     /// Checks that a job may have these needs. The jobs of a planned pipeline come before it starts, and in any order.
@@ -61,11 +49,19 @@ impl State {
     }
 
     /// Inserts a new job or array with its needs, and skips it if they have decided that already.
-    pub(super) fn insert_dependent(&mut self, new: NewJob<'_>, needs: Option<Needs>) {
-        let NewJob { job, spec, mut terms, array, files } = new;
-        let with_files = files.as_ref().map(|files| self.spec_with(spec.clone(), &files.bundles, files.inputs.iter()));
-        let spec = with_files.as_ref().unwrap_or(spec);
-        let (id, is_held) = (job.id, terms.hold.is_some());
+    /// `priority` is a changed priority, which a retry inherits.
+    pub(super) fn insert_submission(&mut self, job: Job, new: Submission, array: Option<Array>, priority: Option<i32>) {
+        let Submission { pipeline, description, hold: is_held, needs, queuing, files, .. } = new;
+        let spec = &match &files {
+            Some(files) => self.spec_with(new.job.spec, &files.bundles, files.inputs.iter()),
+            None => new.job.spec,
+        };
+        let (id, by) = (job.id, job.owner);
+        let job = Job { not_before: self.not_before_for(queuing.start_at), ..job };
+        let hold = is_held.then_some(Hold { by, since: self.stamp(), fresh: true });
+        let terms = Terms { job: id, pipeline, description, hold, priority, ..Terms::default() };
+        let terms = terms.with_condition(new.condition.as_ref()).with_attended(new.attended.as_ref());
+        let mut terms = self.with_queuing(terms, queuing);
         let planned = terms.pipeline.and_then(|id| self.pipeline(id)).filter(|it| it.planned().is_some());
         let has_ancestry = planned.map_or(self.feature_level() >= ANCESTRY_LEVEL, Pipeline::has_ancestry);
         let is_planned = planned.is_some();
@@ -79,7 +75,6 @@ impl State {
                 terms = terms.with_ancestry();
             }
         }
-        let by = job.owner;
         match array {
             Some(array) => self.insert_array(job, spec, terms, array),
             None => self.insert_job(job, spec, Some(terms)),

@@ -1,11 +1,12 @@
 //! Runs ended jobs again. A retry is a new job that means the same as the old one, minus the tasks that succeeded.
 
-use super::{Context, Result, needs::NewJob};
+use super::{Context, Result};
 use crate::format::invalid::check;
 use crate::model::{
     array::{Array, TaskSet},
     ids::JobId,
     job::{Job, JobState},
+    limit::Queuing,
     needs::{ANCESTRY_LEVEL, Dependent, Needs},
     outcome::{Outcome, Refusal},
     pipeline::Terms,
@@ -51,33 +52,32 @@ impl State {
         if let Some((array, _)) = self.task(of) {
             check(false, "job", &format!("a whole job, not a task: retry {array} to rerun its unsuccessful tasks"))?;
         }
-        let Some(spec) = new_spec.cloned().or_else(|| self.spec(of)) else {
-            return Err(Refusal::UnknownJob { job: of });
-        };
+        let mut retry = self.submission(old).ok_or(Refusal::UnknownJob { job: of })?;
+        retry.job.spec = new_spec.cloned().unwrap_or(retry.job.spec);
         let job = Job { retry_of: Some(Box::new(of)), ..self.pending_job(context, id, old.digest) };
-        let attended = self.terms(of).and_then(Terms::attended);
-        check(attended.as_ref().is_none_or(|it| !it.input), "job", "a job whose input can be repeated")?;
-        let terms = self.terms(of).map(|terms| self.retried_terms(id, old, terms).with_attended(attended.as_ref()));
-        let pipeline = terms.as_ref().and_then(|terms| terms.pipeline);
+        check(retry.attended.as_ref().is_none_or(|it| !it.input), "job", "a job whose input can be repeated")?;
         check(
-            self.planned(pipeline).is_none(),
+            self.planned(retry.pipeline).is_none(),
             "job",
             "a job without a pipeline file: use `pipeline retry` to rerun unsuccessful jobs",
         )?;
         self.check_id(id)?;
-        self.check_pipeline(pipeline)?;
-        self.check_secrets(&spec, context.caller)?;
-        self.check_queued_bytes(&spec)?;
-        let needs = self.retried_needs(of)?;
-        let files = self.retried_files(of);
-        files.iter().try_for_each(|files| self.check_files(files, pipeline, needs.as_ref()))?;
-        match terms {
-            Some(terms) => {
-                let job = Job { not_before: self.not_before_for(terms.start_at), ..job };
-                let array = self.retried_array(id, of);
-                self.insert_dependent(NewJob { job, spec: &spec, terms, array, files }, needs);
+        self.check_pipeline(retry.pipeline)?;
+        self.check_secrets(&retry.job.spec, context.caller)?;
+        self.check_queued_bytes(&retry.job.spec)?;
+        retry.needs = self.retried_needs(of, retry.needs)?;
+        retry.files = self.retried_files(of);
+        retry.files.iter().try_for_each(|files| self.check_files(files, retry.pipeline, retry.needs.as_ref()))?;
+        // Only from this level on, a retry has the start time of the old job, and as much time to start.
+        if self.feature_level() < ANCESTRY_LEVEL {
+            retry.queuing = Queuing { queue: retry.queuing.queue, limits: retry.queuing.limits, ..Queuing::default() };
+        }
+        match self.terms(of) {
+            Some(&Terms { priority, .. }) => {
+                let array = retry.tasks.take().map(|tasks| self.retried_array(id, of, tasks));
+                self.insert_submission(job, retry, array, priority);
             }
-            None => self.insert_job(job, &spec, None),
+            None => self.insert_job(job, &retry.job.spec, None),
         }
         if self.feature_level() >= TRACKING_LEVEL {
             self.reopen_run(id.0);
@@ -85,30 +85,17 @@ impl State {
         Ok(Outcome::Submitted { job: id, existing: false })
     }
 
-    /// The terms of a retry, without its needs. It has as much time to start as the old job had.
-    fn retried_terms(&self, id: JobId, old: &Job, terms: &Terms) -> Terms {
-        let Terms { pipeline, description, queue, limits, priority, start_at, start_by, .. } = terms.clone();
-        let within_ms = terms.start_within();
-        let terms = Terms { job: id, pipeline, description, queue, limits, priority, ..Terms::default() };
-        if self.feature_level() < ANCESTRY_LEVEL {
-            return terms;
-        }
-        let from = start_at.map_or(0, |at| at.0).max(old.submitted_at.0);
-        self.with_start_times(terms, start_at, within_ms.or(start_by.map(|by| by.0.saturating_sub(from))))
-    }
-
     /// The needs of a retry: the newest retry of each job that the old one depended on.
-    fn retried_needs(&self, of: JobId) -> std::result::Result<Option<Needs>, Refusal> {
+    fn retried_needs(&self, of: JobId, old: Option<Needs>) -> std::result::Result<Option<Needs>, Refusal> {
         let terms = self.terms(of).filter(|terms| terms.has_ancestry());
-        let Some(dependent) = terms.and_then(Terms::dependent) else {
+        let Some((old, Dependent { open, failed, .. })) = old.zip(terms.and_then(Terms::dependent)) else {
             // Of a job from an earlier level, only the dependency that stopped it is known.
             let failed = self.skipped_for(of).filter(|_| self.feature_level() >= ANCESTRY_LEVEL);
             let failed = failed.map(|failed| self.known_job(failed)).transpose()?;
             return Ok(failed.map(|failed| Needs { jobs: vec![failed.id], ..Needs::default() }));
         };
-        let Dependent { open, failed, after_rest, when, comparisons, allow_failure, uses_values } = dependent;
         let mut jobs = Vec::new();
-        for earlier in self.dependencies(of).map(|earlier| self.newest_retry(earlier)) {
+        for earlier in old.jobs.iter().map(|earlier| self.newest_retry(*earlier)) {
             match self.known_job(earlier) {
                 Ok(_) => jobs.push(earlier),
                 // It was removed, but it is known to have succeeded.
@@ -118,17 +105,15 @@ impl State {
         }
         jobs.sort_unstable();
         jobs.dedup();
-        Ok(Some(Needs { jobs, after_rest, when, comparisons, allow_failure, uses_values }))
+        Ok(Some(Needs { jobs, ..old }))
     }
 
-    /// The array of a retry, with the entries and the successes of the old one; `None` if that is no array.
-    fn retried_array(&mut self, id: JobId, of: JobId) -> Option<Array> {
-        let Array { numbers, max_parallel, max_fails, entries, .. } = self.array(of)?.clone();
-        let tasks = TaskSet { numbers, max_parallel, max_fails, has_entries: false };
-        let mut array = Array { entries, ..Array::new(id, tasks) };
+    /// The array of a retry, with the entries and the successes of the old one.
+    fn retried_array(&mut self, id: JobId, of: JobId, tasks: TaskSet) -> Array {
+        let mut array = Array { entries: self.array(of).and_then(|old| old.entries), ..Array::new(id, tasks) };
         self.copy_entries(of, id);
         self.resume_array(&mut array, of);
-        Some(array)
+        array
     }
 
     /// Takes over the tasks that have succeeded in an ended array with the same numbers, unless all have. Returns false if

@@ -10,6 +10,7 @@ mod pipelines;
 mod providers;
 mod schedules;
 mod secrets;
+mod submission;
 pub mod validate;
 mod workers;
 
@@ -39,6 +40,7 @@ pub use pipelines::{AddEntries, CreatePipeline, StartJob, StartPipeline, SubmitO
 pub use providers::{PutPool, PutProvider, WantWorker};
 pub use schedules::{Fire, Fired, PauseSchedule, PutSchedule, PutTemplate, SettleRuns};
 pub use secrets::{AddSecretsKey, LinkSecret, PutSecret, Reseal};
+pub use submission::Submission;
 pub use workers::{DrainWorker, JobFinished, OpenSession, PlacePart};
 
 /// Maximum size in memory of a decoded batch of commands. A log entry carries at most about 1 MiB of commands, plus one

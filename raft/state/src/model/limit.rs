@@ -14,7 +14,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ids::{Caller, UserId, WallTime},
+    ids::{Caller, Millis, UserId, WallTime},
     pipeline::Terms,
     provider::name_key,
 };
@@ -135,6 +135,14 @@ pub fn check_job_limits(limits: &[String]) -> Result<(), Invalid> {
 }
 
 impl Queuing {
+    /// What a job was submitted with. A job from before level 4 has only its deadline, from which its time to start follows.
+    #[must_use]
+    pub fn of(terms: &Terms, submitted_at: Millis) -> Self {
+        let from = terms.start_at.map_or(0, |at| at.0).max(submitted_at.0);
+        let start_within_ms = terms.start_within().or(terms.start_by.map(|by| by.0.saturating_sub(from)));
+        Self { queue: terms.queue.clone(), limits: terms.limits.clone(), start_at: terms.start_at, start_within_ms }
+    }
+
     /// Checks what a submission says.
     ///
     /// # Errors

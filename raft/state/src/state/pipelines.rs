@@ -10,10 +10,13 @@ use super::{
     State,
     index::{self, queue::Order},
 };
+use crate::command::{Submission, SubmitJob};
 use crate::model::{
+    array::TaskSet,
     ids::{JobId, Millis, PipelineId},
     job::{Job, JobState, Reason},
-    needs::planned_job,
+    limit::Queuing,
+    needs::{Dependent, Needs, planned_job},
     pipeline::{Hold, Pipeline, PipelineState, Terms, is_failure},
     spec::JobSpec,
 };
@@ -26,6 +29,34 @@ impl State {
     #[must_use]
     pub fn terms(&self, job: JobId) -> Option<&Terms> {
         self.terms.get(&job)
+    }
+
+    /// Assembles from a job's rows the submission of an equal job. It lacks what concerns only the first one: the
+    /// idempotency key, a hold, and the condition and the dependencies that a pipeline file gave it. Entries are not read.
+    #[must_use]
+    pub fn submission(&self, job: &Job) -> Option<Submission> {
+        let id = job.id;
+        let submitted = SubmitJob { job: id, digest: job.digest, idempotency_key: None, spec: self.spec(id)? };
+        let plain = Submission { job: submitted, files: self.job_files(id), ..Submission::default() };
+        let Some(terms) = self.terms(id) else { return Some(plain) };
+        let needs = |Dependent { after_rest, when, comparisons, allow_failure, uses_values, .. }| {
+            let jobs = self.dependencies(id).collect();
+            Needs { jobs, after_rest, when, comparisons, allow_failure, uses_values }
+        };
+        Some(Submission {
+            pipeline: terms.pipeline,
+            description: terms.description.clone(),
+            tasks: self.array(id).map(|array| TaskSet {
+                numbers: array.numbers.clone(),
+                max_parallel: array.max_parallel,
+                max_fails: array.max_fails,
+                has_entries: array.entries.is_some(),
+            }),
+            needs: terms.dependent().map(needs),
+            queuing: Queuing::of(terms, job.submitted_at),
+            attended: terms.attended(),
+            ..plain
+        })
     }
 
     /// Why a job is held; `None` if it is not held.

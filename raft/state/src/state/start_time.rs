@@ -4,7 +4,7 @@ use super::State;
 use crate::model::{
     ids::{JobId, Millis, WallTime},
     job::{Job, JobState, Reason, lease_ms},
-    limit::MIN_START_WITHIN_MS,
+    limit::{MIN_START_WITHIN_MS, Queuing},
     outcome::Outcome,
     pipeline::Terms,
     spec::JobSpec,
@@ -54,10 +54,11 @@ impl State {
         outcome
     }
 
-    /// Adds `--start-at` and `--start-within` to the terms of a new job.
-    pub(crate) fn with_start_times(&self, terms: Terms, start_at: Option<WallTime>, within_ms: Option<u64>) -> Terms {
-        let terms = Terms { start_at, ..terms };
-        let Some(within_ms) = within_ms else { return terms };
+    /// Adds queue, limits and start times to the terms of a new job. [`Queuing::of`] reads them back.
+    pub(crate) fn with_queuing(&self, terms: Terms, queuing: Queuing) -> Terms {
+        let Queuing { queue, limits, start_at, start_within_ms } = queuing;
+        let terms = Terms { queue, limits, start_at, ..terms };
+        let Some(within_ms) = start_within_ms else { return terms };
         if self.feature_level() >= WALL_CLOCK_LEVEL {
             return terms.with_start_within(within_ms);
         }

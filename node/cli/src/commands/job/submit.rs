@@ -6,7 +6,7 @@ mod lines;
 use std::path::PathBuf;
 
 use hodei_objects::{
-    convert::{files::upstream_jobs, queueing::features},
+    convert::{files::upstream_jobs, submissions::features},
     jobfile::JobFile,
     json::SubmittedJob,
 };

@@ -1,11 +1,10 @@
 use hodei_proto::v1;
-use hodei_state::command::{Command, SubmitOnTerms};
+use hodei_state::command::{Command, Submission, SubmitOnTerms};
 
 use crate::{
     convert::{
         files::{hex, keep},
-        queueing::features,
-        submissions::{Submission, submission},
+        submissions::{features, submission},
     },
     jobfile,
 };
@@ -24,7 +23,7 @@ fn submit(spec: v1::JobSpec) -> Result<Submission, String> {
 }
 
 fn command(keys: &str) -> Box<SubmitOnTerms> {
-    match submit(spec(keys).unwrap()).unwrap().command {
+    match submit(spec(keys).unwrap()).unwrap().into_command() {
         Command::SubmitOnTerms(command) => command,
         other => panic!("{other:?}"),
     }
@@ -83,13 +82,15 @@ fn only_files_change_the_digest_and_the_level() {
     assert_ne!(command("outputs = 'a'").job.digest, command("outputs = 'b'").job.digest);
     assert_eq!(Command::SubmitOnTerms(command("outputs = 'a'")).feature_level(), hodei_state::files::FILES_LEVEL);
     let plain = spec("outputs = []").unwrap();
-    let Command::SubmitJob(submitted) = submit(plain.clone()).unwrap().command else { panic!("it has no files") };
+    let Command::SubmitJob(submitted) = submit(plain.clone()).unwrap().into_command() else {
+        panic!("it has no files")
+    };
     assert_eq!(submitted.digest, crate::convert::from_proto::digest(&plain));
 }
 
 #[test]
 fn a_new_spec_keeps_the_files() {
-    let kept = || submit(spec("outputs = 'a'").unwrap()).unwrap().files();
+    let kept = || submit(spec("outputs = 'a'").unwrap()).unwrap().files;
     let start = |keys: &str, kept| {
         let mut new = spec(keys).unwrap();
         keep(&mut new, kept).map(|()| new.files.is_some()).map_err(|bad| bad.field)

@@ -55,7 +55,7 @@ impl Cluster {
         let level = self.state.feature_level();
         self.apply(ADMIN, Command::CreatePipeline(Box::new(run.creation(pipeline, None, [0; 32], level))));
         for submission in run.submissions(pipeline, level).unwrap() {
-            self.apply(ADMIN, submission.command);
+            self.apply(ADMIN, submission.into_command());
         }
         let jobs = run.plan.jobs.len().try_into().unwrap();
         let start = StartPipeline { pipeline, jobs, file: Body::Inline(vec![1]), more: More::default() };

@@ -21,9 +21,7 @@ use crate::{
     convert::{
         explanation,
         files::hex,
-        pipelines::add_terms,
-        submissions::{Submission, submission},
-        to_proto,
+        submissions::{submission, to_wire},
     },
     files::{check_available, check_retry, check_taken_over},
     jobfile, json,
@@ -50,9 +48,7 @@ fn shown(cluster: &Cluster, id: JobId) -> v1::JobSpec {
     let (state, spec) = (&cluster.state, cluster.state.spec(id).unwrap());
     let Body::Inline(body) = &spec.body else { panic!("the body is short") };
     let (job, execution) = (state.job(id).unwrap(), codec::decode_execution(body).unwrap());
-    let mut wire = to_proto::job(job, state.attempts(id), Some((&spec, Some(&execution))));
-    add_terms(&mut wire, state, job);
-    wire.spec.unwrap()
+    to_wire(state.submission(job).unwrap(), Some(&execution))
 }
 
 #[test]
@@ -66,7 +62,8 @@ fn a_shown_spec_can_be_submitted_again() {
     for (id, spec) in [(JobId(PIPELINE.0 + 100), &first), (JobId(PIPELINE.0 + 101), &expected)] {
         let spec = jobfile::parse(&json::value(json::Spec::from(spec)).to_string()).unwrap().into_spec();
         let job = Some(v1::QueueJobRequest { id: id.to_string(), spec: Some(spec), ..v1::QueueJobRequest::default() });
-        cluster.apply(ADMIN, submission(v1::SubmitJobRequest { job, ..Default::default() }, None).unwrap().command);
+        cluster
+            .apply(ADMIN, submission(v1::SubmitJobRequest { job, ..Default::default() }, None).unwrap().into_command());
         assert_eq!(shown(&cluster, id), expected);
     }
 }
@@ -112,13 +109,13 @@ fn a_retry_is_refused_if_its_files_are_gone() {
     let jobs = retry.submissions(PipelineId(PIPELINE.0 + 1), FILES_LEVEL).unwrap();
     let mut refusal_without = |lost| {
         cluster.apply(NODE, Command::PlaceBundles { node: 1, added: Vec::new(), lost, more: More::default() });
-        let checked = check_available(&cluster.state, jobs.iter().filter_map(Submission::files));
+        let checked = check_available(&cluster.state, jobs.iter().filter_map(|job| job.files.clone()));
         checked.err().map(|status| status.message().to_owned())
     };
     assert_eq!(refusal_without(Vec::new()), None);
     assert!(refusal_without(vec![[8; 32]]).unwrap().contains(&format!("the outputs of job {build}")));
     assert!(refusal_without(vec![[7; 32]]).unwrap().contains("the upload 0707"));
-    let unknown = check_available(&Cluster::new(FILES_LEVEL).state, jobs[0].files()).unwrap_err();
+    let unknown = check_available(&Cluster::new(FILES_LEVEL).state, jobs[0].files.clone()).unwrap_err();
     assert_eq!(crate::error::detail(&unknown).unwrap().code, crate::error::code::UNKNOWN_BUNDLE);
 }
 

@@ -15,7 +15,6 @@ use hodei_objects::{
     convert::{
         files::{digests, of_spec},
         from_proto,
-        submissions::Submission,
     },
     files::{check_available, check_taken_over},
     jobfile::Dialect,
@@ -27,7 +26,7 @@ use hodei_proto::v1::{
 use hodei_raft::{Handle, View};
 use hodei_state::{
     State,
-    command::{Command, StartPipeline},
+    command::{Command, StartPipeline, Submission},
     files::FILES_LEVEL,
     ids::{Caller, JobId, PipelineId},
     more::More,
@@ -191,9 +190,9 @@ impl Pipelines {
         }
         let level = state.feature_level();
         let jobs = run.submissions(id, level)?;
-        check_available(&state, jobs.iter().filter_map(Submission::files))?;
+        check_available(&state, jobs.iter().filter_map(|job| job.files.clone()))?;
         check_taken_over(&state, run.taken_over())?;
-        for spec in jobs.iter().filter_map(Submission::spec) {
+        for spec in jobs.iter().map(|submission| &submission.job.spec) {
             image::check_job(&state, spec)?;
             templates::check_secret_users(&state, spec, call.caller, author)?;
         }
@@ -230,9 +229,11 @@ impl Pipelines {
             }
         }
         let jobs = if pipeline == id { jobs } else { run.submissions(pipeline, level)? };
-        let one = async |job: Submission| {
-            let name = job.spec().and_then(|spec| spec.name.clone()).unwrap_or_default();
-            submit(&self.handle, call, job).await.map_err(|status| error::of_part(&format!("jobs.{name}"), &status))
+        let one = async |submission: Submission| {
+            let name = submission.job.spec.name.clone().unwrap_or_default();
+            submit(&self.handle, call, submission)
+                .await
+                .map_err(|status| error::of_part(&format!("jobs.{name}"), &status))
         };
         let submitted = stream::iter(jobs).map(one).buffer_unordered(AT_ONCE);
         if let Err(status) = submitted.try_for_each(async |_| Ok(())).await {

@@ -12,7 +12,7 @@ use std::path::Path;
 use futures::{StreamExt as _, future, stream};
 use hodei_client::submitter::{MAX_IN_FLIGHT, Submitter};
 use hodei_objects::{
-    convert::queueing::features,
+    convert::submissions::features,
     error::code::CLUSTER_FULL,
     jobfile,
     json::{self, RefusedLine, SubmittedJob, SubmittedLine},

@@ -1,0 +1,94 @@
+//! Everything that a user says about a job, as one typed value.
+//!
+//! ```text
+//! request ──► Submission ── into_command ──► log ── checked ──► Submission ──► rows
+//! rows ── State::submission ──► Submission ──► `job get`, a retry, the check of a new spec
+//! ```
+
+use super::{Command, SubmitJob, SubmitOnTerms, validate};
+use crate::format::{invalid::Invalid, more::More};
+use crate::model::{
+    array::{self, TaskSet},
+    attended::Attended,
+    condition::Condition,
+    files::JobFiles,
+    ids::{JobId, PipelineId},
+    limit::Queuing,
+    needs::{self, Needs},
+};
+
+/// A job with all its options. It is never stored: [`SubmitOnTerms`] is its encoding, and describes the fields.
+#[derive(Clone, Debug, Default)]
+pub struct Submission {
+    pub job: SubmitJob,
+    pub pipeline: Option<PipelineId>,
+    pub description: Option<String>,
+    pub hold: bool,
+    pub tasks: Option<TaskSet>,
+    pub needs: Option<Needs>,
+    pub queuing: Queuing,
+    pub attended: Option<Attended>,
+    pub condition: Option<Condition>,
+    pub resumes: Option<JobId>,
+    /// Never `Some` without any file.
+    pub files: Option<JobFiles>,
+    /// The entries of the tasks, if a request has brought them. They can be long, so they follow in commands of their own.
+    pub entries: Vec<String>,
+}
+
+impl Submission {
+    /// The command, without the entries. A plain job gets the one that every feature level knows.
+    #[must_use]
+    pub fn into_command(self) -> Command {
+        let Self { job, pipeline, description, hold, .. } = self;
+        let queuing = Some(self.queuing).filter(|queuing| *queuing != Queuing::default());
+        let mut more = More::default();
+        more = self.tasks.iter().fold(more, |more, it| more.with(SubmitOnTerms::TASKS, it));
+        more = self.needs.iter().fold(more, |more, it| more.with(SubmitOnTerms::NEEDS, it));
+        more = queuing.iter().fold(more, |more, it| more.with(SubmitOnTerms::QUEUING, it));
+        more = self.attended.iter().fold(more, |more, it| more.with(SubmitOnTerms::ATTENDED, it));
+        more = self.condition.iter().fold(more, |more, it| more.with(SubmitOnTerms::CONDITION, it));
+        more = self.resumes.iter().fold(more, |more, it| more.with(SubmitOnTerms::RESUMES, it));
+        more = self.files.iter().fold(more, |more, it| more.with(SubmitOnTerms::FILES, it));
+        if pipeline.is_none() && description.is_none() && !hold && more == More::default() {
+            return Command::SubmitJob(Box::new(job));
+        }
+        Command::SubmitOnTerms(Box::new(SubmitOnTerms { job, pipeline, description, hold, more }))
+    }
+
+    /// Decodes and checks a command. The order of the checks decides the outcome of a log entry with two mistakes.
+    pub(crate) fn checked(command: &SubmitOnTerms) -> Result<Self, Invalid> {
+        let SubmitOnTerms { job, pipeline, description, hold, more } = command;
+        validate::stored(job)?;
+        validate::description(description.as_deref())?;
+        let tasks = more.get(SubmitOnTerms::TASKS)?;
+        let needs = more.get(SubmitOnTerms::NEEDS)?;
+        let queuing = more.get(SubmitOnTerms::QUEUING)?.unwrap_or_default();
+        queuing.check()?;
+        let attended = more.get(SubmitOnTerms::ATTENDED)?;
+        attended.iter().try_for_each(Attended::check)?;
+        let condition = more.get(SubmitOnTerms::CONDITION)?;
+        condition.iter().try_for_each(Condition::check)?;
+        let resumes = more.get(SubmitOnTerms::RESUMES)?;
+        let files = more.get(SubmitOnTerms::FILES)?.filter(|files| !files.is_empty());
+        files.iter().try_for_each(JobFiles::check)?;
+        tasks.iter().try_for_each(|tasks| array::check_numbers(&tasks.numbers))?;
+        needs.iter().try_for_each(|needs| needs::check_needs(needs, job.job))?;
+        let (job, pipeline, description, hold, entries) =
+            (job.clone(), *pipeline, description.clone(), *hold, Vec::new());
+        Ok(Self {
+            job,
+            pipeline,
+            description,
+            hold,
+            tasks,
+            needs,
+            queuing,
+            attended,
+            condition,
+            resumes,
+            files,
+            entries,
+        })
+    }
+}
