@@ -114,7 +114,7 @@ pub use model::{
 pub use model::{fit::architecture_name, ids::Now};
 pub use state::{
     Changes, CorruptRow, SelectError, SelectWorkerError, State, index::Counts, location::LogLocation, payload_digests,
-    rows::key::RowKey,
+    rows::RowKey,
 };
 
 /// What other crates need of the stored format.

@@ -63,10 +63,12 @@ fn rows() {
 /// Returns the kinds of rows.
 fn check_rows(file: &str, samples: History, expected: &str) -> BTreeSet<u8> {
     let mut state = State::new();
-    let mut rows = Vec::new();
+    let (mut rows, mut level) = (Vec::new(), 0);
     for (index, (at, envelope)) in (1..).zip(samples) {
         let outcome = state.apply(index, 0, Millis(at), &envelope);
         assert!(!matches!(outcome, Outcome::Refused(_)), "{envelope:?}: {outcome:?}");
+        level = level.max(envelope.command.feature_level()).max(state.feature_level());
+        assert!(state.stored_level() <= level, "{envelope:?} writes what level {level} cannot read");
         rows.push((state.hash(), state.rows().collect::<Vec<_>>()));
     }
     assert_eq!(invariants::check(&state), []);

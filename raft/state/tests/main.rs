@@ -4,6 +4,7 @@
 
 mod crowds;
 mod events;
+mod fields;
 mod files;
 mod golden;
 mod lease_table;

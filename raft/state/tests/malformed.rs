@@ -4,7 +4,7 @@ use hodei_state::{
     RowKey, State,
     command::{self, Command, Envelope},
     ids::Millis,
-    more::{Field, More},
+    more::{Field, Fields, More, RowMore},
     outcome::{Outcome, Refusal},
     pipeline::{Pipeline, Terms},
     schedule::{Schedule, ScheduledWork},
@@ -14,11 +14,11 @@ use serde::{Serialize, de::DeserializeOwned};
 use crate::samples::{level_3, level_4};
 
 /// Sets a field to bytes that are no value of any field.
-fn damage<const KNOWN: u16>(more: &mut More<KNOWN>, number: u16) {
-    *more = more.clone().with(Field::new(number, "damaged"), &[0xff_u8; 32]);
+fn damage<F: Fields, const IS_CHECKED: bool>(more: &mut More<F, IS_CHECKED>, number: u16) {
+    *more = std::mem::take(more).with(Field::new(number, "damaged"), &[0xff_u8; 32]);
 }
 
-fn replay(history: &[(u64, Envelope)]) -> State {
+pub(crate) fn replay(history: &[(u64, Envelope)]) -> State {
     let mut state = State::new();
     for (index, (at, envelope)) in (1..).zip(history) {
         state.apply(index, 0, Millis(*at), envelope);
@@ -27,12 +27,12 @@ fn replay(history: &[(u64, Envelope)]) -> State {
 }
 
 /// Damages each field of the first row of a kind in turn.
-fn check_row<T: Serialize + DeserializeOwned, const KNOWN: u16>(
+fn check_row<T: Serialize + DeserializeOwned + Fields>(
     is_kind: fn(&RowKey) -> bool,
-    more: fn(&mut T) -> &mut More<KNOWN>,
+    more: fn(&mut T) -> &mut RowMore<T>,
 ) {
     let config = bincode::config::standard();
-    for number in 1..=KNOWN {
+    for number in (1..).take(T::ALL.len()) {
         let mut rows: Vec<_> = replay(&level_4::history()).rows().collect();
         let (key, bytes) = rows.iter_mut().find(|(key, _)| is_kind(key)).unwrap();
         let (key, encoded) = (*key, bytes.split_off(1));
@@ -77,8 +77,8 @@ fn field_of(kind: &str, number: u16) -> impl Fn(&mut Command) -> Option<()> {
             ("JobFinished", Command::JobFinished(finished)) => damage(&mut finished.more, number),
             ("PutSchedule", Command::PutSchedule(put)) => damage(&mut put.more, number),
             ("PauseSchedule", Command::PauseSchedule(pause)) => damage(&mut pause.more, number),
-            ("CancelTasks", Command::CancelTasks { more, .. })
-            | ("CancelPipeline", Command::CancelPipeline { more, .. }) => damage(more, number),
+            ("CancelTasks", Command::CancelTasks { more, .. }) => damage(more, number),
+            ("CancelPipeline", Command::CancelPipeline { more, .. }) => damage(more, number),
             _ => return None,
         }
         Some(())

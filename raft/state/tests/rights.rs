@@ -129,7 +129,7 @@ fn start(job: u128, spec: Option<JobSpec>) -> Command {
     }))
 }
 
-fn pipeline(id: u128, more: More<4>) -> Command {
+fn pipeline(id: u128, more: More<CreatePipeline>) -> Command {
     let (pipeline, name) = (PipelineId(id), "ci".to_owned());
     Command::CreatePipeline(Box::new(CreatePipeline {
         pipeline,

@@ -18,7 +18,7 @@ use hodei_state::{
     invariants,
     job::{LogEnd, Reason},
     level::FEATURE_LEVEL,
-    more::{Field, More},
+    more::{Field, Fields, More},
     outcome::Outcome,
     registry::{AgentInfo, Capacity, SessionRef},
     schedule::{Due, Health, MissedRuns, Overlap, Run, RunEnd, RunResult, Schedule, TRACKING_LEVEL, Timing, run_id},
@@ -123,7 +123,7 @@ impl World {
         self.state.schedule_health(self.schedule(), WallTime(self.now))
     }
 
-    fn wall_clock<const KNOWN: u16>(&self, field: Field<WallTime>) -> More<KNOWN> {
+    fn wall_clock<F: Fields>(&self, field: Field<F, WallTime>) -> More<F> {
         let is_tracked = self.state.feature_level() >= TRACKING_LEVEL;
         if is_tracked { More::default().with(field, &WallTime(self.now)) } else { More::default() }
     }

@@ -16,7 +16,7 @@ use hodei_state::{
     access::Owned,
     command::{Command, Envelope, Fired, PauseSchedule, PutSchedule, RemoveByName},
     ids::{Caller, JobId, PipelineId, WallTime},
-    more::{Field, More},
+    more::{Field, Fields, More},
     schedule::{Run, RunResult, Schedule, TRACKING_LEVEL, Timing, run_id},
     spec::Body,
 };
@@ -106,7 +106,7 @@ impl Schedules {
     }
 
     /// The wall clock of a majority, and the field that carries it in a command if the cluster's level has that field.
-    async fn wall_clock<const KNOWN: u16>(&self, state: &State, field: Field<WallTime>) -> (WallTime, More<KNOWN>) {
+    async fn wall_clock<F: Fields>(&self, state: &State, field: Field<F, WallTime>) -> (WallTime, More<F>) {
         let now = self.handle.majority_clock().await.unwrap_or_else(now);
         let more = More::default();
         (now, if state.feature_level() >= TRACKING_LEVEL { more.with(field, &now) } else { more })

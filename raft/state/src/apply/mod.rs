@@ -39,7 +39,7 @@ use serde::de::DeserializeOwned;
 use crate::command::{Command, Envelope};
 use crate::format::{
     invalid::Invalid,
-    more::{Field, More},
+    more::{Field, Fields, More},
 };
 use crate::model::{
     ids::{Caller, Millis},
@@ -89,10 +89,10 @@ impl State {
 
     /// Reads a field that nodes of level 3 ignore if it is malformed. All replicas must agree, so it is rejected only from
     /// [`STRICT_FIELDS_LEVEL`] on.
-    fn level_3_field<const KNOWN: u16, T: DeserializeOwned>(
+    fn level_3_field<F: Fields, T: DeserializeOwned>(
         &self,
-        more: &More<KNOWN>,
-        field: Field<T>,
+        more: &More<F>,
+        field: Field<F, T>,
     ) -> std::result::Result<Option<T>, Invalid> {
         match more.get(field) {
             Err(_) if self.feature_level() < STRICT_FIELDS_LEVEL => Ok(None),

@@ -60,7 +60,7 @@ impl State {
         let job = Job { not_before: self.not_before_for(queuing.start_at), ..job };
         let hold = is_held.then_some(Hold { by, since: self.stamp(), fresh: true });
         let terms = Terms { job: id, pipeline, description, hold, priority, ..Terms::default() };
-        let terms = terms.with_condition(new.condition.as_ref()).with_attended(new.attended.as_ref());
+        let terms = terms.with(Terms::CONDITION, new.condition.as_ref()).with(Terms::ATTENDED, new.attended.as_ref());
         let mut terms = self.with_queuing(terms, queuing);
         let planned = terms.pipeline.and_then(|id| self.pipeline(id)).filter(|it| it.planned().is_some());
         let has_ancestry = planned.map_or(self.feature_level() >= ANCESTRY_LEVEL, Pipeline::has_ancestry);
@@ -70,9 +70,9 @@ impl State {
         }
         let needs = needs.map(|needs| self.open_needs(terms.pipeline, needs));
         if let Some((dependent, _)) = &needs {
-            terms = Terms { open_needs: dependent.open, ..terms }.with_dependent(dependent);
+            terms = Terms { open_needs: dependent.open, ..terms }.with(Terms::DEPENDENT, dependent);
             if has_ancestry {
-                terms = terms.with_ancestry();
+                terms = terms.with(Terms::ANCESTRY, &());
             }
         }
         match array {
@@ -161,7 +161,7 @@ impl State {
         dependent.open = if crate::armed!("bug::first-need-releases") { 0 } else { before.saturating_sub(1) };
         dependent.failed = dependent.failed.or(failed);
         let open_needs = terms.open_needs.saturating_sub(before - dependent.open);
-        let terms = Terms { open_needs, ..terms }.with_dependent(&dependent);
+        let terms = Terms { open_needs, ..terms }.with(Terms::DEPENDENT, &dependent);
         if !waits || dependent.open > 0 {
             self.update_terms(terms, None);
             // The end of a job that was cancelled early counts when its last ancestor has ended.
@@ -230,7 +230,7 @@ impl State {
         let (now, is_retry) = (self.stamp(), pipeline.has_ancestry() && planned.retry_of.is_some());
         let pipeline =
             Pipeline { state: PipelineState::Active, started_at: Some(now), updated_at: now, ..pipeline.clone() };
-        self.put_pipeline(pipeline.with_planned(Planned { started: true, ..planned }));
+        self.put_pipeline(pipeline.with(Pipeline::PLANNED, &Planned { started: true, ..planned }));
         if is_retry {
             self.reopen_run(id.0);
         }

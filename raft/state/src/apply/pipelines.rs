@@ -78,15 +78,13 @@ impl State {
             more: More::default(),
         };
         if has_ancestry {
-            pipeline = pipeline.with_ancestry();
+            pipeline = pipeline.with(Pipeline::ANCESTRY, &());
         }
         if !limits.is_empty() {
-            pipeline = pipeline.with_limits(&limits, &of_jobs);
+            pipeline = pipeline.with(Pipeline::LIMITS, &limits).with(Pipeline::JOB_LIMITS, &of_jobs);
         }
-        self.put_pipeline(match planned {
-            Some(retry_of) => pipeline.with_planned(Planned { retry_of, ..Planned::default() }),
-            None => pipeline,
-        });
+        let planned = planned.map(|retry_of| Planned { retry_of, ..Planned::default() });
+        self.put_pipeline(pipeline.with(Pipeline::PLANNED, &planned));
         self.take_over_run(create.pipeline, resumed);
         self.emit(&Event::PipelineCreated { pipeline: create.pipeline, by: context.caller });
         Ok(Outcome::PipelineCreated { pipeline: create.pipeline, existing: false })
@@ -130,7 +128,7 @@ impl State {
     /// Lets pipelines acquire their limits, the oldest first.
     pub(super) fn admit_pipelines(&mut self) {
         while let Some(pipeline) = self.next_admission().cloned() {
-            self.put_pipeline(pipeline.admitted());
+            self.put_pipeline(pipeline.with(Pipeline::ADMITTED, &()));
         }
     }
 

@@ -147,7 +147,7 @@ impl State {
             jobs_per_worker: put.jobs_per_worker,
             pull: put.pull,
             next: known.map_or(1, |known| known.next),
-            more: put.more.clone(),
+            more: put.more.for_row()?,
         };
         let is_same = known == Some(&pool);
         if !self.forget_deliveries(&put.name) && is_same {
@@ -267,7 +267,7 @@ impl State {
         id: WorkerId,
         phase: &Phase,
         engine_id: Option<&String>,
-        more: &More<1>,
+        more: &More<MadeWorker>,
     ) -> Result {
         let made = self.known_made(id)?;
         let message = more.get(MadeWorker::MESSAGE)?;

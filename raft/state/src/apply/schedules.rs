@@ -4,7 +4,7 @@ use super::{Context, Result, templates::check_file};
 use crate::command::{Fire, Fired, PauseSchedule, PutSchedule, RemoveByName, SettleRuns};
 use crate::format::{
     invalid::{Invalid, check, shorten},
-    more::{Field, More},
+    more::{Field, Fields, More},
 };
 use crate::model::{
     events::Event,
@@ -48,7 +48,7 @@ impl State {
                 self.carry_over(known, &mut schedule, now);
             }
             let since = schedule.expectation().map_or(now, |expected| expected.since);
-            schedule.set_expectation(within_ms.map(|within_ms| Expectation { within_ms, since }));
+            schedule.more.set(Schedule::EXPECTATION, &within_ms.map(|within_ms| Expectation { within_ms, since }));
         }
         self.write_schedule(schedule);
         self.write_work(&put.name, ScheduledWork::new(put.work.clone(), &bundles));
@@ -66,10 +66,10 @@ impl State {
     }
 
     /// The wall-clock time in a command. Commands of level 3 have none, and use the stamp.
-    fn wall_clock<const KNOWN: u16>(
+    fn wall_clock<F: Fields>(
         &self,
-        more: &More<KNOWN>,
-        field: Field<WallTime>,
+        more: &More<F>,
+        field: Field<F, WallTime>,
     ) -> std::result::Result<WallTime, Invalid> {
         Ok(more.get(field)?.unwrap_or(WallTime(self.stamp().0)))
     }
@@ -97,7 +97,7 @@ impl State {
         let now = self.wall_clock(&pause.more, PauseSchedule::NOW)?;
         if is_tracked {
             check(pause.paused || !self.is_revoked(schedule.owner), "name", "a schedule whose owner is not revoked")?;
-            schedule.set_paused_on_request(pause.paused);
+            schedule.more.set(Schedule::PAUSED_ON_REQUEST, &pause.paused);
             schedule.restart_expectation(now);
         }
         self.write_schedule(if pause.paused {
@@ -164,7 +164,7 @@ impl State {
         if ended.is_empty() {
             return Ok(Outcome::Unchanged);
         }
-        schedule.set_settled(&self.outcomes(&schedule));
+        schedule.more.set(Schedule::SETTLED, &self.outcomes(&schedule));
         if ended.iter().any(|(_, end)| *end == RunEnd::Succeeded) {
             schedule.restart_expectation(*now);
         }
@@ -188,7 +188,7 @@ fn track_fire(schedule: &mut Schedule, fire: &Fire) {
             let mut outcomes = schedule.settled();
             outcomes.missed_since.retain(|at, _| schedule.run(*at).is_some());
             outcomes.missed_since.insert(at, fire.at);
-            schedule.set_settled(&outcomes);
+            schedule.more.set(Schedule::SETTLED, &outcomes);
         }
     }
     let Some(next) = fire.next else { return };

@@ -3,22 +3,13 @@
 use serde::{Deserialize, Serialize};
 
 use super::Command;
-use crate::format::more::{Field, More};
+use crate::format::more::More;
 use crate::model::{
     ids::JobId,
     spec::{Body, JobSpec},
 };
 
 impl Command {
-    /// The field of [`Command::FailJobs`] that says why: the jobs have not started in time.
-    pub const TOO_LATE: Field<bool> = Field::new(1, "too_late");
-    /// The field of [`Command::CancelTasks`] with which a user cancels one task, started or not: its number, and the reason.
-    pub const ONE_TASK: Field<(u32, String)> = Field::new(1, "reason");
-    /// The field of [`Command::CancelPipeline`] that also cancels the jobs that always run.
-    pub const CANCEL_ALL: Field<bool> = Field::new(1, "all");
-    /// The field of [`Command::JobGivenBack`] that says which secret could not be read from its source, and why. Level 4.
-    pub const SOURCE_ERROR: Field<String> = Field::new(1, "source_error");
-
     /// The body that the command brings. It may be moved to a payload file before the command is applied.
     pub fn body_mut(&mut self) -> Option<&mut Body> {
         match self {

@@ -9,7 +9,7 @@
 //! What a release has written is frozen: structs and enums in the log, in rows, in snapshots and in messages between
 //! nodes. Nodes compare hashes of encoded rows, so one more field in an old row would make equal nodes differ.
 //!
-//! - A new fact goes into a new kind of row beside the old row.
+//! - A new fact goes into a field of `more` ([`crate::more`]), or into a new kind of row (`state/rows/mod.rs`).
 //! - A changed command is a new variant at the end of [`Command`].
 //! - Changed behaviour of an old command needs a new level, and so does a new variant of an enum inside a command, a
 //!   row or an outcome ([`Reason`], [`crate::events::Event`], [`crate::outcome::Outcome`]).
@@ -19,10 +19,10 @@
 //!   log of the new level has: a new command, a field in `more`, or [`crate::State::feature_level`], which rises at the
 //!   same entry on every replica. It never depends on [`FEATURE_LEVEL`].
 //!
-//! [`Command::feature_level`] has no wildcard: a new variant does not compile before somebody has chosen its level.
+//! [`Command::feature_level`] has no wildcard: a new variant does not compile before somebody has chosen its level. Nor does a
+//! field or a kind of row.
 
-use super::{Command, CreatePipeline, SubmitOnTerms};
-use crate::format::more::More;
+use super::{Command, SubmitOnTerms};
 use crate::model::{
     array::TaskNumbers,
     ids::Role,
@@ -41,27 +41,16 @@ impl Command {
     /// can read it and acts on it in the same way.
     #[must_use]
     pub fn feature_level(&self) -> u32 {
+        self.variant_level().max(self.fields_level())
+    }
+
+    fn variant_level(&self) -> u32 {
         match self {
             Self::CreateToken(create) => role(create.role),
             Self::UseToken(used) => role(used.role),
             Self::SubmitJob(submission) => spec(&submission.spec),
-            Self::SubmitOnTerms(submission)
-                if submission.more.has(SubmitOnTerms::CONDITION)
-                    || submission.more.has(SubmitOnTerms::RESUMES)
-                    || submission.more.has(SubmitOnTerms::FILES)
-                    || has_entries_with_gaps(submission) => 4,
-            Self::CreatePipeline(create)
-                if create.more.has(CreatePipeline::ANCESTRY)
-                    || create.more.has(CreatePipeline::LIMITS)
-                    || create.more.has(CreatePipeline::JOB_LIMITS) => 4,
-            Self::CancelTasks { more, .. } if more.has(Self::ONE_TASK) => 4,
-            Self::JobGivenBack { more, .. } if more.has(Self::SOURCE_ERROR) => 4,
-            Self::SubmitOnTerms(submission) => {
-                spec(&submission.job.spec).max(if submission.more == More::default() { 2 } else { 3 })
-            }
-            Self::CreatePipeline(create) => if create.more.has(CreatePipeline::PLANNED) { 3 } else { 2 },
-            Self::CancelPipeline { more, .. } => if more.has(Self::CANCEL_ALL) { 3 } else { 2 },
-            Self::FailJobs { more, .. } => if more.has(Self::TOO_LATE) { 3 } else { 2 },
+            Self::SubmitOnTerms(submission) if has_entries_with_gaps(submission) => 4,
+            Self::SubmitOnTerms(submission) => spec(&submission.job.spec).max(2),
             Self::StartJob(start) => start.spec.as_ref().map_or(2, |changed| spec(changed).max(2)),
             Self::JobResult { reason, .. } => self::reason(reason),
             Self::Init(_)
@@ -105,6 +94,11 @@ impl Command {
             | Self::WorkerExited { .. }
             | Self::ReleaseWorker { .. }
             | Self::WorkerGone { .. }
+            | Self::PutPool(_)
+            | Self::WorkerStep { .. }
+            | Self::FailJobs { .. }
+            | Self::CreatePipeline(_)
+            | Self::CancelPipeline { .. }
             | Self::RemovePipelines { .. }
             | Self::HoldJob { .. }
             | Self::CreateKey(_)
@@ -120,16 +114,14 @@ impl Command {
             | Self::PutLimit(_)
             | Self::RemoveLimit(_)
             | Self::SetPriority(_)
+            | Self::PutSchedule(_)
+            | Self::PauseSchedule(_)
             | Self::RemoveSchedule(_)
             | Self::Fire(_)
             | Self::Fired(_)
             | Self::PutTemplate(_)
             | Self::RemoveTemplate(_) => 3,
-            Self::JobFinished(finished) => if finished.more == More::default() { reason(&finished.reason).max(3) } else { 4 },
-            Self::PutPool(put) => if put.more == More::default() { 2 } else { 4 },
-            Self::WorkerStep { more, .. } => if *more == More::default() { 2 } else { 4 },
-            Self::PutSchedule(put) => if put.more == More::default() { 3 } else { 4 },
-            Self::PauseSchedule(pause) => if pause.more == More::default() { 3 } else { 4 },
+            Self::JobFinished(finished) => reason(&finished.reason).max(3),
             Self::ReachTime { .. }
             | Self::ChangeCa(_)
             | Self::SettleRuns(_)
@@ -211,6 +203,7 @@ fn reason(reason: &Reason) -> u32 {
 mod tests {
     use super::*;
     use crate::command::{StartJob, SubmitJob};
+    use crate::format::more::More;
     use crate::model::{
         ids::JobId,
         spec::{Array, Extras},

@@ -3,6 +3,7 @@
 
 mod access;
 mod cas;
+pub mod fields;
 mod jobs;
 pub mod level;
 mod members;
@@ -27,7 +28,7 @@ use crate::model::{
         AttemptRef, Caller, JobId, KeyId, Millis, NodeId, PipelineId, SecretId, TokenId, UserId, WallTime, WorkerId,
     },
     job::{LogEnd, Reason},
-    provider::{Failure, Phase, ProviderState},
+    provider::{Failure, MadeWorker, Phase, ProviderState},
     registry::SessionRef,
     score::{Choice, WeightsChange},
 };
@@ -275,8 +276,8 @@ pub enum Command {
         phase: Phase,
         /// The engine's own id of the worker, once it is known.
         engine_id: Option<String>,
-        /// [`crate::provider::MadeWorker::MESSAGE`]; an empty one removes the last.
-        more: More<1>,
+        /// [`MadeWorker::MESSAGE`]; an empty one removes the last.
+        more: More<MadeWorker>,
     },
     /// The engine has proved that the agent of a worker has ended, so its attempts have ended too.
     WorkerExited {
@@ -301,8 +302,7 @@ pub enum Command {
         jobs: Vec<JobId>,
         /// Why, for people.
         message: String,
-        /// Field [`Command::TOO_LATE`].
-        more: More<1>,
+        more: More<fields::FailJobs>,
     },
 
     /// Creates a pipeline without jobs.
@@ -312,8 +312,7 @@ pub enum Command {
         pipeline: PipelineId,
         /// At most 256 bytes.
         reason: String,
-        /// Field [`Command::CANCEL_ALL`].
-        more: More<1>,
+        more: More<fields::CancelPipeline>,
     },
     /// Removes pipelines with their jobs (retention), at most 1,000 jobs at once. Pipelines with jobs that have not
     /// ended are skipped.
@@ -358,8 +357,7 @@ pub enum Command {
         attempt: AttemptRef,
         /// The session that had it.
         by: SessionRef,
-        /// Field [`Command::SOURCE_ERROR`].
-        more: More<1>,
+        more: More<fields::JobGivenBack>,
     },
     /// A member lost its disk and has joined again at the same address. Its old self is removed. Level 3, like all
     /// commands below.
@@ -383,8 +381,7 @@ pub enum Command {
     CancelTasks {
         /// The job of the array.
         array: JobId,
-        /// Field [`Command::ONE_TASK`].
-        more: More<1>,
+        more: More<fields::CancelTasks>,
     },
     /// Brings the next entries of an array.
     AddEntries(Box<AddEntries>),

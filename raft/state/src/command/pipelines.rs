@@ -3,15 +3,10 @@
 use serde::{Deserialize, Serialize};
 
 use super::SubmitJob;
-use crate::format::more::{Field, More};
+use crate::format::more::More;
 use crate::model::{
-    array::{Entries, TaskSet},
-    attended::Attended,
-    condition::Condition,
-    files::JobFiles,
+    array::Entries,
     ids::{JobId, PipelineId},
-    limit::Queuing,
-    needs::Needs,
     spec::{Body, Constraint, JobSpec},
 };
 
@@ -27,19 +22,7 @@ pub struct CreatePipeline {
     pub idempotency_key: Option<String>,
     /// SHA-256 of the request as received.
     pub digest: [u8; 32],
-    pub more: More<4>,
-}
-
-impl CreatePipeline {
-    /// The pipeline has a file: its jobs start when all of them are there. The value is the pipeline of which it runs
-    /// what did not succeed.
-    pub const PLANNED: Field<Option<PipelineId>> = Field::new(1, "retry_of");
-    /// The pipeline follows the rules of [`crate::needs::ANCESTRY_LEVEL`] for as long as it exists.
-    pub const ANCESTRY: Field<()> = Field::new(2, "ancestry");
-    /// The limits that a pipeline with a file holds from its start to its end.
-    pub const LIMITS: Field<Vec<String>> = Field::new(3, "limits");
-    /// Beside [`Self::LIMITS`]: the names of the other limits that its jobs need.
-    pub const JOB_LIMITS: Field<Vec<String>> = Field::new(4, "limits");
+    pub more: More<Self>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,24 +35,7 @@ pub struct SubmitOnTerms {
     pub description: Option<String>,
     /// Whether the job waits until somebody starts it.
     pub hold: bool,
-    pub more: More<7>,
-}
-
-impl SubmitOnTerms {
-    /// The job is an array of these tasks.
-    pub const TASKS: Field<TaskSet> = Field::new(1, "array");
-    /// The job needs others.
-    pub const NEEDS: Field<Needs> = Field::new(2, "depends_on");
-    /// When the job may start.
-    pub const QUEUING: Field<Queuing> = Field::new(3, "queue");
-    /// How a person takes part in the job.
-    pub const ATTENDED: Field<Attended> = Field::new(4, "attended");
-    /// What must hold of the values of upstream jobs.
-    pub const CONDITION: Field<Condition> = Field::new(5, "if");
-    /// The job is a retry of this ended array, and leaves out the tasks that succeeded there.
-    pub const RESUMES: Field<JobId> = Field::new(6, "retry_of");
-    /// What goes into the job's directory, and what comes out of it.
-    pub const FILES: Field<JobFiles> = Field::large(7, "files");
+    pub more: More<Self>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

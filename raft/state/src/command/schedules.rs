@@ -2,9 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::format::more::{Field, More};
+use crate::format::more::More;
 use crate::model::{
-    files::Digest,
     ids::WallTime,
     schedule::{Due, RunResult, Timing},
     spec::Body,
@@ -19,16 +18,7 @@ pub struct PutSchedule {
     pub next: Option<WallTime>,
     /// What it starts ([`crate::schedule::ScheduledWork`]).
     pub work: Body,
-    pub more: More<3>,
-}
-
-impl PutSchedule {
-    /// The field with the wall clock of a majority, from which `next` was computed. Level 4.
-    pub const NOW: Field<WallTime> = Field::new(1, "now");
-    /// The field with the longest expected time without a success, in milliseconds. Level 4.
-    pub const EXPECT_SUCCESS_WITHIN: Field<u64> = Field::new(2, "expect_success_within");
-    /// The field with the uploads that each run gets. They stay as long as the schedule names them. Level 4.
-    pub const BUNDLES: Field<Vec<Digest>> = Field::new(3, "bundles");
+    pub more: More<Self>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,12 +27,7 @@ pub struct PauseSchedule {
     pub paused: bool,
     /// If it goes on: when it is due next.
     pub next: Option<WallTime>,
-    pub more: More<1>,
-}
-
-impl PauseSchedule {
-    /// As [`PutSchedule::NOW`].
-    pub const NOW: Field<WallTime> = Field::new(1, "now");
+    pub more: More<Self>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::format::more::{Field, More};
+use crate::format::more::More;
 use crate::model::{
-    files::Digest,
     ids::{AttemptRef, NodeId, SessionId, WorkerId},
-    job::{AttemptUsage, LogEnd, Reason},
+    job::{LogEnd, Reason},
     registry::{AgentInfo, SessionRef},
 };
 
@@ -53,14 +52,7 @@ pub struct JobFinished {
     pub part: Option<PlacePart>,
     /// What the job wrote.
     pub values: BTreeMap<String, String>,
-    pub more: More<2>,
-}
-
-impl JobFinished {
-    /// Level 4.
-    pub const USAGE: Field<AttemptUsage> = Field::new(1, "usage");
-    /// The bundle of the attempt's outputs. It is recorded if the attempt ends the job. Level 4.
-    pub const OUTPUTS: Field<Digest> = Field::new(2, "outputs");
+    pub more: More<Self>,
 }
 
 /// Where a part of an attempt's log is.

@@ -53,7 +53,7 @@ pub(crate) fn begin() -> Vec<u8> {
 }
 
 /// Appends a value to a record from [`begin`].
-pub(crate) fn append<T: Serialize>(bytes: &mut Vec<u8>, value: &T) {
+pub(crate) fn append<T: Serialize + ?Sized>(bytes: &mut Vec<u8>, value: &T) {
     bincode::serde::encode_into_std_write(value, bytes, bincode::config::standard())
         .expect("plain data of known length always encodes into memory");
 }
@@ -79,17 +79,13 @@ pub(crate) fn next<T: DeserializeOwned>(rest: &mut &[u8]) -> Result<T, CodecErro
 pub(crate) fn encode<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(USUAL);
     bytes.push(VERSION);
-    bincode::serde::encode_into_std_write(value, &mut bytes, bincode::config::standard())
-        .expect("plain data of known length always encodes into memory");
+    append(&mut bytes, value);
     bytes
 }
 
 /// Decodes the bytes of [`encode`]. `LIMIT` is the maximum size of the value in memory.
 pub(crate) fn decode<T: DeserializeOwned, const LIMIT: usize>(bytes: &[u8]) -> Result<T, CodecError> {
-    let (&version, body) = bytes.split_first().ok_or(CodecError::Empty)?;
-    if version != VERSION {
-        return Err(CodecError::Version(version));
-    }
+    let body = body(bytes)?;
     let config = bincode::config::standard().with_limit::<LIMIT>();
     let (value, consumed) =
         bincode::serde::decode_from_slice(body, config).map_err(|error| CodecError::Malformed(error.to_string()))?;
@@ -97,4 +93,13 @@ pub(crate) fn decode<T: DeserializeOwned, const LIMIT: usize>(bytes: &[u8]) -> R
         0 => Ok(value),
         rest => Err(CodecError::Trailing(rest)),
     }
+}
+
+/// Whether stored numbers count up from `first`, so that none is left out or used twice.
+pub(crate) const fn counts_from(first: u16, numbers: &[u16]) -> bool {
+    let mut at = 0;
+    while at < numbers.len() && numbers[at] as usize == first as usize + at {
+        at += 1;
+    }
+    at == numbers.len()
 }

@@ -1,95 +1,185 @@
 //! Fields that later releases add to a struct that is already stored. [`crate::level`] has the rules for stored data.
+//!
+//! A field is one line with its number, level, name and type:
+//!
+//! ```text
+//! 6, level 4, pub START_WITHIN: u64 => start_within;
+//! ```
+//!
+//! | a field of | is declared in | and the struct ends with |
+//! | --- | --- | --- |
+//! | a command | `command/fields.rs` | `more: More<Self>` |
+//! | a row | `row_fields!` beside the row; `=> name` adds a getter | `more: RowMore<Self>` |
+//! | a row that was released without `more` | the same | the same, as a [`trailer`] |
 
-use std::{collections::BTreeMap, marker::PhantomData};
+use std::{collections::BTreeMap, fmt, marker::PhantomData};
 
-use serde::{
-    Deserialize, Deserializer, Serialize, Serializer,
-    de::{DeserializeOwned, Error as _},
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de::DeserializeOwned, de::Error as _};
+
+use super::{
+    codec::{self, CodecError},
+    invalid::Invalid,
 };
-
-use super::{codec, invalid::Invalid};
 
 /// Maximum size in memory of the value of a [`Field::large`].
 const MAX_LARGE_FIELD: usize = 1 << 20;
 
-/// The number and the type of a field in [`More`]. Errors use the name, which is not stored.
-#[derive(Debug)]
-pub struct Field<T> {
+/// One of the fields of `F`, with a value of type `T`. Errors use the name in lower case. It is not stored.
+pub struct Field<F, T> {
     number: u16,
     name: &'static str,
     is_large: bool,
-    value: PhantomData<T>,
+    types: PhantomData<fn(F) -> T>,
 }
 
-impl<T> Field<T> {
+impl<F, T> Field<F, T> {
     #[must_use]
     pub const fn new(number: u16, name: &'static str) -> Self {
-        Self { number, name, is_large: false, value: PhantomData }
+        Self { number, name, is_large: false, types: PhantomData }
     }
 
     /// A field of a command whose value may take many rows.
-    #[must_use]
-    pub const fn large(number: u16, name: &'static str) -> Self {
-        Self { number, name, is_large: true, value: PhantomData }
+    pub(crate) const fn large(self) -> Self {
+        Self { is_large: true, ..self }
+    }
+
+    /// A field that users know by another name than that of its constant.
+    pub(crate) const fn named(self, name: &'static str) -> Self {
+        Self { name, ..self }
     }
 }
 
-impl<T> Clone for Field<T> {
+impl<F, T> Clone for Field<F, T> {
     fn clone(&self) -> Self {
         *self
     }
 }
 
-impl<T> Copy for Field<T> {}
+impl<F, T> Copy for Field<F, T> {}
 
-/// A [`Field`] of any type.
-pub(crate) trait AnyField {
-    fn number(&self) -> u16;
-    fn check(&self, bytes: &[u8]) -> Result<(), String>;
+/// A [`Field`] of any type, with its feature level.
+pub struct Declaration {
+    pub(crate) level: u32,
+    pub(crate) name: &'static str,
+    pub(crate) check: fn(&[u8]) -> Result<(), CodecError>,
 }
 
-impl<T: DeserializeOwned> AnyField for Field<T> {
-    fn number(&self) -> u16 {
-        self.number
-    }
-
-    fn check(&self, bytes: &[u8]) -> Result<(), String> {
-        codec::decode_row::<T>(bytes).map(drop).map_err(|error| format!("field {}: {error}", self.name))
-    }
+/// The fields of one struct.
+pub trait Fields {
+    /// In the order of their numbers, from 1.
+    const ALL: &[Declaration];
 }
 
-/// Fields that were added to a struct after its release, by number. The struct says how many it knows: `More<2>` knows
-/// the fields 1 and 2. Raising that number changes no byte of records without the new fields.
+/// Fields that count towards the level of their command. No command compiles with others.
+#[diagnostic::on_unimplemented(note = "list the command in command/fields.rs, or use `RowMore` in a row")]
+pub trait CommandFields: Fields {}
+
+impl Fields for () {
+    const ALL: &[Declaration] = &[];
+}
+
+impl CommandFields for () {}
+
+/// Implements [`Fields`] for `$set`, and gives `$owner` a constant for each field.
+macro_rules! fields {
+    ($set:ty, $owner:ty {
+        $($(#[$doc:meta])* $number:literal, level $level:literal, $vis:vis $name:ident: $value:ty
+            $(, $option:ident $arguments:tt)* $(=> $getter:ident)?;)+
+    }) => {
+        const _: () = {
+            use $crate::format::{codec, more::{Declaration, Field, Fields}};
+
+            assert!(codec::counts_from(1, &[$($number),+]), "fields are numbered 1, 2, 3 …");
+
+            impl Fields for $set {
+                const ALL: &[Declaration] = &[$(Declaration {
+                    level: $level,
+                    name: stringify!($name),
+                    check: |bytes| codec::decode_row::<$value>(bytes).map(drop),
+                }),+];
+            }
+
+            impl $owner {$(
+                $(#[$doc])*
+                $vis const $name: Field<$set, $value> = Field::new($number, stringify!($name))$(.$option $arguments)*;
+                $(#[doc = concat!("Reads [`Self::", stringify!($name), "`].")]
+                #[must_use]
+                $vis fn $getter(&self) -> Option<$value> {
+                    self.more.stored(Self::$name)
+                })?
+            )+}
+        };
+    };
+}
+
+/// Declares the fields of a row.
+macro_rules! row_fields {
+    ($row:ty { $($fields:tt)+ }) => {
+        $crate::format::more::fields!($row, $row { $($fields)+ });
+
+        #[allow(dead_code, reason = "not every row needs both")]
+        impl $row {
+            /// The row with a value in this field. `None` changes nothing.
+            pub(crate) fn with<'a, T: serde::Serialize + 'a>(
+                mut self,
+                field: $crate::format::more::Field<Self, T>,
+                value: impl Into<Option<&'a T>>,
+            ) -> Self {
+                if let Some(value) = value.into() {
+                    self.more.set(field, value);
+                }
+                self
+            }
+
+            pub(crate) fn fields_level(&self) -> u32 {
+                self.more.level()
+            }
+        }
+    };
+}
+
+pub(crate) use {fields, row_fields};
+
+/// The values of the [`Fields`] that were added to a struct after its release, by number. A new field changes no byte of
+/// records without it.
 ///
 /// A field with an unknown number was written by a later release and may change what the record means. Decoding fails
 /// then, which stops the node.
 ///
 /// Values stay encoded until they are read. A value that cannot be decoded is an error:
 ///
-/// - A **row** is checked when it is loaded ([`More::deserialize_checked`]), so [`More::stored`] cannot fail.
+/// - A **row** is checked when it is loaded ([`RowMore`]), so [`More::stored`] cannot fail.
 /// - A **command** is rejected when it is applied ([`More::get`]). Its log entry still decodes: a client can send a value
 ///   that is too large to decode, and that must not stop the nodes.
 ///
 /// ```
-/// use hodei_state::more::{Field, More};
+/// use hodei_state::{command::Command, more::More};
 ///
-/// const REASON: Field<String> = Field::new(1, "reason");
-/// let more = More::<1>::default().with(REASON, &"a reason".to_string());
-/// assert_eq!(more.get(REASON), Ok(Some("a reason".to_string())));
+/// let more: More<_> = More::default().with(Command::TOO_LATE, &true);
+/// assert_eq!((more.get(Command::TOO_LATE), more.level()), (Ok(Some(true)), 3));
 /// ```
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct More<const KNOWN: u16 = 0>(
+#[derive(Clone, PartialEq, Eq)]
+pub struct More<F = (), const IS_CHECKED: bool = false>(
     /// In the order of their numbers. Most records have none or one, for which a map would take 300 bytes.
     Vec<(u16, Box<[u8]>)>,
+    PhantomData<fn(F)>,
 );
 
-impl<const KNOWN: u16> More<KNOWN> {
+/// The fields of a row. Each value can be decoded.
+pub type RowMore<F> = More<F, true>;
+
+impl<F: Fields, const IS_CHECKED: bool> More<F, IS_CHECKED> {
     /// # Panics
-    /// If the struct does not know the field's number, because no node could read the record.
+    /// If the field is not declared, because no node could read the record.
     #[must_use]
-    pub fn with<T: Serialize>(mut self, field: Field<T>, value: &T) -> Self {
+    pub fn with<T: Serialize>(mut self, field: Field<F, T>, value: &T) -> Self {
+        self.set(field, value);
+        self
+    }
+
+    pub(crate) fn set<T: Serialize>(&mut self, field: Field<F, T>, value: &T) {
         let field = field.number;
-        assert!((1..=KNOWN).contains(&field), "field {field} is not declared: this struct knows {KNOWN}");
+        assert!(Self::declaration(field).is_some(), "field {field} is not declared");
         let bytes = codec::encode_row(value).into_boxed_slice();
         match self.0.binary_search_by_key(&field, |(number, _)| *number) {
             Ok(at) => self.0[at].1 = bytes,
@@ -98,11 +188,10 @@ impl<const KNOWN: u16> More<KNOWN> {
                 self.0.insert(at, (field, bytes));
             }
         }
-        self
     }
 
     #[must_use]
-    pub fn has<T>(&self, field: Field<T>) -> bool {
+    pub fn has<T>(&self, field: Field<F, T>) -> bool {
         self.bytes(field.number).is_some()
     }
 
@@ -110,29 +199,38 @@ impl<const KNOWN: u16> More<KNOWN> {
     ///
     /// # Errors
     /// If the value is malformed or too large.
-    pub fn get<T: DeserializeOwned>(&self, field: Field<T>) -> Result<Option<T>, Invalid> {
-        let invalid =
-            |_| Invalid { field: field.name.into(), expected: "a well-formed value within its size limit".into() };
+    pub fn get<T: DeserializeOwned>(&self, field: Field<F, T>) -> Result<Option<T>, Invalid> {
         let decode = if field.is_large { codec::decode::<T, MAX_LARGE_FIELD> } else { codec::decode_row };
-        self.bytes(field.number).map(decode).transpose().map_err(invalid)
+        self.bytes(field.number).map(decode).transpose().map_err(|_| malformed(field.name))
     }
 
-    /// Reads a field of a row; `None` if it is not set.
-    pub(crate) fn stored<T: DeserializeOwned>(&self, field: Field<T>) -> Option<T> {
-        self.get(field).expect("the fields of a row are checked when it is loaded")
+    /// The highest feature level of the fields that are set; 0 if none is.
+    #[must_use]
+    pub fn level(&self) -> u32 {
+        self.0.iter().filter_map(|(number, _)| Some(Self::declaration(*number)?.level)).max().unwrap_or(0)
     }
 
-    /// Decodes the fields of a row. Each must be one of `fields`, with a value of that type.
-    pub(crate) fn deserialize_checked<'de, D: Deserializer<'de>>(
-        deserializer: D,
-        fields: &[&dyn AnyField],
-    ) -> Result<Self, D::Error> {
-        let more = Self::deserialize(deserializer)?;
-        for (number, bytes) in &more.0 {
-            let field = fields.iter().find(|field| field.number() == *number).ok_or_else(|| unknown_field(*number));
-            field.and_then(|field| field.check(bytes)).map_err(D::Error::custom)?;
+    /// The fields of a command for a row that has the same ones.
+    pub(crate) fn for_row(&self) -> Result<RowMore<F>, Invalid> {
+        for (field, bytes) in self.0.iter().filter_map(|(number, bytes)| Self::declaration(*number).zip(Some(bytes))) {
+            (field.check)(bytes).map_err(|_| malformed(field.name))?;
         }
-        Ok(more)
+        Ok(More(self.0.clone(), PhantomData))
+    }
+
+    fn from_values(values: BTreeMap<u16, Box<[u8]>>) -> Result<Self, String> {
+        for (number, bytes) in &values {
+            let field =
+                Self::declaration(*number).ok_or_else(|| format!("field {number} is not known to this build"))?;
+            if IS_CHECKED {
+                (field.check)(bytes).map_err(|error| format!("field {}: {error}", field.name.to_lowercase()))?;
+            }
+        }
+        Ok(Self(values.into_iter().collect(), PhantomData))
+    }
+
+    fn declaration(field: u16) -> Option<&'static Declaration> {
+        F::ALL.get(usize::from(field.checked_sub(1)?))
     }
 
     fn bytes(&self, field: u16) -> Option<&[u8]> {
@@ -140,64 +238,129 @@ impl<const KNOWN: u16> More<KNOWN> {
     }
 }
 
-impl<const KNOWN: u16> Serialize for More<KNOWN> {
+impl<F: Fields> More<F, true> {
+    /// Reads a field of a row; `None` if it is not set.
+    pub(crate) fn stored<T: DeserializeOwned>(&self, field: Field<F, T>) -> Option<T> {
+        self.get(field).expect("the fields of a row are checked when it is loaded")
+    }
+}
+
+fn malformed(field: &str) -> Invalid {
+    Invalid { field: field.to_lowercase(), expected: "a well-formed value within its size limit".into() }
+}
+
+impl<F, const IS_CHECKED: bool> Default for More<F, IS_CHECKED> {
+    fn default() -> Self {
+        Self(Vec::new(), PhantomData)
+    }
+}
+
+impl<F, const IS_CHECKED: bool> fmt::Debug for More<F, IS_CHECKED> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("More").field(&self.0).finish()
+    }
+}
+
+impl<F, const IS_CHECKED: bool> Serialize for More<F, IS_CHECKED> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_map(self.0.iter().map(|(field, bytes)| (field, bytes)))
     }
 }
 
-impl<'de, const KNOWN: u16> Deserialize<'de> for More<KNOWN> {
+impl<'de, F: CommandFields> Deserialize<'de> for More<F> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let fields: BTreeMap<u16, Box<[u8]>> = BTreeMap::deserialize(deserializer)?;
-        match fields.keys().find(|field| !(1..=KNOWN).contains(*field)) {
-            Some(field) => Err(D::Error::custom(unknown_field(*field))),
-            None => Ok(Self(fields.into_iter().collect())),
-        }
+        Self::from_values(BTreeMap::deserialize(deserializer)?).map_err(D::Error::custom)
     }
 }
 
-fn unknown_field(number: u16) -> String {
-    format!("field {number} is not known to this build")
+impl<'de, F: Fields> Deserialize<'de> for RowMore<F> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Self::from_values(BTreeMap::deserialize(deserializer)?).map_err(D::Error::custom)
+    }
+}
+
+/// `#[serde(with = "more::trailer")]` writes `more` only if a field is set, so old rows keep their bytes and hashes.
+///
+/// The end of the record shows that no field is set. So this is only for a struct that nothing ever follows: for `Job` or
+/// `Worker`, but not for `JobSpec`, which is also a part of commands.
+pub mod trailer {
+    use serde::de::{Error as _, SeqAccess, Visitor};
+
+    use super::{Deserializer, Fields, PhantomData, RowMore, Serialize, Serializer, fmt};
+
+    pub fn serialize<F: Fields, S: Serializer>(more: &RowMore<F>, serializer: S) -> Result<S::Ok, S::Error> {
+        const { assert!(F::ALL.len() <= 250, "bincode writes a larger count in several bytes") };
+        if more.0.is_empty() { serializer.serialize_unit() } else { more.serialize(serializer) }
+    }
+
+    pub fn deserialize<'de, F: Fields, D: Deserializer<'de>>(deserializer: D) -> Result<RowMore<F>, D::Error> {
+        deserializer.deserialize_tuple(usize::MAX, Trailer(PhantomData))
+    }
+
+    struct Trailer<F>(PhantomData<F>);
+
+    impl<'de, F: Fields> Visitor<'de> for Trailer<F> {
+        type Value = RowMore<F>;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("at least one field, or the end of the record")
+        }
+
+        fn visit_seq<A: SeqAccess<'de>>(self, mut rest: A) -> Result<Self::Value, A::Error> {
+            // Any byte is a count, so this fails only at the end of the record.
+            let Ok(Some(count)) = rest.next_element::<u8>() else { return Ok(RowMore::default()) };
+            if count == 0 {
+                return Err(A::Error::invalid_length(0, &self));
+            }
+            let values = (0..count).filter_map(|_| rest.next_element().transpose()).collect::<Result<_, _>>()?;
+            RowMore::from_values(values).map_err(A::Error::custom)
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const COUNT: Field<u64> = Field::new(2, "count");
-
-    /// A struct as three releases know it.
-    #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-    struct Record<const KNOWN: u16> {
+    /// A struct as three releases know it: with the fields `()`, `One` and `Two`.
+    #[derive(Debug, Serialize, Deserialize)]
+    #[serde(bound = "")]
+    struct Record<F: Fields> {
         name: String,
-        more: More<KNOWN>,
+        more: RowMore<F>,
     }
 
-    fn record<const KNOWN: u16>(more: More<KNOWN>) -> Record<KNOWN> {
-        Record { name: "a".to_string(), more }
+    #[derive(Debug)]
+    enum One {}
+    enum Two {}
+    fields!(One, One { 1, level 2, OTHER: u64; });
+    fields!(Two, Two { 1, level 2, OTHER: u64; 2, level 3, COUNT: u64; });
+
+    fn encode<F: Fields>(more: RowMore<F>) -> Vec<u8> {
+        codec::encode_row(&Record { name: "a".to_string(), more })
     }
 
     #[test]
     fn a_later_release_reads_what_an_earlier_one_wrote() {
-        let old = codec::encode_row(&record::<0>(More::default()));
+        let old = encode::<()>(More::default());
         assert_eq!(old, [1, 1, b'a', 0], "no later field costs one byte");
-        assert_eq!(old, codec::encode_row(&record::<2>(More::default())));
-        let read: Record<2> = codec::decode_row(&old).unwrap();
-        assert_eq!(read.more.get(COUNT), Ok(None));
+        assert_eq!(old, encode::<Two>(More::default()));
+        assert_eq!(encode(More::default().with(One::OTHER, &7)), encode(More::default().with(Two::OTHER, &7)));
+        let read: Record<Two> = codec::decode_row(&old).unwrap();
+        assert_eq!(read.more.get(Two::COUNT), Ok(None));
     }
 
     #[test]
     fn a_field_comes_back_as_it_was() {
-        let written = record(More::<2>::default().with(COUNT, &77));
-        let read: Record<2> = codec::decode_row(&codec::encode_row(&written)).unwrap();
-        assert_eq!((read.more.get(COUNT), read.more.get(Field::<u64>::new(1, "other"))), (Ok(Some(77)), Ok(None)));
-        assert!(read.more.get(Field::<String>::new(2, "count")).is_err());
+        let read: Record<Two> = codec::decode_row(&encode(More::default().with(Two::COUNT, &77))).unwrap();
+        assert_eq!((read.more.get(Two::COUNT), read.more.get(Two::OTHER)), (Ok(Some(77)), Ok(None)));
+        assert!(read.more.get(Field::<_, String>::new(2, "count")).is_err());
     }
 
     #[test]
     fn an_unknown_field_is_not_skipped() {
-        let written = codec::encode_row(&record(More::<2>::default().with(COUNT, &77)));
-        let refused = codec::decode_row::<Record<1>>(&written).unwrap_err();
+        let written = encode(More::default().with(Two::COUNT, &77));
+        let refused = codec::decode_row::<Record<One>>(&written).unwrap_err();
         assert!(refused.to_string().contains("field 2 is not known to this build"), "{refused}");
     }
 }

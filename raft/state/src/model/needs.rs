@@ -27,7 +27,7 @@ use super::{
 use crate::format::{
     codec,
     invalid::{Invalid, check},
-    more::{Field, More},
+    more::{More, RowMore, row_fields},
 };
 
 /// The feature level from which on a job stands for its ancestors, and a retry keeps its dependencies.
@@ -105,13 +105,15 @@ pub struct Dependent {
 /// The row of a need that is not settled.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Need {
-    pub more: More<1>,
+    pub more: RowMore<Self>,
 }
 
-impl Need {
+row_fields!(Need {
     /// The row is no open need. It records a dependency for a retry, and its key is reversed: the later job comes first.
-    const RECORD: Field<()> = Field::new(1, "record");
+    1, level 4, RECORD: ();
+});
 
+impl Need {
     pub(crate) fn record() -> Self {
         Self { more: More::default().with(Self::RECORD, &()) }
     }

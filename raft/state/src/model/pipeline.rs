@@ -11,7 +11,7 @@
 //! submitted             ──► queued ──► held again ──► released ──► …
 //! ```
 
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 
 use super::{
     attended::Attended,
@@ -22,7 +22,7 @@ use super::{
     needs::{Dependent, Planned, When},
     provider::name_key,
 };
-use crate::format::more::{Field, More};
+use crate::format::more::{More, RowMore, row_fields};
 
 /// Maximum number of jobs in a pipeline.
 pub const MAX_JOBS: u32 = 100_000;
@@ -53,83 +53,37 @@ pub struct Terms {
     pub start_by: Option<Millis>,
     /// The priority, if it was changed after the submission.
     pub priority: Option<i32>,
-    #[serde(deserialize_with = "Terms::deserialize_more")]
-    pub more: More<6>,
+    pub more: RowMore<Self>,
 }
 
-impl Terms {
-    /// The field that makes a job a task: the array's job, and the task's position there.
-    const TASK: Field<(JobId, u32)> = Field::new(1, "task");
-    /// What the job needs.
-    const DEPENDENT: Field<Dependent> = Field::new(2, "dependent");
-    /// How a person takes part.
-    const ATTENDED: Field<Attended> = Field::new(3, "attended");
+row_fields!(Terms {
+    /// The array and the position of a task; `None` if the job is no task.
+    1, level 3, pub TASK: (JobId, u32) => task;
+    /// What the job needs, and whether it then runs; `None` if it never needed anything.
+    2, level 3, pub DEPENDENT: Dependent => dependent;
+    /// How a person takes part in the job, if one does.
+    3, level 3, pub ATTENDED: Attended => attended;
     /// What must hold of the values of upstream jobs.
-    const CONDITION: Field<Condition> = Field::new(4, "condition");
+    4, level 4, pub(crate) CONDITION: Condition => condition;
     /// The job follows the rules of [`crate::needs::ANCESTRY_LEVEL`].
-    const ANCESTRY: Field<()> = Field::new(5, "ancestry");
+    5, level 4, pub(crate) ANCESTRY: ();
     /// `--start-within` in milliseconds, if it counts only while the job is in the queue ([`crate::start_time`]).
-    const START_WITHIN: Field<u64> = Field::new(6, "start_within");
+    /// Jobs from before level 4 have only `start_by`.
+    6, level 4, pub START_WITHIN: u64 => start_within;
+});
 
-    fn deserialize_more<'de, D: Deserializer<'de>>(deserializer: D) -> Result<More<6>, D::Error> {
-        More::deserialize_checked(
-            deserializer,
-            &[&Self::TASK, &Self::DEPENDENT, &Self::ATTENDED, &Self::CONDITION, &Self::ANCESTRY, &Self::START_WITHIN],
-        )
-    }
-
-    /// How long the job may wait in the queue. `None` also for jobs from before level 4, which have only `start_by`.
-    #[must_use]
-    pub fn start_within(&self) -> Option<u64> {
-        self.more.stored(Self::START_WITHIN)
-    }
-
-    pub(crate) fn with_start_within(self, ms: u64) -> Self {
-        Self { more: self.more.with(Self::START_WITHIN, &ms), ..self }
-    }
-
+impl Terms {
     pub(crate) fn of_task(job: JobId, array: JobId, position: u32) -> Self {
         Self { job, more: More::default().with(Self::TASK, &(array, position)), ..Self::default() }
-    }
-
-    /// The array and the position of a task; `None` if the job is no task.
-    #[must_use]
-    pub fn task(&self) -> Option<(JobId, u32)> {
-        self.more.stored(Self::TASK)
     }
 
     pub(crate) fn is_task(&self) -> bool {
         self.more.has(Self::TASK)
     }
 
-    /// What the job needs, and whether it then runs; `None` if it never needed anything.
-    #[must_use]
-    pub fn dependent(&self) -> Option<Dependent> {
-        self.more.stored(Self::DEPENDENT)
-    }
-
-    pub(crate) fn with_dependent(self, dependent: &Dependent) -> Self {
-        Self { more: self.more.with(Self::DEPENDENT, dependent), ..self }
-    }
-
-    pub(crate) fn condition(&self) -> Option<Condition> {
-        self.more.stored(Self::CONDITION)
-    }
-
-    pub(crate) fn with_condition(self, condition: Option<&Condition>) -> Self {
-        match condition {
-            Some(condition) => Self { more: self.more.with(Self::CONDITION, condition), ..self },
-            None => self,
-        }
-    }
-
     /// Whether the job stands for its ancestors.
     pub(crate) fn has_ancestry(&self) -> bool {
         self.more.has(Self::ANCESTRY)
-    }
-
-    pub(crate) fn with_ancestry(self) -> Self {
-        Self { more: self.more.with(Self::ANCESTRY, &()), ..self }
     }
 
     /// Whether the job stands for ancestors that have not ended.
@@ -140,19 +94,6 @@ impl Terms {
     /// Whether the job runs even if its pipeline is cancelled.
     pub(crate) fn runs_always(&self) -> bool {
         self.dependent().is_some_and(|dependent| dependent.when == When::Always)
-    }
-
-    /// How a person takes part in the job, if one does.
-    #[must_use]
-    pub fn attended(&self) -> Option<Attended> {
-        self.more.stored(Self::ATTENDED)
-    }
-
-    pub(crate) fn with_attended(self, attended: Option<&Attended>) -> Self {
-        match attended {
-            Some(attended) => Self { more: self.more.with(Self::ATTENDED, attended), ..self },
-            None => self,
-        }
     }
 }
 
@@ -230,9 +171,21 @@ pub struct Pipeline {
     pub last: Option<JobId>,
     /// When its removal began. It takes several commands if there are many jobs.
     pub removed_at: Option<Millis>,
-    #[serde(deserialize_with = "Pipeline::deserialize_more")]
-    pub more: More<5>,
+    pub more: RowMore<Self>,
 }
+
+row_fields!(Pipeline {
+    /// How far a pipeline with a file is; `None` if it has none.
+    1, level 3, pub PLANNED: Planned => planned;
+    /// Its jobs follow the rules of [`crate::needs::ANCESTRY_LEVEL`].
+    2, level 4, pub(crate) ANCESTRY: ();
+    /// The names of the limits that it holds as a whole.
+    3, level 4, pub(crate) LIMITS: Vec<String>;
+    /// It has acquired these limits.
+    4, level 4, pub(crate) ADMITTED: ();
+    /// The names of the other limits that its jobs need.
+    5, level 4, pub(crate) JOB_LIMITS: Vec<String>;
+});
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobCounts {
@@ -261,40 +214,14 @@ pub(crate) fn is_failure(state: JobState) -> bool {
 }
 
 impl Pipeline {
-    /// The field of a pipeline with a file.
-    const PLANNED: Field<Planned> = Field::new(1, "planned");
-    /// Its jobs follow the rules of [`crate::needs::ANCESTRY_LEVEL`].
-    const ANCESTRY: Field<()> = Field::new(2, "ancestry");
-    /// The names of the limits that it holds as a whole.
-    const LIMITS: Field<Vec<String>> = Field::new(3, "limits");
-    /// It has acquired these limits.
-    const ADMITTED: Field<()> = Field::new(4, "admitted");
-    /// The names of the other limits that its jobs need.
-    const JOB_LIMITS: Field<Vec<String>> = Field::new(5, "job_limits");
-
-    fn deserialize_more<'de, D: Deserializer<'de>>(deserializer: D) -> Result<More<5>, D::Error> {
-        More::deserialize_checked(
-            deserializer,
-            &[&Self::PLANNED, &Self::ANCESTRY, &Self::LIMITS, &Self::ADMITTED, &Self::JOB_LIMITS],
-        )
-    }
-
     pub(crate) fn has_ancestry(&self) -> bool {
         self.more.has(Self::ANCESTRY)
-    }
-
-    pub(crate) fn with_ancestry(self) -> Self {
-        Self { more: self.more.with(Self::ANCESTRY, &()), ..self }
     }
 
     /// The names of the limits that the pipeline holds from its start to its end.
     #[must_use]
     pub fn limits(&self) -> Vec<String> {
         self.more.stored(Self::LIMITS).unwrap_or_default()
-    }
-
-    pub(crate) fn with_limits(self, limits: &[String], of_jobs: &[String]) -> Self {
-        Self { more: self.more.with(Self::LIMITS, &limits.to_vec()).with(Self::JOB_LIMITS, &of_jobs.to_vec()), ..self }
     }
 
     /// The limits that must have a free slot before the pipeline acquires its own: these, and those of its jobs. So a
@@ -306,10 +233,6 @@ impl Pipeline {
 
     pub(crate) fn awaited_groups(&self) -> Vec<Group> {
         self.awaited_limits().iter().map(|name| Group::Named(name_key(name))).collect()
-    }
-
-    pub(crate) fn admitted(self) -> Self {
-        Self { more: self.more.with(Self::ADMITTED, &()), ..self }
     }
 
     pub(crate) fn groups(&self) -> Vec<Group> {
@@ -342,16 +265,6 @@ impl Pipeline {
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.is_at_rest() && self.planned().is_some_and(|planned| planned.started)
-    }
-
-    /// How far a pipeline with a file is; `None` if it has none.
-    #[must_use]
-    pub fn planned(&self) -> Option<Planned> {
-        self.more.stored(Self::PLANNED)
-    }
-
-    pub(crate) fn with_planned(self, planned: Planned) -> Self {
-        Self { more: self.more.with(Self::PLANNED, &planned), ..self }
     }
 
     /// Whether all of its jobs have ended. Only then can the pipeline be removed.

@@ -10,11 +10,11 @@
 //!    └─────────┴─────────┴────────┴──→ Failed ────────┘
 //! ```
 //!
-//! All rows here are of feature level 2. The fields in their `more` are of level 4.
+//! All rows here are of feature level 2.
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::{
@@ -22,7 +22,7 @@ use super::{
     ids::{Millis, NodeId, WorkerId},
     registry::Capacity,
 };
-use crate::format::more::{Field, More};
+use crate::format::more::{More, RowMore, row_fields};
 
 /// The feature level from which pools have a shape and a start deadline, and the state keeps what providers say and deliver.
 pub const POOL_SHAPES_LEVEL: u32 = 4;
@@ -51,9 +51,12 @@ pub struct Provider {
     /// The newest failure that concerns the engine itself, until something works again.
     pub trouble: Option<Trouble>,
     pub added_at: Millis,
-    #[serde(deserialize_with = "Provider::deserialize_more")]
-    pub more: More<1>,
+    pub more: RowMore<Self>,
 }
+
+row_fields!(Provider {
+    1, level 4, pub(crate) DELIVERIES: Vec<Delivery>;
+});
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProviderState {
@@ -147,8 +150,8 @@ impl Failure {
     }
 }
 
-/// Fields of pools that were added after the release, for the row and for the command.
-pub type PoolFields = More<3>;
+/// Fields of pools that were added after the release, as the command has them.
+pub type PoolFields = More<Pool>;
 
 /// What the workers of a pool look like, and how many there may be.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -176,9 +179,16 @@ pub struct Pool {
     pub pull: Pull,
     /// The number of the next worker. It grows with each worker that is wanted.
     pub next: u64,
-    #[serde(deserialize_with = "Pool::deserialize_more")]
-    pub more: PoolFields,
+    pub more: RowMore<Self>,
 }
+
+row_fields!(Pool {
+    /// How long a created worker may take from its order until its agent enrols. `None`: the defaults of [`MadeWorker`].
+    1, level 4, pub START_WITHIN: u64 => start_within_ms;
+    /// The architecture of its workers, as agents report it.
+    2, level 4, pub ARCHITECTURE: String => architecture;
+    3, level 4, pub FIXED_SIZE: bool;
+});
 
 /// When an engine pulls an image.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -216,9 +226,13 @@ pub struct MadeWorker {
     pub active_at: Millis,
     /// When its provider had removed everything of it. The row's retention starts then, and again while its failure counts.
     pub gone_at: Option<Millis>,
-    #[serde(deserialize_with = "MadeWorker::deserialize_more")]
-    pub more: More<1>,
+    pub more: RowMore<Self>,
 }
+
+row_fields!(MadeWorker {
+    /// What the worker waits for, in the engine's own words. Also a field of [`crate::command::Command::WorkerStep`].
+    1, level 4, pub MESSAGE: String;
+});
 
 /// How far a wanted worker has come.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -250,12 +264,6 @@ impl MadeWorker {
     pub const STEP_TIMEOUT_MS: u64 = 300_000;
     /// How long the machine of a custom provider may be queued or boot, unless its pool says otherwise: a day.
     pub const QUEUE_TIMEOUT_MS: u64 = 86_400_000;
-    /// What the worker waits for, in the engine's own words. Also a field of [`crate::command::Command::WorkerStep`].
-    pub const MESSAGE: Field<String> = Field::new(1, "message");
-
-    fn deserialize_more<'de, D: Deserializer<'de>>(deserializer: D) -> Result<More<1>, D::Error> {
-        More::deserialize_checked(deserializer, &[&Self::MESSAGE])
-    }
 
     /// What the engine last said that the worker waits for.
     #[must_use]
@@ -283,12 +291,6 @@ impl MadeWorker {
 }
 
 impl Provider {
-    pub(crate) const DELIVERIES: Field<Vec<Delivery>> = Field::new(1, "deliveries");
-
-    fn deserialize_more<'de, D: Deserializer<'de>>(deserializer: D) -> Result<More<1>, D::Error> {
-        More::deserialize_checked(deserializer, &[&Self::DELIVERIES])
-    }
-
     /// Whether an executable makes its workers. They may take hours to start, and differ from what was ordered.
     #[must_use]
     pub fn is_custom(&self) -> bool {
@@ -330,25 +332,6 @@ impl Pool {
     pub const MAX_SLOTS: u32 = 1_000;
     /// The longest [`Self::start_within_ms`]: 30 days.
     pub const MAX_START_WITHIN_MS: u64 = 30 * 86_400_000;
-    pub const START_WITHIN: Field<u64> = Field::new(1, "start_within");
-    pub const ARCHITECTURE: Field<String> = Field::new(2, "architecture");
-    pub const FIXED_SIZE: Field<bool> = Field::new(3, "fixed_size");
-
-    fn deserialize_more<'de, D: Deserializer<'de>>(deserializer: D) -> Result<PoolFields, D::Error> {
-        More::deserialize_checked(deserializer, &[&Self::START_WITHIN, &Self::ARCHITECTURE, &Self::FIXED_SIZE])
-    }
-
-    /// How long a created worker may take from its order until its agent enrols. `None`: the defaults of [`MadeWorker`].
-    #[must_use]
-    pub fn start_within_ms(&self) -> Option<u64> {
-        self.more.stored(Self::START_WITHIN)
-    }
-
-    /// The architecture of its workers, as agents report it.
-    #[must_use]
-    pub fn architecture(&self) -> Option<String> {
-        self.more.stored(Self::ARCHITECTURE)
-    }
 
     /// Whether each worker is a machine of exactly [`Self::size`], whatever its jobs ask for.
     #[must_use]

@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 
 use super::{
     files::Digest,
@@ -22,7 +22,7 @@ use super::{
 };
 use crate::format::{
     invalid::{Invalid, check, plain_text},
-    more::{Field, More},
+    more::{More, RowMore, row_fields},
 };
 
 pub const MAX_SCHEDULES: usize = 10_000;
@@ -93,9 +93,17 @@ pub struct Schedule {
     pub runs: Vec<Run>,
     /// Why the newest run could not be submitted.
     pub problem: Option<String>,
-    #[serde(deserialize_with = "Schedule::deserialize_more")]
-    pub more: More<3>,
+    pub more: RowMore<Self>,
 }
+
+row_fields!(Schedule {
+    /// The field with the [`Outcomes`] of the settled runs.
+    1, level 4, pub(crate) SETTLED: Outcomes;
+    /// The field that says whether `schedule pause` made the pause.
+    2, level 4, pub(crate) PAUSED_ON_REQUEST: bool;
+    /// The field with an optional [`Expectation`]. Every put from [`TRACKING_LEVEL`] on writes it.
+    3, level 4, pub(crate) EXPECTATION: Option<Expectation>;
+});
 
 /// How often a schedule is expected to succeed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -138,18 +146,15 @@ pub enum RunResult {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduledWork {
     pub body: Body,
-    #[serde(deserialize_with = "ScheduledWork::deserialize_more")]
-    pub more: More<1>,
+    pub more: RowMore<Self>,
 }
 
+row_fields!(ScheduledWork {
+    /// The uploads that each run gets.
+    1, level 4, BUNDLES: Vec<Digest>;
+});
+
 impl ScheduledWork {
-    /// The uploads that each run gets. Level 4.
-    const BUNDLES: Field<Vec<Digest>> = Field::new(1, "bundles");
-
-    fn deserialize_more<'de, D: Deserializer<'de>>(deserializer: D) -> Result<More<1>, D::Error> {
-        More::deserialize_checked(deserializer, &[&Self::BUNDLES])
-    }
-
     pub(crate) fn new(body: Body, bundles: &[Digest]) -> Self {
         let more =
             if bundles.is_empty() { More::default() } else { More::default().with(Self::BUNDLES, &bundles.to_vec()) };
@@ -173,17 +178,6 @@ pub enum Due {
 }
 
 impl Schedule {
-    /// The field with the [`Outcomes`] of the settled runs.
-    const SETTLED: Field<Outcomes> = Field::new(1, "settled");
-    /// The field that says whether `schedule pause` made the pause.
-    const PAUSED_ON_REQUEST: Field<bool> = Field::new(2, "paused_on_request");
-    /// The field with an optional [`Expectation`]. Every put from [`TRACKING_LEVEL`] on writes it.
-    const EXPECTATION: Field<Option<Expectation>> = Field::new(3, "expectation");
-
-    fn deserialize_more<'de, D: Deserializer<'de>>(deserializer: D) -> Result<More<3>, D::Error> {
-        More::deserialize_checked(deserializer, &[&Self::SETTLED, &Self::PAUSED_ON_REQUEST, &Self::EXPECTATION])
-    }
-
     /// What became of a time, if it is remembered.
     #[must_use]
     pub fn run(&self, at: WallTime) -> Option<RunResult> {
@@ -196,14 +190,10 @@ impl Schedule {
         self.more.stored(Self::EXPECTATION).flatten()
     }
 
-    pub(crate) fn set_expectation(&mut self, expectation: Option<Expectation>) {
-        self.set(Self::EXPECTATION, &expectation);
-    }
-
     /// Counts the time without a success from `since` on.
     pub(crate) fn restart_expectation(&mut self, since: WallTime) {
         if let Some(expected) = self.expectation() {
-            self.set_expectation(Some(Expectation { since, ..expected }));
+            self.more.set(Self::EXPECTATION, &Some(Expectation { since, ..expected }));
         }
     }
 
@@ -216,20 +206,8 @@ impl Schedule {
         self.more.stored(Self::SETTLED).unwrap_or_default()
     }
 
-    pub(crate) fn set_settled(&mut self, outcomes: &Outcomes) {
-        self.set(Self::SETTLED, outcomes);
-    }
-
     pub(crate) fn is_paused_on_request(&self) -> bool {
         self.more.stored(Self::PAUSED_ON_REQUEST).unwrap_or(false)
-    }
-
-    pub(crate) fn set_paused_on_request(&mut self, on_request: bool) {
-        self.set(Self::PAUSED_ON_REQUEST, &on_request);
-    }
-
-    fn set<T: Serialize>(&mut self, field: Field<T>, value: &T) {
-        self.more = std::mem::take(&mut self.more).with(field, value);
     }
 }
 

@@ -1,12 +1,12 @@
 //! Templates: pipeline files with a name and versions. The core stores their source without parsing it.
 
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 
 use super::{
     ids::{Caller, Millis},
     spec::Body,
 };
-use crate::format::more::{Field, More};
+use crate::format::more::{More, RowMore, row_fields};
 
 pub const MAX_TEMPLATES: usize = 10_000;
 /// How many of its newest versions a template keeps.
@@ -18,18 +18,13 @@ pub struct Template {
     pub name: String,
     /// The number of its newest version.
     pub newest: u32,
-    #[serde(deserialize_with = "Template::deserialize_more")]
-    pub more: More<1>,
+    pub more: RowMore<Self>,
 }
 
-impl Template {
-    /// Who put the first version, which may no longer be kept. Level 4.
-    pub(crate) const OWNER: Field<Caller> = Field::new(1, "owner");
-
-    fn deserialize_more<'de, D: Deserializer<'de>>(deserializer: D) -> Result<More<1>, D::Error> {
-        More::deserialize_checked(deserializer, &[&Self::OWNER])
-    }
-}
+row_fields!(Template {
+    /// Who put the first version, which may no longer be kept.
+    1, level 4, pub(crate) OWNER: Caller;
+});
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TemplateVersion {

@@ -9,7 +9,7 @@ use std::{
 use super::{
     CorruptRow, State,
     index::{BundleUse, Owner, Taker},
-    rows::key::RowKey,
+    rows::RowKey,
 };
 use crate::model::{
     files::{

@@ -25,41 +25,22 @@ use std::{collections::BTreeMap, iter};
 
 use self::{
     index::{
-        Counts, Indexes,
+        Counts,
         queue::{Class, Order, class_of},
     },
-    rows::{
-        Meta,
-        events::Events,
-        key::RowKey,
-        specs::Specs,
-        table::{Dirty, Table},
-    },
+    rows::RowKey,
 };
 use crate::model::{
-    access::{RightsSetting, SecretUsers, User, UserName},
-    array::{Array, Entries, TaskStates},
-    ca::{CaIssuer, CaRequest, ClusterCa},
     events::{Compacted, EventPosition, Occurred},
-    files::{ArchiveMark, Bundle, FilesPart, OutputBundle, Outputs, RunOutputs, Uploading},
     flapping::SetAsidePolicy,
     ids::{JobId, Millis, WorkerId},
-    job::{Attempt, AttemptUsage, Job, LogPart},
-    key::ApiKey,
-    limit::Limit,
-    needs::{Need, PipelineFile, Values},
-    pipeline::{Pipeline, Terms},
-    provider::{MadeWorker, Pool, Provider},
-    registry::{Cluster, Identity, Member, Token, TokenUse, Tombstone, Worker, WorkerState},
-    schedule::{OpenRun, Schedule, ScheduledWork},
+    job::{Attempt, AttemptUsage, Job},
+    registry::{Cluster, Worker, WorkerState},
     score::Weights,
-    secret::{Secret, SecretPart, SecretUse},
-    secret_link::SecretLink,
-    secrets_key::SecretsKey,
     spec::{Body, JobSpec},
-    template::{Template, TemplateVersion},
 };
 
+pub use rows::State;
 pub use select::{SelectError, SelectWorkerError};
 
 /// Maximum number of jobs that [`State::backoff_ended`] returns.
@@ -71,97 +52,6 @@ const MAX_BACKOFF_ENDED: usize = 1_024;
 pub struct CorruptRow {
     pub key: RowKey,
     pub why: String,
-}
-
-/// Declares the state with its tables, and what is done with all of them.
-macro_rules! tables {
-    ($($table:ident: $kind:ty,)*) => {
-        /// The replicated state. A clone shares all tables with the original and costs O(number of tables). It also
-        /// copies the changes that [`State::take_changes`] has not returned yet, so take them first.
-        #[derive(Clone, Debug, Default)]
-        pub struct State {
-            $(pub(crate) $table: $kind,)*
-            pub(crate) indexes: Indexes,
-            pub(crate) dirty: Dirty,
-        }
-
-        impl State {
-            /// The encoded rows from `from` on, inclusive, in key order. The write-behind stores them.
-            pub fn rows_from(&self, from: RowKey) -> impl Iterator<Item = (RowKey, Vec<u8>)> + '_ {
-                iter::empty()$(.chain(self.$table.encoded_from(from)))*
-            }
-
-            /// The rolling hash: the wrapping sum over all rows of xxh3-128(key, value). It is equal on all nodes that
-            /// applied the same log at the same feature level.
-            #[must_use]
-            pub fn hash(&self) -> u128 {
-                0_u128$(.wrapping_add(self.$table.hash()))*
-            }
-
-            /// Puts a stored row into its table.
-            pub(crate) fn load(&mut self, key: RowKey, bytes: &[u8]) -> Result<(), CorruptRow> {
-                $(if let Some(loaded) = self.$table.load(key, bytes) {
-                    return loaded.map_err(|why| CorruptRow { key, why });
-                })*
-                Err(CorruptRow { key, why: "unknown kind of row".to_owned() })
-            }
-        }
-    };
-}
-
-// In the order of `RowKey`.
-tables! {
-    meta: Table<Meta>,
-    cluster: Table<Cluster>,
-    members: Table<Member>,
-    identities: Table<Identity>,
-    tokens: Table<Token>,
-    token_uses: Table<TokenUse>,
-    jobs: Table<Job>,
-    specs: Specs,
-    attempts: Table<Attempt>,
-    log_parts: Table<LogPart>,
-    workers: Table<Worker>,
-    tombstones: Table<Tombstone>,
-    secrets: Table<Secret>,
-    secret_parts: Table<SecretPart>,
-    secret_uses: Table<SecretUse>,
-    events: Events,
-    providers: Table<Provider>,
-    pools: Table<Pool>,
-    made_workers: Table<MadeWorker>,
-    terms: Table<Terms>,
-    pipelines: Table<Pipeline>,
-    api_keys: Table<ApiKey>,
-    arrays: Table<Array>,
-    task_states: Table<TaskStates>,
-    entries: Table<Entries>,
-    needs: Table<Need>,
-    values: Table<Values>,
-    pipeline_files: Table<PipelineFile>,
-    limits: Table<Limit>,
-    schedules: Table<Schedule>,
-    scheduled_work: Table<ScheduledWork>,
-    templates: Table<Template>,
-    template_versions: Table<TemplateVersion>,
-    open_runs: Table<OpenRun>,
-    attempt_usage: Table<AttemptUsage>,
-    bundles: Table<Bundle>,
-    job_files: Table<FilesPart>,
-    outputs: Table<Outputs>,
-    output_bundles: Table<OutputBundle>,
-    run_outputs: Table<RunOutputs>,
-    uploading: Table<Uploading>,
-    archive_mark: Table<ArchiveMark>,
-    users: Table<User>,
-    user_names: Table<UserName>,
-    secret_users: Table<SecretUsers>,
-    rights_setting: Table<RightsSetting>,
-    cas: Table<ClusterCa>,
-    ca_issuers: Table<CaIssuer>,
-    ca_request: Table<CaRequest>,
-    secrets_keys: Table<SecretsKey>,
-    secret_links: Table<SecretLink>,
 }
 
 /// The result of [`State::take_changes`].

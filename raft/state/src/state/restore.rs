@@ -1,6 +1,6 @@
 //! Rebuilds the state from its rows, after a restart or from a snapshot.
 
-use super::{CorruptRow, State, rows::key::RowKey, with_priority};
+use super::{CorruptRow, State, rows::RowKey, with_priority};
 use crate::model::{
     ids::WorkerId,
     job::{Attempt, JobState},

@@ -94,7 +94,7 @@ impl State {
         let Some(mut schedule) = self.schedules().find(of_run).cloned() else { return };
         let mut outcomes = schedule.settled();
         if outcomes.ends.remove(&at).is_some() {
-            schedule.set_settled(&outcomes);
+            schedule.more.set(Schedule::SETTLED, &outcomes);
             self.write_schedule(schedule);
         }
     }
@@ -206,7 +206,7 @@ impl State {
         if outcomes.ends.remove(&run.at).is_none() && run.is_started() {
             self.open_runs.put((key, run.at), OpenRun { run, more: More::default() }, &mut self.dirty);
         }
-        schedule.set_settled(&outcomes);
+        schedule.more.set(Schedule::SETTLED, &outcomes);
     }
 
     pub(crate) fn delete_open_run(&mut self, schedule: &str, at: WallTime) {

@@ -52,7 +52,7 @@ impl State {
                 self.write_schedule(Schedule { paused: Some(by), ..schedule });
             } else if self.feature_level() >= TRACKING_LEVEL {
                 // A pause from before that level has no mark yet.
-                schedule.set_paused_on_request(true);
+                schedule.more.set(Schedule::PAUSED_ON_REQUEST, &true);
                 self.write_schedule(schedule);
             }
         }

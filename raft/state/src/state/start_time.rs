@@ -60,7 +60,7 @@ impl State {
         let terms = Terms { queue, limits, start_at, ..terms };
         let Some(within_ms) = start_within_ms else { return terms };
         if self.feature_level() >= WALL_CLOCK_LEVEL {
-            return terms.with_start_within(within_ms);
+            return terms.with(Terms::START_WITHIN, &within_ms);
         }
         let from = Millis(start_at.unwrap_or_default().0).max(self.stamp());
         Terms { start_by: Some(from.plus(within_ms.max(MIN_START_WITHIN_MS))), ..terms }

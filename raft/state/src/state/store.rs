@@ -308,10 +308,7 @@ impl State {
             let updated_at = if after.is_some() { self.stamp() } else { old.updated_at };
             let pipeline = Pipeline { jobs, updated_at, ..old.clone() };
             let planned = old.planned().map(|planned| self.count_in_plan(planned, job, before, after));
-            self.put_pipeline(match planned {
-                Some(planned) => pipeline.with_planned(planned),
-                None => pipeline,
-            });
+            self.put_pipeline(pipeline.with(Pipeline::PLANNED, &planned));
         }
     }
 

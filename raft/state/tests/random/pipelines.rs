@@ -14,7 +14,7 @@ use hodei_state::{
 
 use super::{ADMIN, Dice};
 
-pub(super) fn on_terms(job: SubmitJob, pipeline: Option<PipelineId>, more: More<7>) -> Command {
+pub(super) fn on_terms(job: SubmitJob, pipeline: Option<PipelineId>, more: More<SubmitOnTerms>) -> Command {
     Command::SubmitOnTerms(Box::new(SubmitOnTerms { job, pipeline, description: None, hold: false, more }))
 }
 

@@ -83,6 +83,6 @@ impl Dice {
     }
 }
 
-fn late() -> More<1> {
+fn late() -> More<hodei_state::command::fields::FailJobs> {
     More::default().with(Command::TOO_LATE, &true)
 }

@@ -52,7 +52,7 @@ pub fn history() -> Vec<(u64, Envelope)> {
     history.entries
 }
 
-pub(super) fn submit(history: &mut History, job: u128, pipeline: Option<PipelineId>, more: More<7>) {
+pub(super) fn submit(history: &mut History, job: u128, pipeline: Option<PipelineId>, more: More<SubmitOnTerms>) {
     let job = SubmitJob { job: JobId(job), digest: [4; 32], idempotency_key: None, spec: super::full_spec(40) };
     let submission = SubmitOnTerms { job, pipeline, description: None, hold: false, more };
     history.push(super::ADMIN, Command::SubmitOnTerms(Box::new(submission)));

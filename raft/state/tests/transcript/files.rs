@@ -52,7 +52,7 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
 }
 
 /// [send=B]… [from=J[/PATTERN]]… [output=PATTERN]…
-pub(super) fn with_files(arguments: &Arguments<'_>, more: More<7>) -> Parsed<More<7>> {
+pub(super) fn with_files(arguments: &Arguments<'_>, more: More<SubmitOnTerms>) -> Parsed<More<SubmitOnTerms>> {
     let inputs = arguments.all("from").map(|text| {
         let (job, path) = text.split_once('/').unwrap_or((text, ""));
         Ok(Input { job: names::job(job)?, path: path.to_string(), ..Input::default() })

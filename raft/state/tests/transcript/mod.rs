@@ -202,6 +202,8 @@ impl Runner {
         self.offset += 1;
         let violations = invariants::check(&self.state);
         assert!(violations.is_empty(), "after {envelope:?}: {violations:?}");
+        let level = before.stored_level().max(self.state.feature_level()).max(envelope.command.feature_level());
+        assert!(self.state.stored_level() <= level, "{envelope:?} writes what level {level} cannot read");
         if matches!(outcome, Outcome::Refused(_) | Outcome::Unchanged) {
             let mut idle = before;
             // The same command from an unknown caller only advances the time.

@@ -30,7 +30,7 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
 }
 
 /// [queue=NAME] [limit=NAME]… [start-at=MS] [start-within=MS]
-pub(super) fn queuing(arguments: &Arguments<'_>, more: More<7>) -> Parsed<More<7>> {
+pub(super) fn queuing(arguments: &Arguments<'_>, more: More<SubmitOnTerms>) -> Parsed<More<SubmitOnTerms>> {
     let queuing = Queuing {
         queue: arguments.text("queue").map(str::to_string),
         limits: arguments.all("limit").map(str::to_string).collect(),

@@ -1,30 +1,30 @@
-//! Which value is stored under which key: one line for each kind of row.
+//! The kinds of rows. One line for each declares its key, the key's bytes and its table in the [`State`].
 
-pub(crate) mod events;
-pub(crate) mod key;
-pub(crate) mod specs;
-pub(crate) mod table;
+mod events;
+mod key;
+mod specs;
+mod table;
 
-use self::{key::RowKey, table::RowValue};
+use std::iter;
+
+use self::{
+    events::Events,
+    key::KeyPart,
+    specs::Specs,
+    table::{Dirty, RowValue, Table},
+};
+use super::{CorruptRow, index::Indexes};
+use crate::format::codec;
 use crate::model::{
-    access::{RightsSetting, SecretUsers, User, UserName},
-    array::{Array, Entries, TaskStates},
-    ca::{CaIssuer, CaNumber, CaRequest, ClusterCa},
+    access, array, ca, files, job, limit, needs, pipeline, provider, registry, schedule, secret, secret_link,
+    secrets_key, template,
+};
+use crate::model::{
     events::EventPosition,
-    files::{ArchiveMark, Bundle, Digest, FilesPart, OutputBundle, Outputs, RunOutputs, Uploading},
+    files::Digest,
     ids::{Caller, JobId, KeyId, Millis, NodeId, PipelineId, SecretId, TokenId, UserId, WallTime, WorkerId},
-    job::{Attempt, AttemptUsage, Job, LogPart},
     key::ApiKey,
-    limit::Limit,
-    needs::{Need, PipelineFile, Values},
-    pipeline::{Pipeline, Terms},
-    provider::{MadeWorker, Pool, Provider, name_key},
-    registry::{Cluster, Identity, Member, Token, TokenUse, Tombstone, Worker},
-    schedule::{OpenRun, Schedule, ScheduledWork},
-    secret::{Secret, SecretPart, SecretUse},
-    secret_link::SecretLink,
-    secrets_key::SecretsKey,
-    template::{Template, TemplateVersion},
+    provider::name_key,
 };
 
 /// Facts about the state itself, in a single row.
@@ -36,77 +36,205 @@ pub(crate) struct Meta {
     pub(crate) dropped: EventPosition,
 }
 
-/// For each kind of row: its value, the parts of its key, its variant of [`RowKey`], and how a value shows that it has
-/// that key.
-macro_rules! rows {
-    ($($value:ty, $key:ty, $parts:tt => $variant:ident $(($($part:ident),+))?, $row:pat => $fits:expr;)*) => {
-        $(impl RowValue for $value {
-            type Key = $key;
-            fn row_key(key: $key) -> RowKey {
-                let $parts = key;
+/// Implements [`RowValue`] for the value of a [`Table`].
+macro_rules! row_value {
+    ($variant:ident $(($($parts:tt)+))?) => {};
+    ($variant:ident $(($($part:ident: $type:ty),+))? => $value:ty $(, |$row:ident| $fits:expr)?) => {
+        #[allow(unused_parens, unused_variables, clippy::unused_unit, reason = "a key has any number of parts")]
+        impl RowValue for $value {
+            type Key = ($($($type),+)?);
+            fn row_key(($($($part),+)?): Self::Key) -> RowKey {
                 RowKey::$variant $(($($part),+))?
             }
-            fn key_of(row: RowKey) -> Option<$key> {
-                if let RowKey::$variant $(($($part),+))? = row { Some($parts) } else { None }
+            fn key_of(row: RowKey) -> Option<Self::Key> {
+                let RowKey::$variant $(($($part),+))? = row else { return None };
+                let key = ($($($part),+)?);
+                Some(key)
             }
-            #[allow(unused_variables, reason = "not every value repeats its key")]
-            fn has_key(&self, key: $key) -> bool {
-                let ($parts, $row) = (key, self);
-                $fits
+            fn has_key(&self, ($($($part),+)?): Self::Key) -> bool {
+                $(let $row = self;
+                if !$fits {
+                    return false;
+                })?
+                true
             }
-        })*
+        }
+    };
+}
+
+/// For each kind of row: its stored number, its feature level, its key, its table, and how a value shows that it has that key.
+macro_rules! rows {
+    ($($(#[$doc:meta])* $number:literal, level $level:literal, $variant:ident $(($($part:ident: $type:ty),+))?
+        => $table:ident: $store:ident $(<$value:ty>)? $(, |$row:ident| $fits:expr)?;)+) => {
+        const _: () = assert!(codec::counts_from(0, &[$($number),+]), "a new kind of row goes to the end");
+
+        /// The key of one row.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        pub enum RowKey {
+            $($(#[$doc])* $variant $(($($type),+))?,)+
+        }
+
+        impl RowKey {
+            /// The encoded key: the variant's number, then its parts in big endian. This preserves the order of keys.
+            #[must_use]
+            pub fn to_bytes(self) -> Vec<u8> {
+                let mut bytes = Vec::with_capacity(33);
+                match self {$(
+                    Self::$variant $(($($part),+))? => {
+                        bytes.push($number);
+                        $($($part.write(&mut bytes);)+)?
+                    }
+                )+}
+                bytes
+            }
+
+            /// The reverse of [`Self::to_bytes`]; `None` if the bytes are not an encoded key.
+            #[must_use]
+            pub fn from_bytes(mut bytes: &[u8]) -> Option<Self> {
+                let key = match u8::read(&mut bytes)? {
+                    $($number => Self::$variant $(($(<$type>::read(&mut bytes)?),+))?,)+
+                    _ => return None,
+                };
+                bytes.is_empty().then_some(key)
+            }
+        }
+
+        $(row_value!($variant $(($($part: $type),+))? $(=> $value)? $(, |$row| $fits)?);)+
+
+        /// The replicated state. A clone shares all tables with the original and costs O(number of tables). It also
+        /// copies the changes that [`State::take_changes`] has not returned yet, so take them first.
+        #[derive(Clone, Debug, Default)]
+        pub struct State {
+            $(pub(crate) $table: $store $(<$value>)?,)*
+            pub(crate) indexes: Indexes,
+            pub(crate) dirty: Dirty,
+        }
+
+        impl State {
+            /// The encoded rows from `from` on, inclusive, in key order. The write-behind stores them.
+            pub fn rows_from(&self, from: RowKey) -> impl Iterator<Item = (RowKey, Vec<u8>)> + '_ {
+                iter::empty()$(.chain(self.$table.encoded_from(from)))*
+            }
+
+            /// The rolling hash: the wrapping sum over all rows of xxh3-128(key, value). It is equal on all nodes that
+            /// applied the same log at the same feature level.
+            #[must_use]
+            pub fn hash(&self) -> u128 {
+                0_u128$(.wrapping_add(self.$table.hash()))*
+            }
+
+            /// Puts a stored row into its table.
+            pub(crate) fn load(&mut self, key: RowKey, bytes: &[u8]) -> Result<(), CorruptRow> {
+                $(if let Some(loaded) = self.$table.load(key, bytes) {
+                    return loaded.map_err(|why| CorruptRow { key, why });
+                })*
+                Err(CorruptRow { key, why: "unknown kind of row".to_owned() })
+            }
+
+            /// The highest declared level of any row or field. It reads all rows: tests compare it with the cluster's level.
+            #[must_use]
+            pub fn stored_level(&self) -> u32 {
+                let mut level = 0;
+                $($(for (_, row) in self.$table.iter() {
+                    level = level.max($level).max(<$value>::fields_level(row));
+                })?)+
+                level
+            }
+        }
     };
 }
 
 rows! {
-    Meta, (), () => Meta, _ => true;
-    Cluster, (), () => Cluster, _ => true;
-    Member, NodeId, node => Member(node), row => row.id == node;
-    Identity, Caller, who => Identity(who), row => row.who == who;
-    Token, TokenId, token => Token(token), row => row.id == token;
-    TokenUse, (TokenId, [u8; 16]), (token, nonce) => TokenUse(token, nonce), row => row.nonce == nonce;
-    Job, JobId, job => Job(job), row => row.id == job;
-    Attempt, (JobId, u32), (job, n) => Attempt(job, n), row => (row.id.job, row.id.attempt) == (job, n);
-    LogPart, (JobId, u32, u32), (job, n, part) => LogPart(job, n, part),
-        row => (row.job, row.attempt, row.number) == (job, n, part);
-    Worker, WorkerId, worker => Worker(worker), row => row.id == worker;
-    Tombstone, JobId, job => Tombstone(job), _ => true;
-    Secret, SecretId, id => Secret(id), row => row.id == id;
-    SecretPart, (SecretId, u32), (id, n) => SecretPart(id, n), _ => true;
-    SecretUse, (u64, u32), (index, offset) => SecretUse(index, offset), _ => true;
-    Provider, u128, name => Provider(name), row => name_key(&row.name) == name;
-    Pool, u128, name => Pool(name), row => name_key(&row.name) == name;
-    MadeWorker, WorkerId, id => MadeWorker(id), row => row.id == id;
-    Terms, JobId, job => Terms(job), row => row.job == job;
-    Pipeline, PipelineId, id => Pipeline(id), row => row.id == id;
-    ApiKey, KeyId, id => ApiKey(id), row => row.id == id;
-    Array, JobId, job => Array(job), row => row.job == job;
-    TaskStates, (JobId, u32), (job, n) => TaskStates(job, n), _ => true;
-    Entries, (JobId, u32), (job, first) => Entries(job, first), row => row.first == first;
-    Need, (JobId, JobId), (earlier, later) => Need(earlier, later), _ => true;
-    Values, JobId, job => Values(job), _ => true;
-    PipelineFile, PipelineId, id => PipelineFile(id), _ => true;
-    Limit, u128, name => Limit(name), row => name_key(&row.name) == name;
-    Schedule, u128, name => Schedule(name), row => name_key(&row.name) == name;
-    ScheduledWork, u128, name => ScheduledWork(name), _ => true;
-    Template, u128, name => Template(name), row => name_key(&row.name) == name;
-    TemplateVersion, (u128, u32), (name, n) => TemplateVersion(name, n), row => row.version == n;
-    OpenRun, (u128, WallTime), (name, at) => OpenRun(name, at), row => row.run.at == at;
-    AttemptUsage, (JobId, u32), (job, n) => AttemptUsage(job, n), _ => true;
-    Bundle, Digest, digest => Bundle(digest), row => row.info.digest == digest;
-    FilesPart, (JobId, u32), (job, n) => JobFiles(job, n), _ => true;
-    Outputs, JobId, job => Outputs(job), _ => true;
-    OutputBundle, (JobId, u32), (job, number) => OutputBundle(job, number), _ => true;
-    RunOutputs, PipelineId, id => RunOutputs(id), _ => true;
-    Uploading, (JobId, u32), (job, n) => Uploading(job, n), _ => true;
-    ArchiveMark, (), () => ArchiveMark, _ => true;
-    User, UserId, id => User(id), row => row.id == id;
-    UserName, u128, name => UserName(name), _ => true;
-    SecretUsers, u128, name => SecretUsers(name), _ => true;
-    RightsSetting, (), () => Rights, _ => true;
-    ClusterCa, CaNumber, number => Ca(number), row => row.number == number;
-    CaIssuer, (CaNumber, u32), (number, n) => CaIssuer(number, n), _ => true;
-    CaRequest, (), () => CaRequest, _ => true;
-    SecretsKey, u32, n => SecretsKey(n), row => row.number == n;
-    SecretLink, SecretId, id => SecretLink(id), _ => true;
+    /// The newest stamp and the newest dropped event.
+    0, level 1, Meta => meta: Table<Meta>;
+    /// The cluster; absent before it is initialised.
+    1, level 1, Cluster => cluster: Table<registry::Cluster>;
+    /// A member, even if it was removed.
+    2, level 1, Member(node: NodeId) => members: Table<registry::Member>, |row| row.id == node;
+    /// The identity of a party to which a certificate was issued.
+    3, level 1, Identity(who: Caller) => identities: Table<registry::Identity>, |row| row.who == who;
+    4, level 1, Token(token: TokenId) => tokens: Table<registry::Token>, |row| row.id == token;
+    /// One use of a token, by nonce.
+    5, level 1, TokenUse(token: TokenId, nonce: [u8; 16]) => token_uses: Table<registry::TokenUse>,
+        |row| row.nonce == nonce;
+    6, level 1, Job(job: JobId) => jobs: Table<job::Job>, |row| row.id == job;
+    7, level 1, Spec(job: JobId) => specs: Specs;
+    8, level 1, Attempt(job: JobId, n: u32) => attempts: Table<job::Attempt>,
+        |row| (row.id.job, row.id.attempt) == (job, n);
+    /// Where a part of an attempt's log is.
+    9, level 1, LogPart(job: JobId, n: u32, part: u32) => log_parts: Table<job::LogPart>,
+        |row| (row.job, row.attempt, row.number) == (job, n, part);
+    10, level 1, Worker(worker: WorkerId) => workers: Table<registry::Worker>, |row| row.id == worker;
+    /// What is kept of a removed job.
+    11, level 1, Tombstone(job: JobId) => tombstones: Table<registry::Tombstone>;
+    /// A secret's newest version.
+    12, level 1, Secret(id: SecretId) => secrets: Table<secret::Secret>, |row| row.id == id;
+    /// A part of a secret's sealed value.
+    13, level 1, SecretPart(id: SecretId, n: u32) => secret_parts: Table<secret::SecretPart>;
+    /// Record of the secrets given to an attempt, by the position of its Assign in the log.
+    14, level 1, SecretUse(index: u64, offset: u32) => secret_uses: Table<secret::SecretUse>;
+    /// A row of events, by the log index and the offset of its first event.
+    15, level 1, Events(index: u64, offset: u32) => events: Events;
+    /// A provider, by the hash of its name.
+    16, level 2, Provider(name: u128) => providers: Table<provider::Provider>, |row| name_key(&row.name) == name;
+    /// A pool, by the hash of its name.
+    17, level 2, Pool(name: u128) => pools: Table<provider::Pool>, |row| name_key(&row.name) == name;
+    /// A worker that the cluster makes.
+    18, level 2, MadeWorker(id: WorkerId) => made_workers: Table<provider::MadeWorker>, |row| row.id == id;
+    /// What a job is subject to besides its spec. Plain jobs have no such row.
+    19, level 2, Terms(job: JobId) => terms: Table<pipeline::Terms>, |row| row.job == job;
+    20, level 2, Pipeline(id: PipelineId) => pipelines: Table<pipeline::Pipeline>, |row| row.id == id;
+    21, level 2, ApiKey(id: KeyId) => api_keys: Table<ApiKey>, |row| row.id == id;
+    /// An array, by its job.
+    22, level 3, Array(job: JobId) => arrays: Table<array::Array>, |row| row.job == job;
+    /// The states of some tasks of an array.
+    23, level 3, TaskStates(job: JobId, n: u32) => task_states: Table<array::TaskStates>;
+    /// Some entries of an array, by the position of the first.
+    24, level 3, Entries(job: JobId, first: u32) => entries: Table<array::Entries>, |row| row.first == first;
+    /// A job that another one needs, and that other one.
+    25, level 3, Need(earlier: JobId, later: JobId) => needs: Table<needs::Need>;
+    /// What an ended job wrote for later ones.
+    26, level 3, Values(job: JobId) => values: Table<needs::Values>;
+    27, level 3, PipelineFile(id: PipelineId) => pipeline_files: Table<needs::PipelineFile>;
+    /// A limit, by the hash of its name.
+    28, level 3, Limit(name: u128) => limits: Table<limit::Limit>, |row| name_key(&row.name) == name;
+    /// A schedule, by the hash of its name.
+    29, level 3, Schedule(name: u128) => schedules: Table<schedule::Schedule>, |row| name_key(&row.name) == name;
+    /// What a schedule starts.
+    30, level 3, ScheduledWork(name: u128) => scheduled_work: Table<schedule::ScheduledWork>;
+    /// A template, by the hash of its name.
+    31, level 3, Template(name: u128) => templates: Table<template::Template>, |row| name_key(&row.name) == name;
+    32, level 3, TemplateVersion(name: u128, n: u32) => template_versions: Table<template::TemplateVersion>,
+        |row| row.version == n;
+    /// An open run that is no longer in the history of its schedule, by its due time.
+    33, level 4, OpenRun(name: u128, at: WallTime) => open_runs: Table<schedule::OpenRun>, |row| row.run.at == at;
+    /// What an attempt used.
+    34, level 4, AttemptUsage(job: JobId, n: u32) => attempt_usage: Table<job::AttemptUsage>;
+    35, level 4, Bundle(digest: Digest) => bundles: Table<files::Bundle>, |row| row.info.digest == digest;
+    /// A part of the files that a job was submitted with.
+    36, level 4, JobFiles(job: JobId, n: u32) => job_files: Table<files::FilesPart>;
+    /// The sum of the outputs of a job or an array.
+    37, level 4, Outputs(job: JobId) => outputs: Table<files::Outputs>;
+    /// The outputs of a job, or of an array's task with this number.
+    38, level 4, OutputBundle(job: JobId, number: u32) => output_bundles: Table<files::OutputBundle>;
+    /// What keeps the outputs of a pipeline with a file.
+    39, level 4, RunOutputs(id: PipelineId) => run_outputs: Table<files::RunOutputs>;
+    /// A live attempt whose processes have ended.
+    40, level 4, Uploading(job: JobId, n: u32) => uploading: Table<files::Uploading>;
+    41, level 4, ArchiveMark => archive_mark: Table<files::ArchiveMark>;
+    /// The present name of a user.
+    42, level 4, User(id: UserId) => users: Table<access::User>, |row| row.id == id;
+    /// A present or former name, by the hash of its lower-case spelling.
+    43, level 4, UserName(name: u128) => user_names: Table<access::UserName>;
+    /// The users of a restricted secret, by the hash of its name.
+    44, level 4, SecretUsers(name: u128) => secret_users: Table<access::SecretUsers>;
+    45, level 4, Rights => rights_setting: Table<access::RightsSetting>;
+    46, level 4, Ca(number: u32) => cas: Table<ca::ClusterCa>, |row| row.number == number;
+    /// A certificate above an intermediate CA.
+    47, level 4, CaIssuer(number: u32, n: u32) => ca_issuers: Table<ca::CaIssuer>;
+    /// The key that waits for its certificate from an external CA.
+    48, level 4, CaRequest => ca_request: Table<ca::CaRequest>;
+    /// A secrets key that a rotation has added, by its number.
+    49, level 4, SecretsKey(n: u32) => secrets_keys: Table<secrets_key::SecretsKey>, |row| row.number == n;
+    50, level 4, SecretLink(id: SecretId) => secret_links: Table<secret_link::SecretLink>;
 }

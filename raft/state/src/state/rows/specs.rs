@@ -7,7 +7,7 @@ use std::{ops::Bound, sync::Arc};
 use imbl::OrdMap;
 
 use super::{
-    key::RowKey,
+    RowKey,
     table::{Dirty, TWICE, hash_row, start},
 };
 use crate::format::codec;

@@ -15,7 +15,7 @@ use imbl::OrdMap;
 use serde::{Serialize, de::DeserializeOwned};
 use xxhash_rust::xxh3::Xxh3Default;
 
-use super::key::RowKey;
+use super::RowKey;
 use crate::format::codec;
 
 /// A value that is stored as a row of its own.
@@ -28,6 +28,10 @@ pub(crate) trait RowValue: Clone + Serialize + DeserializeOwned {
     fn key_of(row: RowKey) -> Option<Self::Key>;
     /// Whether the parts of the key that the value repeats are those of `key`.
     fn has_key(&self, key: Self::Key) -> bool;
+    /// The highest feature level of the fields in `more`. `row_fields!` shadows this with an inherent method.
+    fn fields_level(&self) -> u32 {
+        0
+    }
 }
 
 /// What is wrong with a row whose key was loaded before.

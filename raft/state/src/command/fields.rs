@@ -1,0 +1,114 @@
+//! The fields that were added to commands after their release ([`crate::more`]), and the feature levels that follow from them.
+
+use super::{Command, CreatePipeline, JobFinished, PauseSchedule, PutSchedule, SubmitOnTerms};
+use crate::format::more::{CommandFields, More, fields};
+use crate::model::{
+    array::{Entries, TaskSet},
+    attended::Attended,
+    ca::CaRequest,
+    condition::Condition,
+    files::{Digest, JobFiles},
+    ids::{JobId, PipelineId, WallTime},
+    job::AttemptUsage,
+    limit::Queuing,
+    needs::Needs,
+    provider::{MadeWorker, Pool},
+};
+
+/// Each entry has the `F` of a `More<F>`, and where a command has that `More`. The type that gets the constants and the fields follow,
+/// unless a row declares them.
+macro_rules! command_fields {
+    ($($set:ident in $variant:ident $parts:tt => $more:expr $(, $owner:ident $fields:tt)?;)+) => {
+        $(impl CommandFields for $set {}
+        $(fields!($set, $owner $fields);)?)+
+
+        impl Command {
+            /// The highest feature level of the fields that are set; 0 if none is.
+            pub(super) fn fields_level(&self) -> u32 {
+                let mut level = 0;
+                $(if let Self::$variant $parts = self {
+                    level = level.max($more.level());
+                })+
+                level
+            }
+        }
+    };
+}
+
+command_fields! {
+    SubmitOnTerms in SubmitOnTerms(it) => it.more, SubmitOnTerms {
+        /// The job is an array of these tasks.
+        1, level 3, pub TASKS: TaskSet, named("array");
+        /// The job needs others.
+        2, level 3, pub NEEDS: Needs, named("depends_on");
+        /// When the job may start.
+        3, level 3, pub QUEUING: Queuing, named("queue");
+        /// How a person takes part in the job.
+        4, level 3, pub ATTENDED: Attended;
+        /// What must hold of the values of upstream jobs.
+        5, level 4, pub CONDITION: Condition, named("if");
+        /// The job is a retry of this ended array, and leaves out the tasks that succeeded there.
+        6, level 4, pub RESUMES: JobId, named("retry_of");
+        /// What goes into the job's directory, and what comes out of it.
+        7, level 4, pub FILES: JobFiles, large();
+    };
+    CreatePipeline in CreatePipeline(it) => it.more, CreatePipeline {
+        /// The pipeline has a file: its jobs start when all of them are there. The value is the pipeline of which it runs
+        /// what did not succeed.
+        1, level 3, pub PLANNED: Option<PipelineId>, named("retry_of");
+        /// The pipeline follows the rules of [`crate::needs::ANCESTRY_LEVEL`] for as long as it exists.
+        2, level 4, pub ANCESTRY: ();
+        /// The limits that a pipeline with a file holds from its start to its end.
+        3, level 4, pub LIMITS: Vec<String>;
+        /// Beside [`Self::LIMITS`]: the names of the other limits that its jobs need.
+        4, level 4, pub JOB_LIMITS: Vec<String>, named("limits");
+    };
+    JobFinished in JobFinished(it) => it.more, JobFinished {
+        1, level 4, pub USAGE: AttemptUsage;
+        /// The bundle of the attempt's outputs. It is recorded if the attempt ends the job.
+        2, level 4, pub OUTPUTS: Digest;
+    };
+    PutSchedule in PutSchedule(it) => it.more, PutSchedule {
+        /// The field with the wall clock of a majority, from which `next` was computed.
+        1, level 4, pub NOW: WallTime;
+        /// The field with the longest expected time without a success, in milliseconds.
+        2, level 4, pub EXPECT_SUCCESS_WITHIN: u64;
+        /// The field with the uploads that each run gets. They stay as long as the schedule names them.
+        3, level 4, pub BUNDLES: Vec<Digest>;
+    };
+    PauseSchedule in PauseSchedule(it) => it.more, PauseSchedule {
+        /// As [`PutSchedule::NOW`].
+        1, level 4, pub NOW: WallTime;
+    };
+    FailJobs in FailJobs { more, .. } => more, Command {
+        /// The field of [`Command::FailJobs`] that says why: the jobs have not started in time.
+        1, level 3, pub TOO_LATE: bool;
+    };
+    CancelTasks in CancelTasks { more, .. } => more, Command {
+        /// The field of [`Command::CancelTasks`] with which a user cancels one task, started or not: its number, and the reason.
+        1, level 4, pub ONE_TASK: (u32, String), named("reason");
+    };
+    CancelPipeline in CancelPipeline { more, .. } => more, Command {
+        /// The field of [`Command::CancelPipeline`] that also cancels the jobs that always run.
+        1, level 3, pub CANCEL_ALL: bool, named("all");
+    };
+    JobGivenBack in JobGivenBack { more, .. } => more, Command {
+        /// The field of [`Command::JobGivenBack`] that says which secret could not be read from its source, and why.
+        1, level 4, pub SOURCE_ERROR: String;
+    };
+    Pool in PutPool(it) => it.more;
+    MadeWorker in WorkerStep { more, .. } => more;
+}
+
+// These stand for variants of `Command` that have no struct.
+#[derive(Clone, PartialEq, Eq)]
+pub enum FailJobs {}
+#[derive(Clone, PartialEq, Eq)]
+pub enum CancelTasks {}
+#[derive(Clone, PartialEq, Eq)]
+pub enum CancelPipeline {}
+#[derive(Clone, PartialEq, Eq)]
+pub enum JobGivenBack {}
+
+// Commands carry these parts of rows whole, so no level would count a field of theirs. Add the field to the command instead.
+const _: fn(Attended, AttemptUsage, CaRequest, Entries) -> [More; 4] = |a, b, c, d| [a.more, b.more, c.more, d.more];
