@@ -73,7 +73,7 @@ static_agent() { if [[ -x $bin/static-agent ]]; then say "$bin/static-agent"; el
 test_program() {
   need_rust >&2
   cargo test --workspace --locked --test "$1" --no-run --message-format json-render-diagnostics |
-    jq --exit-status --raw-output --arg name "$1" 'select(.target.name == $name and .executable).executable'
+    jq --exit-status --slurp --raw-output --arg name "$1" '.[] | select(.target.name == $name and .executable).executable'
 }
 
 # need_conda COMMAND DIRECTORY PACKAGE…: unless the command is in PATH, installs the packages from conda-forge into the directory.
