@@ -14,8 +14,8 @@ cd "$(dirname "$0")/.."
 # Lines run in order, and the steps of a line side by side. A step is a function run_STEP, or else cluster-tests/system/STEP.sh.
 readonly tier_1=(
   "build"
-  "unit integration"
-  "doctests quickstart"
+  "unit agent integration doctests"
+  "quickstart"
 )
 # These begin with their tier, and run whenever a core would be idle.
 readonly lints="clippy docs"
@@ -48,7 +48,9 @@ cargo_test() { cargo test "${without_clusters[@]}" --no-fail-fast "$@" -- --test
 
 run_unit() { cargo_test --lib --bins; }
 
-run_integration() { cargo_test --test '*'; }
+run_agent() { cargo_test --test agent; }
+
+run_integration() { cargo_test --test '*' --exclude hodei-agent; }
 
 run_doctests() { cargo_test --doc; }
 
