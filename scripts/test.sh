@@ -17,23 +17,20 @@ readonly tier_1=(
   "unit agent integration doctests"
   "quickstart"
 )
-# These begin with their tier, and run whenever a core would be idle.
-readonly lints="clippy docs"
 readonly tier_2=(
   "packages build-all format features"
   "privileged scripts"
   "clusters"
-  "static-agent units monitoring webhook api examples release runbook"
-  "compose python page"
-  "$lints"
+  "static-agent units monitoring webhook runbook release python page"
+  "clippy" # It begins with the second line, and runs whenever a core would be idle.
 )
-readonly tier_3=(workflow timing upgrade vault archive kubernetes ec2 slurm deb vm mutants soak fuzz)
+readonly tier_3=(workflow docs api examples compose timing upgrade vault archive kubernetes ec2 slurm deb vm mutants soak fuzz)
 
 # What tier 2 starts, as COMMAND:PACKAGE.
 readonly packages=(
   mkfs.ext4:e2fsprogs mount:mount unshare:util-linux ip:iproute2 :libfaketime :busybox-static curl:curl wget:wget jq:jq pgrep:procps
-  dockerd:docker.io docker-registry:docker-registry nginx:nginx openssl:openssl prometheus:prometheus :python3-venv git:git make:make
-  docker-compose:docker-compose strip:binutils dpkg-shlibdeps:dpkg-dev systemd-analyze:systemd shellcheck:shellcheck node:nodejs npm:npm
+  dockerd:docker.io docker-registry:docker-registry openssl:openssl prometheus:prometheus :python3-venv git:git make:make
+  strip:binutils dpkg-shlibdeps:dpkg-dev systemd-analyze:systemd shellcheck:shellcheck node:nodejs npm:npm
   zstd:zstd "${HODEI_CHROMIUM:-chromium}:chromium"
 )
 
@@ -83,8 +80,14 @@ run_scripts() {
   ! git grep -nE 'return e?println!|println!\("skipped' -- '*.rs' || die 'a test must not skip itself: give it #[ignore = "needs …"]'
 }
 
-# In a directory of its own, because cargo locks the one that it builds in.
-idle_cargo() { CARGO_TARGET_DIR=$target/lints chrt --idle 0 ionice --class idle cargo "$@"; }
+# In a directory of its own, because cargo locks the one that it builds in. A copy saves compiling macros and C libraries again.
+idle_cargo() {
+  if [[ -d $target/debug && ! -d $target/lints ]]; then
+    mkdir -p "$target/lints/debug"
+    (cd "$target/debug" && cp --archive --parents .fingerprint build deps/*.{d,rlib,rmeta,so} ../lints/debug) || rm -rf "$target/lints"
+  fi
+  CARGO_TARGET_DIR=$target/lints chrt --idle 0 ionice --class idle cargo "$@"
+}
 
 run_clippy() { idle_cargo clippy --workspace --all-targets --locked -- -D warnings; }
 
@@ -131,7 +134,7 @@ announce() {
   say "will install into this checkout: test tools from PyPI and npm"
   if [[ $1 == --release ]]; then
     command -v micromamba > /dev/null || die "--release needs micromamba, to install Kubernetes, Vault and MinIO"
-    say "will install with apt-get for tier 3: Slurm, MariaDB, etcd, containerd, boto3, QEMU, debootstrap, and what they need"
+    say "will install with apt-get for tier 3: nginx, Compose, Slurm, MariaDB, etcd, containerd, boto3, QEMU, debootstrap, and what they need"
     say "will install from conda-forge: Kubernetes, CoreDNS, Vault, MinIO, actionlint; with cargo: cargo-fuzz"
   fi
 }
@@ -171,7 +174,7 @@ clean_up() {
 }
 trap clean_up EXIT
 trap 'exit 130' INT TERM
-report=() failed=0
+report=() failed_steps=() failed=0
 declare -A pids
 
 # begin STEP: runs it in the background if it has not begun, with its output in a file.
@@ -204,18 +207,19 @@ finish() {
   wait "$pid"
   read -r status seconds < "$logs/$step.end"
   closing=$(counts "$logs/$step")
-  [[ $status == 0 ]] || failed=1
+  [[ $status == 0 ]] || failed=1 failed_steps+=("$step")
   report+=("$(printf '%-7s %-12s %4d s  %s' "$([[ $status == 0 ]] && echo ok || echo FAILED)" "$step" "$seconds" "$closing")")
 }
 
 for line in "${order[@]}"; do
-  if [[ $line == "${tier_2[0]}" ]]; then for step in $lints; do begin "$step"; done; fi
+  if [[ $line == "${tier_2[1]}" ]]; then begin clippy; fi
   for step in $line; do begin "$step"; done
   for step in $line; do finish "$step"; done
 done
 
 printf '\n'
 if [[ -e $logs/privileged && -e $logs/clusters ]]; then cluster-tests/system/bars.sh "$logs"/{privileged,clusters} || failed=1; fi
+for step in "${failed_steps[@]}"; do printf '\n==> the end of %s\n%s\n\n' "$step" "$(tail -n 10 "$logs/$step")"; done
 printf '%s\n' "${report[@]}"
 [[ $failed == 0 ]] || die "not everything passed"
 say "all passed in $((SECONDS / 60)) min $((SECONDS % 60)) s on $(nproc) cores"
