@@ -200,6 +200,18 @@ pub fn remaining_voters(state: &State, raft: &Status) -> BTreeSet<NodeId> {
     raft.voters.iter().copied().filter(|voter| !leaves(*voter)).collect()
 }
 
+/// Says what to do if a removed voter cannot leave, because the others have no majority without it.
+#[must_use]
+pub fn blocked_removal(state: &State, raft: &Status, answers: impl Fn(NodeId) -> bool) -> Option<String> {
+    let remaining = remaining_voters(state, raft);
+    let needed = raft.voters.iter().find(|voter| !remaining.contains(voter))?;
+    let silent: Vec<_> = remaining.iter().filter(|voter| !answers(**voter)).collect();
+    let first = silent.first().filter(|_| silent.len() * 2 >= remaining.len())?;
+    Some(format!(
+        "node {needed} is removed, but still has a vote that the majority needs: keep it running, and start or remove node {first}"
+    ))
+}
+
 fn caught_up(raft: &Status, learner: NodeId) -> bool {
     raft.peers.iter().find(|peer| peer.node == learner).is_some_and(|peer| {
         peer.matched_index + MAX_LAG >= raft.last_log.index
@@ -340,6 +352,9 @@ mod tests {
         apply(&mut state, 50, Caller::Admin(ADMIN), Command::RemoveNode { node: 2 });
         let mut raft = raft(&[1, 2, 3], &[], 950, NO_SILENCE);
         assert_eq!(remaining_voters(&state, &raft), [1, 3].into());
+        assert_eq!(blocked_removal(&state, &raft, |_| true), None);
+        let advice = blocked_removal(&state, &raft, |node| node != 3).unwrap();
+        assert!(advice.starts_with("node 2 is removed") && advice.ends_with("remove node 3"), "{advice}");
         raft.peers[1].heard = Some(Duration::from_secs(5));
         apply(&mut state, 51, Caller::Admin(ADMIN), Command::RemoveNode { node: 3 });
         assert_eq!(step(&state, &raft), Step::Remove(3));

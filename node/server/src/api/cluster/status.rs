@@ -26,7 +26,10 @@ use crate::{
     audit, describe,
     doctor::{Severity, is_cut_off, orphaned_providers},
     error,
-    members::{membership::remaining_voters, peers::hello},
+    members::{
+        membership::{blocked_removal, remaining_voters},
+        peers::hello,
+    },
 };
 
 /// How often a change of the membership is checked.
@@ -51,6 +54,7 @@ impl Cluster {
         if leader.is_none() {
             warnings.push(format!("no quorum: this is the local view of node {}", self.myself.node));
         }
+        warnings.extend(self.blocked_removal());
         // A member that is down is shown as such. One that speaks, and does not hear, has told a wrong address.
         warnings.extend(nodes.iter().filter(|node| node.heard_ms_ago.is_some_and(|ago| ago < 5_000)).filter_map(
             |node| {
@@ -262,9 +266,9 @@ impl Cluster {
         let (_, position) = self.commit(call, Command::RemoveNode { node }).await?;
         drop(turn);
         timeout_at(call.by, self.votes_no_more(node)).await.map_err(|_| {
-            error::outcome_unknown(format!(
-                "node {node} is removed, but still has a vote: keep it running, and repeat this command"
-            ))
+            error::outcome_unknown(self.blocked_removal().unwrap_or_else(|| {
+                format!("node {node} is removed, but still has a vote: keep it running, and repeat this command")
+            }))
         })?;
         let mut warnings = vec![format!(
             "node {node} has the cluster's CA key: delete its data directory, because anyone who reads it gains full access"
@@ -275,6 +279,11 @@ impl Cluster {
         }
         warnings.extend(orphaned_providers(&self.handle.view().state).into_iter().map(|finding| finding.message));
         Ok(RemoveResponse { warnings, position: Some(position) })
+    }
+
+    fn blocked_removal(&self) -> Option<String> {
+        let answers = |node| node == self.myself.node || self.peers.heard_within(node, self.healthy);
+        blocked_removal(&self.handle.view().state, &self.handle.status(), answers)
     }
 
     /// Returns once Raft goes on without a node. If that is this node, it can only see that the change has begun.
