@@ -87,6 +87,14 @@ async fn a_child_in_any_process_group_gets_one_sigterm_and_the_grace_period() {
 }
 
 #[tokio::test]
+async fn a_suspended_child_is_resumed_for_the_grace_period() {
+    let scene = Scene::begin("", |_| ()).await;
+    signal(scene.training, Signal::SIGSTOP);
+    scene.cancel(LONG_GRACE_MS).await;
+    assert_eq!(scene.saves().await, "cancelled");
+}
+
+#[tokio::test]
 async fn half_an_input_does_not_end_during_the_grace_period() {
     // The shell's end races with the SIGTERM of the process that holds the input.
     for _ in 0..8 {

@@ -26,6 +26,8 @@ pub fn terminate_session(session: Pid) {
     // The leader first: a shell that loses its child would start its next command.
     for group in [session].into_iter().chain(others) {
         let _ = killpg(group, Signal::SIGTERM);
+        // A suspended process could not handle it.
+        let _ = killpg(group, Signal::SIGCONT);
     }
 }
 
