@@ -420,15 +420,18 @@ async fn the_next_leader_finishes_a_membership_change() {
     cluster.run(4).await;
     cluster.on_leader(async |leader| leader.add_learner(4).await).await;
     cluster.caught_up(4).await;
-    let old = cluster.leader().await;
-    let handle = cluster.node(old).clone();
-    let begun = tokio::spawn(async move { handle.promote([4]).await });
     // The first step takes effect on the leader as soon as it is appended. The second step waits for a majority.
-    while !cluster.node(old).status().voters.contains(&4) {
-        assert!(!begun.is_finished(), "it was not begun");
-        tokio::task::yield_now().await;
-    }
-    begun.abort();
+    let first_step = async |leader: &Handle| {
+        let mut change = leader.promote([4]);
+        while !leader.status().voters.contains(&4) {
+            if let std::task::Poll::Ready(ended) = futures::poll!(&mut change) {
+                return Err(ended.expect_err("the change is dropped before its second step"));
+            }
+            tokio::task::yield_now().await;
+        }
+        Ok(())
+    };
+    cluster.on_leader(first_step).await;
     // A step that only the leader has would die with it.
     until("all have the first step", || cluster.nodes.values().all(|node| node.handle.status().voters.contains(&4)))
         .await;

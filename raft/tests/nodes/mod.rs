@@ -9,10 +9,10 @@
 
 mod net;
 
-use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
+use std::{any::Any, collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 use futures::StreamExt;
-use hodei_raft::{Config, Handle, Leadership, Reply, Status, View, start};
+use hodei_raft::{Config, Handle, Leadership, MembershipError, Reply, Status, View, start};
 use hodei_state::{
     codec::encode_execution,
     command::{Command, Envelope, Init, SubmitJob},
@@ -104,9 +104,9 @@ impl Cluster {
         self.on_leader(async |leader| leader.promote([id]).await).await;
     }
 
-    /// Runs a repeatable operation on the leader. It must succeed. If another leader is elected meanwhile, which
-    /// happens on a busy machine, the operation is repeated there.
-    pub async fn on_leader<T, E: std::fmt::Debug>(&self, ask: impl AsyncFn(&Handle) -> Result<T, E>) -> T {
+    /// Runs a repeatable operation on the leader. It must succeed. A stalled process can cost the leader its term or
+    /// its quorum, and it rightly refuses then. So the operation waits for a leader that has both.
+    pub async fn on_leader<T, E: std::fmt::Debug + Any>(&self, ask: impl AsyncFn(&Handle) -> Result<T, E>) -> T {
         let deadline = soon();
         loop {
             let leader = self.leader().await;
@@ -116,7 +116,9 @@ impl Cluster {
                 Err(error) => error,
             };
             let leads_still = self.leader().await == leader && self.node(leader).status().term == term;
-            assert!(!leads_still && Instant::now() < deadline, "node {leader}: {error:?}");
+            let lacks_quorum = matches!((&error as &dyn Any).downcast_ref(), Some(MembershipError::NoQuorum(_)));
+            assert!((lacks_quorum || !leads_still) && Instant::now() < deadline, "node {leader}: {error:?}");
+            until("a quorum", || self.node(leader).status().quorum).await;
         }
     }
 
