@@ -113,9 +113,7 @@ fn named_functions(text: &str) -> BTreeSet<String> {
 
 #[test]
 fn the_life_of_a_job_names_functions_that_exist() {
-    let map = fs::read_to_string(root().join("ARCHITECTURE.md")).unwrap();
-    let life = map.split("## The life of a job").nth(1).expect("ARCHITECTURE.md has a section about the life of a job");
-    let life = life.split("\n## ").next().unwrap();
+    let life = &fs::read_to_string(root().join("docs/internals/life-of-a-job.md")).unwrap();
     let steps = life.lines().filter(|line| line.split_once(". ").is_some_and(|(n, _)| n.parse::<u8>().is_ok())).count();
     assert!((6..=12).contains(&steps), "the life of a job has {steps} steps, not 6 to 12");
 

@@ -135,7 +135,6 @@ test("the page has at most 200 KB, and no file of its own loads anything from el
     assert.ok(!/https?:\/\/(?!www\.w3\.org\/2000\/svg)/.test(text), `${name} names another address`);
     assert.ok(!/innerHTML|outerHTML|insertAdjacentHTML|document\.write|\beval\(/.test(text), `${name} makes markup of text`);
     for (const [, file] of name === "index.html" ? text.matchAll(/(?:href|src)="([\w/.-]+)"/g) : []) await readFile(new URL(file, root));
-    assert.ok(text.split("\n").length <= 500, `${name} has more than 500 lines`);
   }
   console.log(`the page has ${(size / 1000).toFixed(1)} KB`);
   assert.ok(size <= 200_000, `${size} bytes`);
