@@ -289,7 +289,7 @@ async fn an_attempt_that_gets_no_slot_in_time_is_declined() {
     let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
     let node = Node::start(&cluster);
     let impatient = |options: &mut hodei_agent::startup::serve::Options| {
-        (options.capacity, options.capacity_wait) = (1, Duration::from_secs(1))
+        (options.capacity, options.capacity_wait) = (1, Duration::from_secs(1));
     };
     let _agent = Agent::changed(dir.path(), vec![node.address.clone()], impatient);
     let first = started(&cluster, cluster.run(script("exec sleep 600")).await).await;
