@@ -312,7 +312,7 @@ mod tests {
         let other = Config::try_parse_from(["hodei-agent", "--worker-id", &uuid::Uuid::max().to_string()]).unwrap();
         assert!(!other.is_provisioned(), "the variable names another worker, or is not set");
         if !named {
-            let name = "tests::an_agent_is_provisioned_only_if_both_variables_name_the_same_worker";
+            let name = "startup::config::tests::an_agent_is_provisioned_only_if_both_variables_name_the_same_worker";
             let mut again = process::Command::new(std::env::current_exe().unwrap());
             let output = again.args(["--exact", name]).env(PROVIDED, id).output().unwrap();
             assert!(output.status.success() && String::from_utf8_lossy(&output.stdout).contains("1 passed"));
