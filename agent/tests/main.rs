@@ -12,6 +12,7 @@ mod files;
 mod full_disk;
 mod grace;
 mod guardian;
+mod isolation;
 mod job_paths;
 mod leftovers;
 mod nodes;

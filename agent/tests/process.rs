@@ -11,7 +11,7 @@ use hodei_common::{
     token::{Secret, Token},
 };
 
-fn token(role: Role) -> String {
+pub fn token(role: Role) -> String {
     Token::new(role, [7; 32], Secret::random()).reveal()
 }
 

@@ -62,6 +62,8 @@ fn launch(script: &str, lease: Duration) -> Launch {
         grace: EXPIRING_LEASE,
         masked,
         private: "/".into(),
+        is_isolated: false,
+        no_new_privs: false,
     }
 }
 

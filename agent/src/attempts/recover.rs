@@ -30,7 +30,7 @@ use super::{
     executor::{
         orphans::{kill_orphans, never_began},
         outcome,
-        slots::group_name,
+        slots::{group_name, scratch_name},
         transfers::Exit,
     },
     roster::Decline,
@@ -166,7 +166,8 @@ pub fn recover(dir: &DataDir) -> io::Result<Recovered> {
         found.add(without_intent(&record)?);
     }
     let intents = found.alive.iter().map(|alive| &alive.intent).chain(found.exited.iter().map(|exited| &exited.intent));
-    let in_use: BTreeSet<OsString> = intents.map(|intent| intent.private().into()).collect();
+    let scratch = found.alive.iter().filter_map(|alive| alive.intent.slot()).map(scratch_name);
+    let in_use: BTreeSet<OsString> = intents.map(Intent::private).chain(scratch).map(OsString::from).collect();
     for entry in fs::read_dir(dir.work())? {
         let entry = entry?;
         if !in_use.contains(&entry.file_name()) && entry.file_name() != "lost+found" {

@@ -5,6 +5,8 @@ pub mod exit;
 pub mod lookup;
 pub mod not_started;
 pub mod notes;
+pub mod owners;
+pub mod sandbox;
 pub mod sessions;
 pub mod spawn;
 pub mod terminal;

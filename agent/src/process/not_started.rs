@@ -19,8 +19,10 @@ pub struct NotStarted {
 pub enum Obstacle {
     /// No such command or interpreter.
     NotFound,
-    /// Not executable, no permission, no such user.
+    /// Not executable, no permission.
     NotPermitted,
+    /// The job's user is not known on this machine. Watchdogs never report this.
+    NoAccount,
     Other,
     /// The lease ran out before the start.
     TooLate,
@@ -44,6 +46,14 @@ pub enum Obstacle {
     Unreachable,
 }
 
+impl Obstacle {
+    /// Whether a job could meet this on one machine and not on another.
+    #[must_use]
+    pub fn may_be_of_machine(self) -> bool {
+        matches!(self, Self::NotFound | Self::NotPermitted | Self::NoAccount | Self::NoDirectory)
+    }
+}
+
 impl NotStarted {
     #[must_use]
     pub fn not_found(message: impl Into<String>) -> Self {
@@ -58,6 +68,11 @@ impl NotStarted {
     #[must_use]
     pub fn no_directory(message: impl Into<String>) -> Self {
         Self { obstacle: Obstacle::NoDirectory, message: message.into() }
+    }
+
+    #[must_use]
+    pub fn no_account(name: &str) -> Self {
+        Self { obstacle: Obstacle::NoAccount, message: format!("user {name}: not known on this machine") }
     }
 
     #[must_use]

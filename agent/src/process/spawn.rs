@@ -34,7 +34,7 @@ use std::{
     path::{Path, PathBuf},
     ptr,
     sync::{
-        OnceLock,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -48,7 +48,7 @@ use nix::{
 };
 use parking_lot::Mutex;
 
-use super::{exit::reap, not_started::NotStarted};
+use super::{exit::reap, not_started::NotStarted, sandbox};
 use crate::host::{
     cgroup::Cgroup,
     job_dir::{User, as_user, set_thread_groups},
@@ -98,6 +98,16 @@ pub struct SpawnOptions {
     /// The process' `oom_score_adj`: how soon the kernel kills it when memory runs out. `None`: the same as the
     /// watchdog's.
     pub oom_score: Option<String>,
+    pub sandbox: Option<Entrance>,
+}
+
+/// What a process needs to run in a [sandbox].
+#[derive(Clone, Debug)]
+pub struct Entrance {
+    /// The mount namespace and the IPC namespace.
+    pub namespaces: Arc<[OwnedFd; 2]>,
+    /// Whether programs such as `sudo` give the process no privileges.
+    pub no_new_privs: bool,
 }
 
 /// A process that was started, with the read ends of its standard output and standard error. These do not block.
@@ -130,7 +140,7 @@ impl Image {
             // Scripts and servers open /dev/stdout and /dev/stderr by name, so their user must own the pipes.
             for end in [&stdout_end, &stderr_end] {
                 if let Err(error) = fchown(end, Some(user.uid), Some(user.gid)) {
-                    return Ok(Err(self.why_not(Step::User, &error)));
+                    return Ok(Err(self.why_not(Step::User, &error, options)));
                 }
             }
         }
@@ -147,6 +157,7 @@ impl Image {
             failure: AtomicU64::new(0),
             limits: &limits.collect::<io::Result<Vec<_>>>()?,
             oom_score: options.oom_score.as_deref().map(str::as_bytes),
+            sandbox: options.sandbox.as_ref(),
             parent: nix::unistd::getpid().as_raw(),
             ignored: ignored(),
         };
@@ -155,15 +166,19 @@ impl Image {
             None => Ok(Spawned { pid, stdout, stderr }),
             Some(Failure(step, error)) => {
                 reap(pid)?;
-                Err(self.why_not(step, &error))
+                Err(self.why_not(step, &error, options))
             }
         })
     }
 
-    fn why_not(&self, step: Step, error: &io::Error) -> NotStarted {
+    fn why_not(&self, step: Step, error: &io::Error, options: &SpawnOptions) -> NotStarted {
         let program = self.program.to_string_lossy();
         let directory = self.directory.to_string_lossy();
+        let is_covered = options.sandbox.is_some() && sandbox::covers(Path::new(&*program));
         match (step, error.raw_os_error()) {
+            (Step::Exec, Some(libc::ENOENT | libc::ENOTDIR)) if is_covered => NotStarted::not_found(format!(
+                "{program}: the program or its interpreter does not exist; an isolated job has its own /tmp"
+            )),
             (Step::Exec, Some(libc::ENOENT | libc::ENOTDIR)) => {
                 // If only the job's user can see the program, it is not known whether the program or its interpreter is
                 // missing.
@@ -222,6 +237,7 @@ struct ChildSetup<'a> {
     /// The files through which the process joins further groups.
     limits: &'a [File],
     oom_score: Option<&'a [u8]>,
+    sandbox: Option<&'a Entrance>,
     /// The pid of the watchdog, which starts the process.
     parent: libc::pid_t,
     /// The signals that the watchdog ignores.
@@ -362,6 +378,17 @@ impl ChildSetup<'_> {
             if libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut files) == 0 && files.rlim_cur > OPEN_FILES {
                 files.rlim_cur = OPEN_FILES;
                 done(Step::Other, libc::setrlimit(libc::RLIMIT_NOFILE, &raw const files).into())?;
+            }
+            if let Some(sandbox) = self.sandbox {
+                for namespace in sandbox.namespaces.iter() {
+                    done(Step::Other, libc::setns(namespace.as_raw_fd(), 0).into())?;
+                }
+                if sandbox.no_new_privs {
+                    let [on, unused]: [c_long; 2] = [1, 0];
+                    done(Step::Other, libc::prctl(libc::PR_SET_NO_NEW_PRIVS, on, unused, unused, unused).into())?;
+                }
+                // All jobs would possess the keys in the agent's session keyring. A container may have no keyrings.
+                libc::syscall(libc::SYS_keyctl, libc::KEYCTL_JOIN_SESSION_KEYRING, ptr::null::<c_char>());
             }
             if let Some(user) = &self.image.user {
                 become_user(user).map_err(|_| Failed(Step::User))?;

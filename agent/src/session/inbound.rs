@@ -6,7 +6,7 @@ use hodei_proto::v1::{Ack, CancelAttempt, LeaseExtended, LogWanted, Release, Run
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
-use super::Shared;
+use super::{Shared, start_checks};
 use crate::{
     attempts::{
         attempt::{Phase, Stop},
@@ -35,6 +35,7 @@ pub fn obey(shared: &Arc<Shared>, kind: Kind) {
         Kind::Drain(_) => shared.roster.drain(),
         Kind::LogWanted(wanted) => log_wanted(shared, &wanted),
         Kind::Release(release) => released(shared, &release),
+        Kind::CheckStart(check) => start_checks::check(shared, check),
         // The session serves these.
         Kind::Attached(_) | Kind::OpenTerminal(_) | Kind::Spread(_) => {}
     }
@@ -43,7 +44,7 @@ pub fn obey(shared: &Arc<Shared>, kind: Kind) {
 /// Starts an attempt. Ignores requests for another session.
 fn run_job(shared: &Arc<Shared>, run: RunJob) {
     let Some(key) = AttemptKey::from_wire(run.attempt.as_ref()) else { return };
-    if run.session_id != shared.id && !crate::armed!("bug::other-sessions-run-obeyed") {
+    if run.session_id != shared.id() && !crate::armed!("bug::other-sessions-run-obeyed") {
         return;
     }
     crate::failpoint!("agent::before-admit");
@@ -70,13 +71,13 @@ fn run_job(shared: &Arc<Shared>, run: RunJob) {
     }
     let executor = Arc::clone(&shared.executor);
     let secrets = Secrets::new(run.secrets, run.missing_secret);
-    let job = Job { spec, secrets, cannot_start: run.cannot_start, lost_after };
+    let job = Job { spec, owner: run.owner, secrets, cannot_start: run.cannot_start, lost_after };
     shared.tasks.spawn(async move { executor.run(attempt, job).await }.instrument(key.span()));
 }
 
 fn cancel_attempt(shared: &Shared, cancel: CancelAttempt) {
     let Some(key) = AttemptKey::from_wire(cancel.attempt.as_ref()) else { return };
-    if cancel.session_id != shared.id {
+    if cancel.session_id != shared.id() {
         return;
     }
     if shared.roster.decline_waiting(key, UNSTARTED) {

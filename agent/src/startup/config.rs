@@ -58,6 +58,9 @@ pub struct Config {
     /// A worker label, key=value; may be repeated
     #[arg(long = "label", value_parser = label, value_name = "K=V")]
     pub labels: Vec<(String, String)>,
+    /// Run each job as its owner, with its own /tmp and without a view of other users' processes; needs root
+    #[arg(long, env = "HODEI_ISOLATE")]
+    pub isolate: bool,
     /// The user that jobs run as unless they name one; default: the agent's own user
     #[arg(long, env = "HODEI_JOB_USER", value_name = "NAME")]
     pub job_user: Option<String>,
@@ -92,8 +95,13 @@ impl Config {
     #[must_use]
     pub fn read() -> Self {
         let command = without_empty_variables(Self::command(), is_empty);
-        let read = command.try_get_matches().and_then(|matches| Self::from_arg_matches(&matches));
-        read.unwrap_or_else(|error| exit(&error))
+        let matches = command.try_get_matches().unwrap_or_else(|error| exit(&error));
+        let mut config = Self::from_arg_matches(&matches).unwrap_or_else(|error| exit(&error));
+        let is_default = matches.value_source("data_dir") == Some(clap::parser::ValueSource::DefaultValue);
+        if is_default && !nix::unistd::geteuid().is_root() {
+            config.data_dir = hodei_common::machine_dir::claim(&config.data_dir);
+        }
+        config
     }
 
     /// Takes the token from its file, if there is one.

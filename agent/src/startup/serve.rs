@@ -28,7 +28,7 @@ use crate::{
         shutdown::{Ending, Shutdown},
     },
     host::{
-        blocking_queue::BlockingQueue,
+        blocking_queue::{BlockingQueue, blocking},
         cgroup::{CgroupRoot, Mounts},
         clock::Boot,
         container::Container,
@@ -40,7 +40,7 @@ use crate::{
     },
     link::{Dial, VERSION, renewal::IssueTime, servers::Servers},
     process::{account::Accounts, spawn::Program},
-    session::{Session, Shared},
+    session::{Session, Shared, start_checks::StartChecks},
     store::data_dir::DataDir,
 };
 
@@ -52,8 +52,14 @@ pub const ISOLATION: &str = "hodei.isolation";
 pub const LIMITS: &str = "hodei.limits";
 /// The label that lists the users that jobs may run as. It is absent if jobs may run as any user.
 pub const USERS: &str = "hodei.users";
-/// The label that says what an agent can do: since 2, it reads what jobs write for the cluster; since 3, it moves files.
-pub const KIND: (&str, &str) = ("hodei.agent", "3");
+/// The label that lists the lowest uids that every job can get, for `doctor`. It is absent if jobs run as their owners.
+pub const UIDS: &str = "hodei.uids";
+const MAX_UIDS: usize = 20;
+/// The label that is `true` if jobs run as their owners, and in sandboxes. The scheduler relies on it.
+pub const ISOLATE: &str = "hodei.isolate";
+/// The label that says what an agent can do: since 2, it reads what jobs write for the cluster; since 3, it moves files;
+/// since 4, it checks whether it could start a job.
+pub const KIND: (&str, &str) = ("hodei.agent", "4");
 /// The longest value of a label.
 const LONGEST_LABEL: usize = 256;
 
@@ -71,8 +77,8 @@ pub struct Options {
     pub memory_mb: Option<u32>,
     /// How long an attempt waits for free capacity before the agent gives it back.
     pub capacity_wait: Duration,
-    /// The GPUs for jobs, by the names that CUDA has for them; at most 1,024.
-    pub gpus: Vec<String>,
+    /// The GPUs for jobs, by the names that CUDA has for them; at most 1,024. The list may grow.
+    pub gpus: tokio::sync::watch::Receiver<Vec<String>>,
     /// Labels by which jobs select workers.
     pub labels: BTreeMap<String, String>,
     /// How long running jobs may continue after the agent is asked to stop.
@@ -82,6 +88,8 @@ pub struct Options {
     /// The limit of the cache for inputs; `None`: it depends on the size of the disk.
     pub input_cache_mb: Option<u64>,
     pub accounts: Accounts,
+    /// Whether jobs run as their owners, and in sandboxes.
+    pub isolates: bool,
     /// The control group below which jobs get theirs, as a path from the top of the hierarchy; `None`: the agent's own.
     pub cgroup: Option<String>,
     pub watchdog: Program,
@@ -107,11 +115,16 @@ pub async fn serve<D: Dial>(dir: Arc<DataDir>, dialer: D, options: Options, shut
     }
     let id = dir.journal().session().to_string();
     let isolation = cgroups.as_ref().map_or("process-tree", CgroupRoot::kind);
-    let users = options.accounts.names().join(",");
-    let own = [(ISOLATION, isolation), (LIMITS, limiter.kinds()), (USERS, &users)];
-    let registration = registration(&id, &options, own, &found, &dir);
+    let (isolate, users) =
+        if options.isolates { ("true", String::new()) } else { ("", options.accounts.names().join(",")) };
+    let accounts = Some(options.accounts.clone()).filter(|_| !options.isolates);
+    let uids = blocking(move || accounts.as_ref().map(Accounts::uids).unwrap_or_default()).await;
+    let uids = uids.iter().take(MAX_UIDS).map(u32::to_string).collect::<Vec<_>>().join(",");
+    let own = [(ISOLATION, isolation), (LIMITS, limiter.kinds()), (USERS, &users), (ISOLATE, isolate), (UIDS, &uids)];
+    let gpus = options.gpus.borrow().clone();
+    let registration = registration(&id, &options, gpus.len(), &own, &found, &dir);
     let capacity = registration.capacity.unwrap_or_default();
-    let room = WorkerCapacity::new(&capacity, options.gpus.clone());
+    let room = WorkerCapacity::new(&capacity, gpus);
     let (dialer, servers) = (Arc::new(dialer), Servers::new(options.servers.clone(), &dir.remembered().peers));
     let files = Files {
         nodes: Nodes::new(Arc::clone(&dialer), servers.clone()),
@@ -194,10 +207,11 @@ fn share(
     let executor = Executor {
         dir: Arc::clone(dir),
         settings: Arc::new(JobSettings {
-            session: id.clone(),
+            session: id,
             worker_id: options.worker_id.clone(),
             limiter,
             accounts: options.accounts.clone(),
+            owners: options.isolates.then(|| dir.owners()),
             container: options.container.clone(),
             is_alone: options.container.is_some() && options.capacity == 1,
         }),
@@ -206,13 +220,12 @@ fn share(
         roster: Arc::clone(&roster),
         shutdown: shutdown.clone(),
         capacity_wait: options.capacity_wait,
-        has_gpus: !options.gpus.is_empty(),
         shortage: Shortage::new(dir.work(), dir.reserve(), Arc::new(move || cache.clear()), changed),
         disk_queue: BlockingQueue::default(),
         files,
     };
     Arc::new(Shared {
-        id,
+        gpus: options.gpus.clone(),
         issued: options.issued.clone(),
         dir: Arc::clone(dir),
         leases: keeper.leases(),
@@ -223,6 +236,7 @@ fn share(
         answered: Mutex::new(Instant::now()),
         allows_exec: options.allows_exec,
         lifetime: options.lifetime,
+        start_checks: StartChecks::default(),
         tasks: TaskTracker::new(),
     })
 }
@@ -230,7 +244,8 @@ fn share(
 fn registration(
     id: &str,
     options: &Options,
-    own: [(&str, &str); 3],
+    gpus: usize,
+    own: &[(&str, &str)],
     found: &Recovered,
     dir: &DataDir,
 ) -> RegisterRequest {
@@ -239,9 +254,10 @@ fn registration(
     let (memory_mb, storage_mb) = metrics::capacity(&dir.work());
     let previous = dir.journal().previous().filter(|_| !found.doubt);
     let mut labels = options.labels.clone();
+    labels.remove(ISOLATE);
     labels.insert(KIND.0.to_owned(), KIND.1.to_owned());
     // A label without a value is left out, and so is one whose value is longer than labels may be.
-    let own = own.into_iter().filter(|(_, value)| (1..=LONGEST_LABEL).contains(&value.len()));
+    let own = own.iter().copied().filter(|(_, value)| (1..=LONGEST_LABEL).contains(&value.len()));
     labels.extend(own.map(|(key, value)| (key.to_owned(), value.to_owned())));
     RegisterRequest {
         session_id: id.to_owned(),
@@ -250,7 +266,7 @@ fn registration(
             cpu_millis: u64::from(options.cpus.unwrap_or_else(config::cores)) * 1_000,
             memory_mb: options.memory_mb.map_or(memory_mb, u64::from),
             storage_mb,
-            gpu: u32::try_from(options.gpus.len()).expect("a bounded number"),
+            gpu: u32::try_from(gpus).expect("a bounded number"),
         }),
         labels,
         version: VERSION.to_owned(),

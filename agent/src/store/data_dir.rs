@@ -10,6 +10,9 @@
 //! attempts/<job>-<n>/      the stored output of an attempt, and the final report of its watchdog
 //! work/<job>-<n>/          the job's private directory; a job with files works in `files` below it
 //! work/<id>-<n>/           a private directory that several short jobs use, one after the other
+//! work/<id>.tmp/           with `--isolate`: the temporary files of a slot's jobs
+//! users/<uid>              with `--isolate`: a link that names the owner who has got this uid
+//! homes/<uid>/             the home of that owner
 //! slots/<id>/              a watchdog and its guardian
 //! ```
 
@@ -23,7 +26,10 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::{journal::Journal, key::AttemptKey};
-use crate::host::{disk, error::Exit, job_dir, reserve::Reserve};
+use crate::{
+    host::{disk, error::Exit, job_dir, reserve::Reserve},
+    process::owners::Owners,
+};
 
 /// What may be in a directory that no agent has used yet: the lock, the fingerprint, and what new file systems contain.
 const UNUSED: [&str; 3] = ["lock", FINGERPRINT, "lost+found"];
@@ -132,6 +138,12 @@ impl DataDir {
     #[must_use]
     pub fn slots(&self) -> PathBuf {
         self.root.join("slots")
+    }
+
+    /// The accounts that an isolating agent generates.
+    #[must_use]
+    pub fn owners(&self) -> Owners {
+        Owners::new(self.root.join("users"), self.root.join("homes"))
     }
 
     /// Disk space for the agent's own records.

@@ -140,7 +140,12 @@ impl WatchdogHandle {
     /// # Errors
     /// The job asks for something that an order cannot express, the machine lacks something, or the watchdog takes no
     /// orders.
-    pub fn launch(&self, attempt: &str, launch: &Launch, stdin: Option<&OwnedFd>) -> Result<(), NotStarted> {
+    pub fn launch<'a>(
+        &self,
+        attempt: &str,
+        launch: &Launch,
+        descriptors: impl IntoIterator<Item = &'a OwnedFd>,
+    ) -> Result<(), NotStarted> {
         let cannot = |error: io::Error| NotStarted::io("cannot start it", &error);
         let order = Addressed { attempt, message: Order::Launch };
         let mut message = serde_json::to_vec(&order).map_err(|error| cannot(error.into()))?;
@@ -152,7 +157,8 @@ impl WatchdogHandle {
             message.extend_from_slice(&launch);
             None
         };
-        let along: Vec<BorrowedFd<'_>> = file.iter().chain(stdin).map(OwnedFd::as_fd).collect();
+        let mut along: Vec<BorrowedFd<'_>> = descriptors.into_iter().map(OwnedFd::as_fd).collect();
+        along.splice(..0, file.iter().map(OwnedFd::as_fd));
         self.socket.send(&message, &along).map_err(|error| {
             tracing::error!(%error, "a watchdog does not accept an order");
             NotStarted::closed()

@@ -19,7 +19,7 @@ use crate::{
     process::{
         not_started::NotStarted,
         notes::Values,
-        spawn::{self, Image, SpawnOptions},
+        spawn::{self, Entrance, Image, SpawnOptions},
         terminal::command,
     },
 };
@@ -42,6 +42,7 @@ pub struct Job {
     pub signalled_at: Option<Boot>,
     /// What the job was started from.
     image: Image,
+    sandbox: Option<Entrance>,
     /// The directory with the values of a job that has secrets.
     private: Option<PathBuf>,
 }
@@ -68,6 +69,7 @@ impl Job {
             started_at: now,
             signalled_at: None,
             image,
+            sandbox: options.sandbox,
             private,
         })
     }
@@ -75,8 +77,8 @@ impl Job {
     /// Starts one more process of the job, which runs a [`command`].
     pub fn enter(&self, connection: OwnedFd) -> Result<(), NotStarted> {
         let (cgroup, limits) = (self.tree.cgroup().cloned(), self.limits.iter().map(|group| group.dir().to_owned()));
-        let options =
-            SpawnOptions { cgroup, limits: limits.collect(), stdin: Some(connection), ..SpawnOptions::default() };
+        let (stdin, sandbox) = (Some(connection), self.sandbox.clone());
+        let options = SpawnOptions { cgroup, limits: limits.collect(), stdin, sandbox, ..SpawnOptions::default() };
         command::start(&self.image, options).map(drop)
     }
 

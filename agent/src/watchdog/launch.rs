@@ -9,6 +9,7 @@ use std::{
     io,
     os::{fd::OwnedFd, unix::ffi::OsStringExt as _},
     path::PathBuf,
+    sync::Arc,
     time::Duration,
 };
 
@@ -17,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::wire::Order;
 use crate::{
     host::{cgroup::Cgroup, clock::Boot, disk, job_dir::User},
-    process::spawn::{Image, c_string},
+    process::spawn::{Entrance, Image, c_string},
 };
 
 /// A process to start, and the limits under which it runs.
@@ -40,6 +41,10 @@ pub struct Launch {
     pub masked: Vec<CString>,
     /// The job's private directory.
     pub private: PathBuf,
+    /// Whether the namespaces of a sandbox come with the order, before the standard input.
+    pub is_isolated: bool,
+    /// See [`Entrance::no_new_privs`].
+    pub no_new_privs: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -50,6 +55,8 @@ struct Head {
     masked: usize,
     cgroup: bool,
     is_alone: bool,
+    is_isolated: bool,
+    no_new_privs: bool,
     user: Option<User>,
     deadline: Boot,
     timeout: Option<Duration>,
@@ -66,6 +73,8 @@ impl Launch {
             masked: self.masked.len(),
             cgroup: self.cgroup.is_some(),
             is_alone: self.is_alone,
+            is_isolated: self.is_isolated,
+            no_new_privs: self.no_new_privs,
             user: self.image.user.clone(),
             deadline: self.deadline,
             timeout: self.timeout,
@@ -99,8 +108,20 @@ impl Launch {
         let limits = many(head.limits)?.into_iter().map(path).collect();
         let masked = many(head.masked)?;
         let image = Image { program, arguments, environment, directory, user: head.user };
-        let Head { is_alone, deadline, timeout, grace, .. } = head;
-        Ok(Self { image, cgroup, limits, is_alone, deadline, timeout, grace, masked, private })
+        let Head { is_alone, is_isolated, no_new_privs, deadline, timeout, grace, .. } = head;
+        Ok(Self {
+            image,
+            cgroup,
+            limits,
+            is_alone,
+            deadline,
+            timeout,
+            grace,
+            masked,
+            private,
+            is_isolated,
+            no_new_privs,
+        })
     }
 }
 
@@ -114,6 +135,7 @@ pub struct QueuedLaunch {
     pub launch: Launch,
     /// The standard input of the process, if it has one.
     pub stdin: Option<OwnedFd>,
+    pub sandbox: Option<Entrance>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -136,7 +158,10 @@ impl LaunchQueue {
         } else {
             Launch::read(inline)?
         };
-        self.0.push_back(QueuedLaunch { attempt, launch, stdin: along.next() });
+        let mut next = || along.next().ok_or(io::ErrorKind::UnexpectedEof);
+        let namespaces = if launch.is_isolated { Some(Arc::new([next()?, next()?])) } else { None };
+        let sandbox = namespaces.map(|namespaces| Entrance { namespaces, no_new_privs: launch.no_new_privs });
+        self.0.push_back(QueuedLaunch { attempt, launch, stdin: along.next(), sandbox });
         Ok(())
     }
 
@@ -193,6 +218,8 @@ mod tests {
             grace: Duration::from_secs(10),
             masked: vec![c"hunter2".to_owned()],
             private: "/work/1".into(),
+            is_isolated: true,
+            no_new_privs: true,
         };
         let bytes = whole.to_bytes().unwrap();
         assert_eq!(Launch::read(&bytes).unwrap(), whole);

@@ -39,7 +39,11 @@ use crate::{
         socket::{Received, Socket},
     },
     log::output::Memory,
-    process::{not_started::NotStarted, sessions::STRAY_POLL_INTERVAL, spawn::SpawnOptions},
+    process::{
+        not_started::NotStarted,
+        sessions::STRAY_POLL_INTERVAL,
+        spawn::{Entrance, SpawnOptions},
+    },
 };
 
 /// How long a new agent waits for the final reports of other jobs. If they take longer, it finds the notes.
@@ -357,9 +361,10 @@ impl Watchdog {
 
     fn launch(&mut self, queued: QueuedLaunch) {
         let (groups, until) = (queued.groups(), queued.launch.deadline);
-        let QueuedLaunch { attempt, launch, stdin } = queued;
+        let QueuedLaunch { attempt, launch, stdin, sandbox } = queued;
         self.attempt.clone_from(&attempt);
-        let started = if Boot::now() < until { self.start(launch, stdin) } else { Err(NotStarted::too_late()) };
+        let started =
+            if Boot::now() < until { self.start(launch, stdin, sandbox) } else { Err(NotStarted::too_late()) };
         match started {
             Ok((job, termination)) => self.phase = Phase::Running(Box::new(job), termination),
             Err(why) => {
@@ -369,13 +374,18 @@ impl Watchdog {
         }
     }
 
-    fn start(&mut self, launch: Launch, stdin: Option<OwnedFd>) -> Result<(Job, Termination), NotStarted> {
+    fn start(
+        &mut self,
+        launch: Launch,
+        stdin: Option<OwnedFd>,
+        sandbox: Option<Entrance>,
+    ) -> Result<(Job, Termination), NotStarted> {
         // The guardian must know the group before there is a process in it.
         let written = self.current_job.write(&self.attempt, launch.cgroup.as_deref());
         written.map_err(|error| NotStarted::lacking("cannot notify the guardian", &error))?;
         let cgroup = launch.cgroup.map(|dir| self.groups.at(dir));
         let Launch { limits, is_alone, .. } = launch;
-        let options = SpawnOptions { cgroup, limits, is_alone, stdin, oom_score: self.oom_score.clone() };
+        let options = SpawnOptions { cgroup, limits, is_alone, stdin, oom_score: self.oom_score.clone(), sandbox };
         let memory = match self.memory.take().filter(|_| launch.masked.is_empty()) {
             Some(memory) => memory,
             None => Memory::new(&launch.masked)

@@ -37,8 +37,8 @@ pub struct Addressed<Name, Message> {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Order {
     /// Start the process, once nothing is left of the jobs that were ordered before. The [`super::launch::Launch`]
-    /// follows the order, after a zero byte or in a file. The message also comes with the process' standard input if it
-    /// has one.
+    /// follows the order, after a zero byte or in a file. The message also comes with the namespaces of the process'
+    /// sandbox and with its standard input, if it has them.
     Launch,
     /// Do not start the process. The watchdog ignores this if the process runs or is the next one.
     Withdraw,

@@ -337,7 +337,7 @@ impl Gateway {
             stream: attach.stream,
             peers: self.cluster.addresses(),
             recovered_at_ms: self.cluster.restored.lock().get(self.index).copied().unwrap_or(0),
-            next: String::new(),
+            ..Attached::default()
         })];
         self.cluster.notice(|seen| {
             for status in &attach.attempts {
@@ -451,13 +451,14 @@ impl Agent {
             memory_mb: None,
             // A busy machine must not decide which attempts are declined.
             capacity_wait: Duration::from_secs(60),
-            gpus: Vec::new(),
+            gpus: watch::channel(Vec::new()).1,
             labels: BTreeMap::new(),
             drain_timeout: Duration::from_secs(60),
             lifetime: Lifetime::UNLIMITED,
             allows_exec: true,
             input_cache_mb: None,
             accounts: Accounts::default(),
+            isolates: false,
             cgroup: None,
             watchdog: Program(env!("CARGO_BIN_EXE_hodei-agent").into()),
             container: Container::of_this_process(),

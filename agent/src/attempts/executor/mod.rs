@@ -34,7 +34,7 @@ use self::{
     orphans::{kill_orphans, never_began},
     plan::JobSettings,
     reader::Reader,
-    slots::{Slot, Slots, Workspace},
+    slots::{Slot, Slots, Workspace, scratch_name},
     transfers::Exit,
     turn::SteppedBack,
 };
@@ -92,7 +92,6 @@ pub struct Executor {
     pub roster: Arc<Roster>,
     pub shutdown: Shutdown,
     pub capacity_wait: Duration,
-    pub has_gpus: bool,
     /// What this machine lacks.
     pub shortage: Shortage,
     /// Runs short writes to disk for many short jobs.
@@ -206,7 +205,7 @@ impl Executor {
                 self.final_reason(end, matches!(job.supervisor, Supervisor::Inherited(_))).await
             }
             Some(AttemptOutcome::NotStarted(why)) => {
-                self.not_started(attempt, why, Some(job)).await;
+                self.not_started(attempt, why, false, Some(job)).await;
                 return Ok(());
             }
             None => outcome::lost("its watchdog died, and its remaining processes were killed"),
@@ -307,8 +306,9 @@ impl Executor {
         blocking(move || never_began(&intent, &intent.watchdog(&slots, &record), &record)).await
     }
 
-    /// The attempt never had a process. Declines it, or reports the reason as its result.
-    async fn not_started(&self, attempt: &Arc<Attempt>, why: NotStarted, job: Option<Running>) {
+    /// The attempt never had a process. Declines it, or reports the reason as its result. `unfit`: another machine may
+    /// have what the job lacks here.
+    async fn not_started(&self, attempt: &Arc<Attempt>, why: NotStarted, unfit: bool, job: Option<Running>) {
         if let Some(declined) = Decline::of(&why) {
             if declined.lacks {
                 self.shortage.failed(&why.message);
@@ -319,7 +319,7 @@ impl Executor {
         self.leases.ended(attempt.key);
         let reason = Some(outcome::could_not_start(why));
         let (wire, log) = (Some(attempt.wire.clone()), Some(LogEnd::default()));
-        let result = JobResult { attempt: wire, reason, log, ..JobResult::default() };
+        let result = JobResult { attempt: wire, reason, log, unfit, ..JobResult::default() };
         self.conclude(attempt, result, None, job).await;
     }
 
@@ -470,7 +470,11 @@ impl Running {
         let private = &self.dirs.private;
         let is_kept = match &mut self.supervisor {
             Supervisor::Own(_, workspace) if !self.cleared => workspace.clear(private),
-            _ => self.cleared,
+            Supervisor::Own(..) => true,
+            Supervisor::Inherited(_) => {
+                self.intent.slot().inspect(|slot| discard(&private.with_file_name(scratch_name(slot))));
+                self.cleared
+            }
         };
         if !is_kept {
             discard(private);

@@ -62,7 +62,7 @@ pub fn usage(outcome: &AttemptOutcome) -> Option<AttemptUsage> {
 pub fn could_not_start(why: NotStarted) -> Reason {
     let cause = match why.obstacle {
         Obstacle::NotFound => "not_found",
-        Obstacle::NotPermitted => "not_permitted",
+        Obstacle::NotPermitted | Obstacle::NoAccount => "not_permitted",
         Obstacle::Other => "other",
         Obstacle::NoSecret => "no_secret",
         Obstacle::NoDirectory => "no_directory",

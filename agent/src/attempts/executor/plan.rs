@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use hodei_proto::v1::{self, JobSpec, OutputPolicy, command::Kind};
+use hodei_proto::v1::{self, JobOwner, JobSpec, OutputPolicy, command::Kind};
 use nix::libc;
 
 use super::{
@@ -40,8 +40,10 @@ use crate::{
         lookup,
         not_started::NotStarted,
         notes,
+        owners::Owners,
+        sandbox::Layout,
         spawn::{FORK, Image, c_string},
-        terminal::attend,
+        terminal::{attend, program::searching},
     },
     store::{
         data_dir::{AttemptDirs, discard},
@@ -59,6 +61,8 @@ pub const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// A job as the node has sent it.
 pub struct Job {
     pub spec: JobSpec,
+    /// `None` if the node is of a release that does not say.
+    pub owner: Option<JobOwner>,
     pub secrets: Secrets,
     /// Why the job cannot be started; empty: it can.
     pub cannot_start: String,
@@ -73,6 +77,8 @@ pub struct JobSettings {
     pub worker_id: String,
     pub limiter: Limiter,
     pub accounts: Accounts,
+    /// Set if jobs run as their owners, and in sandboxes.
+    pub owners: Option<Owners>,
     /// What the agent's container sets for jobs.
     pub container: Option<Container>,
     /// Whether no other job runs in the agent's container at the same time.
@@ -162,7 +168,7 @@ impl Plan {
         let mut allocation = Allocation { slot, workspace, limits };
         match journal.intend(&intent) {
             Ok(written) => {
-                let ready = user.and_then(|user| self.furnish(&mut allocation.workspace, user));
+                let ready = user.and_then(|user| self.furnish(&mut allocation, user));
                 Ok((Prepared { allocation, intent, ready }, written))
             }
             Err(error) => {
@@ -187,6 +193,7 @@ impl Plan {
         let deadline = leases.deadline(self.key).ok_or_else(NotStarted::too_late)?;
         let ms = |value: u64| (value > 0).then(|| Duration::from_millis(value));
         let dir = |group: &Cgroup| group.dir().to_owned();
+        let sandbox = allocation.workspace.sandbox.as_ref().map(|sandbox| &sandbox.entrance);
         let launch = Launch {
             image: ready.image,
             cgroup: allocation.workspace.cgroup.as_ref().map(dir),
@@ -197,11 +204,14 @@ impl Plan {
             grace: ms(self.job.spec.grace_period_ms).unwrap_or(DEFAULT_GRACE_PERIOD),
             masked: ready.masked,
             private: self.dirs.private.clone(),
+            is_isolated: sandbox.is_some(),
+            no_new_privs: sandbox.is_some_and(|sandbox| sandbox.no_new_privs),
         };
         let (name, watchdog) = (self.key.full_name(), &allocation.slot.watchdog);
         let reports = watchdog.reports(Some(&name));
         crate::failpoint!("agent::before-spawn");
-        watchdog.launch(&name, &launch, ready.stdin.as_ref())?;
+        let namespaces = sandbox.into_iter().flat_map(|sandbox| sandbox.namespaces.iter());
+        watchdog.launch(&name, &launch, namespaces.chain(&ready.stdin))?;
         crate::failpoint!("agent::after-spawn");
         let orders = watchdog.orders(Some(&name));
         // From now on, the lease keeper tells the watchdog of lease extensions, and kills the process tree if the lease
@@ -261,11 +271,16 @@ impl Plan {
             });
         }
         secrets?;
-        self.settings.accounts.of(&self.job.spec.user)
+        let (accounts, named) = (&self.settings.accounts, &self.job.spec.user);
+        match &self.settings.owners {
+            Some(owners) => owners.account(self.job.owner.as_ref(), named, accounts),
+            None => accounts.of(named),
+        }
     }
 
     /// Creates what the process needs on disk.
-    fn furnish(&self, workspace: &mut Workspace, user: Option<Account>) -> Result<Readiness, NotStarted> {
+    fn furnish(&self, allocation: &mut Allocation, user: Option<Account>) -> Result<Readiness, NotStarted> {
+        let Allocation { slot, workspace, .. } = allocation;
         let ids = user.as_ref().map(|user| &user.ids);
         workspace.prepare_dir(&self.dirs.private, files::of(&self.job.spec).map(|_| files::FOLDER), ids).map_err(
             |error| match &user {
@@ -276,6 +291,11 @@ impl Plan {
                 _ => NotStarted::lacking("private directory", &error),
             },
         )?;
+        if self.settings.owners.is_some() {
+            let work = self.dirs.private.parent().expect("private directories are in the data directory");
+            let layout = Layout::new(user.as_ref(), work, Path::new(&self.job.spec.working_directory));
+            workspace.prepare_sandbox(slot, &self.dirs.private, layout)?;
+        }
         if files::has_inputs(&self.job.spec) {
             return Ok(Readiness::AwaitsInputs(user));
         }
@@ -292,6 +312,28 @@ impl Plan {
         Ok(Ready { image: self.image(user)?, stdin: self.job.secrets.stdin()?, masked: self.job.secrets.masked()? })
     }
 
+    /// Looks for what the job needs of the machine: its account, its working directory and its program. Blocking.
+    ///
+    /// # Errors
+    /// One of them is missing. A program in the job's own directory is not looked for.
+    pub fn check_machine(&self) -> Result<(), NotStarted> {
+        let user = self.user()?;
+        let ids = user.as_ref().map(|user| &user.ids);
+        let dir = look_as(ids, || self.working_directory(user.as_ref()))?;
+        let path = self.environment(user.as_ref()).remove("PATH").unwrap_or_default();
+        let find = |name: &str| look_as(ids, || lookup::program(name, &path, &dir, ids));
+        let program = match self.job.spec.command.as_ref().and_then(|command| command.kind.as_ref()) {
+            Some(Kind::Shell(shell)) => shell.cmd.clone(),
+            Some(Kind::Script(script)) => {
+                let words = script::interpreter(&script::text(script, |name| find(name).ok()));
+                script::without_env(&words).unwrap_or(&words).first().cloned().unwrap_or_default()
+            }
+            None => String::new(),
+        };
+        let is_own = self.job.spec.working_directory.is_empty() && program.contains('/') && !program.starts_with('/');
+        if is_own || program.is_empty() { Ok(()) } else { find(&program).map(drop) }
+    }
+
     fn image(&self, user: Option<&Account>) -> Result<Image, NotStarted> {
         let ids = user.map(|user| &user.ids);
         let dir = look_as(ids, || self.working_directory(user))?;
@@ -304,7 +346,7 @@ impl Plan {
                 (find(&shell.cmd, path)?, [&shell.cmd].into_iter().chain(&shell.args).map(c_string).collect())
             }
             Some(Kind::Script(script)) => {
-                let text = script::text(script, |name| find(name, path).ok());
+                let text = script::text(script, |name| find(name, path).ok().filter(|found| found.is_absolute()));
                 let file = self.script(script::file(script, &text), ids)?;
                 let words = script::interpreter(&text);
                 let program = words.first().ok_or_else(|| NotStarted::not_found("the script names no interpreter"))?;
@@ -334,7 +376,13 @@ impl Plan {
 
     /// If a person takes part in the job, another process runs its program: see [`attend`].
     fn attended(&self, program: CString, arguments: Vec<CString>) -> io::Result<(CString, Vec<CString>)> {
-        let Some(attended) = &self.job.spec.attended else { return Ok((program, arguments)) };
+        let Some(attended) = &self.job.spec.attended else {
+            return if program.as_bytes().contains(&b'/') {
+                Ok((program, arguments))
+            } else {
+                searching(program, arguments)
+            };
+        };
         let v1::Attended { input, tty, term, rows, columns, keep_on_failure_ms } = attended.clone();
         let settings = attend::Settings {
             private: self.dirs.private.clone(),
@@ -399,6 +447,9 @@ impl Plan {
             inherited("LANG", "C.UTF-8"),
             inherited("TMPDIR", "/tmp"),
         ]);
+        if self.settings.owners.is_some() {
+            env.insert("TMPDIR".to_owned(), "/tmp".to_owned());
+        }
         if let Some(user) = user {
             env.insert("HOME".to_owned(), user.home.clone());
             ["USER", "LOGNAME", "SHELL"].into_iter().for_each(|name| drop(env.remove(name)));

@@ -11,8 +11,8 @@
 //!   secrets.
 //! - The control group has no groups inside, has no limits, and was not killed. Otherwise the workspace gets another
 //!   group.
-//! - Only queued jobs of the agent's own user share the directory, and only while it is [`Untouched`]: a new one would
-//!   slow them down by a tenth. Every other job gets a new directory.
+//! - Only queued jobs of the same user share the directory, and only while it is [`Untouched`]: a new one would slow them
+//!   down by a tenth. Every other job gets a new directory. The same holds for the [`Sandbox`], while it is empty.
 //!
 //! Unused slots end after some seconds, or with the agent.
 
@@ -33,7 +33,11 @@ use crate::{
         disk,
         job_dir::{JobDir, Untouched, User},
     },
-    process::spawn::Program,
+    process::{
+        not_started::NotStarted,
+        sandbox::{Layout, Sandbox},
+        spawn::Program,
+    },
     store::data_dir::discard,
     watchdog::handle::WatchdogHandle,
 };
@@ -61,6 +65,8 @@ pub struct Slot {
     pub id: String,
     pub watchdog: WatchdogHandle,
     dir: PathBuf,
+    /// The scratch directories of its sandboxes are in this directory.
+    scratch: PathBuf,
     state: Mutex<State>,
 }
 
@@ -87,6 +93,8 @@ pub struct Workspace {
     pub spare: PathBuf,
     /// The state in which the empty directory was created, if there is one.
     created: Option<Untouched>,
+    /// The sandbox of the present job, or an empty one.
+    pub sandbox: Option<Sandbox>,
 }
 
 impl Slots {
@@ -121,7 +129,8 @@ impl Slots {
             is_closed: false,
             is_kept: false,
         };
-        let slot = Arc::new(Slot { id, watchdog, dir, state: Mutex::new(state) });
+        let scratch = self.work.join(scratch_name(&id));
+        let slot = Arc::new(Slot { id, watchdog, dir, scratch, state: Mutex::new(state) });
         *current = Some(Arc::clone(&slot));
         let workspace = slot.workspace(&self.work, self.cgroups.as_ref());
         Ok((slot, workspace.ok_or_else(|| io::Error::other("the watchdog exited right after its start"))?))
@@ -213,6 +222,7 @@ impl Slot {
             }
         }
         if !state.is_kept {
+            discard(&self.scratch);
             discard(&self.dir);
         }
     }
@@ -242,9 +252,9 @@ impl Workspace {
         if private != self.spare {
             return JobDir::create(private, folder, user);
         }
-        let may_share = user.is_none() && folder.is_none();
+        let may_share = folder.is_none();
         // Another job may have written to the directory since it was taken back.
-        if may_share && self.is_untouched() {
+        if may_share && self.created.as_ref().is_some_and(|created| created.is_of(user)) && self.is_untouched() {
             return Ok(());
         }
         if self.created.take().is_some() {
@@ -255,9 +265,26 @@ impl Workspace {
         Ok(())
     }
 
+    /// Gives a job of `slot` its sandbox. Blocking.
+    pub fn prepare_sandbox(&mut self, slot: &Slot, private: &Path, layout: Layout) -> Result<(), NotStarted> {
+        self.remove_sandbox_unless(private, |sandbox| sandbox.suits(&layout));
+        if self.sandbox.is_none() {
+            self.sandbox = Some(Sandbox::build(layout, slot.scratch.join(uuid::Uuid::now_v7().simple().to_string()))?);
+        }
+        Ok(())
+    }
+
+    fn remove_sandbox_unless(&mut self, private: &Path, may_stay: impl FnOnce(&Sandbox) -> bool) {
+        let is_queued = private == self.spare;
+        if let Some(sandbox) = self.sandbox.take_if(|sandbox| !(is_queued && may_stay(sandbox))) {
+            discard(&sandbox.scratch);
+        }
+    }
+
     /// Takes the private directory back if the next job can use it. Returns whether it was taken back. Otherwise the
     /// caller must remove it.
     pub fn clear(&mut self, private: &Path) -> bool {
+        self.remove_sandbox_unless(private, Sandbox::is_empty);
         if private != self.spare {
             return false;
         }
@@ -288,6 +315,12 @@ pub fn group_name(id: &str) -> String {
     format!("slot-{id}")
 }
 
+/// The name of the directory, beside the private ones, with the temporary files of a slot's isolated jobs.
+#[must_use]
+pub fn scratch_name(id: &str) -> String {
+    format!("{id}.tmp")
+}
+
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::{PermissionsExt as _, symlink};
@@ -312,13 +345,20 @@ mod tests {
     }
 
     #[test]
-    fn only_an_untouched_directory_of_the_agents_user_is_used_again() {
+    fn only_an_untouched_directory_of_the_same_user_is_used_again() {
         assert!(is_shared([None, None], |_| ()));
         assert!(!is_shared([None, None], |dir| symlink("target", dir.join("link")).unwrap()));
         assert!(!is_shared([None, None], |dir| fs::set_permissions(dir, fs::Permissions::from_mode(0o777)).unwrap()));
         let ids = User { uid: geteuid().as_raw(), gid: getegid().as_raw(), groups: Vec::new() };
         let user = Some(&ids);
-        for users in [[user, user], [None, user], [user, None]] {
+        assert!(is_shared([user, user], |_| ()));
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn another_user_gets_another_directory() {
+        let [one, other] = [1, 2].map(|id| User { uid: id, gid: id, groups: Vec::new() });
+        for users in [[Some(&one), Some(&other)], [None, Some(&one)], [Some(&one), None]] {
             assert!(!is_shared(users, |_| ()), "{users:?}");
         }
     }

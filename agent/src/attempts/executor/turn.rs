@@ -20,6 +20,7 @@ use crate::{
     host::blocking_queue::blocking,
     log::mask::Mask,
     process::not_started::Obstacle,
+    store::key::AttemptKey,
 };
 
 /// The attempt was not started, and waits again.
@@ -56,8 +57,15 @@ impl Executor {
         }
     }
 
+    /// Whether the machine has what a job needs of it. Blocking.
+    #[must_use]
+    pub fn can_start(&self, job: Job) -> bool {
+        let (key, settings) = (AttemptKey { job: uuid::Uuid::nil(), attempt: 0, fence: 0 }, self.settings.clone());
+        Plan { key, job: Arc::new(job), dirs: self.dir.of(key), gpus: None, settings }.check_machine().is_ok()
+    }
+
     async fn start(&self, attempt: &Arc<Attempt>, job: &Arc<Job>, place: usize) -> Result<(), SteppedBack> {
-        let (key, gpus) = (attempt.key, self.has_gpus.then(|| attempt.gpus().to_owned()));
+        let (key, gpus) = (attempt.key, (self.roster.gpu_count() > 0).then(|| attempt.gpus().to_owned()));
         let plan = Plan { key, job: Arc::clone(job), dirs: self.dir.of(key), gpus, settings: self.settings.clone() };
         let is_in_line = attempt.phase() == Phase::Queued;
         let prepared =
@@ -103,17 +111,20 @@ impl Executor {
             }
             Err(why) => {
                 let takes_no_orders = why.obstacle == Obstacle::NoWatchdog;
-                blocking(move || {
+                let may_be_unfit = !is_in_line && why.obstacle.may_be_of_machine();
+                let is_unfit = blocking(move || {
                     if takes_no_orders {
                         let _ = allocation.slot.close();
                     }
                     plan.give_back(allocation);
+                    // Other workers can answer only for what the same check finds.
+                    may_be_unfit && plan.check_machine().is_err()
                 })
                 .await;
                 if is_in_line || takes_no_orders {
                     return Err(SteppedBack);
                 }
-                self.not_started(attempt, why, None).await;
+                self.not_started(attempt, why, is_unfit, None).await;
                 Ok(())
             }
         }

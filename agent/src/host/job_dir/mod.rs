@@ -4,7 +4,7 @@
 //! - In a private directory, the agent takes a descriptor and one name, and follows no link: [`JobDir`], [`remove`].
 //! - It looks at the paths that a job names only [`as_user`].
 //! - Inputs and outputs are moved by a [process of the job's user](crate::process::spawn::helper).
-//! - A directory that another user has owned is never used again. One of the agent's own user is, if it is [`Untouched`].
+//! - A directory is used again only for the same user, and only if it is [`Untouched`].
 //!
 //! No other user can write to the rest of the [data directory](crate::store::data_dir). Everything here is blocking.
 
@@ -140,6 +140,13 @@ impl Untouched {
             access: [meta.mode(), meta.uid(), meta.gid()],
             attributes: llistxattr(path, &mut [0_u8; 0]).unwrap_or(0),
         })
+    }
+
+    /// Whether the directory belongs to `user`, or to the agent's.
+    #[must_use]
+    pub fn is_of(&self, user: Option<&User>) -> bool {
+        let [_, uid, gid] = self.access;
+        user.map_or_else(|| uid == geteuid().as_raw(), |user| (uid, gid) == (user.uid, user.gid))
     }
 }
 

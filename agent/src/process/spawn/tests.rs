@@ -64,6 +64,7 @@ fn clone_into(cgroup: &Cgroup) -> ExitStatus {
         failure: AtomicU64::new(0),
         limits: &[],
         oom_score: None,
+        sandbox: None,
         parent: nix::unistd::getpid().as_raw(),
         ignored: ignored(),
     };

@@ -5,7 +5,7 @@
 //!           └ this process ─ command          client ⇄ nodes ⇄ agent ⇄ this process ⇄ command
 //! ```
 //!
-//! The watchdog [`start`]s it as it has started the job: same user, directory, variables and control groups. So it
+//! The watchdog [`start`]s it as it has started the job: same user, directory, variables, sandbox and control groups. So it
 //! belongs to the job, and all that the command leaves behind ends with the job. Its standard input is a connection to
 //! the agent. If that closes, it hangs the command up. A pipe for input stays open until nothing of the command's
 //! session is left: half an input must not look whole. If the job is stopped, the command shares its grace period.

@@ -1,0 +1,237 @@
+//! The user that a job of an isolating agent runs as: its owner's account, or one that the agent generates.
+//!
+//! A generated account is in no file of the machine; only its jobs' [sandboxes](super::sandbox) have an entry for it. Its
+//! uid follows from a hash of the owner's id. So it is the same on most workers, which matters on a shared file system,
+//! and two agents on one machine do not give their first owners the same uid.
+//!
+//! The table of uids is a directory of links, `UID -> OWNER`. A link is created at once or not at all, and never removed.
+
+use std::{
+    fs, io,
+    ops::Range,
+    os::unix::fs::{PermissionsExt as _, lchown, symlink},
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+use hodei_proto::v1::JobOwner;
+use nix::unistd::Group;
+use parking_lot::Mutex;
+
+use super::{
+    account::{self, Account, Accounts, Login},
+    not_started::NotStarted,
+};
+use crate::host::{disk, job_dir::User, users};
+
+/// Above the ranges of systemd, of `/etc/subuid` and of SSSD, and below 2³¹.
+const UIDS: Range<u32> = 2_001_000_000..2_147_000_000;
+/// For a user namespace with 65,536 ids: systemd and Debian leave these unused.
+const LOW_UIDS: Range<u32> = 60_706..61_184;
+/// How many uids are tried for one owner.
+const MAX_PROBES: usize = 500;
+/// The owner of all jobs from nodes that name none.
+const UNKNOWN_OWNER: &str = "unknown";
+/// How long an answer is used again. Asking for an account may take longer than a short job.
+const CACHE_LIFETIME: Duration = Duration::from_secs(1);
+/// The longest name that `useradd` accepts.
+const LONGEST_NAME: usize = 32;
+
+pub struct Owners {
+    table: PathBuf,
+    homes: PathBuf,
+    uids: Range<u32>,
+    recent: Mutex<Vec<Answer>>,
+}
+
+struct Answer {
+    owner: Option<JobOwner>,
+    named: String,
+    account: Option<Account>,
+    at: Instant,
+}
+
+impl Owners {
+    /// Keeps the table of uids and the homes in these directories.
+    #[must_use]
+    pub fn new(table: PathBuf, homes: PathBuf) -> Self {
+        let map = fs::read_to_string("/proc/self/uid_map");
+        let uids = if map.is_ok_and(|map| !is_mapped(&map, &UIDS)) { LOW_UIDS } else { UIDS };
+        Self { table, homes, uids, recent: Mutex::default() }
+    }
+
+    /// The user of a job that names the user `named`, or none; `None` means root. Blocking.
+    ///
+    /// # Errors
+    /// The owner may not name this user, or the account is not known on this machine.
+    pub fn account(
+        &self,
+        owner: Option<&JobOwner>,
+        named: &str,
+        listed: &Accounts,
+    ) -> Result<Option<Account>, NotStarted> {
+        {
+            let mut recent = self.recent.lock();
+            recent.retain(|answer| answer.at.elapsed() < CACHE_LIFETIME);
+            if let Some(answer) = recent.iter().find(|answer| answer.owner.as_ref() == owner && answer.named == named) {
+                return Ok(answer.account.clone());
+            }
+        }
+        let account = owner.map_or_else(|| self.without_owner(named, listed), |owner| self.of(owner, named, listed))?;
+        let (owner, named) = (owner.cloned(), named.to_owned());
+        self.recent.lock().push(Answer { owner, named, account: account.clone(), at: Instant::now() });
+        Ok(account)
+    }
+
+    fn of(&self, owner: &JobOwner, named: &str, listed: &Accounts) -> Result<Option<Account>, NotStarted> {
+        let own = if owner.account.is_empty() { login_name(&owner.name) } else { owner.account.clone() };
+        if !named.is_empty() && named != own {
+            let refusal = format!("user {named}: only administrators may name another user; this job can run as {own}");
+            return if owner.is_admin { listed.of(named) } else { Err(NotStarted::not_permitted(refusal)) };
+        }
+        if owner.account.is_empty() {
+            return self.generated(&owner.id, own).map(Some);
+        }
+        // A worker that lists its users runs jobs as root only if root is among them.
+        account::of(&own, None)?.map_or_else(|| listed.of(&own), |account| Ok(Some(account)))
+    }
+
+    /// A node of an earlier release does not say whose job it is. Anybody may have submitted it.
+    fn without_owner(&self, named: &str, listed: &Accounts) -> Result<Option<Account>, NotStarted> {
+        let account = match (&listed.by_default, named) {
+            (Some(_), _) => listed.of(named)?,
+            (None, "") => Some(self.generated(UNKNOWN_OWNER, login_name(UNKNOWN_OWNER))?),
+            (None, _) => None,
+        };
+        let why = "this worker isolates jobs, and cannot check the job's owner until the nodes are upgraded";
+        let named = if named.is_empty() { "root" } else { named };
+        account.map(Some).ok_or_else(|| NotStarted::not_permitted(format!("user {named}: {why}")))
+    }
+
+    fn generated(&self, owner: &str, name: String) -> Result<Account, NotStarted> {
+        let create = || {
+            let account = self.with_uid(self.uid(owner)?, name);
+            // The operator may remove a home to free its space.
+            disk::make_dir(&self.homes, 0o711)?;
+            fs::set_permissions(&self.homes, fs::Permissions::from_mode(0o711))?;
+            disk::make_dir(Path::new(&account.home), 0o700)?;
+            lchown(&account.home, Some(account.ids.uid), Some(account.ids.gid))?;
+            Ok(account)
+        };
+        create().map_err(|error| NotStarted::lacking("cannot create an account for the job's owner", &error))
+    }
+
+    /// An account like those of owners, which no owner gets.
+    #[must_use]
+    pub fn sample(&self) -> Account {
+        self.with_uid(self.uids.start, login_name(""))
+    }
+
+    fn with_uid(&self, uid: u32, name: String) -> Account {
+        let shell = if Path::new("/bin/bash").exists() { "/bin/bash" } else { "/bin/sh" };
+        Account {
+            login: Login { name, shell: shell.to_owned() },
+            home: self.homes.join(uid.to_string()).to_string_lossy().into_owned(),
+            ids: User { uid, gid: uid, groups: vec![uid] },
+            is_generated: true,
+        }
+    }
+
+    /// The owner's uid, which is also its gid. It is durable before anything can belong to it.
+    fn uid(&self, owner: &str) -> io::Result<u32> {
+        let (start, end) = (self.uids.start + 1, self.uids.end);
+        let first = start + crc32c::crc32c(owner.as_bytes()) % (end - start);
+        for uid in (first..end).chain(start..first).take(MAX_PROBES) {
+            let link = self.table.join(uid.to_string());
+            if fs::symlink_metadata(&link).is_err() {
+                if users::by_id(uid.into())?.is_some() || Group::from_gid(uid.into())?.is_some() {
+                    continue;
+                }
+                hodei_common::durable::make_directory(&self.table)?;
+                // Another thread may have been faster.
+                symlink(owner, &link).or_else(|error| fs::symlink_metadata(&link).map(drop).map_err(|_| error))?;
+                disk::sync_dir(&self.table)?;
+            }
+            if fs::read_link(&link)?.as_os_str() == owner {
+                return Ok(uid);
+            }
+        }
+        Err(io::Error::other("no uid is free"))
+    }
+}
+
+/// The name of an owner's generated account.
+fn login_name(owner: &str) -> String {
+    let portable = |char: char| if char.is_ascii_alphanumeric() || "-._".contains(char) { char } else { '_' };
+    "hodei-".chars().chain(owner.chars().map(portable)).take(LONGEST_NAME).collect()
+}
+
+/// Whether a line of a `uid_map` has all of these uids.
+fn is_mapped(map: &str, uids: &Range<u32>) -> bool {
+    map.lines().any(|line| {
+        let numbers: Vec<u64> = line.split_whitespace().flat_map(str::parse).collect();
+        matches!(numbers[..], [first, _, count] if first <= uids.start.into() && first + count >= uids.end.into())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::process::not_started::Obstacle;
+
+    fn owners(dir: &Path) -> Owners {
+        Owners::new(dir.join("users"), dir.join("homes"))
+    }
+
+    #[test]
+    fn a_uid_stays_with_its_owner_and_is_never_used_again() {
+        let dir = tempfile::tempdir().unwrap();
+        // Three uids and the sample's, so owners collide.
+        let few = || Owners { uids: UIDS.start..UIDS.start + 4, ..owners(dir.path()) };
+        let [a, b, c] = ["a", "b", "c"].map(|owner| few().uid(owner).unwrap());
+        assert!(a != b && b != c && a != c && ![a, b, c].contains(&few().sample().ids.uid));
+        assert_eq!(few().uid("d").unwrap_err().to_string(), "no uid is free");
+        assert_eq!(["c", "b", "a"].map(|owner| few().uid(owner).unwrap()), [c, b, a]);
+    }
+
+    #[test]
+    fn names_fit_into_passwd_and_uids_into_the_namespace() {
+        assert_eq!(login_name("Ana M:\nü"), "hodei-Ana_M___");
+        assert!(is_mapped("         0          0 4294967295\n", &UIDS));
+        assert!(!is_mapped("0 1000 1\n1 100000 65536\n", &UIDS));
+    }
+
+    #[test]
+    #[ignore = "needs root"]
+    fn who_a_job_runs_as() {
+        use Obstacle::{NoAccount, NotPermitted};
+        let dir = tempfile::tempdir().unwrap();
+        let owner = |account: &str, is_admin| {
+            Some(JobOwner { id: "1".into(), name: "ana".into(), account: account.into(), is_admin })
+        };
+        let (any, listed) = (Accounts::default(), Accounts { by_default: Some("nobody".into()), allowed: Vec::new() });
+        let root = Accounts { by_default: Some("root".into()), allowed: Vec::new() };
+        for (owner, named, listed, expected) in [
+            (owner("", false), "", &any, Ok("hodei-ana")),
+            (owner("", true), "", &listed, Ok("hodei-ana")),
+            (owner("", false), "hodei-ana", &any, Ok("hodei-ana")),
+            (owner("", false), "nobody", &listed, Err(NotPermitted)),
+            (owner("daemon", false), "", &listed, Ok("daemon")),
+            (owner("daemon", false), "daemon", &any, Ok("daemon")),
+            (owner("daemon", false), "root", &any, Err(NotPermitted)),
+            (owner("daemon", true), "root", &any, Ok("root")),
+            (owner("daemon", true), "root", &listed, Err(NotPermitted)),
+            (owner("root", false), "", &any, Ok("root")),
+            (owner("root", false), "", &listed, Err(NotPermitted)),
+            (owner("no-user-of-that-name", false), "", &any, Err(NoAccount)),
+            (None, "", &any, Ok("hodei-unknown")),
+            (None, "daemon", &any, Err(NotPermitted)),
+            (None, "", &listed, Ok("nobody")),
+            (None, "", &root, Err(NotPermitted)),
+        ] {
+            let account = owners(dir.path()).account(owner.as_ref(), named, listed).map_err(|why| why.obstacle);
+            let name = account.map(|account| account.map_or("root".to_owned(), |account| account.login.name));
+            assert_eq!(name, expected.map(str::to_owned), "{owner:?} names {named:?} on {listed:?}");
+        }
+    }
+}

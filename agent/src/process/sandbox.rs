@@ -1,0 +1,327 @@
+//! What a job of an isolating agent sees of the machine: a mount namespace and an IPC namespace.
+//!
+//! | path | content |
+//! | --- | --- |
+//! | `/tmp`, `/var/tmp` | directories in the sandbox's scratch directory, so on the disk for jobs |
+//! | `/dev/shm`, `/dev/mqueue` | new file systems |
+//! | `/proc` | only the processes that the user could trace |
+//! | `/etc/passwd`, `/etc/group` | copies with one more line, if the account is [generated](super::owners) |
+//!
+//! The rest is the machine's, and later mounts of the machine arrive. Directories that the job needs below a covered one
+//! are mounted in their places again. There is no PID namespace, so watchdog and agent treat the job like any other.
+//!
+//! A thread of the agent builds the [`Sandbox`], and ends. The watchdog gets its [`Entrance`], for the job and for
+//! `job exec`. Building takes as long as a short job, so the next one may use a sandbox that [is empty](Sandbox::is_empty).
+
+use std::{
+    ffi::OsStr,
+    fs::{self, File},
+    io::{self, Seek as _},
+    mem::MaybeUninit,
+    os::{
+        fd::AsRawFd as _,
+        unix::fs::{FileExt as _, MetadataExt as _, symlink},
+    },
+    path::{Component, Path, PathBuf},
+    sync::Arc,
+    thread,
+    time::{Duration, Instant},
+};
+
+use nix::{
+    mount::MsFlags,
+    sched::{CloneFlags, unshare},
+    sys::stat::{Mode, umask},
+};
+use rustix::fs::{OFlags, RawDir};
+
+use super::{
+    account::Account,
+    exit::reap,
+    lookup,
+    not_started::NotStarted,
+    spawn::{Entrance, Image, Program, SpawnOptions, c_string},
+};
+use crate::host::{
+    disk,
+    job_dir::{self, as_user},
+};
+
+const TEMPORARY: [&str; 2] = ["/tmp", "/var/tmp"];
+const SHARED_MEMORY: &str = "/dev/shm";
+const MESSAGE_QUEUES: &str = "/dev/mqueue";
+/// Each lists the objects of the IPC namespace in which it was opened.
+const SYSTEM_V_TABLES: [&str; 3] = ["/proc/sysvipc/shm", "/proc/sysvipc/sem", "/proc/sysvipc/msg"];
+/// If it answers, glibc does not read `/etc/passwd`.
+const NSCD_SOCKET: &str = "/var/run/nscd/socket";
+/// An older sandbox gets no new job, because its copy of `/etc/passwd` and its mounts may be out of date.
+const MAX_AGE: Duration = Duration::from_secs(10);
+
+/// What a sandbox is built from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Layout {
+    /// `None`: the agent's user.
+    account: Option<Account>,
+    /// The directories that stay visible, wherever they lie.
+    visible: Vec<PathBuf>,
+    /// Tells the working directory from an earlier one with its name.
+    inode: Option<u64>,
+}
+
+impl Layout {
+    /// `work` has the private directories. `named` is the job's working directory, or empty. Blocking.
+    #[must_use]
+    pub fn new(account: Option<&Account>, work: &Path, named: &Path) -> Self {
+        let home = account.map_or_else(|| std::env::var_os("HOME"), |account| Some(account.home.clone().into()));
+        let visible = [work, Path::new(&home.unwrap_or_default()), named].map(Path::to_owned);
+        let look = || as_user(account.map(|account| &account.ids), || fs::metadata(named)).ok()?.ok();
+        Self {
+            account: account.cloned(),
+            visible: visible.into_iter().filter(|path| path.is_absolute()).collect(),
+            inode: named.is_absolute().then(look).flatten().map(|meta| meta.ino()),
+        }
+    }
+}
+
+pub struct Sandbox {
+    pub entrance: Entrance,
+    /// It belongs to the agent. The job reaches only the directories in it, through their mounts.
+    pub scratch: PathBuf,
+    layout: Layout,
+    built: Instant,
+    /// Everything in which a job can leave something, with its size when it was new.
+    stores: Vec<(Store, usize)>,
+}
+
+impl Sandbox {
+    /// Builds a sandbox. `scratch` must not exist. Blocking.
+    pub fn build(layout: Layout, scratch: PathBuf) -> Result<Self, NotStarted> {
+        let built = thread::scope(|scope| {
+            let builder = thread::Builder::new().spawn_scoped(scope, || Self::build_here(layout, &scratch));
+            builder.map_err(failed("thread"))?.join().expect("building a sandbox does not panic")
+        });
+        built.inspect_err(|_| drop(job_dir::remove(&scratch)))
+    }
+
+    /// Moves this thread into new namespaces for good.
+    fn build_here(layout: Layout, scratch: &Path) -> Result<Self, NotStarted> {
+        unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWIPC).map_err(failed("new namespaces"))?;
+        // The thread now has a umask of its own.
+        umask(Mode::empty());
+        mount("none", "/", "none", MsFlags::MS_REC | MsFlags::MS_SLAVE, "")?;
+        disk::make_dir(scratch, 0o700).map_err(failed("scratch directory"))?;
+        let generated = layout.account.as_ref().filter(|account| account.is_generated);
+        generated.map(|account| add_entries(account, scratch)).transpose()?;
+        let found = find(&layout)?;
+        let (covered, mut stores) = cover(scratch)?;
+        uncover(found, &covered)?;
+        // `invisible` would spare the members of group 0.
+        let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
+        mount("proc", "/proc", "proc", flags, "hidepid=ptraceable")?;
+        for table in SYSTEM_V_TABLES.into_iter().filter(|table| Path::new(table).exists()) {
+            stores.push(Store::Table(open(table)?));
+        }
+        let measure = |store: Store| store.size().map(|size| (store, size));
+        let namespaces = [open("/proc/thread-self/ns/mnt")?.into(), open("/proc/thread-self/ns/ipc")?.into()];
+        Ok(Self {
+            entrance: Entrance { namespaces: Arc::new(namespaces), no_new_privs: generated.is_some() },
+            scratch: scratch.to_owned(),
+            stores: stores.into_iter().map(measure).collect::<io::Result<_>>().map_err(failed("temporary files"))?,
+            layout,
+            built: Instant::now(),
+        })
+    }
+
+    /// Whether the jobs that have run here have left nothing. The first entries are root's, so no other job can remove them.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.stores.iter().all(|(store, size)| store.size().is_ok_and(|now| now == *size))
+    }
+
+    /// Whether a new sandbox with this layout would look the same.
+    #[must_use]
+    pub fn suits(&self, layout: &Layout) -> bool {
+        self.layout == *layout && self.built.elapsed() < MAX_AGE
+    }
+}
+
+/// Whether a path is in a directory of which a sandbox has its own.
+#[must_use]
+pub fn covers(path: &Path) -> bool {
+    TEMPORARY.iter().chain([&SHARED_MEMORY]).any(|dir| path.starts_with(dir))
+}
+
+/// Runs `program --version` in a sandbox, as a job of `account` would run. Blocking.
+pub fn try_out(program: &Program, account: &Account, work: &Path) -> Result<(), String> {
+    let is_closed = |dir: &&Path| !as_user(Some(&account.ids), || lookup::may_enter(dir, None)).unwrap_or(true);
+    if let Some(closed) = work.ancestors().filter(is_closed).last() {
+        return Err(format!("jobs cannot reach their directories; run `chmod o+x {}`", closed.display()));
+    }
+    let scratch = work.join(uuid::Uuid::now_v7().simple().to_string());
+    let layout = Layout::new(Some(account), work, Path::new(""));
+    let sandbox = Sandbox::build(layout, scratch.clone()).map_err(|why| why.message)?;
+    let run = || {
+        let image = Image {
+            program: c_string(&program.0)?,
+            arguments: vec![c"hodei-agent".to_owned(), c"--version".to_owned()],
+            environment: Vec::new(),
+            directory: c_string(work)?,
+            user: Some(account.ids.clone()),
+        };
+        let options = SpawnOptions { sandbox: Some(sandbox.entrance), ..SpawnOptions::default() };
+        let spawned = image.spawn(&options).map_err(|why| io::Error::other(why.message))?;
+        reap(spawned.pid).map(drop)
+    };
+    run().and(job_dir::remove(&scratch)).map_err(|error| error.to_string())
+}
+
+/// The first line with a name counts, so the new one is the first.
+fn add_entries(account: &Account, scratch: &Path) -> Result<(), NotStarted> {
+    let Account { login, home, ids, .. } = account;
+    let user = format!("{}:x:{}:{}::{home}:{}\n", login.name, ids.uid, ids.gid, login.shell);
+    for (name, line) in [("passwd", user), ("group", format!("{}:x:{}:\n", login.name, ids.gid))] {
+        let (original, copy) = (Path::new("/etc").join(name), scratch.join(name));
+        let write = || {
+            fs::write(&copy, [line.into_bytes(), fs::read(&original)?].concat())?;
+            fs::set_permissions(&copy, fs::metadata(&original)?.permissions())
+        };
+        write().map_err(failed(&format!("copy of /etc/{name}")))?;
+        bind(&copy, &original)?;
+    }
+    if Path::new(NSCD_SOCKET).exists() { bind("/dev/null", NSCD_SOCKET) } else { Ok(()) }
+}
+
+/// How a directory that stays visible gets to a path.
+enum Way {
+    Mount(File),
+    /// The path leads there through a link.
+    Link(PathBuf),
+}
+
+/// The ways to the directories that stay visible, as far as the user can reach them now. Parents come first.
+fn find(layout: &Layout) -> Result<Vec<(PathBuf, Way)>, NotStarted> {
+    let user = layout.account.as_ref().map(|account| &account.ids);
+    let mut found = Vec::new();
+    for named in &layout.visible {
+        let Ok(dir) = as_user(user, || hold(named)).map_err(failed("cannot run as another user"))? else { continue };
+        let Ok(real) = fs::read_link(path_of(&dir)) else { continue };
+        if real != *named && !named.components().any(|part| part == Component::ParentDir) {
+            found.push((named.components().collect(), Way::Link(real.clone())));
+        }
+        found.push((real, Way::Mount(dir)));
+    }
+    found.sort_by(|(one, _), (other, _)| one.cmp(other));
+    Ok(found)
+}
+
+/// Gives the sandbox its own places for temporary files. Returns the paths that they cover.
+fn cover(scratch: &Path) -> Result<(Vec<PathBuf>, Vec<Store>), NotStarted> {
+    let mut temporary = Vec::new();
+    // Before any mount, because the scratch directory may lie below one.
+    for (name, target) in TEMPORARY.iter().flat_map(fs::canonicalize).enumerate() {
+        let source = scratch.join(name.to_string());
+        disk::make_dir(&source, 0o1777).map_err(failed("scratch directory"))?;
+        temporary.push((open(&source)?, target));
+    }
+    let (mut covered, mut stores, flags) = (Vec::new(), Vec::new(), MsFlags::MS_NOSUID | MsFlags::MS_NODEV);
+    // Queues can be created without a mount, but not counted.
+    if Path::new("/proc/sys/fs/mqueue").exists() {
+        let target = Some(Path::new(MESSAGE_QUEUES)).filter(|target| target.is_dir()).unwrap_or(scratch);
+        mount("mqueue", target, "mqueue", flags, "")?;
+        stores.push(Store::Directory(open(target)?));
+    }
+    if let Ok(target) = fs::canonicalize(SHARED_MEMORY) {
+        mount("tmpfs", &target, "tmpfs", flags, "mode=1777")?;
+        stores.push(Store::Directory(open(&target)?));
+        covered.push(target);
+    }
+    for (source, target) in temporary {
+        bind(path_of(&source), &target)?;
+        stores.push(Store::Directory(source));
+        covered.push(target);
+    }
+    Ok((covered, stores))
+}
+
+/// Restores the ways that were covered. Nothing is created below a restored one, so root follows no path that a job
+/// could write.
+fn uncover(found: Vec<(PathBuf, Way)>, covered: &[PathBuf]) -> Result<(), NotStarted> {
+    let mut restored: Vec<PathBuf> = Vec::new();
+    for (path, way) in found {
+        let is_covered = covered.iter().any(|dir| path.starts_with(dir) && path != *dir);
+        if !is_covered || restored.iter().any(|dir| path.starts_with(dir)) {
+            continue;
+        }
+        let restore = || match way {
+            Way::Mount(dir) => {
+                disk::make_dir(&path, 0o755)?;
+                let flags = MsFlags::MS_BIND | MsFlags::MS_REC;
+                Ok(nix::mount::mount(Some(&path_of(&dir)), &path, None::<&str>, flags, None::<&str>)?)
+            }
+            Way::Link(real) => {
+                disk::make_dir(path.parent().unwrap_or(&path), 0o755).and_then(|()| symlink(real, &path))
+            }
+        };
+        // The job has named the path, so this must not stop the worker.
+        restore().map_err(|error| NotStarted::io(&format!("directory {}", path.display()), &error))?;
+        restored.push(path);
+    }
+    Ok(())
+}
+
+enum Store {
+    Directory(File),
+    /// A heading, and a line for each object.
+    Table(File),
+}
+
+impl Store {
+    /// A number that grows when something is added to a new store.
+    fn size(&self) -> io::Result<usize> {
+        const ENOUGH: usize = 1 << 10;
+        match self {
+            Self::Table(table) => table.read_at(&mut [0; ENOUGH], 0),
+            Self::Directory(dir) => {
+                (&*dir).rewind()?;
+                let (mut buffer, mut count) = ([MaybeUninit::uninit(); ENOUGH], 0);
+                let mut entries = RawDir::new(dir, &mut buffer);
+                while count < ENOUGH && entries.next().transpose()?.is_some() {
+                    count += 1;
+                }
+                Ok(count)
+            }
+        }
+    }
+}
+
+fn hold(dir: &Path) -> io::Result<File> {
+    Ok(rustix::fs::open(dir, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, rustix::fs::Mode::empty())?.into())
+}
+
+fn path_of(file: &File) -> PathBuf {
+    format!("/proc/thread-self/fd/{}", file.as_raw_fd()).into()
+}
+
+fn open(path: impl AsRef<Path>) -> Result<File, NotStarted> {
+    File::open(&path).map_err(failed(&path.as_ref().to_string_lossy()))
+}
+
+fn bind(source: impl AsRef<OsStr>, target: impl AsRef<Path>) -> Result<(), NotStarted> {
+    mount(source, target, "none", MsFlags::MS_BIND, "")
+}
+
+fn mount(
+    source: impl AsRef<OsStr>,
+    target: impl AsRef<Path>,
+    kind: &str,
+    flags: MsFlags,
+    options: &str,
+) -> Result<(), NotStarted> {
+    let (source, target) = (source.as_ref(), target.as_ref());
+    nix::mount::mount(Some(source), target, Some(kind), flags, Some(options))
+        .map_err(failed(format!("mount {} {options}", target.display()).trim_end()))
+}
+
+fn failed<E: Into<io::Error>>(what: &str) -> impl FnOnce(E) -> NotStarted {
+    move |error| NotStarted::lacking(&format!("cannot isolate jobs: {what}"), &error.into())
+}

@@ -1,0 +1,185 @@
+//! An isolating agent keeps the jobs of different owners apart.
+
+use std::{
+    fs,
+    os::unix::fs::{PermissionsExt as _, symlink},
+    process::Command,
+    sync::Arc,
+    time::Duration,
+};
+
+use hodei_agent::store::key::AttemptKey;
+use hodei_proto::v1::{JobOwner, JobSpec, RunJob, node_message::Kind};
+
+use crate::fake::{
+    Agent, COOPERATIVE, Cluster, Dir, Node, parent, script, shell, started, text, until_empty, until_exists,
+};
+
+struct Worker {
+    agent: Option<Agent>,
+    cluster: Arc<Cluster>,
+    node: Node,
+    /// It is below `/tmp`, so sandboxes cover it.
+    dir: Dir,
+}
+
+impl Worker {
+    fn new(capacity: u32) -> Self {
+        let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
+        fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o711)).unwrap();
+        let mut worker = Self { agent: None, node: Node::start(&cluster), cluster, dir };
+        worker.restart(capacity);
+        worker
+    }
+
+    fn restart(&mut self, capacity: u32) {
+        self.agent = None;
+        let (data, servers) = (self.dir.path().join("agent"), vec![self.node.address.clone()]);
+        self.agent = Some(Agent::changed(&data, servers, |agent| (agent.isolates, agent.capacity) = (true, capacity)));
+    }
+
+    /// `owner` is a name, or `name=account`.
+    async fn start(&self, owner: &str, spec: JobSpec) -> AttemptKey {
+        let (name, account) = owner.split_once('=').unwrap_or((owner, ""));
+        let owner = JobOwner { id: name.into(), name: name.into(), account: account.into(), is_admin: false };
+        let key = AttemptKey { job: uuid::Uuid::now_v7(), attempt: 1, fence: 42 };
+        let run = self.cluster.request(key, spec, Duration::from_secs(60)).await;
+        self.cluster.send(Kind::RunJob(RunJob { owner: Some(owner), ..run })).await;
+        key
+    }
+
+    async fn output(&self, key: AttemptKey) -> String {
+        let (log, reason) = (self.cluster.complete_log(0, key).await, self.cluster.result(key).await.reason.unwrap());
+        assert_eq!(reason.exit_code, Some(0), "{reason:?}: {}", text(&log.err));
+        text(&log.out)
+    }
+
+    async fn run(&self, owner: &str, spec: JobSpec) -> String {
+        self.output(self.start(owner, spec).await).await
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_job_cannot_read_write_see_or_signal_another_owners_job_or_the_agent() {
+    let worker = Worker::new(2);
+    let marks = "for at in /tmp /var/tmp /dev/shm . ~; do echo mine >$at/mark-of-ana; done; ipcmk -Q -p 666 >/dev/null";
+    let hers = worker.start("ana", script(&format!("{marks}; echo $PWD $HOME; exec sleep 600"))).await;
+    let look = |seen: &crate::fake::Seen| Some(text(&seen.logs.get(&(0, hers))?.out)).filter(|out| out.ends_with('\n'));
+    let (dirs, pid) = (worker.cluster.until("her marks", look).await, started(&worker.cluster, hers).await);
+    let (watchdog, agent, data) = (parent(pid), std::process::id(), worker.dir.path().join("agent"));
+    let tries = format!(
+        r#"try() {{ if "$@" >/dev/null 2>&1; then echo "$*"; fi; }}
+        for at in /tmp /var/tmp /dev/shm {dirs}; do try cat $at/mark-of-ana; done
+        for at in {dirs} {data}/{{work,users,slots,attempts}}; do try ls $at; try touch $at/new; done
+        for pid in {pid} {watchdog} {agent} 1; do try ls -d /proc/$pid; try kill -0 $pid; done
+        try cat {data}/journal
+        try grep -q 666 /proc/sysvipc/msg
+        try grep -q 'NoNewPrivs:.1' /proc/self/status
+        try touch /tmp/own /var/tmp/own /dev/shm/own"#,
+        dirs = dirs.trim(),
+        data = data.display()
+    );
+    let own = "touch /tmp/own /var/tmp/own /dev/shm/own\n";
+    assert_eq!(worker.run("bob", script(&tries)).await, format!("grep -q NoNewPrivs:.1 /proc/self/status\n{own}"));
+    assert_eq!(worker.run("eve=daemon", script(&tries)).await, own);
+    let control = worker.run("ana", script(&tries)).await;
+    assert!(control.contains(&format!("kill -0 {pid}\n")) && !control.contains("cat /tmp/mark"), "{control}");
+    assert!(!fs::exists("/tmp/mark-of-ana").unwrap());
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn an_owner_keeps_uid_home_and_running_job_when_the_agent_restarts() {
+    let mut worker = Worker::new(2);
+    let gate = "echo kept >/tmp/file; id -u >~/uid; until [ -e ~/gate ]; do sleep 0.01; done; cat /tmp/file";
+    let who = worker.run("ana", script("echo $(id -un) $(id -gn) $USER; getent passwd $USER | cut -d: -f6")).await;
+    let (names, home) = who.trim().split_once('\n').unwrap();
+    assert_eq!(names, "hodei-ana hodei-ana hodei-ana");
+    let (running, home) = (worker.start("ana", script(gate)).await, std::path::Path::new(home));
+    started(&worker.cluster, running).await;
+    until_exists(&home.join("uid")).await;
+    worker.restart(2);
+    let is_back = |seen: &crate::fake::Seen| (seen.attaches.len() > 1).then_some(());
+    worker.cluster.until("the next agent", is_back).await;
+    fs::write(home.join("gate"), "").unwrap();
+    assert_eq!(worker.output(running).await, "kept\n");
+    until_empty(&worker.dir.path().join("agent/work")).await;
+    assert_eq!(worker.run("ana", shell("id", &["-u"])).await, fs::read_to_string(home.join("uid")).unwrap());
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn a_short_job_finds_nothing_of_the_one_before() {
+    let worker = Worker::new(1);
+    let leftovers =
+        ["", ">/tmp/left", ">/var/tmp/left", ">/dev/shm/left", ">left", "ipcmk -M 1", "ipcmk -S 1", "ipcmk -Q"];
+    let is_clean = r#"for at in /tmp /var/tmp /dev/shm .; do [ ! -e $at/left ] || exit 3; done
+        for table in /proc/sysvipc/*; do { read _; ! read _; } <$table || exit 4; done
+        [ -O . ] && [ -O ~ ] || exit 5"#;
+    let mut keys = Vec::new();
+    for leftover in leftovers.repeat(3) {
+        for owner in ["ana", "ana", "ana", "bob"] {
+            keys.push(worker.start(owner, shell("sh", &["-c", &format!("{is_clean}\n{leftover}")])).await);
+        }
+        if keys.len() % 16 == 0 {
+            worker.output(*keys.last().unwrap()).await;
+        }
+    }
+    for key in keys {
+        worker.output(key).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn the_working_directory_is_visible_below_tmp_and_nothing_beside_it() {
+    let worker = Worker::new(2);
+    let at = |name: &str| worker.dir.path().join(name);
+    for dir in ["project", "beside", "closed/open"] {
+        fs::create_dir_all(at(dir)).unwrap();
+        fs::write(at(dir).join("file"), "found").unwrap();
+    }
+    fs::set_permissions(at("closed"), fs::Permissions::from_mode(0o700)).unwrap();
+    symlink("project", at("link")).unwrap();
+    symlink("/proc", at("processes")).unwrap();
+    let within =
+        |name, line| JobSpec { working_directory: at(name).display().to_string(), ..shell("sh", &["-c", line]) };
+    for name in ["project", "link"] {
+        assert_eq!(worker.run("ana", within(name, "cat file; [ ! -e ../beside ]")).await, "found");
+    }
+    worker.run("ana", within("processes", "[ -e self -a ! -e 1 ]")).await;
+    let closed = worker.start("ana", within("closed/open", "true")).await;
+    assert_eq!(worker.cluster.result(closed).await.reason.unwrap().kind, "could_not_start");
+    assert!(at("project/file").exists(), "removing a sandbox spares what was mounted in it");
+}
+
+#[tokio::test]
+async fn no_label_passes_for_isolation() {
+    let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
+    let node = Node::start(&cluster);
+    let forged = [("hodei.isolate".to_owned(), "true".to_owned())];
+    let _agent = Agent::changed(dir.path(), vec![node.address.clone()], |options| options.labels = forged.into());
+    let labels = cluster.until("a registration", |seen| Some(seen.registrations.first()?.labels.clone())).await;
+    assert!(!labels.contains_key("hodei.isolate"), "{labels:?}");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn an_agent_that_cannot_isolate_exits_with_the_reason() {
+    let token = crate::process::token(hodei_common::role::Role::Agent);
+    for (restriction, mode, reason) in [
+        ("--euid=1", 0o711, "--isolate: the agent must run as root"),
+        ("--bounding-set=-sys_admin", 0o711, "--isolate: cannot isolate jobs: new namespaces: Operation not permitted"),
+        ("--euid=0", 0o700, "--isolate: jobs cannot reach their directories; run `chmod o+x "),
+    ] {
+        let dir = Dir::new();
+        fs::set_permissions(dir.path(), fs::Permissions::from_mode(mode)).unwrap();
+        // Another user may not reach the program by its path.
+        let program = fs::File::open(env!("CARGO_BIN_EXE_hodei-agent")).unwrap();
+        let mut agent = Command::new("setpriv");
+        agent.args([restriction, "/proc/self/fd/0", "--server", "127.0.0.1:1", "--token", &token, "--data-dir"]);
+        let output = agent.arg(dir.path().join("agent")).env("HODEI_ISOLATE", "true").stdin(program).output().unwrap();
+        assert!(output.status.code() == Some(2) && text(&output.stderr).contains(reason), "{output:?}");
+    }
+}
