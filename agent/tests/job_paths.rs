@@ -34,6 +34,29 @@ async fn a_job_does_not_learn_what_a_closed_directory_holds() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
+async fn a_job_gets_the_first_program_that_an_access_control_list_gives_its_user() {
+    let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
+    fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o711)).unwrap();
+    let node = Node::start(&cluster);
+    let _agent = Agent::start(&dir.path().join("agent"), vec![node.address.clone()]);
+    let shared = dir.path().join("shared");
+    DirBuilder::new().mode(0o700).create(&shared).unwrap();
+    std::os::unix::fs::symlink("/bin/true", shared.join("false")).unwrap();
+    // The version, then tag, permissions and id for the owner, the user nobody, the group, the mask and all others.
+    let entries = [(1, 7, 0), (2, 5, 65_534), (4, 0, 0), (16, 5, 0), (32, 0, 0)];
+    let words =
+        [2].into_iter().chain(entries.into_iter().flat_map(|(tag, may, id): (u32, u32, u32)| [tag | may << 16, id]));
+    let list: Vec<u8> = words.flat_map(u32::to_le_bytes).collect();
+    rustix::fs::setxattr(&shared, "system.posix_acl_access", &list, rustix::fs::XattrFlags::empty()).unwrap();
+    for (user, exit_code) in [("nobody", 0), ("daemon", 1)] {
+        let env = [("PATH".into(), format!("{}:/bin", shared.display()))].into();
+        let key = cluster.run(JobSpec { user: user.into(), env, ..shell("false", &[]) }).await;
+        assert_eq!(cluster.result(key).await.reason.unwrap().exit_code, Some(exit_code), "{user}");
+    }
+}
+
+#[tokio::test]
 async fn a_job_cannot_choose_the_file_that_its_watchdog_checks_for_secrets() {
     let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
     let node = Node::start(&cluster);

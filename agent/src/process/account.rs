@@ -1,6 +1,6 @@
 //! The user that a job runs as.
 
-use std::{io, path::Path, sync::OnceLock};
+use std::{collections::BTreeSet, io, path::Path, sync::OnceLock};
 
 use nix::unistd::{User, geteuid};
 
@@ -16,6 +16,8 @@ pub struct Account {
     pub home: String,
     /// The ids with which the process runs.
     pub ids: job_dir::User,
+    /// Whether the agent has [made it up](super::owners) for an owner without an account.
+    pub is_generated: bool,
 }
 
 /// What a login shell tells its programs about the user.
@@ -79,27 +81,35 @@ impl Accounts {
         [by_default].into_iter().chain(&self.allowed).map(String::as_str).collect()
     }
 
-    /// Checks all users when the agent starts, so that jobs do not fail later.
-    ///
-    /// # Errors
-    /// The first user that is not known here or that this agent cannot start a process as, with the flag that names it.
-    pub fn check(&self) -> Result<(), (&'static str, NotStarted)> {
-        of("", self.by_default.as_deref()).map_err(|why| ("--job-user", why))?;
-        self.allowed.iter().try_for_each(|name| of(name, None).map(drop)).map_err(|why| ("--allow-user", why))
+    /// The users that are not known here or that this agent cannot start a process as, each with the flag that names it.
+    /// Blocking.
+    pub fn unusable(&self) -> impl Iterator<Item = (&'static str, NotStarted)> {
+        let default = self.by_default.iter().map(|name| ("--job-user", name));
+        let all = default.chain(self.allowed.iter().map(|name| ("--allow-user", name)));
+        all.filter_map(|(flag, name)| Some((flag, of(name, None).err()?)))
+    }
+
+    /// The uids that every job can get, in order. Root stands for all others. Blocking.
+    #[must_use]
+    pub fn uids(&self) -> BTreeSet<u32> {
+        if self.by_default.is_none() {
+            return [geteuid().as_raw()].into();
+        }
+        self.names().into_iter().filter_map(|name| Some(users::by_name(name).ok()??.uid.as_raw())).collect()
     }
 }
 
-fn of(named: &str, by_default: Option<&str>) -> Result<Option<Account>, NotStarted> {
+pub(super) fn of(named: &str, by_default: Option<&str>) -> Result<Option<Account>, NotStarted> {
     let name = Some(named).filter(|named| !named.is_empty()).or(by_default);
     let Some(name) = name else { return Ok(None) };
     let user = match users::by_name(name) {
         Ok(Some(user)) => user,
         found if named.is_empty() => {
-            // Jobs that name no user are not at fault: the agent knew the default user when it started.
+            // Jobs that name no user are not at fault: the operator has named the default user.
             let error = found.err().unwrap_or_else(|| io::Error::other("not known on this machine"));
             return Err(NotStarted::lacking(&format!("user {name}"), &error));
         }
-        Ok(None) => return Err(NotStarted::not_permitted(format!("user {name}: not known on this machine"))),
+        Ok(None) => return Err(NotStarted::no_account(name)),
         Err(error) => return Err(NotStarted::other(format!("user {name}: {error}"))),
     };
     let own = geteuid();
@@ -111,7 +121,12 @@ fn of(named: &str, by_default: Option<&str>) -> Result<Option<Account>, NotStart
     }
     let groups = users::groups(&user).map_err(|error| NotStarted::other(format!("groups of user {name}: {error}")))?;
     let ids = job_dir::User { uid: user.uid.as_raw(), gid: user.gid.as_raw(), groups };
-    Ok(Some(Account { login: Login::of(&user), home: user.dir.to_string_lossy().into_owned(), ids }))
+    Ok(Some(Account {
+        login: Login::of(&user),
+        home: user.dir.to_string_lossy().into_owned(),
+        ids,
+        is_generated: false,
+    }))
 }
 
 #[cfg(test)]
@@ -123,7 +138,7 @@ mod tests {
     fn unknown_and_unreachable_users_are_refused() {
         assert_eq!(of("", None), Ok(None));
         let unknown = of("no-user-of-that-name", Some("root")).unwrap_err();
-        assert_eq!(unknown.obstacle, Obstacle::NotPermitted);
+        assert_eq!(unknown.obstacle, Obstacle::NoAccount);
         let gone = of("", Some("no-user-of-that-name")).unwrap_err();
         assert_eq!(gone.obstacle, Obstacle::Lacking, "no fault of jobs that name nobody");
         if !geteuid().is_root() {
@@ -156,6 +171,6 @@ mod tests {
         assert_eq!(bound(&[]).of("nobody").unwrap(), bound(&[]).of("").unwrap());
         assert_eq!(bound(&["root"]).of("root"), Ok(None), "its own user");
         assert_eq!(Accounts::default().of("root"), Ok(None), "as jobs that name nobody");
-        assert_eq!(bound(&["no-user-of-that-name"]).check().unwrap_err().0, "--allow-user");
+        assert_eq!(bound(&["no-user-of-that-name"]).unusable().next().unwrap().0, "--allow-user");
     }
 }

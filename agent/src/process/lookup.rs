@@ -17,10 +17,10 @@ use crate::host::job_dir::User;
 /// Finds the program `name` as execvp does, but distinguishes "not found" from "not permitted", and never falls back to
 /// a shell. A name with a slash is taken as it is, relative to `dir`.
 ///
-/// If the modes of a program and of the directories above it do not permit `user` to execute it, the program is used
-/// only if there is no better one. It may still work, because only the kernel knows the access control lists. The same
-/// holds for a program that this process cannot see although the modes permit it: FUSE shows files only to its
-/// owner's processes.
+/// Only a process of `user` can tell whether it may execute a program against the modes, by an access control list. The
+/// same holds for a program that this process cannot see although the modes permit it: FUSE shows files only to its
+/// owner's processes. If such a program comes before another one, the result is `name` alone: the job's process
+/// [searches by itself](super::terminal::program::searching).
 pub fn program(name: &str, path: &str, dir: &Path, user: Option<&User>) -> Result<PathBuf, NotStarted> {
     if name.contains('/') {
         let found = dir.join(name);
@@ -30,20 +30,21 @@ pub fn program(name: &str, path: &str, dir: &Path, user: Option<&User>) -> Resul
             Err(why) => Err(why.naming(name)),
         };
     }
-    let (mut refused, mut doubtful, mut hidden) = (None, None, None);
+    let (mut refused, mut doubtful) = (None, None);
     for entry in path.split(':') {
         let found = dir.join(entry).join(name);
         match check(&found) {
-            Ok(()) if user.is_none_or(|user| may_execute(user, &found)) => return Ok(found),
-            Ok(()) => doubtful = doubtful.or(Some(found)),
             Err(Unusable::Nothing) => {}
             // The agent's PATH may have directories that are closed to the user.
             Err(Unusable::Hidden) if user.is_some_and(|user| !may_execute(user, &dir.join(entry))) => {}
-            Err(Unusable::Hidden) if user.is_some() => hidden = hidden.or(Some(found)),
+            Ok(()) | Err(Unusable::Hidden) if doubtful.is_some() => return Ok(name.into()),
+            Ok(()) if user.is_none_or(|user| may_execute(user, &found)) => return Ok(found),
+            Ok(()) => doubtful = Some(found),
+            Err(Unusable::Hidden) if user.is_some() => doubtful = Some(found),
             Err(why) => refused = Some(why),
         }
     }
-    doubtful.or(hidden).ok_or_else(|| refused.unwrap_or(Unusable::Nothing).naming(name))
+    doubtful.ok_or_else(|| refused.unwrap_or(Unusable::Nothing).naming(name))
 }
 
 /// Whether a job of this user, or of the agent's, can work in a directory.
@@ -121,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn programs_that_a_user_may_not_execute_come_last() {
+    fn the_jobs_process_decides_if_the_modes_forbid_the_first_program() {
         let dir = tempfile::tempdir().unwrap();
         let set = |path: &Path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
         set(dir.path(), 0o755);
@@ -137,7 +138,7 @@ mod tests {
         let path = format!("{}:{}", closed.display(), open.display());
         let found = |path: &str, user: Option<&User>| program("tool", path, Path::new("/"), user).unwrap();
         assert_eq!(found(&path, None), closed.join("tool"));
-        assert_eq!(found(&path, Some(&other)), open.join("tool"));
+        assert_eq!(found(&path, Some(&other)), Path::new("tool"));
         let alike = User { groups: vec![me.gid()], ..other.clone() };
         set(&closed, 0o710);
         assert_eq!(found(&path, Some(&alike)), closed.join("tool"));

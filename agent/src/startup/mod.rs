@@ -5,6 +5,10 @@ pub mod serve;
 
 use std::{fs, sync::Arc, time::Duration};
 
+use nix::{
+    sys::resource::{Resource, getrlimit, setrlimit},
+    unistd::geteuid,
+};
 use tokio::{sync::watch, task::spawn_blocking};
 
 use self::{
@@ -20,7 +24,7 @@ use crate::{
         renewal::{self, IssueTime, Renewal},
         tls,
     },
-    process::spawn::Program,
+    process::{not_started::Obstacle, sandbox, spawn::Program},
     store::data_dir::{CERT, DataDir},
 };
 
@@ -41,7 +45,12 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), Exit> {
         Some(Duration::ZERO) => return Err(Exit::bad_input("--ends-in: expected a duration above zero")),
         Some(length) => Lifetime::new(Boot::now(), length, config.drain_timeout),
     };
-    config.accounts().check().map_err(|(flag, why)| Exit::bad_input(format!("{flag}: {}", why.message)))?;
+    check_accounts(&config)?;
+    // The container isolates its jobs, and they keep the image's user.
+    let isolates = config.isolate && container.is_none();
+    if isolates && !geteuid().is_root() {
+        return Err(Exit::bad_input("--isolate: the agent must run as root"));
+    }
     let existed = config.data_dir.exists();
     // An agent that has its certificate starts without the file, too.
     if let Err(why) = config.read_token_file()
@@ -51,8 +60,11 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), Exit> {
     }
     check_token_before_writing(&config)?;
     let dir = Arc::new(DataDir::open(&config.data_dir)?);
-    if let Some(open) = config.accounts().by_default.and_then(|_| dir.open_to_others()) {
+    if let Some(open) = dir.open_to_others().filter(|_| isolates || config.job_user.is_some()) {
         tracing::warn!(dir = %open.display(), "another user can replace the agent's files; let only the agent's user write here");
+    }
+    if isolates {
+        prepare_isolation(&dir)?;
     }
     let identity = tokio::select! {
         identity = identify(&config, &dir, &servers) => identity,
@@ -69,10 +81,11 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), Exit> {
     let gpus = spawn_blocking(move || gpus.resolve())
         .await
         .map_err(|error| Exit::other(format!("cannot look for GPUs: {error}")))?;
-    let certificate = identity.certificate.clone();
-    let (renewed, tls) = watch::channel(tls::client_config(identity)?);
-    let issued = IssueTime::of(&certificate);
-    let renewal = Renewal::new(Arc::clone(&dir), servers.clone(), certificate, renewed, issued.clone());
+    let (found_gpus, gpus) = watch::channel(gpus);
+    let (renewed, tls) = watch::channel(tls::client_config(identity.clone())?);
+    let (dialer, issued) = (tls::TlsDialer::new(tls), IssueTime::of(&identity.certificate));
+    let removed_cas = dialer.removed_cas();
+    let renewal = Renewal::new(Arc::clone(&dir), servers.clone(), &identity, removed_cas, renewed, issued.clone());
     let options = Options {
         worker_id,
         issued,
@@ -88,15 +101,37 @@ pub async fn run(mut config: Config, shutdown: Shutdown) -> Result<(), Exit> {
         allows_exec: !config.no_exec,
         input_cache_mb: config.input_cache_mb,
         accounts: config.accounts(),
+        isolates,
         cgroup: config.cgroup.clone(),
         watchdog: Program::default(),
         container,
         abandoned_after: config.is_provisioned().then_some(ABANDONED_AGENT_TIMEOUT),
     };
     tokio::select! {
-        ended = serve(dir, tls::TlsDialer::new(tls), options, shutdown) => ended,
+        ended = serve(dir, dialer, options, shutdown) => ended,
+        never = config.gpus.watch(found_gpus) => match never {},
         () = renewal.run() => unreachable!("it never ends"),
     }
+}
+
+/// At the first start, an unknown user is a typing error. Later, the account was deleted or its directory service is away,
+/// and the jobs of all other users still need their agent.
+fn check_accounts(config: &Config) -> Result<(), Exit> {
+    for (flag, why) in config.accounts().unusable() {
+        if why.obstacle == Obstacle::NotPermitted || !is_enrolled(config) {
+            return Err(Exit::bad_input(format!("{flag}: {}", why.message)));
+        }
+        tracing::warn!("{flag}: {}; no job can run as this user", why.message);
+    }
+    Ok(())
+}
+
+/// Tests that jobs can be isolated here, before the token is used up. Blocking, but no task runs yet that could not wait.
+fn prepare_isolation(dir: &DataDir) -> Result<(), Exit> {
+    // Each sandbox takes nine descriptors.
+    let _ = getrlimit(Resource::RLIMIT_NOFILE).and_then(|(_, most)| setrlimit(Resource::RLIMIT_NOFILE, most, most));
+    sandbox::try_out(&Program::default(), &dir.owners().sample(), &dir.work())
+        .map_err(|why| Exit::bad_input(format!("--isolate: {why}")))
 }
 
 /// Refuses a missing or malformed token before the data directory is created.

@@ -2,7 +2,7 @@
 
 use std::{
     env,
-    ffi::{OsStr, OsString},
+    ffi::{CString, OsStr, OsString},
     fs::OpenOptions,
     io,
     os::unix::process::CommandExt as _,
@@ -16,6 +16,7 @@ use nix::{
 use tokio::{io::AsyncWrite, process::Command};
 
 use super::{NOT_RUN, pty::Terminal};
+use crate::process::spawn::c_string;
 
 /// The command that starts this binary as the process that becomes the program: `begin-attended SESSION PROGRAM NAME
 /// ARGUMENT…`. `SESSION` is the name of a terminal, [`SAME_SESSION`] or [`OWN_SESSION`].
@@ -53,6 +54,12 @@ pub(super) fn command(session: Session<'_>, words: impl IntoIterator<Item: AsRef
     };
     command.args(words);
     Ok(command)
+}
+
+/// The file and the arguments of a process that searches its own PATH for `name`, and becomes that program.
+pub fn searching(name: CString, arguments: Vec<CString>) -> io::Result<(CString, Vec<CString>)> {
+    let words = [c"hodei-agent".to_owned(), c_string(COMMAND)?, c_string(SAME_SESSION)?, name];
+    Ok((c"/proc/self/exe".to_owned(), words.into_iter().chain(arguments).collect()))
 }
 
 #[must_use]
