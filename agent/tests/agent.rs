@@ -97,6 +97,31 @@ async fn when_the_node_dies_the_next_one_gets_the_whole_log() {
 }
 
 #[tokio::test]
+async fn late_gpus_are_registered_in_a_new_session_that_keeps_the_running_job() {
+    let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
+    let node = Node::start(&cluster);
+    let (found, gpus) = tokio::sync::watch::channel(Vec::new());
+    let _agent = Agent::changed(dir.path(), vec![node.address.clone()], |options| options.gpus = gpus);
+    let gate = dir.path().join("gate");
+    let job = format!("echo before; until [ -e {} ]; do sleep 0.01; done; echo after", gate.display());
+    let running = cluster.run(script(&job)).await;
+    cluster.until("the start", |seen| seen.started.get(&running).copied()).await;
+
+    found.send_replace(vec!["0".to_owned(), "1".to_owned()]);
+    cluster.until("another stream", |seen| seen.attaches.get(1).map(drop)).await;
+    let [first, second] = cluster.seen.lock().registrations.clone().try_into().unwrap();
+    assert_eq!((first.capacity.unwrap().gpu, second.capacity.unwrap().gpu), (0, 2));
+    assert_ne!(second.session_id, first.session_id);
+    assert_eq!((second.previous_session_id, second.adopted), (first.session_id, vec![running.to_wire()]));
+
+    let mut job = script("echo $CUDA_VISIBLE_DEVICES");
+    job.resources.get_or_insert_default().gpu = 2;
+    assert_eq!(text(&cluster.complete_log(0, cluster.run(job).await).await.out), "0,1\n");
+    std::fs::write(gate, "").unwrap();
+    assert_eq!(text(&cluster.complete_log(0, running).await.out), "before\nafter\n");
+}
+
+#[tokio::test]
 async fn a_cluster_that_was_restored_elsewhere_gives_no_more_orders() {
     let (cluster, dir) = (Cluster::new(COOPERATIVE), Dir::new());
     let (restored, _old) = (Node::start(&cluster), Node::start(&cluster));

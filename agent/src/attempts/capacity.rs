@@ -28,6 +28,15 @@ impl WorkerCapacity {
         Self { slots: usize::try_from(capacity.slots).unwrap_or(usize::MAX), total, gpus }
     }
 
+    pub fn set_gpus(&mut self, gpus: Vec<String>) {
+        (self.total.gpu, self.gpus) = (gpus.len(), gpus);
+    }
+
+    #[must_use]
+    pub fn gpu_count(&self) -> usize {
+        self.gpus.len()
+    }
+
     /// Whether an attempt with these needs would fit if nothing else ran.
     #[must_use]
     pub fn could_hold(&self, needs: &Needs) -> bool {

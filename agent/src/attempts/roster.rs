@@ -150,6 +150,16 @@ impl Roster {
         Self { inner: Mutex::new(inner), wake: Notify::new(), changed: Notify::new() }
     }
 
+    /// Replaces the GPUs that attempts share.
+    pub fn set_gpus(&self, gpus: Vec<String>) {
+        self.inner.lock().capacity.set_gpus(gpus);
+    }
+
+    #[must_use]
+    pub fn gpu_count(&self) -> usize {
+        self.inner.lock().capacity.gpu_count()
+    }
+
     /// Decides on a request to run `key`.
     pub fn admit(&self, key: AttemptKey, needs: Needs) -> Admission {
         let mut inner = self.inner.lock();

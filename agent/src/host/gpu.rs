@@ -4,16 +4,22 @@
 //! ([`crate::attempts::roster`]): GPUs that no other live attempt has. The attempt's intent names them, so that the next agent
 //! process knows them too.
 //!
+//! **Late GPUs.** Device files may appear long after a boot, so the agent keeps [looking](Choice::watch). GPUs that
+//! disappear stay in the list: they come back when their driver is loaded again.
+//!
 //! **What a job sees.** The agent sets environment variables that CUDA, and everything built on it, follows:
 //! `CUDA_VISIBLE_DEVICES` (HIP reads it as well) and `NVIDIA_VISIBLE_DEVICES`. A job that asked for no GPU sees none.
 //! The devices themselves are not protected: a job can change these variables.
 
-use std::{collections::BTreeSet, env, fs, path::Path};
+use std::{collections::BTreeSet, convert::Infallible, env, fs, future::pending, path::Path, time::Duration};
+
+use tokio::{sync::watch, task::spawn_blocking, time::sleep};
 
 /// The most GPUs that the cluster accepts from one worker.
 const MOST: u32 = 1_024;
 /// The variable that tells a process which GPUs it may use. The agent reads its own, and sets that of its jobs.
 const VISIBLE: &str = "CUDA_VISIBLE_DEVICES";
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Which GPUs are for jobs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,8 +55,37 @@ impl Choice {
     pub fn resolve(&self) -> Vec<String> {
         match self {
             Self::These(ids) => ids.clone(),
-            Self::Auto => detect(Path::new("/"), env::var(VISIBLE).ok().as_deref()),
+            Self::Auto => {
+                let (root, visible) = (Path::new("/"), env::var(VISIBLE).ok());
+                let found = detect(root, visible.as_deref());
+                if found.is_empty() && visible.is_none() && !names(&root.join("proc/driver/nvidia/gpus")).is_empty() {
+                    tracing::warn!("the driver reports GPUs without device files: `nvidia-smi` creates them");
+                }
+                found
+            }
         }
+    }
+
+    /// Adds GPUs to `gpus` when they appear.
+    pub async fn watch(&self, gpus: watch::Sender<Vec<String>>) -> Infallible {
+        if *self != Self::Auto || env::var(VISIBLE).is_ok() {
+            return pending().await;
+        }
+        poll(Path::new("/"), &gpus).await
+    }
+}
+
+async fn poll(root: &Path, gpus: &watch::Sender<Vec<String>>) -> Infallible {
+    let mut before = Vec::new();
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let root = root.to_owned();
+        let found = spawn_blocking(move || detect(&root, None)).await.unwrap_or_default();
+        // The driver creates the files one by one, and each change costs a session. So wait until they are complete.
+        if found == before && found.len() > gpus.borrow().len() {
+            gpus.send_replace(found.clone());
+        }
+        before = found;
     }
 }
 
@@ -76,22 +111,20 @@ fn detect(root: &Path, visible: Option<&str>) -> Vec<String> {
         let ids = visible.split(',').map(str::trim).take_while(|id| is_id(id) && seen.insert(*id));
         return ids.map(str::to_owned).collect();
     }
-    let names = |dir: &str| {
-        let entries = fs::read_dir(root.join(dir)).into_iter().flatten().flatten();
-        entries.filter_map(|entry| entry.file_name().into_string().ok()).collect::<Vec<_>>()
-    };
+    let devices = names(&root.join("dev"));
     // A container has device files only for the GPUs that it may use. CUDA counts these from zero.
     let number = |name: &String| name.strip_prefix("nvidia").is_some_and(|number| number.parse::<u32>().is_ok());
-    let count = names("dev").iter().filter(|name| number(name)).count();
-    if count == 0 && names("dev").iter().any(|name| name == "dxg") {
+    let count = devices.iter().filter(|name| number(name)).count();
+    if count == 0 && devices.iter().any(|name| name == "dxg") {
         // Windows' subsystem for Linux has one device file for all GPUs. `--gpus` can name more.
         return first(1);
     }
-    let known = names("proc/driver/nvidia/gpus").len();
-    if count == 0 && known > 0 {
-        tracing::warn!(known, "the driver reports GPUs, but /dev/nvidia0 does not exist yet: name them with --gpus");
-    }
-    first(count)
+    first(count.min(MOST as usize))
+}
+
+fn names(dir: &Path) -> Vec<String> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
 }
 
 fn first(count: usize) -> Vec<String> {
@@ -150,6 +183,31 @@ mod tests {
         assert_eq!(detect(root.path(), Some("3,1,-1,0")), ["3", "1"]);
         assert_eq!(detect(root.path(), Some("GPU-a, 2")), ["GPU-a", "2"]);
         assert!(detect(root.path(), Some("")).is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn gpus_that_appear_are_added_together_and_stay() {
+        let root = tempfile::tempdir().unwrap();
+        let dev = root.path().join("dev");
+        fs::create_dir(&dev).unwrap();
+        let (sender, gpus) = watch::channel(Vec::new());
+        let driver = async {
+            sleep(POLL_INTERVAL / 2).await;
+            for name in ["nvidia0", "nvidia1"] {
+                fs::write(dev.join(name), "").unwrap();
+                sleep(POLL_INTERVAL).await;
+                assert!(gpus.borrow().is_empty());
+            }
+            sleep(POLL_INTERVAL).await;
+            assert_eq!(*gpus.borrow(), ["0", "1"]);
+            fs::remove_dir_all(&dev).unwrap();
+            sleep(POLL_INTERVAL * 3).await;
+            assert_eq!(*gpus.borrow(), ["0", "1"]);
+        };
+        tokio::select! {
+            never = poll(root.path(), &sender) => match never {},
+            () = driver => {}
+        }
     }
 
     #[test]

@@ -5,11 +5,13 @@
 //! The session continues: the agent's certificate identifies it, and each stream has a larger number than the one
 //! before. The agent obeys only the newest stream, because it reads no other. [`outbound`] sends heartbeats and
 //! everything else that the node must know. [`inbound`] acts on the messages of the node. A node with too many
-//! workers asks some to go to another one (`moving`).
+//! workers asks some to go to another one (`moving`). Only new GPUs make a process replace its session (`new_gpus`).
 
 pub mod inbound;
 mod moving;
+mod new_gpus;
 pub mod outbound;
+pub mod start_checks;
 mod terminal;
 
 use std::{
@@ -87,7 +89,8 @@ const REFUSAL_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// What the parts of a session share.
 pub struct Shared {
-    pub id: String,
+    /// The GPUs that the machine has now.
+    pub gpus: tokio::sync::watch::Receiver<Vec<String>>,
     /// When the agent's certificate was issued.
     pub issued: IssueTime,
     pub dir: Arc<DataDir>,
@@ -102,6 +105,7 @@ pub struct Shared {
     pub answered: Mutex<Instant>,
     pub allows_exec: bool,
     pub lifetime: Lifetime,
+    pub start_checks: start_checks::StartChecks,
     /// Owns every task that this session spawns.
     pub tasks: TaskTracker,
 }
@@ -111,7 +115,7 @@ pub struct Session<D> {
     shared: Arc<Shared>,
     dialer: Arc<D>,
     servers: Mutex<Servers>,
-    registration: RegisterRequest,
+    registration: Mutex<RegisterRequest>,
     /// The connection to the current node, and the span of its log lines.
     connected: Mutex<Option<(Channel, Span)>>,
     /// When the last connection to a node ended, or when the session began.
@@ -129,6 +133,8 @@ enum StreamEnd {
     Refused(Exit),
     /// The agent goes to another node, and has this connection to it.
     Moved(Channel),
+    /// The machine has more GPUs than the session has registered.
+    NewGpus,
 }
 
 impl From<Status> for StreamEnd {
@@ -155,6 +161,7 @@ impl<D: Dial> Session<D> {
     pub fn new(shared: Arc<Shared>, dialer: Arc<D>, servers: Servers, registration: RegisterRequest) -> Self {
         let (connected, left) = (Mutex::new(None), Mutex::new(Instant::now()));
         let cluster = Mutex::new(shared.dir.remembered());
+        let registration = Mutex::new(registration);
         Self { shared, dialer, servers: Mutex::new(servers), registration, connected, left, cluster }
     }
 
@@ -174,6 +181,11 @@ impl<D: Dial> Session<D> {
             if let Some(exit) = span.in_scope(|| self.judge(&server, &lost, &mut progress)) {
                 return exit;
             }
+            if matches!(lost, StreamEnd::NewGpus) {
+                span.in_scope(|| self.replace_for_new_gpus());
+                progress = Progress::default();
+                continue;
+            }
             if let StreamEnd::Moved(channel) = lost {
                 dialed = Some(channel);
                 continue;
@@ -190,7 +202,7 @@ impl<D: Dial> Session<D> {
         let Some((channel, span)) = self.connected.lock().clone() else { return };
         let deadline_ms = u64::try_from(patience.min(MAX_DRAIN_TIMEOUT).as_millis()).unwrap_or(u64::MAX).max(1);
         let drain = DrainWorker { request_id: uuid::Uuid::now_v7().to_string(), deadline_ms, requeue: false };
-        let (session_id, wish) = (self.shared.id.clone(), Some(Wish::Drain(drain)));
+        let (session_id, wish) = (self.shared.id(), Some(Wish::Drain(drain)));
         let request = UpdateWorkerStatusRequest { session_id, wish, ..Default::default() };
         match timeout(ANNOUNCE_TIMEOUT, rpc::unary(channel, rpc::UPDATE_WORKER_STATUS, request.encode_to_vec())).await {
             Ok(Ok(_)) => tracing::info!(parent: &span, "announced the drain to the cluster"),
@@ -202,7 +214,7 @@ impl<D: Dial> Session<D> {
     /// Ends the session for good and tells the cluster, if a node is connected.
     pub async fn unregister(&self) {
         let Some((channel, span)) = self.connected.lock().take() else { return };
-        let request = UnregisterWorkerRequest { session_id: self.shared.id.clone(), ..Default::default() };
+        let request = UnregisterWorkerRequest { session_id: self.shared.id(), ..Default::default() };
         match timeout(UNREGISTER_TIMEOUT, rpc::unary(channel, rpc::UNREGISTER_WORKER, request.encode_to_vec())).await {
             Ok(Ok(_)) => tracing::info!(parent: &span, "unregistered"),
             Ok(Err(status)) => tracing::warn!(parent: &span, %status, "could not unregister"),
@@ -220,6 +232,7 @@ impl<D: Dial> Session<D> {
                 tracing::info!("moving the stream, as the node has asked");
                 None
             }
+            StreamEnd::NewGpus => None,
             StreamEnd::Refused(exit) => {
                 tracing::warn!(why = exit.message, "this node refuses the agent");
                 let since = *progress.refused_since.get_or_insert_with(Instant::now);
@@ -281,7 +294,7 @@ impl<D: Dial> Session<D> {
     }
 
     fn registration(&self) -> RegisterRequest {
-        let mut registration = self.registration.clone();
+        let mut registration = self.registration.lock().clone();
         if self.shared.lifetime != Lifetime::UNLIMITED {
             // The cluster counts from the registration, so each try says what is left.
             registration.labels.insert(lifetime::LABEL.to_owned(), self.shared.lifetime.left().as_secs().to_string());
@@ -318,7 +331,7 @@ impl<D: Dial> Session<D> {
     ) -> Result<(mpsc::Sender<WorkerMessage>, Streaming<NodeMessage>), StreamEnd> {
         let attempts = self.shared.roster.attach();
         let registration = RegisterRequest { adopted: Vec::new(), dead: Vec::new(), ..self.registration() };
-        let attach = Attach { session_id: self.shared.id.clone(), stream, attempts, registration: Some(registration) };
+        let attach = Attach { session_id: self.shared.id(), stream, attempts, registration: Some(registration) };
         let (messages, outgoing) = mpsc::channel(AHEAD);
         let first = WorkerMessage { kind: Some(Kind::Attach(attach)) };
         messages
@@ -379,6 +392,9 @@ impl<D: Dial> Session<D> {
                         // the refusal ends them.
                         self.shared.roster.heartbeat(Heartbeat::Asked);
                     }
+                    if self.has_new_gpus() {
+                        return StreamEnd::NewGpus;
+                    }
                     if self.is_cut_off() {
                         return StreamEnd::Broken("the leader does not answer heartbeats through this node".to_owned());
                     }
@@ -429,7 +445,8 @@ impl<D: Dial> Session<D> {
     }
 
     /// Remembers the cluster, for this process and for the next one.
-    fn learn(&self, Attached { peers, recovered_at_ms, next, .. }: Attached) {
+    fn learn(&self, Attached { peers, recovered_at_ms, next, removed_cas, .. }: Attached) {
+        self.dialer.distrust(removed_cas);
         if peers.is_empty() {
             return;
         }
@@ -497,6 +514,11 @@ impl<D: Dial> Session<D> {
 }
 
 impl Shared {
+    /// The id of the session.
+    pub fn id(&self) -> String {
+        self.dir.journal().session().to_string()
+    }
+
     fn open_terminal(&self, dialer: Arc<impl Dial>, server: String, order: OpenTerminal) {
         let terminal = terminal::serve(dialer, server, Arc::clone(&self.roster), order, self.allows_exec);
         self.tasks.spawn(terminal.in_current_span());

@@ -81,7 +81,7 @@ fn heartbeat(shared: &Shared) -> WorkerMessage {
     let attempts = shared.roster.take_heartbeat();
     let stats = shared.metrics.current();
     let mut heartbeat = WorkerHeartbeat {
-        session_id: shared.id.clone(),
+        session_id: shared.id(),
         sequence,
         attempts: Vec::new(),
         packed_attempts: Vec::new(),
@@ -90,6 +90,7 @@ fn heartbeat(shared: &Shared) -> WorkerMessage {
         lacks: shared.executor.shortage.current(),
         waiting_room: u32::try_from(MAX_WAITING).expect("a small constant"),
         progress: shared.roster.progress(),
+        checked: shared.start_checks.take_answers(),
     };
     shared.leases.sign_off(&mut heartbeat, &attempts);
     WorkerMessage { kind: Some(Kind::Heartbeat(heartbeat)) }

@@ -75,7 +75,7 @@ struct Output {
 /// The records of all attempts that are not forgotten.
 pub struct Journal {
     shared: Arc<Shared>,
-    session: Uuid,
+    session: Mutex<Uuid>,
     /// The session whose attempts are all in the journal that was found.
     previous: Option<Uuid>,
     syncer: Option<JoinHandle<()>>,
@@ -140,7 +140,7 @@ impl Journal {
         let shared = Arc::new(Shared { path, state, wake: Condvar::new(), syncing: Mutex::default() });
         let own = Arc::clone(&shared);
         let syncer = thread::Builder::new().name("journal".to_owned()).spawn(move || own.sync_all())?;
-        Ok(Self { shared, session: Uuid::now_v7(), previous, syncer: Some(syncer) })
+        Ok(Self { shared, session: Mutex::new(Uuid::now_v7()), previous, syncer: Some(syncer) })
     }
 
     /// All attempts, with what was written of them.
@@ -173,7 +173,12 @@ impl Journal {
 
     #[must_use]
     pub fn session(&self) -> Uuid {
-        self.session
+        *self.session.lock()
+    }
+
+    /// Gives this process a new session, and returns the old one.
+    pub fn replace_session(&self) -> Uuid {
+        std::mem::replace(&mut self.session.lock(), Uuid::now_v7())
     }
 
     /// The previous session, if the journal has all its attempts that may have had a process.
@@ -188,7 +193,7 @@ impl Journal {
     /// The old file is still in use.
     pub fn registered(&self) -> io::Result<()> {
         let mut state = self.shared.state.lock();
-        state.names = Some(self.session);
+        state.names = Some(self.session());
         state.begin(&self.shared.path)
     }
 

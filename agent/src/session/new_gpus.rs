@@ -1,0 +1,33 @@
+//! Announces GPUs that have appeared since the registration.
+//!
+//! A session's capacity is fixed, so the agent opens a new session that adopts all attempts of the old one. To the nodes this
+//! is a restart of the agent. The attempts do not notice: their processes, leases and logs stay as they are.
+
+use hodei_proto::v1::RegisterRequest;
+
+use super::Session;
+use crate::link::Dial;
+
+impl<D: Dial> Session<D> {
+    /// A draining agent keeps its session, because the cluster's drain would end with it.
+    pub(super) fn has_new_gpus(&self) -> bool {
+        self.shared.gpus.borrow().len() > self.shared.roster.gpu_count() && !self.shared.roster.is_draining()
+    }
+
+    /// Prepares the registration of the next session. No stream may be served, so that the list of attempts is complete.
+    pub(super) fn replace_for_new_gpus(&self) {
+        let (roster, gpus) = (&self.shared.roster, self.shared.gpus.borrow().clone());
+        tracing::info!(gpus = gpus.len(), "GPUs have appeared; registering again");
+        let mut registration = self.registration.lock();
+        registration.capacity.get_or_insert_default().gpu = u32::try_from(gpus.len()).expect("a bounded number");
+        roster.set_gpus(gpus);
+        let previous = self.shared.dir.journal().replace_session();
+        *registration = RegisterRequest {
+            session_id: self.shared.id(),
+            previous_session_id: previous.to_string(),
+            adopted: roster.all().iter().map(|attempt| attempt.key.to_wire()).collect(),
+            dead: Vec::new(),
+            ..registration.clone()
+        };
+    }
+}
