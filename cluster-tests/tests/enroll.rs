@@ -291,6 +291,19 @@ async fn pass(client: TcpStream, node: TcpStream, limit: usize, counted: Arc<Ato
 }
 
 #[tokio::test]
+async fn an_enrolment_in_the_founders_home_keeps_the_administrators_identity() {
+    let cluster = Cluster::start(1).await;
+    let (founder, config) = (Cli::nobody(cluster.dir()), cluster.dir().join("home/.config/hodei"));
+    let admin = fs::read(config.join("identity/cert.pem")).unwrap();
+    let (address, token) = (cluster.nodes[0].address.to_string(), cluster.token("user").await);
+    let said = founder.ok(&["enroll", &address, "--token", &token]).await;
+    assert!(said.contains("identity-2; your default is unchanged"), "{said}");
+    assert_eq!(fs::read(config.join("identity/cert.pem")).unwrap(), admin);
+    founder.ok(&["token", "list"]).await;
+    founder.run(&["--identity", config.join("identity-2").to_str().unwrap(), "token", "list"]).await.expect(77);
+}
+
+#[tokio::test]
 async fn the_founders_command_line_finds_the_other_nodes_when_the_first_one_is_down() {
     let mut cluster = Cluster::start(3).await;
     // `init` has written this default for its user. It names only the first node.

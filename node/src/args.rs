@@ -67,10 +67,13 @@ impl NodeArgs {
     /// # Errors
     /// Bad input. Nothing stays written then.
     pub async fn open(&self, peers: &[String], listen: Listen) -> Result<Option<Node>, Failure> {
-        let (config, sources) = Config::load(self.settings(peers), self.config.as_deref())?;
+        let (mut config, sources) = Config::load(self.settings(peers), self.config.as_deref())?;
         if self.dump_config {
             stdio::line(config.dump()?.trim_end())?;
             return Ok(None);
+        }
+        if sources.data_dir().is_none() {
+            config.data_dir = hodei_server::config::default_data_dir(hodei_common::machine_dir::claim);
         }
         Node::open(config, sources, listen).await.map(Some)
     }

@@ -4,8 +4,8 @@
 //! `dev` is killed, the file stays. The next such command replaces it as soon as the cluster in it does not answer any
 //! more.
 //!
-//! The identity can be found at `~/.config/hodei/identity` in any case: `enroll` stores it there, and for `init` and `dev`
-//! there is a link.
+//! The default identity can be found at `~/.config/hodei/identity` in any case: `enroll` stores it there, and for `init` and
+//! `dev` there is a link. `enroll` leaves that link alone, and stores its identity beside it.
 
 use std::{
     env, fs, io,
@@ -128,38 +128,28 @@ fn link(place: &Path, identity: &Path, former: Option<&Path>) -> io::Result<()> 
 /// Removes the link to the identity that the text of a user's file names.
 pub fn unlink(client_file: &Path, text: &str) {
     let place = place_of_identity(client_file);
-    if identity_in(text).is_some_and(|identity| fs::read_link(&place).is_ok_and(|target| target == identity)) {
+    if links_to_default(&place, text) {
         // If it stays, it leads nowhere, and the next default replaces it.
         let _ = fs::remove_file(&place);
     }
 }
 
-/// The link to the default identity, while another identity is to be stored in its place. It comes back when this is
-/// dropped, unless something is there.
-pub struct SuspendedLink {
-    place: PathBuf,
-    identity: PathBuf,
+/// Where `enroll` stores an identity by default. `None` if there is no home directory.
+pub async fn place_for_new_identity() -> Option<PathBuf> {
+    Some(free_place_beside(&path()?).await)
 }
 
-impl SuspendedLink {
-    /// `None` if there is no such link.
-    #[must_use]
-    pub fn take() -> Option<Self> {
-        Self::take_beside(&path()?)
+async fn free_place_beside(client_file: &Path) -> PathBuf {
+    let place = place_of_identity(client_file);
+    let text = fs::read_to_string(client_file).unwrap_or_default();
+    if !place.exists() || is_free(client_file).await {
+        unlink(client_file, &text);
     }
-
-    fn take_beside(client_file: &Path) -> Option<Self> {
-        let identity = identity_in(&fs::read_to_string(client_file).ok()?)?;
-        let place = place_of_identity(client_file);
-        let is_ours = fs::read_link(&place).is_ok_and(|target| target == identity);
-        (is_ours && fs::remove_file(&place).is_ok()).then_some(Self { place, identity })
-    }
+    if links_to_default(&place, &text) { place.with_file_name("identity-2") } else { place }
 }
 
-impl Drop for SuspendedLink {
-    fn drop(&mut self) {
-        let _ = symlink(&self.identity, &self.place);
-    }
+fn links_to_default(place: &Path, text: &str) -> bool {
+    identity_in(text).is_some_and(|identity| fs::read_link(place).is_ok_and(|target| target == identity))
 }
 
 /// Whether there is no default, or only one that a killed `dev` has left.
@@ -209,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn an_identity_elsewhere_is_linked_and_makes_room() {
+    fn an_identity_elsewhere_is_linked() {
         let base = tempfile::tempdir().unwrap();
         let (file, place) = (base.path().join("client.toml"), base.path().join("identity"));
         let [admin, other] = ["admin", "other"].map(|name| base.path().join(name));
@@ -223,20 +213,26 @@ mod tests {
         link(&place, &admin, Some(&other)).unwrap();
 
         let text = format!("identity = {admin:?}\n");
-        fs::write(&file, &text).unwrap();
-        let aside = SuspendedLink::take_beside(&file).unwrap();
+        unlink(&file, &text);
         assert!(fs::symlink_metadata(&place).is_err());
-        drop(aside);
-        assert!(is_linked_to(&admin));
-        let aside = SuspendedLink::take_beside(&file);
         fs::create_dir(&place).unwrap();
-        drop(aside);
         unlink(&file, &text);
-        assert!(place.is_dir() && SuspendedLink::take_beside(&file).is_none(), "what was stored there stays");
-        fs::remove_dir(&place).unwrap();
-        link(&place, &admin, None).unwrap();
-        unlink(&file, &text);
-        assert!(fs::symlink_metadata(&place).is_err());
+        assert!(place.is_dir(), "what was stored there stays");
+    }
+
+    #[tokio::test]
+    async fn a_new_identity_replaces_only_a_link_that_is_of_no_use() {
+        for (head, exists, name) in [("", true, "identity-2"), ("", false, "identity"), (DEV, true, "identity")] {
+            let base = tempfile::tempdir().unwrap();
+            let [file, place, admin] = ["client.toml", "identity", "admin"].map(|name| base.path().join(name));
+            fs::write(&file, format!("{head}identity = {admin:?}\n")).unwrap();
+            symlink(&admin, &place).unwrap();
+            if exists {
+                fs::create_dir(&admin).unwrap();
+            }
+            assert_eq!(free_place_beside(&file).await, base.path().join(name));
+            assert_eq!(place.is_symlink(), name != "identity");
+        }
     }
 
     #[tokio::test]

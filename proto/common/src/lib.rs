@@ -4,6 +4,7 @@
 //!   certificates of nodes.
 //! - Connections to nodes: [`connection`], the reason if one fails ([`refusal`]), and when and where to [`retry`].
 //! - Small files that must be complete: [`durable`], [`seal`], and [`pem`] for keys and certificates.
+//! - The default data directory in a home that machines share: [`machine_dir`].
 //! - What SIGHUP means: [`hangup`]. What a program has done to its terminal: [`screen`].
 //! - The [`checksum`] of a job's log, and [failpoints](mod@failpoint) for tests.
 //!
@@ -27,6 +28,8 @@ pub mod durable;
 pub mod failpoint;
 #[cfg(feature = "full")]
 pub mod hangup;
+#[cfg(feature = "full")]
+pub mod machine_dir;
 #[cfg(feature = "full")]
 pub mod pem;
 #[cfg(feature = "full")]

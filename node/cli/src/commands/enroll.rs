@@ -28,7 +28,7 @@ use serde::Serialize;
 
 use crate::{
     Global,
-    client_file::{self, Made, SuspendedLink},
+    client_file::{self, Made},
     exit::{CommandResult, Failure},
     output::{self, Output},
 };
@@ -40,7 +40,7 @@ const AUTHORITIES: &str = "ca.pem";
 /// Exchange a token for a user or administrator identity.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example:\n  hodei-node enroll 10.0.0.1:50051,10.0.0.2:50051 --token \"$(cat token)\"\n\nThe identity is stored in --identity, by default ~/.config/hodei/identity. It becomes your default identity unless you\nalready have one."
+    after_help = "Example:\n  hodei-node enroll 10.0.0.1:50051,10.0.0.2:50051 --token \"$(cat token)\"\n\nThe identity is stored in --identity, by default ~/.config/hodei/identity (identity-2 if `init` or `dev` has made you an\nadministrator). It becomes your default identity unless you already have one."
 )]
 pub struct Args {
     /// Nodes of the cluster, as comma-separated HOST:PORT
@@ -64,7 +64,10 @@ impl Output for Enrolled {
         let how = if self.default {
             "it is your default now".to_owned()
         } else {
-            format!("use it with --identity {directory} --server {}", self.servers.join(","))
+            format!(
+                "your default is unchanged, so use it with --identity {directory} --server {}",
+                self.servers.join(",")
+            )
         };
         format!("enrolled as {who} of cluster {cluster}; the identity is in {directory}; {how}")
     }
@@ -94,13 +97,11 @@ impl Args {
         }
         let addresses: Vec<_> =
             self.addresses.iter().map(|address| hodei_client::with_default_port(address)).collect::<Result<_, _>>()?;
-        // `init` and `dev` leave a link there.
-        let _link = if global.identity.is_none() { SuspendedLink::take() } else { None };
         let place = match &global.identity {
             Some(dir) => dir.clone(),
-            None => client_file::config_dir()
-                .ok_or_else(|| Failure::bad_input("no home directory: give --identity DIR"))?
-                .join("identity"),
+            None => client_file::place_for_new_identity()
+                .await
+                .ok_or_else(|| Failure::bad_input("no home directory: give --identity DIR"))?,
         };
         let directory = Directory::take(&place)?;
         let admitted = enrol::exchange(&directory.files, FILES, &addresses, &token, "", global.request_timeout).await;

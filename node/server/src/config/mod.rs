@@ -154,7 +154,7 @@ impl Config {
     /// Bad input. The message names the place of the mistake.
     pub fn load(flags: Settings, file: Option<&Path>) -> Result<(Self, Sources), Failure> {
         let sources = Sources::read(flags, file)?;
-        let data_dir = sources.data_dir().unwrap_or_else(default_data_dir);
+        let data_dir = sources.data_dir().unwrap_or_else(|| default_data_dir(hodei_common::machine_dir::find));
         let given = sources.with_kept(&data_dir, file.is_some())?;
         let config = Self::merge(given, data_dir).map_err(Failure::bad_input)?;
         config.check().map_err(Failure::bad_input)?;
@@ -298,14 +298,15 @@ pub async fn bind(what: &str, address: &str, patient: bool) -> Result<TcpListene
     }
 }
 
-fn default_data_dir() -> PathBuf {
+/// The data directory if none is named. `of_this_machine` chooses it within a home directory, which machines may share.
+pub fn default_data_dir(of_this_machine: fn(&Path) -> PathBuf) -> PathBuf {
     if nix::unistd::geteuid().is_root() {
         return "/var/lib/hodei".into();
     }
     let absolute = |name| env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
     absolute("XDG_DATA_HOME")
         .or_else(|| absolute("HOME").map(|home| home.join(".local/share")))
-        .map_or_else(|| "/var/lib/hodei".into(), |base| base.join("hodei"))
+        .map_or_else(|| "/var/lib/hodei".into(), |base| of_this_machine(&base.join("hodei")))
 }
 
 /// Checks the form `host:port`.

@@ -1,0 +1,117 @@
+//! The default data directory of this machine, in a home directory that several machines may share.
+//!
+//! The first machine gets the usual name, and says so in a link beside it. Every other machine appends its host name:
+//!
+//! ```text
+//! ~/.local/share/hodei            the data of machine a
+//! ~/.local/share/hodei.machine    -> "MACHINE-ID a"; creating a link is atomic, also on NFS
+//! ~/.local/share/hodei-b          the data of machine b
+//! ```
+//!
+//! A directory without a link is from an earlier release, and belongs to any machine that asks.
+
+use std::{
+    fs::{self, File, TryLockError},
+    os::unix::fs::symlink,
+    path::{Path, PathBuf},
+};
+
+use crate::durable;
+
+/// This machine's directory: `usual`, or one beside it.
+#[must_use]
+pub fn find(usual: &Path) -> PathBuf {
+    Machine::this().find(usual)
+}
+
+/// Like [`find`], but first reserves `usual` for this machine if no machine has it.
+#[must_use]
+pub fn claim(usual: &Path) -> PathBuf {
+    Machine::this().claim(usual)
+}
+
+struct Machine {
+    /// `/etc/machine-id`; empty if there is none.
+    id: String,
+    host: String,
+}
+
+impl Machine {
+    fn this() -> Self {
+        let read = |path| fs::read_to_string(path).unwrap_or_default().trim().replace(['/', ' '], "-");
+        Self { id: read("/etc/machine-id"), host: read("/proc/sys/kernel/hostname") }
+    }
+
+    fn claim(&self, usual: &Path) -> PathBuf {
+        if !usual.exists() {
+            // Either another machine was first, or the caller reports that it cannot create the directory.
+            let _ = usual.parent().map(durable::make_directory);
+            let _ = symlink(format!("{} {}", self.id, self.host), owner_link(usual));
+        }
+        self.find(usual)
+    }
+
+    fn find(&self, usual: &Path) -> PathBuf {
+        let own = with_suffix(usual, &format!("-{}", self.host));
+        if own.exists() || self.is_foreign(usual) { own } else { usual.to_owned() }
+    }
+
+    fn is_foreign(&self, usual: &Path) -> bool {
+        let owner = fs::read_link(owner_link(usual)).unwrap_or_default();
+        let Some((id, host)) = owner.to_str().and_then(|owner| owner.split_once(' ')) else { return false };
+        // The same id under another name is this machine after a rename, or else a clone whose process holds the lock.
+        host != self.host && (id != self.id || !usual.exists() || is_locked(usual))
+    }
+}
+
+fn owner_link(usual: &Path) -> PathBuf {
+    with_suffix(usual, ".machine")
+}
+
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(suffix);
+    name.into()
+}
+
+fn is_locked(dir: &Path) -> bool {
+    File::open(dir.join("lock")).is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn machine(id: &str, host: &str) -> Machine {
+        Machine { id: id.to_owned(), host: host.to_owned() }
+    }
+
+    #[test]
+    fn each_machine_has_a_directory_of_its_own() {
+        let home = tempfile::tempdir().unwrap();
+        let [usual, of_b] = ["share/hodei", "share/hodei-b"].map(|name| home.path().join(name));
+        assert_eq!(machine("2", "b").find(&usual), usual, "and it reserves nothing");
+        assert_eq!(machine("1", "a").claim(&usual), usual);
+        assert_eq!(machine("2", "b").claim(&usual), of_b, "also before a has created its directory");
+        fs::create_dir(&usual).unwrap();
+        assert_eq!(machine("2", "b").claim(&usual), of_b);
+        assert_eq!(machine("1", "renamed").claim(&usual), usual);
+        assert_eq!(machine("3", "a").claim(&usual), usual, "a new id at each boot");
+
+        let lock = File::create(usual.join("lock")).unwrap();
+        lock.lock().unwrap();
+        assert_eq!(machine("1", "a").claim(&usual), usual, "a second process is refused there");
+        assert_eq!(machine("1", "b").claim(&usual), of_b, "a clone");
+        fs::create_dir(&of_b).unwrap();
+        drop(lock);
+        assert_eq!(machine("1", "b").claim(&usual), of_b);
+    }
+
+    #[test]
+    fn the_directory_of_an_earlier_release_is_not_claimed() {
+        let usual = tempfile::tempdir().unwrap();
+        for machine in [machine("1", "a"), machine("2", "b")] {
+            assert_eq!(machine.claim(usual.path()), usual.path());
+        }
+    }
+}
