@@ -9,21 +9,9 @@ export TMPDIR=/var/tmp
 . "$(dirname "$0")/harness.sh"
 
 need_root "to bootstrap a Debian system"
-need debootstrap debootstrap
 need_programs
-readonly cached=$target/debian-root.tar root=$work/root
-
-if [[ ! -f $cached ]]; then
-  say "bootstrapping a Debian system (once)"
-  unshare --mount --pid --fork --kill-child --mount-proc \
-    debootstrap --variant=minbase --include=adduser bookworm "$root" "${HODEI_VM_MIRROR:-http://deb.debian.org/debian}" \
-    > "$work/debootstrap.log" 2>&1 || die "debootstrap failed"
-  tar -c -f "$cached.new" -C "$root" .
-  mv "$cached.new" "$cached"
-else
-  mkdir "$root"
-  tar -x -f "$cached" -C "$root"
-fi
+readonly root=$work/root
+debian_root "$root" adduser
 
 # in_root COMMAND…: ends with everything that it has started.
 in_root() { unshare --mount --pid --fork --kill-child chroot "$root" "$@"; }
@@ -43,6 +31,8 @@ expect "the files before the installation" "" "$(left)"
 install_version 0.0.1
 expect "the data directory" "700 hodei" "$(mode /var/lib/hodei/node)"
 expect "the agent's settings" "600 root" "$(mode /etc/hodei/agent.env)"
+isolates() { grep -cx HODEI_ISOLATE=true "$root/etc/hodei/agent.env" || true; }
+expect "a new installation isolates jobs" 1 "$(isolates)"
 in_root su --shell /bin/sh hodei --command \
   "hodei-node init --prepare-only --data-dir /var/lib/hodei/node --config /etc/hodei/node.toml"
 in_root hodei-agent --version > /dev/null
@@ -50,12 +40,16 @@ say "installed"
 
 identity=$(in_root cat /var/lib/hodei/node/identity.toml)
 echo 'http = "off"' >> "$root/etc/hodei/node.toml"
-echo 'HODEI_SERVER=here' >> "$root/etc/hodei/agent.env"
+echo 'HODEI_SERVER=here' > "$root/etc/hodei/agent.env"
 install_version 0.0.2
 expect "the version" 0.0.2 "$(in_root dpkg-query -W -f '${Version}' hodei-node)"
 expect "the node" "$identity" "$(in_root cat /var/lib/hodei/node/identity.toml)"
 grep -q 'http = "off"' "$root/etc/hodei/node.toml" || die "the node's settings are lost"
 grep -q 'HODEI_SERVER=here' "$root/etc/hodei/agent.env" || die "the agent's settings are lost"
+expect "an upgrade isolates jobs" 0 "$(isolates)"
+rm "$root/etc/hodei/agent.env"
+install_version 0.0.2
+expect "an upgrade without the agent's settings isolates jobs" 0 "$(isolates)"
 say "upgraded: data and settings are as they were"
 
 packages --remove hodei-node hodei-agent

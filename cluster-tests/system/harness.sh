@@ -100,6 +100,23 @@ need_npm() {
   PATH=$1/node_modules/$node/bin:$1/node_modules/.bin:$PATH
 }
 
+# debian_root DIRECTORY PACKAGE,…: creates a minimal Debian with these packages. The first call needs a Debian mirror.
+debian_root() {
+  local cached=$target/debian-${2//,/+}.tar
+  mkdir "$1"
+  if [[ -f $cached ]]; then
+    tar -x -f "$cached" -C "$1"
+    return
+  fi
+  need debootstrap debootstrap
+  say "bootstrapping a Debian system (once)"
+  unshare --mount --pid --fork --kill-child --mount-proc \
+    debootstrap --variant=minbase --include="$2" bookworm "$1" "${HODEI_VM_MIRROR:-http://deb.debian.org/debian}" \
+    > "$work/debootstrap.log" 2>&1 || die "debootstrap failed"
+  tar -c -f "$cached.new" -C "$1" .
+  mv "$cached.new" "$cached"
+}
+
 # --- isolation -------------------------------------------------------------------------------------------------------
 
 # Runs the suite again from its first line, with its own mounts and process ids, and no network but loopback. Only that second run

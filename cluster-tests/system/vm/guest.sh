@@ -30,8 +30,10 @@ install_node() {
 }
 
 install_agent() {
-  [[ $(block "An agent" 1) == *a:50051,b:50051,c:50051* ]]
-  follow "An agent" 1 -e s/a:50051,b:50051,c:50051/vm:50051/ -e "s/=TOKEN/=$(hodei token create --role agent --output quiet)/"
+  [[ $(block "An agent" 2) == *a:50051,b:50051,c:50051* ]]
+  # These checks need jobs of root. cluster-tests/system/lab.sh has isolated ones.
+  follow "An agent" 1 -e /HODEI_ISOLATE/d
+  follow "An agent" 2 -e s/a:50051,b:50051,c:50051/vm:50051/ -e "s/=TOKEN/=$(hodei token create --role agent --output quiet)/"
   sed -i /HODEI_TOKEN/d /etc/hodei/agent.env
   within 10 ready
   expect "hodei-agent" "$(systemctl is-active hodei-agent)" active
@@ -59,6 +61,7 @@ has_a_group_of_its_own() {
   tell "INFO the job's group is $own, the agent's $agent"
   [[ $agent != "${own%/*}" ]] || { echo "the agent is in the group that hands down"; exit 1; }
   expect "its score when memory is short" "$(run -- cat /proc/self/oom_score_adj)" 0
+  expect "the memory that it may lock" "$(run -- bash -c 'ulimit -l')" unlimited
   # The group itself may stay: the next job can get it.
   [[ $(grep -s populated "/sys/fs/cgroup$own/cgroup.events") != "populated 1" ]] || { echo "something is left in the group"; exit 1; }
 }
