@@ -22,6 +22,7 @@ const FILES: &[&str] = &[
     "hodei/v1/scheduler.proto",
     "hodei/v1/secret.proto",
     "hodei/v1/secrets_key.proto",
+    "hodei/v1/team.proto",
     "hodei/v1/template.proto",
     "hodei/v1/terminal.proto",
     "hodei/v1/worker.proto",

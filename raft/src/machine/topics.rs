@@ -147,6 +147,7 @@ fn topics_of(key: &RowKey) -> ChangedItem {
         | RowKey::Token(_)
         | RowKey::TokenUse(..)
         | RowKey::Identity(_)
+        | RowKey::UserKey(_)
         | RowKey::ApiKey(_) => ChangedItem::Members,
         RowKey::Meta
         | RowKey::SecretPart(..)
@@ -161,11 +162,12 @@ fn topics_of(key: &RowKey) -> ChangedItem {
         | RowKey::User(_)
         | RowKey::UserName(_)
         | RowKey::SecretUsers(_)
-        | RowKey::Rights
+        | RowKey::Team(_)
+        | RowKey::Profile(_)
         | RowKey::ArchiveMark
         | RowKey::Template(_)
         | RowKey::TemplateVersion(..) => ChangedItem::Nothing,
-        RowKey::Limit(_) => ChangedItem::Queue,
+        RowKey::Limit(_) | RowKey::Rights => ChangedItem::Queue,
         RowKey::Schedule(_) | RowKey::ScheduledWork(_) | RowKey::OpenRun(..) => ChangedItem::Schedules,
         RowKey::Secret(_) | RowKey::SecretsKey(_) => ChangedItem::Secrets,
         RowKey::Events(..) => ChangedItem::Events,

@@ -105,11 +105,13 @@ pub use leader::{
     retention::{Retention, retention},
     schedule_step,
     scheduler::{Plan, plan},
-    silence, upgrade,
+    silence,
+    start_checks::StartQuestion,
+    upgrade,
 };
 pub use model::{
     access, agent, array, attended, ca, condition, events, files, flapping, ids, job, key, limit, needs, outcome,
-    pipeline, provider, registry, schedule, score, secret, secret_link, secrets_key, spec, start_time, template,
+    pipeline, provider, registry, schedule, score, secret, secret_link, secrets_key, spec, start_time, team, template,
 };
 pub use model::{fit::architecture_name, ids::Now};
 pub use state::{

@@ -26,14 +26,15 @@ type History = Vec<(u64, Envelope)>;
 #[test]
 fn commands() {
     let (released, level_2, level_3) = (samples::history(), samples::level_2::history(), samples::level_3::history());
-    let level_4 = samples::level_4::history();
-    let all = released.iter().chain(&level_2).chain(&level_3).chain(&level_4);
+    let (level_4, level_5) = (samples::level_4::history(), samples::level_5::history());
+    let all = released.iter().chain(&level_2).chain(&level_3).chain(&level_4).chain(&level_5);
     let kinds: BTreeSet<_> = all.map(|(_, envelope)| kind(&envelope.command)).collect();
     assert_eq!(kinds.len(), 86, "each kind of command has a sample: {kinds:?}");
     check_commands("commands.hex", &released);
     check_commands("commands_2.hex", &level_2);
     check_commands("commands_3.hex", &level_3);
     check_commands("commands_4.hex", &level_4);
+    check_commands("commands_5.hex", &level_5);
 }
 
 fn check_commands(file: &str, samples: &History) {
@@ -57,7 +58,8 @@ fn rows() {
     kinds.extend(check_rows("rows_2.hex", samples::level_2::history(), samples::level_2::HASH));
     kinds.extend(check_rows("rows_3.hex", samples::level_3::history(), samples::level_3::HASH));
     kinds.extend(check_rows("rows_4.hex", samples::level_4::history(), samples::level_4::HASH));
-    assert_eq!(kinds, (0..51).collect(), "each kind of row has a sample");
+    kinds.extend(check_rows("rows_5.hex", samples::level_5::history(), samples::level_5::HASH));
+    assert_eq!(kinds, (0..54).collect(), "each kind of row has a sample");
 }
 
 /// Returns the kinds of rows.

@@ -1,7 +1,9 @@
 //! Who may give which command: as its object's owner, as another user, and as an administrator.
 
+mod keys;
 mod names;
 mod secrets;
+mod teams;
 
 use std::collections::BTreeSet;
 

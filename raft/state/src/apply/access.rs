@@ -23,6 +23,13 @@ impl State {
             AccessCommand::PutRestrictedSecret { put, users, more: _ } => self.put_restricted(context, put, users),
             AccessCommand::SetSecretUsers { name, change, more: _ } => self.set_secret_users(context, name, change),
             AccessCommand::SetRights { rights, more: _ } => Ok(self.set_rights(context, *rights)),
+            AccessCommand::CreateBoundToken { token, binding, more: _ } => {
+                self.create_bound_token(context, token, binding)
+            }
+            AccessCommand::PutTeam { name, members, more: _ } => self.put_team(name, members),
+            AccessCommand::RemoveTeam { name, more: _ } => self.remove_team(context, name),
+            AccessCommand::SetAccount { user, account, more: _ } => self.set_account(*user, account.as_deref()),
+            AccessCommand::TransferWork { from, to, more: _ } => self.transfer_work(context, *from, *to),
         }
     }
 
@@ -48,9 +55,7 @@ impl State {
 
     fn rename_user(&mut self, context: Context, id: UserId, name: &str) -> Result {
         check_user_name(name)?;
-        if !self.is_user(id) {
-            return Err(Refusal::UnknownPerson { person: id });
-        }
+        self.check_user_exists(id)?;
         let old = self.users.get(&id);
         if old.is_some_and(|old| old.name == name) {
             return Ok(Outcome::Unchanged);
@@ -76,6 +81,10 @@ impl State {
     /// Whether a user has enrolled with this id, or has got a token for it.
     fn is_user(&self, id: UserId) -> bool {
         self.users.contains(&id) || self.person(id).is_some()
+    }
+
+    pub(super) fn check_user_exists(&self, id: UserId) -> StdResult<(), Refusal> {
+        if self.is_user(id) { Ok(()) } else { Err(Refusal::UnknownPerson { person: id }) }
     }
 
     /// The token with which a user who has not enrolled can still do so.
@@ -125,13 +134,10 @@ impl State {
         Ok(self.restrict_secret(context, name, &users))
     }
 
-    /// Checks the users that a command gives a secret.
+    /// Checks the users and teams that a command gives a secret.
     pub(super) fn check_users(&self, users: &[UserId]) -> StdResult<(), Refusal> {
         check_count(users)?;
-        users
-            .iter()
-            .find(|user| !self.is_user(**user))
-            .map_or(Ok(()), |user| Err(Refusal::UnknownPerson { person: *user }))
+        users.iter().filter(|id| self.team_with_id(**id).is_none()).try_for_each(|user| self.check_user_exists(*user))
     }
 
     /// Gives a secret to these users alone.
@@ -188,7 +194,7 @@ impl State {
     }
 }
 
-fn distinct(users: &[UserId]) -> Vec<UserId> {
+pub(super) fn distinct(users: &[UserId]) -> Vec<UserId> {
     users.iter().copied().collect::<BTreeSet<_>>().into_iter().collect()
 }
 

@@ -96,7 +96,7 @@ impl State {
         let number = number.ok_or_else(|| out_of_date("no task of the array may start now"))?;
         let check = if ahead { CapacityCheck::Total } else { CapacityCheck::Free };
         self.check_limits(job, check)?;
-        self.check_worker(on, &Capacity::needed(&spec.resources), check)?;
+        self.check_worker(on, &Capacity::needed(&spec.resources), &self.tenant(job), check)?;
         let (id, position) = (task_id(of, number), array.next);
         if self.is_foreign(id) {
             self.fail_open_task(array.clone(), format!("job {id} has the id of task {number}"));
@@ -120,6 +120,7 @@ impl State {
         let counted = self.terms(of).map(|terms| (terms.queue.clone(), terms.limits.clone()));
         let (queue, limits) = counted.unwrap_or_default();
         let terms = Terms { released: Some(released), queue, limits, ..Terms::of_task(id, of, position) };
+        let terms = terms.with(Terms::TEAM, &self.team_of(of));
         let task = Job { owner: job.owner, ..self.pending_job(context, id, job.digest) };
         let mut array = array.clone();
         array.tasks.count(None, JobState::Pending);

@@ -4,17 +4,19 @@ use super::{MAX_REMOVALS, Result};
 use crate::format::{invalid::check, more::More};
 use crate::model::{
     files::{ArchiveMark, Bundle, BundleInfo, Digest, MAX_PLACED, unknown_bundle},
-    ids::{JobId, Millis, NodeId},
+    ids::{JobId, Millis, NodeId, UserId},
     outcome::{Outcome, Refusal},
 };
 use crate::state::State;
 
 /// Maximum number of holders that are recorded of a bundle.
 const MAX_HOLDERS: usize = 16;
+/// Maximum number of uploaders that are recorded of a bundle. Earlier ones still have it through their jobs.
+const MAX_UPLOADERS: usize = 64;
 
 impl State {
     /// Records an upload. One without holders only renews a bundle, and is refused if no member has that any more.
-    pub(super) fn add_bundle(&mut self, info: &BundleInfo, holders: &[NodeId]) -> Result {
+    pub(super) fn add_bundle(&mut self, info: &BundleInfo, holders: &[NodeId], uploader: Option<UserId>) -> Result {
         check(holders.len() <= MAX_HOLDERS, "holders", "at most 16")?;
         let known = self.bundle(&info.digest);
         check(known.is_none_or(|known| known.info == *info), "bundle", "the sizes that are recorded for this digest")?;
@@ -23,7 +25,10 @@ impl State {
             return Err(unknown_bundle(&info.digest));
         }
         let unclaimed = known.map_or(0, |known| known.unclaimed).saturating_add(1);
-        self.put_bundle(Bundle { info: *info, holders, uploaded_at: self.stamp(), unclaimed, more: More::default() });
+        let earlier = known.and_then(Bundle::uploaders).into_iter().flatten().filter(|user| Some(*user) != uploader);
+        let uploaders: Vec<_> = uploader.into_iter().chain(earlier).take(MAX_UPLOADERS).collect();
+        let bundle = Bundle { info: *info, holders, uploaded_at: self.stamp(), unclaimed, more: More::default() };
+        self.put_bundle(bundle.with(Bundle::UPLOADERS, (!uploaders.is_empty()).then_some(&uploaders)));
         Ok(Outcome::Done)
     }
 

@@ -1,17 +1,21 @@
 //! Authorization: which caller may propose which command.
 //!
 //! [`right`] names the roles for each command, and the object that a user's command changes. Administrators may change every
-//! object. For users, [`State::check_owner`] decides by the cluster's [`Rights`].
+//! object. For users, [`State::check_owner`] decides by the cluster's [`Rights`]. [`State::check_user`] adds the rules of teams and
+//! of private rights.
 
 use std::{fmt::Display, iter};
 
 use super::Context;
-use crate::command::{Command, CreatePipeline};
+use crate::command::{Command, CreatePipeline, PutSchedule, PutTemplate, SubmitOnTerms};
 use crate::model::{
     access::{Owned, Rights},
     ids::{Caller, PipelineId, WorkerId},
     limit::Group,
     outcome::Refusal,
+    pipeline::Pipeline,
+    schedule::Schedule,
+    team::{Ownership, Viewer},
 };
 use crate::state::State;
 
@@ -47,7 +51,7 @@ fn right(command: &Command) -> Right<'_> {
         Command::NodeHello(hello) => Right::ThisNode(hello.node),
         Command::ReplaceNode(replace) => Right::ThisNode(replace.node),
         Command::Recover { survivor } => Right::ThisNode(*survivor),
-        Command::CancelTasks { array, more } if more.has(Command::ONE_TASK) => Right::Owner(Owned::Job(*array)),
+        Command::CancelTasks { array, more } if more.has(Command::ONE_TASK) => Right::Owner(Owned::TeamJob(*array)),
         Command::Init(_)
         | Command::UseToken(_)
         | Command::Assign { .. }
@@ -102,13 +106,14 @@ fn right(command: &Command) -> Right<'_> {
         | Command::PutProvider(_)
         | Command::PutPool(_) => Right::NodeOrAdmin,
         // The leader cancels what nobody finishes.
-        Command::CancelJob { job, .. } => Right::NodeOrOwner(Owned::Job(*job)),
-        Command::CancelPipeline { pipeline, .. } => Right::NodeOrOwner(Owned::Pipeline(*pipeline)),
+        Command::CancelJob { job, .. } => Right::NodeOrOwner(Owned::TeamJob(*job)),
+        Command::CancelPipeline { pipeline, .. } => Right::NodeOrOwner(Owned::TeamPipeline(*pipeline)),
         // The handlers of `AddEntries` and `RevokeKey` find only the caller's own arrays and keys.
         Command::SubmitJob(_) | Command::AddEntries(_) | Command::CreateKey(_) | Command::RevokeKey { .. } => {
             Right::User
         }
-        Command::RetryJob { of: job, .. } | Command::HoldJob { job, .. } => Right::Owner(Owned::Job(*job)),
+        Command::RetryJob { of, .. } => Right::Owner(Owned::TeamJob(*of)),
+        Command::HoldJob { job, .. } => Right::Owner(Owned::Job(*job)),
         Command::StartJob(start) => Right::Owner(Owned::Job(start.job)),
         Command::SetPriority(set) => Right::Owner(Owned::Job(set.job)),
         Command::SubmitOnTerms(submission) => of_owner(submission.pipeline.map(Owned::Pipeline)),
@@ -138,6 +143,24 @@ fn right(command: &Command) -> Right<'_> {
     }
 }
 
+/// Whether the caller of a command chooses what runs.
+fn brings_code(command: &Command) -> bool {
+    match command {
+        Command::StartJob(start) => start.spec.is_some() || !start.constraints.is_empty(),
+        Command::SubmitJob(_)
+        | Command::SubmitOnTerms(_)
+        | Command::AddEntries(_)
+        | Command::CreatePipeline(_)
+        | Command::PutSchedule(_)
+        | Command::PutTemplate(_) => true,
+        _ => false,
+    }
+}
+
+fn forbid(why: String) -> Result<(), Refusal> {
+    Err(Refusal::Forbidden { why })
+}
+
 fn of_owner(object: Option<Owned<'_>>) -> Right<'_> {
     object.map_or(Right::User, Right::Owner)
 }
@@ -159,14 +182,6 @@ impl<'a> Right<'a> {
             ) => *worker == caller,
             _ => false,
         }
-    }
-}
-
-impl Command {
-    /// The object for which a user needs an owner's rights, if there is one.
-    #[must_use]
-    pub fn object(&self) -> Option<Owned<'_>> {
-        right(self).object()
     }
 }
 
@@ -200,10 +215,77 @@ impl State {
         if !right.covers(caller) {
             return Err(Refusal::NotAllowed { caller });
         }
-        match (caller, right.object()) {
-            (Caller::User(_), Some(object)) => self.check_owner(caller, object),
-            _ => Ok(()),
+        if caller.user().is_some() { self.check_user(caller.into(), command) } else { Ok(()) }
+    }
+
+    /// Checks a command that the role of a user or an administrator permits against the objects and the team that it names.
+    ///
+    /// # Errors
+    /// Why the user may not give it.
+    pub fn check_user(&self, user: Viewer, command: &Command) -> Result<(), Refusal> {
+        let (caller, mut object) = (user.caller, right(command).object());
+        if let Command::StartJob(start) = command
+            && let Some(job) = self.job(start.job)
+        {
+            if !brings_code(command) && job.state.is_terminal() {
+                object = Some(Owned::TeamJob(job.id));
+            } else if brings_code(command) && self.is_private() && job.owner != caller {
+                return forbid(format!(
+                    "only {} may change job {}, because it runs as its owner",
+                    self.shown(job.owner),
+                    job.id
+                ));
+            }
         }
+        if user.is_admin {
+            return Ok(());
+        }
+        object.map_or(Ok(()), |object| self.check_owner(caller, object))?;
+        if let Some(team) = self.team_for(command).filter(|team| self.team(team).is_some_and(|team| !team.has(caller)))
+        {
+            return forbid(format!("{} is not a member of team {team}", self.shown(caller)));
+        }
+        if self.is_private() { self.check_private(user, command) } else { Ok(()) }
+    }
+
+    /// The team for which a command adds or changes work. Malformed fields are refused later.
+    fn team_for(&self, command: &Command) -> Option<String> {
+        match command {
+            Command::SubmitOnTerms(it) => {
+                it.more.get(SubmitOnTerms::TEAM).ok()?.or_else(|| self.pipeline(it.pipeline?)?.team())
+            }
+            Command::CreatePipeline(it) => it
+                .more
+                .get(CreatePipeline::TEAM)
+                .ok()?
+                .or_else(|| self.pipeline(it.more.get(CreatePipeline::PLANNED).ok()???)?.team()),
+            Command::PutSchedule(it) => {
+                it.more.get(PutSchedule::TEAM).ok()?.or_else(|| self.schedule(&it.name)?.team())
+            }
+            Command::PutTemplate(it) => {
+                it.more.get(PutTemplate::TEAM).ok()?.or_else(|| self.template(&it.name)?.team())
+            }
+            Command::RetryJob { of, .. } => self.team_of(*of),
+            Command::StartJob(it) => self.team_of(it.job),
+            _ => None,
+        }
+    }
+
+    /// What private rights add for a caller who does not act as an administrator.
+    fn check_private(&self, user: Viewer, command: &Command) -> Result<(), Refusal> {
+        if matches!(user.caller, Caller::Admin(_)) && brings_code(command) {
+            return forbid(
+                "under private rights, an administrator's jobs have an administrator's rights on workers: use an API key of scope \
+                 admin, or one of a plain user"
+                    .to_owned(),
+            );
+        }
+        let Command::SubmitOnTerms(submission) = command else { return Ok(()) };
+        let files = submission.more.get(SubmitOnTerms::FILES).ok().flatten().unwrap_or_default();
+        let mut sources = files.inputs.iter().filter_map(|input| self.job(input.job));
+        sources.find(|job| !self.may_read_job(user, job.id)).map_or(Ok(()), |job| {
+            forbid(format!("the outputs of job {} are private to {}", job.id, self.shown(job.owner)))
+        })
     }
 
     /// Checks that a caller may change an object without the rights of an administrator. An object that does not exist
@@ -213,32 +295,38 @@ impl State {
     /// The object belongs to another user, or to the administrators.
     pub fn check_owner(&self, caller: Caller, object: Owned<'_>) -> Result<(), Refusal> {
         let check = |noun: &str, name: &dyn Display, owner: Option<Caller>| match owner {
-            Some(owner) if owner != caller => {
-                Err(Refusal::Forbidden { why: format!("{noun} {name} belongs to {}", self.shown(owner)) })
-            }
+            Some(owner) if owner != caller => forbid(format!("{noun} {name} belongs to {}", self.shown(owner))),
             _ => Ok(()),
         };
         let of_job = |job| self.job(job).map(|job| job.owner);
+        let shares = |ownership: Option<Ownership>| ownership.is_some_and(|ownership| self.shares(caller, &ownership));
         match object {
             // These two hold with shared rights, too. Only the owners' rights keep an administrator's API key from a limit.
             Owned::Terminal(job) => check("job", &job, of_job(job)),
             Owned::Limit(name)
                 if matches!(
                     (caller, Group::of_limit(name)),
-                    (Caller::User(_), Ok(Group::Queue(_) | Group::User(_)))
+                    (Caller::User(_), Ok(Group::Queue(_) | Group::User(_) | Group::Team(_)))
                 ) =>
             {
                 Err(Refusal::NotAllowed { caller })
             }
             _ if self.rights() == Rights::Shared => Ok(()),
-            Owned::Job(job) => check("job", &job, of_job(job)),
+            Owned::TeamJob(job) if shares(self.job_ownership(job)) => Ok(()),
+            Owned::TeamPipeline(id) | Owned::Retried(id) if shares(self.pipeline(id).map(Pipeline::ownership)) => {
+                Ok(())
+            }
+            Owned::TeamSchedule(name) if shares(self.schedule(name).map(Schedule::ownership)) => Ok(()),
+            Owned::Job(job) | Owned::TeamJob(job) => check("job", &job, of_job(job)),
             Owned::Retried(id) if self.has_retried_own(caller, id) => Ok(()),
-            Owned::Pipeline(id) | Owned::Retried(id) => {
+            Owned::Pipeline(id) | Owned::TeamPipeline(id) | Owned::Retried(id) => {
                 check("pipeline", &id, self.pipeline(id).map(|pipeline| pipeline.owner))
             }
-            Owned::Schedule(name) => check("schedule", &name, self.schedule(name).map(|schedule| schedule.owner)),
+            Owned::Schedule(name) | Owned::TeamSchedule(name) => {
+                check("schedule", &name, self.schedule(name).map(|schedule| schedule.owner))
+            }
             Owned::Template(name) => check("template", &name, self.template_owner(name)),
-            Owned::Limit(_) => Err(Refusal::Forbidden { why: "only administrators may change limits".to_owned() }),
+            Owned::Limit(_) => forbid("only administrators may change limits".to_owned()),
         }
     }
 }

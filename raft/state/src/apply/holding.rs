@@ -31,6 +31,8 @@ impl State {
             self.check_no_outputs(id)?;
         }
         self.check_pipeline(*pipeline)?;
+        let of_pipeline = pipeline.and_then(|id| self.pipeline(id)).map(|it| ("pipeline", it.team()));
+        let team = self.checked_team(submission.team.clone(), of_pipeline)?;
         self.check_needs(*pipeline, needs.as_ref())?;
         files.iter().try_for_each(|files| self.check_files(files, *pipeline, needs.as_ref()))?;
         self.check_secrets(&submitted.spec, context.caller)?;
@@ -41,7 +43,7 @@ impl State {
         if let Some((array, of)) = array.as_mut().zip(*resumes) {
             job.retry_of = self.resume_array(array, of).then(|| Box::new(of));
         }
-        self.insert_submission(job, submission, array, None);
+        self.insert_submission(job, Submission { team, ..submission }, array, None);
         Ok(Outcome::Submitted { job: id, existing: false })
     }
 

@@ -8,6 +8,7 @@ use crate::model::{
     limit::{CANONICAL_NAMES_LEVEL, Group, Limit, MAX_LIMITS, MAX_WEIGHT, canonical_name},
     outcome::{Outcome, Refusal},
     pipeline::Terms,
+    team,
 };
 use crate::state::State;
 
@@ -15,6 +16,7 @@ impl State {
     /// Sets a limit, or changes it. Jobs that run go on.
     pub(super) fn put_limit(&mut self, context: Context, put: &PutLimit) -> Result {
         let group = Group::of_limit(&put.name)?;
+        put.name.strip_prefix(team::PREFIX).map_or(Ok(()), |team| self.check_team_exists(team))?;
         let name = self.row_name(&put.name);
         let known = self.limit(&name);
         check(known.is_some() || self.limits.len() < MAX_LIMITS, "name", "at most 10,000 limits")?;

@@ -60,7 +60,7 @@ impl State {
             replaced_by: None,
         });
         let (admin, key) = init.admin;
-        self.put_identity(Identity { who: Caller::Admin(admin), key, issued_at: self.stamp(), revoked_at: None });
+        self.put_identity(Identity::new(Caller::Admin(admin), key, self.stamp()));
         self.emit(&Event::ClusterInitialised);
         Ok(Outcome::Done)
     }
@@ -134,12 +134,7 @@ impl State {
     }
 
     pub(super) fn add_member(&mut self, member: Member) {
-        self.put_identity(Identity {
-            who: Caller::Node(member.id),
-            key: member.key,
-            issued_at: member.joined_at,
-            revoked_at: None,
-        });
+        self.put_identity(Identity::new(Caller::Node(member.id), member.key, member.joined_at));
         self.put_member(member);
     }
 

@@ -29,9 +29,11 @@ mod scheduling;
 mod secrets;
 mod secrets_keys;
 mod sessions;
+mod teams;
 mod templates;
 mod tokens;
 mod upcoming;
+mod user_keys;
 mod workers;
 
 use serde::de::DeserializeOwned;
@@ -116,7 +118,7 @@ impl State {
 
             Command::CreateToken(create) => self.create_token(context, create),
             Command::RevokeToken { token } => self.revoke_token(context, *token),
-            Command::UseToken(used) => self.use_token(used),
+            Command::UseToken(used) => self.use_token(context, used),
             Command::RevokePerson { person, more: _ } => self.revoke_person(context, *person),
             Command::Access(change) => self.change_access(context, change),
             Command::ChangeCa(change) => self.change_ca(change),
@@ -182,6 +184,7 @@ impl State {
             Command::WorkerExited { worker, message, more: _ } => self.worker_exited(*worker, message),
             Command::ReleaseWorker { worker, more: _ } => self.release_worker(*worker),
             Command::WorkerGone { worker, more: _ } => self.worker_gone(*worker),
+            Command::FailJobs { jobs, more, .. } if more.has(Command::ALL_UNFIT) => self.fail_declined(jobs),
             Command::FailJobs { jobs, message, more } => self.fail_jobs(jobs, message, more.has(Command::TOO_LATE)),
 
             Command::CreatePipeline(create) => self.create_pipeline(context, create),
@@ -206,7 +209,7 @@ impl State {
             },
 
             Command::CreateKey(create) => self.create_key(context, create),
-            Command::RevokeKey { key, more: _ } => self.revoke_key(context, *key),
+            Command::RevokeKey { key, more } => self.revoke_key(context, *key, more.has(Command::DESCENDANTS)),
 
             Command::ReachTime { now, more: _ } => Ok(self.reach_time(*now)),
             Command::PutLimit(put) => self.put_limit(context, put),
@@ -221,7 +224,7 @@ impl State {
             Command::PutTemplate(put) => self.put_template(context, put),
             Command::RemoveTemplate(template) => self.remove_template(context, template),
 
-            Command::AddBundle { info, holders, more: _ } => self.add_bundle(info, holders),
+            Command::AddBundle { info, holders, more } => self.add_bundle(info, holders, more.get(Command::UPLOADER)?),
             Command::PlaceBundles { node, added, lost, more: _ } => self.place_bundles(*node, added, lost),
             Command::RemoveFiles { more: _ } => Ok(self.remove_files()),
             Command::ProcessEnded { attempt, by, more: _ } => self.process_ended(*attempt, *by),

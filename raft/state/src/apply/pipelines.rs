@@ -57,6 +57,8 @@ impl State {
         let of_jobs = create.more.get(CreatePipeline::JOB_LIMITS)?.unwrap_or_default();
         check_job_limits(&of_jobs)?;
         check(self.pipelines.len() < MAX_PIPELINES, "pipeline", "at most 100,000 pipelines")?;
+        let retried = planned.flatten().and_then(|of| self.pipeline(of)).map(|of| ("pipeline", of.team()));
+        let team = self.checked_team(create.more.get(CreatePipeline::TEAM)?, retried)?;
         let now = self.stamp();
         let mut pipeline = Pipeline {
             id: create.pipeline,
@@ -84,7 +86,7 @@ impl State {
             pipeline = pipeline.with(Pipeline::LIMITS, &limits).with(Pipeline::JOB_LIMITS, &of_jobs);
         }
         let planned = planned.map(|retry_of| Planned { retry_of, ..Planned::default() });
-        self.put_pipeline(pipeline.with(Pipeline::PLANNED, &planned));
+        self.put_pipeline(pipeline.with(Pipeline::PLANNED, &planned).with(Pipeline::TEAM, &team));
         self.take_over_run(create.pipeline, resumed);
         self.emit(&Event::PipelineCreated { pipeline: create.pipeline, by: context.caller });
         Ok(Outcome::PipelineCreated { pipeline: create.pipeline, existing: false })

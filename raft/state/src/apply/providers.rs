@@ -134,6 +134,7 @@ impl State {
         )?;
         check((1..=Pool::MAX_SLOTS).contains(&put.size.slots), "slots", "1 to 1,000")?;
         self.check_shape(put)?;
+        put.more.get(Pool::TEAM)?.map_or(Ok(()), |team| self.check_team_exists(&team))?;
         let pool = Pool {
             name: put.name.clone(),
             providers: put.providers.clone(),
@@ -226,7 +227,7 @@ impl State {
         check(!self.indexes.secrets.contains_key(&want.secret), "secret", "a secret that is not already in use")?;
         let now = self.stamp();
         let expires_at = self.token_expiry(pool, provider, now);
-        let (name, jobs) = (pool.name.clone(), pool.jobs_per_worker);
+        let (name, jobs, team) = (pool.name.clone(), pool.jobs_per_worker, pool.team());
         let pool = Pool { next: pool.next.saturating_add(1), ..pool.clone() };
         self.write_pool(pool);
         self.put_token(Token {
@@ -240,8 +241,9 @@ impl State {
             used: 0,
             revoked_at: None,
             used_up_at: None,
+            more: More::default(),
         });
-        self.put_made(MadeWorker {
+        let made = MadeWorker {
             id: want.worker,
             pool: name.clone(),
             provider: want.provider.clone(),
@@ -255,7 +257,8 @@ impl State {
             active_at: now,
             gone_at: None,
             more: More::default(),
-        });
+        };
+        self.put_made(made.with(MadeWorker::TEAM, team.as_ref()));
         self.emit(&Event::WorkerWanted { worker: want.worker, pool: name });
         Ok(Outcome::Done)
     }
@@ -271,10 +274,8 @@ impl State {
     ) -> Result {
         let made = self.known_made(id)?;
         let message = more.get(MadeWorker::MESSAGE)?;
-        let more = match message.as_deref() {
-            None | Some("") => More::default(),
-            Some(message) => More::default().with(MadeWorker::MESSAGE, &shorten(message, MAX_MESSAGE)),
-        };
+        let said = message.as_deref().filter(|said| !said.is_empty()).map(|said| shorten(said, MAX_MESSAGE));
+        let more = made.with_message(said.as_ref()).more;
         let engine_id = engine_id.cloned().or_else(|| made.engine_id.clone());
         let later = match phase {
             Phase::Enrolled | Phase::Released => return Err(out_of_date("providers do not report this phase")),

@@ -50,7 +50,7 @@ impl State {
         let replaced = self.apply(index, 1, at, &Envelope { caller, command });
         if let Outcome::Enrolled { issued, .. } = replaced {
             self.leave_no_heir(replace.node);
-            self.put_identity(Identity { who: Caller::Admin(admin), key, issued_at: self.stamp(), revoked_at: None });
+            self.put_identity(Identity::new(Caller::Admin(admin), key, self.stamp()));
             self.hold_all(issued);
         }
         replaced

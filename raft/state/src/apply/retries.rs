@@ -4,7 +4,7 @@ use super::{Context, Result};
 use crate::format::invalid::check;
 use crate::model::{
     array::{Array, TaskSet},
-    ids::JobId,
+    ids::{Caller, JobId},
     job::{Job, JobState},
     limit::Queuing,
     needs::{ANCESTRY_LEVEL, Dependent, Needs},
@@ -16,7 +16,7 @@ use crate::model::{
 use crate::state::State;
 
 impl State {
-    /// Runs a job again that ended without success. This creates a new job of the caller with the same spec and a link
+    /// Runs a job again that ended without success. This creates a new job with the same spec and a link
     /// to the old job, which does not change. A repeated command is recognised by the new job's id as long as that job
     /// is kept.
     pub(super) fn retry_job(&mut self, context: Context, id: JobId, of: JobId) -> Result {
@@ -31,10 +31,15 @@ impl State {
         self.run_again(context, id, of, None)
     }
 
+    /// A retry is the caller's. Under private rights it keeps its owner, so that no user's code runs under another's account.
+    fn owner_of_retry(&self, context: Context, of: JobId) -> Caller {
+        self.job(of).filter(|_| self.is_private()).map_or(context.caller, |old| old.owner)
+    }
+
     /// The answer to a request for a new job that runs another one again, if the new job exists or existed.
     pub(super) fn known_retry(&self, context: Context, id: JobId, of: JobId) -> Option<Result> {
         if let Some(existing) = self.job(id) {
-            let same = existing.owner == context.caller && existing.retry_of.as_deref() == Some(&of);
+            let same = existing.owner == self.owner_of_retry(context, of) && existing.retry_of.as_deref() == Some(&of);
             return Some(if same {
                 Ok(Outcome::Submitted { job: id, existing: true })
             } else {
@@ -54,7 +59,9 @@ impl State {
         }
         let mut retry = self.submission(old).ok_or(Refusal::UnknownJob { job: of })?;
         retry.job.spec = new_spec.cloned().unwrap_or(retry.job.spec);
-        let job = Job { retry_of: Some(Box::new(of)), ..self.pending_job(context, id, old.digest) };
+        let owner = self.owner_of_retry(context, of);
+        check(owner == context.caller || !self.is_revoked(owner), "job", "a job whose owner is not revoked")?;
+        let job = Job { owner, retry_of: Some(Box::new(of)), ..self.pending_job(context, id, old.digest) };
         check(retry.attended.as_ref().is_none_or(|it| !it.input), "job", "a job whose input can be repeated")?;
         check(
             self.planned(retry.pipeline).is_none(),
@@ -63,7 +70,7 @@ impl State {
         )?;
         self.check_id(id)?;
         self.check_pipeline(retry.pipeline)?;
-        self.check_secrets(&retry.job.spec, context.caller)?;
+        self.check_secrets(&retry.job.spec, owner)?;
         self.check_queued_bytes(&retry.job.spec)?;
         retry.needs = self.retried_needs(of, retry.needs)?;
         retry.files = self.retried_files(of);

@@ -29,6 +29,8 @@ impl State {
         let within_ms = put.more.get(PutSchedule::EXPECT_SUCCESS_WITHIN)?;
         let bundles = put.more.get(PutSchedule::BUNDLES)?.unwrap_or_default();
         self.check_bundles(&bundles)?;
+        let team =
+            self.checked_team(put.more.get(PutSchedule::TEAM)?, known.as_ref().map(|it| ("schedule", it.team())))?;
         let (due, runs) = known.as_ref().map_or((None, Vec::new()), |known| (known.due, known.runs.clone()));
         let mut schedule = Schedule {
             name: put.name.clone(),
@@ -50,7 +52,8 @@ impl State {
             let since = schedule.expectation().map_or(now, |expected| expected.since);
             schedule.more.set(Schedule::EXPECTATION, &within_ms.map(|within_ms| Expectation { within_ms, since }));
         }
-        self.write_schedule(schedule);
+        let accepted = schedule.is_transferred().then_some(false);
+        self.write_schedule(schedule.with(Schedule::TEAM, &team).with(Schedule::TRANSFERRED, &accepted));
         self.write_work(&put.name, ScheduledWork::new(put.work.clone(), &bundles));
         self.emit(&Event::SchedulePut { name: put.name.clone(), by: context.caller });
         Ok(Outcome::Done)
@@ -97,6 +100,7 @@ impl State {
         let now = self.wall_clock(&pause.more, PauseSchedule::NOW)?;
         if is_tracked {
             check(pause.paused || !self.is_revoked(schedule.owner), "name", "a schedule whose owner is not revoked")?;
+            check(pause.paused || !schedule.is_transferred(), "name", "a schedule that its new owner has put")?;
             schedule.more.set(Schedule::PAUSED_ON_REQUEST, &pause.paused);
             schedule.restart_expectation(now);
         }

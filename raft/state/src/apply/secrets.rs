@@ -10,7 +10,7 @@ use crate::model::{
     ids::{AttemptRef, Caller, SecretId, UserId, WorkerId},
     job::Job,
     outcome::{Outcome, Refusal},
-    secret::{MAX_BYTES, MAX_PAST, MAX_SEAL, MAX_SECRETS, MAX_VALUE, Secret, SecretUse},
+    secret::{MAX_BYTES, MAX_PAST, MAX_SEAL, MAX_SECRETS, MAX_VALUE, Secret, SecretUse, WITHHOLDING_LEVEL},
     secret_link::{self, SecretLink},
     spec::JobSpec,
 };
@@ -23,7 +23,14 @@ impl State {
         validate::secret_name(&put.name, "name")?;
         check(put.secret != SecretId(0), "id", "a UUIDv7")?;
         check((1..=MAX_VALUE + MAX_SEAL).contains(&put.sealed.len()), "value", "1 byte to 64 KiB")?;
-        self.put_secret_version(context, put)
+        let was_stored = self.secret(put.secret).is_some();
+        let outcome = self.put_secret_version(context, put)?;
+        // Nodes put only the credentials of their first providers.
+        let is_for_provider = matches!(context.caller, Caller::Node(_)) && self.feature_level() >= WITHHOLDING_LEVEL;
+        if is_for_provider && !was_stored && self.secret(put.secret).is_some() {
+            self.restrict_secret(context, &put.name, &[]);
+        }
+        Ok(outcome)
     }
 
     /// The same after the checks of name, id and size. A linked secret has no sealed value.
@@ -98,14 +105,30 @@ impl State {
         let registry = extras.image.as_deref().map(registry_secret);
         let mut names = extras.secrets.iter().map(|secret| &secret.name).chain(&registry);
         // The jobs of a revoked user continue, and must not get the value that replaces a stolen one.
-        let is_denied =
-            |users: &[UserId]| self.is_revoked(user) || user.user().is_none_or(|user| !users.contains(&user));
+        let is_denied = |users: &[UserId]| {
+            self.is_revoked(user)
+                || !users
+                    .iter()
+                    .any(|id| user.user() == Some(*id) || self.team_with_id(*id).is_some_and(|team| team.has(user)))
+        };
         match names.find(|name| self.secret_users(name).is_some_and(is_denied)) {
             Some(name) => {
                 Err(Refusal::Forbidden { why: format!("{} may not use the secret {name}", self.shown(user)) })
             }
             None => Ok(()),
         }
+    }
+
+    /// Checks that an attempt may be given the secrets of its spec now.
+    ///
+    /// # Errors
+    /// A secret is for other users, or the job's owner was revoked: the values may already be those that replace stolen ones.
+    pub fn check_secret_recipient(&self, spec: &JobSpec, owner: Caller) -> StdResult<(), Refusal> {
+        self.check_secret_users(spec, owner)?;
+        if spec.extras.as_ref().is_some_and(|extras| !extras.secrets.is_empty()) && self.is_revoked(owner) {
+            return Err(Refusal::Forbidden { why: format!("{} was revoked, and gets no secrets", self.shown(owner)) });
+        }
+        Ok(())
     }
 
     /// Records the name and version of each secret that an attempt is given, and returns them.
@@ -118,7 +141,9 @@ impl State {
         worker: WorkerId,
     ) -> Vec<(String, u64)> {
         // The gateway gives such an attempt none of its secrets.
-        if self.check_secret_users(spec, job.owner).is_err() {
+        let is_withholding = self.feature_level() >= WITHHOLDING_LEVEL;
+        let check = if is_withholding { Self::check_secret_recipient } else { Self::check_secret_users };
+        if check(self, spec, job.owner).is_err() {
             return Vec::new();
         }
         let named = spec.extras.iter().flat_map(|extras| &extras.secrets);

@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 
 use super::Result;
 use crate::command::{JobFinished, OpenSession, PlacePart, validate};
-use crate::format::invalid::{check, shorten};
+use crate::format::{
+    invalid::{check, shorten},
+    more::More,
+};
 use crate::model::{
     agent::STOPPED_LEVEL,
     events::Event,
@@ -136,7 +139,9 @@ impl State {
             recent: known.map_or(Worker::RECENT_BEST, |worker| worker.recent),
             flaps: known.map_or_else(Flaps::default, |worker| worker.flaps.clone()),
             set_aside: known.and_then(|worker| worker.set_aside),
+            more: More::default(),
         }
+        .with(Worker::TEAM, &self.team_of_worker(open.on.worker))
     }
 
     fn owned_by(&self, on: SessionRef) -> Outcome {
@@ -320,6 +325,14 @@ impl State {
     pub(super) fn job_finished(&mut self, finished: &JobFinished) -> Result {
         let JobFinished { attempt, by, reason, log, part, values, more } = finished;
         check_values(values)?;
+        if more.has(JobFinished::UNFIT)
+            && let Some(live) = self.owned_attempt(*attempt, *by, EndedBy::Result)?
+            && let Reason::CouldNotStart { .. } = reason
+            && self.may_start_elsewhere(live)
+        {
+            self.end_attempt(live.clone(), EndedBy::Declined, as_reported(reason, false, None)?, Some(*log));
+            return Ok(Outcome::Done);
+        }
         let usage = more.get(JobFinished::USAGE)?;
         let reported = more.get(JobFinished::OUTPUTS)?;
         let (reason, outputs) = self.with_outputs(attempt.job, reason, reported);
@@ -338,6 +351,14 @@ impl State {
             self.record_outputs(attempt.job, digest);
         }
         Ok(outcome)
+    }
+
+    /// Whether another machine may have what this attempt lacked. All containers of an image are alike.
+    fn may_start_elsewhere(&self, attempt: &Attempt) -> bool {
+        attempt.started_at.is_none()
+            && self.job(attempt.id.job).is_some_and(|job| job.cancel.is_none())
+            && self.made_worker(attempt.worker).is_none_or(|made| made.image.is_none())
+            && (self.workers.len() > 1 || self.pools.len() > 0)
     }
 
     /// Records that only the upload of an attempt's outputs is left, and that it had a process if its start was not reported.

@@ -25,6 +25,8 @@ impl State {
         let newest = self.templates.get(&name_key(&put.name)).map_or(0, |template| template.newest);
         let has_capacity = || self.templates.len() < MAX_TEMPLATES || self.templates().count() < MAX_TEMPLATES;
         check(self.template(&put.name).is_some() || has_capacity(), "name", "at most 10,000 templates")?;
+        let known = self.template(&put.name).map(|template| ("template", template.team()));
+        let team = self.checked_team(put.more.get(PutTemplate::TEAM)?, known)?;
         // An administrator adopts the file of a user by putting it again.
         let last = self.template_versions(&put.name).next_back();
         let is_followed = || self.version_for(context.caller, &put.name, None).is_some_and(|it| it.version == newest);
@@ -46,7 +48,10 @@ impl State {
         if self.feature_level() >= ACCESS_LEVEL {
             more = more.with(Template::OWNER, &self.template_owner(&put.name).unwrap_or(context.caller));
         }
-        self.write_template(Template { name: put.name.clone(), newest: version, more }, file);
+        self.write_template(
+            Template { name: put.name.clone(), newest: version, more }.with(Template::TEAM, &team),
+            file,
+        );
         if let Some(old) = version.checked_sub(MAX_VERSIONS) {
             self.delete_version(&put.name, old);
         }

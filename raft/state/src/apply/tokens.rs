@@ -2,8 +2,9 @@
 
 use super::{Context, Result, members::NewNode};
 use crate::command::{CreateToken, UseToken};
-use crate::format::invalid::check;
+use crate::format::{invalid::check, more::More};
 use crate::model::{
+    access::TokenBinding,
     events::Event,
     ids::{Caller, ClusterId, NodeId, Role, TokenId, UserId, WorkerId},
     outcome::{Outcome, Refusal},
@@ -43,9 +44,43 @@ impl State {
             used: 0,
             revoked_at: None,
             used_up_at: None,
+            more: More::default(),
         });
         self.emit(&Event::TokenCreated { token: create.token, role: create.role, by: context.caller });
         Ok(Outcome::TokenCreated { expires_at })
+    }
+
+    /// Creates a token for a team's workers, or for a further key of a user. A lost key must stop working now, so `replace` does
+    /// not wait for the token's use. It does for the caller's own keys: the answer with the token may be lost.
+    pub(super) fn create_bound_token(
+        &mut self,
+        context: Context,
+        create: &CreateToken,
+        binding: &TokenBinding,
+    ) -> Result {
+        if self.token(create.token).is_some() {
+            return self.create_token(context, create);
+        }
+        let mut replaced = None;
+        match *binding {
+            TokenBinding::Team(ref team) => {
+                check(create.role == Role::Agent, "role", "agent, because the token has a team")?;
+                self.check_team_exists(team)?;
+            }
+            TokenBinding::User { user, replace } => {
+                let who = self.key_holder(user, replace)?;
+                let role = if matches!(who, Caller::Admin(_)) { Role::Admin } else { Role::User };
+                check(create.role == role, "role", &format!("{}, the role of the user", role.as_str()))?;
+                check(create.uses == 1, "uses", "1, because the token is for one user")?;
+                replaced = Some(who).filter(|who| replace && *who != context.caller);
+            }
+        }
+        let created = self.create_token(context, create)?;
+        if let Some(token) = self.token(create.token).cloned() {
+            self.put_token(token.with(Token::BINDING, binding));
+        }
+        replaced.map_or(Ok(()), |who| self.revoke_user_keys(context, who, create.token))?;
+        Ok(created)
     }
 
     pub(super) fn revoke_token(&mut self, context: Context, id: TokenId) -> Result {
@@ -67,7 +102,7 @@ impl State {
     /// Registers a party by a token and records the nonce, the key and the issued id. If the same request is repeated,
     /// it gets the same answer, because the first answer may have been lost. This works even after the token is used up
     /// or has expired, until the token is forgotten ([`Token::RETENTION_MS`]).
-    pub(super) fn use_token(&mut self, used: &UseToken) -> Result {
+    pub(super) fn use_token(&mut self, context: Context, used: &UseToken) -> Result {
         let cluster = self.cluster().ok_or(Refusal::WrongClusterState)?.id;
         let token = self.indexes.secrets.get(&used.secret).and_then(|id| self.token(*id));
         let token = token.ok_or(Refusal::TokenUnknown)?.clone();
@@ -89,7 +124,7 @@ impl State {
             return Err(Refusal::TokenUsed);
         }
         self.check_key(used.key)?;
-        let issued = self.issue(&token, used)?;
+        let issued = self.issue(context, &token, used)?;
         self.put_token_use(&token, TokenUse { nonce: used.nonce, key: used.key, issued });
         let used = token.used.saturating_add(1);
         let used_up_at = (used >= token.uses).then(|| self.stamp());
@@ -108,7 +143,7 @@ impl State {
         if before.key != used.key {
             return Err(Refusal::NonceReused);
         }
-        if self.is_revoked(before.issued) {
+        if self.is_revoked(before.issued) || self.is_key_replaced(&used.key) {
             return Err(Refusal::CallerRevoked { caller: before.issued });
         }
         Ok(Outcome::Enrolled { issued: before.issued, cluster })
@@ -116,6 +151,9 @@ impl State {
 
     /// A party that was removed or revoked must not return under another id with the same key.
     fn check_key(&self, key: [u8; 32]) -> std::result::Result<(), Refusal> {
+        if let Some(row) = self.user_keys.get(&key).filter(|row| row.revoked_at.is_some() || self.is_revoked(row.who)) {
+            return Err(Refusal::CallerRevoked { caller: row.who });
+        }
         let first = (key, Caller::Node(0));
         let mut holders = self.indexes.party_keys.range(first..).take_while(|(of, _)| *of == key);
         match holders.find(|(_, who)| self.is_revoked(*who)) {
@@ -124,7 +162,20 @@ impl State {
         }
     }
 
-    fn issue(&mut self, token: &Token, used: &UseToken) -> std::result::Result<Caller, Refusal> {
+    fn issue(&mut self, context: Context, token: &Token, used: &UseToken) -> std::result::Result<Caller, Refusal> {
+        let team = match token.binding() {
+            Some(TokenBinding::User { user, replace }) => {
+                let who = self.key_holder(user, replace)?;
+                check(!self.is_key_known(used.key), "csr_der", "a request for a new key")?;
+                if replace {
+                    self.revoke_user_keys(context, who, token.id)?;
+                }
+                self.add_user_key(who, used.key);
+                return Ok(who);
+            }
+            Some(TokenBinding::Team(team)) => Some(team),
+            None => None,
+        };
         let user = || self.user_of_token(token.id).map_or(UserId(used.id), |named| named.id);
         let who = match token.role {
             Role::Node => return self.issue_node(used).map(Caller::Node),
@@ -135,7 +186,7 @@ impl State {
             Role::Admin => Caller::Admin(user()),
         };
         check(used.id != 0 && self.identity(who).is_none(), "id", "an id that is not already in use")?;
-        self.put_identity(Identity { who, key: used.key, issued_at: self.stamp(), revoked_at: None });
+        self.put_identity(Identity::new(who, used.key, self.stamp()).with(Identity::TEAM, &team));
         Ok(who)
     }
 
@@ -152,6 +203,6 @@ impl State {
     /// Whether any party has this key, or had it before it was revoked.
     pub(super) fn is_key_known(&self, key: [u8; 32]) -> bool {
         let first = (key, Caller::Node(0));
-        self.indexes.party_keys.range(first..).next().is_some_and(|(of, _)| *of == key)
+        self.user_keys.contains(&key) || self.indexes.party_keys.range(first..).next().is_some_and(|(of, _)| *of == key)
     }
 }

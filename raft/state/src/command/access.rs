@@ -1,13 +1,14 @@
-//! The commands about names, API keys, the users of secrets, and rights.
+//! The commands about names, accounts, teams, API keys, the users of secrets, and rights.
 
 use serde::{Deserialize, Serialize};
 
 use super::{Command, CreateToken, PutSecret};
 use crate::format::more::More;
 use crate::model::{
-    access::Rights,
+    access::{Rights, TokenBinding},
     ids::{KeyId, UserId},
     key::Scope,
+    team::TEAMS_LEVEL,
 };
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,6 +40,50 @@ pub enum AccessCommand {
         rights: Rights,
         more: More,
     },
+    CreateBoundToken {
+        token: CreateToken,
+        binding: TokenBinding,
+        more: More,
+    },
+    /// Creates a team, or replaces its members.
+    PutTeam {
+        name: String,
+        members: Vec<UserId>,
+        more: More,
+    },
+    RemoveTeam {
+        name: String,
+        more: More,
+    },
+    SetAccount {
+        user: UserId,
+        account: Option<String>,
+        more: More,
+    },
+    /// Gives what a user owns to another one.
+    TransferWork {
+        from: UserId,
+        to: UserId,
+        more: More,
+    },
+}
+
+impl AccessCommand {
+    pub(super) fn feature_level(&self) -> u32 {
+        match self {
+            Self::CreateNamedToken { .. }
+            | Self::RenameUser { .. }
+            | Self::PutRestrictedSecret { .. }
+            | Self::SetSecretUsers { .. }
+            | Self::SetRights { rights: Rights::Shared | Rights::Owners, .. } => 4,
+            Self::SetRights { rights: Rights::Private, .. }
+            | Self::CreateBoundToken { .. }
+            | Self::PutTeam { .. }
+            | Self::RemoveTeam { .. }
+            | Self::SetAccount { .. }
+            | Self::TransferWork { .. } => TEAMS_LEVEL,
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,5 +116,5 @@ pub struct CreateKey {
     pub scope: Scope,
     /// How long the key is valid, counted from the stamp of the command.
     pub ttl_ms: u64,
-    pub more: More,
+    pub more: More<Self>,
 }

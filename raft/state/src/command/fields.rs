@@ -1,6 +1,6 @@
 //! The fields that were added to commands after their release ([`crate::more`]), and the feature levels that follow from them.
 
-use super::{Command, CreatePipeline, JobFinished, PauseSchedule, PutSchedule, SubmitOnTerms};
+use super::{Command, CreateKey, CreatePipeline, JobFinished, PauseSchedule, PutSchedule, PutTemplate, SubmitOnTerms};
 use crate::format::more::{CommandFields, More, fields};
 use crate::model::{
     array::{Entries, TaskSet},
@@ -8,7 +8,7 @@ use crate::model::{
     ca::CaRequest,
     condition::Condition,
     files::{Digest, JobFiles},
-    ids::{JobId, PipelineId, WallTime},
+    ids::{JobId, KeyId, PipelineId, UserId, WallTime},
     job::AttemptUsage,
     limit::Queuing,
     needs::Needs,
@@ -51,6 +51,7 @@ command_fields! {
         6, level 4, pub RESUMES: JobId, named("retry_of");
         /// What goes into the job's directory, and what comes out of it.
         7, level 4, pub FILES: JobFiles, large();
+        8, level 5, pub TEAM: String;
     };
     CreatePipeline in CreatePipeline(it) => it.more, CreatePipeline {
         /// The pipeline has a file: its jobs start when all of them are there. The value is the pipeline of which it runs
@@ -62,11 +63,14 @@ command_fields! {
         3, level 4, pub LIMITS: Vec<String>;
         /// Beside [`Self::LIMITS`]: the names of the other limits that its jobs need.
         4, level 4, pub JOB_LIMITS: Vec<String>, named("limits");
+        5, level 5, pub TEAM: String;
     };
     JobFinished in JobFinished(it) => it.more, JobFinished {
         1, level 4, pub USAGE: AttemptUsage;
         /// The bundle of the attempt's outputs. It is recorded if the attempt ends the job.
         2, level 4, pub OUTPUTS: Digest;
+        /// The job could not start because of something that another machine may have.
+        3, level 5, pub UNFIT: ();
     };
     PutSchedule in PutSchedule(it) => it.more, PutSchedule {
         /// The field with the wall clock of a majority, from which `next` was computed.
@@ -75,6 +79,14 @@ command_fields! {
         2, level 4, pub EXPECT_SUCCESS_WITHIN: u64;
         /// The field with the uploads that each run gets. They stay as long as the schedule names them.
         3, level 4, pub BUNDLES: Vec<Digest>;
+        4, level 5, pub TEAM: String;
+    };
+    PutTemplate in PutTemplate(it) => it.more, PutTemplate {
+        1, level 5, pub TEAM: String;
+    };
+    AddBundle in AddBundle { more, .. } => more, Command {
+        /// The field of [`Command::AddBundle`] with the user who has sent the bundle.
+        1, level 5, pub UPLOADER: UserId;
     };
     PauseSchedule in PauseSchedule(it) => it.more, PauseSchedule {
         /// As [`PutSchedule::NOW`].
@@ -83,6 +95,8 @@ command_fields! {
     FailJobs in FailJobs { more, .. } => more, Command {
         /// The field of [`Command::FailJobs`] that says why: the jobs have not started in time.
         1, level 3, pub TOO_LATE: bool;
+        /// The field of [`Command::FailJobs`] that says why: a worker was unfit for the jobs, and no other can start them.
+        2, level 5, pub ALL_UNFIT: ();
     };
     CancelTasks in CancelTasks { more, .. } => more, Command {
         /// The field of [`Command::CancelTasks`] with which a user cancels one task, started or not: its number, and the reason.
@@ -95,6 +109,14 @@ command_fields! {
     JobGivenBack in JobGivenBack { more, .. } => more, Command {
         /// The field of [`Command::JobGivenBack`] that says which secret could not be read from its source, and why.
         1, level 4, pub SOURCE_ERROR: String;
+    };
+    CreateKey in CreateKey(it) => it.more, CreateKey {
+        /// The key with which the caller has asked for this one.
+        1, level 5, pub PARENT: KeyId;
+    };
+    RevokeKey in RevokeKey { more, .. } => more, Command {
+        /// The field of [`Command::RevokeKey`] that also revokes the keys that the key has created, and theirs.
+        1, level 5, pub DESCENDANTS: ();
     };
     Pool in PutPool(it) => it.more;
     MadeWorker in WorkerStep { more, .. } => more;
@@ -109,6 +131,10 @@ pub enum CancelTasks {}
 pub enum CancelPipeline {}
 #[derive(Clone, PartialEq, Eq)]
 pub enum JobGivenBack {}
+#[derive(Clone, PartialEq, Eq)]
+pub enum AddBundle {}
+#[derive(Clone, PartialEq, Eq)]
+pub enum RevokeKey {}
 
 // Commands carry these parts of rows whole, so no level would count a field of theirs. Add the field to the command instead.
 const _: fn(Attended, AttemptUsage, CaRequest, Entries) -> [More; 4] = |a, b, c, d| [a.more, b.more, c.more, d.more];

@@ -122,13 +122,13 @@ impl Command {
             | Self::PutTemplate(_)
             | Self::RemoveTemplate(_) => 3,
             Self::JobFinished(finished) => reason(&finished.reason).max(3),
+            Self::Access(command) => command.feature_level(),
             Self::ReachTime { .. }
             | Self::ChangeCa(_)
             | Self::SettleRuns(_)
             | Self::AddBundle { .. }
             | Self::PlaceBundles { .. }
             | Self::RemoveFiles { .. }
-            | Self::Access(_)
             | Self::AddSecretsKey(_)
             | Self::Reseal(_)
             | Self::LinkSecret(_)

@@ -334,7 +334,7 @@ pub enum Command {
     /// Revokes an API key. The caller is its owner or an administrator.
     RevokeKey {
         key: KeyId,
-        more: More,
+        more: More<fields::RevokeKey>,
     },
     /// The scheduler's decision to assign a short job before its worker has room. The agent starts the attempt as soon
     /// as others have ended. `apply` checks the same as for [`Command::Assign`], except that the worker only has to be
@@ -425,7 +425,7 @@ pub enum Command {
         info: BundleInfo,
         /// The members that have it durably. Empty: those that are recorded; refused if there are none any more.
         holders: Vec<NodeId>,
-        more: More,
+        more: More<fields::AddBundle>,
     },
     /// A member has got copies of bundles, or has lost them. At most 1,000 of each; unknown bundles are skipped.
     PlaceBundles {

@@ -66,5 +66,5 @@ pub struct PutTemplate {
     /// SHA-256 of the file.
     pub digest: [u8; 32],
     pub file: Body,
-    pub more: More,
+    pub more: More<Self>,
 }

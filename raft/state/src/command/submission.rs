@@ -32,6 +32,7 @@ pub struct Submission {
     pub resumes: Option<JobId>,
     /// Never `Some` without any file.
     pub files: Option<JobFiles>,
+    pub team: Option<String>,
     /// The entries of the tasks, if a request has brought them. They can be long, so they follow in commands of their own.
     pub entries: Vec<String>,
 }
@@ -50,6 +51,7 @@ impl Submission {
         more = self.condition.iter().fold(more, |more, it| more.with(SubmitOnTerms::CONDITION, it));
         more = self.resumes.iter().fold(more, |more, it| more.with(SubmitOnTerms::RESUMES, it));
         more = self.files.iter().fold(more, |more, it| more.with(SubmitOnTerms::FILES, it));
+        more = self.team.iter().fold(more, |more, it| more.with(SubmitOnTerms::TEAM, it));
         if pipeline.is_none() && description.is_none() && !hold && more == More::default() {
             return Command::SubmitJob(Box::new(job));
         }
@@ -88,6 +90,7 @@ impl Submission {
             condition,
             resumes,
             files,
+            team: more.get(SubmitOnTerms::TEAM)?,
             entries,
         })
     }

@@ -8,7 +8,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ids::{JobId, PipelineId, TokenId, UserId},
+    ids::{Caller, JobId, Millis, PipelineId, TokenId, UserId},
     provider::name_key,
 };
 use crate::format::{
@@ -20,6 +20,8 @@ use crate::format::{
 pub const ACCESS_LEVEL: u32 = 4;
 /// Maximum number of users of one secret. They have to fit into a row.
 pub const MAX_SECRET_USERS: usize = 150;
+/// Maximum number of a user's keys that are not revoked.
+pub const MAX_USER_KEYS: usize = 32;
 
 /// The present name of a user or an administrator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,17 +40,46 @@ pub struct UserName {
     pub more: More,
 }
 
+/// What administrators have decided about a user. Most users have no such row.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Profile {
+    /// The Unix account under which isolating workers run the user's jobs.
+    pub account: Option<String>,
+    /// Who has taken over the jobs and pipelines that the user had at this time.
+    pub successor: Option<(UserId, Millis)>,
+    /// How often the user has lost the right to read something. Open streams end when this grows.
+    pub losses: u32,
+    pub more: More,
+}
+
+/// A key that a user has got after the first one, or any revoked key of a user. The row's key is its SHA-256.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UserKey {
+    pub who: Caller,
+    pub revoked_at: Option<Millis>,
+    pub more: More,
+}
+
+/// What a token is bound to.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TokenBinding {
+    /// It gives an enrolled user a further key. With `replace`, that is the only one.
+    User { user: UserId, replace: bool },
+    /// Its workers run only this team's jobs.
+    Team(String),
+}
+
 /// The only users whose jobs get a secret. A secret without this row is for everybody.
 ///
 /// The key is the hash of the secret's name, so a new version of the secret keeps its users.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretUsers {
-    /// Sorted. If there are none, no job gets the secret.
+    /// Sorted. The id of a team stands for its members. If there are none, no job gets the secret.
     pub users: Vec<UserId>,
     pub more: More,
 }
 
-/// Who may change jobs, arrays, pipelines, schedules, templates and limits.
+/// Who may read and change jobs, arrays, pipelines, schedules, templates and limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Rights {
     /// Every user.
@@ -56,6 +87,8 @@ pub enum Rights {
     Shared,
     /// The owner and administrators. Limits belong to the administrators.
     Owners,
+    /// As `Owners`, and only the owner, the team and administrators read an object's content.
+    Private,
 }
 
 impl Rights {
@@ -64,6 +97,7 @@ impl Rights {
         match self {
             Self::Shared => "shared",
             Self::Owners => "owners",
+            Self::Private => "private",
         }
     }
 }
@@ -72,12 +106,15 @@ impl std::str::FromStr for Rights {
     type Err = UnknownRights;
 
     fn from_str(text: &str) -> Result<Self, UnknownRights> {
-        [Self::Shared, Self::Owners].into_iter().find(|rights| rights.as_str() == text).ok_or(UnknownRights)
+        [Self::Shared, Self::Owners, Self::Private]
+            .into_iter()
+            .find(|rights| rights.as_str() == text)
+            .ok_or(UnknownRights)
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("expected owners or shared")]
+#[error("expected private, owners or shared")]
 pub struct UnknownRights;
 
 /// The single row with the cluster's rights. Without it, they are shared.
@@ -92,12 +129,18 @@ pub struct RightsSetting {
 pub enum Owned<'a> {
     /// A job, an array or a task.
     Job(JobId),
+    /// The same to cancel or retry, which its team may, too.
+    TeamJob(JobId),
     /// The processes of a job, with their secrets: `job exec` and `job attach`.
     Terminal(JobId),
     Pipeline(PipelineId),
-    /// A pipeline to retry. Retries form a chain, so the owners of the pipelines that it retries may continue from it.
+    /// A pipeline to cancel, which its team may, too.
+    TeamPipeline(PipelineId),
+    /// A pipeline to retry. Retries form a chain, so the owners of the pipelines that it retries may continue from it, and so may its team.
     Retried(PipelineId),
     Schedule(&'a str),
+    /// A schedule to run now, which its team may, too.
+    TeamSchedule(&'a str),
     Template(&'a str),
     Limit(&'a str),
 }

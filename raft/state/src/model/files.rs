@@ -18,13 +18,13 @@ use std::fmt::Write as _;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ids::{JobId, Millis, NodeId, PipelineId},
+    ids::{JobId, Millis, NodeId, PipelineId, UserId},
     outcome::Refusal,
 };
 use crate::format::{
     codec,
     invalid::{Invalid, check},
-    more::More,
+    more::{More, RowMore, row_fields},
 };
 
 /// The feature level from which on jobs have files.
@@ -65,8 +65,13 @@ pub struct Bundle {
     pub uploaded_at: Millis,
     /// How many of its uploads no job has taken, as inputs or as outputs. Whoever made one of them may still refer to the bundle.
     pub unclaimed: u32,
-    pub more: More,
+    pub more: RowMore<Self>,
 }
+
+row_fields!(Bundle {
+    /// The users who have uploaded it last, newest first.
+    1, level 5, pub(crate) UPLOADERS: Vec<UserId> => uploaders;
+});
 
 impl Bundle {
     /// From when on it is removed if nothing refers to it.

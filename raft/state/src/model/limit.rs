@@ -5,6 +5,7 @@
 //! | `deploy` | the jobs that name this limit. As long as nobody has set it, one at a time runs |
 //! | `queue:ci` | the jobs in this queue. Jobs that name no queue are in `default` |
 //! | `user:ID` | the jobs of a user or an administrator |
+//! | `team:web` | the jobs of a team |
 //!
 //! Live attempts count, so a job that has ended never keeps a place. `apply` checks the limits with each assignment. A limit
 //! that is lowered ends nothing.
@@ -43,6 +44,7 @@ pub enum Group {
     Queue(u128),
     /// A user or an administrator.
     User(UserId),
+    Team(u128),
 }
 
 impl Group {
@@ -51,10 +53,11 @@ impl Group {
     /// # Errors
     /// The text is no such name.
     pub fn of_limit(name: &str) -> Result<Self, Invalid> {
-        const EXPECTED: &str = "a name of letters, digits, _, . and -, queue:NAME or user:ID";
+        const EXPECTED: &str = "a name of letters, digits, _, . and -, queue:NAME, user:ID or team:NAME";
         let group = match name.split_once(':') {
             None if is_name(name) => Some(Self::Named(name_key(name))),
             Some(("queue", queue)) if is_name(queue) => Some(Self::Queue(name_key(queue))),
+            Some(("team", team)) if is_name(team) => Some(Self::Team(name_key(team))),
             Some(("user", id)) => id.parse().ok().map(Self::User),
             _ => None,
         };
@@ -83,7 +86,11 @@ pub fn is_name(name: &str) -> bool {
 /// The groups that count a job, with their names.
 pub(crate) fn groups_of(owner: Caller, terms: Option<&Terms>) -> impl Iterator<Item = Group> + '_ {
     let named = terms.into_iter().flat_map(|terms| &terms.limits).map(|limit| Group::Named(name_key(limit)));
-    named.chain([queue_of(terms)]).chain(owner.user().map(Group::User))
+    named.chain([queue_of(terms)]).chain(owner.user().map(Group::User)).chain(team_of(terms))
+}
+
+pub(crate) fn team_of(terms: Option<&Terms>) -> Option<Group> {
+    terms?.team().map(|team| Group::Team(name_key(&team)))
 }
 
 /// The queue that a job is in.
@@ -97,7 +104,7 @@ pub struct Limit {
     pub name: String,
     /// The most jobs at once; `None`: any number.
     pub running: Option<u32>,
-    /// For a queue or a user: how much it gets compared to others. Without a weight, it counts as 1.
+    /// For a queue, a user or a team: how much it gets compared to others. Without a weight, it counts as 1.
     pub weight: Option<u32>,
     pub more: More,
 }
@@ -169,7 +176,7 @@ mod tests {
         assert_eq!(Group::of_limit("deploy"), Ok(Group::Named(name_key("deploy"))));
         assert_eq!(Group::of_limit("queue:ci"), Ok(Group::Queue(name_key("ci"))));
         assert_eq!(Group::of_limit(&format!("user:{id}")), Ok(Group::User(id)));
-        for bad in ["", "a b", "queue:", "queue:a:b", "user:ana", "team:x", &"x".repeat(64)] {
+        for bad in ["", "a b", "queue:", "queue:a:b", "user:ana", "team:", &"x".repeat(64)] {
             assert!(Group::of_limit(bad).is_err(), "{bad}");
         }
     }

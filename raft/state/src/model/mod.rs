@@ -27,4 +27,5 @@ pub mod secret_link;
 pub mod secrets_key;
 pub mod spec;
 pub mod start_time;
+pub mod team;
 pub mod template;

@@ -21,6 +21,7 @@ use super::{
     limit::Group,
     needs::{Dependent, Planned, When},
     provider::name_key,
+    team::Ownership,
 };
 use crate::format::more::{More, RowMore, row_fields};
 
@@ -70,6 +71,8 @@ row_fields!(Terms {
     /// `--start-within` in milliseconds, if it counts only while the job is in the queue ([`crate::start_time`]).
     /// Jobs from before level 4 have only `start_by`.
     6, level 4, pub START_WITHIN: u64 => start_within;
+    /// The job's team. Tasks, and the jobs of a pipeline, have a copy of it.
+    7, level 5, pub TEAM: String => team;
 });
 
 impl Terms {
@@ -185,6 +188,7 @@ row_fields!(Pipeline {
     4, level 4, pub(crate) ADMITTED: ();
     /// The names of the other limits that its jobs need.
     5, level 4, pub(crate) JOB_LIMITS: Vec<String>;
+    6, level 5, pub TEAM: String => team;
 });
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -214,6 +218,11 @@ pub(crate) fn is_failure(state: JobState) -> bool {
 }
 
 impl Pipeline {
+    #[must_use]
+    pub fn ownership(&self) -> Ownership {
+        Ownership { owner: self.owner, team: self.team(), since: self.created_at }
+    }
+
     pub(crate) fn has_ancestry(&self) -> bool {
         self.more.has(Self::ANCESTRY)
     }

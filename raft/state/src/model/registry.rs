@@ -5,11 +5,13 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{
+    access::TokenBinding,
     flapping::{Flaps, Loss, SetAside, SetAsidePolicy},
     ids::{Caller, ClusterId, Millis, NodeId, Role, SessionId, TokenId, WorkerId},
     score::Weights,
     spec::Resources,
 };
+use crate::format::more::{RowMore, row_fields, trailer};
 
 /// The state of a worker: `Creating → Connecting → Ready ⇄ Busy → Draining → Terminating → Terminated`. A worker can
 /// also become `Disconnected`, for example from Ready or Busy.
@@ -188,7 +190,14 @@ pub struct Worker {
     pub flaps: Flaps,
     /// If set, the worker gets no jobs for a while because it has flapped too often.
     pub set_aside: Option<SetAside>,
+    #[serde(with = "trailer")]
+    pub more: RowMore<Self>,
 }
+
+row_fields!(Worker {
+    /// The worker runs only the jobs of this team.
+    1, level 5, pub TEAM: String => team;
+});
 
 impl Worker {
     /// How long the row of a removed worker is kept: seven days, as long as finished jobs are kept by default. Its
@@ -313,7 +322,13 @@ pub struct Token {
     pub used: u32,
     pub revoked_at: Option<Millis>,
     pub used_up_at: Option<Millis>,
+    #[serde(with = "trailer")]
+    pub more: RowMore<Self>,
 }
+
+row_fields!(Token {
+    1, level 5, pub BINDING: TokenBinding => binding;
+});
 
 impl Token {
     /// How long a token is kept after it has become invalid: seven days. During this time, a party that did not get the
@@ -349,6 +364,19 @@ pub struct Identity {
     pub issued_at: Millis,
     /// When the identity was revoked. Its requests are refused since then.
     pub revoked_at: Option<Millis>,
+    #[serde(with = "trailer")]
+    pub more: RowMore<Self>,
+}
+
+row_fields!(Identity {
+    /// The team of the token with which an agent has enrolled.
+    1, level 5, pub(crate) TEAM: String => team;
+});
+
+impl Identity {
+    pub(crate) fn new(who: Caller, key: [u8; 32], issued_at: Millis) -> Self {
+        Self { who, key, issued_at, revoked_at: None, more: RowMore::default() }
+    }
 }
 
 /// What is kept of a removed job for an hour, so that a repeated submission is recognised.

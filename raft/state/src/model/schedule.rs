@@ -19,6 +19,7 @@ use super::{
     needs::derived,
     provider::name_key,
     spec::Body,
+    team::Ownership,
 };
 use crate::format::{
     invalid::{Invalid, check, plain_text},
@@ -103,7 +104,23 @@ row_fields!(Schedule {
     2, level 4, pub(crate) PAUSED_ON_REQUEST: bool;
     /// The field with an optional [`Expectation`]. Every put from [`TRACKING_LEVEL`] on writes it.
     3, level 4, pub(crate) EXPECTATION: Option<Expectation>;
+    4, level 5, pub TEAM: String => team;
+    /// The owner has got the schedule from another user, and has not put it since. It starts no run.
+    5, level 5, pub(crate) TRANSFERRED: bool;
 });
+
+impl Schedule {
+    #[must_use]
+    pub fn ownership(&self) -> Ownership {
+        Ownership { owner: self.owner, team: self.team(), since: self.put_at }
+    }
+
+    /// Reads [`Self::TRANSFERRED`].
+    #[must_use]
+    pub fn is_transferred(&self) -> bool {
+        self.more.stored(Self::TRANSFERRED).unwrap_or(false)
+    }
+}
 
 /// How often a schedule is expected to succeed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

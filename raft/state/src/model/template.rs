@@ -24,6 +24,7 @@ pub struct Template {
 row_fields!(Template {
     /// Who put the first version, which may no longer be kept.
     1, level 4, pub(crate) OWNER: Caller;
+    2, level 5, pub TEAM: String => team;
 });
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,5 +1,7 @@
 //! Reads and writes names, the users of secrets, and the cluster's rights. Checks whether an API key may be used.
 
+use std::collections::BTreeMap;
+
 use super::State;
 use crate::format::more::More;
 use crate::model::{
@@ -58,10 +60,12 @@ impl State {
         self.rights_setting.get(&()).map(|row| row.rights).unwrap_or_default()
     }
 
-    /// Changes whenever a name, the users of a secret or the rights change.
+    /// Changes whenever a name, a team, the users of a secret or the rights change.
     #[must_use]
     pub fn rights_hash(&self) -> u128 {
-        self.users.hash().wrapping_add(self.secret_users.hash()).wrapping_add(self.rights_setting.hash())
+        [self.secret_users.hash(), self.rights_setting.hash(), self.teams.hash(), self.profiles.hash()]
+            .into_iter()
+            .fold(self.users.hash(), u128::wrapping_add)
     }
 
     pub(crate) fn put_user(&mut self, user: User) {
@@ -96,6 +100,22 @@ impl State {
     /// All API keys, including those that have ended lately.
     pub fn api_keys(&self) -> impl Iterator<Item = &ApiKey> {
         self.api_keys.iter().map(|(_, key)| key)
+    }
+
+    /// The keys that a key has created, and theirs, whether they have ended or not.
+    #[must_use]
+    pub fn key_descendants(&self, key: KeyId) -> Vec<&ApiKey> {
+        let mut children = BTreeMap::<_, Vec<_>>::new();
+        for child in self.api_keys() {
+            children.entry(child.parent()).or_default().push(child);
+        }
+        let (mut found, mut parents) = (Vec::new(), vec![key]);
+        while let Some(parent) = parents.pop() {
+            let next = children.remove(&Some(parent)).unwrap_or_default();
+            parents.extend(next.iter().map(|child| child.id));
+            found.extend(next);
+        }
+        found
     }
 
     /// The API key with this hash of a secret, if it may be used at the time `now`.

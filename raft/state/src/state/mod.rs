@@ -17,9 +17,11 @@ mod runs;
 mod schedules;
 mod secrets;
 mod select;
+mod sharing;
 mod start_time;
 mod store;
 mod templates;
+pub(crate) mod tenancy;
 
 use std::{collections::BTreeMap, iter};
 

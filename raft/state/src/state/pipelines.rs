@@ -55,6 +55,7 @@ impl State {
             needs: terms.dependent().map(needs),
             queuing: Queuing::of(terms, job.submitted_at),
             attended: terms.attended(),
+            team: terms.team(),
             ..plain
         })
     }

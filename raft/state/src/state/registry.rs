@@ -65,6 +65,28 @@ impl State {
         self.identities.range(Caller::User(UserId(0))..).map(|(_, identity)| identity)
     }
 
+    /// Whether this is the key of a party, or a further key of a user, and is not revoked. The party itself may be revoked.
+    #[must_use]
+    pub fn has_key(&self, who: Caller, key: &[u8; 32]) -> bool {
+        match self.user_keys.get(key) {
+            Some(row) if row.who == who => row.revoked_at.is_none(),
+            _ => self.identity(who).is_some_and(|identity| identity.key == *key),
+        }
+    }
+
+    /// The keys for which [`State::has_key`] holds.
+    pub fn keys_of(&self, who: Caller) -> impl Iterator<Item = [u8; 32]> {
+        let first = self.identity(who).map(|identity| identity.key);
+        let further = self.user_keys.iter().map(|(key, _)| *key).filter(move |key| Some(*key) != first);
+        first.into_iter().chain(further).filter(move |key| self.has_key(who, key))
+    }
+
+    /// Whether another key has replaced this key of a user.
+    #[must_use]
+    pub fn is_key_replaced(&self, key: &[u8; 32]) -> bool {
+        self.user_keys.get(key).is_some_and(|row| row.revoked_at.is_some())
+    }
+
     /// Whether requests of this party must be refused, because its identity is unknown or was revoked.
     #[must_use]
     pub fn is_revoked(&self, who: Caller) -> bool {

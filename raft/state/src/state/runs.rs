@@ -190,7 +190,8 @@ impl State {
     /// Whether a put leaves a schedule paused: it does unless only the revocation of the owner paused it.
     #[must_use]
     pub fn keeps_pause(&self, schedule: &Schedule) -> bool {
-        schedule.paused.is_some() && (schedule.is_paused_on_request() || !self.is_revoked(schedule.owner))
+        schedule.paused.is_some()
+            && (schedule.is_paused_on_request() || !(self.is_revoked(schedule.owner) || schedule.is_transferred()))
     }
 
     /// Adds a run to the history, and drops the oldest one if the history is full.

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 
 use super::{
     State,
-    index::{hash_name, position, reverse_digits},
+    index::{NameScope, hash_name, position, reverse_digits},
 };
 use crate::model::{
     array::TaskState,
     ids::{Caller, JobId, WorkerId},
     job::Job,
     registry::Worker,
+    team::team_id,
 };
 
 /// Maximum number of candidates that are listed for an ambiguous text.
@@ -55,7 +56,7 @@ pub enum SelectError {
 
 // A full id may have the prefix that it has in the HTTP API.
 impl State {
-    /// Finds a job by a full id, by `last` (the caller's newest job), by an exact name (the newest job with this name),
+    /// Finds a job by a full id, by `last` (the caller's newest job), by an exact name (`find_by_name`),
     /// or by a unique suffix of at least four hex digits. The first of these that fits counts. A task is the array with
     /// the task's number behind: `scan[7]`.
     ///
@@ -79,7 +80,7 @@ impl State {
         if selector.is_empty() {
             return Err(SelectError::Malformed);
         }
-        match self.find_by_name(selector) {
+        match self.find_by_name(selector, caller) {
             Some(job) => Ok(job),
             None if is_suffix(selector) => self.find_by_suffix(selector),
             None => self.find_task(selector, caller),
@@ -137,12 +138,33 @@ impl State {
         by_age.collect::<BTreeMap<_, _>>().into_values().rev()
     }
 
-    fn find_by_name(&self, name: &str) -> Option<JobId> {
-        let hash = hash_name(name);
+    /// The caller's newest job with a name. If there is none, the newest one of another user: under private rights only among
+    /// the jobs of the caller's teams.
+    fn find_by_name(&self, name: &str, caller: Caller) -> Option<JobId> {
+        let own = caller.user().and_then(|user| self.named(name, NameScope::Of(user)).find(|job| job.owner == caller));
+        let of_teams = || {
+            let teams = self.teams().filter(|team| team.has(caller));
+            let newest = teams.filter_map(|team| {
+                let mut jobs = self.named(name, NameScope::Of(team_id(&team.name)));
+                jobs.find(|job| self.team_of(job.id).as_ref() == Some(&team.name))
+            });
+            newest.max_by_key(|job| position(job))
+        };
+        own.or_else(|| if self.is_private() { of_teams() } else { self.newest_named(name) }).map(|job| job.id)
+    }
+
+    /// The newest job with a name, whoever owns it.
+    #[must_use]
+    pub fn newest_named(&self, name: &str) -> Option<&Job> {
+        self.named(name, NameScope::All).next()
+    }
+
+    /// The jobs with a name, newest first. If hashes collide, some are outside of the scope.
+    fn named<'a>(&'a self, name: &str, scope: NameScope) -> impl Iterator<Item = &'a Job> {
+        let hash = hash_name(name, scope);
         let same_hash = self.indexes.names.range((hash, (0, 0))..=(hash, (u64::MAX, u32::MAX))).rev();
-        let mut jobs = same_hash.filter_map(|(_, position)| self.indexes.submitted.get(position).copied());
-        let bears_it = |job: &JobId| self.spec(*job).is_some_and(|spec| spec.name.as_deref() == Some(name));
-        jobs.find(bears_it)
+        let jobs = same_hash.filter_map(|(_, position)| self.job(*self.indexes.submitted.get(position)?));
+        jobs.filter(move |job| self.spec(job.id).is_some_and(|spec| spec.name.as_deref() == Some(name)))
     }
 
     fn find_by_suffix(&self, suffix: &str) -> Result<JobId, SelectError> {

@@ -28,7 +28,11 @@ impl Dice {
             0 | 1 => {
                 let info =
                     BundleInfo { digest: digest(self.a), size: 9, unpacked: u64::from(self.a % 4) << 19, files: 2 };
-                Command::AddBundle { info, holders: [1, holder][..usize::from(self.c % 3)].to_vec(), more }
+                Command::AddBundle {
+                    info,
+                    holders: [1, holder][..usize::from(self.c % 3)].to_vec(),
+                    more: More::default(),
+                }
             }
             2 => Command::PlaceBundles { node: holder, added: vec![digest(self.a)], lost: vec![digest(self.c)], more },
             3 => Command::RemoveFiles { more },

@@ -71,7 +71,8 @@ impl Dice {
             15 => (node, Command::SettleRuns(SettleRuns { name, now: at, more: more() })),
             16 => (ADMIN, Command::RemoveSchedule(RemoveByName { name, more: more() })),
             17 => {
-                let put = PutTemplate { name, digest: [self.c % 2; 32], file: Body::Inline(vec![1]), more: more() };
+                let put =
+                    PutTemplate { name, digest: [self.c % 2; 32], file: Body::Inline(vec![1]), more: More::default() };
                 (ADMIN, Command::PutTemplate(Box::new(put)))
             }
             18 => (ADMIN, Command::RemoveTemplate(RemoveByName { name, more: more() })),

@@ -164,7 +164,7 @@ fn queueing(history: &mut History) {
     history.push(super::ADMIN, Command::RemoveSchedule(named("report")));
     for name in ["release", "old"] {
         let (name, file) = (name.to_string(), Body::Inline(b"file".to_vec()));
-        let put = PutTemplate { name, digest: [6; 32], file, more: more() };
+        let put = PutTemplate { name, digest: [6; 32], file, more: More::default() };
         history.push(super::ADMIN, Command::PutTemplate(Box::new(put)));
     }
     history.push(super::ADMIN, Command::RemoveTemplate(named("old")));

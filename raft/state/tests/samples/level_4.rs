@@ -119,7 +119,7 @@ fn secret_links(history: &mut History) {
 fn files(history: &mut History) {
     let more = More::default;
     let info = BundleInfo { digest: [7; 32], size: 900, unpacked: 3 << 20, files: 12 };
-    history.push(NODE, Command::AddBundle { info, holders: vec![1], more: more() });
+    history.push(NODE, Command::AddBundle { info, holders: vec![1], more: More::default() });
     history.push(NODE, Command::PlaceBundles { node: 2, added: vec![info.digest], lost: vec![[8; 32]], more: more() });
     let schedule = history.entries.iter().find_map(|(_, envelope)| match &envelope.command {
         Command::PutSchedule(put) => Some(PutSchedule { name: "files".to_string(), ..*put.clone() }),

@@ -4,6 +4,7 @@
 pub mod level_2;
 pub mod level_3;
 pub mod level_4;
+pub mod level_5;
 
 use std::collections::BTreeMap;
 

@@ -31,7 +31,7 @@ pub(super) fn envelope(arguments: &Arguments<'_>) -> Parsed<Option<Envelope>> {
             let info =
                 BundleInfo { digest, size: 100, unpacked: arguments.number("bytes", 3_000)?, files: digest[0].into() };
             let holders = arguments.words()[1..].iter().map(|name| names::node(name)).collect::<Parsed<_>>()?;
-            Command::AddBundle { info, holders, more }
+            Command::AddBundle { info, holders, more: More::default() }
         }
         "place-bundles" => {
             let (added, lost) = (digests(arguments, "added")?, digests(arguments, "lost")?);

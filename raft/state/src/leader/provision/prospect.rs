@@ -9,6 +9,7 @@ use crate::model::{
     provider::{Pool, Provider},
     registry::{Capacity, Worker, WorkerState},
 };
+use crate::state::{State, tenancy::Tenancy};
 
 /// How much the lifetimes of equal workers differ, because one takes longer than another to connect.
 const LIFETIME_TOLERANCE_MS: u64 = 5_000;
@@ -21,6 +22,7 @@ pub(crate) fn with_disk(size: Capacity) -> Capacity {
 /// A worker as it will probably be, so that jobs can be compared with it before it exists.
 pub(crate) struct Prospect {
     pub(crate) worker: Worker,
+    pub(crate) tenancy: Tenancy,
     /// The longest timeout that it will accept; `None`: any.
     pub(crate) max_timeout_ms: Option<u64>,
 }
@@ -28,6 +30,7 @@ pub(crate) struct Prospect {
 /// What a provider will make of an order: in a pool with a fixed size what it delivered last, or else what is ordered. After the
 /// delivery's backoff, an order is a new try, and is expected to bring no less than it asks for.
 pub(crate) fn prospect(
+    state: &State,
     pool: &Pool,
     provider: Option<&Provider>,
     id: WorkerId,
@@ -38,11 +41,12 @@ pub(crate) fn prospect(
     if let Some(last) = delivery.as_mut().filter(|last| last.next_try(pool) <= ordered_at) {
         (last.capacity, last.lifetime_ms) = (last.capacity.or_more(&with_disk(size)), None);
     }
-    prospect_like(delivery.as_ref(), pool, provider, id, size)
+    prospect_like(state, delivery.as_ref(), pool, provider, id, size)
 }
 
 /// A worker like this delivery, or like the order if there is none.
 pub(crate) fn prospect_like(
+    state: &State,
     delivery: Option<&Delivery>,
     pool: &Pool,
     provider: Option<&Provider>,
@@ -79,8 +83,10 @@ pub(crate) fn prospect_like(
         recent: Worker::RECENT_BEST,
         flaps: Flaps::default(),
         set_aside: None,
+        more: crate::format::more::More::default(),
     };
-    Prospect { worker, max_timeout_ms: delivery.and_then(|delivery| delivery.lifetime_ms).map(max_timeout_ms) }
+    let (worker, tenancy) = (worker.with(Worker::TEAM, pool.team().as_ref()), state.tenancy_of_order(pool, provider));
+    Prospect { worker, tenancy, max_timeout_ms: delivery.and_then(|delivery| delivery.lifetime_ms).map(max_timeout_ms) }
 }
 
 /// The longest timeout that the next worker will accept, if an earlier one had this lifetime.

@@ -99,7 +99,12 @@ impl FileIndexes {
     }
 
     pub(crate) fn has_takers(&self, owner: Owner) -> bool {
-        self.takers.range((owner, Taker::Input(JobId(0)))..).next().is_some_and(|(of, _)| *of == owner)
+        self.takers_of(owner).next().is_some()
+    }
+
+    pub(crate) fn takers_of(&self, owner: Owner) -> impl Iterator<Item = Taker> {
+        let takers = self.takers.range((owner, Taker::Input(JobId(0)))..);
+        takers.map_while(move |&(of, taker)| (of == owner).then_some(taker))
     }
 
     /// The jobs whose outputs a run keeps.

@@ -4,7 +4,7 @@ use imbl::{OrdMap, OrdSet};
 
 use crate::model::{
     job::Job,
-    limit::{FullLimit, Group, Limit, groups_of, queue_of},
+    limit::{FullLimit, Group, Limit, groups_of, queue_of, team_of},
     registry::Capacity,
 };
 use crate::state::State;
@@ -65,7 +65,7 @@ impl Groups {
         match (self.limits.get(&group), group) {
             (Some(bounds), _) => bounds.most,
             (None, Group::Named(_)) => Some(1),
-            (None, Group::Queue(_) | Group::User(_)) => None,
+            (None, Group::Queue(_) | Group::User(_) | Group::Team(_)) => None,
         }
     }
 
@@ -141,14 +141,15 @@ impl State {
                 format!("queue:{}", queue.unwrap_or(crate::model::limit::DEFAULT_QUEUE))
             }
             Group::User(id) => format!("user:{id}"),
+            Group::Team(_) => format!("team:{}", self.team_of(job.id).unwrap_or_default()),
         };
         Some(FullLimit { name, running: self.indexes.groups.running(group), most })
     }
 
-    /// The queue and the user of a job.
+    /// The queue and the user of a job. A team with a weight takes its turns as one user.
     pub(crate) fn queue_and_user(&self, job: &Job) -> (Group, Option<Group>) {
         let terms = self.terms(job.id);
-        let user = groups_of(job.owner, terms).find(|group| matches!(group, Group::User(_)));
-        (queue_of(terms), user)
+        let team = team_of(terms).filter(|team| self.indexes.groups.weighted.contains(team));
+        (queue_of(terms), team.or(job.owner.user().map(Group::User)))
     }
 }

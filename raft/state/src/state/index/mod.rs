@@ -19,7 +19,7 @@ use self::{
 };
 use crate::model::{
     array::Array,
-    ids::{Caller, JobId, KeyId, Millis, PipelineId, Position, SecretId, TokenId, WallTime, WorkerId},
+    ids::{Caller, JobId, KeyId, Millis, PipelineId, Position, SecretId, TokenId, UserId, WallTime, WorkerId},
     job::{Job, JobState, RetriesUsed},
     key::ApiKey,
     limit::Group,
@@ -27,6 +27,7 @@ use crate::model::{
     registry::{Capacity, Token, Worker},
     spec::JobSpec,
     start_time::deferred_until,
+    team::team_id,
 };
 
 pub use self::counts::Counts;
@@ -68,7 +69,7 @@ pub(crate) struct Indexes {
     pub(crate) needs_of: OrdSet<(JobId, JobId)>,
     /// Job ids with their hex digits reversed, so that all ids with a common suffix are one range.
     pub(crate) suffixes: OrdSet<u128>,
-    /// Jobs by a hash of their name, then by age. Two names may have the same hash, so readers must compare the names.
+    /// Jobs by a hash of their name in each [`NameScope`], then by age. Hashes may collide, so readers must compare the jobs.
     pub(crate) names: OrdSet<(u64, Position)>,
     /// Jobs by submitter, then by age.
     pub(crate) owners: OrdMap<Caller, OrdSet<Position>>,
@@ -112,6 +113,8 @@ pub(crate) struct Indexes {
     pub(crate) victims: OrdSet<(i32, LiveKey)>,
     /// Live attempts that are being preempted, by the job that waits for their capacity.
     pub(crate) preempted: OrdSet<(JobId, LiveKey)>,
+    /// Pending jobs whose newest attempt was on an unfit worker.
+    pub(crate) declined: OrdSet<JobId>,
     /// Ended attempts that have output, or may have.
     pub(crate) ended_logs: OrdSet<(JobId, u32)>,
     /// Workers that take jobs and have a free slot.
@@ -165,9 +168,7 @@ impl Indexes {
         if let Some(of) = job.retry_of.as_deref() {
             self.retries.insert((*of, position), job.id);
         }
-        if let Some(name) = &spec.name {
-            self.names.insert((hash_name(name), position));
-        }
+        self.names.extend(name_hashes(job, spec, terms).map(|hash| (hash, position)));
         self.owners.entry(job.owner).or_default().insert(position);
         if let Some(key) = &job.idempotency_key {
             self.keys.insert((job.owner, key.as_str().into()), job.id);
@@ -193,8 +194,8 @@ impl Indexes {
         if let Some(of) = job.retry_of.as_deref() {
             self.retries.remove(&(*of, position));
         }
-        if let Some(name) = &spec.name {
-            self.names.remove(&(hash_name(name), position));
+        for hash in name_hashes(job, spec, terms) {
+            self.names.remove(&(hash, position));
         }
         if let Some(positions) = self.owners.get_mut(&job.owner) {
             positions.remove(&position);
@@ -410,9 +411,26 @@ fn end_of_task(job: &Job) -> Option<(bool, Millis, JobId)> {
     job.state.is_terminal().then(|| (has_failed, job.finished_at.unwrap_or_default(), job.id))
 }
 
+/// Among which jobs a name is looked up.
+#[derive(Clone, Copy)]
+pub(crate) enum NameScope {
+    All,
+    /// Those of a user, or of the team with this id.
+    Of(UserId),
+}
+
 /// The hash of a job's name in the index of names.
-pub(crate) fn hash_name(name: &str) -> u64 {
-    xxh3_64(name.as_bytes())
+pub(crate) fn hash_name(name: &str, scope: NameScope) -> u64 {
+    let seed = match scope {
+        NameScope::All => 0,
+        NameScope::Of(id) => xxh3_64(&id.0.to_le_bytes()),
+    };
+    xxh3_64(name.as_bytes()) ^ seed
+}
+
+fn name_hashes<'a>(job: &Job, spec: &'a JobSpec, terms: Option<&Terms>) -> impl Iterator<Item = u64> + use<'a> {
+    let ids = job.owner.user().into_iter().chain(terms.and_then(Terms::team).map(|team| team_id(&team)));
+    ids.map(NameScope::Of).chain([NameScope::All]).filter_map(|scope| Some(hash_name(spec.name.as_ref()?, scope)))
 }
 
 /// The place of a job in the queue. The age of a job that was held counts from its release.

@@ -20,7 +20,7 @@ pub(crate) type Order = (Reverse<i32>, u64, u32);
 /// user, queue, limits and secrets. If two classes collide, their jobs can at worst delay each other.
 pub(crate) type Class = u64;
 
-/// A hash of everything that decides which workers a job fits and how well.
+/// A hash of everything that decides which workers a job fits and how well, apart from its owner.
 pub(crate) type Fit = u32;
 
 /// The class of a job with this spec.
@@ -28,6 +28,7 @@ pub(crate) fn class_of(spec: &JobSpec, owner: Caller, terms: Option<&Terms>) -> 
     let (constraints, preferences) = (fit::constraints(spec), fit::preferences(spec));
     let (image, times) = (fit::image(spec), (spec.lost_after_ms, spec.timeout_ms));
     let fit = xxh3_64(&codec::encode_row(&(&spec.resources, times, constraints, preferences, image)));
+    let fit = fit ^ terms.and_then(Terms::team).map_or(0, |team| xxh3_64(team.as_bytes()));
     let counted = terms.filter(|terms| terms.queue.is_some() || !terms.limits.is_empty());
     let counted = counted.map(|terms| (&terms.queue, &terms.limits));
     let secrets = spec.extras.as_ref().map_or(&[][..], |extras| &extras.secrets);

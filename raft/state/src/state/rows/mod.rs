@@ -17,7 +17,7 @@ use super::{CorruptRow, index::Indexes};
 use crate::format::codec;
 use crate::model::{
     access, array, ca, files, job, limit, needs, pipeline, provider, registry, schedule, secret, secret_link,
-    secrets_key, template,
+    secrets_key, team, template,
 };
 use crate::model::{
     events::EventPosition,
@@ -237,4 +237,7 @@ rows! {
     /// A secrets key that a rotation has added, by its number.
     49, level 4, SecretsKey(n: u32) => secrets_keys: Table<secrets_key::SecretsKey>, |row| row.number == n;
     50, level 4, SecretLink(id: SecretId) => secret_links: Table<secret_link::SecretLink>;
+    51, level 5, Team(id: UserId) => teams: Table<team::Team>, |row| team::team_id(&row.name) == id;
+    52, level 5, Profile(user: UserId) => profiles: Table<access::Profile>;
+    53, level 5, UserKey(key: [u8; 32]) => user_keys: Table<access::UserKey>;
 }

@@ -1,0 +1,119 @@
+//! Commands for teams, for the accounts of users, and for the transfer of a user's work.
+
+use std::result::Result as StdResult;
+
+use super::{Context, Result, access::distinct};
+use crate::format::{invalid::check, more::More};
+use crate::model::{
+    access::MAX_SECRET_USERS,
+    events::Event,
+    ids::{Caller, UserId},
+    limit::Group,
+    outcome::{Outcome, Refusal},
+    provider::name_key,
+    schedule::Schedule,
+    team::{MAX_TEAMS, PREFIX, Team, check_team_name, team_id},
+    template::Template,
+};
+use crate::state::State;
+
+impl State {
+    pub(super) fn put_team(&mut self, name: &str, members: &[UserId]) -> Result {
+        check_team_name(name, "name")?;
+        check(members.len() <= MAX_SECRET_USERS, "members", "at most 150")?;
+        members.iter().try_for_each(|member| self.check_user_exists(*member))?;
+        let team = Team { name: name.to_owned(), members: distinct(members), more: More::default() };
+        match self.team(name) {
+            Some(old) if *old == team => return Ok(Outcome::Unchanged),
+            old => check(old.is_some() || self.teams.len() < MAX_TEAMS, "name", "at most 1,000 teams")?,
+        }
+        self.dismiss_members(name, &team.members);
+        self.teams.put(team_id(name), team, &mut self.dirty);
+        Ok(Outcome::Done)
+    }
+
+    /// Removes a team with its limit and its secrets, so that a later team of this name does not get them.
+    pub(super) fn remove_team(&mut self, context: Context, name: &str) -> Result {
+        let id = team_id(name);
+        if self.team(name).is_none() {
+            return Err(Refusal::Unknown { what: format!("team {name}") });
+        }
+        for secret in self.secrets().map(|secret| secret.name.clone()).collect::<Vec<_>>() {
+            if let Some(users) = self.secret_users(&secret) {
+                let others: Vec<_> = users.iter().copied().filter(|user| *user != id).collect();
+                self.restrict_secret(context, &secret, &others);
+            }
+        }
+        self.delete_limit(Group::Team(name_key(name)), &format!("{PREFIX}{name}"));
+        self.dismiss_members(name, &[]);
+        self.teams.remove(&id, &mut self.dirty);
+        Ok(Outcome::Done)
+    }
+
+    fn dismiss_members(&mut self, team: &str, staying: &[UserId]) {
+        let members = self.team(team).map(|team| team.members.clone()).unwrap_or_default();
+        members.into_iter().filter(|member| !staying.contains(member)).for_each(|member| self.narrow_view(member));
+    }
+
+    fn narrow_view(&mut self, user: UserId) {
+        self.change_profile(user, |profile| profile.losses = profile.losses.saturating_add(1));
+    }
+
+    /// The team of a new job, or of a schedule or template that is put again. `fixed` is the team, or none, that it must keep.
+    pub(super) fn checked_team(
+        &self,
+        named: Option<String>,
+        fixed: Option<(&str, Option<String>)>,
+    ) -> StdResult<Option<String>, Refusal> {
+        match (named, fixed) {
+            (None, fixed) => Ok(fixed.and_then(|(_, team)| team)),
+            (Some(named), None) => self.check_team_exists(&named).map(|()| Some(named)),
+            (named, Some((_, team))) if named == team => Ok(team),
+            (Some(_), Some((noun, team))) => {
+                let expected = team.map_or_else(|| "none".to_owned(), |team| format!("{team:?}"));
+                let expected = format!("{expected}, because the team of a {noun} is fixed at its creation");
+                Err(Refusal::Invalid { field: "team".to_owned(), expected })
+            }
+        }
+    }
+
+    pub(super) fn set_account(&mut self, user: UserId, account: Option<&str>) -> Result {
+        let is_known = |byte: u8| byte.is_ascii_graphic() && !b":/".contains(&byte);
+        let is_account = |name: &str| (1..=64).contains(&name.len()) && name.bytes().all(is_known);
+        check(account.is_none_or(is_account), "account", "a Unix user of 1 to 64 characters, without spaces, : and /")?;
+        self.check_user_exists(user)?;
+        if self.account_of(Caller::User(user)) == account {
+            return Ok(Outcome::Unchanged);
+        }
+        self.change_profile(user, |profile| profile.account = account.map(str::to_owned));
+        Ok(Outcome::Done)
+    }
+
+    /// Gives a user's schedules and templates to another. Jobs and pipelines keep their owner, under whose account they run; the
+    /// successor shares them. A schedule pauses, so that nothing runs under the successor's account unseen.
+    pub(super) fn transfer_work(&mut self, context: Context, from: UserId, to: UserId) -> Result {
+        let old = self.person(from).ok_or(Refusal::UnknownPerson { person: from })?;
+        let new = self.person(to).ok_or(Refusal::UnknownPerson { person: to })?;
+        check(from != to && !self.is_revoked(new), "to", "another user, who is not revoked")?;
+        for schedule in self.schedules().filter(|schedule| schedule.owner == old).cloned().collect::<Vec<_>>() {
+            let (name, by, keeps_pause) = (schedule.name.clone(), context.caller, self.keeps_pause(&schedule));
+            let schedule = Schedule { owner: new, paused: schedule.paused.or(Some(by)), due: None, ..schedule };
+            self.write_schedule(
+                schedule.with(Schedule::TRANSFERRED, &true).with(Schedule::PAUSED_ON_REQUEST, &keeps_pause),
+            );
+            self.emit(&Event::SchedulePaused { name, paused: true, by });
+        }
+        let templates = self.templates().filter(|template| self.template_owner(&template.name) == Some(old));
+        for template in templates.cloned().collect::<Vec<_>>() {
+            self.templates.put(name_key(&template.name), template.with(Template::OWNER, &new), &mut self.dirty);
+        }
+        let inherited = self.profiles.iter().filter_map(|(user, profile)| Some((*user, profile.successor?)));
+        let inherited = inherited.filter(|(_, (successor, _))| *successor == from).map(|(user, (_, at))| (user, at));
+        for (user, at) in inherited.chain([(from, self.stamp())]).collect::<Vec<_>>() {
+            let earlier = self.profiles.get(&user).and_then(|profile| profile.successor);
+            self.narrow_view(earlier.map_or(from, |(successor, _)| successor));
+            self.change_profile(user, |profile| profile.successor = Some((to, at)));
+        }
+        Ok(Outcome::Done)
+    }
+}

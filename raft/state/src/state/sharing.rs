@@ -1,0 +1,178 @@
+//! Reads teams and profiles, and decides who may read the content of an object.
+//!
+//! Under [`Rights::Private`], content is for administrators and for those who share the object ([`State::shares`]).
+
+use std::collections::BTreeSet;
+
+use super::{
+    State,
+    index::{BundleUse, Owner, Taker},
+};
+use crate::model::{
+    access::{Profile, Rights},
+    files::{Bundle, Digest},
+    ids::{Caller, JobId, UserId, WorkerId},
+    outcome::Refusal,
+    team::{Ownership, Team, Viewer, team_id},
+};
+
+impl State {
+    #[must_use]
+    pub fn team(&self, name: &str) -> Option<&Team> {
+        self.team_with_id(team_id(name))
+    }
+
+    #[must_use]
+    pub fn team_with_id(&self, id: UserId) -> Option<&Team> {
+        self.teams.get(&id)
+    }
+
+    /// All teams, in no particular order.
+    pub fn teams(&self) -> impl Iterator<Item = &Team> {
+        self.teams.iter().map(|(_, team)| team)
+    }
+
+    /// # Errors
+    /// There is no team with this name.
+    pub fn check_team_exists(&self, name: &str) -> Result<(), Refusal> {
+        let expected = || format!("the name of a team, and there is none named {name:?}");
+        self.team(name).map(drop).ok_or_else(|| Refusal::Invalid { field: "team".to_owned(), expected: expected() })
+    }
+
+    #[must_use]
+    pub fn team_of(&self, job: JobId) -> Option<String> {
+        self.terms(job)?.team()
+    }
+
+    /// The team that a worker was enrolled or ordered for.
+    #[must_use]
+    pub fn team_of_worker(&self, worker: WorkerId) -> Option<String> {
+        self.made_worker(worker).map_or_else(|| self.identity(Caller::Agent(worker))?.team(), |made| made.team())
+    }
+
+    /// The Unix account under which isolating workers run a user's jobs.
+    #[must_use]
+    pub fn account_of(&self, who: Caller) -> Option<&str> {
+        self.profile(who)?.account.as_deref()
+    }
+
+    fn profile(&self, who: Caller) -> Option<&Profile> {
+        self.profiles.get(&who.user()?)
+    }
+
+    pub(crate) fn change_profile(&mut self, user: UserId, change: impl FnOnce(&mut Profile)) {
+        let mut profile = self.profiles.get(&user).cloned().unwrap_or_default();
+        change(&mut profile);
+        self.profiles.put(user, profile, &mut self.dirty);
+    }
+
+    #[must_use]
+    pub fn is_private(&self) -> bool {
+        self.rights() == Rights::Private
+    }
+
+    /// Grows whenever a plain user may read less than before.
+    #[must_use]
+    pub fn view_losses(&self, who: Caller) -> u64 {
+        if self.is_private() { 1 + self.profile(who).map_or(0, |profile| u64::from(profile.losses)) } else { 0 }
+    }
+
+    #[must_use]
+    pub fn job_ownership(&self, id: JobId) -> Option<Ownership> {
+        let job = self.job(id)?;
+        // A task is as old as its array.
+        let since = self.task(id).and_then(|(array, _)| self.job(array)).unwrap_or(job).submitted_at;
+        Some(Ownership { owner: job.owner, team: self.team_of(id), since })
+    }
+
+    #[must_use]
+    pub fn template_ownership(&self, name: &str) -> Option<Ownership> {
+        let since = self.template_versions(name).next_back()?.at;
+        Some(Ownership { owner: self.template_owner(name)?, team: self.template(name)?.team(), since })
+    }
+
+    /// Whether the caller is the object's owner, a member of its team, or has taken over the owner's work.
+    #[must_use]
+    pub fn shares(&self, caller: Caller, Ownership { owner, team, since }: &Ownership) -> bool {
+        let successor = || self.profile(*owner)?.successor.filter(|(_, at)| since <= at);
+        *owner == caller
+            || team.as_deref().and_then(|team| self.team(team)).is_some_and(|team| team.has(caller))
+            || successor().is_some_and(|(user, _)| caller.user() == Some(user))
+    }
+
+    /// Whether the viewer may read the content of every object.
+    #[must_use]
+    pub fn may_read_all(&self, viewer: Viewer) -> bool {
+        viewer.is_admin || !self.is_private()
+    }
+
+    /// Whether the viewer may read the content of an object. `ownership` is called only if that depends on it.
+    pub fn may_read(&self, viewer: Viewer, ownership: impl FnOnce() -> Option<Ownership>) -> bool {
+        self.may_read_all(viewer) || ownership().is_some_and(|ownership| self.shares(viewer.caller, &ownership))
+    }
+
+    #[must_use]
+    pub fn may_read_job(&self, viewer: Viewer, job: JobId) -> bool {
+        self.may_read(viewer, || self.job_ownership(job))
+    }
+
+    /// A template without a team is for everybody.
+    #[must_use]
+    pub fn may_read_template(&self, viewer: Viewer, name: &str) -> bool {
+        self.template(name).is_none_or(|it| it.team().is_none())
+            || self.may_read(viewer, || self.template_ownership(name))
+    }
+
+    /// Whether the viewer has uploaded a bundle. Then it may use the bundle, and this is cheap to find out.
+    #[must_use]
+    pub fn has_uploaded(&self, viewer: Viewer, digest: &Digest) -> bool {
+        let uploaders = self.bundle(digest).and_then(Bundle::uploaders).unwrap_or_default();
+        viewer.caller.user().is_some_and(|user| uploaders.contains(&user))
+    }
+
+    /// Whether the viewer may read a bundle and give it to jobs: it has uploaded the bundle, or may read something that refers to
+    /// it. To know the digest is not enough. This may read all jobs with files.
+    #[must_use]
+    pub fn may_use_bundle(&self, viewer: Viewer, digest: &Digest) -> bool {
+        if self.may_read_all(viewer) || self.has_uploaded(viewer, digest) {
+            return true;
+        }
+        let index = &self.indexes.files;
+        let is_output = index.uses_of(*digest).any(|why| match why {
+            BundleUse::Output { owner, .. } => self.may_read_outputs(viewer, owner),
+            BundleUse::Sent => false,
+        });
+        let mut jobs = self.job_files.iter().rev().filter(|(_, part)| part.files.bundles.contains(digest));
+        let mut schedules = self.schedules().filter(|schedule| self.schedule_bundles(&schedule.name).contains(digest));
+        is_output
+            || index.sent.contains(digest)
+                && (schedules.any(|schedule| self.shares(viewer.caller, &schedule.ownership()))
+                    || jobs.any(|((job, _), _)| self.may_read_job(viewer, *job)))
+    }
+
+    /// Outputs outlive their job as long as a retry or another job needs them. Whoever may read that one may read them.
+    fn may_read_outputs(&self, viewer: Viewer, job: JobId) -> bool {
+        let (mut open, mut seen) = (vec![Owner::Job(job)], BTreeSet::new());
+        while let Some(owner) = open.pop() {
+            if !seen.insert(owner) {
+                continue;
+            }
+            match owner {
+                Owner::Job(job) if self.may_read_job(viewer, job) => return true,
+                Owner::Run(run) if self.may_read(viewer, || Some(self.pipeline(run)?.ownership())) => return true,
+                Owner::Job(job) => {
+                    open.extend(self.outputs.get(&job).and_then(|it| Some(Owner::Run(it.run.as_ref()?.0))))
+                }
+                Owner::Run(_) => {}
+            }
+            for taker in self.indexes.files.takers_of(owner) {
+                match taker {
+                    Taker::Input(job) if self.may_read_job(viewer, job) => return true,
+                    Taker::Input(_) => {}
+                    Taker::Retry(retry) => open.push(retry),
+                }
+            }
+        }
+        false
+    }
+}

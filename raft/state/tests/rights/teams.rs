@@ -1,0 +1,320 @@
+//! Teams, private rights, the meaning of names, further keys, and the transfer of a user's work.
+
+use hodei_state::{
+    SelectError, State,
+    access::TokenBinding,
+    command::{OpenSession, PutSecret},
+    files::{BundleInfo, Input, JobFiles, Output},
+    ids::{SecretId, SessionId, WorkerId},
+    invariants,
+    limit::Group,
+    needs::Needs,
+    registry::{AgentInfo, SessionRef},
+    spec::{Extras, SecretRef},
+    team::{Viewer, team_id},
+};
+
+use super::*;
+
+const EVE_ID: UserId = UserId(0xe0);
+const EVE: Caller = Caller::User(EVE_ID);
+
+/// Private rights. `ana` and `bob` are the team `web`, and `eve` is not in it.
+fn lab() -> World {
+    let mut world = team();
+    world.apply(ADMIN, invite(0xe0, "eve"));
+    world.apply(NODE, enrol(0xe0));
+    world.apply(ADMIN, put_team("web", &[ANA_ID, BOB_ID]));
+    world.apply(ADMIN, set_rights(Rights::Private));
+    world
+}
+
+fn put_team(name: &str, members: &[UserId]) -> Command {
+    AccessCommand::PutTeam { name: name.to_owned(), members: members.to_vec(), more: More::default() }.into()
+}
+
+/// The command with a team, if it can have one.
+fn of_team(team: &str, mut command: Command) -> Command {
+    let team = &team.to_owned();
+    match &mut command {
+        Command::SubmitOnTerms(it) => it.more = it.more.clone().with(SubmitOnTerms::TEAM, team),
+        Command::CreatePipeline(it) => it.more = it.more.clone().with(CreatePipeline::TEAM, team),
+        Command::PutSchedule(it) => it.more = it.more.clone().with(PutSchedule::TEAM, team),
+        Command::PutTemplate(it) => it.more = it.more.clone().with(PutTemplate::TEAM, team),
+        _ => {}
+    }
+    command
+}
+
+fn job(id: u128, name: &str) -> Command {
+    submit(submission(id, JobSpec { name: Some(name.to_owned()), ..plain() }))
+}
+
+fn with_files(id: u128, files: &JobFiles) -> Command {
+    let needs = Needs { jobs: files.inputs.iter().map(|input| input.job).collect(), ..Needs::default() };
+    let more = More::default().with(SubmitOnTerms::FILES, files);
+    let more = if needs.jobs.is_empty() { more } else { more.with(SubmitOnTerms::NEEDS, &needs) };
+    submit(SubmitOnTerms { more, ..submission(id, plain()) })
+}
+
+fn refusal(world: &World, caller: Caller, command: &Command) -> String {
+    match outcome(world, caller, command) {
+        Outcome::Refused(refusal) => refusal.to_string(),
+        other => panic!("{command:?}: {other:?}"),
+    }
+}
+
+fn readers(world: &World, job: u128) -> Vec<Caller> {
+    [ANA, BOB, EVE, ADMIN].into_iter().filter(|user| world.state.may_read_job((*user).into(), JobId(job))).collect()
+}
+
+fn bound_token(token: u8, role: Role, binding: TokenBinding) -> Command {
+    let token = CreateToken { token: TokenId(token.into()), role, secret: [token; 32], ttl_ms: 1_000, uses: 1 };
+    AccessCommand::CreateBoundToken { token, binding, more: More::default() }.into()
+}
+
+#[test]
+fn only_members_add_work_to_a_team_and_it_keeps_its_team() {
+    let mut world = lab();
+    world.apply(ADMIN, put_team("ops", &[ANA_ID]));
+    for command in [job(1, "build"), pipeline(5, More::default()), schedule(), template(1)] {
+        assert_eq!(refusal(&world, EVE, &of_team("web", command.clone())), "eve is not a member of team web");
+        assert!(
+            refusal(&world, ANA, &of_team("wbe", command.clone())).starts_with("team: expected the name of a team")
+        );
+        world.apply(ANA, of_team("web", command));
+    }
+    let in_pipeline = submit(SubmitOnTerms { pipeline: Some(PipelineId(5)), ..submission(50, plain()) });
+    for command in [in_pipeline, schedule(), template(2)] {
+        assert!(refusal(&world, ANA, &of_team("ops", command.clone())).contains("fixed at its creation"));
+        world.apply(ANA, command);
+    }
+    world.apply(ANA, of_team("web", array(4, plain())));
+    let one_task = More::default().with(Command::ONE_TASK, &(1, String::new()));
+    world.apply(BOB, Command::CancelTasks { array: JobId(4), more: one_task });
+    let (state, task) = (&world.state, world.state.task_job(JobId(4), 1).unwrap().id);
+    let teams = [
+        state.team_of(JobId(50)),
+        state.team_of(task),
+        state.schedule("nightly").unwrap().team(),
+        state.template("release").unwrap().team(),
+    ];
+    assert_eq!(teams, ["web"; 4].map(|team| Some(team.to_owned())));
+    assert_eq!(invariants::check(state), []);
+}
+
+#[test]
+fn members_read_cancel_and_retry_and_nothing_else() {
+    let mut world = lab();
+    for command in [job(1, "build"), job(2, "test"), pipeline(5, More::default()), schedule(), template(1)] {
+        world.apply(ANA, of_team("web", command));
+    }
+    world.apply(ANA, job(3, "own"));
+    assert_eq!((readers(&world, 1), readers(&world, 3)), (vec![ANA, BOB, ADMIN], vec![ANA, ADMIN]));
+    assert!(!world.state.may_read_job(Viewer { caller: ADMIN, is_admin: false }, JobId(1)));
+    assert!(world.state.check_owner(BOB, Owned::Terminal(JobId(1))).is_err());
+    let hold = Command::HoldJob { job: JobId(2), more: More::default() };
+    for command in [hold, cancel(3), schedule(), template(2), Command::RemoveSchedule(named("nightly"))] {
+        assert!(refusal(&world, BOB, &command).ends_with("belongs to ana"), "{command:?}");
+    }
+    let cancel_all = Command::CancelPipeline { pipeline: PipelineId(5), reason: String::new(), more: More::default() };
+    for command in [cancel(1), Command::RetryJob { job: JobId(10), of: JobId(1) }, start(1, None), cancel_all] {
+        assert!(refusal(&world, EVE, &command).ends_with("belongs to ana"), "{command:?}");
+        world.apply(BOB, command);
+    }
+    let losses = world.state.view_losses(BOB);
+    world.apply(ADMIN, put_team("web", &[ANA_ID]));
+    assert_eq!(readers(&world, 1), [ANA, ADMIN]);
+    assert_eq!([ANA, BOB].map(|user| world.state.view_losses(user)), [losses, losses + 1]);
+}
+
+#[test]
+fn nobody_gets_code_run_under_the_account_of_another() {
+    let mut world = lab();
+    world.apply(ANA, of_team("web", job(1, "build")));
+    world.apply(ANA, cancel(1));
+    world.apply(ANA, submit(SubmitOnTerms { hold: true, ..submission(2, plain()) }));
+    for (id, caller) in [(10, BOB), (11, ADMIN)] {
+        let retry = Command::RetryJob { job: JobId(id), of: JobId(1) };
+        for existing in [false, true] {
+            assert_eq!(world.apply(caller, retry.clone()), Outcome::Submitted { job: JobId(id), existing });
+        }
+        assert_eq!((world.state.job(JobId(id)).unwrap().owner, readers(&world, id)), (ANA, vec![ANA, BOB, ADMIN]));
+        for changed in [start(1, Some(plain())), start(2, Some(plain()))] {
+            assert!(refusal(&world, caller, &changed).starts_with("only ana may change job"));
+        }
+    }
+    // The job of an administrator may name any Unix user, so a key of a lesser scope submits none.
+    let limited = Viewer { caller: ADMIN, is_admin: false };
+    assert!(
+        [job(3, "x"), schedule(), template(1)].iter().all(|command| world.state.check_user(limited, command).is_err())
+    );
+    world.apply(ADMIN, Command::RevokePerson { person: ANA_ID, more: More::default() });
+    let retry = Command::RetryJob { job: JobId(12), of: JobId(1) };
+    assert_eq!(refusal(&world, BOB, &retry), "job: expected a job whose owner is not revoked");
+}
+
+#[test]
+fn a_name_means_ones_own_job_and_then_that_of_a_team() {
+    let mut world = lab();
+    world.apply(ANA, job(1, "build"));
+    world.apply(ANA, of_team("web", job(2, "shared")));
+    world.apply(EVE, job(3, "build"));
+    world.apply(EVE, job(4, "shared"));
+    let meant = |world: &World, name| [ANA, BOB, EVE].map(|user| world.state.find_job(name, user).map(|job| job.0));
+    assert_eq!(meant(&world, "build"), [Ok(1), Err(SelectError::Unknown), Ok(3)]);
+    assert_eq!(meant(&world, "shared"), [Ok(2), Ok(2), Ok(4)]);
+    world.apply(ADMIN, set_rights(Rights::Shared));
+    assert_eq!(meant(&world, "build"), [Ok(1), Ok(3), Ok(3)]);
+}
+
+#[test]
+fn files_are_for_those_who_may_read_their_job() {
+    let mut world = lab();
+    let info = BundleInfo { digest: [7; 32], size: 1, unpacked: 1, files: 1 };
+    world.apply(
+        NODE,
+        Command::AddBundle { info, holders: vec![1], more: More::default().with(Command::UPLOADER, &ANA_ID) },
+    );
+    let users = |world: &World| [ANA, BOB, EVE].map(|user| world.state.may_use_bundle(user.into(), &info.digest));
+    assert_eq!(users(&world), [true, false, false]);
+    let outputs = vec![Output { path: "out".to_owned(), optional: false }];
+    world.apply(
+        ANA,
+        of_team("web", with_files(1, &JobFiles { bundles: vec![info.digest], inputs: Vec::new(), outputs })),
+    );
+    assert_eq!(users(&world), [true, true, false]);
+    let taking =
+        with_files(2, &JobFiles { inputs: vec![Input { job: JobId(1), ..Input::default() }], ..JobFiles::default() });
+    assert!(refusal(&world, EVE, &taking).ends_with("are private to ana"));
+    world.apply(BOB, taking);
+}
+
+#[test]
+fn secrets_and_limits_take_teams_and_end_with_them() {
+    let mut world = lab();
+    let put = PutSecret { secret: SecretId(1), name: "db".to_owned(), key: [1; 8], sealed: vec![1] };
+    world.apply(
+        ADMIN,
+        AccessCommand::PutRestrictedSecret { put, users: vec![team_id("web")], more: More::default() }.into(),
+    );
+    let secrets = vec![SecretRef { name: "db".to_owned(), env: None }];
+    let spec = JobSpec { extras: Some(Box::new(Extras { secrets, ..Extras::default() })), ..plain() };
+    let users = |world: &World| [ANA, EVE].map(|user| world.state.check_secret_users(&spec, user).is_ok());
+    assert_eq!(users(&world), [true, false]);
+
+    assert!(refusal(&world, ADMIN, &limit("team:wbe")).starts_with("team: expected the name of a team"));
+    world.apply(ADMIN, set_rights(Rights::Shared));
+    assert!(denial(&world, ANA, &limit("team:web")).is_some());
+    world.apply(ADMIN, limit("team:web"));
+    for (id, user) in [(1, ANA), (2, BOB), (3, BOB)] {
+        world.apply(user, of_team("web", job(id, "build")));
+    }
+    for command in world.plan().commands {
+        world.apply(NODE, command);
+    }
+    assert_eq!(world.state.running_in(Group::of_limit("team:web").unwrap()), 2);
+    assert_eq!(world.state.limit_in_the_way(JobId(3)).unwrap().name, "team:web");
+
+    world.apply(ADMIN, AccessCommand::RemoveTeam { name: "web".to_owned(), more: More::default() }.into());
+    world.apply(ADMIN, put_team("web", &[EVE_ID]));
+    assert_eq!((users(&world), world.state.limit("team:web")), ([false, false], None));
+    assert_eq!(invariants::check(&world.state), []);
+}
+
+#[test]
+fn a_team_with_a_weight_takes_its_turns_as_one_user() {
+    let mut world = lab();
+    world.apply(ADMIN, set_rights(Rights::Owners));
+    let weight = PutLimit { name: "team:web".to_owned(), running: None, weight: Some(3), more: More::default() };
+    world.apply(ADMIN, Command::PutLimit(Box::new(weight)));
+    for id in 1..=4 {
+        world.apply(EVE, job(id, "sweep"));
+        world.apply(ANA, of_team("web", job(10 + id, "build")));
+    }
+    assert_eq!(world.plan().jobs().filter(|job| job.0 > 10).count(), 3, "of four slots");
+}
+
+#[test]
+fn a_user_has_several_keys_until_one_replaces_them() {
+    let mut world = lab();
+    let keys = |world: &World| world.state.keys_of(ANA).map(|key| key[0]).collect::<Vec<_>>();
+    let further = |token, replace| bound_token(token, Role::User, TokenBinding::User { user: ANA_ID, replace });
+    world.apply(ADMIN, further(0xa1, false));
+    assert!(matches!(world.apply(NODE, enrol(0xa1)), Outcome::Enrolled { issued: ANA, .. }));
+    assert_eq!(keys(&world), [0xa0, 0xa1]);
+    assert!(!world.state.has_key(BOB, &[0xa1; 32]));
+    let as_admin = bound_token(0xa2, Role::Admin, TokenBinding::User { user: ANA_ID, replace: false });
+    assert_eq!(refusal(&world, ADMIN, &as_admin), "role: expected user, the role of the user");
+
+    world.apply(ADMIN, further(0xa2, false));
+    world.apply(ADMIN, further(0xa3, true));
+    assert!(keys(&world).is_empty(), "a lost key ends before the new one enrolls");
+    for earlier in [0xa0, 0xa1, 0xa2] {
+        refusal(&world, NODE, &enrol(earlier));
+    }
+    world.apply(NODE, enrol(0xa3));
+    world.apply(ADMIN, further(0xa3, true));
+    assert_eq!(keys(&world), [0xa3], "a repeated request revokes nothing");
+
+    // An administrator whose answer is lost must still be able to ask again.
+    let own = bound_token(0xad, Role::Admin, TokenBinding::User { user: ADMIN.user().unwrap(), replace: true });
+    world.apply(ADMIN, own);
+    assert_eq!(world.state.keys_of(ADMIN).count(), 1);
+}
+
+#[test]
+fn a_successor_gets_the_work_so_far_but_runs_nothing_unseen() {
+    let mut world = lab();
+    for command in [job(1, "train"), schedule(), template(1)] {
+        world.apply(ANA, command);
+    }
+    let transfer = |from, to| AccessCommand::TransferWork { from, to, more: More::default() }.into();
+    world.apply(ADMIN, transfer(ANA_ID, EVE_ID));
+    world.now += 1;
+    world.apply(ANA, job(2, "later"));
+    assert_eq!((readers(&world, 1), readers(&world, 2)), (vec![ANA, EVE, ADMIN], vec![ANA, ADMIN]));
+    assert_eq!(world.state.template_owner("release"), Some(EVE));
+    world.apply(EVE, cancel(1));
+
+    let resume = PauseSchedule { name: "nightly".to_owned(), paused: false, next: None, more: More::default() };
+    assert_eq!(
+        refusal(&world, EVE, &Command::PauseSchedule(resume)),
+        "name: expected a schedule that its new owner has put"
+    );
+    let status =
+        |world: &World| world.state.schedule("nightly").map(|it| (it.owner, it.paused.is_some(), it.is_transferred()));
+    assert_eq!(status(&world), Some((EVE, true, true)));
+    world.apply(EVE, schedule());
+    assert_eq!(status(&world), Some((EVE, false, false)));
+
+    world.apply(ADMIN, transfer(EVE_ID, BOB_ID));
+    assert_eq!(readers(&world, 1), [ANA, BOB, ADMIN]);
+}
+
+#[test]
+fn the_largest_worker_of_a_team_can_be_loaded() {
+    let (mut world, name) = (lab(), "t".repeat(63));
+    world.apply(ADMIN, put_team(&name, &[]));
+    world.apply(ADMIN, bound_token(0x77, Role::Agent, TokenBinding::Team(name.clone())));
+    let Command::UseToken(used) = enrol(0x77) else { unreachable!() };
+    world.apply(NODE, Command::UseToken(UseToken { role: Role::Agent, id: u128::MAX, ..used }));
+    let info = AgentInfo {
+        capacity: Capacity { slots: 1, ..Capacity::default() },
+        labels: (0..64).map(|n| (format!("key-{n:04}"), "v".repeat(8))).collect(),
+        version: "v".repeat(64),
+        architecture: "a".repeat(32),
+        kernel: "k".repeat(128),
+        hostname: "h".repeat(253),
+        boot_id: "b".repeat(64),
+        provider: Some("p".repeat(64)),
+    };
+    let worker = WorkerId(u128::MAX);
+    for session in 1..20 {
+        let on = SessionRef { worker, session: SessionId(u128::MAX - session) };
+        let open = OpenSession { on, previous: None, info: info.clone(), adopted: Vec::new(), dead: Vec::new() };
+        world.apply(Caller::Agent(worker), Command::OpenSession(Box::new(open)));
+    }
+    let loaded = State::from_rows(world.state.rows()).unwrap();
+    assert_eq!(loaded.worker(worker).unwrap().team(), Some(name));
+}

@@ -1,0 +1,134 @@
+//! A sample of each command, field and row that level 5 adds. Once a release writes level 5, this history is frozen, and the
+//! next level gets its own.
+
+use hodei_state::{
+    access::{Rights, TokenBinding},
+    command::{
+        AccessCommand, Command, CreateKey, CreatePipeline, CreateToken, Envelope, NodeHello, OpenSession, PutPool,
+        PutProvider, PutSchedule, PutTemplate, SubmitOnTerms, WantWorker,
+    },
+    files::BundleInfo,
+    ids::{Caller, KeyId, PipelineId, Role, SessionId, TokenId, UserId, WorkerId},
+    key::Scope,
+    more::More,
+    provider::{Pool, Pull},
+    registry::{AgentInfo, Capacity, SessionRef},
+    schedule::{MissedRuns, Overlap, Timing},
+    spec::Body,
+};
+
+use super::{ADMIN, History, NODE, level_3::submit, use_token};
+
+/// The rolling hash after the whole history.
+pub const HASH: &str = "6cf01598e789fa116c9879c4ae80d6de";
+
+const USER: UserId = UserId(9);
+const SLOT: Capacity = Capacity { slots: 1, cpu_millis: 1_000, memory_mb: 1_024, storage_mb: 0, gpu: 0 };
+
+pub fn history() -> Vec<(u64, Envelope)> {
+    let mut history = History { entries: Vec::new() };
+    history.members();
+    for node in 1..=2 {
+        let (address, version) = (format!("10.0.5.{node}:50051"), "0.5.0".to_string());
+        let hello = NodeHello { node, address, start_counter: 9, version, feature_level: 5 };
+        history.push(Caller::Node(node), Command::NodeHello(hello));
+    }
+    history.push(ADMIN, Command::SetFeatureLevel { level: 5 });
+    history.workers();
+    users(&mut history);
+    api_keys(&mut history);
+    team_workers(&mut history);
+    team_work(&mut history);
+    history.push(ADMIN, AccessCommand::SetRights { rights: Rights::Private, more: More::default() }.into());
+    history.entries
+}
+
+fn team() -> String {
+    "web".to_string()
+}
+
+fn enrol(history: &mut History, token: u8, role: Role, binding: TokenBinding) {
+    let create = CreateToken { token: TokenId(token.into()), role, secret: [token; 32], ttl_ms: 60_000, uses: 1 };
+    history.push(ADMIN, AccessCommand::CreateBoundToken { token: create, binding, more: More::default() }.into());
+    history.push(NODE, Command::UseToken(use_token(token, role, token, token.into())));
+}
+
+fn users(history: &mut History) {
+    for name in [team(), "gone".to_string()] {
+        history.push(ADMIN, AccessCommand::PutTeam { name, members: vec![USER], more: More::default() }.into());
+    }
+    history.push(ADMIN, AccessCommand::RemoveTeam { name: "gone".to_string(), more: More::default() }.into());
+    let account = Some("ana".to_string());
+    history.push(ADMIN, AccessCommand::SetAccount { user: USER, account, more: More::default() }.into());
+    enrol(history, 0x51, Role::User, TokenBinding::User { user: USER, replace: true });
+}
+
+fn api_keys(history: &mut History) {
+    for (key, more) in [(1, More::default()), (2, More::default().with(CreateKey::PARENT, &KeyId(1)))] {
+        let (secret, name) = ([key; 32], "ci".to_string());
+        let create = CreateKey { key: KeyId(key.into()), secret, name, scope: Scope::User, ttl_ms: 60_000, more };
+        history.push(ADMIN, Command::CreateKey(Box::new(create)));
+    }
+    history.push(ADMIN, Command::RevokeKey { key: KeyId(1), more: More::default().with(Command::DESCENDANTS, &()) });
+}
+
+fn team_workers(history: &mut History) {
+    enrol(history, 0x52, Role::Agent, TokenBinding::Team(team()));
+    let on = SessionRef { worker: WorkerId(0x52), session: SessionId(1) };
+    let info = AgentInfo { capacity: SLOT, ..AgentInfo::default() };
+    let open = OpenSession { on, previous: None, info, adopted: Vec::new(), dead: Vec::new() };
+    history.push(Caller::Agent(on.worker), Command::OpenSession(Box::new(open)));
+
+    let put = PutProvider {
+        name: team(),
+        kind: "custom".to_string(),
+        settings: [].into(),
+        node: None,
+        more: More::default(),
+    };
+    history.push(ADMIN, Command::PutProvider(Box::new(put)));
+    let put = PutPool {
+        name: team(),
+        providers: vec![team()],
+        image: None,
+        allowed_images: Vec::new(),
+        size: SLOT,
+        labels: [].into(),
+        max: 1,
+        warm: 0,
+        idle_ms: 0,
+        jobs_per_worker: 0,
+        pull: Pull::Missing,
+        more: More::default().with(Pool::TEAM, &team()),
+    };
+    history.push(ADMIN, Command::PutPool(Box::new(put)));
+    let (worker, secret, more) = (WorkerId(0xc5), [0xc5; 32], More::default());
+    let want = WantWorker { worker, secret, pool: team(), number: 1, provider: team(), image: None, size: SLOT, more };
+    history.push(NODE, Command::WantWorker(Box::new(want)));
+}
+
+fn team_work(history: &mut History) {
+    submit(history, 0x500, None, More::default().with(SubmitOnTerms::TEAM, &team()));
+    let (pipeline, more) = (PipelineId(0x501), More::default().with(CreatePipeline::TEAM, &team()));
+    let create =
+        CreatePipeline { pipeline, name: team(), description: None, idempotency_key: None, digest: [5; 32], more };
+    history.push(ADMIN, Command::CreatePipeline(Box::new(create)));
+    let (file, more) = (Body::Inline(b"file".to_vec()), More::default().with(PutTemplate::TEAM, &team()));
+    history.push(
+        ADMIN,
+        Command::PutTemplate(Box::new(PutTemplate { name: team(), digest: [5; 32], file: file.clone(), more })),
+    );
+    let (cron, timezone) = ("0 2 * * *".to_string(), "UTC".to_string());
+    let timing = Timing { cron, timezone, missed: MissedRuns::Latest, overlap: Overlap::Skip };
+    let more = More::default().with(PutSchedule::TEAM, &team());
+    history.push(
+        ADMIN,
+        Command::PutSchedule(Box::new(PutSchedule { name: team(), timing, next: None, work: file, more })),
+    );
+    let info = BundleInfo { digest: [5; 32], size: 100, unpacked: 1_000, files: 2 };
+    history.push(
+        NODE,
+        Command::AddBundle { info, holders: vec![1], more: More::default().with(Command::UPLOADER, &USER) },
+    );
+    history.push(ADMIN, AccessCommand::TransferWork { from: UserId(0xad), to: USER, more: More::default() }.into());
+}
