@@ -19,7 +19,13 @@ pub mod submitter;
 mod transfer;
 mod upload;
 
-use std::{future::Future, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    future::Future,
+    io::{self, Write as _},
+    sync::Arc,
+    time::Duration,
+};
 
 use hodei_common::retry::Rotation;
 use hodei_objects::error;
@@ -37,7 +43,7 @@ use crate::{
     failure::Failure,
     known_servers::KnownServers,
     net::{
-        SERVERS_KEY,
+        NOTE_KEY, SERVERS_KEY,
         connector::{self, ConnectError},
         tls,
     },
@@ -295,6 +301,7 @@ impl Client {
         let conn = Conn { channel, timeout: Some(timeout) };
         match timeout_at(until, call.send(conn)).await {
             Ok(Ok(response)) => {
+                show_notes(response.metadata());
                 if let Some(known) = self.learn(&server, response.metadata()) {
                     // If this cannot be written, the next command hears of it again.
                     let _ = timeout_at(until, spawn_blocking(move || known.keep())).await;
@@ -425,6 +432,16 @@ impl FailedTries {
                 Some(code) => failure.coded(code),
                 None => failure,
             }
+        }
+    }
+}
+
+/// Prints the notes of an answer on stderr. A command that asks again, or makes several calls with one name, prints each once.
+fn show_notes(metadata: &MetadataMap) {
+    static SHOWN: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    for note in metadata.get_all(NOTE_KEY).iter().filter_map(|note| note.to_str().ok()) {
+        if SHOWN.lock().insert(note.to_owned()) {
+            let _ = writeln!(io::stderr(), "note: {note}");
         }
     }
 }

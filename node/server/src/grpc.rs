@@ -214,7 +214,12 @@ serve! {
         list_users(call; ListUsersRequest) -> ListUsersResponse;
         revoke_user(call; RevokeUserRequest) -> RevokeUserResponse;
         rename_user(call; RenameUserRequest) -> RenameUserResponse;
+        set_account(call; SetAccountRequest) -> SetAccountResponse;
+        transfer_work(call; TransferWorkRequest) -> TransferWorkResponse;
         set_rights(call; SetRightsRequest) -> SetRightsResponse;
+        put_team(call; PutTeamRequest) -> PutTeamResponse;
+        list_teams(call; ListTeamsRequest) -> ListTeamsResponse;
+        remove_team(call; RemoveTeamRequest) -> RemoveTeamResponse;
         finalize_upgrade(call; FinalizeUpgradeRequest) -> FinalizeUpgradeResponse;
         back_up(call; BackUpRequest) -> BackUpResponse;
         list_backups(call; ListBackupsRequest) -> ListBackupsResponse;

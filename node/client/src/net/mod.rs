@@ -8,6 +8,8 @@ use crate::failure::Failure;
 
 /// Metadata entry in answers to users and administrators: host:port of every member, separated by commas.
 pub const SERVERS_KEY: &str = "hodei-servers";
+/// Metadata entry in answers to users and administrators: a sentence to show, such as whose job a name means. It may repeat.
+pub const NOTE_KEY: &str = "hodei-note";
 
 /// `host` or `host:port`; the default port is 50051. IPv6 literals stand in brackets.
 ///

@@ -50,6 +50,7 @@ use self::store::BundleStore;
 pub use self::{
     read::{BundleReader, Span},
     receive::named_bundle,
+    upload::Uploader,
 };
 use crate::{
     copies::{MEMBER_SILENCE_TIMEOUT, partners},

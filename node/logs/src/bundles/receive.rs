@@ -51,7 +51,7 @@ impl Small {
     }
 }
 
-fn wrong_digest() -> Status {
+pub(super) fn wrong_digest() -> Status {
     error::invalid("bundle.digest", "the SHA-256 of the bytes that were sent")
 }
 

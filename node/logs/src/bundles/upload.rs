@@ -10,10 +10,16 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use futures::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
-use hodei_bundle::{Index, Summary};
+use hodei_bundle::{Hasher, Index, Summary};
 use hodei_objects::error;
 use hodei_proto::v1::UploadRequest;
-use hodei_state::{command::Command, files::BundleInfo, ids::NodeId, more::More};
+use hodei_state::{
+    command::Command,
+    files::BundleInfo,
+    ids::{NodeId, UserId},
+    more::More,
+    team::TEAMS_LEVEL,
+};
 use tokio::{
     sync::{Notify, mpsc, oneshot},
     time::{Instant, timeout_at},
@@ -23,7 +29,7 @@ use tonic::Status;
 use super::{
     Bundles, CHUNK_BYTES, Chunks, IDLE_TIMEOUT, QUORUM_TIMEOUT, SMALL_BYTES, SUSPECT_TIMEOUT,
     copy::BATCH,
-    receive::{Answers, Small, data, ended_early},
+    receive::{Answers, Small, data, ended_early, wrong_digest},
     within,
 };
 use crate::{file::blocking, writer::SYNC_INTERVAL};
@@ -36,11 +42,21 @@ type Ask = Box<dyn FnOnce(u64) -> Chunks + Send>;
 /// A small bundle, and who waits to learn which other node has it.
 pub(super) type Queued = (Small, oneshot::Sender<Result<Option<NodeId>, Status>>);
 
+/// Who sends a bundle.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Uploader {
+    /// `None`: an agent.
+    pub user: Option<UserId>,
+    /// The user must send all bytes even if the cluster has them, because an upload gives the right to read the bundle.
+    pub must_prove: bool,
+}
+
 impl Bundles {
     /// Answers an `Upload` whose first request has named `info` and had the bytes `whole`.
     pub fn upload(
         &self,
         info: BundleInfo,
+        by: Uploader,
         whole: Bytes,
         requests: impl Stream<Item = Result<UploadRequest, Status>> + Send + 'static,
     ) -> Answers {
@@ -49,7 +65,7 @@ impl Bundles {
                 answer.ask_from(offset);
                 data(requests)
             };
-            bundles.take(info, whole, Box::new(ask)).await.map(|()| info)
+            bundles.take(info, by, whole, Box::new(ask)).await.map(|()| info)
         })
     }
 
@@ -57,7 +73,12 @@ impl Bundles {
     ///
     /// # Errors
     /// As for an `Upload`.
-    pub fn put_file(&self, summary: Summary, file: File) -> BoxFuture<'_, Result<BundleInfo, Status>> {
+    pub fn put_file(
+        &self,
+        summary: Summary,
+        user: Option<UserId>,
+        file: File,
+    ) -> BoxFuture<'_, Result<BundleInfo, Status>> {
         let Summary { digest, size, unpacked, files } = summary;
         let info = BundleInfo { digest: digest.0, size, unpacked, files: u32::try_from(files).unwrap_or(u32::MAX) };
         let file = Arc::new(file);
@@ -68,20 +89,41 @@ impl Bundles {
         let ask = move |offset| -> Chunks {
             stream::iter((offset..size).step_by(CHUNK_BYTES as usize)).then(read).map_err(error::internal).boxed()
         };
-        async move { self.take(info, Bytes::new(), Box::new(ask)).await.map(|()| info) }.boxed()
+        async move {
+            self.take(info, Uploader { user, must_prove: false }, Bytes::new(), Box::new(ask)).await.map(|()| info)
+        }
+        .boxed()
     }
 
     /// `whole` is empty, unless the bytes of a small bundle came unasked.
-    fn take(&self, info: BundleInfo, whole: Bytes, ask: Ask) -> BoxFuture<'_, Result<(), Status>> {
+    fn take(
+        &self,
+        info: BundleInfo,
+        by: Uploader,
+        mut whole: Bytes,
+        mut ask: Ask,
+    ) -> BoxFuture<'_, Result<(), Status>> {
         async move {
             let _pin = self.store.pin(info.digest);
             // The other members may know the bundle, and without them all bytes would move in vain.
             if info.size > SMALL_BYTES && !self.catch_up().await {
                 return Err(error::no_quorum("the upload could not be recorded"));
             }
+            let mut is_kept = self.is_kept(info).await;
+            if by.must_prove && (info.size <= SMALL_BYTES || !whole.is_empty()) {
+                if whole.is_empty() {
+                    whole = within(IDLE_TIMEOUT, collect(ask(0), info.size)).await?;
+                    ask = Box::new(ask_again);
+                }
+                Small { info, bytes: whole.clone() }.check()?;
+            } else if by.must_prove && (is_kept || self.is_here(info).await) {
+                check_digest(ask(0), info).await?;
+                ask = Box::new(ask_again);
+                is_kept = self.is_kept(info).await;
+            }
             // Until it is renewed, the bundle may be removed at any time.
-            if self.is_kept(info).await
-                && self.add(info, Vec::new()).await.is_ok()
+            if is_kept
+                && self.add(info, by, Vec::new()).await.is_ok()
                 && self.catch_up().await
                 && self.is_kept(info).await
             {
@@ -96,7 +138,7 @@ impl Bundles {
                 self.take_large(info, ask).await?
             };
             hodei_state::failpoint!("bundle::before-commit");
-            self.add(info, [self.hub.node()].into_iter().chain(second).collect()).await
+            self.add(info, by, [self.hub.node()].into_iter().chain(second).collect()).await
         }
         .boxed()
     }
@@ -105,17 +147,23 @@ impl Bundles {
     async fn is_kept(&self, info: BundleInfo) -> bool {
         let state = self.hub.ledger().state();
         let Some(bundle) = state.bundle(&info.digest).filter(|bundle| bundle.info == info) else { return false };
-        let store = self.store.clone();
-        let is_here = blocking(move || Ok(store.has(&info))).await.unwrap_or(false);
+        let is_here = self.is_here(info).await;
         let counts = |node: &&NodeId| {
             if **node == self.hub.node() { is_here } else { self.is_heard(&state, **node, SUSPECT_TIMEOUT) }
         };
         state.holders(bundle).iter().filter(counts).count() >= self.wanted_copies(&state)
     }
 
+    async fn is_here(&self, info: BundleInfo) -> bool {
+        let store = self.store.clone();
+        blocking(move || Ok(store.has(&info))).await.unwrap_or(false)
+    }
+
     /// Commits a bundle's row, or without holders only renews it.
-    async fn add(&self, info: BundleInfo, holders: Vec<NodeId>) -> Result<(), Status> {
-        let command = Command::AddBundle { info, holders, more: More::default() };
+    async fn add(&self, info: BundleInfo, by: Uploader, holders: Vec<NodeId>) -> Result<(), Status> {
+        let user = by.user.filter(|_| self.hub.ledger().state().feature_level() >= TEAMS_LEVEL);
+        let more = user.map(|user| More::default().with(Command::UPLOADER, &user)).unwrap_or_default();
+        let command = Command::AddBundle { info, holders, more };
         self.hub.ledger().commit(command, Instant::now() + QUORUM_TIMEOUT).await
     }
 
@@ -188,6 +236,26 @@ impl Bundles {
             Err(error) => Err(error::invalid("data", format!("a valid bundle ({error})"))),
         }
     }
+}
+
+/// In place of an [`Ask`] whose bytes were only checked.
+fn ask_again(_: u64) -> Chunks {
+    stream::iter([Err(error::unavailable("the bundle was removed during the upload"))]).boxed()
+}
+
+/// Reads a whole bundle without storing it.
+async fn check_digest(mut chunks: Chunks, info: BundleInfo) -> Result<(), Status> {
+    let (mut hasher, mut len) = (Hasher::new(), 0);
+    while len < info.size {
+        let bytes = within(IDLE_TIMEOUT, chunks.try_next()).await?.ok_or_else(ended_early)?;
+        len += bytes.len() as u64;
+        let hashing = blocking(move || {
+            hasher.update(&bytes);
+            Ok(hasher)
+        });
+        hasher = hashing.await.map_err(error::internal)?;
+    }
+    if hasher.finish().0 == info.digest { Ok(()) } else { Err(wrong_digest()) }
 }
 
 /// At least `size` bytes.

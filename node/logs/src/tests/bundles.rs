@@ -67,7 +67,12 @@ impl Cluster {
 
     fn begin(&self, node: NodeId, packed: &Packed) -> Upload {
         let (requests, body) = mpsc::channel(64);
-        let answers = self.node(node).upload(packed.info, Bytes::new(), ReceiverStream::new(body).map(Ok));
+        let answers = self.node(node).upload(
+            packed.info,
+            crate::bundles::Uploader::default(),
+            Bytes::new(),
+            ReceiverStream::new(body).map(Ok),
+        );
         Upload { requests, answers }
     }
 
@@ -183,7 +188,12 @@ async fn small_bundles_share_their_segments_and_requests() {
     // While the first one waits for this node, the others queue up.
     cluster.0.others.frozen.lock().insert(2);
     let upload = async |packed: &Packed| {
-        let mut answers = cluster.node(1).upload(packed.info, packed.bytes.clone(), futures::stream::empty());
+        let mut answers = cluster.node(1).upload(
+            packed.info,
+            crate::bundles::Uploader::default(),
+            packed.bytes.clone(),
+            futures::stream::empty(),
+        );
         assert!(matches!(answers.recv().await.unwrap().unwrap().kind, Some(Kind::Stored(_))));
     };
     join_all(all.iter().map(upload)).await;

@@ -20,6 +20,7 @@ use super::{
     from_proto::{self, Bad, id, optional},
     submissions,
     to_proto::{self, ms, named, optional_ms},
+    users::with_team,
 };
 
 /// The most jobs to look at for a pipeline.
@@ -34,6 +35,7 @@ pub fn create(request: v1::CreatePipelineRequest) -> Result<CreatePipeline, Bad>
     let content = v1::CreatePipelineRequest {
         name: request.name.clone(),
         description: request.description.clone(),
+        team: request.team.clone(),
         ..v1::CreatePipelineRequest::default()
     };
     let create = CreatePipeline {
@@ -42,7 +44,7 @@ pub fn create(request: v1::CreatePipelineRequest) -> Result<CreatePipeline, Bad>
         name: request.name,
         description: optional(request.description),
         idempotency_key: optional(request.idempotency_key),
-        more: More::default(),
+        more: with_team(More::default(), CreatePipeline::TEAM, &request.team)?,
     };
     validate::pipeline(&create)?;
     Ok(create)
@@ -102,6 +104,7 @@ pub fn pipeline(state: &State, pipeline: &Pipeline) -> v1::Pipeline {
         started_at_ms: optional_ms(pipeline.started_at),
         ended_at_ms: optional_ms(Some(pipeline.updated_at).filter(|_| has_ended)),
         has_file: pipeline.planned().is_some(),
+        team: pipeline.team().unwrap_or_default(),
         ..v1::Pipeline::default()
     }
 }

@@ -80,6 +80,8 @@ pub fn schedule(state: &State, schedule: &Schedule, now: WallTime) -> v1::Schedu
             .collect(),
         expect_success_within_ms: schedule.expectation().map_or(0, |expected| expected.within_ms),
         warnings: Vec::new(),
+        team: schedule.team().unwrap_or_default(),
+        redacted: false,
     }
 }
 

@@ -12,6 +12,7 @@ use hodei_state::{
     needs::{Needs, When},
     spec::Execution,
     start_time::DEFERRED,
+    team::check_team_name,
     validate,
 };
 use prost::Message as _;
@@ -29,14 +30,21 @@ const SET_FOR_TASKS: [&str; 3] = ["HODEI_ARRAY_ID", "HODEI_TASK_ID", "HODEI_ENTR
 const LONGEST_ENTRY: usize = 32 << 10;
 
 /// What a spec may use that earlier releases would ignore.
-pub const FEATURES: [&str; 5] = ["queue", "limits", "start_time", "attended", "files"];
+pub const FEATURES: [&str; 6] = ["queue", "limits", "start_time", "attended", "files", "team"];
 
 /// Which of [`FEATURES`] a spec uses.
 #[must_use]
 pub fn features(spec: &v1::JobSpec) -> Vec<String> {
     let has_start = spec.start_at_ms != 0 || spec.start_within_ms.is_some();
     let has_files = files::of_spec(spec).is_some();
-    let used = [!spec.queue.is_empty(), !spec.limits.is_empty(), has_start, spec.attended.is_some(), has_files];
+    let used = [
+        !spec.queue.is_empty(),
+        !spec.limits.is_empty(),
+        has_start,
+        spec.attended.is_some(),
+        has_files,
+        !spec.team.is_empty(),
+    ];
     let used = FEATURES.into_iter().zip(used).filter(|(_, used)| *used);
     used.map(|(feature, _)| feature.to_owned()).collect()
 }
@@ -57,6 +65,8 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
     let needs = spec.map(|spec| needs(spec, files.as_ref())).transpose()?.flatten();
     let queuing = spec.map(queuing).transpose()?.unwrap_or_default();
     let variables: BTreeSet<String> = spec.map(|spec| spec.env.keys().cloned().collect()).unwrap_or_default();
+    let team = spec.and_then(|spec| optional(spec.team.clone()));
+    team.iter().try_for_each(|team| check_team_name(team, "team"))?;
     let mut job = from_proto::submission(job)?;
     validate::description(optional(description.clone()).as_deref())?;
     let terms = v1::SubmitJobRequest { job: None, pipeline: named, description: description.clone(), hold };
@@ -68,13 +78,13 @@ pub fn submission(request: v1::SubmitJobRequest, pipeline: Option<PipelineId>) -
     }
     let (tasks, entries) = tasks.map_or((None, Vec::new()), |(tasks, entries)| (Some(tasks), entries));
     let (description, rest) = (optional(description), Submission::default());
-    Ok(Submission { job, pipeline, description, hold, tasks, needs, queuing, attended, files, entries, ..rest })
+    Ok(Submission { job, pipeline, description, hold, tasks, needs, queuing, attended, files, team, entries, ..rest })
 }
 
 /// The spec that [`submission`] would make this submission of, without the entries. `execution` is its decoded body.
 #[must_use]
 pub fn to_wire(submission: Submission, execution: Option<&Execution>) -> v1::JobSpec {
-    let Submission { job, tasks, needs, queuing, attended, files, .. } = submission;
+    let Submission { job, tasks, needs, queuing, attended, files, team, .. } = submission;
     let Needs { jobs, when, .. } = needs.filter(|needs| !needs.jobs.is_empty()).unwrap_or_default();
     let mut spec = to_proto::spec(&job.spec, execution);
     spec.depends_on.extend(jobs.iter().map(ToString::to_string));
@@ -91,6 +101,7 @@ pub fn to_wire(submission: Submission, execution: Option<&Execution>) -> v1::Job
         start_within_ms: queuing.start_within_ms,
         attended: attended.as_ref().map(attended::to_wire),
         files: files.map(files::to_wire),
+        team: team.unwrap_or_default(),
         ..spec
     }
 }
@@ -108,6 +119,7 @@ pub fn check_kept(new: &mut v1::JobSpec, mut old: Submission) -> Result<(), Bad>
         ("spec.start_at", new.start_at_ms == 0 || new.start_at_ms == old.start_at_ms),
         ("spec.start_within", new.start_within_ms.is_none() || new.start_within_ms == old.start_within_ms),
         ("spec.attended", new.attended.is_none() || new.attended == old.attended),
+        ("spec.team", new.team.is_empty() || new.team == old.team),
     ];
     match same.into_iter().find(|(_, same)| !same) {
         Some((field, _)) => Err(Bad::new(field, "the value that the job was submitted with, which cannot be changed")),

@@ -1,7 +1,10 @@
 //! Converts templates.
 
 use hodei_proto::v1;
-use hodei_state::{State, template::TemplateVersion};
+use hodei_state::{
+    State,
+    template::{Template, TemplateVersion},
+};
 
 use super::{
     from_proto::Bad,
@@ -11,7 +14,8 @@ use super::{
 #[must_use]
 pub fn template(state: &State, name: &str, version: &TemplateVersion) -> v1::Template {
     let TemplateVersion { version, by, at, .. } = version;
-    v1::Template { name: name.to_owned(), version: *version, by: Some(named(state, by)), at_ms: ms(*at) }
+    let team = state.template(name).and_then(Template::team).unwrap_or_default();
+    v1::Template { name: name.to_owned(), version: *version, by: Some(named(state, by)), at_ms: ms(*at), team }
 }
 
 /// A template's name, and the version if the text names one.

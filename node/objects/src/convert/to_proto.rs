@@ -386,6 +386,7 @@ pub fn worker(worker: &Worker) -> v1::Worker {
         attempts: Vec::new(),
         set_aside: worker.set_aside.as_ref().map(set_aside),
         ends_at_ms: optional_ms(worker.ends_at()),
+        team: worker.team().unwrap_or_default(),
     }
 }
 

@@ -1,20 +1,44 @@
-//! Converts users that the state knows by their id alone.
+//! Converts users that the state knows by their id alone, and teams.
 
 use hodei_proto::v1;
 use hodei_state::{
     State,
     ids::{Caller, UserId},
+    more::{Field, Fields, More},
+    team::{PREFIX, Team, check_team_name},
 };
 
-use super::to_proto::named;
+use super::{from_proto::Bad, to_proto::named};
 
-/// A user with name and role. A user who has not enrolled has no role.
+/// A user with name and role. A user who has not enrolled has no role. Nor has a team, which is named `team:NAME`.
 #[must_use]
 pub fn user(state: &State, user: UserId) -> v1::Identity {
+    if let Some(team) = state.team_with_id(user) {
+        return v1::Identity { id: user.to_string(), name: format!("{PREFIX}{}", team.name), ..Default::default() };
+    }
     match state.person(user) {
         Some(who) => named(state, &who),
         None => v1::Identity { role: v1::Role::Unspecified.into(), ..named(state, &Caller::User(user)) },
     }
+}
+
+#[must_use]
+pub fn team(state: &State, team: &Team) -> v1::Team {
+    let mut members: Vec<_> = team.members.iter().map(|id| user(state, *id)).collect();
+    members.sort_by(|a, b| a.name.cmp(&b.name));
+    v1::Team { name: team.name.clone(), members }
+}
+
+/// Adds the team of a request to a command, unless it is empty.
+///
+/// # Errors
+/// It is no name of a team.
+pub fn with_team<F: Fields>(more: More<F>, field: Field<F, String>, team: &str) -> Result<More<F>, Bad> {
+    if team.is_empty() {
+        return Ok(more);
+    }
+    check_team_name(team, "team")?;
+    Ok(more.with(field, &team.to_owned()))
 }
 
 /// The users of a secret; `None` if it is for everybody.

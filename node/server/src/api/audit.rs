@@ -30,7 +30,7 @@ use tokio::{
 };
 use tonic::{Code, Status};
 
-use super::{Call, find, pipelines::find_pipeline};
+use super::{Call, find};
 use crate::{
     audit::scan::{self, Cursor, Excerpt},
     error,
@@ -195,9 +195,10 @@ fn objects(state: &State, caller: Caller, text: &str) -> Vec<String> {
         Some(text.to_owned()),
         unprefixed.and_then(scan::hex_digits),
         job.ok().map(|job| job.to_string()),
+        state.newest_named(text).map(|job| job.id.to_string()),
         task.map(|(array, number)| format!("{array}[{number}]")),
         task.map(|(array, number)| hodei_state::array::task_id(array, number).to_string()),
-        find_pipeline(state, text).ok().map(|pipeline| pipeline.id.to_string()),
+        find::pipeline(state, text, caller).ok().map(|pipeline| pipeline.id.to_string()),
         state.find_worker(text).ok().map(|worker| worker.to_string()),
         find::user(state, text, "on").ok().map(|user| user.to_string()),
     ];

@@ -11,6 +11,7 @@ use hodei_state::{
     command::{Command, Envelope},
     ids::Caller,
     outcome::Outcome,
+    team::Viewer,
 };
 use tokio::time::Instant;
 use tonic::Status;
@@ -41,6 +42,17 @@ impl Call {
     #[must_use]
     pub fn is_admin(self) -> bool {
         matches!(self.caller, Caller::Admin(_)) && !self.limited
+    }
+
+    #[must_use]
+    pub fn viewer(self) -> Viewer {
+        Viewer { caller: self.caller, is_admin: self.is_admin() }
+    }
+
+    /// The same request for the owner of what it runs again.
+    #[must_use]
+    pub fn on_behalf_of(self, owner: Caller) -> Self {
+        if owner == self.caller { self } else { Self { caller: owner, limited: false, ..self } }
     }
 
     /// Checks that the caller may change an object.
@@ -75,13 +87,15 @@ impl Call {
         let envelope = Envelope { caller: self.caller, command };
         let propose = move |envelope| handle.propose(envelope, self.by).map_err(error::propose);
         // The log does not say that an API key limits an administrator, so `apply` would let the command change anything.
-        let checks_owner = self.limited && envelope.command.object().is_some();
+        let checks_owner =
+            self.limited && (!matches!(envelope.command, Command::SubmitJob(_)) || handle.inspect(State::is_private));
         let full = handle.full().filter(|_| handle.inspect(|state| state.adds_work(&envelope)));
         let reply = if checks_owner || full.is_some() {
             let checked = async move {
                 let state = self.view(handle, false).await?.state;
-                let object = envelope.command.object().filter(|_| checks_owner);
-                object.map_or(Ok(()), |object| self.check_owner(&state, object))?;
+                if checks_owner {
+                    state.check_user(self.viewer(), &envelope.command).map_err(|refusal| error::refusal(&refusal))?;
+                }
                 // This node may not have known yet that the request is a repetition.
                 if let Some(full) = full.filter(|_| state.adds_work(&envelope)) {
                     return Err(error::full(&full));

@@ -1,4 +1,4 @@
-//! `ClusterService`: enrolment, tokens, certificates, users, members, status. Each file has the handlers of its subject.
+//! `ClusterService`: enrolment, tokens, certificates, users, teams, members, status. Each file has the handlers of its subject.
 
 mod backups;
 mod doctor;
@@ -6,6 +6,7 @@ mod enroll;
 pub(crate) mod renew;
 mod reserve;
 mod status;
+mod teams;
 mod tokens;
 mod users;
 

@@ -14,10 +14,12 @@ use hodei_proto::v1::{
 };
 use hodei_raft::{Dialer, Handle, Leadership, View};
 use hodei_state::{
-    LeaderMemory, Now, agent,
+    LeaderMemory, Now,
+    access::Rights,
+    agent,
     backlog::backlog,
     explain::{Subject, explain},
-    ids::{JobId, Mono, NodeId},
+    ids::{Caller, JobId, Mono, NodeId},
     spec::JobSpec,
     validate,
 };
@@ -50,7 +52,8 @@ pub struct Explainer {
 /// What a question is about, after the checks.
 enum CheckedRequest {
     Job(JobId),
-    Spec(Box<JobSpec>),
+    /// With its owner, if that matters, and its team.
+    Spec(Box<JobSpec>, Option<Caller>, Option<String>),
 }
 
 impl Explainer {
@@ -73,6 +76,7 @@ impl Explainer {
         let now_ms = hodei_objects::clock::unix_seconds().saturating_mul(1_000);
         let start_at_ms = request.spec.as_ref().map(|spec| spec.start_at_ms).filter(|at| *at > now_ms);
         let answer = self.answer_for_now(request, call).await?;
+        let answer = call.filter(&self.handle.view().state, answer);
         Ok(match start_at_ms {
             Some(start_at_ms) => {
                 GetSchedulingDecisionResponse { blocker: "start_at".to_owned(), start_at_ms, ..answer }
@@ -99,12 +103,16 @@ impl Explainer {
                 // `apply` would refuse such a job.
                 view.state.check_secrets(&spec, caller).map_err(|refusal| error::refusal(&refusal))?;
                 self.handle.full().map_or(Ok(()), |full| Err(error::full(&full)))?;
-                CheckedRequest::Spec(Box::new(spec))
+                let is_confined = view.state.rights() == Rights::Private && matches!(caller, Caller::User(_));
+                CheckedRequest::Spec(Box::new(spec), is_confined.then_some(caller), team(&request))
             }
             _ => return Err(error::invalid("job", "either a job or a spec")),
         };
         let leadership = *self.handle.leadership().borrow();
-        if let Leadership::Following { leader: Some(leader) } = leadership {
+        // The leader would not know whose spec it is.
+        if let Leadership::Following { leader: Some(leader) } = leadership
+            && !matches!(asked, CheckedRequest::Spec(_, Some(_), _))
+        {
             let job =
                 if let CheckedRequest::Job(id) = &asked { Some(JobSelector { text: id.to_string() }) } else { None };
             let request = GetSchedulingDecisionRequest { job, ..request };
@@ -130,7 +138,7 @@ impl Explainer {
         self.check_leading()?;
         let asked = match &request.job {
             Some(job) => CheckedRequest::Job(from_proto::id(&job.text, "job")?),
-            None => CheckedRequest::Spec(Box::new(checked(&request)?)),
+            None => CheckedRequest::Spec(Box::new(checked(&request)?), None, team(&request)),
         };
         let view = self.handle.read(by).await.map_err(error::read)?;
         self.explain(view, asked).await
@@ -225,7 +233,9 @@ impl Explainer {
         let answer = self.compute(move || {
             let (subject, id) = match &asked {
                 CheckedRequest::Job(id) => (Subject::Job(*id), Some(*id)),
-                CheckedRequest::Spec(spec) => (Subject::Spec(spec), None),
+                CheckedRequest::Spec(spec, owner, team) => {
+                    (Subject::Spec { spec, owner: *owner, team: team.as_deref() }, None)
+                }
             };
             let found = explain(&view.state, memory.as_ref(), now, subject)?;
             let mut response = explanation::response(&view.state, describe::position(view.position), id, &found);
@@ -237,6 +247,10 @@ impl Explainer {
         });
         answer.await?.ok_or_else(|| error::not_found(error::code::UNKNOWN_JOB, "the job was removed"))
     }
+}
+
+fn team(request: &GetSchedulingDecisionRequest) -> Option<String> {
+    request.spec.as_ref().map(|spec| spec.team.clone()).filter(|team| !team.is_empty())
 }
 
 fn checked(request: &GetSchedulingDecisionRequest) -> Result<JobSpec, Status> {

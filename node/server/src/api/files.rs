@@ -1,25 +1,28 @@
-//! `FileService`: the files that go into jobs and come out of them. Users read any bundle, agents only the inputs of their attempts.
+//! `FileService`: the files that go into jobs and come out of them. Users read the bundles of the jobs that they may read, agents only
+//! the inputs of their attempts.
 
 mod list;
 
-use std::fs::File;
+use std::{collections::BTreeSet, fs::File};
 
 use async_recursion::async_recursion as boxed;
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
-use hodei_logs::bundles::{self, Bundles, IDLE_TIMEOUT, Span};
+use hodei_logs::bundles::{self, Bundles, IDLE_TIMEOUT, Span, Uploader};
 use hodei_objects::convert::{files, from_proto};
-use hodei_proto::v1::{self, BundleRange, ReadBundlesRequest, ReadBundlesResponse, UploadRequest, UploadResponse};
+use hodei_proto::v1::{
+    self, BundleRange, JobSelector, ReadBundlesRequest, ReadBundlesResponse, UploadRequest, UploadResponse,
+};
 use hodei_raft::Handle;
 use hodei_state::{
     State,
-    files::{BundleInfo, FILES_LEVEL},
+    files::{BundleInfo, Digest, FILES_LEVEL},
     ids::{Caller, JobId},
 };
 use tokio::{task, time::timeout};
 use tonic::Status;
 
 pub use self::list::*;
-use super::{Answers, Call, answers::produce};
+use super::{Answers, Call, answers::produce, find};
 use crate::{archive::Archive, audit, error};
 
 /// The most ranges in a request.
@@ -56,7 +59,9 @@ impl Files {
             let has_outputs = |state: &State, job| state.job_files(job).is_some_and(|files| !files.outputs.is_empty());
             self.live_attempt(call, first.attempt.as_ref(), has_outputs).await?;
         }
-        Ok(self.bundles.upload(info, first.data, requests))
+        let must_prove =
+            call.caller.user().is_some() && !call.private_bundles(&self.handle, vec![info.digest]).await?.is_empty();
+        Ok(self.bundles.upload(info, Uploader { user: call.caller.user(), must_prove }, first.data, requests))
     }
 
     /// Stores a bundle that this node has packed for the caller.
@@ -64,9 +69,14 @@ impl Files {
     /// # Errors
     /// No disk space, no second node, no quorum.
     #[boxed]
-    pub async fn put_packed(&self, summary: hodei_bundle::Summary, file: File) -> Result<BundleInfo, Status> {
+    pub async fn put_packed(
+        &self,
+        call: Call,
+        summary: hodei_bundle::Summary,
+        file: File,
+    ) -> Result<BundleInfo, Status> {
         audit::uploads(summary.digest);
-        self.bundles.put_file(summary, file).await
+        self.bundles.put_file(summary, call.caller.user(), file).await
     }
 
     /// Sends ranges of bundles.
@@ -87,6 +97,7 @@ impl Files {
             let are_inputs = |state: &State, job| digests.iter().all(|digest| state.is_input_of(job, digest));
             self.live_attempt(call, request.attempt.as_ref(), are_inputs).await?.0
         } else {
+            self.check_ranges(call, &request.ranges, &digests).await?;
             self.handle.view().state
         };
         if digests.iter().any(|digest| state.bundle(digest).is_none()) {
@@ -112,6 +123,32 @@ impl Files {
             }
             chunk.map(|data| ReadBundlesResponse { data })
         })))
+    }
+
+    /// Checks that a user may read the bundles of these ranges. For one that only the archive has, the range's job decides.
+    async fn check_ranges(&self, call: Call, ranges: &[BundleRange], digests: &[Digest]) -> Result<(), Status> {
+        let private = call.private_bundles(&self.handle, digests.to_vec()).await?;
+        let (mut archived, mut jobs) = (BTreeSet::new(), BTreeSet::new());
+        for (range, digest) in ranges.iter().zip(digests).filter(|(_, digest)| private.contains(digest)) {
+            if let Some(archive) =
+                self.archive.as_ref().filter(|_| !range.job_id.is_empty() && jobs.insert(&range.job_id))
+            {
+                let (state, selector) = (self.handle.view().state, JobSelector { text: range.job_id.clone() });
+                if let find::Found::Archived(job) =
+                    find::readable_job(&state, Some(&selector), call, Some(archive)).await?
+                {
+                    for inputs in [false, true] {
+                        let bundles = archive.bundles_of(&job, inputs).await?;
+                        archived.extend(bundles.into_iter().filter_map(|placed| Some(placed.bundle?.digest)));
+                    }
+                }
+            }
+            let digest = files::hex(digest);
+            if !archived.contains(&digest) {
+                return Err(error::not_allowed(format!("bundle {digest} belongs to no job that you may read")));
+            }
+        }
+        Ok(())
     }
 
     /// Makes answers as fast as the reader takes them, up to the first error.

@@ -1,4 +1,4 @@
-//! Finds the job, the worker or the user that a request names.
+//! Finds the job, the pipeline, the worker or the user that a request names.
 
 use std::collections::BTreeSet;
 
@@ -8,12 +8,14 @@ use hodei_state::{
     access::MAX_SECRET_USERS,
     array::TaskState,
     ids::{Caller, JobId, UserId},
+    pipeline::Pipeline,
     registry::Worker,
+    team::{self, team_id},
 };
 use tokio::time::timeout_at;
 use tonic::Status;
 
-use super::Call;
+use super::{Call, notes, privacy};
 use crate::{
     archive::{Archive, ArchivedJob},
     error,
@@ -29,8 +31,11 @@ const EXPECTED_USER: &str = "a user's name or id, or at least four of its last h
 /// The selector is malformed, or it names no job or several.
 pub fn job(state: &State, selector: Option<&JobSelector>, caller: Caller) -> Result<JobId, Status> {
     let text = selector.map_or("", |selector| selector.text.as_str());
-    state.find_job(text, caller).map_err(|why| match why {
-        SelectError::Unknown => error::not_found(error::code::UNKNOWN_JOB, format!("no job {text:?}")),
+    selected(state, text, caller).map_err(|why| match why {
+        SelectError::Unknown => error::not_found(
+            error::code::UNKNOWN_JOB,
+            unknown(state, "job", text, state.newest_named(text).map(|job| job.owner)),
+        ),
         SelectError::Malformed => error::invalid("job", EXPECTED_JOB),
         SelectError::NoJob { array, number, state } => {
             let why = match state {
@@ -45,6 +50,84 @@ pub fn job(state: &State, selector: Option<&JobSelector>, caller: Caller) -> Res
             error::ambiguous(format!("several jobs end in {text:?}"), candidates)
         }
     })
+}
+
+/// [`State::find_job`], with a note if a name means another user's job or passes over one.
+///
+/// # Errors
+/// As that function.
+pub fn selected(state: &State, text: &str, caller: Caller) -> Result<JobId, SelectError> {
+    let found = state.find_job(text, caller);
+    let (name, whole) = match &found {
+        Ok(job) => state.task(*job).map_or((text, *job), |(array, _)| (array_part(text), array)),
+        Err(SelectError::NoJob { array, .. }) => (array_part(text), *array),
+        Err(_) => return found,
+    };
+    if let Some((newest, chosen)) = state.newest_named(name).zip(state.job(whole))
+        && state.spec(whole).is_some_and(|spec| spec.name.as_deref() == Some(name))
+    {
+        note_owner(state, ("job", name), caller, chosen.owner, newest.owner);
+    }
+    found
+}
+
+fn array_part(selector: &str) -> &str {
+    selector.rsplit_once('[').map_or(selector, |(array, _)| array)
+}
+
+/// Tells the caller who owns the object that a name means, or the newest one with that name, unless the caller owns both.
+fn note_owner(state: &State, (noun, name): (&str, &str), caller: Caller, chosen: Caller, newest: Caller) {
+    let name = name.escape_default();
+    if chosen != caller {
+        notes::add(&format!(
+            "\"{name}\" means the {noun} of {}, because you have none of that name",
+            state.shown(chosen)
+        ));
+    }
+    if newest != chosen {
+        let whose = if chosen == caller { "your own" } else { "your team's" };
+        notes::add(&format!("\"{name}\" means {whose} {noun}; {} has a newer one of that name", state.shown(newest)));
+    }
+}
+
+/// The message for a text that selects nothing. `namesake` has a private object of that name.
+fn unknown(state: &State, noun: &str, text: &str, namesake: Option<Caller>) -> String {
+    let hint = |owner| format!(" of yours or of your teams; to name that of {}, use its id", state.shown(owner));
+    format!("no {noun} {text:?}{}", namesake.map(hint).unwrap_or_default())
+}
+
+/// The pipeline that a text names: by its id, by its name as [`State::find_job`] reads one, or by at least four of its last hex
+/// digits.
+///
+/// # Errors
+/// The text names no pipeline, or several.
+pub fn pipeline<'a>(state: &'a State, text: &str, caller: Caller) -> Result<&'a Pipeline, Status> {
+    let unknown =
+        |namesake| error::not_found(error::code::UNKNOWN_PIPELINE, unknown(state, "pipeline", text, namesake));
+    if let Ok(id) = text.strip_prefix("pipe_").unwrap_or(text).parse() {
+        return state.pipeline(id).ok_or_else(|| unknown(None));
+    }
+    let named = || state.pipelines_newest_first(None).filter(|pipeline| pipeline.name == text);
+    let is_of_team =
+        |pipeline: &Pipeline| pipeline.team().and_then(|name| state.team(&name)).is_some_and(|team| team.has(caller));
+    let newest = named().next().map(|pipeline| pipeline.owner);
+    let own = named().find(|pipeline| pipeline.owner == caller);
+    if let Some(chosen) = own.or_else(|| named().find(|pipeline| !state.is_private() || is_of_team(pipeline))) {
+        note_owner(state, ("pipeline", text), caller, chosen.owner, newest.unwrap_or(chosen.owner));
+        return Ok(chosen);
+    }
+    let digits = text.to_ascii_lowercase();
+    let is_suffix = (4..=32).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let fits = |pipeline: &&Pipeline| is_suffix && format!("{:032x}", pipeline.id.0).ends_with(&digits);
+    let mut fitting = state.pipelines_newest_first(None).filter(fits);
+    match (fitting.next(), fitting.next()) {
+        (Some(one), None) => Ok(one),
+        (Some(one), Some(other)) => {
+            let candidates = [one, other].into_iter().chain(fitting.take(18)).map(|pipeline| pipeline.id.to_string());
+            Err(error::ambiguous(format!("several pipelines end in {text:?}"), candidates.collect()))
+        }
+        (None, _) => Err(unknown(newest)),
+    }
 }
 
 /// Where a job is.
@@ -80,6 +163,26 @@ pub async fn job_or_archived(
     found.map(|job| Found::Archived(Box::new(job))).ok_or(unknown)
 }
 
+/// As [`job_or_archived`], for a job whose content the caller wants to read.
+///
+/// # Errors
+/// Also if the job is private to others.
+pub async fn readable_job(
+    state: &State,
+    selector: Option<&JobSelector>,
+    call: Call,
+    archive: Option<&Archive>,
+) -> Result<Found, Status> {
+    let found = job_or_archived(state, selector, call, archive).await?;
+    match &found {
+        Found::Kept(job) => call.check_read_job(state, *job)?,
+        Found::Archived(it) => {
+            call.check_read(state, format_args!("job {}", it.id), privacy::ownership(state, &it.job))?
+        }
+    }
+    Ok(found)
+}
+
 async fn archived(state: &State, text: &str, caller: Caller, archive: &Archive) -> Result<Option<ArchivedJob>, Status> {
     if let Ok(id) = text.parse() {
         return archive.job(id).await;
@@ -99,7 +202,7 @@ async fn archived(state: &State, text: &str, caller: Caller, archive: &Archive) 
 
 /// The array and the number of the task that a selector names, if that task has not started.
 pub fn open_task(state: &State, selector: Option<&JobSelector>, caller: Caller) -> Option<(JobId, u32)> {
-    match state.find_job(&selector?.text, caller) {
+    match selected(state, &selector?.text, caller) {
         Err(SelectError::NoJob { array, number, state: Some(TaskState::Open) }) => Some((array, number)),
         _ => None,
     }
@@ -147,7 +250,7 @@ pub fn user(state: &State, text: &str, field: &str) -> Result<UserId, Status> {
     }
 }
 
-/// The users that a list names.
+/// The users, and the teams as `team:NAME`, that a list names.
 ///
 /// # Errors
 /// As [`user`], or the list is longer than that of any secret.
@@ -155,5 +258,9 @@ pub fn users(state: &State, texts: &[String], field: &str) -> Result<Vec<UserId>
     if texts.len() > MAX_SECRET_USERS {
         return Err(error::invalid(field, format!("at most {MAX_SECRET_USERS} users")));
     }
-    texts.iter().map(|text| user(state, text, field)).collect()
+    let one = |text: &String| match text.strip_prefix(team::PREFIX) {
+        Some(name) => state.check_team_exists(name).map(|()| team_id(name)).map_err(|refusal| error::refusal(&refusal)),
+        None => user(state, text, field),
+    };
+    texts.iter().map(one).collect()
 }

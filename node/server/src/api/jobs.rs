@@ -40,6 +40,7 @@ pub use self::{list::Filter, submissions::Submissions};
 use super::{
     Answers, Call, find,
     pipelines::pipeline_of,
+    privacy,
     submit::{add_entries, submit},
 };
 use crate::{api::Rights, archive::Archive, audit, describe, error};
@@ -129,7 +130,7 @@ impl Jobs {
                 find::Found::Archived(found) => Some(found.job),
             }
         };
-        Ok(GetJobResponse { job, position: Some(describe::position(position)) })
+        Ok(GetJobResponse { job: call.filter(&state, job), position: Some(describe::position(position)) })
     }
 
     /// Shows a job as this node has it when it has applied the log up to `since`, which an answer to the same caller gave.
@@ -152,7 +153,7 @@ impl Jobs {
     pub async fn list_jobs(&self, call: Call, request: ListJobsRequest) -> Result<ListJobsResponse, Status> {
         let query = list::Query::parse(request)?;
         let view = call.view(&self.handle, query.stale).await?;
-        list::page(&self.handle, view, query).await
+        list::page(&self.handle, call, view, query).await
     }
 
     /// Lists a page of the jobs that pass a further filter, newest first.
@@ -168,7 +169,7 @@ impl Jobs {
     ) -> Result<ListJobsResponse, Status> {
         let query = list::Query::parse(request)?.paged(filter);
         let view = call.view(&self.handle, query.stale).await?;
-        list::page(&self.handle, view, query).await
+        list::page(&self.handle, call, view, query).await
     }
 
     /// Lists the tasks of an array, in pages.
@@ -179,15 +180,17 @@ impl Jobs {
     pub async fn list_tasks(&self, call: Call, request: ListTasksRequest) -> Result<ListTasksResponse, Status> {
         let view = call.view(&self.handle, false).await?;
         let archive = self.archive.as_ref();
-        match (find::job_or_archived(&view.state, request.array.as_ref(), call, archive).await?, archive) {
+        let state = view.state.clone();
+        let page = match (find::job_or_archived(&state, request.array.as_ref(), call, archive).await?, archive) {
             (find::Found::Archived(array), Some(archive)) => {
-                tasks::archived_page(archive, &array, call, &request).await
+                (tasks::archived_page(archive, &array, call, &request).await?, privacy::ownership(&state, &array.job))
             }
             _ => {
-                let array = find::job(&view.state, request.array.as_ref(), call.caller)?;
-                tasks::page(&self.handle, view, array, &request).await
+                let array = find::job(&state, request.array.as_ref(), call.caller)?;
+                (tasks::page(&self.handle, view, array, &request).await?, state.job_ownership(array))
             }
-        }
+        };
+        Ok(call.filter(&state, page).0)
     }
 
     /// Brings entries of an array.
@@ -322,7 +325,7 @@ impl Jobs {
         let View { state, .. } = call.view(&self.handle, false).await?;
         let jobs = selectors.iter().map(|selector| find::job(&state, Some(selector), call.caller));
         let jobs = jobs.collect::<Result<_, _>>()?;
-        Ok(watch::serve(&self.handle, &self.background, jobs))
+        Ok(watch::serve(&self.handle, &self.background, call, jobs))
     }
 }
 

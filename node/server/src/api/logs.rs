@@ -21,14 +21,13 @@ use hodei_proto::v1::{
     GetLogsRequest, GetLogsResponse, LogEntry, LogEvent, MergeLogsRequest, MergedLog, SubscribeLogsRequest,
 };
 use hodei_raft::{Handle, View};
-use hodei_state::{State, ids::JobId, job::Job};
+use hodei_state::{State, ids::JobId, job::Job, team::Viewer};
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Status;
 
 use super::{
     Answers, Call,
     find::{self, Found},
-    pipelines::find_pipeline,
 };
 use crate::{archive::Archive, error};
 
@@ -83,7 +82,7 @@ impl Logs {
         filter: Filter,
     ) -> Result<Answers<LogEvent>, Status> {
         let View { state, .. } = call.view(&self.handle, false).await?;
-        let archived = match find::job_or_archived(&state, request.job.as_ref(), call, self.archive.as_ref()).await? {
+        let archived = match find::readable_job(&state, request.job.as_ref(), call, self.archive.as_ref()).await? {
             Found::Archived(archived) => *archived,
             Found::Kept(job) => {
                 exists(job, state.job(job).map_or(0, |job| job.attempt), request)?;
@@ -112,18 +111,23 @@ impl Logs {
         let View { state, .. } = call.view(&self.handle, false).await?;
         let (selectors, mut jobs) = (jobs, Vec::new());
         for selector in &selectors {
-            jobs.push(match find::job_or_archived(&state, Some(selector), call, self.archive.as_ref()).await? {
+            jobs.push(match find::readable_job(&state, Some(selector), call, self.archive.as_ref()).await? {
                 Found::Kept(job) => wanted(&state, job),
                 Found::Archived(found) => named(found.id, Some(found.job.name).filter(|name| !name.is_empty())),
             });
         }
         if !pipeline.is_empty() {
-            let pipeline = find_pipeline(&state, &pipeline)?;
+            let pipeline = find::pipeline(&state, &pipeline, call.caller)?;
+            call.check_read(&state, format_args!("pipeline {}", pipeline.id), Some(pipeline.ownership()))?;
             let of_pipeline = state.pipeline_jobs(pipeline.id, None).chain(state.jobs_before_retry(pipeline));
-            let of_pipeline: Vec<_> = of_pipeline.take(MOST_JOBS + 1).map(|job| job.id).collect();
+            let of_pipeline: Vec<_> = of_pipeline
+                .map(|job| job.id)
+                .filter(|job| state.may_read_job(call.viewer(), *job))
+                .take(MOST_JOBS + 1)
+                .collect();
             jobs.extend(of_pipeline.into_iter().rev().map(|job| wanted(&state, job)));
         }
-        let mut labelled = (!label.is_empty()).then(|| with_label(label));
+        let mut labelled = (!label.is_empty()).then(|| with_label(label, call.viewer()));
         jobs.extend(labelled.iter_mut().flat_map(|select| select(&state)));
         // A job may be named, and be of the pipeline, too.
         let mut known = HashSet::new();
@@ -132,8 +136,11 @@ impl Logs {
             return Err(error::invalid("jobs", "at most 10,000 jobs"));
         }
         let to_come = labelled.filter(|_| follow);
-        Ok(self
-            .merge(state, merge::Request { jobs, follow, to_come, since_ms, tail, attempt, filter, without_job_ends }))
+        Ok(self.merge(
+            state,
+            call.viewer(),
+            merge::Request { jobs, follow, to_come, since_ms, tail, attempt, filter, without_job_ends },
+        ))
     }
 
     /// The output of one attempt, as far as it is there.
@@ -220,15 +227,15 @@ fn named(job: JobId, name: Option<String>) -> NamedJob {
     NamedJob { job, name: name.unwrap_or_else(|| job.to_string()) }
 }
 
-/// Finds the newest jobs with a label, oldest first.
-fn with_label(label: String) -> Selection {
+/// Finds the newest jobs with a label that the viewer may read, oldest first.
+fn with_label(label: String, viewer: Viewer) -> Selection {
     let mut seen = None;
     Box::new(move |state| {
         let before = std::mem::replace(&mut seen, state.jobs_newest_first(None).next().map(|job| job.id));
         let (name, value) = label.split_once('=').map_or((label.as_str(), None), |(name, value)| (name, Some(value)));
         let has_label = |job: &&Job| {
             let found = state.spec(job.id).and_then(|spec| spec.labels.get(name).cloned());
-            found.is_some_and(|found| value.is_none_or(|value| value == found))
+            found.is_some_and(|found| value.is_none_or(|value| value == found)) && state.may_read_job(viewer, job.id)
         };
         let new = state.jobs_newest_first(None).take_while(|job| Some(job.id) != before);
         let newest = new.take(MOST_LOOKED_AT).filter(has_label).take(MOST_JOBS);

@@ -4,7 +4,7 @@
 //! of messages. Handlers know nothing of HTTP or gRPC: [`crate::grpc`] and `hodei-http` call them, after [`crate::ports`] has checked
 //! that the caller may make the request.
 //!
-//! The services do not use each other. What several of them need is in [`call`], [`find`], [`submit`] and [`explain`].
+//! The services do not use each other. What several of them need is in [`call`], [`find`], [`privacy`], [`submit`] and [`explain`].
 //!
 //! A handler that the HTTP API calls is `#[boxed]`. Otherwise that crate would compile its body a second time.
 
@@ -22,8 +22,10 @@ pub mod keys;
 pub mod limits;
 pub mod logs;
 pub mod metrics;
+pub mod notes;
 pub mod peer;
 pub mod pipelines;
+mod privacy;
 pub mod providers;
 pub mod scheduler;
 pub mod schedules;

@@ -17,7 +17,6 @@ use hodei_proto::v1::{
 };
 use hodei_raft::{Handle, View};
 use hodei_state::{
-    State,
     command::Command,
     ids::PipelineId,
     job::Job,
@@ -77,7 +76,7 @@ impl Pipelines {
     ) -> Result<ListPipelinesResponse, Status> {
         let (limit, before) = (limit(request.limit)?, before(&request.page_token)?);
         let View { state, position } = call.view(&self.handle, false).await?;
-        let describe = |pipeline: &&Pipeline| pipelines::pipeline(&state, pipeline);
+        let describe = |pipeline: &&Pipeline| call.filter(&state, pipelines::pipeline(&state, pipeline));
         let token = |pipeline: &&Pipeline| format!("{}.{}", pipeline.created_index, pipeline.created_offset);
         let (pipelines, next_page_token) = size::page(state.pipelines_newest_first(before), limit, describe, token);
         Ok(ListPipelinesResponse { pipelines, position: Some(describe::position(position)), next_page_token })
@@ -91,7 +90,7 @@ impl Pipelines {
     pub async fn get_pipeline(&self, call: Call, request: GetPipelineRequest) -> Result<GetPipelineResponse, Status> {
         let (limit, before) = (limit(request.limit)?, before(&request.page_token)?);
         let View { state, position } = call.view(&self.handle, false).await?;
-        let pipeline = find_pipeline(&state, &request.pipeline)?;
+        let pipeline = find::pipeline(&state, &request.pipeline, call.caller)?;
         let token = |job: &&Job| format!("{}.{}", job.submitted_index, job.submitted_offset);
         let rows = state.pipeline_jobs(pipeline.id, before);
         // A graph of more jobs could not be read. Who wants one job asks for the numbers.
@@ -99,7 +98,7 @@ impl Pipelines {
         let graph = if is_wanted { run::graph(&self.handle, &state, pipeline).await? } else { BTreeMap::new() };
         let describe = |job: &&Job| {
             let depends_on = graph.get(&job.id).cloned().unwrap_or_default();
-            PipelineJob { depends_on, ..pipelines::job(&state, job) }
+            call.filter(&state, PipelineJob { depends_on, ..pipelines::job(&state, job) })
         };
         let (jobs, next_page_token) = size::page(rows, limit, describe, token);
         let mut shown = pipelines::pipeline(&state, pipeline);
@@ -108,7 +107,7 @@ impl Pipelines {
             (shown.params, shown.template, shown.bundles) = (source.params, source.template, source.bundles);
         }
         Ok(GetPipelineResponse {
-            pipeline: Some(shown),
+            pipeline: Some(call.filter(&state, shown)),
             jobs,
             position: Some(describe::position(position)),
             next_page_token,
@@ -126,7 +125,7 @@ impl Pipelines {
         request: CancelPipelineRequest,
     ) -> Result<CancelPipelineResponse, Status> {
         let View { state, position } = call.view(&self.handle, false).await?;
-        let found = find_pipeline(&state, &request.pipeline)?;
+        let found = find::pipeline(&state, &request.pipeline, call.caller)?;
         let pipeline = found.id;
         let answer = |position, had_ended| CancelPipelineResponse { id: pipeline.to_string(), position, had_ended };
         let has_ended = |found: &Pipeline| found.is_complete() && found.state != PipelineState::Cancelled;
@@ -191,6 +190,7 @@ impl Pipelines {
         if let Some(spec) = &mut request.spec
             && let Some(old) = state.job(job).and_then(|job| state.submission(job))
         {
+            call.check_read_job(&state, job)?;
             submissions::check_kept(spec, old)?;
         }
         let start = pipelines::start(request, job)?;
@@ -218,33 +218,7 @@ pub async fn pipeline_of(handle: &Handle, call: Call, named: &str) -> Result<Pip
         return Ok(id);
     }
     let View { state, .. } = call.view(handle, false).await?;
-    find_pipeline(&state, named).map(|pipeline| pipeline.id)
-}
-
-/// The pipeline that a text names: by its id, by its name (the newest), or by at least four of its last hex digits.
-///
-/// # Errors
-/// The text names no pipeline, or several.
-pub fn find_pipeline<'a>(state: &'a State, text: &str) -> Result<&'a Pipeline, Status> {
-    let unknown = || error::not_found(error::code::UNKNOWN_PIPELINE, format!("no pipeline {text:?}"));
-    if let Ok(id) = text.strip_prefix("pipe_").unwrap_or(text).parse() {
-        return state.pipeline(id).ok_or_else(unknown);
-    }
-    if let Some(named) = state.pipelines_newest_first(None).find(|pipeline| pipeline.name == text) {
-        return Ok(named);
-    }
-    let digits = text.to_ascii_lowercase();
-    let is_suffix = (4..=32).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let fits = |pipeline: &&Pipeline| is_suffix && format!("{:032x}", pipeline.id.0).ends_with(&digits);
-    let mut fitting = state.pipelines_newest_first(None).filter(fits);
-    match (fitting.next(), fitting.next()) {
-        (Some(one), None) => Ok(one),
-        (Some(one), Some(other)) => {
-            let candidates = [one, other].into_iter().chain(fitting.take(18)).map(|pipeline| pipeline.id.to_string());
-            Err(error::ambiguous(format!("several pipelines end in {text:?}"), candidates.collect()))
-        }
-        (None, _) => Err(unknown()),
-    }
+    find::pipeline(&state, named, call.caller).map(|pipeline| pipeline.id)
 }
 
 fn limit(limit: u32) -> Result<usize, Status> {
@@ -286,8 +260,11 @@ mod tests {
             replica.done(Caller::Admin(ADMIN), Command::CreatePipeline(Box::new(create)));
         }
         let state = replica.state();
-        let found =
-            |text: &str| find_pipeline(&state, text).map(|pipeline| pipeline.id.0).map_err(|status| status.code());
+        let found = |text: &str| {
+            find::pipeline(&state, text, Caller::Admin(ADMIN))
+                .map(|pipeline| pipeline.id.0)
+                .map_err(|status| status.code())
+        };
         assert_eq!(found("nightly"), Ok(0x20_abcd), "the newest");
         assert_eq!(found("BEEF"), Ok(0x30_beef));
         assert_eq!(found(&PipelineId(0x10_abcd).to_string()), Ok(0x10_abcd));

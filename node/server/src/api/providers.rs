@@ -81,8 +81,11 @@ impl Providers {
     #[boxed]
     pub async fn list_providers(&self, call: Call, _: ListProvidersRequest) -> Result<ListProvidersResponse, Status> {
         let view = call.view(&self.handle, false).await?;
-        let mut all: Vec<_> =
-            view.state.providers().map(|provider| providers::provider(&view.state, provider)).collect();
+        let mut all: Vec<_> = view
+            .state
+            .providers()
+            .map(|provider| call.filter(&view.state, providers::provider(&view.state, provider)))
+            .collect();
         all.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(ListProvidersResponse { providers: all, position: Some(describe::position(view.position)) })
     }
@@ -103,8 +106,8 @@ impl Providers {
         };
         let workers = view.state.made_workers().rev().filter(|made| made.provider == provider.name);
         Ok(GetProviderHealthResponse {
-            provider: Some(providers::provider(&view.state, provider)),
-            workers: workers.take(1_000).map(providers::made_worker).collect(),
+            provider: Some(call.filter(&view.state, providers::provider(&view.state, provider))),
+            workers: call.filter(&view.state, workers.take(1_000).map(providers::made_worker).collect()),
             position: Some(describe::position(view.position)),
         })
     }

@@ -50,7 +50,8 @@ impl Scheduler {
         call: Call,
         request: GetQueueStatusRequest,
     ) -> Result<GetQueueStatusResponse, Status> {
-        self.explainer.queue(request, call.by).await
+        let status = self.explainer.queue(request, call.by).await?;
+        Ok(call.filter(&self.handle.view().state, status))
     }
 
     /// Says why a job stands where it stands, and again when that changes, until the job has ended.

@@ -4,7 +4,11 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use async_recursion::async_recursion as boxed;
-use hodei_objects::{convert::schedules, cron::Times, jobfile, json};
+use hodei_objects::{
+    convert::{schedules, users::with_team},
+    cron::Times,
+    jobfile, json,
+};
 use hodei_proto::v1::{
     self, CancelPipelineRequest, GetScheduleRequest, GetScheduleResponse, ListSchedulesRequest, ListSchedulesResponse,
     PauseScheduleRequest, PutScheduleRequest, RemoveScheduleRequest, RemoveScheduleResponse, RunPipelineRequest,
@@ -26,7 +30,7 @@ use tonic::Status;
 use super::{Call, pipelines::Pipelines, submit::submit};
 use crate::{
     audit,
-    definitions::{self, Missing, Source, Values},
+    definitions::{self, Missing, Source, Values, templates::team_of_run},
     describe, error,
 };
 
@@ -68,14 +72,18 @@ impl Schedules {
     /// Bad input, a refusal of the state, no quorum.
     #[boxed]
     pub async fn put_schedule(&self, call: Call, request: PutScheduleRequest) -> Result<GetScheduleResponse, Status> {
-        let PutScheduleRequest { name, cron, timezone, missed, overlap, work, expect_success_within_ms } = request;
+        let PutScheduleRequest { name, cron, timezone, missed, overlap, work, expect_success_within_ms, team } =
+            request;
         let times = Times::checked(&cron, &timezone)?;
         let work = work.ok_or_else(|| error::invalid("work", "a file or a template"))?;
         let View { state, .. } = call.view(&self.handle, false).await?;
+        team_of_run(&state, call.viewer(), &work.template, team.clone())?;
         let source = Source::new(&self.handle, &state, call.caller, work.clone()).await?;
         check(&state, source.clone()).await?;
         let uploads = source.uploads()?;
-        let (now, mut more) = self.wall_clock(&state, PutSchedule::NOW).await;
+        call.check_uploads(&self.handle, uploads.clone()).await?;
+        let (now, more) = self.wall_clock(&state, PutSchedule::NOW).await;
+        let mut more = with_team(more, PutSchedule::TEAM, &team)?;
         if !uploads.is_empty() {
             more = more.with(PutSchedule::BUNDLES, &uploads);
         }
@@ -115,15 +123,23 @@ impl Schedules {
     async fn change(&self, call: Call, name: &str, command: Command) -> Result<GetScheduleResponse, Status> {
         let (_, position) = call.commit(&self.handle, command).await?;
         self.handle.wait_applied(position.index, call.by).await.map_err(error::read)?;
-        self.shown(self.handle.view(), name).await
+        self.shown(call, self.handle.view(), name).await
     }
 
-    async fn shown(&self, View { state, position }: View, name: &str) -> Result<GetScheduleResponse, Status> {
+    async fn shown(
+        &self,
+        call: Call,
+        View { state, position }: View,
+        name: &str,
+    ) -> Result<GetScheduleResponse, Status> {
         let schedule = find(&state, name)?;
         let mut shown = schedules::schedule(&state, schedule, now());
         shown.work = Some(definitions::work(&self.handle, &state, name).await?);
         shown.warnings = definitions::schedule_warnings(&self.handle, &state, schedule).await;
-        Ok(GetScheduleResponse { schedule: Some(shown), position: Some(describe::position(position)) })
+        Ok(GetScheduleResponse {
+            schedule: Some(call.filter(&state, shown)),
+            position: Some(describe::position(position)),
+        })
     }
 
     /// Lists the schedules.
@@ -133,8 +149,10 @@ impl Schedules {
     #[boxed]
     pub async fn list_schedules(&self, call: Call, _: ListSchedulesRequest) -> Result<ListSchedulesResponse, Status> {
         let View { state, position } = call.view(&self.handle, false).await?;
-        let mut schedules: Vec<_> =
-            state.schedules().map(|schedule| schedules::schedule(&state, schedule, now())).collect();
+        let mut schedules: Vec<_> = state
+            .schedules()
+            .map(|schedule| call.filter(&state, schedules::schedule(&state, schedule, now())))
+            .collect();
         schedules.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(ListSchedulesResponse { schedules, position: Some(describe::position(position)) })
     }
@@ -145,24 +163,31 @@ impl Schedules {
     /// No such schedule, no quorum.
     #[boxed]
     pub async fn get_schedule(&self, call: Call, request: GetScheduleRequest) -> Result<GetScheduleResponse, Status> {
-        self.shown(call.view(&self.handle, false).await?, &request.name).await
+        self.shown(call, call.view(&self.handle, false).await?, &request.name).await
     }
 
     /// Starts a run now, for the caller. What a user has put runs for that user, also if an administrator asks.
+    /// Under private rights, every run is the owner's.
     ///
     /// # Errors
     /// No such schedule, its job or pipeline is refused, no quorum.
     #[boxed]
     pub async fn run_schedule(&self, call: Call, request: RunScheduleRequest) -> Result<RunScheduleResponse, Status> {
         let View { state, .. } = call.view(&self.handle, false).await?;
-        let Schedule { name, owner, .. } = find(&state, &request.name)?.clone();
+        let schedule = find(&state, &request.name)?;
+        let (name, owner) = (schedule.name.clone(), schedule.owner);
         audit::about(|| Some(name.clone()));
-        call.check_owner(&state, Owned::Schedule(&name))?;
-        let is_of_user = matches!((call.caller, owner), (Caller::Admin(_), Caller::User(_)));
-        if is_of_user && state.is_revoked(owner) {
+        call.check_owner(&state, Owned::TeamSchedule(&name))?;
+        if schedule.is_transferred() {
+            return Err(error::failed_precondition(format!(
+                "schedule {name} has a new owner, who must put it before it runs"
+            )));
+        }
+        let keeps_owner = state.is_private() || matches!((call.caller, owner), (Caller::Admin(_), Caller::User(_)));
+        if keeps_owner && state.is_revoked(owner) {
             return Err(owner_is_revoked(&name));
         }
-        let call = Call { caller: if is_of_user { owner } else { call.caller }, ..call };
+        let call = if keeps_owner { call.on_behalf_of(owner) } else { call };
         // The owner wrote what runs, and must not get at the caller's secrets that way.
         if call.caller != owner && matches!(owner, Caller::User(_)) && state.has_restricted_secrets() {
             let source = Source::stored(&self.handle, &state, find(&state, &name)?).await?;
@@ -210,17 +235,20 @@ impl Schedules {
         if state.planned(Some(PipelineId(id))).is_some_and(|planned| planned.started) {
             return Ok(RunResult::Pipeline);
         }
-        let source = Source::stored(&self.handle, state, find(state, name)?).await?;
+        let schedule = find(state, name)?;
+        let source = Source::stored(&self.handle, state, schedule).await?;
         let due = i64::try_from(at.0).ok().and_then(json::time).unwrap_or_default();
         let env = Values::from([("HODEI_SCHEDULE".to_owned(), name.to_owned()), ("HODEI_DUE_TIME".to_owned(), due)]);
         if !source.is_pipeline() {
-            let request = definitions::job(JobId(id), name, &source, &env)?;
+            let mut request = definitions::job(JobId(id), name, &source, &env)?;
+            request.team = schedule.team().or(request.team);
             return submit(&self.handle, call, request).await.map(|_| RunResult::Job);
         }
         let Source { file, params, bundles, template, author, .. } = source;
         let template = template.map(|(name, version)| format!("{name}@{version}")).unwrap_or_default();
         let request = RunPipelineRequest {
             id: PipelineId(id).to_string(),
+            team: team_of_run(state, call.viewer(), &template, schedule.team().unwrap_or_default())?,
             file,
             params,
             template,

@@ -29,9 +29,13 @@ pub fn submit(
     let checked = handle.inspect(|state| image::check_job(state, spec).and_then(|()| check_id(state, &submission)));
     // The future holds the command, which is much smaller than the submission: thousands may wait at once.
     let (key, entries) = (idempotency_key.clone(), std::mem::take(&mut submission.entries));
+    let uploads = submission.files.as_ref().map(|files| files.bundles.clone());
     let command = submission.into_command();
     async move {
         checked?;
+        if let Some(uploads) = uploads {
+            Box::pin(call.check_uploads(handle, uploads)).await?;
+        }
         hodei_state::failpoint!("submit::before-commit");
         let (outcome, position) = call.propose(handle, command).await?;
         hodei_state::failpoint!("submit::before-answer");

@@ -3,13 +3,17 @@
 use std::collections::BTreeSet;
 
 use async_recursion::async_recursion as boxed;
-use hodei_objects::{convert::templates, pipelinefile};
+use hodei_objects::{
+    convert::{templates, users::with_team},
+    pipelinefile,
+};
 use hodei_proto::v1::{
-    GetTemplateRequest, GetTemplateResponse, ListTemplatesRequest, ListTemplatesResponse, PutTemplateRequest,
+    GetTemplateRequest, GetTemplateResponse, ListTemplatesRequest, ListTemplatesResponse, Position, PutTemplateRequest,
     PutTemplateResponse, RemoveTemplateRequest, RemoveTemplateResponse,
 };
 use hodei_raft::{Handle, View};
 use hodei_state::{
+    State,
     command::{Command, PutTemplate, RemoveByName},
     more::More,
     outcome::Outcome,
@@ -18,11 +22,11 @@ use hodei_state::{
 use sha2::{Digest as _, Sha256};
 use tonic::Status;
 
-use super::Call;
+use super::{Call, privacy::may_read_about};
 use crate::{
     definitions::{
-        self, bad_file,
-        templates::{file, find},
+        self, Remark, bad_file,
+        templates::{check_read, file, find},
     },
     describe, error,
 };
@@ -44,7 +48,7 @@ impl Templates {
     /// Bad input, a refusal of the state, no quorum.
     #[boxed]
     pub async fn put_template(&self, call: Call, request: PutTemplateRequest) -> Result<PutTemplateResponse, Status> {
-        let PutTemplateRequest { name, file } = request;
+        let PutTemplateRequest { name, file, team } = request;
         let View { state, .. } = call.view(&self.handle, false).await?;
         let own = definitions::check_template(&state, &file).await?;
         let own: Vec<_> = own.iter().map(|phrase| format!("template {name} {phrase}")).collect();
@@ -52,16 +56,21 @@ impl Templates {
             name,
             digest: Sha256::digest(&file).into(),
             file: Body::Inline(file.into_bytes()),
-            more: More::default(),
+            more: with_team(More::default(), PutTemplate::TEAM, &team)?,
         };
         match call.commit(&self.handle, Command::PutTemplate(Box::new(put))).await? {
             (Outcome::TemplatePut { version, existing }, position) => {
-                let changes = definitions::warnings(&self.handle, &state, &position).await;
+                let changes = self.warnings(call, &state, &position).await;
                 let warnings = changes.into_iter().chain(own).collect::<BTreeSet<_>>().into_iter().collect();
                 Ok(PutTemplateResponse { version, existing, position: Some(position), warnings })
             }
             (other, _) => Err(error::internal(format!("unexpected outcome of storing a template: {other:?}"))),
         }
+    }
+
+    async fn warnings(&self, call: Call, before: &State, position: &Position) -> Vec<String> {
+        let is_shown = |remark: &Remark| may_read_about(before, call.viewer(), remark.noun, &remark.name);
+        definitions::warnings_about(&self.handle, before, position, is_shown).await
     }
 
     /// Lists the newest version of each template.
@@ -85,6 +94,7 @@ impl Templates {
     pub async fn get_template(&self, call: Call, request: GetTemplateRequest) -> Result<GetTemplateResponse, Status> {
         let View { state, position } = call.view(&self.handle, false).await?;
         let (name, _) = templates::template_and_version(&request.name)?;
+        check_read(&state, call.viewer(), name)?;
         let template = templates::template(&state, name, find(&state, &request.name)?);
         let file = file(&self.handle, &state, &request.name).await?;
         Ok(GetTemplateResponse {
@@ -113,7 +123,7 @@ impl Templates {
         let command = Command::RemoveTemplate(RemoveByName { name: request.name, more: More::default() });
         let View { state, .. } = call.view(&self.handle, false).await?;
         let (_, position) = call.commit(&self.handle, command).await?;
-        let warnings = definitions::warnings(&self.handle, &state, &position).await;
+        let warnings = self.warnings(call, &state, &position).await;
         Ok(RemoveTemplateResponse { position: Some(position), warnings })
     }
 }

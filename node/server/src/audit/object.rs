@@ -1,11 +1,13 @@
 //! Names the object and the action of a command for the audit log.
 
+use hodei_objects::convert::users;
 use hodei_state::command::CaChange;
 use hodei_state::{State, command::Command, provider::ProviderState};
 
 use hodei_state::{
+    access::TokenBinding,
     command::{AccessCommand, UsersChange},
-    ids::{Caller, UserId},
+    ids::UserId,
 };
 
 /// Stands between an object and the one that the request creates from it.
@@ -58,7 +60,9 @@ pub fn of(state: &State, command: &Command) -> Option<String> {
 }
 
 fn of_access(state: &State, command: &AccessCommand) -> String {
-    let name = |id: &UserId| state.name_of(Caller::User(*id)).map_or_else(|| id.to_string(), str::to_owned);
+    let name = |id: &UserId| {
+        Some(users::user(state, *id).name).filter(|name| !name.is_empty()).unwrap_or_else(|| id.to_string())
+    };
     let names = |users: &[UserId]| {
         if users.is_empty() { "nobody".to_owned() } else { users.iter().map(name).collect::<Vec<_>>().join(" ") }
     };
@@ -75,6 +79,21 @@ fn of_access(state: &State, command: &AccessCommand) -> String {
             UsersChange::Everybody => format!("{name}, for everybody"),
         },
         AccessCommand::SetRights { rights, .. } => rights.as_str().to_owned(),
+        AccessCommand::CreateBoundToken { token, binding, .. } => match binding {
+            TokenBinding::User { user, replace: false } => {
+                format!("{}, for a further key of {}", token.token, name(user))
+            }
+            TokenBinding::User { user, replace: true } => {
+                format!("{}, to replace the keys of {}", token.token, name(user))
+            }
+            TokenBinding::Team(team) => format!("{}, for workers of team {team}", token.token),
+        },
+        AccessCommand::PutTeam { name, members, .. } => format!("{name}, for {}", names(members)),
+        AccessCommand::RemoveTeam { name, .. } => name.clone(),
+        AccessCommand::SetAccount { user, account, .. } => {
+            format!("{user}, to account {}", account.as_deref().unwrap_or("-"))
+        }
+        AccessCommand::TransferWork { from, to, .. } => format!("{from}, to {}", name(to)),
     }
 }
 

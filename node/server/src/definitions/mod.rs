@@ -366,6 +366,15 @@ async fn inspect_schedule(
             "is paused, because its owner is revoked; put it again to take it over".to_owned(),
         ));
     }
+    if schedule.is_transferred() {
+        let phrase = format!("is paused until its new owner {} puts it", state.shown(schedule.owner));
+        phrases.push((RemarkKind::Invalid, phrase));
+    }
+    if let Some(name) = schedule.team().filter(|_| matches!(schedule.owner, Caller::User(_)))
+        && state.team(&name).is_none_or(|team| !team.has(schedule.owner))
+    {
+        phrases.push((RemarkKind::Invalid, format!("would be refused: its owner is not a member of team {name}")));
+    }
     let source = Source::stored(handle, state, schedule).await?;
     phrases
         .extend(source.template.iter().map(|(name, version)| (RemarkKind::Fact, format!("now runs {name}@{version}"))));
@@ -377,15 +386,26 @@ async fn inspect_schedule(
 
 /// What the change at `position` means for schedules and templates. `before` is a state without that change.
 pub async fn warnings(handle: &Handle, before: &State, position: &Position) -> Vec<String> {
+    warnings_about(handle, before, position, |_| true).await
+}
+
+/// As [`warnings`], for a caller who may not see all of them.
+pub async fn warnings_about(
+    handle: &Handle,
+    before: &State,
+    position: &Position,
+    is_shown: impl Fn(&Remark) -> bool,
+) -> Vec<String> {
     let by = Instant::now() + WARNINGS_TIMEOUT;
     let compared = timeout_at(by, async {
         handle.wait_applied(position.index, by).await.ok()?;
         let after = inspect(handle, &handle.view().state).await;
         Some(if after.is_empty() { after } else { &after - &inspect(handle, before).await })
     });
-    let Ok(Some(new)) = compared.await else {
+    let Ok(Some(mut new)) = compared.await else {
         return vec!["schedules and templates were not checked in time; run `hodei-node doctor`".to_owned()];
     };
+    new.retain(is_shown);
     let rest = new.len().checked_sub(MAX_WARNINGS).filter(|rest| *rest > 0).map(|rest| format!("and {rest} more"));
     new.into_iter().take(MAX_WARNINGS).map(|remark| remark.message).chain(rest).collect()
 }

@@ -2,7 +2,13 @@
 
 use hodei_objects::convert::templates;
 use hodei_raft::Handle;
-use hodei_state::{State, ids::Caller, spec::JobSpec, template::TemplateVersion};
+use hodei_state::{
+    State,
+    ids::Caller,
+    spec::JobSpec,
+    team::Viewer,
+    template::{Template, TemplateVersion},
+};
 use tonic::Status;
 
 use crate::error;
@@ -16,6 +22,31 @@ pub fn find<'a>(state: &'a State, text: &str) -> Result<&'a TemplateVersion, Sta
     let mut versions = state.template_versions(name).rev();
     let found = versions.find(|one| version.is_none_or(|version| version == one.version));
     found.ok_or_else(|| error::not_found(error::code::UNKNOWN_TEMPLATE, format!("no template {text}")))
+}
+
+/// Checks that the viewer may read the template that a text names.
+///
+/// # Errors
+/// It is private to a team.
+pub fn check_read(state: &State, viewer: Viewer, text: &str) -> Result<(), Status> {
+    let (name, _) = templates::template_and_version(text)?;
+    match state.template(name).and_then(Template::team).filter(|_| !state.may_read_template(viewer, name)) {
+        Some(team) => Err(error::not_allowed(format!("template {name} is private to team {team}"))),
+        None => Ok(()),
+    }
+}
+
+/// The team of a run of the template that a text names, if any: the template's, or else `named`. Empty: none.
+///
+/// # Errors
+/// The viewer may not read the template, or has named another team.
+pub fn team_of_run(state: &State, viewer: Viewer, text: &str, named: String) -> Result<String, Status> {
+    check_read(state, viewer, text)?;
+    match state.template(templates::template_and_version(text)?.0).and_then(Template::team) {
+        Some(team) if named.is_empty() || named == team => Ok(team),
+        Some(team) => Err(error::invalid("team", format!("{team:?}, the team of the template"))),
+        None => Ok(named),
+    }
 }
 
 /// The user who wrote what runs for a caller who has not named a version; `None` if the caller has, or an administrator wrote it.

@@ -20,6 +20,7 @@ pub struct Operation {
     /// `/package.Service/Method`. `None` if only the HTTP API has the operation.
     pub rpc: Option<&'static str>,
     pub access: Access,
+    pub shows: Shows,
     /// Whether a user changes something with it, so that the audit log has a line for each call.
     pub is_audited: bool,
     /// Completes "role user may not …". Set for each operation that only administrators may call.
@@ -48,6 +49,17 @@ impl Operation {
     pub fn http_access(&self) -> Access {
         Access::Roles(if self.scope() == Scope::Admin { &[Role::Admin] } else { &[Role::User, Role::Admin] })
     }
+}
+
+/// What an operation shows under private rights to a caller who may call it. `api/privacy.rs` applies this.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Shows {
+    /// The same to every such caller.
+    Public,
+    /// Every object, but the content only of those that the caller may read.
+    Summary,
+    /// Only objects that the caller may read. An open answer ends when the caller loses any such right.
+    Content,
 }
 
 /// Who may call an operation.

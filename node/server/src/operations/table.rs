@@ -1,10 +1,12 @@
-//! Every operation of a node: its RPC, its routes in the HTTP API, and who may call it. What is not here, nobody may call.
+//! Every operation of a node: its RPC, its routes in the HTTP API, who may call it, and what it shows. What is not here,
+//! nobody may call.
 
 use hodei_state::ids::Role;
 
 use super::{
     Access::{self, AnyNode, Anyone, Members, Peers, Roles},
     Operation, Route,
+    Shows::{self, Content, Public, Summary},
 };
 
 const ALL: Access = Roles(&[Role::Node, Role::Agent, Role::User, Role::Admin]);
@@ -19,24 +21,29 @@ const NODES_AND_ADMINS: Access = Roles(&[Role::Node, Role::Admin]);
 pub const OPERATIONS: &[Operation] = &[
     write("/hodei.v1.ClusterService/Enroll", Anyone),
     internal("/hodei.v1.ClusterService/Replace", AnyNode),
-    read("/hodei.v1.ClusterService/Status", USERS).at(&[route("GET", "/cluster")]),
-    read("/hodei.v1.ClusterService/Members", USERS),
+    read("/hodei.v1.ClusterService/Status", USERS, Summary).at(&[route("GET", "/cluster")]),
+    read("/hodei.v1.ClusterService/Members", USERS, Public),
     write("/hodei.v1.ClusterService/Remove", ADMINS).to("remove nodes"),
     write("/hodei.v1.ClusterService/TransferLeader", ADMINS).to("transfer leadership"),
     write("/hodei.v1.ClusterService/CreateToken", ADMINS).to("create tokens").at(&[short("POST", "/workers/register")]),
-    read("/hodei.v1.ClusterService/ListTokens", ADMINS).to("list tokens"),
+    read("/hodei.v1.ClusterService/ListTokens", ADMINS, Public).to("list tokens"),
     write("/hodei.v1.ClusterService/RevokeToken", ADMINS).to("revoke tokens"),
     write("/hodei.v1.ClusterService/Renew", AGENTS_AND_USERS),
-    read("/hodei.v1.ClusterService/ListUsers", NODES_AND_ADMINS).to("list users").at(&[route("GET", "/users")]),
+    read("/hodei.v1.ClusterService/ListUsers", NODES_AND_ADMINS, Public).to("list users").at(&[route("GET", "/users")]),
     write("/hodei.v1.ClusterService/RevokeUser", ADMINS).to("revoke users"),
     write("/hodei.v1.ClusterService/RenameUser", ADMINS).to("rename users").at(&[route("PATCH", "/users/{id}")]),
     write("/hodei.v1.ClusterService/SetRights", ADMINS).to("change the cluster's rights").at(&[route("PATCH", "/cluster")]),
+    write("/hodei.v1.ClusterService/SetAccount", ADMINS).to("set the accounts of users").at(&[route("PUT", "/users/{id}/account")]),
+    write("/hodei.v1.ClusterService/TransferWork", ADMINS).to("transfer the work of users").at(&[route("POST", "/users/{id}/transfer")]),
+    write("/hodei.v1.ClusterService/PutTeam", ADMINS).to("change teams").at(&[route("PUT", "/teams/{name}")]),
+    read("/hodei.v1.ClusterService/ListTeams", USERS, Public).at(&[route("GET", "/teams")]),
+    write("/hodei.v1.ClusterService/RemoveTeam", ADMINS).to("remove teams").at(&[route("DELETE", "/teams/{name}")]),
     write("/hodei.v1.ClusterService/FinalizeUpgrade", ADMINS).to("finalize upgrades"),
     write("/hodei.v1.ClusterService/BackUp", ADMINS).to("create backups"),
-    read("/hodei.v1.ClusterService/ListBackups", ADMINS).to("list backups"),
-    read("/hodei.v1.ClusterService/ListFindings", USERS),
-    read("/hodei.v1.ClusterService/GetNodeReport", ADMINS).to("see the settings and the log of a node"),
-    read("/hodei.v1.CaService/ListCas", USERS).at(&[route("GET", "/cas")]),
+    read("/hodei.v1.ClusterService/ListBackups", ADMINS, Public).to("list backups"),
+    read("/hodei.v1.ClusterService/ListFindings", USERS, Summary),
+    read("/hodei.v1.ClusterService/GetNodeReport", ADMINS, Public).to("see the settings and the log of a node"),
+    read("/hodei.v1.CaService/ListCas", USERS, Public).at(&[route("GET", "/cas")]),
     write("/hodei.v1.CaService/AddCa", ADMINS).to("add CAs").at(&[route("POST", "/cas")]),
     write("/hodei.v1.CaService/RequestCa", ADMINS).to("add CAs").at(&[route("POST", "/cas/request")]),
     write("/hodei.v1.CaService/UseCa", ADMINS).to("rotate the CA").at(&[route("POST", "/cas/{number}/use")]),
@@ -46,42 +53,42 @@ pub const OPERATIONS: &[Operation] = &[
     write("/hodei.v1.SecretService/SetSecretUsers", ADMINS).to("change the users of secrets").at(&[route("POST", "/secrets/users")]),
     write("/hodei.v1.SecretService/LinkSecret", ADMINS).to("link secrets").at(&[route("POST", "/secrets/links")]),
     internal("/hodei.v1.SecretService/FetchLinkedSecret", Roles(&[Role::Node])),
-    read("/hodei.v1.SecretService/ListSecrets", ADMINS).to("list secrets").at(&[route("GET", "/secrets")]),
+    read("/hodei.v1.SecretService/ListSecrets", ADMINS, Public).to("list secrets").at(&[route("GET", "/secrets")]),
     write("/hodei.v1.SecretService/RemoveSecret", ADMINS).to("remove secrets"),
-    read("/hodei.v1.SecretService/ListSecretUses", ADMINS).to("list the uses of secrets"),
+    read("/hodei.v1.SecretService/ListSecretUses", ADMINS, Public).to("list the uses of secrets"),
     write("/hodei.v1.SecretsKeyService/RotateSecretsKey", ADMINS).to("rotate the secrets key").at(&[route("POST", "/secrets-key/rotate")]),
-    read("/hodei.v1.SecretsKeyService/GetSecretsKey", ADMINS).to("see the state of the secrets key").at(&[route("GET", "/secrets-key")]),
-    read("/hodei.v1.AuditService/ReadAudit", ADMINS).to("read the audit log").at(&[route("GET", "/audit")]),
+    read("/hodei.v1.SecretsKeyService/GetSecretsKey", ADMINS, Public).to("see the state of the secrets key").at(&[route("GET", "/secrets-key")]),
+    read("/hodei.v1.AuditService/ReadAudit", ADMINS, Public).to("read the audit log").at(&[route("GET", "/audit")]),
     internal("/hodei.v1.AuditService/ScanAudit", Peers),
     write("/hodei.v1.ProviderManagementService/RegisterProvider", ADMINS).to("add providers").at(&[route("PUT", "/providers/{name}")]),
-    read("/hodei.v1.ProviderManagementService/ListProviders", USERS).at(&[route("GET", "/providers")]),
-    read("/hodei.v1.ProviderManagementService/GetProviderHealth", USERS).at(&[route("GET", "/providers/{name}")]),
+    read("/hodei.v1.ProviderManagementService/ListProviders", USERS, Summary).at(&[route("GET", "/providers")]),
+    read("/hodei.v1.ProviderManagementService/GetProviderHealth", USERS, Summary).at(&[route("GET", "/providers/{name}")]),
     write("/hodei.v1.ProviderManagementService/UpdateProvider", ADMINS).to("change providers").at(&[route("PATCH", "/providers/{name}")]),
     write("/hodei.v1.ProviderManagementService/RemoveProvider", ADMINS).to("remove providers").at(&[route("DELETE", "/providers/{name}")]),
     write("/hodei.v1.ProviderManagementService/SetPool", ADMINS).to("change pools").at(&[route("PUT", "/pools/{name}")]),
-    read("/hodei.v1.ProviderManagementService/ListPools", USERS).at(&[route("GET", "/pools")]),
+    read("/hodei.v1.ProviderManagementService/ListPools", USERS, Public).at(&[route("GET", "/pools")]),
     write("/hodei.v1.ProviderManagementService/RemovePool", ADMINS).to("remove pools").at(&[route("DELETE", "/pools/{name}")]),
-    read("/hodei.v1.SchedulerService/GetQueueStatus", USERS).at(&[route("GET", "/queue")]),
-    read("/hodei.v1.SchedulerService/GetAvailableWorkers", USERS).at(&[route("GET", "/workers"), route("GET", "/workers/{id}")]),
-    read("/hodei.v1.SchedulerService/GetSchedulingDecision", USERS).at(&[route("GET", "/jobs/{id}/explain")]),
-    read("/hodei.v1.SchedulerService/SchedulingDecisionStream", USERS),
-    read("/hodei.v1.SchedulerService/GetSchedulerConfig", USERS),
+    read("/hodei.v1.SchedulerService/GetQueueStatus", USERS, Summary).at(&[route("GET", "/queue")]),
+    read("/hodei.v1.SchedulerService/GetAvailableWorkers", USERS, Public).at(&[route("GET", "/workers"), route("GET", "/workers/{id}")]),
+    read("/hodei.v1.SchedulerService/GetSchedulingDecision", USERS, Summary).at(&[route("GET", "/jobs/{id}/explain")]),
+    read("/hodei.v1.SchedulerService/SchedulingDecisionStream", USERS, Summary),
+    read("/hodei.v1.SchedulerService/GetSchedulerConfig", USERS, Public),
     write("/hodei.v1.SchedulerService/ConfigureScheduler", ADMINS).to("configure the scheduler"),
     write("/hodei.v1.JobExecutionService/QueueJob", USERS),
     write("/hodei.v1.JobExecutionService/QueueJobs", USERS),
     write("/hodei.v1.JobExecutionService/SubmitJob", USERS),
     write("/hodei.v1.JobExecutionService/SetPriority", USERS).at(&[route("POST", "/jobs/{id}/priority")]),
-    read("/hodei.v1.JobExecutionService/GetJob", USERS).at(&[short("GET", "/jobs/{id}"), short("GET", "/executions/{id}")]),
-    read("/hodei.v1.JobExecutionService/ListJobs", USERS).at(&[short("GET", "/jobs")]),
-    read("/hodei.v1.JobExecutionService/ListTasks", USERS).at(&[route("GET", "/jobs/{id}/tasks")]),
+    read("/hodei.v1.JobExecutionService/GetJob", USERS, Summary).at(&[short("GET", "/jobs/{id}"), short("GET", "/executions/{id}")]),
+    read("/hodei.v1.JobExecutionService/ListJobs", USERS, Summary).at(&[short("GET", "/jobs")]),
+    read("/hodei.v1.JobExecutionService/ListTasks", USERS, Summary).at(&[route("GET", "/jobs/{id}/tasks")]),
     write("/hodei.v1.JobExecutionService/AddEntries", USERS),
     write("/hodei.v1.JobExecutionService/CancelJob", USERS).at(&[route("POST", "/jobs/{id}/cancel")]),
     write("/hodei.v1.JobExecutionService/RetryJob", USERS).at(&[route("POST", "/jobs/{id}/retry")]),
-    read("/hodei.v1.JobExecutionService/WatchJobs", USERS).at(&[route("POST", "/jobs/wait")]),
-    read("/hodei.v1.JobExecutionService/ExecutionEventStream", USERS).at(&[route("GET", "/events"), route("GET", "/events/stream")]),
+    read("/hodei.v1.JobExecutionService/WatchJobs", USERS, Summary).at(&[route("POST", "/jobs/wait")]),
+    read("/hodei.v1.JobExecutionService/ExecutionEventStream", USERS, Public).at(&[route("GET", "/events"), route("GET", "/events/stream")]),
     write("/hodei.v1.PipelineService/CreatePipeline", USERS).at(&[short("POST", "/pipelines")]),
-    read("/hodei.v1.PipelineService/ListPipelines", USERS).at(&[short("GET", "/pipelines")]),
-    read("/hodei.v1.PipelineService/GetPipeline", USERS).at(&[short("GET", "/pipelines/{id}"), route("GET", "/pipelines/{id}/jobs")]),
+    read("/hodei.v1.PipelineService/ListPipelines", USERS, Summary).at(&[short("GET", "/pipelines")]),
+    read("/hodei.v1.PipelineService/GetPipeline", USERS, Summary).at(&[short("GET", "/pipelines/{id}"), route("GET", "/pipelines/{id}/jobs")]),
     write("/hodei.v1.PipelineService/CancelPipeline", USERS).at(&[route("POST", "/pipelines/{id}/cancel")]),
     write("/hodei.v1.PipelineService/RunPipeline", USERS).at(&[route("POST", "/pipelines/run")]),
     write("/hodei.v1.PipelineService/RetryPipeline", USERS).at(&[route("POST", "/pipelines/{id}/retry")]),
@@ -90,27 +97,27 @@ pub const OPERATIONS: &[Operation] = &[
     write("/hodei.v1.PipelineService/StartJob", USERS).at(&[short("POST", "/jobs/{id}/execute"), short("POST", "/assign-job")]),
     write("/hodei.v1.PipelineService/StartRestored", USERS),
     write("/hodei.v1.KeyService/CreateKey", USERS).at(&[route("POST", "/keys")]),
-    read("/hodei.v1.KeyService/ListKeys", USERS).at(&[route("GET", "/keys")]),
+    read("/hodei.v1.KeyService/ListKeys", USERS, Public).at(&[route("GET", "/keys")]),
     write("/hodei.v1.KeyService/RevokeKey", USERS).at(&[route("DELETE", "/keys/{id}")]),
     write("/hodei.v1.LimitService/PutLimit", USERS).at(&[route("PUT", "/limits/{name}")]),
-    read("/hodei.v1.LimitService/ListLimits", USERS).at(&[route("GET", "/limits")]),
+    read("/hodei.v1.LimitService/ListLimits", USERS, Public).at(&[route("GET", "/limits")]),
     write("/hodei.v1.LimitService/RemoveLimit", USERS).at(&[route("DELETE", "/limits/{name}")]),
     write("/hodei.v1.ScheduleService/PutSchedule", USERS).at(&[route("PUT", "/schedules/{name}")]),
-    read("/hodei.v1.ScheduleService/ListSchedules", USERS).at(&[route("GET", "/schedules")]),
-    read("/hodei.v1.ScheduleService/GetSchedule", USERS).at(&[route("GET", "/schedules/{name}")]),
+    read("/hodei.v1.ScheduleService/ListSchedules", USERS, Summary).at(&[route("GET", "/schedules")]),
+    read("/hodei.v1.ScheduleService/GetSchedule", USERS, Summary).at(&[route("GET", "/schedules/{name}")]),
     write("/hodei.v1.ScheduleService/RunSchedule", USERS).at(&[route("POST", "/schedules/{name}/run")]),
     write("/hodei.v1.ScheduleService/PauseSchedule", USERS)
         .at(&[route("POST", "/schedules/{name}/pause"), route("POST", "/schedules/{name}/resume")]),
     write("/hodei.v1.ScheduleService/RemoveSchedule", USERS).at(&[route("DELETE", "/schedules/{name}")]),
-    read("/hodei.v1.ScheduleService/TestSchedule", USERS).at(&[route("POST", "/schedules/test")]),
+    read("/hodei.v1.ScheduleService/TestSchedule", USERS, Public).at(&[route("POST", "/schedules/test")]),
     write("/hodei.v1.TemplateService/PutTemplate", USERS).at(&[route("PUT", "/templates/{name}")]),
-    read("/hodei.v1.TemplateService/ListTemplates", USERS).at(&[route("GET", "/templates")]),
-    read("/hodei.v1.TemplateService/GetTemplate", USERS).at(&[route("GET", "/templates/{name}")]),
+    read("/hodei.v1.TemplateService/ListTemplates", USERS, Public).at(&[route("GET", "/templates")]),
+    read("/hodei.v1.TemplateService/GetTemplate", USERS, Content).at(&[route("GET", "/templates/{name}")]),
     write("/hodei.v1.TemplateService/RemoveTemplate", USERS).at(&[route("DELETE", "/templates/{name}")]),
-    read("/hodei.v1.LogStreamService/SubscribeLogs", USERS)
+    read("/hodei.v1.LogStreamService/SubscribeLogs", USERS, Content)
         .at(&[short("GET", "/executions/{id}/logs/stream"), route("GET", "/jobs/{id}/logs/stream")]),
-    read("/hodei.v1.LogStreamService/MergeLogs", USERS).at(&[route("GET", "/logs")]),
-    read("/hodei.v1.LogStreamService/GetLogs", USERS).at(&[
+    read("/hodei.v1.LogStreamService/MergeLogs", USERS, Content).at(&[route("GET", "/logs")]),
+    read("/hodei.v1.LogStreamService/GetLogs", USERS, Content).at(&[
         short("GET", "/executions/{id}/logs"),
         route("GET", "/executions/{id}/logs/lines"),
         route("GET", "/executions/{id}/logs/search"),
@@ -118,17 +125,17 @@ pub const OPERATIONS: &[Operation] = &[
         route("POST", "/executions/{id}/logs/download"),
     ]),
     write("/hodei.v1.FileService/Upload", AGENTS_AND_USERS).at(&[route("POST", "/bundles")]),
-    read("/hodei.v1.FileService/ListBundles", AGENTS_AND_USERS),
-    read("/hodei.v1.FileService/ListFiles", USERS).at(&[route("GET", "/jobs/{id}/files"), route("GET", "/pipelines/{id}/files")]),
-    read("/hodei.v1.FileService/ReadBundles", AGENTS_AND_USERS).at(&[
+    read("/hodei.v1.FileService/ListBundles", AGENTS_AND_USERS, Content),
+    read("/hodei.v1.FileService/ListFiles", USERS, Content).at(&[route("GET", "/jobs/{id}/files"), route("GET", "/pipelines/{id}/files")]),
+    read("/hodei.v1.FileService/ReadBundles", AGENTS_AND_USERS, Content).at(&[
         route("GET", "/jobs/{id}/files/download"),
         route("POST", "/jobs/{id}/files/download"),
         route("GET", "/pipelines/{id}/files/download"),
         route("POST", "/pipelines/{id}/files/download"),
     ]),
-    read("/hodei.v1.MetricsService/StreamMetrics", USERS).at(&[route("GET", "/metrics/stream")]),
-    read("/hodei.v1.MetricsService/GetAggregatedMetrics", USERS).at(&[route("GET", "/metrics/aggregated")]),
-    read("/hodei.v1.MetricsService/GetTimeSeriesMetrics", USERS).at(&[route("GET", "/metrics/series")]),
+    read("/hodei.v1.MetricsService/StreamMetrics", USERS, Public).at(&[route("GET", "/metrics/stream")]),
+    read("/hodei.v1.MetricsService/GetAggregatedMetrics", USERS, Public).at(&[route("GET", "/metrics/aggregated")]),
+    read("/hodei.v1.MetricsService/GetTimeSeriesMetrics", USERS, Public).at(&[route("GET", "/metrics/series")]),
     internal("/hodei.v1.WorkerAgentService/Register", AGENTS),
     internal("/hodei.v1.WorkerAgentService/WorkerStream", AGENTS),
     write("/hodei.v1.WorkerAgentService/UpdateWorkerStatus", AGENTS_AND_ADMINS).to("drain or undrain workers")
@@ -159,26 +166,26 @@ pub const OPERATIONS: &[Operation] = &[
     internal("/hodei.v1.PeerService/MetricParts", Peers),
     internal("/hodei.v1.PeerService/InspectProvider", Peers),
     write("/hodei.v1.TerminalService/Open", USERS),
-    read("/grpc.health.v1.Health/Check", ALL),
-    read("/grpc.health.v1.Health/Watch", ALL),
-    read("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", USERS),
-    read("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", USERS),
-    Operation { rpc: None, ..read("", USERS) }
+    read("/grpc.health.v1.Health/Check", ALL, Public),
+    read("/grpc.health.v1.Health/Watch", ALL, Public),
+    read("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", USERS, Public),
+    read("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", USERS, Public),
+    Operation { rpc: None, ..read("", USERS, Public) }
         .at(&[route("POST", "/jobs/check"), route("POST", "/pipelines/check"), short("GET", "/metrics"), route("GET", "/openapi.json")]),
 ];
 
-const fn read(rpc: &'static str, access: Access) -> Operation {
-    Operation { rpc: Some(rpc), access, is_audited: false, action: None, routes: &[] }
+const fn read(rpc: &'static str, access: Access, shows: Shows) -> Operation {
+    Operation { rpc: Some(rpc), access, shows, is_audited: false, action: None, routes: &[] }
 }
 
 /// A change that a user asks for.
 const fn write(rpc: &'static str, access: Access) -> Operation {
-    Operation { is_audited: true, ..read(rpc, access) }
+    Operation { is_audited: true, ..read(rpc, access, Public) }
 }
 
 /// A call of a node or an agent.
 const fn internal(rpc: &'static str, access: Access) -> Operation {
-    read(rpc, access)
+    read(rpc, access, Public)
 }
 
 const fn route(method: &'static str, path: &'static str) -> Route {

@@ -32,7 +32,7 @@ use tokio::time::{self, Instant};
 use tonic::{Status, body::Body};
 use tower::{Layer, Service};
 
-use self::certificate::{ClientCertificate, Ground, decide};
+use self::certificate::{ClientCertificate, Ground, check_not_replaced, decide};
 use super::{
     bearer,
     cors::{self, Origins},
@@ -42,9 +42,10 @@ use super::{
     origin,
 };
 use crate::{
-    api::{Rights, deadline},
+    api::{Rights, deadline, notes},
     audit::{Actor, Endpoint, Log},
-    error, operations,
+    error,
+    operations::{self, Operation, Shows},
     pki::verify::Chain,
 };
 
@@ -52,7 +53,7 @@ use crate::{
 /// at the request's own deadline: after that, the caller would not get this node's answer.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the node checks whether the caller of an open stream, or the API key, was revoked.
-const REVOCATION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const REVOCATION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The header of answers that says what the caller may do: `read`, `user` or `admin`. The page offers only that.
 const SCOPE: &str = "hodei-scope";
 /// Names the caller as `submitted_by` does.
@@ -113,6 +114,10 @@ pub trait Registry: Send + Sync + 'static {
     fn caller_status(&self, caller: Caller) -> CallerStatus;
     /// Whether the state has this key for the caller.
     fn has_key(&self, caller: Caller, key: [u8; 32]) -> bool;
+    /// Whether another key has replaced this key of a user.
+    fn is_key_replaced(&self, key: [u8; 32]) -> bool;
+    /// Grows whenever the caller, as a plain user, may read less than before.
+    fn view_losses(&self, caller: Caller) -> u64;
     /// Whether the CA in use vouches for a chain.
     fn vouches_for(&self, chain: &Chain) -> bool;
     /// The addresses of all members: host:port, separated by commas.
@@ -140,6 +145,15 @@ struct AuthorizedCaller {
     scope: Option<Scope>,
     /// Why the certificate counts, unless the request showed an API key.
     ground: Option<Ground>,
+    /// [`Registry::view_losses`] at the start of a request for content, unless the caller may read everything.
+    view_losses: Option<u64>,
+}
+
+impl AuthorizedCaller {
+    fn calling(self, registry: &impl Registry, operation: &Operation) -> Self {
+        let is_filtered = operation.shows == Shows::Content && self.scope.is_some_and(|scope| scope < Scope::Admin);
+        Self { view_losses: is_filtered.then(|| registry.view_losses(self.peer.caller)), ..self }
+    }
 }
 
 /// Wraps a service so that the service gets only allowed requests.
@@ -310,7 +324,7 @@ where
         let registry = registry.clone();
         request.extensions_mut().insert(Rights::new(move || still_allowed(&*registry, allowed)));
     }
-    let mut response = follow(&log, inner, request).await?;
+    let mut response = notes::attach(follow(&log, inner, request)).await?;
     if let Ok(servers) = registry.servers().parse() {
         response.headers_mut().insert(SERVERS_KEY, servers);
     }
@@ -345,9 +359,12 @@ async fn rpc<R: Registry>(
     shown: Option<ClientCertificate>,
     by: Instant,
 ) -> Result<Option<AuthorizedCaller>, Status> {
-    let access = operations::find_rpc(path).ok_or_else(|| Status::unimplemented("there is no such call"))?.access;
+    let operation = operations::find_rpc(path).ok_or_else(|| Status::unimplemented("there is no such call"))?;
     let certified = shown.as_ref().map(|shown| shown.certified);
-    decide(registry, access, path, shown, by).await.inspect_err(|status| note(path, certified, status))
+    let allowed = decide(registry, operation.access, path, shown, by)
+        .await
+        .inspect_err(|status| note(path, certified, status))?;
+    Ok(allowed.map(|allowed| allowed.calling(registry, operation)))
 }
 
 /// The caller of a route of the HTTP API, if the caller may use it. `None` for the files of the page. An API key goes
@@ -368,7 +385,8 @@ async fn route<R: Registry>(
         }
         let shown = ClientCertificate::of(request);
         let allowed = decide(registry, operation.http_access(), path, shown, by).await;
-        return Ok(allowed.inspect_err(|status| note(path, certified, status))?);
+        let allowed = allowed.inspect_err(|status| note(path, certified, status))?;
+        return Ok(allowed.map(|allowed| allowed.calling(registry, operation)));
     };
     let KeyIdentity { key, caller, scope } =
         registry.authenticate(&key, by).await.inspect_err(|status| note(path, None, status))?;
@@ -384,7 +402,9 @@ async fn route<R: Registry>(
         let why = format!("this API key has scope {}: this takes scope {}", scope.as_str(), needed.as_str());
         return Err(error::not_allowed(why).into());
     }
-    Ok(Some(AuthorizedCaller { peer, key: Some(key), dates: None, scope: Some(scope), ground: None }))
+    let allowed =
+        AuthorizedCaller { peer, key: Some(key), dates: None, scope: Some(scope), ground: None, view_losses: None };
+    Ok(Some(allowed.calling(registry, operation)))
 }
 
 fn certified<T>(request: &http::Request<T>) -> Option<Certified> {
@@ -400,12 +420,16 @@ fn note(path: &str, certified: Option<Certified>, status: &Status) {
     tracing::debug!(path, who = ?certified.map(|c| c.subject.to_string()), reason = status.message(), "request refused");
 }
 
-/// Returns once a caller or its API key is revoked. The caller's open streams end then; otherwise they would go on.
+/// Returns once a caller or its key is revoked, or may read less. The caller's open streams end then; otherwise they would go on.
 async fn revocation<R: Registry>(registry: Arc<R>, allowed: AuthorizedCaller) -> Status {
     loop {
         time::sleep(REVOCATION_CHECK_INTERVAL).await;
         if let Err(why) = not_revoked(&*registry, allowed) {
             return why;
+        }
+        if allowed.view_losses.is_some_and(|before| registry.view_losses(allowed.peer.caller) > before) {
+            // Clients resume after this error, and the handler then decides.
+            return error::unavailable("your rights have changed; repeat the request");
         }
     }
 }
@@ -414,7 +438,7 @@ fn not_revoked<R: Registry>(registry: &R, AuthorizedCaller { peer, key, .. }: Au
     if registry.caller_status(peer.caller) == CallerStatus::Revoked {
         return Err(error::revoked(peer.caller));
     }
-    key.map_or(Ok(()), |key| registry.check_key(key))
+    key.map_or_else(|| check_not_replaced(registry, peer), |key| registry.check_key(key))
 }
 
 /// Whether a caller may make a further request on its open stream. A stream that only sends may outlive a certificate.

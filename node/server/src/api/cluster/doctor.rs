@@ -4,16 +4,20 @@ use hodei_proto::v1::{GetNodeReportRequest, GetNodeReportResponse, ListFindingsR
 use tonic::Status;
 
 use super::Cluster;
-use crate::{api::Call, logging};
+use crate::{
+    api::{Call, privacy::Findings},
+    logging,
+};
 
 impl Cluster {
     /// Lists the findings as this node knows them. This needs no quorum.
     ///
     /// # Errors
     /// Never.
-    pub async fn list_findings(&self, _: Call, _: ListFindingsRequest) -> Result<ListFindingsResponse, Status> {
+    pub async fn list_findings(&self, call: Call, _: ListFindingsRequest) -> Result<ListFindingsResponse, Status> {
         tokio::join!(self.ask_again(), self.this.doctor.inspect_definitions());
-        Ok(ListFindingsResponse { findings: self.this.doctor.findings(), answered_by: self.myself.node })
+        let Findings(findings) = call.filter(&self.handle.view().state, Findings(self.this.doctor.findings()));
+        Ok(ListFindingsResponse { findings, answered_by: self.myself.node })
     }
 
     /// The settings, the metrics and the newest log lines of this node.

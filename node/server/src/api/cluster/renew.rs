@@ -36,8 +36,7 @@ impl Cluster {
         }
         // This node may not have heard yet that the caller was revoked.
         let view = call.view(&self.handle, false).await?;
-        let known = view.state.identity(caller).filter(|identity| identity.revoked_at.is_none());
-        if known.is_none_or(|identity| identity.key != key) {
+        if view.state.is_revoked(caller) || !view.state.has_key(caller, &key) {
             return Err(error::revoked(caller));
         }
         let authority = self.authorities.current();

@@ -22,7 +22,7 @@ use tonic::Status;
 
 use super::Cluster;
 use crate::{
-    api::Call,
+    api::{Call, privacy::Findings},
     audit, describe,
     doctor::{Severity, is_cut_off, orphaned_providers},
     error,
@@ -40,7 +40,7 @@ const LOGS_NAMED: usize = 3;
 impl Cluster {
     /// The status as this node knows it. This needs no quorum, and the answer says whether there is one.
     #[boxed]
-    pub async fn status(&self, _: Call, _: StatusRequest) -> Result<StatusResponse, Status> {
+    pub async fn status(&self, call: Call, _: StatusRequest) -> Result<StatusResponse, Status> {
         self.ask_again().await;
         let (view, raft) = (self.handle.view(), self.handle.status());
         let nodes = self.nodes(&view.state);
@@ -66,7 +66,7 @@ impl Cluster {
         warnings
             .extend(nodes.iter().filter(|node| !node.healthy).filter_map(|node| self.of_copies(&view.state, node.id)));
         warnings.extend(self.peers.warnings.of_space(self.myself.node));
-        let findings = self.this.doctor.findings();
+        let Findings(findings) = call.filter(&view.state, Findings(self.this.doctor.findings()));
         let to_do = findings.iter().filter(|finding| Severity::of(finding) > Severity::Notice);
         warnings.extend(to_do.map(|finding| finding.message.clone()));
         Ok(StatusResponse {

@@ -3,13 +3,14 @@
 use hodei_common::base32;
 use hodei_objects::convert::to_proto;
 use hodei_proto::v1::{
-    CreateTokenRequest, CreateTokenResponse, ListTokensRequest, ListTokensResponse, RevokeTokenRequest,
+    CreateTokenRequest, CreateTokenResponse, Identity, ListTokensRequest, ListTokensResponse, RevokeTokenRequest,
     RevokeTokenResponse, Role as WireRole, Token,
 };
 use hodei_state::{
     State,
+    access::TokenBinding,
     command::{AccessCommand, Command, CreateToken},
-    ids::{Role, TokenId, WorkerId},
+    ids::{Caller, Role, TokenId, WorkerId},
     more::More,
     outcome::Outcome,
     registry,
@@ -17,7 +18,10 @@ use hodei_state::{
 use tonic::Status;
 
 use super::Cluster;
-use crate::{api::Call, describe, error, size};
+use crate::{
+    api::{Call, find},
+    describe, error, size,
+};
 
 const DEFAULT_TTL_MS: u64 = 3_600_000;
 
@@ -27,7 +31,12 @@ impl Cluster {
     /// # Errors
     /// Bad input, a refusal of the state, no quorum.
     pub async fn create_token(&self, call: Call, request: CreateTokenRequest) -> Result<CreateTokenResponse, Status> {
-        let role = match request.role() {
+        let (binding, user) = self.binding(call, &request).await?;
+        let role = match user
+            .as_ref()
+            .filter(|_| request.role() == WireRole::Unspecified)
+            .map_or(request.role(), Identity::role)
+        {
             WireRole::Node => Role::Node,
             WireRole::Agent => Role::Agent,
             WireRole::User => Role::User,
@@ -42,9 +51,13 @@ impl Cluster {
             ttl_ms: if request.ttl_ms == 0 { DEFAULT_TTL_MS } else { request.ttl_ms },
             uses: if request.uses == 0 { 1 } else { request.uses },
         };
-        let command = match request.name.as_str() {
-            "" => Command::CreateToken(token),
-            name => AccessCommand::CreateNamedToken { token, name: name.to_owned(), more: More::default() }.into(),
+        let command = match (binding, request.name.as_str()) {
+            (None, "") => Command::CreateToken(token),
+            (None, name) => {
+                AccessCommand::CreateNamedToken { token, name: name.to_owned(), more: More::default() }.into()
+            }
+            (Some(binding), "") => AccessCommand::CreateBoundToken { token, binding, more: More::default() }.into(),
+            (Some(_), _) => return Err(error::invalid("name", "none for a token with a user or a team")),
         };
         let Outcome::TokenCreated { expires_at } = self.commit(call, command).await?.0 else {
             return Err(error::internal("unexpected outcome of creating a token"));
@@ -52,9 +65,33 @@ impl Cluster {
         Ok(CreateTokenResponse {
             id: request.id,
             name: request.name,
+            user,
+            team: request.team,
             ca_hash: base32::encode(&self.authorities.current().hash()),
             expires_at_ms: to_proto::ms(expires_at),
         })
+    }
+
+    /// What a new token is bound to, and the user if it is one.
+    async fn binding(
+        &self,
+        call: Call,
+        request: &CreateTokenRequest,
+    ) -> Result<(Option<TokenBinding>, Option<Identity>), Status> {
+        match (request.user.as_str(), request.team.as_str()) {
+            ("", _) if request.replace => Err(error::invalid("replace", "a user whose keys are replaced")),
+            ("", "") => Ok((None, None)),
+            ("", team) => Ok((Some(TokenBinding::Team(team.to_owned())), None)),
+            (text, "") => {
+                let state = call.view(&self.handle, false).await?.state;
+                let user = find::user(&state, text, "user")?;
+                let not_enrolled =
+                    || error::invalid("user", "a user who has enrolled; for a new one, give the token a name");
+                let who = state.person(user).ok_or_else(not_enrolled)?;
+                Ok((Some(TokenBinding::User { user, replace: request.replace }), Some(to_proto::named(&state, &who))))
+            }
+            _ => Err(error::invalid("team", "none for a token with a user")),
+        }
     }
 
     /// Lists tokens, in pages.
@@ -91,6 +128,11 @@ fn token_id(text: &str) -> Result<TokenId, Status> {
 }
 
 fn describe(state: &State, token: &registry::Token) -> Token {
+    let (name, team) = match token.binding() {
+        Some(TokenBinding::User { user, .. }) => (state.name_of(Caller::User(user)), String::new()),
+        Some(TokenBinding::Team(team)) => (None, team),
+        None => (state.user_of_token(token.id).map(|user| user.name.as_str()), String::new()),
+    };
     Token {
         id: token.id.to_string(),
         role: to_proto::role(token.role).into(),
@@ -99,6 +141,7 @@ fn describe(state: &State, token: &registry::Token) -> Token {
         uses_left: token.uses.saturating_sub(token.used),
         revoked: token.revoked_at.is_some(),
         issued: state.token_uses(token.id).map(|used| to_proto::named(state, &used.issued)).collect(),
-        name: state.user_of_token(token.id).map(|user| user.name.clone()).unwrap_or_default(),
+        name: name.unwrap_or_default().to_owned(),
+        team,
     }
 }

@@ -1,4 +1,6 @@
-//! Lists, renames and revokes users and administrators, and sets their rights.
+//! Lists, renames and revokes users and administrators, and sets their accounts and rights.
+
+use std::collections::BTreeSet;
 
 use async_recursion::async_recursion as boxed;
 use hodei_objects::convert::{
@@ -7,7 +9,8 @@ use hodei_objects::convert::{
 };
 use hodei_proto::v1::{
     ListUsersRequest, ListUsersResponse, RenameUserRequest, RenameUserResponse, RevokeUserRequest, RevokeUserResponse,
-    SetRightsRequest, SetRightsResponse, User,
+    SetAccountRequest, SetAccountResponse, SetRightsRequest, SetRightsResponse, TransferWorkRequest,
+    TransferWorkResponse, User,
 };
 use hodei_state::{
     State,
@@ -89,19 +92,75 @@ impl Cluster {
         Ok(RenameUserResponse { user: Some(user), position: Some(position) })
     }
 
-    /// Says who may change jobs, pipelines, schedules, templates and limits.
+    /// Binds a user to a Unix account, or to none.
+    ///
+    /// # Errors
+    /// No such user, bad input, no quorum.
+    #[boxed]
+    pub async fn set_account(&self, call: Call, request: SetAccountRequest) -> Result<SetAccountResponse, Status> {
+        let state = call.view(&self.handle, false).await?.state;
+        let user = find::user(&state, &request.user, "user")?;
+        let account = Some(request.account).filter(|account| !account.is_empty());
+        let (_, position) =
+            self.commit(call, AccessCommand::SetAccount { user, account, more: More::default() }.into()).await?;
+        Ok(SetAccountResponse { user: Some(users::user(&state, user)), position: Some(position) })
+    }
+
+    /// Gives what a user owns to another one.
+    ///
+    /// # Errors
+    /// No such user, no quorum.
+    #[boxed]
+    pub async fn transfer_work(
+        &self,
+        call: Call,
+        request: TransferWorkRequest,
+    ) -> Result<TransferWorkResponse, Status> {
+        let state = call.view(&self.handle, false).await?.state;
+        let (from, to) = (find::user(&state, &request.from, "from")?, find::user(&state, &request.to, "to")?);
+        let (_, position) =
+            self.commit(call, AccessCommand::TransferWork { from, to, more: More::default() }.into()).await?;
+        let owner = state.person(from);
+        let schedules = state.schedules().filter(|it| Some(it.owner) == owner).map(|it| it.name.clone());
+        let templates =
+            state.templates().filter(|it| state.template_owner(&it.name) == owner).map(|it| it.name.clone());
+        Ok(TransferWorkResponse {
+            schedules: sorted(schedules),
+            templates: sorted(templates),
+            position: Some(position),
+        })
+    }
+
+    /// Says who may read and change jobs, pipelines, schedules, templates and limits.
     ///
     /// # Errors
     /// Bad input, no quorum.
     #[boxed]
     pub async fn set_rights(&self, call: Call, request: SetRightsRequest) -> Result<SetRightsResponse, Status> {
-        let rights = request.rights.parse().map_err(|_| error::invalid("rights", "owners or shared"))?;
+        let rights = request.rights.parse().map_err(|_| error::invalid("rights", "private, owners or shared"))?;
         let before = call.view(&self.handle, false).await?.state;
         let (_, position) =
             self.commit(call, AccessCommand::SetRights { rights, more: More::default() }.into()).await?;
-        let warnings = definitions::warnings(&self.handle, &before, &position).await;
+        let mut warnings = definitions::warnings(&self.handle, &before, &position).await;
+        warnings.extend(excluded(&call.view(&self.handle, false).await?.state));
         Ok(SetRightsResponse { position: Some(position), warnings })
     }
+}
+
+/// Warnings about the workers and pools that private rights keep from the jobs of users.
+fn excluded(state: &State) -> Vec<String> {
+    const MAX_NAMED: usize = 20;
+    let (workers, pools) = state.excluded_by_private();
+    let named = workers.iter().take(MAX_NAMED).filter_map(|id| state.worker(*id)).map(|worker| {
+        let (id, host) = (worker.id, &worker.hostname);
+        format!("worker {id} ({host}) runs only administrators' jobs: start its agent with --isolate")
+    });
+    let more = workers.len().saturating_sub(MAX_NAMED);
+    let more = (more > 0).then(|| format!("{more} further workers run only administrators' jobs"));
+    let pools = pools.into_iter().map(|pool| {
+        format!("pool {pool} creates workers only for administrators: give it a --team, or a provider of dedicated machines")
+    });
+    named.chain(more).chain(pools).collect()
 }
 
 /// Parses `user/ID` or `admin/ID`.
@@ -120,5 +179,16 @@ fn user(state: &State, person: &Identity) -> User {
         identity: Some(to_proto::named(state, &person.who)),
         enrolled_at_ms: to_proto::ms(person.issued_at),
         revoked_at_ms: person.revoked_at.map_or(0, to_proto::ms),
+        account: state.account_of(person.who).unwrap_or_default().to_owned(),
+        teams: sorted(state.teams().filter(|team| team.has(person.who)).map(|team| team.name.clone())),
+        keys: if person.revoked_at.is_some() {
+            0
+        } else {
+            state.keys_of(person.who).count().try_into().unwrap_or(u32::MAX)
+        },
     }
+}
+
+fn sorted(names: impl Iterator<Item = String>) -> Vec<String> {
+    names.collect::<BTreeSet<_>>().into_iter().collect()
 }

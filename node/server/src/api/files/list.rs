@@ -26,7 +26,6 @@ use crate::{
     api::{
         Answers, Call,
         find::{self, Found},
-        pipelines::find_pipeline,
     },
     error,
 };
@@ -98,14 +97,12 @@ impl Files {
                 let View { state, .. } = call.view(&self.handle, false).await?;
                 // A task has files although its job is not there yet, or was removed.
                 if let Err(SelectError::NoJob { array, number, state: Some(task) }) =
-                    state.find_job(&selector.text, call.caller)
+                    find::selected(&state, &selector.text, call.caller)
                 {
+                    call.check_read_job(&state, array)?;
                     return Listing::of_task(state, array, number, task, inputs);
                 }
-                match (
-                    find::job_or_archived(&state, Some(&selector), call, self.archive.as_ref()).await?,
-                    &self.archive,
-                ) {
+                match (find::readable_job(&state, Some(&selector), call, self.archive.as_ref()).await?, &self.archive) {
                     (Found::Kept(job), _) => Listing::of_job(state, job, inputs),
                     (Found::Archived(job), Some(archive)) => {
                         Listing::of_bundles(state, archive.bundles_of(&job, inputs).await?)
@@ -115,11 +112,16 @@ impl Files {
             }
             Some(Of::Pipeline(text)) => {
                 let View { state, .. } = call.view(&self.handle, false).await?;
-                let pipeline = find_pipeline(&state, &text)?.id;
+                let found = find::pipeline(&state, &text, call.caller)?;
+                let pipeline = found.id;
+                call.check_read(&state, format_args!("pipeline {pipeline}"), Some(found.ownership()))?;
                 // This decodes the spec of each job.
-                task::spawn_blocking(move || Listing::of_pipeline(state, pipeline, inputs))
-                    .await
-                    .map_err(error::internal)?
+                task::spawn_blocking(move || {
+                    state.pipeline_jobs(pipeline, None).try_for_each(|job| call.check_read_job(&state, job.id))?;
+                    Listing::of_pipeline(state, pipeline, inputs)
+                })
+                .await
+                .map_err(error::internal)?
             }
             None => Err(error::invalid("files", "a job, a pipeline or an attempt")),
         }

@@ -14,7 +14,10 @@ use prost::Message as _;
 use tokio::task::coop::consume_budget;
 use tonic::Status;
 
-use crate::{api::find, describe, error};
+use crate::{
+    api::{Call, find},
+    describe, error,
+};
 
 const DEFAULT_LIMIT: u32 = 100;
 const MAX_LIMIT: u32 = 1_000_000;
@@ -129,7 +132,7 @@ fn is_on(state: &State, job: &Row, worker: WorkerId) -> bool {
 ///
 /// # Errors
 /// The request names no user that exists.
-pub async fn page(handle: &Handle, view: View, query: Query) -> Result<ListJobsResponse, Status> {
+pub async fn page(handle: &Handle, call: Call, view: View, query: Query) -> Result<ListJobsResponse, Status> {
     let View { state, position } = view;
     let user = (!query.user.is_empty()).then(|| find::user(&state, &query.user, "user")).transpose()?;
     let mut rows = Vec::new();
@@ -141,7 +144,9 @@ pub async fn page(handle: &Handle, view: View, query: Query) -> Result<ListJobsR
             more = rows.len() < query.limit;
             break;
         }
-        if (user.is_none() || job.owner.user() == user) && query.selects(&state, job) {
+        // A match would tell the labels of a private job.
+        let may_match = query.labels.is_empty() || state.may_read_job(call.viewer(), job.id);
+        if (user.is_none() || job.owner.user() == user) && may_match && query.selects(&state, job) {
             rows.push(job.id);
         }
         last_looked_at = Some((job.submitted_index, job.submitted_offset));
@@ -149,7 +154,7 @@ pub async fn page(handle: &Handle, view: View, query: Query) -> Result<ListJobsR
     let mut jobs: Vec<Job> = Vec::with_capacity(rows.len());
     let mut bytes = 0;
     for id in rows {
-        let Some(job) = describe::job(handle, &state, id).await else { continue };
+        let Some(job) = call.filter(&state, describe::job(handle, &state, id).await) else { continue };
         bytes += job.encoded_len();
         if bytes > PAGE_BYTES && !jobs.is_empty() {
             more = true;

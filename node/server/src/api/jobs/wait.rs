@@ -72,6 +72,7 @@ impl Jobs {
                 }
                 (job, _) => job,
             };
+            let job = call.filter(&state, job);
             listed += state.array(id).map_or(0, |array| array.tasks.all);
             let state = state.clone();
             let tasks = task::spawn_blocking(move || Some(EndedTasks::of(&state, state.array(id)?)));

@@ -8,18 +8,22 @@ use hodei_state::{ids::JobId, job::Job};
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use crate::{api::Answers, describe, error};
+use crate::{
+    api::{Answers, Call},
+    describe, error,
+};
 
 pub const MAX_JOBS: usize = 1_000;
 /// The most answers that may wait for the client.
 const QUEUE: usize = 16;
 
 #[must_use]
-pub fn serve(handle: &Handle, background: &Background, jobs: Vec<JobId>) -> Answers<WatchJobsResponse> {
+pub fn serve(handle: &Handle, background: &Background, call: Call, jobs: Vec<JobId>) -> Answers<WatchJobsResponse> {
     let (answers, receiver) = mpsc::channel(QUEUE);
     let (handle, stop) = (handle.clone(), background.stop().clone());
     background.spawn(async move {
-        let mut watches: FuturesUnordered<_> = jobs.into_iter().map(|job| watch(&handle, job, &answers)).collect();
+        let mut watches: FuturesUnordered<_> =
+            jobs.into_iter().map(|job| watch(&handle, call, job, &answers)).collect();
         loop {
             tokio::select! {
                 () = stop.cancelled() => {
@@ -39,6 +43,7 @@ struct StreamClosed;
 
 async fn watch(
     handle: &Handle,
+    call: Call,
     job: JobId,
     answers: &mpsc::Sender<Result<WatchJobsResponse, Status>>,
 ) -> Result<(), StreamClosed> {
@@ -52,7 +57,7 @@ async fn watch(
             return Err(StreamClosed);
         };
         if sent.as_ref() != Some(row) {
-            let job = describe::job(handle, &state, job).await;
+            let job = call.filter(&state, describe::job(handle, &state, job).await);
             let position = Some(describe::position(position));
             answers.send(Ok(WatchJobsResponse { job, position })).await.map_err(|_| StreamClosed)?;
             sent = Some(row.clone());

@@ -8,7 +8,7 @@ use futures::{
 };
 use hodei_logs::merge::{self, NamedJob};
 use hodei_proto::v1::{MergedLog, SubscribeLogsRequest, log_event::Kind};
-use hodei_state::{State, array::TaskState, ids::JobId};
+use hodei_state::{State, array::TaskState, ids::JobId, team::Viewer};
 use tokio::{task::spawn_blocking, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
@@ -18,6 +18,7 @@ use crate::{
     api::{
         Answers,
         answers::{Sender, produce},
+        privacy::ownership,
     },
     archive::{Archive, ArchivedJob},
     error,
@@ -45,7 +46,7 @@ impl Logs {
     }
 
     /// Archived logs come first, one job after the other. The logs on the nodes follow in the order of time.
-    pub(super) fn merge(&self, state: State, mut request: merge::Request) -> Answers<MergedLog> {
+    pub(super) fn merge(&self, state: State, viewer: Viewer, mut request: merge::Request) -> Answers<MergedLog> {
         let is_on_nodes = |wanted: &NamedJob| {
             let job = wanted.job;
             state.job(job).is_some() && state.array(job).is_none() && !Archive::is_preferred_for(&state, job)
@@ -60,6 +61,10 @@ impl Logs {
             for wanted in request.jobs.clone() {
                 let (mut jobs, is_all) = this.archived(&archive, &state, wanted.job).await?;
                 while let Some(job) = jobs.try_next().await? {
+                    // Clients choose ids, so the archive may have another user's job under this one.
+                    if !state.may_read(viewer, || ownership(&state, &job.job)) {
+                        continue;
+                    }
                     let number = job.job.task.as_ref().filter(|_| job.id != wanted.job).map(|task| task.number);
                     let name = match number {
                         Some(number) if is_alone => number.to_string(),

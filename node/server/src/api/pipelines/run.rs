@@ -15,6 +15,7 @@ use hodei_objects::{
     convert::{
         files::{digests, of_spec},
         from_proto,
+        users::with_team,
     },
     files::{check_available, check_taken_over},
     jobfile::Dialect,
@@ -26,7 +27,7 @@ use hodei_proto::v1::{
 use hodei_raft::{Handle, View};
 use hodei_state::{
     State,
-    command::{Command, StartPipeline, Submission},
+    command::{Command, CreatePipeline, StartPipeline, Submission},
     files::FILES_LEVEL,
     ids::{Caller, JobId, PipelineId},
     more::More,
@@ -40,9 +41,9 @@ use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 use tonic::Status;
 
-use super::{Pipelines, find_pipeline};
+use super::Pipelines;
 use crate::{
-    api::{Call, submit::submit},
+    api::{Call, find, submit::submit},
     audit,
     definitions::{bad_file, check_level, image, templates},
     describe, error,
@@ -88,7 +89,8 @@ impl Pipelines {
         schedule_env: Option<BTreeMap<String, String>>,
         mut author: Option<Caller>,
     ) -> Result<RunPipelineResponse, Status> {
-        let RunPipelineRequest { id, mut file, params, idempotency_key, check_only, mut template, bundles } = request;
+        let RunPipelineRequest { id, mut file, params, idempotency_key, check_only, mut template, bundles, mut team } =
+            request;
         digests(&bundles)?;
         // A schedule has chosen the version already.
         if !template.is_empty() && schedule_env.is_none() {
@@ -96,6 +98,7 @@ impl Pipelines {
                 return Err(error::invalid("template", "either a file or a template"));
             }
             let View { state, .. } = call.view(&self.handle, false).await?;
+            team = templates::team_of_run(&state, call.viewer(), &template, team)?;
             let version = templates::find(&state, &template)?;
             file = templates::text(&self.handle, version).await?;
             author = templates::author(version, &template);
@@ -119,7 +122,7 @@ impl Pipelines {
         }
         let id = from_proto::id(&id, "id")?;
         let key = Some(idempotency_key).filter(|key| !key.is_empty());
-        self.start(call, id, key, run, author).await
+        self.start(call, (id, key), &team, run, author).await
     }
 
     /// Runs what did not succeed in a pipeline, as a new pipeline. Answers with an earlier retry that runs or has
@@ -130,13 +133,21 @@ impl Pipelines {
     #[boxed]
     pub async fn retry_pipeline(
         &self,
-        call: Call,
+        mut call: Call,
         request: RetryPipelineRequest,
     ) -> Result<RunPipelineResponse, Status> {
         let mut id = from_proto::id(&request.id, "id")?;
         let View { state, position } = call.view(&self.handle, false).await?;
-        let mut old = find_pipeline(&state, &request.pipeline)?;
+        let mut old = find::pipeline(&state, &request.pipeline, call.caller)?;
         audit::about(|| Some(old.id.to_string()));
+        if state.is_private() {
+            // Whoever may read a pipeline may retry it, but its code runs under no other account than its owner's.
+            call.check_read(&state, format_args!("pipeline {}", old.id), Some(old.ownership()))?;
+            if state.is_revoked(old.owner) {
+                return Err(error::failed_precondition(format!("the owner of pipeline {} is revoked", old.id)));
+            }
+            call = call.on_behalf_of(old.owner);
+        }
         while let Some(retry) = state.retry_of_pipeline(old) {
             if retry.planned().is_some_and(|planned| !planned.started) && retry.owner == call.caller {
                 // Its submission was interrupted, and goes on.
@@ -162,18 +173,19 @@ impl Pipelines {
         if run.plan.jobs.is_empty() {
             return Err(error::failed_precondition(format!("all jobs of pipeline {} have succeeded", old.id)));
         }
-        self.start(call, id, None, run, None).await.inspect(|retry| audit::created(&retry.id))
+        self.start(call, (id, None), "", run, None).await.inspect(|retry| audit::created(&retry.id))
     }
 
     async fn start(
         &self,
         call: Call,
-        id: PipelineId,
-        key: Option<String>,
+        (id, key): (PipelineId, Option<String>),
+        team: &str,
         run: Run,
         author: Option<Caller>,
     ) -> Result<RunPipelineResponse, Status> {
         // Check everything before anything is written.
+        call.check_uploads(&self.handle, digests(&run.source.bundles)?).await?;
         let mut state = self.handle.view().state;
         if run.plan.jobs.iter().any(|job| of_spec(&job.spec).is_some()) {
             // Another node may have taken the upload a moment ago.
@@ -198,7 +210,7 @@ impl Pipelines {
         }
         // Earlier releases store neither dialect nor template, and a repetition after an upgrade must have the same digest.
         let mut source = PipelineSource { is_current_dialect: false, template: String::new(), ..run.source.clone() };
-        let digest = Sha256::digest(source.encode_to_vec()).into();
+        let digest = Sha256::new().chain_update(source.encode_to_vec()).chain_update(team).finalize().into();
         source.is_current_dialect = run.plan.dialect == Dialect::Current;
         source.template.clone_from(&run.source.template);
         let file = source.encode_to_vec();
@@ -206,7 +218,8 @@ impl Pipelines {
             let why = "expected less than 1.5 MiB of file, parameters, and values of jobs that have succeeded";
             return Err(error::failed_precondition(why));
         }
-        let create = run.creation(id, key, digest, level);
+        let mut create = run.creation(id, key, digest, level);
+        create.more = with_team(create.more, CreatePipeline::TEAM, team)?;
         validate::pipeline(&create).map_err(from_proto::Bad::from)?;
         let (outcome, position) = call.commit(&self.handle, Command::CreatePipeline(Box::new(create))).await?;
         let Outcome::PipelineCreated { pipeline, existing } = outcome else {

@@ -6,7 +6,14 @@ use std::io;
 use hodei_objects::{convert::to_proto, pipelinefile::fill_values, reason::reason_text};
 use hodei_proto::v1;
 use hodei_raft::Handle;
-use hodei_state::{State, ids::JobId, job::Job, needs::planned_job, pipeline::Terms, registry::Capacity};
+use hodei_state::{
+    State,
+    ids::{Caller, JobId},
+    job::Job,
+    needs::planned_job,
+    pipeline::Terms,
+    registry::Capacity,
+};
 
 use crate::describe;
 
@@ -40,6 +47,17 @@ pub fn add_cores(requested_millis: u64, worker: Capacity, spec: &mut v1::JobSpec
     spec.env.entry("HODEI_CPUS".to_owned()).or_insert_with(|| cores.to_string());
 }
 
+/// Whose job this is, so that an isolating agent knows as whom it runs.
+pub fn owner(state: &State, job: JobId) -> Option<v1::JobOwner> {
+    let owner = state.job(job)?.owner;
+    Some(v1::JobOwner {
+        id: owner.user()?.to_string(),
+        name: state.name_of(owner).unwrap_or_default().to_owned(),
+        account: state.account_of(owner).unwrap_or_default().to_owned(),
+        is_admin: matches!(owner, Caller::Admin(_)),
+    })
+}
+
 fn pipeline_variables(state: &State, job: JobId) -> Vec<(&'static str, String)> {
     let mut variables = Vec::new();
     if let Some(pipeline) = state.terms(job).and_then(|terms| state.pipeline(terms.pipeline?)) {
@@ -49,7 +67,14 @@ fn pipeline_variables(state: &State, job: JobId) -> Vec<(&'static str, String)> 
     let Some(failed) = state.failures_before(job, MAX_FAILURES) else { return variables };
     let name =
         |job: &Job| one_line(&state.spec(job.id).and_then(|spec| spec.name).unwrap_or_else(|| job.id.to_string()));
-    let why = |job: &Job| job.reason.as_deref().map(|reason| one_line(&reason_text(&to_proto::reason(reason))));
+    let owner = state.job(job).map(|job| job.owner);
+    let why = |job: &Job| {
+        let mut reason = to_proto::reason(job.reason.as_deref()?);
+        if !state.may_read_job(owner?.into(), job.id) {
+            reason.message.clear();
+        }
+        Some(one_line(&reason_text(&reason)))
+    };
     let lines = |line: &dyn Fn(&Job) -> String| failed.iter().map(|job| line(job)).collect::<Vec<_>>().join("\n");
     variables.push(("HODEI_FAILED_JOBS", lines(&name)));
     variables.push(("HODEI_FAILED_JOB_IDS", lines(&|job| job.id.to_string())));

@@ -6,11 +6,11 @@ use hodei_logs::hub::Open;
 use hodei_objects::convert::{self, to_proto};
 use hodei_proto::v1::{self, node_message::Kind};
 use hodei_state::{State, ids::AttemptRef};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{
     CommittedState, ReportedPhase, Session, SessionEnd,
-    additions::{add_cores, add_values, add_variables},
+    additions::{add_cores, add_values, add_variables, owner},
     secrets::NotReady,
 };
 use crate::gateway::{
@@ -137,7 +137,23 @@ impl Session {
             secrets: secrets.values,
             missing_secret: secrets.missing,
             cannot_start,
+            owner: owner(state, id.job),
         }))
+    }
+
+    /// Passes the leader's questions on, whether the worker could start these jobs.
+    pub(super) async fn check_starts(&mut self, orders: Vec<v1::CheckOrder>) -> Result<(), SessionEnd> {
+        let (state, by) = (self.gateway.handle.view().state, Instant::now() + EXECUTION_TIMEOUT);
+        for v1::CheckOrder { job_id, key, round, .. } in orders {
+            let Some((id, spec)) = job_id.parse().ok().and_then(|id| Some((id, state.spec(id)?))) else { continue };
+            let Ok(Ok(execution)) = timeout_at(by, self.gateway.handle.execution(&spec)).await else { continue };
+            let mut spec = v1::JobSpec { secrets: Vec::new(), ..to_proto::spec(&spec, Some(&execution)) };
+            if add_values(&state, id, &mut spec).is_ok() {
+                let job = Some(v1::RunJob { spec: Some(spec), owner: owner(&state, id), ..v1::RunJob::default() });
+                self.send(Kind::CheckStart(v1::CheckStart { key, round, job })).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Asks the agent again for entries that are known to be missing.

@@ -109,7 +109,19 @@ pub(super) async fn decide<R: Registry>(
         check_status(registry, access, caller, by).await?;
     }
     let (peer, ground) = (Peer { caller, key: certified.key }, Some(shown.verify(registry)?));
-    Ok(Some(AuthorizedCaller { peer, key: None, dates: Some(certified.dates), scope: Scope::widest(caller), ground }))
+    check_not_replaced(registry, peer)?;
+    let (dates, scope) = (Some(certified.dates), Scope::widest(caller));
+    Ok(Some(AuthorizedCaller { peer, key: None, dates, scope, ground, view_losses: None }))
+}
+
+/// The CA still vouches for the certificate of a replaced key.
+pub(super) fn check_not_replaced(registry: &impl Registry, Peer { caller, key }: Peer) -> Result<(), Status> {
+    if caller.user().is_some() && registry.is_key_replaced(key) {
+        return Err(error::unauthenticated(
+            "this key is revoked, because another one has replaced it; enroll with a new token",
+        ));
+    }
+    Ok(())
 }
 
 async fn check_status<R: Registry>(registry: &R, access: Access, caller: Caller, by: Instant) -> Result<(), Status> {

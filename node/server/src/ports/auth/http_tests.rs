@@ -26,6 +26,14 @@ struct Known {
 }
 
 impl Registry for Known {
+    fn is_key_replaced(&self, _: [u8; 32]) -> bool {
+        false
+    }
+
+    fn view_losses(&self, _: Caller) -> u64 {
+        0
+    }
+
     fn cluster(&self) -> ClusterId {
         OURS
     }

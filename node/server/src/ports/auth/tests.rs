@@ -19,6 +19,14 @@ struct Known {
 }
 
 impl Registry for Known {
+    fn is_key_replaced(&self, _: [u8; 32]) -> bool {
+        false
+    }
+
+    fn view_losses(&self, _: Caller) -> u64 {
+        0
+    }
+
     fn cluster(&self) -> ClusterId {
         OURS
     }
@@ -130,7 +138,12 @@ const EXPECTED: &str = "\
 /hodei.v1.ClusterService/ListUsers: node admin
 /hodei.v1.ClusterService/RevokeUser: admin
 /hodei.v1.ClusterService/RenameUser: admin
+/hodei.v1.ClusterService/SetAccount: admin
+/hodei.v1.ClusterService/TransferWork: admin
 /hodei.v1.ClusterService/SetRights: admin
+/hodei.v1.ClusterService/PutTeam: admin
+/hodei.v1.ClusterService/ListTeams: user admin
+/hodei.v1.ClusterService/RemoveTeam: admin
 /hodei.v1.ClusterService/FinalizeUpgrade: admin
 /hodei.v1.ClusterService/BackUp: admin
 /hodei.v1.ClusterService/ListBackups: admin

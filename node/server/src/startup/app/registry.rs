@@ -52,7 +52,15 @@ impl Registry for StateRegistry {
     }
 
     fn has_key(&self, caller: Caller, key: [u8; 32]) -> bool {
-        self.handle.inspect(|state| state.identity(caller).is_some_and(|identity| identity.key == key))
+        self.handle.inspect(|state| state.has_key(caller, &key))
+    }
+
+    fn is_key_replaced(&self, key: [u8; 32]) -> bool {
+        self.handle.inspect(|state| state.is_key_replaced(&key))
+    }
+
+    fn view_losses(&self, caller: Caller) -> u64 {
+        self.handle.inspect(|state| state.view_losses(caller))
     }
 
     fn vouches_for(&self, chain: &Chain) -> bool {

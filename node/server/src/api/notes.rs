@@ -1,0 +1,40 @@
+//! Notes for the caller, such as whose job a name means. They travel in headers, so every answer can have them.
+
+use std::cell::RefCell;
+
+use hodei_client::net::NOTE_KEY;
+use http::{HeaderValue, Response};
+
+/// The most notes in one answer, whose headers are limited in size.
+const MAX_NOTES: usize = 4;
+
+tokio::task_local! {
+    static NOTES: RefCell<Vec<HeaderValue>>;
+}
+
+/// Adds a note in ASCII to the answer to the present request.
+pub fn add(note: &str) {
+    let Ok(note) = HeaderValue::from_str(note) else { return };
+    // The leader's loops call handlers outside of any request.
+    let _ = NOTES.try_with(|notes| {
+        let mut notes = notes.borrow_mut();
+        if notes.len() < MAX_NOTES && !notes.contains(&note) {
+            notes.push(note);
+        }
+    });
+}
+
+/// Awaits an answer, and gives it the notes of its handler.
+///
+/// # Errors
+/// That of `answering`.
+pub async fn attach<B, E>(answering: impl Future<Output = Result<Response<B>, E>>) -> Result<Response<B>, E> {
+    let noting = async {
+        let mut response = answering.await?;
+        for note in NOTES.with(RefCell::take) {
+            response.headers_mut().append(NOTE_KEY, note);
+        }
+        Ok(response)
+    };
+    NOTES.scope(RefCell::default(), noting).await
+}
