@@ -212,6 +212,12 @@ pub fn printable(text: &str) -> String {
     })
 }
 
+/// What stands in place of the content of a `redacted` job, pipeline or schedule.
+#[must_use]
+pub fn private_text(team: Option<&str>) -> String {
+    format!("private to its owner{}", team.map(|team| format!(" and team {team}")).unwrap_or_default())
+}
+
 /// The last eight digits of an id, as tables show it.
 #[must_use]
 pub fn short(id: &str) -> String {

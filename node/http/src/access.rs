@@ -1,4 +1,4 @@
-//! Users and their names, the users of secrets, and the cluster's rights.
+//! Users with their names and accounts, the users of secrets, and the cluster's rights.
 
 use axum::{
     Json,
@@ -6,7 +6,8 @@ use axum::{
 };
 use hodei_objects::json;
 use hodei_proto::v1::{
-    ListUsersRequest, RenameUserRequest, SetRightsRequest, SetSecretUsersRequest, set_secret_users_request::Change,
+    ListUsersRequest, RenameUserRequest, SetAccountRequest, SetRightsRequest, SetSecretUsersRequest,
+    TransferWorkRequest, set_secret_users_request::Change,
 };
 use hodei_server::api::Call;
 use hodei_web::error::Failed;
@@ -36,11 +37,31 @@ pub struct NewUserName {
     name: String,
 }
 
+/// A user's Unix account.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewAccount {
+    /// The account under which isolating workers run the user's jobs; null: none.
+    #[serde(deserialize_with = "Option::deserialize")]
+    #[schema(required = true, example = "ana")]
+    account: Option<String>,
+}
+
+/// Who gets a user's work.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NewOwner {
+    /// A name, an id, or the end of an id.
+    #[schema(example = "ana")]
+    to: String,
+}
+
 /// The settings of the cluster.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterSettings {
-    /// Who may change a job, pipeline, schedule or template: `owners` (its owner and administrators) or `shared` (every user).
+    /// Who may change a job, pipeline, schedule or template: `shared` (every user) or `owners` (its owner and administrators).
+    /// `private` is `owners`, and only the owner, the team and administrators read commands, output and files.
     #[schema(example = "owners")]
     rights: String,
 }
@@ -54,7 +75,7 @@ pub struct SecretUsersChange {
     name: String,
     #[schema(inline)]
     change: ChangeKind,
-    /// Names or ids.
+    /// Names or ids of users, or `team:NAME`.
     #[serde(default)]
     users: Vec<String>,
 }
@@ -100,6 +121,40 @@ pub async fn rename(
 ) -> Result<Json<json::UserRef>, Failed> {
     let answer = api.cluster.rename_user(call, RenameUserRequest { user, name }).await?;
     Ok(Json(json::UserRef::from(&answer.user.unwrap_or_default())))
+}
+
+/// Bind a user to a Unix account, or to none. For administrators.
+#[utoipa::path(
+    put, path = "/users/{id}/account", tag = "users", request_body = NewAccount,
+    params(("id" = String, Path, description = "A name, an id, or the end of an id")),
+    responses((status = 200, description = "As `hodei-node user set -o json`", body = json::UserAccount))
+)]
+pub async fn set_account(
+    State(api): State<Api>,
+    call: Call,
+    Path(user): Path<String>,
+    Body(NewAccount { account }): Body<NewAccount>,
+) -> Result<Json<json::UserAccount>, Failed> {
+    let request = SetAccountRequest { user, account: account.unwrap_or_default() };
+    let account = json::text(&request.account);
+    let answer = api.cluster.set_account(call, request).await?;
+    Ok(Json(json::UserAccount { user: json::UserRef::from(&answer.user.unwrap_or_default()), account }))
+}
+
+/// Give a user's schedules and templates to another, who may also read and cancel the jobs so far. For administrators.
+#[utoipa::path(
+    post, path = "/users/{id}/transfer", tag = "users", request_body = NewOwner,
+    params(("id" = String, Path, description = "A name, an id, or the end of an id")),
+    responses((status = 200, description = "As `hodei-node user transfer -o json`", body = json::TransferredWork))
+)]
+pub async fn transfer(
+    State(api): State<Api>,
+    call: Call,
+    Path(from): Path<String>,
+    Body(NewOwner { to }): Body<NewOwner>,
+) -> Result<Json<json::TransferredWork>, Failed> {
+    let answer = api.cluster.transfer_work(call, TransferWorkRequest { from, to }).await?;
+    Ok(Json(json::TransferredWork::from(&answer)))
 }
 
 /// Change the settings of the cluster. For administrators.

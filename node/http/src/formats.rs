@@ -89,7 +89,8 @@ fn form(schema: &str, field: &str) -> Option<Form> {
         ("Pipeline", "id") => id("pipe_", ""),
         ("Worker" | "Reserved", "id") => id("worker_", ""),
         ("NewJob", "pipeline_id") => id("(pipe_)?", ""),
-        ("ApiKey" | "CreatedKey" | "MadeWorker" | "WorkerDetails", "id")
+        ("ApiKey" | "CreatedKey" | "MadeWorker" | "RevokedKey" | "WorkerDetails", "id")
+        | ("ApiKey", "parent_id")
         | (_, "cluster_id" | "request_id" | "session_id" | "token_id") => Some(Form::Known("uuid")),
         (_, field) if SPANS.contains(&field) => Some(Form::Span),
         (_, field) if field.ends_with("_at") || TIMES.contains(&field) => Some(Form::Known("date-time")),
@@ -156,6 +157,7 @@ fn describe_id(path: &str, parameter: &mut Value) {
         Some("jobs") => ("The job's id", "(job_)?"),
         Some("pipelines") => ("The pipeline's id", "(pipe_)?"),
         Some("workers") => ("The worker's id", "(worker_)?"),
+        Some("users") => return,
         _ => ("The key's id", ""),
     };
     let end = if form == "(exec_)?" { "(_[0-9]+)?" } else { "" };

@@ -51,6 +51,10 @@ pub struct Job {
     pub submitted_by: Option<String>,
     /// That user's name.
     pub submitted_by_name: Option<String>,
+    /// The team whose members may read, cancel and retry it.
+    pub team: Option<String>,
+    /// Whether its content is private to others: command, variables, labels, entries, values, messages, output and files.
+    pub redacted: bool,
     /// The ended job that this one runs again.
     pub retry_of: Option<String>,
     /// How many of its tasks are in which state; null: it is no array.
@@ -87,7 +91,7 @@ pub struct Execution {
     pub status: &'static str,
     /// The worker of the attempt, or of the newest one.
     pub worker_id: Option<String>,
-    /// What runs, as a shell would read it.
+    /// What runs, as a shell would read it; null if the job is `redacted`.
     pub command: Option<String>,
     /// The exit code of the process, if it exited.
     pub exit_code: Option<i32>,
@@ -97,7 +101,7 @@ pub struct Execution {
     pub completed_at: Option<String>,
     /// How long it ran.
     pub duration_seconds: Option<f64>,
-    /// Whether there can be any output.
+    /// Whether there can be any output that the caller may read.
     pub logs_available: bool,
     /// Lines of output, once it has ended.
     pub log_count: Option<u64>,
@@ -222,6 +226,8 @@ impl From<&v1::Job> for Job {
             labels: spec.map(|spec| spec.labels.clone()).unwrap_or_default(),
             submitted_by: job.submitted_by.as_ref().map(json::party),
             submitted_by_name: json::name(job.submitted_by.as_ref()),
+            team: shown.team,
+            redacted: job.redacted,
             retry_of: shown.retry_of.as_deref().map(ids::job),
             array: shown.array,
             array_id: job.task.as_ref().map(|task| ids::job(&task.array_id)),
@@ -251,8 +257,8 @@ impl Execution {
             started_at: json::time(started),
             completed_at: json::time(job.finished_at_ms),
             duration_seconds: duration(started, job.finished_at_ms),
-            logs_available: started > 0,
-            log_count: ended.then_some(lines),
+            logs_available: started > 0 && !job.redacted,
+            log_count: (ended && !job.redacted).then_some(lines),
             ..Self::parts(job)
         }
     }
@@ -268,7 +274,7 @@ impl Execution {
             started_at: json::time(attempt.started_at_ms),
             completed_at: json::time(attempt.finished_at_ms),
             duration_seconds: duration(attempt.started_at_ms, attempt.finished_at_ms),
-            logs_available: attempt.started_at_ms > 0,
+            logs_available: attempt.started_at_ms > 0 && !job.redacted,
             log_count: attempt.log.map(|log| log.lines),
             ..Self::parts(job)
         }

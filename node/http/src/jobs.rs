@@ -34,14 +34,17 @@ use super::{
 };
 
 /// Which jobs to list.
-#[derive(Debug, Default, Deserialize, IntoParams)]
+#[derive(Debug, Default, PartialEq, Eq, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct JobQuery {
+    /// In place of all filters: only the job that this text means on the command line. A name means the caller's own newest job.
+    /// 404 if there is none.
+    job: Option<String>,
     /// Statuses, separated by commas.
     #[param(example = "RUNNING,PENDING")]
     status: Option<String>,
-    /// The exact name.
+    /// The exact name, whoever owns the job.
     name: Option<String>,
     /// Labels as `KEY=VALUE`, separated by commas; a job must have all of them.
     label: Option<String>,
@@ -80,6 +83,8 @@ pub struct NewJob {
     /// Labels by which to select jobs.
     #[serde(default)]
     labels: BTreeMap<String, String>,
+    /// The team whose members may read, cancel and retry it; by default that of its pipeline.
+    team: Option<String>,
     /// Digests of uploads (`POST /bundles`), which are unpacked into its directory after those of `spec`.
     #[serde(default)]
     bundles: Vec<String>,
@@ -120,9 +125,17 @@ pub struct NewPriority {
 pub async fn list(
     State(api): State<Api>,
     call: Call,
-    Params(wanted): Params<JobQuery>,
+    Params(mut wanted): Params<JobQuery>,
 ) -> Result<Json<Page<Job>>, Failed> {
     let page = page_size(wanted.limit)?;
+    if let Some(text) = wanted.job.take() {
+        if (JobQuery { limit: None, ..wanted }) != JobQuery::default() {
+            return Err(Failed::invalid("job", "no filter beside it"));
+        }
+        let request = GetJobRequest { job: Some(JobSelector { text: text.clone() }), stale: false };
+        let answer = api.jobs.get_job(call, request).await.map_err(about("job", text))?;
+        return Ok(Json(Page { items: answer.job.iter().map(Job::from).collect(), next_cursor: None }));
+    }
     let worker = match &wanted.worker {
         Some(text) => Some(selected::worker(&api, call, text).await?),
         None => None,
@@ -244,6 +257,7 @@ impl FieldPaths {
             ("name", new.name.is_some()),
             ("priority", new.priority.is_some()),
             ("labels", !new.labels.is_empty()),
+            ("team", new.team.is_some()),
             ("bundles", !new.bundles.is_empty()),
         ];
         let beside = given.into_iter().filter(|(_, given)| *given).map(|(field, _)| field).collect();
@@ -310,6 +324,7 @@ impl NewJob {
             return Err(Failed::invalid("name", "1 to 128 bytes without control characters"));
         }
         file.name = self.name.or(file.name);
+        file.team = self.team.or(file.team);
         file.priority = self.priority.unwrap_or(file.priority);
         Ok(file)
     }

@@ -43,6 +43,7 @@ mod selected;
 mod sse;
 mod start;
 mod tasks;
+mod teams;
 mod templates;
 mod wait;
 mod workers;
@@ -117,6 +118,10 @@ fn all() -> OpenApiRouter<Api> {
         .routes(routes!(cluster::status, access::set_rights))
         .routes(routes!(access::users))
         .routes(routes!(access::rename))
+        .routes(routes!(access::set_account))
+        .routes(routes!(access::transfer))
+        .routes(routes!(teams::list))
+        .routes(routes!(teams::put, teams::remove))
         .routes(routes!(access::set_secret_users))
         .routes(routes!(audit::list))
         .routes(routes!(secrets_key::get))

@@ -26,7 +26,7 @@ pub struct NewLimit {
     #[serde(default, deserialize_with = "given")]
     #[schema(value_type = Option<u32>, example = 3)]
     running: Option<Option<u32>>,
-    /// How much a queue or a user gets compared to others, from 1 to 1,000.
+    /// How much a queue, a team or a user gets compared to others, from 1 to 1,000.
     weight: Option<u32>,
 }
 
@@ -49,7 +49,7 @@ pub async fn list(State(api): State<Api>, call: Call) -> Result<Json<Page<Value>
     Ok(Page::whole(answer.limits.iter().map(json::Limit::from)))
 }
 
-/// Set a limit, or change it. Only administrators limit queues and users.
+/// Set a limit, or change it. Only administrators limit queues, teams and users.
 #[utoipa::path(
     put, path = "/limits/{name}", tag = "limits", params(("name" = String, Path)), request_body = NewLimit,
     responses((status = 200, description = "As in the list", body = json::Limit))

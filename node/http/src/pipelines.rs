@@ -40,6 +40,10 @@ pub struct Pipeline {
     pub created_by: Option<String>,
     /// That user's name.
     pub created_by_name: Option<String>,
+    /// The team whose members may read, cancel and retry it.
+    pub team: Option<String>,
+    /// Whether its content is private to others: description, template, parameters, uploads and limits.
+    pub redacted: bool,
     /// When it was created.
     pub created_at: Option<String>,
     /// When it got a job, or one of its jobs was started or ended.
@@ -97,6 +101,8 @@ pub struct NewPipeline {
     /// What it is for, at most 1,024 bytes.
     #[serde(default)]
     description: Option<String>,
+    /// The team of the pipeline and its jobs.
+    team: Option<String>,
 }
 
 /// Which pipelines to list.
@@ -104,6 +110,8 @@ pub struct NewPipeline {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct PipelineQuery {
+    /// Only the pipeline that this text means on the command line: a name means the caller's own newest one. 404 if there is none.
+    pipeline: Option<String>,
     /// The most pipelines on a page: 100 by default, at most 1,000.
     #[param(minimum = 1, maximum = 1000)]
     limit: Option<u32>,
@@ -128,6 +136,8 @@ impl From<&v1::Pipeline> for Pipeline {
             },
             created_by: shown.created_by,
             created_by_name: shown.created_by_name,
+            team: shown.team,
+            redacted: shown.redacted,
             created_at: shown.created_at,
             updated_at: shown.updated_at,
             started_at: shown.started_at,
@@ -164,9 +174,14 @@ impl From<&PipelineJob> for LastExecution {
 pub async fn list(
     State(api): State<Api>,
     call: Call,
-    Params(PipelineQuery { limit, cursor }): Params<PipelineQuery>,
+    Params(PipelineQuery { pipeline, limit, cursor }): Params<PipelineQuery>,
 ) -> Result<Json<Page<Pipeline>>, Failed> {
     let limit = u32::try_from(page_size(limit)?).unwrap_or(u32::MAX);
+    if let Some(text) = pipeline {
+        let request = GetPipelineRequest { pipeline: text.clone(), limit: 1, page_token: String::new() };
+        let answer = api.pipelines.get_pipeline(call, request).await.map_err(about("pipeline", text))?;
+        return Ok(Json(Page { items: answer.pipeline.iter().map(Pipeline::from).collect(), next_cursor: None }));
+    }
     let request = ListPipelinesRequest { limit, page_token: cursor.unwrap_or_default() };
     let answer = api.pipelines.list_pipelines(call, request).await.map_err(|status| {
         let is_cursor = error::detail(&status).is_some_and(|detail| detail.field == "page_token");
@@ -185,10 +200,11 @@ pub async fn create(
     State(api): State<Api>,
     call: Call,
     headers: HeaderMap,
-    Body(NewPipeline { name, description }): Body<NewPipeline>,
+    Body(NewPipeline { name, description, team }): Body<NewPipeline>,
 ) -> Result<(StatusCode, Json<Pipeline>), Failed> {
     let id = Uuid::now_v7().to_string();
     let request = CreatePipelineRequest {
+        team: team.unwrap_or_default(),
         id: id.clone(),
         name,
         description: description.unwrap_or_default(),

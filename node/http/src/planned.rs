@@ -46,6 +46,8 @@ pub struct NewRun {
     /// Digests of uploads (`POST /bundles`) that every job gets.
     #[serde(default)]
     bundles: Vec<String>,
+    /// The team of the pipeline and its jobs; by default that of the template.
+    team: Option<String>,
 }
 
 /// A pipeline file that was checked.
@@ -116,12 +118,20 @@ pub async fn run(
     State(api): State<Api>,
     call: Call,
     headers: HeaderMap,
-    Body(NewRun { file, template, params, bundles }): Body<NewRun>,
+    Body(NewRun { file, template, params, bundles, team }): Body<NewRun>,
 ) -> Result<(StatusCode, Json<Pipeline>), Failed> {
     let id = Uuid::now_v7().to_string();
     let idempotency_key = idempotency_key(&headers)?.unwrap_or_default();
-    let request =
-        RunPipelineRequest { id: id.clone(), file, template, params, bundles, idempotency_key, check_only: false };
+    let request = RunPipelineRequest {
+        team: team.unwrap_or_default(),
+        id: id.clone(),
+        file,
+        template,
+        params,
+        bundles,
+        idempotency_key,
+        check_only: false,
+    };
     started(&api, call, &id, api.pipelines.run_pipeline(call, request).await).await
 }
 
@@ -130,10 +140,17 @@ pub async fn run(
 pub async fn check(
     State(api): State<Api>,
     call: Call,
-    Body(NewRun { file, template, params, bundles }): Body<NewRun>,
+    Body(NewRun { file, template, params, bundles, team }): Body<NewRun>,
 ) -> Result<Json<Checked>, Failed> {
-    let request =
-        RunPipelineRequest { file, template, params, bundles, check_only: true, ..RunPipelineRequest::default() };
+    let request = RunPipelineRequest {
+        file,
+        template,
+        params,
+        bundles,
+        team: team.unwrap_or_default(),
+        check_only: true,
+        ..RunPipelineRequest::default()
+    };
     Ok(Json(Checked { jobs: api.pipelines.run_pipeline(call, request).await?.jobs }))
 }
 

@@ -59,6 +59,8 @@ pub struct NewSchedule {
     work: Option<NewWork>,
     /// Pauses or resumes the schedule. Without it, a pause stays.
     paused: Option<bool>,
+    /// The team of the schedule and its runs, fixed at its creation.
+    team: Option<String>,
 }
 
 /// What a schedule starts.
@@ -82,6 +84,7 @@ impl Writable for NewSchedule {
         "name",
         "owner",
         "owner_name",
+        "redacted",
         "put_at",
         "next_at",
         "runs",
@@ -170,6 +173,7 @@ pub async fn put(
         expect_success_within_ms,
         work,
         paused,
+        team,
     } = new;
     let expect_success_within_ms = expect_success_within_ms.unwrap_or_default();
     let beside = ScheduledWork { file, template, params, bundles };
@@ -180,8 +184,16 @@ pub async fn put(
         }
         Some(_) => return Err(Failed::invalid("work", "either work, or file, template, params and bundles")),
     });
-    let request =
-        PutScheduleRequest { name: name.clone(), cron, timezone, missed, overlap, work, expect_success_within_ms };
+    let request = PutScheduleRequest {
+        team: team.unwrap_or_default(),
+        name: name.clone(),
+        cron,
+        timezone,
+        missed,
+        overlap,
+        work,
+        expect_success_within_ms,
+    };
     let mut answer = api.schedules.put_schedule(call, request).await?;
     if let Some(paused) = paused.filter(|paused| answer.schedule.as_ref().is_some_and(|now| now.paused != *paused)) {
         let paused = api.schedules.pause_schedule(call, PauseScheduleRequest { name: name.clone(), paused }).await;

@@ -150,12 +150,13 @@ pub async fn job(
     }))
 }
 
-/// When a job that has a worker should end: after the median time of the last successes of its name.
+/// When a job that has a worker should end: after the median time of the last successes of its name and owner.
 async fn estimate(api: &Api, call: Call, job: &v1::Job) -> Option<String> {
     let name = Some(job.name.clone()).filter(|name| !name.is_empty())?;
     let (page, looks) = SAMPLE;
     let filter = Filter { name: Some(name), page, looks: Some(looks), ..Filter::default() };
-    let request = ListJobsRequest { states: vec![JobState::Succeeded.into()], stale: true, ..Default::default() };
+    let (states, user) = (vec![JobState::Succeeded.into()], job.submitted_by.as_ref()?.id.clone());
+    let request = ListJobsRequest { states, user, stale: true, ..Default::default() };
     // Without an answer there is no estimate, which is no reason to fail.
     let known = api.jobs.find_jobs(call.again(), request, filter).await.ok()?.jobs;
     let mut took: Vec<_> = known.iter().map(|job| job.finished_at_ms - job.started_at_ms).collect();

@@ -24,6 +24,8 @@ use super::{
 pub struct NewTemplate {
     /// The text of a pipeline file.
     file: String,
+    /// The team of the template and its runs, fixed at its creation.
+    team: Option<String>,
 }
 
 impl Writable for NewTemplate {
@@ -60,9 +62,10 @@ pub async fn put(
     State(api): State<Api>,
     call: Call,
     Path(name): Path<String>,
-    Object(NewTemplate { file }): Object<NewTemplate>,
+    Object(NewTemplate { file, team }): Object<NewTemplate>,
 ) -> Result<Json<Value>, Failed> {
-    let answer = api.templates.put_template(call, PutTemplateRequest { name: name.clone(), file }).await?;
+    let request = PutTemplateRequest { name: name.clone(), file, team: team.unwrap_or_default() };
+    let answer = api.templates.put_template(call, request).await?;
     Ok(Json(json::value(json::PutTemplate {
         name,
         version: answer.version,

@@ -4,6 +4,7 @@ mod access;
 mod audit;
 mod cas;
 mod files;
+mod keys;
 mod limits;
 mod metrics;
 mod output;
@@ -11,7 +12,9 @@ mod pipelines;
 mod providers;
 mod round_trip;
 mod schedules;
+mod secret_links;
 mod secrets_key;
+mod teams;
 mod wait;
 
 use std::{collections::BTreeSet, fs, path::Path, sync::Arc, time::Duration};

@@ -51,6 +51,7 @@ const OPTIONS: &[(&str, &str)] = &[
     ("--entries lines", "array.entries = ['a', 'b']"),
     ("--depends-on EARLIER", "depends_on = 'EARLIER'"),
     ("--depends-on EARLIER --if always", "depends_on = 'EARLIER'\nif = 'always'"),
+    ("--team web", "team = 'web'"),
     ("--queue ci", "queue = 'ci'"),
     ("--limit deploy", "limits = 'deploy'"),
     ("--start-at 2099-01-01T00:00:00Z", "start_at = '2099-01-01T00:00:00Z'"),
@@ -95,14 +96,16 @@ async fn every_option_survives_get_and_a_new_submission() {
     let Started { secure, node, root, .. } = start();
     let home = tempfile::tempdir().unwrap();
     let write = |name: &str, text: &str| fs::write(home.path().join(name), text).unwrap();
-    let cli = |line: &str| {
+    let with_team = |team: &str, line: &str| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_hodei-node"));
         command.current_dir(&home).env("HOME", home.path()).env("HODEI_IDENTITY", root.path().join("admin"));
+        command.env("HODEI_TEAM", team);
         command.args(["--server", &secure.to_string(), "--request-timeout", "60s", "--output", "json"]);
         let output = command.args(line.split_whitespace()).output().unwrap();
         assert!(output.status.success(), "{line}: {output:?}");
         serde_json::from_slice::<Value>(&output.stdout).unwrap()
     };
+    let cli = |line: &str| with_team("", line);
     let submit = |file: &str, flags: &str| {
         write("job", file);
         cli(&format!("job submit -f job {flags}"))["id"].as_str().unwrap().to_owned()
@@ -112,6 +115,10 @@ async fn every_option_survives_get_and_a_new_submission() {
     write("sources/Makefile", "all:");
     write("lines", "a\nb\n");
     cli("secret put token -f sources/Makefile");
+    let admin = cli("user list")[0]["id"].take();
+    for team in ["web", "ops"] {
+        cli(&format!("team put {team} --member {}", admin.as_str().unwrap()));
+    }
     let earlier = submit("outputs = 'report'", "-- true");
 
     let mut seen = vec![spec(&submit("", "-- true"))];
@@ -132,6 +139,27 @@ async fn every_option_survives_get_and_a_new_submission() {
     let [small, large] = ["small", "large"].map(|pool| spec(&submit("run = 'x'", &format!("--pool {pool}"))));
     for file in ["run = 'x'\npool = 'small'", &small.to_string()] {
         assert_eq!(spec(&submit(file, "--pool large")), large, "the flag overrides {file}");
+    }
+
+    let pipeline = cli("pipeline create p --team web")["id"].take();
+    for (keys, flags, expected) in [
+        ("", "", Some("ops")),
+        ("team = 'web'", "", Some("web")),
+        ("team = 'ops'", "--team web", Some("web")),
+        ("team = 'ops'", "--team=", None),
+        ("", &format!("--pipeline {}", pipeline.as_str().unwrap()), Some("web")),
+    ] {
+        write("job", keys);
+        with_team("ops", &format!("job submit -f job {flags} -- true"));
+        assert_eq!(cli("job get last")["team"].as_str(), expected, "HODEI_TEAM=ops with {keys} {flags}");
+    }
+    write("job", "name = 'p'\njobs.a.run = 'true'");
+    cli("template put t -f job --team web");
+    for (source, expected) in [("-f job", "ops"), ("--template t", "web")] {
+        with_team("ops", &format!("pipeline submit {source}"));
+        assert_eq!(cli("job get last")["team"], expected, "{source}");
+        let schedule = with_team("ops", &format!("schedule put {expected} {source} --cron @yearly"));
+        assert_eq!(schedule["team"], expected, "{source}");
     }
     node.abort();
 }

@@ -21,6 +21,7 @@ mod schedule;
 mod scheduler;
 mod secret;
 pub mod signals;
+mod team;
 mod template;
 mod token;
 mod transfer;
@@ -78,6 +79,9 @@ pub enum Command {
     /// Manage users and administrators
     #[command(subcommand)]
     User(user::Command),
+    /// Manage teams, whose members share jobs, secrets and workers
+    #[command(subcommand)]
+    Team(team::Command),
     /// Manage API keys for the HTTP API
     #[command(subcommand)]
     Key(key::Command),
@@ -137,6 +141,7 @@ impl Command {
             Self::Audit(args) => Box::pin(args.run(global)),
             Self::Token(command) => command.run(global),
             Self::User(command) => command.run(global),
+            Self::Team(command) => command.run(global),
             Self::Key(command) => command.run(global),
             Self::Renew(args) => Box::pin(args.run(global)),
             Self::Ca(command) => command.run(global),
@@ -167,6 +172,7 @@ impl Command {
             | Self::Audit(_)
             | Self::Token(_)
             | Self::User(_)
+            | Self::Team(_)
             | Self::Ca(_)
             | Self::Secret(_)
             | Self::Provider(_)

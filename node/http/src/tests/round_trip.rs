@@ -93,6 +93,7 @@ impl Dice {
             working_directory: format!("/{}", self.name()),
             preemptible: self.one(&[true, false]),
             run_if: self.one(&["", "failure", "always"]).into(),
+            team: self.one(&["", "web"]).into(),
             queue: self.name(),
             limits: vec![self.name()],
             start_at_ms: 4_000_000_000_000 + i64::from(self.number(9_000)),
@@ -124,6 +125,7 @@ impl Node {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_job_has_the_spec_that_it_was_submitted_with() {
     let node = Node::start().await;
+    node.put_object("teams/web", &json!({ "members": [ADMIN.to_string()] })).await;
     let first = node.submitted(&json!({ "run": "true" })).await;
     let dependency = first["id"].as_str().unwrap().trim_start_matches("job_");
     for seed in 0..SEEDS {
@@ -141,7 +143,9 @@ async fn a_job_has_the_spec_that_it_was_submitted_with() {
 async fn a_put_of_what_was_read_changes_nothing() {
     let node = Node::start().await;
     let file = "name = 'p'\nparams.value = {type = 'string', default = 'usual'}\njobs.a.run = 'true'";
-    node.put_object("templates/t", &json!({ "file": file })).await;
+    let team = node.put_object("teams/web", &json!({ "members": [ADMIN.to_string()] })).await;
+    assert_eq!(node.put_object("teams/web", &team).await, team);
+    node.put_object("templates/t", &json!({ "file": file, "team": "web" })).await;
     let template = node.get("/api/v1/templates/t").await.1;
     assert_eq!(node.put_object("templates/t", &template).await["existing"], true);
     node.put_object("providers/farm", &json!({ "kind": "process" })).await;
@@ -154,7 +158,7 @@ async fn a_put_of_what_was_read_changes_nothing() {
             params: [("value".into(), dice.text())].into(),
             bundles: Vec::new(),
         };
-        let v1::PutScheduleRequest { name, cron, timezone, missed, overlap, work, expect_success_within_ms } =
+        let v1::PutScheduleRequest { name, cron, timezone, missed, overlap, work, expect_success_within_ms, team } =
             v1::PutScheduleRequest {
                 name: "s".into(),
                 cron: format!("{} 3 29 2 *", dice.number(59)),
@@ -163,6 +167,7 @@ async fn a_put_of_what_was_read_changes_nothing() {
                 overlap: dice.one(&["skip", "replace", "allow"]).into(),
                 work: Some(work),
                 expect_success_within_ms: dice.one(&[0, 86_400_001]),
+                team: "web".into(),
             };
         let paused = dice.one(&[true, false]);
         let schedule = v1::Schedule {
@@ -174,6 +179,7 @@ async fn a_put_of_what_was_read_changes_nothing() {
             work,
             expect_success_within_ms,
             paused,
+            team,
             ..v1::Schedule::default()
         };
         let limit = v1::Limit {
@@ -202,6 +208,7 @@ async fn a_put_of_what_was_read_changes_nothing() {
             start_within_ms: dice.one(&[0, 60_000]),
             architecture: String::new(),
             fixed_size: dice.one(&[false, true]),
+            team: dice.one(&["", "web"]).to_owned(),
         };
         for (path, given, computed) in [
             ("schedules/s", shown::value(shown::Schedule::from(&schedule)), &["owner", "next_at", "health"][..]),

@@ -33,8 +33,8 @@ pub use read::{parse, parse_stored};
 pub(crate) use scalar::Texts;
 pub use scalar::{Cores, Duration, Size};
 
-/// The feature level from which all nodes know the keys `pool` and `keep_on_failure`.
-const POOL_AND_KEEP_LEVEL: u32 = 5;
+/// The feature level from which all nodes know the keys `pool`, `team` and `keep_on_failure`.
+const LATER_KEYS_LEVEL: u32 = 5;
 
 /// The rules by which a file is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,6 +129,8 @@ pub struct JobFile {
     /// Whether the job may be ended to make room for a job of higher priority.
     #[serde(default)]
     pub preemptible: bool,
+    /// The team whose members may read, cancel and retry the job. The job's owner must be a member.
+    pub team: Option<String>,
     /// The queue that the job is in. Queues can have limits and weights.
     pub queue: Option<String>,
     /// At most 4 limits. Each says how many jobs that name it run at once: one, unless somebody has set it.
@@ -274,7 +276,7 @@ pub enum OutputPolicy {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, expecting = "a table with attribute, operator and value")]
 pub struct Constraint {
-    /// `label.<key>`, `architecture`, `kernel`, `hostname`, `provider` or `region`.
+    /// `label.<key>`, `architecture`, `kernel`, `hostname`, `provider`, `region` or `team`.
     pub attribute: String,
     /// `=`, `!=`, `in`, `not_in`, `exists`, `not_exists`, `<`, `<=`, `>` or `>=`.
     pub operator: String,
@@ -287,7 +289,7 @@ pub struct Constraint {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, expecting = "a table with attribute, operator, value and weight")]
 pub struct Preference {
-    /// `label.<key>`, `architecture`, `kernel`, `hostname`, `provider` or `region`.
+    /// `label.<key>`, `architecture`, `kernel`, `hostname`, `provider`, `region` or `team`.
     pub attribute: String,
     /// `=`, `!=`, `in`, `not_in`, `exists`, `not_exists`, `<`, `<=`, `>` or `>=`.
     pub operator: String,
@@ -358,6 +360,7 @@ impl JobFile {
             ("idempotency_key", &self.idempotency_key, "expected 1 to 128 bytes without control characters"),
             ("user", &self.user, "expected a user's name"),
             ("pool", &self.pool, "expected a pool's name"),
+            ("team", &self.team, "expected a team's name"),
             ("queue", &self.queue, "expected a queue's name"),
             ("working_directory", &self.working_directory, "expected a directory"),
         ];
@@ -383,7 +386,7 @@ impl JobFile {
     /// The feature level that a cluster needs to store this file: any node may have to read it again.
     #[must_use]
     pub fn feature_level(&self) -> u32 {
-        if self.pool.is_some() || self.keep_on_failure.is_some() { POOL_AND_KEEP_LEVEL } else { 1 }
+        if self.pool.is_some() || self.team.is_some() || self.keep_on_failure.is_some() { LATER_KEYS_LEVEL } else { 1 }
     }
 
     /// Replaces the job's pool, whether `pool` or a constraint names it.
@@ -429,6 +432,7 @@ impl JobFile {
             run_if: self.run_if.map(RunIf::name).unwrap_or_default().to_owned(),
             queue: self.queue.unwrap_or_default(),
             limits: self.limits,
+            team: self.team.unwrap_or_default(),
             start_at_ms: self.start_at.map_or(0, |at| at.0),
             start_within_ms: self.start_within.map(|duration| duration.0),
             attended: (keep_on_failure_ms > 0).then(|| v1::Attended { keep_on_failure_ms, ..v1::Attended::default() }),

@@ -20,7 +20,8 @@ view! {
         pub applied_index: u64,
         /// The nodes.
         pub nodes: Vec<Node> = status.nodes.iter().map(Node::from).collect(),
-        /// Who may change jobs, pipelines, schedules and templates: `shared` (every user) or `owners`.
+        /// Who may change jobs, pipelines, schedules and templates: `shared` (every user) or `owners`. With `private`, others do
+        /// not read their content either.
         pub rights: String = super::text(&status.rights).unwrap_or_else(|| "shared".to_owned()),
         /// Which features the cluster uses. It is raised when an upgrade is finalized.
         pub feature_level: u32,

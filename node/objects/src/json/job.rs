@@ -35,6 +35,10 @@ view! {
         pub submitted_by: Option<String> = job.submitted_by.as_ref().map(party),
         /// That user's name.
         pub submitted_by_name: Option<String> = super::name(job.submitted_by.as_ref()),
+        /// The team whose members may read, cancel and retry it.
+        pub team: Option<String> = job.spec.as_ref().and_then(|spec| text(&spec.team)),
+        /// Whether its content is private to others: command, variables, labels, entries, values, messages, output and files.
+        pub redacted: bool,
         /// When it was submitted.
         pub submitted_at: Option<String> = time(job.submitted_at_ms),
         /// When the process of its newest attempt started.
@@ -58,8 +62,7 @@ view! {
         /// Its attempts, the oldest first.
         pub attempts: Vec<Attempt> = job.attempts.iter().map(Attempt::from).collect(),
         /// What was submitted. It can be submitted again as a job file.
-        pub spec: Option<Spec> =
-            job.spec.as_ref().map(|spec| Spec { omitted: job.omitted.clone(), ..Spec::from(spec) }),
+        pub spec: Option<Spec> = job.spec.as_ref().map(|spec| Spec { omitted: omitted(job), ..Spec::from(spec) }),
         /// The pipeline that it belongs to.
         pub pipeline_id: Option<String> = text(&job.pipeline_id),
         /// A text for people.
@@ -87,6 +90,10 @@ view! {
         /// The files that were kept of it, or of its tasks; null: none.
         pub outputs: Option<OutputTotals> = job.outputs.as_ref().map(OutputTotals::from),
     }
+}
+
+fn omitted(job: &v1::Job) -> Vec<String> {
+    if job.redacted { vec!["content".to_owned()] } else { job.omitted.clone() }
 }
 
 /// How many tasks of an array are in which state.

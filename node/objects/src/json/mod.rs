@@ -80,7 +80,7 @@ pub use self::{
     job::{
         ArrayStatus, CancelledJob, Job, RefusedLine, RetriedJob, StartedJob, SubmittedJob, SubmittedLine, Task, state,
     },
-    key::{ApiKey, CreatedKey},
+    key::{ApiKey, CreatedKey, RevokedKey},
     key_rotation::SecretsKey,
     limit::Limit,
     pipeline::{CreatedPipeline, Pipeline, PipelineAndJobs, StartedPipeline},
@@ -92,7 +92,7 @@ pub use self::{
     spec::Spec,
     template::{PutTemplate, Removed, Template, TemplateFile},
     token::{CreatedToken, Party, Token},
-    user::{Rights, SecretUsers, User, UserRef},
+    user::{PutTeam, Rights, SecretUsers, Team, TransferredWork, User, UserAccount, UserRef},
     worker::{Capacity, RemovedWorker, Worker, WorkerAndAttempts, attempt_state},
 };
 pub use crate::text::{name, party, role, shown, text, time};

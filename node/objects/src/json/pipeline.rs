@@ -34,6 +34,10 @@ view! {
         pub created_by: Option<String> = pipeline.created_by.as_ref().map(party),
         /// That user's name.
         pub created_by_name: Option<String> = super::name(pipeline.created_by.as_ref()),
+        /// The team whose members may read, cancel and retry it.
+        pub team: Option<String> = text(&pipeline.team),
+        /// Whether its content is private to others: description, template, parameters, uploads and limits.
+        pub redacted: bool,
         /// When it was created.
         pub created_at: Option<String> = time(pipeline.created_at_ms),
         /// When it got a job, or one of its jobs was started or ended.

@@ -26,6 +26,10 @@ view! {
         pub owner: Option<String> = schedule.owner.as_ref().map(party),
         /// That user's name.
         pub owner_name: Option<String> = super::name(schedule.owner.as_ref()),
+        /// The team whose members may read it and its runs.
+        pub team: Option<String> = text(&schedule.team),
+        /// Whether its content is private to others: `work`, `problem`, `failure` and `warnings`.
+        pub redacted: bool,
         /// When it was put.
         pub put_at: Option<String> = time(schedule.put_at_ms),
         /// When it is due next; null: never, or it is paused.

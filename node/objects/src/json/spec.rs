@@ -61,6 +61,10 @@ view! {
         pub working_directory: Option<String> = text(&spec.working_directory),
         /// Whether the job may be ended to make room for a job of higher priority.
         pub preemptible: bool,
+        /// The team whose members may read, cancel and retry the job. Absent if it has none.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schema(nullable = false)]
+        pub team: Option<String> = text(&spec.team),
         /// The queue that the job is in; null: `default`.
         pub queue: Option<String> = text(&spec.queue),
         /// The limits that count the job.
@@ -80,7 +84,7 @@ view! {
         /// Files that are kept when the job ends.
         pub outputs: Vec<Output> = spec.files.iter().flat_map(|files| &files.outputs).map(Output::from).collect(),
         /// Fields that were submitted and are missing here: `array.entries` in lists and above 256 KiB, `depends_on` of jobs from
-        /// before feature level 4, and `task` for the number and entry of a task.
+        /// before feature level 4, `task` for the number and entry of a task, and `content` if the job is `redacted`.
         /// Such a spec would mean another job, so submitting it is refused. Absent if the spec is complete.
         #[serde(skip_serializing_if = "Vec::is_empty")]
         #[schema(required = false)]
@@ -160,7 +164,7 @@ view! {
 /// A condition on workers: `attribute operator value`.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Constraint {
-    /// `label.<key>`, `architecture`, `kernel`, `hostname`, `provider` or `region`.
+    /// `label.<key>`, `architecture`, `kernel`, `hostname`, `provider`, `region` or `team`.
     pub attribute: String,
     /// `=`, `!=`, `in`, `not_in`, `exists`, `not_exists`, `<`, `<=`, `>` or `>=`.
     pub operator: String,

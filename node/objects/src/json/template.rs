@@ -19,6 +19,8 @@ pub struct Template {
     pub by_name: Option<String>,
     /// When that was.
     pub at: Option<String>,
+    /// The team of the template and its runs. Under private rights, only its members read and run the template.
+    pub team: Option<String>,
 }
 
 view! {
@@ -71,7 +73,7 @@ pub struct PutTemplate {
     pub warnings: Vec<String>,
 }
 
-/// A template or a pool that was removed.
+/// A template, a pool or a team that was removed.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Removed {
     /// Its name.
@@ -84,13 +86,14 @@ pub struct Removed {
 
 impl From<&v1::Template> for Template {
     fn from(template: &v1::Template) -> Self {
-        let v1::Template { name, version, by, at_ms } = template;
+        let v1::Template { name, version, by, at_ms, team } = template;
         Self {
             name: name.clone(),
             version: *version,
             by: by.as_ref().map(party),
             by_name: super::name(by.as_ref()),
             at: time(*at_ms),
+            team: text(team),
         }
     }
 }

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::{attempt::Attempt, *};
 
-fn objects() -> [(&'static str, Value); 23] {
+fn objects() -> [(&'static str, Value); 24] {
     let scheduler =
         Scheduler { weights: (&examples::weights()).into(), set_aside: (&examples::set_aside_policy()).into() };
     let events = examples::EVENTS.map(|kind| Event::from(&examples::event(kind)));
@@ -37,6 +37,7 @@ fn objects() -> [(&'static str, Value); 23] {
         ("scheduler", value(scheduler)),
         ("secret", value(Secret::from(&examples::secret()))),
         ("secret_use", value(SecretUse::from(&examples::secret_use()))),
+        ("team", value(Team::from(&examples::team()))),
         ("template", value(TemplateFile::from(&examples::template()))),
         ("token", value(Token::from(&examples::token()))),
         ("user", value(User::from(&examples::user()))),

@@ -30,6 +30,8 @@ view! {
         pub issued: Vec<Party> = token.issued.iter().map(Party::from).collect(),
         /// The name of the user that it is for.
         pub name: Option<String> = text(&token.name),
+        /// The team of the workers that it enrolls.
+        pub team: Option<String> = text(&token.team),
     }
 }
 
@@ -59,6 +61,8 @@ pub struct CreatedToken {
     pub uses: u32,
     /// The name of the user that it is for.
     pub name: Option<String>,
+    /// The team of the workers that it enrolls.
+    pub team: Option<String>,
     /// When it expires.
     pub expires_at: Option<String>,
 }

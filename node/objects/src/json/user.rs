@@ -1,10 +1,10 @@
-//! Users and administrators.
+//! Users, administrators and teams.
 
 use hodei_proto::v1::{self, Role};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::text::{name, role, time};
+use crate::text::{name, role, text, time};
 
 /// A user or an administrator.
 #[derive(Debug, Serialize, ToSchema)]
@@ -21,6 +21,12 @@ pub struct User {
     pub enrolled_at: Option<String>,
     /// When the person lost access for good.
     pub revoked_at: Option<String>,
+    /// The Unix account under which isolating workers run the person's jobs.
+    pub account: Option<String>,
+    /// The teams of which the person is a member.
+    pub teams: Vec<String>,
+    /// The number of the person's keys that are not revoked, without API keys.
+    pub keys: u32,
 }
 
 impl From<&v1::User> for User {
@@ -33,6 +39,9 @@ impl From<&v1::User> for User {
             state: if user.revoked_at_ms == 0 { "valid" } else { "revoked" },
             enrolled_at: time(user.enrolled_at_ms),
             revoked_at: time(user.revoked_at_ms),
+            account: text(&user.account),
+            teams: user.teams.clone(),
+            keys: user.keys,
         }
     }
 }
@@ -45,6 +54,49 @@ view! {
         pub id: String,
         /// The present name.
         pub name: Option<String> = name(Some(who)),
+    }
+}
+
+/// A user and the Unix account that is bound to them.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct UserAccount {
+    /// The user.
+    pub user: UserRef,
+    /// The account under which isolating workers run the user's jobs; null: none.
+    pub account: Option<String>,
+}
+
+view! {
+    /// What a user has taken over from another.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct TransferredWork from answer: &v1::TransferWorkResponse {
+        /// The schedules. Each is paused until its new owner puts it.
+        pub schedules: Vec<String>,
+        /// The templates.
+        pub templates: Vec<String>,
+    }
+}
+
+view! {
+    /// A named set of users.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct Team from team: &v1::Team {
+        /// The team's name.
+        pub name: String,
+        /// Its members.
+        pub members: Vec<UserRef> = team.members.iter().map(UserRef::from).collect(),
+    }
+}
+
+view! {
+    /// A team that was put.
+    #[derive(Debug, Serialize, ToSchema)]
+    pub struct PutTeam from answer: &v1::PutTeamResponse {
+        /// The team.
+        #[serde(flatten)]
+        pub team: Team = Team::from(&answer.team.clone().unwrap_or_default()),
+        /// What the change means for schedules and templates.
+        pub warnings: Vec<String>,
     }
 }
 
@@ -62,9 +114,9 @@ pub struct SecretUsers {
 /// Who may change jobs, pipelines, schedules, templates and limits.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Rights {
-    /// `shared`: every user; `owners`: the owner and administrators.
+    /// `shared`: every user; `owners`: the owner and administrators; `private`: as `owners`, and others do not read the content.
     pub rights: String,
-    /// What the change means for schedules.
+    /// What the change means for schedules, workers and pools.
     pub warnings: Vec<String>,
 }
 

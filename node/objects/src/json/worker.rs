@@ -25,6 +25,8 @@ view! {
         pub running: u32,
         /// Its labels, which constraints can name.
         pub labels: BTreeMap<String, String>,
+        /// It runs only the jobs of this team; null: those of everybody.
+        pub team: Option<String> = text(&worker.team),
         /// The node that its agent is connected to.
         pub gateway: Option<u64>,
         /// The provider that made its machine.

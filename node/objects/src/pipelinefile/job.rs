@@ -215,7 +215,7 @@ impl<'a> Job<'a> {
         if problem.starts_with("unknown field") && !field.contains('.') {
             // These jobs have other keys than job files, whose reader has made the message.
             problem = problem.replace("`name`, ", "`matrix`, `allow_failure`, ");
-            problem = problem.replace(", `idempotency_key`", "").replace(", `bundles`", "");
+            problem = problem.replace(", `idempotency_key`", "").replace(", `bundles`", "").replace(", `team`", "");
         }
         BadJobFile::Field { field: self.path(&field), problem }
     }

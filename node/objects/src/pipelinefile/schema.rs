@@ -65,6 +65,7 @@ impl JsonSchema for Job {
             properties.remove("name");
             properties.remove("idempotency_key");
             properties.remove("bundles");
+            properties.remove("team");
             properties.extend(own.into_iter().flatten());
         }
         job.insert("description".into(), "A job of a pipeline. Texts may have `${params.NAME}` and the like.".into());

@@ -2,7 +2,7 @@
 
 use hodei_proto::v1::{
     AttemptRef, Backup, Finding, Identity, NodeStatus, PendingUpgrade, Role, SchedulerWeights, Secret, SecretUse,
-    SetAsidePolicy, StatusResponse, Token, User,
+    SetAsidePolicy, StatusResponse, Team, Token, User,
 };
 
 use super::{CLUSTER, JOB, NOON, TOKEN, WORKER, admin, position};
@@ -60,6 +60,7 @@ pub fn backup() -> Backup {
 /// It can be used until the year 2100.
 pub fn token() -> Token {
     Token {
+        team: "web".into(),
         id: TOKEN.into(),
         role: Role::Agent.into(),
         created_at_ms: NOON,
@@ -72,7 +73,18 @@ pub fn token() -> Token {
 }
 
 pub fn user() -> User {
-    User { identity: admin(), enrolled_at_ms: NOON, revoked_at_ms: NOON + 60_000 }
+    User {
+        identity: admin(),
+        enrolled_at_ms: NOON,
+        revoked_at_ms: NOON + 60_000,
+        account: "ana".into(),
+        teams: vec!["web".into()],
+        keys: 2,
+    }
+}
+
+pub fn team() -> Team {
+    Team { name: "web".into(), members: admin().into_iter().collect() }
 }
 
 pub fn secret() -> Secret {

@@ -17,7 +17,9 @@ use hodei_proto::v1::{
     WorkerCounts, WorkerDrain, WorkerSetAside, WorkerVerdict, command,
 };
 
-pub use cluster_examples::{backup, cluster, finding, secret, secret_use, set_aside_policy, token, user, weights};
+pub use cluster_examples::{
+    backup, cluster, finding, secret, secret_use, set_aside_policy, team, token, user, weights,
+};
 pub use file_examples::{bundle, file, files};
 pub use limit_examples::limit;
 pub use pipeline_examples::pipeline;
@@ -122,6 +124,7 @@ pub fn script() -> Command {
 
 pub fn spec(command: Command) -> JobSpec {
     JobSpec {
+        team: "web".into(),
         name: "nightly".into(),
         command: Some(command),
         env: [("CC".to_owned(), "gcc".to_owned())].into(),
@@ -203,6 +206,7 @@ fn array_status() -> Option<ArrayStatus> {
 
 pub fn job(command: Command) -> Job {
     Job {
+        redacted: false,
         id: JOB.into(),
         name: "nightly".into(),
         state: JobState::Failed.into(),
@@ -329,6 +333,7 @@ pub fn queue() -> GetQueueStatusResponse {
 
 pub fn worker() -> Worker {
     Worker {
+        team: "web".into(),
         id: WORKER.into(),
         state: "Draining".into(),
         capacity: capacity(),
@@ -449,6 +454,7 @@ pub fn pool() -> Pool {
         start_within_ms: 3_600_000,
         architecture: "aarch64".into(),
         fixed_size: true,
+        team: "web".into(),
     }
 }
 
@@ -463,5 +469,6 @@ pub fn key() -> ApiKey {
         expires_at_ms: 4_102_444_800_000,
         revoked_at_ms: 0,
         owner_revoked: false,
+        parent_id: String::new(),
     }
 }

@@ -22,6 +22,8 @@ fn pipeline_job() -> PipelineJob {
 
 pub fn pipeline() -> GetPipelineResponse {
     let pipeline = Pipeline {
+        team: "web".into(),
+        redacted: false,
         id: PIPELINE.into(),
         name: "release".into(),
         description: "each night".into(),

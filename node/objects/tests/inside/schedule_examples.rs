@@ -16,6 +16,8 @@ pub fn run() -> ScheduleRun {
 
 pub fn schedule() -> Schedule {
     Schedule {
+        team: "web".into(),
+        redacted: false,
         name: "nightly".into(),
         cron: "30 2 * * *".into(),
         timezone: "Europe/Madrid".into(),

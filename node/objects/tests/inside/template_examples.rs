@@ -5,7 +5,7 @@ use hodei_proto::v1::{GetTemplateResponse, Template, TemplateParam};
 use super::{NOON, admin, position};
 
 pub fn template() -> GetTemplateResponse {
-    let version = Template { name: "release".into(), version: 4, by: admin(), at_ms: NOON };
+    let version = Template { name: "release".into(), version: 4, by: admin(), at_ms: NOON, team: "web".into() };
     let param = TemplateParam {
         name: "target".into(),
         r#type: "string".into(),

@@ -8,9 +8,10 @@ use crate::{Global, exit::CommandResult, output};
 
 /// Change the settings of the cluster.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  hodei-node cluster set --rights owners")]
+#[command(after_help = "Example:\n  hodei-node cluster set --rights private")]
 pub struct Args {
-    /// Who may change a job, pipeline, schedule or template: owners (its owner and administrators) or shared (every user)
+    /// Who may change a job, pipeline, schedule or template: shared (every user) or owners (its owner and administrators).
+    /// private is owners, and only the owner, the team and administrators read commands, output and files
     #[arg(long, value_name = "RIGHTS")]
     rights: Rights,
 }
@@ -23,6 +24,9 @@ impl Args {
         let text = match self.rights {
             Rights::Shared => {
                 "rights: shared; every user may change the jobs, pipelines, schedules and templates of others"
+            }
+            Rights::Private => {
+                "rights: private; only their owners, their teams and administrators read the content of jobs, pipelines and schedules"
             }
             Rights::Owners => {
                 "rights: owners; users may change only their own jobs, pipelines, schedules and templates"

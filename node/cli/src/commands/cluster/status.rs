@@ -27,12 +27,13 @@ impl Output for ClusterStatus {
     fn table(&self) -> String {
         let status = &self.0;
         let leader = status.leader.map_or_else(|| "none known".to_owned(), |leader| format!("node {leader}"));
+        let is_shared = status.rights.is_empty() || status.rights == Rights::Shared.as_str();
         format!(
             "cluster {}, leader: {leader}, term {}, as node {} sees it{}\n\n{}{}",
             status.cluster_id,
             status.term,
             status.answered_by,
-            if status.rights == Rights::Owners.as_str() { "\nrights: owners" } else { "" },
+            if is_shared { String::new() } else { format!("\nrights: {}", status.rights) },
             nodes_table(&status.nodes, status.leader),
             status.upgrade.as_ref().map(|upgrade| format!("\n\n{}", upgrade_text(upgrade))).unwrap_or_default(),
         )

@@ -117,7 +117,7 @@ fn task_of(job: &str, task: Option<u32>) -> String {
 /// The help of every argument that names a job.
 macro_rules! job_help {
     () => {
-        "Job id, at least its last four hex digits, job name (selects the newest), or `last`"
+        "Job id, at least its last four hex digits, job name (your newest, or else another user's), or `last`"
     };
 }
 use job_help;

@@ -23,7 +23,10 @@ use hodei_state::ids::JobId;
 use uuid::Uuid;
 
 use super::array::read_entries;
-use crate::{commands::transfer::send::Uploads, exit::Failure};
+use crate::{
+    commands::{team::flag::TeamFlag, transfer::send::Uploads},
+    exit::Failure,
+};
 
 /// The size limit of a job file, in bytes. A job that is larger would be refused anyway.
 const MAX_FILE: u64 = 8 << 20;
@@ -168,6 +171,8 @@ pub struct Options {
     /// Required outcome of the --depends-on jobs; otherwise this job is skipped
     #[arg(long = "if", value_name = "HOW", value_parser = ["success", "failure", "always"])]
     run_if: Option<String>,
+    #[command(flatten)]
+    pub team: TeamFlag,
     /// Queue to submit the job to
     #[arg(long, value_name = "NAME")]
     queue: Option<String>,
@@ -280,6 +285,7 @@ impl Options {
         file.outputs.extend(self.output_file.into_iter().map(|path| Output { path, optional: false }));
         file.outputs.extend(self.optional_output_file.into_iter().map(|path| Output { path, optional: true }));
         file.user = self.user.or(file.user);
+        file.team = self.team.or(file.team);
         file.queue = self.queue.or(file.queue);
         file.limits.extend(self.limit);
         file.start_at = self.start_at.or(file.start_at);

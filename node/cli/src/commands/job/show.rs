@@ -39,6 +39,7 @@ impl Output for JobDetails {
             ("attempt", attempt),
             ("worker", job.worker_id.clone()),
             ("command", job.spec.as_ref().map(command_text).unwrap_or_default()),
+            ("content", private_text(job).unwrap_or_default()),
             ("inputs", files.map(inputs_text).unwrap_or_default()),
             ("outputs", files.map(outputs_text).unwrap_or_default()),
             ("retry of", job.retry_of.clone()),
@@ -51,6 +52,7 @@ impl Output for JobDetails {
             ("pipeline", job.pipeline_id.clone()),
             ("about", job.description.clone()),
             ("owner", job.submitted_by.as_ref().map(output::party).unwrap_or_default()),
+            ("team", team(job).unwrap_or_default()),
             ("submitted", time(job.submitted_at_ms)),
             ("started", time(job.started_at_ms)),
             ("finished", time(job.finished_at_ms)),
@@ -79,6 +81,15 @@ impl Output for JobDetails {
     fn quiet(&self) -> String {
         self.0.id.clone()
     }
+}
+
+fn team(job: &Job) -> Option<String> {
+    json::text(&job.spec.as_ref()?.team)
+}
+
+/// To whom the content of a job is private; `None` if the caller may read it.
+pub fn private_text(job: &Job) -> Option<String> {
+    job.redacted.then(|| output::private_text(team(job).as_deref()))
 }
 
 fn inputs_text(files: &JobFiles) -> String {
@@ -123,9 +134,10 @@ impl Output for JobList {
                 output::short(&job.worker_id),
                 time(job.submitted_at_ms),
                 json::name(job.submitted_by.as_ref()).unwrap_or_default(),
+                team(job).unwrap_or_default(),
             ]
         });
-        output::table(["ID", "NAME", "STATE", "REASON", "ATTEMPT", "WORKER", "SUBMITTED", "OWNER?"], rows)
+        output::table(["ID", "NAME", "STATE", "REASON", "ATTEMPT", "WORKER", "SUBMITTED", "OWNER?", "TEAM?"], rows)
     }
 
     fn json(&self) -> impl Serialize {

@@ -87,7 +87,7 @@ impl Output for SubmittedJob {
 }
 
 impl Args {
-    pub async fn run(self, global: &Global) -> CommandResult {
+    pub async fn run(mut self, global: &Global) -> CommandResult {
         if let Some(path) = self.each {
             return each::run(global, &path, self.options).await;
         }
@@ -95,6 +95,9 @@ impl Args {
             return Err(Failure::bad_input(NO_COMMAND).coded("usage").of("command"));
         }
         let file = self.file.as_ref().map_or_else(|| Ok(JobFile::default()), read_file)?;
+        if self.pipeline.is_some() {
+            self.options.team.ignore_variable(file.team.as_deref());
+        }
         let uploads = self.options.uploads.clone();
         let mut request = self.options.submission(file, self.command)?;
         let client = global.client()?;

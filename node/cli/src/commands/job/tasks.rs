@@ -6,7 +6,7 @@ use hodei_objects::json::{self, state};
 use hodei_proto::v1::{JobState, ListTasksRequest, Task};
 use serde::Serialize;
 
-use super::{ending::is_end, job_help, selector, show};
+use super::{ending::is_end, get::get, job_help, selector, show};
 use crate::{
     Global,
     client::Client,
@@ -108,6 +108,11 @@ impl Args {
         let mut tasks = list(&client, &self.job, &states, limit.saturating_add(1)).await?;
         let are_more = tasks.len() > limit;
         tasks.truncate(limit);
+        if tasks.iter().all(|task| task.entry.is_none() && task.values.is_empty())
+            && let Some(private) = show::private_text(&get(&client, &self.job, false).await?)
+        {
+            output::note(format_args!("note: the entries, values and messages of the array are {private}"));
+        }
         if is_csv {
             csv(&tasks).try_for_each(|record| output::line(&record))?;
         } else {

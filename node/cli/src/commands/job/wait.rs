@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use hodei_client::resuming::{Next, Resuming};
+use hodei_objects::error;
 use hodei_proto::v1::{Job, WatchJobsRequest};
 use tokio::time::timeout;
 
@@ -12,7 +13,7 @@ use super::{
     get::get_with_retries,
     selection::Jobs,
     selector,
-    show::JobList,
+    show::{JobList, private_text},
 };
 use crate::{
     Global,
@@ -83,6 +84,13 @@ async fn wait(client: &Client, named: &[String], fetch: &Fetch) -> Result<Vec<Jo
     for text in named {
         jobs.push(get_with_retries(client, text).await?);
     }
+    if let Some(private) = jobs.iter().find_map(private_text).filter(|_| fetch.folder().is_some()) {
+        return Err(Failure::new(
+            code::NOT_ALLOWED,
+            error::code::NOT_ALLOWED,
+            format!("--fetch: the job's files are {private}"),
+        ));
+    }
     fetch.check(jobs.iter().flat_map(|job| &job.spec).any(has_outputs))?;
     let has_tasks = jobs.iter().any(|job| job.array.is_some());
     let ids: Vec<_> = jobs.iter().map(|job| job.id.clone()).collect();
@@ -112,7 +120,7 @@ pub async fn wait_until_ended(client: &Client, jobs: Vec<Job>) -> Result<Vec<Job
                 Next::End => break stream.recovered(),
                 Next::Broken(status) => {
                     let failure = Failure::from_status(&status);
-                    if hodei_objects::error::detail(&status).is_some() && failure.exit == code::FAILURE {
+                    if error::detail(&status).is_some() && failure.exit == code::FAILURE {
                         return Err(failure);
                     }
                     break stream.resume(&failure.message).await;

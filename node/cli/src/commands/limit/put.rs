@@ -13,7 +13,7 @@ use crate::{
 /// Create or update a limit. Running jobs are not affected. Omitted settings keep their values.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example:\n  hodei-node limit put licences --running 3\n  hodei-node limit put queue:ci --running 20 --weight 3"
+    after_help = "Example:\n  hodei-node limit put licences --running 3\n  hodei-node limit put queue:ci --running 20 --weight 3\n  hodei-node limit put team:web --weight 2"
 )]
 pub struct Args {
     #[arg(value_name = "NAME", help = limit_help!())]
@@ -21,7 +21,7 @@ pub struct Args {
     /// Maximum number of concurrent jobs, or `any`; with 0, no job starts
     #[arg(long, value_name = "N", value_parser = most)]
     running: Option<Most>,
-    /// Fair-share weight of a queue or a user (1 to 1,000; default 1)
+    /// Fair-share weight of a queue, a team or a user (1 to 1,000; default 1)
     #[arg(long, value_name = "N")]
     weight: Option<u32>,
 }

@@ -4,7 +4,7 @@ use hodei_objects::json::CreatedPipeline;
 use hodei_proto::v1::CreatePipelineRequest;
 use uuid::Uuid;
 
-use crate::{Global, exit::CommandResult, output};
+use crate::{Global, commands::team::flag::TeamFlag, exit::CommandResult, output};
 
 /// Create an empty pipeline.
 #[derive(Debug, clap::Args)]
@@ -20,17 +20,21 @@ pub struct Args {
     /// Repeating the command with the same key, name and description creates no second pipeline
     #[arg(long, value_name = "KEY", default_value = "", hide_default_value = true)]
     idempotency_key: String,
+    #[command(flatten)]
+    team: TeamFlag,
 }
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
+        let client = global.client()?;
         let message = CreatePipelineRequest {
+            team: self.team.checked(&client, None).await?,
             id: Uuid::now_v7().to_string(),
             name: self.name,
             description: self.description,
             idempotency_key: self.idempotency_key,
         };
-        let answer = global.client()?.write(&message).await?;
+        let answer = client.write(&message).await?;
         let created = CreatedPipeline::from(&answer);
         let again = if created.existing { " (made before)" } else { "" };
         output::print_value(global.output, &format!("pipeline {}{again}", created.id), &created, &created.id)

@@ -34,6 +34,7 @@ impl Output for PipelineAndJobs {
             ("state", pipeline.state.to_owned()),
             (if pipeline.waits_for_limits { "waits for" } else { "limits" }, pipeline.limits.join(", ")),
             ("jobs", jobs),
+            ("content", if pipeline.redacted { output::private_text(pipeline.team.as_deref()) } else { String::new() }),
             ("template", pipeline.template.clone().unwrap_or_default()),
             ("schedule", pipeline.schedule.clone().unwrap_or_default()),
             (
@@ -42,6 +43,7 @@ impl Output for PipelineAndJobs {
             ),
             ("uploads", pipeline.bundles.iter().map(|digest| output::short(digest)).collect::<Vec<_>>().join(", ")),
             ("owner", pipeline.created_by_name.clone().or(pipeline.created_by.clone()).unwrap_or_default()),
+            ("team", pipeline.team.clone().unwrap_or_default()),
             ("created", pipeline.created_at.clone().unwrap_or_default()),
             ("updated", pipeline.updated_at.clone().unwrap_or_default()),
         ];

@@ -28,7 +28,7 @@ impl Args {
             }
             message.page_token = page.next_page_token;
         };
-        let header = ["ID", "NAME", "STATE", "JOBS", "ENDED", "FAILED", "UPDATED", "OWNER?"];
+        let header = ["ID", "NAME", "STATE", "JOBS", "ENDED", "FAILED", "UPDATED", "OWNER?", "TEAM?"];
         output::print_list(global.output, &pipelines, header, row, |pipeline| &pipeline.id)?;
         if are_more {
             output::note_more(pipelines.len(), "pipelines");
@@ -37,7 +37,7 @@ impl Args {
     }
 }
 
-fn row(pipeline: &Pipeline) -> [String; 8] {
+fn row(pipeline: &Pipeline) -> [String; 9] {
     [
         output::short(&pipeline.id),
         pipeline.name.clone(),
@@ -47,5 +47,6 @@ fn row(pipeline: &Pipeline) -> [String; 8] {
         pipeline.jobs_failed.to_string(),
         pipeline.updated_at.clone().unwrap_or_default(),
         pipeline.created_by_name.clone().unwrap_or_default(),
+        pipeline.team.clone().unwrap_or_default(),
     ]
 }

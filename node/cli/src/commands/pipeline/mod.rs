@@ -51,7 +51,7 @@ impl Command {
 /// The help of every argument that names a pipeline.
 macro_rules! pipeline_help {
     () => {
-        "Pipeline id, at least its last four hex digits, or pipeline name (selects the newest)"
+        "Pipeline id, at least its last four hex digits, or pipeline name (your newest, or else another user's)"
     };
 }
 pub(super) use pipeline_help;

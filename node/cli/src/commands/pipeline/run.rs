@@ -33,6 +33,7 @@ use crate::{
         },
         progress::{self, Counts},
         signals::Signals,
+        team::flag::TeamFlag,
         transfer::{
             Owner,
             fetch::{Fetch, has_outputs},
@@ -95,6 +96,8 @@ pub struct Args {
     /// Repeating the command with the same key and file creates no second pipeline
     #[arg(long, value_name = "KEY", default_value = "", hide_default_value = true)]
     idempotency_key: String,
+    #[command(flatten)]
+    team: TeamFlag,
 }
 
 /// Validate a pipeline file, without a connection to a cluster.
@@ -165,7 +168,12 @@ impl Args {
         fetch.check(plan.as_ref().is_none_or(|plan| plan.jobs.iter().any(|job| has_outputs(&job.spec))))?;
         plan.iter().try_for_each(|plan| self.uploads.check_plan(plan))?;
         let client = global.client()?;
+        let team = match &self.file.template {
+            Some(template) => self.team.for_template(&client, template).await?,
+            None => self.team.checked(&client, None).await?,
+        };
         let request = RunPipelineRequest {
+            team,
             bundles: self.uploads.upload(&client, fetch.folder(), global.output).await?,
             id: Uuid::now_v7().to_string(),
             file: file.unwrap_or_default(),

@@ -36,6 +36,8 @@ impl Output for Schedule {
             ("missed", self.missed.clone()),
             ("overlap", self.overlap.clone()),
         ];
+        lines.extend(self.team.as_ref().map(|team| ("team", team.clone())));
+        lines.extend(self.redacted.then(|| ("content", output::private_text(self.team.as_deref()))));
         if let Some(work) = &self.work {
             lines.extend(work.template.as_ref().map(|template| ("template", template.clone())));
             lines.extend(work.bundles.iter().map(|digest| ("upload", output::short(digest))));

@@ -14,12 +14,13 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let answer = global.client()?.read(&ListSchedulesRequest {}).await?;
         let schedules: Vec<_> = answer.schedules.iter().map(Schedule::from).collect();
-        let header = ["NAME", "NEXT", "LAST", "RESULT", "CRON", "TIMEZONE", "HEALTH", "LAST SUCCESS", "OWNER?"];
+        let header =
+            ["NAME", "NEXT", "LAST", "RESULT", "CRON", "TIMEZONE", "HEALTH", "LAST SUCCESS", "OWNER?", "TEAM?"];
         output::print_list(global.output, &schedules, header, row, |schedule| &schedule.name)
     }
 }
 
-fn row(schedule: &Schedule) -> [String; 9] {
+fn row(schedule: &Schedule) -> [String; 10] {
     let next = if schedule.paused { Some("paused".to_owned()) } else { schedule.next_at.clone() };
     let last = schedule.runs.first();
     [
@@ -32,5 +33,6 @@ fn row(schedule: &Schedule) -> [String; 9] {
         schedule.health.clone().unwrap_or_default(),
         schedule.last_success.as_ref().and_then(|run| run.at.clone()).unwrap_or_default(),
         schedule.owner_name.clone().unwrap_or_default(),
+        schedule.team.clone().unwrap_or_default(),
     ]
 }

@@ -14,6 +14,7 @@ use crate::{
     Global,
     commands::{
         job::options::{Pair, bad_file, read_text},
+        team::flag::TeamFlag,
         transfer::send::Uploads,
     },
     exit::{CommandResult, Failure},
@@ -54,6 +55,8 @@ pub struct Args {
     expect_success_within: Option<u64>,
     #[command(flatten)]
     uploads: Uploads,
+    #[command(flatten)]
+    team: TeamFlag,
     /// Run a command instead of a file, without a shell
     #[arg(last = true, value_name = "COMMAND", conflicts_with_all = ["file", "template", "param"])]
     command: Vec<String>,
@@ -63,13 +66,17 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         Times::checked(&self.cron, &self.timezone).map_err(|bad| Failure::bad_input(bad.to_string()).of(bad.field))?;
         let params = Pair::map(self.param);
+        let mut team_of_file = None;
         let file = match &self.file {
             Some(path) => {
                 let (text, name) = read_text(path, "job or pipeline")?;
                 let checked = if pipelinefile::is_pipeline(&text) {
                     pipelinefile::parse(&text, &params).map(|plan| self.uploads.check_plan(&plan))
                 } else {
-                    jobfile::parse(&text).map(|job| self.uploads.check_job("", &job.into_spec()))
+                    jobfile::parse(&text).map(|job| {
+                        team_of_file.clone_from(&job.team);
+                        self.uploads.check_job("", &job.into_spec())
+                    })
                 };
                 checked.map_err(|bad| bad_file(&bad, format!("{name}: {bad}")))??;
                 text
@@ -83,8 +90,13 @@ impl Args {
             within => within.unwrap_or_default(),
         };
         let client = global.client()?;
+        let team = match &self.template {
+            Some(template) => self.team.for_template(&client, template).await?,
+            None => self.team.checked(&client, team_of_file).await?,
+        };
         let bundles = self.uploads.upload(&client, None, global.output).await?;
         let message = PutScheduleRequest {
+            team,
             name: self.name,
             cron: self.cron,
             timezone: self.timezone,

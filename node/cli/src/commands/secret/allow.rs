@@ -8,12 +8,12 @@ use crate::{Global, exit::CommandResult, output};
 /// Let the jobs of users get a restricted secret.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example:\n  hodei-node secret allow db/password ana ci\n  hodei-node secret allow db/password --only ana\n  hodei-node secret allow db/password --everybody"
+    after_help = "Example:\n  hodei-node secret allow db/password ana team:web\n  hodei-node secret allow db/password --only ana\n  hodei-node secret allow db/password --everybody"
 )]
 pub struct Allow {
     /// The secret's name
     name: String,
-    /// Names or ids of users
+    /// Names or ids of users, or team:NAME for the jobs of a team
     #[arg(value_name = "USER", required_unless_present = "everybody")]
     users: Vec<String>,
     /// Deny all other users; this also restricts a secret that is for everybody
@@ -32,7 +32,7 @@ pub struct Allow {
 pub struct Deny {
     /// The secret's name
     name: String,
-    /// Names or ids of users
+    /// Names or ids of users, or team:NAME for the jobs of a team
     #[arg(value_name = "USER", required_unless_present = "everybody")]
     users: Vec<String>,
     /// Give the secret to no job; providers can still use it

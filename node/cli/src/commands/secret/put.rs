@@ -18,7 +18,7 @@ use crate::{
 /// Set a secret's value from stdin or a file.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example:\n  printf %s \"$PASSWORD\" | hodei-node secret put db/password\n  hodei-node secret put deploy-key -f id_ed25519 --for ana --for ci\n\nThe value is stored exactly, including a trailing newline. The value is never an argument, because other users can see arguments."
+    after_help = "Example:\n  printf %s \"$PASSWORD\" | hodei-node secret put db/password\n  hodei-node secret put deploy-key -f id_ed25519 --for ana --for team:web\n\nThe value is stored exactly, including a trailing newline. The value is never an argument, because other users can see arguments."
 )]
 pub struct Args {
     /// 1 to 128 letters, digits, _, ., - or /
@@ -26,7 +26,7 @@ pub struct Args {
     /// File with the value, 1 byte to 64 KiB of UTF-8
     #[arg(short, long, value_name = "FILE", default_value = "-")]
     file: PathBuf,
-    /// Only jobs of this user get the secret; may be repeated. Default: everybody for a new secret, else the same users as before
+    /// Only jobs of this user, or of the team team:NAME, get the secret; may be repeated. Default: everybody for a new secret, else the same users as before
     #[arg(long = "for", value_name = "USER")]
     users: Vec<String>,
 }

@@ -14,18 +14,19 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let answer = global.client()?.read(&ListTemplatesRequest {}).await?;
         let templates: Vec<_> = answer.templates.iter().map(Template::from).collect();
-        output::print_list(global.output, &templates, ["NAME", "VERSION", "SINCE", "BY"], row, |template| {
+        output::print_list(global.output, &templates, ["NAME", "VERSION", "SINCE", "BY", "TEAM?"], row, |template| {
             &template.name
         })
     }
 }
 
-fn row(template: &Template) -> [String; 4] {
-    let Template { name, version, by, by_name, at } = template;
+fn row(template: &Template) -> [String; 5] {
+    let Template { name, version, by, by_name, at, team } = template;
     [
         name.clone(),
         version.to_string(),
         at.clone().unwrap_or_default(),
         by_name.clone().or(by.clone()).unwrap_or_default(),
+        team.clone().unwrap_or_default(),
     ]
 }

@@ -7,7 +7,10 @@ use hodei_proto::v1::PutTemplateRequest;
 
 use crate::{
     Global,
-    commands::job::options::{bad_file, read_text},
+    commands::{
+        job::options::{bad_file, read_text},
+        team::flag::TeamFlag,
+    },
     exit::CommandResult,
     output,
 };
@@ -21,14 +24,18 @@ pub struct Args {
     /// A pipeline file in TOML, YAML or JSON; `-` reads stdin
     #[arg(short, long, value_name = "FILE")]
     file: PathBuf,
+    #[command(flatten)]
+    team: TeamFlag,
 }
 
 impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let (file, name) = read_text(&self.file, "pipeline")?;
         pipelinefile::params(&file).map_err(|bad| bad_file(&bad, format!("{name}: {bad}")))?;
-        let message = PutTemplateRequest { name: self.name.clone(), file };
-        let answer = global.client()?.write(&message).await?;
+        let client = global.client()?;
+        let team = self.team.checked(&client, None).await?;
+        let message = PutTemplateRequest { name: self.name.clone(), file, team };
+        let answer = client.write(&message).await?;
         let put = PutTemplate {
             name: self.name,
             version: answer.version,

@@ -2,11 +2,12 @@
 
 use std::{path::PathBuf, time::Duration};
 
+use clap::builder::NonEmptyStringValueParser;
 use hodei_common::{
     base32,
     token::{Secret, Token},
 };
-use hodei_objects::json::CreatedToken;
+use hodei_objects::json::{self, CreatedToken};
 use hodei_proto::v1::{CreateTokenRequest, Role as WireRole};
 use hodei_state::ids::Role;
 use serde::Serialize;
@@ -24,12 +25,12 @@ use crate::{
 /// Create a token.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example:\n  hodei-node token create --role agent --ttl 24h --uses 10 --output quiet\n  hodei-node token create --role user --name ana\n\nIf every administrator's identity is lost or expired, on a node's machine:\n  sudo hodei-node token create --role admin --data-dir /var/lib/hodei/node"
+    after_help = "Example:\n  hodei-node token create --role agent --ttl 24h --uses 10 --output quiet\n  hodei-node token create --role user --name ana\n  hodei-node token create --for ana\n  hodei-node token create --role agent --team web\n\nIf every administrator's identity is lost or expired, on a node's machine:\n  sudo hodei-node token create --role admin --data-dir /var/lib/hodei/node"
 )]
 pub struct Args {
     /// Role that the token grants: node, agent, user (jobs) or admin (everything)
-    #[arg(long, value_name = "R")]
-    role: Role,
+    #[arg(long, value_name = "R", required_unless_present = "user")]
+    role: Option<Role>,
     /// How long the token is valid
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = duration)]
     ttl: Duration,
@@ -37,8 +38,17 @@ pub struct Args {
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     uses: u32,
     /// Name of the one user or administrator that the token is for; replaces an unused token for this name
-    #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
     name: Option<String>,
+    /// Give this enrolled user a further key, such as for a second laptop
+    #[arg(long = "for", value_name = "USER", conflicts_with_all = ["name", "team"], value_parser = NonEmptyStringValueParser::new())]
+    user: Option<String>,
+    /// With --for: revoke the user's other keys, API keys too
+    #[arg(long, requires = "user", conflicts_with_all = ["name", "team"])]
+    replace: bool,
+    /// With --role agent: the workers run only the jobs of this team
+    #[arg(long, value_name = "TEAM", conflicts_with = "name", value_parser = NonEmptyStringValueParser::new())]
+    team: Option<String>,
     /// Use the keys in this node's data directory, if all administrator identities are lost
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
@@ -50,6 +60,7 @@ struct NewToken {
     uses: u32,
     expires_at_ms: i64,
     name: Option<String>,
+    team: Option<String>,
 }
 
 impl Output for NewToken {
@@ -57,7 +68,8 @@ impl Output for NewToken {
         let expires = output::time_text(self.expires_at_ms).unwrap_or_default();
         let uses = if self.uses == 1 { "once".to_owned() } else { format!("{} times", self.uses) };
         let name = self.name.as_ref().map(|name| format!("{name} with ")).unwrap_or_default();
-        format!("{}\n\nfor {name}role {}, {uses}, until {expires}", self.token.reveal(), self.token.role)
+        let team = self.team.as_ref().map(|team| format!(" in team {team}")).unwrap_or_default();
+        format!("{}\n\nfor {name}role {}{team}, {uses}, until {expires}", self.token.reveal(), self.token.role)
     }
 
     fn json(&self) -> impl Serialize {
@@ -67,6 +79,7 @@ impl Output for NewToken {
             role: self.token.role.as_str(),
             uses: self.uses,
             name: self.name.clone(),
+            team: self.team.clone(),
             expires_at: output::time_text(self.expires_at_ms),
         }
     }
@@ -82,40 +95,66 @@ impl Args {
             Some(dir) => local_admin::client(global, dir).await?,
             None => global.client()?,
         };
-        let created = create(&client, self.role, self.ttl, self.uses, self.name).await?;
+        let wanted = CreateTokenRequest {
+            uses: self.uses,
+            name: self.name.unwrap_or_default(),
+            user: self.user.unwrap_or_default(),
+            replace: self.replace,
+            team: self.team.unwrap_or_default(),
+            ..CreateTokenRequest::default()
+        };
+        let created = create(&client, self.role, self.ttl, wanted).await?;
         output::print(global.output, &created)?;
         Ok(0)
     }
 }
 
 pub async fn make(client: &Client, role: Role, ttl: Duration, uses: u32) -> Result<Token, Failure> {
-    create(client, role, ttl, uses, None).await.map(|created| created.token)
+    let wanted = CreateTokenRequest { uses, ..CreateTokenRequest::default() };
+    create(client, Some(role), ttl, wanted).await.map(|created| created.token)
 }
 
+/// Without a role, the token gets that of the user in `wanted`.
 async fn create(
     client: &Client,
-    role: Role,
+    role: Option<Role>,
     ttl: Duration,
-    uses: u32,
-    name: Option<String>,
+    wanted: CreateTokenRequest,
 ) -> Result<NewToken, Failure> {
     let secret = Secret::random();
     let message = CreateTokenRequest {
-        role: wire(role).into(),
+        role: role.map_or(WireRole::Unspecified, wire).into(),
         ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
-        uses,
         id: Uuid::now_v7().to_string(),
         secret_sha256: secret.hash().to_vec(),
-        name: name.clone().unwrap_or_default(),
+        ..wanted
     };
-    let answer = client.write(&message).await?;
-    if answer.name != message.name {
-        // Nobody has seen the secret of the token without a name.
-        return Err(Failure::other("--name: the node runs a release without names; upgrade the cluster first"));
+    let too_old = |flag: &str, feature: &str| {
+        Failure::other(format!("{flag}: the node runs a release without {feature}; upgrade the cluster first"))
+    };
+    let answer = client.write(&message).await.map_err(|failure| match failure.field.as_deref() {
+        Some("role") if role.is_none() => too_old("--for", "further keys"),
+        _ => failure,
+    })?;
+    // A node that has ignored a field has made another token than the one wanted, but nobody has seen its secret.
+    let fields = [
+        ("--name", "names", answer.name == message.name),
+        ("--for", "further keys", answer.user.is_some() || message.user.is_empty()),
+        ("--team", "teams", answer.team == message.team),
+    ];
+    if let Some((flag, feature, _)) = fields.into_iter().find(|(.., is_known)| !is_known) {
+        return Err(too_old(flag, feature));
     }
-    let authority = base32::decode(&answer.ca_hash).ok_or_else(|| Failure::other("invalid response from the node"))?;
-    let token = Token::new(role, authority, secret);
-    Ok(NewToken { token, id: answer.id, uses, expires_at_ms: answer.expires_at_ms, name })
+    let invalid = || Failure::other("invalid response from the node");
+    let role = role.or_else(|| json::role(answer.user.as_ref()?.role()).parse().ok()).ok_or_else(invalid)?;
+    Ok(NewToken {
+        token: Token::new(role, base32::decode(&answer.ca_hash).ok_or_else(invalid)?, secret),
+        id: answer.id,
+        uses: message.uses,
+        expires_at_ms: answer.expires_at_ms,
+        name: json::name(answer.user.as_ref()).or_else(|| json::text(&answer.name)),
+        team: json::text(&answer.team),
+    })
 }
 
 fn wire(role: Role) -> WireRole {

@@ -32,7 +32,7 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let tokens = tokens(&global.client()?).await?;
         let tokens: Vec<_> = tokens.iter().map(Token::from).collect();
-        let header = ["ID", "ROLE", "STATE", "USES LEFT", "EXPIRES", "LET IN", "FOR?"];
+        let header = ["ID", "ROLE", "STATE", "USES LEFT", "EXPIRES", "LET IN", "FOR?", "TEAM?"];
         output::print_list(global.output, &tokens, header, row, |token| &token.id)
     }
 }
@@ -42,7 +42,7 @@ fn party(who: &Party) -> String {
     who.name.clone().unwrap_or_else(|| format!("{}/{id}", who.role))
 }
 
-fn row(token: &Token) -> [String; 7] {
+fn row(token: &Token) -> [String; 8] {
     let issued: Vec<_> = token.issued.iter().map(party).collect();
     [
         output::short(&token.id),
@@ -52,5 +52,6 @@ fn row(token: &Token) -> [String; 7] {
         token.expires_at.clone().unwrap_or_default(),
         issued.join(" "),
         token.name.clone().unwrap_or_default(),
+        token.team.clone().unwrap_or_default(),
     ]
 }

@@ -13,12 +13,13 @@ impl Args {
     pub async fn run(self, global: &Global) -> CommandResult {
         let users = users(&global.client()?).await?;
         let users: Vec<_> = users.iter().map(User::from).collect();
-        let header = ["ID", "ROLE", "STATE", "ENROLLED", "REVOKED", "NAME?"];
-        output::print_list(global.output, &users, header, row, |user| &user.id)
+        let header = ["ID", "ROLE", "STATE", "ENROLLED", "REVOKED", "NAME?", "ACCOUNT?", "TEAMS?", "KEYS?"];
+        let shows_keys = users.iter().any(|user| user.keys > 1);
+        output::print_list(global.output, &users, header, |user| row(user, shows_keys), |user| &user.id)
     }
 }
 
-fn row(user: &User) -> [String; 6] {
+fn row(user: &User, shows_keys: bool) -> [String; 9] {
     let [enrolled, revoked] = [&user.enrolled_at, &user.revoked_at].map(|at| at.clone().unwrap_or_default());
     [
         output::short(&user.id),
@@ -27,5 +28,8 @@ fn row(user: &User) -> [String; 6] {
         enrolled,
         revoked,
         user.name.clone().unwrap_or_default(),
+        user.account.clone().unwrap_or_default(),
+        user.teams.join(","),
+        if shows_keys { user.keys.to_string() } else { String::new() },
     ]
 }

@@ -3,6 +3,8 @@
 mod list;
 mod rename;
 mod revoke;
+mod set;
+mod transfer;
 
 use clap::Subcommand;
 
@@ -16,6 +18,10 @@ pub enum Command {
     List(list::Args),
     /// Give a user or an administrator a name
     Rename(rename::Args),
+    /// Bind a user to a Unix account
+    Set(set::Args),
+    /// Give what a user owns to another
+    Transfer(transfer::Args),
     /// Permanently revoke a user or an administrator
     Revoke(revoke::Args),
 }
@@ -25,6 +31,8 @@ impl Command {
         match self {
             Self::List(args) => Box::pin(args.run(global)),
             Self::Rename(args) => Box::pin(args.run(global)),
+            Self::Set(args) => Box::pin(args.run(global)),
+            Self::Transfer(args) => Box::pin(args.run(global)),
             Self::Revoke(args) => Box::pin(args.run(global)),
         }
     }

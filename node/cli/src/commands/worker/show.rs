@@ -23,6 +23,7 @@ impl Output for WorkerDetails {
             ("host", worker.hostname.clone()),
             ("version", worker.version.clone()),
             ("system", [worker.architecture.as_str(), &worker.kernel].join(" ").trim().to_owned()),
+            ("team", worker.team.clone()),
             ("labels", labels(worker)),
             ("capacity", worker.capacity.as_ref().map(capacity_text).unwrap_or_default()),
             ("free", worker.free.as_ref().map(capacity_text).unwrap_or_default()),
@@ -67,10 +68,11 @@ impl Output for WorkerList {
                 worker.gateway.map(|node| node.to_string()).unwrap_or_default(),
                 worker.hostname.clone(),
                 worker.version.clone(),
+                worker.team.clone(),
                 labels(worker),
             ]
         });
-        let header = ["ID", "STATE", "FREE", "CPU", "MEMORY MB", "GATEWAY", "HOST", "VERSION", "LABELS"];
+        let header = ["ID", "STATE", "FREE", "CPU", "MEMORY MB", "GATEWAY", "HOST", "VERSION", "TEAM?", "LABELS"];
         output::table(header, rows)
     }
 

@@ -1,0 +1,46 @@
+//! The option `--team`. The flag comes first, then the team that the work has by itself, then `HODEI_TEAM`.
+
+use hodei_proto::v1::{GetTemplateRequest, ListTeamsRequest};
+
+use crate::{client::Client, exit::Failure};
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct TeamFlag {
+    /// The team whose members share it, fixed at creation; '' for none. Default: $HODEI_TEAM
+    #[arg(long, value_name = "TEAM")]
+    team: Option<String>,
+}
+
+impl TeamFlag {
+    /// The team of work whose file or template names `own`.
+    pub fn or(&self, own: Option<String>) -> Option<String> {
+        let variable = || std::env::var_os("HODEI_TEAM").map(|team| team.to_string_lossy().into_owned());
+        self.team.clone().or(own).or_else(variable).filter(|team| !team.is_empty())
+    }
+
+    /// For a job that joins a pipeline: unless the flag or its file names a team, it gets the pipeline's.
+    pub fn ignore_variable(&mut self, own: Option<&str>) {
+        self.team.get_or_insert_with(|| own.unwrap_or_default().to_owned());
+    }
+
+    /// The team for a request about a pipeline, a schedule or a template; empty: none.
+    ///
+    /// Nodes of earlier releases would ignore it. A cluster that has the team has no such node.
+    pub async fn checked(&self, client: &Client, own: Option<String>) -> Result<String, Failure> {
+        let Some(name) = self.or(own) else { return Ok(String::new()) };
+        if client.read(&ListTeamsRequest {}).await?.teams.iter().any(|team| team.name == name) {
+            return Ok(name);
+        }
+        let message = format!("team: expected a name from `hodei-node team list`, not {name:?}");
+        Err(Failure::bad_input(message).of("team"))
+    }
+
+    /// As [`TeamFlag::checked`], for work that runs a template.
+    pub async fn for_template(&self, client: &Client, template: &str) -> Result<String, Failure> {
+        if self.or(None).is_none() {
+            return Ok(String::new());
+        }
+        let found = client.read(&GetTemplateRequest { name: template.to_owned() }).await?.template;
+        self.checked(client, found.map(|found| found.team).filter(|team| !team.is_empty())).await
+    }
+}

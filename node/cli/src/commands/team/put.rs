@@ -1,0 +1,31 @@
+//! `team put NAME`.
+
+use hodei_objects::json::PutTeam;
+use hodei_proto::v1::PutTeamRequest;
+
+use super::members_text;
+use crate::{Global, exit::CommandResult, output};
+
+/// Create a team, or replace its members.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  hodei-node team put web --member ana --member ci")]
+pub struct Args {
+    /// 1 to 63 letters, digits, _, . or -
+    name: String,
+    /// A user's name or id; may be repeated. Members who are not named leave the team
+    #[arg(long = "member", value_name = "USER", required_unless_present = "no_members")]
+    members: Vec<String>,
+    /// Leave the team without members
+    #[arg(long, conflicts_with = "members")]
+    no_members: bool,
+}
+
+impl Args {
+    pub async fn run(self, global: &Global) -> CommandResult {
+        let answer = global.client()?.write(&PutTeamRequest { name: self.name, members: self.members }).await?;
+        let put = PutTeam::from(&answer);
+        output::warn(&put.warnings);
+        let text = format!("team {}: {}", put.team.name, members_text(&put.team));
+        output::print_value(global.output, &text, &put, &put.team.name)
+    }
+}

@@ -1,0 +1,116 @@
+//! Teams, accounts and private rights over HTTP.
+
+use hodei_server::api::deadline;
+use hodei_state::{
+    command::{AccessCommand, CreateToken, Envelope, UseToken},
+    ids::{Role, TokenId, UserId},
+    more::More,
+};
+
+use super::*;
+
+impl Node {
+    /// Enrolls a user, and returns the routes as that user calls them.
+    async fn enroll(&self, name: &str, number: u8) -> Router {
+        let (secret, role, id) = ([number; 32], Role::User, u128::from(number));
+        let token = CreateToken { token: TokenId(id), role, secret, ttl_ms: 3_600_000, uses: 1 };
+        let (address, version) = Default::default();
+        let used = UseToken { secret, role, nonce: [number; 16], key: secret, id, address, version, feature_level: 1 };
+        let invite = AccessCommand::CreateNamedToken { token, name: name.to_owned(), more: More::default() }.into();
+        for (caller, command) in [(Caller::Admin(ADMIN), invite), (Caller::Node(1), Command::UseToken(used))] {
+            self.handle.propose(Envelope { caller, command }, deadline::after(None)).await.unwrap();
+        }
+        let peer = Peer { caller: Caller::User(UserId(id)), key: secret };
+        router(self.api.clone()).layer(Extension(Scope::Admin)).layer(Extension(peer))
+    }
+}
+
+/// The answer to `METHOD PATH`, which must have this status.
+async fn ask(router: &Router, line: &str, body: Value, expected: u16) -> Value {
+    let (method, path) = line.split_once(' ').unwrap();
+    let request = Request::builder().method(method).uri(format!("{BASE}{path}"));
+    let request = request.header(header::CONTENT_TYPE, "application/json").body(Body::from(body.to_string()));
+    let response = router.clone().oneshot(request.unwrap()).await.unwrap();
+    let status = response.status();
+    let answer = serde_json::from_slice(&axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap());
+    let answer: Value = answer.unwrap_or_default();
+    assert_eq!(status, expected, "{line}: {answer}");
+    answer
+}
+
+async fn get(router: &Router, path: &str) -> Value {
+    ask(router, &format!("GET {path}"), json!({}), 200).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_read_what_is_redacted_for_others() {
+    let node = Node::start().await;
+    let (admin, ana, ci, bob) =
+        (&node.router, node.enroll("ana", 11).await, node.enroll("ci", 12).await, node.enroll("bob", 13).await);
+    ask(admin, "PATCH /cluster", json!({ "rights": "private" }), 200).await;
+    ask(admin, "PUT /teams/web", json!({ "members": ["ana", "ci"] }), 200).await;
+    assert_eq!(get(&bob, "/teams").await["items"][0]["members"][1]["name"], "ci");
+
+    let file = "name = 'release'\njobs.a.run = 'marker'";
+    ask(&bob, "POST /jobs", json!({ "command": "true", "team": "web" }), 403).await;
+    let job = ask(&ana, "POST /jobs", json!({ "command": "marker", "team": "web" }), 201).await;
+    let empty = ask(&ana, "POST /pipelines", json!({ "name": "p", "description": "marker", "team": "web" }), 201).await;
+    let run = ask(&ana, "POST /pipelines/run", json!({ "file": file, "team": "web" }), 201).await;
+    ask(&ana, "PUT /schedules/s", json!({ "cron": "0 3 29 2 *", "file": file, "team": "web" }), 200).await;
+    let [job, empty, run] = [job, empty, run].map(|it| it["id"].as_str().unwrap().to_owned());
+    for path in [&format!("/jobs/{job}"), &format!("/pipelines/{empty}"), &format!("/pipelines/{run}"), "/schedules/s"]
+    {
+        for (caller, is_redacted) in [(&ci, false), (&bob, true)] {
+            let shown = get(caller, path).await;
+            assert_eq!((&shown["team"], &shown["redacted"]), (&json!("web"), &json!(is_redacted)), "{shown}");
+            assert!(!is_redacted || !shown.to_string().contains("marker"), "{shown}");
+        }
+    }
+    let execution = format!("/executions/{}", job.replace("job_", "exec_"));
+    for path in ["/jobs", "/schedules", &execution, &format!("/jobs/{job}/explain"), &format!("/pipelines/{run}/jobs")]
+    {
+        assert!(!get(&bob, path).await.to_string().contains("marker"), "{path}");
+    }
+    let spec = get(&bob, &format!("/jobs/{job}")).await["spec"].take();
+    assert_eq!(spec["omitted"], json!(["content"]));
+
+    ask(admin, "DELETE /teams/web", json!({}), 200).await;
+    ask(admin, "DELETE /teams/web", json!({}), 404).await;
+    assert_eq!(get(&ci, &format!("/jobs/{job}")).await["redacted"], true);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_name_means_the_callers_own() {
+    let node = Node::start().await;
+    let (ana, bob) = (node.enroll("ana", 11).await, node.enroll("bob", 12).await);
+    for (noun, body) in
+        [("job", json!({ "name": "build", "command": "true" })), ("pipeline", json!({ "name": "build" }))]
+    {
+        let own = ask(&ana, &format!("POST /{noun}s"), body.clone(), 201).await;
+        let newer = ask(&bob, &format!("POST /{noun}s"), body, 201).await;
+        let path = format!("/{noun}s?{noun}=build");
+        assert_eq!(get(&ana, &path).await["items"][0]["id"], own["id"]);
+        assert_eq!(get(&node.router, &path).await["items"][0]["id"], newer["id"]);
+        ask(&ana, &format!("GET {path}s"), json!({}), 404).await;
+    }
+    ask(&ana, "GET /jobs?job=build&status=RUNNING", json!({}), 400).await;
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn accounts_are_bound_and_work_is_transferred() {
+    let node = Node::start().await;
+    let (admin, _, bob) = (&node.router, node.enroll("ana", 11).await, node.enroll("bob", 12).await);
+    for account in [json!("anna"), Value::Null] {
+        ask(admin, "PUT /users/ana/account", json!({ "account": account }), 200).await;
+        let users = get(admin, "/users").await;
+        let ana = users["items"].as_array().unwrap().iter().find(|user| user["name"] == "ana").unwrap();
+        assert_eq!((&ana["account"], &ana["keys"]), (&account, &json!(1)));
+    }
+    assert_eq!(ask(admin, "PUT /users/ana/account", json!({}), 400).await["details"]["field"], "account");
+    ask(&bob, "PUT /schedules/s", json!({ "cron": "0 3 29 2 *", "file": "run = 'true'" }), 200).await;
+    assert_eq!(ask(admin, "POST /users/bob/transfer", json!({ "to": "ana" }), 200).await["schedules"], json!(["s"]));
+    assert_eq!(get(admin, "/schedules/s").await["owner_name"], "ana");
+    node.stop().await;
+}
