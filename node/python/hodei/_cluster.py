@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from . import _batch, _files, _jobs, _options, _results, _target
 from ._connection import Connection
-from ._errors import ConfigError, NotFound
+from ._errors import ConfigError
 from ._executor import Executor
 from ._jobs import Job, Pipeline
 from ._local import DevCluster
@@ -97,15 +97,16 @@ class Cluster:
         return Job(self._connection, info, cancel_on_interrupt=not keep)
 
     def job(self, name: str) -> Job:
-        """The job with this id, or the newest one with this name."""
-        if _options.is_id(name):
-            return Job(self._connection, self._connection.get(f"/jobs/{name}"))
-        for info in self._connection.pages("/jobs", name=name):
-            return Job(self._connection, info)
-        raise NotFound(f"no job named {name!r}", code="unknown_job")
+        """The job with this id, or your newest one with this name. If you have none, it is another user's, with a warning."""
+        return Job(self._connection, _jobs.find(self._connection, "job", name))
 
     def run_pipeline(
-        self, file: StrPath, *, params: Mapping[str, object] | None = None, send: Sendable | Sequence[Sendable] | None = None
+        self,
+        file: StrPath,
+        *,
+        params: Mapping[str, object] | None = None,
+        send: Sendable | Sequence[Sendable] | None = None,
+        team: str | None = None,
     ) -> Pipeline:
         """Starts the pipeline in a file."""
         content = Path(file).expanduser().read_bytes()
@@ -113,17 +114,13 @@ class Cluster:
         given = {name: value for name, value in (params or {}).items() if value is not None}
         values = {name: str(value).lower() if isinstance(value, bool) else str(value) for name, value in given.items()}
         bundles = _files.sent(_options.as_list(send), keep_packages=False)
-        info = _jobs.submit(self._connection, "/pipelines/run", {"file": text, "params": values}, bundles, keep=False)
+        body = {"file": text, "params": values, **({"team": team} if (team := _options.team_of(team)) else {})}
+        info = _jobs.submit(self._connection, "/pipelines/run", body, bundles, keep=False)
         return Pipeline(self._connection, info, cancel_on_interrupt=True)
 
     def pipeline(self, name: str) -> Pipeline:
-        """The pipeline with this id, or the newest one with this name."""
-        if _options.is_id(name):
-            return Pipeline(self._connection, self._connection.get(f"/pipelines/{name}"))
-        for info in self._connection.pages("/pipelines"):
-            if info["name"] == name:
-                return Pipeline(self._connection, info)
-        raise NotFound(f"no pipeline named {name!r}", code="unknown_pipeline")
+        """The pipeline with this id or this name, as for `job`."""
+        return Pipeline(self._connection, _jobs.find(self._connection, "pipeline", name))
 
     def _count_slots(self, options: CallOptions) -> int:
         return _batch.count_slots(self._connection, _options.job_file(options))

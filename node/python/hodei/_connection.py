@@ -78,7 +78,9 @@ class Connection:
             params["cursor"] = page["next_cursor"]
 
     def learn(self, headers: httpx.Headers) -> None:
-        """Each response names the caller and all nodes."""
+        """Each response names the caller and all nodes, and may have notes, such as whose job a name means."""
+        for note in headers.get_list("hodei-note"):
+            self.warn(note, note)
         self.caller = headers.get("hodei-caller", self.caller)
         if self.target.reaches_nodes and (members := headers.get("hodei-servers")):
             wanted = dict.fromkeys([*self.target.servers, *members.split(",")])

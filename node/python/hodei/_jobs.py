@@ -13,9 +13,9 @@ from urllib.parse import quote
 
 import httpx
 
-from . import _files
+from . import _files, _options
 from ._connection import Connection, Json, Retry, cut_short, log
-from ._errors import Conflict, HodeiError, JobFailed, NotFound, Unavailable
+from ._errors import Conflict, HodeiError, InvalidRequest, JobFailed, NotFound, Unavailable
 from ._files import Bundle
 from ._target import StrPath
 
@@ -39,6 +39,7 @@ BLOCKERS = {
     "secret_source": "the source of one of its secrets is down",
     "lacking": "the workers lack a feature that it needs",
     "ends_soon": "the workers end before its timeout would pass",
+    "barred": "the workers are for another team or owner, or do not isolate jobs",
     "not_made": "no worker can be provisioned",
     "held": "it is held",
 }
@@ -207,7 +208,8 @@ class Job(_Work):
                 self._connection.warn(blocker, f"{self} waits: {why['note'] or blocker}; {advice}")
 
     def _failure(self) -> JobFailed:
-        return JobFailed(f"{self} did not succeed: {reason_text(self._info['reason'])}", exit_code=self.exit_code)
+        private = "; the details are private to its owner" if self._info.get("redacted") else ""
+        return JobFailed(f"{self} did not succeed: {reason_text(self._info['reason'])}{private}", exit_code=self.exit_code)
 
 
 class Pipeline(_Work):
@@ -299,6 +301,23 @@ def submit(
                 info = Retry(connection, CANCEL_TIMEOUT).json("POST", path, **request)
                 try_to_cancel(connection, "job" if path.startswith("/jobs") else "pipeline", info["id"])
         raise
+
+
+def find(connection: Connection, noun: str, name: str) -> Json:
+    """The job or the pipeline with this id, or the one that the cluster takes this name for."""
+    if _options.is_id(name):
+        return connection.get(f"/{noun}s/{name}")
+    try:
+        found = connection.get(f"/{noun}s", **{noun: name})["items"]
+    except InvalidRequest:
+        # A node of release 0.4.0 refuses the parameter.
+        found = list(connection.pages("/jobs", name=name) if noun == "job" else connection.pages("/pipelines"))
+        found.sort(key=lambda info: info.get("submitted_by", info.get("created_by")) != connection.caller)
+    # The cluster also takes a text for the end of an id.
+    for info in found:
+        if info["name"] == name and not info.get("redacted"):
+            return dict(info)
+    raise NotFound(f"no {noun} named {name!r}", code=f"unknown_{noun}")
 
 
 def try_to_cancel(connection: Connection, noun: str, id: str, patience: float = CANCEL_TIMEOUT) -> None:

@@ -1,6 +1,7 @@
 """The keyword arguments that describe a job, and the job file that they amount to."""
 
 import copy
+import os
 import re
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
@@ -18,6 +19,7 @@ RESOURCES = {"cpu": "cpu_cores", "memory": "memory_mb", "gpu": "gpu"}
 
 class JobOptions(TypedDict, total=False):
     name: str | None
+    team: str | None
     cpu: float | None
     memory: str | None
     gpu: int | None
@@ -62,17 +64,25 @@ def as_list(value: Any) -> list[Any]:
     return [] if value is None else list(value) if isinstance(value, list | tuple | set) else [value]
 
 
+def team_of(given: str | None) -> str:
+    """The team of new work. An empty text is none, whatever `HODEI_TEAM` says."""
+    return os.environ.get("HODEI_TEAM", "") if given is None else given
+
+
 def job_file(options: JobOptions, base: Json | None = None) -> Json:
     """`base` with these options."""
     timeout, pool, secrets = options.get("timeout"), options.get("pool"), options.get("secrets") or {}
     if timeout is not None and not isinstance(timeout, str):
         timeout = f"{round((timeout.total_seconds() if isinstance(timeout, timedelta) else timeout) * 1000)}ms"
     fields = {
-        **{key: options.get(key) for key in ("name", "image", "priority", "env", "labels")},
+        **{key: options.get(key) for key in ("name", "team", "image", "priority", "env", "labels")},
         "resources": {field: options.get(name) for name, field in RESOURCES.items()},
         "timeout": timeout,
     }
     spec = merged(merged(base or {}, options.get("spec") or {}), fields)
+    # A retry keeps the team of its `base`, or none.
+    if team := spec.pop("team", None) if base else team_of(spec.pop("team", None)):
+        spec["team"] = team
     # The package shows ids with a prefix, and job files have none.
     spec["depends_on"] = [job.removeprefix("job_") if is_id(job) else job for job in as_list(spec.get("depends_on"))]
     extend(spec, "limits", as_list(options.get("limits")))

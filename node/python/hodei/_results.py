@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 from . import _batch, _files, _jobs, _options, _pickling, _runner
 from ._batch import OPEN, SUCCEEDED, Batch, Chunk, Outcome
 from ._connection import Connection, Json, log
-from ._errors import Conflict, HodeiError, NotFound, RemoteError, RemoteTraceback, TaskFailed, Untrusted
+from ._errors import Conflict, HodeiError, NotAllowed, NotFound, RemoteError, RemoteTraceback, TaskFailed, Untrusted
 from ._jobs import Deadline, Job
 from ._options import CallOptions, Sendable
 
@@ -434,20 +434,37 @@ def attach(connection: Connection, name: str, trust: bool, progress: bool | None
 
 def _find_map(connection: Connection, name: str, trust: bool) -> Json:
     """An array of the map with this id, or of the caller's map with this name that was started last."""
-    if _options.is_id(name) and (info := _kept(connection, name)) and _is_map(info):
-        return info
+    if _options.is_id(name) and (info := _kept(connection, name)):
+        if info.get("redacted"):
+            raise NotAllowed(f"{info['id']} is private to {_owner(info)}", code="not_allowed")
+        if _is_map(info):
+            return info
     own, foreign = None, None
     for info in filter(_is_map, connection.pages("/jobs", name=name)):
         if info["submitted_by"] != connection.caller:
             foreign = foreign or info
         elif info["labels"][ROUND_LABEL] == "0" and not info["retry_of"]:
-            return info
+            own = info
+            break
         else:
             own = own or info
-    if found := own or (foreign if trust else None):
-        return found
+    if own:
+        if foreign and foreign["created_at"] > own["created_at"]:
+            log.warning("hodei: %r means your own map; %s has a newer one of that name", name, _owner(foreign))
+        return own
+    if foreign and trust:
+        # The cluster decides whose work a name may mean, and names the owner.
+        chosen = _jobs.find(connection, "job", name)
+        if _is_map(chosen):
+            return chosen
+        log.warning("hodei: %r means the map of %s, because you have none of that name", name, _owner(foreign))
+        return foreign
     hint = f"; {foreign['submitted_by']} has one, which trust=True would read" if foreign else ""
     raise NotFound(f"you have no map named {name!r}{hint}", code="unknown_job")
+
+
+def _owner(info: Json) -> str:
+    return str(info["submitted_by_name"] or info["submitted_by"])
 
 
 def _is_map(info: Json) -> bool:
