@@ -24,7 +24,7 @@ readonly tier_2=(
   "static-agent units monitoring webhook runbook release python page"
   "clippy" # It begins with the second line, and runs whenever a core would be idle.
 )
-readonly tier_3=(workflow docs api examples compose timing upgrade vault archive kubernetes ec2 slurm deb vm mutants soak fuzz)
+readonly tier_3=(workflow docs api examples compose timing upgrade vault archive kubernetes ec2 slurm deb lab vm mutants soak fuzz)
 
 # What tier 2 starts, as COMMAND:PACKAGE.
 readonly packages=(
@@ -134,7 +134,7 @@ announce() {
   say "will install into this checkout: test tools from PyPI and npm"
   if [[ $1 == --release ]]; then
     command -v micromamba > /dev/null || die "--release needs micromamba, to install Kubernetes, Vault and MinIO"
-    say "will install with apt-get for tier 3: nginx, Compose, Slurm, MariaDB, etcd, containerd, boto3, QEMU, debootstrap, and what they need"
+    say "will install with apt-get for tier 3: nginx, Compose, Slurm, MariaDB, etcd, containerd, boto3, QEMU, debootstrap, nspawn, and what they need"
     say "will install from conda-forge: Kubernetes, CoreDNS, Vault, MinIO, actionlint; with cargo: cargo-fuzz"
   fi
 }
