@@ -34,9 +34,10 @@ say "==> tests"
 finish fill || die "cannot create the jobs for the tests"
 HODEI_THINGS=$(tail -n 1 "$work/fill.log")
 export HODEI_THINGS
-(($# > 0)) || set -- jobs lists starts reading controls pages network log files node
+(($# > 0)) || set -- jobs lists starts reading controls pages network log files sharing node
 together=()
-for name; do [[ $name == node ]] || together+=("$tests/$name.test.js"); done
+for name; do [[ $name == sharing || $name == node ]] || together+=("$tests/$name.test.js"); done
 ((${#together[@]} == 0)) || node --test --test-concurrency=2 --test-reporter=spec "${together[@]}"
+[[ " $* " != *" sharing "* ]] || node --test --test-reporter=spec "$tests/sharing.test.js"
 # It kills a node, so it comes last.
 [[ " $* " != *" node "* ]] || node --test --test-reporter=spec "$tests/node.test.js"

@@ -1,24 +1,11 @@
 // Templates, schedules and limits.
 
 import assert from "node:assert/strict";
-import { execFileSync } from "node:child_process";
-import { join } from "node:path";
 import { describe, test } from "node:test";
 
 import { shows, until } from "./browser.js";
 import { api, cancel, run } from "./cluster.js";
-import { openWith, use } from "./use.js";
-
-/** Runs the command line as the administrator, and returns its result. */
-const hodei = (args, input = "") => execFileSync(process.env.HODEI_NODE, ["-o", "quiet", ...args], { input, encoding: "utf8" }).trim();
-
-/** A new user, with a command line and a page. */
-async function enrol(name) {
-  const [{ address }] = (await api("cluster")).nodes;
-  const own = (args, input) => hodei(["--identity", join(process.env.HOME, name), ...args], input);
-  own(["enroll", address, "--token", hodei(["token", "create", "--role", "user", "--name", name])]);
-  return { hodei: own, page: await openWith(own(["key", "create", "--name", name, "--scope", "user"]), "") };
-}
+import { enrol, hodei, openWith, use } from "./use.js";
 
 describe("what starts when", { concurrency: 3 }, () => {
   use("a template runs with the values of a form, and gets a new version", "templates/deploy", async (page) => {

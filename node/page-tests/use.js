@@ -1,5 +1,7 @@
 // What the tests share in which people use the page. A file that imports this has one browser.
 
+import { execFileSync } from "node:child_process";
+import { join } from "node:path";
 import { after, before, test } from "node:test";
 
 import { browser, open } from "./browser.js";
@@ -24,3 +26,14 @@ export function use(name, path, work) {
 export const shownJob = async (page) => api(`jobs/${/jobs\/(job_[\w-]+)/.exec(page.url())?.[1]}`);
 export const end = (id) => eventually(() => api(`jobs/${id}`), (job) => job.completed_at);
 export const given = (spec) => ({ command: { shell: { cmd: "true" } }, ...spec });
+
+/** Runs the command line as the administrator, and returns its result. */
+export const hodei = (args, input = "") => execFileSync(process.env.HODEI_NODE, ["-o", "quiet", ...args], { input, encoding: "utf8" }).trim();
+
+/** A new user, with a command line and a page. */
+export async function enrol(name) {
+  const [{ address }] = (await api("cluster")).nodes;
+  const own = (args, input) => hodei(["--identity", join(process.env.HOME, name), ...args], input);
+  own(["enroll", address, "--token", hodei(["token", "create", "--role", "user", "--name", name])]);
+  return { hodei: own, page: await openWith(own(["key", "create", "--name", name, "--scope", "user"]), "") };
+}

@@ -15,6 +15,7 @@ import { audit, security } from "./pages/security.js";
 import { signIn } from "./pages/sign-in.js";
 import { submit } from "./pages/submit.js";
 import { template, templates } from "./pages/templates.js";
+import { users } from "./pages/users.js";
 import { worker, workers } from "./pages/workers.js";
 
 // Path → title, page, and the page of one thing below it.
@@ -32,7 +33,7 @@ const PAGES = {
   submit: ["Submit", submit],
 };
 // These have their links on the cluster's page.
-const BELOW_CLUSTER = { security: ["CAs and secrets", security], audit: ["Audit log", audit] };
+const BELOW_CLUSTER = { users: ["Users and teams", users], security: ["CAs and secrets", security], audit: ["Audit log", audit] };
 
 const top = /** @type {HTMLElement} */ (document.getElementById("top"));
 const content = /** @type {HTMLElement} */ (document.getElementById("content"));

@@ -1,11 +1,15 @@
 // Requests to the HTTP API. Paths are relative, so the page works under any sub-path.
 
 import { el } from "./dom.js";
+import { notice } from "./parts.js";
 import { search } from "./route.js";
 import * as session from "./session.js";
 import { setClock } from "./time.js";
 
 const BASE = "api/v1/";
+
+/** Notes of the server, such as whose pipeline a name means. A page asks again and again, and shows each once. */
+const noted = new Set();
 
 /** `status` is 0 if there was no answer. */
 export class ApiError extends Error {
@@ -30,6 +34,9 @@ export async function request(method, path, { body, headers, signal } = /** @typ
   }
   session.setScope(answer.headers.get("Hodei-Scope"));
   setClock(answer.headers.get("Date"));
+  const note = answer.headers.get("Hodei-Note");
+  if (note && !noted.has(note)) notice(note);
+  noted.add(note);
   if (answer.ok) return answer;
   const failure = new ApiError(answer.status, await answer.json().catch(() => null));
   if (answer.status === 401) dispatchEvent(new CustomEvent("signed-out"));
@@ -51,7 +58,13 @@ export const send = async (method, path, body) => (await request(method, path, {
 /** Null if the server does not have it: a node without metrics, for example. @type {Optional} */
 export const optional = (path, query, signal) => unless(get(path, query, signal), 404, () => null);
 
-export const filtered = (page) => unless(page, 400, ({ message }) => ({ items: [], problem: message }));
+const refused = ({ message }) => ({ items: [], problem: message });
+
+/** An empty list with a `problem` if the filter is wrong, or names what is private. */
+export const filtered = (page) => unless(unless(page, 400, refused), 403, refused);
+
+/** Null if the key may not read it. */
+export const ifAllowed = (asked) => unless(asked, 403, () => null);
 
 /** Idempotency keys. @type {Map<string, string>} */
 const unanswered = new Map();

@@ -45,7 +45,7 @@ function flags(spec) {
   const { resources, retry } = spec;
   const mib = (value) => value && `${value}MiB`;
   const all = {
-    name: spec.name, image: spec.image, cpu: resources.cpu_cores, memory: mib(resources.memory_mb),
+    name: spec.name, team: spec.team, image: spec.image, cpu: resources.cpu_cores, memory: mib(resources.memory_mb),
     storage: mib(resources.storage_mb), gpu: resources.gpu, architecture: resources.architecture,
     constraint: spec.constraints?.map(condition),
     prefer: spec.preferences?.map((one) => `${condition(one)}:${one.weight}`),

@@ -30,6 +30,9 @@ const BLOCKERS = {
   limit: "as many jobs run as a limit allows",
   share: "other queues or users have a smaller share of the workers, and go first",
   start_at: "it is not to start before its time",
+  barred: "the workers that meet its constraints are for another team or owner, or do not isolate jobs",
+  checking: "a worker could not start it, and the others are checking whether they can",
+  declined: "the workers that it would fit on lack its working directory, account or program",
 };
 
 export const blocker = (blocker, open = /** @type {number | null} */ (null)) => (blocker ? (BLOCKERS[blocker] ?? words(blocker)) + (open ? ` (${count(open)})` : "") : "nothing is in its way");
@@ -82,6 +85,10 @@ export function verdict(worker) {
     case "set_aside": return `gets no jobs${until(worker.set_aside?.until)}, because it has lost some`;
     case "lacking": return `gets no jobs; it lacks ${worker.lacking}`;
     case "ends_soon": return `runs jobs only${until(worker.ends_at)}, which is too short for the timeout`;
+    case "other_team": return "runs only the jobs of its team";
+    case "not_isolating": return "the rights are private, and its agent runs without --isolate";
+    case "other_owner": return "the rights are private, and it has served another owner";
+    case "declines": return "lacks the job's working directory, account or program";
     case "takes_none": return `takes no jobs: ${(worker.state ?? "").toLowerCase()}`;
     case "too_small": return `too small: ${lacks()}`;
     case "constraint":

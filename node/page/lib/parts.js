@@ -26,6 +26,10 @@ export const link = (list, id, word = short(id), kind = "") => el("a", { href: t
 export const empty = (title, ...hint) =>
   el("div.empty", el("p.strong", title), hint.length ? el("p", hint) : null);
 
+/** Stands in place of the content of a `redacted` object. */
+export const privateTo = (owner, team, content) =>
+  el("p.lead", el("strong", `Private to ${owner}${team ? ` and the team ${team}` : ""}.`), ` You cannot read its ${content}.`);
+
 export const facts = (pairs) =>
   el("dl.facts",
     pairs.filter(([, value]) => (value ?? "") !== "" && value !== false)
@@ -93,7 +97,7 @@ async function copy(button, text) {
   setTimeout(() => (button.textContent = word), 1200);
 }
 
-function notice(text, tone = "good") {
+export function notice(text, tone = "good") {
   const note = el("p", { class: `notice ${tone}` }, text);
   document.getElementById("notices")?.append(note);
   setTimeout(() => note.remove(), tone === "bad" ? 10_000 : 4_000);

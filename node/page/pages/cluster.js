@@ -20,7 +20,7 @@ export function cluster(view) {
       el("ul.warnings", warnings(cluster).map((warning) => el("li", status("SET_ASIDE", warning)))),
       nodes(cluster),
       facts([["Term", count(cluster.term)], ["Feature level", cluster.feature_level], ["Rights", cluster.rights], ["Id", code(cluster.cluster_id)]]),
-      el("nav.pages", { "aria-label": "Security" }, el("a", { href: "#/security" }, "CAs and secrets"), may("admin") && el("a", { href: "#/audit" }, "Audit log")),
+      el("nav.pages", { "aria-label": "Security" }, el("a", { href: "#/users" }, "Users and teams"), el("a", { href: "#/security" }, "CAs and secrets"), may("admin") && el("a", { href: "#/audit" }, "Audit log")),
       section("API keys", made && el("div.made", { role: "status" }, el("p", "Copy the key now. It is not shown again."), command(made)),
         valid.length ? keyTable(valid, load) : empty("You have no API keys.", "Programs and browsers sign in with one."),
         may("user") && form(async (fields) => {
@@ -45,9 +45,10 @@ const keyTable = (keys, load) => table("API keys", [["Name", "main"], ["Scope"],
   keys.map((key) => ({ key: key.id, cells: [
     key.name, key.scope, key.owner_name ?? who(key.owner), ago(key.created_at), key.expires_at ? ago(key.expires_at) : "never",
     may("user") && button("Revoke", async () => await ask(`Revoke the key ${key.name}? Whoever uses it loses access at once.`, "Revoke") && attempt(async () => {
-      await request("DELETE", `keys/${key.id}`);
+      const { descendants } = await (await request("DELETE", `keys/${key.id}?descendants=false`)).json();
       await load();
-      return "The key is revoked";
+      const names = descendants.map((child) => child.name).join(", ");
+      return names ? `The key is revoked. It has created keys that are still valid: ${names}` : "The key is revoked";
     }), { class: "small", "aria-label": `Revoke ${key.name}` }),
   ] })));
 

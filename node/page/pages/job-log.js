@@ -81,6 +81,7 @@ export function jobLog(view, id) {
     /** @param {Job} known */
     update(known) {
       job = known;
+      if (job.redacted) return;
       const { attempts } = job;
       // An attempt that has not started yet leaves the one before in view.
       const newest = attempts.findLast((attempt) => attempt.started_at || attempt.completed_at)?.number ?? 0;

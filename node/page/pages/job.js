@@ -1,14 +1,16 @@
 // One job: its log, why it waits, its attempts or tasks, its files, and what was submitted.
 
 import {
-  ago, attempt as attempted, button, code, command, count, el, empty, ended, exact, facts, heading, link, may, pager, post, progress, reason,
-  route, size, span, stateOf, status, table, tags, took, waiting, who,
+  ago, attempt as attempted, button, code, command, count, el, empty, ended, exact, facts, heading, link, may, pager, post, privateTo, progress,
+  reason, route, size, span, stateOf, status, table, tags, took, waiting, who,
 } from "../lib/all.js";
 import { commandLine, condition, pairs, quote } from "../lib/command-line.js";
 import { filesTab } from "./files.js";
 import { jobLog } from "./job-log.js";
 import { cancelButton, GROUPS, jobLink, jobName, priorityButton, retryButton, statusFilter } from "./jobs.js";
 import { placement } from "./placement.js";
+
+const PRIVATE_TABS = new Set(["log", "files", "definition"]);
 
 /** @param {View} view */
 export function job(view) {
@@ -32,18 +34,23 @@ export function job(view) {
   };
 
   // A job that waits has no log yet, but a reason.
-  const tab = () => view.query.get("tab") ?? (waiting(job.status) && !job.attempts.length ? "placement" : job.array ? "tasks" : "log");
+  const tab = () => {
+    const wanted = view.query.get("tab") ?? (waiting(job.status) && !job.attempts.length ? "placement" : job.array ? "tasks" : "log");
+    return job.redacted && PRIVATE_TABS.has(wanted) ? (job.array ? "tasks" : "attempts") : wanted;
+  };
 
   const log = jobLog(view, id);
   const files = filesTab(view, "jobs", id);
 
   const draw = () => {
     const shown = tab();
-    const link = (key, word) => el("a", { href: route.to(`jobs/${id}`, { tab: key }), "aria-current": key === shown ? "page" : null }, word);
+    const link = (key, word) => !(job.redacted && PRIVATE_TABS.has(key))
+      && el("a", { href: route.to(`jobs/${id}`, { tab: key }), "aria-current": key === shown ? "page" : null }, word);
     const { array, attempts } = job;
     const waits = waiting(job.status) || array;
     view.show(
       heading("Jobs", jobName(job), status(stateOf(job)), actions(job)),
+      job.redacted && privateTo(job.submitted_by_name ?? who(job.submitted_by), job.team, "command, output and files"),
       summary(job, explanation?.progress, view.reload),
       el("nav.tabs", { "aria-label": "Parts of the job" },
         array ? link("tasks", "Tasks") : link("log", "Log"), !(array && ended(job.status)) && link("placement", waits ? "Why it waits" : "Placement"),
@@ -51,9 +58,10 @@ export function job(view) {
         link("files", job.outputs ? `Files (${count(job.outputs.files)})` : "Files"), link("definition", "Definition")),
       el("div", { key: "log", hidden: shown !== "log", class: "fill", mount: log.element }),
       shown === "placement" && el("div", { key: "placement" }, placement(explanation, job)),
-      shown === "tasks" && el("div", { key: "tasks" }, taskList(id, tasks, filter)),
+      shown === "tasks" && el("div", { key: "tasks" }, taskList(job, tasks, filter)),
       shown === "attempts" && el("div", { key: "attempts" }, attempts.length
-        ? runs("Attempt", attempts.toReversed(), ({ number }) => route.to(`jobs/${id}`, { tab: "log", attempt: number })) : empty("No worker has been chosen yet.")),
+        ? runs("Attempt", attempts.toReversed(), ({ number }) => !job.redacted && route.to(`jobs/${id}`, { tab: "log", attempt: number }))
+        : empty("No worker has been chosen yet.")),
       shown === "files" && files.draw(job),
       shown === "definition" && el("div", { key: "definition" }, definition(job.spec),
         job.runs_alone && job.spec && !job.spec.omitted && [el("h2", "The same from the command line"), command(commandLine(job))]));
@@ -65,7 +73,7 @@ export function job(view) {
 
 /** @param {Job} job */
 function actions(job) {
-  if (!may("user")) return null;
+  if (!may("user") || job.redacted) return null;
   const again = job.runs_alone && job.spec && !job.spec.omitted && el("a.button", { href: route.to("submit", { from: job.id }) }, "Change and run");
   if (!ended(job.status)) {
     const start = () => attempted(async () => {
@@ -93,8 +101,8 @@ function summary(job, said, reload) {
     ["Submitted", ago(job.created_at)],
     ["Result", ended(job.status) ? reason(job.reason) : null],
     ["Worker", worker && link("workers", worker)],
-    ["By", job.submitted_by_name ?? who(job.submitted_by)],
-    ["Priority", may("user") && !ended(job.status) ? [job.priority, " ", priorityButton(job, reload)] : job.priority || null],
+    ["By", job.submitted_by_name ?? who(job.submitted_by)], ["Team", job.team],
+    ["Priority", may("user") && !job.redacted && !ended(job.status) ? [job.priority, " ", priorityButton(job, reload)] : job.priority || null],
     ["Queue", job.spec?.queue], ["Limits", job.spec?.limits?.join(", ")], ["Has to start by", waiting(job.status) && job.start_by ? exact(job.start_by) : null],
     ["Pipeline", job.pipeline_id && link("pipelines", job.pipeline_id)],
     ["Runs again", job.retry_of && link("jobs", job.retry_of)],
@@ -105,12 +113,13 @@ function summary(job, said, reload) {
   ]);
 }
 
-/** @param {Schema<"Page_Task"> | null} page */
-function taskList(id, page, filter) {
+/** @param {Job} job @param {Schema<"Page_Task"> | null} page */
+function taskList(job, page, filter) {
+  const { id, redacted } = job;
   const address = (changed) => route.to(`jobs/${id}`, { tab: "tasks", ...filter, ...changed });
   return page && [
     statusFilter(filter, address, GROUPS.filter(([, one]) => one !== "HELD")),
-    page.items.length ? runs("Task", page.items, (task) => task.job_id && jobLink(task.job_id)) : empty("No task is in this state."),
+    page.items.length ? runs("Task", page.items, (task) => !redacted && task.job_id && jobLink(task.job_id)) : empty("No task is in this state."),
     pager(address, filter.cursor, page.next_cursor, ["First", "Next"]),
   ];
 }

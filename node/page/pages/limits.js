@@ -1,4 +1,4 @@
-// Limits: how many jobs of a group run at once, and which part of the workers a queue or a user gets.
+// Limits: how many jobs of a group run at once, and which part of the workers a queue, a team or a user gets.
 
 import { ask, attempt, button, code, count, el, empty, field, head, may, request, send, submitted, table } from "../lib/all.js";
 
@@ -22,7 +22,7 @@ export function limits(view) {
     view.show(head("Limits"),
       items.length ? table("Limits", [["Limit", "main"], ["Run now", "num"], ["At most", "num"], ["Weight", "num"], [el("span.hidden", "Actions")]], items.map((one) => ({
         key: one.name, cells: [one.user_name ? `user:${one.user_name}` : one.name, count(one.now), one.running === null ? "any number" : count(one.running), count(one.weight),
-          may(/^(queue|user):/.test(one.name) ? "admin" : "user") && button("Remove", remove(one.name), { class: "small", "aria-label": `Remove ${one.name}` })],
+          may(/^(queue|team|user):/.test(one.name) ? "admin" : "user") && button("Remove", remove(one.name), { class: "small", "aria-label": `Remove ${one.name}` })],
       }))) : empty("No limits are set.", "Jobs that name a limit run one at a time until somebody sets it: ", code("hodei-node job submit --limit deploy")),
       may("user") && el("form.filters", { "aria-label": "Set a limit", onsubmit: put },
         field("limit", el("input", { name: "name", required: true, autocomplete: "off", placeholder: may("admin") ? "deploy, queue:ci" : "deploy" })),

@@ -1,14 +1,15 @@
 // Pipelines: jobs that wait for each other, or named groups of jobs.
 
 import {
-  ago, button, code, count, el, empty, ended, facts, head, heading, link, may, pager, plural, post, route, show, status, table,
-  tags, took, who,
+  ago, button, code, count, el, empty, ended, facts, head, heading, link, may, pager, plural, post, privateTo, route, show, status,
+  table, tags, took, who,
 } from "../lib/all.js";
 import { filesTab } from "./files.js";
 import { graph } from "./graph.js";
 import { cancelButton, jobTable, retryButton, statusFilter } from "./jobs.js";
 import { wrong } from "./submit.js";
 import { paramLines } from "./templates.js";
+import { teamField } from "./users.js";
 
 const PLACE = "hodei.pipeline";
 const EXAMPLE = `name = "release"
@@ -25,7 +26,7 @@ const MOST = 1000;
 
 /** @param {View} view */
 export function pipelines(view) {
-  const form = runForm();
+  const form = runForm(view);
   view.keep(async () => {
     const cursor = view.query.get("cursor");
     const page = await view.get("pipelines", { cursor });
@@ -40,13 +41,15 @@ export function pipelines(view) {
   }, "job");
 }
 
-function runForm() {
+/** @param {View} view */
+function runForm(view) {
   const file = el("textarea", { id: "file", class: "editor", spellcheck: "false", value: localStorage.getItem(PLACE) || EXAMPLE, oninput: () => localStorage.setItem(PLACE, file.value) });
   const params = paramLines();
+  const team = teamField(view);
   const said = el("div", { role: "status" });
   const send = async (path, done) => {
     try {
-      done(await post(path, { file: file.value, params: params.values() }));
+      done(await post(path, { file: file.value, params: params.values(), team: team.value() }));
     } catch (failure) {
       show(said, wrong(failure, file.value));
     }
@@ -54,7 +57,7 @@ function runForm() {
   return el("details.panel.run", el("summary", "Run a pipeline file"),
     el("div.writing",
       el("div", el("label", { for: "file" }, "File in TOML, YAML or JSON"), file),
-      el("div", params.element,
+      el("div", params.element, el("div.filters", team.element),
         el("div.actions",
           button("Check", () => send("pipelines/check", ({ jobs }) => show(said, el("p.strong", status("COMPLETED", `The file is valid: ${plural(jobs, "job")}`))))),
           button("Run", () => send("pipelines/run", ({ id }) => route.open(route.to(`pipelines/${id}`))), { class: "primary" })),
@@ -66,25 +69,28 @@ export function pipeline(view) {
   const id = view.path[1];
   const filter = { status: view.query.get("status"), cursor: view.query.get("cursor") };
   const address = (changed) => route.to(`pipelines/${id}`, { ...filter, ...changed });
-  const files = view.query.get("tab") === "files" ? filesTab(view, "pipelines", id) : null;
+  const wantedFiles = view.query.get("tab") === "files" ? filesTab(view, "pipelines", id) : null;
   const tab = (word, query, current) => el("a", { href: route.to(`pipelines/${id}`, query), "aria-current": current ? "page" : null }, word);
   view.keep(async () => {
-    const [pipeline, jobs] = await Promise.all([view.get(`pipelines/${id}`), files ? null : view.get("jobs", { pipeline: id, ...filter }), files?.load()]);
+    const pipeline = await view.get(`pipelines/${id}`);
+    const files = pipeline.redacted ? null : wantedFiles;
+    const [jobs] = await Promise.all([files ? null : view.get("jobs", { pipeline: id, ...filter }), files?.load()]);
     const drawn = pipeline.job_count > MOST ? [] : (await view.get(`pipelines/${id}/jobs`, { limit: MOST })).items;
     view.title(pipeline.name);
     view.show(
-      heading("Pipelines", pipeline.name, status(pipeline.status), may("user") && pipeline.job_count > 0 && (ended(pipeline.status)
+      heading("Pipelines", pipeline.name, status(pipeline.status), may("user") && !pipeline.redacted && pipeline.job_count > 0 && (ended(pipeline.status)
         ? pipeline.status !== "COMPLETED" && pipeline.has_file && pipeline.completed_at && retryButton("pipelines", id) : cancelButton("pipelines", id, pipeline.name))),
+      pipeline.redacted && privateTo(pipeline.created_by_name ?? who(pipeline.created_by), pipeline.team, "parameters, output and files"),
       facts([["About", pipeline.description], ["Jobs", count(pipeline.job_count)], ["Created", ago(pipeline.created_at)], ["Duration", took(pipeline.started_at, pipeline.completed_at)],
-        ["By", pipeline.created_by_name ?? who(pipeline.created_by)],
+        ["By", pipeline.created_by_name ?? who(pipeline.created_by)], ["Team", pipeline.team],
         [pipeline.waits_for_limits ? "Waits for the limits" : "Limits", pipeline.limits.join(", ")],
         ["Parameters", Object.keys(pipeline.params).length > 0 && tags(pipeline.params)],
         ["Template", pipeline.template && link("templates", pipeline.template, pipeline.template)],
         ["Schedule", pipeline.schedule && link("schedules", pipeline.schedule, pipeline.schedule)],
         ["Runs again", pipeline.retry_of_pipeline_id && link("pipelines", pipeline.retry_of_pipeline_id)], ["Id", code(pipeline.id)]]),
       graph(drawn, (status) => address({ status, cursor: "" })),
-      pipeline.job_count > 0 && el("p", el("a", { href: route.to("logs", { pipeline: id }) }, "Output of all jobs")),
-      el("nav.tabs", { "aria-label": "Parts of the pipeline" }, tab("Jobs", {}, !files), tab("Files", { tab: "files" }, files)),
+      !pipeline.redacted && pipeline.job_count > 0 && el("p", el("a", { href: route.to("logs", { pipeline: id }) }, "Output of all jobs")),
+      el("nav.tabs", { "aria-label": "Parts of the pipeline" }, tab("Jobs", {}, !files), !pipeline.redacted && tab("Files", { tab: "files" }, files)),
       files?.draw(),
       jobs && [
         statusFilter(filter, address),

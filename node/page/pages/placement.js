@@ -19,7 +19,7 @@ export function placement(told, job) {
     facts([["Limit", told.limit && `${told.limit.name}: ${count(told.limit.now)} of ${plural(told.limit.running ?? 0, "job")}`],
       ["Before it in the queue", ahead], ["Expected start", start(told.start)]]),
     !told.heard && el("p.quiet", "The leader was not reached. Only the leader knows which workers it has heard from lately."),
-    told.workers.length ? workers(told) : empty("There is no worker.", startAgent()),
+    told.workers.length ? workers(told) : !job.redacted && empty("There is no worker.", startAgent()),
     told.pools.length > 0 && table("Pools", [["Pool"], ["Can make workers for it", "main"]],
       told.pools.map((one) => ({ key: one.pool, cells: [one.pool, pool(one)] }))),
   ];

@@ -1,11 +1,12 @@
 // Schedules: jobs and pipelines that start again and again.
 
 import {
-  ago, ask, attempt, button, code, el, empty, exact, facts, field, head, heading, link, may, now, plural, post, request, route, section, select, send,
-  show, status, submitted, table, who, words,
+  ago, ask, attempt, button, code, el, empty, exact, facts, field, head, heading, link, may, now, plural, post, privateTo, request, route, section,
+  select, send, show, status, submitted, table, who, words,
 } from "../lib/all.js";
 import { wrong } from "./submit.js";
 import { mayReplace, paramFields, paramLines } from "./templates.js";
+import { teamField } from "./users.js";
 
 const EXAMPLE = `name = "backup"
 run = "./backup.sh"
@@ -64,8 +65,9 @@ export function schedule(view) {
   view.keep(async () => {
     const found = await view.get(`schedules/${name}`);
     const { work } = found;
+    const mayChange = may("user") && !found.redacted;
     const runs = [...found.runs, ...found.live_runs.filter((live) => found.runs.every((run) => run.id !== live.id))];
-    if (shown !== terms(found) && !change?.dataset?.touched) [shown, change] = [terms(found), may("user") && form(view, found)];
+    if (shown !== terms(found) && !change?.dataset?.touched) [shown, change] = [terms(found), mayChange && form(view, found)];
     const then = (word, sent) => button(word, () => attempt(async () => {
       await sent();
       view.reload();
@@ -83,15 +85,17 @@ export function schedule(view) {
       route.open(route.to("schedules"));
     });
     view.show(
-      heading("Schedules", name, state(found), may("user") && [runNow, found.health !== "owner_revoked" && pause, button("Remove", remove)]),
+      heading("Schedules", name, state(found), mayChange && [runNow, found.health !== "owner_revoked" && pause, button("Remove", remove)]),
+      found.redacted && privateTo(found.owner_name ?? who(found.owner), found.team, "file and parameters"),
       found.problem && el("p", { role: "alert" }, `Its newest run was refused: ${found.problem}`),
       found.failure && el("p", { role: "alert" }, `Its last run failed: ${found.failure}`),
       ...found.warnings.map((warning) => el("p", { role: "alert" }, warning)),
       facts([
         ["Times", [code(found.cron), " ", found.timezone]], ["Next run", found.next_at ? [ago(found.next_at), ` (${exact(found.next_at)})`] : found.paused ? "paused" : "never"],
         ["Last success", ago(found.last_success?.at)],
-        ["Starts", work?.template ? link("templates", work.template, work.template) : "a file"], ["Sent files", work?.bundles?.length ? plural(work.bundles.length, "upload") : null],
+        ["Starts", work?.template ? link("templates", work.template, work.template) : work && "a file"], ["Sent files", work?.bundles?.length ? plural(work.bundles.length, "upload") : null],
         ["If the last run has not ended", OVERLAP[found.overlap]], ["If nobody could start it", MISSED[found.missed]], ["For", found.owner_name ?? who(found.owner)],
+        ["Team", found.team],
       ]),
       runs.length ? table("Runs", [["Due", "num"], ["Started", "main"], ["Outcome", ""]], runs.map((run) => ({
         key: run.at, cells: [exact(run.at), result(run), outcome(run)],
@@ -119,7 +123,7 @@ function form(view, known) {
   const options = (words) => Object.entries(words);
   const template = select([["", "a file"], ...(work?.template ? [[work.template, `the template ${work.template}`]] : [])], work?.template ?? "", { name: "template", onchange: () => attempt(() => choose(template.value)) });
   const element = /** @type {HTMLFormElement} */ (el("form", { onsubmit: submitted(async () => {
-    const { name = known?.name, cron, timezone, missed, overlap, template, hours } = /** @type {any} */ (Object.fromEntries(new FormData(element)));
+    const { name = known?.name, cron, timezone, missed, overlap, template, hours, team } = /** @type {any} */ (Object.fromEntries(new FormData(element)));
     const path = `schedules/${encodeURIComponent(name.trim())}`;
     if (!known && !await mayReplace(view, path, `There is a schedule ${name}. Replace it?`)) return;
     const present = known && await view.optional(/** @type {any} */ (path)).catch(() => known);
@@ -127,7 +131,7 @@ function form(view, known) {
     const expect_success_within_ms = Math.round(Number(hours) * HOUR) || null;
     try {
       const what = { ...(template ? { template } : { file: file.value }), params: params.values(), bundles: work?.bundles };
-      await send("PUT", path, { cron, timezone, missed, overlap, expect_success_within_ms, ...what });
+      await send("PUT", path, { cron, timezone, missed, overlap, expect_success_within_ms, team: team || undefined, ...what });
       show(said);
       delete element.dataset.touched;
       if (known) view.reload();
@@ -145,6 +149,7 @@ function form(view, known) {
     field("minute, hour, day, month, weekday", el("input", { name: "cron", required: true, value: known?.cron ?? "30 2 * * *" })),
     field("time zone", el("input", { name: "timezone", value: known?.timezone ?? "UTC" })),
     field("starts", template),
+    !known && teamField(view).element,
     field("if the last run has not ended", select(options(OVERLAP), known?.overlap ?? "skip", { name: "overlap" })),
     field("if nobody could start it", select(options(MISSED), known?.missed ?? "latest", { name: "missed" })),
     field("expect a success within (hours)", el("input", {

@@ -3,6 +3,7 @@
 import { bare, blocker, button, choice, el, head, may, post, route, status, verdict } from "../lib/all.js";
 import { given } from "../lib/command-line.js";
 import { jobLink } from "./jobs.js";
+import { teamField } from "./users.js";
 
 const PLACE = "hodei.draft";
 
@@ -51,7 +52,8 @@ export function submit(view) {
   let checked = null;
   /** What a changed job has beside its file. */
   let beside = /** @type {Record<string, any>} */ ({});
-  const body = () => ({ file: editor.value, ...beside });
+  const team = teamField(view, () => void check());
+  const body = () => ({ file: editor.value, team: team.value(), ...beside });
 
   const editor = el("textarea", { id: "file", class: "editor", spellcheck: "false", autocapitalize: "off", "data-key": "/", "aria-describedby": "verdict",
     oninput: () => {
@@ -90,13 +92,15 @@ export function submit(view) {
   const draw = () => view.show(head("Submit a job", null, may("user") && button("Submit", send, { id: "send", class: "primary", disabled: Boolean(checked?.failure?.field), title: "Ctrl+Enter" })),
     el("div.writing",
       el("div", choice("Examples", Object.entries(EXAMPLES), null, put),
-      el("label", { for: "file", class: "hidden" }, "Job file in TOML, YAML or JSON"), el("div", { mount: editor })),
+      el("label", { for: "file", class: "hidden" }, "Job file in TOML, YAML or JSON"), el("div", { mount: editor }),
+      !from && el("div.filters", { mount: team.element })),
       el("div", { id: "verdict", class: "panel", role: "status" }, el("h2", "Check"), said(checked, editor.value),
         beside.pipeline_id && el("p.quiet", "It belongs to the same pipeline as the job that it changes."))));
 
   const begin = async () => {
     if (from) {
-      const { spec, description, pipeline_id } = await view.get(`jobs/${from}`);
+      const { spec, description, pipeline_id, redacted } = await view.get(`jobs/${from}`);
+      if (redacted) throw new Error("This job is private to its owner.");
       editor.value = JSON.stringify(given(spec), null, 2);
       beside = { description, pipeline_id, hold: false };
     } else editor.value = localStorage.getItem(PLACE) || EXAMPLES.Script;

@@ -1,10 +1,12 @@
 // Templates: pipeline files with a name and versions, which run with values of their parameters.
 
 import {
-  ago, ask, attempt, button, el, empty, field, head, heading, link, may, post, request, route, section, select, send, show, submitted, table, who,
+  ago, ask, attempt, button, el, empty, field, head, heading, ifAllowed, link, may, post, privateTo, request, route, section, select,
+  send, show, submitted, table, who,
 } from "../lib/all.js";
 import { pairs } from "../lib/command-line.js";
 import { wrong } from "./submit.js";
+import { teamField } from "./users.js";
 
 const EXAMPLE = `name = "release"
 params.channel = {type = "string", one_of = ["beta", "stable"], default = "beta", description = "Who gets it"}
@@ -70,7 +72,7 @@ export function templates(view) {
     const { items } = await view.get("templates");
     view.show(head("Templates"),
       items.length ? table("Templates", [["Template", "main"], ["Version", "num"], ["Since", "num"], ["By", "wide"]], items.map((one) => ({
-        key: one.name, cells: [link("templates", one.name, one.name, "name"), one.version, ago(one.at), one.by_name ?? who(one.by)],
+        key: one.name, cells: [[link("templates", one.name, one.name, "name"), one.team && el("small", `team ${one.team}`)], one.version, ago(one.at), one.by_name ?? who(one.by)],
       }))) : empty("There are no templates yet.", "A template is a pipeline file that everybody can run by its name."),
       may("user") && el("details.panel.run", el("summary", "Add a template"), el("div", { mount: form })));
   }, "template");
@@ -86,7 +88,8 @@ export function template(view) {
   let params = null;
   let stored = "";
   view.keep(async () => {
-    const found = await view.get(`templates/${view.path[1]}`);
+    const found = await ifAllowed(view.get(`templates/${view.path[1]}`));
+    if (!found) return view.show(heading("Templates", name), privateTo("its owner and its team", null, "file"));
     const version = `${name}@${found.version}`;
     view.title(version);
     // What somebody has typed goes over to another version.
@@ -96,17 +99,18 @@ export function template(view) {
       file = editor(view, name, typed === stored ? found.file : typed, () => route.open(route.to(`templates/${name}`)), view.reload);
       stored = found.file.replace(/\r\n?/g, "\n");
       params = paramFields(found.params, params?.values());
+      const team = found.team ? null : teamField(view);
       // Only a run that names no version is checked against the secrets that the version's author may use.
-      form = el("form", { onsubmit: submitted(() => post("pipelines/run", { template: view.path[1], params: params.values() })
+      form = el("form", { onsubmit: submitted(() => post("pipelines/run", { template: view.path[1], params: params.values(), team: team?.value() })
         .then(({ id }) => route.open(route.to(`pipelines/${id}`)), (failure) => show(said, wrong(failure, "")))),
-      }, params.element, el("button.primary", "Run"), said);
+      }, params.element, team && el("div.filters", team.element), el("button.primary", "Run"), said);
     }
     const remove = async () => await ask(`Remove ${name} with all of its versions?`, "Remove") && attempt(async () => {
       const { warnings } = await (await request("DELETE", `templates/${name}`)).json();
       route.open(route.to("templates"));
       return warnings?.join("; ");
     });
-    view.show(heading("Templates", version, null, may("user") && button("Remove", remove)),
+    view.show(heading("Templates", version, found.team && el("span.quiet", `team ${found.team}`), may("user") && button("Remove", remove)),
       may("user") && el("section.panel", { "aria-label": "Run" }, el("div", { mount: form })),
       section("File", el("div", { mount: file })),
       section("Versions", table("Versions", [["Version", "main"], ["Since", "num"], ["By", "wide"]], found.versions.map((one) => ({
@@ -123,12 +127,12 @@ function editor(view, name, text, done, reload = () => {}) {
     const chosen = name ?? event.target.elements.name.value.trim();
     const path = `templates/${encodeURIComponent(chosen)}`;
     if (name === null && !await mayReplace(view, path, `There is a template ${chosen}. Replace it with a new version?`)) return;
-    await send("PUT", path, { file: file.value }).then(({ version, existing }) => {
+    await send("PUT", path, { file: file.value, team: event.target.elements.team?.value || undefined }).then(({ version, existing }) => {
       show(said, existing && el("p.quiet", `Version ${version} has this text.`));
       done(chosen);
       reload();
     }, (failure) => show(said, wrong(failure, file.value)));
   }) },
-  name === null && field("Name", el("input", { name: "name", required: true, autocomplete: "off" })), file,
+  name === null && el("div.filters", field("Name", el("input", { name: "name", required: true, autocomplete: "off" })), teamField(view).element), file,
   may("user") && el("div.actions", el("button", name === null ? "Add" : "Save as a new version")), said);
 }

@@ -50,7 +50,7 @@ function usage(worker, key, write = count) {
 const workerTable = (workers) => table("Workers",
   [["Status", "state"], ["Worker", "main"], ["Slots", "num"], ["Cores", "num wide"], ["Memory", "num wide"], ["Type", "wide"], ["Node", "num wide"], ["Version", "wide"]],
   workers.map((worker) => ({ key: worker.id, cells: [
-    state(worker), [link("workers", worker.id, title(worker), "name"), " ", tags(worker.labels)],
+    state(worker), [link("workers", worker.id, title(worker), "name"), " ", tags(worker.labels), worker.team && el("small", `only for the team ${worker.team}`)],
     worker.total ? usage(worker, "slots") : `${count(worker.capacity)} free`, usage(worker, "cpu_millis", cores), usage(worker, "memory_mb", size),
     worker.type, worker.gateway, worker.version,
   ] })));
@@ -81,7 +81,7 @@ export function worker(view) {
       heading("Workers", title(worker), state(worker), may("admin") && drainButton(worker, load)),
       reasons(worker),
       el("div.columns", used && el("div.panel", meters(used, total)),
-        facts([["Type", worker.type], ["Architecture", worker.architecture], ["Kernel", worker.kernel], ["Agent", worker.version], ["Connected to node", worker.gateway],
+        facts([["Only for the team", worker.team], ["Type", worker.type], ["Architecture", worker.architecture], ["Kernel", worker.kernel], ["Agent", worker.version], ["Connected to node", worker.gateway],
           ["Registered", ago(worker.registered_at)], ["Runs jobs until", worker.ends_at && exact(worker.ends_at)],
           ["Recent success", worker.recent === undefined ? null : `${worker.recent / 10} %`],
           ["Labels", tags(worker.labels)], ["Id", code(worker.id)]])),
