@@ -110,25 +110,28 @@ async fn an_owner_keeps_uid_home_and_running_job_when_the_agent_restarts() {
 
 #[tokio::test]
 #[ignore = "needs root"]
-async fn a_short_job_finds_nothing_of_the_one_before() {
+async fn a_job_finds_nothing_of_the_one_before() {
     let worker = Worker::new(1);
     let leftovers =
         ["", ">/tmp/left", ">/var/tmp/left", ">/dev/shm/left", ">left", "ipcmk -M 1", "ipcmk -S 1", "ipcmk -Q"];
     let is_clean = r#"for at in /tmp /var/tmp /dev/shm .; do [ ! -e $at/left ] || exit 3; done
         for table in /proc/sysvipc/*; do { read _; ! read _; } <$table || exit 4; done
         [ -O . ] && [ -O ~ ] || exit 5"#;
-    let mut keys = Vec::new();
-    for leftover in leftovers.repeat(3) {
+    let mut sandboxes = Vec::new();
+    for leftover in leftovers {
+        let (job, mut keys) =
+            (format!("{is_clean}\ngrep -o '[.]tmp/[0-9a-f]*/0' /proc/self/mountinfo\n{leftover}"), Vec::new());
         for owner in ["ana", "ana", "ana", "bob"] {
-            keys.push(worker.start(owner, shell("sh", &["-c", &format!("{is_clean}\n{leftover}")])).await);
+            keys.push((owner, worker.start(owner, shell("sh", &["-c", &job])).await));
         }
-        if keys.len() % 16 == 0 {
-            worker.output(*keys.last().unwrap()).await;
+        for (owner, key) in keys {
+            sandboxes.push((worker.output(key).await, owner));
         }
     }
-    for key in keys {
-        worker.output(key).await;
-    }
+    let pairs =
+        || sandboxes.iter().enumerate().flat_map(|(at, one)| sandboxes[..at].iter().map(move |other| (one, other)));
+    assert!(pairs().all(|(one, other)| one.0 != other.0 || one.1 == other.1), "owners share none: {sandboxes:?}");
+    assert!(pairs().any(|(one, other)| one == other), "an empty sandbox is used again");
 }
 
 #[tokio::test]

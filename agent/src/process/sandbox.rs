@@ -11,7 +11,7 @@
 //! are mounted in their places again. There is no PID namespace, so watchdog and agent treat the job like any other.
 //!
 //! A thread of the agent builds the [`Sandbox`], and ends. The watchdog gets its [`Entrance`], for the job and for
-//! `job exec`. Building takes as long as a short job, so the next one may use a sandbox that [is empty](Sandbox::is_empty).
+//! `job exec`. Building takes longer than a short job, so the next one may use a sandbox that [is empty](Sandbox::is_empty).
 
 use std::{
     ffi::OsStr,
@@ -19,7 +19,7 @@ use std::{
     io::{self, Seek as _},
     mem::MaybeUninit,
     os::{
-        fd::AsRawFd as _,
+        fd::{AsFd as _, AsRawFd as _},
         unix::fs::{FileExt as _, MetadataExt as _, symlink},
     },
     path::{Component, Path, PathBuf},
@@ -30,6 +30,7 @@ use std::{
 
 use nix::{
     mount::MsFlags,
+    poll::{PollFd, PollFlags, PollTimeout, poll},
     sched::{CloneFlags, unshare},
     sys::stat::{Mode, umask},
 };
@@ -52,9 +53,11 @@ const SHARED_MEMORY: &str = "/dev/shm";
 const MESSAGE_QUEUES: &str = "/dev/mqueue";
 /// Each lists the objects of the IPC namespace in which it was opened.
 const SYSTEM_V_TABLES: [&str; 3] = ["/proc/sysvipc/shm", "/proc/sysvipc/sem", "/proc/sysvipc/msg"];
+const USERS: &str = "/etc/passwd";
+const GROUPS: &str = "/etc/group";
 /// If it answers, glibc does not read `/etc/passwd`.
 const NSCD_SOCKET: &str = "/var/run/nscd/socket";
-/// An older sandbox gets no new job, because its copy of `/etc/passwd` and its mounts may be out of date.
+/// An older sandbox gets no new job, because a path in its layout may lead elsewhere by now.
 const MAX_AGE: Duration = Duration::from_secs(10);
 
 /// What a sandbox is built from.
@@ -66,6 +69,8 @@ pub struct Layout {
     visible: Vec<PathBuf>,
     /// Tells the working directory from an earlier one with its name.
     inode: Option<u64>,
+    /// When the files that a sandbox copies were changed.
+    changed: [Option<(i64, i64)>; 2],
 }
 
 impl Layout {
@@ -79,6 +84,7 @@ impl Layout {
             account: account.cloned(),
             visible: visible.into_iter().filter(|path| path.is_absolute()).collect(),
             inode: named.is_absolute().then(look).flatten().map(|meta| meta.ino()),
+            changed: [USERS, GROUPS].map(|file| fs::metadata(file).ok().map(|meta| (meta.ctime(), meta.ctime_nsec()))),
         }
     }
 }
@@ -89,6 +95,8 @@ pub struct Sandbox {
     pub scratch: PathBuf,
     layout: Layout,
     built: Instant,
+    /// The machine's table of mounts. Not every machine propagates its changes.
+    mounts: File,
     /// Everything in which a job can leave something, with its size when it was new.
     stores: Vec<(Store, usize)>,
 }
@@ -105,6 +113,7 @@ impl Sandbox {
 
     /// Moves this thread into new namespaces for good.
     fn build_here(layout: Layout, scratch: &Path) -> Result<Self, NotStarted> {
+        let mounts = open("/proc/thread-self/mountinfo")?;
         unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWIPC).map_err(failed("new namespaces"))?;
         // The thread now has a umask of its own.
         umask(Mode::empty());
@@ -128,6 +137,7 @@ impl Sandbox {
             scratch: scratch.to_owned(),
             stores: stores.into_iter().map(measure).collect::<io::Result<_>>().map_err(failed("temporary files"))?,
             layout,
+            mounts,
             built: Instant::now(),
         })
     }
@@ -138,10 +148,16 @@ impl Sandbox {
         self.stores.iter().all(|(store, size)| store.size().is_ok_and(|now| now == *size))
     }
 
-    /// Whether a new sandbox with this layout would look the same.
     #[must_use]
-    pub fn suits(&self, layout: &Layout) -> bool {
-        self.layout == *layout && self.built.elapsed() < MAX_AGE
+    pub fn layout(&self) -> &Layout {
+        &self.layout
+    }
+
+    /// Whether a new sandbox with the same layout would look the same. It says no only once for a change of the mounts.
+    #[must_use]
+    pub fn is_current(&self) -> bool {
+        let changes = poll(&mut [PollFd::new(self.mounts.as_fd(), PollFlags::POLLPRI)], PollTimeout::ZERO);
+        changes == Ok(0) && self.built.elapsed() < MAX_AGE
     }
 }
 
@@ -179,14 +195,16 @@ pub fn try_out(program: &Program, account: &Account, work: &Path) -> Result<(), 
 fn add_entries(account: &Account, scratch: &Path) -> Result<(), NotStarted> {
     let Account { login, home, ids, .. } = account;
     let user = format!("{}:x:{}:{}::{home}:{}\n", login.name, ids.uid, ids.gid, login.shell);
-    for (name, line) in [("passwd", user), ("group", format!("{}:x:{}:\n", login.name, ids.gid))] {
-        let (original, copy) = (Path::new("/etc").join(name), scratch.join(name));
+    for (original, name, line) in
+        [(USERS, "passwd", user), (GROUPS, "group", format!("{}:x:{}:\n", login.name, ids.gid))]
+    {
+        let copy = scratch.join(name);
         let write = || {
-            fs::write(&copy, [line.into_bytes(), fs::read(&original)?].concat())?;
-            fs::set_permissions(&copy, fs::metadata(&original)?.permissions())
+            fs::write(&copy, [line.into_bytes(), fs::read(original)?].concat())?;
+            fs::set_permissions(&copy, fs::metadata(original)?.permissions())
         };
-        write().map_err(failed(&format!("copy of /etc/{name}")))?;
-        bind(&copy, &original)?;
+        write().map_err(failed(&format!("copy of {original}")))?;
+        bind(&copy, original)?;
     }
     if Path::new(NSCD_SOCKET).exists() { bind("/dev/null", NSCD_SOCKET) } else { Ok(()) }
 }

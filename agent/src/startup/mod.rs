@@ -128,7 +128,7 @@ fn check_accounts(config: &Config) -> Result<(), Exit> {
 
 /// Tests that jobs can be isolated here, before the token is used up. Blocking, but no task runs yet that could not wait.
 fn prepare_isolation(dir: &DataDir) -> Result<(), Exit> {
-    // Each sandbox takes nine descriptors.
+    // Each sandbox takes ten descriptors.
     let _ = getrlimit(Resource::RLIMIT_NOFILE).and_then(|(_, most)| setrlimit(Resource::RLIMIT_NOFILE, most, most));
     sandbox::try_out(&Program::default(), &dir.owners().sample(), &dir.work())
         .map_err(|why| Exit::bad_input(format!("--isolate: {why}")))

@@ -294,7 +294,7 @@ impl Plan {
         if self.settings.owners.is_some() {
             let work = self.dirs.private.parent().expect("private directories are in the data directory");
             let layout = Layout::new(user.as_ref(), work, Path::new(&self.job.spec.working_directory));
-            workspace.prepare_sandbox(slot, &self.dirs.private, layout)?;
+            workspace.sandbox = Some(slot.sandbox(layout)?);
         }
         if files::has_inputs(&self.job.spec) {
             return Ok(Readiness::AwaitsInputs(user));

@@ -12,7 +12,8 @@
 //! - The control group has no groups inside, has no limits, and was not killed. Otherwise the workspace gets another
 //!   group.
 //! - Only queued jobs of the same user share the directory, and only while it is [`Untouched`]: a new one would slow them
-//!   down by a tenth. Every other job gets a new directory. The same holds for the [`Sandbox`], while it is empty.
+//!   down by a tenth. Every other job gets a new directory.
+//! - A [`Sandbox`] gets another job only if it is empty, and a new one for that job would look the same.
 //!
 //! Unused slots end after some seconds, or with the agent.
 
@@ -46,6 +47,8 @@ use crate::{
 pub const SLOT_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A control group gets no new job after this. Other agents remove empty groups that are much older.
 const MAX_GROUP_AGE: Duration = Duration::from_secs(300);
+/// Enough for the queued jobs of one owner, or for a few owners whose jobs alternate.
+const MAX_FREE_SANDBOXES: usize = 12;
 
 /// The slots by the numbers of their places.
 pub struct Slots {
@@ -73,6 +76,8 @@ pub struct Slot {
 struct State {
     /// The workspaces that no job uses.
     free: Vec<Workspace>,
+    /// The empty sandboxes that no job uses, the oldest first.
+    sandboxes: Vec<Sandbox>,
     /// How many workspaces jobs use.
     used: usize,
     since: Instant,
@@ -93,7 +98,7 @@ pub struct Workspace {
     pub spare: PathBuf,
     /// The state in which the empty directory was created, if there is one.
     created: Option<Untouched>,
-    /// The sandbox of the present job, or an empty one.
+    /// The sandbox of the present job.
     pub sandbox: Option<Sandbox>,
 }
 
@@ -122,6 +127,7 @@ impl Slots {
         let watchdog = WatchdogHandle::start(&self.program.0, &dir, &id).inspect_err(|_| discard(&dir))?;
         let state = State {
             free: Vec::new(),
+            sandboxes: Vec::new(),
             used: 0,
             since: Instant::now(),
             dirs: 0,
@@ -180,10 +186,26 @@ impl Slot {
         Some(workspace)
     }
 
-    /// Takes a workspace back. Returns whether the caller must [end](Self::end) the slot now.
-    #[must_use]
-    pub fn put(&self, workspace: Workspace) -> bool {
+    /// An empty sandbox for a job. Blocking.
+    pub fn sandbox(&self, layout: Layout) -> Result<Sandbox, NotStarted> {
         let mut state = self.state.lock();
+        let found = state.sandboxes.iter().rposition(|sandbox| *sandbox.layout() == layout);
+        let found = found.or((state.sandboxes.len() >= MAX_FREE_SANDBOXES).then_some(0));
+        let found = found.map(|at| state.sandboxes.remove(at));
+        drop(state);
+        match found {
+            Some(sandbox) if *sandbox.layout() == layout && sandbox.is_current() => return Ok(sandbox),
+            Some(sandbox) => discard(&sandbox.scratch),
+            None => {}
+        }
+        Sandbox::build(layout, self.scratch.join(uuid::Uuid::now_v7().simple().to_string()))
+    }
+
+    /// Takes a workspace back that was [cleared](Workspace::clear). Returns whether the caller must [end](Self::end) the slot now.
+    #[must_use]
+    pub fn put(&self, mut workspace: Workspace) -> bool {
+        let mut state = self.state.lock();
+        state.sandboxes.extend(workspace.sandbox.take());
         state.free.push(workspace);
         state.freed()
     }
@@ -221,6 +243,7 @@ impl Slot {
                 discard(&workspace.spare);
             }
         }
+        state.sandboxes.clear();
         if !state.is_kept {
             discard(&self.scratch);
             discard(&self.dir);
@@ -265,26 +288,10 @@ impl Workspace {
         Ok(())
     }
 
-    /// Gives a job of `slot` its sandbox. Blocking.
-    pub fn prepare_sandbox(&mut self, slot: &Slot, private: &Path, layout: Layout) -> Result<(), NotStarted> {
-        self.remove_sandbox_unless(private, |sandbox| sandbox.suits(&layout));
-        if self.sandbox.is_none() {
-            self.sandbox = Some(Sandbox::build(layout, slot.scratch.join(uuid::Uuid::now_v7().simple().to_string()))?);
-        }
-        Ok(())
-    }
-
-    fn remove_sandbox_unless(&mut self, private: &Path, may_stay: impl FnOnce(&Sandbox) -> bool) {
-        let is_queued = private == self.spare;
-        if let Some(sandbox) = self.sandbox.take_if(|sandbox| !(is_queued && may_stay(sandbox))) {
-            discard(&sandbox.scratch);
-        }
-    }
-
-    /// Takes the private directory back if the next job can use it. Returns whether it was taken back. Otherwise the
-    /// caller must remove it.
+    /// Removes the sandbox unless it is empty. Takes the private directory back if the next job can use it, and returns
+    /// whether it was taken back. Otherwise the caller must remove it.
     pub fn clear(&mut self, private: &Path) -> bool {
-        self.remove_sandbox_unless(private, Sandbox::is_empty);
+        self.sandbox.take_if(|sandbox| !sandbox.is_empty()).inspect(|used| discard(&used.scratch));
         if private != self.spare {
             return false;
         }
